@@ -25,12 +25,12 @@ use warren_cluster::tls::Credentials;
 use warren_config::Config;
 use warren_config::listeners::Listener;
 use warren_directory::stage::Stage;
-use warren_host::data_dir::{CLUSTER_SIZE, FORMAT};
-use warren_session::logins::Logins;
+use warren_host::data_dir::{CLUSTER_SIZE_FILE, FORMAT_VERSION_FILE};
+use warren_session::logins::LoginBackends;
 
-use self::data::Data;
+use self::data::OpenDataDir;
 use self::node::{JoinOutcome, Node};
-use crate::process::terminated;
+use crate::process::wait_for_termination_signal;
 use crate::{cluster_port, protocols, renewal, startup};
 
 mod corrections;
@@ -41,12 +41,12 @@ mod serving;
 mod stopped;
 mod vanished;
 
-pub use self::data::{NewerFormat, open_replicas};
+pub use self::data::{NewerFormatError, open_offline_store};
 
-/// How long a node that cannot serve clients yet waits before it reports to systemd as ready all
-/// the same. Otherwise whoever starts the nodes of a cluster one after the other would never get to
-/// the next one.
-const SYSTEMD_WAIT_MAX: Duration = Duration::from_secs(10);
+/// After this time, a node that cannot serve clients yet still reports to systemd that it is ready.
+/// Otherwise a script that starts the nodes of a cluster one after the other would wait forever for
+/// the first node, which in turn waits for the others.
+const SYSTEMD_READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a node that waits for its cluster checks why there is no quorum. Nodes that are
 /// started together find each other before the first check.
@@ -55,9 +55,9 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Runs the node until a signal or an operator stops it. Returns the [`Stage`] in which the process
 /// restarts (serving, stopped or leaving), or `None` if the process should end.
 pub fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
-    data::check_format(&config.node.data_dir)?;
+    data::ensure_format_supported(&config.node.data_dir)?;
     // Complete a reset of the node's data that was begun before this start.
-    warren_directory::reset::finish(&config.node.data_dir)?;
+    warren_directory::reset::finish_pending_reset(&config.node.data_dir)?;
     match stage {
         Stage::Stopped { failed } => System::new().block_on(stopped::run_stopped(config, failed)),
         stage => System::new().block_on(run_node(config, stage)),
@@ -70,19 +70,19 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
     // Read the certificates first: the operator has to fix invalid files before the node can do
     // anything else.
     let certificates = Certificates::read(&config)?;
-    actix::spawn(renewal::watch(certificates.all())?);
+    actix::spawn(renewal::watch_credentials(certificates.all_credentials())?);
     let systemd_timer = actix::spawn(async {
-        tokio::time::sleep(SYSTEMD_WAIT_MAX).await;
+        tokio::time::sleep(SYSTEMD_READY_TIMEOUT).await;
         startup::notify_systemd("waits for the other nodes of its cluster");
     });
 
     // The first process of a container only gets the signals that it listens for, and joining may
     // take any time.
-    let mut signal = Box::pin(terminated());
+    let mut signal = Box::pin(wait_for_termination_signal());
     let data = tokio::select! {
         biased;
         result = &mut signal => return result.map(|()| None),
-        data = Data::open(&config, &certificates) => data?,
+        data = OpenDataDir::open(&config, &certificates) => data?,
     };
 
     let (actions_tx, actions_rx) = actions::channel();
@@ -95,7 +95,7 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
     let quorum_reporter = actix::spawn(report_quorum_loss(node.admin.clone()));
     let is_leaving = stage == Stage::Leaves;
     let after_start = tokio::select! {
-        outcome = node.join(&config), if !is_leaving => match outcome? {
+        outcome = node.join_and_import_definitions(&config), if !is_leaving => match outcome? {
             JoinOutcome::Member => AfterStart::Serve,
             JoinOutcome::NodeStopped => AfterStart::Stop { next_stage: None },
         },
@@ -110,12 +110,12 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
     let next_stage = match after_start {
         AfterStart::Stop { next_stage } => next_stage,
         AfterStart::Serve => {
-            if let Err(error) = protocols::check_stores(&node.admin.catalog()) {
+            if let Err(error) = protocols::ensure_store_machines_exist(&node.admin.catalog()) {
                 node.stop().await?;
                 return Err(error.into());
             }
             // The next start reads these two numbers before it opens the store.
-            keep_size_and_format_stored(&config.node.data_dir, &node.admin);
+            keep_cluster_size_and_format_stored(&config.node.data_dir, &node.admin);
             node.serve(&config, &certificates, actions_rx, &mut shutdown)
                 .await?
         }
@@ -134,18 +134,18 @@ enum AfterStart {
 
 /// Keeps the cluster's size and format version in files of the data directory, because the next
 /// start needs them before it opens the store.
-fn keep_size_and_format_stored(data_dir: &Path, admin: &Admin) {
+fn keep_cluster_size_and_format_stored(data_dir: &Path, admin: &Admin) {
     let cluster_size = {
         let admin = admin.clone();
         move || admin.nodes().len() as u64
     };
-    data::keep_number_stored(data_dir.join(CLUSTER_SIZE), cluster_size);
+    data::keep_number_stored(data_dir.join(CLUSTER_SIZE_FILE), cluster_size);
 
     let format_version = {
         let admin = admin.clone();
-        move || u64::from(admin.catalog().version())
+        move || u64::from(admin.catalog().format_version())
     };
-    data::keep_number_stored(data_dir.join(FORMAT), format_version);
+    data::keep_number_stored(data_dir.join(FORMAT_VERSION_FILE), format_version);
 }
 
 /// Logs why the metadata group has no quorum, and again whenever the reason has changed.
@@ -166,18 +166,19 @@ async fn report_quorum_loss(admin: Admin) {
 /// The node's certificates and keys.
 struct Certificates {
     /// The TLS credentials for connections to other nodes; `None` if those do not use TLS.
-    cluster: Option<Credentials>,
+    cluster_tls: Option<Credentials>,
     /// The enabled listeners, each with its credentials if it has TLS.
     listeners: Vec<(Listener, Option<Credentials>)>,
     /// The login backends, which have certificates and keys of their own.
-    logins: Arc<Logins>,
+    logins: Arc<LoginBackends>,
 }
 
 impl Certificates {
     /// Reads the files that the configuration names, and starts the login backends.
     fn read(config: &Config) -> anyhow::Result<Self> {
-        let cluster = cluster_port::credentials(&config.cluster).context("cluster.tls_*")?;
-        let logins = warren_login::start(config)
+        let cluster_tls =
+            cluster_port::read_tls_credentials(&config.cluster).context("cluster.tls_*")?;
+        let logins = warren_login::set_up_backends(config)
             .map_err(|error| warren_config::Error::Usage(format!("{error:#}")))?;
 
         let mut listeners = Vec::new();
@@ -187,23 +188,27 @@ impl Certificates {
             }
             let mut credentials = None;
             if let Some((option_prefix, settings)) = listener.tls.clone() {
-                let result = Credentials::read(settings);
+                let result = Credentials::load_for_listener(settings);
                 credentials = Some(result.with_context(|| format!("{option_prefix}*"))?);
             }
             listeners.push((listener, credentials));
         }
 
         Ok(Self {
-            cluster,
+            cluster_tls,
             listeners,
             logins: Arc::new(logins),
         })
     }
 
     /// The TLS credentials of the cluster port and of all listeners.
-    fn all(&self) -> Vec<Credentials> {
+    fn all_credentials(&self) -> Vec<Credentials> {
         let of_listeners = self.listeners.iter().flat_map(|(_, tls)| tls);
-        self.cluster.iter().chain(of_listeners).cloned().collect()
+        self.cluster_tls
+            .iter()
+            .chain(of_listeners)
+            .cloned()
+            .collect()
     }
 }
 
@@ -228,7 +233,7 @@ impl ShutdownSignal {
 }
 
 /// Checks that the files which the configuration names can be read, without starting the node.
-pub fn check(config: &Config) -> anyhow::Result<()> {
+pub fn check_configured_files(config: &Config) -> anyhow::Result<()> {
     if let Some(path) = &config.definitions.path {
         std::fs::File::open(path)
             .with_context(|| format!("the definitions in {}", path.display()))?;

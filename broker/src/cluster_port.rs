@@ -2,66 +2,68 @@
 
 use warren_admin_api::{Cause, Failure, Request};
 use warren_cluster::tls::{self, Credentials};
-use warren_cluster::transport::{AdminError, AdminRows, Identity, Membership, Secret, admin_call};
-use warren_cluster::version::{self, Versions};
+use warren_cluster::transport::{
+    AdminError, AdminRows, NodeIdentity, Secret, SharedMembershipView, admin_call,
+};
+use warren_cluster::version::{self, FormatVersions};
 use warren_config::{Cluster, Config};
 use warren_directory::clock;
-use warren_model::name::node_id;
+use warren_model::name::node_id_from_name;
 
-use crate::process::test_switch;
+use crate::process::test_only_env_var;
 
 /// The cluster's shared secret. Both ends of a connection to a cluster port prove that they know
 /// it.
-pub fn secret(cluster: &Cluster) -> Secret {
+pub fn cluster_secret(cluster: &Cluster) -> Secret {
     Secret::new(cluster.shared_secret().to_owned())
 }
 
 /// The format versions that this build supports. For tests of rolling upgrades, it can claim the
 /// next one too.
-pub fn versions() -> Versions {
-    if test_switch("WARREN_TEST_NEXT_VERSION").is_some() {
-        Versions::new(version::NEXT)
+pub fn supported_versions() -> FormatVersions {
+    if test_only_env_var("WARREN_TEST_NEXT_VERSION").is_some() {
+        FormatVersions::new(version::NEXT_FOR_UPGRADE_TESTS)
     } else {
-        Versions::new(version::LATEST)
+        FormatVersions::new(version::LATEST)
     }
 }
 
 /// Builds the identity that this node presents on its cluster port, without an advertised address.
-pub(crate) fn identity(config: &Config, incarnation: u64, data_dir_id: u64) -> Identity {
-    Identity {
+pub(crate) fn node_identity(config: &Config, incarnation: u64, data_dir_id: u64) -> NodeIdentity {
+    NodeIdentity {
         cluster: config.cluster.name.clone(),
         name: config.node.name.clone(),
-        node: node_id(&config.node.name),
+        node: node_id_from_name(&config.node.name),
         incarnation,
         data_dir_id,
         address: String::new(),
-        membership: Membership::default(),
-        versions: versions(),
-        secret: secret(&config.cluster),
-        now_ms: clock::own_ms,
-        clock_opinion: || clock::OFFSET.opinion(),
+        membership: SharedMembershipView::default(),
+        versions: supported_versions(),
+        secret: cluster_secret(&config.cluster),
+        now_ms: clock::node_time_ms,
+        read_clock_offset: || clock::CLUSTER_TIME_OFFSET.report_for_peers(),
     }
 }
 
 /// Reads the credentials for mutual TLS; `None` if TLS is off.
-pub fn credentials(cluster: &Cluster) -> Result<Option<Credentials>, tls::Error> {
+pub fn read_tls_credentials(cluster: &Cluster) -> Result<Option<Credentials>, tls::Error> {
     if cluster.tls.cert_file.is_none() {
         return Ok(None);
     }
-    Credentials::read(cluster.tls.clone()).map(Some)
+    Credentials::load_for_listener(cluster.tls.clone()).map(Some)
 }
 
 /// Sends a request to the node at `address`. Returns once the node has accepted the call.
-pub async fn call(
+pub async fn start_admin_call(
     cluster: &Cluster,
     address: &str,
     tls: Option<Credentials>,
     request: &Request,
 ) -> Result<AdminRows, Failure> {
     let call = request.encode();
-    let result = admin_call(address, &cluster.name, secret(cluster), tls, call).await;
+    let result = admin_call(address, &cluster.name, cluster_secret(cluster), tls, call).await;
     result.map_err(|error| {
-        let mut failure = failure(error);
+        let mut failure = failure_from_admin_error(error);
         // Before the node has accepted the call, "unavailable" means that it cannot be reached.
         if failure.kind == Cause::Unavailable {
             failure.kind = Cause::Unreachable;
@@ -71,10 +73,10 @@ pub async fn call(
 }
 
 /// Converts the transport's error of a call into the failure that the operator's tool reports.
-pub fn failure(error: AdminError) -> Failure {
+pub fn failure_from_admin_error(error: AdminError) -> Failure {
     // A call can reach a process that is about to restart. Commands that wait for the restart
     // repeat it.
-    let cause = if error.is_broken {
+    let cause = if error.is_stream_broken {
         Cause::Unreachable
     } else {
         Cause::from_code(error.status)

@@ -10,8 +10,7 @@
 //! interrupted asks again.
 //!
 //! A *seed* is another node that the configuration names. A *founder* is a node that bootstraps a
-//! cluster instead of joining one. A *blank* node is new or was reset, and is not yet a member of a
-//! cluster.
+//! cluster instead of joining one.
 
 use std::path::Path;
 use std::time::Duration;
@@ -23,14 +22,16 @@ use warren_cluster::tls::Credentials;
 use warren_cluster::transport::Peer;
 use warren_config::{Config, Member};
 use warren_directory::reset;
-use warren_host::data_dir::{self, DIRECTORY, INCARNATION, JOINED, LOG, RESERVE};
+use warren_host::data_dir::{
+    self, DIRECTORY_ID_FILE, DISK_RESERVE_FILE, INCARNATION_FILE, JOIN_REPLY_FILE, LOG_DIR,
+};
 use warren_machines::metadata::Catalog;
-use warren_model::name::node_id;
+use warren_model::name::node_id_from_name;
 
 use crate::cluster_port;
 
 /// The pause before a node that no seed has admitted sends its join requests again.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time limit for moving a leaving node's replicas to other nodes.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time limit for one join request.
@@ -38,7 +39,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The stored result of joining: what the node knows about its cluster before it has the metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Joined {
+pub struct JoinRecord {
     /// The id of the data directory that joined: the incarnation number of the first process that
     /// used it.
     pub data_dir_id: u64,
@@ -48,13 +49,13 @@ pub struct Joined {
     pub answer: JoinedRow,
 }
 
-impl Joined {
+impl JoinRecord {
     /// Returns the cluster's members at the time of joining, without the node called `own_name`.
     pub fn peers(&self, own_name: &str) -> Vec<Peer> {
         let members = &self.answer.members;
         let others = members.iter().filter(|member| member.name != own_name);
         let peer = |member: &MemberRow| Peer {
-            node: node_id(&member.name),
+            node: node_id_from_name(&member.name),
             name: member.name.clone(),
             address: member.address.clone(),
         };
@@ -80,37 +81,37 @@ pub enum Error {
 }
 
 /// Reads the stored result of joining; `None` if this node never joined an existing cluster.
-pub fn read(data_dir: &Path) -> anyhow::Result<Option<Joined>> {
-    data_dir::stored_json(&data_dir.join(JOINED), "a valid join record")
+pub fn read_join_record(data_dir: &Path) -> anyhow::Result<Option<JoinRecord>> {
+    data_dir::load_json(&data_dir.join(JOIN_REPLY_FILE), "a valid join record")
 }
 
 /// Stores the result of joining.
-pub fn write(data_dir: &Path, joined: &Joined) -> anyhow::Result<()> {
-    data_dir::store_json(&data_dir.join(JOINED), joined)
+pub fn write_join_record(data_dir: &Path, joined: &JoinRecord) -> anyhow::Result<()> {
+    data_dir::store_json(&data_dir.join(JOIN_REPLY_FILE), joined)
 }
 
 /// Stores the cluster's answer to a join request, and the data directory's id. The id is
 /// `requested_id`, which the request has named, unless the cluster has chosen a higher one.
-pub fn store_answer(
+pub fn store_join_answer(
     data_dir: &Path,
     requested_id: u64,
     answer: JoinedRow,
-) -> anyhow::Result<Joined> {
+) -> anyhow::Result<JoinRecord> {
     let data_dir_id = requested_id.max(answer.data_dir_id);
 
     // The id counts as the directory's first incarnation, so later ones must be greater.
-    let incarnation_file = data_dir.join(INCARNATION);
-    if data_dir::stored_number(&incarnation_file)? < data_dir_id {
+    let incarnation_file = data_dir.join(INCARNATION_FILE);
+    if data_dir::load_number(&incarnation_file)? < data_dir_id {
         data_dir::store_number(&incarnation_file, data_dir_id)?;
     }
-    data_dir::store_number(&data_dir.join(DIRECTORY), data_dir_id)?;
+    data_dir::store_number(&data_dir.join(DIRECTORY_ID_FILE), data_dir_id)?;
 
-    let joined = Joined {
+    let joined = JoinRecord {
         data_dir_id,
         begun: false,
         answer,
     };
-    write(data_dir, &joined)?;
+    write_join_record(data_dir, &joined)?;
     Ok(joined)
 }
 
@@ -118,15 +119,15 @@ pub fn store_answer(
 pub fn assign_data_dir_id(data_dir: &Path) -> anyhow::Result<u64> {
     std::fs::create_dir_all(data_dir)
         .with_context(|| format!("{} cannot be made", data_dir.display()))?;
-    check_is_new(data_dir)?;
+    ensure_data_dir_unused(data_dir)?;
 
-    let id_file = data_dir.join(DIRECTORY);
-    let stored_id = data_dir::stored_number(&id_file)?;
+    let id_file = data_dir.join(DIRECTORY_ID_FILE);
+    let stored_id = data_dir::load_number(&id_file)?;
     if stored_id > 0 {
         return Ok(stored_id);
     }
 
-    let new_id = data_dir::next_incarnation(&data_dir.join(INCARNATION))?;
+    let new_id = data_dir::store_next_incarnation(&data_dir.join(INCARNATION_FILE))?;
     data_dir::store_number(&id_file, new_id)?;
     Ok(new_id)
 }
@@ -135,13 +136,13 @@ pub fn assign_data_dir_id(data_dir: &Path) -> anyhow::Result<u64> {
 ///
 /// # Errors
 /// [`Error::NotEmpty`] if it has any other file.
-fn check_is_new(data_dir: &Path) -> anyhow::Result<()> {
+fn ensure_data_dir_unused(data_dir: &Path) -> anyhow::Result<()> {
     let allowed_names = [
-        INCARNATION,
-        DIRECTORY,
-        JOINED,
-        RESERVE,
-        reset::BLANK,
+        INCARNATION_FILE,
+        DIRECTORY_ID_FILE,
+        JOIN_REPLY_FILE,
+        DISK_RESERVE_FILE,
+        reset::UNJOINED_MARKER_FILE,
         "lost+found",
     ];
     let entries = std::fs::read_dir(data_dir)
@@ -169,37 +170,37 @@ fn check_is_new(data_dir: &Path) -> anyhow::Result<()> {
 pub async fn join_if_new(
     config: &Config,
     tls: Option<&Credentials>,
-) -> anyhow::Result<Option<Joined>> {
+) -> anyhow::Result<Option<JoinRecord>> {
     let data_dir = &config.node.data_dir;
-    if let Some(joined) = read(data_dir)? {
+    if let Some(joined) = read_join_record(data_dir)? {
         return Ok(Some(joined));
     }
 
     let mut seeds = other_seeds(config);
     // As in RabbitMQ's peer discovery, every new node first looks for a cluster that exists
     // already.
-    let looks_for_cluster = || uses_peer_discovery(config) || reset::is_blank(data_dir);
+    let looks_for_cluster = || uses_peer_discovery(config) || reset::is_unjoined(data_dir);
     let should_join = config.cluster.join || (looks_for_cluster() && !seeds.is_empty());
-    if !should_join || data_dir.join(LOG).exists() {
+    if !should_join || data_dir.join(LOG_DIR).exists() {
         return Ok(None);
     }
 
     let data_dir_id = assign_data_dir_id(data_dir)?;
-    let version = cluster_port::versions().supported();
+    let version = cluster_port::supported_versions().newest_supported();
     let request = Request::join(config, data_dir_id, version).map_err(Error::NoAddress)?;
 
     let mut has_logged_advice = false;
     loop {
-        if let Some(answer) = ask_each_seed(config, tls, &request, &mut seeds).await? {
-            let joined = store_answer(data_dir, data_dir_id, answer)?;
+        if let Some(answer) = request_join_from_seeds(config, tls, &request, &mut seeds).await? {
+            let joined = store_join_answer(data_dir, data_dir_id, answer)?;
             return Ok(Some(joined));
         }
 
         if !config.cluster.join {
             // No seed has admitted this node. All seeds may be new or reset too, so bootstrap a
-            // cluster with them. If a cluster turns up after all, a blank node starts over and
-            // joins that one.
-            reset::mark_blank(data_dir)?;
+            // cluster with them. Mark the data directory as unused, so that the node starts over
+            // and joins an existing cluster if one turns up after all.
+            reset::mark_unjoined(data_dir)?;
             if config.cluster.seeds.len() > 1 {
                 tracing::info!(
                     "a new cluster forms once all listed nodes run: start them without waiting for \
@@ -211,9 +212,9 @@ pub async fn join_if_new(
 
         if !has_logged_advice {
             has_logged_advice = true;
-            log_advice(config);
+            log_waiting_for_seed(config);
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(JOIN_RETRY_DELAY).await;
     }
 }
 
@@ -248,7 +249,7 @@ fn other_seeds(config: &Config) -> Vec<Seed<'_>> {
 /// # Errors
 /// [`Error::Refused`] if a seed refuses for good. A node that only looks for a cluster by peer
 /// discovery ignores refusals.
-async fn ask_each_seed(
+async fn request_join_from_seeds(
     config: &Config,
     tls: Option<&Credentials>,
     request: &Request,
@@ -278,7 +279,7 @@ async fn ask_each_seed(
 
 /// Logs that the node waits for a seed to admit it, and how an operator can form a new cluster
 /// instead.
-fn log_advice(config: &Config) {
+fn log_waiting_for_seed(config: &Config) {
     let name = &config.node.name;
     if uses_peer_discovery(config) {
         tracing::warn!(
@@ -300,7 +301,7 @@ pub(crate) async fn send_join_request(
     tls: Option<Credentials>,
     request: &Request,
 ) -> Result<JoinedRow, Failure> {
-    let rows = call(config, address, tls, request, JOIN_TIMEOUT).await?;
+    let rows = admin_call_with_timeout(config, address, tls, request, JOIN_TIMEOUT).await?;
     let row = rows.first().and_then(|row| serde_json::from_str(row).ok());
     row.ok_or_else(|| {
         Failure::new(
@@ -312,7 +313,7 @@ pub(crate) async fn send_join_request(
 
 /// Sends a request to another node's cluster port, as the operator's tool does, and returns the
 /// rows of the answer. Fails with [`Cause::Temporary`] if that takes longer than `timeout`.
-pub(crate) async fn call(
+pub(crate) async fn admin_call_with_timeout(
     config: &Config,
     address: &str,
     tls: Option<Credentials>,
@@ -320,8 +321,10 @@ pub(crate) async fn call(
     timeout: Duration,
 ) -> Result<Vec<String>, Failure> {
     let exchange = async {
-        let rows = cluster_port::call(&config.cluster, address, tls, request).await?;
-        rows.collect().await.map_err(cluster_port::failure)
+        let rows = cluster_port::start_admin_call(&config.cluster, address, tls, request).await?;
+        rows.collect()
+            .await
+            .map_err(cluster_port::failure_from_admin_error)
     };
     match tokio::time::timeout(timeout, exchange).await {
         Ok(result) => result,
@@ -334,7 +337,7 @@ pub(crate) async fn call(
 
 /// Asks another node to remove this one from the cluster. This node then deletes its data at its
 /// next start.
-pub(crate) async fn leave(
+pub(crate) async fn leave_cluster(
     config: &Config,
     tls: Option<&Credentials>,
     catalog: &Catalog,
@@ -357,8 +360,9 @@ pub(crate) async fn leave(
             .address_of(&other.name)
             .map(ToString::to_string);
         let address = configured.unwrap_or_else(|| other.address.clone());
-        match call(config, &address, tls.cloned(), &request, LEAVE_TIMEOUT).await {
-            Ok(_) => return reset::mark(&config.node.data_dir),
+        match admin_call_with_timeout(config, &address, tls.cloned(), &request, LEAVE_TIMEOUT).await
+        {
+            Ok(_) => return reset::write_reset_marker(&config.node.data_dir),
             Err(error) => reason = error.text,
         }
     }

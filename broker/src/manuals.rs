@@ -9,7 +9,7 @@ use clap::Command;
 use clap_complete::Shell;
 
 /// Writes `man/PROGRAM.1`, and `SHELL/FILE` for bash, fish and zsh, below `dir`.
-pub fn write(dir: &Path) -> io::Result<()> {
+pub fn write_manuals_and_completions(dir: &Path) -> io::Result<()> {
     let programs = [
         warren_config::command(),
         warren_ctl::command(),
@@ -19,7 +19,10 @@ pub fn write(dir: &Path) -> io::Result<()> {
     for mut program in programs.map(|program| program.no_binary_name(false)) {
         let name = program.get_name().to_owned();
         fs::create_dir_all(dir.join("man"))?;
-        fs::write(dir.join(format!("man/{name}.1")), manual(&program)?)?;
+        fs::write(
+            dir.join(format!("man/{name}.1")),
+            render_man_page(&program)?,
+        )?;
         for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
             let dir = dir.join(shell.to_string());
             fs::create_dir_all(&dir)?;
@@ -31,7 +34,7 @@ pub fn write(dir: &Path) -> io::Result<()> {
 
 /// Renders the manual of `program` as one page with all commands, as rabbitmqctl has, instead of a
 /// page for each.
-fn manual(program: &Command) -> io::Result<Vec<u8>> {
+fn render_man_page(program: &Command) -> io::Result<Vec<u8>> {
     let mut page = Vec::new();
     let whole = clap_mangen::Man::new(program.clone());
     whole.render_title(&mut page)?;

@@ -3,7 +3,7 @@
 
 /// The value of an environment variable with which tests make a node misbehave. Always `None` in a
 /// release build.
-pub(crate) fn test_switch(variable: &str) -> Option<String> {
+pub(crate) fn test_only_env_var(variable: &str) -> Option<String> {
     if cfg!(debug_assertions) {
         std::env::var(variable).ok()
     } else {
@@ -12,7 +12,7 @@ pub(crate) fn test_switch(variable: &str) -> Option<String> {
 }
 
 /// Waits for SIGTERM or SIGINT.
-pub async fn terminated() -> anyhow::Result<()> {
+pub async fn wait_for_termination_signal() -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

@@ -3,18 +3,18 @@
 use std::sync::LazyLock;
 
 use warren_admin::protocols::Protocols;
-use warren_machines::metadata::{Catalog, Purpose};
-use warren_protocol::Descriptor;
-use warren_replicas::queue::Kinds;
-use warren_session::session::Offer;
+use warren_machines::metadata::{Catalog, QueuePurpose};
+use warren_protocol::ProtocolDescriptor;
+use warren_replicas::queue::MachineKinds;
+use warren_session::session::ListenerOffer;
 
-use crate::process::test_switch;
+use crate::process::test_only_env_var;
 
 /// All protocols of this build. Among those that share a port, the first one answers a client whose
 /// protocol header none of them knows.
-pub(crate) static ALL: &[Descriptor] = &[
-    Descriptor::of(warren_amqp091::OFFER),
-    Descriptor::of(warren_amqp10::OFFER),
+pub(crate) static ALL_PROTOCOLS: &[ProtocolDescriptor] = &[
+    ProtocolDescriptor::on_amqp_ports(warren_amqp091::LISTENER_OFFER),
+    ProtocolDescriptor::on_amqp_ports(warren_amqp10::LISTENER_OFFER),
     #[cfg(feature = "mqtt")]
     warren_mqtt::DESCRIPTOR,
     #[cfg(feature = "stomp")]
@@ -24,10 +24,11 @@ pub(crate) static ALL: &[Descriptor] = &[
 ];
 
 /// The protocols that have no ports of their own, and share those of AMQP.
-pub(crate) static ON_AMQP_PORTS: LazyLock<Vec<Offer>> = LazyLock::new(|| {
-    ALL.iter()
-        .filter(|protocol| protocol.ports.is_none())
-        .map(|protocol| protocol.offer)
+pub(crate) static PROTOCOLS_ON_AMQP_PORTS: LazyLock<Vec<ListenerOffer>> = LazyLock::new(|| {
+    ALL_PROTOCOLS
+        .iter()
+        .filter(|protocol| protocol.dedicated_ports.is_none())
+        .map(|protocol| protocol.listener_offer)
         .collect()
 });
 
@@ -35,39 +36,41 @@ pub(crate) static ON_AMQP_PORTS: LazyLock<Vec<Offer>> = LazyLock::new(|| {
 /// call this first.
 pub fn register() {
     let mut config_sections = Vec::new();
-    for protocol in ALL {
-        if let Some(ports) = &protocol.ports {
-            let (_name, make_section) = ports.section;
+    for protocol in ALL_PROTOCOLS {
+        if let Some(ports) = &protocol.dedicated_ports {
+            let (_name, make_section) = ports.config_section;
             config_sections.push(make_section());
         }
     }
     warren_config::protocols::register(config_sections);
 
-    let commands = ALL.iter().map(|protocol| protocol.commands);
+    let commands = ALL_PROTOCOLS.iter().map(|protocol| protocol.cli_commands);
     warren_ctl::commands::register(commands.collect());
 
-    let http_extensions = ALL.iter().filter_map(|protocol| protocol.http);
+    let http_extensions = ALL_PROTOCOLS
+        .iter()
+        .filter_map(|protocol| protocol.http_extension);
     warren_management::protocols::register(http_extensions.collect());
 }
 
 /// The kinds of state machines that the protocols add, such as the MQTT store. Tests can switch
 /// them off, to imitate a build without those protocols.
-pub(crate) fn kinds() -> Kinds {
+pub(crate) fn machine_kinds() -> MachineKinds {
     let mut machines = Vec::new();
-    if test_switch("WARREN_TEST_NO_MACHINES").is_none() {
-        for protocol in ALL {
-            machines.extend_from_slice(protocol.machines);
+    if test_only_env_var("WARREN_TEST_NO_MACHINES").is_none() {
+        for protocol in ALL_PROTOCOLS {
+            machines.extend_from_slice(protocol.machine_kinds);
         }
     }
-    Kinds(machines.into())
+    MachineKinds(machines.into())
 }
 
 /// Fails if the cluster has a protocol's hidden queue, such as an MQTT store, whose state machine
 /// this build lacks. The node would count as one of that queue's replicas, and never vote.
-pub(crate) fn check_stores(catalog: &Catalog) -> Result<(), warren_config::Error> {
-    let kinds = kinds();
+pub(crate) fn ensure_store_machines_exist(catalog: &Catalog) -> Result<(), warren_config::Error> {
+    let kinds = machine_kinds();
     let queues = catalog.all_queues();
-    for store in queues.filter(|queue| queue.purpose == Purpose::Store) {
+    for store in queues.filter(|queue| queue.purpose == QueuePurpose::ProtocolStore) {
         kinds.for_queue(store).map_err(|reason| {
             warren_config::Error::Usage(format!("vhost '{}': {reason}", store.vhost))
         })?;
@@ -76,9 +79,12 @@ pub(crate) fn check_stores(catalog: &Catalog) -> Result<(), warren_config::Error
 }
 
 /// What the protocols add to the handling of operators' requests.
-pub(crate) fn for_admin() -> Protocols {
+pub(crate) fn admin_extensions() -> Protocols {
     Protocols {
-        verbs: ALL.iter().flat_map(|protocol| protocol.verbs).collect(),
-        kinds: kinds(),
+        verbs: ALL_PROTOCOLS
+            .iter()
+            .flat_map(|protocol| protocol.admin_verbs)
+            .collect(),
+        kinds: machine_kinds(),
     }
 }

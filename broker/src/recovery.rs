@@ -23,12 +23,12 @@ use warren_cluster::offline::OfflineStore;
 use warren_cluster::tls::Credentials;
 use warren_cluster::{GroupId, NodeId};
 use warren_config::Config;
-use warren_host::data_dir::{self, RECOVERED};
+use warren_host::data_dir::{self, FORCED_RECOVERY_FILE};
 use warren_machines::metadata::{
-    Catalog, GROUP, MetadataMachine, Queue, SURVIVORS_MAX, recovered_cluster_id,
+    Catalog, GROUP_ID, MetadataMachine, Queue, SURVIVORS_MAX, recovered_cluster_id,
 };
-use warren_model::name::node_id;
-use warren_replicas::replicas::metadata::Recovery;
+use warren_model::name::node_id_from_name;
+use warren_replicas::replicas::metadata::ForcedRecovery;
 
 use crate::cluster_port;
 
@@ -38,7 +38,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 const LISTED_QUEUES_MAX: usize = 1_000;
 
 /// Opens the replicas of a stopped node; `None` if it has no store. `boot` provides this function.
-pub type OpenReplicas = fn(&Config) -> anyhow::Result<Option<OfflineStore>>;
+pub type OpenOfflineStoreFn = fn(&Config) -> anyhow::Result<Option<OfflineStore>>;
 
 /// Why a forced recovery was refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +71,7 @@ pub enum Error {
     TooManySurvivors(usize),
     /// The survivors have a quorum, so they need no forced recovery.
     #[error("{survivors} of {voters} nodes are a majority: start them, and nothing is lost")]
-    Majority { survivors: usize, voters: usize },
+    SurvivorsAreMajority { survivors: usize, voters: usize },
 }
 
 /// The nodes with which the cluster continues.
@@ -88,13 +88,13 @@ pub fn run(
     config: &Config,
     survivor_names: &[String],
     accept_loss: bool,
-    open_replicas: OpenReplicas,
+    open_replicas: OpenOfflineStoreFn,
 ) -> anyhow::Result<String> {
     let dir = &config.node.data_dir;
     let Some(replicas) = open_replicas(config)? else {
         anyhow::bail!(Error::NoData(dir.display().to_string()));
     };
-    let Some(state) = replicas.state(GROUP)? else {
+    let Some(state) = replicas.replica_state(GROUP_ID)? else {
         anyhow::bail!(Error::NoCluster(dir.display().to_string()));
     };
     if state.may_have_lost_log && !state.is_salvaged {
@@ -102,14 +102,15 @@ pub fn run(
     }
 
     let mut machine = MetadataMachine::new();
-    replicas.replay(GROUP, &mut machine)?;
+    replicas.replay_log(GROUP_ID, &mut machine)?;
     let catalog = machine.catalog();
     if catalog.cluster_id().is_empty() {
         anyhow::bail!(Error::NoCluster(dir.display().to_string()));
     }
 
     let survivors = validate_survivors(&config.node.name, survivor_names, catalog)?;
-    let incomplete = incomplete_replicas(&replicas, catalog, node_id(&config.node.name))?;
+    let incomplete =
+        queues_with_incomplete_replica(&replicas, catalog, node_id_from_name(&config.node.name))?;
     let report = loss_report(catalog, &survivors.ids, &incomplete);
 
     // Anything that an abandoned node confirms from now on would be lost.
@@ -123,15 +124,15 @@ pub fn run(
     if accept_loss {
         // The new cluster id and epoch are deterministic: a second call before the node starts gets
         // the same ones, and so does the other survivor.
-        let survivors_hash = node_id(&survivors.names.join(","));
+        let survivors_hash = node_id_from_name(&survivors.names.join(","));
         let (cluster_id, placement_epoch) =
-            recovered_cluster_id(catalog.cluster_id(), survivors_hash);
-        let record = Record {
+            recovered_cluster_id(catalog.cluster_id(), survivors_hash.get());
+        let record = RecoveryRecord {
             survivors: survivors.names,
             cluster_id,
         };
-        data_dir::store_json(&dir.join(RECOVERED), &record)?;
-        replicas.recover(GROUP, &survivors.ids, placement_epoch)?;
+        data_dir::store_json(&dir.join(FORCED_RECOVERY_FILE), &record)?;
+        replicas.force_recovery(GROUP_ID, &survivors.ids, placement_epoch)?;
     }
     Ok(report)
 }
@@ -143,7 +144,7 @@ fn running_non_survivors(
     catalog: &Catalog,
     survivors: &[NodeId],
 ) -> anyhow::Result<Vec<String>> {
-    let tls = cluster_port::credentials(&config.cluster)?;
+    let tls = cluster_port::read_tls_credentials(&config.cluster)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -165,7 +166,7 @@ async fn describe_if_running(
     address: &str,
 ) -> Option<String> {
     let request = Request::new("ping");
-    let ping = cluster_port::call(&config.cluster, address, tls, &request);
+    let ping = cluster_port::start_admin_call(&config.cluster, address, tls, &request);
     let answer = tokio::time::timeout(PING_TIMEOUT, ping).await.ok()?;
     match answer {
         Ok(_) => Some(format!("{name} ({address})")),
@@ -209,7 +210,7 @@ fn validate_survivors(
         .filter(|(_, node)| node.process.incarnation > 0)
         .count();
     if 2 * names.len() > voters {
-        return Err(Error::Majority {
+        return Err(Error::SurvivorsAreMajority {
             survivors: names.len(),
             voters,
         });
@@ -218,14 +219,14 @@ fn validate_survivors(
         return Err(Error::TooManySurvivors(names.len()));
     }
 
-    let mut ids: Vec<NodeId> = names.iter().map(|name| node_id(name)).collect();
+    let mut ids: Vec<NodeId> = names.iter().map(|name| node_id_from_name(name)).collect();
     ids.sort_unstable();
     Ok(Survivors { names, ids })
 }
 
 /// Returns the queues whose replica on this node is missing or incomplete, because the node lost
 /// its disk and had not caught up.
-fn incomplete_replicas(
+fn queues_with_incomplete_replica(
     replicas: &OfflineStore,
     catalog: &Catalog,
     this_node: NodeId,
@@ -238,7 +239,7 @@ fn incomplete_replicas(
             continue;
         }
 
-        let state = replicas.state(queue.group)?;
+        let state = replicas.replica_state(queue.group)?;
         if state.is_none_or(|state| state.may_have_lost_log && !state.is_salvaged) {
             incomplete.insert(queue.group);
         }
@@ -271,21 +272,21 @@ fn loss_report(catalog: &Catalog, survivors: &[NodeId], incomplete: &BTreeSet<Gr
     let usable_replicas = |queue: &Queue| count_usable_replicas(queue, survivors, incomplete);
     let loses_nothing = |queue: &Queue| {
         let usable = usable_replicas(queue);
-        usable == queue.replicas().len() || queue.is_sure_quorum(usable)
+        usable == queue.replicas().len() || queue.is_guaranteed_quorum(usable)
     };
-    report += &list_queues(catalog, "Queues of which nothing is lost", loses_nothing);
-    report += &list_queues(
+    report += &format_queue_section(catalog, "Queues of which nothing is lost", loses_nothing);
+    report += &format_queue_section(
         catalog,
         "Queues that lose what was confirmed or settled without these nodes, if anything was",
         |queue| usable_replicas(queue) > 0 && !loses_nothing(queue),
     );
-    report += &list_queues(
+    report += &format_queue_section(
         catalog,
         "Queues of which nothing is left; they can be deleted (delete_queue) and declared again",
         |queue| usable_replicas(queue) == 0,
     );
     if !incomplete.is_empty() {
-        report += &list_queues(
+        report += &format_queue_section(
             catalog,
             "Queues that are incomplete on this node, because it had lost its disk; their \
              remaining data is on the other survivor, if anywhere",
@@ -313,7 +314,11 @@ fn count_usable_replicas(
 
 /// Formats one section of the report: the heading with a count, and a line for each queue that is
 /// not transient and passes `is_included`, up to [`LISTED_QUEUES_MAX`].
-fn list_queues(catalog: &Catalog, heading: &str, is_included: impl Fn(&Queue) -> bool) -> String {
+fn format_queue_section(
+    catalog: &Catalog,
+    heading: &str,
+    is_included: impl Fn(&Queue) -> bool,
+) -> String {
     let names: Vec<String> = catalog
         .all_queues()
         .filter(|queue| !queue.is_transient() && is_included(queue))
@@ -332,7 +337,7 @@ fn list_queues(catalog: &Catalog, heading: &str, is_included: impl Fn(&Queue) ->
 
 /// The record of a forced recovery in the data directory.
 #[derive(Serialize, Deserialize)]
-struct Record {
+struct RecoveryRecord {
     /// The survivors' names.
     survivors: Vec<String>,
     /// The cluster id after the recovery.
@@ -341,9 +346,14 @@ struct Record {
 
 /// Reads the latest forced recovery, which a starting node passes to its metadata replica; `None`
 /// if there was none here. `incarnation` is that of the starting process.
-pub fn read_at_start(data_dir: &Path, incarnation: u64) -> anyhow::Result<Option<Recovery>> {
-    let record: Option<Record> =
-        data_dir::stored_json(&data_dir.join(RECOVERED), "a valid recovery record")?;
+pub fn read_forced_recovery(
+    data_dir: &Path,
+    incarnation: u64,
+) -> anyhow::Result<Option<ForcedRecovery>> {
+    let record: Option<RecoveryRecord> = data_dir::load_json(
+        &data_dir.join(FORCED_RECOVERY_FILE),
+        "a valid recovery record",
+    )?;
     let Some(record) = record else {
         return Ok(None);
     };
@@ -353,9 +363,13 @@ pub fn read_at_start(data_dir: &Path, incarnation: u64) -> anyhow::Result<Option
         cluster_id = record.cluster_id,
         "an operator requested a forced recovery of the cluster"
     );
-    Ok(Some(Recovery {
-        survivors: record.survivors.iter().map(|name| node_id(name)).collect(),
-        until: incarnation,
+    Ok(Some(ForcedRecovery {
+        survivors: record
+            .survivors
+            .iter()
+            .map(|name| node_id_from_name(name))
+            .collect(),
+        last_banned_data_dir_id: incarnation,
         cluster_id: record.cluster_id,
     }))
 }
@@ -372,7 +386,7 @@ mod tests {
             &config,
             &["a".to_owned()],
             false,
-            crate::boot::open_replicas,
+            crate::boot::open_offline_store,
         )
         .expect_err("no data");
         assert_eq!(

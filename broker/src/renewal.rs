@@ -13,7 +13,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why the files are checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Trigger {
+enum ReloadTrigger {
     /// An operator has sent SIGHUP, and expects a line in the log even if nothing has changed.
     Signal,
     Timer,
@@ -21,14 +21,14 @@ enum Trigger {
 
 /// Returns a future that reloads the credentials when their files change. After this call, SIGHUP
 /// no longer ends the process.
-pub fn watch(credentials: Vec<Credentials>) -> io::Result<impl Future<Output = ()>> {
+pub fn watch_credentials(credentials: Vec<Credentials>) -> io::Result<impl Future<Output = ()>> {
     let mut hangup = signal(SignalKind::hangup())?;
     Ok(async move {
         loop {
             let trigger = tokio::select! {
-                _ = hangup.recv() => Trigger::Signal,
+                _ = hangup.recv() => ReloadTrigger::Signal,
                 () = tokio::time::sleep(CHECK_INTERVAL), if !credentials.is_empty() => {
-                    Trigger::Timer
+                    ReloadTrigger::Timer
                 }
             };
             for certificate in &credentials {
@@ -39,10 +39,10 @@ pub fn watch(credentials: Vec<Credentials>) -> io::Result<impl Future<Output = (
 }
 
 /// Reloads one set of credentials if its files have changed, and logs the result.
-async fn reload(credentials: &Credentials, trigger: Trigger) {
+async fn reload(credentials: &Credentials, trigger: ReloadTrigger) {
     // Reload on a separate thread: reading blocks, and a file may be on a slow disk.
     let handle = credentials.clone();
-    let Ok(result) = tokio::task::spawn_blocking(move || handle.reload()).await else {
+    let Ok(result) = tokio::task::spawn_blocking(move || handle.reload_if_changed()).await else {
         return;
     };
 
@@ -51,7 +51,7 @@ async fn reload(credentials: &Credentials, trigger: Trigger) {
         Ok(has_changed) => {
             if has_changed {
                 tracing::info!(%file, "a certificate was reloaded");
-            } else if trigger == Trigger::Signal {
+            } else if trigger == ReloadTrigger::Signal {
                 tracing::info!(%file, "a certificate is unchanged");
             }
         }

@@ -9,12 +9,12 @@ use warren_admin::log_level::STARTUP_TARGET;
 use warren_config::plugins::BUILT_IN;
 use warren_config::{Config, Note};
 
-/// When [`begin`] was called.
+/// When [`record_start_and_log_config_notes`] was called.
 static STARTED_AT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Notes the time of the start, and logs which settings of RabbitMQ's configuration have no effect.
 /// Call this as soon as logging is set up.
-pub fn begin(config: &Config) {
+pub fn record_start_and_log_config_notes(config: &Config) {
     LazyLock::force(&STARTED_AT);
     for note in &config.rabbitmq.found.notes {
         match note {
@@ -28,7 +28,7 @@ pub fn begin(config: &Config) {
 
 /// Announces that clients are served, in the log and to systemd. The log lines copy RabbitMQ's,
 /// because Testcontainers and other scripts wait for them.
-pub(crate) fn complete(config: &Config) {
+pub(crate) fn announce_startup_complete(config: &Config) {
     if config.rabbitmq.config_dir.is_some() {
         for address in &config.amqp.listen {
             tracing::info!(target: STARTUP_TARGET, "started TCP listener on {address}");

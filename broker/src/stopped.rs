@@ -10,12 +10,12 @@ use warren_cluster::transport::AdminAnswer;
 use warren_config::Config;
 use warren_directory::reset;
 use warren_directory::stage::Stage;
-use warren_host::data_dir::{INCARNATION, next_incarnation};
-use warren_machines::metadata::{GROUP, MetadataMachine};
+use warren_host::data_dir::{INCARNATION_FILE, store_next_incarnation};
+use warren_machines::metadata::{GROUP_ID, MetadataMachine};
 
 use crate::joining;
-use crate::process::terminated;
-use crate::recovery::OpenReplicas;
+use crate::process::wait_for_termination_signal;
+use crate::recovery::OpenOfflineStoreFn;
 
 /// What the process does once it has answered an operator's request.
 enum AfterCall {
@@ -30,10 +30,10 @@ pub(crate) struct StoppedNode {
     pub(crate) tls: Option<Credentials>,
     /// Opens the node's store. It is opened anew for each request that needs it, because a reset
     /// deletes it and a forced recovery locks it.
-    pub(crate) open_replicas: OpenReplicas,
+    pub(crate) open_offline_store: OpenOfflineStoreFn,
     /// Why the last operator command failed. The command-line tool gets this reason as the answer
     /// to its next retry.
-    pub(crate) failed: Option<String>,
+    pub(crate) last_failure_reason: Option<String>,
 }
 
 impl StoppedNode {
@@ -43,7 +43,7 @@ impl StoppedNode {
         mut self,
         calls_rx: &mut mpsc::Receiver<(String, AdminAnswer)>,
     ) -> anyhow::Result<Option<Stage>> {
-        let terminated = terminated();
+        let terminated = wait_for_termination_signal();
         tokio::pin!(terminated);
         loop {
             let (call, answer) = tokio::select! {
@@ -52,7 +52,7 @@ impl StoppedNode {
             };
 
             let mut after_call = AfterCall::StayStopped;
-            let rows = self.answer(&call, &mut after_call).await;
+            let rows = self.handle_admin_call(&call, &mut after_call).await;
             send_rows(rows, answer).await;
             match after_call {
                 AfterCall::StayStopped => {}
@@ -78,7 +78,7 @@ impl StoppedNode {
 
     /// Carries out an operator's request. Sets `after_call` if the process should then exit or
     /// restart.
-    async fn answer(&mut self, call: &str, after_call: &mut AfterCall) -> Rows {
+    async fn handle_admin_call(&mut self, call: &str, after_call: &mut AfterCall) -> Rows {
         let request = Request::decode(call)?;
         let node = &self.config.node;
         let row = |row: serde_json::Value| Ok(vec![row.to_string()]);
@@ -106,7 +106,9 @@ impl StoppedNode {
                 self.reset(request.is_set("force"), after_call)
             }
             "join_cluster" => {
-                self.join(request.name("address")).await.map_err(failure)?;
+                self.join(request.name("address"))
+                    .await
+                    .map_err(failure_from_error)?;
                 Ok(Vec::new())
             }
             _ => Err(Failure::not_running()),
@@ -116,14 +118,14 @@ impl StoppedNode {
     /// Leaves the cluster and deletes the node's data. With `force`, the cluster is not told.
     fn reset(&mut self, force: bool, after_call: &mut AfterCall) -> Rows {
         if !force {
-            let others = self.other_members().map_err(failure)?;
+            let others = self.other_members().map_err(failure_from_error)?;
             if !others.is_empty() {
                 let text = "the node is about to leave its cluster";
                 return self.restart_in(Stage::Leaves, text, after_call);
             }
         }
 
-        reset::empty(&self.config.node.data_dir).map_err(failure)?;
+        reset::delete_node_data(&self.config.node.data_dir).map_err(failure_from_error)?;
         tracing::warn!(
             force,
             "an operator has reset the node: its data was deleted"
@@ -146,7 +148,7 @@ impl StoppedNode {
     /// the command-line tool retries. If the previous restart failed, answers with the reason for
     /// that instead, and does not restart.
     fn restart_in(&mut self, stage: Stage, text: &str, after_call: &mut AfterCall) -> Rows {
-        if let Some(reason) = self.failed.take() {
+        if let Some(reason) = self.last_failure_reason.take() {
             return Err(Failure::refused(reason));
         }
         *after_call = AfterCall::Restart(stage);
@@ -175,15 +177,15 @@ impl StoppedNode {
         // The id of the new data directory. It tells the cluster that this node starts with empty
         // data.
         let data_dir = &self.config.node.data_dir;
-        let data_dir_id = next_incarnation(&data_dir.join(INCARNATION))?;
-        let version = crate::cluster_port::versions().supported();
+        let data_dir_id = store_next_incarnation(&data_dir.join(INCARNATION_FILE))?;
+        let version = crate::cluster_port::supported_versions().newest_supported();
         let request = Request::join(&self.config, data_dir_id, version)?;
         let answer = joining::send_join_request(&self.config, address, self.tls.clone(), &request)
             .await
             .map_err(|error| anyhow::anyhow!("{}", error.text))?;
 
-        reset::empty(data_dir)?;
-        joining::store_answer(data_dir, data_dir_id, answer)?;
+        reset::delete_node_data(data_dir)?;
+        joining::store_join_answer(data_dir, data_dir_id, answer)?;
         Ok(())
     }
 
@@ -204,13 +206,13 @@ impl StoppedNode {
     /// The other members of this node's cluster: those in its stored metadata, or else those in the
     /// answer to its join request.
     fn other_members(&self) -> anyhow::Result<Vec<MemberRow>> {
-        let mut members = match joining::read(&self.config.node.data_dir)? {
+        let mut members = match joining::read_join_record(&self.config.node.data_dir)? {
             Some(joined) => joined.answer.members,
             None => Vec::new(),
         };
-        if let Some(replicas) = (self.open_replicas)(&self.config)? {
+        if let Some(replicas) = (self.open_offline_store)(&self.config)? {
             let mut machine = MetadataMachine::new();
-            let replay = replicas.replay(GROUP, &mut machine)?;
+            let replay = replicas.replay_log(GROUP_ID, &mut machine)?;
             if replay.is_replayed() && !machine.catalog().cluster_id().is_empty() {
                 members = MemberRow::all(machine.catalog());
             }
@@ -222,6 +224,6 @@ impl StoppedNode {
 }
 
 /// Converts an error, with all its causes, into the answer to an operator's request.
-fn failure(error: anyhow::Error) -> Failure {
+fn failure_from_error(error: anyhow::Error) -> Failure {
     Failure::new(Cause::Failed, format!("{error:#}"))
 }

@@ -48,11 +48,11 @@ const PURE: [(&str, &str, &str); 9] = [
         "",
     ),
     ("protocols/stream", "arguments codec connection", ""),
-    ("services/bridge", "leases port pump", ""),
+    ("services/bridge", "leases port forwarder", ""),
     (
         "node/replicas",
         "replicas",
-        "replicas/actor replicas/exchange replicas/metadata replicas/orphans replicas/owner \
+        "replicas/actor replicas/exchange replicas/metadata replicas/orphans replicas/manager \
          replicas/sweep/actor",
     ),
     ("node/session", "session", "session/catch_up session/host"),

@@ -26,12 +26,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 
 /// How long a new connection is safe from eviction.
-const GRACE: Duration = Duration::from_secs(1);
+const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// A flood of unauthenticated connections counts as over when none was evicted for this long.
 const FLOOD_ENDS_AFTER: Duration = Duration::from_secs(3);
 /// An address is suspected of flooding if it has had no successful login, and has more
 /// unauthenticated connections than the limit for all addresses divided by this number.
-const FLOOD_SHARE_DIVISOR: usize = 64;
+const FLOOD_SUSPECT_SLOT_DIVISOR: usize = 64;
 /// How often a waiting connection tries to evict another one.
 const EVICTION_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The bits of an IPv6 address that name its /64 network.
@@ -39,34 +39,34 @@ const IPV6_NETWORK_MASK: u128 = u128::MAX << 64;
 
 /// Limits the unauthenticated connections of one service. Clones share the limit.
 #[derive(Clone, Debug)]
-pub struct Admission {
+pub struct AdmissionControl {
     slot_count: usize,
     /// One permit for each slot. An evicted connection keeps its permit until its ticket is
     /// dropped, so the limit holds for open sockets.
     permits: Arc<Semaphore>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<PendingConnections>>,
 }
 
 /// The unauthenticated connections, and the recent logins and evictions that decide whether one of
 /// them may be evicted.
 #[derive(Debug, Default)]
-struct State {
+struct PendingConnections {
     /// The number for the next connection. Numbers give the order of arrival.
-    next_number: u64,
+    next_connection_number: u64,
     /// The unauthenticated connections, by source address. Each source has at least one.
-    sources: BTreeMap<IpAddr, Source>,
-    /// Until when successful logins protect waiting connections: the maximum, over all logins, of
-    /// a login's end plus twice its duration. A connection is protected while its age is less than
-    /// the time left.
-    protection_ends: Option<Instant>,
+    sources: BTreeMap<IpAddr, SourceConnections>,
+    /// Protects connections from eviction while logins are slow. A connection is protected while
+    /// its age is less than the time left until this instant. Each successful login moves the
+    /// instant to at least the login's end plus twice its duration.
+    login_protection_ends_at: Option<Instant>,
     eviction_streak: Option<EvictionStreak>,
 }
 
 /// The unauthenticated connections from one source address.
 #[derive(Debug, Default)]
-struct Source {
+struct SourceConnections {
     /// The connections by their number, and thus in the order of arrival.
-    connections: BTreeMap<u64, Connection>,
+    connections: BTreeMap<u64, PendingConnection>,
     /// Whether a connection from this address has logged in since the address last had no
     /// unauthenticated connections.
     has_logged_in: bool,
@@ -74,7 +74,7 @@ struct Source {
 
 /// A connection that was admitted and has not logged in yet.
 #[derive(Debug)]
-struct Connection {
+struct PendingConnection {
     admitted_at: Instant,
     evict_tx: oneshot::Sender<()>,
 }
@@ -83,13 +83,13 @@ struct Connection {
 #[derive(Clone, Copy, Debug)]
 struct EvictionStreak {
     count: usize,
-    last_at: Instant,
+    last_eviction_at: Instant,
 }
 
 /// The connection that is evicted next, unless something protects it.
 struct EvictionCandidate {
     source: IpAddr,
-    number: u64,
+    connection_number: u64,
     admitted_at: Instant,
     /// The number of unauthenticated connections from `source`.
     source_connection_count: usize,
@@ -99,18 +99,18 @@ struct EvictionCandidate {
 /// Counts a connection as unauthenticated for as long as it exists. The connection's task drops the
 /// ticket after the authentication, or with the socket.
 #[derive(Debug)]
-pub struct Ticket {
-    admission: Admission,
+pub struct AdmissionTicket {
+    admission: AdmissionControl,
     source: IpAddr,
-    number: u64,
+    connection_number: u64,
     _permit: OwnedSemaphorePermit,
 }
 
 /// A future that completes with `Ok` if the connection must be closed, and with `Err` once it has
-/// logged in or its [`Ticket`] is dropped.
-pub type Eviction = oneshot::Receiver<()>;
+/// logged in or its [`AdmissionTicket`] is dropped.
+pub type EvictionSignal = oneshot::Receiver<()>;
 
-impl Admission {
+impl AdmissionControl {
     /// Creates an admission control that admits at most `slot_count` connections at a time.
     pub fn new(slot_count: usize) -> Self {
         Self {
@@ -121,21 +121,21 @@ impl Admission {
     }
 
     /// Waits until there is room for a connection from `peer`, and evicts another one if necessary.
-    pub async fn admit(&self, peer: IpAddr) -> (Ticket, Eviction) {
+    pub async fn admit(&self, peer: IpAddr) -> (AdmissionTicket, EvictionSignal) {
         let permit = self.acquire_slot().await;
 
-        let source = source_of(peer);
+        let source = source_address_of(peer);
         let (evict_tx, eviction) = oneshot::channel();
-        let connection = Connection {
+        let connection = PendingConnection {
             admitted_at: Instant::now(),
             evict_tx,
         };
-        let number = self.state.lock().insert(source, connection);
+        let connection_number = self.state.lock().insert(source, connection);
 
-        let ticket = Ticket {
+        let ticket = AdmissionTicket {
             admission: self.clone(),
             source,
-            number,
+            connection_number,
             _permit: permit,
         };
         (ticket, eviction)
@@ -145,7 +145,9 @@ impl Admission {
     async fn acquire_slot(&self) -> OwnedSemaphorePermit {
         loop {
             if self.permits.available_permits() == 0 {
-                self.state.lock().evict(self.slot_count, Instant::now());
+                self.state
+                    .lock()
+                    .try_evict_connection(self.slot_count, Instant::now());
             }
             let acquisition = Arc::clone(&self.permits).acquire_owned();
             if let Ok(permit) = timeout(EVICTION_RETRY_INTERVAL, acquisition).await {
@@ -157,7 +159,7 @@ impl Admission {
 
 /// Returns the address under which a peer is counted. For IPv6 that is its /64 network, because one
 /// host can use all of it.
-pub fn source_of(peer: IpAddr) -> IpAddr {
+pub fn source_address_of(peer: IpAddr) -> IpAddr {
     match peer.to_canonical() {
         IpAddr::V4(address) => IpAddr::V4(address),
         IpAddr::V6(address) => {
@@ -167,11 +169,11 @@ pub fn source_of(peer: IpAddr) -> IpAddr {
     }
 }
 
-impl State {
+impl PendingConnections {
     /// Adds a connection from `source`, and returns its number.
-    fn insert(&mut self, source: IpAddr, connection: Connection) -> u64 {
-        let number = self.next_number;
-        self.next_number += 1;
+    fn insert(&mut self, source: IpAddr, connection: PendingConnection) -> u64 {
+        let number = self.next_connection_number;
+        self.next_connection_number += 1;
         let connections = &mut self.sources.entry(source).or_default().connections;
         connections.insert(number, connection);
         number
@@ -179,7 +181,7 @@ impl State {
 
     /// Evicts the oldest connection of the address with the most connections, unless recent logins
     /// or its grace period protect it.
-    fn evict(&mut self, slot_count: usize, now: Instant) {
+    fn try_evict_connection(&mut self, slot_count: usize, now: Instant) {
         let Some(candidate) = self.eviction_candidate() else {
             return;
         };
@@ -188,9 +190,9 @@ impl State {
         }
 
         // As many evictions in a row as there are slots count as a flood.
-        let recent_evictions = self.recent_evictions(now);
+        let recent_evictions = self.recent_eviction_count(now);
         let is_flood = recent_evictions >= slot_count;
-        let is_in_grace_period = now < candidate.admitted_at + GRACE;
+        let is_in_grace_period = now < candidate.admitted_at + EVICTION_GRACE_PERIOD;
         if is_in_grace_period && !is_flood {
             return;
         }
@@ -205,9 +207,9 @@ impl State {
         }
         self.eviction_streak = Some(EvictionStreak {
             count: recent_evictions + 1,
-            last_at: now,
+            last_eviction_at: now,
         });
-        if let Some(connection) = self.remove(candidate.source, candidate.number) {
+        if let Some(connection) = self.remove(candidate.source, candidate.connection_number) {
             // Ignore a failed send: the evicted connection is then closing anyway.
             let _ = connection.evict_tx.send(());
         }
@@ -219,14 +221,18 @@ impl State {
             let (number, connection) = source.connections.first_key_value()?;
             Some(EvictionCandidate {
                 source: *address,
-                number: *number,
+                connection_number: *number,
                 admitted_at: connection.admitted_at,
                 source_connection_count: source.connections.len(),
                 source_has_logged_in: source.has_logged_in,
             })
         });
-        oldest_of_each_source
-            .max_by_key(|candidate| (candidate.source_connection_count, Reverse(candidate.number)))
+        oldest_of_each_source.max_by_key(|candidate| {
+            (
+                candidate.source_connection_count,
+                Reverse(candidate.connection_number),
+            )
+        })
     }
 
     /// Whether the connection `candidate` is safe from eviction, because recent successful logins
@@ -237,10 +243,11 @@ impl State {
         slot_count: usize,
         now: Instant,
     ) -> bool {
-        let Some(protection_ends) = self.protection_ends else {
+        let Some(protection_ends) = self.login_protection_ends_at else {
             return false;
         };
-        let holds_many_slots = candidate.source_connection_count > slot_count / FLOOD_SHARE_DIVISOR;
+        let holds_many_slots =
+            candidate.source_connection_count > slot_count / FLOOD_SUSPECT_SLOT_DIVISOR;
         if holds_many_slots && !candidate.source_has_logged_in {
             return false;
         }
@@ -250,9 +257,9 @@ impl State {
     }
 
     /// Returns the number of evictions in the current streak, or 0 if that has ended.
-    fn recent_evictions(&self, now: Instant) -> usize {
+    fn recent_eviction_count(&self, now: Instant) -> usize {
         match self.eviction_streak {
-            Some(streak) if now < streak.last_at + FLOOD_ENDS_AFTER => streak.count,
+            Some(streak) if now < streak.last_eviction_at + FLOOD_ENDS_AFTER => streak.count,
             Some(_) | None => 0,
         }
     }
@@ -270,11 +277,11 @@ impl State {
 
         let login_duration = now.duration_since(connection.admitted_at);
         let protection_ends = now + 2 * login_duration;
-        self.protection_ends = self.protection_ends.max(Some(protection_ends));
+        self.login_protection_ends_at = self.login_protection_ends_at.max(Some(protection_ends));
     }
 
     /// Removes and returns a connection. Its source is forgotten with its last connection.
-    fn remove(&mut self, source: IpAddr, number: u64) -> Option<Connection> {
+    fn remove(&mut self, source: IpAddr, number: u64) -> Option<PendingConnection> {
         let connections = &mut self.sources.get_mut(&source)?.connections;
         let connection = connections.remove(&number);
         if connections.is_empty() {
@@ -284,19 +291,22 @@ impl State {
     }
 }
 
-impl Ticket {
+impl AdmissionTicket {
     /// Records that the connection has logged in. From now on it is not evicted, although it keeps
     /// its slot. Further calls do nothing.
     pub fn on_logged_in(&self) {
         let mut state = self.admission.state.lock();
-        state.record_login(self.source, self.number, Instant::now());
-        state.remove(self.source, self.number);
+        state.record_login(self.source, self.connection_number, Instant::now());
+        state.remove(self.source, self.connection_number);
     }
 }
 
-impl Drop for Ticket {
+impl Drop for AdmissionTicket {
     fn drop(&mut self) {
-        self.admission.state.lock().remove(self.source, self.number);
+        self.admission
+            .state
+            .lock()
+            .remove(self.source, self.connection_number);
     }
 }
 
@@ -310,7 +320,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_flood_evicts_only_its_own_connections() {
-        let admission = Admission::new(4);
+        let admission = AdmissionControl::new(4);
         let (_ticket, mut honest) = admission.admit(host(1)).await;
         let mut flood = Vec::new();
         for _ in 0..1_000 {
@@ -330,13 +340,13 @@ mod tests {
 
     #[tokio::test]
     async fn new_connections_are_only_evicted_during_a_flood() {
-        let admission = Admission::new(4);
+        let admission = AdmissionControl::new(4);
         let before = Instant::now();
         let mut connections = Vec::new();
         for _ in 0..4 {
             connections.push(admission.admit(host(1)).await);
         }
-        let later = Instant::now() + GRACE;
+        let later = Instant::now() + EVICTION_GRACE_PERIOD;
         // Two evictions in a row count as a flood here.
         for (now, oldest, is_evicted) in [
             (before, 0, false),
@@ -345,7 +355,7 @@ mod tests {
             (later, 1, true),
             (before, 2, true),
         ] {
-            admission.state.lock().evict(2, now);
+            admission.state.lock().try_evict_connection(2, now);
             assert_eq!(
                 connections[oldest].1.try_recv().is_ok(),
                 is_evicted,
@@ -358,13 +368,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_that_has_logged_in_is_not_evicted_and_makes_the_next_one_wait() {
-        let admission = Admission::new(1);
+        let admission = AdmissionControl::new(1);
         let (ticket, mut eviction) = admission.admit(host(1)).await;
         ticket.on_logged_in();
         admission
             .state
             .lock()
-            .evict(1, Instant::now() + 100 * GRACE);
+            .try_evict_connection(1, Instant::now() + 100 * EVICTION_GRACE_PERIOD);
         assert!(eviction.try_recv().is_err());
         assert_eq!(admission.permits.available_permits(), 0);
         drop(ticket);
@@ -376,7 +386,7 @@ mod tests {
         const MAX: u8 = 128;
         // A load balancer, an address for each client, and one honest client beside a flood.
         for (last_host, is_protected) in [(0, true), (MAX, true), (1, false)] {
-            let admission = Admission::new(MAX.into());
+            let admission = AdmissionControl::new(MAX.into());
             let mut connections = Vec::new();
             for nth in 0..MAX {
                 connections.push(admission.admit(host(nth.min(last_host))).await);
@@ -385,18 +395,18 @@ mod tests {
             admission
                 .state
                 .lock()
-                .record_login(host(0), 0, start + 100 * GRACE);
+                .record_login(host(0), 0, start + 100 * EVICTION_GRACE_PERIOD);
             connections.remove(0);
             admission
                 .state
                 .lock()
-                .evict(MAX.into(), start + 110 * GRACE);
+                .try_evict_connection(MAX.into(), start + 110 * EVICTION_GRACE_PERIOD);
             assert_eq!(connections[0].1.try_recv().is_err(), is_protected);
             // No further login has succeeded.
             admission
                 .state
                 .lock()
-                .evict(MAX.into(), start + 200 * GRACE);
+                .try_evict_connection(MAX.into(), start + 200 * EVICTION_GRACE_PERIOD);
             assert!(connections[usize::from(!is_protected)].1.try_recv().is_ok());
         }
     }

@@ -19,20 +19,20 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-/// The most jobs that a thread accepts before it has run all its queued ones. That is enough for
-/// the replicas of a few queues, and for both tasks of the links to four peers.
-const JOBS_MAX: usize = 12;
+/// The most jobs that a thread takes over from other threads in one pass over its work (a turn).
+/// That is enough for the replicas of a few queues, and for both tasks of the links to four peers.
+const JOBS_PER_TURN_MAX: usize = 12;
 
 /// A short piece of work that normally runs on a dedicated thread. The thread that causes the work
 /// may run it instead, which saves a wake-up.
-pub trait Job: Send + Sync {
+pub trait InlineJob: Send + Sync {
     /// Does the work on the calling thread, or leaves it to the thread that normally does it. Must
     /// not wait for a lock that is held for long. `thread` is the kind of the calling thread.
-    fn run(self: Arc<Self>, thread: Thread);
+    fn run(self: Arc<Self>, thread: ThreadKind);
 
     /// Whether the follow-up jobs that this job queues run directly after it, ahead of the jobs
     /// that were queued earlier. That is needed if other threads rely on the follow-up jobs.
-    fn is_continued(&self) -> bool {
+    fn runs_follow_ups_first(&self) -> bool {
         false
     }
 }
@@ -40,7 +40,7 @@ pub trait Job: Send + Sync {
 /// The kind of thread that runs a job (work taken over from another thread). It tells the job how
 /// much it may do there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Thread {
+pub enum ThreadKind {
     /// A thread that runs actors. It may do whatever an actor does.
     Worker,
     /// The thread of the peer links or of the log writer. Any delay on it holds up the whole node.
@@ -51,11 +51,11 @@ pub enum Thread {
 /// done.
 #[derive(Default)]
 struct JobQueue {
-    jobs: VecDeque<Arc<dyn Job>>,
+    jobs: VecDeque<Arc<dyn InlineJob>>,
     /// How many more jobs the thread accepts. It is reset for each pass over the thread's work (a
     /// turn).
-    free_slots: usize,
-    /// Wakes the thread's task in [`serve`].
+    remaining_capacity: usize,
+    /// Wakes the thread's task in [`run_deferred_jobs_forever`].
     waker: Option<Waker>,
 }
 
@@ -66,8 +66,8 @@ thread_local! {
 impl JobQueue {
     /// Queues `job`, unless it is queued already. Returns false if the thread has reached its limit
     /// of jobs.
-    fn try_add<J: Job + 'static>(&mut self, job: &Arc<J>) -> bool {
-        if self.free_slots == 0 {
+    fn try_add<J: InlineJob + 'static>(&mut self, job: &Arc<J>) -> bool {
+        if self.remaining_capacity == 0 {
             return false;
         }
         let is_waiting = self
@@ -78,7 +78,7 @@ impl JobQueue {
             return true;
         }
 
-        self.free_slots -= 1;
+        self.remaining_capacity -= 1;
         self.jobs.push_back(job.clone());
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -89,22 +89,22 @@ impl JobQueue {
 
 /// Asks the calling thread to run `job` once its current work is done, and returns whether it will.
 /// If not, the caller must wake the thread that normally runs the job.
-pub fn defer<J: Job + 'static>(job: &Arc<J>) -> bool {
+pub fn try_defer<J: InlineJob + 'static>(job: &Arc<J>) -> bool {
     // The thread-local queue is gone while the thread ends.
     JOB_QUEUE
         .try_with(|queue| queue.borrow_mut().try_add(job))
         .unwrap_or(false)
 }
 
-/// Lets the thread of a single-threaded runtime accept jobs through `defer`, and runs them. Never
-/// completes.
+/// Lets the thread of a single-threaded runtime accept jobs through `try_defer`, and runs them.
+/// Never completes.
 ///
 /// The queued jobs run after all tasks that were runnable when the first of these jobs was queued.
-pub async fn serve(thread: Thread) {
+pub async fn run_deferred_jobs_forever(thread: ThreadKind) {
     poll_fn(|context| {
         run_jobs(thread);
         JOB_QUEUE.with_borrow_mut(|queue| {
-            queue.free_slots = JOBS_MAX;
+            queue.remaining_capacity = JOBS_PER_TURN_MAX;
             queue.waker = Some(context.waker().clone());
         });
         Poll::Pending
@@ -112,28 +112,29 @@ pub async fn serve(thread: Thread) {
     .await
 }
 
-/// Runs `work`, and then the jobs that `work` has queued with `defer`. This is for a thread that
-/// has no async runtime.
-pub fn turn(thread: Thread, work: impl FnOnce()) {
-    JOB_QUEUE.with_borrow_mut(|queue| queue.free_slots = JOBS_MAX);
+/// Runs `work`, and then the jobs that `work` has queued with `try_defer`. This is for a thread
+/// that has no async runtime.
+pub fn run_with_inline_jobs(thread: ThreadKind, work: impl FnOnce()) {
+    JOB_QUEUE.with_borrow_mut(|queue| queue.remaining_capacity = JOBS_PER_TURN_MAX);
     work();
     run_jobs(thread);
-    JOB_QUEUE.with_borrow_mut(|queue| queue.free_slots = 0);
+    JOB_QUEUE.with_borrow_mut(|queue| queue.remaining_capacity = 0);
 }
 
-/// Runs `work` with inline execution turned off: `defer` refuses every job meanwhile, so its
+/// Runs `work` with inline execution turned off: `try_defer` refuses every job meanwhile, so its
 /// callers wake the threads that normally run the jobs.
-pub fn refusing(work: impl FnOnce()) {
-    let free_slots = JOB_QUEUE.with_borrow_mut(|queue| std::mem::take(&mut queue.free_slots));
+pub fn run_without_inline_jobs(work: impl FnOnce()) {
+    let free_slots =
+        JOB_QUEUE.with_borrow_mut(|queue| std::mem::take(&mut queue.remaining_capacity));
     work();
-    JOB_QUEUE.with_borrow_mut(|queue| queue.free_slots = free_slots);
+    JOB_QUEUE.with_borrow_mut(|queue| queue.remaining_capacity = free_slots);
 }
 
 /// Runs the jobs that are queued on this thread until none is left, including jobs that are queued
 /// meanwhile.
-fn run_jobs(thread: Thread) {
+fn run_jobs(thread: ThreadKind) {
     while let Some(job) = JOB_QUEUE.with_borrow_mut(|queue| queue.jobs.pop_front()) {
-        if !job.is_continued() {
+        if !job.runs_follow_ups_first() {
             job.run(thread);
             continue;
         }
@@ -158,11 +159,11 @@ mod tests {
         repeats: bool,
     }
 
-    impl Job for Counter {
-        fn run(self: Arc<Self>, _: Thread) {
+    impl InlineJob for Counter {
+        fn run(self: Arc<Self>, _: ThreadKind) {
             self.runs.fetch_add(1, Relaxed);
             if self.repeats {
-                defer(&self);
+                try_defer(&self);
             }
         }
     }
@@ -170,26 +171,26 @@ mod tests {
     #[test]
     fn a_job_runs_once_after_the_turn_and_is_refused_outside_one() {
         let job = Arc::new(Counter::default());
-        assert!(!defer(&job));
-        turn(Thread::Io, || {
-            refusing(|| assert!(!defer(&job)));
-            assert!((0..100).all(|_| defer(&job)));
+        assert!(!try_defer(&job));
+        run_with_inline_jobs(ThreadKind::Io, || {
+            run_without_inline_jobs(|| assert!(!try_defer(&job)));
+            assert!((0..100).all(|_| try_defer(&job)));
             assert_eq!(job.runs.load(Relaxed), 0);
         });
         assert_eq!(job.runs.load(Relaxed), 1);
-        assert!(!defer(&job));
+        assert!(!try_defer(&job));
     }
 
     /// Notes its number, and defers a job with the next one if it is continued.
     struct Step(Arc<Mutex<Vec<u8>>>, u8, bool);
 
-    impl Job for Step {
-        fn run(self: Arc<Self>, _: Thread) {
+    impl InlineJob for Step {
+        fn run(self: Arc<Self>, _: ThreadKind) {
             self.0.lock().expect("no test has panicked").push(self.1);
-            assert!(!self.2 || defer(&Arc::new(Self(self.0.clone(), self.1 + 1, false))));
+            assert!(!self.2 || try_defer(&Arc::new(Self(self.0.clone(), self.1 + 1, false))));
         }
 
-        fn is_continued(&self) -> bool {
+        fn runs_follow_ups_first(&self) -> bool {
             self.2
         }
     }
@@ -199,8 +200,8 @@ mod tests {
         let order = Arc::<Mutex<Vec<u8>>>::default();
         let steps = [(1, true), (3, false), (4, true)]
             .map(|(number, is_continued)| Step(order.clone(), number, is_continued));
-        turn(Thread::Io, || {
-            assert!(steps.into_iter().all(|step| defer(&Arc::new(step))))
+        run_with_inline_jobs(ThreadKind::Io, || {
+            assert!(steps.into_iter().all(|step| try_defer(&Arc::new(step))))
         });
         assert_eq!(
             *order.lock().expect("no test has panicked"),
@@ -214,14 +215,14 @@ mod tests {
             repeats: true,
             ..Counter::default()
         });
-        turn(Thread::Io, || assert!(defer(&job)));
-        assert_eq!(job.runs.load(Relaxed), JOBS_MAX);
-        turn(Thread::Io, || {
+        run_with_inline_jobs(ThreadKind::Io, || assert!(try_defer(&job)));
+        assert_eq!(job.runs.load(Relaxed), JOBS_PER_TURN_MAX);
+        run_with_inline_jobs(ThreadKind::Io, || {
             assert_eq!(
                 (0..100)
-                    .filter(|_| defer(&Arc::new(Counter::default())))
+                    .filter(|_| try_defer(&Arc::new(Counter::default())))
                     .count(),
-                JOBS_MAX
+                JOBS_PER_TURN_MAX
             )
         });
     }

@@ -57,47 +57,48 @@ pub struct Options {
     pub unreachable_after_ms: u64,
     /// A peer counts as unreachable when it had no open stream for this long.
     pub disconnected_after_ms: u64,
-    /// Two ticks further apart than this mean that this process itself was paused.
-    pub own_pause_ms: u64,
+    /// If two ticks are more than this many milliseconds apart, this process itself was paused, and
+    /// that time does not count against the peers.
+    pub local_pause_threshold_ms: u64,
 }
 
 /// An observation by the transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A stream to or from the peer was opened, and the peer has authenticated.
-    Opened {
+    StreamOpened {
         /// The peer at the other end of the stream.
         node: NodeId,
         /// The peer's incarnation on that stream.
         incarnation: u64,
     },
-    /// A stream that was `Opened` ended.
-    Closed {
+    /// A stream that was `StreamOpened` ended.
+    StreamClosed {
         /// The peer at the other end of the stream.
         node: NodeId,
         /// The peer's incarnation on that stream.
         incarnation: u64,
     },
     /// The peer's host refused a connection.
-    Refused {
+    ConnectionRefused {
         /// The peer whose host refused the connection.
         node: NodeId,
     },
     /// The process of a stopped node reports that the node's last incarnation has ended.
-    Ended {
+    IncarnationEnded {
         /// The peer that has stopped.
         node: NodeId,
         /// The incarnation that has ended. Earlier ones have ended as well.
         incarnation: u64,
     },
     /// Bytes were received on one of the peer's streams.
-    Heard {
+    BytesReceived {
         /// The peer that sent the bytes.
         node: NodeId,
         /// The peer's incarnation on that stream.
         incarnation: u64,
         /// When the last bytes were received.
-        at_ms: u64,
+        received_at_ms: u64,
     },
     /// Time has passed, so the peers' timeouts must be checked.
     Tick,
@@ -107,16 +108,16 @@ pub enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// The peer has a new state.
-    Changed(NodeId, PeerState),
+    PeerStateChanged(NodeId, PeerState),
     /// The peer has restarted. Envelopes queued for the old incarnation must not reach the new one.
-    Replaced(NodeId),
+    PeerRestarted(NodeId),
 }
 
 /// The error for a peer that connects with an older incarnation (process lifetime) than one already
 /// seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("incarnation {claimed} of that node has ended: incarnation {seen} was seen")]
-pub struct Stale {
+pub struct StaleIncarnation {
     /// The incarnation in the handshake.
     pub claimed: u64,
     /// The latest known incarnation.
@@ -125,11 +126,11 @@ pub struct Stale {
 
 /// The states of all peers that have authenticated since this process started.
 #[derive(Debug)]
-pub struct Liveness {
+pub struct FailureDetector {
     options: Options,
     peers: BTreeMap<NodeId, Peer>,
     /// The time of the latest [`Event::Tick`]; `None` before the first.
-    last_tick_ms: Option<u64>,
+    last_tick_at_ms: Option<u64>,
 }
 
 /// What the failure detector knows of a peer's latest incarnation.
@@ -137,20 +138,20 @@ pub struct Liveness {
 struct Peer {
     state: PeerState,
     /// When bytes were last received. Capped at the time of the event that reported them.
-    last_received_ms: u64,
+    last_received_at_ms: u64,
     /// The number of open streams of the current incarnation.
-    open_streams: u32,
-    /// When `open_streams` last dropped to 0. Meaningless while a stream is open.
-    disconnected_ms: u64,
+    open_stream_count: u32,
+    /// When `open_stream_count` last dropped to 0. Meaningless while a stream is open.
+    disconnected_at_ms: u64,
 }
 
-impl Liveness {
+impl FailureDetector {
     /// Creates a failure detector that knows no peers.
     pub fn new(options: Options) -> Self {
         Self {
             options,
             peers: BTreeMap::new(),
-            last_tick_ms: None,
+            last_tick_at_ms: None,
         }
     }
 
@@ -158,9 +159,13 @@ impl Liveness {
     ///
     /// # Errors
     /// Fails if a newer incarnation of the peer has been seen.
-    pub fn admit(&self, node: NodeId, incarnation: u64) -> Result<(), Stale> {
+    pub fn check_incarnation_current(
+        &self,
+        node: NodeId,
+        incarnation: u64,
+    ) -> Result<(), StaleIncarnation> {
         match self.state(node) {
-            Some(state) if incarnation < state.incarnation() => Err(Stale {
+            Some(state) if incarnation < state.incarnation() => Err(StaleIncarnation {
                 claimed: incarnation,
                 seen: state.incarnation(),
             }),
@@ -174,7 +179,7 @@ impl Liveness {
     }
 
     /// Removes the peer and returns its last state.
-    pub fn forget(&mut self, node: NodeId) -> Option<PeerState> {
+    pub fn remove_peer(&mut self, node: NodeId) -> Option<PeerState> {
         self.peers.remove(&node).map(|peer| peer.state)
     }
 
@@ -185,40 +190,40 @@ impl Liveness {
 
     /// Handles one event, and appends its effects to `effects`. `now_ms` must be monotonic. Events
     /// of an outdated incarnation are ignored.
-    pub fn step(&mut self, now_ms: u64, event: Event, effects: &mut Vec<Effect>) {
+    pub fn handle_event(&mut self, now_ms: u64, event: Event, effects: &mut Vec<Effect>) {
         match event {
-            Event::Opened { node, incarnation } => {
+            Event::StreamOpened { node, incarnation } => {
                 self.on_stream_opened(now_ms, node, incarnation, effects);
             }
-            Event::Closed { node, incarnation } => {
+            Event::StreamClosed { node, incarnation } => {
                 if let Some(peer) = self.peer_in_incarnation(node, incarnation) {
-                    peer.open_streams = peer.open_streams.saturating_sub(1);
-                    peer.disconnected_ms = now_ms;
+                    peer.open_stream_count = peer.open_stream_count.saturating_sub(1);
+                    peer.disconnected_at_ms = now_ms;
                 }
             }
-            Event::Refused { node } => {
+            Event::ConnectionRefused { node } => {
                 if let Some(peer) = self.peers.get_mut(&node)
-                    && peer.open_streams == 0
+                    && peer.open_stream_count == 0
                 {
                     peer.declare_dead(node, effects);
                 }
             }
-            Event::Ended { node, incarnation } => {
+            Event::IncarnationEnded { node, incarnation } => {
                 if let Some(peer) = self.peers.get_mut(&node)
                     && peer.state.incarnation() <= incarnation
                 {
                     peer.declare_dead(node, effects);
                 }
             }
-            Event::Heard {
+            Event::BytesReceived {
                 node,
                 incarnation,
-                at_ms,
+                received_at_ms,
             } => {
                 if let Some(peer) = self.peer_in_incarnation(node, incarnation)
-                    && at_ms > peer.last_received_ms
+                    && received_at_ms > peer.last_received_at_ms
                 {
-                    peer.last_received_ms = at_ms.min(now_ms);
+                    peer.last_received_at_ms = received_at_ms.min(now_ms);
                 }
             }
             Event::Tick => self.check_timeouts(now_ms, effects),
@@ -234,27 +239,27 @@ impl Liveness {
         effects: &mut Vec<Effect>,
     ) {
         if self.state(node) == Some(PeerState::Dead { incarnation }) {
-            self.revoke_other_deaths(node, effects);
+            self.mark_other_dead_peers_unreachable(node, effects);
         }
 
         let up_state = PeerState::Up { incarnation };
         let Some(peer) = self.peers.get_mut(&node) else {
             self.peers.insert(node, Peer::new(incarnation, now_ms));
-            effects.push(Effect::Changed(node, up_state));
+            effects.push(Effect::PeerStateChanged(node, up_state));
             return;
         };
         match incarnation.cmp(&peer.state.incarnation()) {
             Ordering::Less => {}
             Ordering::Equal => {
-                peer.open_streams = peer.open_streams.saturating_add(1);
-                peer.last_received_ms = now_ms;
+                peer.open_stream_count = peer.open_stream_count.saturating_add(1);
+                peer.last_received_at_ms = now_ms;
                 peer.set_state(node, up_state, effects);
             }
             Ordering::Greater => {
                 peer.declare_dead(node, effects);
                 *peer = Peer::new(incarnation, now_ms);
-                effects.push(Effect::Replaced(node));
-                effects.push(Effect::Changed(node, up_state));
+                effects.push(Effect::PeerRestarted(node));
+                effects.push(Effect::PeerStateChanged(node, up_state));
             }
         }
     }
@@ -264,7 +269,11 @@ impl Liveness {
     ///
     /// The refused connections came from the network then, so the other dead peers are probably
     /// about to reconnect as well. One that has really ended is dead again after its next refusal.
-    fn revoke_other_deaths(&mut self, returned_node: NodeId, effects: &mut Vec<Effect>) {
+    fn mark_other_dead_peers_unreachable(
+        &mut self,
+        returned_node: NodeId,
+        effects: &mut Vec<Effect>,
+    ) {
         for (&node, peer) in &mut self.peers {
             if node != returned_node
                 && let PeerState::Dead { incarnation } = peer.state
@@ -277,9 +286,9 @@ impl Liveness {
     /// Makes peers unreachable that have been silent or disconnected for too long, and marks
     /// unreachable ones as up if they send again.
     fn check_timeouts(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        let elapsed_ms = now_ms.saturating_sub(self.last_tick_ms.unwrap_or(now_ms));
-        self.last_tick_ms = Some(now_ms);
-        let paused_ms = if elapsed_ms > self.options.own_pause_ms {
+        let elapsed_ms = now_ms.saturating_sub(self.last_tick_at_ms.unwrap_or(now_ms));
+        self.last_tick_at_ms = Some(now_ms);
+        let paused_ms = if elapsed_ms > self.options.local_pause_threshold_ms {
             elapsed_ms
         } else {
             0
@@ -287,14 +296,21 @@ impl Liveness {
 
         for (&node, peer) in &mut self.peers {
             // A pause of this process does not count against the peer.
-            peer.last_received_ms = peer.last_received_ms.saturating_add(paused_ms).min(now_ms);
-            peer.disconnected_ms = peer.disconnected_ms.saturating_add(paused_ms).min(now_ms);
+            peer.last_received_at_ms = peer
+                .last_received_at_ms
+                .saturating_add(paused_ms)
+                .min(now_ms);
+            peer.disconnected_at_ms = peer
+                .disconnected_at_ms
+                .saturating_add(paused_ms)
+                .min(now_ms);
 
-            let silence_ms = now_ms.saturating_sub(peer.last_received_ms);
+            let silence_ms = now_ms.saturating_sub(peer.last_received_at_ms);
             let is_silent = silence_ms > self.options.unreachable_after_ms;
-            let has_stream = peer.open_streams > 0;
+            let has_stream = peer.open_stream_count > 0;
             let is_disconnected = !has_stream
-                && now_ms.saturating_sub(peer.disconnected_ms) > self.options.disconnected_after_ms;
+                && now_ms.saturating_sub(peer.disconnected_at_ms)
+                    > self.options.disconnected_after_ms;
 
             match peer.state {
                 PeerState::Up { incarnation } if is_silent || is_disconnected => {
@@ -321,9 +337,9 @@ impl Peer {
     fn new(incarnation: u64, now_ms: u64) -> Self {
         Self {
             state: PeerState::Up { incarnation },
-            last_received_ms: now_ms,
-            open_streams: 1,
-            disconnected_ms: now_ms,
+            last_received_at_ms: now_ms,
+            open_stream_count: 1,
+            disconnected_at_ms: now_ms,
         }
     }
 
@@ -341,7 +357,7 @@ impl Peer {
         );
         if self.state != state {
             self.state = state;
-            effects.push(Effect::Changed(node, state));
+            effects.push(Effect::PeerStateChanged(node, state));
         }
     }
 }

@@ -23,8 +23,8 @@ use bytes::Bytes;
 pub use warren_proto::transport::ReplicaState;
 use warren_proto::transport::{self as wire, BodyPosition};
 
-use self::bodies::{BodyKey, Stripped};
-use self::remains::Remains;
+use self::bodies::{BodyKey, StrippedEntry};
+use self::remains::DamagedEntry;
 use crate::{GroupId, NodeId};
 
 pub mod bodies;
@@ -66,17 +66,17 @@ pub struct EntryId {
     pub group: GroupId,
     /// Which copy of the group's log has the entry. Each snapshot received from a leader starts a
     /// new copy.
-    pub generation: u32,
+    pub log_generation: u32,
     /// The entry's position in the log.
     pub index: u64,
 }
 
 impl EntryId {
     /// The id of the entry at `index` in this generation of the group's log.
-    pub fn new(group: GroupId, generation: u32, index: u64) -> Self {
+    pub fn new(group: GroupId, log_generation: u32, index: u64) -> Self {
         Self {
             group,
-            generation,
+            log_generation,
             index,
         }
     }
@@ -97,7 +97,7 @@ pub(crate) fn body_position(index: u64, range: Range<usize>) -> BodyPosition {
 pub enum Write {
     /// Stores entries, which ascend without gaps.
     ///
-    /// First removes all stored entries from the first new index up to `stored_last`. This
+    /// First removes all stored entries from the first new index up to `previous_last_index`. This
     /// truncates a conflicting tail, even one that is longer than its replacement. Does nothing if
     /// `entries` is empty.
     Append {
@@ -105,13 +105,13 @@ pub enum Write {
         group: GroupId,
         /// Which copy of the group's log to append to. Each snapshot received from a leader starts
         /// a new copy.
-        generation: u32,
+        log_generation: u32,
         /// The entries to store.
         entries: Vec<LogEntry>,
         /// An upper bound for the indexes now stored in this generation; 0 if it is empty. Too high
         /// a value only costs time. With too low a value, an overwritten entry can reappear when
         /// its replacement is removed.
-        stored_last: u64,
+        previous_last_index: u64,
     },
     /// Stores an entry of an incoming snapshot or of a rebuild without its shared [`bodies`], which
     /// may be stored already or follow later. The entry reads as corrupt while one of its bodies is
@@ -120,23 +120,23 @@ pub enum Write {
         /// The group that the entry belongs to.
         group: GroupId,
         /// The copy of the group's log to write to. It must have no entry at the new entry's index.
-        generation: u32,
+        log_generation: u32,
         /// The entry, with references in place of its shared bodies.
-        stripped: Stripped,
+        stripped: StrippedEntry,
     },
     /// Stores what is left of a damaged entry, so that a repair can use it. The entry reads as
     /// corrupt.
-    Remains {
+    DamagedEntry {
         /// The group that the entry belongs to.
         group: GroupId,
         /// The copy of the group's log to write to. It must have no entry at the damaged entry's
         /// index.
-        generation: u32,
+        log_generation: u32,
         /// The entry, and the ranges of its data that may be wrong.
-        remains: Remains,
+        remains: DamagedEntry,
     },
     /// Stores a shared body that a stored entry refers to, unless the store has it intact.
-    Body {
+    SharedBody {
         /// The group of the entry that refers to the body.
         group: GroupId,
         /// The key by which entries refer to the body.
@@ -145,22 +145,22 @@ pub enum Write {
         data: Bytes,
         /// The ranges of `data` that may be wrong. If there are any, the body is stored only so
         /// that a repair can use its intact parts, and it reads as corrupt.
-        holes: Vec<Range<usize>>,
+        damaged_ranges: Vec<Range<usize>>,
     },
     /// Replaces the replica's state. The first such write makes the group known to
     /// [`LogStore::groups`].
-    State {
+    ReplicaState {
         /// The group whose replica state is replaced.
         group: GroupId,
         /// The whole new state.
         state: ReplicaState,
     },
     /// Removes entries. The ranges may include missing entries.
-    Remove {
+    RemoveEntries {
         /// The group that the entries belong to.
         group: GroupId,
         /// The generation that the entries belong to.
-        generation: u32,
+        log_generation: u32,
         /// The index ranges of the entries to remove. Each includes its start and excludes its end.
         ranges: Vec<Range<u64>>,
     },
@@ -169,7 +169,7 @@ pub enum Write {
         /// The group that the snapshot belongs to.
         group: GroupId,
         /// The generation that the snapshot belongs to.
-        generation: u32,
+        log_generation: u32,
         /// The index of the last entry that the snapshot covers.
         snapshot_index: u64,
         /// The chunk's position in the snapshot, counted from 0.
@@ -182,17 +182,17 @@ pub enum Write {
         /// The group that the snapshot belongs to.
         group: GroupId,
         /// The generation that the snapshot belongs to.
-        generation: u32,
+        log_generation: u32,
         /// The index of the last entry that the snapshot covers.
         snapshot_index: u64,
     },
     /// Removes one copy (generation) of a group's log, with its entries and snapshots. The
     /// generation's number may be used again.
-    DropGeneration {
+    DropLogGeneration {
         /// The group that the generation belongs to.
         group: GroupId,
         /// The generation whose entries and snapshots are removed.
-        generation: u32,
+        log_generation: u32,
     },
     /// Removes all data of a group.
     DropGroup {
@@ -201,8 +201,9 @@ pub enum Write {
     },
 }
 
-/// A range with more entries than this is removed with a range tombstone, others entry by entry.
-pub const REMOVED_SINGLY_MAX: u64 = 1 << 16;
+/// The most entries in a range that the store deletes one by one. It removes a larger range with a
+/// single range tombstone.
+pub const POINT_DELETES_PER_RANGE_MAX: u64 = 1 << 16;
 
 impl Write {
     /// The group whose data this write changes.
@@ -210,13 +211,13 @@ impl Write {
         match self {
             Self::Append { group, .. }
             | Self::AppendStripped { group, .. }
-            | Self::Remains { group, .. }
-            | Self::Body { group, .. }
-            | Self::State { group, .. }
-            | Self::Remove { group, .. }
+            | Self::DamagedEntry { group, .. }
+            | Self::SharedBody { group, .. }
+            | Self::ReplicaState { group, .. }
+            | Self::RemoveEntries { group, .. }
             | Self::SnapshotChunk { group, .. }
             | Self::RemoveSnapshot { group, .. }
-            | Self::DropGeneration { group, .. }
+            | Self::DropLogGeneration { group, .. }
             | Self::DropGroup { group } => *group,
         }
     }
@@ -225,34 +226,34 @@ impl Write {
     /// stored yet.
     pub fn len(&self) -> usize {
         /// About what a record takes besides its data: key, header and checksum.
-        const RECORD_OVERHEAD: usize = 40;
+        const RECORD_OVERHEAD_BYTES: usize = 40;
 
         match self {
             Self::Append { entries, .. } => entries
                 .iter()
-                .map(|entry| RECORD_OVERHEAD + entry.data.len())
+                .map(|entry| RECORD_OVERHEAD_BYTES + entry.data.len())
                 .sum(),
-            Self::State { state, .. } => {
+            Self::ReplicaState { state, .. } => {
                 let members = state.voters.len() + state.learners.len();
-                RECORD_OVERHEAD + members * size_of::<NodeId>()
+                RECORD_OVERHEAD_BYTES + members * size_of::<NodeId>()
             }
-            Self::Remove { ranges, .. } => {
+            Self::RemoveEntries { ranges, .. } => {
                 let mut bytes = 0;
                 for range in ranges {
                     let entries = range.end.saturating_sub(range.start);
-                    let tombstones = entries.min(REMOVED_SINGLY_MAX);
-                    bytes += RECORD_OVERHEAD * tombstones as usize;
+                    let tombstones = entries.min(POINT_DELETES_PER_RANGE_MAX);
+                    bytes += RECORD_OVERHEAD_BYTES * tombstones as usize;
                 }
                 bytes
             }
-            Self::Remains { remains, .. } => RECORD_OVERHEAD + remains.entry.data.len(),
-            Self::AppendStripped { stripped, .. } => RECORD_OVERHEAD + stripped.len(),
-            Self::SnapshotChunk { data, .. } | Self::Body { data, .. } => {
-                RECORD_OVERHEAD + data.len()
+            Self::DamagedEntry { remains, .. } => RECORD_OVERHEAD_BYTES + remains.entry.data.len(),
+            Self::AppendStripped { stripped, .. } => RECORD_OVERHEAD_BYTES + stripped.len(),
+            Self::SnapshotChunk { data, .. } | Self::SharedBody { data, .. } => {
+                RECORD_OVERHEAD_BYTES + data.len()
             }
-            Self::RemoveSnapshot { .. } | Self::DropGeneration { .. } | Self::DropGroup { .. } => {
-                RECORD_OVERHEAD
-            }
+            Self::RemoveSnapshot { .. }
+            | Self::DropLogGeneration { .. }
+            | Self::DropGroup { .. } => RECORD_OVERHEAD_BYTES,
         }
     }
 
@@ -286,14 +287,14 @@ pub trait LogStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// If the state or the store is damaged, or the device fails.
-    fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error>;
+    fn replica_state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error>;
 
     /// Lists the generations (copies of the group's log) that have an entry or a snapshot chunk,
     /// ascending.
     ///
     /// # Errors
     /// If the store is damaged, or the device fails.
-    fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error>;
+    fn log_generations(&self, group: GroupId) -> Result<Vec<u32>, Error>;
 
     /// The index of the generation's last stored entry; `None` if it has no entry.
     ///
@@ -307,8 +308,8 @@ pub trait LogStore: Send + Sync + 'static {
     /// its record on the disk would. Returns at least one entry if the range holds any.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] or [`Error::Unreadable`] names the first entry that cannot be read.
-    /// [`Error::Damaged`] if the store as a whole is damaged.
+    /// [`Error::CorruptEntry`] or [`Error::UnreadableEntry`] names the first entry that cannot be
+    /// read. [`Error::DamagedStore`] if the store as a whole is damaged.
     fn entries(
         &self,
         group: GroupId,
@@ -320,8 +321,9 @@ pub trait LogStore: Send + Sync + 'static {
     /// Reads the entry at `index`; `None` if it is not stored.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if the entry or one of its bodies is corrupt, [`Error::Unreadable`] if
-    /// the device fails, and [`Error::Damaged`] if the store as a whole is damaged.
+    /// [`Error::CorruptEntry`] if the entry or one of its bodies is corrupt,
+    /// [`Error::UnreadableEntry`] if the device fails, and [`Error::DamagedStore`] if the store as
+    /// a whole is damaged.
     fn entry(&self, group: GroupId, generation: u32, index: u64)
     -> Result<Option<LogEntry>, Error>;
 
@@ -345,8 +347,10 @@ pub trait LogStore: Send + Sync + 'static {
         group: GroupId,
         generation: u32,
         index: u64,
-    ) -> Result<Option<Stripped>, Error> {
-        Ok(self.entry(group, generation, index)?.map(Stripped::from))
+    ) -> Result<Option<StrippedEntry>, Error> {
+        Ok(self
+            .entry(group, generation, index)?
+            .map(StrippedEntry::from))
     }
 
     /// Reads the stored entries in `range` without their shared bodies, ascending. It stops as
@@ -360,11 +364,11 @@ pub trait LogStore: Send + Sync + 'static {
         generation: u32,
         range: Range<u64>,
         bytes_max: usize,
-    ) -> Result<Vec<Stripped>, Error> {
+    ) -> Result<Vec<StrippedEntry>, Error> {
         Ok(self
             .entries(group, generation, range, bytes_max)?
             .into_iter()
-            .map(Stripped::from)
+            .map(StrippedEntry::from)
             .collect())
     }
 
@@ -373,23 +377,23 @@ pub trait LogStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// Only if the device fails.
-    fn remains(
+    fn read_damaged_entry(
         &self,
         _group: GroupId,
         _generation: u32,
         _index: u64,
-    ) -> Result<Option<Remains>, Error> {
+    ) -> Result<Option<DamagedEntry>, Error> {
         Ok(None)
     }
 
     /// Whether the shared body with this key is stored, and no read has found it damaged. Never
     /// waits for the disk.
-    fn has_body(&self, _key: &BodyKey) -> bool {
+    fn has_shared_body(&self, _key: &BodyKey) -> bool {
         false
     }
 
     /// The size of the shared bodies in a generation's entries, in bytes. Never waits for the disk.
-    fn shared_bytes(&self, _group: GroupId, _generation: u32) -> u64 {
+    fn shared_body_bytes(&self, _group: GroupId, _generation: u32) -> u64 {
         0
     }
 
@@ -429,13 +433,13 @@ pub trait LogStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`Error::Io`] if the store's directory cannot be listed.
-    fn disk_usage(&self) -> Result<u64, Error>;
+    fn disk_usage_bytes(&self) -> Result<u64, Error>;
 }
 
 /// The node that owns a store. Recorded when the store is created, and checked whenever it is
 /// opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct StoreIdentity {
     /// The cluster's name.
     pub cluster: String,
     /// The node's name within the cluster.
@@ -447,7 +451,7 @@ pub struct Identity {
 pub enum Error {
     /// The directory cannot be made, listed or written to.
     #[error("the data directory {path} cannot be used: {reason}")]
-    Unusable {
+    UnusableDirectory {
         /// The store's data directory.
         path: PathBuf,
         /// The operating system's error.
@@ -469,7 +473,7 @@ pub enum Error {
     },
     /// The directory holds something other than a store.
     #[error("the data directory {path} does not hold a Warren store: {reason}")]
-    Foreign {
+    NotAStore {
         /// The store's data directory.
         path: PathBuf,
         /// What the directory holds instead of a store.
@@ -485,13 +489,13 @@ pub enum Error {
         /// The store's data directory.
         path: PathBuf,
         /// The identity recorded in the store.
-        found: Identity,
+        found: StoreIdentity,
         /// The identity of the node that opens it.
-        expected: Identity,
+        expected: StoreIdentity,
     },
     /// A required entry is missing.
     #[error("group {group}: entry {index} is missing from the log")]
-    Missing {
+    MissingEntry {
         /// The group whose log lacks the entry.
         group: GroupId,
         /// The index of the missing entry.
@@ -499,7 +503,7 @@ pub enum Error {
     },
     /// The store has a format that this build does not read.
     #[error("the store in {path} has format {found}, and this build reads only format {supported}")]
-    Format {
+    UnsupportedFormat {
         /// The store's data directory.
         path: PathBuf,
         /// The format recorded in the store.
@@ -509,7 +513,7 @@ pub enum Error {
     },
     /// The database itself cannot be opened or read.
     #[error("the store in {path} is damaged: {reason}")]
-    Damaged {
+    DamagedStore {
         /// The store's data directory.
         path: PathBuf,
         /// The storage engine's error.
@@ -517,7 +521,7 @@ pub enum Error {
     },
     /// An entry is corrupt.
     #[error("entry {index} of group {group} is corrupt")]
-    Corrupt {
+    CorruptEntry {
         /// The group whose log has the corrupt entry.
         group: GroupId,
         /// The entry's index.
@@ -534,7 +538,7 @@ pub enum Error {
     /// The device has failed to read an entry. That does not show that the entry is damaged, and
     /// may be temporary.
     #[error("entry {index} of group {group} cannot be read: {reason}")]
-    Unreadable {
+    UnreadableEntry {
         /// The group whose log has the entry.
         group: GroupId,
         /// The entry's index.
@@ -552,21 +556,21 @@ impl Error {
     pub fn is_damage(&self) -> bool {
         matches!(
             self,
-            Self::Missing { .. }
-                | Self::Damaged { .. }
-                | Self::Corrupt { .. }
+            Self::MissingEntry { .. }
+                | Self::DamagedStore { .. }
+                | Self::CorruptEntry { .. }
                 | Self::CorruptRecord { .. }
         )
     }
 
     /// The group whose running replica can repair this error by itself; `None` if the store as a
     /// whole has failed.
-    pub fn repairable_by(&self) -> Option<GroupId> {
+    pub fn group_that_can_repair(&self) -> Option<GroupId> {
         match self {
-            Self::Missing { group, .. }
-            | Self::Corrupt { group, .. }
+            Self::MissingEntry { group, .. }
+            | Self::CorruptEntry { group, .. }
             | Self::CorruptRecord { group, .. }
-            | Self::Unreadable { group, .. } => Some(*group),
+            | Self::UnreadableEntry { group, .. } => Some(*group),
             _ => None,
         }
     }

@@ -14,7 +14,8 @@ const TIME_BUCKETS: [f64; 15] = [
     0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0,
     10.0,
 ];
-/// In the moving average of [`Times::recent`], the newest time has a weight of one divided by this.
+/// In the moving average of [`LatencyHistogram::moving_average`], the newest time has a weight of
+/// one divided by this.
 const AVERAGE_WEIGHT_DIVISOR: u64 = 16;
 
 /// This process's metrics.
@@ -23,38 +24,38 @@ pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
 /// The metrics of groups, the log and the peer links.
 pub struct Metrics {
     /// How long synced writes to the log take.
-    pub sync: Times,
+    pub log_sync_latency: LatencyHistogram,
     /// How long proposals take until they are applied.
-    pub commit: Times,
+    pub commit_latency: LatencyHistogram,
     /// Damaged records that the store has corrected.
-    pub corrections: IntCounter,
+    pub corrected_records: IntCounter,
     /// The bytes in the store's blob files that are no longer needed, and that its garbage
     /// collection has not freed yet.
     pub garbage_bytes: IntGauge,
     /// The bytes that the store's garbage collection has copied in order to free blob files.
-    pub copied_bytes: IntCounter,
+    pub gc_copied_bytes: IntCounter,
     /// How long reads of log entries from the disk take.
-    pub(crate) read: Times,
+    pub(crate) log_read_latency: LatencyHistogram,
     /// The sizes of synced writes to the log.
-    pub(crate) batch_bytes: Histogram,
+    pub(crate) log_batch_bytes: Histogram,
     /// The bytes that wait for the next write to the log.
-    pub(crate) waiting_bytes: IntGauge,
+    pub(crate) log_backlog_bytes: IntGauge,
     /// How long the running write to the log has lasted, minus the time that a slow but healthy
     /// disk needs for its size.
-    pub(crate) write_age_seconds: Gauge,
+    pub(crate) running_write_age_seconds: Gauge,
     /// How long busy groups could not write, because the store's flushes or its garbage collection
     /// lagged.
-    pub(crate) stall_seconds: Counter,
+    pub(crate) write_stall_seconds: Counter,
     /// Elections that replicas on this node have won.
-    pub(crate) elections: IntCounter,
+    pub(crate) elections_won: IntCounter,
     /// Repairs that replicas on this node have begun.
-    pub(crate) repairs: IntCounter,
+    pub(crate) repairs_started: IntCounter,
     /// The estimated size of the entries that are only kept so that other replicas can catch up.
-    pub(crate) spare_bytes: IntGauge,
+    pub(crate) spare_entry_bytes: IntGauge,
     /// Logs that were discarded to make room for a snapshot.
     pub(crate) discarded_logs: IntCounter,
     /// Envelopes that an open peer link has refused because its send queue was full.
-    pub(crate) peer_link_full: IntCounter,
+    pub(crate) send_queue_full_refusals: IntCounter,
 }
 
 impl Metrics {
@@ -69,20 +70,20 @@ impl Metrics {
         .buckets(size_buckets);
 
         Self {
-            sync: Times::new(
+            log_sync_latency: LatencyHistogram::new(
                 "warren_log_sync_seconds",
                 "Time of a synced write to the log",
             ),
-            read: Times::new(
+            log_read_latency: LatencyHistogram::new(
                 "warren_log_read_seconds",
                 "Time of a read of log entries from the disk, with its wait for a thread",
             ),
-            commit: Times::new(
+            commit_latency: LatencyHistogram::new(
                 "warren_commit_seconds",
                 "Time from a leader's proposal until a majority has it, sampled one at a time in \
                  each group",
             ),
-            corrections: register(IntCounter::new(
+            corrected_records: register(IntCounter::new(
                 "warren_store_corrections_total",
                 "Reads of a damaged record that its parity has corrected",
             )),
@@ -91,35 +92,35 @@ impl Metrics {
                 "Space in the store's files of messages that is no longer needed, and not freed \
                  yet",
             )),
-            copied_bytes: register(IntCounter::new(
+            gc_copied_bytes: register(IntCounter::new(
                 "warren_store_copied_bytes_total",
                 "Bytes that the store has copied in order to free the files around them",
             )),
-            batch_bytes: register(Histogram::with_opts(batch_bytes_options)),
-            waiting_bytes: register(IntGauge::new(
+            log_batch_bytes: register(Histogram::with_opts(batch_bytes_options)),
+            log_backlog_bytes: register(IntGauge::new(
                 "warren_log_waiting_bytes",
                 "Bytes that wait for the next write to the log",
             )),
-            write_age_seconds: register(Gauge::new(
+            running_write_age_seconds: register(Gauge::new(
                 "warren_log_write_age_seconds",
                 "Time for which the running write to the log has lasted, beyond what its size \
                  explains",
             )),
-            stall_seconds: register(Counter::new(
+            write_stall_seconds: register(Counter::new(
                 "warren_log_stall_seconds_total",
                 "Time for which busy groups could not write, because the store's flushes or its \
                  upkeep lagged",
             )),
-            elections: register(IntCounter::new(
+            elections_won: register(IntCounter::new(
                 "warren_elections_won_total",
                 "Times that a replica on this node has become its group's leader",
             )),
-            repairs: register(IntCounter::new(
+            repairs_started: register(IntCounter::new(
                 "warren_replica_repairs_total",
                 "Times that a running replica on this node could not read its log, and began to \
                  repair it",
             )),
-            spare_bytes: register(IntGauge::new(
+            spare_entry_bytes: register(IntGauge::new(
                 "warren_log_spare_bytes",
                 "Estimated size of the log entries that this node only keeps so that other \
                  replicas can catch up",
@@ -129,7 +130,7 @@ impl Metrics {
                 "Times that a replica on this node has discarded its old log to make room for a \
                  snapshot",
             )),
-            peer_link_full: register(IntCounter::new(
+            send_queue_full_refusals: register(IntCounter::new(
                 "warren_peer_link_full_total",
                 "Times that the send queue to another node had no room",
             )),
@@ -148,13 +149,13 @@ pub fn register<M: Collector + Clone + 'static>(metric: prometheus::Result<M>) -
 }
 
 /// A histogram of times, with a moving average that can be shown without Prometheus.
-pub struct Times {
+pub struct LatencyHistogram {
     histogram: Histogram,
     /// The exponential moving average in microseconds; 0 before the first time.
     average_us: AtomicU64,
 }
 
-impl Times {
+impl LatencyHistogram {
     /// Creates and registers the histogram.
     ///
     /// # Panics
@@ -183,7 +184,7 @@ impl Times {
     }
 
     /// Returns the moving average of the latest times, or zero before the first.
-    pub fn recent(&self) -> Duration {
+    pub fn moving_average(&self) -> Duration {
         Duration::from_micros(self.average_us.load(Ordering::Relaxed))
     }
 }

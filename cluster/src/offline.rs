@@ -4,16 +4,16 @@
 use crate::group::{Error, forced_recovery};
 use crate::log::{self, LogStore, ReplicaState};
 use crate::machine::Machine;
-use crate::version::Versions;
+use crate::version::FormatVersions;
 use crate::{GroupId, NodeId};
 
 /// An opened data directory. No other process can use it meanwhile.
 pub struct OfflineStore {
     store: Box<dyn LogStore>,
-    versions: Versions,
+    versions: FormatVersions,
 }
 
-/// Whether [`OfflineStore::replay`] has found a replica to replay.
+/// Whether [`OfflineStore::replay_log`] has found a replica to replay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplayOutcome {
     /// The replica's log was applied to the machine.
@@ -32,7 +32,7 @@ impl ReplayOutcome {
 impl OfflineStore {
     /// Wraps the `store` of a node that does not run. `versions` are the format versions that this
     /// build can replay.
-    pub fn new(store: Box<dyn LogStore>, versions: Versions) -> Self {
+    pub fn new(store: Box<dyn LogStore>, versions: FormatVersions) -> Self {
         Self { store, versions }
     }
 
@@ -41,8 +41,11 @@ impl OfflineStore {
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, log::Error> {
-        Ok(self.store.state(group)?.filter(|state| !state.removed))
+    pub fn replica_state(&self, group: GroupId) -> Result<Option<ReplicaState>, log::Error> {
+        Ok(self
+            .store
+            .replica_state(group)?
+            .filter(|state| !state.removed))
     }
 
     /// Applies the whole log of the group's replica to the state machine `machine`, including
@@ -50,15 +53,21 @@ impl OfflineStore {
     ///
     /// # Errors
     /// If the replica's state, snapshot or log cannot be read, or has an unsupported version.
-    pub fn replay<M: Machine>(
+    pub fn replay_log<M: Machine>(
         &self,
         group: GroupId,
         machine: &mut M,
     ) -> Result<ReplayOutcome, Error> {
-        let Some(state) = self.state(group)? else {
+        let Some(state) = self.replica_state(group)? else {
             return Ok(ReplayOutcome::NoReplica);
         };
-        forced_recovery::replay(self.store.as_ref(), group, &state, machine, &self.versions)?;
+        forced_recovery::replay_whole_log(
+            self.store.as_ref(),
+            group,
+            &state,
+            machine,
+            &self.versions,
+        )?;
         Ok(ReplayOutcome::Replayed)
     }
 
@@ -67,14 +76,15 @@ impl OfflineStore {
     ///
     /// # Errors
     /// If the replica's state cannot be read, or the write fails.
-    pub fn recover(
+    pub fn force_recovery(
         &self,
         group: GroupId,
         voters: &[NodeId],
         placement_epoch: u64,
     ) -> Result<(), log::Error> {
-        let state = self.store.state(group)?.unwrap_or_default();
-        let writes = forced_recovery::recovery_writes(&state, group, voters, placement_epoch);
+        let state = self.store.replica_state(group)?.unwrap_or_default();
+        let writes =
+            forced_recovery::offline_recovery_writes(&state, group, voters, placement_epoch);
         self.store.write(&writes, true)
     }
 }

@@ -23,13 +23,13 @@ mod context;
 mod verify;
 
 /// The maximum number of refused client certificates that [`Credentials::accept`] logs between two
-/// calls of [`Credentials::reload`].
-const REFUSALS_MAX: usize = 100;
+/// calls of [`Credentials::reload_if_changed`].
+const LOGGED_REFUSALS_MAX: usize = 100;
 /// The value of [`Settings::server_name`] that turns off server name indication (SNI).
 const SNI_DISABLED: &str = "disable";
 
 /// A hash of the contents of all files that the settings name.
-type Fingerprint = [u8; 32];
+type FilesFingerprint = [u8; 32];
 
 /// Why credentials cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,7 @@ pub enum Error {
     },
     /// The file's content is invalid.
     #[error("{} {reason}", path.display())]
-    Unfit {
+    InvalidContent {
         /// The file whose content is invalid.
         path: PathBuf,
         /// What is wrong with the file's content.
@@ -55,14 +55,14 @@ pub enum Error {
     NoCipher,
     /// OpenSSL does not accept the settings.
     #[error("OpenSSL refuses the settings: {}", describe_errors(.0))]
-    Library(#[from] ErrorStack),
+    OpenSsl(#[from] ErrorStack),
 }
 
 impl Error {
     /// Creates the error for a file whose content is invalid. `reason` continues a sentence that
     /// begins with the path.
-    fn unfit(path: &Path, reason: impl fmt::Display) -> Self {
-        Self::Unfit {
+    fn invalid_content(path: &Path, reason: impl fmt::Display) -> Self {
+        Self::InvalidContent {
             path: path.to_owned(),
             reason: reason.to_string(),
         }
@@ -88,7 +88,7 @@ struct Inner {
     settings: Settings,
     context: ArcSwap<SslContext>,
     /// The hash of the files at the last read, even if they were invalid.
-    fingerprint: Mutex<Fingerprint>,
+    fingerprint: Mutex<FilesFingerprint>,
     /// The messages about refused certificates that were logged since the last reload. Each is
     /// logged only once, because a refused node retries several times a second.
     logged_refusals: Mutex<BTreeSet<String>>,
@@ -100,13 +100,13 @@ impl Credentials {
     /// # Errors
     /// Fails if a file is unreadable or invalid, if OpenSSL refuses the settings, or if peers are
     /// to be verified and no CA file is given.
-    pub fn read(settings: Settings) -> Result<Self, Error> {
+    pub fn load_for_listener(settings: Settings) -> Result<Self, Error> {
         if settings.verify_peer && settings.ca_file.is_none() {
             let path = settings.cert_file.unwrap_or_default();
             let reason = "is given without the authorities that callers need";
-            return Err(Error::unfit(&path, reason));
+            return Err(Error::invalid_content(&path, reason));
         }
-        let fingerprint = context::fingerprint(&settings)?;
+        let fingerprint = context::hash_configured_files(&settings)?;
         Self::new(settings, fingerprint)
     }
 
@@ -115,11 +115,11 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid, or if OpenSSL refuses the settings.
-    pub fn read_for_client(settings: Settings) -> Result<Self, Error> {
-        Self::new(settings, Fingerprint::default())
+    pub fn load_for_client(settings: Settings) -> Result<Self, Error> {
+        Self::new(settings, FilesFingerprint::default())
     }
 
-    fn new(settings: Settings, fingerprint: Fingerprint) -> Result<Self, Error> {
+    fn new(settings: Settings, fingerprint: FilesFingerprint) -> Result<Self, Error> {
         let context = context::build(&settings)?;
         let inner = Inner {
             settings,
@@ -136,9 +136,9 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails if OpenSSL cannot allocate the session.
-    pub fn session(&self) -> io::Result<Ssl> {
+    pub fn new_session(&self) -> io::Result<Ssl> {
         let mut session = Ssl::new(&self.inner.context.load())?;
-        session.set_ex_data(*verify::REFUSAL_SLOT, OnceLock::new());
+        session.set_ex_data(*verify::REFUSAL_REASON_SLOT, OnceLock::new());
         Ok(session)
     }
 
@@ -150,9 +150,9 @@ impl Credentials {
         self,
         socket: S,
     ) -> io::Result<Stream<S>> {
-        let mut stream = Stream::new(self.session()?, socket)?;
+        let mut stream = Stream::new(self.new_session()?, socket)?;
         let outcome = Pin::new(&mut stream).accept().await;
-        clear_errors();
+        clear_openssl_errors();
 
         let Err(error) = outcome else {
             return Ok(stream);
@@ -160,14 +160,14 @@ impl Credentials {
         if let Some(refusal) = certificate_refusal(stream.ssl(), &error) {
             self.log_refusal(&refusal);
         }
-        Err(failure(stream.ssl(), error))
+        Err(to_io_error(stream.ssl(), error))
     }
 
     /// Logs why a client's certificate was refused. Between two reloads, each text is logged only
-    /// once, and at most [`REFUSALS_MAX`] different ones.
+    /// once, and at most [`LOGGED_REFUSALS_MAX`] different ones.
     fn log_refusal(&self, refusal: &str) {
         let mut logged_refusals = self.inner.logged_refusals.lock();
-        if logged_refusals.len() >= REFUSALS_MAX {
+        if logged_refusals.len() >= LOGGED_REFUSALS_MAX {
             return;
         }
         let is_new = logged_refusals.insert(refusal.to_owned());
@@ -188,11 +188,11 @@ impl Credentials {
     ) -> io::Result<Stream<S>> {
         let mut stream = Stream::new(self.client_session(host)?, socket)?;
         let outcome = Pin::new(&mut stream).connect().await;
-        clear_errors();
+        clear_openssl_errors();
 
         match outcome {
             Ok(()) => Ok(stream),
-            Err(error) => Err(failure(stream.ssl(), error)),
+            Err(error) => Err(to_io_error(stream.ssl(), error)),
         }
     }
 
@@ -214,7 +214,7 @@ impl Credentials {
             ));
         }
 
-        let mut session = self.session()?;
+        let mut session = self.new_session()?;
         let verification = session.param_mut();
         if let Ok(ip_address) = server_name.parse() {
             verification.set_ip(ip_address)?;
@@ -251,11 +251,11 @@ impl Credentials {
     /// # Errors
     /// Fails if a file is unreadable or invalid. The old credentials then stay in use, and the same
     /// invalid contents are not reported again.
-    pub fn reload(&self) -> Result<bool, Error> {
+    pub fn reload_if_changed(&self) -> Result<bool, Error> {
         let inner = &self.inner;
         inner.logged_refusals.lock().clear();
 
-        let new_fingerprint = context::fingerprint(&inner.settings)?;
+        let new_fingerprint = context::hash_configured_files(&inner.settings)?;
         let old_fingerprint = std::mem::replace(&mut *inner.fingerprint.lock(), new_fingerprint);
         if old_fingerprint == new_fingerprint {
             return Ok(false);
@@ -269,7 +269,7 @@ impl Credentials {
 
 /// Converts an error of a TLS session into an IO error that explains it. The kind is `InvalidData`
 /// if TLS has failed, and not the socket.
-pub fn failure(session: &SslRef, error: ssl::Error) -> io::Error {
+pub fn to_io_error(session: &SslRef, error: ssl::Error) -> io::Error {
     if let Some(refusal) = certificate_refusal(session, &error) {
         return io::Error::new(io::ErrorKind::InvalidData, refusal);
     }
@@ -285,14 +285,14 @@ pub fn failure(session: &SslRef, error: ssl::Error) -> io::Error {
 /// Empties this thread's queue of OpenSSL errors. Parsing and verifying may leave some there even
 /// if they succeed, and OpenSSL would attribute them to the next connection that has to wait for
 /// its socket.
-pub fn clear_errors() {
+pub fn clear_openssl_errors() {
     drop(ErrorStack::get());
 }
 
 /// Returns a sentence that says which certificate of the other end was refused and why, or `None`
 /// if the session's error has another cause.
 fn certificate_refusal(session: &SslRef, error: &ssl::Error) -> Option<String> {
-    let slot = session.ex_data(*verify::REFUSAL_SLOT)?;
+    let slot = session.ex_data(*verify::REFUSAL_REASON_SLOT)?;
     if let Some(refusal) = slot.get() {
         return Some(refusal.clone());
     }

@@ -9,8 +9,8 @@
 //! This layer only knows node ids and mailbox numbers; an envelope's payload is opaque to it.
 //! Invariants:
 //! - Nothing from a peer is delivered until the peer has authenticated with the cluster secret.
-//! - The envelopes of one [`Flow`] arrive in the order they were sent. If one is lost, each end
-//!   that is still running gets an [`Inbox::peer_link_reset`].
+//! - The envelopes of one [`OrderedFlow`] arrive in the order they were sent. If one is lost, each
+//!   end that is still running gets an [`Inbox::peer_link_reset`].
 //! - Nothing more is delivered from an incarnation that is `Dead`.
 //! - Everything is bounded: send queues, input from unauthenticated connections, snapshots in
 //!   flight.
@@ -40,12 +40,14 @@ pub use warren_proto::transport::{BodyPosition, LogEntry, SnapshotEnd};
 pub use self::admin::{
     AdminAnswer, AdminError, AdminHandler, AdminItem, AdminRowError, AdminRows, admin_call,
 };
-pub use self::grpc::{Bound, GrpcTransport, Handle};
-pub use self::membership::{Introduction, Membership, MembershipView, Relation};
-pub use self::send_queue::Flow;
+pub use self::grpc::{BoundTransport, GrpcTransport, TransportHandle};
+pub use self::membership::{
+    ClusterRelation, MembershipView, PeerIntroduction, SharedMembershipView,
+};
+pub use self::send_queue::OrderedFlow;
 pub use crate::liveness::PeerState;
 use crate::tls::Credentials;
-use crate::version::Versions;
+use crate::version::FormatVersions;
 use crate::{GroupId, NodeId};
 
 /// The size limit for an envelope's payload and for a snapshot part, in bytes. It fits the largest
@@ -54,7 +56,7 @@ pub const PAYLOAD_LEN_MAX: usize = 600 << 20;
 
 /// This node's identity, as used in the handshake.
 #[derive(Clone, Debug)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// The cluster's name, which is the same on all its nodes.
     pub cluster: String,
     /// This node's name, unique in the cluster.
@@ -68,17 +70,17 @@ pub struct Identity {
     /// Where peers reach this node, as `host:port`; empty if not known.
     pub address: String,
     /// This node's view of the cluster, which it sends in every handshake.
-    pub membership: Membership,
+    pub membership: SharedMembershipView,
     /// The format version that this node supports, and the one that the cluster has agreed on. A
     /// peer that does not support the agreed version is refused.
-    pub versions: Versions,
+    pub versions: FormatVersions,
     /// The shared secret with which the cluster's nodes authenticate.
     pub secret: Secret,
     /// Reads this node's clock, in milliseconds since 1970.
     pub now_ms: fn() -> u64,
     /// Reads this node's offset to the time that most nodes agree on, and the latest forward jump
     /// of that time. The node sends both in every handshake.
-    pub clock_opinion: fn() -> warren_proto::group::ClockOpinion,
+    pub read_clock_offset: fn() -> warren_proto::group::ClockOpinion,
 }
 
 /// The secret with which the nodes of a cluster authenticate. It is never logged or sent.
@@ -117,12 +119,12 @@ pub struct Peer {
     pub address: String,
 }
 
-/// Which kind of mailbox on the receiving node an envelope is for. It has nothing to do with a TCP
-/// port.
+/// Which kind of mailbox on the receiving node an envelope is for. The wire format calls this
+/// number the *port*, although it has nothing to do with a TCP port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Port(pub u32);
+pub struct MailboxKind(pub u32);
 
-impl Port {
+impl MailboxKind {
     /// A Raft message for a group's replica.
     pub const RAFT: Self = Self(1);
     /// A batch of a client session's commands for a queue's leader.
@@ -141,7 +143,7 @@ impl Port {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
     /// The kind of mailbox.
-    pub port: Port,
+    pub port: MailboxKind,
     /// The id of the destination mailbox within `port`.
     pub to: u64,
     /// The bytes for the mailbox, at most [`PAYLOAD_LEN_MAX`]. A received payload has a buffer of
@@ -153,13 +155,13 @@ pub struct Envelope {
 /// envelopes too, such as the body of a message for several queues. It returns them in ascending
 /// order. A peer link sends such a range only once. A wrong answer only costs time: payloads always
 /// arrive as they were sent.
-pub type SharedParts = fn(&Envelope) -> Vec<Range<usize>>;
+pub type FindSharedParts = fn(&Envelope) -> Vec<Range<usize>>;
 
 /// Receives incoming envelopes and events about peers.
 ///
-/// All methods except [`Inbox::snapshot_begin`] and [`Inbox::peer_link_writable`] are called on the
-/// transport's thread, one at a time. That thread tracks the liveness of all peers, so no method
-/// but `snapshot_begin` may block.
+/// All methods except [`Inbox::begin_incoming_snapshot`] and [`Inbox::peer_link_writable`] are
+/// called on the transport's thread, one at a time. That thread tracks the liveness of all peers,
+/// so no method but `begin_incoming_snapshot` may block.
 pub trait Inbox: Send + Sync + 'static {
     /// Delivers an envelope from an authenticated peer. The inbox drops envelopes that it cannot
     /// accept.
@@ -183,22 +185,22 @@ pub trait Inbox: Send + Sync + 'static {
 
     /// Reports that, according to an authenticated peer, the cluster has permanently removed this
     /// node.
-    fn forgotten(&self, _reason: String) {}
+    fn removed_from_cluster(&self, _reason: String) {}
 
     /// Reports that another node, not necessarily a known peer, has authenticated on a peer link
     /// and sent its view of the cluster. Called for every incoming and outgoing peer link stream.
-    fn introduced(&self, _peer: Introduction) {}
+    fn peer_introduced(&self, _peer: PeerIntroduction) {}
 
     /// Returns the sink for a snapshot that a peer offers. This method and those of the sink run on
     /// a thread that may block.
     ///
     /// # Errors
     /// Fails if this node does not take the snapshot. The sender is told the reason.
-    fn snapshot_begin(
+    fn begin_incoming_snapshot(
         &self,
         from: NodeId,
         offer: SnapshotOffer,
-    ) -> Result<Box<dyn SnapshotSink>, Refused>;
+    ) -> Result<Box<dyn SnapshotSink>, SnapshotRefused>;
 }
 
 /// Sends envelopes and snapshots to other nodes. No method blocks.
@@ -213,7 +215,7 @@ pub trait Transport: Send + Sync {
 
     /// Returns the state of each peer that has authenticated since this node started, ordered by
     /// id.
-    fn peers(&self) -> Vec<(NodeId, PeerState)>;
+    fn peer_states(&self) -> Vec<(NodeId, PeerState)>;
 
     /// Replaces the set of peers. Peer links to unchanged peers stay open; all others are closed.
     fn set_peers(&self, _peers: Vec<Peer>) {}
@@ -221,9 +223,9 @@ pub trait Transport: Send + Sync {
     /// Replaces the set of permanently removed nodes. Each node id maps to the highest data
     /// directory id that the removal applies to. If such a node connects with that id or a lower
     /// one, it is told that it was removed.
-    fn set_forgotten(&self, _forgotten: BTreeMap<NodeId, u64>) {}
+    fn set_removed_nodes(&self, _forgotten: BTreeMap<NodeId, u64>) {}
 
-    /// Starts to send a snapshot; its outcome goes to [`OutgoingSnapshot::done`].
+    /// Starts to send a snapshot; its outcome goes to [`OutgoingSnapshot::on_finished`].
     fn send_snapshot(&self, to: NodeId, snapshot: OutgoingSnapshot);
 }
 
@@ -280,13 +282,13 @@ pub struct OutgoingSnapshot {
     /// The Raft message that announces the snapshot, opaque to the transport.
     pub message: Bytes,
     /// The parts in order; an error aborts the transfer.
-    pub chunks: Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>,
+    pub parts: Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>,
     /// Reads the message bodies that the entries only refer to, when the receiver asks for them
-    /// with [`SnapshotSink::wanted`]. Runs on the thread that produces the parts.
-    pub bodies: ReadBodies,
+    /// with [`SnapshotSink::next_missing_bodies`]. Runs on the thread that produces the parts.
+    pub read_bodies: ReadBodies,
     /// Receives the transfer's outcome. Called once, on any thread, and must not block. `Ok` means
     /// that the peer's sink has finished.
-    pub done: Box<dyn FnOnce(Result<(), SnapshotError>) + Send>,
+    pub on_finished: Box<dyn FnOnce(Result<(), SnapshotError>) + Send>,
 }
 
 /// A function that reads the message bodies that a snapshot's receiver has asked for. It gets their
@@ -302,25 +304,25 @@ pub trait SnapshotSink: Send {
     ///
     /// # Errors
     /// Fails if the chunk cannot be stored, which aborts the transfer.
-    fn state(&mut self, chunk: Bytes) -> Result<(), BoxError>;
+    fn receive_state_chunk(&mut self, chunk: Bytes) -> Result<(), BoxError>;
 
     /// Receives the next log entries that accompany the snapshot.
     ///
     /// # Errors
     /// Fails if the entries are invalid or cannot be stored, which aborts the transfer.
-    fn entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError>;
+    fn receive_entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError>;
 
     /// Returns the positions of the next message bodies that the received entries refer to and this
     /// node lacks, or none once it has them all. Called after the last entries, and after each call
-    /// of [`SnapshotSink::bodies`].
-    fn wanted(&mut self) -> Vec<BodyPosition>;
+    /// of [`SnapshotSink::receive_bodies`].
+    fn next_missing_bodies(&mut self) -> Vec<BodyPosition>;
 
-    /// Receives the bodies that the last call of [`SnapshotSink::wanted`] asked for. A body is
-    /// empty if the sender has removed its entry meanwhile.
+    /// Receives the bodies that the last call of [`SnapshotSink::next_missing_bodies`] asked for. A
+    /// body is empty if the sender has removed its entry meanwhile.
     ///
     /// # Errors
     /// Fails if the bodies are invalid or cannot be stored, which aborts the transfer.
-    fn bodies(&mut self, bodies: Vec<Bytes>) -> Result<(), BoxError>;
+    fn receive_bodies(&mut self, bodies: Vec<Bytes>) -> Result<(), BoxError>;
 
     /// Completes the snapshot, after all parts have arrived and matched the totals in `end`. If
     /// this returns `Ok`, the transfer is acknowledged to the sender.
@@ -333,7 +335,7 @@ pub trait SnapshotSink: Send {
 /// Why an inbox refuses a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Refused(pub String);
+pub struct SnapshotRefused(pub String);
 
 /// Why a snapshot was not installed.
 #[derive(Debug, thiserror::Error)]
@@ -369,31 +371,31 @@ pub struct Options {
     pub unreachable_after_ms: u64,
     /// The heartbeat interval of an idle peer link. Must be well below `unreachable_after_ms` of
     /// every peer.
-    pub ping_ms: u64,
+    pub heartbeat_interval_ms: u64,
     /// The size limit for a peer link's send queue, in bytes.
-    pub queue_bytes_max: usize,
+    pub send_queue_bytes_max: usize,
     /// The maximum number of envelopes in a peer link's send queue.
-    pub queue_len_max: usize,
+    pub send_queue_len_max: usize,
     /// Finds the parts of a payload that probably recur in other envelopes, and so need to cross a
     /// peer link only once. Called for each long envelope, on the thread that sends it.
-    pub shared_parts: SharedParts,
-    /// The initial reconnect delay. It doubles up to `backoff_max_ms`.
-    pub backoff_min_ms: u64,
+    pub find_shared_parts: FindSharedParts,
+    /// The initial reconnect delay. It doubles up to `reconnect_delay_max_ms`.
+    pub reconnect_delay_min_ms: u64,
     /// The maximum reconnect delay.
-    pub backoff_max_ms: u64,
+    pub reconnect_delay_max_ms: u64,
     /// The handshake timeout.
-    pub handshake_ms: u64,
+    pub handshake_timeout_ms: u64,
     /// The maximum number of concurrent outgoing snapshot transfers.
-    pub snapshots_max: usize,
+    pub concurrent_snapshots_max: usize,
     /// The maximum number of queued outgoing snapshots.
     pub snapshots_waiting_max: usize,
     /// A snapshot transfer is aborted when it makes no progress for this long.
-    pub snapshot_stall_ms: u64,
+    pub snapshot_stall_timeout_ms: u64,
     /// The maximum number of requests from the operator's tool that are handled at a time.
     pub admin_calls_max: usize,
     /// Whether the node is stopped, so that this process only answers operators. Peers that
     /// connect are then told that the node's last incarnation has ended.
-    pub is_stopped: bool,
+    pub is_node_stopped: bool,
     /// The credentials for mutual TLS with peers. `None` disables TLS.
     pub tls: Option<Credentials>,
 }
@@ -402,18 +404,18 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             unreachable_after_ms: 1_000,
-            ping_ms: 100,
-            queue_bytes_max: 64 << 20,
-            queue_len_max: 65_536,
-            shared_parts: |_| Vec::new(),
-            backoff_min_ms: 20,
-            backoff_max_ms: 500,
-            handshake_ms: 5_000,
-            snapshots_max: 2,
+            heartbeat_interval_ms: 100,
+            send_queue_bytes_max: 64 << 20,
+            send_queue_len_max: 65_536,
+            find_shared_parts: |_| Vec::new(),
+            reconnect_delay_min_ms: 20,
+            reconnect_delay_max_ms: 500,
+            handshake_timeout_ms: 5_000,
+            concurrent_snapshots_max: 2,
             snapshots_waiting_max: 256,
-            snapshot_stall_ms: 60_000,
+            snapshot_stall_timeout_ms: 60_000,
             admin_calls_max: 16,
-            is_stopped: false,
+            is_node_stopped: false,
             tls: None,
         }
     }
@@ -425,7 +427,7 @@ impl Options {
     pub fn reconnects_within_ms(&self) -> u64 {
         // `unreachable_after_ms` is also the connect timeout.
         self.unreachable_after_ms
-            .saturating_add(self.backoff_max_ms)
+            .saturating_add(self.reconnect_delay_max_ms)
     }
 }
 
@@ -435,23 +437,23 @@ pub struct PeerLinkStats {
     /// The peer at the other end of the peer link.
     pub node: NodeId,
     /// Whether the outgoing stream is open.
-    pub open: bool,
+    pub is_open: bool,
     /// Envelopes in the send queue.
-    pub queued: u64,
+    pub queued_envelopes: u64,
     /// Payload bytes in the send queue.
     pub queued_bytes: u64,
     /// Envelopes taken from the send queue and passed to the outgoing stream.
-    pub sent: u64,
+    pub sent_envelopes: u64,
     /// Payload bytes taken from the send queue and passed to the outgoing stream.
     pub sent_bytes: u64,
     /// Envelopes refused because the queue was full.
-    pub refused: u64,
+    pub refused_envelopes: u64,
     /// Envelopes delivered from the peer.
-    pub received: u64,
+    pub received_envelopes: u64,
     /// Bytes of payload delivered from the peer.
     pub received_bytes: u64,
     /// The number of peer link resets, each of which may have lost envelopes.
-    pub resets: u64,
+    pub reset_count: u64,
 }
 
 /// Why the transport does not start.
@@ -467,13 +469,13 @@ pub enum Error {
     },
     /// The named node has the id 0, but node ids begin with 1.
     #[error("node {0:?} has the id 0")]
-    NoId(String),
+    ZeroNodeId(String),
     /// The two named nodes share an id or a name.
     #[error("nodes {0:?} and {1:?} share an id or a name")]
-    Duplicate(String, String),
+    DuplicateNode(String, String),
     /// A peer's address is not `host:port`. Holds the peer's name and the address.
     #[error("the address of node {0:?} is not host:port: {1:?}")]
-    Address(String, String),
+    InvalidAddress(String, String),
     /// The secret is empty.
     #[error("the cluster secret is empty")]
     NoSecret,

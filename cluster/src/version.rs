@@ -5,54 +5,59 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-pub use warren_proto::version::{FIRST, LATEST, NEXT};
+pub use warren_proto::version::{LATEST, NEXT_FOR_UPGRADE_TESTS, OLDEST_SUPPORTED};
 
-/// The version that this node supports, and the one that its cluster has agreed on. Clones share
-/// the state.
+/// The newest format version that this node supports, and the format version that its cluster
+/// currently uses. Clones share the state.
 #[derive(Clone)]
-pub struct Versions(Arc<Inner>);
+pub struct FormatVersions(Arc<Inner>);
 
 struct Inner {
-    supported: u16,
-    agreed: AtomicU16,
+    newest_supported: u16,
+    cluster_version: AtomicU16,
 }
 
-impl Versions {
+impl FormatVersions {
     /// Creates the versions of a node that supports formats up to `supported`. The agreed version
-    /// starts at [`FIRST`].
+    /// starts at [`OLDEST_SUPPORTED`].
     pub fn new(supported: u16) -> Self {
         Self(Arc::new(Inner {
-            supported: supported.max(FIRST),
-            agreed: AtomicU16::new(FIRST),
+            newest_supported: supported.max(OLDEST_SUPPORTED),
+            cluster_version: AtomicU16::new(OLDEST_SUPPORTED),
         }))
     }
 
     /// The newest format version that this node can apply.
-    pub fn supported(&self) -> u16 {
-        self.0.supported
+    pub fn newest_supported(&self) -> u16 {
+        self.0.newest_supported
     }
 
     /// The version that leaders stamp on new entries.
-    pub fn agreed(&self) -> u16 {
+    pub fn cluster_version(&self) -> u16 {
         // A stale read is harmless: entries of the old version remain valid after the version was
         // raised.
-        self.0.agreed.load(Ordering::Relaxed)
+        self.0.cluster_version.load(Ordering::Relaxed)
     }
 
     /// Records that the cluster has agreed on `version`. The agreed version never decreases.
-    pub fn agree(&self, version: u16) {
-        self.0.agreed.fetch_max(version, Ordering::Relaxed);
+    pub fn raise_cluster_version(&self, version: u16) {
+        self.0.cluster_version.fetch_max(version, Ordering::Relaxed);
     }
 }
 
-impl Default for Versions {
+impl Default for FormatVersions {
     fn default() -> Self {
         Self::new(LATEST)
     }
 }
 
-impl fmt::Debug for Versions {
+impl fmt::Debug for FormatVersions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {}", self.agreed(), self.supported())
+        write!(
+            f,
+            "{} of {}",
+            self.cluster_version(),
+            self.newest_supported()
+        )
     }
 }

@@ -7,7 +7,7 @@
 use bytes::BytesMut;
 
 /// Defines the trait `Append`, with one method for each `name type, conversion;` that is listed.
-macro_rules! numbers {
+macro_rules! define_append_trait {
     ($($name:ident $kind:ty, $to_bytes:ident;)*) => {
         /// Appends numbers and bytes at the end of a buffer.
         pub trait Append {
@@ -25,7 +25,7 @@ macro_rules! numbers {
     };
 }
 
-numbers! {
+define_append_trait! {
     put_u8 u8, to_be_bytes;
     put_u16 u16, to_be_bytes;
     put_u32 u32, to_be_bytes;

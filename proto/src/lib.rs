@@ -10,18 +10,19 @@
 pub mod buffer;
 #[cfg(feature = "grpc")]
 mod grpc;
+mod id;
 pub mod machine;
+mod message_number;
 pub mod record;
 pub mod tls;
 pub mod version;
 
-/// The id of a node in the cluster. Never 0.
-pub type NodeId = u64;
-/// The id of a Raft group. Never reused.
-pub type GroupId = u64;
+pub use self::message_number::MessageNumber;
+
+pub use id::{GroupId, NodeId};
 
 /// The Raft group that replicates the cluster's metadata to every node.
-pub const METADATA_GROUP: GroupId = 1;
+pub const METADATA_GROUP: GroupId = GroupId(1);
 
 /// Generated from `schema/transport.proto`: connections between nodes, snapshot transfers,
 /// operators' requests, and the stored state of replicas.
@@ -79,7 +80,7 @@ pub mod node {
     impl OpenGrant {
         /// The value of `node` for a read lease on the metadata that any node may hold. No node has
         /// this id.
-        pub const ANY_NODE: crate::NodeId = 0;
+        pub const ANY_NODE: crate::NodeId = crate::NodeId::NONE;
     }
 }
 
@@ -96,10 +97,15 @@ pub mod backup {
     impl Part {
         /// The number of messages in this part of a backup, counting each message in a bundle of
         /// stream messages.
-        pub fn count(&self) -> u64 {
+        pub fn message_count(&self) -> u64 {
             self.messages
                 .iter()
-                .map(|message| message.state.as_ref().map_or(1, |state| state.count()))
+                .map(|message| {
+                    message
+                        .state
+                        .as_ref()
+                        .map_or(1, |state| state.message_count())
+                })
                 .map(u64::from)
                 .sum()
         }

@@ -14,9 +14,9 @@ pub struct Meta {
     pub index: u64,
     /// The term in which the entry was proposed.
     pub term: u64,
-    /// The group's time on the proposing leader, in milliseconds since 1970; never less than that
-    /// of an earlier entry.
-    pub time_ms: u64,
+    /// The time at which the leader proposed the entry, by the group's clock, in milliseconds
+    /// since 1970. It is never less than that of an earlier entry.
+    pub timestamp_ms: u64,
     /// The format version, which selects the behaviour of every replica from this entry on.
     pub version: u16,
 }
@@ -24,22 +24,22 @@ pub struct Meta {
 /// The format version and the time that a state machine remembers from the entries that it has
 /// applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stamp {
+pub struct VersionAndTime {
     /// The highest format version of any applied entry.
     pub version: u16,
     /// The timestamp of the last applied entry, in milliseconds since 1970.
-    pub time_ms: u64,
-    /// How far `time_ms` is behind the time that the nodes agree on. `None` if they did not agree
-    /// on any.
-    pub lag_ms: Option<u64>,
+    pub timestamp_ms: u64,
+    /// How far the timestamp is behind the cluster time, on which most nodes' clocks agree. `None`
+    /// if the clocks did not agree.
+    pub clock_lag_ms: Option<u64>,
 }
 
-impl Default for Stamp {
+impl Default for VersionAndTime {
     fn default() -> Self {
         Self {
-            version: version::FIRST,
-            time_ms: 0,
-            lag_ms: Some(0),
+            version: version::OLDEST_SUPPORTED,
+            timestamp_ms: 0,
+            clock_lag_ms: Some(0),
         }
     }
 }
@@ -52,7 +52,7 @@ pub enum RestoreError {
     Damaged(String),
     /// The snapshot covers entries of a version that this build does not support.
     #[error("machine snapshot is of version {0}")]
-    Version(u16),
+    UnsupportedVersion(u16),
 }
 
 /// A deterministic state machine: the same entries give the same state on every node and every
@@ -73,18 +73,18 @@ pub trait Machine: 'static {
 
     /// Is called instead of [`Machine::apply`] for the entry at `index` if no replica has a copy of
     /// it left. The entries that follow were proposed for a machine that had applied it.
-    fn apply_lost(&mut self, _index: u64) {}
+    fn apply_lost_entry(&mut self, _index: u64) {}
 
     /// Is called instead of [`Machine::apply`] for a damaged entry. The parts of its message bodies
     /// that lie in `holes` are lost; all its other bytes are intact.
-    fn apply_partial(
+    fn apply_damaged_entry(
         &mut self,
         meta: &Meta,
         _payload: &[u8],
         _holes: &[Range<usize>],
         _out: &mut Vec<Self::Effect>,
     ) {
-        self.apply_lost(meta.index);
+        self.apply_lost_entry(meta.index);
     }
 
     /// Serializes the whole state into chunks of at most 1 MiB. Message bodies are left out: they
@@ -100,8 +100,8 @@ pub trait Machine: 'static {
 
     /// The version and time of the last applied entry, or the default if the machine does not track
     /// them.
-    fn stamp(&self) -> Stamp {
-        Stamp::default()
+    fn version_and_time(&self) -> VersionAndTime {
+        VersionAndTime::default()
     }
 
     /// Whether the machine still needs the payload of the entry at `index`, so that log compaction
@@ -110,7 +110,7 @@ pub trait Machine: 'static {
 
     /// The indexes of the entries that log compaction must keep, as ascending ranges that do not
     /// overlap.
-    fn live(&self) -> Vec<Range<u64>>;
+    fn live_index_ranges(&self) -> Vec<Range<u64>>;
 
     /// The approximate size of the entries that log compaction must keep, in bytes.
     fn live_bytes(&self) -> u64 {
@@ -119,9 +119,10 @@ pub trait Machine: 'static {
 
     /// Appends to `out` the indexes of the entries that the machine has stopped needing since the
     /// last call.
-    fn take_freed(&mut self, out: &mut Vec<u64>);
+    fn take_freed_indexes(&mut self, out: &mut Vec<u64>);
 }
 
 /// The name of a shared body: a message body that the log entries of several Raft groups have in
-/// common, and that a node stores once. No client can give different bytes the same name.
-pub type BodyName = [u8; 42];
+/// common, and that a node stores once. A client cannot cause two different bodies to have the same
+/// name.
+pub type SharedBodyName = [u8; 42];

@@ -43,25 +43,25 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-pub use self::broadcast::{Part, PayloadId, messages, parts};
-pub use self::chunk::ChunkHead;
+pub use self::broadcast::{MessageRange, PayloadId, coalesced_message_ranges, message_ranges};
+pub use self::chunk::StreamChunkHeader;
 pub use self::events::{Delivery, Events};
-pub use self::exit::Exit;
 pub use self::peek::{
-    BatchSummary, may_be_throttled, only_acknowledges, only_settles, peek, peek_read,
-    reads_ready_messages,
+    BatchSummary, is_ack_only, is_settlement_only, may_be_throttled, peek_batch_summary,
+    peek_read_command, reads_ready_messages,
 };
-pub use self::span::{for_intact_commands, is_in_hole};
+pub use self::removal::RemovalReason;
+pub use self::span::{for_each_intact_command, overlaps_damaged_range};
 pub use self::speculation::Speculation;
-pub use self::writer::{BatchWriter, system};
+pub use self::writer::{BatchWriter, encode_system_batch};
 use crate::buffer::Append;
 use crate::{NodeId, queue};
 
 mod broadcast;
 mod chunk;
 mod events;
-mod exit;
 mod peek;
+mod removal;
 mod span;
 mod speculation;
 mod writer;
@@ -95,7 +95,7 @@ impl SessionId {
     /// The sender of commands that no client asked for, for example the end of a session or a
     /// change of settings.
     pub const SYSTEM: Self = Self {
-        node: 0,
+        node: NodeId::NONE,
         incarnation: 0,
         id: 0,
     };
@@ -105,7 +105,7 @@ impl queue::Resync {
     /// Splits this request to repeat missed deliveries: the stream consumers that read from the
     /// replica on the session's own node move into a new request, which is returned. `None` if
     /// there are no such consumers.
-    pub fn take_local(&mut self) -> Option<Self> {
+    pub fn split_off_local_consumers(&mut self) -> Option<Self> {
         let local = std::mem::take(&mut self.local);
         if local.is_empty() {
             return None;
@@ -123,7 +123,7 @@ impl queue::Resync {
     /// The session that asks for its missed deliveries to be repeated.
     pub fn session(&self) -> SessionId {
         SessionId {
-            node: self.node,
+            node: NodeId(self.node),
             incarnation: self.incarnation,
             id: self.id,
         }
@@ -133,7 +133,7 @@ impl queue::Resync {
 impl queue::Restore {
     /// The number of messages that this record of a backup stands for: 1, unless it is a bundle of
     /// stream messages.
-    pub fn count(&self) -> u32 {
+    pub fn message_count(&self) -> u32 {
         self.messages.unwrap_or(1)
     }
 }
@@ -157,7 +157,7 @@ pub const BATCH_HEADER_LEN: usize = 48;
 /// The length of a command's header, which precedes its payload, in bytes.
 pub const COMMAND_HEADER_LEN: usize = 5;
 /// The size in bytes of the length prefix of a variable-length field.
-const LEN_PREFIX_LEN: usize = size_of::<u32>();
+const LONG_PREFIX_LEN: usize = size_of::<u32>();
 /// The size in bytes of the length prefix of a short string.
 const SHORT_PREFIX_LEN: usize = size_of::<u8>();
 
@@ -169,7 +169,7 @@ const FLAG_ORIGIN: u8 = 8;
 const FLAG_BCC: u8 = 16;
 const FLAG_MOVED: u8 = 32;
 const FLAG_ANNOTATIONS: u8 = 64;
-const FLAG_REPEAT: u8 = 128;
+const FLAG_POSSIBLE_DUPLICATE: u8 = 128;
 
 // The kinds of commands. They are stored in logs, so their numbers never change.
 const KIND_PUBLISH: u8 = 1;
@@ -227,9 +227,9 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Translates AMQP 1.0's outcome `modified`, given its flags `delivery-failed` and
+    /// Translates AMQP 1.0's outcome `from_modified_flags`, given its flags `delivery-failed` and
     /// `undeliverable-here`.
-    pub fn modified(is_failed: bool, is_undeliverable: bool) -> Self {
+    pub fn from_modified_flags(is_failed: bool, is_undeliverable: bool) -> Self {
         match (is_failed, is_undeliverable) {
             (true, true) => Self::Discard,
             (true, false) => Self::Reject,
@@ -265,7 +265,7 @@ impl NumberRange {
 
     /// Adds `number`, which is greater than all numbers in `ranges`. Extends the last range if
     /// `number` follows it directly.
-    pub fn push(ranges: &mut Vec<Self>, number: u64) {
+    pub fn append_number(ranges: &mut Vec<Self>, number: u64) {
         if let Some(last) = ranges.last_mut()
             && last.first + u64::from(last.len) == number
             && last.len < u32::MAX
@@ -289,47 +289,48 @@ impl NumberRange {
 /// that a shovel or federation link forwards. The queue that receives the message uses this to drop
 /// duplicates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Origin {
+pub struct MessageOrigin {
     /// Identifies the source queue: its Raft group id, or after a forced recovery a number that is
     /// derived from that id. The three highest bits are flags.
-    pub group: u64,
+    pub source_group: u64,
     /// The message's number in the source queue. Dead-lettered messages are counted separately,
     /// from 1.
-    pub id: u64,
-    /// The source queue will not send dead letters with a lower number again, so receivers need not
-    /// remember them.
-    pub floor: u64,
+    pub message_number: u64,
+    /// The source queue will never again send a dead letter with a number below this one, so the
+    /// receiver may drop its de-duplication records of those numbers.
+    pub resend_low_watermark: u64,
 }
 
-impl Origin {
+impl MessageOrigin {
     /// The length of an encoded origin, in bytes.
     const ENCODED_LEN: usize = 3 * size_of::<u64>();
 
-    /// This bit of `group` marks a message that a shovel or federation link has forwarded. It keeps
-    /// the numbers of such messages apart from those of the same queue's dead-lettered messages.
-    pub const FORWARDED: u64 = 1 << 63;
-    /// This bit of `group` says that the source is a protocol's hidden queue, such as the MQTT
-    /// store. The messages that it passes on as dead letters are already confirmed to their
-    /// publishers.
-    pub const STORE: u64 = 1 << 62;
-    /// This bit of `group` marks a message that is dead-lettered at least once: its source queue
-    /// sends it again if the target refuses it.
-    pub const RETRIED: u64 = 1 << 61;
+    /// This bit of the source queue's id marks a message that a shovel or federation link has
+    /// forwarded. It keeps the numbers of such messages apart from those of the same queue's
+    /// dead-lettered messages.
+    pub const FORWARDED_FLAG: u64 = 1 << 63;
+    /// This bit of the source queue's id says that the source is a protocol's hidden queue, such as
+    /// the MQTT store. The messages that it passes on as dead letters are already confirmed to
+    /// their publishers.
+    pub const FROM_HIDDEN_QUEUE_FLAG: u64 = 1 << 62;
+    /// This bit of the source queue's id marks at-least-once dead-lettering: the source queue sends
+    /// the message again if the target refuses it.
+    pub const AT_LEAST_ONCE_FLAG: u64 = 1 << 61;
 
     /// The origin of a message that a shovel or a federation link forwards. `seq` is its number in
     /// the source queue, which `group` identifies.
-    pub fn forwarded(group: u64, seq: u64) -> Self {
+    pub fn for_forwarded_message(group: u64, seq: u64) -> Self {
         Self {
-            group: group | Self::FORWARDED,
-            id: seq,
-            floor: 0,
+            source_group: group | Self::FORWARDED_FLAG,
+            message_number: seq,
+            resend_low_watermark: 0,
         }
     }
 
     /// Whether the source queue has dead-lettered the message.
     #[inline]
     pub fn is_dead_letter(&self) -> bool {
-        self.group & Self::FORWARDED == 0
+        self.source_group & Self::FORWARDED_FLAG == 0
     }
 }
 
@@ -365,14 +366,14 @@ impl Format {
     }
 }
 
-/// A message that a session sends to a queue. Its body is in parts that follow each other.
-pub type Publish<'a> = Payload<'a, &'a [Bytes]>;
+/// A message that a session sends to a queue. Its body is the concatenation of several buffers.
+pub type Publish<'a> = PublishPayload<'a, &'a [Bytes]>;
 /// The fields of an encoded publish payload, as slices of it: nothing is copied.
-pub type Stored<'a> = Payload<'a, &'a [u8]>;
+pub type StoredMessage<'a> = PublishPayload<'a, &'a [u8]>;
 
 /// The fields of a publish payload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Payload<'a, Body> {
+pub struct PublishPayload<'a, Body> {
     /// The encoding of the properties and the body.
     pub format: Format,
     /// Whether the delivery-mode property is 2.
@@ -382,14 +383,14 @@ pub struct Payload<'a, Body> {
     /// The expiration property, in milliseconds.
     pub ttl_ms: Option<u64>,
     /// The queue that the message comes from, and its number there.
-    pub origin: Option<Origin>,
-    /// Whether the message is being moved here from another queue, which keeps it unless this queue
-    /// confirms it. So a refusal does not dead-letter the message, and `origin` only says that it
-    /// was dead-lettered once.
+    pub origin: Option<MessageOrigin>,
+    /// Whether the message is being moved here from another queue, which keeps its copy until this
+    /// queue confirms the message. If this queue refuses the message, it does not dead-letter it.
+    /// For a moved message, `origin` only shows that it was dead-lettered at some earlier time.
     pub is_moved: bool,
     /// Whether the message may have been published before, so that even its first delivery counts
     /// as a redelivery.
-    pub is_repeat: bool,
+    pub is_possible_duplicate: bool,
     /// The routing keys of the BCC header, as short strings one after the other. Consumers never
     /// see them.
     pub bcc: &'a [u8],
@@ -418,17 +419,17 @@ impl Publish<'_> {
             len += size_of::<u64>();
         }
         if self.origin.is_some() {
-            len += Origin::ENCODED_LEN;
+            len += MessageOrigin::ENCODED_LEN;
         }
         for optional in [self.bcc, self.annotations] {
             if !optional.is_empty() {
-                len += LEN_PREFIX_LEN + optional.len();
+                len += LONG_PREFIX_LEN + optional.len();
             }
         }
 
         len += SHORT_PREFIX_LEN + self.exchange.len();
         len += SHORT_PREFIX_LEN + self.routing_key.len();
-        len += LEN_PREFIX_LEN + self.properties.len();
+        len += LONG_PREFIX_LEN + self.properties.len();
         len + self.body.iter().map(Bytes::len).sum::<usize>()
     }
 
@@ -446,7 +447,7 @@ impl Publish<'_> {
             | flag(self.origin.is_some(), FLAG_ORIGIN)
             | flag(!self.bcc.is_empty(), FLAG_BCC)
             | flag(self.is_moved, FLAG_MOVED)
-            | flag(self.is_repeat, FLAG_REPEAT)
+            | flag(self.is_possible_duplicate, FLAG_POSSIBLE_DUPLICATE)
             | flag(!self.annotations.is_empty(), FLAG_ANNOTATIONS);
         out.put_u8(self.format as u8);
         out.put_u8(flags);
@@ -458,9 +459,9 @@ impl Publish<'_> {
             out.put_u64_le(ttl_ms);
         }
         if let Some(origin) = self.origin {
-            out.put_u64_le(origin.group);
-            out.put_u64_le(origin.id);
-            out.put_u64_le(origin.floor);
+            out.put_u64_le(origin.source_group);
+            out.put_u64_le(origin.message_number);
+            out.put_u64_le(origin.resend_low_watermark);
         }
         for optional in [self.bcc, self.annotations] {
             if !optional.is_empty() {
@@ -481,7 +482,7 @@ impl Publish<'_> {
     }
 }
 
-impl<'a> Stored<'a> {
+impl<'a> StoredMessage<'a> {
     /// Decodes a publish payload.
     ///
     /// # Errors
@@ -496,7 +497,7 @@ impl<'a> Stored<'a> {
             format,
             persistent: has_flag(FLAG_PERSISTENT),
             is_moved: has_flag(FLAG_MOVED),
-            is_repeat: has_flag(FLAG_REPEAT),
+            is_possible_duplicate: has_flag(FLAG_POSSIBLE_DUPLICATE),
             ..Self::default()
         };
         if has_flag(FLAG_PRIORITY) {
@@ -506,22 +507,22 @@ impl<'a> Stored<'a> {
             message.ttl_ms = Some(take_u64(input, "ttl")?);
         }
         if has_flag(FLAG_ORIGIN) {
-            message.origin = Some(Origin {
-                group: take_u64(input, "origin")?,
-                id: take_u64(input, "origin")?,
-                floor: take_u64(input, "origin")?,
+            message.origin = Some(MessageOrigin {
+                source_group: take_u64(input, "origin")?,
+                message_number: take_u64(input, "origin")?,
+                resend_low_watermark: take_u64(input, "origin")?,
             });
         }
         if has_flag(FLAG_BCC) {
-            message.bcc = take_long(input, "bcc")?;
+            message.bcc = take_long_string(input, "bcc")?;
         }
         if has_flag(FLAG_ANNOTATIONS) {
-            message.annotations = take_long(input, "annotations")?;
+            message.annotations = take_long_string(input, "annotations")?;
         }
 
-        message.exchange = take_short(input, "exchange")?;
-        message.routing_key = take_short(input, "routing key")?;
-        message.properties = take_long(input, "properties")?;
+        message.exchange = take_short_string(input, "exchange")?;
+        message.routing_key = take_short_string(input, "routing key")?;
+        message.properties = take_long_string(input, "properties")?;
         message.body = input;
         Ok(message)
     }
@@ -529,15 +530,17 @@ impl<'a> Stored<'a> {
     /// The message's origin, if it is a dead letter that comes straight from the queue that has
     /// dead-lettered it. `None` if it was forwarded or moved.
     #[inline]
-    pub fn dead_letter(&self) -> Option<Origin> {
+    pub fn dead_letter_origin(&self) -> Option<MessageOrigin> {
         self.origin
             .filter(|origin| origin.is_dead_letter() && !self.is_moved)
     }
 
-    /// Reads only [`Payload::is_repeat`] from a publish payload.
+    /// Reads only [`PublishPayload::is_possible_duplicate`] from a publish payload.
     #[inline]
-    pub fn peek_repeat(payload: &[u8]) -> bool {
-        payload.get(1).is_some_and(|flags| flags & FLAG_REPEAT != 0)
+    pub fn peek_is_possible_duplicate(payload: &[u8]) -> bool {
+        payload
+            .get(1)
+            .is_some_and(|flags| flags & FLAG_POSSIBLE_DUPLICATE != 0)
     }
 
     /// Makes a message for another queue, with this message's fields and the given `body`.
@@ -549,7 +552,7 @@ impl<'a> Stored<'a> {
             ttl_ms: self.ttl_ms,
             origin: self.origin,
             is_moved: self.is_moved,
-            is_repeat: self.is_repeat,
+            is_possible_duplicate: self.is_possible_duplicate,
             bcc: self.bcc,
             annotations: self.annotations,
             exchange: self.exchange,
@@ -562,13 +565,13 @@ impl<'a> Stored<'a> {
 
 /// Iterates over the short strings in `bytes`. Stops at the end or at the first string that is cut
 /// off.
-pub fn short_strings(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub fn decode_short_strings(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut input = bytes;
-    std::iter::from_fn(move || take_short(&mut input, "short string").ok())
+    std::iter::from_fn(move || take_short_string(&mut input, "short string").ok())
 }
 
-/// Appends a string in the form that [`short_strings`] reads. A string of more than 255 bytes,
-/// which AMQP does not allow, is truncated.
+/// Appends a string in the form that [`decode_short_strings`] reads. A string of more than 255
+/// bytes, which AMQP does not allow, is truncated.
 pub fn put_short_string(out: &mut Vec<u8>, string: &[u8]) {
     let len = u8::try_from(string.len()).unwrap_or(u8::MAX);
     out.push(len);
@@ -583,7 +586,7 @@ pub enum Command<'a> {
         /// Where the publish payload starts, in bytes from the start of the log entry's payload.
         /// The queue finds the body there later.
         offset: u32,
-        /// The publish payload itself; [`Stored::decode`] reads it.
+        /// The publish payload itself; [`StoredMessage::decode`] reads it.
         payload: &'a [u8],
     },
     /// Adds a message from a backup to the queue.
@@ -625,8 +628,8 @@ pub enum Command<'a> {
         /// range.
         ranges: Vec<NumberRange>,
     },
-    /// A consumer's session settles messages with AMQP 1.0's outcome `modified`, which can change
-    /// their annotations or delay them.
+    /// A consumer's session settles messages with AMQP 1.0's outcome `from_modified_flags`, which
+    /// can change their annotations or delay them.
     Modify(queue::Modify),
     /// Starts a consumer.
     Attach(queue::Attach),
@@ -655,8 +658,8 @@ pub enum Command<'a> {
     /// The session's answer to a new leader: it has reported all the uncommitted deliveries that it
     /// got from earlier leaders, and accepts no more of them.
     Fenced(queue::Fenced),
-    /// The session has received all replies up to a sequence number, so the queue can forget which
-    /// of the session's publishes up to that number it refused.
+    /// The session has received all replies up to a sequence number, so the queue can drop its
+    /// record of which publishes up to that number it refused.
     RepliesReceived(queue::RepliesReceived),
     /// A session has ended (system command).
     SessionDown(SessionId),
@@ -677,17 +680,17 @@ pub enum Command<'a> {
         /// The last incarnation of the node whose sessions count as unreachable.
         incarnation: u64,
     },
-    /// Records how far the timestamps of this entry and the following ones lag behind the time that
-    /// the nodes agree on (system command).
+    /// Records how far the timestamps of this entry and the following ones lag behind the cluster
+    /// time, on which most nodes' clocks agree (system command).
     ClockLag(queue::ClockLag),
     /// Advances the queue's time to the entry's timestamp, so that due timers fire, such as message
     /// expiry (system command).
     Tick,
     /// Removes the dead-lettered messages with these numbers, which the queue has kept for
     /// forwarding, and says why they leave (system command).
-    RemoveDeadLetters(Exit, Vec<NumberRange>),
-    /// No replica has these log entries, ascending: the queue removes their messages (system
-    /// command).
+    RemoveDeadLetters(RemovalReason, Vec<NumberRange>),
+    /// The log entries with these indexes (ascending) are lost on every replica: the queue removes
+    /// their messages (system command).
     EntriesLost(Vec<NumberRange>),
     /// The log entry at this index has lost these byte ranges of its payload on every replica: the
     /// queue removes the messages in them (system command).
@@ -715,32 +718,32 @@ pub struct Batch<'a> {
     /// The sequence number of the batch's first command; 0 for system commands.
     pub first_seq: u64,
     /// How many commands the batch holds.
-    pub count: u32,
+    pub command_count: u32,
     /// Which leaders may deliver the batch's messages before they are committed; `None` if no
     /// leader may.
     pub speculation: Option<Speculation>,
     /// Where the commands begin in the entry's payload, in bytes.
-    pub offset: usize,
+    pub commands_offset: usize,
     /// The encoded commands, without the batch's header.
-    pub encoded: &'a [u8],
+    pub encoded_commands: &'a [u8],
 }
 
 impl<'a> Batch<'a> {
     /// Iterates over the commands in order. Stops after the first error.
     pub fn commands(&self) -> Commands<'a> {
         Commands {
-            unread: self.encoded,
-            offset: self.offset,
+            unread_bytes: self.encoded_commands,
+            offset: self.commands_offset,
             has_failed: false,
         }
     }
 }
 
 /// Iterates over the batches in a log entry's payload, in order. Stops after the first error.
-pub fn batches(payload: &[u8]) -> Batches<'_> {
+pub fn decode_batches(payload: &[u8]) -> Batches<'_> {
     Batches {
         end_offset: payload.len(),
-        unread: payload,
+        unread_bytes: payload,
         has_failed: false,
     }
 }
@@ -749,8 +752,8 @@ pub fn batches(payload: &[u8]) -> Batches<'_> {
 /// malformed one.
 pub fn split_batches(mut payload: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || {
-        let first = batches(&payload).next()?.ok()?;
-        let len = first.offset + first.encoded.len();
+        let first = decode_batches(&payload).next()?.ok()?;
+        let len = first.commands_offset + first.encoded_commands.len();
         Some(payload.split_to(len))
     })
 }
@@ -758,39 +761,39 @@ pub fn split_batches(mut payload: Bytes) -> impl Iterator<Item = Bytes> {
 /// Iterates over the commands of all batches in a log entry's payload. Ignores what cannot be
 /// decoded.
 fn decodable_commands(payload: &[u8]) -> impl Iterator<Item = Command<'_>> {
-    batches(payload)
+    decode_batches(payload)
         .flatten()
         .flat_map(|batch| batch.commands().flatten())
 }
 
 /// Where a publish payload lies in a log entry's payload, and how many messages it holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CountedPublish {
+pub struct PublishLocation {
     /// Where the publish payload starts, in bytes.
     pub offset: u32,
     /// The length of the publish payload, in bytes.
     pub len: u32,
     /// The number of messages: 1, unless the payload is a bundle of stream messages.
-    pub messages: u32,
+    pub message_count: u32,
 }
 
 /// Finds all publish payloads in a log entry's payload. Returns the offset and length of each, in
 /// bytes, in order. Ignores what cannot be decoded.
-pub fn publishes(payload: &[u8]) -> impl Iterator<Item = (u32, u32)> {
-    counted_publishes(payload).map(|publish| (publish.offset, publish.len))
+pub fn publish_offsets_and_lens(payload: &[u8]) -> impl Iterator<Item = (u32, u32)> {
+    publish_locations(payload).map(|publish| (publish.offset, publish.len))
 }
 
 /// Finds all publish payloads in a log entry's payload, in order, each with its number of messages.
 /// Ignores what cannot be decoded.
-pub fn counted_publishes(payload: &[u8]) -> impl Iterator<Item = CountedPublish> {
+pub fn publish_locations(payload: &[u8]) -> impl Iterator<Item = PublishLocation> {
     decodable_commands(payload).filter_map(|command| {
-        let (offset, payload, messages) = match command {
+        let (offset, payload, message_count) = match command {
             Command::Publish { offset, payload } => (offset, payload, 1),
             Command::Restore {
                 offset,
                 payload,
                 state,
-            } => (offset, payload, state.count()),
+            } => (offset, payload, state.message_count()),
             Command::Append {
                 offset,
                 payload,
@@ -799,10 +802,10 @@ pub fn counted_publishes(payload: &[u8]) -> impl Iterator<Item = CountedPublish>
             _ => return None,
         };
         let len = u32::try_from(payload.len()).ok()?;
-        Some(CountedPublish {
+        Some(PublishLocation {
             offset,
             len,
-            messages,
+            message_count,
         })
     })
 }
@@ -810,52 +813,58 @@ pub fn counted_publishes(payload: &[u8]) -> impl Iterator<Item = CountedPublish>
 /// Tells when a stream got each message of a log entry: at the entry's time, unless the message was
 /// restored from a backup.
 #[derive(Debug)]
-pub struct MessageTimes {
-    entry_ms: u64,
+pub struct MessageTimestamps {
+    entry_timestamp_ms: u64,
     /// The times of the restored messages, by ascending offset.
-    restored: Vec<RestoredTime>,
+    restored_timestamps: Vec<RestoredTimestamp>,
 }
 
 /// The original time of a message that was restored from a backup.
 #[derive(Debug)]
-struct RestoredTime {
+struct RestoredTimestamp {
     /// Where the message's publish payload starts in the entry's payload.
     offset: u32,
-    time_ms: u64,
+    timestamp_ms: u64,
 }
 
-impl MessageTimes {
-    /// Reads the times in the payload of a log entry whose time is `entry_ms`.
-    pub fn of(payload: &[u8], entry_ms: u64) -> Self {
-        let mut restored = Vec::new();
+impl MessageTimestamps {
+    /// Reads the times in the payload of a log entry whose time is `entry_timestamp_ms`.
+    pub fn from_entry(payload: &[u8], entry_timestamp_ms: u64) -> Self {
+        let mut restored_timestamps = Vec::new();
         for command in decodable_commands(payload) {
             if let Command::Restore { offset, state, .. } = command {
-                let time_ms = state.time_ms.min(entry_ms);
-                restored.push(RestoredTime { offset, time_ms });
+                let timestamp_ms = state.time_ms.min(entry_timestamp_ms);
+                restored_timestamps.push(RestoredTimestamp {
+                    offset,
+                    timestamp_ms,
+                });
             }
         }
-        Self { entry_ms, restored }
+        Self {
+            entry_timestamp_ms,
+            restored_timestamps,
+        }
     }
 
     /// The time of the message whose publish payload starts at `offset`, in milliseconds
     /// since 1970.
-    pub fn at(&self, offset: u32) -> u64 {
+    pub fn timestamp_ms_at_offset(&self, offset: u32) -> u64 {
         match self
-            .restored
+            .restored_timestamps
             .binary_search_by_key(&offset, |time| time.offset)
         {
-            Ok(position) => self.restored[position].time_ms,
-            Err(_) => self.entry_ms,
+            Ok(position) => self.restored_timestamps[position].timestamp_ms,
+            Err(_) => self.entry_timestamp_ms,
         }
     }
 }
 
-/// The iterator that [`batches`] returns.
+/// The iterator that [`decode_batches`] returns.
 #[derive(Clone, Debug)]
 pub struct Batches<'a> {
-    /// The offset in the entry's payload at which `unread` ends.
+    /// The offset in the entry's payload at which `unread_bytes` ends.
     end_offset: usize,
-    unread: &'a [u8],
+    unread_bytes: &'a [u8],
     has_failed: bool,
 }
 
@@ -863,7 +872,7 @@ impl<'a> Batches<'a> {
     /// Shifts all reported offsets by `offset`, for batches that begin there in their entry's
     /// payload.
     #[must_use]
-    pub fn at(self, offset: usize) -> Self {
+    pub fn with_base_offset(self, offset: usize) -> Self {
         Self {
             end_offset: self.end_offset + offset,
             ..self
@@ -871,22 +880,22 @@ impl<'a> Batches<'a> {
     }
 
     fn decode_next(&mut self) -> Result<Batch<'a>> {
-        let input = &mut self.unread;
-        let session = take_session(input)?;
+        let input = &mut self.unread_bytes;
+        let session = take_session_id(input)?;
         let first_seq = take_u64(input, "sequence number")?;
-        let count = take_u32(input, "command count")?;
+        let command_count = take_u32(input, "command count")?;
         let len = take_u32(input, "batch length")? as usize;
         let speculation = Speculation::decode(take_u64(input, "speculation")?);
 
-        let offset = self.end_offset - input.len();
-        let encoded = take(input, len, "batch")?;
+        let commands_offset = self.end_offset - input.len();
+        let encoded_commands = take_bytes(input, len, "batch")?;
         Ok(Batch {
             session,
             first_seq,
-            count,
+            command_count,
             speculation,
-            offset,
-            encoded,
+            commands_offset,
+            encoded_commands,
         })
     }
 }
@@ -895,7 +904,7 @@ impl<'a> Iterator for Batches<'a> {
     type Item = Result<Batch<'a>>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.unread.is_empty() || self.has_failed {
+        if self.unread_bytes.is_empty() || self.has_failed {
             return None;
         }
         let batch = self.decode_next();
@@ -907,18 +916,18 @@ impl<'a> Iterator for Batches<'a> {
 /// The iterator that [`Batch::commands`] returns.
 #[derive(Clone, Debug)]
 pub struct Commands<'a> {
-    unread: &'a [u8],
-    /// The offset in the entry's payload at which `unread` begins.
+    unread_bytes: &'a [u8],
+    /// The offset in the entry's payload at which `unread_bytes` begins.
     offset: usize,
     has_failed: bool,
 }
 
 impl<'a> Commands<'a> {
     fn decode_next(&mut self) -> Result<Command<'a>> {
-        let input = &mut self.unread;
+        let input = &mut self.unread_bytes;
         let kind = take_u8(input, "command kind")?;
         let len = take_u32(input, "command length")? as usize;
-        let payload = take(input, len, "command")?;
+        let payload = take_bytes(input, len, "command")?;
         self.offset += COMMAND_HEADER_LEN + len;
         Command::decode(kind, payload, self.offset)
     }
@@ -928,7 +937,7 @@ impl<'a> Iterator for Commands<'a> {
     type Item = Result<Command<'a>>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.unread.is_empty() || self.has_failed {
+        if self.unread_bytes.is_empty() || self.has_failed {
             return None;
         }
         let command = self.decode_next();
@@ -961,7 +970,7 @@ impl<'a> Command<'a> {
                 }
             }
             KIND_RESTORE => {
-                let state = decode_protobuf(take_long(&mut payload, "restore")?, "restore")?;
+                let state = decode_protobuf(take_long_string(&mut payload, "restore")?, "restore")?;
                 Self::Restore {
                     offset: offset_of(payload)?,
                     payload,
@@ -969,7 +978,7 @@ impl<'a> Command<'a> {
                 }
             }
             KIND_APPEND => {
-                let append = decode_protobuf(take_long(&mut payload, "append")?, "append")?;
+                let append = decode_protobuf(take_long_string(&mut payload, "append")?, "append")?;
                 Self::Append {
                     offset: offset_of(payload)?,
                     payload,
@@ -977,7 +986,7 @@ impl<'a> Command<'a> {
                 }
             }
             KIND_CALL => {
-                let request = take_long(&mut payload, "request")?;
+                let request = take_long_string(&mut payload, "request")?;
                 Self::Call {
                     offset: offset_of(payload)?,
                     payload,
@@ -1012,7 +1021,9 @@ impl<'a> Command<'a> {
             KIND_TICK => Self::Tick,
             KIND_REMOVE_DEAD_LETTERS => {
                 let exit_number = usize::from(take_u8(&mut payload, "exit")?);
-                let exit = Exit::ALL.get(exit_number).ok_or(Error::Invalid("exit"))?;
+                let exit = RemovalReason::ALL
+                    .get(exit_number)
+                    .ok_or(Error::Invalid("exit"))?;
                 Self::RemoveDeadLetters(*exit, decode_ranges(payload)?)
             }
             KIND_ENTRIES_LOST => Self::EntriesLost(decode_ranges(payload)?),
@@ -1027,19 +1038,25 @@ impl<'a> Command<'a> {
                     id,
                 } = decode_protobuf(payload, "session down")?;
                 Self::SessionDown(SessionId {
-                    node,
+                    node: NodeId(node),
                     incarnation,
                     id,
                 })
             }
             KIND_NODE_DOWN => {
                 let queue::NodeDown { node, incarnation } = decode_protobuf(payload, "node down")?;
-                Self::NodeDown { node, incarnation }
+                Self::NodeDown {
+                    node: NodeId(node),
+                    incarnation,
+                }
             }
             KIND_NODE_UNREACHABLE => {
                 let queue::NodeUnreachable { node, incarnation } =
                     decode_protobuf(payload, "node unreachable")?;
-                Self::NodeUnreachable { node, incarnation }
+                Self::NodeUnreachable {
+                    node: NodeId(node),
+                    incarnation,
+                }
             }
             _ => return Err(Error::Invalid("command kind")),
         };
@@ -1056,51 +1073,51 @@ fn decode_protobuf<M: prost::Message + Default>(bytes: &[u8], field: &'static st
 fn decode_ranges(mut input: &[u8]) -> Result<Vec<NumberRange>> {
     let mut ranges = Vec::with_capacity(input.len() / NumberRange::ENCODED_LEN);
     while !input.is_empty() {
-        ranges.push(take_range(&mut input)?);
+        ranges.push(take_number_range(&mut input)?);
     }
     Ok(ranges)
 }
 
 /// Takes `len` bytes from the front of `input`. `field` names them in the error if they are
 /// missing.
-fn take<'a>(input: &mut &'a [u8], len: usize, field: &'static str) -> Result<&'a [u8]> {
+fn take_bytes<'a>(input: &mut &'a [u8], len: usize, field: &'static str) -> Result<&'a [u8]> {
     input.split_off(..len).ok_or(Error::Truncated(field))
 }
 
 fn take_u8(input: &mut &[u8], field: &'static str) -> Result<u8> {
-    take(input, 1, field).map(|mut bytes| bytes.get_u8())
+    take_bytes(input, 1, field).map(|mut bytes| bytes.get_u8())
 }
 
 fn take_u32(input: &mut &[u8], field: &'static str) -> Result<u32> {
-    take(input, 4, field).map(|mut bytes| bytes.get_u32_le())
+    take_bytes(input, 4, field).map(|mut bytes| bytes.get_u32_le())
 }
 
 fn take_u64(input: &mut &[u8], field: &'static str) -> Result<u64> {
-    take(input, 8, field).map(|mut bytes| bytes.get_u64_le())
+    take_bytes(input, 8, field).map(|mut bytes| bytes.get_u64_le())
 }
 
 /// Takes a byte string with a length prefix of 8 bits.
-fn take_short<'a>(input: &mut &'a [u8], field: &'static str) -> Result<&'a [u8]> {
+fn take_short_string<'a>(input: &mut &'a [u8], field: &'static str) -> Result<&'a [u8]> {
     let len = take_u8(input, field)? as usize;
-    take(input, len, field)
+    take_bytes(input, len, field)
 }
 
 /// Takes a byte string with a length prefix of 32 bits.
-fn take_long<'a>(input: &mut &'a [u8], field: &'static str) -> Result<&'a [u8]> {
+fn take_long_string<'a>(input: &mut &'a [u8], field: &'static str) -> Result<&'a [u8]> {
     let len = take_u32(input, field)? as usize;
-    take(input, len, field)
+    take_bytes(input, len, field)
 }
 
-fn take_session(input: &mut &[u8]) -> Result<SessionId> {
+fn take_session_id(input: &mut &[u8]) -> Result<SessionId> {
     Ok(SessionId {
-        node: take_u64(input, "session")?,
+        node: NodeId(take_u64(input, "session")?),
         incarnation: take_u64(input, "session")?,
         id: take_u64(input, "session")?,
     })
 }
 
 /// Takes one number range, which must not be empty.
-fn take_range(input: &mut &[u8]) -> Result<NumberRange> {
+fn take_number_range(input: &mut &[u8]) -> Result<NumberRange> {
     let first = take_u64(input, "range")?;
     let len = take_u32(input, "range")?;
     if len == 0 {

@@ -16,8 +16,9 @@ pub struct Settings {
     pub key_password: Password,
     /// The trusted CA certificates. Without them, a client trusts those of the system.
     pub ca_file: Option<PathBuf>,
-    /// Whether `ca_file` may hold the other end's own certificate, or only intermediates. Otherwise
-    /// a root in it must have issued the chain, as RabbitMQ demands of clients.
+    /// Whether the other end is also trusted if `ca_file` holds only its own certificate, or only
+    /// an intermediate of its chain. If not, a root certificate in `ca_file` must have issued the
+    /// chain, as RabbitMQ demands of clients.
     pub allows_pinning: bool,
     /// Whether the other end's certificate is requested and verified.
     pub verify_peer: bool,
@@ -29,7 +30,7 @@ pub struct Settings {
     pub crl_check: CrlCheck,
     /// Files with revocation lists, in PEM or DER, and directories of such files.
     pub crl_paths: Vec<PathBuf>,
-    /// The allowed protocol versions, named as in [`VERSIONS`]; empty: 1.2 and 1.3.
+    /// The allowed protocol versions, named as in [`TLS_VERSION_NAMES`]; empty: 1.2 and 1.3.
     pub versions: Vec<String>,
     /// Cipher suites by OpenSSL's or IANA's names; empty: the defaults. A version without a suite
     /// is not offered.
@@ -44,7 +45,7 @@ pub struct Settings {
 }
 
 /// The names of the TLS versions, oldest first.
-pub const VERSIONS: [&str; 4] = ["tlsv1", "tlsv1.1", "tlsv1.2", "tlsv1.3"];
+pub const TLS_VERSION_NAMES: [&str; 4] = ["tlsv1", "tlsv1.1", "tlsv1.2", "tlsv1.3"];
 
 /// Which certificates are looked up in revocation lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +106,7 @@ impl Default for Settings {
 
 impl Settings {
     /// The defaults for connections between brokers, which demand a valid certificate.
-    pub fn verifying() -> Self {
+    pub fn with_peer_verification() -> Self {
         Self {
             verify_peer: true,
             fail_if_no_peer_cert: true,
@@ -119,7 +120,7 @@ impl Settings {
     ///
     /// # Errors
     /// If a known key has an invalid value.
-    pub fn with_query(mut self, query: &[(String, String)]) -> Result<Self, QueryError> {
+    pub fn with_uri_query(mut self, query: &[(String, String)]) -> Result<Self, QueryError> {
         // In reverse, so that the first value of a repeated key wins.
         for (key, value) in query.iter().rev() {
             match (key.as_str(), value.as_str()) {

@@ -15,7 +15,7 @@ mod wills;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use warren_model::mqtt::properties::{USER_PROPERTY, put};
+use warren_model::mqtt::properties::{USER_PROPERTY, put_property};
 use warren_tests::amqp::{self, PATIENCE, Socket};
 use warren_tests::brokers;
 use warren_tests::cluster::await_some;
@@ -24,7 +24,7 @@ use warren_tests::mqtt::*;
 
 use crate::case::{Account, Case, bind, ctl, durable, passive, since, with};
 
-const OK: Code = Code::SUCCESS;
+const OK: ReasonCode = ReasonCode::SUCCESS;
 
 /// A virtual host with a user, who has the same name.
 struct Stage {
@@ -56,7 +56,7 @@ impl Stage {
     }
 
     #[track_caller]
-    fn refusal(&self, connect: Connect) -> Option<Code> {
+    fn refusal(&self, connect: Connect) -> Option<ReasonCode> {
         Client::attempt(&address(0), &self.login(connect)).err()?
     }
 
@@ -169,10 +169,10 @@ fn retained(message: Publish) -> Publish {
 fn forwarded(single: &[(u8, &str)], user: &[(&str, &str)]) -> Bytes {
     let mut out = Vec::new();
     for (id, value) in single.iter() {
-        put(&mut out, *id, &[value.as_bytes()]);
+        put_property(&mut out, *id, &[value.as_bytes()]);
     }
     for (name, value) in user.iter() {
-        put(
+        put_property(
             &mut out,
             USER_PROPERTY,
             &[name.as_bytes(), value.as_bytes()],

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use warren_perf::check::history::{History, Sending};
+use warren_perf::check::history::{History, PublishAttempt};
 use warren_tests::amqp::fallible::{Connection, Delivery, Event, Tags};
 use warren_tests::amqp::method::QueueDeclare;
 use warren_tests::amqp::wire::{Table, Value};
@@ -54,7 +54,7 @@ fn await_empty(cluster: &Cluster, node: usize) {
 fn numbers(deliveries: &[Delivery]) -> Vec<u64> {
     deliveries
         .iter()
-        .map(|delivery| receipt(QUEUE, delivery).key.1)
+        .map(|delivery| receipt(QUEUE, delivery).attempt_id.1)
         .collect()
 }
 
@@ -272,15 +272,15 @@ fn leader_changes(
             .map(|delivery| receipt(QUEUE, delivery)),
     );
     let sendings = (0..3 * held)
-        .map(|message| Sending {
-            message,
+        .map(|message_number| PublishAttempt {
+            message_number,
             channel: 0,
             confirmed: true,
         })
         .collect();
     let history = History {
-        sendings: [(0, sendings)].into(),
-        receipts: vec![receipts],
+        publish_attempts: [(0, sendings)].into(),
+        deliveries: vec![receipts],
         ..History::default()
     };
     let account = assert_kept(what, &history);

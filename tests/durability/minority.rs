@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use warren_perf::check::history::{History, Sending};
+use warren_perf::check::history::{History, PublishAttempt};
 use warren_tests::amqp::Client;
 use warren_tests::amqp::fallible::{Connection, End, Event, Tags};
 use warren_tests::amqp::method::{QueueBind, QueueDeclare, QueueUnbind};
@@ -24,7 +24,7 @@ const COUNT: u64 = 50;
 /// Records the outcome of each publish attempt of one publisher on one connection.
 struct Book {
     publisher: u32,
-    sendings: Vec<Sending>,
+    sendings: Vec<PublishAttempt>,
 }
 
 /// The acks and nacks for one connection's publishes.
@@ -44,8 +44,8 @@ impl Book {
         };
         for _ in 0..count {
             let number = self.sendings.len() as u64;
-            let sending = Sending {
-                message: number,
+            let sending = PublishAttempt {
+                message_number: number,
                 channel: 0,
                 confirmed: false,
             };
@@ -195,8 +195,8 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
 
     let receipts = take_until_empty(&cluster, dead[0], QUEUE, 0);
     let history = History {
-        sendings: [(0, book.sendings), (1, other.sendings)].into(),
-        receipts: vec![receipts],
+        publish_attempts: [(0, book.sendings), (1, other.sendings)].into(),
+        deliveries: vec![receipts],
         ..History::default()
     };
     let account = assert_kept(what, &history);

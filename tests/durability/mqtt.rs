@@ -5,7 +5,7 @@ use warren_tests::amqp::Socket;
 use warren_tests::certificates::configure_certificate_logins;
 use warren_tests::cluster::{ALONE, Cluster, PATIENCE, await_some, cluster_of_one};
 use warren_tests::mqtt::{
-    Client, Code, Connect, Packet, Properties, Publish, Version, clean, connect, message,
+    Client, Connect, Packet, Properties, Publish, ReasonCode, Version, clean, connect, message,
     persistent, text,
 };
 use warren_tests::operator::ctl;
@@ -169,7 +169,7 @@ fn a_node_without_its_lease_disconnects_a_publisher() {
             other => Err(format!("{other:?}")),
         }
     });
-    assert_eq!(code, Code::IMPLEMENTATION_ERROR);
+    assert_eq!(code, ReasonCode::IMPLEMENTATION_ERROR);
     (1..=2).for_each(|node| cluster.start_node(node));
     cluster.finish();
 }
@@ -185,7 +185,7 @@ fn leave_state(cluster: &Cluster, node: usize, round: &str) {
     client.publish(message("orders/1", 2, round));
     client.publish(message("jobs", 1, round));
     client.send(Packet::Disconnect(
-        Code::DISCONNECT_WITH_WILL,
+        ReasonCode::DISCONNECT_WITH_WILL,
         Properties::default(),
     ));
     assert_eq!(client.ended(), None);
@@ -397,7 +397,7 @@ fn a_certificate_and_a_token_log_in_and_the_token_expires() {
             scope.spawn(move || {
                 assert_eq!(
                     with_certificate(label).err(),
-                    Some(Some(Code::BAD_CREDENTIALS)),
+                    Some(Some(ReasonCode::BAD_CREDENTIALS)),
                     "{label:?}"
                 )
             });
@@ -405,7 +405,7 @@ fn a_certificate_and_a_token_log_in_and_the_token_expires() {
     });
     assert_eq!(
         holder.as_mut().and_then(Client::ended),
-        Some(Code::CONNECT_TIME_EXCEEDED)
+        Some(ReasonCode::CONNECT_TIME_EXCEEDED)
     );
     device.publish(message("news", 1, "still there"));
     assert_eq!(text(&device.take()), "still there");

@@ -5,7 +5,9 @@ use warren_tests::amqp::shorthand::{bind, consume, exchange, fill, prefetch, quo
 use warren_tests::amqp::wire::Table;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
 use warren_tests::http::{ask, get, metrics_address, spawn_with_http};
-use warren_tests::stream::{At, Client, Code, Incoming, Reader, Writer, client, key};
+use warren_tests::stream::{
+    At, BrokerFrame, Client, FieldReader, FrameWriter, ResponseCode, client, key,
+};
 
 use crate::stomp::{await_rows, ctl};
 
@@ -87,7 +89,7 @@ fn a_long_stream_has_each_message_once_although_its_leader_is_killed() {
     cluster.lead(0, STREAM, 0);
     let mut subscriber = reader(&cluster, 2, FIRST);
     let half = subscriber.read(0..count / 2);
-    client::store_offset(&mut subscriber.out, "reader", STREAM, half);
+    client::put_store_offset(&mut subscriber.out, "reader", STREAM, half);
     cluster.kill(0);
     assert_eq!(subscriber.read(half..count), count);
     assert_eq!(subscriber.query(key::QUERY_OFFSET, "reader", STREAM), half);
@@ -123,11 +125,14 @@ fn a_named_producer_ends_instead_of_getting_errors_for_single_ids() {
     nameless.send(0..1);
     assert_eq!(
         named.receive(),
-        Some(Incoming::MetadataUpdate(STREAM.to_owned()))
+        Some(BrokerFrame::MetadataUpdate(STREAM.to_owned()))
     );
     assert_eq!(
         nameless.receive(),
-        Some(Incoming::Outcomes(0, vec![(0, Code::NotAvailable as u16)]))
+        Some(BrokerFrame::PublishOutcomes(
+            0,
+            vec![(0, ResponseCode::StreamNotAvailable as u16)]
+        ))
     );
     // These were on their way when the publisher ended.
     named.send(20..30);
@@ -139,11 +144,11 @@ fn a_named_producer_ends_instead_of_getting_errors_for_single_ids() {
     named.publish(10..30);
 
     // Nothing is stored behind a message that is too large.
-    client::publish(&mut named.out, 0, [(30, client::entry(&[0; 2_000]))]);
+    client::put_publish(&mut named.out, 0, [(30, client::encode_entry(&[0; 2_000]))]);
     named.send(31..32);
     let answer = named.receive();
     assert!(
-        matches!(&answer, Some(Incoming::Close(_, reason)) if reason.contains("id 30")),
+        matches!(&answer, Some(BrokerFrame::Close(_, reason)) if reason.contains("id 30")),
         "{answer:?}"
     );
     producer(&cluster, 1).publish(30..32);
@@ -211,8 +216,8 @@ fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
     );
     let partition = "orders-south";
     let mut publisher = connect(&cluster, 0);
-    let routed = publisher.call(key::ROUTE, Code::Ok, |request| {
-        request.str("south").str("orders")
+    let routed = publisher.call(key::ROUTE, ResponseCode::Ok, |request| {
+        request.put_string("south").put_string("orders")
     });
     assert!(routed.ends_with(partition.as_bytes()));
     publisher.declare_publisher("", partition);
@@ -233,11 +238,11 @@ fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
     let take_over = |member: &mut Client, from: u64| {
         let update = member.await_update(true);
         assert_eq!(member.query(key::QUERY_OFFSET, "app", partition), from);
-        client::updated(&mut member.out, update, At::Offset(from));
+        client::put_consumer_update_response(&mut member.out, update, At::Offset(from));
         assert_eq!(member.read(from..from + 100), from + 100);
     };
 
-    client::store_offset(&mut publisher.out, "app", partition, 0);
+    client::put_store_offset(&mut publisher.out, "app", partition, 0);
     publisher.publish(0..100);
     let mut first = join(1);
     take_over(&mut first, 0);
@@ -250,8 +255,8 @@ fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
         "list_stream_consumer_groups",
         "orders-south app 1 2",
     );
-    client::store_offset(&mut first.out, "app", partition, 100);
-    client::updated(&mut first.out, update, At::Next(true));
+    client::put_store_offset(&mut first.out, "app", partition, 100);
+    client::put_consumer_update_response(&mut first.out, update, At::Next(true));
     first.flush();
     take_over(&mut second, 100);
     await_rows(&cluster, "list_stream_consumers active", "false,true");
@@ -261,16 +266,16 @@ fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
         "false waiting,true single_active",
     );
 
-    client::store_offset(&mut second.out, "app", partition, 200);
+    client::put_store_offset(&mut second.out, "app", partition, 200);
     assert_eq!(second.query(key::QUERY_OFFSET, "app", partition), 200);
     cluster.kill(2);
     publisher.publish(200..300);
     take_over(&mut first, 200);
 
-    publisher.call(key::DELETE_SUPER_STREAM, Code::Ok, |request| {
-        request.str("orders")
+    publisher.call(key::DELETE_SUPER_STREAM, ResponseCode::Ok, |request| {
+        request.put_string("orders")
     });
-    first.expect(|frame| *frame == Incoming::MetadataUpdate(partition.to_owned()));
+    first.expect(|frame| *frame == BrokerFrame::MetadataUpdate(partition.to_owned()));
     await_rows(&cluster, "list_queues name", STREAM);
     cluster.finish();
 }
@@ -282,12 +287,16 @@ fn amqp_clients_and_backups_see_the_same_stream() {
     let mut amqp = cluster.login(2).connect();
     fill(&mut amqp, STREAM, &["0", "1"]);
     publisher.publish(2..4);
-    let entries = [b"4", b"5", b"6"].map(|body| client::entry(body));
-    client::publish(&mut publisher.out, 0, [(6, client::sub_entry(&entries))]);
+    let entries = [b"4", b"5", b"6"].map(|body| client::encode_entry(body));
+    client::put_publish(
+        &mut publisher.out,
+        0,
+        [(6, client::encode_sub_entry(&entries))],
+    );
     publisher.await_confirms(6..7);
     publisher.publish(6..7);
     publisher.publish(7..10);
-    client::store_offset(&mut publisher.out, "reader", STREAM, 5);
+    client::put_store_offset(&mut publisher.out, "reader", STREAM, 5);
     publisher.flush();
     await_rows(
         &cluster,
@@ -301,7 +310,9 @@ fn amqp_clients_and_backups_see_the_same_stream() {
         .to_string_lossy()
         .into_owned();
     ctl(&cluster, &format!("backup {file}"));
-    publisher.call(key::DELETE, Code::Ok, |request| request.str(STREAM));
+    publisher.call(key::DELETE, ResponseCode::Ok, |request| {
+        request.put_string(STREAM)
+    });
     ctl(&cluster, &format!("restore {file}"));
     await_rows(
         &cluster,
@@ -326,9 +337,9 @@ fn a_stream_forgets_only_the_names_beyond_its_bound() {
     let mut publisher = producer(&cluster, 0);
     cluster.kill(2);
     for number in 0..2 * NAMES_MAX {
-        client::store_offset(&mut publisher.out, &number.to_string(), STREAM, number);
+        client::put_store_offset(&mut publisher.out, &number.to_string(), STREAM, number);
         if number % 1_000 == 0 {
-            client::store_offset(&mut publisher.out, "busy", STREAM, number);
+            client::put_store_offset(&mut publisher.out, "busy", STREAM, number);
             assert_eq!(publisher.query(key::QUERY_OFFSET, "busy", STREAM), number);
         }
     }
@@ -352,8 +363,8 @@ fn a_stream_forgets_only_the_names_beyond_its_bound() {
         subscriber.query(key::QUERY_OFFSET, "101000", STREAM),
         101_000
     );
-    subscriber.call(key::QUERY_OFFSET, Code::NoOffset, |request| {
-        request.str("99000").str(STREAM)
+    subscriber.call(key::QUERY_OFFSET, ResponseCode::NoOffset, |request| {
+        request.put_string("99000").put_string(STREAM)
     });
     let listed = ctl(&cluster, "list_stream_tracking log --offset");
     assert_eq!(
@@ -390,14 +401,14 @@ fn alarms_drains_and_permissions_hold_as_for_other_clients() {
     );
 
     for node in 0..NODES {
-        let named = connect(&cluster, node).call(key::METADATA, Code::Ok, |request| {
-            request.list([STREAM], Writer::str)
+        let named = connect(&cluster, node).call(key::METADATA, ResponseCode::Ok, |request| {
+            request.put_list([STREAM], FrameWriter::put_string)
         });
-        let first = &mut Reader(&named[6..]);
+        let first = &mut FieldReader(&named[6..]);
         let leader = format!(
             "{}:{}",
-            first.str().expect("a host"),
-            first.u32().expect("a port")
+            first.read_string().expect("a host"),
+            first.read_u32().expect("a port")
         );
         assert_eq!(
             leader,
@@ -406,10 +417,10 @@ fn alarms_drains_and_permissions_hold_as_for_other_clients() {
         );
     }
     let mut brokers = || {
-        Reader(&publisher.call(key::METADATA, Code::Ok, |request| {
-            request.list([STREAM], Writer::str)
+        FieldReader(&publisher.call(key::METADATA, ResponseCode::Ok, |request| {
+            request.put_list([STREAM], FrameWriter::put_string)
         }))
-        .u32()
+        .read_u32()
         .ok()
     };
     assert_eq!(brokers(), Some(3));
@@ -423,21 +434,33 @@ fn alarms_drains_and_permissions_hold_as_for_other_clients() {
 
     ctl(&cluster, "add_user visitor secret");
     let log_in = |password| Client::try_connect(&cluster.stream_address(0), ("visitor", password));
-    assert_eq!(log_in("wrong").err(), Some(Code::LoginFailed as u16));
+    assert_eq!(
+        log_in("wrong").err(),
+        Some(ResponseCode::LoginFailed as u16)
+    );
     ctl(&cluster, "set_permissions visitor ^$ ^$ ^log$");
     let mut visitor = log_in("secret").expect("the user may read");
-    visitor.call(key::DECLARE_PUBLISHER, Code::AccessRefused, |request| {
-        request.u8(0).str("").str(STREAM)
-    });
-    visitor.call(key::DELETE, Code::AccessRefused, |request| {
-        request.str(STREAM)
+    visitor.call(
+        key::DECLARE_PUBLISHER,
+        ResponseCode::AccessRefused,
+        |request| request.put_u8(0).put_string("").put_string(STREAM),
+    );
+    visitor.call(key::DELETE, ResponseCode::AccessRefused, |request| {
+        request.put_string(STREAM)
     });
     visitor.subscribe(STREAM, At::Next(true), &[]);
     ctl(&cluster, "set_permissions visitor ^$ ^$ ^$");
-    visitor.expect(|frame| matches!(frame, Incoming::MetadataUpdate(_)));
-    visitor.call(key::SASL_AUTHENTICATE, Code::LoginFailed, |request| {
-        request.str("PLAIN").u32(10).raw(b"\0visitor\0x")
-    });
+    visitor.expect(|frame| matches!(frame, BrokerFrame::MetadataUpdate(_)));
+    visitor.call(
+        key::SASL_AUTHENTICATE,
+        ResponseCode::LoginFailed,
+        |request| {
+            request
+                .put_string("PLAIN")
+                .put_u32(10)
+                .put_raw(b"\0visitor\0x")
+        },
+    );
 
     let mut amqp = cluster.login(0).connect();
     let channel = amqp.channel();
@@ -446,12 +469,14 @@ fn alarms_drains_and_permissions_hold_as_for_other_clients() {
     amqp.call(channel, &bind(STREAM, "plain", "#"));
     publisher.call(
         key::DELETE_SUPER_STREAM,
-        Code::PreconditionFailed,
-        |request| request.str("plain"),
+        ResponseCode::PreconditionFailed,
+        |request| request.put_string("plain"),
     );
-    publisher.call(key::DELETE, Code::NoStream, |request| request.str("work"));
-    publisher.call(key::CREATE, Code::PreconditionFailed, |request| {
-        request.str("work").u32(0)
+    publisher.call(key::DELETE, ResponseCode::StreamDoesNotExist, |request| {
+        request.put_string("work")
+    });
+    publisher.call(key::CREATE, ResponseCode::PreconditionFailed, |request| {
+        request.put_string("work").put_u32(0)
     });
     cluster.finish();
 }

@@ -65,7 +65,10 @@ fn read(connection: &mut Connection, numbers: Range<u64>) {
         let tag = match connection.next(left).expect("the reader's node lives") {
             Some(Event::Delivered(delivery)) => {
                 let receipt = receipt(QUEUE, &delivery);
-                assert_eq!((receipt.key, receipt.redelivered), ((0, number), false));
+                assert_eq!(
+                    (receipt.attempt_id, receipt.redelivered),
+                    ((0, number), false)
+                );
                 delivery.tag
             }
             other => panic!("instead of message {number}: {other:?}"),

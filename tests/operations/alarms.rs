@@ -4,7 +4,7 @@
 use warren_tests::amqp::fallible::{Connection, Event, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
 use warren_tests::load::{cluster_with, publish, publisher};
-use warren_tests::mqtt::{Client, Code, Connect, Publish, clean, message, text};
+use warren_tests::mqtt::{Client, Connect, Publish, ReasonCode, clean, message, text};
 use warren_tests::operator::ctl;
 
 const QUEUE: &str = "alarms";
@@ -184,6 +184,9 @@ fn retained_messages_do_not_keep_the_space_of_replaced_ones_and_no_large_will_pa
     let refusal = await_some("the alarm", PATIENCE, || {
         attempt(2_000).err().ok_or_else(String::new)
     });
-    assert_eq!((refusal, attempt(10)), (Some(Code::UNAVAILABLE), Ok(())));
+    assert_eq!(
+        (refusal, attempt(10)),
+        (Some(ReasonCode::UNAVAILABLE), Ok(()))
+    );
     cluster.finish();
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use serde_json::{Value as Json, json};
-use warren_perf::check::history::{History, Receipt};
+use warren_perf::check::history::{DeliveryRecord, History};
 use warren_tests::amqp::method::{BasicConsume, ExchangeDelete, QueueDeclare};
 use warren_tests::amqp::shorthand::{
     bind, consume, counts, drain, durable, exchange, fill, quorum, until_ready, with,
@@ -102,7 +102,7 @@ fn await_growth(cluster: &Cluster, node: usize, queues: &[&str]) {
 
 /// Takes all messages of a queue, which the load published with the key `source`. A receipt is
 /// redelivered if the message has either mark of a repeat.
-fn take_all(cluster: &Cluster, queue: &str, source: &str) -> Vec<Receipt> {
+fn take_all(cluster: &Cluster, queue: &str, source: &str) -> Vec<DeliveryRecord> {
     let (mut client, channel) = connect(cluster, 0);
     let (ready, _) = counts(&mut client, channel, queue);
     let consume = BasicConsume {
@@ -172,7 +172,7 @@ fn nothing_confirmed_is_lost_and_repeats_are_marked_while_nodes_of_both_clusters
     let receipts = QUEUES
         .into_iter()
         .flat_map(|queue| take_all(&to, queue, queue));
-    history.receipts = receipts.map(|receipt| vec![receipt]).collect();
+    history.deliveries = receipts.map(|receipt| vec![receipt]).collect();
     assert_kept("three bridges, six kills", &history);
     for (cluster, command) in [
         (&from, "shovel_status"),
@@ -218,14 +218,14 @@ fn a_shovel_between_local_durable_queues_goes_on_at_once_and_repeats_nothing() {
     }
     let (history, _) = load.finish(&cluster, &["source"], PATIENCE);
     let receipts = take_all(&cluster, "target", "source");
-    let distinct: BTreeSet<_> = receipts.iter().map(|receipt| receipt.key).collect();
+    let distinct: BTreeSet<_> = receipts.iter().map(|receipt| receipt.attempt_id).collect();
     assert_eq!(
         receipts.len(),
         distinct.len(),
         "the shovel repeated messages"
     );
     let history = History {
-        receipts: vec![receipts],
+        deliveries: vec![receipts],
         ..history
     };
     assert_kept("a local shovel, four kills", &history);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use warren_perf::check::history::{History, Sending};
+use warren_perf::check::history::{History, PublishAttempt};
 use warren_tests::amqp::fallible::{Connection, Event};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name, pause};
 use warren_tests::load::{assert_kept, body, take_until_empty};
@@ -41,15 +41,15 @@ fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
 fn all_there(what: &str, cluster: &Cluster, node: usize, count: u64) {
     let receipts = take_until_empty(cluster, node, QUEUE, 100);
     let sendings = (0..count)
-        .map(|message| Sending {
-            message,
+        .map(|message_number| PublishAttempt {
+            message_number,
             channel: 0,
             confirmed: true,
         })
         .collect();
     let history = History {
-        sendings: [(0, sendings)].into(),
-        receipts: vec![receipts],
+        publish_attempts: [(0, sendings)].into(),
+        deliveries: vec![receipts],
         ..History::default()
     };
     assert_kept(what, &history);

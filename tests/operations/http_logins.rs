@@ -464,7 +464,7 @@ fn a_service_is_told_the_virtual_host_and_the_client_id_of_a_login() {
         .subscribe("a/b", 1);
     assert_eq!(
         attempt("device", "other").err(),
-        Some(Some(mqtt::Code::BAD_CREDENTIALS))
+        Some(Some(mqtt::ReasonCode::BAD_CREDENTIALS))
     );
     for user in ["device", "local:device"].into_iter() {
         drop(attempt(user, "known"));
@@ -518,7 +518,7 @@ fn an_outage_of_a_service_pauses_its_subscribers_after_the_grace_and_a_no_ends_t
     assert_eq!(mqtt::text(&device.take()), number.to_string());
 
     service.status.store(403, Ordering::Relaxed);
-    assert_eq!(device.ended(), Some(mqtt::Code::NOT_AUTHORIZED));
+    assert_eq!(device.ended(), Some(mqtt::ReasonCode::NOT_AUTHORIZED));
     let will = Some(mqtt::message("wills", 1, "last"));
     drop(mqtt::Client::connect(
         &cluster.mqtt_address(0),

@@ -144,7 +144,7 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
         let opened = stream::Client::try_connect(&cluster.stream_address(node), ("guest", "guest"));
         assert_eq!(
             opened.err(),
-            (!has_groups).then_some(stream::Code::VhostRefused as u16)
+            (!has_groups).then_some(stream::ResponseCode::VhostRefused as u16)
         );
         if let Some(behind) = (node + 1..NODES).next() {
             use_stomp(&cluster, node, behind);

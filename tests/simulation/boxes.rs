@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex};
 use warren_cluster::GroupId;
 use warren_directory::directory::{Inbound, SessionEvent};
 use warren_directory::mailbox::{Mailbox, Refused};
-use warren_directory::metadata::Submit;
+use warren_directory::metadata::SubmitChange;
 use warren_machines::metadata::Queue;
 use warren_replicas::queue::handle::SweepEvent;
 use warren_replicas::queue::supervisor::SupervisedReplica;
+use warren_replicas::replicas::manager::ReplicaManagerEvent;
 use warren_replicas::replicas::metadata::PeerEvent;
-use warren_replicas::replicas::owner::OwnerEvent;
 
 /// The actor that owns a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,9 +27,9 @@ pub(crate) enum Target {
 /// An item in a mailbox.
 pub(crate) enum Letter {
     Inbound(Inbound),
-    Submit(Submit),
+    Submit(SubmitChange),
     PeerEvent(PeerEvent),
-    OwnerEvent(OwnerEvent),
+    OwnerEvent(ReplicaManagerEvent),
     Session(SessionEvent),
     Sweep(SweepEvent),
     /// Starts the actor of a transient queue.
@@ -146,7 +146,7 @@ impl fmt::Debug for Slot {
 macro_rules! takes {
     ($($message:ty => $letter:path),*) => {$(
         impl Mailbox<$message> for Slot {
-            fn offer(&self, message: $message) -> Result<(), Refused> {
+            fn try_deliver(&self, message: $message) -> Result<(), Refused> {
                 self.boxes.put(self.target, $letter(message), true)
             }
 
@@ -160,9 +160,9 @@ macro_rules! takes {
 
 takes!(
     Inbound => Letter::Inbound,
-    Submit => Letter::Submit,
+    SubmitChange => Letter::Submit,
     PeerEvent => Letter::PeerEvent,
-    OwnerEvent => Letter::OwnerEvent,
+    ReplicaManagerEvent => Letter::OwnerEvent,
     SweepEvent => Letter::Sweep,
     SessionEvent => Letter::Session
 );

@@ -10,6 +10,7 @@ use warren_cluster::group::{GroupCore, Role};
 use warren_cluster::machine::Machine;
 use warren_machines::base::{AnyMachine, MessageMachine};
 use warren_machines::metadata::Catalog;
+use warren_proto::NodeId;
 use warren_proto::record::{Events, SessionId};
 use warren_replicas::queue::replica::QueueReplica;
 
@@ -92,11 +93,11 @@ pub(crate) struct Checker {
     /// Queues that went through a forced recovery: their messages may be lost or delivered again.
     pardoned: BTreeSet<usize>,
     /// Leaders by (group, recovery epoch, term).
-    leaders: BTreeMap<(GroupId, u64, u64), u64>,
+    leaders: BTreeMap<(GroupId, u64, u64), NodeId>,
     /// Digests of machine states by (group, recovery epoch, applied index).
-    states: BTreeMap<(GroupId, u64, u64), (u64, u64)>,
+    states: BTreeMap<(GroupId, u64, u64), (NodeId, u64)>,
     /// The index at which each replica, by node and group, was compared and has stayed since.
-    compared: BTreeMap<(u64, GroupId), u64>,
+    compared: BTreeMap<(NodeId, GroupId), u64>,
     /// For each delivered message, and whether it came as a dead letter: whether it came without
     /// the redelivered flag.
     deliveries: BTreeMap<(MessageId, bool), bool>,
@@ -126,8 +127,8 @@ pub(crate) struct Checker {
     pub(crate) destroyed: Option<Destroyed>,
     /// By node and group: the replicas that have applied something in their node's present run, and
     /// those that a node has deleted with their queues.
-    running: BTreeSet<(u64, GroupId)>,
-    removed: BTreeSet<(u64, GroupId)>,
+    running: BTreeSet<(NodeId, GroupId)>,
+    removed: BTreeSet<(NodeId, GroupId)>,
     has_salvaged: bool,
     /// Messages dropped at a delivery limit, or because their dead-letter queue was deleted, by
     /// queue index.
@@ -485,7 +486,7 @@ impl Checker {
     pub(crate) fn read_sent(&mut self, group: GroupId, session: SessionId, number: u64) {
         if let Some((&(_, epoch, term), _)) = self
             .leaders
-            .range((group, 0, 0)..(group + 1, 0, 0))
+            .range((group, 0, 0)..(GroupId(group.get() + 1), 0, 0))
             .next_back()
         {
             self.reads.insert((group, session, number), (epoch, term));
@@ -536,7 +537,7 @@ impl Checker {
     }
 
     /// Records the end of a node's incarnation.
-    pub(crate) fn crashed(&mut self, node: u64, incarnation: u64) {
+    pub(crate) fn crashed(&mut self, node: NodeId, incarnation: u64) {
         self.compared.retain(|(other, _), _| *other != node);
         self.ledger.note_lost(node, incarnation);
     }
@@ -579,23 +580,23 @@ impl Checker {
 
     /// Notes which of a node's running replicas it deletes, because their queues are not in its
     /// `catalog`; `None` at a start.
-    pub(crate) fn note_removals(&mut self, node: u64, catalog: Option<&Catalog>) {
+    pub(crate) fn note_removals(&mut self, node: NodeId, catalog: Option<&Catalog>) {
         let has_ended =
             |(_, group): &_| catalog.is_none_or(|catalog| catalog.queue_by_group(*group).is_none());
         let ended = self
             .running
-            .extract_if((node, 0)..=(node, u64::MAX), has_ended);
+            .extract_if((node, GroupId::MIN)..=(node, GroupId::MAX), has_ended);
         self.removed.extend(ended.filter(|_| catalog.is_some()));
     }
 
     /// Notes that a node goes on with an old copy of its store, which may have queues that were
     /// deleted since.
-    pub(crate) fn forget_removals(&mut self, node: u64) {
+    pub(crate) fn forget_removals(&mut self, node: NodeId) {
         self.removed.retain(|(of, _)| *of != node);
     }
 
     /// Checks a queue replica after a step.
-    pub(crate) fn queue(&mut self, node: u64, replica: &QueueReplica) {
+    pub(crate) fn queue(&mut self, node: NodeId, replica: &QueueReplica) {
         let group = replica.queue().group;
         let core = replica.core();
         let destroyed = self
@@ -610,7 +611,7 @@ impl Checker {
             ));
         }
         if destroyed
-            && core.machine().base().salvage_since.is_some()
+            && core.machine().base().salvage_start_index.is_some()
             && !std::mem::replace(&mut self.has_salvaged, true)
         {
             // The log is applied again without the lost entry, which gives other states than
@@ -619,7 +620,7 @@ impl Checker {
         }
         let status = core.status();
         let epoch = core.recovery_epoch();
-        if status.applied > 0 {
+        if status.applied_index > 0 {
             self.running.insert((node, group));
         } else if status.term == 0 && self.removed.contains(&(node, group)) {
             self.fail(format!(
@@ -640,26 +641,26 @@ impl Checker {
                  abandoned"
             ));
         }
-        self.machine(node, group, status.applied, &**core.machine());
+        self.machine(node, group, status.applied_index, &**core.machine());
         self.group(node, group, core);
     }
 
     /// Checks the machine of a replica or a transient queue after a step.
     pub(crate) fn machine(
         &mut self,
-        node: u64,
+        node: NodeId,
         group: GroupId,
         applied: u64,
         machine: &dyn MessageMachine,
     ) {
         let stats = machine.stats();
         self.ledger.note_queue(group, applied, stats);
-        if !machine.balance().adds_up() {
+        if !machine.message_balance().adds_up() {
             self.fail(format!(
                 "node {node}, group {group}: a message is in no place or in two: {stats:?}"
             ));
         }
-        if stats.ended {
+        if stats.is_deleted {
             self.ended.insert(group);
         }
     }
@@ -667,8 +668,8 @@ impl Checker {
     /// The metadata delete an MQTT session's queue without a word to its group.
     pub(crate) fn note_deletions(&mut self, process: &NodeProcess) {
         let catalog = process.catalog();
-        let is_deleted = |group: &u64| {
-            catalog.routing_version() >= *group && catalog.queue_by_group(*group).is_none()
+        let is_deleted = |group: &GroupId| {
+            catalog.routing_version() >= group.get() && catalog.queue_by_group(*group).is_none()
         };
         self.ended
             .extend(self.session_queues.extract_if(.., is_deleted));
@@ -679,7 +680,7 @@ impl Checker {
     }
 
     /// Checks a replica of any group after a step.
-    pub(crate) fn group<M: Machine>(&mut self, node: u64, group: GroupId, core: &GroupCore<M>) {
+    pub(crate) fn group<M: Machine>(&mut self, node: NodeId, group: GroupId, core: &GroupCore<M>) {
         if self.ended.contains(&group) {
             return;
         }
@@ -698,7 +699,7 @@ impl Checker {
             node,
             group,
             core.recovery_epoch(),
-            status.applied,
+            status.applied_index,
             core.machine(),
         );
     }
@@ -706,7 +707,7 @@ impl Checker {
     /// Compares a machine's state with that of other replicas at the same applied index.
     fn state<M: Machine>(
         &mut self,
-        node: u64,
+        node: NodeId,
         group: GroupId,
         recovery_epoch: u64,
         applied: u64,
@@ -733,8 +734,13 @@ impl Checker {
 
     /// Checks that replicas at the same applied index are equal, and that the state survives a
     /// snapshot round trip.
-    pub(crate) fn compare<M: Machine>(&mut self, group: GroupId, node: u64, core: &GroupCore<M>) {
-        let index = core.status().applied;
+    pub(crate) fn compare<M: Machine>(
+        &mut self,
+        group: GroupId,
+        node: NodeId,
+        core: &GroupCore<M>,
+    ) {
+        let index = core.status().applied_index;
         let digest = digest(core.machine());
         let key = (group, core.recovery_epoch(), index);
         let (first, known) = *self.states.entry(key).or_insert((node, digest));
@@ -747,7 +753,7 @@ impl Checker {
 
     pub(crate) fn round_trip(&mut self, group: GroupId, machine: &AnyMachine) {
         let chunks = machine.snapshot();
-        match machine.restored(&chunks) {
+        match machine.restore_as_same_kind(&chunks) {
             Ok(restored) => {
                 if restored.snapshot() != chunks {
                     self.fail(format!(

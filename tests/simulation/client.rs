@@ -236,7 +236,7 @@ impl Client {
             Speaks::Amqp10 => frame10::SASL_HEADER,
             Speaks::Stomp => stomp::CONNECT,
             Speaks::Stream => {
-                return warren_stream::client::log_in(&mut self.out, "guest", "guest");
+                return warren_stream::client::put_login_requests(&mut self.out, "guest", "guest");
             }
         });
     }
@@ -278,7 +278,7 @@ impl Client {
 
     fn put(&mut self, channel: u16, method: &Method) {
         if self.speaks == Speaks::Amqp10 {
-            return frame10::put(&mut self.out, 0, &amqp10::disposition(method));
+            return frame10::put_performative(&mut self.out, 0, &amqp10::disposition(method));
         }
         let spoiled = self
             .mutation

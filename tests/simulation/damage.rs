@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use warren_cluster::group::salvage::Copied;
+use warren_cluster::group::salvage::CopyOutcome;
 use warren_cluster::group::{self, Event as GroupEvent};
 use warren_cluster::log::bodies::BodyKey;
-use warren_cluster::log::memory::{MemoryStore, Record};
+use warren_cluster::log::memory::{MemoryStore, RecordId};
 use warren_cluster::log::scrub::Scrub;
 use warren_cluster::log::{EntryId, LogEntry, LogStore as _, Write};
 use warren_cluster::{GroupId, NodeId};
-use warren_directory::copies::{self, Copies, Verdict};
+use warren_directory::copies::{self, RemoteCopies, StoreCheckResult};
 use warren_directory::directory::{Inbound, Replica};
 
 use super::marks;
@@ -40,7 +40,7 @@ impl World {
             return;
         }
         let group = *self.faults.pick(&groups);
-        let Ok(Some(state)) = store.memory().state(group) else {
+        let Ok(Some(state)) = store.memory().replica_state(group) else {
             return;
         };
         let mut entries = store.intact_entries(group);
@@ -50,12 +50,12 @@ impl World {
         let body = self.body_to_rot(id);
         let records = match self.faults.below(4) {
             _ if body.is_some() => Vec::from_iter(body),
-            0 if !self.options.rots_everywhere => vec![Record::State(group)],
+            0 if !self.options.rots_everywhere => vec![RecordId::State(group)],
             1 if state.snapshot_chunks > 0
                 && state.voters.len() > 1
                 && !self.has_damage(group, |_| true) =>
             {
-                vec![Record::Chunk(
+                vec![RecordId::Chunk(
                     group,
                     state.generation,
                     state.snapshot_index,
@@ -75,13 +75,13 @@ impl World {
                 entries.retain(|entry| copies.contains(entry));
                 entries
                     .iter()
-                    .map(|entry| Record::Entry(group, state.generation, entry.index))
+                    .map(|entry| RecordId::Entry(group, state.generation, entry.index))
                     .collect()
             }
         };
         self.say(|| format!("node {id}: {records:?} rot"));
         for record in records.into_iter() {
-            store.memory().corrupt(record);
+            store.memory().corrupt_record(record);
         }
         self.summary.rots += 1;
         match self.faults.below(6) {
@@ -102,12 +102,13 @@ impl World {
             .values()
             .map(|node| node.store.memory())
             .collect();
-        let is_calm = |store: &&MemoryStore| store.unsynced() == 0 && !store.is_corrupt();
+        let is_calm =
+            |store: &&MemoryStore| store.unsynced_batch_count() == 0 && !store.is_corrupt();
         if !self.options.rots_everywhere || !self.is_whole() || !stores.iter().all(is_calm) {
             return false;
         }
         let ends = entries.iter().rev().find_map(|entry| {
-            let generation = stores[0].state(group).ok()??.generation;
+            let generation = stores[0].replica_state(group).ok()??.generation;
             match stores[0]
                 .stripped_entry(group, generation, entry.index)
                 .ok()??
@@ -121,7 +122,7 @@ impl World {
         // Whoever holds the last body must have a copy on the first node, and the others on another
         // one.
         let has_copy = |EntryId { group, index, .. }: EntryId, store: &&MemoryStore| {
-            let Ok(Some(state)) = store.state(group) else {
+            let Ok(Some(state)) = store.replica_state(group) else {
                 return false;
             };
             index <= state.commit
@@ -145,31 +146,31 @@ impl World {
         stores
             .iter()
             .enumerate()
-            .for_each(|(nth, store)| store.corrupt(Record::Body(ends[nth.min(1)])));
+            .for_each(|(nth, store)| store.corrupt_record(RecordId::Body(ends[nth.min(1)])));
         self.say(|| format!("two bodies in an entry of group {group} rot, and no node has both"));
         self.summary.rots += 1;
         true
     }
 
     /// Draws one of a node's shared bodies, if each entry that holds it has a copy on another node.
-    fn body_to_rot(&mut self, id: NodeId) -> Option<Record> {
+    fn body_to_rot(&mut self, id: NodeId) -> Option<RecordId> {
         let store = self.nodes[&id].store.memory();
         // A crash could bring back holders whose removal is not synced.
-        let references =
-            Some(store.references()).filter(|all| !all.is_empty() && store.unsynced() == 0)?;
+        let references = Some(store.references())
+            .filter(|all| !all.is_empty() && store.unsynced_batch_count() == 0)?;
         let (_, body) = *self.faults.pick(&references);
         for (
             EntryId {
                 group,
-                generation,
+                log_generation,
                 index,
             },
             _,
         ) in references.into_iter().filter(|(_, key)| *key == body)
         {
-            let entry = store.entry(group, generation, index).ok()??;
+            let entry = store.entry(group, log_generation, index).ok()??;
             let mut others = self.nodes.values().filter(|node| node.id != id);
-            if store.state(group).ok()??.generation != generation
+            if store.replica_state(group).ok()??.generation != log_generation
                 || self.has_damage(group, |damaged| {
                     damaged.is_none_or(|damaged| damaged == index)
                 })
@@ -178,18 +179,18 @@ impl World {
                 return None;
             }
         }
-        Some(Record::Body(body))
+        Some(RecordId::Body(body))
     }
 
     /// Whether a replica of the group has lost a record that passes `test`, which gets the index of
     /// an entry.
     fn has_damage(&self, group: GroupId, test: impl Fn(Option<u64>) -> bool) -> bool {
         self.nodes.values().map(|node| node.store.memory()).any(|store| {
-            let Ok(state) = store.state(group) else { return true };
+            let Ok(state) = store.replica_state(group) else { return true };
             let state = state.unwrap_or_default();
             let chunk = || store.snapshot_chunk(group, state.generation, state.snapshot_index, 0);
             let is_damaged =
-                |record: &Record| matches!(*record, Record::Entry(of, _, index) if of == group && test(Some(index)));
+                |record: &RecordId| matches!(*record, RecordId::Entry(of, _, index) if of == group && test(Some(index)));
             (state.snapshot_chunks > 0 && !matches!(chunk(), Ok(Some(_))) && test(None))
                 || (state.unverified_start..state.unverified_end).any(|index| test(Some(index)))
                 || store.corrupt_records().iter().any(is_damaged)
@@ -234,17 +235,19 @@ impl World {
             .memory()
             .corrupt_records()
             .iter()
-            .any(|record| matches!(record, Record::State(_)))
+            .any(|record| matches!(record, RecordId::State(_)))
         {
             return self.replace_store(id, false);
         }
         let mut scrub = Scrub::new(&*node.store).expect("the list of groups is never corrupt");
         while let Err(error) = scrub.step(node.store.memory(), usize::MAX) {
-            let group = error.repairable_by().expect("only records are corrupt");
+            let group = error
+                .group_that_can_repair()
+                .expect("only records are corrupt");
             process
                 .inbox
                 .directory
-                .deliver_always(group, Inbound::Group(GroupEvent::Damaged(error.into())));
+                .force_send_to_group(group, Inbound::Group(GroupEvent::ReadFailed(error.into())));
         }
         self.after_step(id, Ok(()));
     }
@@ -253,7 +256,7 @@ impl World {
     /// whether one does.
     pub(crate) fn handle_damage(&mut self, id: NodeId, error: &group::Error) -> bool {
         let store = &self.nodes[&id].store;
-        let has_forgotten = matches!(error, group::Error::Lost { .. });
+        let has_forgotten = matches!(error, group::Error::AckedEntriesLost { .. });
         let is_explained = if has_forgotten {
             store.has_forgotten.load(Ordering::Relaxed)
         } else {
@@ -285,7 +288,7 @@ impl World {
         {
             let states = stores
                 .iter()
-                .filter_map(|store| Some((store, store.state(group).ok()??)));
+                .filter_map(|store| Some((store, store.replica_state(group).ok()??)));
             let mut states: Vec<_> = states.collect();
             states.sort_by_key(|(store, state)| {
                 let last = store
@@ -297,9 +300,9 @@ impl World {
             states.pop();
             for (store, state) in states {
                 let end = state.commit + 1 + self.faults.from(1, 20)..u64::MAX;
-                let cut = Write::Remove {
+                let cut = Write::RemoveEntries {
                     group,
-                    generation: state.generation,
+                    log_generation: state.generation,
                     ranges: vec![end],
                 };
                 store
@@ -339,7 +342,7 @@ impl World {
     }
 
     /// What the other nodes answer to a node that has no room.
-    fn verified_copies(&self, asking: NodeId) -> Result<Vec<Copies>, String> {
+    fn verified_copies(&self, asking: NodeId) -> Result<Vec<RemoteCopies>, String> {
         let is_careless = self.mutation == Some(Mutation::TrustsAbsentCopies);
         let mut running = self.nodes.values().filter_map(|node| node.process.as_ref());
         let catalog = running
@@ -357,7 +360,7 @@ impl World {
                     Replica {
                         may_have_lost_log,
                         is_repairing: status.is_repairing,
-                        applied: Some(status.applied),
+                        applied: Some(status.applied_index),
                         ..Replica::default()
                     }
                 });
@@ -378,13 +381,14 @@ impl World {
             let is_damaged = node.store.memory().is_corrupt()
                 || node.store.is_unreadable.load(Ordering::Relaxed);
             Some(if is_damaged {
-                Verdict::Damaged
+                StoreCheckResult::Damaged
             } else {
-                Verdict::Intact
+                StoreCheckResult::Intact
             })
         };
-        let copies = copies::find(&catalog, asking, replica).map_err(|error| error.to_string())?;
-        copies::are_verified(&catalog, asking, verdict)
+        let copies = copies::find_remote_copies(&catalog, asking, replica)
+            .map_err(|error| error.to_string())?;
+        copies::are_peer_stores_verified(&catalog, asking, verdict)
             .map(|_| copies)
             .map_err(|error| error.to_string())
     }
@@ -400,13 +404,13 @@ impl World {
         &mut self,
         id: NodeId,
         has_forgotten: bool,
-        given_up: &[Copies],
-    ) -> Copied {
+        given_up: &[RemoteCopies],
+    ) -> CopyOutcome {
         self.say(|| {
             format!("node {id} replaces its store; it may have forgotten: {has_forgotten}")
         });
         let Some(node) = self.nodes.get_mut(&id) else {
-            return Copied::default();
+            return CopyOutcome::default();
         };
         let is_old = node.store.has_forgotten.load(Ordering::Relaxed) && !has_forgotten;
         let (store, copied) = node.store.salvaged(has_forgotten, given_up);

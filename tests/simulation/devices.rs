@@ -17,14 +17,14 @@
 //! replace the old ones.
 
 use std::collections::BTreeMap;
-use warren_mqtt::names::STORE;
+use warren_mqtt::names::STORE_QUEUE_NAME;
 use warren_mqtt::store::StoreQuery;
 
 use bytes::{Bytes, BytesMut};
 use warren_cluster::NodeId;
 use warren_mqtt::codec::Qos;
 use warren_session::session::Phase;
-use warren_session::session::life::LINGER_MS;
+use warren_session::session::lifecycle::SHUTDOWN_STAGE_TIMEOUT_MS;
 
 pub(crate) use self::backup::Stored;
 use self::connection::{Connection, Connections, Goodbye};
@@ -51,7 +51,7 @@ const PATIENCE_US: u64 = 70_000_000;
 const ROUND_TRIP_US: u64 = 140;
 /// From this time after a DISCONNECT on, the broker closes the socket even if the store has not
 /// answered.
-const LINGER_US: u64 = 1_000 * (LINGER_MS - 1);
+const LINGER_US: u64 = 1_000 * (SHUTDOWN_STAGE_TIMEOUT_MS - 1);
 
 /// How often the cases occurred that the checks are about.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -554,7 +554,7 @@ impl World {
             .and_then(|process| process.sessions.get(&key))
             .map(|session| &session.core);
         let session = core
-            .filter(|core| !core.holds_input())
+            .filter(|core| !core.has_input_to_finish())
             .map(|core| core.session());
         connection.output.is_empty()
             && session.is_some_and(|it| it.phase() == Phase::Running && it.wants_input())
@@ -577,7 +577,12 @@ impl World {
             return;
         };
         self.next_session = key;
-        process.open_session(key, Some((SEAT, key)), warren_mqtt::OFFER.start, now_us);
+        process.open_session(
+            key,
+            Some((SEAT, key)),
+            warren_mqtt::LISTENER_OFFER.create,
+            now_us,
+        );
         device.connect(key, id, process.number, shared);
     }
 
@@ -602,7 +607,7 @@ impl World {
                     .map(|key| format!("connection {key} has not ended"));
                 let catalog = process.catalog();
                 let store = catalog
-                    .store("/", STORE)
+                    .protocol_store("/", STORE_QUEUE_NAME)
                     .and_then(|store| process.replicas().find(|(group, _)| *group == store.group));
                 let query = StoreQuery {
                     prefix: format!("{root}-Visitor"),
@@ -610,7 +615,7 @@ impl World {
                     ..StoreQuery::default()
                 };
                 let page = store
-                    .map(|(_, replica)| query.read(replica.core().machine().expect()))
+                    .map(|(_, replica)| query.read_page(replica.core().machine().expect_kind()))
                     .unwrap_or_default();
                 session.or_else(|| {
                     page.sessions

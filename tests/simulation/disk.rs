@@ -9,15 +9,15 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::GroupId;
-use warren_cluster::disk_health::{Sample, WriteTimes};
+use warren_cluster::disk_health::{WriteLatencySample, WriteTimes};
 use warren_cluster::group::salvage;
-use warren_cluster::log::bodies::{BodyKey, Stripped};
+use warren_cluster::log::bodies::{BodyKey, StrippedEntry};
 use warren_cluster::log::memory::MemoryStore;
-use warren_cluster::log::reader::{Read, SubmitRead};
-use warren_cluster::log::remains::Remains;
-use warren_cluster::log::writer::{Backlog, Request, Stopped, Submit};
+use warren_cluster::log::reader::{ReadRequest, SubmitRead};
+use warren_cluster::log::remains::DamagedEntry;
+use warren_cluster::log::writer::{Backlog, Request, SubmitWrite, WriterStopped};
 use warren_cluster::log::{EntryId, Error, LogEntry, LogStore, ReplicaState, Write};
-use warren_directory::copies::{self, Copies};
+use warren_directory::copies::{self, RemoteCopies};
 use warren_replicas::queue::bodies::find_bodies;
 
 use super::logins::WALL_MS;
@@ -48,7 +48,7 @@ pub(crate) struct Store {
 impl Store {
     pub(crate) fn new(mutation: Option<Mutation>) -> Arc<Self> {
         Arc::new(Self {
-            memory: MemoryStore::new().sharing(find_bodies),
+            memory: MemoryStore::new().with_body_sharing(find_bodies),
             volume: Volume::default(),
             mutation,
             lacking: OnceLock::new(),
@@ -98,7 +98,7 @@ impl Store {
     pub(crate) fn intact_entries(&self, group: GroupId) -> Vec<LogEntry> {
         let generation = self
             .memory
-            .state(group)
+            .replica_state(group)
             .ok()
             .flatten()
             .unwrap_or_default()
@@ -117,12 +117,14 @@ impl Store {
     pub(crate) fn salvaged(
         &self,
         has_forgotten: bool,
-        given_up: &[Copies],
-    ) -> (Arc<Self>, salvage::Copied) {
+        given_up: &[RemoteCopies],
+    ) -> (Arc<Self>, salvage::CopyOutcome) {
         let new = Self::new(self.mutation);
-        let keeps = |group, entry: &Stripped| !copies::include(given_up, group, entry.entry.index);
+        let keeps = |group, entry: &StrippedEntry| {
+            !copies::is_entry_copied(given_up, group, entry.entry.index)
+        };
         let trusts_terms = has_forgotten && self.mutation == Some(Mutation::TrustsStoredTerms);
-        let copied = salvage::copy(
+        let copied = salvage::copy_store(
             &self.memory,
             &new.memory,
             has_forgotten && !trusts_terms,
@@ -134,8 +136,10 @@ impl Store {
             copied.has_all_replicas = false;
         }
         let held = new.memory.references().into_iter().map(|(_, body)| body);
-        new.lacking
-            .get_or_init(|| held.filter(|body| !new.memory.has_body(body)).collect());
+        new.lacking.get_or_init(|| {
+            held.filter(|body| !new.memory.has_shared_body(body))
+                .collect()
+        });
         (new, copied)
     }
 
@@ -144,13 +148,13 @@ impl Store {
         for group in self.memory.groups().expect("a healthy store") {
             let mut state = self
                 .memory
-                .state(group)
+                .replica_state(group)
                 .expect("a healthy store")
                 .expect("a group has a state");
             state.may_have_lost_log = true;
             state.is_salvaged = !state.removed;
             self.memory
-                .write(&[Write::State { group, state }], true)
+                .write(&[Write::ReplicaState { group, state }], true)
                 .expect("a healthy store");
         }
     }
@@ -160,16 +164,16 @@ impl Store {
     pub(crate) fn make_hole(&self, random: &mut Random) -> Option<(GroupId, u64)> {
         const HEALTHY: &str = "a healthy store";
         let group = *random.pick(&self.memory.groups().expect(HEALTHY));
-        let state = self.memory.state(group).expect(HEALTHY)?;
-        let generation = state.generation;
+        let state = self.memory.replica_state(group).expect(HEALTHY)?;
+        let log_generation = state.generation;
         let entries = self.memory.entries(
             group,
-            generation,
+            log_generation,
             state.snapshot_index + 1..u64::MAX,
             usize::MAX,
         );
         let mut entries = entries.expect(HEALTHY);
-        let stored_last = entries.last()?.index;
+        let previous_last_index = entries.last()?.index;
         if entries.len() < 2 {
             return None;
         }
@@ -180,13 +184,13 @@ impl Store {
         let write = match self.mutation {
             Some(Mutation::FillsHoles) => Write::Append {
                 group,
-                generation,
+                log_generation,
                 entries,
-                stored_last,
+                previous_last_index,
             },
-            _ => Write::Remove {
+            _ => Write::RemoveEntries {
                 group,
-                generation,
+                log_generation,
                 ranges: vec![hole],
             },
         };
@@ -206,9 +210,9 @@ impl Store {
     fn read<T>(&self, group: GroupId, index: u64, read: Result<T, Error>) -> Result<T, Error> {
         match self.is_unreadable.load(Ordering::Relaxed) {
             true if self.mutation == Some(Mutation::BlamesData) => {
-                Err(Error::Corrupt { group, index })
+                Err(Error::CorruptEntry { group, index })
             }
-            true => Err(Error::Unreadable {
+            true => Err(Error::UnreadableEntry {
                 group,
                 index,
                 reason: "made to fail".into(),
@@ -221,10 +225,10 @@ impl Store {
     /// survive.
     pub(crate) fn reopen(&self, kept: usize) {
         if let Some(history) = &mut *self.history.lock().expect("one thread") {
-            let undone = self.memory.unsynced() - kept;
+            let undone = self.memory.unsynced_batch_count() - kept;
             history.truncate(history.len() - undone);
         }
-        self.memory.crash_keeping(kept);
+        self.memory.crash_keeping_batches(kept);
         self.broken.store(false, Ordering::Relaxed);
         if !matches!(
             self.mutation,
@@ -234,7 +238,7 @@ impl Store {
         }
         let groups = self.memory.groups().expect("a healthy store");
         for group in groups {
-            let Ok(Some(mut state)) = self.memory.state(group) else {
+            let Ok(Some(mut state)) = self.memory.replica_state(group) else {
                 continue;
             };
             let mut writes = Vec::new();
@@ -242,11 +246,11 @@ impl Store {
                 Some(Mutation::ForgetsVote) => {
                     state.vote = 0;
                     state.term = state.term.saturating_sub(1).max(1);
-                    writes.push(Write::State { group, state });
+                    writes.push(Write::ReplicaState { group, state });
                 }
                 Some(Mutation::ForgetsCluster) if !state.cluster_id.is_empty() => {
                     (state.cluster_id, state.commit) = (String::new(), state.snapshot_index);
-                    writes.push(Write::State { group, state });
+                    writes.push(Write::ReplicaState { group, state });
                 }
                 Some(Mutation::ForgetsTail) => {
                     let last = self
@@ -255,9 +259,9 @@ impl Store {
                         .expect("a healthy store");
                     if let Some(last) = last.filter(|last| *last > state.snapshot_index + 1) {
                         let forgotten = last..last + 1;
-                        writes.push(Write::Remove {
+                        writes.push(Write::RemoveEntries {
                             group,
-                            generation: state.generation,
+                            log_generation: state.generation,
                             ranges: vec![forgotten],
                         });
                     }
@@ -276,15 +280,15 @@ impl LogStore for Store {
         self.memory.groups()
     }
 
-    fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
-        match self.memory.state(group) {
+    fn replica_state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
+        match self.memory.replica_state(group) {
             Err(_) if self.mutation == Some(Mutation::SkipsCorrupt) => Ok(None),
             read => read,
         }
     }
 
-    fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
-        self.memory.generations(group)
+    fn log_generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
+        self.memory.log_generations(group)
     }
 
     fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error> {
@@ -333,7 +337,7 @@ impl LogStore for Store {
         group: GroupId,
         generation: u32,
         index: u64,
-    ) -> Result<Option<Stripped>, Error> {
+    ) -> Result<Option<StrippedEntry>, Error> {
         self.read(
             group,
             index,
@@ -341,13 +345,17 @@ impl LogStore for Store {
         )
     }
 
-    fn remains(
+    fn read_damaged_entry(
         &self,
         group: GroupId,
         generation: u32,
         index: u64,
-    ) -> Result<Option<Remains>, Error> {
-        let read = self.read(group, index, self.memory.remains(group, generation, index));
+    ) -> Result<Option<DamagedEntry>, Error> {
+        let read = self.read(
+            group,
+            index,
+            self.memory.read_damaged_entry(group, generation, index),
+        );
         read.or_else(|error| {
             if error.is_damage() {
                 Ok(None)
@@ -357,12 +365,12 @@ impl LogStore for Store {
         })
     }
 
-    fn has_body(&self, key: &BodyKey) -> bool {
-        self.memory.has_body(key) || self.mutation == Some(Mutation::AsksForNoBody)
+    fn has_shared_body(&self, key: &BodyKey) -> bool {
+        self.memory.has_shared_body(key) || self.mutation == Some(Mutation::AsksForNoBody)
     }
 
-    fn shared_bytes(&self, group: GroupId, generation: u32) -> u64 {
-        self.memory.shared_bytes(group, generation)
+    fn shared_body_bytes(&self, group: GroupId, generation: u32) -> u64 {
+        self.memory.shared_body_bytes(group, generation)
     }
 
     fn snapshot_chunk(
@@ -383,26 +391,29 @@ impl LogStore for Store {
         }
         let sync = sync && self.mutation != Some(Mutation::NeverSyncs);
         self.volume.admit(&self.memory, &writes, sync)?;
-        self.memory.write_spoiled(&writes, sync, |changes| {
-            self.mutation
-                .iter()
-                .for_each(|bug| bug.spoil_bodies(changes))
-        })?;
+        self.memory
+            .write_with_injected_bug(&writes, sync, |changes| {
+                self.mutation
+                    .iter()
+                    .for_each(|bug| bug.spoil_bodies(changes))
+            })?;
         if let Some(history) = &mut *self.history.lock().expect("one thread") {
             history.push(writes);
         }
 
         // No client would notice a leak, and a repair would hide a loss.
         let references = self.memory.references();
-        let stored = BTreeSet::from_iter(self.memory.bodies());
+        let stored = BTreeSet::from_iter(self.memory.shared_body_keys());
         let held = BTreeSet::from_iter(references.iter().map(|(_, body)| *body));
         let is_staged = |EntryId {
-                             group, generation, ..
+                             group,
+                             log_generation,
+                             ..
                          }| {
             !self
                 .memory
-                .state(group)
-                .is_ok_and(|state| state.is_some_and(|state| state.generation == generation))
+                .replica_state(group)
+                .is_ok_and(|state| state.is_some_and(|state| state.generation == log_generation))
         };
         let is_lacking = |body| {
             self.lacking
@@ -419,8 +430,8 @@ impl LogStore for Store {
         Ok(())
     }
 
-    fn disk_usage(&self) -> Result<u64, Error> {
-        self.memory.disk_usage()
+    fn disk_usage_bytes(&self) -> Result<u64, Error> {
+        self.memory.disk_usage_bytes()
     }
 }
 
@@ -444,7 +455,7 @@ pub(crate) struct Disk {
     /// Beyond this size, the groups share a write by the log writer's rule.
     batch_bytes_max: usize,
     queue: Mutex<Queue>,
-    reads: Mutex<Vec<Read>>,
+    reads: Mutex<Vec<ReadRequest>>,
 }
 
 impl Disk {
@@ -466,8 +477,8 @@ impl Disk {
         if !queue.writing.is_empty() || queue.waiting.is_empty() {
             return false;
         }
-        queue.writing = queue.waiting.take(self.batch_bytes_max, false);
-        queue.times.begin(0, WALL_MS.get());
+        queue.writing = queue.waiting.take_batch(self.batch_bytes_max, false);
+        queue.times.record_write_start(0, WALL_MS.get());
         queue.is_timed = true;
         true
     }
@@ -478,7 +489,7 @@ impl Disk {
     }
 
     /// The times of the writes since the last call.
-    pub(crate) fn take_sample(&self) -> Sample {
+    pub(crate) fn take_sample(&self) -> WriteLatencySample {
         self.queue
             .lock()
             .expect("one thread")
@@ -494,7 +505,7 @@ impl Disk {
     }
 
     /// The reads that were submitted since the last call.
-    pub(crate) fn take_reads(&self) -> Vec<Read> {
+    pub(crate) fn take_reads(&self) -> Vec<ReadRequest> {
         std::mem::take(&mut self.reads.lock().expect("one thread"))
     }
 
@@ -506,9 +517,10 @@ impl Disk {
         let mut queue = self.queue.lock().expect("one thread");
         let batch = std::mem::take(&mut queue.writing);
         if std::mem::take(&mut queue.is_timed) {
-            queue
-                .times
-                .end(batch.iter().any(|request| request.sync), WALL_MS.get());
+            queue.times.record_write_end(
+                batch.iter().any(|request| request.needs_sync),
+                WALL_MS.get(),
+            );
         }
         drop(queue);
 
@@ -517,19 +529,19 @@ impl Disk {
         let mut sync = false;
         for request in batch {
             writes.extend(request.writes);
-            done.extend(request.done);
-            sync |= request.sync;
+            done.extend(request.on_persisted);
+            sync |= request.needs_sync;
         }
         if sync || !writes.is_empty() {
             self.store.write(&writes, sync)?;
         }
         for done in done {
-            done.listener.persisted(done.group, done.number);
+            done.listener.on_persisted(done.group, done.write_number);
         }
         Ok(())
     }
 
-    /// While `inline`, a request is carried out before [`Submit::submit`] returns.
+    /// While `inline`, a request is carried out before [`SubmitWrite::submit`] returns.
     pub(crate) fn set_inline(&self, inline: bool) {
         self.inline.store(inline, Ordering::Relaxed);
     }
@@ -539,7 +551,7 @@ impl Disk {
     pub(crate) fn abandon(&self, written: bool) {
         let batch = std::mem::take(&mut *self.queue.lock().expect("one thread")).writing;
         if written {
-            let was_syncing = batch.iter().any(|request| request.sync);
+            let was_syncing = batch.iter().any(|request| request.needs_sync);
             let writes: Vec<Write> = batch
                 .into_iter()
                 .flat_map(|request| request.writes)
@@ -554,25 +566,25 @@ impl Disk {
 }
 
 impl SubmitRead for Disk {
-    fn submit_read(&self, read: Read) {
+    fn submit_read(&self, read: ReadRequest) {
         self.reads.lock().expect("one thread").push(read);
     }
 }
 
-impl Submit for Disk {
-    fn submit(&self, request: Request) -> Result<(), Stopped> {
+impl SubmitWrite for Disk {
+    fn submit(&self, request: Request) -> Result<(), WriterStopped> {
         self.queue.lock().expect("one thread").waiting.push(request);
         // A second panic, in a destructor that writes, would abort the runs of all seeds.
         if self.inline.load(Ordering::Relaxed) && !std::thread::panicking() {
             // Complete all earlier requests first, including the write in progress.
             {
                 let mut queue = self.queue.lock().expect("one thread");
-                let waiting = queue.waiting.take(usize::MAX, false);
+                let waiting = queue.waiting.take_batch(usize::MAX, false);
                 queue.writing.extend(waiting);
             }
             self.finish();
             if self.has_failed() {
-                return Err(Stopped);
+                return Err(WriterStopped);
             }
         }
         Ok(())

@@ -4,10 +4,11 @@
 use bytes::Buf as _;
 use warren_cluster::NodeId;
 use warren_cluster::group::Role;
-use warren_cluster::transport::{Envelope, Port, Transport as _};
+use warren_cluster::transport::{Envelope, MailboxKind, Transport as _};
 use warren_directory::directory::Directory;
+use warren_proto::GroupId;
 use warren_proto::queue::reply::Kind as Reply;
-use warren_proto::record::{Events, SessionId, peek_read};
+use warren_proto::record::{Events, SessionId, peek_read_command};
 
 use super::world::{Event, World};
 
@@ -18,12 +19,13 @@ impl World {
     /// Counts the early deliveries and handovers in an outgoing envelope, checks its reads, and now
     /// and then lets its sender fail.
     pub(crate) fn watch_early(&mut self, from: NodeId, to: NodeId, envelope: Envelope) -> Envelope {
-        if envelope.port == Port::QUEUE
-            && let Some((session, read)) = peek_read(&envelope.payload)
+        if envelope.port == MailboxKind::QUEUE
+            && let Some((session, read)) = peek_read_command(&envelope.payload)
         {
-            self.checker.read_sent(envelope.to, session, read.number);
+            self.checker
+                .read_sent(GroupId(envelope.to), session, read.number);
         }
-        if envelope.port != Port::SESSION {
+        if envelope.port != MailboxKind::SESSION {
             return envelope;
         }
         let mut payload = envelope.payload;
@@ -69,7 +71,7 @@ impl World {
         if let Some(mutation) = self.mutation {
             mutation.spoil_events(&mut events);
         }
-        Directory::envelope(session, &events)
+        Directory::session_envelope(session, &events)
     }
 
     /// Kills a node, or cuts its power.
@@ -86,7 +88,7 @@ impl World {
         let Some(process) = &self.nodes[&id].process else {
             return;
         };
-        let peers = process.net.peers();
+        let peers = process.net.peer_states();
         if let Some(devices) = &mut self.devices {
             let is_up = |node: NodeId| {
                 node == id

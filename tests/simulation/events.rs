@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use warren_directory::events::{Event, Facts, Tracker, Transition};
-use warren_machines::metadata::{Catalog, Change, MetadataMachine, NodeIncarnation, Request};
+use warren_directory::events::{ConnectionTracker, ConnectionTransition, Event, TrackerInput};
+use warren_machines::metadata::{Catalog, Change, MetadataMachine, NodeIncarnation, RequestId};
 use warren_model::types::Table;
+use warren_proto::NodeId;
 use warren_proto::machine::{Machine as _, Meta};
 use warren_proto::record::SessionId;
 use warren_proto::version;
@@ -42,7 +43,7 @@ struct Node {
     last_session: u64,
     open: BTreeSet<SessionId>,
     backlog: Vec<Event>,
-    tracker: Tracker,
+    tracker: ConnectionTracker,
     /// What is left of the round.
     changes: VecDeque<Change>,
     events: VecDeque<Event>,
@@ -71,7 +72,7 @@ impl Node {
             last_session: 0,
             open: BTreeSet::new(),
             backlog: Vec::new(),
-            tracker: Tracker::new(process),
+            tracker: ConnectionTracker::new(process),
             changes: VecDeque::new(),
             events: VecDeque::new(),
             publisher: None,
@@ -88,17 +89,17 @@ impl Node {
         }
     }
 
-    fn note(&mut self, transition: Transition) {
+    fn note(&mut self, transition: ConnectionTransition) {
         if self.backlog.len() < BACKLOG_LEN_MAX {
             self.backlog.push(Event {
-                transition: Some(transition),
+                connection_transition: Some(transition),
                 ..Event::new("", 0, Table::new())
             });
         }
     }
 
     fn lose_publisher(&mut self) {
-        self.tracker.on_lost(0..=u64::MAX);
+        self.tracker.on_publishes_lost(0..=u64::MAX);
         (self.publisher, self.published, self.in_flight, self.events) = Default::default();
     }
 }
@@ -109,13 +110,13 @@ impl World {
         let meta = Meta {
             index: self.index,
             term: 1,
-            time_ms: 1,
+            timestamp_ms: 1,
             version: version::LATEST,
         };
         self.metadata.apply(
             &meta,
-            &change.encode(Request {
-                node: 1,
+            &change.encode(RequestId {
+                node: NodeId(1),
                 incarnation: 1,
                 id: self.index,
             }),
@@ -157,7 +158,7 @@ impl World {
             return node.is_cut_off = false;
         }
         for session in std::mem::take(&mut node.open).into_iter() {
-            node.note(Transition::Closed(session));
+            node.note(ConnectionTransition::Closed(session));
         }
         node.lose_publisher();
         node.is_cut_off = false;
@@ -190,15 +191,15 @@ impl World {
             .tracked_sessions(node.process)
             .filter(|session| !node.open.contains(session));
         let events = std::mem::take(&mut node.backlog);
-        let round = node.tracker.plan(Facts {
+        let round = node.tracker.plan(TrackerInput {
             catalog: &node.catalog,
             now_ms: 0,
-            is_bound: true,
-            leads: leads && self.bug != Some(Bug::NeverLeads),
-            ended: ended
+            has_closed_binding: true,
+            is_metadata_leader: leads && self.bug != Some(Bug::NeverLeads),
+            ended_sessions: ended
                 .filter(|_| self.bug != Some(Bug::NeverSweeps))
                 .collect(),
-            open: Vec::new(),
+            open_connections: Vec::new(),
             events: events.clone(),
         });
         node.changes = round.changes.into();
@@ -213,17 +214,20 @@ impl World {
         let catalog = self.metadata.catalog();
         let is_accepted = node
             .publisher
-            .is_some_and(|session| !catalog.is_given_up(session));
+            .is_some_and(|session| !catalog.is_session_orphaned(session));
         let Some((number, event)) = node.in_flight.pop_front_if(|_| is_accepted) else {
             return Ok(());
         };
         node.tracker.on_confirmed(number..=number);
-        match event.transition.expect("all are about connections") {
-            Transition::Opened(session, _) => self.believed.insert(session, true),
-            Transition::Closed(session) if node.open.contains(&session) => {
+        match event
+            .connection_transition
+            .expect("all are about connections")
+        {
+            ConnectionTransition::Opened(session, _) => self.believed.insert(session, true),
+            ConnectionTransition::Closed(session) if node.open.contains(&session) => {
                 return Err(format!("{session:?} is open"));
             }
-            Transition::Closed(session) => self.believed.insert(session, false),
+            ConnectionTransition::Closed(session) => self.believed.insert(session, false),
         };
         Ok(())
     }
@@ -238,7 +242,7 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<usize, String> {
         index: 0,
         believed: BTreeMap::new(),
     };
-    let mut nodes = [1, 2, 3].map(|node| {
+    let mut nodes = [1, 2, 3].map(NodeId).map(|node| {
         Node::start(
             NodeIncarnation {
                 node,
@@ -264,13 +268,13 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<usize, String> {
             0..15 if is_faulty && node.is_running => {
                 let session = node.new_session();
                 node.open.insert(session);
-                node.note(Transition::Opened(session, Box::default()));
+                node.note(ConnectionTransition::Opened(session, Box::default()));
             }
             16..26 if is_faulty && node.is_running => {
                 node.open
                     .pop_last()
                     .into_iter()
-                    .for_each(|session| node.note(Transition::Closed(session)));
+                    .for_each(|session| node.note(ConnectionTransition::Closed(session)));
             }
             // What a crashed node has sent may still arrive.
             26..50 if !node.is_cut_off => world.enqueue(node)?,

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use warren_cluster::NodeId;
 use warren_directory::contain::Panic;
+use warren_proto::GroupId;
 
 use super::client::Purpose;
 use super::disk::Store;
@@ -252,7 +253,7 @@ impl World {
             reason: CRASH.to_owned(),
             location: String::new(),
         };
-        replica.crashed(&panic, wall_ms);
+        replica.on_crash(&panic, wall_ms);
         self.summary.panics += 1;
         self.say(|| format!("node {id}'s replica of group {group} panics"));
         self.after_step(id, Ok(()));
@@ -388,7 +389,7 @@ impl World {
         };
         process.disk.abandon(written);
         self.checker.crashed(id, process.incarnation);
-        let unsynced = node.store.memory().unsynced() as u64;
+        let unsynced = node.store.memory().unsynced_batch_count() as u64;
         let kept = if killed {
             unsynced
         } else {
@@ -619,9 +620,9 @@ impl World {
     }
 
     /// The recovery epoch of a node's replica of the group, if it runs.
-    fn recovery_epoch_at(&self, node: NodeId, group: u64) -> Option<u64> {
+    fn recovery_epoch_at(&self, node: NodeId, group: GroupId) -> Option<u64> {
         let process = self.nodes.get(&node)?.process.as_ref()?;
-        if group == warren_machines::metadata::GROUP {
+        if group == warren_machines::metadata::GROUP_ID {
             return Some(process.metadata.core().recovery_epoch());
         }
         Some(process.replica(group)?.core().recovery_epoch())
@@ -637,7 +638,7 @@ impl World {
         use bytes::{BufMut as _, BytesMut};
         use prost_raft::Message as _;
         use raft::eraftpb::{Message, MessageType};
-        use warren_cluster::transport::{Envelope, Port};
+        use warren_cluster::transport::{Envelope, MailboxKind};
 
         let Some(mutation) = self.mutation else {
             return envelope;
@@ -647,22 +648,23 @@ impl World {
             .as_ref()
             .map_or(0, |process| process.number);
         match (mutation, envelope.port) {
-            (Mutation::ConfirmsEarly, Port::QUEUE) => {
-                if let Some((batch, events)) = Mutation::early(envelope.to, &envelope.payload)
+            (Mutation::ConfirmsEarly, MailboxKind::QUEUE) => {
+                if let Some((batch, events)) =
+                    Mutation::early(GroupId(envelope.to), &envelope.payload)
                     && batch.session.node == from
                 {
                     let mut payload = BytesMut::new();
                     payload.put_u64_le(batch.session.incarnation);
                     events.encode(&mut payload);
                     let early = Envelope {
-                        port: Port::SESSION,
+                        port: MailboxKind::SESSION,
                         to: batch.session.id,
                         payload: payload.freeze(),
                     };
                     self.after(10, Event::Stray(from, number, from, early));
                 }
             }
-            (Mutation::HidesResend, Port::QUEUE) => {
+            (Mutation::HidesResend, MailboxKind::QUEUE) => {
                 let mut payload = envelope.payload;
                 warren_proto::record::Speculation::set_resent(&mut payload, false);
                 return Envelope {
@@ -670,8 +672,8 @@ impl World {
                     ..envelope
                 };
             }
-            (Mutation::RenamesSessions, Port::QUEUE) => {
-                if let Some((batch, _)) = Mutation::early(envelope.to, &envelope.payload)
+            (Mutation::RenamesSessions, MailboxKind::QUEUE) => {
+                if let Some((batch, _)) = Mutation::early(GroupId(envelope.to), &envelope.payload)
                     && batch.first_seq == 1
                 {
                     let doubled = Envelope {
@@ -701,7 +703,7 @@ impl World {
                 | Mutation::HidesLongerLog
                 | Mutation::NeverConfirmsCopies
                 | Mutation::ConfirmsLostLog,
-                Port::RAFT,
+                MailboxKind::RAFT,
             ) => {
                 if let Some(payload) = mutation.spoil_answer(&envelope.payload) {
                     return Envelope {
@@ -715,7 +717,7 @@ impl World {
                 | Mutation::AcksEarly
                 | Mutation::DoesNotFence
                 | Mutation::ConfirmsItself,
-                Port::RAFT,
+                MailboxKind::RAFT,
             ) => {
                 // The envelope holds a length, the sender's recovery epoch and the Raft message;
                 // the payloads of its entries follow.
@@ -760,8 +762,8 @@ impl World {
                             {
                                 let forged = Message {
                                     msg_type: MessageType::MsgReadIndexResp as i32,
-                                    from: voter,
-                                    to: from,
+                                    from: voter.get(),
+                                    to: from.get(),
                                     ..message.clone()
                                 };
                                 self.after(
@@ -771,7 +773,9 @@ impl World {
                             }
                         }
                         (Mutation::DoesNotFence, _) => {
-                            epoch = self.recovery_epoch_at(to, envelope.to).unwrap_or(epoch)
+                            epoch = self
+                                .recovery_epoch_at(to, GroupId(envelope.to))
+                                .unwrap_or(epoch)
                         }
                         _ => return envelope,
                     }

@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use warren_cluster::GroupId;
 use warren_machines::base::Stats;
 use warren_machines::metadata::{Catalog, Destination, Queue, ReadLease};
-use warren_proto::record::Exit as Counter;
+use warren_proto::NodeId;
+use warren_proto::record::RemovalReason as Counter;
 
 use super::checker::MessageId;
 use super::features::{DeadLetters, Deletion, Kind, QueuePlan, Settings, queue_index};
@@ -114,7 +115,7 @@ struct Group {
     applied: u64,
     stats: Stats,
     /// For a transient queue, its node and that node's incarnation.
-    home: Option<(u64, u64)>,
+    home: Option<(NodeId, u64)>,
     /// Whether that incarnation has crashed or was marked down.
     is_lost: bool,
 }
@@ -223,7 +224,7 @@ impl Ledger {
         let message = &self.messages[&id];
         let since_ms = message
             .published_ms
-            .saturating_sub(ReadLease::LENGTH_MS_MAX);
+            .saturating_sub(ReadLease::DURATION_MS_MAX);
         let is_new = |history: &History| {
             history
                 .declared_ms
@@ -247,7 +248,7 @@ impl Ledger {
         else {
             return;
         };
-        if stats.ended && !known.stats.ended {
+        if stats.is_deleted && !known.stats.is_deleted {
             self.histories[known.queue].ended_ms = self.now_ms;
         }
         known.applied = applied;
@@ -272,7 +273,7 @@ impl Ledger {
                     .queue("/", name)
                     .and_then(|queue| self.groups.get(&queue.group))
             {
-                bindings[known.queue] += u8::from(!known.stats.ended && !known.is_lost);
+                bindings[known.queue] += u8::from(!known.stats.is_deleted && !known.is_lost);
             }
         }
         for (history, _) in self
@@ -292,7 +293,9 @@ impl Ledger {
         if let Some(queue) = queue_index(&declared.name)
             && !self.groups.contains_key(&declared.group)
         {
-            let home = declared.home().map(|home| (home.node, home.incarnation));
+            let home = declared
+                .transient_host()
+                .map(|home| (home.node, home.incarnation));
             self.groups.insert(
                 declared.group,
                 Group {
@@ -308,7 +311,7 @@ impl Ledger {
     }
 
     /// Records that an incarnation of a node has crashed or was marked down.
-    pub(crate) fn note_lost(&mut self, node: u64, incarnation: u64) {
+    pub(crate) fn note_lost(&mut self, node: NodeId, incarnation: u64) {
         for group in self.groups.values_mut() {
             group.is_lost |= group.home == Some((node, incarnation));
         }
@@ -326,7 +329,7 @@ impl Ledger {
         self.sum(queue, |group| {
             counters
                 .iter()
-                .map(|counter| group.stats.totals.gone[*counter])
+                .map(|counter| group.stats.totals.removed[*counter])
                 .sum()
         })
     }
@@ -345,9 +348,9 @@ impl Ledger {
     pub(crate) fn check_audit(&self) -> Result<(), String> {
         for (queue, plan) in self.plans.iter().enumerate() {
             let sent = self.count(queue, &[Counter::DeadLettered, Counter::Refused]);
-            let made = sent + self.sum(queue, |group| group.stats.dead_letters);
+            let made = sent + self.sum(queue, |group| group.stats.dead_letter_count);
             let lost = self.sum(queue, |group| {
-                u64::from(group.is_lost) * group.stats.dead_letters
+                u64::from(group.is_lost) * group.stats.dead_letter_count
             });
             let is_routed = !plan.ever(|settings| settings.dead_letters == DeadLetters::Unroutable);
             let audited = self.audited(queue);
@@ -595,7 +598,7 @@ impl Ledger {
 
     /// How many messages have taken this exit at most. `None` for those that the queue never sees.
     fn counted(&self, queue: usize, exit: Exit) -> Option<u64> {
-        let left = |stats: &Stats| stats.ready + stats.unacked + stats.delayed;
+        let left = |stats: &Stats| stats.ready_count + stats.unacked_count + stats.delayed_count;
         let dropped = [
             Counter::Rejected,
             Counter::Expired,
@@ -612,7 +615,8 @@ impl Ledger {
             Exit::NodeLost => {
                 let lost = self.groups.values().filter(|group| group.is_lost);
                 lost.map(|group| {
-                    group.stats.dead_letters + u64::from(group.queue == queue) * left(&group.stats)
+                    group.stats.dead_letter_count
+                        + u64::from(group.queue == queue) * left(&group.stats)
                 })
                 .sum()
             }
@@ -620,7 +624,7 @@ impl Ledger {
                 let by_sources = (0..self.plans.len())
                     .map(|source| self.count(source, &[Counter::Refused]))
                     .sum();
-                self.sum(queue, |group| group.stats.totals.refused)
+                self.sum(queue, |group| group.stats.totals.refused_publishes)
                     .min(by_sources)
             }
             Exit::NoRoute | Exit::Cycle => return None,

@@ -7,10 +7,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use warren_machines::auth::scopes::Scopes;
-use warren_machines::auth::{BackendKind, Denial, Principal, Question, Remote, Rights};
+use warren_machines::auth::{
+    BackendKind, DenialReason, ExternalAuthorization, PermissionCheck, PermissionSource, Principal,
+};
 use warren_machines::metadata::{Access, Change};
 use warren_session::logins::LoginError;
-use warren_session::session::{Completion, Drive as _, Effect, Phase, Protocol, Purpose};
+use warren_session::session::{
+    CheckPurpose, Completion, DriveSession as _, Effect, Phase, Protocol,
+};
 
 use crate::mutation::Mutation;
 use crate::random::Random;
@@ -35,7 +39,7 @@ pub(crate) struct Backends {
     calls: Vec<(u64, Effect)>,
     expires_ms: Option<u64>,
     /// The questions that were granted and not refused since.
-    granted: Vec<Question>,
+    granted: Vec<PermissionCheck>,
     /// Whether a queue may be read, and which ones may be declared. A request in progress outlives
     /// a revocation.
     may_read: bool,
@@ -75,7 +79,7 @@ impl Backends {
 
     /// Takes an effect that is for a backend. Checks and returns any other.
     pub(crate) fn take(&mut self, effect: Effect) -> Option<Effect> {
-        if let Effect::Submit(_, change) = &effect
+        if let Effect::ProposeChange(_, change) = &effect
             && let Change::DeclareQueue(declare) = &**change
         {
             assert!(
@@ -83,7 +87,8 @@ impl Backends {
                 "a declaration without a grant"
             );
         }
-        let (Effect::LogIn(_) | Effect::Renew(..) | Effect::Ask(_)) = effect else {
+        let (Effect::LogIn(_) | Effect::RenewToken(..) | Effect::CheckPermission(_)) = effect
+        else {
             return Some(effect);
         };
         let delay_ms_max = if self.fault(500) { 2_000 } else { 5 };
@@ -104,33 +109,38 @@ impl Backends {
             .position(|(due_ms, _)| *due_ms <= WALL_MS.get())
         {
             let completion = match self.calls.remove(at).1 {
-                Effect::Ask(asking) => {
-                    let mut answer = self.decide(&asking.question);
-                    let is_refused = asking.purpose == Purpose::Review
-                        && matches!(answer, Err(Denial::Refused(_)));
-                    if let Question::Queue(Access::Read, _) = asking.question {
+                Effect::CheckPermission(asking) => {
+                    let mut answer = self.decide(&asking.permission);
+                    let is_refused = asking.purpose == CheckPurpose::Review
+                        && matches!(answer, Err(DenialReason::Refused(_)));
+                    if let PermissionCheck::Queue(Access::Read, _) = asking.permission {
                         self.may_consume = !is_refused && (self.may_consume || answer.is_ok());
                         has_revoked |= is_refused;
                     }
                     if is_refused && self.mutation == Some(Mutation::KeepsConsumers) {
                         answer = Ok(());
                     }
-                    Completion::Ask(asking, answer, self.ttl_ms)
+                    Completion::CheckPermission(asking, answer, self.ttl_ms)
                 }
                 Effect::LogIn(_) => Completion::LogIn(self.log_in()),
-                _ => Completion::Renew(self.log_in()),
+                _ => Completion::RenewToken(self.log_in()),
             };
-            core.act(|session| session.complete(completion));
+            core.with_session(|session| session.on_effect_completed(completion));
         }
-        if core.session().phase() == Phase::Running && core.session().may_work() && self.fault(30) {
-            core.act(|session| session.renew(b"token", false));
+        if core.session().phase() == Phase::Running
+            && core.session().may_execute_frames()
+            && self.fault(30)
+        {
+            core.with_session(|session| session.renew_token(b"token", false));
         }
         has_revoked
     }
 
     fn log_in(&mut self) -> Result<Arc<Principal>, LoginError> {
         if self.fault(200) {
-            return Err(LoginError::UserTable(Denial::Refused("refused".into())));
+            return Err(LoginError::UserTable(DenialReason::Refused(
+                "refused".into(),
+            )));
         }
         // A new token never ends before its predecessor, which stays in force while questions about
         // it are open.
@@ -151,7 +161,7 @@ impl Backends {
         let backend = BackendKind::Http;
         let subject = String::new();
         let rights = if self.is_remote {
-            Rights::Remote(Remote {
+            PermissionSource::Remote(ExternalAuthorization {
                 backend,
                 subject,
                 password: None,
@@ -159,7 +169,7 @@ impl Backends {
                 allows_topics: false,
             })
         } else {
-            Rights::Scopes(Scopes::parse(
+            PermissionSource::Scopes(Scopes::parse(
                 ["configure:*/*", "write:*/*/*", "read:*/*/*"],
                 |_| None,
             ))
@@ -175,12 +185,12 @@ impl Backends {
             authn,
             expires_ms,
             rights,
-            ..Principal::local("guest".into())
+            ..Principal::internal_user("guest".into())
         }))
     }
 
-    fn decide(&mut self, question: &Question) -> Result<(), Denial> {
-        let failed = Err(Denial::Failed("down".into()));
+    fn decide(&mut self, question: &PermissionCheck) -> Result<(), DenialReason> {
+        let failed = Err(DenialReason::NoUsableAnswer("down".into()));
         if self.fault(300) {
             return if self.mutation == Some(Mutation::FailsOpen) {
                 Ok(())
@@ -193,13 +203,15 @@ impl Backends {
             return if self.mutation == Some(Mutation::NeverRevokes) {
                 failed
             } else {
-                Err(Denial::Refused("no".into()))
+                Err(DenialReason::Refused("no".into()))
             };
         }
         match question {
-            Question::Queue(Access::Read, _) => self.may_read = true,
-            Question::Queue(Access::Configure, name) => drop(self.may_declare.insert(name.clone())),
-            Question::Exchange(Access::Write, _) => self.may_write = true,
+            PermissionCheck::Queue(Access::Read, _) => self.may_read = true,
+            PermissionCheck::Queue(Access::Configure, name) => {
+                drop(self.may_declare.insert(name.clone()))
+            }
+            PermissionCheck::Exchange(Access::Write, _) => self.may_write = true,
             _ => {}
         }
         self.granted.push(question.clone());
@@ -210,7 +222,7 @@ impl Backends {
     pub(crate) fn check(&mut self, core: &dyn Protocol) -> Option<u64> {
         if let Some(expires_ms) = self
             .expires_ms
-            .filter(|_| core.session().phase().is_told_of_faults())
+            .filter(|_| core.session().phase().reports_errors_to_client())
         {
             assert!(
                 WALL_MS.get() < expires_ms,
@@ -218,7 +230,7 @@ impl Backends {
             );
             let latest_ms = core.session().now_ms() + expires_ms - WALL_MS.get();
             assert!(
-                core.next_tick_ms().is_some_and(|ms| ms <= latest_ms),
+                core.next_tick_at_ms().is_some_and(|ms| ms <= latest_ms),
                 "a session sleeps through its expiry"
             );
         }
@@ -243,7 +255,7 @@ impl Backends {
                 "a consumer has outlived its permission"
             );
             let latest_ms = core.session().now_ms() + self.ttl_ms.max(1_000);
-            let is_watched = is_waiting || core.next_tick_ms().is_some_and(|ms| ms <= latest_ms);
+            let is_watched = is_waiting || core.next_tick_at_ms().is_some_and(|ms| ms <= latest_ms);
             assert!(
                 is_watched || gauges.consumers == 0,
                 "a consumer sleeps through the end of its lease"
@@ -252,7 +264,7 @@ impl Backends {
             self.may_write = self
                 .granted
                 .iter()
-                .any(|granted| matches!(granted, Question::Exchange(Access::Write, _)));
+                .any(|granted| matches!(granted, PermissionCheck::Exchange(Access::Write, _)));
         }
         self.calls.iter().map(|(due_ms, _)| *due_ms).min()
     }

@@ -32,6 +32,7 @@ mod early;
 mod events;
 mod faults;
 mod features;
+mod ids;
 mod ledger;
 mod logins;
 mod marks;

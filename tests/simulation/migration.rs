@@ -4,14 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use warren_bridge::migration::driver::{
-    Copying, Driver, Holding, QueueSurvey, Step, Survey, Take, needs_shovel,
+    CopierProgress, CopyRequest, Driver, QueueCopyProgress, SourceQueueStatus, SourceState, Step,
+    needs_shovel,
 };
 use warren_machines::metadata::migration::{
-    Copied, Migration, QueueTransfer, Stage, Switch, TransferMode,
+    CopiedMessages, Migration, QueueTransfer, Stage, SwitchAttempt, TransferMode,
 };
 use warren_machines::metadata::{
-    Change, Effect, MetadataMachine, Outcome, Request, SetPermissions,
+    Change, Effect, MetadataMachine, Outcome, RequestId, SetPermissions,
 };
+use warren_proto::NodeId;
 use warren_proto::machine::{Machine as _, Meta};
 use warren_proto::version;
 
@@ -72,7 +74,7 @@ struct Copier {
     began_ms: u64,
     copies: bool,
     /// For each queue: what it holds, and how far it has come.
-    queues: BTreeMap<usize, (Vec<Message>, Copying)>,
+    queues: BTreeMap<usize, (Vec<Message>, QueueCopyProgress)>,
     has_failed: bool,
 }
 
@@ -138,14 +140,14 @@ impl World {
         let meta = Meta {
             index: self.index,
             term: 1,
-            time_ms: 1,
+            timestamp_ms: 1,
             version: version::LATEST,
         };
         let mut effects = Vec::new();
         self.metadata.apply(
             &meta,
-            &change.encode(Request {
-                node: 1,
+            &change.encode(RequestId {
+                node: NodeId(1),
                 incarnation: 1,
                 id: self.index,
             }),
@@ -153,7 +155,7 @@ impl World {
         );
         matches!(
             effects.last(),
-            Some(Effect::Answer {
+            Some(Effect::Reply {
                 outcome: Outcome::Done,
                 ..
             })
@@ -224,19 +226,19 @@ impl World {
                         .filter(|_| copier.copies)
                         .map(|(_, serial)| serial),
                 );
-                copying.confirmed = Copied {
+                copying.confirmed = CopiedMessages {
                     count: held.len() as u64,
                     mark: mark(held),
                 };
             }
             let count = queue.ready.len().min(self.random.from(1, 30) as usize);
             held.extend(queue.ready.drain(..count));
-            (copying.received, copying.quiet_ms) = (
+            (copying.received_count, copying.idle_for_ms) = (
                 held.len() as u64,
                 if count > 0 {
                     0
                 } else {
-                    copying.quiet_ms + TICK_MS
+                    copying.idle_for_ms + TICK_MS
                 },
             );
         }
@@ -271,30 +273,30 @@ impl World {
                     })
                     .into();
                 let pause_ms_max = if self.is_faulty(3_000) { 3_000 } else { 30_000 };
-                let switch = Switch {
+                let switch = SwitchAttempt {
                     began_ms: self.now_ms,
                     pause_ms_max,
                     queues,
-                    ..Switch::default()
+                    ..SwitchAttempt::default()
                 };
                 Migration {
                     switch,
-                    ..record.at(Stage::Locking)
+                    ..record.with_stage(Stage::Locking)
                 }
             }
             Stage::Locking | Stage::Moving if self.is_faulty(100) => {
-                record.at(Stage::Unlocking { is_aborted: true })
+                record.with_stage(Stage::Unlocking { is_aborted: true })
             }
             Stage::Aborted if !gives_up => Migration {
-                switch: Switch::default(),
-                ..record.at(Stage::Copying)
+                switch: SwitchAttempt::default(),
+                ..record.with_stage(Stage::Copying)
             },
             _ => return,
         };
-        assert!(self.apply(&next.store(&VHOST.into())));
+        assert!(self.apply(&next.into_set_change(&VHOST.into())));
     }
 
-    fn survey(&self, node: usize) -> Survey {
+    fn survey(&self, node: usize) -> SourceState {
         let is_early = self.bug == Some(Bug::ConfirmsEarly);
         let running = || {
             self.copiers
@@ -308,16 +310,16 @@ impl World {
             let has_client = !queue.unacked.0.is_empty() && self.bug != Some(Bug::HidesConsumers);
             let ready = queue.ready.len();
             let hidden = queue.unacked.0.len() + held().map(|(held, _)| held.len()).sum::<usize>();
-            let surveyed = QueueSurvey {
-                take: Take {
+            let surveyed = SourceQueueStatus {
+                copy_request: CopyRequest {
                     queue: at.to_string(),
-                    ready: if is_down { 0 } else { ready as u64 },
-                    ..Take::default()
+                    ready_count: if is_down { 0 } else { ready as u64 },
+                    ..CopyRequest::default()
                 },
-                total: (ready + hidden) as u64,
+                total_message_count: (ready + hidden) as u64,
                 is_down: is_down && self.bug != Some(Bug::HidesDownQueues),
-                consumers: held().count() as u64 + u64::from(has_client),
-                moved: if is_early {
+                consumer_count: held().count() as u64 + u64::from(has_client),
+                copied_count: if is_early {
                     u64::MAX
                 } else {
                     queue.here.len() as u64
@@ -336,10 +338,10 @@ impl World {
             }
         };
         let holding = self.copiers[node].as_ref().map(|copier| {
-            let told = |held: &[Message], copying: &Copying| {
+            let told = |held: &[Message], copying: &QueueCopyProgress| {
                 if is_early {
-                    Copying {
-                        confirmed: Copied {
+                    QueueCopyProgress {
+                        confirmed: CopiedMessages {
                             count: held.len() as u64,
                             mark: mark(held),
                         },
@@ -354,7 +356,7 @@ impl World {
                 .iter()
                 .map(|(at, (held, copying))| (at.to_string(), told(held, copying)))
                 .collect();
-            Holding {
+            CopierProgress {
                 queues,
                 failure: copier.has_failed.then(String::new),
             }
@@ -364,23 +366,26 @@ impl World {
                 .as_ref()
                 .is_some_and(|copier| !copier.has_failed)
         });
-        Survey {
+        SourceState {
             permissions: self.permitted.iter().map(permission).collect(),
-            clients: self.connected.iter().cloned().collect(),
-            own: copiers
+            client_connections: self.connected.iter().cloned().collect(),
+            own_connections: copiers
                 .map(|node| node.to_string())
                 .chain([String::new()])
                 .collect(),
-            holding: holding.map(|holding| [holding.clone(), holding]),
+            copier_progress: holding.map(|holding| [holding.clone(), holding]),
             queues: self.queues.iter().enumerate().map(queue).collect(),
-            ..Survey::default()
+            ..SourceState::default()
         }
     }
 
     /// Returns whether the step has succeeded.
     fn perform(&mut self, node: usize, step: &Step) -> bool {
         match step {
-            Step::Store(next) | Step::Copy(next) | Step::Clear(next) | Step::Follow(next) => {
+            Step::StoreRecord(next)
+            | Step::CopyDefinitions(next)
+            | Step::DeleteCopiedMessages(next)
+            | Step::CreateShovels(next) => {
                 let revision = if self.bug == Some(Bug::Unfenced) {
                     self.record().revision
                 } else {
@@ -390,8 +395,9 @@ impl World {
                     revision,
                     ..Migration::clone(next)
                 };
-                let clears = matches!(step, Step::Clear(_)) && self.bug != Some(Bug::KeepsCopies);
-                if clears && self.apply(&next.fence(&VHOST.into(), Change::NoOp)) {
+                let clears = matches!(step, Step::DeleteCopiedMessages(_))
+                    && self.bug != Some(Bug::KeepsCopies);
+                if clears && self.apply(&next.fence_change(&VHOST.into(), Change::NoOp)) {
                     self.queues.iter_mut().for_each(|queue| queue.here.clear());
                     // Their queues are gone.
                     self.copiers
@@ -399,7 +405,7 @@ impl World {
                         .flatten()
                         .for_each(|copier| copier.copies = false);
                 }
-                return self.apply(&next.store(&VHOST.into()));
+                return self.apply(&next.into_set_change(&VHOST.into()));
             }
             Step::SetAccess {
                 permissions,
@@ -411,7 +417,7 @@ impl World {
             Step::SetAccess { permissions, .. } => self
                 .permitted
                 .extend(permissions.iter().map(|set| set.user.to_string())),
-            Step::Close(names) => {
+            Step::CloseConnections(names) => {
                 self.connected
                     .retain(|name| !names.contains(name) || self.bug == Some(Bug::NeverCloses));
                 for other in names.iter().filter_map(|name| name.parse::<usize>().ok()) {
@@ -420,7 +426,7 @@ impl World {
                         .for_each(|copier| copier.fail(&mut self.queues));
                 }
             }
-            Step::Take(takes) => {
+            Step::CopyMessages(takes) => {
                 let Migration { stage, switch, .. } = self.record();
                 let new = || Copier {
                     began_ms: switch.began_ms,
@@ -432,10 +438,10 @@ impl World {
                     .iter()
                     .map(|take| take.queue.parse().expect("a number"))
                 {
-                    copier.queues.entry(at).or_default().1.consumers = 1;
+                    copier.queues.entry(at).or_default().1.consumer_count = 1;
                 }
             }
-            Step::Acknowledge(originals) => {
+            Step::AckCopiedMessages(originals) => {
                 for (name, copied) in originals {
                     let of_queue = self.copiers[node]
                         .as_mut()
@@ -453,10 +459,10 @@ impl World {
                 }
                 self.end_copier(node);
             }
-            Step::Remove(_) => unreachable!("the source has no bridges"),
+            Step::RemoveSourceBridge(_) => unreachable!("the source has no bridges"),
         }
-        let amended =
-            Driver::amend(step, &self.record()).filter(|_| self.bug != Some(Bug::NeverAmends));
+        let amended = Driver::undo_outdated_access_change(step, &self.record())
+            .filter(|_| self.bug != Some(Bug::NeverAmends));
         amended.is_none_or(|amended| self.perform(node, &amended))
     }
 
@@ -478,7 +484,7 @@ impl World {
             };
             self.end_copier(at);
         } else if let Some(step) = node.steps.pop_front() {
-            let is_outdated = matches!(step, Step::Take(_))
+            let is_outdated = matches!(step, Step::CopyMessages(_))
                 && self.copiers[at].is_none()
                 && node.revision != record.revision;
             if is_outdated || self.is_faulty(1_000) || !self.perform(at, &step) {
@@ -487,12 +493,12 @@ impl World {
             }
         } else if self.copiers[at]
             .as_ref()
-            .is_some_and(|copier| !Driver::may_hold(&record, copier.began_ms))
+            .is_some_and(|copier| !Driver::may_hold_messages(&record, copier.began_ms))
         {
             self.end_copier(at);
         } else if node
             .driver
-            .begin(&record, now_ms)
+            .begin_cycle(&record, now_ms)
             .is_some_and(|deadline_ms| deadline_ms <= now_ms)
         {
             node.steps
@@ -521,16 +527,18 @@ impl World {
     }
 
     fn check(&self, before: Stage, record: &Migration) -> Result<(), String> {
-        if before.has_moved() && !record.stage.has_moved() {
+        if before.is_switch_committed() && !record.stage.is_switch_committed() {
             return Err(format!("the stage has gone back to {:?}", record.stage));
         }
-        if record.stage.is_relayed() && self.permitted.len() < USERS.len() {
+        if record.stage.is_served_by_source() && self.permitted.len() < USERS.len() {
             return Err("a relayed client is locked out".to_owned());
         }
-        if record.stage.is_relayed() && self.queues.iter().any(|queue| !queue.here.is_empty()) {
+        if record.stage.is_served_by_source()
+            && self.queues.iter().any(|queue| !queue.here.is_empty())
+        {
             return Err("copies are left".to_owned());
         }
-        if !before.has_moved() && record.stage.has_moved() {
+        if !before.is_switch_committed() && record.stage.is_switch_committed() {
             if (0..QUEUES)
                 .map(|at| self.at_source(at).count() as u64)
                 .sum::<u64>()
@@ -584,7 +592,7 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<Stage, String> {
         confirmed,
     };
     (0..world.random.below(500) as usize).for_each(|number| world.publish(number % QUEUES));
-    assert!(world.apply(&Migration::default().store(&VHOST.into())));
+    assert!(world.apply(&Migration::default().into_set_change(&VHOST.into())));
     let mut nodes = <[Node; 2]>::default();
     let mut leader = 0;
     for now_ms in (0..END_MS).step_by(TICK_MS as usize) {

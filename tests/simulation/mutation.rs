@@ -3,25 +3,26 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 use warren_cluster::NodeId;
-use warren_cluster::disk_health::Sample;
+use warren_cluster::disk_health::WriteLatencySample;
 use warren_cluster::log::Write;
-use warren_cluster::log::bodies::Change;
+use warren_cluster::log::bodies::BodyRecordChange;
 use warren_cluster::machine::Meta;
 use warren_codec::amqp091::{Method, Value};
 use warren_directory::directory::{Inbound, SessionEvent};
 use warren_machines::base::AnyMachine;
-use warren_machines::metadata::{self, GROUP};
-use warren_mqtt::codec::{Code, Packet, Qos};
+use warren_machines::metadata::{self, GROUP_ID};
+use warren_mqtt::codec::{Packet, Qos, ReasonCode};
+use warren_proto::GroupId;
 use warren_proto::queue::ClockLag;
 use warren_proto::record::{
-    BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, Exit, NumberRange, Outcome, SessionId,
-    batches, system,
+    BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, NumberRange, Outcome, RemovalReason,
+    SessionId, decode_batches, encode_system_batch,
 };
 use warren_proto::transport::{RepairMessage, repair_message};
 use warren_replicas::queue::transient::TransientQueue;
-use warren_replicas::replicas::exchange::Update;
-use warren_stream::client::Incoming;
-use warren_stream::codec::{self as stream, Writer, key};
+use warren_replicas::replicas::exchange::BindingUpdate;
+use warren_stream::client::BrokerFrame;
+use warren_stream::codec::{self as stream, FrameWriter, key};
 
 use crate::boxes::Letter;
 
@@ -406,21 +407,21 @@ impl SingleFailures {
         loop {
             let start = output.len() - frames.len();
             match (
-                Incoming::take(&mut frames).expect("the frames are valid"),
+                BrokerFrame::take_from_input(&mut frames).expect("the frames are valid"),
                 self.highest_confirmed,
             ) {
                 (None, _) => return,
-                (Some(Incoming::Outcomes(_, outcomes)), highest) => {
+                (Some(BrokerFrame::PublishOutcomes(_, outcomes)), highest) => {
                     self.highest_confirmed = outcomes.iter().map(|(id, _)| *id).max().max(highest);
                 }
-                (Some(Incoming::MetadataUpdate(_)), Some(highest)) => {
+                (Some(BrokerFrame::MetadataUpdate(_)), Some(highest)) => {
                     output.truncate(start);
                     // A producer skips at most one id.
                     let ids = [highest + 1, highest + 2];
-                    let code = stream::Code::NotAvailable as u16;
-                    Writer::new(output, key::PUBLISH_ERROR, 1)
-                        .u8(0)
-                        .list(ids, |frame, id| frame.u64(id).u16(code));
+                    let code = stream::ResponseCode::StreamNotAvailable as u16;
+                    FrameWriter::new(output, key::PUBLISH_ERROR, 1)
+                        .put_u8(0)
+                        .put_list(ids, |frame, id| frame.put_u64(id).put_u16(code));
                     return;
                 }
                 (Some(_), _) => {}
@@ -521,15 +522,18 @@ impl Mutation {
     }
 
     /// Applies the mutations of what a node measures of its disk.
-    pub(crate) fn spoil_sample(mutation: Option<Self>, sample: Sample) -> Sample {
+    pub(crate) fn spoil_sample(
+        mutation: Option<Self>,
+        sample: WriteLatencySample,
+    ) -> WriteLatencySample {
         match mutation {
-            Some(Self::IgnoresRunningWrite) => Sample {
-                running_ms: sample.running_ms.map(|_| 0),
+            Some(Self::IgnoresRunningWrite) => WriteLatencySample {
+                running_write_age_ms: sample.running_write_age_ms.map(|_| 0),
                 ..sample
             },
-            Some(Self::ClaimsQuickDisk) => Sample {
-                slowest_ms: Some(0),
-                running_ms: sample.running_ms.map(|_| 0),
+            Some(Self::ClaimsQuickDisk) => WriteLatencySample {
+                slowest_write_ms: Some(0),
+                running_write_age_ms: sample.running_write_age_ms.map(|_| 0),
                 ..sample
             },
             _ => sample,
@@ -610,7 +614,7 @@ impl Mutation {
     }
 
     /// Applies this mutation to a change of the metadata that a node submits.
-    pub(crate) fn spoil_change(self, command: &mut Option<Bytes>, request: metadata::Request) {
+    pub(crate) fn spoil_change(self, command: &mut Option<Bytes>, request: metadata::RequestId) {
         let json = command
             .as_ref()
             .and_then(|command| command.splitn(2, |byte| *byte == b' ').nth(1));
@@ -656,16 +660,16 @@ impl Mutation {
     /// The command with which this mutation removes a queue's dead letters, or its lag.
     pub(crate) fn forged_command(self, machine: &AnyMachine) -> Option<Bytes> {
         if self == Self::ForgetsLag {
-            return Some(system(&Command::ClockLag(ClockLag {
+            return Some(encode_system_batch(&Command::ClockLag(ClockLag {
                 lag_ms: Some(0),
                 follows_correction: false,
             })));
         }
         let drops = self == Self::DropsDeadLetters
-            || (self == Self::EndsWithDeadLetters && machine.stats().ended);
+            || (self == Self::EndsWithDeadLetters && machine.stats().is_deleted);
         let all = || {
-            system(&Command::RemoveDeadLetters(
-                Exit::DeadLettered,
+            encode_system_batch(&Command::RemoveDeadLetters(
+                RemovalReason::DeadLettered,
                 vec![NumberRange {
                     first: 1,
                     len: u32::MAX,
@@ -703,13 +707,17 @@ impl Mutation {
         for delivery in &mut events.deliveries {
             match self {
                 Self::SendsNoReceipts => delivery.is_early = false,
-                Self::HidesResends if delivery.consumer == warren_machines::base::COPIES => {
-                    delivery.get_seq &= !4
+                Self::HidesResends
+                    if delivery.consumer == warren_machines::base::PROTOCOL_DELIVERY_CONSUMER =>
+                {
+                    delivery.get_seq_or_previous_offset &= !4
                 }
                 Self::IgnoresFence if delivery.is_early => events.recovery_epoch = u64::MAX,
                 // In these runs no client requeues, so a message without a failed delivery was
                 // marked by a handover.
-                Self::ForgetsLeased if delivery.failed == 0 => delivery.redelivered = false,
+                Self::ForgetsLeased if delivery.failed_delivery_count == 0 => {
+                    delivery.redelivered = false
+                }
                 _ => {}
             }
         }
@@ -725,13 +733,13 @@ impl Mutation {
                     .for_each(|asked| asked.offset = asked.offset.map(|offset| offset + 1));
             }
             // Only a follower gives no credit.
-            (Some(Self::SkipsLocally), Letter::Session(SessionEvent::Events(events)))
-                if events.credit == 0 =>
+            (Some(Self::SkipsLocally), Letter::Session(SessionEvent::QueueEvents(events)))
+                if events.credit_bytes == 0 =>
             {
                 events
                     .deliveries
                     .iter_mut()
-                    .for_each(|delivery| delivery.get_seq = 0);
+                    .for_each(|delivery| delivery.get_seq_or_previous_offset = 0);
             }
             _ => {}
         }
@@ -742,14 +750,17 @@ impl Mutation {
     pub(crate) fn spoil_packet(self, mut packet: Packet, node: NodeId) -> Vec<Packet> {
         match (self, &mut packet) {
             (Self::RoutesNowhere, Packet::Publish(publish))
-                if node == 1 && publish.qos == Qos::AtLeastOnce && !publish.retain =>
+                if node == NodeId(1) && publish.qos == Qos::AtLeastOnce && !publish.retain =>
             {
                 publish.topic = "nowhere".into();
             }
             (Self::ForgetsPacketIds, Packet::Publish(publish))
                 if publish.dup && publish.qos == Qos::ExactlyOnce =>
             {
-                return vec![Packet::PubRel(publish.id, Code::SUCCESS), packet];
+                return vec![
+                    Packet::PubRel(publish.packet_id, ReasonCode::SUCCESS),
+                    packet,
+                ];
             }
             (Self::HurriesWills, Packet::Connect(connect)) => {
                 connect
@@ -757,7 +768,7 @@ impl Mutation {
                     .iter_mut()
                     .for_each(|will| will.properties.will_delay_s = None);
             }
-            (Self::RetainsNothing, Packet::Publish(publish)) => publish.retain &= node != 1,
+            (Self::RetainsNothing, Packet::Publish(publish)) => publish.retain &= node != NodeId(1),
             (Self::KeepsRetainFlag, Packet::Subscribe { filters, .. }) => {
                 for (_, options) in filters.iter_mut() {
                     options.retain_as_published = true;
@@ -795,10 +806,11 @@ impl Mutation {
     }
 
     /// Whether an exchange misses this change of its bindings.
-    pub(crate) fn drops_update(self, update: &Update) -> bool {
+    pub(crate) fn drops_update(self, update: &BindingUpdate) -> bool {
         matches!(
             (self, update),
-            (Self::IgnoresBind, Update::Bound(_)) | (Self::IgnoresUnbind, Update::Unbound(_))
+            (Self::IgnoresBind, BindingUpdate::Bound(_))
+                | (Self::IgnoresUnbind, BindingUpdate::Unbound(_))
         )
     }
 
@@ -839,22 +851,22 @@ impl Mutation {
     pub(crate) fn spoil_writes(self, writes: &mut [Write]) {
         for write in writes {
             match (self, write) {
-                (Self::RemovesTooMuch, Write::Remove { ranges, .. }) => {
+                (Self::RemovesTooMuch, Write::RemoveEntries { ranges, .. }) => {
                     for range in ranges {
                         range.end += 1;
                     }
                 }
-                (Self::ForgetsRetained, Write::State { state, .. }) => {
+                (Self::ForgetsRetained, Write::ReplicaState { state, .. }) => {
                     (state.compacted_index, state.compacted_term) =
                         (state.snapshot_index, state.snapshot_term);
                 }
-                (Self::DiscardsUnmarked, Write::State { state, .. })
+                (Self::DiscardsUnmarked, Write::ReplicaState { state, .. })
                     if state.promised_index > 0 =>
                 {
                     state.may_have_lost_log = false;
                 }
-                (Self::KeepsLog, Write::Remove { ranges, .. }) => ranges.clear(),
-                (Self::FlipsBits, Write::Append { group, entries, .. }) if *group != GROUP => {
+                (Self::KeepsLog, Write::RemoveEntries { ranges, .. }) => ranges.clear(),
+                (Self::FlipsBits, Write::Append { group, entries, .. }) if *group != GROUP_ID => {
                     for entry in entries.iter_mut().filter(|entry| entry.data.len() > 200) {
                         let mut data = BytesMut::from(&entry.data[..]);
                         let last = data.len() - 1;
@@ -879,15 +891,15 @@ impl Mutation {
     }
 
     /// Applies this mutation to a store's changes of shared bodies.
-    pub(crate) fn spoil_bodies(self, changes: &mut Vec<Change>) {
+    pub(crate) fn spoil_bodies(self, changes: &mut Vec<BodyRecordChange>) {
         for change in std::mem::take(changes) {
             match (self, &change) {
-                (Self::ForgetsHolders, Change::PutHolder(..)) => {}
-                (Self::FreesBodyEarly, &Change::DeleteHolder(_, key)) => {
-                    changes.extend([change, Change::DeleteBody(key)])
+                (Self::ForgetsHolders, BodyRecordChange::PutReference(..)) => {}
+                (Self::FreesBodyEarly, &BodyRecordChange::DeleteReference(_, key)) => {
+                    changes.extend([change, BodyRecordChange::DeleteBody(key)])
                 }
-                (Self::TrustsDamagedBody, Change::PutBody(key, ..))
-                    if changes.ends_with(&[Change::DeleteBody(*key)]) =>
+                (Self::TrustsDamagedBody, BodyRecordChange::PutBody(key, ..))
+                    if changes.ends_with(&[BodyRecordChange::DeleteBody(*key)]) =>
                 {
                     changes.pop();
                 }
@@ -898,11 +910,11 @@ impl Mutation {
 
     /// Forges events that report this batch as applied as soon as it is sent, before it is
     /// committed.
-    pub(crate) fn early(group: u64, batch: &Bytes) -> Option<(Batch<'_>, Events)> {
-        let batch = batches(batch).next()?.ok()?;
+    pub(crate) fn early(group: GroupId, batch: &Bytes) -> Option<(Batch<'_>, Events)> {
+        let batch = decode_batches(batch).next()?.ok()?;
         let events = Events {
             group,
-            applied: batch.first_seq + u64::from(batch.count) - 1,
+            last_applied_seq: batch.first_seq + u64::from(batch.command_count) - 1,
             ..Events::default()
         };
         Some((batch, events))
@@ -920,13 +932,14 @@ impl Mutation {
 
     /// Applies this mutation to a queue's snapshot state.
     pub(crate) fn spoil_state(self, like: &AnyMachine, chunks: &[Bytes]) -> Option<Vec<Bytes>> {
-        let mut machine = like.restored(chunks).ok()?;
-        let sessions: Vec<_> = machine.base().sessions().collect();
+        let mut machine = like.restore_as_same_kind(chunks).ok()?;
+        let sessions: Vec<_> = machine.base().session_ids().collect();
         for session in sessions {
             let entry = match self {
-                Self::ForgetsSessions => system(&Command::SessionDown(session)),
+                Self::ForgetsSessions => encode_system_batch(&Command::SessionDown(session)),
                 Self::DropsHeld => {
-                    let mut batch = BatchWriter::new(session, machine.base().last_seq(session) + 1);
+                    let mut batch =
+                        BatchWriter::new(session, machine.base().last_applied_seq(session) + 1);
                     let all = NumberRange {
                         first: 1,
                         len: u32::MAX,

@@ -9,45 +9,47 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;
 use warren_cluster::group::SharedClockOffset;
-use warren_cluster::group::shell::Io;
+use warren_cluster::group::shell::NodeIo;
 use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::group::{DiskSpace, Error, Options as GroupOptions};
-use warren_cluster::liveness::{self, Liveness};
+use warren_cluster::liveness::{self, FailureDetector};
 use warren_cluster::transport::{Peer, PeerState, Transport};
-use warren_cluster::version::{self, Versions};
+use warren_cluster::version::{self, FormatVersions};
 use warren_cluster::{GroupId, NodeId};
-use warren_directory::alarms::{Alarms, Bounds, Watermark};
+use warren_directory::alarms::{AlarmLimits, Alarms, MemoryWatermark};
 use warren_directory::clock;
 use warren_directory::directory::{Directory, Inbound, SessionEvent};
 use warren_directory::mailbox::Mailbox as _;
 use warren_directory::metadata::MetadataClient;
-use warren_machines::auth::{Algorithm, BackendKind, PasswordHash};
+use warren_machines::auth::{BackendKind, HashAlgorithm, PasswordHash};
 use warren_machines::client::ChannelId;
 use warren_machines::metadata::{
-    AddUser, Bootstrap, Catalog, Change, GROUP, NodeIncarnation, Outcome, View, recovery_epoch_of,
+    AddUser, Bootstrap, Catalog, Change, GROUP_ID, NodeIncarnation, Outcome, View,
+    recovery_epoch_of,
 };
 use warren_proto::group::Correction;
 use warren_proto::node::{AdminForward, AdminRows};
 use warren_proto::record::SessionId;
 use warren_replicas::disk_watch::DiskWatch;
-use warren_replicas::node::{Forwarded, NodeInbox, Reports};
+use warren_replicas::node::{CompletionForwarder, ForwardedAdminHandler, NodeInbox};
 use warren_replicas::queue::environment::Environment;
 use warren_replicas::queue::replica::QueueReplica;
-use warren_replicas::queue::supervisor::{ActorNext, SupervisedReplica};
+use warren_replicas::queue::supervisor::{ActorFlow, SupervisedReplica};
 use warren_replicas::queue::transient::TransientQueue;
-use warren_replicas::queue::{Kinds, WakeSchedule};
+use warren_replicas::queue::{MachineKinds, WakeSchedule};
 use warren_replicas::replicas::exchange::ExchangeRoutes;
+use warren_replicas::replicas::manager::ReplicaManager;
 use warren_replicas::replicas::metadata::{
-    Announcement, Decision, ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup,
-    Updates,
+    BindingUpdates, ExchangeActorAction, ForcedRecovery, MetadataReplica, NodeAnnouncement,
+    PeerEvent, QueueDecision, Rollout, Setup,
 };
-use warren_replicas::replicas::owner::Owner;
 use warren_replicas::replicas::sweep::Sweep;
 use warren_session::internal::State;
-use warren_session::logins::Logins;
+use warren_session::logins::LoginBackends;
 use warren_session::session::counts::LimitUsage;
 use warren_session::session::{
-    self, Completion, Drive as _, Effect, Endpoints, Leaders, Limits, Neighbours, Phase, Protocol,
+    self, Completion, DriveSession as _, Effect, Endpoints, LeaderCache, Limits, Phase, Protocol,
+    SharedRegistries,
 };
 
 use super::boxes::{Boxes, Letter, Target};
@@ -114,7 +116,7 @@ pub(crate) struct Node {
     /// Whether the node waits for the reply to a join request.
     pub(crate) asks_to_join: bool,
     /// The forced recovery that an operator recorded on this node.
-    pub(crate) recovery: Option<Recovery>,
+    pub(crate) recovery: Option<ForcedRecovery>,
     /// An operator keeps the node stopped.
     pub(crate) held: bool,
     /// Whether the cluster may legitimately reject this node as a non-member.
@@ -138,16 +140,16 @@ impl Node {
 /// Discards forwarded operator requests and their replies, which are not simulated.
 struct NoOperators;
 
-impl Forwarded for NoOperators {
-    fn asked(&self, _: NodeId, _: AdminForward) {}
+impl ForwardedAdminHandler for NoOperators {
+    fn on_query(&self, _: NodeId, _: AdminForward) {}
 
-    fn answered(&self, _: NodeId, _: AdminRows) {}
+    fn on_answer(&self, _: NodeId, _: AdminRows) {}
 }
 
 /// The server side of a client connection: the state that its actor keeps in production.
 pub(crate) struct Session {
     pub(crate) core: Box<dyn Protocol>,
-    leaders: Leaders,
+    leaders: LeaderCache,
     metadata: MetadataClient,
     directory: Arc<Directory>,
     input: BytesMut,
@@ -187,9 +189,9 @@ pub(crate) struct NodeProcess {
     pub(crate) disk_space: Arc<DiskSpace>,
     pub(crate) net: Arc<Net>,
     pub(crate) inbox: Arc<NodeInbox>,
-    pub(crate) liveness: Liveness,
+    pub(crate) liveness: FailureDetector,
     pub(crate) metadata: MetadataReplica,
-    owner: Owner,
+    owner: ReplicaManager,
     pub(crate) sweep: Sweep,
     /// When the sweep's timer fires, in simulated time.
     sweep_us: Option<u64>,
@@ -212,12 +214,12 @@ pub(crate) struct NodeProcess {
     pub(crate) client: MetadataClient,
     members: Vec<NodeId>,
     view: View,
-    io: Io,
+    io: NodeIo,
 }
 
 fn bootstrap(process: u64) -> Bootstrap {
     Bootstrap {
-        version: version::FIRST,
+        version: version::OLDEST_SUPPORTED,
         cluster_id: format!("simulation-{process}"),
         token_key: "key".into(),
         defaults: Default::default(),
@@ -225,7 +227,7 @@ fn bootstrap(process: u64) -> Bootstrap {
         permissions: None,
         user: AddUser {
             name: "guest".into(),
-            password: Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest")),
+            password: Some(PasswordHash::new(HashAlgorithm::Sha256, [1; 16], b"guest")),
             tags: vec!["administrator".into()],
         },
     }
@@ -263,12 +265,12 @@ impl NodeProcess {
             name: format!("node-{other}"),
             address: format!("node-{other}:1"),
         };
-        let peers: Vec<Peer> = known
+        let known_peers: Vec<Peer> = known
             .iter()
             .filter(|other| **other != id)
             .map(peer)
             .collect();
-        let first: Vec<Peer> = peers
+        let first: Vec<Peer> = known_peers
             .iter()
             .filter(|peer| is_left(&peer.node))
             .cloned()
@@ -281,44 +283,44 @@ impl NodeProcess {
         } else {
             SharedClockOffset::default()
         };
-        let memory = clock::Memory {
+        let memory = clock::SavedClockState {
             correction: node.correction,
-            wall_clock_set: None,
+            wall_clock_jump: None,
         };
         let directory =
-            Directory::new(own, view.clone(), transport.clone()).with_bounds(options.bounds);
+            Directory::new(own, view.clone(), transport.clone()).with_queue_bounds(options.bounds);
         let directory = Arc::new(directory.with_clock(clock_offset.clone(), memory));
-        let io = Io {
+        let io = NodeIo {
             node: id,
             incarnation,
             data_dir_id: node.data_dir_id,
             // Support the next version, so that the cluster raises its format version while faults
             // happen.
-            versions: Versions::new(version::NEXT),
+            versions: FormatVersions::new(version::NEXT_FOR_UPGRADE_TESTS),
             clock_offset,
             store: node.store.clone(),
             reader: disk.clone(),
             writer: disk.clone(),
             transport,
-            events: Arc::new(Reports::new(directory.clone())),
+            events: Arc::new(CompletionForwarder::new(directory.clone())),
         };
         let slot = boxes.slot(Target::Metadata);
         let client = MetadataClient::new(view.clone(), own, slot.clone());
         let group = GroupOptions {
             cache_bytes_max: options.cache_bytes,
-            snapshot_log_bytes: options.snapshot_log_bytes,
-            reclaim_after_ms: options.reclaim_after_ms,
+            snapshot_threshold_bytes: options.snapshot_log_bytes,
+            reclaim_delay_ms: options.reclaim_after_ms,
             append_bytes_max: 20_000,
             appends_in_flight_max: 8,
             uncommitted_bytes_max: 200_000,
-            panics_on: options.panics_on.clone(),
+            injected_panic_pattern: options.panics_on.clone(),
             ..GroupOptions::default()
         };
         let disk_space = group.disk_space.clone();
         // Alarms are not simulated. A run with finite disks fails where one would be raised.
-        let bounds = Bounds {
-            memory: Watermark::Part(1_000),
-            disk_free: 0,
+        let bounds = AlarmLimits {
+            memory_watermark: MemoryWatermark::Part(1_000),
+            disk_free_bytes_min: 0,
             data_dir: std::path::PathBuf::new(),
         };
         let alarms = Arc::new(Alarms::new(id, bounds));
@@ -326,23 +328,23 @@ impl NodeProcess {
             client: client.clone(),
             directory: directory.clone(),
             io: io.clone(),
-            members: members.to_vec(),
-            peers,
+            initial_voters: members.to_vec(),
+            known_peers,
             seeds: members.to_vec(),
-            was_member: node.was_member,
+            was_cluster_member: node.was_member,
             placement_epoch: match node.joined {
                 Some(joined) if joined.data_dir_id == node.data_dir_id => joined.placement_epoch,
                 _ => u64::MAX,
             },
             recovery_epoch: node.joined.map_or(0, |joined| joined.recovery_epoch),
-            founds_alone_after_ticks: 10,
+            bootstrap_alone_after_ticks: 10,
             membership: net.membership.clone(),
-            recovery: node.recovery.clone().map(|recovery| Recovery {
-                until: incarnation,
+            forced_recovery: node.recovery.clone().map(|recovery| ForcedRecovery {
+                last_banned_data_dir_id: incarnation,
                 ..recovery
             }),
             bootstrap: bootstrap(number),
-            announce: Announcement {
+            announcement: NodeAnnouncement {
                 process: own,
                 name: format!("node-{id}"),
                 address: format!("node-{id}:1"),
@@ -350,13 +352,13 @@ impl NodeProcess {
                     .zone_of(id)
                     .filter(|_| mutation != Some(Mutation::HidesZones))
                     .unwrap_or_default(),
-                advertised: Default::default(),
+                advertised_addresses: Default::default(),
             },
-            reconciler: options.reconciler,
+            reconciler_rules: options.reconciler,
             alarms: alarms.clone(),
             down_after_ticks: options.down_after_ticks,
             options: GroupOptions {
-                skipped_entries: node.skipped_entries.clone(),
+                skipped_entry_indexes: node.skipped_entries.clone(),
                 ..group.clone()
             },
         };
@@ -370,9 +372,9 @@ impl NodeProcess {
             directory: directory.clone(),
             metadata: Arc::new(slot.clone()),
             sweep: Arc::new(boxes.slot(Target::Sweep)),
-            admin: Arc::new(NoOperators),
+            admin_handler: Arc::new(NoOperators),
             alarms,
-            stager: SnapshotStager::new(
+            snapshot_stager: SnapshotStager::new(
                 node.store.clone(),
                 disk.clone(),
                 disk_space.clone(),
@@ -384,19 +386,19 @@ impl NodeProcess {
                 disk.clone(),
             )),
         });
-        directory.register(GROUP, Arc::new(slot.clone()));
+        directory.register_actor(GROUP_ID, Arc::new(slot.clone()));
         let environment = Arc::new(Environment {
             directory: directory.clone(),
             metadata: client.clone(),
             io: io.clone(),
             options: group,
-            kinds: Kinds(warren_mqtt::MACHINES.into()),
+            machine_kinds: MachineKinds(warren_mqtt::MACHINE_KINDS.into()),
             dormancy: options.dormancy,
-            affinity: options.affinity,
+            leader_affinity: options.affinity,
             reads_head_messages: false,
-            start: Box::new(queues::Starter(boxes.clone())),
-            sweep: Arc::new(boxes.slot(Target::Sweep)),
-            awake: Default::default(),
+            actor_starter: Box::new(queues::Starter(boxes.clone())),
+            sweep_mailbox: Arc::new(boxes.slot(Target::Sweep)),
+            awake_count: Default::default(),
         });
         let mut process = Self {
             number,
@@ -406,15 +408,15 @@ impl NodeProcess {
             disk_space,
             net,
             inbox,
-            liveness: Liveness::new(liveness::Options {
+            liveness: FailureDetector::new(liveness::Options {
                 unreachable_after_ms: 1_000,
                 disconnected_after_ms: 1_000,
-                own_pause_ms: 500,
+                local_pause_threshold_ms: 500,
             }),
             metadata,
             sweep: Sweep::new(environment.clone(), options.sweep_pace),
             sweep_us: None,
-            owner: Owner::new(environment, Arc::new(slot), &node.skipped_entries),
+            owner: ReplicaManager::new(environment, Arc::new(slot), &node.skipped_entries),
             dormant: BTreeMap::new(),
             queues: BTreeMap::new(),
             transients: BTreeMap::new(),
@@ -431,7 +433,7 @@ impl NodeProcess {
             view,
             io,
         };
-        let rollout = process.metadata.begin();
+        let rollout = process.metadata.start();
         process.carry_out(rollout, wall_ms)?;
         Ok(process)
     }
@@ -441,7 +443,7 @@ impl NodeProcess {
     }
 
     pub(crate) fn accepts_clients(&self) -> bool {
-        self.is_ready() && self.metadata.cut_off().is_none()
+        self.is_ready() && self.metadata.cut_off_reason().is_none()
     }
 
     /// Whether the node has joined its cluster.
@@ -453,19 +455,21 @@ impl NodeProcess {
     fn carry_out(&mut self, rollout: Rollout, wall_ms: u64) -> Result<(), Error> {
         let mut next = Some(rollout);
         while let Some(rollout) = next {
-            self.update_exchanges(rollout.exchanges, rollout.updates);
-            let mut decisions = self.metadata.publish(rollout.applied);
+            self.update_exchanges(rollout.exchange_actions, rollout.binding_updates);
+            let mut decisions = self.metadata.publish_catalog(rollout.unpublished);
             if self.mutation == Some(Mutation::JoinsEarly) {
                 // Joining also deletes the stored groups that the catalog lacks, which would be
                 // another bug.
-                let is_known =
-                    |group: &GroupId| *group == GROUP || self.view.queue_by_group(*group).is_some();
+                let is_known = |group: &GroupId| {
+                    *group == GROUP_ID || self.view.queue_by_group(*group).is_some()
+                };
                 let stored = self.io.stored_groups().unwrap_or_default();
                 decisions.extend(
-                    (stored.len() > 1 && stored.iter().all(is_known)).then_some(Decision::Joined),
+                    (stored.len() > 1 && stored.iter().all(is_known))
+                        .then_some(QueueDecision::Joined),
                 );
             }
-            self.owner.reconcile(decisions);
+            self.owner.apply_decisions(decisions);
             self.metadata.finish_rollout();
             next = self.metadata.drive(wall_ms)?;
         }
@@ -474,15 +478,15 @@ impl NodeProcess {
 
     /// Does the work of the exchanges' actors. It needs no mailboxes, because the metadata's actor
     /// waits for them.
-    fn update_exchanges(&mut self, steps: Vec<ExchangeStep>, updates: Updates) {
+    fn update_exchanges(&mut self, steps: Vec<ExchangeActorAction>, updates: BindingUpdates) {
         for step in steps {
             match step {
-                ExchangeStep::Reset => self.exchanges.clear(),
-                ExchangeStep::Begin(exchange) => drop(
+                ExchangeActorAction::StopAll => self.exchanges.clear(),
+                ExchangeActorAction::Start(exchange) => drop(
                     self.exchanges
                         .insert(exchange.id, ExchangeRoutes::new(exchange)),
                 ),
-                ExchangeStep::End(id) => drop(self.exchanges.remove(&id)),
+                ExchangeActorAction::Stop(id) => drop(self.exchanges.remove(&id)),
             }
         }
         for (id, updates) in updates {
@@ -529,10 +533,10 @@ impl NodeProcess {
         groups.retain(|group| match catalog.queue_by_group(*group) {
             Some(queue) if !queue.replicas().contains(&own) => {
                 // The node may not have found a damaged record yet.
-                !matches!(self.io.store.state(*group), Ok(Some(state)) if state.removed)
+                !matches!(self.io.store.replica_state(*group), Ok(Some(state)) if state.removed)
             }
             Some(_) => false,
-            None => *group != GROUP && !self.is_kept_for_adoption(*group),
+            None => *group != GROUP_ID && !self.is_kept_for_adoption(*group),
         });
         groups
     }
@@ -540,12 +544,12 @@ impl NodeProcess {
     /// Whether the replica comes from a store that has lost writes, and has not run since. The
     /// guide on recovery says that such a node "can also name a queue that was deleted on purpose".
     fn is_kept_for_adoption(&self, group: GroupId) -> bool {
-        matches!(self.io.store.state(group), Ok(Some(state)) if state.is_salvaged)
+        matches!(self.io.store.replica_state(group), Ok(Some(state)) if state.is_salvaged)
     }
 
     /// Whether this node has applied all metadata changes that were committed before it started.
     pub(crate) fn is_up_to_date(&self) -> bool {
-        self.directory.is_up_to_date()
+        self.directory.is_metadata_caught_up()
     }
 
     /// The reply to a join request of `node`; `None` if this node does not know it as a member. The
@@ -561,7 +565,10 @@ impl NodeProcess {
         let placement_epoch = match known.data_dir_id == data_dir_id {
             true if known.joined > 0 => known.joined,
             true => u64::MAX,
-            false if known.process.incarnation > 0 && !catalog.is_forgotten(node, data_dir_id) => {
+            false
+                if known.process.incarnation > 0
+                    && !catalog.is_data_dir_banned(node, data_dir_id) =>
+            {
                 u64::MAX
             }
             false => return None,
@@ -576,7 +583,7 @@ impl NodeProcess {
     /// The metadata's applied index, and the catalog at that index.
     pub(crate) fn applied(&self) -> (u64, &Catalog) {
         let core = self.metadata.core();
-        (core.status().applied, core.machine().catalog())
+        (core.status().applied_index, core.machine().catalog())
     }
 
     /// What this node knows of the cluster.
@@ -586,19 +593,19 @@ impl NodeProcess {
 
     /// Submits an operator's metadata change, which is retried until it is applied.
     pub(crate) fn ask(&self, change: Change) {
-        self.client.submit_later(change);
+        self.client.submit_without_reply(change);
     }
 
     /// Whether `node` is one of only two voters of the metadata group, which then has no quorum
     /// without it.
     pub(crate) fn is_needed(&self, node: NodeId) -> bool {
         let core = self.metadata.core();
-        core.is_pair() && core.members().contains(&node)
+        core.is_intact_in_two_voter_group() && core.voters().contains(&node)
     }
 
     /// Requests that a new node be added to the cluster.
     pub(crate) fn ask_to_join(&self, node: NodeId, data_dir_id: u64) {
-        self.client.submit_later(Change::JoinNode {
+        self.client.submit_without_reply(Change::JoinNode {
             node,
             name: format!("node-{node}"),
             address: format!("node-{node}:1"),
@@ -621,7 +628,7 @@ impl NodeProcess {
             .collect();
         let group = *groups.get(drawn as usize % groups.len().max(1))?;
         self.client
-            .submit_later(Change::pin_queue(group, replicas, leader));
+            .submit_without_reply(Change::pin_queue(group, replicas, leader));
         Some(group)
     }
 
@@ -635,7 +642,7 @@ impl NodeProcess {
         match (target, letter) {
             (Target::Metadata, Letter::Inbound(message)) => self.metadata.handle(message),
             (Target::Metadata, Letter::Submit(mut message)) => {
-                message.is_topology &= self.mutation != Some(Mutation::NeverDefers);
+                message.is_topology_change &= self.mutation != Some(Mutation::NeverDefers);
                 if let Some(mutation) = self.mutation {
                     mutation.spoil_change(&mut message.command, message.request);
                 }
@@ -646,25 +653,25 @@ impl NodeProcess {
                     (Some(Mutation::HidesGrants), PeerEvent::BarrierPassed(_, passed)) => {
                         passed.grants.clear()
                     }
-                    (Some(Mutation::NeverForwards), PeerEvent::BarrierAsked(_, barrier)) => {
+                    (Some(Mutation::NeverForwards), PeerEvent::BarrierRequested(_, barrier)) => {
                         barrier.detour = None
                     }
                     (
                         Some(Mutation::TrustsOwnVerdict),
-                        &mut PeerEvent::Peer {
+                        &mut PeerEvent::StateChanged {
                             node,
                             state: PeerState::Dead { incarnation },
                         },
                     ) => {
                         self.directory
-                            .running()
-                            .tell(|| Inbound::IncarnationEnded { node, incarnation });
+                            .running_actors()
+                            .broadcast(|| Inbound::IncarnationEnded { node, incarnation });
                     }
                     _ => {}
                 }
                 self.metadata.on_peer_event(event);
             }
-            (Target::Metadata, Letter::OwnerEvent(notice)) => self.owner.notice(notice),
+            (Target::Metadata, Letter::OwnerEvent(notice)) => self.owner.on_notice(notice),
             (Target::Sweep, Letter::Sweep(event)) => {
                 self.tell_sweep(event, wall_ms);
                 return Ok(());
@@ -683,14 +690,14 @@ impl NodeProcess {
                 return self
                     .queues
                     .get_mut(&group)
-                    .map_or(Ok(()), |replica| replica.begin(wall_ms));
+                    .map_or(Ok(()), |replica| replica.start(wall_ms));
             }
             (Target::Queue(group), Letter::Inbound(mut message)) => {
                 if self.mutation == Some(Mutation::FollowsSickLeader)
                     && matches!(message, Inbound::DrainChanged(_))
                 {
                     // A message without an effect, because the replica's handle has counted one.
-                    message = Inbound::Resume;
+                    message = Inbound::ResumeAfterCrash;
                 }
                 let ends = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
                 if let Some(replica) = self.queues.get_mut(&group) {
@@ -770,15 +777,15 @@ impl NodeProcess {
             return Ok(());
         }
         alarm.armed_us = None;
-        let is_due = alarm.schedule.needs_entry(wall_ms);
+        let is_due = alarm.schedule.request_entry_if_due(wall_ms);
         if let Some(replica) = self.queues.get_mut(&group) {
-            replica.wake(is_due, wall_ms)?;
-            if replica.fall_dormant(wall_ms)? == ActorNext::Stop {
+            replica.on_timer(is_due, wall_ms)?;
+            if replica.become_dormant_if_idle(wall_ms)? == ActorFlow::Stop {
                 self.queues.remove(&group);
                 self.peek(wall_ms);
             }
         } else if let Some(queue) = self.transients.get_mut(&group) {
-            queue.wake(is_due, wall_ms);
+            queue.on_timer(is_due, wall_ms);
         }
         Ok(())
     }
@@ -790,13 +797,13 @@ impl NodeProcess {
             self.disk.take_sample(),
         ));
 
-        let was_cut_off = self.metadata.cut_off().is_some();
+        let was_cut_off = self.metadata.cut_off_reason().is_some();
         self.metadata.tick();
         let keeps_clients = matches!(
             self.mutation,
             Some(Mutation::KeepsClients | Mutation::KeepsStuckClients)
         );
-        if let Some(cause) = self.metadata.cut_off()
+        if let Some(cause) = self.metadata.cut_off_reason()
             && !was_cut_off
             && !keeps_clients
         {
@@ -808,7 +815,7 @@ impl NodeProcess {
                 self.boxes
                     .slot(Target::Session(*key))
                     .force_send(SessionEvent::Close {
-                        reason: cause.reason().into(),
+                        reason: cause.close_text().into(),
                     });
             }
         }
@@ -825,10 +832,10 @@ impl NodeProcess {
         now_us: u64,
     ) {
         let offer = match speaks {
-            Speaks::Amqp091 => warren_amqp091::OFFER,
-            Speaks::Amqp10 => warren_amqp10::OFFER,
-            Speaks::Stomp => warren_stomp::OFFER,
-            Speaks::Stream => warren_stream::OFFER,
+            Speaks::Amqp091 => warren_amqp091::LISTENER_OFFER,
+            Speaks::Amqp10 => warren_amqp10::LISTENER_OFFER,
+            Speaks::Stomp => warren_stomp::LISTENER_OFFER,
+            Speaks::Stream => warren_stream::LISTENER_OFFER,
         };
         // Most partitions end before the usual timeout, so a producer's publishes would hardly ever
         // fail.
@@ -837,7 +844,7 @@ impl NodeProcess {
         } else {
             TIMEOUT_MS
         };
-        self.open_session_with_timeout(key, Some(client), offer.start, timeout_ms, now_us);
+        self.open_session_with_timeout(key, Some(client), offer.create, timeout_ms, now_us);
         if speaks == Speaks::Stream
             && self.mutation == Some(Mutation::FailsSingleIds)
             && let Some(session) = self.sessions.get_mut(&key)
@@ -855,9 +862,11 @@ impl NodeProcess {
         act: impl FnOnce(&mut State),
     ) -> Option<()> {
         let session = self.sessions.get_mut(&key)?;
-        session.core.begin((now_us - session.begun_us) / 1_000 + 1);
+        session
+            .core
+            .begin_turn((now_us - session.begun_us) / 1_000 + 1);
         act((&mut *session.core as &mut dyn std::any::Any).downcast_mut()?);
-        session.core.act(session::Session::end_turn);
+        session.core.with_session(session::Session::end_turn);
         Some(())
     }
 
@@ -897,13 +906,13 @@ impl NodeProcess {
             BackendKind::Internal
         };
         let limits = Limits {
-            logins: Arc::new(Logins {
+            login_backends: Arc::new(LoginBackends {
                 chain: vec![first.into()],
-                ..Logins::default()
+                ..LoginBackends::default()
             }),
-            wall_ms: || WALL_MS.get(),
-            agreed_ms: || WALL_MS.get(),
-            age_ms: |since_ms| WALL_MS.get().saturating_sub(since_ms),
+            wall_clock_ms: || WALL_MS.get(),
+            cluster_time_ms: || WALL_MS.get(),
+            elapsed_cluster_time_ms: |since_ms| WALL_MS.get().saturating_sub(since_ms),
             unapplied_bytes_max: 100_000,
             unapplied_commands_max: 1_000,
             // Give every third connection a tiny limit for unread output, so that it skips
@@ -914,13 +923,13 @@ impl NodeProcess {
                 usize::MAX
             },
             publish_timeout_ms,
-            members: self.members.clone(),
-            protocol: Some(Arc::clone(&self.protocol_settings)),
+            configured_nodes: self.members.clone(),
+            protocol_config: Some(Arc::clone(&self.protocol_settings)),
             ..Limits::default()
         };
-        let neighbours = Neighbours {
-            replies: self.directory.replies().clone(),
-            ..Neighbours::default()
+        let neighbours = SharedRegistries {
+            direct_reply_registry: self.directory.reply_registry().clone(),
+            ..SharedRegistries::default()
         };
         let view = self.view.clone();
         let rng = StdRng::seed_from_u64(key);
@@ -934,7 +943,7 @@ impl NodeProcess {
             1,
         ));
         let session = Session {
-            leaders: Leaders::new(self.directory.clone(), self.view.clone(), id),
+            leaders: LeaderCache::new(self.directory.clone(), self.view.clone(), id),
             core,
             metadata: self.client.clone(),
             directory: self.directory.clone(),
@@ -953,9 +962,11 @@ impl NodeProcess {
     /// Stands in for the connection's socket and mailbox: passes on `input`, and ends the turn.
     pub(crate) fn turn(&mut self, key: u64, input: Turn, now_us: u64) -> Turned {
         match self.mutation {
-            Some(Mutation::ServesOutdated) => self.view.set_progress(0, 0),
-            Some(Mutation::AnswersExisting) => self.view.lease().put_in_force(u64::MAX),
-            Some(Mutation::KeepsLease) => self.view.lease().hold_until(u64::MAX),
+            Some(Mutation::ServesOutdated) => self.view.set_log_indexes(0, 0),
+            Some(Mutation::AnswersExisting) => {
+                self.view.read_lease().record_version_propagated(u64::MAX)
+            }
+            Some(Mutation::KeepsLease) => self.view.read_lease().hold_until(u64::MAX),
             _ => {}
         }
         let Self {
@@ -968,7 +979,7 @@ impl NodeProcess {
             return Turned::default();
         };
         let now_ms = (now_us - session.begun_us) / 1_000 + 1;
-        session.core.begin(now_ms);
+        session.core.begin_turn(now_ms);
         match input {
             Turn::Bytes(bytes) => {
                 session.input.extend_from_slice(&bytes);
@@ -976,21 +987,23 @@ impl NodeProcess {
             }
             Turn::Lost => {
                 session.client = None;
-                session.core.act(session::Session::on_lost);
+                session
+                    .core
+                    .with_session(session::Session::on_connection_lost);
             }
             Turn::Tick => {
                 session.timer_us = None;
                 session.leaders.on_tick(now_ms);
-                session.core.act(session::Session::on_tick);
+                session.core.with_session(session::Session::on_tick);
             }
             Turn::Event(mut event) => {
-                if let (Some(Mutation::IgnoresTakeover), SessionEvent::Events(events)) =
+                if let (Some(Mutation::IgnoresTakeover), SessionEvent::QueueEvents(events)) =
                     (self.mutation, &mut event)
                 {
                     events.replies.retain(|(seq, _)| *seq > 0);
                 }
-                session.leaders.observe(&event);
-                session.core.act(|session| session.on_event(event));
+                session.leaders.update_from_event(&event);
+                session.core.with_session(|session| session.on_event(event));
             }
             Turn::Look => {}
         }
@@ -1006,10 +1019,10 @@ impl NodeProcess {
             if session.core.has_unfinished_work() {
                 session
                     .core
-                    .receive(&mut session.input, std::mem::take(&mut session.unread));
+                    .process_input(&mut session.input, std::mem::take(&mut session.unread));
             } else if session.core.session().wants_input() && waiting > 0 {
                 session.unread = 0;
-                session.core.receive(&mut session.input, waiting);
+                session.core.process_input(&mut session.input, waiting);
             }
             let moved = session.input.len() < waiting;
             let gone = session.end_turn(&mut turned.output);
@@ -1024,16 +1037,16 @@ impl NodeProcess {
             for group in gone {
                 session
                     .core
-                    .act(|session| session.on_event(SessionEvent::QueueGone { group }));
+                    .with_session(|session| session.on_event(SessionEvent::QueueDeleted { group }));
             }
         }
         if let Some(bug) = &mut session.single_failures {
             bug.spoil(&mut turned.output);
         }
-        turned.hung_up = session.core.session().phase() == Phase::Lost;
-        turned.over = session.core.session().is_over();
-        session.core.session_mut().decide_reading();
-        let due = session.core.next_tick_ms();
+        turned.hung_up = session.core.session().phase() == Phase::Disconnected;
+        turned.over = session.core.session().is_finished();
+        session.core.session_mut().update_read_pause();
+        let due = session.core.next_tick_at_ms();
         let due_us = due.map(|due| (session.begun_us + due * 1_000).max(now_us + 1_000));
         let answer_us = session
             .backends

@@ -13,15 +13,15 @@
 use std::sync::Arc;
 
 use warren_cluster::group::Role;
-use warren_cluster::group::forced_recovery::{recovery_writes, replay};
+use warren_cluster::group::forced_recovery::{offline_recovery_writes, replay_whole_log};
 use warren_cluster::log::LogStore as _;
-use warren_cluster::version::{self, Versions};
+use warren_cluster::version::{self, FormatVersions};
 use warren_cluster::{GroupId, NodeId};
 use warren_machines::metadata::{
-    Catalog, Change, GROUP, MetadataMachine, Queue, recovered_cluster_id,
+    Catalog, Change, GROUP_ID, MetadataMachine, Queue, recovered_cluster_id,
 };
 use warren_replicas::queue::replica::QueueReplica;
-use warren_replicas::replicas::metadata::Recovery;
+use warren_replicas::replicas::metadata::ForcedRecovery;
 
 use super::client::Purpose;
 use super::disk::Store;
@@ -59,14 +59,17 @@ impl World {
     pub(crate) fn switch_formats(&mut self) {
         if let Some(&id) = self.ready_nodes().first() {
             let catalog = self.catalog_of(id);
-            if catalog.version() == version::NEXT {
+            if catalog.format_version() == version::NEXT_FOR_UPGRADE_TESTS {
                 return;
             }
-            if catalog.nodes_behind(version::NEXT).is_empty() {
+            if catalog
+                .nodes_blocking_version(version::NEXT_FOR_UPGRADE_TESTS)
+                .is_empty()
+            {
                 self.ask(
                     id,
                     Change::RaiseVersion {
-                        version: version::NEXT,
+                        version: version::NEXT_FOR_UPGRADE_TESTS,
                     },
                 );
             }
@@ -101,9 +104,14 @@ impl World {
             return;
         };
         for queue in self.catalog_of(asked).all_queues() {
-            if queue.move_epoch().is_some() && queue.wanted().contains(&gone) {
-                let replicas =
-                    Vec::from_iter(queue.wanted().iter().copied().filter(|node| *node != gone));
+            if queue.move_epoch().is_some() && queue.target_replicas().contains(&gone) {
+                let replicas = Vec::from_iter(
+                    queue
+                        .target_replicas()
+                        .iter()
+                        .copied()
+                        .filter(|node| *node != gone),
+                );
                 self.ask(
                     asked,
                     Change::pin_queue(queue.group, replicas.clone(), replicas[0]),
@@ -183,7 +191,9 @@ impl World {
         let given_up = self.looks > PATIENCE || self.healed;
         let asked = self.some_ready_node();
         let catalog = asked.map(|asked| self.catalog_of(asked));
-        let is_gone = catalog.as_ref().is_some_and(|catalog| catalog.is_gone(id));
+        let is_gone = catalog
+            .as_ref()
+            .is_some_and(|catalog| catalog.is_node_removed(id));
         if given_up && !is_gone {
             self.say(|| format!("node {id} is not forgotten"));
             self.task = Task::Idle;
@@ -218,9 +228,12 @@ impl World {
             .cloned()
             .collect();
         let stays = queues.is_empty();
-        for queue in queues.iter().filter(|queue| queue.wanted().contains(&id)) {
+        for queue in queues
+            .iter()
+            .filter(|queue| queue.target_replicas().contains(&id))
+        {
             let mut wanted: Vec<NodeId> = queue
-                .wanted()
+                .target_replicas()
                 .iter()
                 .copied()
                 .filter(|node| *node != id)
@@ -273,17 +286,17 @@ impl World {
         for id in &left {
             let store = self.nodes[id].store.clone();
             let state = store
-                .state(GROUP)
+                .replica_state(GROUP_ID)
                 .expect("a healthy store")
                 .filter(|state| !state.may_have_lost_log && !state.removed);
             let Some(state) = state else { break };
             let mut machine = MetadataMachine::new();
-            replay(
+            replay_whole_log(
                 &*store,
-                GROUP,
+                GROUP_ID,
                 &state,
                 &mut machine,
-                &Versions::new(version::NEXT),
+                &FormatVersions::new(version::NEXT_FOR_UPGRADE_TESTS),
             )
             .expect("a healthy store");
             let catalog = machine.catalog();
@@ -297,12 +310,12 @@ impl World {
             }
             let (cluster_id, placement_epoch) = recovered_cluster_id(
                 catalog.cluster_id(),
-                left.iter().fold(0, |id, node| id << 8 | node),
+                left.iter().fold(0, |id, node| id << 8 | node.get()),
             );
             decided.push((
                 *id,
                 store,
-                recovery_writes(&state, GROUP, &left, placement_epoch),
+                offline_recovery_writes(&state, GROUP_ID, &left, placement_epoch),
                 cluster_id,
             ));
         }
@@ -322,9 +335,9 @@ impl World {
         self.summary.recoveries += 1;
         for (id, store, writes, cluster_id) in decided {
             store.write(&writes, true).expect("a healthy store");
-            self.nodes.get_mut(&id).expect("a known node").recovery = Some(Recovery {
+            self.nodes.get_mut(&id).expect("a known node").recovery = Some(ForcedRecovery {
                 survivors: left.clone(),
-                until: 0,
+                last_banned_data_dir_id: 0,
                 cluster_id,
             });
             let pause = self.operations.from(1_000, 500_000);
@@ -377,13 +390,15 @@ impl World {
         }
         let few: Vec<GroupId> = catalog
             .all_queues()
-            .filter(|queue| !queue.is_transient() && !queue.is_lost() && queue.wanted().len() < 3)
+            .filter(|queue| {
+                !queue.is_transient() && !queue.is_lost() && queue.target_replicas().len() < 3
+            })
             .map(|queue| queue.group)
             .collect();
         let is_chosen = |group: &&GroupId| {
             catalog
                 .queue_by_group(**group)
-                .is_some_and(|queue| queue.wish().size.is_some())
+                .is_some_and(|queue| queue.placement_constraints().size.is_some())
         };
         let reconciles = self.options.reconciler.is_enabled;
         for group in few.iter().filter(|group| !reconciles || is_chosen(group)) {
@@ -408,7 +423,7 @@ impl World {
                 .as_ref()
                 .and_then(|process| process.replica(queue.group));
             replica.map(QueueReplica::core).is_some_and(|core| {
-                let is_new = core.status().last_index == 0 && !core.members().contains(id);
+                let is_new = core.status().last_index == 0 && !core.voters().contains(id);
                 core.recovery_epoch() == queue.recovery_epoch()
                     && (core.may_have_lost_log() || is_new)
             })
@@ -489,7 +504,7 @@ impl World {
         let Some(queue) = catalog.queue_by_group(group).cloned() else {
             return self.end_shrink();
         };
-        if queue.founders() == [own] && queue.recovery_epoch() > 0 {
+        if queue.initial_voters() == [own] && queue.recovery_epoch() > 0 {
             self.say(|| format!("group {group} goes on with node {own}"));
             self.summary.shrunk += 1;
             return self.end_shrink();
@@ -515,7 +530,8 @@ impl World {
                 .process
                 .as_ref()
                 .and_then(|process| process.replica(group));
-            hears(**node) && other.is_some_and(|other| other.core().status().commit > last_index)
+            hears(**node)
+                && other.is_some_and(|other| other.core().status().commit_index > last_index)
         };
         if queue.replicas().iter().find(holds_more).is_some() {
             return;
@@ -645,14 +661,14 @@ impl World {
                 && leaders.all(|core| {
                     // A move back to the old placement is no move, but the group may still have to
                     // promote a replica.
-                    let is_placed = core.members().len() == queue.replicas().len();
+                    let is_placed = core.voters().len() == queue.replicas().len();
                     is_placed
-                        && is_safe(core.members(), core.learners())
+                        && is_safe(core.voters(), core.learners())
                         && core.recovery_epoch() == queue.recovery_epoch()
                 })
         };
         let core = leads.metadata.core();
-        is_safe(core.members(), core.learners()) && queues.into_iter().all(is_led)
+        is_safe(core.voters(), core.learners()) && queues.into_iter().all(is_led)
     }
 
     /// Whether all initial nodes have joined. Clients and faults do not start before that.

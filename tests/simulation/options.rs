@@ -1,11 +1,11 @@
 //! The parameters of a run, drawn from its seed.
 
 use warren_cluster::NodeId;
-use warren_machines::base::Bounds;
-use warren_machines::metadata::reconciler::Rules;
-use warren_replicas::queue::Affinity;
-use warren_replicas::queue::environment::Dormancy;
-use warren_replicas::replicas::sweep::Pace;
+use warren_machines::base::InternalLimits;
+use warren_machines::metadata::reconciler::ReconcilerOptions;
+use warren_replicas::queue::LeaderAffinity;
+use warren_replicas::queue::environment::DormancyPolicy;
+use warren_replicas::replicas::sweep::SweepLimits;
 
 use super::features::QueuePlan;
 use super::mutation::Mutation;
@@ -133,7 +133,7 @@ pub(crate) struct Options {
     pub(crate) faults: Faults,
     /// Nothing fails: only leaders and replicas move, and nodes restart in order.
     pub(crate) is_ordinary: bool,
-    pub(crate) bounds: Bounds,
+    pub(crate) bounds: InternalLimits,
     /// Mailbox capacity.
     pub(crate) mailbox: usize,
     /// Peer link capacity, in envelopes.
@@ -142,9 +142,9 @@ pub(crate) struct Options {
     pub(crate) snapshot_log_bytes: u64,
     /// How long a queue keeps the log of messages that are gone.
     pub(crate) reclaim_after_ms: u64,
-    pub(crate) dormancy: Dormancy,
-    pub(crate) affinity: Option<Affinity>,
-    pub(crate) sweep_pace: Pace,
+    pub(crate) dormancy: DormancyPolicy,
+    pub(crate) affinity: Option<LeaderAffinity>,
+    pub(crate) sweep_pace: SweepLimits,
     pub(crate) cache_bytes: usize,
     /// State machines panic on entries that contain these bytes.
     pub(crate) panics_on: Option<bytes::Bytes>,
@@ -163,7 +163,7 @@ pub(crate) struct Options {
     pub(crate) compares_clocks: bool,
     /// Ticks after which an unreachable node is considered down.
     pub(crate) down_after_ticks: u32,
-    pub(crate) reconciler: Rules,
+    pub(crate) reconciler: ReconcilerOptions,
     /// The nodes take turns in so many zones; 0: they name none.
     pub(crate) zones: u64,
     /// Most partitions are made by a firewall that resets and refuses connections.
@@ -252,13 +252,13 @@ impl Options {
         let sleeping = &mut Random::new(seed, 40_000);
         let keeping = &mut Random::new(seed, 36_000);
         let mut options = Self {
-            reconciler: Rules {
+            reconciler: ReconcilerOptions {
                 is_enabled: mutation.is_none() && keeping.below(4) > 0,
-                group_size: 3,
+                default_group_size: 3,
                 group_size_min: 1,
-                moves_max: *keeping.pick(&[1, 2, 8]),
-                delay_ms: *keeping.pick(&[0, 500, 5_000]),
-                replace_after_ms: *keeping.pick(&[0, 1_000, 1_800_000]),
+                concurrent_moves_max: *keeping.pick(&[1, 2, 8]),
+                node_uptime_ms_min: *keeping.pick(&[0, 500, 5_000]),
+                replace_after_downtime_ms: *keeping.pick(&[0, 1_000, 1_800_000]),
             },
             zones: *keeping.pick(&[0, 0, 2, 3]),
             nodes: if random.below(4) == 0 { 5 } else { 3 },
@@ -290,29 +290,29 @@ impl Options {
             panics_on: None,
             reclaim_after_ms: *Random::new(seed, 19).pick(&[300, 2_000, 5_000]),
             affinity: (mutation.is_none() && Random::new(seed, 77).below(3) == 0).then_some(
-                Affinity {
-                    period_ms: 100,
-                    batches_min: 3,
+                LeaderAffinity {
+                    observation_period_ms: 100,
+                    batch_count_min: 3,
                 },
             ),
-            dormancy: Dormancy {
-                awake_max: *sleeping.pick(if mutation == Some(Mutation::HidesLoss) {
+            dormancy: DormancyPolicy {
+                awake_count_threshold: *sleeping.pick(if mutation == Some(Mutation::HidesLoss) {
                     &[0]
                 } else {
                     &[0, 0, 0, 1, 128]
                 }),
-                patience_ms: *sleeping.pick(&[2_000, 30_000]),
-                idle_ms: *sleeping.pick(&[5, 50, 300, 1_000]),
+                long_idle_timeout_ms: *sleeping.pick(&[2_000, 30_000]),
+                short_idle_timeout_ms: *sleeping.pick(&[5, 50, 300, 1_000]),
             },
             sweep_pace: match sleeping.below(2) {
-                0 => Pace::default(),
-                _ => Pace {
-                    step_ms: *sleeping.pick(&[10, 100]),
-                    visits: 2,
-                    openings: 1,
-                    digests: 1,
-                    wake_ups: 1,
-                    busy_max: 1,
+                0 => SweepLimits::default(),
+                _ => SweepLimits {
+                    step_interval_ms: *sleeping.pick(&[10, 100]),
+                    visits_per_step: 2,
+                    opens_per_step: 1,
+                    digests_per_step: 1,
+                    wake_ups_per_step: 1,
+                    busy_replicas_max: 1,
                 },
             },
             latency_us: *random.pick(&[(50, 200), (50, 2_000), (500, 20_000)]),
@@ -346,7 +346,7 @@ impl Options {
             rebinds: true,
             disconnected_timeouts: true,
             features: Vec::new(),
-            bounds: Bounds::DEFAULT,
+            bounds: InternalLimits::DEFAULT,
             is_ordinary: false,
         };
         // A separate random stream, so that older seeds still give the same runs.
@@ -512,7 +512,7 @@ impl Options {
     }
 
     pub(crate) fn zone_of(&self, node: NodeId) -> Option<String> {
-        Some(format!("zone-{}", node.checked_rem(self.zones)?))
+        Some(format!("zone-{}", node.get().checked_rem(self.zones)?))
     }
 
     /// Leaves most of the run's work to the devices.

@@ -2,10 +2,11 @@
 //! duplicated.
 
 use warren_cluster::transport::{
-    Envelope, Flow, Inbox as _, OutgoingSnapshot, PeerState, Port, Relation, SnapshotEnd,
-    SnapshotError, SnapshotOffer, SnapshotPart, Transport as _,
+    ClusterRelation, Envelope, Inbox as _, MailboxKind, OrderedFlow, OutgoingSnapshot, PeerState,
+    SnapshotEnd, SnapshotError, SnapshotOffer, SnapshotPart, Transport as _,
 };
 use warren_cluster::{NodeId, liveness};
+use warren_proto::GroupId;
 
 use super::mutation::Mutation;
 use super::world::sickness::Ailment;
@@ -32,14 +33,14 @@ impl World {
             }
             return;
         }
-        // An envelope can only overtake envelopes on the same stream, and only if its `Flow`
+        // An envelope can only overtake envelopes on the same stream, and only if its `OrderedFlow`
         // (ordering class) allows it.
-        let flow = Flow::of(envelope.port, envelope.to);
+        let flow = OrderedFlow::of(envelope.port, envelope.to);
         let overtakes = |(other_us, stream, other): &&(u64, u64, Envelope)| {
             self.options.overtakes
                 && *other_us > at_us
                 && *stream == link.sender
-                && flow.may_overtake(Flow::of(other.port, other.to))
+                && flow.may_overtake(OrderedFlow::of(other.port, other.to))
         };
         let position = link.flying.len() - link.flying.iter().rev().take_while(overtakes).count();
         let before = link.flying.range(..position).next_back();
@@ -93,12 +94,12 @@ impl World {
         // Simulate drops at a full mailbox and duplicates after a reconnect. Only a mutation drops
         // session events.
         if self.mutation == Some(Mutation::LosesEvents)
-            && envelope.port == Port::SESSION
+            && envelope.port == MailboxKind::SESSION
             && self.network.chance(1_000)
         {
             return;
         }
-        let loose = envelope.port != Port::SESSION;
+        let loose = envelope.port != MailboxKind::SESSION;
         if loose && !self.healed {
             let faults = self.options.faults.clone();
             if self.network.chance(faults.lost) {
@@ -137,22 +138,22 @@ impl World {
         };
         let mut effects = Vec::new();
         let mut reopens = Vec::new();
-        process.liveness.step(now_ms, event, &mut effects);
+        process.liveness.handle_event(now_ms, event, &mut effects);
         for effect in effects {
             match effect {
-                liveness::Effect::Changed(peer, state) => {
+                liveness::Effect::PeerStateChanged(peer, state) => {
                     let dead = PeerState::Dead {
                         incarnation: state.incarnation(),
                     };
                     let stays_dead = self.mutation == Some(Mutation::StaysDead)
-                        && process.net.peers().contains(&(peer, dead));
+                        && process.net.peer_states().contains(&(peer, dead));
                     process.net.set_peer(peer, state);
                     process.inbox.peer_changed(peer, state);
                     if stays_dead {
                         process.inbox.directory.update_peer_state(peer, dead);
                     }
                 }
-                liveness::Effect::Replaced(peer) => {
+                liveness::Effect::PeerRestarted(peer) => {
                     process.net.reset(peer);
                     process.inbox.peer_link_reset(peer);
                     reopens.push((process.number, peer));
@@ -174,7 +175,7 @@ impl World {
     }
 
     /// Applies the active mutation to a snapshot's machine state.
-    fn spoil_snapshot(&self, from: NodeId, group: u64, parts: &mut Vec<Part>) {
+    fn spoil_snapshot(&self, from: NodeId, group: GroupId, parts: &mut Vec<Part>) {
         let Some(mutation) = self.mutation else {
             return;
         };
@@ -229,7 +230,7 @@ impl World {
             return self.after(retry, Event::Open(id, number, peer));
         }
         let Some((_, incarnation)) = there.filter(|_| !refuses) else {
-            self.live(id, liveness::Event::Refused { node: peer });
+            self.live(id, liveness::Event::ConnectionRefused { node: peer });
             self.after_step(id, Ok(()));
             return self.after(retry, Event::Open(id, number, peer));
         };
@@ -238,10 +239,12 @@ impl World {
             .as_ref()
             .map_or(0, |process| process.incarnation);
         let admits = |world: &Self, node: NodeId, of: NodeId, incarnation: u64| {
-            world.nodes[&node]
-                .process
-                .as_ref()
-                .is_some_and(|process| process.liveness.admit(of, incarnation).is_ok())
+            world.nodes[&node].process.as_ref().is_some_and(|process| {
+                process
+                    .liveness
+                    .check_incarnation_current(of, incarnation)
+                    .is_ok()
+            })
         };
         if !admits(self, id, peer, incarnation) || !admits(self, peer, id, own) {
             return self.after(retry, Event::Open(id, number, peer));
@@ -257,7 +260,7 @@ impl World {
             ));
         }
         // Notify the callee first and then the caller, as in the real handshake.
-        let opened = liveness::Event::Opened {
+        let opened = liveness::Event::StreamOpened {
             node: id,
             incarnation: own,
         };
@@ -282,7 +285,7 @@ impl World {
             // The new stream supersedes one that this end still considered open.
             self.live(
                 peer,
-                liveness::Event::Closed {
+                liveness::Event::StreamClosed {
                     node: id,
                     incarnation: own,
                 },
@@ -291,7 +294,7 @@ impl World {
         self.after_step(peer, Ok(()));
         self.live(
             id,
-            liveness::Event::Opened {
+            liveness::Event::StreamOpened {
                 node: peer,
                 incarnation,
             },
@@ -320,27 +323,31 @@ impl World {
         };
         let says = self.mutation != Some(Mutation::FoundsAnew);
         if says {
-            caller.inbox.introduced(callee.net.says_to(id));
+            caller.inbox.peer_introduced(callee.net.says_to(id));
         }
         if caller.net.is_forgotten(peer, self.nodes[&peer].data_dir_id) {
             return false;
         }
         let said = caller.net.says_to(peer);
         if says {
-            callee.inbox.introduced(said.clone());
+            callee.inbox.peer_introduced(said.clone());
         }
-        if says && callee.net.membership.is_foreign(&said) {
+        if says && callee.net.membership.is_from_other_cluster(&said) {
             return false;
         }
         let side = callee.net.membership.view().relation_to(&said);
-        let is_fenced =
-            side == Relation::OlderEpoch && self.mutation != Some(Mutation::DoesNotFence);
+        let is_fenced = side == ClusterRelation::OlderRecoveryEpoch
+            && self.mutation != Some(Mutation::DoesNotFence);
         let is_known = callee.net.is_peer(id);
         if callee.net.is_forgotten(id, self.nodes[&id].data_dir_id) || is_known && is_fenced {
             self.expel(id, "is told that it is no part of the cluster any more");
             return false;
         }
-        is_known && (matches!(side, Relation::Same | Relation::OlderEpoch) || !says)
+        is_known
+            && (matches!(
+                side,
+                ClusterRelation::SameCluster | ClusterRelation::OlderRecoveryEpoch
+            ) || !says)
     }
 
     /// Applies a change to a node's set of peers.
@@ -389,7 +396,7 @@ impl World {
                 return;
             };
             process.net.drop_peer(peer);
-            if let Some(PeerState::Up { incarnation }) = process.liveness.forget(peer) {
+            if let Some(PeerState::Up { incarnation }) = process.liveness.remove_peer(peer) {
                 process
                     .inbox
                     .peer_changed(peer, PeerState::Unreachable { incarnation });
@@ -468,7 +475,7 @@ impl World {
             .map_or(0, PeerState::incarnation);
         self.live(
             node,
-            liveness::Event::Closed {
+            liveness::Event::StreamClosed {
                 node: peer,
                 incarnation,
             },
@@ -534,10 +541,10 @@ impl World {
             if open && let Some(incarnation) = incarnation {
                 self.live(
                     id,
-                    liveness::Event::Heard {
+                    liveness::Event::BytesReceived {
                         node: peer,
                         incarnation,
-                        at_ms: heard_us / 1_000,
+                        received_at_ms: heard_us / 1_000,
                     },
                 );
             }
@@ -579,9 +586,9 @@ impl World {
         let OutgoingSnapshot {
             group,
             message,
-            chunks,
-            bodies,
-            done,
+            parts: chunks,
+            read_bodies,
+            on_finished,
         } = snapshot;
         let name = || format!("node-{to}");
         let broken = |text: &str| Err(SnapshotError::Broken(name(), text.into()));
@@ -608,11 +615,13 @@ impl World {
             .map(|process| process.net.says_to(to))
             .unwrap_or_default();
         let result = match self.nodes[&to].process.as_ref() {
-            Some(process) if process.net.membership.is_foreign(&said) => broken("another cluster"),
+            Some(process) if process.net.membership.is_from_other_cluster(&said) => {
+                broken("another cluster")
+            }
             Some(process) if !blocked && !frozen && process.net.is_peer(from) => {
                 process.disk.set_inline(true);
                 let offer = SnapshotOffer { group, message };
-                let result = match process.inbox.snapshot_begin(from, offer) {
+                let result = match process.inbox.begin_incoming_snapshot(from, offer) {
                     Err(refused) => Err(SnapshotError::Refused(name(), refused.to_string())),
                     Ok(mut sink) => {
                         let mut end = SnapshotEnd::default();
@@ -626,11 +635,11 @@ impl World {
                                 _ if at >= breaks_after => Err("the stream broke".into()),
                                 Ok(SnapshotPart::State(chunk)) => {
                                     end.state_len += chunk.len() as u64;
-                                    sink.state(chunk)
+                                    sink.receive_state_chunk(chunk)
                                 }
                                 Ok(SnapshotPart::Entries(entries)) => {
                                     end.entry_count += entries.len() as u64;
-                                    sink.entries(entries)
+                                    sink.receive_entries(entries)
                                 }
                             };
                             if let Err(error) = taken {
@@ -639,15 +648,15 @@ impl World {
                             }
                         }
                         while result.is_ok()
-                            && let wanted @ [_, ..] = &sink.wanted()[..]
+                            && let wanted @ [_, ..] = &sink.next_missing_bodies()[..]
                         {
                             super::marks::hit(
                                 "a snapshot's receiver asks for shared bodies".into(),
                             );
-                            result = match bodies(wanted) {
+                            result = match read_bodies(wanted) {
                                 Ok(_) if fault => broken("the stream broke"),
                                 Ok(bodies) => sink
-                                    .bodies(bodies)
+                                    .receive_bodies(bodies)
                                     .or_else(|error| broken(&error.to_string())),
                                 Err(error) => Err(SnapshotError::Source(error)),
                             };
@@ -669,7 +678,7 @@ impl World {
         self.say(|| {
             format!("a snapshot of group {group} from node {from} to node {to}: {result:?}")
         });
-        done(result);
+        on_finished(result);
         self.after_step(to, Ok(()));
         self.after_step(from, Ok(()));
     }

@@ -3,10 +3,11 @@
 use warren_cluster::NodeId;
 use warren_cluster::log::LogStore as _;
 use warren_machines::base::Stats;
-use warren_machines::metadata::GROUP;
-use warren_proto::record::{Exit, SessionId};
-use warren_replicas::queue::replica::IDLE_LOG_BYTES_MAX;
-use warren_session::session::Drive as _;
+use warren_machines::metadata::GROUP_ID;
+use warren_proto::GroupId;
+use warren_proto::record::{RemovalReason, SessionId};
+use warren_replicas::queue::replica::UNCOMPACTED_IDLE_LOG_BYTES_MAX;
+use warren_session::session::DriveSession as _;
 
 use super::client::{Purpose, letters_name};
 use super::node::NodeProcess;
@@ -15,7 +16,8 @@ use super::world::World;
 
 /// Whether a queue holds nothing, and does not wait for its removal.
 fn is_drained(stats: &Stats) -> bool {
-    stats.ready + stats.unacked + stats.delayed + stats.dead_letters == 0 && !stats.ended
+    stats.ready_count + stats.unacked_count + stats.delayed_count + stats.dead_letter_count == 0
+        && !stats.is_deleted
 }
 
 impl World {
@@ -26,7 +28,11 @@ impl World {
             return false;
         };
         let holds = |group| {
-            let state = node.store.memory().state(group).expect("a healthy store");
+            let state = node
+                .store
+                .memory()
+                .replica_state(group)
+                .expect("a healthy store");
             // A dormant replica that was never used has stored nothing.
             state.map_or_else(
                 || process.dormant.contains_key(&group),
@@ -40,7 +46,7 @@ impl World {
         !node.store.memory().is_corrupt()
             && process.is_ready()
             && !waits
-            && holds(GROUP)
+            && holds(GROUP_ID)
             && process.groups().into_iter().all(holds)
     }
 
@@ -70,7 +76,7 @@ impl World {
                         let state = self.nodes[node]
                             .store
                             .memory()
-                            .state(queue.group)
+                            .replica_state(queue.group)
                             .expect("a healthy store");
                         let is_unused = self.nodes[node]
                             .process
@@ -94,7 +100,10 @@ impl World {
                     }
                     let groups = node.store.groups().expect("a healthy store");
                     let states = groups.iter().filter_map(|group| {
-                        node.store.memory().state(*group).expect("a healthy store")
+                        node.store
+                            .memory()
+                            .replica_state(*group)
+                            .expect("a healthy store")
                     });
                     !groups.is_empty()
                         && states
@@ -126,7 +135,7 @@ impl World {
                 .map(|(_, replica)| replica.core().machine())
         });
         let read_to = machines
-            .filter_map(|machine| machine.stats().offsets)
+            .filter_map(|machine| machine.stats().first_and_next_offset)
             .map(|(_, next)| next)
             .max();
         if self.options.stream_protocol && Some(self.checker.group_position) < read_to {
@@ -165,10 +174,10 @@ impl World {
             }
             let core = process.metadata.core();
             let is_leader = core.role() == warren_cluster::group::Role::Leader;
-            if is_leader && self.gone.is_none() && core.members().len() != self.nodes.len() {
+            if is_leader && self.gone.is_none() && core.voters().len() != self.nodes.len() {
                 unrest += &format!(
                     "the metadata are kept by {:?} and {:?}; ",
-                    core.members(),
+                    core.voters(),
                     core.learners()
                 );
             }
@@ -195,7 +204,7 @@ impl World {
                 let machine = replica.core().machine();
                 for session in machine
                     .base()
-                    .sessions()
+                    .session_ids()
                     .filter(|session| !self.has_session(*session))
                 {
                     unrest += &format!("group {group} knows {session:?}, which is no more; ");
@@ -204,14 +213,16 @@ impl World {
                 // Reading removes no message from a stream or an MQTT store. A forced recovery
                 // leaves sessions behind.
                 let is_left = self.has_recovered && replica.queue().name.starts_with("mqtt-");
-                if stats.offsets.is_some()
-                    || replica.queue().name == warren_mqtt::names::STORE
+                if stats.first_and_next_offset.is_some()
+                    || replica.queue().name == warren_mqtt::names::STORE_QUEUE_NAME
                     || is_left
                 {
-                    stats.ready = 0;
+                    stats.ready_count = 0;
                 }
-                if self.has_recovered && replica.queue().name == warren_mqtt::names::STORE {
-                    stats.unacked = 0;
+                if self.has_recovered
+                    && replica.queue().name == warren_mqtt::names::STORE_QUEUE_NAME
+                {
+                    stats.unacked_count = 0;
                 }
                 let status = replica.core().status();
                 let leads = self.leader_of(group);
@@ -232,19 +243,19 @@ impl World {
                     let core = replica.core();
                     unrest += &format!(
                         "node {id} takes group {group} for {:?} and {:?}, fresh: {}, of {:?}; ",
-                        core.members(),
+                        core.voters(),
                         core.learners(),
                         core.may_have_lost_log(),
                         replica.queue().placement
                     );
                 }
-                if !is_drained(&stats) || leads != 1 || status.applied != top {
+                if !is_drained(&stats) || leads != 1 || status.applied_index != top {
                     unrest +=
                         &format!("node {id} group {group} ({leads} leaders): {status:?} {stats:?}");
-                    for row in machine.base().consumers() {
+                    for row in machine.base().consumer_rows() {
                         unrest += &format!(
                             " consumer of {:?}: {} unsettled",
-                            row.session, row.unsettled
+                            row.session, row.unsettled_count
                         );
                     }
                     unrest += "; ";
@@ -267,11 +278,11 @@ impl World {
                             .process
                             .as_ref()
                             .and_then(|process| process.replica(group));
-                        replica.is_some_and(|replica| replica.core().status().applied != top)
+                        replica.is_some_and(|replica| replica.core().status().applied_index != top)
                     })
                 {
                     let peers: Vec<_> = core
-                        .members()
+                        .voters()
                         .iter()
                         .map(|peer| {
                             (
@@ -288,9 +299,9 @@ impl World {
                 let is_placeable = self.gone.is_none() || replica.queue().move_epoch().is_some();
                 if leads == 1 && is_placeable && status.role == warren_cluster::group::Role::Leader
                 {
-                    let mut wanted = replica.queue().wanted().to_vec();
+                    let mut wanted = replica.queue().target_replicas().to_vec();
                     wanted.sort_unstable();
-                    let mut members = core.members().to_vec();
+                    let mut members = core.voters().to_vec();
                     members.sort_unstable();
                     if members != wanted
                         || !core.learners().is_empty()
@@ -298,7 +309,7 @@ impl World {
                     {
                         unrest += &format!(
                             "group {group} is not where it should be: {:?} and {:?} of {:?}; ",
-                            core.members(),
+                            core.voters(),
                             core.learners(),
                             replica.queue().placement
                         );
@@ -328,7 +339,7 @@ impl World {
                 .core()
                 .machine()
                 .base()
-                .consumers()
+                .consumer_rows()
                 .any(|row| Some(row.session) == id)
         })
     }
@@ -339,14 +350,19 @@ impl World {
         for (id, node) in &self.nodes {
             for (group, replica) in node.process.iter().flat_map(NodeProcess::replicas) {
                 let machine = replica.core().machine();
-                let bytes = if machine.stats().offsets.is_some() || machine.stats().ready > 0 {
+                let bytes = if machine.stats().first_and_next_offset.is_some()
+                    || machine.stats().ready_count > 0
+                {
                     0
                 } else {
                     node.store.log_bytes(group)
                 };
                 // The snapshot that would free the log also has the de-duplication keys.
                 let remembers = machine.base().config.settings.key_cache.is_some();
-                if bytes > IDLE_LOG_BYTES_MAX + u64::from(remembers) * 2 * machine.log_bytes() {
+                if bytes
+                    > UNCOMPACTED_IDLE_LOG_BYTES_MAX
+                        + u64::from(remembers) * 2 * machine.log_bytes()
+                {
                     let counted = replica.core().uncompacted_bytes();
                     let status = replica.core().status();
                     kept += &format!(
@@ -365,7 +381,9 @@ impl World {
         let mut unrest = String::new();
         let catalog = process.catalog();
         for queue in catalog.all_queues() {
-            let Some(home) = queue.home() else { continue };
+            let Some(home) = queue.transient_host() else {
+                continue;
+            };
             let there = self.nodes[&home.node].process.as_ref();
             if !there.is_some_and(|there| there.transients.contains_key(&queue.group)) {
                 unrest += &format!(
@@ -381,7 +399,7 @@ impl World {
             let machine = queue.machine();
             for session in machine
                 .base()
-                .sessions()
+                .session_ids()
                 .filter(|session| !self.has_session(*session))
             {
                 unrest += &format!("transient queue {group} knows {session:?}, which has ended; ");
@@ -404,13 +422,13 @@ impl World {
 
     pub(super) fn replicas(
         &self,
-        group: u64,
+        group: GroupId,
     ) -> impl Iterator<Item = &warren_replicas::queue::replica::QueueReplica> {
         let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
         processes.filter_map(move |process| process.replica(group))
     }
 
-    pub(super) fn leader_of(&self, group: u64) -> usize {
+    pub(super) fn leader_of(&self, group: GroupId) -> usize {
         use warren_cluster::group::Role;
         self.replicas(group)
             .filter(|replica| replica.core().role() == Role::Leader)
@@ -418,7 +436,7 @@ impl World {
     }
 
     /// Whether no replica of the group has an actor.
-    pub(super) fn is_dormant(&self, group: u64) -> bool {
+    pub(super) fn is_dormant(&self, group: GroupId) -> bool {
         self.nodes
             .values()
             .flat_map(|node| &node.process)
@@ -426,18 +444,18 @@ impl World {
     }
 
     /// How many nodes count a dormant group in their statistics.
-    pub(super) fn listings_of(&self, group: u64) -> usize {
+    pub(super) fn listings_of(&self, group: GroupId) -> usize {
         let handles = self
             .nodes
             .values()
             .flat_map(|node| &node.process)
             .flat_map(|process| process.sweep.handles());
         handles
-            .filter(|handle| handle.group() == group && handle.is_listed())
+            .filter(|handle| handle.group() == group && handle.reports_dormant_statistics())
             .count()
     }
 
-    pub(super) fn commit_of(&self, group: u64) -> u64 {
+    pub(super) fn commit_of(&self, group: GroupId) -> u64 {
         self.replicas(group)
             .map(|replica| replica.core().status().last_index)
             .max()
@@ -469,7 +487,7 @@ impl World {
                 } else if self.checker.deleted.contains(&letters_name(queue)) {
                     self.checker
                         .dropped
-                        .insert(queue, totals.gone[Exit::NoRoute]);
+                        .insert(queue, totals.removed[RemovalReason::NoRoute]);
                 }
             }
         }

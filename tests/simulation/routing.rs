@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use warren_cluster::log::bodies::BODY_LEN_MIN;
+use warren_cluster::log::bodies::SHARED_BODY_BYTES_MIN;
 use warren_cluster::{GroupId, NodeId};
 use warren_codec::amqp091::{Method, Table};
 use warren_machines::metadata::{
@@ -42,7 +42,7 @@ const BINDINGS: [(&str, &str, &[&str]); 7] = [
     ("topic", "*.*", &["a.b", "b.c"]),
 ];
 /// The length of the filler in an ordinary body, and in one that stores share.
-pub(crate) const FILLER_LENS: [usize; 2] = [40, BODY_LEN_MIN];
+pub(crate) const FILLER_LENS: [usize; 2] = [40, SHARED_BODY_BYTES_MIN];
 
 /// A client with a queue of its own.
 #[derive(Clone, Debug)]
@@ -99,7 +99,7 @@ impl Subscriber {
             auto_delete: false,
             exclusive_owner: None,
             arguments: Table::new(),
-            placement: Placement::on(vec![node], node),
+            placement: Placement::replicated(vec![node], node),
         };
         let bind = move |binding: usize| Bind {
             vhost: "/".into(),

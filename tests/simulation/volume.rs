@@ -41,7 +41,7 @@ impl Volume {
     pub(crate) fn free_bytes(&self, store: &MemoryStore) -> u64 {
         self.capacity
             .load(Ordering::Relaxed)
-            .saturating_sub(store.disk_usage().expect("the size is never corrupt"))
+            .saturating_sub(store.disk_usage_bytes().expect("the size is never corrupt"))
     }
 
     /// Records that a crash has interrupted the sync of the last write. That write survives as a
@@ -61,13 +61,13 @@ impl Volume {
     ) -> Result<(), Error> {
         for pair in writes.windows(2) {
             if let [
-                Write::State { group, state },
-                Write::DropGeneration { generation, .. },
+                Write::ReplicaState { group, state },
+                Write::DropLogGeneration { log_generation, .. },
             ] = pair
                 && state.snapshot_index == 0
-                && let Ok(Some(old)) = store.state(*group)
-                && old.generation == *generation
-                && state.generation != *generation
+                && let Ok(Some(old)) = store.replica_state(*group)
+                && old.generation == *log_generation
+                && state.generation != *log_generation
             {
                 let discard = Discard {
                     group: *group,
@@ -81,7 +81,7 @@ impl Volume {
         if self.capacity.load(Ordering::Relaxed) == u64::MAX {
             return Ok(());
         }
-        let adds = |write: &&Write| !matches!(write, Write::Remove { .. });
+        let adds = |write: &&Write| !matches!(write, Write::RemoveEntries { .. });
         let bytes: usize = writes.iter().filter(adds).map(Write::len).sum();
         if bytes as u64 > self.free_bytes(store) {
             return Err(Error::NoSpace {

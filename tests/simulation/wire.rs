@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use warren_cluster::NodeId;
 use warren_cluster::transport::{
-    Envelope, Introduction, Membership, OutgoingSnapshot, Peer, PeerState, SendError, Transport,
+    Envelope, OutgoingSnapshot, Peer, PeerIntroduction, PeerState, SendError, SharedMembershipView,
+    Transport,
 };
 
 #[derive(Default)]
@@ -32,7 +33,7 @@ pub(crate) struct Net {
     own: NodeId,
     data_dir_id: u64,
     /// The cluster membership that the node advertises to its peers.
-    pub(crate) membership: Membership,
+    pub(crate) membership: SharedMembershipView,
     state: Mutex<State>,
 }
 
@@ -47,7 +48,7 @@ impl Net {
             len_max,
             own,
             data_dir_id,
-            membership: Membership::default(),
+            membership: SharedMembershipView::default(),
             state: Mutex::new(state),
         })
     }
@@ -80,20 +81,20 @@ impl Net {
     }
 
     /// This node's handshake message for `node`.
-    pub(crate) fn says_to(&self, node: NodeId) -> Introduction {
+    pub(crate) fn says_to(&self, node: NodeId) -> PeerIntroduction {
         let standing = self.membership.view();
         let is_of_one = !standing.cluster_id.is_empty();
-        Introduction {
+        PeerIntroduction {
             node: self.own,
             name: format!("node-{}", self.own),
             address: format!("node-{}:1", self.own),
             data_dir_id: self.data_dir_id,
             cluster_id: standing.cluster_id.clone(),
             recovery_epoch: is_of_one.then_some(standing.recovery_epoch),
-            lists_us: standing.lists(node),
-            time_ms: 0,
-            clock_opinion: Default::default(),
-            our_incarnation: 0,
+            lists_us_as_member: standing.is_member(node),
+            sent_at_ms: 0,
+            clock_offset_report: Default::default(),
+            our_last_seen_incarnation: 0,
         }
     }
 
@@ -152,7 +153,7 @@ impl Transport for Net {
         Ok(())
     }
 
-    fn peers(&self) -> Vec<(NodeId, PeerState)> {
+    fn peer_states(&self) -> Vec<(NodeId, PeerState)> {
         let state = self.state.lock().expect("one thread");
         state
             .peers
@@ -173,7 +174,7 @@ impl Transport for Net {
         state.changes.1.extend(before.difference(&now));
     }
 
-    fn set_forgotten(&self, forgotten: BTreeMap<NodeId, u64>) {
+    fn set_removed_nodes(&self, forgotten: BTreeMap<NodeId, u64>) {
         self.state.lock().expect("one thread").forgotten = forgotten;
     }
 

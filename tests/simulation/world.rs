@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use warren_cluster::group::Role;
 use warren_cluster::log::LogStore as _;
-use warren_cluster::log::reader::Read;
+use warren_cluster::log::reader::ReadRequest;
 use warren_cluster::transport::{Envelope, OutgoingSnapshot};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::Inbound;
-use warren_machines::metadata::GROUP;
+use warren_machines::metadata::GROUP_ID;
 use warren_replicas::queue::supervisor::SupervisedReplica;
 
 pub(crate) use self::scenario::Scenario;
@@ -22,6 +22,7 @@ use super::client::Purpose;
 use super::devices::{self, Devices};
 use super::disk::Store;
 use super::faults::CRASH;
+use super::ids::node_ids;
 use super::mutation::Mutation;
 use super::node::{Node, NodeProcess, Turn};
 use super::operator::Task;
@@ -74,7 +75,7 @@ pub(crate) enum Event {
     /// The disk write in progress completes.
     Written(NodeId, u64),
     /// The disk performs a read.
-    Read(NodeId, u64, Read),
+    Read(NodeId, u64, ReadRequest),
     /// A replica is told that its read is done.
     Fetched(NodeId, u64, GroupId),
     /// The peer link's first envelope is due.
@@ -217,9 +218,9 @@ impl World {
         mutation: Option<Mutation>,
         verbose: bool,
     ) -> Self {
-        let members: Vec<NodeId> = (1..=options.nodes).collect();
+        let members: Vec<NodeId> = node_ids(options.nodes).collect();
         let founders = if options.founds_alone {
-            vec![1]
+            vec![NodeId(1)]
         } else {
             members.clone()
         };
@@ -267,7 +268,7 @@ impl World {
         };
         let mut all = members.clone();
         if world.options.joins {
-            all.push(members.len() as u64 + 1);
+            all.push(NodeId(members.len() as u64 + 1));
         }
         for id in &all {
             let skew = world.faults.from(0, 2 * world.options.skew_ms);
@@ -435,7 +436,7 @@ impl World {
             return None;
         }
         self.summary.trace =
-            (self.summary.trace ^ now_us ^ (node << 56)).wrapping_mul(0x0100_0000_01b3);
+            (self.summary.trace ^ now_us ^ (node.get() << 56)).wrapping_mul(0x0100_0000_01b3);
         Some(event)
     }
 
@@ -687,7 +688,7 @@ impl World {
                     .process
                     .as_ref()
                     .expect("it has got the letter");
-                process.directory.deliver(
+                process.directory.try_send_to_group(
                     group,
                     Inbound::Describe {
                         in_detail: false,
@@ -773,7 +774,7 @@ impl World {
         match target {
             Target::Metadata => {
                 role = process.metadata.core().role();
-                self.checker.group(id, GROUP, process.metadata.core());
+                self.checker.group(id, GROUP_ID, process.metadata.core());
                 self.checker.ledger.note_catalog(&process.catalog());
                 self.checker.note_removals(id, Some(&process.catalog()));
                 if self.devices.is_some() {
@@ -897,13 +898,13 @@ impl World {
         };
         if let Some(conflict) = process
             .metadata
-            .conflict()
+            .membership_conflict()
             .filter(|_| self.mutation != Some(Mutation::DoesNotFence))
         {
             let why = format!("ends: {conflict}");
             return self.expel(id, &why);
         }
-        if process.metadata.is_forgotten() {
+        if process.metadata.is_removed_from_cluster() {
             return self.expel(id, "has applied that it was forgotten");
         }
         let (new, gone) = process.net.take_changes();
@@ -928,7 +929,7 @@ impl World {
         let needs_ticks = |replica: &SupervisedReplica| match self.mutation {
             Some(Mutation::ForgetsDeferred) => replica
                 .replica()
-                .is_some_and(|replica| replica.core().is_active()),
+                .is_some_and(|replica| replica.core().needs_ticks()),
             _ => replica.needs_ticks(),
         };
         let needs = Vec::from_iter(

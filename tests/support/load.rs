@@ -12,7 +12,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use warren_perf::check::history::{Account, History, Key, Receipt, Sending, check};
+use warren_perf::check::history::{
+    AttemptId, CheckReport, DeliveryRecord, History, PublishAttempt, check_history,
+};
 
 use crate::amqp::fallible::{Connection, Delivery, End, Event, Tags};
 use crate::amqp::wire::Properties;
@@ -92,8 +94,8 @@ impl Shared {
 /// The running publisher and consumer threads.
 pub struct Load {
     shared: Arc<Shared>,
-    publishers: Vec<JoinHandle<Vec<Sending>>>,
-    consumers: Vec<JoinHandle<Vec<Vec<Receipt>>>>,
+    publishers: Vec<JoinHandle<Vec<PublishAttempt>>>,
+    consumers: Vec<JoinHandle<Vec<Vec<DeliveryRecord>>>>,
 }
 
 impl Load {
@@ -227,7 +229,7 @@ impl Load {
         let mut history = History::default();
         for (id, thread) in (0..).zip(self.publishers) {
             history
-                .sendings
+                .publish_attempts
                 .insert(id, thread.join().expect("a publisher does not panic"));
         }
         for queue in queues {
@@ -246,7 +248,7 @@ impl Load {
         self.shared.consuming.store(false, Ordering::Relaxed);
         for thread in self.consumers {
             history
-                .receipts
+                .deliveries
                 .extend(thread.join().expect("a consumer does not panic"));
         }
         let notes = self
@@ -274,8 +276,8 @@ impl Load {
 
 /// Prints the account of a history, and fails if a guarantee was violated.
 #[track_caller]
-pub fn assert_kept(what: &str, history: &History) -> Account {
-    let account = check(history);
+pub fn assert_kept(what: &str, history: &History) -> CheckReport {
+    let account = check_history(history);
     assert!(account.violations.is_empty(), "{what}:\n{account}");
     println!("{what}:\n{account}");
     account
@@ -399,7 +401,7 @@ pub fn take_until_empty(
     node: usize,
     queue: &str,
     prefetch: u16,
-) -> Vec<Receipt> {
+) -> Vec<DeliveryRecord> {
     let mut connection = open(cluster, node);
     connection
         .consume(queue, prefetch, PATIENCE)
@@ -431,7 +433,7 @@ struct Publisher {
     shared: Arc<Shared>,
     id: u32,
     queue: String,
-    sendings: Vec<Sending>,
+    sendings: Vec<PublishAttempt>,
     /// Messages to send again before any new one.
     again: VecDeque<u64>,
     /// Number of distinct messages created so far.
@@ -439,7 +441,7 @@ struct Publisher {
 }
 
 impl Publisher {
-    fn run(mut self) -> Vec<Sending> {
+    fn run(mut self) -> Vec<PublishAttempt> {
         let mut at = self.id as usize;
         // Keep retrying unconfirmed messages even after publishing has stopped.
         let always = AtomicBool::new(true);
@@ -462,7 +464,7 @@ impl Publisher {
                     at += 1;
                     let mut unconfirmed: Vec<u64> = open
                         .into_values()
-                        .map(|sending: usize| self.sendings[sending].message)
+                        .map(|sending: usize| self.sendings[sending].message_number)
                         .collect();
                     unconfirmed.extend(self.again.drain(..));
                     unconfirmed.sort_unstable();
@@ -488,7 +490,7 @@ impl Publisher {
                 if open.len() >= WINDOW {
                     break;
                 }
-                let message = match self.again.pop_front() {
+                let message_number = match self.again.pop_front() {
                     Some(message) => message,
                     None if self.shared.publishing.load(Ordering::Relaxed) => {
                         self.messages += 1;
@@ -500,8 +502,8 @@ impl Publisher {
                     heard = Instant::now();
                 }
                 let key = (self.id, self.sendings.len() as u64);
-                self.sendings.push(Sending {
-                    message,
+                self.sendings.push(PublishAttempt {
+                    message_number,
                     channel,
                     confirmed: false,
                 });
@@ -556,13 +558,13 @@ impl Publisher {
                 self.shared.confirmed[self.id as usize].fetch_add(1, Ordering::Relaxed);
             } else {
                 self.shared.note(|notes| notes.nacks += 1);
-                self.again.push_back(self.sendings[sending].message);
+                self.again.push_back(self.sendings[sending].message_number);
             }
         }
     }
 }
 
-fn consume(shared: &Shared, queue: &str, mut at: usize) -> Vec<Vec<Receipt>> {
+fn consume(shared: &Shared, queue: &str, mut at: usize) -> Vec<Vec<DeliveryRecord>> {
     let mut all = Vec::new();
     while let Some(connection) = shared.connect(&mut at, &shared.consuming) {
         let mut receipts = Vec::new();
@@ -580,7 +582,7 @@ fn take(
     shared: &Shared,
     mut connection: Connection,
     queue: &str,
-    receipts: &mut Vec<Receipt>,
+    receipts: &mut Vec<DeliveryRecord>,
 ) -> Result<(), End> {
     connection.consume(queue, PREFETCH, CALL)?;
     let mut unacked = 0;
@@ -615,7 +617,7 @@ fn take(
 
 /// Builds a message body: its identity, followed by deterministic filler. Some bodies span several
 /// frames.
-pub fn body(queue: &str, (publisher, number): Key) -> Vec<u8> {
+pub fn body(queue: &str, (publisher, number): AttemptId) -> Vec<u8> {
     let length = match number % 400 {
         399 => 200_000,
         99 => 20_000,
@@ -630,20 +632,20 @@ pub fn body(queue: &str, (publisher, number): Key) -> Vec<u8> {
 
 /// The record of a delivery. Panics if it is not, byte for byte, what was sent to that queue.
 #[track_caller]
-pub fn receipt(queue: &str, delivery: &Delivery) -> Receipt {
+pub fn receipt(queue: &str, delivery: &Delivery) -> DeliveryRecord {
     let head = String::from_utf8_lossy(&delivery.body[..delivery.body.len().min(120)]).into_owned();
     let mut words = head.split(' ').skip(1);
     let mut number = || words.next().and_then(|word| word.parse::<u64>().ok());
     let key = number()
         .zip(number())
         .map(|(publisher, number)| (publisher as u32, number));
-    let key = key.unwrap_or_else(|| panic!("a delivery that nobody sent: {head}"));
+    let attempt_id = key.unwrap_or_else(|| panic!("a delivery that nobody sent: {head}"));
     assert!(
-        delivery.body == body(queue, key),
+        delivery.body == body(queue, attempt_id),
         "a delivery that was changed on its way: {head}"
     );
-    Receipt {
-        key,
+    DeliveryRecord {
+        attempt_id,
         redelivered: delivery.redelivered,
     }
 }

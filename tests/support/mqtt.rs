@@ -8,7 +8,9 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-pub use warren_mqtt::codec::{Code, Connect, Options, Packet, Properties, Publish, Qos, Version};
+pub use warren_mqtt::codec::{
+    Connect, Packet, Properties, Publish, Qos, ReasonCode, SubscriptionOptions, Version,
+};
 
 use crate::amqp::{Input, PATIENCE, Socket};
 use crate::cluster::{self, Cluster, await_some};
@@ -52,10 +54,10 @@ pub fn message(topic: &str, qos: u8, payload: impl AsRef<[u8]>) -> Publish {
 }
 
 /// The options of a subscription that only chooses its QoS.
-pub fn at(qos: u8) -> Options {
-    Options {
+pub fn at(qos: u8) -> SubscriptionOptions {
+    SubscriptionOptions {
         qos: QOS[usize::from(qos)],
-        ..Options::default()
+        ..SubscriptionOptions::default()
     }
 }
 
@@ -102,7 +104,7 @@ impl Client {
     }
 
     /// Connects to `host:port`. Fails with the code of CONNACK, or with `None` if there is none.
-    pub fn attempt(address: &str, connect: &Connect) -> Result<Self, Option<Code>> {
+    pub fn attempt(address: &str, connect: &Connect) -> Result<Self, Option<ReasonCode>> {
         Self::attempt_over(
             Socket::over(TcpStream::connect(address).map_err(|_| None)?),
             connect,
@@ -110,16 +112,16 @@ impl Client {
     }
 
     /// Like [`Client::attempt`], over a socket that may have TLS.
-    pub fn attempt_over(socket: Socket, connect: &Connect) -> Result<Self, Option<Code>> {
+    pub fn attempt_over(socket: Socket, connect: &Connect) -> Result<Self, Option<ReasonCode>> {
         let mut client = Self::over(socket, connect.version);
         client.send(Packet::Connect(Box::new(connect.clone())));
         match client.try_read(PATIENCE) {
             Ok(Some(Packet::ConnAck {
-                is_present,
-                code: Code::SUCCESS,
+                is_session_present,
+                code: ReasonCode::SUCCESS,
                 properties,
             })) => Ok(Self {
-                is_present,
+                is_present: is_session_present,
                 granted: properties,
                 ..client
             }),
@@ -171,7 +173,7 @@ impl Client {
                 self.released
                     .iter_mut()
                     .for_each(|released| released.push(id));
-                self.send(Packet::PubComp(id, Code::SUCCESS));
+                self.send(Packet::PubComp(id, ReasonCode::SUCCESS));
                 self.read_socket(within)
             }
             Input::Frame(packet) => Ok(Some(packet)),
@@ -180,7 +182,8 @@ impl Client {
         }
     }
 
-    /// The next packet that is no PUBLISH. Messages before it are kept for [`Client::receive`].
+    /// The next packet that is no PUBLISH. Messages before it are kept for
+    /// [`Client::receive_deliveries`].
     #[track_caller]
     pub fn answer(&mut self) -> Packet {
         loop {
@@ -207,16 +210,16 @@ impl Client {
     pub fn subscribe_with(
         &mut self,
         filter: &str,
-        options: Options,
+        options: SubscriptionOptions,
         subscription_id: Option<u32>,
-    ) -> Code {
-        let id = self.next_id();
+    ) -> ReasonCode {
+        let packet_id = self.next_id();
         match self.call(Packet::Subscribe {
-            id,
+            packet_id,
             subscription_id,
             filters: vec![(filter.to_owned(), options)],
         }) {
-            Packet::SubAck(other, codes) if other == id && codes.len() == 1 => codes[0],
+            Packet::SubAck(other, codes) if other == packet_id && codes.len() == 1 => codes[0],
             other => panic!("{other:x?} instead of SUBACK"),
         }
     }
@@ -226,38 +229,41 @@ impl Client {
     pub fn subscribe(&mut self, filter: &str, qos: u8) {
         assert_eq!(
             self.subscribe_with(filter, at(qos), None),
-            Code(qos),
+            ReasonCode(qos),
             "{filter}"
         );
     }
 
     /// Sends a message with a new packet id, and returns that.
     pub fn post(&mut self, message: Publish) -> u16 {
-        let id = if message.qos == Qos::AtMostOnce {
+        let packet_id = if message.qos == Qos::AtMostOnce {
             0
         } else {
             self.next_id()
         };
-        self.send(Packet::Publish(Publish { id, ..message }));
-        id
+        self.send(Packet::Publish(Publish {
+            packet_id,
+            ..message
+        }));
+        packet_id
     }
 
     /// Publishes with the whole exchange of the message's QoS, and returns the code of PUBACK or
     /// PUBREC.
     #[track_caller]
-    pub fn try_publish(&mut self, message: Publish) -> Code {
+    pub fn try_publish(&mut self, message: Publish) -> ReasonCode {
         let qos = message.qos;
         let id = self.post(message);
         if qos == Qos::AtMostOnce {
-            return Code::SUCCESS;
+            return ReasonCode::SUCCESS;
         }
         match (qos, self.answer()) {
             (Qos::AtLeastOnce, Packet::PubAck(other, code)) if other == id => code,
             (Qos::ExactlyOnce, Packet::PubRec(other, code)) if other == id => {
                 if !code.is_error() {
                     assert_eq!(
-                        self.call(Packet::PubRel(id, Code::SUCCESS)),
-                        Packet::PubComp(id, Code::SUCCESS)
+                        self.call(Packet::PubRel(id, ReasonCode::SUCCESS)),
+                        Packet::PubComp(id, ReasonCode::SUCCESS)
                     );
                 }
                 code
@@ -284,17 +290,17 @@ impl Client {
 
     /// Acknowledges a message with the whole exchange of its QoS.
     #[track_caller]
-    pub fn acknowledge(&mut self, &Publish { qos, id, .. }: &Publish) {
+    pub fn acknowledge(&mut self, &Publish { qos, packet_id, .. }: &Publish) {
         match qos {
             Qos::AtMostOnce => {}
-            Qos::AtLeastOnce => self.send(Packet::PubAck(id, Code::SUCCESS)),
+            Qos::AtLeastOnce => self.send(Packet::PubAck(packet_id, ReasonCode::SUCCESS)),
             Qos::ExactlyOnce => {
-                self.received_id = id;
+                self.received_id = packet_id;
                 assert_eq!(
-                    self.call(Packet::PubRec(id, Code::SUCCESS)),
-                    Packet::PubRel(id, Code::SUCCESS)
+                    self.call(Packet::PubRec(packet_id, ReasonCode::SUCCESS)),
+                    Packet::PubRel(packet_id, ReasonCode::SUCCESS)
                 );
-                self.send(Packet::PubComp(id, Code::SUCCESS));
+                self.send(Packet::PubComp(packet_id, ReasonCode::SUCCESS));
             }
         }
     }
@@ -318,7 +324,7 @@ impl Client {
     /// Waits until the broker closes the connection, and returns the code of its DISCONNECT. Skips
     /// all other packets.
     #[track_caller]
-    pub fn ended(&mut self) -> Option<Code> {
+    pub fn ended(&mut self) -> Option<ReasonCode> {
         let mut last = None;
         while let Ok(packet) = self.try_read(PATIENCE) {
             last = Some(packet.expect("the broker closes the connection in time"));
@@ -333,7 +339,10 @@ impl Client {
     /// Sends DISCONNECT, and waits until the broker closes the connection.
     #[track_caller]
     pub fn disconnect(mut self) {
-        self.send(Packet::Disconnect(Code::SUCCESS, Properties::default()));
+        self.send(Packet::Disconnect(
+            ReasonCode::SUCCESS,
+            Properties::default(),
+        ));
         assert_eq!(self.ended(), None);
     }
 }
@@ -345,7 +354,7 @@ pub fn connect(cluster: &Cluster, node: usize, connect: &Connect) -> Client {
         &format!("{} is let in", connect.client_id),
         cluster::PATIENCE,
         || match Client::attempt(&cluster.mqtt_address(node), connect) {
-            Err(Some(Code::UNAVAILABLE)) => Err("the cluster is unavailable".to_owned()),
+            Err(Some(ReasonCode::UNAVAILABLE)) => Err("the cluster is unavailable".to_owned()),
             other => Ok(other.expect("the login is valid")),
         },
     )

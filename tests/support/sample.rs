@@ -15,7 +15,7 @@ use crate::amqp::shorthand::{
 use crate::amqp::wire::{Properties, Table, Value};
 use crate::amqp::{Client, Login};
 use crate::cluster::{Cluster, PATIENCE, await_some};
-use crate::mqtt::{self, Code, Connect, Packet, Publish, message, text};
+use crate::mqtt::{self, Connect, Packet, Publish, ReasonCode, message, text};
 use crate::operator::ctl;
 use crate::{amqp10, of};
 
@@ -72,7 +72,7 @@ fn device(
         "the device is let in",
         PATIENCE,
         || match mqtt::Client::attempt(&cluster.mqtt_address(node), &connect) {
-            Err(Some(Code::UNAVAILABLE)) => Err("the cluster is unavailable".to_owned()),
+            Err(Some(ReasonCode::UNAVAILABLE)) => Err("the cluster is unavailable".to_owned()),
             other => Ok(other.expect("the login is valid")),
         },
     )
@@ -83,7 +83,9 @@ fn device(
 fn next(device: &mut mqtt::Client) -> String {
     loop {
         match device.try_read(PATIENCE) {
-            Ok(Some(Packet::PubRel(id, _))) => device.send(Packet::PubComp(id, Code::SUCCESS)),
+            Ok(Some(Packet::PubRel(id, _))) => {
+                device.send(Packet::PubComp(id, ReasonCode::SUCCESS))
+            }
             Ok(Some(Packet::Publish(message))) => return text(&message),
             other => panic!("{other:?} instead of a message"),
         }

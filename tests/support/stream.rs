@@ -7,8 +7,8 @@ use std::net::TcpStream;
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-pub use warren_stream::client::{self, At, Incoming};
-pub use warren_stream::codec::{Code, Reader, Writer, key};
+pub use warren_stream::client::{self, At, BrokerFrame};
+pub use warren_stream::codec::{FieldReader, FrameWriter, ResponseCode, key};
 
 use crate::cluster::PATIENCE;
 
@@ -23,7 +23,7 @@ pub struct Client {
     /// The frames that are sent before the client waits next.
     pub out: BytesMut,
     /// The frames that have arrived while the client waited for another kind.
-    pub early: VecDeque<Incoming>,
+    pub early: VecDeque<BrokerFrame>,
 }
 
 impl Client {
@@ -47,12 +47,14 @@ impl Client {
             out: BytesMut::new(),
             early: VecDeque::new(),
         };
-        client::log_in(&mut client.out, user, password);
+        client::put_login_requests(&mut client.out, user, password);
         loop {
             match client.receive().expect("the node answers") {
-                Incoming::Tune => client::open(&mut client.out, 0, "/"),
-                Incoming::Response(_, code, _) if code != Code::Ok as u16 => return Err(code),
-                Incoming::Response(key::OPEN, ..) => return Ok(client),
+                BrokerFrame::Tune => client::put_tune_and_open(&mut client.out, 0, "/"),
+                BrokerFrame::Response(_, code, _) if code != ResponseCode::Ok as u16 => {
+                    return Err(code);
+                }
+                BrokerFrame::Response(key::OPEN, ..) => return Ok(client),
                 _ => {}
             }
         }
@@ -67,10 +69,12 @@ impl Client {
 
     /// The next frame from the socket; `None` once that is closed.
     #[track_caller]
-    pub fn receive(&mut self) -> Option<Incoming> {
+    pub fn receive(&mut self) -> Option<BrokerFrame> {
         self.flush();
         loop {
-            if let Some(frame) = Incoming::take(&mut self.input).expect("the frames are valid") {
+            if let Some(frame) =
+                BrokerFrame::take_from_input(&mut self.input).expect("the frames are valid")
+            {
                 return Some(frame);
             }
             let mut buffer = [0; 64 << 10];
@@ -86,7 +90,7 @@ impl Client {
 
     /// The first frame that is `wanted`.
     #[track_caller]
-    pub fn expect(&mut self, wanted: impl Fn(&Incoming) -> bool) -> Incoming {
+    pub fn expect(&mut self, wanted: impl Fn(&BrokerFrame) -> bool) -> BrokerFrame {
         self.flush();
         if let Some(frame) = self
             .early
@@ -108,8 +112,8 @@ impl Client {
     /// The code and the further fields of the next response.
     #[track_caller]
     pub fn response(&mut self) -> (u16, Bytes) {
-        match self.expect(|frame| matches!(frame, Incoming::Response(..))) {
-            Incoming::Response(_, code, fields) => (code, fields),
+        match self.expect(|frame| matches!(frame, BrokerFrame::Response(..))) {
+            BrokerFrame::Response(_, code, fields) => (code, fields),
             _ => unreachable!("it is a response"),
         }
     }
@@ -119,10 +123,10 @@ impl Client {
     pub fn call(
         &mut self,
         key: u16,
-        code: Code,
-        fields: impl for<'a, 'b> FnOnce(&'a mut Writer<'b>) -> &'a mut Writer<'b>,
+        code: ResponseCode,
+        fields: impl for<'a, 'b> FnOnce(&'a mut FrameWriter<'b>) -> &'a mut FrameWriter<'b>,
     ) -> Bytes {
-        fields(&mut client::request(&mut self.out, key));
+        fields(&mut client::begin_request(&mut self.out, key));
         let (given, fields) = self.response();
         assert_eq!(given, code as u16, "the code for the request {key:#x}");
         fields
@@ -130,22 +134,26 @@ impl Client {
 
     #[track_caller]
     pub fn create(&mut self, stream: &str) {
-        self.call(key::CREATE, Code::Ok, |request| request.str(stream).u32(0));
+        self.call(key::CREATE, ResponseCode::Ok, |request| {
+            request.put_string(stream).put_u32(0)
+        });
     }
 
     #[track_caller]
     pub fn declare_publisher(&mut self, name: &str, stream: &str) {
-        self.call(key::DECLARE_PUBLISHER, Code::Ok, |request| {
-            request.u8(0).str(name).str(stream)
+        self.call(key::DECLARE_PUBLISHER, ResponseCode::Ok, |request| {
+            request.put_u8(0).put_string(name).put_string(stream)
         });
     }
 
     /// What QueryOffset or QueryPublisherSequence finds.
     #[track_caller]
     pub fn query(&mut self, key: u16, name: &str, stream: &str) -> u64 {
-        Reader(&self.call(key, Code::Ok, |request| request.str(name).str(stream)))
-            .u64()
-            .expect("a number")
+        FieldReader(&self.call(key, ResponseCode::Ok, |request| {
+            request.put_string(name).put_string(stream)
+        }))
+        .read_u64()
+        .expect("a number")
     }
 
     /// Sends these messages without waiting for their confirms.
@@ -153,10 +161,10 @@ impl Client {
     pub fn send(&mut self, ids: Range<u64>) {
         for first in ids.clone().step_by(FRAME_LEN as usize) {
             let part = first..ids.end.min(first + FRAME_LEN);
-            client::publish(
+            client::put_publish(
                 &mut self.out,
                 0,
-                part.map(|id| (id, client::entry(id.to_string().as_bytes()))),
+                part.map(|id| (id, client::encode_entry(id.to_string().as_bytes()))),
             );
         }
         self.flush();
@@ -167,11 +175,11 @@ impl Client {
     #[track_caller]
     pub fn await_confirms(&mut self, mut ids: Range<u64>) -> u64 {
         while !ids.is_empty() {
-            if let Incoming::Outcomes(_, outcomes) =
-                self.expect(|frame| matches!(frame, Incoming::Outcomes(..)))
+            if let BrokerFrame::PublishOutcomes(_, outcomes) =
+                self.expect(|frame| matches!(frame, BrokerFrame::PublishOutcomes(..)))
             {
                 for outcome in outcomes {
-                    assert_eq!(outcome, (ids.start, Code::Ok as u16));
+                    assert_eq!(outcome, (ids.start, ResponseCode::Ok as u16));
                     ids.start += 1;
                 }
             }
@@ -187,8 +195,8 @@ impl Client {
 
     #[track_caller]
     pub fn subscribe(&mut self, stream: &str, start: At, properties: &[(&str, &str)]) {
-        client::subscribe(&mut self.out, 0, stream, (start, 10), properties);
-        assert_eq!(self.response().0, Code::Ok as u16);
+        client::put_subscribe(&mut self.out, 0, stream, (start, 10), properties);
+        assert_eq!(self.response().0, ResponseCode::Ok as u16);
     }
 
     /// Expects the messages with these ids next, each at the offset of that number, and may take
@@ -196,13 +204,13 @@ impl Client {
     #[track_caller]
     pub fn read(&mut self, mut offsets: Range<u64>) -> u64 {
         while !offsets.is_empty() {
-            if let Incoming::Chunk(mut chunk) =
-                self.expect(|frame| matches!(frame, Incoming::Chunk(_)))
+            if let BrokerFrame::Chunk(mut chunk) =
+                self.expect(|frame| matches!(frame, BrokerFrame::Chunk(_)))
             {
-                client::credit(&mut self.out, 0, 1);
-                while chunk.next(|offset, message| {
+                client::put_credit(&mut self.out, 0, 1);
+                while chunk.take_next_message(|offset, message| {
                     // A message from an AMQP client has further sections before its body.
-                    let id = client::body(message)
+                    let id = client::message_body(message)
                         .unwrap_or_else(|| &message[message.len() - offset.to_string().len()..]);
                     assert_eq!(
                         (
@@ -221,12 +229,12 @@ impl Client {
     /// Waits for ConsumerUpdate, which has to say this. Returns its correlation id.
     #[track_caller]
     pub fn await_update(&mut self, wanted: bool) -> u32 {
-        match self.expect(|frame| matches!(frame, Incoming::ConsumerUpdate { .. })) {
-            Incoming::ConsumerUpdate {
-                correlation,
+        match self.expect(|frame| matches!(frame, BrokerFrame::ConsumerUpdate { .. })) {
+            BrokerFrame::ConsumerUpdate {
+                correlation_id,
                 is_active,
                 ..
-            } if is_active == wanted => correlation,
+            } if is_active == wanted => correlation_id,
             other => panic!("{other:?}"),
         }
     }

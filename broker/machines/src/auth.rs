@@ -13,10 +13,10 @@ use sha2::{Digest, Sha256, Sha512};
 use subtle::ConstantTimeEq as _;
 use warren_model::types::{Table, Value};
 
-pub use self::caller::{Caller, Owner, UserKey};
+pub use self::caller::{BridgeOwner, HttpCaller, UserKey};
 pub use self::principal::{
-    Access, BackendKind, BackendPair, Credentials, Denial, Device, Password, Principal, Question,
-    Remote, Rights, key_word,
+    Access, AuthBackendPair, BackendKind, Credentials, DenialReason, ExternalAuthorization,
+    IdentifiedClient, Password, PermissionCheck, PermissionSource, Principal, routing_key_word,
 };
 
 mod caller;
@@ -25,7 +25,7 @@ pub mod scopes;
 
 /// How a password is hashed. RabbitMQ has all of these algorithms except Argon2id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Algorithm {
+pub enum HashAlgorithm {
     /// Salted SHA-256, which is RabbitMQ's default.
     #[default]
     Sha256,
@@ -43,7 +43,7 @@ const ARGON2ID_MEMORY_KIB: u32 = 7 << 10;
 const ARGON2ID_PASSES: u32 = 5;
 const ARGON2ID_THREADS: u32 = 1;
 
-impl Algorithm {
+impl HashAlgorithm {
     const ALL: [Self; 4] = [Self::Sha256, Self::Sha512, Self::Md5, Self::Argon2id];
 
     /// The algorithm's name in definition files and the HTTP API.
@@ -65,10 +65,10 @@ impl Algorithm {
 
     fn digest(self, salt: &[u8], password: &[u8]) -> Vec<u8> {
         match self {
-            Self::Sha256 => digest::<Sha256>(salt, password),
-            Self::Sha512 => digest::<Sha512>(salt, password),
-            Self::Md5 => digest::<Md5>(salt, password),
-            Self::Argon2id => argon2id(salt, password),
+            Self::Sha256 => salted_digest::<Sha256>(salt, password),
+            Self::Sha512 => salted_digest::<Sha512>(salt, password),
+            Self::Md5 => salted_digest::<Md5>(salt, password),
+            Self::Argon2id => argon2id_digest(salt, password),
         }
     }
 
@@ -84,22 +84,22 @@ impl Algorithm {
     fn salt_len(self) -> usize {
         match self {
             Self::Sha256 | Self::Sha512 | Self::Md5 => 4,
-            Self::Argon2id => SALT_LEN_MAX,
+            Self::Argon2id => SALT_BYTES_MAX,
         }
     }
 }
 
 /// The digest of the salt followed by the password, as RabbitMQ computes it.
-fn digest<D: Digest>(salt: &[u8], password: &[u8]) -> Vec<u8> {
+fn salted_digest<D: Digest>(salt: &[u8], password: &[u8]) -> Vec<u8> {
     let digest = D::new().chain_update(salt).chain_update(password);
     digest.finalize().to_vec()
 }
 
-fn argon2id(salt: &[u8], password: &[u8]) -> Vec<u8> {
+fn argon2id_digest(salt: &[u8], password: &[u8]) -> Vec<u8> {
     let params = argon2::Params::new(ARGON2ID_MEMORY_KIB, ARGON2ID_PASSES, ARGON2ID_THREADS, None)
         .expect("the parameters are valid");
     let argon2 = Argon2::new(argon2::Algorithm::Argon2id, argon2::Version::V0x13, params);
-    let mut digest = vec![0; Algorithm::Argon2id.digest_len()];
+    let mut digest = vec![0; HashAlgorithm::Argon2id.digest_len()];
     argon2
         .hash_password_into(password, salt, &mut digest)
         .expect("lengths of salt and digest are valid, and no password has 4 GiB");
@@ -107,7 +107,7 @@ fn argon2id(salt: &[u8], password: &[u8]) -> Vec<u8> {
 }
 
 /// The longest salt of any algorithm, in bytes.
-const SALT_LEN_MAX: usize = 16;
+const SALT_BYTES_MAX: usize = 16;
 
 /// A base64 decoder that allows trailing bits in the last character, as RabbitMQ's does. The caller
 /// strips white space first.
@@ -125,14 +125,14 @@ pub struct NotBase64;
 /// digest of salt and password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PasswordHash {
-    algorithm: Algorithm,
+    algorithm: HashAlgorithm,
     salt_and_digest: Bytes,
 }
 
 impl PasswordHash {
     /// Hashes `password`; `salt` must be random. Algorithms with a shorter salt use its first
     /// octets.
-    pub fn new(algorithm: Algorithm, salt: [u8; SALT_LEN_MAX], password: &[u8]) -> Self {
+    pub fn new(algorithm: HashAlgorithm, salt: [u8; SALT_BYTES_MAX], password: &[u8]) -> Self {
         let salt = &salt[..algorithm.salt_len()];
         let mut salt_and_digest = salt.to_vec();
         salt_and_digest.extend_from_slice(&algorithm.digest(salt, password));
@@ -144,7 +144,7 @@ impl PasswordHash {
 
     /// Builds a hash from its stored salt and digest; `None` if the length is wrong for the
     /// algorithm.
-    pub fn from_bytes(algorithm: Algorithm, salt_and_digest: Bytes) -> Option<Self> {
+    pub fn from_bytes(algorithm: HashAlgorithm, salt_and_digest: Bytes) -> Option<Self> {
         (salt_and_digest.len() == algorithm.salt_len() + algorithm.digest_len()).then_some(Self {
             algorithm,
             salt_and_digest,
@@ -152,7 +152,7 @@ impl PasswordHash {
     }
 
     /// Builds a hash from its salt and digest in base64, the form used in definition files.
-    pub fn from_base64(algorithm: Algorithm, text: &str) -> Option<Self> {
+    pub fn from_base64(algorithm: HashAlgorithm, text: &str) -> Option<Self> {
         Self::from_bytes(algorithm, BASE64.decode(text).ok()?.into())
     }
 
@@ -163,12 +163,15 @@ impl PasswordHash {
     /// # Errors
     ///
     /// Fails if the text is not base64.
-    pub fn imported(algorithm: Option<Algorithm>, text: &str) -> Result<Option<Self>, NotBase64> {
+    pub fn from_definitions(
+        algorithm: Option<HashAlgorithm>,
+        text: &str,
+    ) -> Result<Option<Self>, NotBase64> {
         let text: String = text.split_ascii_whitespace().collect();
         let salt_and_digest: Bytes = LENIENT_BASE64.decode(text).map_err(|_| NotBase64)?.into();
         let candidates = match &algorithm {
             Some(algorithm) => std::slice::from_ref(algorithm),
-            None => &Algorithm::ALL,
+            None => &HashAlgorithm::ALL,
         };
         Ok(candidates
             .iter()
@@ -176,14 +179,14 @@ impl PasswordHash {
     }
 
     /// Parses a base64 hash, inferring the algorithm from its length.
-    pub fn of_any_algorithm(text: &str) -> Option<Self> {
-        Algorithm::ALL
+    pub fn from_base64_any_algorithm(text: &str) -> Option<Self> {
+        HashAlgorithm::ALL
             .into_iter()
             .find_map(|algorithm| Self::from_base64(algorithm, text))
     }
 
     /// The algorithm with which the password was hashed.
-    pub fn algorithm(&self) -> Algorithm {
+    pub fn algorithm(&self) -> HashAlgorithm {
         self.algorithm
     }
 
@@ -208,12 +211,12 @@ impl PasswordHash {
 #[derive(Clone, PartialEq, Eq)]
 pub struct LoginAttempt {
     /// The client's address.
-    pub peer: IpAddr,
+    pub client_address: IpAddr,
     /// The user's name.
     pub user: String,
     /// The user's password hash. `None` if the user does not exist, or the login must fail whatever
     /// the password.
-    pub hash: Option<PasswordHash>,
+    pub password_hash: Option<PasswordHash>,
     /// The password that the client has sent.
     pub password: Vec<u8>,
 }
@@ -221,7 +224,7 @@ pub struct LoginAttempt {
 impl std::fmt::Debug for LoginAttempt {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LoginAttempt")
-            .field("peer", &self.peer)
+            .field("peer", &self.client_address)
             .field("user", &self.user)
             .finish_non_exhaustive()
     }
@@ -229,7 +232,7 @@ impl std::fmt::Debug for LoginAttempt {
 
 /// The SASL mechanisms on offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mechanism {
+pub enum SaslMechanism {
     /// A user name and a password, separated by NUL bytes (RFC 4616).
     Plain,
     /// A user name and a password in an AMQP field table.
@@ -240,13 +243,16 @@ pub enum Mechanism {
     Anonymous,
 }
 
-impl Mechanism {
+impl SaslMechanism {
     /// All SASL mechanisms, in order of preference.
     pub const ALL: [Self; 4] = [Self::Plain, Self::Amqplain, Self::External, Self::Anonymous];
 
     /// The mechanisms that connection.start offers. EXTERNAL requires a client certificate, and
     /// ANONYMOUS a configured anonymous user.
-    pub fn offer(has_certificate: bool, has_anonymous_user: bool) -> impl Iterator<Item = Self> {
+    pub fn offered_mechanisms(
+        has_certificate: bool,
+        has_anonymous_user: bool,
+    ) -> impl Iterator<Item = Self> {
         Self::ALL
             .into_iter()
             .filter(move |mechanism| match mechanism {
@@ -275,7 +281,7 @@ impl Mechanism {
 
 /// Which part of a client's certificate gives the user name, like RabbitMQ's `ssl_cert_login_from`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum CertLogin {
+pub enum CertUserNameSource {
     /// The subject's distinguished name, in RFC 4514 format.
     #[default]
     DistinguishedName,
@@ -302,10 +308,10 @@ pub enum SanType {
 
 /// The settings for extracting the user name from a client's certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CertName {
+pub struct CertUserNameSettings {
     /// The part of the certificate that gives the name.
-    pub from: CertLogin,
-    /// The type of alternative name to use, if `from` selects such a name.
+    pub name_source: CertUserNameSource,
+    /// The type of alternative name to use, if `name_source` selects such a name.
     pub san_type: SanType,
     /// Which of the certificate's alternative names of type `san_type` to use, counted from 0.
     pub san_index: usize,
@@ -330,7 +336,7 @@ impl std::fmt::Debug for PlainCredentials {
 
 /// Whether `text` has the form of a signed JSON Web Token: three parts separated by dots, of which
 /// the first is a JSON object in base64.
-pub fn is_token(text: &[u8]) -> bool {
+pub fn looks_like_jwt(text: &[u8]) -> bool {
     let mut parts = text.split(|byte| *byte == b'.');
     let encoded_header = parts.next().unwrap_or_default();
     if parts.count() != 2 {
@@ -345,10 +351,10 @@ pub fn is_token(text: &[u8]) -> bool {
 
 /// How a client says who it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Identity {
+pub enum ClaimedIdentity {
     /// The client has sent a name and a password. A protocol without SASL passes
-    /// [`Mechanism::Plain`].
-    Password(Mechanism, PlainCredentials),
+    /// [`SaslMechanism::Plain`].
+    Password(SaslMechanism, PlainCredentials),
     /// The client is the one that its TLS certificate names.
     Certificate,
     /// The client gives no name, and acts as the configured anonymous user.
@@ -366,7 +372,7 @@ pub enum SaslError {
     MalformedResponse(&'static str),
 }
 
-impl Identity {
+impl ClaimedIdentity {
     /// Reads a client's response for the SASL mechanism `name`. The responses for EXTERNAL and
     /// ANONYMOUS carry no credentials, and are ignored.
     ///
@@ -374,14 +380,14 @@ impl Identity {
     ///
     /// Fails if the mechanism is unknown or the response is malformed.
     pub fn from_sasl(name: &str, response: &Bytes) -> Result<Self, SaslError> {
-        let Some(mechanism) = Mechanism::from_name(name) else {
+        let Some(mechanism) = SaslMechanism::from_name(name) else {
             return Err(SaslError::UnsupportedMechanism(name.to_owned()));
         };
         let credentials = match mechanism {
-            Mechanism::Plain => PlainCredentials::parse_plain(response),
-            Mechanism::Amqplain => PlainCredentials::parse_amqplain(response),
-            Mechanism::External => return Ok(Self::Certificate),
-            Mechanism::Anonymous => return Ok(Self::Anonymous),
+            SaslMechanism::Plain => PlainCredentials::parse_plain(response),
+            SaslMechanism::Amqplain => PlainCredentials::parse_amqplain(response),
+            SaslMechanism::External => return Ok(Self::Certificate),
+            SaslMechanism::Anonymous => return Ok(Self::Anonymous),
         };
         match credentials {
             Some(credentials) => Ok(Self::Password(mechanism, credentials)),

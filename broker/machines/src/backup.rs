@@ -23,23 +23,23 @@ use warren_proto::{GroupId, NodeId};
 
 /// A leader releases a backup snapshot if its node has seen no request of that backup for this
 /// long, because the command-line tool must have ended.
-pub const IDLE_TIMEOUT_MS: u64 = 30_000;
+pub const SNAPSHOT_IDLE_TIMEOUT_MS: u64 = 30_000;
 /// How often the command-line tool renews the backup snapshots, in milliseconds. This leaves it
 /// time to try several nodes before they expire.
-pub const RENEW_MS: u64 = IDLE_TIMEOUT_MS / 10;
+pub const RENEW_INTERVAL_MS: u64 = SNAPSHOT_IDLE_TIMEOUT_MS / 10;
 /// A backup or a restore fails after this time without progress. By then, the snapshots of
 /// abandoned backups have expired and made room.
-pub const PATIENCE_MS: u64 = IDLE_TIMEOUT_MS + 3 * RENEW_MS;
-/// The most backup snapshots of one queue. Each adds to the queue's Raft snapshots, but a backup
-/// should not have to wait for an abandoned one.
-pub const BACKUPS_MAX: usize = 4;
+pub const STALL_TIMEOUT_MS: u64 = SNAPSHOT_IDLE_TIMEOUT_MS + 3 * RENEW_INTERVAL_MS;
+/// The most backup snapshots that one queue may have at once. Each makes the queue's Raft snapshots
+/// larger, but several are allowed so that a backup need not wait for an abandoned one.
+pub const SNAPSHOTS_PER_QUEUE_MAX: usize = 4;
 /// The most queues that one request of a backup addresses. The request wakes each of their
 /// replicas, and other clients wait behind them.
-pub const WIDTH: usize = 256;
+pub const QUEUES_PER_STEP_MAX: usize = 256;
 /// The most times that a backup lists the queues, so that clients that keep declaring queues cannot
-/// hold it up. To escape the backup, a message would have to pass through a new queue after each
-/// listing.
-const LISTINGS_MAX: u32 = 4;
+/// delay it forever. The backup then misses a message only if that message moves to a newly
+/// declared queue after every listing.
+const QUEUE_LISTINGS_MAX: u32 = 4;
 
 /// What a backup asks of a queue's leader. Every step also keeps all of the backup's snapshots on
 /// the nodes that it reaches from expiring.
@@ -84,7 +84,7 @@ pub struct BackupState {
 impl BackupState {
     /// Whether this can be a later state of the snapshot that was in the state `earlier`. The only
     /// possible change is that an open snapshot is closed.
-    fn continues(self, earlier: Self) -> bool {
+    fn can_follow(self, earlier: Self) -> bool {
         let was_open = earlier.messages.is_none();
         self.opened == earlier.opened && (was_open || self.messages == earlier.messages)
     }
@@ -92,7 +92,7 @@ impl BackupState {
 
 /// A backup's request to the leaders of some queues to carry out one step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ask {
+pub struct StepRequest {
     /// The id of the backup.
     pub backup: u64,
     /// What the leaders must do.
@@ -132,15 +132,15 @@ pub struct Reply {
 /// What the command-line tool has to do next for a backup.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Read the current metadata, and pass the queues to [`Backup::on_listing`].
-    List,
+    /// Read the current metadata, and pass the queues to [`Backup::on_queues_listed`].
+    ListQueues,
     /// Send this step, and pass the reply to [`Backup::on_reply`].
-    Ask(Ask),
+    SendStep(StepRequest),
     /// Write the backup file's header: the definitions from the last listing, and these queues with
     /// their numbers of messages.
-    Header(Vec<(GroupId, u64)>),
+    WriteHeader(Vec<(GroupId, u64)>),
     /// Write the marker that ends the backup file.
-    End,
+    WriteEndMarker,
 }
 
 /// What the command-line tool has to do after a reply to a backup step.
@@ -149,17 +149,17 @@ pub enum Outcome {
     /// The backup has advanced, and the tool continues at once.
     Progress,
     /// The reply has a part of a snapshot, which the tool must write.
-    Part {
+    WritePart {
         /// The queue that the part belongs to.
         group: GroupId,
         /// Whether it is the first part of that queue.
         is_first: bool,
     },
-    /// The reply has brought nothing, and the tool pauses.
+    /// The reply has brought no progress, and the tool pauses before it tries again.
     Waiting,
-    /// Replies have brought nothing for a while. The tool tries another node, because this one may
-    /// be cut off.
-    Stuck,
+    /// Replies have brought no progress for a while. The tool connects to another node, because
+    /// this one may be cut off.
+    TryAnotherNode,
 }
 
 /// Why a backup fails, with the queue's group. Each message is meant to follow the queue's name.
@@ -170,14 +170,14 @@ pub enum Error {
     #[error(
         "has given up its part of the backup: it has lost messages, or has not heard of the \
          backup for {} s",
-        IDLE_TIMEOUT_MS / 1_000
+        SNAPSHOT_IDLE_TIMEOUT_MS / 1_000
     )]
     SnapshotLost(GroupId),
-    /// The queue has not carried out a backup step within [`PATIENCE_MS`].
+    /// The queue has not carried out a backup step within [`STALL_TIMEOUT_MS`].
     #[error(
         "has had no working leader for {} s, too many other backups are copying it, or it was \
          deleted and cannot hand on its dead letters (see list_ended_queues)",
-        PATIENCE_MS / 1_000
+        STALL_TIMEOUT_MS / 1_000
     )]
     Stalled(GroupId),
 }
@@ -189,22 +189,22 @@ pub struct Backup {
     /// The approximate size of the parts in which snapshots are read.
     part_bytes: usize,
     /// The most queues that one step addresses.
-    width: usize,
+    queues_per_step_max: usize,
     phase: Phase,
     /// How often the queues were listed.
-    listings: u32,
+    listing_count: u32,
     /// The queues that are neither copied nor deleted, by their groups.
     queues: BTreeMap<GroupId, QueueProgress>,
     /// The groups that remain to be copied, in the order of the file.
-    order: VecDeque<GroupId>,
-    /// How far the first queue in `order` is copied.
-    position: Position,
+    copy_order: VecDeque<GroupId>,
+    /// How far the first queue in `copy_order` is copied.
+    copy_position: Position,
     /// The queues with lower group ids have already opened or closed their snapshots in this phase.
-    cursor: GroupId,
+    first_pending_group: GroupId,
     /// The requests to release snapshots that are still to be sent. Each is sent once: if it is
     /// lost, its snapshots expire.
-    releases: Vec<Ask>,
-    /// Set while replies bring nothing.
+    unsent_releases: Vec<StepRequest>,
+    /// The current period without progress; `None` while the backup advances.
     stall: Option<Stall>,
 }
 
@@ -223,43 +223,45 @@ enum Phase {
 struct QueueProgress {
     /// The node that has answered the latest step for this queue.
     leader: Option<NodeId>,
-    snapshot: Option<BackupState>,
-    /// A log index by which `snapshot` had its state. Answers from a replica that has applied less
-    /// are outdated.
-    applied: u64,
+    snapshot_state: Option<BackupState>,
+    /// A log index at which the snapshot was known to be in `snapshot_state`. Answers from a
+    /// replica that has applied less are outdated.
+    state_known_at_index: u64,
 }
 
 /// A period in which the replies to a backup's steps have brought no progress.
 #[derive(Clone, Copy, Debug)]
 struct Stall {
-    since_ms: u64,
+    stalled_since_ms: u64,
     /// Since when the tool has been trying through its present node.
-    node_since_ms: u64,
+    on_current_node_since_ms: u64,
 }
 
 impl Backup {
     /// Starts a backup with a unique `id`. It reads snapshots in parts of about `part_bytes`, and
-    /// addresses at most `width` queues in one step, usually [`WIDTH`].
-    pub fn new(id: u64, part_bytes: usize, width: usize) -> Self {
+    /// addresses at most `queues_per_step_max` queues in one step, usually [`QUEUES_PER_STEP_MAX`].
+    pub fn new(id: u64, part_bytes: usize, queues_per_step_max: usize) -> Self {
         Self {
             id,
             part_bytes,
-            width,
+            queues_per_step_max,
             ..Self::default()
         }
     }
 
     /// Decides what the tool has to do next.
     pub fn next_action(&mut self) -> Action {
-        if let Some(release) = self.releases.pop() {
-            return Action::Ask(release);
+        if let Some(release) = self.unsent_releases.pop() {
+            return Action::SendStep(release);
         }
 
         if self.phase == Phase::Opening {
-            if let Some(open) = self.ask_next(Step::Open, |queue| queue.snapshot.is_none()) {
-                return Action::Ask(open);
+            if let Some(open) =
+                self.next_step_request(Step::Open, |queue| queue.snapshot_state.is_none())
+            {
+                return Action::SendStep(open);
             }
-            self.phase = if self.listings < LISTINGS_MAX {
+            self.phase = if self.listing_count < QUEUE_LISTINGS_MAX {
                 Phase::Listing
             } else {
                 Phase::Closing
@@ -267,7 +269,7 @@ impl Backup {
         }
 
         match self.phase {
-            Phase::Listing | Phase::Opening => Action::List,
+            Phase::Listing | Phase::Opening => Action::ListQueues,
             Phase::Closing => self.next_closing_action(),
             Phase::Copying => self.next_copying_action(),
         }
@@ -277,108 +279,126 @@ impl Backup {
     /// copying, and returns the action that writes the file's header.
     fn next_closing_action(&mut self) -> Action {
         // If the cursor is set, closing has begun earlier, and the condition was checked then.
-        let are_all_opened =
-            self.cursor > 0 || self.queues.values().all(|queue| queue.snapshot.is_some());
+        let are_all_opened = self.first_pending_group > GroupId::NONE
+            || self
+                .queues
+                .values()
+                .all(|queue| queue.snapshot_state.is_some());
         assert!(are_all_opened, "no snapshot is closed before all are open");
-        if let Some(close) = self.ask_next(Step::Close, |queue| queue.messages().is_none()) {
-            return Action::Ask(close);
+        if let Some(close) =
+            self.next_step_request(Step::Close, |queue| queue.closed_message_count().is_none())
+        {
+            return Action::SendStep(close);
         }
 
         let mut message_counts = Vec::new();
-        for group in &self.order {
-            if let Some(messages) = self.queues.get(group).and_then(QueueProgress::messages) {
+        for group in &self.copy_order {
+            if let Some(messages) = self
+                .queues
+                .get(group)
+                .and_then(QueueProgress::closed_message_count)
+            {
                 message_counts.push((*group, messages));
             }
         }
         self.release_empty_snapshots();
         self.phase = Phase::Copying;
-        Action::Header(message_counts)
+        Action::WriteHeader(message_counts)
     }
 
-    /// Forgets the queues whose closed snapshots have nothing to copy, and schedules their release.
+    /// Drops the queues whose closed snapshots have nothing to copy, and schedules the release of
+    /// these snapshots.
     fn release_empty_snapshots(&mut self) {
         let empty_groups: Vec<GroupId> = self
             .queues
-            .extract_if(.., |_, queue| queue.messages() == Some(0))
+            .extract_if(.., |_, queue| queue.closed_message_count() == Some(0))
             .map(|(group, _)| group)
             .collect();
-        self.releases = empty_groups
-            .chunks(self.width)
-            .map(|groups| self.build_ask(Step::Release, groups.iter()))
+        self.unsent_releases = empty_groups
+            .chunks(self.queues_per_step_max)
+            .map(|groups| self.build_step_request(Step::Release, groups.iter()))
             .collect();
     }
 
     /// Returns the request for the next part of the first queue that is not copied yet, or
-    /// `Action::End` if all queues are copied.
+    /// `Action::WriteEndMarker` if all queues are copied.
     fn next_copying_action(&mut self) -> Action {
-        while let Some(&group) = self.order.front() {
+        while let Some(&group) = self.copy_order.front() {
             let Some(queue) = self.queues.get(&group) else {
                 // This queue is copied, empty or deleted.
-                self.order.pop_front();
-                self.position = Position::default();
+                self.copy_order.pop_front();
+                self.copy_position = Position::default();
                 continue;
             };
 
             let step = match queue.leader {
                 Some(_) => Step::Read {
-                    from: self.position,
+                    from: self.copy_position,
                     bytes: self.part_bytes,
                 },
                 // A renewal goes to all nodes, and finds the leader.
                 None => Step::Renew,
             };
-            return Action::Ask(Ask {
+            return Action::SendStep(StepRequest {
                 backup: self.id,
                 step,
                 groups: vec![group],
                 node: queue.leader,
             });
         }
-        Action::End
+        Action::WriteEndMarker
     }
 
-    /// Builds a request to all nodes: a renewal every [`RENEW_MS`], or the release after a failure.
-    /// It names only the first queues that may have a snapshot. The snapshots of the other queues
-    /// are renewed along with them or, after a release, expire. The reply is not needed.
-    pub fn ask_all(&self, step: Step) -> Ask {
-        self.build_ask(step, self.queues.keys())
+    /// Builds a request to all nodes: a renewal every [`RENEW_INTERVAL_MS`], or the release after a
+    /// failure. It names only the first queues that may have a snapshot. The snapshots of the other
+    /// queues are renewed along with them or, after a release, expire. The reply is not needed.
+    pub fn request_for_all_nodes(&self, step: Step) -> StepRequest {
+        self.build_step_request(step, self.queues.keys())
     }
 
     /// Builds `step` for the first queues that still need it, and moves the cursor to them. If no
     /// queue needs it, resets the cursor for the next phase and returns `None`.
-    fn ask_next(&mut self, step: Step, is_needed: impl Fn(&QueueProgress) -> bool) -> Option<Ask> {
+    fn next_step_request(
+        &mut self,
+        step: Step,
+        is_needed: impl Fn(&QueueProgress) -> bool,
+    ) -> Option<StepRequest> {
         let groups = self
             .queues
-            .range(self.cursor..)
+            .range(self.first_pending_group..)
             .filter(|(_, queue)| is_needed(queue))
             .map(|(group, _)| group);
-        let ask = self.build_ask(step, groups);
+        let ask = self.build_step_request(step, groups);
 
         let Some(&first_group) = ask.groups.first() else {
-            self.cursor = 0;
+            self.first_pending_group = GroupId::NONE;
             return None;
         };
-        self.cursor = first_group;
+        self.first_pending_group = first_group;
         Some(ask)
     }
 
     /// Builds a step for all nodes, with as many of the `groups` as one step may address.
-    fn build_ask<'a>(&self, step: Step, groups: impl Iterator<Item = &'a GroupId>) -> Ask {
-        Ask {
+    fn build_step_request<'a>(
+        &self,
+        step: Step,
+        groups: impl Iterator<Item = &'a GroupId>,
+    ) -> StepRequest {
+        StepRequest {
             backup: self.id,
             step,
-            groups: groups.take(self.width).copied().collect(),
+            groups: groups.take(self.queues_per_step_max).copied().collect(),
             node: None,
         }
     }
 
-    /// Handles the result of [`Action::List`]: the groups of the queues to copy, in the order of
-    /// the file.
+    /// Handles the result of [`Action::ListQueues`]: the groups of the queues to copy, in the order
+    /// of the file.
     ///
     /// # Panics
     ///
-    /// If the last action was not [`Action::List`].
-    pub fn on_listing(&mut self, groups: Vec<GroupId>) {
+    /// If the last action was not [`Action::ListQueues`].
+    pub fn on_queues_listed(&mut self, groups: Vec<GroupId>) {
         assert_eq!(
             self.phase,
             Phase::Listing,
@@ -397,57 +417,63 @@ impl Backup {
             let progress = previous_queues.remove(group).unwrap_or_default();
             self.queues.insert(*group, progress);
         }
-        self.order = groups.into();
-        self.listings += 1;
+        self.copy_order = groups.into();
+        self.listing_count += 1;
     }
 
-    /// Handles the `reply` to the last action, which was `ask`. `now_ms` is the time of a monotonic
-    /// clock.
+    /// Handles the `reply` to the last action, which was to send `request`. `now_ms` is the time of
+    /// a monotonic clock.
     ///
     /// # Errors
     ///
-    /// If a queue has lost its snapshot, or there was no progress for [`PATIENCE_MS`].
-    pub fn on_reply(&mut self, ask: &Ask, reply: &Reply, now_ms: u64) -> Result<Outcome, Error> {
+    /// If a queue has lost its snapshot, or there was no progress for [`STALL_TIMEOUT_MS`].
+    pub fn on_reply(
+        &mut self,
+        request: &StepRequest,
+        reply: &Reply,
+        now_ms: u64,
+    ) -> Result<Outcome, Error> {
         // A release is not repeated, so it counts as progress even without an answer.
         let mut progress = None;
-        if ask.step == Step::Release || !reply.deleted.is_empty() {
+        if request.step == Step::Release || !reply.deleted.is_empty() {
             progress = Some(Outcome::Progress);
         }
         for group in &reply.deleted {
             self.queues.remove(group);
         }
 
-        // A leader that does not answer is forgotten, so that the next step looks for another.
-        for group in &ask.groups {
+        // Clear the known leaders, so that the next step looks for another leader where none
+        // answers below.
+        for group in &request.groups {
             if let Some(queue) = self.queues.get_mut(group) {
                 queue.leader = None;
             }
         }
         for answer in &reply.answers {
-            if let Some(outcome) = self.on_answer(answer)? {
+            if let Some(outcome) = self.on_leader_answer(answer)? {
                 progress = Some(outcome);
             }
         }
 
         let Some(outcome) = progress else {
-            return self.on_no_progress(ask, now_ms);
+            return self.on_no_progress(request, now_ms);
         };
         self.stall = None;
         Ok(outcome)
     }
 
-    /// Decides, after a reply to `ask` that has brought nothing, whether to wait, to try another
-    /// node, or to fail.
-    fn on_no_progress(&mut self, ask: &Ask, now_ms: u64) -> Result<Outcome, Error> {
+    /// Decides, after a reply to `request` that has brought no progress, whether to wait, to try
+    /// another node, or to fail.
+    fn on_no_progress(&mut self, request: &StepRequest, now_ms: u64) -> Result<Outcome, Error> {
         let stall = self.stall.get_or_insert(Stall {
-            since_ms: now_ms,
-            node_since_ms: now_ms,
+            stalled_since_ms: now_ms,
+            on_current_node_since_ms: now_ms,
         });
-        if now_ms >= stall.since_ms + PATIENCE_MS {
-            Err(Error::Stalled(ask.groups[0]))
-        } else if now_ms >= stall.node_since_ms + RENEW_MS {
-            stall.node_since_ms = now_ms;
-            Ok(Outcome::Stuck)
+        if now_ms >= stall.stalled_since_ms + STALL_TIMEOUT_MS {
+            Err(Error::Stalled(request.groups[0]))
+        } else if now_ms >= stall.on_current_node_since_ms + RENEW_INTERVAL_MS {
+            stall.on_current_node_since_ms = now_ms;
+            Ok(Outcome::TryAnotherNode)
         } else {
             Ok(Outcome::Waiting)
         }
@@ -455,49 +481,49 @@ impl Backup {
 
     /// Handles one leader's answer. Returns `None` if it is outdated or brings no progress, and
     /// fails if it shows that the queue has lost its snapshot.
-    fn on_answer(&mut self, answer: &StepResult) -> Result<Option<Outcome>, Error> {
+    fn on_leader_answer(&mut self, answer: &StepResult) -> Result<Option<Outcome>, Error> {
         let group = answer.group;
         let Some(queue) = self.queues.get_mut(&group) else {
             return Ok(None);
         };
-        if answer.applied < queue.applied {
+        if answer.applied < queue.state_known_at_index {
             return Ok(None);
         }
-        if let Some(known) = queue.snapshot {
-            let is_same_snapshot = answer.snapshot.is_some_and(|state| state.continues(known));
+        if let Some(known) = queue.snapshot_state {
+            let is_same_snapshot = answer.snapshot.is_some_and(|state| state.can_follow(known));
             if !is_same_snapshot {
                 return Err(Error::SnapshotLost(group));
             }
         }
 
         queue.leader = Some(answer.node);
-        if queue.snapshot != answer.snapshot {
-            queue.snapshot = answer.snapshot;
-            queue.applied = answer.applied;
+        if queue.snapshot_state != answer.snapshot {
+            queue.snapshot_state = answer.snapshot;
+            queue.state_known_at_index = answer.applied;
             return Ok(Some(Outcome::Progress));
         }
         if !answer.has_part {
             return Ok(None);
         }
 
-        let is_first = self.position == Position::default();
+        let is_first = self.copy_position == Position::default();
         if let Some(next) = answer.next {
-            self.position = next;
+            self.copy_position = next;
         } else {
             // That was the queue's last part.
             self.queues.remove(&group);
-            self.releases.push(Ask {
+            self.unsent_releases.push(StepRequest {
                 node: Some(answer.node),
-                ..self.build_ask(Step::Release, [group].iter())
+                ..self.build_step_request(Step::Release, [group].iter())
             });
         }
-        Ok(Some(Outcome::Part { group, is_first }))
+        Ok(Some(Outcome::WritePart { group, is_first }))
     }
 }
 
 impl QueueProgress {
     /// The number of messages in the queue's snapshot; `None` until it is known to be closed.
-    fn messages(&self) -> Option<u64> {
-        self.snapshot?.messages
+    fn closed_message_count(&self) -> Option<u64> {
+        self.snapshot_state?.messages
     }
 }

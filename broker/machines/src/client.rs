@@ -32,58 +32,59 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_model::message::may_have_deduplication_key;
-use warren_proto::GroupId;
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{
     BatchWriter, Command, Events, NumberRange, Outcome, Publish, SessionId, Speculation,
 };
+use warren_proto::{GroupId, MessageNumber};
 
 use self::credit::Credit;
-use self::reads::Reads;
-pub use self::stream::ReaderShare;
+use self::reads::ReadRequests;
+pub use self::stream::ReaderWindow;
 use self::stream::StreamReader;
-use crate::base::REFUSED_WINDOW;
+use crate::base::REFUSAL_WINDOW_COMMANDS;
 
 /// The maximum number of batches in flight: sent to the queue and not answered yet. They can all be
 /// in the queue's mailbox at once.
-const SENT_BATCHES_MAX: usize = 128;
+const IN_FLIGHT_BATCHES_MAX: usize = 128;
 /// The maximum number of batches in flight while deliveries keep arriving. Above
-/// `SENT_BATCHES_MAX`, each new delivery allows one more batch, because it shows that the leader is
-/// processing them. A worker with a prefetch limit of 1 sends a batch for each message, and must
-/// not stall during a commit.
-pub const PACED_BATCHES_MAX: usize = 768;
+/// `IN_FLIGHT_BATCHES_MAX`, each new delivery allows one more batch, because it shows that the
+/// leader is processing them. A worker with a prefetch limit of 1 sends a batch for each message,
+/// and must not stall during a commit.
+pub const BATCHES_WHILE_RECEIVING_MAX: usize = 768;
 /// The maximum total size of the batches in flight, unless the queue gives less credit. A single
 /// larger batch is still sent.
-const SENT_BYTES_MAX: usize = 4 << 20;
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 /// A batch of commands is completed at this size in bytes. Many batches fit in one log entry, and
 /// the queue can put other sessions' batches between them.
 pub const BATCH_BYTES_MAX: usize = 64 << 10;
 /// The highest number of commands in a batch.
 const BATCH_COMMANDS_MAX: u32 = 256;
-/// If nothing arrives from the queue for this long, all unapplied batches are sent again.
-const SILENCE_MS: u64 = 1_000;
-/// [`SILENCE_MS`] doubles with each retransmission that has had no effect, at most this often. A
-/// queue that is merely slow would otherwise get more work the slower it is.
-const DOUBLINGS_MAX: u8 = 3;
-/// While deliveries keep arriving, the queue's confirms and replies may be delayed behind them. The
-/// session then waits up to this much longer before it asks for deliveries again.
-const ARRIVING_MS: u64 = 5_000;
+/// How long the client waits for any answer from the queue before it sends all unapplied batches
+/// again.
+const RESPONSE_TIMEOUT_MS: u64 = 1_000;
+/// How often [`RESPONSE_TIMEOUT_MS`] may double. It doubles with each retransmission that has had
+/// no effect, because a queue that is merely slow would otherwise get more work the slower it is.
+const BACKOFF_DOUBLINGS_MAX: u8 = 3;
+/// How much longer the session waits for an answer while deliveries keep arriving, before it asks
+/// for deliveries again. The queue's confirms and replies may be delayed behind these deliveries.
+const TIMEOUT_EXTENSION_MAX_MS: u64 = 5_000;
 /// The minimum interval between two retransmissions of unapplied batches, and between two requests
 /// to repeat deliveries.
-const REPEAT_MS: u64 = 250;
+const RETRY_INTERVAL_MIN_MS: u64 = 250;
 /// The encoded size of one range of message numbers in a settlement.
 const SETTLED_RANGE_BYTES: usize = 12;
 /// A command without an effect.
 const NO_OP: Command<'static> = Command::RepliesReceived(queue::RepliesReceived { upto: 0 });
 
 /// Identifies a channel within its connection. `number` alone does not, because it is reused after
-/// a channel is closed; `number` and `opening` together are unique.
+/// a channel is closed; `number` and `open_serial` together are unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ChannelId {
     /// The channel's number in the protocol.
     pub number: u16,
     /// The number of channels that the connection has opened, up to and including this one.
-    pub opening: u32,
+    pub open_serial: u32,
 }
 
 /// A request to which the queue replies.
@@ -98,9 +99,9 @@ pub enum RequestKind {
     /// Remove all ready messages.
     Purge,
     /// Count ready messages and consumers.
-    Stat,
+    Counts,
     /// Only record that the queue is used, which postpones its expiry.
-    Use,
+    RecordUse,
     /// Delete the queue.
     Delete,
     /// A request that only one kind of state machine understands (a *call*). The protocol chooses
@@ -128,49 +129,49 @@ pub enum QueueNotice {
     /// The queue has refused these publishes, or it has not answered in time.
     Refused(ChannelId, NumberRange, NackCause),
     /// The queue was deleted, and may not have stored these publishes.
-    Lost(ChannelId, NumberRange),
+    LostWithQueue(ChannelId, NumberRange),
     /// The queue's reply to a request of this channel.
     Reply(ChannelId, RequestKind, Reply),
     /// The queue was deleted before it replied to this request.
-    Ended(ChannelId, RequestKind),
+    QueueDeleted(ChannelId, RequestKind),
     /// The channel's request has failed, because the queue has crashed.
-    Crashed(ChannelId, RequestKind),
+    QueueCrashed(ChannelId, RequestKind),
     /// No reply to this request has arrived in time.
-    TimedOut(ChannelId, RequestKind),
+    RequestTimedOut(ChannelId, RequestKind),
     /// The queue has cancelled a consumer that did not settle a message in time.
     ConsumerTimedOut(u32),
     /// This AMQP 1.0 link has left the messages with these numbers unsettled for too long, and the
     /// session must release them.
-    Overdue(u32, Vec<u64>),
+    AckOverdue(u32, Vec<MessageNumber>),
     /// This consumer has used up its share of the channel's prefetch limit, and the queue has more
     /// messages ready for it.
-    MoreWaits(u32),
-    /// The queue has answered this consumer's credit update ([grant](QueueClient::grant)). The
-    /// second value is the number of ready messages.
-    Granted(u32, u64),
+    BacklogWaiting(u32),
+    /// The queue has answered this consumer's credit update
+    /// ([grant](QueueClient::set_link_credit)). The second value is the number of ready messages.
+    GrantAnswered(u32, u64),
     /// Says whether this AMQP 1.0 link is the queue's single active consumer.
-    Active(u32, bool),
+    SingleActiveState(u32, bool),
     /// The queue has lost this session, because this node was wrongly counted as dead. The
     /// connection must be closed.
-    Forgotten,
+    SessionLost,
     /// A state machine has sent the session an encoded, protocol-specific message that is not the
     /// reply to a request.
     Unsolicited(Bytes),
 }
 
-/// What to do with a delivery.
+/// What the session must do with a delivery that has arrived from the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Accepted {
+pub enum DeliveryAction {
     /// Pass the delivery on to the consumer.
     Deliver,
-    /// Answer this channel's basic.get with the delivery. The number counts the remaining ready
-    /// messages.
-    Got(ChannelId, u64),
+    /// Answer this channel's basic.get with the delivery. The second value is the number of
+    /// messages that are still ready.
+    AnswerGet(ChannelId, u64),
     /// Ignore the delivery: it is a duplicate, or an earlier one is missing and was requested
     /// again.
     Drop,
     /// Requeue the message, because its consumer has ended.
-    Return,
+    Requeue,
 }
 
 /// A complete, encoded batch of commands, which is kept for retransmission.
@@ -180,9 +181,9 @@ struct SealedBatch {
     first_seq: u64,
     /// The sequence number of the batch's last command.
     last_seq: u64,
-    sealed_ms: u64,
+    sealed_at_ms: u64,
     /// How often the batch was sent.
-    sends: u64,
+    send_count: u64,
     bytes: Bytes,
 }
 
@@ -191,28 +192,28 @@ struct SealedBatch {
 struct UnwrittenSettlements {
     outcome: Outcome,
     /// The queue's numbers of the settled messages.
-    messages: Vec<u64>,
+    message_seqs: Vec<MessageNumber>,
 }
 
 /// Consecutive publishes of one channel that wait for their confirms.
 #[derive(Clone, Copy, Debug)]
-struct Unconfirmed {
+struct UnconfirmedPublishes {
     /// The sequence number of the first publish.
-    seq: u64,
+    first_seq: u64,
     /// The confirm number of the first publish.
-    tag: u64,
+    first_confirm_number: u64,
     /// The number of publishes.
     len: u32,
     channel: ChannelId,
     /// When the publishes were made.
-    since_ms: u64,
+    published_at_ms: u64,
 }
 
-impl Unconfirmed {
+impl UnconfirmedPublishes {
     /// The confirm numbers of the publishes.
-    fn tags(&self) -> NumberRange {
+    fn confirm_numbers(&self) -> NumberRange {
         NumberRange {
-            first: self.tag,
+            first: self.first_confirm_number,
             len: self.len,
         }
     }
@@ -223,15 +224,19 @@ impl Unconfirmed {
     fn is_continued_by(&self, next: &Self) -> bool {
         let len = u64::from(self.len);
         self.channel == next.channel
-            && self.seq + len == next.seq
-            && self.tag + len == next.tag
-            && self.since_ms == next.since_ms
+            && self.first_seq + len == next.first_seq
+            && self.first_confirm_number + len == next.first_confirm_number
+            && self.published_at_ms == next.published_at_ms
             && self.len < u32::MAX
     }
 
     /// The notice that these publishes are refused, because the queue `group` is unavailable.
     fn unavailable_notice(&self, group: GroupId) -> QueueNotice {
-        QueueNotice::Refused(self.channel, self.tags(), NackCause::Unavailable(group))
+        QueueNotice::Refused(
+            self.channel,
+            self.confirm_numbers(),
+            NackCause::Unavailable(group),
+        )
     }
 }
 
@@ -244,28 +249,28 @@ struct PendingRequest {
     kind: RequestKind,
     channel: ChannelId,
     /// When the request was made.
-    since_ms: u64,
+    requested_at_ms: u64,
     /// The command, if the request is a basic.get.
-    get: Option<queue::Get>,
+    get_command: Option<queue::Get>,
 }
 
 /// The session's state of one consumer of the queue.
 #[derive(Debug)]
 struct Consumer {
     /// The number of the delivery that is expected next. Deliveries are numbered from 1.
-    next_delivery: u64,
+    next_delivery_id: u64,
     /// How many deliveries never arrived because the queue has lost their messages. The queue's
     /// delivery numbers include them, and the client's do not.
-    lost_deliveries: u64,
-    /// Set once the queue has confirmed the consumer's start.
-    attached: Option<Attached>,
+    lost_delivery_count: u64,
+    /// The reply with which the queue has confirmed the consumer's start; `None` until it arrives.
+    attach_reply: Option<AttachReply>,
     /// The prefetch limit; 0: none.
     prefetch: u32,
     /// Whether each delivery to the consumer is a chunk of several stream messages, as in the
     /// stream protocol.
-    has_chunks: bool,
+    receives_chunks: bool,
     /// The position and credit of a stream consumer, once it has started.
-    reader: Option<StreamReader>,
+    stream_reader: Option<StreamReader>,
     credit: Credit,
     /// Whether the session has asked the queue to cancel the consumer and to requeue its messages.
     is_requeuing: bool,
@@ -275,12 +280,12 @@ impl Consumer {
     /// The state of a consumer whose `attach` request the queue has not answered yet.
     fn new(attach: &queue::Attach) -> Self {
         Self {
-            next_delivery: 1,
-            lost_deliveries: 0,
-            attached: None,
+            next_delivery_id: 1,
+            lost_delivery_count: 0,
+            attach_reply: None,
             prefetch: attach.prefetch,
-            has_chunks: attach.chunk_bytes > 0,
-            reader: None,
+            receives_chunks: attach.chunk_bytes > 0,
+            stream_reader: None,
             credit: Credit::new(attach),
             is_requeuing: false,
         }
@@ -293,7 +298,7 @@ struct EndedConsumer {
     id: u32,
     /// The number of the delivery that is expected next. Those with lower numbers were passed on or
     /// requeued already.
-    next_delivery: u64,
+    next_delivery_id: u64,
 }
 
 /// Identifies one leader of the queue, as (recovery epoch, term). Of two values, the greater
@@ -317,11 +322,11 @@ impl LeaderTerm {
 
 /// The reply that has confirmed a consumer's start.
 #[derive(Clone, Copy, Debug)]
-struct Attached {
+struct AttachReply {
     /// The leader that sent the reply.
     leader: LeaderTerm,
     /// The sequence number of the request that it answers.
-    seq: u64,
+    request_seq: u64,
 }
 
 /// What a [`queue::Resync`] message is sent for.
@@ -340,7 +345,7 @@ struct PendingResync {
     /// The number of the request.
     number: u64,
     /// When the oldest unanswered request was sent.
-    since_ms: u64,
+    waiting_since_ms: u64,
     purpose: ResyncPurpose,
 }
 
@@ -355,36 +360,37 @@ pub struct QueueClient {
     next_seq: u64,
     /// The sequence number of the last command that the queue has reported as applied. Always below
     /// `next_seq`.
-    applied: u64,
+    last_applied_seq: u64,
     /// The batch to which commands are being added.
     current_batch: Option<BatchWriter>,
     /// The latest settlements, which are collected in order to become one command.
-    settlements: Option<UnwrittenSettlements>,
+    unwritten_settlements: Option<UnwrittenSettlements>,
     /// The completed batches that the queue has not applied or not fully answered, in their order.
-    unapplied: VecDeque<SealedBatch>,
-    /// The total size of `unapplied`.
+    unapplied_batches: VecDeque<SealedBatch>,
+    /// The total size of `unapplied_batches`.
     unapplied_bytes: usize,
-    /// How many batches at the front of `unapplied` were sent.
-    sent_batches: usize,
+    /// How many batches at the front of `unapplied_batches` were sent.
+    in_flight_batch_count: usize,
     /// The total size of the sent batches.
-    sent_bytes: usize,
-    /// The most bytes that the queue lets this session have in flight: the limit for `sent_bytes`.
+    in_flight_bytes: usize,
+    /// The most bytes that the queue lets this session have in flight: the limit for
+    /// `in_flight_bytes`.
     credit_bytes: usize,
     /// Whether a classic queue may deliver the messages of the next batches before they are
     /// committed.
-    pub speculates: bool,
+    pub allows_speculation: bool,
     /// The latest term in which the queue has sent events.
     term: u64,
 
     /// The publishes that wait for a confirm, oldest first.
-    unconfirmed: VecDeque<Unconfirmed>,
+    unconfirmed_publishes: VecDeque<UnconfirmedPublishes>,
     /// Whether refusals of publishes have arrived that the session has not acknowledged to the
     /// queue yet.
-    refusals_received: bool,
+    has_unacknowledged_refusals: bool,
     /// The requests that wait for a reply, in the order of their sequence numbers.
-    requests: VecDeque<PendingRequest>,
+    pending_requests: VecDeque<PendingRequest>,
     /// The requests for counts and the basic.gets that the leader answers without its log.
-    reads: Reads,
+    reads: ReadRequests,
 
     consumers: FxHashMap<u32, Consumer>,
     /// The consumers that have ended most recently, oldest first.
@@ -398,52 +404,54 @@ pub struct QueueClient {
     /// active, and for which no `QueueNotice` has reported that yet.
     unreported_credits: BTreeSet<u32>,
 
-    /// Whether the queue may keep a client id or subscriptions for this session, because the
-    /// session has sent it a `Call`. Then even an idle session sends resync requests, to find out
-    /// whether the queue has ended it because its node was reported as down.
-    is_registered: bool,
+    /// Whether the session has sent this queue a `Call` command, so that the queue may keep a
+    /// client id or subscriptions for it. Then even an idle session sends resync requests, to find
+    /// out whether the queue has ended it because its node was reported as down.
+    has_sent_call: bool,
     /// Whether the leader must be asked to repeat missed deliveries (a *resync*).
     needs_resync: bool,
-    /// Whether deliveries were skipped because the client did not read, or the leader has left some
-    /// out of its repetition, and the session has not requested them again yet.
-    is_behind: bool,
+    /// Whether deliveries are missing that the session has not requested again yet: it has skipped
+    /// them because the client did not read, or the leader has left them out of its answer to a
+    /// resync.
+    has_skipped_deliveries: bool,
     /// The latest request to repeat deliveries, or the latest stream credit, that the leader has
     /// not answered.
     pending_resync: Option<PendingResync>,
     /// The number of resync requests and stream credit requests so far.
-    resyncs: u64,
+    resync_count: u64,
     /// Whether the queue is known to be a stream. Then settlements only give credit.
     is_stream: bool,
     /// How many stream messages this node's replica has delivered since the last resync request.
-    /// The next request reports them as [`queue::Resync::delivered_locally`].
-    delivered_locally: u64,
+    /// The next request reports them as [`queue::Resync::unreported_local_deliveries`].
+    unreported_local_deliveries: u64,
 
     /// The receipts for the uncommitted deliveries that were accepted since the last command. They
     /// are sent ahead of the next command.
-    receipts: Vec<queue::EarlyReceipt>,
+    unwritten_receipts: Vec<queue::EarlyReceipt>,
     /// The latest new leader that has asked the session for its uncommitted deliveries. Uncommitted
     /// deliveries from earlier leaders are refused.
-    fence: LeaderTerm,
+    latest_handover_leader: LeaderTerm,
     /// The recovery epoch and term of the last handover that the session has answered, so that it
     /// answers each only once.
     answered_handover: LeaderTerm,
 
-    /// When the queue last reported progress, or the client started to send after a pause.
-    progress_ms: u64,
+    /// When the queue last reported progress or, if later, when the client began to wait for it
+    /// after having no unapplied batches.
+    last_progress_at_ms: u64,
     /// When the last new delivery arrived.
-    delivered_ms: u64,
+    last_delivery_at_ms: u64,
     /// Whether a new delivery has arrived since the last batch was sent.
     has_new_delivery: bool,
     /// When the client last began to send its unapplied batches again.
-    rewound_ms: u64,
+    last_rewind_at_ms: u64,
     /// When the leader was last asked to repeat deliveries; 0 if it never was.
-    resynced_ms: u64,
+    last_resync_at_ms: u64,
     /// The exponent of the back-off: how often batches or resync requests were repeated since the
-    /// queue has last answered or got a new leader.
-    repeats: u8,
+    /// queue last answered or got a new leader.
+    backoff_exponent: u8,
     /// Since when the queue has reported fewer applied commands than it did before, which may mean
-    /// that it has lost the session.
-    forgotten_since_ms: Option<u64>,
+    /// that it has lost the session's state; `None` if it has not.
+    applied_regressed_since_ms: Option<u64>,
 }
 
 impl QueueClient {
@@ -453,16 +461,16 @@ impl QueueClient {
             session,
             group,
             next_seq: 1,
-            credit_bytes: SENT_BYTES_MAX,
+            credit_bytes: IN_FLIGHT_BYTES_MAX,
             ..Self::default()
         }
     }
 
     /// Frees the unused capacity of the lists of batches, publishes and requests.
-    pub fn shrink(&mut self) {
-        self.unapplied.shrink_to_fit();
-        self.unconfirmed.shrink_to_fit();
-        self.requests.shrink_to_fit();
+    pub fn shrink_buffers(&mut self) {
+        self.unapplied_batches.shrink_to_fit();
+        self.unconfirmed_publishes.shrink_to_fit();
+        self.pending_requests.shrink_to_fit();
     }
 
     /// The id of the queue's Raft group.
@@ -479,26 +487,26 @@ impl QueueClient {
 
     /// The number of commands that the queue has not applied, as far as this session knows.
     #[inline]
-    pub fn unapplied_commands(&self) -> u64 {
-        (self.next_seq - 1) - self.applied
+    pub fn unapplied_command_count(&self) -> u64 {
+        (self.next_seq - 1) - self.last_applied_seq
     }
 
     /// The sequence number of the last command that the queue has applied.
-    pub fn applied(&self) -> u64 {
-        self.applied
+    pub fn last_applied_seq(&self) -> u64 {
+        self.last_applied_seq
     }
 
     /// Whether the queue has applied all commands; replies may still be missing.
     #[inline]
-    pub fn is_all_applied(&self) -> bool {
-        self.settlements.is_none() && self.applied + 1 == self.next_seq
+    pub fn are_all_commands_applied(&self) -> bool {
+        self.unwritten_settlements.is_none() && self.last_applied_seq + 1 == self.next_seq
     }
 
     /// The time at which the oldest publish that `events` confirm was made. Returns `None` if they
     /// confirm none.
-    pub fn oldest_confirmed_ms(&self, events: &Events) -> Option<u64> {
-        let oldest = self.unconfirmed.front()?;
-        (oldest.seq <= events.applied).then_some(oldest.since_ms)
+    pub fn oldest_confirmed_published_at_ms(&self, events: &Events) -> Option<u64> {
+        let oldest = self.unconfirmed_publishes.front()?;
+        (oldest.first_seq <= events.last_applied_seq).then_some(oldest.published_at_ms)
     }
 
     /// Adds a publish to the current batch. If the publisher wants a confirm, `confirm` is its
@@ -509,14 +517,14 @@ impl QueueClient {
         confirm: Option<(ChannelId, u64)>,
         now_ms: u64,
     ) {
-        self.publish_copy(message, None, confirm, now_ms);
+        self.publish_with_broadcast(message, None, confirm, now_ms);
     }
 
     /// Adds a publish to the current batch. If the message goes to several queues as a
-    /// [broadcast](BatchWriter::broadcast), `broadcast` is the number by which a node recognizes
-    /// its copies. If the publisher wants a confirm, `confirm` is its channel and the confirm
-    /// number.
-    pub fn publish_copy(
+    /// [broadcast](BatchWriter::push_broadcast), `broadcast` is the number by which a node
+    /// recognizes its copies. If the publisher wants a confirm, `confirm` is its channel and the
+    /// confirm number.
+    pub fn publish_with_broadcast(
         &mut self,
         message: &Publish<'_>,
         broadcast: Option<u64>,
@@ -526,15 +534,15 @@ impl QueueClient {
         // A client may settle a message and then publish another one with the same deduplication
         // key. The queue must apply the settlement first, or it would drop the new message as a
         // duplicate.
-        if self.settlements.is_some() && may_have_deduplication_key(message.properties) {
+        if self.unwritten_settlements.is_some() && may_have_deduplication_key(message.properties) {
             self.write_settlements(now_ms);
         }
 
         let seq = self.push_command(now_ms, message.payload_len(), |batch| match broadcast {
-            Some(number) => batch.broadcast(number, message),
+            Some(number) => batch.push_broadcast(number, message),
             None => batch.publish(message),
         });
-        self.await_confirm(seq, confirm, now_ms);
+        self.track_unconfirmed_publish(seq, confirm, now_ms);
     }
 
     /// Adds a command that the queue confirms or refuses, as it does a publish. `size_hint` is its
@@ -548,26 +556,31 @@ impl QueueClient {
         now_ms: u64,
     ) {
         let seq = self.push_command(now_ms, size_hint, |batch| batch.push(command));
-        self.await_confirm(seq, confirm, now_ms);
+        self.track_unconfirmed_publish(seq, confirm, now_ms);
     }
 
     /// Records that the command `seq` must be confirmed, if `confirm` names a channel and a confirm
     /// number.
     #[inline]
-    fn await_confirm(&mut self, seq: u64, confirm: Option<(ChannelId, u64)>, now_ms: u64) {
-        let Some((channel, tag)) = confirm else {
+    fn track_unconfirmed_publish(
+        &mut self,
+        first_seq: u64,
+        confirm: Option<(ChannelId, u64)>,
+        now_ms: u64,
+    ) {
+        let Some((channel, first_confirm_number)) = confirm else {
             return;
         };
-        let publish = Unconfirmed {
-            seq,
-            tag,
+        let publish = UnconfirmedPublishes {
+            first_seq,
+            first_confirm_number,
             len: 1,
             channel,
-            since_ms: now_ms,
+            published_at_ms: now_ms,
         };
-        match self.unconfirmed.back_mut() {
+        match self.unconfirmed_publishes.back_mut() {
             Some(run) if run.is_continued_by(&publish) => run.len += 1,
-            _ => self.unconfirmed.push_back(publish),
+            _ => self.unconfirmed_publishes.push_back(publish),
         }
     }
 
@@ -576,21 +589,27 @@ impl QueueClient {
     ///
     /// Returns whether the queue will be told. A stream is not: there, a settlement only gives the
     /// consumer credit.
-    pub fn settle(&mut self, outcome: Outcome, message: u64, consumer: u32, now_ms: u64) -> bool {
+    pub fn settle(
+        &mut self,
+        outcome: Outcome,
+        message: MessageNumber,
+        consumer: u32,
+        now_ms: u64,
+    ) -> bool {
         if self.is_stream {
             self.record_stream_settlement(consumer);
             return false;
         }
 
-        match &mut self.settlements {
+        match &mut self.unwritten_settlements {
             Some(settlements) if settlements.outcome == outcome => {
-                settlements.messages.push(message);
+                settlements.message_seqs.push(message);
             }
             _ => {
                 self.write_settlements(now_ms);
-                self.settlements = Some(UnwrittenSettlements {
+                self.unwritten_settlements = Some(UnwrittenSettlements {
                     outcome,
-                    messages: vec![message],
+                    message_seqs: vec![message],
                 });
             }
         }
@@ -599,40 +618,40 @@ impl QueueClient {
 
     /// Adds a command for the AMQP 1.0 outcome `modified`, which settles messages and may annotate
     /// or delay them. The queue applies it after all earlier settlements.
-    pub fn modify(&mut self, modify: queue::Modify, now_ms: u64) {
+    pub fn settle_as_modified(&mut self, modify: queue::Modify, now_ms: u64) {
         self.write_settlements(now_ms);
         let size = prost::Message::encoded_len(&modify);
-        self.reads.settled_seq =
+        self.reads.last_settlement_seq =
             self.push_command(now_ms, size, |batch| batch.push(&Command::Modify(modify)));
     }
 
     /// Requests a confirm, as for a publish, once the queue has applied all settlements so far.
     /// `confirm` is the channel and the confirm number to report it with.
-    pub fn confirm_settled(&mut self, confirm: (ChannelId, u64), now_ms: u64) {
+    pub fn request_settlement_confirm(&mut self, confirm: (ChannelId, u64), now_ms: u64) {
         self.write_settlements(now_ms);
-        let (channel, tag) = confirm;
-        self.unconfirmed.push_back(Unconfirmed {
-            seq: self.next_seq - 1,
-            tag,
+        let (channel, first_confirm_number) = confirm;
+        self.unconfirmed_publishes.push_back(UnconfirmedPublishes {
+            first_seq: self.next_seq - 1,
+            first_confirm_number,
             len: 1,
             channel,
-            since_ms: now_ms,
+            published_at_ms: now_ms,
         });
     }
 
     /// Makes the leader commit the settlements so far without delay. A leader defers
     /// acknowledgements that no other command follows, so this adds a no-op after them.
-    pub fn await_settlements(&mut self, now_ms: u64) {
+    pub fn expedite_settlements(&mut self, now_ms: u64) {
         self.write_settlements(now_ms);
-        let ends_with_settlement = self.reads.settled_seq + 1 == self.next_seq;
-        if ends_with_settlement && self.reads.settled_seq > self.applied {
+        let ends_with_settlement = self.reads.last_settlement_seq + 1 == self.next_seq;
+        if ends_with_settlement && self.reads.last_settlement_seq > self.last_applied_seq {
             self.push_command(now_ms, 0, |batch| batch.push(&NO_OP));
         }
     }
 
     /// Adds a command that the queue replies to. The reply is reported as a [`QueueNotice`] for
     /// `channel` and `kind`. The queue applies earlier settlements before the command.
-    pub fn ask(
+    pub fn push_request(
         &mut self,
         channel: ChannelId,
         kind: RequestKind,
@@ -641,7 +660,7 @@ impl QueueClient {
     ) {
         self.write_settlements(now_ms);
 
-        let mut get = None;
+        let mut get_command = None;
         if let Command::Attach(attach) = command {
             self.consumers
                 .insert(attach.consumer, Consumer::new(attach));
@@ -652,66 +671,68 @@ impl QueueClient {
                 consumer.is_requeuing = true;
             }
         } else if let Command::Get(command) = command {
-            get = Some(*command);
+            get_command = Some(*command);
         }
         if matches!(kind, RequestKind::Call(_)) {
-            self.is_registered = true;
+            self.has_sent_call = true;
         }
 
         let seq = self.push_command(now_ms, 0, |batch| batch.push(command));
-        self.requests.push_back(PendingRequest {
+        self.pending_requests.push_back(PendingRequest {
             seq,
             kind,
             channel,
-            since_ms: now_ms,
-            get,
+            requested_at_ms: now_ms,
+            get_command,
         });
     }
 
     /// Tells the queue how many deliveries to a consumer were written to the client's socket.
     #[inline]
-    pub fn report_written(&mut self, consumer: u32, written: u64, now_ms: u64) {
+    pub fn report_socket_writes(&mut self, consumer: u32, written: u64, now_ms: u64) {
         let Some(state) = self.consumers.get(&consumer) else {
             return;
         };
         let report = queue::Written {
             consumer,
-            written: written + state.lost_deliveries,
+            written: written + state.lost_delivery_count,
         };
         self.push_command(now_ms, 0, |batch| batch.push(&Command::Written(report)));
     }
 
     /// Completes the current batch so that it can be sent, after adding the pending settlements and
     /// credit updates to it.
-    pub fn seal(&mut self, now_ms: u64) {
+    pub fn seal_pending_commands(&mut self, now_ms: u64) {
         self.write_settlements(now_ms);
         self.write_grants(now_ms);
-        self.seal_batch(now_ms);
+        self.seal_current_batch(now_ms);
     }
 
     /// Encodes the current batch, if there is one, and queues it for sending.
-    fn seal_batch(&mut self, now_ms: u64) {
+    fn seal_current_batch(&mut self, now_ms: u64) {
         // The acknowledgement of refusals is not worth a batch of its own.
-        if self.refusals_received && self.current_batch.is_some() {
-            self.refusals_received = false;
-            let received = Command::RepliesReceived(queue::RepliesReceived { upto: self.applied });
+        if self.has_unacknowledged_refusals && self.current_batch.is_some() {
+            self.has_unacknowledged_refusals = false;
+            let received = Command::RepliesReceived(queue::RepliesReceived {
+                upto: self.last_applied_seq,
+            });
             self.push_command(now_ms, 0, |batch| batch.push(&received));
         }
 
         let Some(mut batch) = self.current_batch.take() else {
             return;
         };
-        if self.speculates {
+        if self.allows_speculation {
             batch.allow_speculation(self.term);
         }
-        // The queue's silence counts only from the moment that it has something to answer.
-        if self.unapplied.is_empty() {
-            self.progress_ms = now_ms;
+        // The response timeout only starts when the queue has something to answer.
+        if self.unapplied_batches.is_empty() {
+            self.last_progress_at_ms = now_ms;
         }
 
         let last_seq = batch.next_seq() - 1;
-        let first_seq = last_seq + 1 - u64::from(batch.count());
-        if let Some(previous) = self.unapplied.back() {
+        let first_seq = last_seq + 1 - u64::from(batch.command_count());
+        if let Some(previous) = self.unapplied_batches.back() {
             assert_eq!(previous.last_seq + 1, first_seq, "batches have no gaps");
         }
         assert_eq!(
@@ -722,31 +743,31 @@ impl QueueClient {
 
         let bytes = batch.finish();
         self.unapplied_bytes += bytes.len();
-        self.unapplied.push_back(SealedBatch {
+        self.unapplied_batches.push_back(SealedBatch {
             first_seq,
             last_seq,
-            sealed_ms: now_ms,
-            sends: 0,
+            sealed_at_ms: now_ms,
+            send_count: 0,
             bytes,
         });
     }
 
     /// Whether a completed batch of commands waits to be sent to the queue.
     #[inline]
-    pub fn has_unsent(&self) -> bool {
-        self.sent_batches < self.unapplied.len()
+    pub fn has_unsent_batch(&self) -> bool {
+        self.in_flight_batch_count < self.unapplied_batches.len()
     }
 
     /// Returns the next batch to send to the leader, if the limits for unanswered batches allow it.
     /// The batch then counts as sent. Small batches that are sent again are concatenated: one by
     /// one, they could overflow the same mailbox each time.
     #[inline]
-    pub fn next_send(&mut self) -> Option<Bytes> {
+    pub fn take_bytes_to_send(&mut self) -> Option<Bytes> {
         let first = self.take_sendable_batch()?;
 
         let mut following = Vec::new();
-        while let Some(next) = self.unapplied.get(self.sent_batches) {
-            let is_retransmission = next.sends > 0;
+        while let Some(next) = self.unapplied_batches.get(self.in_flight_batch_count) {
+            let is_retransmission = next.send_count > 0;
             let joined_len = first.len() + following.len() + next.bytes.len();
             if !is_retransmission || joined_len > BATCH_BYTES_MAX {
                 break;
@@ -768,48 +789,50 @@ impl QueueClient {
     /// such batch, or it would exceed a limit on what is in flight.
     #[inline]
     fn take_sendable_batch(&mut self) -> Option<Bytes> {
-        let oldest_seq = self.unapplied.front()?.first_seq;
-        let batch = self.unapplied.get_mut(self.sent_batches)?;
+        let oldest_seq = self.unapplied_batches.front()?.first_seq;
+        let batch = self.unapplied_batches.get_mut(self.in_flight_batch_count)?;
 
         let batches_max = if self.has_new_delivery {
-            PACED_BATCHES_MAX
+            BATCHES_WHILE_RECEIVING_MAX
         } else {
-            SENT_BATCHES_MAX
+            IN_FLIGHT_BATCHES_MAX
         };
-        let too_many_batches = self.sent_batches >= batches_max;
-        let too_many_bytes = self.sent_bytes + batch.bytes.len() > self.credit_bytes;
-        // The queue forgets a refusal once the session is `REFUSED_WINDOW` commands beyond it, so
-        // the session must not get that far ahead.
-        let too_many_commands = batch.last_seq - oldest_seq >= REFUSED_WINDOW;
+        let too_many_batches = self.in_flight_batch_count >= batches_max;
+        let too_many_bytes = self.in_flight_bytes + batch.bytes.len() > self.credit_bytes;
+        // The queue drops its record of a refusal once the session is `REFUSAL_WINDOW_COMMANDS`
+        // commands beyond it, so the session must not get that far ahead.
+        let too_many_commands = batch.last_seq - oldest_seq >= REFUSAL_WINDOW_COMMANDS;
         // One batch may always be in flight, however large it is.
-        if self.sent_batches > 0 && (too_many_batches || too_many_bytes || too_many_commands) {
+        if self.in_flight_batch_count > 0
+            && (too_many_batches || too_many_bytes || too_many_commands)
+        {
             return None;
         }
 
-        if batch.sends > 0 {
+        if batch.send_count > 0 {
             Speculation::set_resent(&mut batch.bytes, true);
         }
         self.has_new_delivery = false;
-        batch.sends += 1;
-        self.sent_batches += 1;
-        self.sent_bytes += batch.bytes.len();
+        batch.send_count += 1;
+        self.in_flight_batch_count += 1;
+        self.in_flight_bytes += batch.bytes.len();
         Some(batch.bytes.clone())
     }
 
-    /// Counts the `len` bytes that [`QueueClient::next_send`] has just returned as unsent again.
-    /// Must be called if they could not be sent.
+    /// Counts the `len` bytes that [`QueueClient::take_bytes_to_send`] has just returned as unsent
+    /// again. Must be called if they could not be sent.
     pub fn undo_send(&mut self, mut len: usize) {
         assert!(
-            len <= self.sent_bytes,
+            len <= self.in_flight_bytes,
             "only bytes that count as sent can be taken back"
         );
-        self.sent_bytes -= len;
+        self.in_flight_bytes -= len;
 
         // The bytes may be several concatenated batches.
         while len > 0 {
-            self.sent_batches -= 1;
-            let batch = &mut self.unapplied[self.sent_batches];
-            batch.sends -= 1;
+            self.in_flight_batch_count -= 1;
+            let batch = &mut self.unapplied_batches[self.in_flight_batch_count];
+            batch.send_count -= 1;
             len -= batch.bytes.len();
         }
     }
@@ -817,18 +840,18 @@ impl QueueClient {
     /// Marks all unapplied batches to be sent again, and schedules a request for missed deliveries.
     /// Must be called when the queue has a new leader, or messages between the two nodes may have
     /// been lost.
-    pub fn rewind(&mut self, now_ms: u64) {
-        self.repeats = 0;
-        self.give_up_sent_reads(now_ms);
+    pub fn schedule_resend_and_resync(&mut self, now_ms: u64) {
+        self.backoff_exponent = 0;
+        self.retry_sent_reads_as_commands(now_ms);
         self.mark_all_unsent(now_ms);
-        self.needs_resync = self.has_use_for_resync();
+        self.needs_resync = self.is_resync_useful();
     }
 
     /// Counts all unapplied batches as unsent, so that they are sent again.
     fn mark_all_unsent(&mut self, now_ms: u64) {
-        self.sent_batches = 0;
-        self.sent_bytes = 0;
-        self.rewound_ms = now_ms;
+        self.in_flight_batch_count = 0;
+        self.in_flight_bytes = 0;
+        self.last_rewind_at_ms = now_ms;
     }
 
     /// Whether [`QueueClient::tick`] must be called regularly.
@@ -836,8 +859,8 @@ impl QueueClient {
     pub fn needs_tick(&self) -> bool {
         self.needs_resync
             || self.pending_resync.is_some()
-            || !self.unapplied.is_empty()
-            || self.has_requests()
+            || !self.unapplied_batches.is_empty()
+            || self.has_pending_requests()
             || self.awaits_local_replica()
     }
 
@@ -852,115 +875,127 @@ impl QueueClient {
         self.time_out_requests(now_ms, timeout_ms, out);
         self.time_out_allowances(now_ms, timeout_ms, out);
         self.time_out_local_reads(now_ms);
-        self.drop_applied();
+        self.drop_completed_batches();
         self.retransmit_if_stalled(now_ms);
     }
 
     /// Reports the publishes that have waited `timeout_ms` for their confirm as refused.
     fn time_out_publishes(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
-        while let Some(run) = self.unconfirmed.front()
-            && now_ms.saturating_sub(run.since_ms) >= timeout_ms
+        while let Some(run) = self.unconfirmed_publishes.front()
+            && now_ms.saturating_sub(run.published_at_ms) >= timeout_ms
         {
             out.push(run.unavailable_notice(self.group));
-            self.unconfirmed.pop_front();
+            self.unconfirmed_publishes.pop_front();
         }
     }
 
-    /// Reports and forgets the requests that have waited `timeout_ms` for their reply.
+    /// Reports and removes the requests that have waited `timeout_ms` for their reply.
     fn time_out_requests(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
         let is_late =
-            |request: &PendingRequest| now_ms.saturating_sub(request.since_ms) >= timeout_ms;
-        for request in &self.requests {
+            |request: &PendingRequest| now_ms.saturating_sub(request.requested_at_ms) >= timeout_ms;
+        for request in &self.pending_requests {
             if is_late(request) {
-                out.push(QueueNotice::TimedOut(request.channel, request.kind));
+                out.push(QueueNotice::RequestTimedOut(request.channel, request.kind));
             }
         }
-        self.requests.retain(|request| !is_late(request));
+        self.pending_requests.retain(|request| !is_late(request));
     }
 
     /// Sends the unapplied batches again if the queue has made no progress on them for too long.
     fn retransmit_if_stalled(&mut self, now_ms: u64) {
-        let Some(oldest) = self.unapplied.front() else {
+        let Some(oldest) = self.unapplied_batches.front() else {
             return;
         };
-        let waiting_since_ms = self.progress_ms.max(self.rewound_ms);
-        if now_ms < waiting_since_ms.max(oldest.sealed_ms) + self.silence_ms() {
+        let waiting_since_ms = self.last_progress_at_ms.max(self.last_rewind_at_ms);
+        if now_ms
+            < waiting_since_ms.max(oldest.sealed_at_ms) + self.response_timeout_with_backoff_ms()
+        {
             return;
         }
 
-        // The back-off grows only if something was sent, and must survive `rewind`, which resets
-        // it.
-        let repeats = if self.sent_batches > 0 {
-            self.repeats.saturating_add(1)
+        // The back-off grows only if something was sent, and must survive
+        // `schedule_resend_and_resync`, which resets it.
+        let repeats = if self.in_flight_batch_count > 0 {
+            self.backoff_exponent.saturating_add(1)
         } else {
-            self.repeats
+            self.backoff_exponent
         };
-        if self.is_silent(waiting_since_ms, now_ms) {
-            self.rewind(now_ms);
+        if self.is_answer_overdue(waiting_since_ms, now_ms) {
+            self.schedule_resend_and_resync(now_ms);
         } else {
             // Deliveries still arrive, so there is no need to ask for missed ones. But a batch may
             // be lost all the same.
             self.mark_all_unsent(now_ms);
         }
-        self.repeats = repeats;
+        self.backoff_exponent = repeats;
     }
 
     /// How long to wait for the queue before repeating something, with exponential back-off.
-    fn silence_ms(&self) -> u64 {
-        SILENCE_MS << self.repeats.min(DOUBLINGS_MAX)
+    fn response_timeout_with_backoff_ms(&self) -> u64 {
+        RESPONSE_TIMEOUT_MS << self.backoff_exponent.min(BACKOFF_DOUBLINGS_MAX)
     }
 
     /// Gives up all publishes that the queue has not applied: frees their memory, and reports the
     /// unconfirmed ones as refused. The queue can still apply those that it has received. Only for
     /// a `QueueClient` that sends nothing but publishes.
-    pub fn discard_publishes(&mut self, now_ms: u64, out: &mut Vec<QueueNotice>) {
-        self.seal(now_ms);
-        for run in self.unconfirmed.drain(..) {
+    pub fn discard_unapplied_publishes(&mut self, now_ms: u64, out: &mut Vec<QueueNotice>) {
+        self.seal_pending_commands(now_ms);
+        for run in self.unconfirmed_publishes.drain(..) {
             out.push(run.unavailable_notice(self.group));
         }
 
         // Sequence numbers allow no gaps, so each command is replaced by one that has no effect.
-        for batch in &mut self.unapplied {
+        for batch in &mut self.unapplied_batches {
             let mut writer = BatchWriter::new(self.session, batch.first_seq);
             for _ in batch.first_seq..=batch.last_seq {
                 writer.push(&NO_OP);
             }
             batch.bytes = writer.finish();
         }
-        self.unapplied_bytes = self.unapplied.iter().map(|batch| batch.bytes.len()).sum();
-        self.rewind(now_ms);
+        self.unapplied_bytes = self
+            .unapplied_batches
+            .iter()
+            .map(|batch| batch.bytes.len())
+            .sum();
+        self.schedule_resend_and_resync(now_ms);
     }
 
     /// Whether an answer that the client has awaited since `since_ms` is overdue. New deliveries
-    /// extend the time by up to [`ARRIVING_MS`], because the answer can be queued behind them.
-    fn is_silent(&self, since_ms: u64, now_ms: u64) -> bool {
-        let last_sign_of_life_ms = self.delivered_ms.clamp(since_ms, since_ms + ARRIVING_MS);
-        now_ms >= last_sign_of_life_ms + self.silence_ms()
+    /// extend the time by up to [`TIMEOUT_EXTENSION_MAX_MS`], because the answer can be queued
+    /// behind them.
+    fn is_answer_overdue(&self, since_ms: u64, now_ms: u64) -> bool {
+        let last_sign_of_life_ms = self
+            .last_delivery_at_ms
+            .clamp(since_ms, since_ms + TIMEOUT_EXTENSION_MAX_MS);
+        now_ms >= last_sign_of_life_ms + self.response_timeout_with_backoff_ms()
     }
 
     /// Reports all pending publishes and requests as failed. Must be called when the queue was
     /// deleted, or has crashed before the session sent anything to it.
-    pub fn end(self, has_crashed: bool, out: &mut Vec<QueueNotice>) {
-        for run in self.unconfirmed {
+    pub fn fail_all_pending(self, has_crashed: bool, out: &mut Vec<QueueNotice>) {
+        for run in self.unconfirmed_publishes {
             if has_crashed {
                 out.push(run.unavailable_notice(self.group));
             } else {
-                out.push(QueueNotice::Lost(run.channel, run.tags()));
+                out.push(QueueNotice::LostWithQueue(
+                    run.channel,
+                    run.confirm_numbers(),
+                ));
             }
         }
 
-        for request in self.requests.into_iter().chain(self.reads.pending) {
+        for request in self.pending_requests.into_iter().chain(self.reads.pending) {
             if has_crashed {
-                out.push(QueueNotice::Crashed(request.channel, request.kind));
+                out.push(QueueNotice::QueueCrashed(request.channel, request.kind));
             } else {
-                out.push(QueueNotice::Ended(request.channel, request.kind));
+                out.push(QueueNotice::QueueDeleted(request.channel, request.kind));
             }
         }
     }
 
     /// Whether a request waits for its reply.
-    pub fn has_requests(&self) -> bool {
-        !self.requests.is_empty()
+    pub fn has_pending_requests(&self) -> bool {
+        !self.pending_requests.is_empty()
             || !self.reads.pending.is_empty()
             || !self.unanswered_allowances.is_empty()
     }
@@ -968,7 +1003,9 @@ impl QueueClient {
     /// Whether the session waits for the queue, or has consumers there.
     #[inline]
     pub fn is_in_use(&self) -> bool {
-        !self.is_all_applied() || self.has_requests() || !self.consumers.is_empty()
+        !self.are_all_commands_applied()
+            || self.has_pending_requests()
+            || !self.consumers.is_empty()
     }
 
     /// Adds a command of about `size_hint` bytes to the current batch, and returns its sequence
@@ -984,17 +1021,17 @@ impl QueueClient {
         self.write_receipts(now_ms);
 
         if let Some(batch) = &self.current_batch {
-            let is_full =
-                batch.len() + size_hint > BATCH_BYTES_MAX || batch.count() >= BATCH_COMMANDS_MAX;
+            let is_full = batch.len() + size_hint > BATCH_BYTES_MAX
+                || batch.command_count() >= BATCH_COMMANDS_MAX;
             if is_full && !batch.is_empty() {
-                self.seal_batch(now_ms);
+                self.seal_current_batch(now_ms);
             }
         }
         let batch = self.current_batch.get_or_insert_with(|| {
             // Under load, a batch is about as long as the one before it, and growing it would copy
             // it several times.
             let previous_len = self
-                .unapplied
+                .unapplied_batches
                 .back()
                 .map_or(0, |previous| previous.bytes.len());
             let capacity = (previous_len * 3 / 2).min(BATCH_BYTES_MAX);
@@ -1011,29 +1048,29 @@ impl QueueClient {
     fn write_settlements(&mut self, now_ms: u64) {
         let Some(UnwrittenSettlements {
             outcome,
-            mut messages,
-        }) = self.settlements.take()
+            mut message_seqs,
+        }) = self.unwritten_settlements.take()
         else {
             return;
         };
-        if !messages.is_sorted() {
-            messages.sort_unstable();
+        if !message_seqs.is_sorted() {
+            message_seqs.sort_unstable();
         }
         let mut ranges = Vec::new();
-        for message in messages {
-            NumberRange::push(&mut ranges, message);
+        for message in message_seqs {
+            NumberRange::append_number(&mut ranges, message.get());
         }
 
         let size = ranges.len() * SETTLED_RANGE_BYTES;
-        self.reads.settled_seq =
+        self.reads.last_settlement_seq =
             self.push_command(now_ms, size, |batch| batch.settle(outcome, &ranges));
     }
 
     /// Removes batches that are applied and contain no unanswered request.
-    fn drop_applied(&mut self) {
-        let oldest_request_seq = self.requests.front().map(|request| request.seq);
-        while let Some(batch) = self.unapplied.front() {
-            let is_applied = batch.last_seq <= self.applied;
+    fn drop_completed_batches(&mut self) {
+        let oldest_request_seq = self.pending_requests.front().map(|request| request.seq);
+        while let Some(batch) = self.unapplied_batches.front() {
+            let is_applied = batch.last_seq <= self.last_applied_seq;
             let awaits_reply = oldest_request_seq.is_some_and(|seq| seq <= batch.last_seq);
             if !is_applied || awaits_reply {
                 break;
@@ -1041,19 +1078,20 @@ impl QueueClient {
 
             self.unapplied_bytes -= batch.bytes.len();
             // After a rewind, an applied batch may count as unsent.
-            if self.sent_batches > 0 {
-                self.sent_batches -= 1;
-                self.sent_bytes -= batch.bytes.len();
+            if self.in_flight_batch_count > 0 {
+                self.in_flight_batch_count -= 1;
+                self.in_flight_bytes -= batch.bytes.len();
             }
-            self.unapplied.pop_front();
+            self.unapplied_batches.pop_front();
         }
 
         assert!(
-            self.applied < self.next_seq,
+            self.last_applied_seq < self.next_seq,
             "a queue applies only what the session has sent"
         );
         assert!(
-            self.sent_batches <= self.unapplied.len() && self.sent_bytes <= self.unapplied_bytes,
+            self.in_flight_batch_count <= self.unapplied_batches.len()
+                && self.in_flight_bytes <= self.unapplied_bytes,
             "sent batches are kept"
         );
     }

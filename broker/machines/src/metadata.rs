@@ -20,7 +20,7 @@
 //! - A group id or exchange id is never reused, so nothing can mistake a redeclared queue for the
 //!   old one.
 //! - A refused change leaves the state untouched.
-//! - Every node handles every effect. Only [`Effect::Answer`] and [`Effect::OutcomeUnknown`] are
+//! - Every node handles every effect. Only [`Effect::Reply`] and [`Effect::OutcomeUnknown`] are
 //!   addressed to a single incarnation of a node.
 //! - A retried request is not performed again, and is answered with success only if it was
 //!   performed.
@@ -44,43 +44,46 @@ use bytes::Bytes;
 use warren_proto::GroupId;
 use warren_proto::machine::{Machine, Meta, RestoreError};
 
-pub use self::apply::{DryRunRefusal, IDS_MAX};
-pub use self::arguments::{Arguments, Kind, validate, validate_exchange};
-pub use self::bridge_leases::{BridgeLease, LeaseStep};
+pub use self::apply::{COMMAND_IDS_PER_ENTRY_MAX, DryRunRefusal};
+pub use self::arguments::{Arguments, Kind, validate_exchange_arguments, validate_queue_arguments};
+pub use self::bridge_leases::{BridgeLease, LeaseOperation};
 pub use self::catalog::Catalog;
 pub use self::change::{
-    AddUser, Bind, Bootstrap, Change, DeclareExchange, DeclareQueue, DeleteExchange, DescribeVhost,
-    VhostDefaults,
+    AddUser, Bind, Bootstrap, Change, DeclareExchange, DeclareQueue, DeleteExchange,
+    VhostAttributes, VhostDefaults,
 };
 pub use self::checks::{
-    check_exchange_declare, check_exchange_name, check_new_queue, check_queue_name,
-    check_server_named, fill_in_type,
+    apply_default_queue_type, check_exchange_equivalent, check_exchange_name,
+    check_may_be_server_named, check_new_queue, check_queue_name,
 };
 pub use self::cluster_id::{nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
 pub use self::codec::table as serde_table;
 pub use self::connections::EVENT_EXCHANGE;
 pub use self::effect::{Effect, Outcome};
-pub use self::filters::{ChangeFilters, Filters};
-pub use self::layouts::Load;
+pub use self::filters::{ChangeFilters, TopicFilters};
+pub use self::layouts::NodeLoad;
 pub use self::lease::ReadLease;
-pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
+pub use self::limits::{Limits, USER_LIMIT_NAMES, VHOST_LIMIT_NAMES};
 pub use self::nodes::SURVIVORS_MAX;
 pub use self::objects::{
-    Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Placement, Purpose, Queue,
-    RevokedTokens, TrackedConnection, User, Vhost, Wish, predeclared,
+    Binding, Destination, Exchange, Node, NodeIncarnation, Placement, PlacementConstraints, Queue,
+    QueuePurpose, RemovedNode, RevokedTokens, TrackedConnection, User, Vhost,
+    predeclared_exchange_kind,
 };
-pub use self::parameter::{Checkpoint, Landmark, Landmarks, Parameter, StreamStart};
+pub use self::parameter::{Landmark, Landmarks, Parameter, ShovelCheckpoint, StreamStart};
 pub use self::permission::{
     Access, Permission, SetPermissions, SetTopicPermission, TopicPermission, TopicPermissions,
 };
-pub use self::placement::{BulkPlacer, place, place_hidden_queue, place_replicas};
-pub use self::policy::{ApplyTo, Definition, EffectivePolicies, Policies, Policy, SetPolicy};
+pub use self::placement::{BulkPlacer, choose_replica_nodes, place_hidden_queue, place_new_queue};
+pub use self::policy::{
+    ApplyTo, ClassicQueuePolicies, EffectivePolicies, Policy, PolicyDefinition, SetPolicy,
+};
 pub use self::queue_rules::{QueueNotAllowed, QueueRules};
 pub use self::refusal::{Reason, Refusal};
-pub use self::requests::Request;
+pub use self::requests::RequestId;
 pub use self::resource::Resource;
 pub use self::routing::Unroutable;
-pub use self::super_streams::{PartitionPlacing, SuperStream};
+pub use self::super_streams::{PartitionPlacementInput, SuperStream};
 pub use self::view::View;
 
 mod accounts;
@@ -124,7 +127,7 @@ mod vhosts;
 mod view;
 
 /// The id of the Raft group that replicates the metadata.
-pub const GROUP: GroupId = warren_proto::METADATA_GROUP;
+pub const GROUP_ID: GroupId = warren_proto::METADATA_GROUP;
 
 /// The metadata's state machine. Its whole state is a [`Catalog`].
 #[derive(Clone, Default)]
@@ -166,11 +169,11 @@ impl Machine for MetadataMachine {
         false
     }
 
-    fn live(&self) -> Vec<std::ops::Range<u64>> {
+    fn live_index_ranges(&self) -> Vec<std::ops::Range<u64>> {
         Vec::new()
     }
 
-    fn take_freed(&mut self, _out: &mut Vec<u64>) {}
+    fn take_freed_indexes(&mut self, _out: &mut Vec<u64>) {}
 }
 
 #[cfg(test)]

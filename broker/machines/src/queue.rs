@@ -12,27 +12,27 @@
 //! committed: see `queue/preview.rs`. Its *lease* says how many. The next leader finds out who
 //! holds these messages in a *handover*: see `queue/handover.rs`.
 //!
-//! A *message group* is the messages with the same key. It *holds up* its ready messages while too
-//! many of its others are unsettled. A *slot* is the index of a session or a consumer in the
-//! machine.
+//! A *message group* is the messages with the same key. It *blocks* its ready messages while too
+//! many of its other messages are unsettled. A *slot* is the index of a session or a consumer in
+//! the machine.
 //!
 //! Invariants, after every command:
 //! - A message is in exactly one state: ready, delayed (a retry that waits), unacked, dead letter,
 //!   or removed.
 //! - While a consumer has credit, no message is ready, other than those that their message groups
-//!   hold up. No ready message has expired, and the ready messages do not exceed the queue's
-//!   limits. There are two exceptions, during which no message is delivered: a handover, and very
-//!   many messages that have expired at once, which are removed in steps.
+//!   block. No ready message has expired, and the ready messages do not exceed the queue's limits.
+//!   There are two exceptions, during which no message is delivered: a handover, and very many
+//!   messages that have expired at once, which are removed in steps.
 //! - Within a priority, messages that were never delivered have higher numbers than those that
 //!   were, unless the latter come from a backup, or their publishes were lost with a leader. With
 //!   message groups, that holds within each.
 
 mod attribute_index;
+mod background_drop;
 mod backup;
 mod browse;
 mod commands;
 mod delayed;
-mod disposal;
 mod expiry;
 mod handover;
 mod loss;
@@ -47,6 +47,7 @@ mod timeouts;
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut, Range};
 
+use warren_proto::MessageNumber;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::{Command, Outcome, SessionId};
 
@@ -54,51 +55,55 @@ use self::attribute_index::AttributeIndex;
 use self::delayed::DelayedMessages;
 use self::handover::Handover;
 pub use self::message_groups::{ListedMessageGroup, MessageGroupList};
-pub use self::preview::{Early, Preview};
-use self::ready::{Message, Ready};
+pub use self::preview::{EarlyDelivery, PreviewMachine};
+use self::ready::{QueuedMessage, ReadyMessages};
 use crate::base::backup::BackupReader;
 use crate::base::block_map::BlockMap;
 use crate::base::commands::apply_shared_command;
-use crate::base::snapshot::{Error, Positions, Reader, Writer};
+use crate::base::slab::Slot;
+use crate::base::snapshot::{Error, Reader, SlotPositions, Writer};
 use crate::base::{
-    AllowedCommands, AnyMachine, Arrival, Base, Config, DeliveryState, Details, Effect, Listed,
-    LogEntry, LogRef, LostData, Malformed, NextEntry, Redelivered, RepeatCause, Rules, Scan, Stats,
-    TREE_ENTRY, TakeBack, Verdict, apply_shared_system_command, repeat_shared_reply,
+    AllowedCommands, AnyMachine, ArrivingMessage, BTREE_ENTRY_OVERHEAD_BYTES, Base, CommandVerdict,
+    Config, ConsumerSlot, DeliveryState, Effect, ListedMessage, LogEntry, LogRef, LostData,
+    MachineRules, MalformedCommand, NextEntryLimits, ReclaimedMessages, RepeatCause,
+    ResyncCoverage, ScanDepth, ScannedStats, SessionSlot, Stats, apply_shared_system_command,
+    repeat_shared_reply,
 };
 
 /// The most bytes that a leader adds to a log entry at once, in a queue without message groups.
-const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// While an unused queue waits for its `x-expires`, its leader writes a log entry in each quarter
-/// of that time, but at most once in this many milliseconds. These *idle checks* show that the
-/// queue had a working leader, and so could have been used.
-const IDLE_CHECK_MIN_MS: u64 = 5_000;
-/// If the periodic log entry of an unused `x-expires` queue is more than this many milliseconds
-/// late, the leader's process was frozen or its host suspended.
-const IDLE_CHECK_LATE_MS: u64 = 2_000;
+const LOG_ENTRY_BYTES_MAX: usize = 1 << 20;
+/// The shortest interval between two *idle checks*. While an unused queue waits for its
+/// `x-expires`, its leader writes a log entry in each quarter of that time. These entries show that
+/// the queue had a working leader, and so could have been used.
+const IDLE_CHECK_INTERVAL_MIN_MS: u64 = 5_000;
+/// How many milliseconds the periodic log entry of an unused `x-expires` queue may be late. If it
+/// is later, the queue assumes that the leader's process was frozen or its host suspended, and
+/// restarts its idle time.
+const IDLE_CHECK_DELAY_MAX_MS: u64 = 2_000;
 
 /// A message that was delivered and is not settled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-struct Unacked {
+struct UnackedMessage {
     log_ref: LogRef,
-    /// The number of the delivery to the consumer; for [`Unacked::GET`] the sequence number of the
-    /// basic.get.
-    delivery: u64,
-    /// The session's slot in [`Base::sessions`].
-    session: u32,
-    /// The consumer's slot in [`Base::consumers`], or [`Unacked::GET`].
-    consumer: u32,
+    /// The number of the delivery to the consumer; for [`UnackedMessage::BASIC_GET_SLOT`] the
+    /// sequence number of the basic.get.
+    delivery_id: u64,
+    /// The session's slot in [`Base::session_ids`].
+    session_slot: SessionSlot,
+    /// The consumer's slot in [`Base::consumer_rows`], or [`UnackedMessage::BASIC_GET_SLOT`].
+    consumer_slot: ConsumerSlot,
     /// How often the message was delivered before this delivery.
-    acquired: u32,
+    acquired_count: u32,
     /// How many earlier deliveries of the message failed.
-    failed: u32,
+    failed_count: u32,
     /// When it was delivered, in milliseconds since 1970; 0 if the consumer has no acknowledgement
     /// timeout.
-    delivered_ms: u64,
+    delivered_at_ms: u64,
 }
 
-impl Unacked {
-    /// Marks a message that was delivered by a basic.get and not to a consumer.
-    const GET: u32 = u32::MAX;
+impl UnackedMessage {
+    /// Takes the place of a consumer's slot for a message that was delivered by a basic.get.
+    const BASIC_GET_SLOT: ConsumerSlot = ConsumerSlot::MAX;
 
     /// Whether the message is an orphan: it was delivered before its publish was committed, and the
     /// publish was then lost with the leader. So it has no place in the log. See
@@ -110,58 +115,63 @@ impl Unacked {
 
     /// The record for a message that is delivered now, to the session and consumer in these slots.
     #[inline]
-    const fn new(message: Message, session: u32, consumer: u32, delivery: u64) -> Self {
+    const fn new(
+        message: QueuedMessage,
+        session_slot: SessionSlot,
+        consumer_slot: ConsumerSlot,
+        delivery_id: u64,
+    ) -> Self {
         Self {
             log_ref: message.log_ref,
-            delivery,
-            session,
-            consumer,
-            acquired: message.acquired,
-            failed: message.failed,
-            delivered_ms: 0,
+            delivery_id,
+            session_slot,
+            consumer_slot,
+            acquired_count: message.acquired_count,
+            failed_count: message.failed_count,
+            delivered_at_ms: 0,
         }
     }
 }
 
 /// What a queue knows of a session as a receiver of messages.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
-struct Receiver {
+struct ReceiverState {
     /// The number of messages that were delivered to the session and are not settled.
     #[serde(skip)]
-    unacked: u64,
+    unacked_count: u64,
     /// Whether the session has started a consumer or sent a basic.get. Only such a session may be
     /// sent deliveries before they are committed.
-    is_receiver: bool,
+    has_asked_for_messages: bool,
     /// The term in which a new leader has asked the session for its uncommitted deliveries (a
     /// *handover*), until the session has answered with `Fenced`; 0 if no answer is outstanding.
-    unfenced_term: u64,
+    unanswered_handover_term: u64,
 }
 
-/// The [`Receiver`] of each session, by the session's slot. Indexing never fails: a slot that was
-/// never written has the default.
+/// The [`ReceiverState`] of each session, by the session's slot. Indexing never fails: a slot that
+/// was never written has the default.
 #[derive(Clone, Debug, Default)]
-struct Receivers(Vec<Receiver>);
+struct ReceiverStates(Vec<ReceiverState>);
 
-impl Index<u32> for Receivers {
-    type Output = Receiver;
+impl Index<SessionSlot> for ReceiverStates {
+    type Output = ReceiverState;
 
     #[inline]
-    fn index(&self, slot: u32) -> &Receiver {
-        self.0.get(slot as usize).unwrap_or(&Receiver {
-            unacked: 0,
-            is_receiver: false,
-            unfenced_term: 0,
+    fn index(&self, slot: SessionSlot) -> &ReceiverState {
+        self.0.get(slot.index()).unwrap_or(&ReceiverState {
+            unacked_count: 0,
+            has_asked_for_messages: false,
+            unanswered_handover_term: 0,
         })
     }
 }
 
-impl IndexMut<u32> for Receivers {
+impl IndexMut<SessionSlot> for ReceiverStates {
     #[inline]
-    fn index_mut(&mut self, slot: u32) -> &mut Receiver {
-        if self.0.len() <= slot as usize {
-            self.0.resize(slot as usize + 1, Receiver::default());
+    fn index_mut(&mut self, slot: SessionSlot) -> &mut ReceiverState {
+        if self.0.len() <= slot.index() {
+            self.0.resize(slot.index() + 1, ReceiverState::default());
         }
-        &mut self.0[slot as usize]
+        &mut self.0[slot.index()]
     }
 }
 
@@ -169,63 +179,64 @@ impl IndexMut<u32> for Receivers {
 #[derive(Clone, Debug)]
 pub struct QueueMachine {
     base: Base,
-    ready: Ready,
+    ready: ReadyMessages,
     /// The delivered messages that are not settled, by message number.
-    unacked: BlockMap<Unacked>,
+    unacked: BlockMap<MessageNumber, UnackedMessage>,
     /// Total size of the unacked messages' publish payloads, in bytes.
     unacked_bytes: u64,
     delayed: DelayedMessages,
-    receivers: Receivers,
+    receivers: ReceiverStates,
     attribute_index: AttributeIndex,
     /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if
     /// the queue does not expire.
-    last_used_ms: u64,
+    last_used_at_ms: u64,
     /// Which messages the leader of the last entry's term may deliver before the deliveries are
     /// committed.
-    lease: queue::Lease,
-    /// Leaders before this term may have delivered messages whose publishes were then lost. A
-    /// message that was first sent to such a leader, and is resent, is marked as redelivered.
-    doubted_term: u64,
+    early_delivery_lease: queue::Lease,
+    /// A resent publish is marked as redelivered if it was first sent in a term before this one.
+    /// The leaders of those terms may have delivered messages whose publishes were then lost.
+    resends_redelivered_before_term: u64,
     /// Set while a new leader finds out who holds the previous leader's uncommitted deliveries.
     handover: Option<Box<Handover>>,
-    /// No acknowledgement timeout can pass before this time, in milliseconds since 1970; 0 if no
-    /// delivery has a timeout.
-    next_timeout_ms: u64,
+    /// The earliest time at which an acknowledgement timeout can pass, in milliseconds since 1970;
+    /// 0 if no delivery has a timeout.
+    next_ack_deadline_ms: u64,
     /// How many more expired messages the log entry that is being applied may remove.
-    expired_left: usize,
+    entry_expiry_budget: usize,
     /// The numbers of the unacked messages from a no-ack basic.get, which the session acknowledges
     /// in place of the client. Only needed for `local_totals`.
-    acked_by_sessions: BTreeSet<u64>,
+    unacked_no_ack_gets: BTreeSet<MessageNumber>,
 }
 
 impl QueueMachine {
     /// Restarts the idle time of `x-expires`, because a client has used the queue.
     #[inline]
-    fn record_use(&mut self) {
+    fn restart_idle_time(&mut self) {
         if self.base.config.settings.expires_ms.is_some() {
-            self.last_used_ms = self.base.now_ms.max(1);
+            self.last_used_at_ms = self.base.now_ms.max(1);
         }
     }
 
     /// Whether messages are ready, but none can be delivered because each waits for others of its
     /// message group to be settled.
     #[inline]
-    fn is_held_up(&self) -> bool {
-        !self.ready.is_empty() && !self.has_next()
+    fn is_blocked_by_groups(&self) -> bool {
+        !self.ready.is_empty() && !self.has_deliverable_message()
     }
 
     /// Whether the leader must hold commands back, and first remove expired messages in log entries
-    /// with only a `Tick`. That is so if very many have expired, and a command would have to remove
-    /// them all at once.
-    fn needs_ticks_first(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> bool {
+    /// with only a `Tick`. That is the case if very many messages have expired, and a command would
+    /// have to remove them all at once. `reads_messages` returns whether a waiting command depends
+    /// on the ready messages.
+    fn must_expire_before_commands(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> bool {
         if self.handover.is_some() {
             return false;
         }
         let config = &self.base.config;
-        let many = 3 * config.bounds.expired_max;
+        let many = 3 * config.internal_limits.expiries_per_entry_max;
         let now_ms = now_ms.max(self.base.now_ms);
-        self.attribute_index.has_more_due(many, now_ms)
-            && (config.depends_on_ready() || reads_messages())
+        self.attribute_index.has_more_expired_than(many, now_ms)
+            && (config.publish_depends_on_ready_messages() || reads_messages())
     }
 
     /// Asserts what must hold after every entry, as far as that takes constant time. The tests
@@ -248,7 +259,7 @@ impl QueueMachine {
 
         let members = self
             .message_groups()
-            .map_or(0, |groups| groups.members_len());
+            .map_or(0, |groups| groups.message_count());
         assert!(
             members <= stored + self.unacked.len(),
             "only messages of the queue are in message groups"
@@ -256,12 +267,12 @@ impl QueueMachine {
 
         if self.ready.is_empty() {
             assert_eq!(
-                self.ready.bytes(),
+                self.ready.payload_bytes(),
                 0,
                 "only ready messages count as ready bytes"
             );
             assert_eq!(
-                self.attribute_index.ready_size(),
+                self.attribute_index.ready_counted_bytes(),
                 0,
                 "only ready messages count towards a length limit"
             );
@@ -274,25 +285,25 @@ impl QueueMachine {
     }
 }
 
-impl Rules for QueueMachine {
+impl MachineRules for QueueMachine {
     fn from_base(base: Base) -> Self {
         let mut attribute_index = AttributeIndex::default();
         attribute_index.set_grouping(base.config.settings.grouping.as_deref());
         Self {
-            ready: Ready::new(base.config.default_priority()),
+            ready: ReadyMessages::new(base.config.default_priority()),
             base,
             unacked: BlockMap::new(),
             unacked_bytes: 0,
             delayed: DelayedMessages::default(),
-            receivers: Receivers::default(),
+            receivers: ReceiverStates::default(),
             attribute_index,
-            last_used_ms: 0,
-            lease: queue::Lease::default(),
-            doubted_term: 0,
+            last_used_at_ms: 0,
+            early_delivery_lease: queue::Lease::default(),
+            resends_redelivered_before_term: 0,
             handover: None,
-            next_timeout_ms: 0,
-            expired_left: 0,
-            acked_by_sessions: BTreeSet::new(),
+            next_ack_deadline_ms: 0,
+            entry_expiry_budget: 0,
+            unacked_no_ack_gets: BTreeSet::new(),
         }
     }
 
@@ -306,43 +317,45 @@ impl Rules for QueueMachine {
         &mut self.base
     }
 
-    fn open_entry(&mut self, entry: &LogEntry<'_>, out: &mut Vec<Effect>) {
+    fn begin_entry(&mut self, entry: &LogEntry<'_>, out: &mut Vec<Effect>) {
         let meta = entry.meta;
         // Whether the previous entry left expired messages in the queue. Consumers get nothing
         // until all of them are removed.
-        let had_expired_left = self.attribute_index.has_due(self.base.now_ms);
-        let was_frozen = self
-            .next_idle_check()
-            .is_some_and(|due_ms| meta.time_ms > due_ms.saturating_add(IDLE_CHECK_LATE_MS));
+        let had_expired_left = self
+            .attribute_index
+            .has_expired_ready_messages(self.base.now_ms);
+        let was_frozen = self.next_idle_check_at_ms().is_some_and(|due_ms| {
+            meta.timestamp_ms > due_ms.saturating_add(IDLE_CHECK_DELAY_MAX_MS)
+        });
         let has_new_leader = self.base.term > 0 && self.base.term != meta.term;
-        self.base.open_entry(meta);
+        self.base.begin_entry(meta);
 
-        if was_frozen || has_new_leader || self.base.salvage_since.is_some() {
+        if was_frozen || has_new_leader || self.base.salvage_start_index.is_some() {
             // Restart the `x-expires` idle time, because nobody could use the queue while it had no
             // working leader.
-            self.record_use();
+            self.restart_idle_time();
         }
         if has_new_leader {
             self.begin_handover(out);
         }
 
-        self.expired_left = if self.may_expire_in_steps(entry.payload) {
-            self.base.config.bounds.expired_max
+        self.entry_expiry_budget = if self.may_expire_in_steps(entry.payload) {
+            self.base.config.internal_limits.expiries_per_entry_max
         } else {
             usize::MAX
         };
-        self.advance_time(had_expired_left, out);
+        self.handle_due_timers(had_expired_left, out);
         if had_expired_left {
             self.after_command(out);
         }
     }
 
-    fn close_entry(&mut self, _: u64, _: &[u8]) {
+    fn finish_entry(&mut self, _: u64, _: &[u8]) {
         self.assert_invariants();
     }
 
-    fn next_deadline(&self) -> Option<u64> {
-        if self.base.ended || self.handover.is_some() {
+    fn next_deadline_ms(&self) -> Option<u64> {
+        if self.base.is_deleted || self.handover.is_some() {
             return None;
         }
 
@@ -353,24 +366,26 @@ impl Rules for QueueMachine {
         let next_expiry = self.attribute_index.next_expiry();
         let expiry_ms = next_expiry.map(|(due_ms, _)| due_ms.max(earliest_ms));
         let timeout_ms =
-            (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(earliest_ms));
+            (self.next_ack_deadline_ms > 0).then_some(self.next_ack_deadline_ms.max(earliest_ms));
         let deadlines = [
             expiry_ms,
             timeout_ms,
-            self.next_idle_check(),
-            self.delayed.first_due(),
-            self.base.recent_keys.next_end_ms(),
+            self.next_idle_check_at_ms(),
+            self.delayed.next_ready_at_ms(),
+            self.base.deduplication_caches.next_cache_empty_at_ms(),
         ];
         deadlines.into_iter().flatten().min()
     }
 
-    fn may_skip_time(&self) -> bool {
-        // During a handover, `next_deadline` hides the deadlines.
-        self.handover.is_none() && self.next_deadline().is_none() && self.base.is_timeless()
+    fn may_time_jump_forward(&self) -> bool {
+        // During a handover, `next_deadline_ms` hides the deadlines.
+        self.handover.is_none()
+            && self.next_deadline_ms().is_none()
+            && self.base.has_no_time_dependent_state()
     }
 
-    fn next_entry(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> NextEntry {
-        let commands = if self.needs_ticks_first(now_ms, reads_messages) {
+    fn next_entry_limits(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> NextEntryLimits {
+        let allowed_commands = if self.must_expire_before_commands(now_ms, reads_messages) {
             AllowedCommands::OnlyTick
         } else {
             AllowedCommands::All
@@ -379,114 +394,123 @@ impl Rules for QueueMachine {
         // entries, and each entry is read from the disk as a whole. So such a queue keeps its
         // entries small.
         let bytes_max = if self.message_groups().is_some() {
-            NextEntry::DEFAULT.bytes_max
+            NextEntryLimits::DEFAULT.bytes_max
         } else {
-            ENTRY_BYTES_MAX
+            LOG_ENTRY_BYTES_MAX
         };
-        NextEntry {
-            commands,
+        NextEntryLimits {
+            allowed_commands,
             bytes_max,
         }
     }
 
     #[inline]
-    fn publish(&mut self, _: u32, message: &Arrival<'_>, _: &mut Vec<Effect>) -> Verdict {
+    fn publish(
+        &mut self,
+        _: SessionSlot,
+        message: &ArrivingMessage<'_>,
+        _: &mut Vec<Effect>,
+    ) -> CommandVerdict {
         self.publish_message(message)
     }
 
-    fn restore_message(&mut self, message: &Arrival<'_>, state: &queue::Restore) -> Verdict {
-        let was_dead_letter = self.base.restore_dead_letter(message.log_ref, state);
+    fn restore_message(
+        &mut self,
+        message: &ArrivingMessage<'_>,
+        state: &queue::Restore,
+    ) -> CommandVerdict {
+        let was_dead_letter = self.base.restore_if_dead_letter(message.log_ref, state);
         if !was_dead_letter {
-            self.add_restored(message, state);
+            self.add_restored_message(message, state);
         }
-        Verdict::Accepted
+        CommandVerdict::Accepted
     }
 
     /// Purges a message group, which is the only `Call` command that a queue knows. `request` is
     /// the key of the message group.
-    fn call(
+    fn apply_call(
         &mut self,
-        slot: Option<u32>,
+        slot: Option<SessionSlot>,
         seq: u64,
         request: &[u8],
-        _: Option<&Arrival<'_>>,
+        _: Option<&ArrivingMessage<'_>>,
         out: &mut Vec<Effect>,
-    ) -> Result<Verdict, Malformed> {
-        let key = str::from_utf8(request).map_err(|_| Malformed)?;
+    ) -> Result<CommandVerdict, MalformedCommand> {
+        let key = str::from_utf8(request).map_err(|_| MalformedCommand)?;
         // During a salvage (see `base/loss.rs`), the machine cannot tell which messages were ready.
-        if self.base.salvage_since.is_none() {
+        if self.base.salvage_start_index.is_none() {
             self.purge_message_group(key);
         }
-        self.answer_group_purge(slot.ok_or(Malformed)?, seq, key, out);
-        Ok(Verdict::Accepted)
+        self.answer_group_purge(slot.ok_or(MalformedCommand)?, seq, key, out);
+        Ok(CommandVerdict::Accepted)
     }
 
     fn apply_command(
         &mut self,
-        slot: u32,
+        slot: SessionSlot,
         seq: u64,
         command: Command<'_>,
         out: &mut Vec<Effect>,
-    ) -> Result<Verdict, Malformed> {
-        let is_deleted = self.base.ended;
+    ) -> Result<CommandVerdict, MalformedCommand> {
+        let is_deleted = self.base.is_deleted;
         match command {
-            Command::Settle { outcome, ranges } => self.settle(slot, outcome, &ranges),
-            Command::Modify(modify) => self.modify(slot, &modify),
+            Command::Settle { outcome, ranges } => self.settle_ranges(slot, outcome, &ranges),
+            Command::Modify(modify) => self.apply_modified_outcome(slot, &modify),
             Command::EarlyReceipts(receipts) => self.accept_receipts(slot, &receipts.receipts),
-            Command::Fenced(fenced) => self.accept_fence(slot, fenced.term),
-            Command::Room(size) => self.answer_room(slot, seq, size, out),
+            Command::Fenced(fenced) => self.accept_handover_answer(slot, fenced.term),
+            Command::Room(size) => self.answer_whether_full(slot, seq, size, out),
             Command::Get(get) if !is_deleted && get.peek_position > 0 => {
-                self.expire_all();
-                self.peek(slot, seq, get.peek_position, out);
+                self.expire_all_due_messages();
+                self.answer_peek(slot, seq, get.peek_position, out);
             }
-            Command::Get(get) if !is_deleted => self.get(slot, seq, get, out),
+            Command::Get(get) if !is_deleted => self.apply_basic_get(slot, seq, get, out),
             Command::Purge if !is_deleted => {
                 let count = self.purge();
                 let reply = ReplyKind::Purged(queue::Purged { count });
-                self.base.reply(slot, seq, reply, out);
+                self.base.push_reply(slot, seq, reply, out);
             }
             Command::Stat if !is_deleted => {
-                self.record_use();
+                self.restart_idle_time();
                 return apply_shared_command(self, slot, seq, command, out);
             }
             Command::Delete(_) => {
                 // Expired messages must not count as content of the queue.
-                self.expire_all();
+                self.expire_all_due_messages();
                 return apply_shared_command(self, slot, seq, command, out);
             }
             command => return apply_shared_command(self, slot, seq, command, out),
         }
-        Ok(Verdict::Accepted)
+        Ok(CommandVerdict::Accepted)
     }
 
     fn repeat_reply(
         &self,
-        slot: u32,
+        slot: SessionSlot,
         seq: u64,
         command: &Command<'_>,
         out: &mut Vec<Effect>,
-    ) -> Result<(), Malformed> {
-        let is_deleted = self.base.ended;
+    ) -> Result<(), MalformedCommand> {
+        let is_deleted = self.base.is_deleted;
         match command {
             Command::Call { request, .. } => {
-                let key = str::from_utf8(request).map_err(|_| Malformed)?;
+                let key = str::from_utf8(request).map_err(|_| MalformedCommand)?;
                 self.answer_group_purge(slot, seq, key, out);
             }
-            Command::Room(size) => self.answer_room(slot, seq, *size, out),
+            Command::Room(size) => self.answer_whether_full(slot, seq, *size, out),
             Command::Get(get) if !is_deleted && get.peek_position > 0 => {
-                self.peek(slot, seq, get.peek_position, out);
+                self.answer_peek(slot, seq, get.peek_position, out);
             }
-            Command::Get(_) if !is_deleted => self.repeat_get(slot, seq, out),
+            Command::Get(_) if !is_deleted => self.repeat_get_answer(slot, seq, out),
             command => return repeat_shared_reply(self, slot, seq, command, out),
         }
         Ok(())
     }
 
-    fn apply_system(
+    fn apply_system_command(
         &mut self,
         command: Command<'_>,
         out: &mut Vec<Effect>,
-    ) -> Result<(), Malformed> {
+    ) -> Result<(), MalformedCommand> {
         match command {
             Command::Lease(lease) => self.set_lease(lease),
             Command::EndHandover => self.end_handover(out),
@@ -507,86 +531,97 @@ impl Rules for QueueMachine {
     fn after_command(&mut self, out: &mut Vec<Effect>) {
         // A handover ends as soon as its last session has answered or ended.
         if let Some(handover) = &self.handover
-            && handover.awaited.is_empty()
+            && handover.awaited_sessions.is_empty()
         {
             self.end_handover(out);
         }
-        self.deliver_ready(out);
-        self.expire();
-        self.enforce_limits();
-        if self.base.consumers.has_credit_reports() {
+        self.deliver_ready_and_notify(out);
+        self.expire_within_entry_budget();
+        self.drop_head_while_over_limit();
+        if self.base.consumers.has_pending_credit_notices() {
             let backlog = self.ready.len() as u64;
-            self.base.report_credits(backlog, self.has_next(), out);
+            self.base
+                .send_credit_notices(backlog, self.has_deliverable_message(), out);
         }
     }
 
-    fn reconfigure(&mut self, config: &Config) {
+    fn prepare_for_new_config(&mut self, config: &Config) {
         // Messages that have already expired are dead-lettered according to the old settings.
-        self.expire_all();
+        self.expire_all_due_messages();
 
         let new = &config.settings;
         self.attribute_index.set_grouping(new.grouping.as_deref());
         let had_size_limit = self.base.config.settings.bytes_max.is_some();
         if new.bytes_max.is_some() != had_size_limit {
-            self.recount_sizes(new.bytes_max.is_some());
+            self.recount_bytes_for_limit(new.bytes_max.is_some());
         }
         if new.expires_ms != self.base.config.settings.expires_ms {
-            self.last_used_ms = match new.expires_ms {
+            self.last_used_at_ms = match new.expires_ms {
                 Some(_) => self.base.now_ms.max(1),
                 None => 0,
             };
         }
     }
 
-    fn clear(&mut self) -> u64 {
+    fn clear_messages(&mut self) -> u64 {
         // Messages that are expired or over a length limit are still dead-lettered. Their removal
         // may only have been put off, by a handover or by the limit for one log entry.
         self.handover = None;
-        self.expire_all();
-        self.enforce_limits();
+        self.expire_all_due_messages();
+        self.drop_head_while_over_limit();
 
         let count = self.ready.len() + self.delayed.len() + self.unacked.len();
         self.delayed.clear();
         self.ready.clear();
         for receiver in &mut self.receivers.0 {
-            receiver.unacked = 0;
+            receiver.unacked_count = 0;
         }
         self.attribute_index = AttributeIndex::default();
-        self.next_timeout_ms = 0;
+        self.next_ack_deadline_ms = 0;
         self.unacked = BlockMap::new();
         self.unacked_bytes = 0;
         count as u64
     }
 
-    fn prepare_consumer(&mut self, slot: u32, attach: &mut queue::Attach) {
+    fn prepare_consumer(&mut self, slot: SessionSlot, attach: &mut queue::Attach) {
         if !attach.is_mover {
-            self.record_use();
+            self.restart_idle_time();
         }
-        attach.is_suspended = self.receivers[slot].unfenced_term > 0;
+        attach.is_suspended = self.receivers[slot].unanswered_handover_term > 0;
         // Only a stream has a start position.
         attach.from = None;
-        self.receivers[slot].is_receiver = true;
+        self.receivers[slot].has_asked_for_messages = true;
     }
 
-    fn cancel_consumers(&mut self, consumer_slots: &[u32], take_back: TakeBack<'_>) {
-        let consumers_before = self.base.consumers.len();
+    fn cancel_consumers(
+        &mut self,
+        consumer_slots: &[ConsumerSlot],
+        take_back: ReclaimedMessages<'_>,
+    ) {
+        let consumers_before = self.base.consumers.visible_count();
         self.base.consumers.cancel(consumer_slots);
-        if self.base.consumers.len() < consumers_before {
-            self.record_use();
+        if self.base.consumers.visible_count() < consumers_before {
+            self.restart_idle_time();
         }
 
         // The conditions only save a pass over all unacked messages.
         match take_back {
-            TakeBack::Nothing => {}
-            TakeBack::FromConsumer(slot) => {
+            ReclaimedMessages::Nothing => {}
+            ReclaimedMessages::FromConsumer(slot) => {
                 if self.base.consumers.contains(slot) {
-                    self.settle_all(|unacked| unacked.consumer == slot, Outcome::Release);
+                    self.settle_all_matching(
+                        |unacked| unacked.consumer_slot == slot,
+                        Outcome::Release,
+                    );
                 }
             }
-            TakeBack::FromSessions { slots, outcome } => {
-                if slots.iter().any(|slot| self.receivers[*slot].unacked > 0) {
-                    self.settle_all(
-                        |unacked| slots.binary_search(&unacked.session).is_ok(),
+            ReclaimedMessages::FromSessions { slots, outcome } => {
+                if slots
+                    .iter()
+                    .any(|slot| self.receivers[*slot].unacked_count > 0)
+                {
+                    self.settle_all_matching(
+                        |unacked| slots.binary_search(&unacked.session_slot).is_ok(),
                         outcome,
                     );
                 }
@@ -594,16 +629,16 @@ impl Rules for QueueMachine {
         }
     }
 
-    fn session_ended(&mut self, slot: u32, session: SessionId) {
+    fn on_session_ended(&mut self, slot: SessionSlot, session: SessionId) {
         let receiver = std::mem::take(&mut self.receivers[slot]);
         assert_eq!(
-            receiver.unacked, 0,
+            receiver.unacked_count, 0,
             "a session gives back all its messages before its slot is reused"
         );
         if let Some(handover) = &mut self.handover {
-            let was_awaited = handover.awaited.remove(&session);
+            let was_awaited = handover.awaited_sessions.remove(&session);
             if was_awaited {
-                handover.is_in_doubt = true;
+                handover.may_have_unknown_deliveries = true;
             }
         }
     }
@@ -611,11 +646,11 @@ impl Rules for QueueMachine {
     /// Repeats a new leader's request that the session report its uncommitted deliveries (a
     /// *handover*), if the session has not answered it yet.
     #[inline]
-    fn remind_session(&self, slot: u32, out: &mut Vec<Effect>) {
-        let term = self.receivers[slot].unfenced_term;
+    fn repeat_session_notices(&self, slot: SessionSlot, out: &mut Vec<Effect>) {
+        let term = self.receivers[slot].unanswered_handover_term;
         if term > 0 {
             let notice = ReplyKind::Handover(queue::Handover { term });
-            self.base.notify(slot, notice, out);
+            self.base.push_notice(slot, notice, out);
         }
     }
 
@@ -623,23 +658,28 @@ impl Rules for QueueMachine {
         self.announce_handover(out);
     }
 
-    fn redeliver(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) -> Redelivered {
+    fn repeat_missed_deliveries(
+        &self,
+        slot: SessionSlot,
+        request: &queue::Resync,
+        out: &mut Vec<Effect>,
+    ) -> ResyncCoverage {
         let redelivered = self.repeat_deliveries(slot, request, out);
-        self.repeat_lost(slot, request, out);
-        self.repeat_overdue(slot, out);
+        self.repeat_lost_delivery_notices(slot, request, out);
+        self.repeat_overdue_notices(slot, out);
         redelivered
     }
 
     #[inline]
-    fn contents(&self) -> Stats {
+    fn message_stats(&self) -> Stats {
         Stats {
-            ready: self.ready.len() as u64,
-            unacked: self.unacked.len() as u64,
-            delayed: self.delayed.len() as u64,
-            message_groups: self
+            ready_count: self.ready.len() as u64,
+            unacked_count: self.unacked.len() as u64,
+            delayed_count: self.delayed.len() as u64,
+            message_group_count: self
                 .message_groups()
-                .map_or(0, |groups| groups.len() as u64),
-            ready_bytes: self.ready.bytes(),
+                .map_or(0, |groups| groups.group_count() as u64),
+            ready_bytes: self.ready.payload_bytes(),
             unacked_bytes: self.unacked_bytes,
             ..Stats::default()
         }
@@ -648,61 +688,62 @@ impl Rules for QueueMachine {
     #[inline]
     fn delivery_state(&self) -> DeliveryState {
         DeliveryState {
-            backlog: self.ready.len() as u64,
-            is_held_up: self.is_held_up(),
+            backlog_len: self.ready.len() as u64,
+            is_blocked_by_groups: self.is_blocked_by_groups(),
             // With `x-expires`, even a count changes the queue: it restarts the idle time.
-            allows_reads: self.handover.is_none() && self.base.config.settings.expires_ms.is_none(),
+            may_answer_without_log: self.handover.is_none()
+                && self.base.config.settings.expires_ms.is_none(),
         }
     }
 
-    fn list(&self, from: u64, count: usize) -> Vec<Listed> {
+    fn list_messages_from(&self, from: MessageNumber, count: usize) -> Vec<ListedMessage> {
         self.list_messages(from, count)
     }
 
-    fn numbers(&self) -> Range<u64> {
-        0..self.ready.next_seq()
+    fn message_number_range(&self) -> Range<MessageNumber> {
+        MessageNumber::MIN..self.ready.next_number()
     }
 
-    fn scan_messages(&self, scan: Scan) -> Details {
+    fn scan_messages(&self, scan: ScanDepth) -> ScannedStats {
         match scan {
-            Scan::Heads => Details {
-                head: self.oldest_message(1),
-                cached: None,
+            ScanDepth::HeadsOnly => ScannedStats {
+                oldest_message: self.oldest_message(1),
+                cached_counts: None,
             },
-            Scan::All { cached_from } => Details {
-                head: self.oldest_message(usize::MAX),
-                cached: Some(self.count_cached(cached_from)),
+            ScanDepth::All { first_cached_index } => ScannedStats {
+                oldest_message: self.oldest_message(usize::MAX),
+                cached_counts: Some(self.count_cached_messages(first_cached_index)),
             },
         }
     }
 
-    fn own_memory(&self) -> usize {
+    fn memory_bytes_without_base(&self) -> usize {
         size_of::<Self>() - size_of::<Base>()
-            + self.ready.memory()
-            + self.unacked.memory()
-            + self.delayed.len() * (2 * size_of::<Unacked>() + TREE_ENTRY)
-            + self.attribute_index.memory()
-            + self.receivers.0.len() * size_of::<Receiver>()
+            + self.ready.memory_bytes()
+            + self.unacked.memory_bytes()
+            + self.delayed.len() * (2 * size_of::<UnackedMessage>() + BTREE_ENTRY_OVERHEAD_BYTES)
+            + self.attribute_index.memory_bytes()
+            + self.receivers.0.len() * size_of::<ReceiverState>()
     }
 
     /// Answers an operator's query. `question` is the number of message groups to list, and the
     /// answer is a [`MessageGroupList`] as JSON.
-    fn query(&self, question: &str) -> Option<String> {
+    fn answer_operator_query(&self, question: &str) -> Option<String> {
         let count = question.parse().ok()?;
         serde_json::to_string(&self.list_message_groups(count)).ok()
     }
 
-    fn remove_lost(&mut self, lost: LostData<'_>, out: &mut Vec<Effect>) {
+    fn remove_lost_data(&mut self, lost: LostData<'_>, out: &mut Vec<Effect>) {
         self.remove_lost_messages(lost, out);
     }
 
-    fn has_own_messages_in(&self, index: u64, holes: &[Range<usize>]) -> bool {
-        let lost = LostData::Parts { index, holes };
-        self.stored_messages()
+    fn has_own_messages_in_holes(&self, index: u64, holes: &[Range<usize>]) -> bool {
+        let lost = LostData::ByteRanges { index, holes };
+        self.messages_in_log()
             .any(|(_, log_ref)| lost.contains(log_ref))
     }
 
-    fn write_state(&self, out: &mut Writer, positions: &Positions) {
+    fn write_state(&self, out: &mut Writer, positions: &SlotPositions) {
         self.write_snapshot(out, positions);
     }
 
@@ -710,12 +751,12 @@ impl Rules for QueueMachine {
         self.read_snapshot(input)
     }
 
-    fn open_backup(&self, base: Base) -> AnyMachine {
-        Box::new(self.copy_messages(base))
+    fn open_backup_snapshot(&self, base: Base) -> AnyMachine {
+        Box::new(self.copy_for_backup(base))
     }
 
-    fn read_backup(&self) -> Box<dyn BackupReader> {
-        self.base.backup_reader(self.saved_messages())
+    fn backup_snapshot_reader(&self) -> Box<dyn BackupReader> {
+        self.base.build_backup_reader(self.messages_for_backup())
     }
 }
 

@@ -5,7 +5,7 @@
 //! store [`Arguments`] as JSON, so the names of its fields and variants must not change.
 
 use serde::{Deserialize, Serialize};
-use warren_model::message::deduplication::KeyCache;
+use warren_model::message::deduplication::KeyCacheSettings;
 use warren_model::message::group_key::GroupBy;
 use warren_model::name::{ExchangeName, RoutingKey};
 pub use warren_model::queue_type::Kind;
@@ -60,10 +60,10 @@ pub struct Arguments {
     /// Configures time-limited de-duplication. If this is set, a message counts as a duplicate for
     /// some time after the first one with its key, even if that one has left the queue.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub key_cache: Option<Box<KeyCache>>,
+    pub key_cache: Option<Box<KeyCacheSettings>>,
     /// How the queue forms message groups; `None`: it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub grouping: Option<Box<Grouping>>,
+    pub grouping: Option<Box<MessageGroupSettings>>,
     /// How long a stream keeps a message at least.
     pub age_max_ms: Option<u64>,
     /// The size at which a stream starts a new segment; `None`: the default.
@@ -77,14 +77,14 @@ impl Arguments {
     /// Whether a dead letter is kept until a target queue has accepted it. As in RabbitMQ, that
     /// also needs the overflow mode reject-publish.
     #[inline]
-    pub fn is_at_least_once(&self) -> bool {
+    pub fn dead_letters_at_least_once(&self) -> bool {
         self.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce
             && self.overflow == Overflow::RejectPublish
     }
 
     /// Whether no two messages in the queue may have the same de-duplication key.
     #[inline]
-    pub fn has_unique_keys(&self) -> bool {
+    pub fn requires_unique_keys(&self) -> bool {
         self.deduplicates && self.key_cache.is_none()
     }
 }
@@ -92,7 +92,7 @@ impl Arguments {
 /// How a queue sorts its messages into message groups by a key, and how many of one group may be
 /// delivered at once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grouping {
+pub struct MessageGroupSettings {
     /// The part of a message that gives the key of its message group.
     pub by: GroupBy,
     /// How many messages of one message group may be unsettled at once; 0: any number.

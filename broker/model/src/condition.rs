@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
-use self::like::Like;
+use self::like::LikePattern;
 
 pub(crate) mod like;
 
@@ -36,12 +36,12 @@ pub(crate) enum Expression<F> {
     In(Box<Self>, Vec<Self>),
     Equal(Box<[Self; 2]>),
     /// One of `<`, `<=`, `>` and `>=`, with its left and right operand.
-    Ordered(OrderingTest, Box<[Self; 2]>),
+    Comparison(OrderingTest, Box<[Self; 2]>),
     /// A value, and the lower and upper limit that it must be between.
     Between(Box<[Self; 3]>),
     /// An arithmetic operation, with its left and right operand.
-    Calculate(Operator, Box<[Self; 2]>),
-    Like(Box<Self>, Like),
+    Arithmetic(Operator, Box<[Self; 2]>),
+    Like(Box<Self>, LikePattern),
     StartsWith(Box<Self>, String),
     EndsWith(Box<Self>, String),
 }
@@ -73,7 +73,7 @@ pub(crate) enum Scalar<'a> {
 type OrderingTest = fn(Ordering) -> bool;
 
 /// The operator symbols of the ordering comparisons, each with the function that decides it.
-pub(crate) const ORDERINGS: [(&str, OrderingTest); 4] = [
+pub(crate) const ORDERING_OPERATORS: [(&str, OrderingTest); 4] = [
     ("<", Ordering::is_lt),
     ("<=", Ordering::is_le),
     (">", Ordering::is_gt),
@@ -81,12 +81,12 @@ pub(crate) const ORDERINGS: [(&str, OrderingTest); 4] = [
 ];
 
 /// A unit of work that an evaluation charges to its limit.
-pub(crate) enum Cost {
+pub(crate) enum EvaluationCost {
     /// Evaluating an operator or an operand.
     Step,
     /// Comparing this many bytes.
     Text(usize),
-    /// [`like::STEPS_PER_CHARGE`] steps of matching a pattern.
+    /// [`like::STEPS_PER_BUDGET_CHECK`] steps of matching a pattern.
     Like,
 }
 
@@ -98,11 +98,11 @@ pub(crate) trait Evaluation<'a, F: 'a> {
 
     /// Looks up a field of the message. Returns `None` if it is missing, or of a type that
     /// conditions do not know.
-    fn field(&self, field: &F) -> Option<Scalar<'a>>;
+    fn field_value(&self, field: &F) -> Option<Scalar<'a>>;
 
     /// Counts work. Returns `None` if the limit is exceeded: the evaluation must then stop, and its
     /// result is meaningless.
-    fn charge(&self, cost: Cost) -> Option<()>;
+    fn charge_cost(&self, cost: EvaluationCost) -> Option<()>;
 
     /// Whether the message fulfils `condition`, which must be true and not just unknown.
     fn is_true(&self, condition: &'a Expression<F>) -> bool {
@@ -120,20 +120,20 @@ pub(crate) trait Evaluation<'a, F: 'a> {
     /// Evaluates an expression. Returns `None` if its value is unknown: a field is missing, or an
     /// operand has the wrong type.
     fn evaluate(&self, expression: &'a Expression<F>) -> Option<Scalar<'a>> {
-        self.charge(Cost::Step)?;
+        self.charge_cost(EvaluationCost::Step)?;
         let truth = match expression {
             Expression::Constant(Scalar::Text(text)) => {
                 return Some(Scalar::Text(Cow::Borrowed(text)));
             }
             Expression::Constant(constant) => return Some(constant.clone()),
-            Expression::Field(field) => return self.field(field),
-            Expression::Calculate(operator, operands) => {
-                return self.calculate(*operator, operands);
+            Expression::Field(field) => return self.field_value(field),
+            Expression::Arithmetic(operator, operands) => {
+                return self.evaluate_arithmetic(*operator, operands);
             }
             Expression::Not(operand) => !self.evaluate_bool(operand)?,
             Expression::IsNull(operand) => self.evaluate(operand).is_none(),
-            Expression::And(operands) => self.short_circuit(false, operands)?,
-            Expression::Or(operands) => self.short_circuit(true, operands)?,
+            Expression::And(operands) => self.evaluate_and_or(false, operands)?,
+            Expression::Or(operands) => self.evaluate_and_or(true, operands)?,
             Expression::In(operand, list) => {
                 let value = self.evaluate(operand)?;
                 let mut elements = list.iter().filter_map(|element| self.evaluate(element));
@@ -143,7 +143,7 @@ pub(crate) trait Evaluation<'a, F: 'a> {
                 let (left, right) = self.evaluate_both(operands)?;
                 self.is_equal(&left, &right)
             }
-            Expression::Ordered(test, operands) => {
+            Expression::Comparison(test, operands) => {
                 let (left, right) = self.evaluate_both(operands)?;
                 self.compare(&left, &right).is_some_and(test)
             }
@@ -156,7 +156,9 @@ pub(crate) trait Evaluation<'a, F: 'a> {
                     && self.compare(&value, &high).is_some_and(Ordering::is_le)
             }
             Expression::Like(operand, pattern) => match self.evaluate(operand)? {
-                Scalar::Text(text) => pattern.matches(&text, || self.charge(Cost::Like).is_some()),
+                Scalar::Text(text) => {
+                    pattern.matches(&text, || self.charge_cost(EvaluationCost::Like).is_some())
+                }
                 _ if Self::DIALECT == Dialect::Jms => false,
                 _ => return None,
             },
@@ -187,7 +189,7 @@ pub(crate) trait Evaluation<'a, F: 'a> {
         expression: &'a Expression<F>,
         compared_len: usize,
     ) -> Option<Cow<'a, [u8]>> {
-        self.charge(Cost::Text(compared_len))?;
+        self.charge_cost(EvaluationCost::Text(compared_len))?;
         let Scalar::Text(text) = self.evaluate(expression)? else {
             return None;
         };
@@ -195,7 +197,7 @@ pub(crate) trait Evaluation<'a, F: 'a> {
     }
 
     /// Evaluates an arithmetic operation. In SQL filters, a result that is not finite is unknown.
-    fn calculate(
+    fn evaluate_arithmetic(
         &self,
         operator: Operator,
         operands: &'a [Expression<F>; 2],
@@ -211,7 +213,11 @@ pub(crate) trait Evaluation<'a, F: 'a> {
 
     /// Evaluates AND (`decisive` is false) or OR (`decisive` is true). One operand with the
     /// decisive value decides the result, even if the other is unknown.
-    fn short_circuit(&self, decisive: bool, [left, right]: &'a [Expression<F>; 2]) -> Option<bool> {
+    fn evaluate_and_or(
+        &self,
+        decisive: bool,
+        [left, right]: &'a [Expression<F>; 2],
+    ) -> Option<bool> {
         let left = self.evaluate_bool(left);
         if left == Some(decisive) {
             return Some(decisive);
@@ -237,7 +243,7 @@ pub(crate) trait Evaluation<'a, F: 'a> {
         match (one, other) {
             (Scalar::Integer(one), Scalar::Integer(other)) => Some(one.cmp(other)),
             (Scalar::Text(one), Scalar::Text(other)) => {
-                self.charge(Cost::Text(one.len().min(other.len())))?;
+                self.charge_cost(EvaluationCost::Text(one.len().min(other.len())))?;
                 Some(one.cmp(other))
             }
             _ if Self::DIALECT == Dialect::Jms => one.partial_cmp(other),
@@ -278,7 +284,7 @@ impl Operator {
 
 impl Scalar<'_> {
     /// Wraps a floating-point number. Returns `None` if it is infinite or NaN.
-    pub(crate) fn finite(number: f64) -> Option<Self> {
+    pub(crate) fn from_finite_float(number: f64) -> Option<Self> {
         number.is_finite().then_some(Self::Float(number))
     }
 

@@ -64,7 +64,7 @@ impl Term {
     }
 
     /// The elements of a tuple; empty for any other term.
-    pub fn parts(&self) -> &[Self] {
+    pub fn tuple_elements(&self) -> &[Self] {
         if let Self::Tuple(parts) = self {
             parts
         } else {
@@ -82,18 +82,18 @@ impl fmt::Display for Term {
             Self::Integer(number) => write!(f, "{number}"),
             Self::Float(number) => write!(f, "{number:?}"),
             Self::Text(text) => write!(f, "\"{}\"", escape(&String::from_utf8_lossy(text), '"')),
-            Self::List(items) => write!(f, "[{}]", join(items)),
-            Self::Tuple(parts) => write!(f, "{{{}}}", join(parts)),
+            Self::List(items) => write!(f, "[{}]", join_with_commas(items)),
+            Self::Tuple(parts) => write!(f, "{{{}}}", join_with_commas(parts)),
             Self::Call {
                 function,
                 arguments,
-            } => write!(f, "{function}({})", join(arguments)),
+            } => write!(f, "{function}({})", join_with_commas(arguments)),
         }
     }
 }
 
 /// Formats terms with commas between them.
-fn join(terms: &[Term]) -> String {
+fn join_with_commas(terms: &[Term]) -> String {
     let texts: Vec<_> = terms.iter().map(Term::to_string).collect();
     texts.join(", ")
 }
@@ -108,7 +108,7 @@ fn escape(text: &str, quote: char) -> String {
 fn needs_quotes(name: &str) -> bool {
     let mut parser = Parser {
         input: name.as_bytes(),
-        is_code: true,
+        allows_full_syntax: true,
     };
     parser.parse_atom().as_deref() != Ok(name)
 }
@@ -123,11 +123,11 @@ pub fn parse(code: &str) -> Result<Vec<Term>, usize> {
     let code = code.strip_suffix('.').ok_or(code.len())?;
     let mut parser = Parser {
         input: code.as_bytes(),
-        is_code: true,
+        allows_full_syntax: true,
     };
 
     let result = parser.parse_sequence(CODE_DEPTH_MAX);
-    let unparsed_len = parser.skip_blanks().len();
+    let unparsed_len = parser.skip_whitespace().len();
     match result {
         Ok(terms) if unparsed_len == 0 => Ok(terms),
         _ => Err(code.len() - unparsed_len),
@@ -138,11 +138,11 @@ pub fn parse(code: &str) -> Result<Vec<Term>, usize> {
 pub(crate) fn parse_selector(text: &[u8]) -> Result<Term, SyntaxError> {
     let mut parser = Parser {
         input: text,
-        is_code: false,
+        allows_full_syntax: false,
     };
     let term = parser.parse_term(SELECTOR_DEPTH_MAX)?;
     parser.accept(".");
-    if parser.skip_blanks().is_empty() {
+    if parser.skip_whitespace().is_empty() {
         Ok(term)
     } else {
         Err(SyntaxError::TrailingInput)
@@ -153,7 +153,7 @@ pub(crate) fn parse_selector(text: &[u8]) -> Result<Term, SyntaxError> {
 /// numbers do not change.
 pub fn without_comments(code: &str) -> String {
     #[derive(Clone, Copy, PartialEq)]
-    enum State {
+    enum LexerState {
         Code,
         Comment,
         /// In a string or an atom that this quote character has opened.
@@ -162,19 +162,19 @@ pub fn without_comments(code: &str) -> String {
         Escaped(char),
     }
 
-    let mut state = State::Code;
+    let mut state = LexerState::Code;
     let mut result = String::new();
     for character in code.chars() {
         state = match (state, character) {
-            (State::Code, '%') => State::Comment,
-            (State::Code, '"' | '\'') => State::Quoted(character),
-            (State::Comment, '\n') => State::Code,
-            (State::Quoted(quote), '\\') => State::Escaped(quote),
-            (State::Quoted(quote), _) if character == quote => State::Code,
-            (State::Escaped(quote), _) => State::Quoted(quote),
+            (LexerState::Code, '%') => LexerState::Comment,
+            (LexerState::Code, '"' | '\'') => LexerState::Quoted(character),
+            (LexerState::Comment, '\n') => LexerState::Code,
+            (LexerState::Quoted(quote), '\\') => LexerState::Escaped(quote),
+            (LexerState::Quoted(quote), _) if character == quote => LexerState::Code,
+            (LexerState::Escaped(quote), _) => LexerState::Quoted(quote),
             _ => state,
         };
-        if state != State::Comment {
+        if state != LexerState::Comment {
             result.push(character);
         }
     }
@@ -187,17 +187,17 @@ struct Parser<'a> {
     input: &'a [u8],
     /// Whether the text is an operator's code, not a selector. Code may also have calls, maps, bit
     /// strings and more forms of numbers.
-    is_code: bool,
+    allows_full_syntax: bool,
 }
 
 impl<'a> Parser<'a> {
     /// Consumes white space, and returns the input after it.
-    fn skip_blanks(&mut self) -> &'a [u8] {
-        // Code that was copied from a web page may have these.
+    fn skip_whitespace(&mut self) -> &'a [u8] {
+        // Code that was copied from a web page may contain no-break spaces.
         const NO_BREAK_SPACE: &[u8] = "\u{a0}".as_bytes();
 
         self.input = self.input.trim_ascii_start();
-        while self.is_code
+        while self.allows_full_syntax
             && let Some(after_space) = self.input.strip_prefix(NO_BREAK_SPACE)
         {
             self.input = after_space.trim_ascii_start();
@@ -207,7 +207,7 @@ impl<'a> Parser<'a> {
 
     /// Consumes white space, and then `token` if it comes next. Returns whether it came.
     fn accept(&mut self, token: &str) -> bool {
-        let Some(after_token) = self.skip_blanks().strip_prefix(token.as_bytes()) else {
+        let Some(after_token) = self.skip_whitespace().strip_prefix(token.as_bytes()) else {
             return false;
         };
         self.input = after_token;
@@ -236,7 +236,7 @@ impl<'a> Parser<'a> {
         let mut terms = Vec::new();
         loop {
             let term = self.parse_term(depth)?;
-            if self.is_code && self.accept("=>") {
+            if self.allows_full_syntax && self.accept("=>") {
                 let value = self.parse_term(depth)?;
                 terms.push(Term::Tuple(vec![term, value]));
             } else {
@@ -250,7 +250,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the terms after an opening bracket, and consumes the `closing` one.
-    fn parse_items(
+    fn parse_bracketed_terms(
         &mut self,
         closing: &'static str,
         depth: usize,
@@ -266,13 +266,16 @@ impl<'a> Parser<'a> {
 
     /// Parses one term of any type.
     fn parse_term(&mut self, depth: usize) -> Result<Term, SyntaxError> {
-        let first_byte = *self.skip_blanks().first().ok_or(SyntaxError::Truncated)?;
+        let first_byte = *self
+            .skip_whitespace()
+            .first()
+            .ok_or(SyntaxError::Truncated)?;
         if self.accept("{") {
-            self.parse_items("}", depth).map(Term::Tuple)
+            self.parse_bracketed_terms("}", depth).map(Term::Tuple)
         } else if self.accept("[") {
-            self.parse_items("]", depth).map(Term::List)
-        } else if self.is_code && self.accept("#{") {
-            self.parse_items("}", depth).map(Term::List)
+            self.parse_bracketed_terms("]", depth).map(Term::List)
+        } else if self.allows_full_syntax && self.accept("#{") {
+            self.parse_bracketed_terms("}", depth).map(Term::List)
         } else if self.accept("<<") {
             let binary = self.parse_binary()?;
             self.expect(">>")?;
@@ -281,7 +284,7 @@ impl<'a> Parser<'a> {
             self.parse_quoted(b'"').map(Term::Text)
         } else if matches!(first_byte, b'0'..=b'9' | b'-' | b'+') {
             self.parse_number().ok_or(SyntaxError::InvalidNumber)
-        } else if self.is_code {
+        } else if self.allows_full_syntax {
             self.parse_atom_or_call(depth)
         } else {
             self.parse_atom().map(Term::Atom)
@@ -292,7 +295,12 @@ impl<'a> Parser<'a> {
     fn parse_binary(&mut self) -> Result<Term, SyntaxError> {
         // A binary of numbers, as raw socket options have. It is not evaluated, so it must not pass
         // for a text.
-        if self.is_code && self.skip_blanks().first().is_some_and(u8::is_ascii_digit) {
+        if self.allows_full_syntax
+            && self
+                .skip_whitespace()
+                .first()
+                .is_some_and(u8::is_ascii_digit)
+        {
             let bits = Term::Text(self.take_while(|byte| *byte != b'>').into());
             let tagged_bits = Term::Tuple(vec![Term::Atom("bits".into()), bits]);
             return Ok(Term::List(vec![tagged_bits]));
@@ -309,7 +317,7 @@ impl<'a> Parser<'a> {
 
     /// Parses an integer or a float. Code may also have `16#FF` and `1_000`.
     fn parse_number(&mut self) -> Option<Term> {
-        if self.is_code && self.accept("16#") {
+        if self.allows_full_syntax && self.accept("16#") {
             let digits = self.take_while(u8::is_ascii_hexdigit);
             return i64::from_str_radix(&digits, 16).ok().map(Term::Integer);
         }
@@ -319,9 +327,9 @@ impl<'a> Parser<'a> {
             text.push('-');
         }
         self.accept("+");
-        self.skip_blanks();
+        self.skip_whitespace();
 
-        let digits: &[u8] = if self.is_code {
+        let digits: &[u8] = if self.allows_full_syntax {
             b"0123456789_e"
         } else {
             b"0123456789"
@@ -348,14 +356,14 @@ impl<'a> Parser<'a> {
             name = format!("{name}:{}", self.parse_atom()?);
         }
 
-        let is_call = name.contains(':') || self.skip_blanks().starts_with(b"(");
+        let is_call = name.contains(':') || self.skip_whitespace().starts_with(b"(");
         if !is_call {
             return Ok(Term::Atom(name));
         }
         self.expect("(")?;
         Ok(Term::Call {
             function: name,
-            arguments: self.parse_items(")", depth)?,
+            arguments: self.parse_bracketed_terms(")", depth)?,
         })
     }
 
@@ -363,7 +371,7 @@ impl<'a> Parser<'a> {
     /// variable, and is refused.
     fn parse_atom(&mut self) -> Result<String, SyntaxError> {
         if self
-            .skip_blanks()
+            .skip_whitespace()
             .first()
             .is_some_and(u8::is_ascii_lowercase)
         {
@@ -392,7 +400,7 @@ impl<'a> Parser<'a> {
             } else if byte == quote {
                 self.input = bytes.as_slice();
                 // In code, adjacent strings are concatenated.
-                let is_continued = self.is_code && quote == b'"' && self.accept("\"");
+                let is_continued = self.allows_full_syntax && quote == b'"' && self.accept("\"");
                 if !is_continued {
                     return Ok(text);
                 }

@@ -16,17 +16,17 @@ use std::str::FromStr;
 use bytes::Bytes;
 use warren_proto::{GroupId, NodeId};
 
-pub use self::direct::Direct;
-pub use self::federation::{HopFilter, RECEIVED_FROM};
-pub use self::hashed::ConsistentHash;
-pub use self::headers::Headers;
-pub use self::jms_topic::JmsTopic;
+pub use self::direct::DirectMatcher;
+pub use self::federation::{HopFilter, RECEIVED_FROM_HEADER};
+pub use self::hashed::ConsistentHashMatcher;
+pub use self::headers::HeadersMatcher;
+pub use self::jms_topic::JmsTopicMatcher;
+pub use self::routing_cost::{RoutingCost, STEPS_BEFORE_YIELD_MAX};
 pub use self::targets::Targets;
-pub use self::topic::Topic;
-pub use self::weighted_targets::{Rank, WeightedTargets};
-pub use self::work::{TURN_STEPS_MAX, Work};
-use crate::message::DELAY;
-use crate::message::deduplication::{self, KeyCache};
+pub use self::topic::TopicMatcher;
+pub use self::weighted_targets::{BindingRank, WeightedTargets};
+use crate::message::DELAY_HEADER;
+use crate::message::deduplication::{self, KeyCacheSettings};
 use crate::name::ExchangeName;
 use crate::types::{Table, Value, term};
 
@@ -37,11 +37,11 @@ mod hashed;
 mod headers;
 mod jms_topic;
 pub mod patterns;
+mod routing_cost;
 mod selector;
 mod targets;
 mod topic;
 mod weighted_targets;
-mod work;
 
 /// The type of an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -72,7 +72,8 @@ pub enum Kind {
     /// go in a cycle: see [`HopFilter`]. Federation links declare such an exchange at their
     /// upstreams.
     FederationUpstream,
-    /// Routes like fanout, and its queues drop repeated messages: see [`Kind::key_cache`].
+    /// Routes like fanout, and its queues drop repeated messages: see
+    /// [`Kind::deduplication_cache_settings`].
     Deduplication,
 }
 
@@ -115,7 +116,7 @@ impl Kind {
 
     /// Whether exchanges of this type store messages, in a hidden queue of their own.
     #[inline]
-    pub fn keeps_messages(self) -> bool {
+    pub fn stores_messages(self) -> bool {
         matches!(self, Self::Delayed | Self::RecentHistory)
     }
 
@@ -123,11 +124,11 @@ impl Kind {
     /// type itself, except that a delayed exchange names one in `x-delayed-type`. The result is
     /// never [`Kind::Delayed`]: a delayed exchange without a valid `x-delayed-type` routes like a
     /// direct one.
-    pub fn matching(self, arguments: &Table) -> Self {
+    pub fn routing_kind(self, arguments: &Table) -> Self {
         if self != Self::Delayed {
             return self;
         }
-        let name = arguments.get(DELAYED_TYPE).and_then(Value::as_str);
+        let name = arguments.get(DELAYED_TYPE_ARGUMENT).and_then(Value::as_str);
         match name.map(str::parse) {
             None | Some(Err(UnknownKind) | Ok(Self::Delayed)) => Self::Direct,
             Some(Ok(kind)) => kind,
@@ -136,10 +137,10 @@ impl Kind {
 
     /// The settings with which the target queues of an exchange with these arguments remember
     /// de-duplication keys. Returns `None` if the exchange does not de-duplicate.
-    pub fn key_cache(self, arguments: &Table) -> Option<KeyCache> {
-        let is_enabled = arguments.get(deduplication::ENABLED) == Some(&Value::Bool(true));
-        (is_enabled || self.matching(arguments) == Self::Deduplication)
-            .then(|| KeyCache::read(arguments))
+    pub fn deduplication_cache_settings(self, arguments: &Table) -> Option<KeyCacheSettings> {
+        let is_enabled = arguments.get(deduplication::ENABLE_ARGUMENT) == Some(&Value::Bool(true));
+        (is_enabled || self.routing_kind(arguments) == Self::Deduplication)
+            .then(|| KeyCacheSettings::from_arguments(arguments))
     }
 }
 
@@ -147,24 +148,24 @@ impl Kind {
 const DELAY_MS_MAX: u64 = 315_360_000_000;
 
 /// The argument with the number of messages that a recent-history exchange stores.
-const HISTORY_LEN: &str = "x-recent-history-length";
+const HISTORY_LEN_ARGUMENT: &str = "x-recent-history-length";
 
 /// The number of messages that a recent-history exchange stores by default.
 const HISTORY_LEN_DEFAULT: u64 = 20;
 
 /// The header by which a publisher keeps a message out of a recent-history exchange's history, by
 /// setting it to true.
-const HISTORY_NO_STORE: &str = "x-recent-history-no-store";
+const HISTORY_NO_STORE_HEADER: &str = "x-recent-history-no-store";
 
 /// The number of messages that a recent-history exchange with these arguments stores.
-pub fn history_len(arguments: &Table) -> u64 {
-    let len = arguments.get(HISTORY_LEN).and_then(Value::as_i64);
+pub fn recent_history_len(arguments: &Table) -> u64 {
+    let len = arguments.get(HISTORY_LEN_ARGUMENT).and_then(Value::as_i64);
     len.and_then(|len| u64::try_from(len).ok())
         .unwrap_or(HISTORY_LEN_DEFAULT)
 }
 
 /// The argument with the type whose routing rules a delayed exchange uses.
-const DELAYED_TYPE: &str = "x-delayed-type";
+const DELAYED_TYPE_ARGUMENT: &str = "x-delayed-type";
 
 /// The error for a name that no exchange type has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -201,18 +202,18 @@ pub struct RoutingInput<'a> {
     /// The publisher's properties, in the encoding of [`crate::types`].
     pub properties: &'a Bytes,
     /// A random number, for exchanges that choose a target at random.
-    pub draw: u64,
+    pub random_number: u64,
     /// The cost of routing this message so far.
-    pub work: Work,
+    pub cost: RoutingCost,
     /// The node that routes the message.
-    pub node: NodeId,
+    pub routing_node: NodeId,
 }
 
 /// Reads the `x-delay` header in whole milliseconds. As in RabbitMQ's plugin, it may be any number,
 /// or a text with one.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
-pub fn delay_of(headers: &Table) -> Option<i64> {
-    let value = headers.get(DELAY)?;
+pub fn delay_header_ms(headers: &Table) -> Option<i64> {
+    let value = headers.get(DELAY_HEADER)?;
     let delay_ms: f64 = match *value {
         Value::F32(number) => number.into(),
         Value::F64(number) => number,
@@ -227,7 +228,7 @@ impl<'a> RoutingInput<'a> {
     /// How long a delayed exchange must delay the message, in milliseconds; `None`: not at all. An
     /// `x-delay` header that is zero or negative marks a message whose delay has passed already.
     pub fn delay_ms(&self) -> Option<u64> {
-        let delay_ms = delay_of(self.headers?)?;
+        let delay_ms = delay_header_ms(self.headers?)?;
         if delay_ms <= 0 {
             return None;
         }
@@ -235,24 +236,24 @@ impl<'a> RoutingInput<'a> {
     }
 
     /// Whether the message's headers forbid a recent-history exchange to store it.
-    pub fn is_not_stored(&self) -> bool {
+    pub fn is_excluded_from_history(&self) -> bool {
         let no_store = self
             .headers
-            .and_then(|headers| headers.get(HISTORY_NO_STORE));
+            .and_then(|headers| headers.get(HISTORY_NO_STORE_HEADER));
         no_store == Some(&Value::Bool(true))
     }
 
     /// Creates routing input that has only routing keys, without headers or properties.
     #[inline]
-    pub fn by_key(routing_keys: &'a [&'a str]) -> Self {
-        static NOTHING: Bytes = Bytes::new();
+    pub fn from_routing_keys(routing_keys: &'a [&'a str]) -> Self {
+        static NO_PROPERTIES: Bytes = Bytes::new();
         Self {
             routing_keys,
             headers: None,
-            properties: &NOTHING,
-            draw: 0,
-            work: Work::default(),
-            node: 0,
+            properties: &NO_PROPERTIES,
+            random_number: 0,
+            cost: RoutingCost::default(),
+            routing_node: NodeId::NONE,
         }
     }
 }
@@ -261,15 +262,15 @@ impl<'a> RoutingInput<'a> {
 #[derive(Clone, Debug)]
 pub enum Matcher {
     /// Matches the bindings whose key equals a routing key.
-    Direct(Direct),
+    Direct(DirectMatcher),
     /// Every binding matches.
     Fanout(Targets),
     /// Matches the bindings whose pattern matches a routing key.
-    Topic(Topic),
+    Topic(TopicMatcher),
     /// Matches the bindings whose arguments match the headers.
-    Headers(Headers),
+    Headers(HeadersMatcher),
     /// Chooses one target by a consistent hash of the message.
-    ConsistentHash(ConsistentHash),
+    ConsistentHash(ConsistentHashMatcher),
     /// Chooses one target by the hash of the routing keys modulo the number of targets.
     ModulusHash(WeightedTargets),
     /// Chooses one target by the random number that comes with the message. All targets have the
@@ -279,7 +280,7 @@ pub enum Matcher {
     /// the caller knows where the queues' leaders are.
     LocalRandom(Targets),
     /// Matches the bindings whose selector the headers fulfil.
-    JmsTopic(JmsTopic),
+    JmsTopic(JmsTopicMatcher),
     /// Matches all bindings, if the filter admits the message.
     FederationUpstream(Targets, HopFilter),
     /// Stands in for a matcher that could not be built. Messages that reach it must be refused.
@@ -289,18 +290,18 @@ pub enum Matcher {
 impl Matcher {
     /// Creates a matcher without bindings.
     pub fn new(kind: Kind, arguments: &Table) -> Self {
-        match kind.matching(arguments) {
-            Kind::Direct | Kind::Delayed => Self::Direct(Direct::default()),
+        match kind.routing_kind(arguments) {
+            Kind::Direct | Kind::Delayed => Self::Direct(DirectMatcher::default()),
             Kind::Fanout | Kind::RecentHistory | Kind::Deduplication => {
                 Self::Fanout(Targets::default())
             }
-            Kind::Topic => Self::Topic(Topic::default()),
-            Kind::Headers => Self::Headers(Headers::default()),
-            Kind::ConsistentHash => Self::ConsistentHash(ConsistentHash::new(arguments)),
+            Kind::Topic => Self::Topic(TopicMatcher::default()),
+            Kind::Headers => Self::Headers(HeadersMatcher::default()),
+            Kind::ConsistentHash => Self::ConsistentHash(ConsistentHashMatcher::new(arguments)),
             Kind::ModulusHash => Self::ModulusHash(WeightedTargets::default()),
             Kind::Random => Self::Random(WeightedTargets::default()),
             Kind::LocalRandom => Self::LocalRandom(Targets::default()),
-            Kind::JmsTopic => Self::JmsTopic(JmsTopic::default()),
+            Kind::JmsTopic => Self::JmsTopic(JmsTopicMatcher::default()),
             Kind::FederationUpstream => {
                 Self::FederationUpstream(Targets::default(), HopFilter::from_arguments(arguments))
             }
@@ -309,7 +310,13 @@ impl Matcher {
 
     /// Adds a binding, which must not exist yet. `rank` is the binding's position among those of
     /// the exchange, which only the hash and random exchanges use.
-    pub fn bind(&mut self, routing_key: &str, arguments: &Table, target: &Target, rank: Rank) {
+    pub fn bind(
+        &mut self,
+        routing_key: &str,
+        arguments: &Table,
+        target: &Target,
+        rank: BindingRank,
+    ) {
         match self {
             Self::Direct(direct) => direct.bind(routing_key, target),
             Self::Fanout(targets)
@@ -327,7 +334,13 @@ impl Matcher {
     }
 
     /// Removes a binding, which must exist.
-    pub fn unbind(&mut self, routing_key: &str, arguments: &Table, target: &Target, rank: Rank) {
+    pub fn unbind(
+        &mut self,
+        routing_key: &str,
+        arguments: &Table,
+        target: &Target,
+        rank: BindingRank,
+    ) {
         match self {
             Self::Direct(direct) => direct.unbind(routing_key, target),
             Self::Fanout(targets)
@@ -345,22 +358,30 @@ impl Matcher {
     }
 
     /// Appends the targets of all matching bindings. The same target can appear several times.
-    /// Stops early, with an incomplete result, when [`Work::is_over_limit`].
-    pub fn matches(&self, input: &RoutingInput<'_>, out: &mut Vec<Target>) {
-        let work = &input.work;
+    /// Stops early, with an incomplete result, when [`RoutingCost::is_over_limit`].
+    pub fn append_matching_targets(&self, input: &RoutingInput<'_>, out: &mut Vec<Target>) {
+        let work = &input.cost;
         match self {
-            Self::Direct(direct) => match_each_key(input, out, |key, out| direct.matches(key, out)),
+            Self::Direct(direct) => match_each_routing_key(input, out, |key, out| {
+                direct.append_matching_targets(key, out)
+            }),
             Self::Fanout(targets) | Self::LocalRandom(targets) => targets.append_to(out),
             Self::Topic(topic) => {
-                match_each_key(input, out, |key, out| topic.matches(key, work, out));
+                match_each_routing_key(input, out, |key, out| {
+                    topic.append_matching_targets(key, work, out)
+                });
             }
-            Self::Headers(rules) => rules.matches(input.headers, work, out),
-            Self::ConsistentHash(hash) => hash.matches(input, out),
-            Self::ModulusHash(targets) => out.extend(hashed::by_modulus(targets, input)),
-            Self::Random(targets) => out.extend(targets.by_modulus(input.draw).cloned()),
-            Self::JmsTopic(topic) => topic.matches(input.headers, work, out),
+            Self::Headers(rules) => rules.append_matching_targets(input.headers, work, out),
+            Self::ConsistentHash(hash) => hash.append_matching_target(input, out),
+            Self::ModulusHash(targets) => {
+                out.extend(hashed::select_by_modulus_hash(targets, input))
+            }
+            Self::Random(targets) => {
+                out.extend(targets.select_by_modulus(input.random_number).cloned())
+            }
+            Self::JmsTopic(topic) => topic.append_matching_targets(input.headers, work, out),
             Self::FederationUpstream(targets, filter) => {
-                if filter.admits(input.headers, work) {
+                if filter.allows_forwarding(input.headers, work) {
                     targets.append_to(out);
                 }
             }
@@ -370,7 +391,7 @@ impl Matcher {
 
     /// Whether messages with the same routing key can have different targets.
     #[inline]
-    pub fn uses_more_than_the_key(&self) -> bool {
+    pub fn depends_on_more_than_routing_key(&self) -> bool {
         match self {
             Self::Direct(_) | Self::Fanout(_) | Self::Topic(_) | Self::ModulusHash(_) => false,
             Self::Headers(_)
@@ -379,7 +400,7 @@ impl Matcher {
             | Self::JmsTopic(_)
             | Self::FederationUpstream(..)
             | Self::Failed => true,
-            Self::ConsistentHash(hash) => hash.uses_more_than_the_key(),
+            Self::ConsistentHash(hash) => hash.depends_on_more_than_routing_key(),
         }
     }
 }
@@ -387,7 +408,7 @@ impl Matcher {
 /// Calls `append_matches` for each of the message's routing keys, to append their targets to `out`.
 /// From the second key on, the targets that are found count towards the work limit, because a
 /// message can have thousands of keys that all match the same bindings.
-fn match_each_key(
+fn match_each_routing_key(
     input: &RoutingInput<'_>,
     out: &mut Vec<Target>,
     append_matches: impl Fn(&str, &mut Vec<Target>),
@@ -396,10 +417,10 @@ fn match_each_key(
         let len_before = out.len();
         append_matches(key, out);
 
-        if !input.work.charge_steps(1) {
+        if !input.cost.charge_steps(1) {
             return;
         }
-        if index > 0 && !input.work.charge_copies(out.len() - len_before) {
+        if index > 0 && !input.cost.charge_target_copies(out.len() - len_before) {
             return;
         }
     }
@@ -426,12 +447,12 @@ pub fn validate_arguments(kind: Kind, arguments: &Table) -> Result<(), InvalidAr
         | Kind::LocalRandom
         | Kind::Deduplication
         | Kind::JmsTopic => Ok(()),
-        Kind::RecentHistory => match arguments.get(HISTORY_LEN) {
+        Kind::RecentHistory => match arguments.get(HISTORY_LEN_ARGUMENT) {
             None => Ok(()),
             Some(len) if len.as_i64().is_some_and(|len| len > 0) => Ok(()),
             Some(len) => Err(InvalidArguments(format!(
-                "Invalid argument {}, '{HISTORY_LEN}' must be a positive integer",
-                term::print(len)
+                "Invalid argument {}, '{HISTORY_LEN_ARGUMENT}' must be a positive integer",
+                term::format_as_erlang(len)
             ))),
         },
         Kind::FederationUpstream => federation::validate_arguments(arguments),
@@ -443,17 +464,17 @@ pub fn validate_arguments(kind: Kind, arguments: &Table) -> Result<(), InvalidAr
 /// Checks that a delayed exchange names a type that can route for it, and checks the arguments of
 /// that type.
 fn validate_delayed_arguments(arguments: &Table) -> Result<(), InvalidArguments> {
-    let Some(name) = arguments.get(DELAYED_TYPE).and_then(Value::as_str) else {
+    let Some(name) = arguments.get(DELAYED_TYPE_ARGUMENT).and_then(Value::as_str) else {
         return Err(InvalidArguments(format!(
-            "Invalid argument, '{DELAYED_TYPE}' must be an existing exchange type"
+            "Invalid argument, '{DELAYED_TYPE_ARGUMENT}' must be an existing exchange type"
         )));
     };
     let Ok(kind) = name.parse::<Kind>() else {
         return Err(InvalidArguments(format!("unknown exchange type '{name}'")));
     };
-    if kind.keeps_messages() {
+    if kind.stores_messages() {
         return Err(InvalidArguments(format!(
-            "Invalid argument, '{name}' can't be used for '{DELAYED_TYPE}'"
+            "Invalid argument, '{name}' can't be used for '{DELAYED_TYPE_ARGUMENT}'"
         )));
     }
     validate_arguments(kind, arguments)
@@ -487,9 +508,9 @@ pub fn validate_binding(
         Kind::LocalRandom => Err(InvalidBinding(format!(
             "Non empty binding '{routing_key}' key not permitted"
         ))),
-        Kind::Topic => topic::validate(routing_key),
-        Kind::Headers => headers::validate(arguments),
-        Kind::JmsTopic => jms_topic::validate(arguments),
+        Kind::Topic => topic::validate_binding(routing_key),
+        Kind::Headers => headers::validate_binding(arguments),
+        Kind::JmsTopic => jms_topic::validate_binding(arguments),
         Kind::ConsistentHash => hashed::validate_binding(routing_key),
     }
 }

@@ -15,11 +15,11 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use prost::Message as _;
 use warren_proto::queue::{Annotations, BridgeNote};
-use warren_proto::record::{self, Origin, Stored, put_short_string};
+use warren_proto::record::{self, MessageOrigin, StoredMessage, put_short_string};
 
 use self::annotations::DeliveryAnnotation;
-pub use self::deduplication::{deduplication_key, may_have_deduplication_key};
-use crate::types::properties::with_replaced;
+pub use self::deduplication::{deduplication_key_digest, may_have_deduplication_key};
+use crate::types::properties::with_properties_replaced;
 use crate::types::short_str::LEN_MAX;
 use crate::types::{Properties, PropertySummary, Table, Value, encoding, with_headers};
 
@@ -32,26 +32,26 @@ pub mod group_key;
 pub mod interceptors;
 
 /// The header with a message's delay in milliseconds, for delayed exchanges.
-pub const DELAY: &str = "x-delay";
+pub const DELAY_HEADER: &str = "x-delay";
 /// The `delivery_mode` of a persistent message.
-const PERSISTENT: u8 = 2;
+const PERSISTENT_DELIVERY_MODE: u8 = 2;
 /// The longest expiration: ten years, in milliseconds.
 const EXPIRATION_MS_MAX: i128 = 315_360_000_000;
 /// The most bytes of properties that fit into a content header frame of the default `frame_max`.
 /// AMQP 0-9-1 cannot split properties over frames. If a client of another protocol has supplied
 /// larger properties, the largest headers are left out for AMQP 0-9-1 consumers.
-pub const CONVERTED_LEN_MAX: usize = (128 << 10) - 20;
+pub const CONVERTED_PROPERTIES_LEN_MAX: usize = (128 << 10) - 20;
 
 /// A stored message of any protocol. Its methods return the properties and the body in the form of
 /// [`crate::types`].
 #[derive(Debug)]
 pub struct Message<'a> {
     /// The parts of the stored message record, still encoded.
-    pub stored: Stored<'a>,
+    pub stored: StoredMessage<'a>,
     /// What the broker has added to the message, decoded.
     pub annotations: Annotations,
     /// The time of this delivery in milliseconds since 1970, if the consumer gets it as a header.
-    pub sent_ms: Option<u64>,
+    pub sent_at_ms: Option<u64>,
 }
 
 impl<'a> Message<'a> {
@@ -66,9 +66,9 @@ impl<'a> Message<'a> {
     /// If the payload or its annotations are malformed.
     #[inline]
     pub fn read(payload: &'a [u8]) -> record::Result<Self> {
-        let mut stored = Stored::decode(payload)?;
-        stored.origin = stored.origin.filter(Origin::is_dead_letter);
-        stored.is_repeat = false;
+        let mut stored = StoredMessage::decode(payload)?;
+        stored.origin = stored.origin.filter(MessageOrigin::is_dead_letter);
+        stored.is_possible_duplicate = false;
 
         let mut annotations = match stored.annotations {
             [] => Annotations::default(),
@@ -86,7 +86,7 @@ impl<'a> Message<'a> {
         Ok(Self {
             stored,
             annotations,
-            sent_ms: None,
+            sent_at_ms: None,
         })
     }
 
@@ -97,7 +97,7 @@ impl<'a> Message<'a> {
         if !format::needs_conversion(stored.format) {
             return payload.slice_ref(stored.properties);
         }
-        format::properties(stored.format, stored.properties, stored.body)
+        format::decode_properties(stored.format, stored.properties, stored.body)
             .unwrap_or_default()
             .to_bytes()
     }
@@ -106,7 +106,7 @@ impl<'a> Message<'a> {
     /// result is a slice of it if possible.
     #[inline]
     pub fn body(&self, payload: &Bytes) -> Bytes {
-        format::body(self.stored.format, payload.slice_ref(self.stored.body))
+        format::plain_body(self.stored.format, payload.slice_ref(self.stored.body))
     }
 
     /// The message's properties, with the broker's annotations added as headers. `None` if the
@@ -118,8 +118,11 @@ impl<'a> Message<'a> {
     /// The properties as a consumer gets them, with the annotations of the message and of this
     /// `delivery` as headers. Returns `None` if they are malformed.
     pub fn delivered_properties(&self, delivery: Option<DeliveryAnnotation>) -> Option<Properties> {
-        let mut properties =
-            format::properties(self.stored.format, self.stored.properties, self.stored.body)?;
+        let mut properties = format::decode_properties(
+            self.stored.format,
+            self.stored.properties,
+            self.stored.body,
+        )?;
 
         let annotations = &self.annotations;
         if *annotations != Annotations::default() {
@@ -132,10 +135,10 @@ impl<'a> Message<'a> {
             }
         }
 
-        if let Some(sent_ms) = self.sent_ms {
+        if let Some(sent_ms) = self.sent_at_ms {
             let headers = properties.headers.get_or_insert_default();
-            headers.remove(interceptors::SENT_TIME);
-            headers.insert(interceptors::SENT_TIME, sent_ms.cast_signed());
+            headers.remove(interceptors::SENT_TIME_HEADER);
+            headers.insert(interceptors::SENT_TIME_HEADER, sent_ms.cast_signed());
         }
         if let Some(delivery) = delivery {
             delivery.write_headers(properties.headers.get_or_insert_default());
@@ -150,7 +153,7 @@ impl<'a> Message<'a> {
     pub fn encoded_properties(&self, delivery: Option<DeliveryAnnotation>) -> Cow<'a, [u8]> {
         let stored = &self.stored;
         let is_plain =
-            stored.annotations.is_empty() && delivery.is_none() && self.sent_ms.is_none();
+            stored.annotations.is_empty() && delivery.is_none() && self.sent_at_ms.is_none();
         if !format::needs_conversion(stored.format) && is_plain {
             return Cow::Borrowed(stored.properties);
         }
@@ -166,7 +169,7 @@ impl<'a> Message<'a> {
         let mut properties = self.delivered_properties(delivery)?;
         let is_converted = format::needs_conversion(self.stored.format);
         if is_converted || !self.annotations.modified.is_empty() {
-            properties.shrink_to(CONVERTED_LEN_MAX);
+            properties.drop_headers_to_fit(CONVERTED_PROPERTIES_LEN_MAX);
         }
         if is_converted {
             return Some(properties.to_bytes());
@@ -180,7 +183,8 @@ impl<'a> Message<'a> {
                 ..Properties::default()
             };
             let keep_user_id = true;
-            encoded = with_replaced(&encoded, &timestamp.to_bytes(), keep_user_id).ok()?;
+            encoded =
+                with_properties_replaced(&encoded, &timestamp.to_bytes(), keep_user_id).ok()?;
         }
         let keep_expiration = !self.annotations.is_expiration_removed;
         with_headers(&encoded, properties.headers.as_ref(), keep_expiration).ok()
@@ -208,7 +212,7 @@ impl<'a> Message<'a> {
 /// The note that a shovel or a federation link has attached to this message for the queue that
 /// stores it. Always `None` for a dead-lettered message.
 #[inline]
-pub fn bridge_note(stored: &Stored<'_>) -> Option<BridgeNote> {
+pub fn read_bridge_note(stored: &StoredMessage<'_>) -> Option<BridgeNote> {
     let is_dead_letter = stored.origin.is_some_and(|origin| origin.is_dead_letter());
     if stored.annotations.is_empty() || is_dead_letter {
         return None;
@@ -218,7 +222,7 @@ pub fn bridge_note(stored: &Stored<'_>) -> Option<BridgeNote> {
 
 /// Whether an operator has replayed this message: either into the queue that it is in now, or after
 /// one of the earlier times that it was dead-lettered.
-pub fn is_replayed(stored: &Stored<'_>) -> bool {
+pub fn is_replayed(stored: &StoredMessage<'_>) -> bool {
     if stored.is_moved {
         return true;
     }
@@ -229,12 +233,12 @@ pub fn is_replayed(stored: &Stored<'_>) -> bool {
 /// Why the broker does not accept a message's properties.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
-pub struct Invalid {
+pub struct InvalidProperties {
     /// The explanation for the client, in RabbitMQ's wording.
     pub text: String,
 }
 
-impl From<encoding::Error> for Invalid {
+impl From<encoding::Error> for InvalidProperties {
     fn from(error: encoding::Error) -> Self {
         let text = format!("cannot decode: {error}");
         Self { text }
@@ -252,13 +256,13 @@ pub struct MessageAttributes {
     /// The message's own time to live, in milliseconds.
     pub ttl_ms: Option<u64>,
     /// The routing keys from the CC and BCC headers, if there are any.
-    pub copies: Option<CarbonCopies>,
+    pub carbon_copies: Option<CarbonCopies>,
     /// Where a shovel or a federation link has taken the message from. Clients never set it.
-    pub origin: Option<Origin>,
+    pub origin: Option<MessageOrigin>,
     /// Whether a shovel or a federation link may have published the message before.
-    pub is_repeat: bool,
+    pub is_possible_duplicate: bool,
     /// The note of a shovel or a federation link for the queue that stores the message.
-    pub note: Option<Box<BridgeNote>>,
+    pub bridge_note: Option<Box<BridgeNote>>,
 }
 
 impl MessageAttributes {
@@ -268,21 +272,21 @@ impl MessageAttributes {
     ///
     /// If the expiration is not a valid number, or CC or BCC is not a list of routing keys.
     #[inline]
-    pub fn read(properties: &Bytes, summary: &PropertySummary) -> Result<Self, Invalid> {
-        let copies = match &summary.headers {
+    pub fn read(properties: &Bytes, summary: &PropertySummary) -> Result<Self, InvalidProperties> {
+        let carbon_copies = match &summary.headers {
             Some(headers) => read_carbon_copies(properties, headers)?,
             None => None,
         };
         let ttl_ms = summary
             .expiration
             .as_deref()
-            .map(expiration_ms)
+            .map(parse_expiration_ms)
             .transpose()?;
         Ok(Self {
-            persistent: summary.delivery_mode == Some(PERSISTENT),
+            persistent: summary.delivery_mode == Some(PERSISTENT_DELIVERY_MODE),
             priority: summary.priority,
             ttl_ms,
-            copies,
+            carbon_copies,
             ..Self::default()
         })
     }
@@ -293,8 +297,8 @@ impl MessageAttributes {
 /// # Errors
 ///
 /// If `text` is not an integer between 0 and ten years. The error is worded as in RabbitMQ.
-pub fn expiration_ms(text: &str) -> Result<u64, Invalid> {
-    let invalid = |reason: &str| Invalid {
+pub fn parse_expiration_ms(text: &str) -> Result<u64, InvalidProperties> {
+    let invalid = |reason: &str| InvalidProperties {
         text: format!("invalid expiration '{text}': {reason}"),
     };
 
@@ -327,16 +331,16 @@ pub struct CarbonCopies {
     /// The routing keys from the CC and BCC headers.
     pub routing_keys: Vec<String>,
     /// The keys from BCC, encoded as queues store them.
-    pub bcc: Vec<u8>,
+    pub encoded_bcc_keys: Vec<u8>,
     /// The properties without the BCC header.
-    pub properties: Bytes,
+    pub properties_without_bcc: Bytes,
 }
 
 impl CarbonCopies {
     /// All routing keys of the message without duplicates. The `primary_key`, with which it was
     /// published, is first, because some exchanges use no other.
     #[inline]
-    pub fn all_keys<'a>(&'a self, primary_key: &'a str) -> Vec<&'a str> {
+    pub fn all_routing_keys<'a>(&'a self, primary_key: &'a str) -> Vec<&'a str> {
         let mut extra_keys: Vec<&str> = self.routing_keys.iter().map(String::as_str).collect();
         extra_keys.sort_unstable();
         extra_keys.dedup();
@@ -345,10 +349,13 @@ impl CarbonCopies {
     }
 
     /// The approximate heap memory of the CC and BCC routing keys and the properties, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn heap_bytes(&self) -> usize {
         let text_bytes: usize = self.routing_keys.iter().map(String::len).sum();
         let list_bytes = self.routing_keys.capacity() * size_of::<String>();
-        text_bytes + list_bytes + self.bcc.capacity() + self.properties.len()
+        text_bytes
+            + list_bytes
+            + self.encoded_bcc_keys.capacity()
+            + self.properties_without_bcc.len()
     }
 }
 
@@ -357,7 +364,7 @@ impl CarbonCopies {
 pub(crate) fn read_carbon_copies(
     properties: &Bytes,
     headers: &Bytes,
-) -> Result<Option<CarbonCopies>, Invalid> {
+) -> Result<Option<CarbonCopies>, InvalidProperties> {
     // Most messages have neither header, and need not be decoded.
     if !headers.windows(2).any(|pair| pair == b"CC") {
         return Ok(None);
@@ -365,25 +372,25 @@ pub(crate) fn read_carbon_copies(
 
     let mut table = Table::decode(headers)?;
     let mut routing_keys = Vec::new();
-    let mut bcc = Vec::new();
+    let mut encoded_bcc_keys = Vec::new();
     routing_keys.extend(routing_keys_in(&table, "CC")?.map(str::to_owned));
     for key in routing_keys_in(&table, "BCC")? {
         routing_keys.push(key.to_owned());
-        put_short_string(&mut bcc, key.as_bytes());
+        put_short_string(&mut encoded_bcc_keys, key.as_bytes());
     }
     if routing_keys.is_empty() && !table.contains("BCC") {
         return Ok(None);
     }
 
     let keep_expiration = true;
-    let properties = match table.remove("BCC") {
+    let properties_without_bcc = match table.remove("BCC") {
         Some(_) => with_headers(properties, Some(&table), keep_expiration)?,
         None => properties.clone(),
     };
     Ok(Some(CarbonCopies {
         routing_keys,
-        bcc,
-        properties,
+        encoded_bcc_keys,
+        properties_without_bcc,
     }))
 }
 
@@ -392,7 +399,7 @@ pub(crate) fn read_carbon_copies(
 fn routing_keys_in<'a>(
     headers: &'a Table,
     name: &str,
-) -> Result<impl Iterator<Item = &'a str>, Invalid> {
+) -> Result<impl Iterator<Item = &'a str>, InvalidProperties> {
     let elements = match headers.get(name) {
         None => &[][..],
         Some(Value::Array(elements)) => elements,
@@ -401,7 +408,7 @@ fn routing_keys_in<'a>(
                 "invalid message: {{unacceptable_type_in_header,\"{name}\",{}}}",
                 other.type_name()
             );
-            return Err(Invalid { text });
+            return Err(InvalidProperties { text });
         }
     };
 
@@ -411,7 +418,7 @@ fn routing_keys_in<'a>(
             "invalid message: {{routing_key_too_long,\"{name}\",{}}}",
             key.len()
         );
-        return Err(Invalid { text });
+        return Err(InvalidProperties { text });
     }
     Ok(keys)
 }
@@ -426,18 +433,25 @@ fn may_have_header(properties: &[u8], header: &str) -> bool {
 }
 
 /// The timestamp property of the message in a publish payload.
-pub fn timestamp(payload: &Bytes) -> Option<u64> {
+pub fn read_timestamp_property(payload: &Bytes) -> Option<u64> {
     Message::read(payload).ok()?.properties()?.timestamp
 }
 
 /// The value of `x-stream-filter-value` in a stored message, by which stream consumers filter;
 /// `None` if the message has no such value, or one that is not a string.
-pub fn filter_value(payload: &Bytes) -> Option<String> {
-    const NAME: &str = "x-stream-filter-value";
+pub fn stream_filter_value(payload: &Bytes) -> Option<String> {
+    const FILTER_VALUE_HEADER: &str = "x-stream-filter-value";
     let message = Message::read(payload).ok()?;
-    match format::native_sections(&message.stored) {
-        Some(sections) => sections.annotations.get(NAME)?.as_str().map(str::to_owned),
-        None => message.header(NAME)?.as_str().map(str::to_owned),
+    match format::published_amqp10_sections(&message.stored) {
+        Some(sections) => sections
+            .annotations
+            .get(FILTER_VALUE_HEADER)?
+            .as_str()
+            .map(str::to_owned),
+        None => message
+            .header(FILTER_VALUE_HEADER)?
+            .as_str()
+            .map(str::to_owned),
     }
 }
 

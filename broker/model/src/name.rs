@@ -4,10 +4,11 @@
 use std::{borrow::Borrow, fmt, ops::Deref, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use warren_proto::NodeId;
 
 /// Defines each listed name as a newtype around `Arc<str>` that compares, hashes, prints and
 /// serializes as its text.
-macro_rules! names {
+macro_rules! define_name_types {
     ($($(#[$doc:meta])* $name:ident;)*) => {$(
         $(#[$doc])*
         #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -103,7 +104,7 @@ macro_rules! names {
     )*};
 }
 
-names! {
+define_name_types! {
     /// The name of a vhost.
     VhostName;
     /// The name of a user.
@@ -119,12 +120,12 @@ names! {
 }
 
 /// Derives a node's id from its name; never 0.
-pub fn node_id(name: &str) -> warren_proto::NodeId {
-    fnv(name.as_bytes()).max(1)
+pub fn node_id_from_name(name: &str) -> warren_proto::NodeId {
+    NodeId(fnv1a_hash(name.as_bytes()).max(1))
 }
 
 /// The 64-bit FNV-1a hash, for hashes that must be the same on every node and in every build.
-pub fn fnv(bytes: &[u8]) -> u64 {
+pub fn fnv1a_hash(bytes: &[u8]) -> u64 {
     const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
 
@@ -151,10 +152,10 @@ pub fn percent_decode(text: &str) -> Option<String> {
 
 /// Percent-encodes a name for a URI. Only the unreserved characters of RFC 3986 stay as they are.
 pub fn percent_encode(name: &str) -> impl std::fmt::Display {
-    const ENCODED: &percent_encoding::AsciiSet = &percent_encoding::NON_ALPHANUMERIC
+    const CHARACTERS_TO_ENCODE: &percent_encoding::AsciiSet = &percent_encoding::NON_ALPHANUMERIC
         .remove(b'-')
         .remove(b'.')
         .remove(b'_')
         .remove(b'~');
-    percent_encoding::utf8_percent_encode(name, ENCODED)
+    percent_encoding::utf8_percent_encode(name, CHARACTERS_TO_ENCODE)
 }

@@ -9,11 +9,11 @@ use warren_proto::buffer::Append;
 
 /// Pieces of a body at least this long are not copied. For shorter pieces, a copy is cheaper than
 /// one more slice in a write.
-pub const SHARE_MIN: usize = 4096;
+pub const ZERO_COPY_BYTES_MIN: usize = 4096;
 
 /// Maximum capacity that the tail buffer keeps once it is drained. A buffer that grew beyond it in
 /// a burst is freed.
-const KEEP_MAX: usize = 64 * 1024;
+const RETAINED_CAPACITY_MAX: usize = 64 * 1024;
 
 /// A destination for encoded bytes.
 pub trait Sink {
@@ -21,7 +21,7 @@ pub trait Sink {
     fn buffer(&mut self) -> &mut BytesMut;
 
     /// Appends bytes that may be shared instead of copied.
-    fn share(&mut self, bytes: Bytes);
+    fn append_shared(&mut self, bytes: Bytes);
 }
 
 impl Sink for BytesMut {
@@ -31,7 +31,7 @@ impl Sink for BytesMut {
     }
 
     #[inline]
-    fn share(&mut self, bytes: Bytes) {
+    fn append_shared(&mut self, bytes: Bytes) {
         self.put_slice(&bytes);
     }
 }
@@ -47,7 +47,7 @@ pub struct Output {
     /// The buffers to write before `tail`. No chunk is empty.
     chunks: VecDeque<Bytes>,
     /// Bytes in `chunks`.
-    chunked_len: usize,
+    bytes_in_chunks: usize,
     /// The buffer that collects small writes. It is written after all of `chunks`.
     tail: BytesMut,
 }
@@ -61,13 +61,13 @@ impl Output {
     /// The number of bytes not yet written.
     #[inline]
     pub fn len(&self) -> usize {
-        self.chunked_len + self.tail.len()
+        self.bytes_in_chunks + self.tail.len()
     }
 
     /// Whether all bytes have been written.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.chunked_len == 0 && self.tail.is_empty()
+        self.bytes_in_chunks == 0 && self.tail.is_empty()
     }
 
     /// Appends a copy of `bytes` to the output.
@@ -77,7 +77,7 @@ impl Output {
     }
 
     /// Fills `slices` with the next chunks to write, and returns how many it filled.
-    pub fn chunks<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
+    pub fn fill_io_slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let chunks = self.chunks.iter().map(|chunk| &chunk[..]);
         let tail = (!self.tail.is_empty()).then_some(&self.tail[..]);
 
@@ -104,15 +104,18 @@ impl Output {
         while let Some(chunk) = self.chunks.front_mut() {
             if written < chunk.len() {
                 chunk.advance(written);
-                self.chunked_len -= written;
+                self.bytes_in_chunks -= written;
                 return;
             }
             written -= chunk.len();
-            self.chunked_len -= chunk.len();
+            self.bytes_in_chunks -= chunk.len();
             self.chunks.pop_front();
         }
 
-        assert_eq!(self.chunked_len, 0, "no chunk is left, so none is counted");
+        assert_eq!(
+            self.bytes_in_chunks, 0,
+            "no chunk is left, so none is counted"
+        );
         if written == self.tail.len() {
             self.clear_tail();
         } else {
@@ -123,14 +126,14 @@ impl Output {
     /// Discards all buffered bytes.
     pub fn clear(&mut self) {
         self.chunks.clear();
-        self.chunked_len = 0;
+        self.bytes_in_chunks = 0;
         self.clear_tail();
     }
 
     /// Empties the tail buffer. Unlike advancing past the written bytes, this makes their space
     /// reusable at once.
     fn clear_tail(&mut self) {
-        if self.tail.capacity() > KEEP_MAX {
+        if self.tail.capacity() > RETAINED_CAPACITY_MAX {
             self.tail = BytesMut::new();
         } else {
             self.tail.clear();
@@ -145,8 +148,8 @@ impl Sink for Output {
     }
 
     #[inline]
-    fn share(&mut self, bytes: Bytes) {
-        if bytes.len() < SHARE_MIN {
+    fn append_shared(&mut self, bytes: Bytes) {
+        if bytes.len() < ZERO_COPY_BYTES_MIN {
             self.tail.put_slice(&bytes);
             return;
         }
@@ -154,10 +157,10 @@ impl Sink for Output {
         // The small writes so far must reach the socket before the shared bytes.
         if !self.tail.is_empty() {
             let small_writes = self.tail.split().freeze();
-            self.chunked_len += small_writes.len();
+            self.bytes_in_chunks += small_writes.len();
             self.chunks.push_back(small_writes);
         }
-        self.chunked_len += bytes.len();
+        self.bytes_in_chunks += bytes.len();
         self.chunks.push_back(bytes);
     }
 }

@@ -20,8 +20,8 @@ const _: () = assert!(
 );
 
 /// PCRE does not say how many backtracking steps a match took, only whether they exceeded a limit.
-/// So [`Pattern::try_match`] tries these limits in turn; an index into them is a *tier*. The last
-/// limit, some milliseconds of work, applies to every match.
+/// So [`Pattern::match_within_budget`] tries these limits in turn; an index into them is a *tier*.
+/// The last limit, some milliseconds of work, applies to every match.
 const STEP_LIMITS: [u32; 11] = [
     4,
     16,
@@ -37,11 +37,11 @@ const STEP_LIMITS: [u32; 11] = [
 ];
 
 /// The tier with the highest step limit.
-const LAST_TIER: usize = STEP_LIMITS.len() - 1;
+const HIGHEST_LIMIT_TIER: usize = STEP_LIMITS.len() - 1;
 
-/// Between two backtracking steps, PCRE may pass through the whole expression. So every this many
-/// bytes of the expression add the cost of one more step to each step.
-const BYTES_PER_STEP: usize = 128;
+/// The cost of one backtracking step rises by 1 for each this many bytes of the expression, because
+/// PCRE may pass through the whole expression between two steps.
+const EXPRESSION_BYTES_PER_STEP: usize = 128;
 
 /// The most memory that one match may use, in KiB.
 const HEAP_KIB_MAX: u32 = 2_048;
@@ -50,42 +50,42 @@ const HEAP_KIB_MAX: u32 = 2_048;
 #[derive(Clone, Debug)]
 pub struct Pattern(Option<Arc<LimitedRegex>>);
 
-/// The result of [`Pattern::try_match`].
+/// The result of [`Pattern::match_within_budget`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MatchResult {
     /// Whether the expression matches the name.
     pub is_match: bool,
     /// The cost of the attempt in backtracking steps, rounded up.
-    pub steps: usize,
+    pub cost_in_steps: usize,
 }
 
 /// A regular expression that can be run under each of the [`STEP_LIMITS`].
 #[derive(Debug)]
 struct LimitedRegex {
-    /// The expression, rewritten by [`anchor`].
-    text: String,
+    /// The expression, rewritten by [`anchor_at_start`].
+    anchored_text: String,
     /// The factor by which backtracking steps are multiplied to get their cost: 1 for a short
     /// expression, and more for a long one.
-    weight: usize,
+    cost_per_step: usize,
     /// The expression under each of [`STEP_LIMITS`], compiled when first needed.
-    compiled: [OnceLock<Regex>; STEP_LIMITS.len()],
+    compiled_by_tier: [OnceLock<Regex>; STEP_LIMITS.len()],
 }
 
 /// Why a regular expression is invalid, and at which offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Invalid {
+pub struct InvalidPattern {
     reason: String,
     offset: usize,
 }
 
 /// Formats the error as RabbitMQ prints it.
-impl fmt::Display for Invalid {
+impl fmt::Display for InvalidPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{{\"{}\", {}}}", self.reason, self.offset)
     }
 }
 
-impl From<pcre2::Error> for Invalid {
+impl From<pcre2::Error> for InvalidPattern {
     fn from(error: pcre2::Error) -> Self {
         let text = error.to_string();
         // PCRE's own message is the last part of the text.
@@ -105,7 +105,7 @@ impl Pattern {
     /// # Errors
     ///
     /// If `text` is not valid PCRE.
-    pub fn new(text: &str) -> Result<Self, Invalid> {
+    pub fn new(text: &str) -> Result<Self, InvalidPattern> {
         if text == ".*" {
             return Ok(Self(None));
         }
@@ -115,13 +115,13 @@ impl Pattern {
         Regex::new(text)?;
 
         let regex = LimitedRegex {
-            text: anchor(text),
-            weight: 1 + expanded_len(text) / BYTES_PER_STEP,
-            compiled: Default::default(),
+            anchored_text: anchor_at_start(text),
+            cost_per_step: 1 + expanded_len(text) / EXPRESSION_BYTES_PER_STEP,
+            compiled_by_tier: Default::default(),
         };
         // Compiling one tier now proves that the others will compile when they are needed.
-        let compiled = regex.compile(LAST_TIER)?;
-        regex.compiled[LAST_TIER].get_or_init(|| compiled);
+        let compiled = regex.compile(HIGHEST_LIMIT_TIER)?;
+        regex.compiled_by_tier[HIGHEST_LIMIT_TIER].get_or_init(|| compiled);
         Ok(Self(Some(Arc::new(regex))))
     }
 
@@ -130,27 +130,30 @@ impl Pattern {
         let Some(regex) = &self.0 else {
             return true;
         };
-        regex.is_match(LAST_TIER, name).unwrap_or(false)
+        regex.is_match(HIGHEST_LIMIT_TIER, name).unwrap_or(false)
     }
 
     /// Matches an untrusted expression against `name`, and measures the cost in steps. Returns
     /// `None` if the cost would be more than `steps_max`, or if the match exceeds the step or
     /// memory limit that applies to all matches.
-    pub fn try_match(&self, name: &str, steps_max: usize) -> Option<MatchResult> {
+    pub fn match_within_budget(&self, name: &str, steps_max: usize) -> Option<MatchResult> {
         let Some(regex) = &self.0 else {
             return Some(MatchResult {
                 is_match: true,
-                steps: 1,
+                cost_in_steps: 1,
             });
         };
 
         for (tier, limit) in STEP_LIMITS.into_iter().enumerate() {
-            let steps = regex.weight.saturating_mul(limit as usize);
-            if steps > steps_max {
+            let cost_in_steps = regex.cost_per_step.saturating_mul(limit as usize);
+            if cost_in_steps > steps_max {
                 return None;
             }
             if let Ok(is_match) = regex.is_match(tier, name) {
-                return Some(MatchResult { is_match, steps });
+                return Some(MatchResult {
+                    is_match,
+                    cost_in_steps,
+                });
             }
         }
         None
@@ -161,7 +164,7 @@ impl LimitedRegex {
     /// Compiles the expression with the step limit of `tier`.
     fn compile(&self, tier: usize) -> Result<Regex, pcre2::Error> {
         let steps = STEP_LIMITS[tier];
-        let text = &self.text;
+        let text = &self.anchored_text;
         Regex::new(&format!(
             "(*LIMIT_MATCH={steps})(*LIMIT_HEAP={HEAP_KIB_MAX}){text}"
         ))
@@ -171,7 +174,7 @@ impl LimitedRegex {
     /// the memory limit.
     fn is_match(&self, tier: usize, name: &str) -> Result<bool, pcre2::Error> {
         let compile = || self.compile(tier).expect("it compiled with another limit");
-        let regex = self.compiled[tier].get_or_init(compile);
+        let regex = self.compiled_by_tier[tier].get_or_init(compile);
         // `Regex::is_match` would keep the memory of the match for as long as the expression lives.
         let found = regex.captures_read(&mut regex.capture_locations(), name.as_bytes())?;
         Ok(found.is_some())
@@ -209,10 +212,10 @@ fn expanded_len(text: &str) -> usize {
 /// Rewrites an expression so that PCRE makes only one match attempt, from the start of a name.
 /// Otherwise PCRE would restart its step count at each start position, and the step limit would not
 /// bound the total. Also removes any limits that the expression sets itself.
-fn anchor(mut text: &str) -> String {
+fn anchor_at_start(mut text: &str) -> String {
     // PCRE accepts settings only at the very start, so they must stay in front.
     let mut settings = String::new();
-    while let Some((setting, after_setting)) = split_setting(text) {
+    while let Some((setting, after_setting)) = split_leading_setting(text) {
         if !setting.starts_with("LIMIT_") {
             settings += &format!("(*{setting})");
         }
@@ -234,7 +237,7 @@ fn anchor(mut text: &str) -> String {
 
 /// Splits a leading setting such as `(*UTF)` off an expression. Returns the setting without its
 /// punctuation, and the text after it.
-fn split_setting(text: &str) -> Option<(&str, &str)> {
+fn split_leading_setting(text: &str) -> Option<(&str, &str)> {
     let (setting, after_setting) = text.strip_prefix("(*")?.split_once(')')?;
     let is_setting = setting
         .chars()

@@ -27,7 +27,7 @@ impl Kind {
     }
 
     /// The name of RabbitMQ's Erlang module for the queue type, which error texts and metrics use.
-    pub fn module(self) -> &'static str {
+    pub fn erlang_module_name(self) -> &'static str {
         match self {
             Self::Classic => "rabbit_classic_queue",
             Self::Quorum => "rabbit_quorum_queue",

@@ -38,7 +38,7 @@ pub enum Reason {
     Expired,
     /// The user's authorization backend must be asked first. The client never sees this refusal:
     /// its request is repeated when the backend has answered.
-    Undecided,
+    AuthorizationPending,
     /// The cluster cannot perform the request at present.
     InternalError,
     /// The node ends the session because it is stopping, or is being drained for maintenance.
@@ -63,8 +63,8 @@ impl Refusal {
     }
 }
 
-impl From<message::Invalid> for Refusal {
-    fn from(invalid: message::Invalid) -> Self {
+impl From<message::InvalidProperties> for Refusal {
+    fn from(invalid: message::InvalidProperties) -> Self {
         Self::new(Reason::PreconditionFailed, invalid.text)
     }
 }

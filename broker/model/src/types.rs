@@ -21,7 +21,7 @@ pub mod short_str;
 pub mod table;
 pub mod term;
 
-pub use json::{FieldNameError, from_json};
+pub use json::{FieldNameError, table_from_json};
 pub use properties::{Properties, PropertySummary, peek_properties, with_headers, with_reply_to};
 pub use short_str::ShortStr;
 pub use table::{Table, Value};

@@ -1,6 +1,6 @@
 //! Keeps what the node knows about [corrections](Correction) of the cluster's time in the file
-//! [`CLOCK`], for its next start. The cluster's time is that on which a majority of the nodes'
-//! clocks agree, and a correction is a forward jump of it.
+//! [`CLOCK_JUMP_FILE`], for its next start. The cluster's time is that on which a majority of the
+//! nodes' clocks agree, and a correction is a forward jump of it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 use warren_cluster::group::ClockOffset;
-use warren_directory::clock::{self, Memory};
-use warren_host::data_dir::{self, CLOCK};
+use warren_directory::clock::{self, SavedClockState};
+use warren_host::data_dir::{self, CLOCK_JUMP_FILE};
 use warren_proto::group::Correction;
 
 /// How often the node checks whether the file with the clock corrections must be rewritten. It also
@@ -19,7 +19,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The content of the file with the clock corrections. All times are in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
-struct Stored {
+struct ClockFileContent {
     /// When the cluster's time was last corrected.
     corrected_at_ms: u64,
     /// How far the cluster's time jumped in its last correction.
@@ -30,42 +30,42 @@ struct Stored {
     set_by_ms: u64,
 }
 
-/// The file [`CLOCK`], in which a running node keeps jumps of the cluster's time and of its own
-/// wall clock for its next start.
+/// The file [`CLOCK_JUMP_FILE`], in which a running node keeps jumps of the cluster's time and of
+/// its own wall clock for its next start.
 #[derive(Clone)]
 pub(super) struct ClockFile {
     path: PathBuf,
     /// What the file holds. The lock also serializes the writes to the file.
-    stored: Arc<Mutex<Stored>>,
+    content_on_disk: Arc<Mutex<ClockFileContent>>,
 }
 
 impl ClockFile {
     /// Reads the file, and returns it with what the node remembers about its clock. If reading
     /// fails, the node starts all the same, because its peers know the corrections.
-    pub(super) fn open(data_dir: &Path) -> (Self, Memory) {
-        let path = data_dir.join(CLOCK);
-        let stored: Stored = match data_dir::stored_json(&path, "corrections of the time") {
+    pub(super) fn open(data_dir: &Path) -> (Self, SavedClockState) {
+        let path = data_dir.join(CLOCK_JUMP_FILE);
+        let stored: ClockFileContent = match data_dir::load_json(&path, "corrections of the time") {
             Ok(stored) => stored.unwrap_or_default(),
             Err(error) => {
                 tracing::warn!(
                     error = format!("{error:#}"),
                     "the node has forgotten whether the time was corrected"
                 );
-                Stored::default()
+                ClockFileContent::default()
             }
         };
 
-        let mut memory = Memory {
+        let mut memory = SavedClockState {
             correction: Correction {
                 at_ms: stored.corrected_at_ms,
                 by_ms: stored.corrected_by_ms,
             },
-            wall_clock_set: None,
+            wall_clock_jump: None,
         };
         // Ignore the stored jump if the wall clock has been set back since: it then shows a time
         // before the jump.
-        if stored.set_by_ms > 0 && clock::own_ms() >= stored.set_at_ms {
-            memory.wall_clock_set = Some(Correction {
+        if stored.set_by_ms > 0 && clock::node_time_ms() >= stored.set_at_ms {
+            memory.wall_clock_jump = Some(Correction {
                 at_ms: stored.set_at_ms,
                 by_ms: stored.set_by_ms,
             });
@@ -73,7 +73,7 @@ impl ClockFile {
 
         let file = Self {
             path,
-            stored: Arc::new(Mutex::new(stored)),
+            content_on_disk: Arc::new(Mutex::new(stored)),
         };
         (file, memory)
     }
@@ -82,13 +82,13 @@ impl ClockFile {
     pub(super) async fn update_periodically(self) {
         loop {
             tokio::time::sleep(UPDATE_INTERVAL).await;
-            self.update().await;
+            self.rewrite_if_changed().await;
         }
     }
 
     /// Rewrites the file if its content is out of date.
-    pub(super) async fn update(&self) {
-        let mut stored = self.stored.lock().await;
+    pub(super) async fn rewrite_if_changed(&self) {
+        let mut stored = self.content_on_disk.lock().await;
         let Some(content) = changed_content(*stored) else {
             return;
         };
@@ -108,27 +108,27 @@ impl ClockFile {
 }
 
 /// Returns what the file should hold now, or `None` if it should keep the content `stored`.
-fn changed_content(stored: Stored) -> Option<Stored> {
-    // Change nothing until the nodes agree on a time. So a stored jump of the wall clock stays
-    // until a majority has this node's time, and the record has had its effect.
-    let ClockOffset::Agreed(offset_ms) = clock::OFFSET.get() else {
+fn changed_content(stored: ClockFileContent) -> Option<ClockFileContent> {
+    // Change nothing until the cluster time is known. So a stored jump of the wall clock is kept
+    // until a majority of the nodes has this node's time.
+    let ClockOffset::Agreed(offset_ms) = clock::CLUSTER_TIME_OFFSET.get() else {
         return None;
     };
-    let correction = clock::OFFSET.correction();
-    let mut wanted = Stored {
+    let correction = clock::CLUSTER_TIME_OFFSET.correction();
+    let mut wanted = ClockFileContent {
         corrected_at_ms: correction.at_ms,
         corrected_by_ms: correction.by_ms,
         ..stored
     };
 
-    // If this node has the agreed time, record how far its wall clock has been set ahead of its own
-    // clock, which never jumps. A small difference clears the record.
-    let wall_ms = clock::wall_ms();
-    let ahead_ms = wall_ms.saturating_sub(clock::own_ms());
-    if offset_ms == 0 && ahead_ms < clock::SKEW_MIN_MS {
+    // If this node's clock shows the cluster time, record how far its wall clock has been set ahead
+    // of its own clock, which never jumps. A small difference clears the record.
+    let wall_ms = clock::wall_clock_ms();
+    let ahead_ms = wall_ms.saturating_sub(clock::node_time_ms());
+    if offset_ms == 0 && ahead_ms < clock::SKEW_THRESHOLD_MS {
         wanted.set_at_ms = 0;
         wanted.set_by_ms = 0;
-    } else if offset_ms == 0 && ahead_ms.abs_diff(stored.set_by_ms) >= clock::SKEW_MIN_MS {
+    } else if offset_ms == 0 && ahead_ms.abs_diff(stored.set_by_ms) >= clock::SKEW_THRESHOLD_MS {
         wanted.set_at_ms = wall_ms;
         wanted.set_by_ms = ahead_ms;
     }

@@ -12,17 +12,17 @@ use actix::prelude::*;
 use tokio::sync::watch;
 use warren_admin::definitions::DefaultAccount;
 use warren_admin::{Admin, Parts, actions};
-use warren_cluster::group::shell::Io;
+use warren_cluster::group::shell::NodeIo;
 use warren_cluster::group::staging::SnapshotStager;
-use warren_cluster::group::{CachesSize, DiskSpace, Event, Options};
-use warren_cluster::inline::{self, Thread};
+use warren_cluster::group::{DiskSpace, Event, Options, SharedCacheBudget};
+use warren_cluster::inline::{self, ThreadKind};
 use warren_cluster::log::reader::Reader;
 use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer, Transport};
 use warren_cluster::{NodeId, disk_health};
 use warren_config::Config;
 use warren_config::listeners::Listener;
-use warren_directory::alarms::{Alarms, Bounds, share_disk};
+use warren_directory::alarms::{AlarmLimits, Alarms, report_disk_space_forever};
 use warren_directory::budget::{Budget, NodeMemory};
 use warren_directory::directory::{Directory, Inbound};
 use warren_directory::metadata::MetadataClient;
@@ -31,67 +31,67 @@ use warren_directory::{clock, events, fatal, statistics};
 use warren_machines::auth::PasswordHash;
 use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
-use warren_model::name::node_id;
+use warren_model::name::node_id_from_name;
 use warren_proto::node::{ClockQuery, node_message::Kind};
 use warren_replicas::disk_watch::DiskWatch;
-use warren_replicas::node::{NodeInbox, Reports, broadcasts};
-use warren_replicas::queue::Affinity;
-use warren_replicas::queue::environment::Dormancy;
-use warren_replicas::queue::transient::Pool;
+use warren_replicas::node::{CompletionForwarder, NodeInbox, broadcast_ranges};
+use warren_replicas::queue::LeaderAffinity;
+use warren_replicas::queue::environment::DormancyPolicy;
+use warren_replicas::queue::transient::TransientMessagePool;
 use warren_replicas::replicas::actor::{Environment, ReplicasActor};
-use warren_replicas::replicas::metadata::{Announcement, CutOff, PeerEvent};
+use warren_replicas::replicas::metadata::{CutOffReason, NodeAnnouncement, PeerEvent};
 use warren_session::session::counts::ConnectionCounts;
 
 use super::Certificates;
 use super::corrections::ClockFile;
-use super::data::Data;
+use super::data::OpenDataDir;
 use super::rebuild::StoreMaintenance;
 use crate::joining;
-use crate::process::test_switch;
+use crate::process::test_only_env_var;
 
 /// How long a leaving node tries to reach its cluster.
 const LEAVE_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the first import of definitions waits for the cluster to reach its target size. The
 /// wait is limited because the missing nodes may in turn be waiting for this one to be ready.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(300);
-const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const TARGET_SIZE_TIMEOUT: Duration = Duration::from_secs(300);
+const TARGET_SIZE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the statistics take a sample. Rates are computed from one sample to the next.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+const STATISTICS_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// A write to the log that has run for this many milliseconds causes a warning, even if the other
 /// nodes' disks are as slow.
-const STUCK_WRITE_MS: u64 = 5_000;
+const STUCK_WRITE_THRESHOLD_MS: u64 = 5_000;
 /// The limit for the messages that wait to be published to the event exchange. It has room for the
 /// events of 100,000 clients that connect at once.
 const EVENT_BACKLOG_BYTES_MAX: usize = 256 << 20;
 /// Extra delay before a lone node bootstraps a cluster, so that a retrying peer finds it first.
-const FOUNDS_ALONE_SLACK: Duration = Duration::from_millis(500);
+const LONE_BOOTSTRAP_EXTRA_DELAY: Duration = Duration::from_millis(500);
 
 /// A node whose peer links, log writer and replicas are running. It may not be a member of its
 /// cluster yet.
 pub(super) struct Node {
-    peer_links: transport::Handle,
-    writer: Arc<Writer>,
+    peer_links: transport::TransportHandle,
+    log_writer: Arc<Writer>,
     /// Stores corrections of the cluster's time for the next start.
     clock_file: ClockFile,
     /// The threads of the workers, of the work on dormant replicas, and of the disk health check.
     /// They are held for the node's lifetime.
     _threads: Vec<Arbiter>,
     /// Becomes true once the cluster's metadata have marked this process as alive.
-    ready: watch::Receiver<bool>,
+    ready_rx: watch::Receiver<bool>,
     /// The worker threads, on which queues and connections run.
-    pub(super) threads: Vec<ArbiterHandle>,
+    pub(super) worker_threads: Vec<ArbiterHandle>,
     pub(super) directory: Arc<Directory>,
     pub(super) metadata: MetadataClient,
     pub(super) alarms: Arc<Alarms>,
-    pub(super) counts: Arc<ConnectionCounts>,
+    pub(super) connection_counts: Arc<ConnectionCounts>,
     pub(super) admin: Admin,
     /// The nodes that bootstrapped the cluster together; none if this one joined it later.
-    pub(super) founders: Vec<NodeId>,
+    pub(super) bootstrap_nodes: Vec<NodeId>,
     /// Whether an operator has drained the node, so that it must not serve clients.
-    pub(super) drains: watch::Receiver<bool>,
+    pub(super) draining_rx: watch::Receiver<bool>,
     /// Why the node is cut off from its cluster and must disconnect its clients; `None` if it is
     /// not.
-    pub(super) cut_off: watch::Receiver<Option<CutOff>>,
+    pub(super) cut_off_rx: watch::Receiver<Option<CutOffReason>>,
 }
 
 /// How a node's wait to become a member of its cluster has ended.
@@ -107,7 +107,7 @@ pub(super) enum JoinOutcome {
 struct InitialPeers {
     /// The nodes that bootstrapped the cluster, including this one; empty if this node joined
     /// later.
-    founders: Vec<NodeId>,
+    bootstrap_nodes: Vec<NodeId>,
     peers: Vec<Peer>,
     /// The number of the placement decision that added this node to the metadata's Raft group.
     /// `u64::MAX` for a node that bootstrapped the cluster, and for a node whose data directory is
@@ -120,25 +120,25 @@ struct InitialPeers {
 
 impl InitialPeers {
     /// Collects the peers from the configured seeds and from the answer to the join request.
-    fn new(config: &Config, data: &Data) -> Self {
+    fn new(config: &Config, data: &OpenDataDir) -> Self {
         let own_name = &config.node.name;
         let mut peers = Vec::new();
         for seed in &config.cluster.seeds {
             if seed.name != *own_name {
                 peers.push(Peer {
-                    node: node_id(&seed.name),
+                    node: node_id_from_name(&seed.name),
                     name: seed.name.clone(),
                     address: seed.address.to_string(),
                 });
             }
         }
 
-        let Some(joined) = &data.joined else {
-            let mut founders: Vec<NodeId> = peers.iter().map(|peer| peer.node).collect();
-            founders.push(node_id(own_name));
-            founders.sort_unstable();
+        let Some(joined) = &data.join_record else {
+            let mut bootstrap_nodes: Vec<NodeId> = peers.iter().map(|peer| peer.node).collect();
+            bootstrap_nodes.push(node_id_from_name(own_name));
+            bootstrap_nodes.sort_unstable();
             return Self {
-                founders,
+                bootstrap_nodes,
                 peers,
                 placement_epoch: u64::MAX,
                 recovery_epoch: 0,
@@ -157,7 +157,7 @@ impl InitialPeers {
             u64::MAX
         };
         Self {
-            founders: Vec::new(),
+            bootstrap_nodes: Vec::new(),
             peers,
             placement_epoch,
             recovery_epoch: joined.answer.recovery_epoch,
@@ -165,10 +165,10 @@ impl InitialPeers {
     }
 
     /// The peers to which the node connects at its start. After a forced recovery these are only
-    /// the survivors: the metadata may not have forgotten the lost nodes yet.
-    fn to_connect(&self, data: &Data) -> Vec<Peer> {
+    /// the survivors, although the metadata may still list the lost nodes.
+    fn peers_to_connect(&self, data: &OpenDataDir) -> Vec<Peer> {
         let mut peers = self.peers.clone();
-        if let Some(recovery) = &data.recovery {
+        if let Some(recovery) = &data.forced_recovery {
             peers.retain(|peer| recovery.survivors.contains(&peer.node));
         }
         peers
@@ -182,23 +182,23 @@ struct ActorThreads {
     /// The threads for queues and connections.
     workers: Vec<ArbiterHandle>,
     /// The thread for the background work on dormant replicas, which have no actor of their own.
-    sweep: ArbiterHandle,
+    sweep_thread: ArbiterHandle,
 }
 
 impl ActorThreads {
     fn start(worker_count: usize) -> Self {
         let arbiters: Vec<Arbiter> = (0..=worker_count).map(|_| Arbiter::new()).collect();
         let mut workers: Vec<ArbiterHandle> = arbiters.iter().map(Arbiter::handle).collect();
-        let sweep = workers.remove(worker_count);
+        let sweep_thread = workers.remove(worker_count);
         for worker in &workers {
             // Lets each worker run the work that its actors defer until they have handled their
             // current event.
-            worker.spawn(inline::serve(Thread::Worker));
+            worker.spawn(inline::run_deferred_jobs_forever(ThreadKind::Worker));
         }
         Self {
             arbiters,
             workers,
-            sweep,
+            sweep_thread,
         }
     }
 }
@@ -208,11 +208,11 @@ impl Node {
     pub(super) fn start(
         config: &Config,
         certificates: &Certificates,
-        data: Data,
+        data: OpenDataDir,
         actions_tx: actions::Sender,
     ) -> anyhow::Result<Self> {
         let name = config.node.name.clone();
-        let node = node_id(&name);
+        let node = node_id_from_name(&name);
         let node_incarnation = NodeIncarnation {
             node,
             incarnation: data.incarnation,
@@ -226,32 +226,32 @@ impl Node {
         let options = transport_options(config, certificates);
         // How long a lone node waits for peers before it bootstraps a cluster. With a cookie that
         // this process has just made, no cluster can know the node.
-        let founds_alone_after = if config.rabbitmq.found.has_new_cookie {
+        let bootstrap_alone_after = if config.rabbitmq.found.has_new_cookie {
             Duration::ZERO
         } else {
-            Duration::from_millis(options.reconnects_within_ms()) + FOUNDS_ALONE_SLACK
+            Duration::from_millis(options.reconnects_within_ms()) + LONE_BOOTSTRAP_EXTRA_DELAY
         };
         let listen_address = config.cluster.listen.resolve()?;
-        let first_peers = initial_peers.to_connect(&data);
+        let first_peers = initial_peers.peers_to_connect(&data);
         let peer_links = GrpcTransport::bind(identity, listen_address, first_peers, options)?;
         let transport = peer_links.transport();
 
-        let view = View::with_clock(warren_directory::clock::own_ms);
+        let view = View::with_clock(warren_directory::clock::node_time_ms);
         let (clock_file, clock_memory) = ClockFile::open(&config.node.data_dir);
         actix::spawn(clock_file.clone().update_periodically());
         let directory = Arc::new(
             Directory::new(node_incarnation, view.clone(), transport.clone())
-                .with_clock(clock::OFFSET.clone(), clock_memory)
-                .with_previews(preview_budget(config))
-                .with_events(event_settings(config)),
+                .with_clock(clock::CLUSTER_TIME_OFFSET.clone(), clock_memory)
+                .with_preview_memory(preview_machine_budget(config))
+                .with_event_settings(event_settings(config)),
         );
 
         // Start the threads: those that write and read the log, and those of the actors.
-        let writer = Arc::new(Writer::start(data.store.clone(), |error| {
-            fatal::stop(&error)
+        let log_writer = Arc::new(Writer::start(data.store.clone(), |error| {
+            fatal::stop_for_log_error(&error)
         })?);
         let worker_count = worker_count(config);
-        let events = Arc::new(Reports::new(directory.clone()));
+        let events = Arc::new(CompletionForwarder::new(directory.clone()));
         // Twice the workers, so that the disk has work while half of the threads wait for a
         // processor.
         let reader_count = 2 * worker_count;
@@ -262,56 +262,59 @@ impl Node {
         let alarms = start_alarms(config, node, &directory, &disk_space);
 
         // Start the actor that owns this node's replicas, beginning with that of the metadata.
-        let (cut_off_tx, cut_off) = watch::channel(None);
-        let (ready_tx, ready) = watch::channel(false);
-        let (drains_tx, drains) = watch::channel(false);
-        let io = Io {
+        let (cut_off_tx, cut_off_rx) = watch::channel(None);
+        let (ready_tx, ready_rx) = watch::channel(false);
+        let (drains_tx, draining_rx) = watch::channel(false);
+        let io = NodeIo {
             node,
             incarnation: data.incarnation,
             data_dir_id: data.data_dir_id,
             versions,
-            clock_offset: clock::OFFSET.clone(),
+            clock_offset: clock::CLUSTER_TIME_OFFSET.clone(),
             store: data.store.clone(),
             reader: Arc::new(reader),
-            writer: writer.clone(),
+            writer: log_writer.clone(),
             transport: transport.clone(),
             events,
         };
         let seeds = &config.cluster.seeds;
-        let (replicas, metadata, sweep) = ReplicasActor::start_here(Environment {
+        let (replicas, metadata, sweep) = ReplicasActor::start_on_current_arbiter(Environment {
             view: view.clone(),
             directory: directory.clone(),
             io: io.clone(),
-            members: initial_peers.founders.clone(),
-            peers: initial_peers.peers,
-            seeds: seeds.iter().map(|seed| node_id(&seed.name)).collect(),
+            initial_voters: initial_peers.bootstrap_nodes.clone(),
+            known_peers: initial_peers.peers,
+            seeds: seeds
+                .iter()
+                .map(|seed| node_id_from_name(&seed.name))
+                .collect(),
             placement_epoch: initial_peers.placement_epoch,
             recovery_epoch: initial_peers.recovery_epoch,
-            founds_alone_after,
-            was_member: data.was_member,
+            bootstrap_alone_after,
+            was_cluster_member: data.was_cluster_member,
             membership,
-            recovery: data.recovery,
+            forced_recovery: data.forced_recovery,
             arbiters: threads.workers.clone(),
             bootstrap: initial_metadata(config),
-            announce: announcement(config, node_incarnation),
-            reconciler: config.cluster.reconciler(),
+            announcement: node_announcement(config, node_incarnation),
+            reconciler_rules: config.cluster.reconciler(),
             alarms: alarms.clone(),
             skipped_entries: config.cluster.skip_metadata_entries.clone(),
             queue_options: Options {
                 disk_space: disk_space.clone(),
                 ..queue_options(config)
             },
-            dormancy: Dormancy {
-                awake_max: config.limits.idle_replicas_max,
-                ..Dormancy::default()
+            dormancy: DormancyPolicy {
+                awake_count_threshold: config.limits.idle_replicas_max,
+                ..DormancyPolicy::default()
             },
-            affinity: affinity(config),
-            sweep_arbiter: threads.sweep,
+            affinity: leader_affinity(config),
+            sweep_arbiter: threads.sweep_thread,
             transient_pool: transient_pool(config),
-            kinds: crate::protocols::kinds(),
-            ready: ready_tx,
-            drains: drains_tx,
-            cut_off: cut_off_tx,
+            machine_kinds: crate::protocols::machine_kinds(),
+            ready_tx,
+            draining_tx: drains_tx,
+            cut_off_tx,
         });
 
         // Start the periodic tasks.
@@ -319,28 +322,28 @@ impl Node {
             directory.statistics().clone(),
             alarms.clone(),
             view.clone(),
-            SAMPLE_INTERVAL,
+            STATISTICS_SAMPLE_INTERVAL,
         );
         actix::spawn(query_clocks(directory.clone(), transport.clone()));
         let disk_watch = Arc::new(DiskWatch::new(
             directory.clone(),
             view.clone(),
-            writer.clone(),
+            log_writer.clone(),
         ));
         let disk_thread = Arbiter::new();
-        disk_thread.spawn(watch_disk(disk_watch.clone(), writer.clone()));
+        disk_thread.spawn(watch_disk(disk_watch.clone(), log_writer.clone()));
         threads.arbiters.push(disk_thread);
 
         // Start what serves operators and maintains the store.
-        let counts = Arc::new(ConnectionCounts::default());
+        let connection_counts = Arc::new(ConnectionCounts::default());
         let parts = Parts {
-            protocols: crate::protocols::for_admin(),
+            protocols: crate::protocols::admin_extensions(),
             directory: directory.clone(),
             metadata: metadata.clone(),
             transport,
             alarms: alarms.clone(),
-            counts: counts.clone(),
-            certificates: certificates.all(),
+            counts: connection_counts.clone(),
+            certificates: certificates.all_credentials(),
             logins: Arc::clone(&certificates.logins),
             actions_tx,
             io,
@@ -355,16 +358,21 @@ impl Node {
             directory: directory.clone(),
             admin: admin.clone(),
         };
-        actix::spawn(maintenance.run(ready.clone()));
+        actix::spawn(maintenance.run(ready_rx.clone()));
 
         // Open the cluster port to peers and operators.
         let inbox = NodeInbox {
             directory: directory.clone(),
             metadata: Arc::new(replicas.recipient::<PeerEvent>()),
             sweep,
-            admin: Arc::new(admin.clone()),
+            admin_handler: Arc::new(admin.clone()),
             alarms: alarms.clone(),
-            stager: SnapshotStager::new(data.store, writer.clone(), disk_space, data.incarnation),
+            snapshot_stager: SnapshotStager::new(
+                data.store,
+                log_writer.clone(),
+                disk_space,
+                data.incarnation,
+            ),
             disk_watch,
         };
         let peer_links = peer_links.open(Arc::new(inbox), Arc::new(admin.clone()));
@@ -377,25 +385,25 @@ impl Node {
 
         Ok(Self {
             peer_links,
-            writer,
+            log_writer,
             _threads: threads.arbiters,
-            ready,
-            threads: threads.workers,
+            ready_rx,
+            worker_threads: threads.workers,
             directory,
             metadata,
             alarms,
-            counts,
+            connection_counts,
             admin,
-            founders: initial_peers.founders,
-            drains,
-            cut_off,
+            bootstrap_nodes: initial_peers.bootstrap_nodes,
+            draining_rx,
+            cut_off_rx,
             clock_file,
         })
     }
 
     /// Waits until the cluster's metadata have marked this process as alive, or the node stops.
     async fn await_membership(&self) -> JoinOutcome {
-        let mut ready = self.ready.clone();
+        let mut ready = self.ready_rx.clone();
         match ready.wait_for(|is_ready| *is_ready).await {
             Ok(_) => JoinOutcome::Member,
             Err(_closed) => JoinOutcome::NodeStopped,
@@ -412,7 +420,7 @@ impl Node {
         let result = match membership {
             Ok(JoinOutcome::Member) => {
                 let catalog = self.metadata.view().catalog();
-                joining::leave(config, certificates.cluster.as_ref(), &catalog).await
+                joining::leave_cluster(config, certificates.cluster_tls.as_ref(), &catalog).await
             }
             Ok(JoinOutcome::NodeStopped) => return None,
             Err(_elapsed) => Err(anyhow::anyhow!(
@@ -427,13 +435,17 @@ impl Node {
 
     /// Waits until the node is a member of its cluster, then imports the configured definitions and
     /// declares the event exchange.
-    pub(super) async fn join(&self, config: &Config) -> anyhow::Result<JoinOutcome> {
+    pub(super) async fn join_and_import_definitions(
+        &self,
+        config: &Config,
+    ) -> anyhow::Result<JoinOutcome> {
         if self.await_membership().await == JoinOutcome::NodeStopped {
             return Ok(JoinOutcome::NodeStopped);
         }
 
         if let Some(path) = &config.definitions.path {
-            self.await_members(config.cluster.target_size).await;
+            self.await_target_cluster_size(config.cluster.target_size)
+                .await;
             let default_account = DefaultAccount {
                 user: config.users.default_user.clone(),
                 vhost: config.users.default_vhost.clone(),
@@ -450,7 +462,8 @@ impl Node {
             .declare_event_exchange(has_configured_vhost)
             .await;
         if config.events.enabled
-            && self.metadata.view().catalog().version() < warren_proto::version::EVENTS
+            && self.metadata.view().catalog().format_version()
+                < warren_proto::version::EVENT_EXCHANGE
         {
             tracing::warn!(
                 "the event exchange is created after `warrenctl enable_feature_flag all`"
@@ -475,8 +488,8 @@ impl Node {
     }
 
     /// Before the first import of definitions, waits until the cluster has `target_size` nodes, so
-    /// that the queues get all their replicas. Gives up after [`MEMBERS_TIMEOUT`].
-    async fn await_members(&self, target_size: usize) {
+    /// that the queues get all their replicas. Gives up after [`TARGET_SIZE_TIMEOUT`].
+    async fn await_target_cluster_size(&self, target_size: usize) {
         let must_wait = || {
             let catalog = self.metadata.view().catalog();
             // Before the first import, no user has a password.
@@ -489,9 +502,9 @@ impl Node {
                 "waiting for more nodes before the definitions are imported"
             );
         }
-        let deadline = tokio::time::Instant::now() + MEMBERS_TIMEOUT;
+        let deadline = tokio::time::Instant::now() + TARGET_SIZE_TIMEOUT;
         while must_wait() && tokio::time::Instant::now() < deadline {
-            tokio::time::sleep(MEMBERS_POLL_INTERVAL).await;
+            tokio::time::sleep(TARGET_SIZE_POLL_INTERVAL).await;
         }
     }
 
@@ -500,16 +513,16 @@ impl Node {
     pub(super) async fn stop(self) -> anyhow::Result<()> {
         let Self {
             peer_links,
-            writer,
+            log_writer,
             clock_file,
             ..
         } = self;
-        clock_file.update().await;
+        clock_file.rewrite_if_changed().await;
         // Shut down the peer links first: anything that arrives after the log writer has stopped
         // would be lost.
         tokio::task::spawn_blocking(move || {
             peer_links.shutdown();
-            writer.stop();
+            log_writer.stop();
         })
         .await?;
         Ok(())
@@ -518,8 +531,9 @@ impl Node {
 
 /// Builds the identity that this node presents to its peers. It includes the node's advertised
 /// address, unless that is a wildcard.
-fn transport_identity(config: &Config, data: &Data) -> transport::Identity {
-    let mut identity = crate::cluster_port::identity(config, data.incarnation, data.data_dir_id);
+fn transport_identity(config: &Config, data: &OpenDataDir) -> transport::NodeIdentity {
+    let mut identity =
+        crate::cluster_port::node_identity(config, data.incarnation, data.data_dir_id);
     let address = config.cluster.advertised_address(&config.node.name);
     if !address.is_unspecified() {
         identity.address = address.to_string();
@@ -530,9 +544,9 @@ fn transport_identity(config: &Config, data: &Data) -> transport::Identity {
 fn transport_options(config: &Config, certificates: &Certificates) -> transport::Options {
     transport::Options {
         unreachable_after_ms: config.cluster.silence_ms,
-        tls: certificates.cluster.clone(),
-        queue_bytes_max: peer_link_queue_bytes(config),
-        shared_parts: broadcasts,
+        tls: certificates.cluster_tls.clone(),
+        send_queue_bytes_max: peer_link_queue_bytes(config),
+        find_shared_parts: broadcast_ranges,
         ..transport::Options::default()
     }
 }
@@ -553,9 +567,9 @@ fn start_alarms(
     directory: &Arc<Directory>,
     disk_space: &Arc<DiskSpace>,
 ) -> Arc<Alarms> {
-    let bounds = Bounds {
-        memory: config.limits.memory_high_watermark,
-        disk_free: config.limits.disk_free_limit,
+    let bounds = AlarmLimits {
+        memory_watermark: config.limits.memory_high_watermark,
+        disk_free_bytes_min: config.limits.disk_free_limit,
         data_dir: config.node.data_dir.clone(),
     };
     let alarms = Arc::new(Alarms::new(node, bounds));
@@ -563,9 +577,10 @@ fn start_alarms(
     let directory = directory.clone();
     // The mailbox bound can be ignored: a group is not asked again before it has handled the
     // request.
-    let remove_spare_entries =
-        move |group| directory.deliver_always(group, Inbound::Group(Event::RemoveSpareEntries));
-    actix::spawn(share_disk(
+    let remove_spare_entries = move |group| {
+        directory.force_send_to_group(group, Inbound::Group(Event::RemoveSpareEntries))
+    };
+    actix::spawn(report_disk_space_forever(
         alarms.clone(),
         disk_space.clone(),
         remove_spare_entries,
@@ -575,15 +590,15 @@ fn start_alarms(
 
 /// Builds what this process registers in the cluster's metadata when it starts: its incarnation,
 /// name, zone and addresses.
-fn announcement(config: &Config, process: NodeIncarnation) -> Announcement {
+fn node_announcement(config: &Config, process: NodeIncarnation) -> NodeAnnouncement {
     let name = &config.node.name;
     let listeners = config.listeners();
-    Announcement {
+    NodeAnnouncement {
         process,
         name: name.clone(),
         address: config.cluster.advertised_address(name).to_string(),
         zone: config.node.zone.clone(),
-        advertised: listeners
+        advertised_addresses: listeners
             .iter()
             .filter_map(Listener::advertisement)
             .collect(),
@@ -595,14 +610,14 @@ fn announcement(config: &Config, process: NodeIncarnation) -> Announcement {
 async fn watch_disk(watch: Arc<DiskWatch>, writer: Arc<Writer>) {
     let mut was_stuck = false;
     loop {
-        tokio::time::sleep(Duration::from_millis(disk_health::TICK_MS)).await;
-        let sample = writer.take_sample();
+        tokio::time::sleep(Duration::from_millis(disk_health::TICK_INTERVAL_MS)).await;
+        let sample = writer.take_latency_sample();
         watch.tick(sample);
 
-        let is_stuck = sample.running_ms >= Some(STUCK_WRITE_MS);
+        let is_stuck = sample.running_write_age_ms >= Some(STUCK_WRITE_THRESHOLD_MS);
         if is_stuck && !was_stuck {
             tracing::warn!(
-                ms = sample.running_ms,
+                ms = sample.running_write_age_ms,
                 "the disk is slow: a write to the log has not ended"
             );
         }
@@ -615,10 +630,10 @@ async fn watch_disk(watch: Arc<DiskWatch>, writer: Arc<Writer>) {
 async fn query_clocks(directory: Arc<Directory>, transport: Arc<dyn Transport>) {
     loop {
         tokio::time::sleep(Duration::from_millis(clock::QUERY_INTERVAL_MS)).await;
-        for (peer, state) in transport.peers() {
+        for (peer, state) in transport.peer_states() {
             if state.is_up() {
-                let asked_ms = clock::own_ms();
-                directory.tell(peer, Kind::ClockQuery(ClockQuery { asked_ms }));
+                let asked_ms = clock::node_time_ms();
+                directory.send_node_message(peer, Kind::ClockQuery(ClockQuery { asked_ms }));
             }
         }
     }
@@ -650,7 +665,7 @@ fn initial_metadata(config: &Config) -> Bootstrap {
     }
 
     Bootstrap {
-        version: crate::cluster_port::versions().supported(),
+        version: crate::cluster_port::supported_versions().newest_supported(),
         defaults,
         cluster_id: format!("{:032x}", rand::random::<u128>()),
         token_key: format!("{:032x}", rand::random::<u128>()),
@@ -662,10 +677,10 @@ fn initial_metadata(config: &Config) -> Bootstrap {
 
 /// The settings with which queue leaders move to their clients' node; `None` if the operator wants
 /// leaders spread evenly or not moved at all.
-fn affinity(config: &Config) -> Option<Affinity> {
+fn leader_affinity(config: &Config) -> Option<LeaderAffinity> {
     let is_client_local = config.cluster.queue_leader_locator == LeaderLocator::ClientLocal;
     if is_client_local && config.cluster.reconciler().is_enabled {
-        Some(Affinity::default())
+        Some(LeaderAffinity::default())
     } else {
         None
     }
@@ -674,7 +689,7 @@ fn affinity(config: &Config) -> Option<Affinity> {
 /// The size limit for the send queue of each connection to another node: a tenth of the memory
 /// watermark, but no more than the default and no less than half of it.
 fn peer_link_queue_bytes(config: &Config) -> usize {
-    let default = transport::Options::default().queue_bytes_max;
+    let default = transport::Options::default().send_queue_bytes_max;
     let tenth = config.limits.node_bytes_max() / 10;
     tenth.clamp(default / 2, default)
 }
@@ -682,9 +697,9 @@ fn peer_link_queue_bytes(config: &Config) -> usize {
 /// The memory budget for previews: the copies of their state machines to which leaders apply
 /// commands before the commit. It is a quarter of the memory watermark, which a node at its default
 /// watermark can still spare.
-fn preview_budget(config: &Config) -> NodeMemory {
+fn preview_machine_budget(config: &Config) -> NodeMemory {
     let quarter = config.limits.node_bytes_max() / 4;
-    NodeMemory::of(Budget::Previews, quarter)
+    NodeMemory::for_budget(Budget::PreviewMachines, quarter)
 }
 
 /// The settings of the event exchange. Events that wait to be published may take 1/32 of the memory
@@ -705,11 +720,14 @@ fn event_settings(config: &Config) -> events::Settings {
 
 /// Creates the pool that all transient queues share. They keep at most an eighth of the memory
 /// watermark in memory, so that they page out long before an alarm.
-fn transient_pool(config: &Config) -> Pool {
+fn transient_pool(config: &Config) -> TransientMessagePool {
     let eighth = config.limits.node_bytes_max() / 8;
-    Pool::new(
+    TransientMessagePool::new(
         config.node.data_dir.clone(),
-        NodeMemory::of(Budget::Transient, eighth.min(Pool::BUDGET_MAX)),
+        NodeMemory::for_budget(
+            Budget::TransientQueues,
+            eighth.min(TransientMessagePool::MEMORY_BUDGET_BYTES_MAX),
+        ),
     )
 }
 
@@ -726,8 +744,8 @@ fn queue_options(config: &Config) -> Options {
         appends_in_flight_max: appends.clamp(8, defaults.appends_in_flight_max as u64) as usize,
         cache_bytes_max: usize::try_from(config.limits.queue_cached_bytes_max)
             .unwrap_or(usize::MAX),
-        caches_size: Arc::new(CachesSize::with_limit(share)),
-        panics_on: test_switch("WARREN_TEST_PANICS_ON").map(Into::into),
+        cache_budget: Arc::new(SharedCacheBudget::with_limit(share)),
+        injected_panic_pattern: test_only_env_var("WARREN_TEST_PANICS_ON").map(Into::into),
         ..defaults
     }
 }

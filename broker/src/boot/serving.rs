@@ -9,39 +9,41 @@ use anyhow::Context as _;
 use tokio::sync::{Semaphore, watch};
 use warren_admin::listeners::Suspension;
 use warren_admin::{Admin, actions};
-use warren_cluster::admission::Admission;
+use warren_cluster::admission::AdmissionControl;
 use warren_config::Config;
 use warren_config::listeners::{Serves, WebSocket};
-use warren_directory::alarms::{ActiveAlarms, Alarms, Changes, Watch};
+use warren_directory::alarms::{ActiveAlarms, AlarmUpdate, Alarms, ResourceMonitor};
 use warren_directory::budget::{Budget, NodeMemory};
 use warren_directory::directory::Directory;
-use warren_directory::files::Sockets;
+use warren_directory::files::SocketLimits;
 use warren_directory::reset;
 use warren_directory::stage::{self, Stage};
 use warren_net::connection::registry::Registry;
-use warren_net::connection::{Port, Quota, Service, tls, websocket};
+use warren_net::connection::{ListenerConfig, Service, SharedConnectionLimit, tls, websocket};
 use warren_net::listener::{InternalSessions, Listener};
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
-use warren_protocol::Ports;
-use warren_replicas::replicas::metadata::CutOff;
-use warren_session::session::limits::{BUFFER_BYTES_MAX, unauthenticated_max};
-use warren_session::session::{Limits, Neighbours, Offer, host};
+use warren_protocol::DedicatedPorts;
+use warren_replicas::replicas::metadata::CutOffReason;
+use warren_session::session::limits::{
+    DEFAULT_INPUT_BUDGET_BYTES, unauthenticated_connections_max,
+};
+use warren_session::session::{Limits, ListenerOffer, SharedRegistries, host};
 
 use super::node::Node;
 use super::{Certificates, ShutdownSignal};
-use crate::process::test_switch;
+use crate::process::test_only_env_var;
 use crate::{protocols, startup};
 
-/// The number of sockets that other protocols leave to AMQP, unless their connection limit is
-/// configured. If a quarter of all sockets is fewer than this, they leave that quarter.
-const SOCKETS_KEPT_FOR_AMQP: usize = 512;
+/// The number of sockets that are reserved for AMQP clients, but at most a quarter of all client
+/// sockets. A protocol with a configured connection limit may use the reserved sockets too.
+const SOCKETS_RESERVED_FOR_AMQP: usize = 512;
 /// Time limit for each step of stopping or draining, such as closing the connections.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The event that ends a period in which the node serves clients, or in which it is drained for
 /// maintenance.
-enum Transition {
+enum ServingTransition {
     /// An operator has drained the serving node, or revived the drained one.
     DrainChanged,
     /// The node stops. The process restarts in `next_stage`, or ends if there is none.
@@ -62,7 +64,7 @@ impl Node {
         let services = listener_services(config, &service);
         let admin = &self.admin;
         let connections = &service.connections;
-        let mut drains = self.drains.clone();
+        let mut drains = self.draining_rx.clone();
         // Management has its own thread, so that it does not slow down queues and connections.
         let management = Arbiter::new();
         // The HTTP API starts once, after the first listeners, and keeps running while the node is
@@ -74,7 +76,7 @@ impl Node {
             admin.mark_started();
             if let Some(actions_rx) = actions_rx.take() {
                 self.start_management(config, certificates, &service, actions_rx, &management)?;
-                startup::complete(config);
+                startup::announce_startup_complete(config);
             }
 
             let alarm_reporter = actix::spawn(report_alarms(
@@ -82,28 +84,30 @@ impl Node {
                 self.directory.clone(),
                 connections.clone(),
             ));
-            let cut_off = self.cut_off.clone();
+            let cut_off = self.cut_off_rx.clone();
             let cut_off_watcher = actix::spawn(suspend_while_cut_off(cut_off, admin.clone()));
             stage::mark_serving();
             reset::mark_joined(&config.node.data_dir);
             tracing::info!(node = config.node.name, "ready");
 
-            let mut transition = await_transition(&mut drains, true, shutdown).await?;
-            let is_drained = matches!(transition, Transition::DrainChanged);
+            let mut transition = await_drain_change_or_stop(&mut drains, true, shutdown).await?;
+            let is_drained = matches!(transition, ServingTransition::DrainChanged);
             tracing::info!(drains = is_drained, "no longer serving clients");
             cut_off_watcher.abort();
             admin.listeners().stop_for_clients().await;
-            connections.close_all(is_drained, SHUTDOWN_TIMEOUT).await;
+            connections
+                .shut_down_all(is_drained, SHUTDOWN_TIMEOUT)
+                .await;
 
             if is_drained {
-                transition = await_transition(&mut drains, false, shutdown).await?;
+                transition = await_drain_change_or_stop(&mut drains, false, shutdown).await?;
             }
             alarm_reporter.abort();
 
-            if let Transition::Stop { next_stage } = transition {
+            if let ServingTransition::Stop { next_stage } = transition {
                 admin.bridges().stop(SHUTDOWN_TIMEOUT).await;
                 if is_drained {
-                    connections.close_all(false, SHUTDOWN_TIMEOUT).await;
+                    connections.shut_down_all(false, SHUTDOWN_TIMEOUT).await;
                 }
                 admin.flush_events(SHUTDOWN_TIMEOUT).await;
                 admin.await_transient_dead_letters(SHUTDOWN_TIMEOUT).await;
@@ -158,21 +162,21 @@ impl Node {
             channel_max: config.amqp.channel_max,
             frame_max: config.amqp.frame_max,
             heartbeat_s: config.amqp.heartbeat_s,
-            channels_max: config.amqp.channels_max,
-            consumers_max: config.amqp.consumers_max,
-            sessions_max: config.amqp.sessions_max,
-            links_max: config.amqp.links_max,
-            address_v1: config.amqp.address_v1,
+            node_channels_max: config.amqp.channels_max,
+            consumers_per_channel_max: config.amqp.consumers_max,
+            amqp10_sessions_max: config.amqp.sessions_max,
+            amqp10_links_max: config.amqp.links_max,
+            allows_address_v1: config.amqp.address_v1,
             default_queue_type: config.amqp.default_queue_type,
             queue_rules: config.queues.clone(),
             default_prefetch: config.amqp.default_prefetch,
-            global_prefetch: config.amqp.global_prefetch,
+            allows_global_prefetch: config.amqp.global_prefetch,
             transaction_messages_max: config.amqp.transaction_messages_max,
             interceptors: config.interceptors,
-            wall_ms: warren_directory::clock::now_ms,
-            agreed_ms: || warren_directory::clock::agreed_ms().unwrap_or(0),
-            age_ms: warren_directory::clock::age_ms,
-            keepalive: config.amqp.keepalive,
+            wall_clock_ms: warren_directory::clock::now_ms,
+            cluster_time_ms: || warren_directory::clock::cluster_time_ms().unwrap_or(0),
+            elapsed_cluster_time_ms: warren_directory::clock::age_ms,
+            uses_tcp_keepalive: config.amqp.keepalive,
             queues_max: config.cluster.queues_max,
             exchanges_max: config.cluster.exchanges_max,
             message_size_max: config.amqp.message_size_max,
@@ -183,35 +187,38 @@ impl Node {
                 .unwrap_or(usize::MAX),
             // Room for several messages of the maximum size, because multi-threaded clients may
             // interleave their frames.
-            unfinished_bytes_max: messages_of_largest_size(3),
-            buffers: NodeMemory::of(
+            partial_message_bytes_max: messages_of_largest_size(3),
+            input_budget: NodeMemory::for_budget(
                 Budget::Input,
                 client_max
-                    .min(BUFFER_BYTES_MAX)
+                    .min(DEFAULT_INPUT_BUDGET_BYTES)
                     .max(messages_of_largest_size(4)),
             ),
-            in_flight: NodeMemory::of(
+            in_flight_budget: NodeMemory::for_budget(
                 Budget::InFlight,
-                (client_max / 4).clamp(BUFFER_BYTES_MAX / 8, BUFFER_BYTES_MAX),
+                (client_max / 4).clamp(DEFAULT_INPUT_BUDGET_BYTES / 8, DEFAULT_INPUT_BUDGET_BYTES),
             ),
-            unread: NodeMemory::of(Budget::Output, client_max.max(messages_of_largest_size(4))),
-            declared: NodeMemory::of(Budget::Channels, client_max),
+            output_budget: NodeMemory::for_budget(
+                Budget::Output,
+                client_max.max(messages_of_largest_size(4)),
+            ),
+            connection_state_budget: NodeMemory::for_budget(Budget::Channels, client_max),
             topology_bytes_max: client_max,
-            group_size: config.cluster.group_size,
+            default_replica_count: config.cluster.group_size,
             leader_locator: config.cluster.queue_leader_locator,
-            members: self.founders.clone(),
+            configured_nodes: self.bootstrap_nodes.clone(),
             default_vhost: config.users.default_vhost.clone(),
             loopback_users: config.users.loopback_users.clone(),
-            mechanisms: config.amqp.auth_mechanisms.clone(),
-            anonymous: config.users.anonymous(),
-            logins: self.admin.logins(),
+            sasl_mechanisms: config.amqp.auth_mechanisms.clone(),
+            anonymous_login: config.users.anonymous(),
+            login_backends: self.admin.logins(),
             tls_handshake_timeout_ms: config.tls.handshake_timeout_ms,
-            cert_name: config.tls.cert_name,
+            cert_login_name: config.tls.cert_name,
             cluster_name: config.cluster.shown_name(),
             node_name: config.node.name.clone(),
-            traces: self.admin.traces(),
-            has_events: config.events.enabled,
-            panics_on: test_switch("WARREN_TEST_PANICS_ON"),
+            traced_vhosts: self.admin.traces(),
+            publishes_events: config.events.enabled,
+            panic_trigger_secret: test_only_env_var("WARREN_TEST_PANICS_ON"),
             ..Limits::default()
         }
     }
@@ -220,7 +227,7 @@ impl Node {
     /// protocols are derived from the result.
     fn amqp_service(&self, config: &Config) -> Service {
         let limits = self.session_limits(config);
-        let sockets = Sockets::of_process();
+        let sockets = SocketLimits::of_process();
         let connections_max = config.amqp.connections_max.min(sockets.clients);
         if connections_max < config.amqp.connections_max {
             tracing::warn!(
@@ -230,49 +237,49 @@ impl Node {
         }
         Service {
             connections_max,
-            admission: Admission::new(unauthenticated_max(connections_max)),
-            lingering: Arc::new(Semaphore::new(sockets.lingering)),
+            admission: AdmissionControl::new(unauthenticated_connections_max(connections_max)),
+            linger_permits: Arc::new(Semaphore::new(sockets.lingering)),
             connections: self.admin.registry(),
-            quotas: Vec::new(),
+            shared_limits: Vec::new(),
             relay: Arc::new(self.admin.relays()),
-            shared: Arc::new(host::Shared {
+            shared: Arc::new(host::NodeServices {
                 directory: self.directory.clone(),
                 metadata: self.metadata.clone(),
                 limits: Arc::new(limits),
                 alarms: self.alarms.clone(),
-                neighbours: Neighbours {
-                    counts: self.counts.clone(),
-                    replies: Arc::clone(self.directory.replies()),
+                registries: SharedRegistries {
+                    connection_counts: self.connection_counts.clone(),
+                    direct_reply_registry: Arc::clone(self.directory.reply_registry()),
                     publish_counts: Arc::default(),
                 },
-                other_nodes: Arc::new(self.admin.clone()),
-                threads: self.threads.clone().into(),
+                remote_counts: Arc::new(self.admin.clone()),
+                connection_threads: self.worker_threads.clone().into(),
             }),
         }
     }
 }
 
 /// Waits until the flag in `drains` equals `awaited_value`, or the node must stop.
-async fn await_transition(
+async fn await_drain_change_or_stop(
     drains: &mut watch::Receiver<bool>,
     awaited_value: bool,
     shutdown: &mut ShutdownSignal,
-) -> anyhow::Result<Transition> {
+) -> anyhow::Result<ServingTransition> {
     tokio::select! {
         result = drains.wait_for(|is_drained| *is_drained == awaited_value) => match result {
-            Ok(_) => Ok(Transition::DrainChanged),
-            Err(_closed) => Ok(Transition::Stop { next_stage: None }),
+            Ok(_) => Ok(ServingTransition::DrainChanged),
+            Err(_closed) => Ok(ServingTransition::Stop { next_stage: None }),
         },
-        next_stage = shutdown.wait() => Ok(Transition::Stop { next_stage: next_stage? }),
+        next_stage = shutdown.wait() => Ok(ServingTransition::Stop { next_stage: next_stage? }),
     }
 }
 
 /// The protocols and the shared state with which one kind of client listener serves its
 /// connections.
 struct ListenerService {
-    serves: Serves,
+    listener_kind: Serves,
     /// The protocols that clients can speak on such a listener.
-    protocols: &'static [Offer],
+    protocols: &'static [ListenerOffer],
     service: Service,
 }
 
@@ -282,19 +289,19 @@ fn listener_services(config: &Config, amqp: &Service) -> Vec<ListenerService> {
     // The number of references to this value counts the sockets of all protocols but AMQP.
     let sockets = Arc::new(());
     let mut services = Vec::new();
-    for protocol in protocols::ALL {
-        if let Some(ports) = &protocol.ports {
+    for protocol in protocols::ALL_PROTOCOLS {
+        if let Some(ports) = &protocol.dedicated_ports {
             services.push(ListenerService {
-                serves: Serves::Protocol(ports.section.0),
-                protocols: std::slice::from_ref(&protocol.offer),
+                listener_kind: Serves::Protocol(ports.config_section.0),
+                protocols: std::slice::from_ref(&protocol.listener_offer),
                 service: protocol_service(config, ports, amqp, &sockets),
             });
         }
     }
 
     services.push(ListenerService {
-        serves: Serves::Amqp,
-        protocols: protocols::ON_AMQP_PORTS.as_slice(),
+        listener_kind: Serves::Amqp,
+        protocols: protocols::PROTOCOLS_ON_AMQP_PORTS.as_slice(),
         service: amqp.clone(),
     });
     services
@@ -307,12 +314,17 @@ fn listener_services(config: &Config, amqp: &Service) -> Vec<ListenerService> {
 /// or an AMQP client would wait behind all of this protocol's many connections at each step. The
 /// protocol shares all memory budgets with AMQP. `sockets` counts the connections of all such
 /// protocols, which together leave some open files to AMQP.
-fn protocol_service(config: &Config, ports: &Ports, amqp: &Service, sockets: &Arc<()>) -> Service {
+fn protocol_service(
+    config: &Config,
+    ports: &DedicatedPorts,
+    amqp: &Service,
+    sockets: &Arc<()>,
+) -> Service {
     let mut limits = Limits::clone(&amqp.shared.limits);
-    let configured_max = (ports.limits)(config, &mut limits);
-    let client_sockets = Sockets::of_process().clients;
+    let configured_max = (ports.configure_limits)(config, &mut limits);
+    let client_sockets = SocketLimits::of_process().clients;
     let shared_max = if configured_max == 0 {
-        client_sockets - SOCKETS_KEPT_FOR_AMQP.min(client_sockets / 4)
+        client_sockets - SOCKETS_RESERVED_FOR_AMQP.min(client_sockets / 4)
     } else {
         client_sockets
     };
@@ -322,31 +334,34 @@ fn protocol_service(config: &Config, ports: &Ports, amqp: &Service, sockets: &Ar
         configured_max.min(client_sockets)
     };
 
-    let serves = Serves::Protocol(ports.section.0);
+    let serves = Serves::Protocol(ports.config_section.0);
     let is_enabled = config
         .listeners()
         .iter()
         .any(|listener| listener.serves == serves && !listener.addresses.is_empty());
-    let mut threads = Arc::clone(&amqp.shared.threads);
+    let mut connection_threads = Arc::clone(&amqp.shared.connection_threads);
     if is_enabled {
-        for name in ports.names {
+        for name in ports.version_names {
             amqp.shared.directory.statistics().add_protocol(name.label);
         }
-        threads = threads.iter().map(|_| Arbiter::new().handle()).collect();
+        connection_threads = connection_threads
+            .iter()
+            .map(|_| Arbiter::new().handle())
+            .collect();
     }
 
     Service {
         connections_max,
-        admission: Admission::new(unauthenticated_max(connections_max)),
-        connections: amqp.connections.with_own_count(),
-        quotas: vec![Quota {
-            sockets: Arc::clone(sockets),
-            max: shared_max,
+        admission: AdmissionControl::new(unauthenticated_connections_max(connections_max)),
+        connections: amqp.connections.for_new_service(),
+        shared_limits: vec![SharedConnectionLimit {
+            connection_counter: Arc::clone(sockets),
+            connections_max: shared_max,
         }],
-        shared: Arc::new(host::Shared {
+        shared: Arc::new(host::NodeServices {
             limits: Arc::new(limits),
-            threads,
-            ..host::Shared::clone(&amqp.shared)
+            connection_threads,
+            ..host::NodeServices::clone(&amqp.shared)
         }),
         ..amqp.clone()
     }
@@ -361,33 +376,38 @@ fn listen_for_clients(
 ) -> anyhow::Result<()> {
     for (kind, credentials) in &certificates.listeners {
         // Listeners that are not for clients, such as the HTTP API's, have no service.
-        let Some(entry) = services.iter().find(|entry| entry.serves == kind.serves) else {
+        let Some(entry) = services
+            .iter()
+            .find(|entry| entry.listener_kind == kind.serves)
+        else {
             continue;
         };
         let mut service = entry.service.clone();
         if let Some(websocket) = &kind.websocket
             && websocket.connections_max > 0
         {
-            service.quotas.push(Quota {
-                sockets: Arc::default(),
-                max: websocket.connections_max,
+            service.shared_limits.push(SharedConnectionLimit {
+                connection_counter: Arc::default(),
+                connections_max: websocket.connections_max,
             });
         }
 
         let web = if kind.websocket.is_some() { "Web " } else { "" };
         let title = kind.purpose.split(' ').next().unwrap_or_default();
         for address in &kind.addresses {
-            let mut layers = Vec::new();
+            let mut layer_factories = Vec::new();
             if let Some(credentials) = credentials {
-                layers.push(tls::layer(credentials.clone()));
+                layer_factories.push(tls::layer_factory(credentials.clone()));
             }
             if let Some(options) = &kind.websocket {
-                layers.push(websocket::layer(websocket_settings(options.clone())));
+                layer_factories.push(websocket::layer_factory(websocket_settings(
+                    options.clone(),
+                )));
             }
-            let port = Port {
+            let port = ListenerConfig {
                 protocols: entry.protocols,
-                layers,
-                expects_proxy: kind.expects_proxy,
+                layer_factories,
+                expects_proxy_header: kind.expects_proxy,
                 service: service.clone(),
             };
 
@@ -413,15 +433,15 @@ fn listen_for_clients(
 fn websocket_settings(options: WebSocket) -> websocket::Settings {
     websocket::Settings {
         path: options.path,
-        origins: options.origins,
+        allowed_origins: options.origins,
         subprotocols: options.subprotocols,
-        has_messages: options.has_messages,
+        is_message_oriented: options.has_messages,
     }
 }
 
 /// Closes the client ports and all client connections whenever the node is cut off: it cannot reach
 /// a majority, or its disk is too slow. Opens the ports again afterwards.
-async fn suspend_while_cut_off(mut cut_off: watch::Receiver<Option<CutOff>>, admin: Admin) {
+async fn suspend_while_cut_off(mut cut_off: watch::Receiver<Option<CutOffReason>>, admin: Admin) {
     cut_off.mark_changed();
     while cut_off.changed().await.is_ok() {
         let cause = *cut_off.borrow_and_update();
@@ -430,7 +450,9 @@ async fn suspend_while_cut_off(mut cut_off: watch::Receiver<Option<CutOff>>, adm
             .suspend(Suspension::CutOff, cause.is_some())
             .await;
         if let Some(cause) = cause {
-            admin.registry().close_each(cause.reason());
+            admin
+                .registry()
+                .close_all_without_waiting(cause.close_text());
         }
     }
 }
@@ -438,16 +460,19 @@ async fn suspend_while_cut_off(mut cut_off: watch::Receiver<Option<CutOff>>, adm
 /// Sends this node's alarms to the other nodes, and the cluster's alarms to this node's
 /// connections.
 async fn report_alarms(alarms: Arc<Alarms>, directory: Arc<Directory>, clients: Registry) {
-    let mut watch = Watch::new(alarms);
+    let mut watch = ResourceMonitor::new(alarms);
     loop {
-        let Changes { own, cluster } = watch.next().await;
-        if let Some(ActiveAlarms { memory, disk }) = own {
+        let AlarmUpdate {
+            local_alarms,
+            cluster_alarms,
+        } = watch.next_update().await;
+        if let Some(ActiveAlarms { memory, disk }) = local_alarms {
             for peer in directory.peers() {
-                directory.tell(peer, Kind::Alarms(node::Alarms { memory, disk }));
+                directory.send_node_message(peer, Kind::Alarms(node::Alarms { memory, disk }));
             }
         }
-        if let Some(active) = cluster {
-            clients.set_alarms(active);
+        if let Some(active) = cluster_alarms {
+            clients.broadcast_alarms(active);
         }
     }
 }

@@ -11,19 +11,19 @@ use warren_admin_api::Cause;
 use warren_cluster::NodeId;
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::{
-    self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, Refused,
-    SnapshotOffer, SnapshotSink,
+    self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, SnapshotOffer,
+    SnapshotRefused, SnapshotSink,
 };
 use warren_config::Config;
 use warren_directory::stage::Stage;
-use warren_host::data_dir::{DIRECTORY, INCARNATION, stored_number};
+use warren_host::data_dir::{DIRECTORY_ID_FILE, INCARNATION_FILE, load_number};
 
-use super::data::open_replicas;
+use super::data::open_offline_store;
 use crate::renewal;
 use crate::stopped::StoppedNode;
 
 /// The maximum number of operators' requests that may be queued while another one is handled.
-const CALLS_MAX: usize = 16;
+const QUEUED_ADMIN_CALLS_MAX: usize = 16;
 /// How long joining may take before the node opens its port for operators' calls. A node that joins
 /// sooner is spared opening the port twice.
 const QUICK_JOIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,11 +32,12 @@ const QUICK_JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// which the process restarts. Returns `None` if the process should end.
 pub(super) async fn run_stopped(
     config: Config,
-    failed: Option<String>,
+    failure_reason: Option<String>,
 ) -> anyhow::Result<Option<Stage>> {
-    let tls = crate::cluster_port::credentials(&config.cluster).context("cluster.tls_*")?;
-    actix::spawn(renewal::watch(tls.iter().cloned().collect())?);
-    let (peer_links, mut calls_rx) = listen(&config, tls.clone())?;
+    let tls =
+        crate::cluster_port::read_tls_credentials(&config.cluster).context("cluster.tls_*")?;
+    actix::spawn(renewal::watch_credentials(tls.iter().cloned().collect())?);
+    let (peer_links, mut calls_rx) = listen_for_admin_calls(&config, tls.clone())?;
     tracing::info!(
         node = config.node.name,
         cluster = %config.cluster.listen,
@@ -46,8 +47,8 @@ pub(super) async fn run_stopped(
     let stopped = StoppedNode {
         config,
         tls,
-        open_replicas,
-        failed,
+        open_offline_store,
+        last_failure_reason: failure_reason,
     };
     let next = stopped.serve(&mut calls_rx).await?;
     tokio::task::spawn_blocking(move || peer_links.shutdown()).await?;
@@ -65,12 +66,12 @@ pub(super) async fn answer_calls_during<T>(
         return joined;
     }
 
-    let (peer_links, mut calls_rx) = listen(config, tls.cloned())?;
+    let (peer_links, mut calls_rx) = listen_for_admin_calls(config, tls.cloned())?;
     let node = StoppedNode {
         config: config.clone(),
         tls: None,
-        open_replicas,
-        failed: None,
+        open_offline_store,
+        last_failure_reason: None,
     };
     let joined = loop {
         tokio::select! {
@@ -88,26 +89,29 @@ pub(super) async fn answer_calls_during<T>(
 
 /// Opens the cluster port for operators' requests only. Returns the handle that closes the port,
 /// and a channel with the requests, each with the means to answer it.
-fn listen(
+fn listen_for_admin_calls(
     config: &Config,
     tls: Option<Credentials>,
-) -> anyhow::Result<(transport::Handle, mpsc::Receiver<(String, AdminAnswer)>)> {
+) -> anyhow::Result<(
+    transport::TransportHandle,
+    mpsc::Receiver<(String, AdminAnswer)>,
+)> {
     let data_dir = &config.node.data_dir;
     // The number of the node's last run, which has just ended.
-    let incarnation = stored_number(&data_dir.join(INCARNATION))?;
-    let data_dir_id = stored_number(&data_dir.join(DIRECTORY))?;
-    let identity = crate::cluster_port::identity(config, incarnation, data_dir_id);
+    let incarnation = load_number(&data_dir.join(INCARNATION_FILE))?;
+    let data_dir_id = load_number(&data_dir.join(DIRECTORY_ID_FILE))?;
+    let identity = crate::cluster_port::node_identity(config, incarnation, data_dir_id);
     let options = transport::Options {
         unreachable_after_ms: config.cluster.silence_ms,
         tls,
-        is_stopped: true,
+        is_node_stopped: true,
         ..transport::Options::default()
     };
 
-    let (calls_tx, calls_rx) = mpsc::channel(CALLS_MAX);
+    let (calls_tx, calls_rx) = mpsc::channel(QUEUED_ADMIN_CALLS_MAX);
     let address = config.cluster.listen.resolve()?;
     let inbox = Arc::new(NullInbox);
-    let calls = Arc::new(CallQueue(calls_tx));
+    let calls = Arc::new(AdminCallQueue(calls_tx));
     let port = GrpcTransport::start(identity, address, Vec::new(), options, inbox, calls)?;
     Ok((port, calls_rx))
 }
@@ -123,20 +127,20 @@ impl Inbox for NullInbox {
 
     fn peer_link_reset(&self, _node: NodeId) {}
 
-    fn snapshot_begin(
+    fn begin_incoming_snapshot(
         &self,
         _from: NodeId,
         _offer: SnapshotOffer,
-    ) -> Result<Box<dyn SnapshotSink>, Refused> {
-        Err(Refused("the node is stopped".to_owned()))
+    ) -> Result<Box<dyn SnapshotSink>, SnapshotRefused> {
+        Err(SnapshotRefused("the node is stopped".to_owned()))
     }
 }
 
 /// Queues operators' requests for [`StoppedNode`].
-struct CallQueue(mpsc::Sender<(String, AdminAnswer)>);
+struct AdminCallQueue(mpsc::Sender<(String, AdminAnswer)>);
 
-impl AdminHandler for CallQueue {
-    fn call(&self, call: String, answer: AdminAnswer) {
+impl AdminHandler for AdminCallQueue {
+    fn handle_call(&self, call: String, answer: AdminAnswer) {
         if let Err(error) = self.0.try_send((call, answer)) {
             let (_, answer) = error.into_inner();
             answer.fail(Cause::Temporary as u32, "too many calls wait for an answer");

@@ -16,8 +16,8 @@ fn a_data_directory_keeps_its_id_and_the_join_answer() {
         assign_data_dir_id(&path).expect("nothing of a log is there"),
         number
     );
-    assert_eq!(read(&path).expect("nothing is there"), None);
-    let joined = Joined {
+    assert_eq!(read_join_record(&path).expect("nothing is there"), None);
+    let joined = JoinRecord {
         data_dir_id: number,
         begun: false,
         answer: JoinedRow {
@@ -29,8 +29,11 @@ fn a_data_directory_keeps_its_id_and_the_join_answer() {
             ..JoinedRow::default()
         },
     };
-    write(&path, &joined).expect("a temporary directory can be written");
-    assert_eq!(read(&path).expect("it was written"), Some(joined.clone()));
+    write_join_record(&path, &joined).expect("a temporary directory can be written");
+    assert_eq!(
+        read_join_record(&path).expect("it was written"),
+        Some(joined.clone())
+    );
     assert_eq!(joined.peers("b").len(), 1);
     assert_eq!(joined.peers("a"), []);
     std::fs::remove_dir_all(path).expect("it is there");
@@ -39,7 +42,7 @@ fn a_data_directory_keeps_its_id_and_the_join_answer() {
 #[test]
 fn a_directory_with_a_log_cannot_join() {
     let path = directory("log");
-    std::fs::create_dir_all(path.join(LOG)).expect("a temporary directory can be made");
+    std::fs::create_dir_all(path.join(LOG_DIR)).expect("a temporary directory can be made");
     let error = assign_data_dir_id(&path).expect_err("it holds a log");
     assert!(error.to_string().contains("it holds log"), "{error}");
     std::fs::remove_dir_all(path).expect("it is there");
@@ -60,7 +63,7 @@ fn a_wildcard_listener_needs_an_advertised_address() {
 
 #[test]
 fn the_stored_record_keeps_its_field_names() {
-    let stored = serde_json::to_value(Joined::default()).expect("JSON");
+    let stored = serde_json::to_value(JoinRecord::default()).expect("JSON");
     let mut names: Vec<&String> = stored.as_object().expect("an object").keys().collect();
     names.sort();
     assert_eq!(names, ["answer", "begun", "data_dir_id"]);

@@ -13,40 +13,40 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The log's directory within the data directory.
-pub const LOG: &str = "log";
+pub const LOG_DIR: &str = "log";
 /// The file with the latest incarnation: a number that grows with each start of the node.
-pub const INCARNATION: &str = "incarnation";
+pub const INCARNATION_FILE: &str = "incarnation";
 /// The file with the data directory's id, which is the incarnation number of the first process that
 /// used the directory.
-pub const DIRECTORY: &str = "directory";
+pub const DIRECTORY_ID_FILE: &str = "directory";
 
 /// The file with the cluster's reply to this node's join request.
-pub const JOINED: &str = "joined";
+pub const JOIN_REPLY_FILE: &str = "joined";
 /// The file with the number of nodes in the cluster. It shows that the directory has had a store
 /// with data.
-pub const CLUSTER_SIZE: &str = "cluster-size";
+pub const CLUSTER_SIZE_FILE: &str = "cluster-size";
 /// The file with the cluster's format version. A build that does not support it touches nothing in
 /// the directory.
-pub const FORMAT: &str = "format";
+pub const FORMAT_VERSION_FILE: &str = "format";
 /// The file that reserves space, to be freed when the disk is full.
-pub const RESERVE: &str = "reserve";
-/// The file that records the latest jump of the time on which the cluster's nodes agree.
-pub const CLOCK: &str = "clock";
+pub const DISK_RESERVE_FILE: &str = "reserve";
+/// The file that records the latest jump of the cluster time, on which the nodes' clocks agree.
+pub const CLOCK_JUMP_FILE: &str = "clock";
 /// The file with the latest forced recovery (after quorum loss) that an operator has ordered on
 /// this node.
-pub const RECOVERED: &str = "recovered";
+pub const FORCED_RECOVERY_FILE: &str = "recovered";
 
 /// The file that says what damage the node has found in its log. The next start replaces the log.
-pub const DAMAGE: &str = "damage";
+pub const LOG_DAMAGE_FILE: &str = "damage";
 /// The file that says that the log has lost data that it once had. The next start replaces the log.
-pub const OUTDATED: &str = "outdated";
+pub const LOG_OUTDATED_FILE: &str = "outdated";
 /// The file with which an operator orders the next start to replace the log. It may name a log in
-/// [`SET_ASIDE`] that is to be put back.
-pub const REBUILD: &str = "rebuild";
+/// [`REPLACED_LOGS_DIR`] that is to be put back.
+pub const REBUILD_ORDER_FILE: &str = "rebuild";
 /// The directory with the logs that were replaced.
-pub const SET_ASIDE: &str = "set-aside";
+pub const REPLACED_LOGS_DIR: &str = "set-aside";
 /// The file with the times at which the log was last replaced, in milliseconds since 1970.
-pub const REPLACED: &str = "replaced";
+pub const LOG_REPLACEMENT_TIMES_FILE: &str = "replaced";
 
 /// Chooses the incarnation number of a starting process: one greater than that in the file at
 /// `path`, or more. Stores it durably in that file, and returns it.
@@ -57,9 +57,11 @@ pub const REPLACED: &str = "replaced";
 ///
 /// # Errors
 /// Fails if the file cannot be read or written, or does not hold a number.
-pub fn next_incarnation(path: &Path) -> anyhow::Result<u64> {
-    let previous_incarnation = stored_number(path)?;
-    let incarnation = previous_incarnation.saturating_add(1).max(crate::wall_ms());
+pub fn store_next_incarnation(path: &Path) -> anyhow::Result<u64> {
+    let previous_incarnation = load_number(path)?;
+    let incarnation = previous_incarnation
+        .saturating_add(1)
+        .max(crate::wall_clock_ms());
     store_number(path, incarnation)?;
     Ok(incarnation)
 }
@@ -72,9 +74,13 @@ pub fn next_incarnation(path: &Path) -> anyhow::Result<u64> {
 ///
 /// # Errors
 /// Fails if the file cannot be read or written, or does not hold a number.
-pub fn first_incarnation(path: &Path, is_log_empty: bool, incarnation: u64) -> anyhow::Result<u64> {
+pub fn load_or_store_directory_id(
+    path: &Path,
+    is_log_empty: bool,
+    incarnation: u64,
+) -> anyhow::Result<u64> {
     if !is_log_empty {
-        return stored_number(path);
+        return load_number(path);
     }
     store_number(path, incarnation)?;
     Ok(incarnation)
@@ -84,7 +90,7 @@ pub fn first_incarnation(path: &Path, is_log_empty: bool, incarnation: u64) -> a
 ///
 /// # Errors
 /// Fails if the file cannot be read, or does not hold a number.
-pub fn stored_number(path: &Path) -> anyhow::Result<u64> {
+pub fn load_number(path: &Path) -> anyhow::Result<u64> {
     let Some(text) = read_if_exists(path)? else {
         return Ok(0);
     };
@@ -97,8 +103,8 @@ pub fn stored_number(path: &Path) -> anyhow::Result<u64> {
 ///
 /// # Errors
 /// Fails if the file cannot be read, which says nothing about its content.
-pub fn is_garbled(path: &Path) -> anyhow::Result<bool> {
-    let Err(error) = stored_number(path) else {
+pub fn is_number_file_corrupt(path: &Path) -> anyhow::Result<bool> {
+    let Err(error) = load_number(path) else {
         return Ok(false);
     };
     // `InvalidData` means that the file was read, but is not UTF-8.
@@ -121,10 +127,7 @@ pub fn store_number(path: &Path, number: u64) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails if the file cannot be read, or does not hold a `T`.
-pub fn stored_json<T: DeserializeOwned>(
-    path: &Path,
-    description: &str,
-) -> anyhow::Result<Option<T>> {
+pub fn load_json<T: DeserializeOwned>(path: &Path, description: &str) -> anyhow::Result<Option<T>> {
     let Some(text) = read_if_exists(path)? else {
         return Ok(None);
     };
@@ -152,14 +155,14 @@ pub fn store_text(path: &Path, text: &str) -> anyhow::Result<()> {
     let temporary_path = path.with_extension("new");
     fs::write(&temporary_path, text).with_context(error_context)?;
     sync_path(&temporary_path).with_context(error_context)?;
-    rename(&temporary_path, path)
+    rename_durably(&temporary_path, path)
 }
 
 /// Moves a file or a directory, durably.
 ///
 /// # Errors
 /// Fails if the move fails, or the target's directory cannot be synced.
-pub fn rename(from: &Path, to: &Path) -> anyhow::Result<()> {
+pub fn rename_durably(from: &Path, to: &Path) -> anyhow::Result<()> {
     let error_context = || format!("{} cannot be written", to.display());
     fs::rename(from, to).with_context(error_context)?;
     sync_parent(to).with_context(error_context)
@@ -169,7 +172,7 @@ pub fn rename(from: &Path, to: &Path) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails if the removal fails, or the parent directory cannot be synced.
-pub fn remove(path: &Path) -> anyhow::Result<()> {
+pub fn remove_durably(path: &Path) -> anyhow::Result<()> {
     match remove_and_sync(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         outcome => outcome.with_context(|| format!("{} cannot be removed", path.display())),
@@ -209,14 +212,14 @@ fn sync_path(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::is_garbled;
+    use super::is_number_file_corrupt;
 
     #[test]
     fn a_file_that_cannot_be_read_is_not_garbled() -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
-        assert!(is_garbled(dir.path()).is_err());
+        assert!(is_number_file_corrupt(dir.path()).is_err());
         let file = dir.path().join("number");
-        assert!(!is_garbled(&file)?);
+        assert!(!is_number_file_corrupt(&file)?);
         for (content, expected) in [
             (&b"17"[..], false),
             (b"", true),
@@ -224,7 +227,7 @@ mod tests {
             (b"\xff", true),
         ] {
             std::fs::write(&file, content)?;
-            assert_eq!(is_garbled(&file)?, expected, "{content:?}");
+            assert_eq!(is_number_file_corrupt(&file)?, expected, "{content:?}");
         }
         Ok(())
     }

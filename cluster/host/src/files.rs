@@ -17,7 +17,7 @@ const DIRECT_IO_BLOCK_LEN: usize = 4 << 10;
 ///
 /// # Errors
 /// Fails with `WouldBlock` if the page cache has none of the bytes, or with the read's error.
-pub fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+pub fn read_from_page_cache(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut buffers = [IoSliceMut::new(buffer)];
     let read_len = preadv2(file, &mut buffers, offset, ReadWriteFlags::NOWAIT)?;
     Ok(read_len)
@@ -28,13 +28,13 @@ pub fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<us
 ///
 /// # Errors
 /// Fails if the kernel refuses the advice for this kind of file.
-pub fn prefetch(file: &File, offset: u64, len: u64) -> io::Result<()> {
+pub fn prefetch_into_page_cache(file: &File, offset: u64, len: u64) -> io::Result<()> {
     fadvise(file, offset, NonZeroU64::new(len), Advice::WillNeed)?;
     Ok(())
 }
 
 /// Advises the kernel to remove the file from the page cache. A failure is ignored.
-pub fn evict(file: &File) {
+pub fn evict_from_page_cache(file: &File) {
     let _ = fadvise(file, 0, None, Advice::DontNeed);
 }
 
@@ -42,7 +42,7 @@ pub fn evict(file: &File) {
 ///
 /// # Errors
 /// Fails if the disk is full, or the file system cannot reserve space.
-pub fn allocate(file: &File, len: u64) -> io::Result<()> {
+pub fn preallocate(file: &File, len: u64) -> io::Result<()> {
     fallocate(file, FallocateFlags::empty(), 0, len)?;
     Ok(())
 }

@@ -17,7 +17,7 @@ pub mod resources;
 
 /// The wall clock, in milliseconds since 1970, for timestamps that are exchanged with the outside.
 /// It may jump.
-pub fn wall_ms() -> u64 {
+pub fn wall_clock_ms() -> u64 {
     let elapsed = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
@@ -25,12 +25,12 @@ pub fn wall_ms() -> u64 {
 }
 
 /// The system's uptime in milliseconds, including the time for which it was suspended.
-pub fn up_ms() -> u64 {
+pub fn system_uptime_ms() -> u64 {
     read_clock_ms(ClockId::Boottime)
 }
 
 /// The processor time that the calling thread has used, in milliseconds.
-pub fn thread_cpu_ms() -> u64 {
+pub fn thread_cpu_time_ms() -> u64 {
     read_clock_ms(ClockId::ThreadCPUTime)
 }
 

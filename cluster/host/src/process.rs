@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 /// The length of a clock tick, the unit of processor times in `/proc`. It is the same on all
 /// machines.
-const TICK_MS: u64 = 10;
+const CLOCK_TICK_LENGTH_MS: u64 = 10;
 
 // The numbers of the fields in `/proc/<pid>/stat`, counted from 1 as in proc(5).
 const STATE_FIELD: usize = 3;
@@ -18,7 +18,7 @@ const START_TIME_FIELD: usize = 22;
 
 /// A thread or a process, with the processor time that it has used.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
-pub struct Task {
+pub struct TaskCpuUsage {
     /// The name of the thread or of the program, as the kernel has truncated it.
     pub name: String,
     /// The thread id or process id.
@@ -29,28 +29,28 @@ pub struct Task {
     pub system_ms: u64,
 }
 
-impl Task {
+impl TaskCpuUsage {
     /// Reads the name and the processor times of a process. Returns `None` if there is no such
     /// process.
     pub fn of_process(pid: u32) -> Option<Self> {
-        Self::parse(&read_stat(pid)?)
+        Self::parse_stat(&read_stat(pid)?)
     }
 
     /// Parses the content of a `stat` file in `/proc`.
-    fn parse(stat: &str) -> Option<Self> {
+    fn parse_stat(stat: &str) -> Option<Self> {
         let (id, after_id) = stat.split_once(" (")?;
         let (name, _) = after_id.rsplit_once(") ")?;
         Some(Self {
             id: id.parse().ok()?,
             name: name.to_owned(),
-            user_ms: stat_number(stat, USER_TIME_FIELD)? * TICK_MS,
-            system_ms: stat_number(stat, SYSTEM_TIME_FIELD)? * TICK_MS,
+            user_ms: stat_number(stat, USER_TIME_FIELD)? * CLOCK_TICK_LENGTH_MS,
+            system_ms: stat_number(stat, SYSTEM_TIME_FIELD)? * CLOCK_TICK_LENGTH_MS,
         })
     }
 }
 
 /// Returns the threads of this process, sorted by name. Skips those that cannot be read.
-pub fn threads() -> Vec<Task> {
+pub fn cpu_usage_by_thread() -> Vec<TaskCpuUsage> {
     let Ok(entries) = fs::read_dir("/proc/self/task") else {
         return Vec::new();
     };
@@ -61,7 +61,7 @@ pub fn threads() -> Vec<Task> {
         let Ok(stat) = fs::read_to_string(entry.path().join("stat")) else {
             continue;
         };
-        if let Some(thread) = Task::parse(&stat) {
+        if let Some(thread) = TaskCpuUsage::parse_stat(&stat) {
             threads.push(thread);
         }
     }
@@ -71,7 +71,7 @@ pub fn threads() -> Vec<Task> {
 
 /// Returns a path to the executable that this process runs. The path leads to the running build
 /// even if the file has since been replaced by another.
-pub fn program() -> PathBuf {
+pub fn executable_path() -> PathBuf {
     let running_program = PathBuf::from("/proc/self/exe");
     // Prefer the program's own path, because the operating system derives the process's name from
     // it.
@@ -91,7 +91,7 @@ fn is_same_file(first: &Path, second: &Path) -> bool {
 
 /// Returns the start time of a process, in clock ticks since the system's start. Returns `None` if
 /// there is no such process, or only a zombie.
-pub fn started(pid: u32) -> Option<u64> {
+pub fn start_time_ticks(pid: u32) -> Option<u64> {
     parse_start_time(&read_stat(pid)?)
 }
 
@@ -136,21 +136,21 @@ mod tests {
     #[test]
     fn a_task_is_read_from_its_line() {
         let line = "4711 (log) writer) S 1 1 1 0 -1 4194560 100 0 0 0 250 30 0 0 20 0 9 0 100 0 0";
-        let task = Task {
+        let task = TaskCpuUsage {
             name: "log) writer".into(),
             id: 4_711,
             user_ms: 2_500,
             system_ms: 300,
         };
-        assert_eq!(Task::parse(line), Some(task));
-        assert_eq!(Task::parse("4711 (cut off) S 1"), None);
+        assert_eq!(TaskCpuUsage::parse_stat(line), Some(task));
+        assert_eq!(TaskCpuUsage::parse_stat("4711 (cut off) S 1"), None);
     }
 
     #[test]
     fn only_a_running_process_has_a_start_time() {
-        let own = started(std::process::id());
+        let own = start_time_ticks(std::process::id());
         assert!(own.is_some_and(|at| at > 0));
-        assert_eq!(own, started(std::process::id()));
+        assert_eq!(own, start_time_ticks(std::process::id()));
         let line = |state: &str, threads: u8| {
             format!("7 (a ) b) {state} 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 {threads} 18 4711 20")
         };

@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 
 /// A memory limit, relative or absolute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Watermark {
+pub enum MemoryWatermark {
     /// Thousandths of the total memory.
     Part(u16),
     /// A fixed number of bytes.
     Bytes(u64),
 }
 
-impl Watermark {
+impl MemoryWatermark {
     /// The limit in bytes. `None` if the limit is relative and the `total` memory is unknown.
-    pub fn bytes(self, total: impl FnOnce() -> Option<u64>) -> Option<u64> {
+    pub fn limit_bytes(self, total: impl FnOnce() -> Option<u64>) -> Option<u64> {
         match self {
             Self::Part(thousandths) => Some(total()? / 1_000 * u64::from(thousandths)),
             Self::Bytes(bytes) => Some(bytes),
@@ -29,7 +29,7 @@ pub fn resident_bytes() -> Option<u64> {
 }
 
 /// Returns a pair: the number of this process's open file descriptors, and their limit.
-pub fn descriptors() -> (u64, u64) {
+pub fn descriptor_count_and_limit() -> (u64, u64) {
     let listed_count = fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64);
     let limit = descriptor_limit().unwrap_or(listed_count);
     // Do not count the descriptor that was opened to list `/proc/self/fd`.
@@ -45,7 +45,7 @@ fn descriptor_limit() -> Option<u64> {
 }
 
 /// The operating system's name, such as `Linux`.
-pub fn system() -> String {
+pub fn os_name() -> String {
     match fs::read_to_string("/proc/sys/kernel/ostype") {
         Ok(name) => name.trim().to_owned(),
         Err(_) => std::env::consts::OS.to_owned(),
@@ -60,22 +60,22 @@ pub fn is_ipv6_only() -> bool {
 
 /// Thread counts. A value that cannot be read is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Load {
+pub struct ThreadCounts {
     /// Threads of this process.
-    pub threads: u64,
+    pub process_thread_count: u64,
     /// Maximum number of threads on this machine.
-    pub threads_max: u64,
+    pub system_threads_max: u64,
     /// Runnable threads on this machine, without the calling one.
-    pub run_queue: u64,
+    pub run_queue_len: u64,
 }
 
 /// Reads the current thread counts of this process and this machine.
-pub fn load() -> Load {
-    Load {
-        threads: thread_count().unwrap_or(0),
-        threads_max: read_number(Path::new("/proc/sys/kernel/threads-max")).unwrap_or(0),
+pub fn read_thread_counts() -> ThreadCounts {
+    ThreadCounts {
+        process_thread_count: thread_count().unwrap_or(0),
+        system_threads_max: read_number(Path::new("/proc/sys/kernel/threads-max")).unwrap_or(0),
         // The calling thread is always runnable.
-        run_queue: runnable_thread_count().unwrap_or(0).saturating_sub(1),
+        run_queue_len: runnable_thread_count().unwrap_or(0).saturating_sub(1),
     }
 }
 
@@ -96,7 +96,7 @@ fn runnable_thread_count() -> Option<u64> {
 
 /// The memory available to this process, in bytes: the machine's, or the limit of its control group
 /// if that is lower.
-pub fn memory_bytes() -> Option<u64> {
+pub fn total_memory_bytes() -> Option<u64> {
     let memory_info = fs::read_to_string("/proc/meminfo").ok()?;
     let mut available_bytes = parse_size_bytes(&memory_info, "MemTotal:")?;
 
@@ -110,25 +110,25 @@ pub fn memory_bytes() -> Option<u64> {
 }
 
 /// The size of the file system of `path`, in bytes.
-pub fn disk_bytes(path: &Path) -> Option<u64> {
+pub fn total_disk_bytes(path: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(path).ok()?;
     disk.f_blocks.checked_mul(disk.f_frsize)
 }
 
 /// Free bytes on the file system of `path`, as available to this process.
-pub fn free_bytes(path: &Path) -> Option<u64> {
+pub fn free_disk_bytes(path: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(path).ok()?;
     disk.f_bavail.checked_mul(disk.f_frsize)
 }
 
 /// Whether the file system of `path` is in memory (tmpfs).
-pub fn is_in_memory(path: &Path) -> bool {
+pub fn is_on_tmpfs(path: &Path) -> bool {
     const TMPFS_MAGIC: u64 = 0x0102_1994;
     rustix::fs::statfs(path).is_ok_and(|system| system.f_type as u64 == TMPFS_MAGIC)
 }
 
 /// Bytes that this process has caused to be written to disks since its start.
-pub fn written_bytes() -> Option<u64> {
+pub fn disk_written_bytes() -> Option<u64> {
     let io_counters = fs::read_to_string("/proc/self/io").ok()?;
     labeled_value(&io_counters, "write_bytes:")?.parse().ok()
 }

@@ -27,7 +27,7 @@ impl Nodes {
         let mut all = Vec::new();
         for (id, latency_ms) in (0..).zip(latencies_ms) {
             all.push(Node {
-                health: DiskHealth::new(id),
+                health: DiskHealth::new(NodeId(id)),
                 times: WriteTimes::default(),
                 latency_ms: *latency_ms,
                 is_busy: true,
@@ -49,43 +49,46 @@ impl Nodes {
                 .began_ms
                 .is_some_and(|began_ms| self.now_ms - began_ms >= node.latency_ms)
             {
-                node.times.end(true, self.now_ms);
+                node.times.record_write_end(true, self.now_ms);
                 node.began_ms = None;
             }
             if node.is_busy && node.began_ms.is_none() {
-                node.times.begin(0, self.now_ms);
+                node.times.record_write_start(0, self.now_ms);
                 node.began_ms = Some(self.now_ms);
             }
         }
         for id in 0..self.all.len() {
-            if self.all[id].is_up && (self.now_ms + 13 * id as u64).is_multiple_of(TICK_MS) {
+            if self.all[id].is_up && (self.now_ms + 13 * id as u64).is_multiple_of(TICK_INTERVAL_MS)
+            {
                 self.tick(id);
             }
         }
     }
 
     fn tick(&mut self, id: usize) {
-        let size = self.all.len();
-        let peers = (0..size).filter(|peer| *peer != id && self.all[*peer].is_up);
-        let reachable: Vec<NodeId> = peers.map(|peer| peer as NodeId).collect();
+        let node_count = self.all.len();
+        let peers = (0..node_count).filter(|peer| *peer != id && self.all[*peer].is_up);
+        let reachable: Vec<NodeId> = peers.map(|peer| NodeId(peer as u64)).collect();
 
         let node = &mut self.all[id];
         let sample = node.times.take_sample(self.now_ms);
         let actions = node.health.tick(
             sample,
-            Cluster {
-                size,
-                reachable: &reachable,
+            ClusterView {
+                node_count,
+                reachable_peers: &reachable,
             },
         );
-        if actions.probe {
-            node.times.begin(0, self.now_ms);
+        if actions.needs_test_write {
+            node.times.record_write_start(0, self.now_ms);
             node.began_ms = Some(self.now_ms);
         }
         if let Some(report) = actions.report {
             self.reports += 1;
             for peer in reachable {
-                self.all[peer as usize].health.receive(id as NodeId, report);
+                self.all[peer.get() as usize]
+                    .health
+                    .receive_report(NodeId(id as u64), report);
             }
         }
     }
@@ -113,11 +116,11 @@ impl Nodes {
 #[test]
 fn a_disk_is_sick_only_if_it_is_far_slower_than_those_of_a_majority() {
     let cases: [(&[u64], &[NodeId]); 13] = [
-        (&[HUNG, 1, 1], &[0]),
-        (&[500, 10, 10], &[0]),
-        (&[30, 1, 5], &[0]),
-        (&[HUNG, 500, 500], &[0]),
-        (&[HUNG, 500, 1, 1, 1], &[0, 1]),
+        (&[HUNG, 1, 1], &[NodeId::NONE]),
+        (&[500, 10, 10], &[NodeId::NONE]),
+        (&[30, 1, 5], &[NodeId::NONE]),
+        (&[HUNG, 500, 500], &[NodeId::NONE]),
+        (&[HUNG, 500, 1, 1, 1], &[NodeId::NONE, NodeId(1)]),
         (&[19, 1, 1], &[]),
         (&[150, 50, 50], &[]),
         (&[500, 500, 500], &[]),
@@ -147,7 +150,7 @@ fn a_hung_disk_is_known_within_two_seconds_even_if_the_peers_are_idle() {
     nodes.all[1].is_busy = false;
     nodes.all[2].is_busy = false;
     let took_ms = nodes.time_until_change_ms().expect("the disk is sick");
-    assert!((SICK_MS..2_000).contains(&took_ms), "{took_ms}");
+    assert!((DISK_SICK_AFTER_MS..2_000).contains(&took_ms), "{took_ms}");
 }
 
 #[test]
@@ -182,7 +185,7 @@ fn an_idle_disk_stays_sick_until_its_probes_are_quick_and_each_relapse_takes_lon
     let reports = nodes.reports;
     assert_eq!(nodes.time_until_change_ms(), None);
     assert_eq!(nodes.reports, reports, "the reports end with the sickness");
-    assert_eq!(nodes.all[0].health.probation_ms, 0);
+    assert_eq!(nodes.all[0].health.recovery_period_ms, 0);
 }
 
 #[test]
@@ -196,16 +199,16 @@ fn a_hung_disk_stays_sick_while_a_peer_is_away_and_its_verdict_ends_with_its_nod
     assert!(
         nodes
             .time_until_change_ms()
-            .is_some_and(|took_ms| took_ms <= TICK_MS)
+            .is_some_and(|took_ms| took_ms <= TICK_INTERVAL_MS)
     );
 }
 
 #[test]
 fn the_size_of_a_write_excuses_its_time() {
     let mut times = WriteTimes::default();
-    times.begin(512 << 20, 0);
-    assert_eq!(times.take_sample(10_000).running_ms, Some(0));
-    assert_eq!(times.take_sample(20_000).running_ms, Some(3_616));
-    times.end(false, 20_000);
-    assert_eq!(times.take_sample(20_000), Sample::default());
+    times.record_write_start(512 << 20, 0);
+    assert_eq!(times.take_sample(10_000).running_write_age_ms, Some(0));
+    assert_eq!(times.take_sample(20_000).running_write_age_ms, Some(3_616));
+    times.record_write_end(false, 20_000);
+    assert_eq!(times.take_sample(20_000), WriteLatencySample::default());
 }

@@ -19,8 +19,8 @@
 //! report = from:u64 incarnation:u64 last_index:u64 applied:u64 may_have_lost_log:u8 [is_pair:u8]
 //! ```
 //!
-//! The `is_pair` byte is 1, and is present only if the sender and the receiver are the group's only
-//! voters.
+//! The `is_two_voter_group` byte is 1, and is present only if the sender and the receiver are the
+//! group's only voters.
 //!
 //! A `head_len` of 0xffff_ffff is followed by a [`RepairMessage`].
 
@@ -35,26 +35,26 @@ use super::entry::decode_entry;
 use crate::NodeId;
 
 /// The length in bytes of the field `head_len`, with which every envelope begins.
-const PREFIX_LEN: usize = 4;
+const LENGTH_PREFIX_BYTES: usize = 4;
 
-/// The length in bytes of the sender's recovery epoch (the *fence*), which precedes the encoded
-/// Raft message.
-const FENCE_LEN: usize = 8;
+/// The length in bytes of the sender's recovery epoch (which identifies the group's latest forced
+/// recovery). It precedes the encoded Raft message.
+const RECOVERY_EPOCH_BYTES: usize = 8;
 
 /// The value of `head_len` that says that a log report follows, and no Raft message.
-const REPORT_MARK: u32 = 0;
+const LOG_REPORT_MARKER: u32 = 0;
 
-/// The length in bytes of a log report without the `is_pair` byte.
-const REPORT_LEN: usize = 33;
+/// The length in bytes of a log report without the `is_two_voter_group` byte.
+const LOG_REPORT_BYTES: usize = 33;
 
-/// The length in bytes of a log report with the `is_pair` byte.
-const PAIR_REPORT_LEN: usize = REPORT_LEN + 1;
+/// The length in bytes of a log report with the `is_two_voter_group` byte.
+const TWO_VOTER_LOG_REPORT_BYTES: usize = LOG_REPORT_BYTES + 1;
 
 /// The bytes in the place of `head_len` that mark a repair message.
-const REPAIR_MARK: [u8; PREFIX_LEN] = [u8::MAX; PREFIX_LEN];
+const REPAIR_MESSAGE_MARKER: [u8; LENGTH_PREFIX_BYTES] = [u8::MAX; LENGTH_PREFIX_BYTES];
 
 /// The types of the messages that a leader and its followers exchange while all is well.
-const ROUTINE_TYPES: [u8; 6] = [
+const STEADY_STATE_MESSAGE_TYPES: [u8; 6] = [
     MessageType::MsgAppend as u8,
     MessageType::MsgAppendResponse as u8,
     MessageType::MsgHeartbeat as u8,
@@ -63,7 +63,7 @@ const ROUTINE_TYPES: [u8; 6] = [
     MessageType::MsgReadIndexResp as u8,
 ];
 
-/// Identifies the entry that a payload belongs to.
+/// Identifies a log entry by its index and term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EntryId {
     pub(super) index: u64,
@@ -81,7 +81,7 @@ impl EntryId {
 
 /// Returns the placeholder that raft-rs gets instead of `payload`: the payload's length, or nothing
 /// for an empty payload.
-pub(super) fn placeholder(payload: &[u8]) -> Vec<u8> {
+pub(super) fn payload_placeholder(payload: &[u8]) -> Vec<u8> {
     let len = u32::try_from(payload.len()).expect("a proposal is shorter than 4 GiB");
     if len == 0 {
         Vec::new()
@@ -91,7 +91,7 @@ pub(super) fn placeholder(payload: &[u8]) -> Vec<u8> {
 }
 
 /// The payload length in the entry's placeholder; `None` if the entry has no placeholder.
-pub(super) fn placeholder_len(entry: &Entry) -> Option<usize> {
+pub(super) fn payload_len_in_placeholder(entry: &Entry) -> Option<usize> {
     if entry.entry_type != EntryType::EntryNormal as i32 || entry.data.is_empty() {
         return None;
     }
@@ -107,60 +107,60 @@ pub(super) struct LogReport {
     /// The incarnation of the sender's node.
     pub(super) incarnation: u64,
     pub(super) last_index: u64,
-    pub(super) applied: u64,
+    pub(super) applied_index: u64,
     /// Whether the sender is in the log-loss state.
     pub(super) may_have_lost_log: bool,
     /// The sender and the receiver are the group's only voters.
-    pub(super) is_pair: bool,
+    pub(super) is_two_voter_group: bool,
 }
 
 /// Encodes a log report in the wire format that replicas exchange.
-pub(super) fn encode_report(report: &LogReport) -> Bytes {
-    let mut out = BytesMut::with_capacity(PREFIX_LEN + PAIR_REPORT_LEN);
-    out.put_u32_le(REPORT_MARK);
-    out.put_u64_le(report.from);
+pub(super) fn encode_log_report(report: &LogReport) -> Bytes {
+    let mut out = BytesMut::with_capacity(LENGTH_PREFIX_BYTES + TWO_VOTER_LOG_REPORT_BYTES);
+    out.put_u32_le(LOG_REPORT_MARKER);
+    out.put_u64_le(report.from.get());
     out.put_u64_le(report.incarnation);
     out.put_u64_le(report.last_index);
-    out.put_u64_le(report.applied);
+    out.put_u64_le(report.applied_index);
     out.put_u8(report.may_have_lost_log.into());
-    if report.is_pair {
+    if report.is_two_voter_group {
         out.put_u8(1);
     }
     out.freeze()
 }
 
 /// Decodes a log report. Returns `None` if the envelope is something else, or is malformed.
-pub(super) fn decode_report(mut bytes: &[u8]) -> Option<LogReport> {
-    let is_pair = match bytes.len().checked_sub(PREFIX_LEN)? {
-        REPORT_LEN => false,
-        PAIR_REPORT_LEN => true,
+pub(super) fn decode_log_report(mut bytes: &[u8]) -> Option<LogReport> {
+    let is_two_voter_group = match bytes.len().checked_sub(LENGTH_PREFIX_BYTES)? {
+        LOG_REPORT_BYTES => false,
+        TWO_VOTER_LOG_REPORT_BYTES => true,
         _ => return None,
     };
     let mark = bytes.get_u32_le();
-    if mark != REPORT_MARK {
+    if mark != LOG_REPORT_MARKER {
         return None;
     }
 
     Some(LogReport {
-        from: bytes.get_u64_le(),
+        from: NodeId(bytes.get_u64_le()),
         incarnation: bytes.get_u64_le(),
         last_index: bytes.get_u64_le(),
-        applied: bytes.get_u64_le(),
+        applied_index: bytes.get_u64_le(),
         may_have_lost_log: bytes.get_u8() != 0,
-        is_pair,
+        is_two_voter_group,
     })
 }
 
 /// Encodes a repair request or answer in the wire format that replicas exchange.
-pub(super) fn encode_repair(message: &RepairMessage) -> Bytes {
-    let mut out = REPAIR_MARK.to_vec();
+pub(super) fn encode_repair_message(message: &RepairMessage) -> Bytes {
+    let mut out = REPAIR_MESSAGE_MARKER.to_vec();
     prost::Message::encode(message, &mut out).expect("a Vec grows as needed");
     out.into()
 }
 
 /// Decodes a repair message. Returns `None` if the envelope is something else, or is malformed.
-pub(super) fn decode_repair(bytes: &Bytes) -> Option<RepairMessage> {
-    let encoded = bytes.strip_prefix(&REPAIR_MARK)?;
+pub(super) fn decode_repair_message(bytes: &Bytes) -> Option<RepairMessage> {
+    let encoded = bytes.strip_prefix(&REPAIR_MESSAGE_MARKER)?;
     prost::Message::decode(bytes.slice_ref(encoded)).ok()
 }
 
@@ -183,14 +183,14 @@ pub(super) fn encode<E>(
 ) -> Result<Bytes, E> {
     let mut payloads = Vec::new();
     for entry in &message.entries {
-        if placeholder_len(entry).is_some() {
+        if payload_len_in_placeholder(entry).is_some() {
             payloads.push(find_payload(EntryId::of(entry))?);
         }
     }
 
-    let head_len = FENCE_LEN + message.encoded_len();
+    let head_len = RECOVERY_EPOCH_BYTES + message.encoded_len();
     let payloads_len: usize = payloads.iter().map(Bytes::len).sum();
-    let mut out = BytesMut::with_capacity(PREFIX_LEN + head_len + payloads_len);
+    let mut out = BytesMut::with_capacity(LENGTH_PREFIX_BYTES + head_len + payloads_len);
     out.put_u32_le(u32::try_from(head_len).expect("a message without its payloads is short"));
     out.put_u64_le(recovery_epoch);
     message
@@ -204,15 +204,17 @@ pub(super) fn encode<E>(
 
 /// Whether an envelope has one of the messages that a leader and its followers exchange while all
 /// is well: an append, a heartbeat, a leadership confirmation, or the answer to one of these.
-pub fn is_routine(mut bytes: &[u8]) -> bool {
+pub fn is_steady_state_message(mut bytes: &[u8]) -> bool {
     /// The protobuf key of a message's first field, which is its type.
-    const TYPE_KEY: u8 = 1 << 3;
+    const MESSAGE_TYPE_FIELD_KEY: u8 = 1 << 3;
 
     let Ok(head_len) = bytes.try_get_u32_le() else {
         return false;
     };
-    match bytes.get(FENCE_LEN..head_len as usize) {
-        Some([TYPE_KEY, message_type, ..]) => ROUTINE_TYPES.contains(message_type),
+    match bytes.get(RECOVERY_EPOCH_BYTES..head_len as usize) {
+        Some([MESSAGE_TYPE_FIELD_KEY, message_type, ..]) => {
+            STEADY_STATE_MESSAGE_TYPES.contains(message_type)
+        }
         _ => false,
     }
 }
@@ -236,7 +238,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<DecodedMessage> {
         if entry_type != EntryType::EntryNormal || entry.data.is_empty() {
             continue;
         }
-        let payload_len = placeholder_len(entry)?;
+        let payload_len = payload_len_in_placeholder(entry)?;
         if payload_len == 0 || payload_len > bytes.len() {
             return None;
         }
@@ -255,7 +257,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<DecodedMessage> {
 
 /// Returns the byte ranges of the encoded Raft `message` that hold its entries' proposals: their
 /// data without the entry headers. Returns none if the message is malformed.
-pub fn proposals(message: &Bytes) -> impl Iterator<Item = Range<usize>> {
+pub fn proposal_byte_ranges(message: &Bytes) -> impl Iterator<Item = Range<usize>> {
     let payloads = match decode(message.clone()) {
         Some(decoded) => decoded.payloads,
         None => Vec::new(),
@@ -310,10 +312,18 @@ mod tests {
         };
         message.set_msg_type(MessageType::MsgAppend);
         message.entries = vec![
-            entry(4, EntryType::EntryNormal, &placeholder(&payloads[0].1)),
+            entry(
+                4,
+                EntryType::EntryNormal,
+                &payload_placeholder(&payloads[0].1),
+            ),
             entry(5, EntryType::EntryNormal, b""),
             entry(6, EntryType::EntryConfChangeV2, b"as it is"),
-            entry(7, EntryType::EntryNormal, &placeholder(&payloads[1].1)),
+            entry(
+                7,
+                EntryType::EntryNormal,
+                &payload_placeholder(&payloads[1].1),
+            ),
         ];
         let placed = payloads.map(|(index, payload)| (EntryId { index, term: 3 }, payload));
         (message, placed.to_vec())
@@ -345,7 +355,7 @@ mod tests {
         assert_eq!(decode(encoded()), Some(decoded));
         let end = encoded().len();
         assert_eq!(
-            proposals(&encoded()).last(),
+            proposal_byte_ranges(&encoded()).last(),
             Some(end - 70_000 + crate::group::entry::ENTRY_HEADER_LEN..end)
         );
     }

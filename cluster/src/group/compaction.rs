@@ -6,10 +6,10 @@
 //! are covered by the snapshot, but not compacted yet.
 //!
 //! A group keeps its latest snapshot, the entries since the previous snapshot, and older live
-//! entries. [`GroupCore::reclaim`] leaves only the snapshot and the live entries.
+//! entries. [`GroupCore::request_space_reclaim`] leaves only the snapshot and the live entries.
 //!
 //! The entries that a member lacks stay for as long as they are cheaper to send than a snapshot
-//! with all live entries, and the node can [spare](super::spare) their space.
+//! with all live entries, and the node can [spare](super::spare_entries) their space.
 
 use std::ops::Range;
 
@@ -19,38 +19,38 @@ use raft::eraftpb::Snapshot;
 use warren_proto::transport::LogSummary;
 
 use super::storage::SnapshotRenewal;
-use super::{ACTIVE_TICKS, Effect, Error, GroupCore, check_version, terms};
+use super::{Effect, Error, GroupCore, LEADER_IDLE_AFTER_TICKS, check_version_supported, terms};
 use crate::log::{self, LogStore, ReplicaState, Write};
-use crate::machine::{Machine, RestoreError, Stamp};
-use crate::version::Versions;
+use crate::machine::{Machine, RestoreError, VersionAndTime};
+use crate::version::FormatVersions;
 use crate::{GroupId, NodeId};
 
 /// A snapshot is not due until the log has grown by this multiple of the last snapshot's size. This
 /// bounds the write amplification from snapshots.
 const SNAPSHOT_GROWTH_FACTOR: u64 = 8;
 
-/// A due snapshot is postponed for lagging peers until the log has grown by this multiple of the
-/// amount that made the snapshot due.
-const POSTPONE_FACTOR: u64 = 4;
+/// A snapshot that is due can be postponed while lagging peers need the old one. It is taken anyway
+/// once the log has grown by this multiple of the size that made it due.
+const SNAPSHOT_POSTPONE_FACTOR: u64 = 4;
 
-/// A reachable member may lag by this multiple of `Options::snapshot_log_bytes` and still catch up
-/// from the log, however small a snapshot would be. By default that is as much as can be in flight
-/// to the member.
-const CATCH_UP_FACTOR: u64 = 16;
+/// The log is kept for a reachable member that lags by up to this multiple of
+/// `Options::snapshot_threshold_bytes`, even if a snapshot would be cheaper to send. With the
+/// default options, that equals the limit for appends in flight to the member.
+const CATCH_UP_LAG_FACTOR: u64 = 16;
 
-/// A message body that the store shares among groups is at least this many times as large as the
-/// reference that stands for it in a snapshot. The body itself is sent once for all groups, and
-/// only to a node that lacks it.
+/// A lower bound for the size of a shared message body (one that the store keeps once for all
+/// groups), divided by the size of a reference to it. It is used to estimate the size of a snapshot
+/// transfer, which has references in place of such bodies.
 pub(super) const BODY_TO_REFERENCE_RATIO: u64 = 32;
 
 /// One request to the log writer removes at most this many ranges of entries that are no longer
 /// needed. A purge can free a million scattered entries, and the writer shares its time among
 /// groups only between requests.
-const REMOVED_RANGES_MAX: usize = 1_024;
+const RANGES_PER_REMOVAL_MAX: usize = 1_024;
 
-/// Which log entries the next poll removes, after a call of `GroupCore::reclaim`.
+/// Which log entries the next poll removes, after a call of `GroupCore::request_space_reclaim`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reclaim {
+pub(super) enum ReclaimScope {
     /// Remove the entries in the compacted part of the log that the state machine no longer needs.
     FreedEntries,
     /// Remove the unneeded entries of the compacted part, and also take a snapshot and compact the
@@ -58,35 +58,35 @@ pub(super) enum Reclaim {
     AppliedLog,
 }
 
-/// Where in the store a peer's snapshot is, which has arrived but is not installed yet.
+/// The location in the store of a peer's snapshot that has arrived but is not installed yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StagedSnapshot {
-    pub(super) generation: u32,
+    pub(super) log_generation: u32,
     /// The number of chunks of machine state.
-    pub(super) chunks: u32,
+    pub(super) chunk_count: u32,
 }
 
 /// Describes the snapshot from which a machine was restored.
 #[derive(Default)]
 pub(super) struct RestoredSnapshot {
     /// The size of the snapshot's chunks.
-    pub(super) bytes: u64,
+    pub(super) size_bytes: u64,
     /// The highest version and the last timestamp of the entries that the snapshot covers.
-    pub(super) stamp: Stamp,
+    pub(super) stamp: VersionAndTime,
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Forgets the snapshots in flight whose receivers have acknowledged them, have left or are
-    /// down. A replica that no longer leads forgets all.
+    /// Stops tracking the snapshots in flight whose receivers have acknowledged them, have left the
+    /// group or are down. A replica that no longer leads stops tracking all.
     fn prune_snapshots_in_flight(&mut self) {
         if !self.is_raft_leader() {
             self.snapshots_in_flight.clear();
             return;
         }
         self.snapshots_in_flight.retain(|peer, snapshot_index| {
-            let progress = self.raw_node.raft.prs().get(*peer);
+            let progress = self.raw_node.raft.prs().get(peer.get());
             let is_pending = progress.is_some_and(|progress| progress.matched < *snapshot_index);
-            is_pending && !self.unreachable.contains(peer)
+            is_pending && !self.unreachable_peers.contains(peer)
         });
     }
 
@@ -102,9 +102,9 @@ impl<M: Machine> GroupCore<M> {
             return true;
         }
 
-        let retained = self.state().compacted_index..self.state().snapshot_index;
+        let retained = self.replica_state().compacted_index..self.replica_state().snapshot_index;
         self.raw_node.raft.prs().iter().any(|(peer, progress)| {
-            self.is_reachable_peer(*peer) && retained.contains(&progress.matched)
+            self.is_reachable_peer(NodeId(*peer)) && retained.contains(&progress.matched)
         })
     }
 
@@ -113,27 +113,27 @@ impl<M: Machine> GroupCore<M> {
     /// That is the index of the previous snapshot, so that a replica that was away briefly needs
     /// only the log. It is lower if a member is further behind, and the entries that it lacks are
     /// cheaper to send than a snapshot.
-    fn compaction_point(&self) -> u64 {
-        let state = self.state();
-        let snapshot_cost = self.snapshot_cost();
+    fn next_compaction_index(&self) -> u64 {
+        let state = self.replica_state();
+        let snapshot_cost = self.estimated_snapshot_transfer_bytes();
         let catch_up_bytes = self
             .options
-            .snapshot_log_bytes
-            .saturating_mul(CATCH_UP_FACTOR);
+            .snapshot_threshold_bytes
+            .saturating_mul(CATCH_UP_LAG_FACTOR);
 
         let mut index = state.snapshot_index;
         for (&member, progress) in self.raw_node.raft.prs().iter() {
             let needed_after = if self.is_raft_leader() {
-                self.log_needed_by(member, progress)
+                self.catch_up_index_of(NodeId(member), progress)
             } else {
                 // A follower may be the next leader, so it keeps what its leader keeps.
-                Some(self.log_needed_after.max(state.compacted_index))
+                Some(self.log_needed_after_index.max(state.compacted_index))
             };
             let Some(needed_after) = needed_after else {
                 continue;
             };
 
-            let slack_bytes = if self.is_down(member) {
+            let slack_bytes = if self.is_down(NodeId(member)) {
                 0
             } else {
                 catch_up_bytes
@@ -148,17 +148,17 @@ impl<M: Machine> GroupCore<M> {
 
     /// Estimates the bytes that it takes to send a snapshot, together with the log entries that the
     /// state machine still needs.
-    pub(super) fn snapshot_cost(&self) -> u64 {
+    pub(super) fn estimated_snapshot_transfer_bytes(&self) -> u64 {
         // A snapshot has only references to its shared bodies.
-        let shared_bytes = self.raw_node.store().shared_bytes();
+        let shared_bytes = self.raw_node.store().shared_body_bytes();
         let saved_bytes = shared_bytes - shared_bytes / BODY_TO_REFERENCE_RATIO;
         self.machine.live_bytes().saturating_sub(saved_bytes)
     }
 
     /// On a leader: the log index after which `member` still needs entries. `None` if those entries
     /// are compacted, so that it needs a snapshot.
-    pub(super) fn log_needed_by(&self, member: NodeId, progress: &Progress) -> Option<u64> {
-        let compacted_index = self.state().compacted_index;
+    pub(super) fn catch_up_index_of(&self, member: NodeId, progress: &Progress) -> Option<u64> {
+        let compacted_index = self.replica_state().compacted_index;
         let snapshot_in_flight = self.snapshots_in_flight.get(&member).copied();
         let member_index = progress.matched.max(snapshot_in_flight.unwrap_or(0));
         if member_index == 0 {
@@ -173,13 +173,13 @@ impl<M: Machine> GroupCore<M> {
 
     /// Decides whether to take a snapshot now: the log has grown enough, and either no peer needs
     /// the old snapshot, or the new one cannot be postponed any longer.
-    fn decide_on_snapshot(&mut self) -> bool {
+    fn should_take_snapshot(&mut self) -> bool {
         let due_bytes = SNAPSHOT_GROWTH_FACTOR * self.snapshot_bytes;
-        let due_bytes = due_bytes.max(self.options.snapshot_log_bytes);
+        let due_bytes = due_bytes.max(self.options.snapshot_threshold_bytes);
         if self.log_bytes_since_snapshot < due_bytes || !self.has_applied_since_snapshot() {
             return false;
         }
-        if self.log_bytes_since_snapshot >= due_bytes.saturating_mul(POSTPONE_FACTOR) {
+        if self.log_bytes_since_snapshot >= due_bytes.saturating_mul(SNAPSHOT_POSTPONE_FACTOR) {
             return true;
         }
         !self.check_peers_need_old_snapshot()
@@ -187,26 +187,26 @@ impl<M: Machine> GroupCore<M> {
 
     /// Whether the machine has applied entries that the stored snapshot does not cover.
     pub(super) fn has_applied_since_snapshot(&self) -> bool {
-        self.applied > self.state().snapshot_index
+        self.applied_index > self.replica_state().snapshot_index
     }
 
     /// Removes the entries in the compacted part of the log that the state machine no longer needs.
     /// Takes a snapshot once the log has grown enough.
-    pub(super) fn compact(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        let is_snapshot_due = self.decide_on_snapshot();
+    pub(super) fn compact_log_if_due(&mut self, out: &mut Vec<Effect<M::Effect>>) {
+        let is_snapshot_due = self.should_take_snapshot();
         let mut writes = Vec::new();
 
         // One poll can apply several `Ready`s, and the shell submits all their writes before the
         // machine's effects are performed. Those effects may read the entries that this poll frees,
         // so only the first `Ready` removes any.
-        if self.may_remove_freed {
-            self.may_remove_freed = false;
-            self.remove_freed(&mut writes, out);
+        if self.may_remove_freed_entries {
+            self.may_remove_freed_entries = false;
+            self.remove_freed_entries(&mut writes, out);
         }
-        self.machine.take_freed(&mut self.freed);
+        self.machine.take_freed_indexes(&mut self.freed_indexes);
 
         if is_snapshot_due {
-            self.compact_and_store_snapshot(self.compaction_point(), &mut writes);
+            self.compact_and_store_snapshot(self.next_compaction_index(), &mut writes);
         }
         if !writes.is_empty() {
             out.push(Effect::unsynced_write(writes));
@@ -221,7 +221,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Whether the log still has uncompacted entries that its snapshot covers. If it has,
     /// [`GroupCore::uncompacted_bytes`] is only an estimate.
-    pub fn has_retained_entries(&self) -> bool {
+    pub fn has_uncompacted_entries_in_snapshot(&self) -> bool {
         let state = &self.raw_node.store().state;
         state.compacted_index < state.snapshot_index
     }
@@ -230,18 +230,18 @@ impl<M: Machine> GroupCore<M> {
     /// and that are not removed yet. They are removed when the next entry is applied.
     pub fn has_freed_entries(&self) -> bool {
         let compacted = self.raw_node.store().state.compacted_index;
-        self.freed.iter().any(|index| *index <= compacted)
+        self.freed_indexes.iter().any(|index| *index <= compacted)
     }
 
     /// Makes the next poll remove the compacted entries that the state machine no longer needs,
     /// without waiting for a new entry. With `should_compact`, the poll also takes a snapshot and
     /// removes all other applied entries that are not needed, unless a reachable peer still lacks
     /// one. [`GroupCore::poll`] must follow.
-    pub fn reclaim(&mut self, should_compact: bool) {
-        self.reclaim = if should_compact && self.can_compact_applied_log() {
-            Some(Reclaim::AppliedLog)
+    pub fn request_space_reclaim(&mut self, should_compact: bool) {
+        self.requested_reclaim = if should_compact && self.can_compact_applied_log() {
+            Some(ReclaimScope::AppliedLog)
         } else {
-            Some(Reclaim::FreedEntries)
+            Some(ReclaimScope::FreedEntries)
         };
     }
 
@@ -250,29 +250,28 @@ impl<M: Machine> GroupCore<M> {
     fn can_compact_applied_log(&self) -> bool {
         let raft = &self.raw_node.raft;
         let has_lagging_peer = self.is_raft_leader()
-            && raft
-                .prs()
-                .iter()
-                .any(|(peer, progress)| progress.matched < self.applied && !self.is_down(*peer));
+            && raft.prs().iter().any(|(peer, progress)| {
+                progress.matched < self.applied_index && !self.is_down(NodeId(*peer))
+            });
 
         // raft-rs must not find entries compacted that it does not know to be persisted and
         // applied.
         let is_raft_up_to_date =
-            self.writes_in_flight.is_empty() && raft.raft_log.applied == self.applied;
+            self.writes_in_flight.is_empty() && raft.raft_log.applied == self.applied_index;
 
         !has_lagging_peer && is_raft_up_to_date && self.uncompacted_bytes() > 0
     }
 
-    /// Emits the writes that [`GroupCore::reclaim`] has asked for, if any.
+    /// Emits the writes that [`GroupCore::request_space_reclaim`] has asked for, if any.
     pub(super) fn poll_reclaim(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        let Some(reclaim) = self.reclaim.take() else {
+        let Some(reclaim) = self.requested_reclaim.take() else {
             return;
         };
 
         let mut writes = Vec::new();
-        self.remove_freed(&mut writes, out);
-        if reclaim == Reclaim::AppliedLog {
-            self.compact_and_store_snapshot(self.applied, &mut writes);
+        self.remove_freed_entries(&mut writes, out);
+        if reclaim == ReclaimScope::AppliedLog {
+            self.compact_and_store_snapshot(self.applied_index, &mut writes);
         }
         if !writes.is_empty() {
             out.push(Effect::unsynced_write(writes));
@@ -280,51 +279,60 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Removes the entries that the state machine no longer needs, if they lie in the compacted
-    /// part of the log. A later snapshot removes the other ones. The last `Write::Remove` goes into
-    /// `writes`, and any before it into `out` as separate requests.
-    pub(super) fn remove_freed(
+    /// part of the log. A later snapshot removes the other ones. The last `Write::RemoveEntries`
+    /// goes into `writes`, and any before it into `out` as separate requests.
+    pub(super) fn remove_freed_entries(
         &mut self,
         writes: &mut Vec<Write>,
         out: &mut Vec<Effect<M::Effect>>,
     ) {
-        self.state_mut().freed.clear();
-        let compacted_index = self.state().compacted_index;
-        self.freed.retain(|index| *index <= compacted_index);
+        self.replica_state_mut().freed.clear();
+        let compacted_index = self.replica_state().compacted_index;
+        self.freed_indexes.retain(|index| *index <= compacted_index);
         assert!(
-            !self.freed.iter().any(|index| self.machine.is_live(*index)),
+            !self
+                .freed_indexes
+                .iter()
+                .any(|index| self.machine.is_live(*index)),
             "a live entry is never removed"
         );
-        self.spare.note_freed(self.freed.len() as u64);
+        self.spare_entries
+            .record_freed_entries(self.freed_indexes.len() as u64);
 
-        self.freed.sort_unstable();
-        let mut ranges = to_ranges(&self.freed);
-        self.freed.clear();
+        self.freed_indexes.sort_unstable();
+        let mut ranges = merge_into_ranges(&self.freed_indexes);
+        self.freed_indexes.clear();
 
-        while ranges.len() > REMOVED_RANGES_MAX {
-            let last_ranges = ranges.split_off(ranges.len() - REMOVED_RANGES_MAX);
-            out.push(Effect::unsynced_write(vec![self.remove_write(last_ranges)]));
+        while ranges.len() > RANGES_PER_REMOVAL_MAX {
+            let last_ranges = ranges.split_off(ranges.len() - RANGES_PER_REMOVAL_MAX);
+            out.push(Effect::unsynced_write(vec![
+                self.entry_removal_write(last_ranges),
+            ]));
         }
         if !ranges.is_empty() {
-            writes.push(self.remove_write(ranges));
+            writes.push(self.entry_removal_write(ranges));
         }
     }
 
     /// Returns the write that removes the entries with these indexes from this replica's log.
-    pub(super) fn remove_write(&self, ranges: Vec<Range<u64>>) -> Write {
-        Write::Remove {
+    pub(super) fn entry_removal_write(&self, ranges: Vec<Range<u64>>) -> Write {
+        Write::RemoveEntries {
             group: self.group,
-            generation: self.state().generation,
+            log_generation: self.replica_state().generation,
             ranges,
         }
     }
 
     /// Takes a snapshot if a member needs one, and the stored snapshot does not list that member or
     /// is too old.
-    pub(super) fn store_wanted_snapshot(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        let mut is_wanted = self.raw_node.store().is_snapshot_wanted.take();
-        if self.raw_node.store().renewal.get() == SnapshotRenewal::Wanted {
-            self.raw_node.store().renewal.set(SnapshotRenewal::Done);
-            self.active_ticks = ACTIVE_TICKS;
+    pub(super) fn take_snapshot_if_requested(&mut self, out: &mut Vec<Effect<M::Effect>>) {
+        let mut is_wanted = self.raw_node.store().needs_snapshot_with_new_member.take();
+        if self.raw_node.store().snapshot_renewal.get() == SnapshotRenewal::Requested {
+            self.raw_node
+                .store()
+                .snapshot_renewal
+                .set(SnapshotRenewal::Done);
+            self.ticks_until_idle = LEADER_IDLE_AFTER_TICKS;
             let is_old_snapshot_needed = self.check_peers_need_old_snapshot();
             if !is_old_snapshot_needed {
                 is_wanted = true;
@@ -333,11 +341,11 @@ impl<M: Machine> GroupCore<M> {
 
         if is_wanted && self.has_applied_since_snapshot() {
             let mut writes = Vec::new();
-            self.compact_and_store_snapshot(self.compaction_point(), &mut writes);
+            self.compact_and_store_snapshot(self.next_compaction_index(), &mut writes);
             out.push(Effect::unsynced_write(writes));
             // Stay active, so that the next heartbeat makes the leader try again to send the
             // snapshot.
-            self.active_ticks = ACTIVE_TICKS;
+            self.ticks_until_idle = LEADER_IDLE_AFTER_TICKS;
         }
     }
 
@@ -351,9 +359,9 @@ impl<M: Machine> GroupCore<M> {
     /// and that store the replica state.
     pub(super) fn store_snapshot(&mut self, writes: &mut Vec<Write>) {
         let group = self.group;
-        let generation = self.state().generation;
-        let old_snapshot_index = self.state().snapshot_index;
-        let snapshot_index = self.applied;
+        let log_generation = self.replica_state().generation;
+        let old_snapshot_index = self.replica_state().snapshot_index;
+        let snapshot_index = self.applied_index;
 
         let chunks = if snapshot_index > 0 {
             self.machine.snapshot()
@@ -363,44 +371,44 @@ impl<M: Machine> GroupCore<M> {
         self.snapshot_bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         self.record_snapshot_in_state(chunks.len() as u32);
 
-        // The old snapshot goes first, because the new one may have the same index.
+        // Remove the old snapshot first, because the new one may have the same index.
         if old_snapshot_index > 0 {
             writes.push(Write::RemoveSnapshot {
                 group,
-                generation,
+                log_generation,
                 snapshot_index: old_snapshot_index,
             });
         }
         for (number, data) in (0..).zip(chunks) {
             writes.push(Write::SnapshotChunk {
                 group,
-                generation,
+                log_generation,
                 snapshot_index,
                 number,
                 data,
             });
         }
-        writes.push(self.state_write());
+        writes.push(self.replica_state_write());
     }
 
     /// Makes the replica state describe a snapshot of `chunk_count` chunks at the applied index.
     fn record_snapshot_in_state(&mut self, chunk_count: u32) {
         let state = &mut self.raw_node.mut_store().state;
-        state.snapshot_index = self.applied;
-        state.snapshot_term = terms::at(&state.terms, self.applied);
+        state.snapshot_index = self.applied_index;
+        state.snapshot_term = terms::term_at(&state.terms, self.applied_index);
         state.snapshot_chunks = chunk_count;
-        state.voters.clone_from(&self.members);
-        state.learners.clone_from(&self.learners);
-        state.commit = state.commit.max(self.applied);
+        state.voters = NodeId::to_numbers(&self.voters);
+        state.learners = NodeId::to_numbers(&self.learners);
+        state.commit = state.commit.max(self.applied_index);
 
-        if state.compacted_index < self.applied {
+        if state.compacted_index < self.applied_index {
             state.retained_bytes += self.log_bytes_since_snapshot;
         }
         self.log_bytes_since_snapshot = 0;
 
         // Persist the list of freed entries, because the process may restart before a later poll
         // removes them.
-        let freed = self.freed.iter().copied();
+        let freed = self.freed_indexes.iter().copied();
         state.freed = freed
             .filter(|index| *index <= state.compacted_index)
             .collect();
@@ -411,27 +419,30 @@ impl<M: Machine> GroupCore<M> {
     /// The caller must make sure that `writes` also stores the replica state, and that the stored
     /// snapshot matches the machine's present state.
     pub(super) fn compact_to(&mut self, index: u64, writes: &mut Vec<Write>) {
-        assert!(index <= self.applied, "only applied entries are compacted");
-        let old_compacted_index = self.state().compacted_index;
+        assert!(
+            index <= self.applied_index,
+            "only applied entries are compacted"
+        );
+        let old_compacted_index = self.replica_state().compacted_index;
         if index <= old_compacted_index {
             return;
         }
 
-        let mut kept_ranges = self.machine.live();
-        terms::prune(&mut self.state_mut().terms, index, &kept_ranges);
+        let mut kept_ranges = self.machine.live_index_ranges();
+        terms::prune_compacted_terms(&mut self.replica_state_mut().terms, index, &kept_ranges);
 
         // Pending effects may still read the entries that were just freed.
-        kept_ranges.extend(to_ranges(&self.freed));
+        kept_ranges.extend(merge_into_ranges(&self.freed_indexes));
         kept_ranges.sort_unstable_by_key(|range| range.start);
-        let removed_ranges = gaps(old_compacted_index + 1..index + 1, &kept_ranges);
+        let removed_ranges = uncovered_ranges(old_compacted_index + 1..index + 1, &kept_ranges);
         if !removed_ranges.is_empty() {
-            writes.push(self.remove_write(removed_ranges));
+            writes.push(self.entry_removal_write(removed_ranges));
         }
 
-        let state = self.state_mut();
+        let state = self.replica_state_mut();
         state.retained_bytes = retained_bytes_after(state, index);
         state.compacted_index = index;
-        state.compacted_term = terms::at(&state.terms, index);
+        state.compacted_term = terms::term_at(&state.terms, index);
     }
 
     /// Installs a peer's snapshot, whose data is stored already and whose Raft metadata is
@@ -444,38 +455,38 @@ impl<M: Machine> GroupCore<M> {
     ) -> Result<(), Error> {
         let index = snapshot.get_metadata().index;
         assert!(
-            index >= self.applied,
+            index >= self.applied_index,
             "a snapshot never undoes applied entries"
         );
         let staged = self
             .staged_snapshot
             .take()
             .expect("raft-rs accepts only a snapshot that was staged");
-        let old_generation = self.state().generation;
+        let old_generation = self.replica_state().generation;
         assert_ne!(
-            staged.generation, old_generation,
+            staged.log_generation, old_generation,
             "a snapshot is staged beside the log that it replaces"
         );
 
-        let state = state_after_install(self.state(), snapshot, staged);
-        let store = &**self.raw_node.store().store();
+        let state = state_after_install(self.replica_state(), snapshot, staged);
+        let store = &**self.raw_node.store().log_store();
         let versions = &self.options.versions;
-        let restored = restore(store, self.group, &state, &mut self.machine, versions)?;
-        self.snapshot_bytes = restored.bytes;
-        self.last_time_ms = self.last_time_ms.max(restored.stamp.time_ms);
-        self.version = self.version.max(restored.stamp.version);
+        let restored = restore_machine(store, self.group, &state, &mut self.machine, versions)?;
+        self.snapshot_bytes = restored.size_bytes;
+        self.last_entry_time_ms = self.last_entry_time_ms.max(restored.stamp.timestamp_ms);
+        self.format_version = self.format_version.max(restored.stamp.version);
 
-        self.raw_node.mut_store().reset(state);
-        self.applied = index;
-        self.last_change_index = index;
+        self.raw_node.mut_store().reset_to_snapshot(state);
+        self.applied_index = index;
+        self.last_conf_change_index = index;
         self.log_bytes_since_snapshot = 0;
         // These were entries of the old generation.
-        self.freed.clear();
+        self.freed_indexes.clear();
 
-        writes.push(self.state_write());
-        writes.push(Write::DropGeneration {
+        writes.push(self.replica_state_write());
+        writes.push(Write::DropLogGeneration {
             group: self.group,
-            generation: old_generation,
+            log_generation: old_generation,
         });
         Ok(())
     }
@@ -484,9 +495,9 @@ impl<M: Machine> GroupCore<M> {
     /// meantime. Must follow the handling of all `Ready`s, which would have installed it.
     pub(super) fn drop_ignored_snapshot(&mut self, out: &mut Vec<Effect<M::Effect>>) {
         if let Some(staged) = self.staged_snapshot.take() {
-            out.push(Effect::unsynced_write(vec![Write::DropGeneration {
+            out.push(Effect::unsynced_write(vec![Write::DropLogGeneration {
                 group: self.group,
-                generation: staged.generation,
+                log_generation: staged.log_generation,
             }]));
         }
     }
@@ -500,7 +511,7 @@ fn state_after_install(
 ) -> ReplicaState {
     let metadata = snapshot.get_metadata();
     let mut summary: LogSummary = prost::Message::decode(&snapshot.data[..]).unwrap_or_default();
-    terms::end_with(&mut summary.terms, metadata.index, metadata.term);
+    terms::record_last_entry(&mut summary.terms, metadata.index, metadata.term);
     summary.lost.sort_unstable();
 
     ReplicaState {
@@ -511,8 +522,8 @@ fn state_after_install(
         compacted_term: metadata.term,
         voters: metadata.get_conf_state().voters.clone(),
         learners: metadata.get_conf_state().learners.clone(),
-        generation: staged.generation,
-        snapshot_chunks: staged.chunks,
+        generation: staged.log_generation,
+        snapshot_chunks: staged.chunk_count,
         retained_bytes: 0,
         freed: Vec::new(),
         lost: summary.lost,
@@ -524,12 +535,12 @@ fn state_after_install(
 
 /// Restores `machine` from the stored snapshot, if there is one. Fails if the snapshot cannot be
 /// read, or if this node does not support its version.
-pub(super) fn restore<M: Machine>(
+pub(super) fn restore_machine<M: Machine>(
     store: &dyn LogStore,
     group: GroupId,
     state: &ReplicaState,
     machine: &mut M,
-    versions: &Versions,
+    versions: &FormatVersions,
 ) -> Result<RestoredSnapshot, Error> {
     let index = state.snapshot_index;
     if index == 0 {
@@ -554,19 +565,19 @@ pub(super) fn restore_from_chunks<M: Machine>(
     index: u64,
     chunks: &[Bytes],
     machine: &mut M,
-    versions: &Versions,
+    versions: &FormatVersions,
 ) -> Result<RestoredSnapshot, Error> {
     if let Err(source) = machine.restore(chunks) {
-        if let RestoreError::Version(version) = source {
-            check_version(group, index, version, versions)?;
+        if let RestoreError::UnsupportedVersion(version) = source {
+            check_version_supported(group, index, version, versions)?;
         }
         return Err(Error::Restore { group, source });
     }
 
-    let stamp = machine.stamp();
-    check_version(group, index, stamp.version, versions)?;
-    let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
-    Ok(RestoredSnapshot { bytes, stamp })
+    let stamp = machine.version_and_time();
+    check_version_supported(group, index, stamp.version, versions)?;
+    let size_bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
+    Ok(RestoredSnapshot { size_bytes, stamp })
 }
 
 /// Estimates the size in bytes of the entries after `index` that the stored snapshot covers, as if
@@ -579,7 +590,7 @@ fn retained_bytes_after(state: &ReplicaState, index: u64) -> u64 {
 }
 
 /// Merges ascending numbers into ranges of consecutive numbers.
-fn to_ranges(numbers: &[u64]) -> Vec<Range<u64>> {
+fn merge_into_ranges(numbers: &[u64]) -> Vec<Range<u64>> {
     let mut ranges: Vec<Range<u64>> = Vec::new();
     for number in numbers {
         match ranges.last_mut() {
@@ -592,7 +603,7 @@ fn to_ranges(numbers: &[u64]) -> Vec<Range<u64>> {
 
 /// The parts of `whole` that `kept` does not cover. `kept` must be sorted by start, and may
 /// overlap.
-pub(super) fn gaps(whole: Range<u64>, kept: &[Range<u64>]) -> Vec<Range<u64>> {
+pub(super) fn uncovered_ranges(whole: Range<u64>, kept: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut ranges = Vec::new();
     let mut start = whole.start;
     for range in kept.iter().take_while(|range| range.start < whole.end) {

@@ -16,10 +16,10 @@ use crate::machine::Machine;
 /// A leader's numbered ReadIndex requests (rounds), in which it asks the voters to confirm that it
 /// still leads, and their answers.
 #[derive(Default)]
-pub(super) struct Confirmations {
+pub(super) struct ReadIndexRounds {
     /// The number of the latest round of requests. The count goes on across terms, so an answer
     /// never counts for a later term.
-    pub(super) round: u64,
+    pub(super) latest_round: u64,
     /// The latest round that each peer has answered.
     answered_rounds: BTreeMap<NodeId, u64>,
     /// The ReadIndex requests and responses that the next poll sends.
@@ -28,14 +28,14 @@ pub(super) struct Confirmations {
 
 impl<M: Machine> GroupCore<M> {
     /// On a leader: asks the voters to confirm that it still leads, and returns the number of this
-    /// round for [`GroupCore::is_confirmed`]. A round can get lost, but the answers to a later one
-    /// also confirm it. [`GroupCore::poll`] must follow.
-    pub fn confirm_leadership(&mut self) -> u64 {
-        self.confirmations.round += 1;
-        let round = self.confirmations.round;
-        for voter in self.members.clone() {
+    /// round for [`GroupCore::is_leadership_confirmed`]. A round can get lost, but the answers to a
+    /// later one also confirm it. [`GroupCore::poll`] must follow.
+    pub fn start_leadership_check(&mut self) -> u64 {
+        self.read_index_rounds.latest_round += 1;
+        let round = self.read_index_rounds.latest_round;
+        for voter in self.voters.clone() {
             if self.is_reachable_peer(voter) {
-                self.queue_confirmation(MessageType::MsgReadIndex, voter, round);
+                self.queue_read_index_message(MessageType::MsgReadIndex, voter, round);
             }
         }
         round
@@ -45,22 +45,22 @@ impl<M: Machine> GroupCore<M> {
     /// request with the number `round` or a later one. `round` must be from the present term.
     ///
     /// # Panics
-    /// If [`GroupCore::confirm_leadership`] has not returned `round` yet.
-    pub fn is_confirmed(&self, round: u64) -> bool {
+    /// If [`GroupCore::start_leadership_check`] has not returned `round` yet.
+    pub fn is_leadership_confirmed(&self, round: u64) -> bool {
         assert!(
-            round <= self.confirmations.round,
+            round <= self.read_index_rounds.latest_round,
             "only a round that has begun can be confirmed"
         );
-        let confirming_voters = self.members.iter().filter(|&&voter| {
-            let answered_round = self.confirmations.answered_rounds.get(&voter);
+        let confirming_voters = self.voters.iter().filter(|&&voter| {
+            let answered_round = self.read_index_rounds.answered_rounds.get(&voter);
             voter == self.node || answered_round.is_some_and(|answered| *answered >= round)
         });
-        is_majority(confirming_voters.count(), self.members.len())
+        is_majority(confirming_voters.count(), self.voters.len())
     }
 
     /// Handles a ReadIndex message: answers a leader that asks whether it still leads, or records a
     /// voter's answer.
-    pub(super) fn receive_confirmation(&mut self, message: &Message) {
+    pub(super) fn receive_read_index_message(&mut self, message: &Message) {
         // A replica that has lost its log may have voted in a later term.
         if message.term != self.raw_node.raft.term || self.may_have_lost_log() {
             return;
@@ -68,20 +68,26 @@ impl<M: Machine> GroupCore<M> {
 
         let round = message.index;
         if message.get_msg_type() == MessageType::MsgReadIndex {
-            self.queue_confirmation(MessageType::MsgReadIndexResp, message.from, round);
-        } else if round <= self.confirmations.round && self.members.contains(&message.from) {
-            self.confirmations
+            self.queue_read_index_message(
+                MessageType::MsgReadIndexResp,
+                NodeId(message.from),
+                round,
+            );
+        } else if round <= self.read_index_rounds.latest_round
+            && self.voters.contains(&NodeId(message.from))
+        {
+            self.read_index_rounds
                 .answered_rounds
-                .insert(message.from, round);
+                .insert(NodeId(message.from), round);
         }
     }
 
     /// Queues a ReadIndex request or response with the number `round`, which the next poll sends.
-    fn queue_confirmation(&mut self, kind: MessageType, to: NodeId, round: u64) {
-        self.confirmations.outbox.push(Message {
+    fn queue_read_index_message(&mut self, kind: MessageType, to: NodeId, round: u64) {
+        self.read_index_rounds.outbox.push(Message {
             msg_type: kind as i32,
-            from: self.node,
-            to,
+            from: self.node.get(),
+            to: to.get(),
             term: self.raw_node.raft.term,
             index: round,
             ..Message::default()
@@ -89,12 +95,12 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Sends the queued ReadIndex requests and responses. They do not wait for any write.
-    pub(super) fn send_confirmations(
+    pub(super) fn send_read_index_messages(
         &mut self,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
-        for message in std::mem::take(&mut self.confirmations.outbox) {
-            self.send(message, out)?;
+        for message in std::mem::take(&mut self.read_index_rounds.outbox) {
+            self.send_raft_message(message, out)?;
         }
         Ok(())
     }

@@ -4,13 +4,12 @@
 //! ```text
 //! the stager reports a lack of room ─▶ the replica asks its peers for summaries of their logs
 //!                                   ─▶ its leader, and a majority without the replica, have applied the snapshot's entries
-//!                                   ─▶ one synced write: the mark of a lost log, and the removal of the log
+//!                                   ─▶ one synced write: sets `may_have_lost_log`, and removes the log
 //!                                   ─▶ its owner opens it again, empty; the transfer goes on, or is repeated
 //! ```
 //!
-//! The *stager* stores incoming snapshots until they are installed. The *mark* is the flag
-//! `may_have_lost_log` in the replica's stored state. A *survey* asks all peers for summaries of
-//! their logs.
+//! The *stager* stores incoming snapshots until they are installed. The flag `may_have_lost_log` is
+//! part of the replica's stored state.
 //!
 //! # Why no committed entry is lost
 //!
@@ -27,10 +26,11 @@
 //! and from voting for a candidate that lacks what it had acknowledged.
 //!
 //! - **A crash.** Nothing is removed before the write, and the write is atomic. So the replica
-//!   restarts either with its whole log or with the mark. A partly staged snapshot is dropped at
-//!   the start.
+//!   restarts either with its whole log or with that flag set. A partly staged snapshot is dropped
+//!   at the start.
 //! - **The leader changes before the write.** The answers count only while this replica follows the
-//!   snapshot's sender, in the snapshot's term. The next leader's snapshot begins a new survey.
+//!   snapshot's sender, in the snapshot's term. For the next leader's snapshot, the peers are asked
+//!   again.
 //! - **The leader dies after the write.** Nothing is lost, but this replica has no vote. A group of
 //!   three then waits for that node, as it would after a lost disk. That is why a replica discards
 //!   its log only if room is short.
@@ -39,7 +39,7 @@
 //!   and all of them keep their logs and votes.
 //! - **A group of two** has no majority without this replica, so its replicas never discard a log.
 //!   Neither can miss a committed entry, either.
-//! - **Release 0.1.0** answers the same survey, and knows the mark and the recorded end. It does
+//! - **Release 0.1.0** answers the same request, and knows the flag and the recorded end. It does
 //!   not announce a snapshot's size, so the lack of room shows only during the transfer, and its
 //!   answer does not say that it is being repaired.
 
@@ -55,22 +55,24 @@ use crate::NodeId;
 use crate::log::{ReplicaState, Write};
 use crate::machine::Machine;
 
-/// Discarding a log costs the replica its vote, so a small log is kept. While the snapshot is still
-/// arriving, the log must be larger than `Options::snapshot_log_bytes`. Once the snapshot is
-/// refused, that threshold is divided by this number. The result is also the size from which an
-/// idle queue frees its garbage at once.
-const REFUSED_THRESHOLD_DIVISOR: u64 = 16;
+/// Divides the minimum size of a log that is discarded to make room for a snapshot, once that
+/// snapshot was refused for lack of space.
+///
+/// A replica that discards its log cannot vote until it has caught up, so a small log is kept.
+/// While the snapshot is still arriving, the minimum is `Options::snapshot_threshold_bytes`. The
+/// divided minimum is also the size from which an idle queue frees its garbage at once.
+const REFUSED_SNAPSHOT_THRESHOLD_DIVISOR: u64 = 16;
 
 /// The report to a replica that an incoming snapshot does not fit on the disk beside its log.
 #[derive(Clone, Debug)]
-pub struct Shortage {
+pub struct SnapshotSpaceShortage {
     /// The Raft message that announces the snapshot.
-    pub message: Bytes,
+    pub announcement: Bytes,
     /// An unused generation number, under which the replica stores its empty log if it discards the
     /// old one. All reports of one transfer have the same number.
-    pub generation: u32,
+    pub empty_log_generation: u32,
     /// The transfer has ended, because it would have filled the disk.
-    pub is_refused: bool,
+    pub is_transfer_refused: bool,
 }
 
 /// A leader's snapshot that does not fit beside the replica's log, so that the replica would
@@ -81,9 +83,9 @@ pub(super) struct OversizedSnapshot {
     leader_term: u64,
     recovery_epoch: u64,
     /// The last entry that the snapshot covers.
-    end: LogEnd,
+    last_entry: LogEnd,
     /// The unused generation under which the replica would store its empty log.
-    empty_generation: u32,
+    empty_log_generation: u32,
 }
 
 impl OversizedSnapshot {
@@ -92,15 +94,15 @@ impl OversizedSnapshot {
     fn is_applied_by(&self, log: &LogSummary) -> bool {
         let follows_leader = LogEnd::of_summary(log).term == self.leader_term;
         let is_intact = log.is_whole && !log.is_repairing;
-        follows_leader && is_intact && log.applied >= self.end.index
+        follows_leader && is_intact && log.applied >= self.last_entry.index
     }
 }
 
 impl<M: Machine> GroupCore<M> {
     /// Handles the report that an incoming snapshot does not fit on the disk. If discarding the log
     /// would help, asks the peers whether they have the entries that this replica would give up.
-    pub(super) fn handle_shortage(&mut self, shortage: &Shortage) {
-        let Some(decoded) = codec::decode(shortage.message.clone()) else {
+    pub(super) fn handle_space_shortage(&mut self, shortage: &SnapshotSpaceShortage) {
+        let Some(decoded) = codec::decode(shortage.announcement.clone()) else {
             return;
         };
         let message = &decoded.message;
@@ -110,14 +112,14 @@ impl<M: Machine> GroupCore<M> {
 
         let metadata = message.get_snapshot().get_metadata();
         let snapshot = OversizedSnapshot {
-            leader: message.from,
+            leader: NodeId(message.from),
             leader_term: message.term,
             recovery_epoch: decoded.recovery_epoch,
-            end: LogEnd {
+            last_entry: LogEnd {
                 term: metadata.term,
                 index: metadata.index,
             },
-            empty_generation: shortage.generation,
+            empty_log_generation: shortage.empty_log_generation,
         };
         if !self.is_log_worth_discarding(shortage) || !self.is_log_replaced_by(&snapshot) {
             return;
@@ -126,28 +128,28 @@ impl<M: Machine> GroupCore<M> {
         // Only answers that were given after the transfer began count.
         if self.oversized_snapshot != Some(snapshot) {
             self.oversized_snapshot = Some(snapshot);
-            self.forget_answers();
+            self.discard_repair_answers();
         }
         tracing::debug!(
-            group = self.group,
+            group = self.group.get(),
             "the replica asks whether its peers have its entries"
         );
-        self.peer_queries.request_survey();
+        self.repair_exchange.request_log_summaries();
     }
 
     /// Whether the log is so large that discarding it is worth the cost: the replica then has no
     /// vote until it has caught up.
-    fn is_log_worth_discarding(&self, shortage: &Shortage) -> bool {
-        let mut threshold_bytes = self.options.snapshot_log_bytes;
-        if shortage.is_refused {
-            threshold_bytes /= REFUSED_THRESHOLD_DIVISOR;
+    fn is_log_worth_discarding(&self, shortage: &SnapshotSpaceShortage) -> bool {
+        let mut threshold_bytes = self.options.snapshot_threshold_bytes;
+        if shortage.is_transfer_refused {
+            threshold_bytes /= REFUSED_SNAPSHOT_THRESHOLD_DIVISOR;
         }
         self.machine.live_bytes() + self.uncompacted_bytes() > threshold_bytes
     }
 
     /// Whether the caller must now call
-    /// [`GroupShell::discard_log`](super::shell::GroupShell::discard_log), to make room on the disk
-    /// for an incoming snapshot. Call this only after `GroupCore::poll`.
+    /// [`GroupShell::discard_log_writes`](super::shell::GroupShell::discard_log_writes), to make
+    /// room on the disk for an incoming snapshot. Call this only after `GroupCore::poll`.
     pub fn must_discard_log(&self) -> bool {
         self.oversized_snapshot.is_some_and(|snapshot| {
             self.is_log_replaced_by(&snapshot) && self.has_majority_applied(&snapshot)
@@ -156,7 +158,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Returns the writes that leave this replica empty and in the log-loss state. They must be
     /// carried out atomically, and the replica must not be used afterwards.
-    pub(super) fn discard_log(&self) -> Vec<Write> {
+    pub(super) fn discard_log_writes(&self) -> Vec<Write> {
         assert!(
             self.must_discard_log(),
             "a log is only discarded if a majority without it has its entries"
@@ -165,13 +167,15 @@ impl<M: Machine> GroupCore<M> {
             .oversized_snapshot
             .expect("the replica must discard its log for an offer");
         tracing::warn!(
-            group = self.group,
+            group = self.group.get(),
             "the replica discards its old log to make room for a snapshot, and has no vote until \
              it has caught up"
         );
 
-        let old_state = self.state();
-        let promised_end = self.log_end().max(LogEnd::promised_by(old_state));
+        let old_state = self.replica_state();
+        let promised_end = self
+            .log_end()
+            .max(LogEnd::acked_by_earlier_replica(old_state));
         // The state names no members, so that the empty replica cannot take its group for a new
         // one.
         let state = ReplicaState {
@@ -181,7 +185,7 @@ impl<M: Machine> GroupCore<M> {
             promised_index: promised_end.index,
             may_have_lost_log: true,
             // A transfer from the time when this replica led must notice that its entries are gone.
-            generation: snapshot.empty_generation,
+            generation: snapshot.empty_log_generation,
             placement_epoch: old_state.placement_epoch,
             recovery_epoch: old_state.recovery_epoch,
             has_given_up: old_state.has_given_up,
@@ -189,10 +193,13 @@ impl<M: Machine> GroupCore<M> {
         };
 
         let group = self.group;
-        let generation = old_state.generation;
+        let log_generation = old_state.generation;
         vec![
-            Write::State { group, state },
-            Write::DropGeneration { group, generation },
+            Write::ReplicaState { group, state },
+            Write::DropLogGeneration {
+                group,
+                log_generation,
+            },
         ]
     }
 
@@ -206,7 +213,7 @@ impl<M: Machine> GroupCore<M> {
             && snapshot.recovery_epoch == self.recovery_epoch();
 
         let log = &raft.raft_log;
-        let LogEnd { term, index } = snapshot.end;
+        let LogEnd { term, index } = snapshot.last_entry;
         let lacks_last_entry = index > log.committed && !log.match_term(index, term);
 
         is_from_current_leader && lacks_last_entry && log.last_index() > 0 && !self.is_repairing()
@@ -215,7 +222,7 @@ impl<M: Machine> GroupCore<M> {
     /// Whether the leader, and a majority of its voters without this replica, have applied the
     /// snapshot's entries.
     fn has_majority_applied(&self, snapshot: &OversizedSnapshot) -> bool {
-        let Some(leader_log) = self.peer_queries.log_of(snapshot.leader) else {
+        let Some(leader_log) = self.repair_exchange.log_summary_of(snapshot.leader) else {
             return false;
         };
         if !snapshot.is_applied_by(leader_log) {
@@ -224,17 +231,17 @@ impl<M: Machine> GroupCore<M> {
 
         // The leader's list of voters counts, because this replica's is older than the snapshot.
         // Lists are compared as sets: their order depends on where a replica has got them from.
-        let voters: BTreeSet<&NodeId> = leader_log.voters.iter().collect();
-        let mut confirmations = 0;
+        let voters: BTreeSet<&u64> = leader_log.voters.iter().collect();
+        let mut applied_voter_count = 0;
         for &&voter in &voters {
-            if self.is_reachable_peer(voter)
-                && let Some(log) = self.peer_queries.log_of(voter)
+            if self.is_reachable_peer(NodeId(voter))
+                && let Some(log) = self.repair_exchange.log_summary_of(NodeId(voter))
                 && snapshot.is_applied_by(log)
                 && log.voters.iter().collect::<BTreeSet<_>>() == voters
             {
-                confirmations += 1;
+                applied_voter_count += 1;
             }
         }
-        is_majority(confirmations, voters.len())
+        is_majority(applied_voter_count, voters.len())
     }
 }

@@ -1,6 +1,6 @@
 //! A dormant replica: an idle replica that is reduced to a small record, without raft-rs and
-//! without its state machine. Only a *settled* replica becomes dormant: one whose whole log is
-//! applied, and that has nothing in flight.
+//! without its state machine. A replica only becomes dormant if its whole log is applied, and it
+//! has nothing in flight.
 //!
 //! To Raft, a dormant replica is one that is paused. It keeps its term, its vote and, until its
 //! node restarts, its leadership, so waking it needs no election and no disk. The code that holds
@@ -17,9 +17,9 @@ use raft::StateRole;
 use raft::eraftpb::ConfState;
 use warren_proto::group::Digest;
 
-use super::clock::Clock;
-use super::repair::{Content, first_nonce};
-use super::storage::LogView;
+use super::clock::GroupClock;
+use super::repair::{EntryContent, first_repair_nonce};
+use super::storage::RaftLogStorage;
 use super::{Effect, Error, GroupCore, Options, ReportedRole, Role, Status};
 use crate::log::{LogStore, ReplicaState, Write};
 use crate::machine::Machine;
@@ -27,23 +27,23 @@ use crate::{GroupId, NodeId};
 
 /// How many extra ticks a woken replica without a leader waits before it campaigns, so that the
 /// voter that is first in the campaign order can win.
-const WOKEN_DELAY_TICKS: u64 = 2;
+const CAMPAIGN_DELAY_AFTER_WAKE_TICKS: u64 = 2;
 
 /// The compact record of an idle replica, whose whole log is stored, committed and applied.
 #[derive(Clone, Debug)]
 pub struct DormantGroup {
     /// The voters, ascending. There are no learners.
-    members: Box<[NodeId]>,
-    /// One bit for each of `members`: whether it is known to have the same log. This replica's bit
-    /// is set.
-    same_log_bits: u64,
+    voters: Box<[NodeId]>,
+    /// One bit for each voter, in ascending order of ids: whether that voter is known to have the
+    /// same log as this replica. This replica's own bit is set.
+    in_sync_voter_bits: u64,
     /// The leader, or `raft::INVALID_ID` if none is known.
     leader: NodeId,
     recovery_epoch: u64,
     term: u64,
     last_index: u64,
     /// An encoded [`WakeState`].
-    wake_state: Box<[u8]>,
+    encoded_wake_state: Box<[u8]>,
 }
 
 /// Identifies a replica by its node and its group, and holds the store that has its log.
@@ -58,65 +58,65 @@ pub(super) struct ReplicaLocation {
 #[derive(prost::Message)]
 struct WakeState {
     #[prost(message, required, tag = 1)]
-    state: ReplicaState,
+    replica_state: ReplicaState,
     /// Whether the replica is new, so that `state` is not on the disk yet and must be written when
     /// it wakes.
     #[prost(bool, tag = 2)]
     is_new: bool,
     #[prost(uint64, tag = 3)]
-    last_change_index: u64,
+    last_conf_change_index: u64,
     #[prost(uint64, tag = 4)]
-    last_time_ms: u64,
+    last_entry_time_ms: u64,
     #[prost(uint32, tag = 5)]
-    version: u32,
+    format_version: u32,
     #[prost(uint64, tag = 6)]
     log_bytes_since_snapshot: u64,
     #[prost(uint64, tag = 7)]
     snapshot_bytes: u64,
     #[prost(uint64, tag = 8)]
-    log_needed_after: u64,
+    log_needed_after_index: u64,
     /// The number of the last ReadIndex round, in which a leader asks the voters to confirm that it
     /// still leads. It is kept so that late answers do not count for a later round.
     #[prost(uint64, tag = 9)]
-    round: u64,
+    read_index_round: u64,
     /// The nonce of the replica's last repair request to its peers, as an offset from the first
     /// nonce of this run of the node. It is kept so that late answers do not count for a later
     /// request.
     #[prost(uint64, tag = 10)]
-    nonce: u64,
+    repair_nonce_offset: u64,
     /// The number of entries that the replica has read from the disk.
     #[prost(uint64, tag = 11)]
-    reads: u64,
+    disk_read_count: u64,
     /// On a leader: the clock that stamps its entries, unless that clock can simply be started
     /// again.
     #[prost(message, optional, tag = 12)]
-    clock: Option<Clock>,
+    clock: Option<GroupClock>,
     /// On a leader: the last index that each voter has acknowledged. A voter whose log later turns
     /// out to be shorter has lost entries.
     #[prost(uint64, repeated, tag = 13)]
-    matched: Vec<u64>,
+    matched_indexes: Vec<u64>,
 }
 
 /// Whether the replica that `digest` describes is behind the one that `other` describes, by
 /// recovery epoch, then term, then applied index.
 fn is_behind(digest: &Digest, other: &Digest) -> bool {
-    progress_key(digest) < progress_key(other)
+    log_progress_sort_key(digest) < log_progress_sort_key(other)
 }
 
 /// The sort key that orders the replicas of one group from the least to the most up to date.
-fn progress_key(digest: &Digest) -> impl Ord {
+fn log_progress_sort_key(digest: &Digest) -> impl Ord {
     (digest.recovery_epoch, digest.term, digest.applied)
 }
 
 impl DormantGroup {
     /// The voters, ascending.
-    pub fn members(&self) -> &[NodeId] {
-        &self.members
+    pub fn voters(&self) -> &[NodeId] {
+        &self.voters
     }
 
     /// The leader, if one is known.
     pub fn leader(&self) -> Option<NodeId> {
-        (self.leader != raft::INVALID_ID).then_some(self.leader)
+        (self.leader != NodeId::NONE).then_some(self.leader)
     }
 
     /// The epoch of the latest forced recovery; 0 if there was none.
@@ -124,28 +124,29 @@ impl DormantGroup {
         self.recovery_epoch
     }
 
-    /// The mask for the bit of `node` in `same_log_bits`; 0 if the node is not a member.
-    fn member_bit(&self, node: NodeId) -> u64 {
-        let position = self.members.iter().position(|member| *member == node);
+    /// The mask for the bit of `node` in `in_sync_voter_bits`; 0 if the node is not a member.
+    fn voter_bit_mask(&self, node: NodeId) -> u64 {
+        let position = self.voters.iter().position(|member| *member == node);
         position.map_or(0, |position| 1 << position)
     }
 
     /// Whether `member` is known to have the same log as this replica.
     pub fn has_same_log(&self, member: NodeId) -> bool {
-        self.same_log_bits & self.member_bit(member) != 0
+        self.in_sync_voter_bits & self.voter_bit_mask(member) != 0
     }
 
     /// Forgets that `peer` has the same log as this replica, and that it is the leader. Call this
     /// when the peer may have restarted, or messages may have been lost.
-    pub fn forget_peer(&mut self, peer: NodeId) {
-        self.same_log_bits &= !self.member_bit(peer);
-        self.forget_leadership_of(peer);
+    pub fn invalidate_peer_state(&mut self, peer: NodeId) {
+        self.in_sync_voter_bits &= !self.voter_bit_mask(peer);
+        self.clear_leader_if(peer);
     }
 
-    /// Forgets that `node` leads. If that is this replica's node, it steps down as in a restart.
-    pub fn forget_leadership_of(&mut self, node: NodeId) {
+    /// Sets the leader to unknown if it is `node`. If `node` is this replica's own node, the
+    /// replica thereby steps down, as in a restart.
+    pub fn clear_leader_if(&mut self, node: NodeId) {
         if self.leader == node {
-            self.leader = raft::INVALID_ID;
+            self.leader = NodeId::NONE;
         }
     }
 
@@ -154,7 +155,7 @@ impl DormantGroup {
     /// behind.
     pub fn digest(&self, node: NodeId, group: GroupId) -> Digest {
         Digest {
-            group,
+            group: group.get(),
             recovery_epoch: self.recovery_epoch,
             term: self.term,
             applied: self.last_index,
@@ -165,46 +166,46 @@ impl DormantGroup {
 
     /// Compares a peer's digest with this replica, and records whether the peer has the same log
     /// and whether it leads. Returns true if this replica is behind, and has to be woken.
-    pub fn compare(&mut self, peer: NodeId, digest: &Digest) -> bool {
+    pub fn compare_peer_digest(&mut self, peer: NodeId, digest: &Digest) -> bool {
         let local_digest = Digest {
             recovery_epoch: self.recovery_epoch,
             term: self.term,
             applied: self.last_index,
             ..Digest::default()
         };
-        let is_same_log = progress_key(&local_digest) == progress_key(digest);
+        let is_same_log = log_progress_sort_key(&local_digest) == log_progress_sort_key(digest);
 
-        if is_same_log && self.members.contains(&peer) {
-            self.same_log_bits |= self.member_bit(peer);
+        if is_same_log && self.voters.contains(&peer) {
+            self.in_sync_voter_bits |= self.voter_bit_mask(peer);
             if digest.leads {
                 self.leader = peer;
             } else {
-                self.forget_leadership_of(peer);
+                self.clear_leader_if(peer);
             }
         } else {
-            self.same_log_bits &= !self.member_bit(peer);
+            self.in_sync_voter_bits &= !self.voter_bit_mask(peer);
         }
         is_behind(&local_digest, digest)
     }
 
     fn decode_wake_state(&self) -> WakeState {
-        WakeState::decode(&*self.wake_state).expect("this process has encoded it")
+        WakeState::decode(&*self.encoded_wake_state).expect("this process has encoded it")
     }
 
     /// Reads the timestamp and the payload of the entry at `index`. Returns `None` unless the entry
     /// is stored and intact.
-    pub(super) fn read(
+    pub(super) fn read_entry(
         &self,
         store: &dyn LogStore,
         group: GroupId,
         index: u64,
     ) -> Option<(u64, Bytes)> {
-        let generation = self.decode_wake_state().state.generation;
+        let generation = self.decode_wake_state().replica_state.generation;
         let Ok(Some(entry)) = store.entry(group, generation, index) else {
             return None;
         };
-        let content = Content::decode(&entry.data)?;
-        if !content.holes.is_empty() {
+        let content = EntryContent::decode(&entry.data)?;
+        if !content.lost_ranges.is_empty() {
             return None;
         }
         Some((content.time_ms, entry.data.slice_ref(content.payload)))
@@ -213,7 +214,11 @@ impl DormantGroup {
     /// The status of this replica, which is on `node`, and how many entries it has read from the
     /// disk.
     pub fn status(&self, node: NodeId) -> (Status, u64) {
-        let WakeState { state, reads, .. } = self.decode_wake_state();
+        let WakeState {
+            replica_state,
+            disk_read_count,
+            ..
+        } = self.decode_wake_state();
         let status = Status {
             role: if self.leader == node {
                 Role::Leader
@@ -223,14 +228,14 @@ impl DormantGroup {
             leader: self.leader(),
             term: self.term,
             last_index: self.last_index,
-            commit: self.last_index,
-            applied: self.last_index,
-            snapshot_index: state.snapshot_index,
+            commit_index: self.last_index,
+            applied_index: self.last_index,
+            snapshot_index: replica_state.snapshot_index,
             is_repairing: false,
             is_salvaged: false,
             commit_latency: std::time::Duration::ZERO,
         };
-        (status, reads)
+        (status, disk_read_count)
     }
 }
 
@@ -238,30 +243,35 @@ impl<M: Machine> GroupCore<M> {
     /// Whether the replica may become dormant, that is, be reduced to a small record without an
     /// actor. It must be a voter in a group without learners, its log must be intact and all
     /// applied, and nothing may be in flight.
-    pub fn is_settled(&self) -> bool {
+    pub fn can_become_dormant(&self) -> bool {
         let raft = &self.raw_node.raft;
         let has_stable_role = self.role == Role::Leader || raft.state == StateRole::Follower;
-        let has_stable_members = self.members.contains(&self.node) && self.learners.is_empty();
+        let has_stable_members = self.voters.contains(&self.node) && self.learners.is_empty();
 
         self.is_log_applied()
             && has_stable_role
             && has_stable_members
             && !self.is_recovering()
-            && !self.lacks_promised_entries()
-            && !self.has_pending_work()
+            && !self.lacks_previously_acked_entries()
+            && !self.has_pending_io()
     }
 
     /// Whether the whole log is committed, persisted and applied, and raft-rs knows that.
     fn is_log_applied(&self) -> bool {
         let log = &self.raw_node.raft.raft_log;
-        let indexes = [log.committed, log.persisted, log.applied, self.applied];
+        let indexes = [
+            log.committed,
+            log.persisted,
+            log.applied,
+            self.applied_index,
+        ];
         indexes.iter().all(|index| *index == log.last_index())
     }
 
     /// Whether a write, a read or a message is still due or in flight.
-    fn has_pending_work(&self) -> bool {
+    fn has_pending_io(&self) -> bool {
         !self.writes_in_flight.is_empty()
-            || !self.messages_after_write.is_empty()
+            || !self.messages_awaiting_write.is_empty()
             || self.has_freed_entries()
             || self.raw_node.store().is_reading()
             || self.raw_node.has_ready()
@@ -270,18 +280,18 @@ impl<M: Machine> GroupCore<M> {
     /// Returns the write that stores the commit index, unless the stored one is up to date. With
     /// that index, the replica can apply its whole log after a restart without a leader. The caller
     /// must submit the write.
-    pub(super) fn take_commit_write(&mut self) -> Option<Write> {
+    pub(super) fn take_commit_index_write(&mut self) -> Option<Write> {
         if !self.has_unstored_commit {
             return None;
         }
         self.has_unstored_commit = false;
-        Some(self.state_write())
+        Some(self.replica_state_write())
     }
 
     /// Reduces this replica to a dormant record, and hands back its machine.
     ///
     /// # Panics
-    /// If the replica is not [settled](GroupCore::is_settled).
+    /// Unless [`GroupCore::can_become_dormant`] is true.
     pub fn into_dormant(self) -> (DormantGroup, M) {
         let wake_state = self.wake_state();
         self.into_dormant_with(&wake_state)
@@ -290,83 +300,88 @@ impl<M: Machine> GroupCore<M> {
     /// Reduces this idle replica to a dormant record, and hands back its state machine. The record
     /// keeps `wake_state` for the time when the replica is woken.
     fn into_dormant_with(self, wake_state: &WakeState) -> (DormantGroup, M) {
-        assert!(self.is_settled(), "only a settled replica falls dormant");
+        assert!(
+            self.can_become_dormant(),
+            "only a settled replica falls dormant"
+        );
 
-        let mut same_log_bits = 0;
-        for (position, member) in self.members.iter().enumerate() {
-            if self.knows_same_log(*member) {
-                same_log_bits |= 1 << position;
+        let mut in_sync_voter_bits = 0;
+        for (position, member) in self.voters.iter().enumerate() {
+            if self.is_known_in_sync(*member) {
+                in_sync_voter_bits |= 1 << position;
             }
         }
 
         let dormant = DormantGroup {
-            members: self.members[..].into(),
-            same_log_bits,
-            leader: self.raw_node.raft.leader_id,
+            voters: self.voters[..].into(),
+            in_sync_voter_bits,
+            leader: NodeId(self.raw_node.raft.leader_id),
             recovery_epoch: self.recovery_epoch(),
             term: self.raw_node.raft.term,
-            last_index: self.applied,
-            wake_state: wake_state.encode_to_vec().into(),
+            last_index: self.applied_index,
+            encoded_wake_state: wake_state.encode_to_vec().into(),
         };
         (dormant, self.machine)
     }
 
     /// Whether this idle replica, whose whole log is applied, knows that `member` has the same log
     /// and commit index.
-    fn knows_same_log(&self, member: NodeId) -> bool {
+    fn is_known_in_sync(&self, member: NodeId) -> bool {
         if member == self.node {
             return true;
         }
         if self.role == Role::Leader {
             // A leader does not wait until a sick follower knows the commit index.
-            return !self.is_sick(member)
+            return !self.is_disk_sick(member)
                 && self.has_caught_up(member)
-                && self.matched_index(member) == self.applied;
+                && self.matched_index(member) == self.applied_index;
         }
 
         // A follower knows about the other followers from its leader's heartbeats.
         let Some(leader) = self.leader() else {
             return false;
         };
-        !self.is_down(member) && (member == leader || self.replicated_index >= self.applied)
+        !self.is_down(member)
+            && (member == leader || self.fully_replicated_index >= self.applied_index)
     }
 
     /// Collects what this replica needs in order to go on after it has been dormant.
     fn wake_state(&self) -> WakeState {
-        // A clock that only shows the agreed time can be started again when it is needed.
-        let has_logged_lag = self.machine.stamp().lag_ms != Some(0);
+        // A clock that only shows the cluster time can be started again when it is needed.
+        let has_logged_lag = self.machine.version_and_time().clock_lag_ms != Some(0);
         let offset = self.options.clock_offset.get();
         let clock = self
             .clock
-            .filter(|clock| has_logged_lag || !clock.is_agreed_time(offset));
+            .filter(|clock| has_logged_lag || !clock.shows_cluster_time(offset));
 
-        let matched = if self.role == Role::Leader {
-            let members = self.members.iter();
+        let matched_indexes = if self.role == Role::Leader {
+            let members = self.voters.iter();
             members.map(|member| self.matched_index(*member)).collect()
         } else {
             Vec::new()
         };
 
         WakeState {
-            state: self.state().clone(),
+            replica_state: self.replica_state().clone(),
             is_new: false,
-            last_change_index: self.last_change_index,
-            last_time_ms: self.last_time_ms,
-            version: self.version.into(),
+            last_conf_change_index: self.last_conf_change_index,
+            last_entry_time_ms: self.last_entry_time_ms,
+            format_version: self.format_version.into(),
             log_bytes_since_snapshot: self.log_bytes_since_snapshot,
             snapshot_bytes: self.snapshot_bytes,
-            log_needed_after: self.log_needed_after,
-            round: self.confirmations.round,
-            nonce: self.peer_queries.nonce - first_nonce(self.options.incarnation),
-            reads: self.cache().reads,
+            log_needed_after_index: self.log_needed_after_index,
+            read_index_round: self.read_index_rounds.latest_round,
+            repair_nonce_offset: self.repair_exchange.request_nonce
+                - first_repair_nonce(self.options.incarnation),
+            disk_read_count: self.cache_stats().disk_read_count,
             clock,
-            matched,
+            matched_indexes,
         }
     }
 
     /// Wakes a dormant replica, without reading from the store. `machine` is the one that it fell
     /// dormant with, and `is_up` tells which nodes are reachable now.
-    pub(super) fn resume(
+    pub(super) fn wake_from_dormant(
         location: ReplicaLocation,
         is_up: impl Fn(NodeId) -> bool,
         dormant: &DormantGroup,
@@ -377,51 +392,54 @@ impl<M: Machine> GroupCore<M> {
         let ReplicaLocation { node, group, store } = location;
         let saved = dormant.decode_wake_state();
         if saved.is_new {
-            let state = saved.state.clone();
-            out.push(Effect::synced_write(vec![Write::State { group, state }]));
+            let state = saved.replica_state.clone();
+            out.push(Effect::synced_write(vec![Write::ReplicaState {
+                group,
+                state,
+            }]));
         }
 
         let last_index = dormant.last_index;
-        let mut view = LogView::new(store, group, saved.state, last_index, &options);
-        view.reads_total = saved.reads;
+        let mut view = RaftLogStorage::new(store, group, saved.replica_state, last_index, &options);
+        view.disk_read_count = saved.disk_read_count;
         let mut core = Self::new(node, group, view, last_index, machine, options)?;
 
         // The state has the members as of the snapshot, and later entries may have changed them.
-        if core.members != *dormant.members || !core.learners.is_empty() {
-            core.members = dormant.members.to_vec();
+        if core.voters != *dormant.voters || !core.learners.is_empty() {
+            core.voters = dormant.voters.to_vec();
             core.learners = Vec::new();
-            core.set_members(&ConfState {
-                voters: core.members.clone(),
+            core.set_raft_configuration(&ConfState {
+                voters: NodeId::to_numbers(&core.voters),
                 ..ConfState::default()
             });
         }
 
-        core.last_change_index = saved.last_change_index;
-        core.log_needed_after = saved.log_needed_after;
-        core.last_time_ms = saved.last_time_ms;
-        core.version = saved.version as u16;
+        core.last_conf_change_index = saved.last_conf_change_index;
+        core.log_needed_after_index = saved.log_needed_after_index;
+        core.last_entry_time_ms = saved.last_entry_time_ms;
+        core.format_version = saved.format_version as u16;
         core.log_bytes_since_snapshot = saved.log_bytes_since_snapshot;
         core.snapshot_bytes = saved.snapshot_bytes;
-        core.confirmations.round = saved.round;
-        core.peer_queries.nonce += saved.nonce;
+        core.read_index_rounds.latest_round = saved.read_index_round;
+        core.repair_exchange.request_nonce += saved.repair_nonce_offset;
 
-        let members = dormant.members.iter().copied();
-        core.unreachable = members.filter(|member| !is_up(*member)).collect();
+        let members = dormant.voters.iter().copied();
+        core.unreachable_peers = members.filter(|member| !is_up(*member)).collect();
         core.restart_election_timer();
-        core.election_in_ticks += WOKEN_DELAY_TICKS;
+        core.ticks_until_campaign += CAMPAIGN_DELAY_AFTER_WAKE_TICKS;
 
         let reachable_leader = dormant.leader().filter(|leader| is_up(*leader));
-        core.raw_node.raft.leader_id = reachable_leader.unwrap_or(raft::INVALID_ID);
+        core.raw_node.raft.leader_id = reachable_leader.unwrap_or(NodeId::NONE).get();
         if core
-            .members
+            .voters
             .iter()
             .all(|member| dormant.has_same_log(*member))
         {
-            core.replicated_index = last_index;
+            core.fully_replicated_index = last_index;
         }
         if dormant.leader == node {
             core.clock = saved.clock;
-            core.resume_leading(dormant, &saved.matched);
+            core.resume_leading(dormant, &saved.matched_indexes);
         }
         Ok(core)
     }
@@ -430,14 +448,14 @@ impl<M: Machine> GroupCore<M> {
     /// member had acknowledged.
     fn resume_leading(&mut self, dormant: &DormantGroup, matched: &[u64]) {
         let raft = &mut self.raw_node.raft;
-        assert_eq!(raft.vote, self.node, "a leader has voted for itself");
+        assert_eq!(raft.vote, self.node.get(), "a leader has voted for itself");
         // `become_leader` would append an entry, which only a new term needs.
         raft.state = StateRole::Leader;
 
-        for (member, matched) in dormant.members.iter().zip(matched) {
+        for (member, matched) in dormant.voters.iter().zip(matched) {
             let progress = raft
                 .mut_prs()
-                .get_mut(*member)
+                .get_mut(member.get())
                 .expect("each member has a progress");
             progress.matched = *matched;
             if dormant.has_same_log(*member) {
@@ -453,9 +471,9 @@ impl<M: Machine> GroupCore<M> {
             term: dormant.term,
             leader: Some(self.node),
         });
-        self.active_ticks = 0;
+        self.ticks_until_idle = 0;
 
-        for &member in &dormant.members {
+        for &member in &dormant.voters {
             if !dormant.has_same_log(member) {
                 self.probe_peer(member);
             }
@@ -468,16 +486,16 @@ impl<M: Machine> GroupCore<M> {
     ///
     /// If the peer is ahead, this replica looks for its leader, which may be dormant too.
     /// [`GroupCore::poll`] must follow.
-    pub fn compare(&mut self, peer: NodeId, digest: &Digest) -> Option<Digest> {
+    pub fn compare_peer_digest(&mut self, peer: NodeId, digest: &Digest) -> Option<Digest> {
         if self.may_have_lost_log() || self.is_repairing() {
             return None;
         }
 
         let local_digest = Digest {
-            group: self.group,
+            group: self.group.get(),
             recovery_epoch: self.recovery_epoch(),
             term: self.raw_node.raft.term,
-            applied: self.applied,
+            applied: self.applied_index,
             leads: self.role == Role::Leader,
             has_messages: false,
         };
@@ -489,21 +507,21 @@ impl<M: Machine> GroupCore<M> {
 
     /// Makes contact with the group again, because the dormant `peer` is ahead of this replica.
     fn catch_up_with(&mut self, peer: NodeId) {
-        if !self.members.contains(&self.node) || !self.members.contains(&peer) {
+        if !self.voters.contains(&self.node) || !self.voters.contains(&peer) {
             // A replica that has missed its own promotion cannot campaign, and one that has missed
             // the peer's may ask only nodes that have left. The report wakes the peer.
-            self.report_log_to(peer);
+            self.schedule_log_report_to(peer);
         } else if self.leader() == Some(self.node) {
             self.probe_peer(peer);
         } else if self.leader().is_some() {
-            self.forget_leader();
+            self.expire_leader();
         }
     }
 
     /// Opens a replica and applies its log, without writing or sending anything. If it has nothing
     /// left to do and passes `is_idle`, returns it as a dormant record, with its state machine.
     /// Otherwise, and after any error, returns `None`: the replica then needs an actor.
-    pub(super) fn load(
+    pub(super) fn load_as_dormant(
         location: ReplicaLocation,
         members: &[NodeId],
         machine: M,
@@ -511,7 +529,7 @@ impl<M: Machine> GroupCore<M> {
         is_idle: impl FnOnce(&mut Self) -> bool,
     ) -> Option<(DormantGroup, M)> {
         let ReplicaLocation { node, group, store } = location;
-        let stored_state = store.state(group).ok()?;
+        let stored_state = store.replica_state(group).ok()?;
 
         // A snapshot of several chunks, such as that of a long queue, takes long to restore. That
         // is left until the replica's actor starts.
@@ -529,7 +547,7 @@ impl<M: Machine> GroupCore<M> {
         let can_skip_effects = effects
             .iter()
             .all(|effect| can_skip_effect(effect, stored_state.as_ref()));
-        if !can_skip_effects || !core.is_settled() || !is_idle(&mut core) {
+        if !can_skip_effects || !core.can_become_dormant() || !is_idle(&mut core) {
             return None;
         }
 
@@ -548,9 +566,9 @@ impl<M: Machine> GroupCore<M> {
 /// writes its first state when it is woken.
 fn can_skip_effect<E>(effect: &Effect<E>, stored_state: Option<&ReplicaState>) -> bool {
     match effect {
-        Effect::Role { .. } | Effect::Members => true,
+        Effect::RoleChanged { .. } | Effect::MembersChanged => true,
         Effect::Write { writes, .. } => writes.iter().all(|write| match write {
-            Write::State { state, .. } => stored_state.is_none_or(|stored| stored == state),
+            Write::ReplicaState { state, .. } => stored_state.is_none_or(|stored| stored == state),
             _ => false,
         }),
         _ => false,

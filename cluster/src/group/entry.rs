@@ -4,15 +4,15 @@
 //! data = version:u16 time_ms:u64 payload      little-endian
 //! ```
 //!
-//! The payload is for the machine, unless the version is [`INTERNAL_VERSION`]. An entry without any
-//! data is *empty*: a new leader appends one, for example.
+//! The payload is for the machine, unless the version is [`INTERNAL_ENTRY_VERSION`]. An entry
+//! without any data is *empty*: a new leader appends one, for example.
 
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 use raft::eraftpb::EntryType;
 
-use super::repair::Content;
+use super::repair::EntryContent;
 use crate::log::LogEntry;
 
 /// The length of an entry's header in bytes: its version and its time.
@@ -20,18 +20,18 @@ pub(super) const ENTRY_HEADER_LEN: usize = 10;
 
 /// The version that marks the group's internal entries, which are not applied to the machine. The
 /// first byte of their payload says which kind they are.
-pub(super) const INTERNAL_VERSION: u16 = 0;
+pub(super) const INTERNAL_ENTRY_VERSION: u16 = 0;
 
-/// The payload of a log entry with its timestamp, as `GroupCore::payload` reads it back from the
-/// log.
+/// The payload of a log entry with its timestamp, as `GroupCore::read_payload` reads it back from
+/// the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Payload {
-    /// The entry's timestamp, which the machine got as [`crate::machine::Meta::time_ms`].
+pub struct EntryPayload {
+    /// The entry's timestamp, which the machine got as [`crate::machine::Meta::timestamp_ms`].
     pub time_ms: u64,
     /// The bytes that were proposed.
     pub data: Bytes,
     /// The ranges of `data` that are lost on every replica. Empty if the entry is intact.
-    pub holes: Vec<Range<usize>>,
+    pub lost_ranges: Vec<Range<usize>>,
 }
 
 /// The data of a normal entry, split into the fields of its header and its payload.
@@ -73,7 +73,7 @@ pub(super) fn is_normal(entry: &LogEntry) -> bool {
 /// Returns the part of an entry's data that the machine applies, which is always its end. Returns
 /// `None` for an empty entry, an internal entry or a membership change.
 pub fn machine_payload(entry: &LogEntry) -> Option<&[u8]> {
-    let content = Content::decode(&entry.data)?;
-    let is_for_machine = is_normal(entry) && content.version != INTERNAL_VERSION;
+    let content = EntryContent::decode(&entry.data)?;
+    let is_for_machine = is_normal(entry) && content.version != INTERNAL_ENTRY_VERSION;
     is_for_machine.then_some(content.payload)
 }

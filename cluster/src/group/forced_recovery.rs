@@ -22,19 +22,19 @@
 use raft::eraftpb::ConfState;
 
 use super::codec::EntryId;
-use super::compaction::restore;
-use super::entry::{self, INTERNAL_VERSION};
+use super::compaction::restore_machine;
+use super::entry::{self, INTERNAL_ENTRY_VERSION};
 use super::ready::apply_content;
-use super::{Content, Effect, Error, GroupCore, check_version, repair};
+use super::{Effect, EntryContent, Error, GroupCore, check_version_supported, repair};
 use crate::log::{LogEntry, LogStore, ReplicaState, Write};
 use crate::machine::Machine;
-use crate::version::Versions;
+use crate::version::FormatVersions;
 use crate::{GroupId, NodeId};
 
 impl<M: Machine> GroupCore<M> {
     /// The epoch of the latest forced recovery; 0 if there was none.
     pub fn recovery_epoch(&self) -> u64 {
-        self.state().recovery_epoch
+        self.replica_state().recovery_epoch
     }
 
     /// Compares the `recovery_epoch` of a Raft message from the peer `from` with this replica's. An
@@ -54,8 +54,8 @@ impl<M: Machine> GroupCore<M> {
         }
 
         tracing::debug!(
-            group = self.group,
-            from,
+            group = self.group.get(),
+            from = from.get(),
             recovery_epoch,
             own = local_epoch,
             "a peer is in a different forced recovery epoch"
@@ -68,8 +68,8 @@ impl<M: Machine> GroupCore<M> {
     /// follow.
     pub fn learn_recovery_epoch(&mut self, recovery_epoch: u64) {
         if recovery_epoch > self.recovery_epoch() {
-            self.state_mut().recovery_epoch = recovery_epoch;
-            self.must_store_recovery = true;
+            self.replica_state_mut().recovery_epoch = recovery_epoch;
+            self.must_store_forced_recovery = true;
         }
     }
 
@@ -88,46 +88,51 @@ impl<M: Machine> GroupCore<M> {
         }
 
         tracing::warn!(
-            group = self.group,
+            group = self.group.get(),
             ?voters,
-            before = ?self.members,
+            before = ?self.voters,
             "forced recovery of the group: entries that only the lost replicas held are lost"
         );
         let raft = &mut self.raw_node.raft;
         let term = raft.term;
         raft.become_follower(term, raft::INVALID_ID);
-        self.set_members(&ConfState {
-            voters: voters.to_vec(),
+        self.set_raft_configuration(&ConfState {
+            voters: NodeId::to_numbers(voters),
             ..ConfState::default()
         });
-        *self.state_mut() = recovered_state(self.state(), voters, placement_epoch);
+        *self.replica_state_mut() =
+            state_after_forced_recovery(self.replica_state(), voters, placement_epoch);
 
-        self.forget_reports();
-        self.forget_answers();
-        self.must_store_recovery = true;
+        self.clear_log_reports();
+        self.discard_repair_answers();
+        self.must_store_forced_recovery = true;
     }
 
     /// Emits the effects of a forced recovery, or of a newly learnt recovery epoch: reports the
     /// members, and persists the replica state.
     pub(super) fn poll_forced_recovery(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        if !self.must_store_recovery {
+        if !self.must_store_forced_recovery {
             return;
         }
-        self.must_store_recovery = false;
+        self.must_store_forced_recovery = false;
 
-        self.refresh_members(out);
+        self.update_members_from_raft(out);
         self.restart_election_timer();
-        out.push(Effect::synced_write(vec![self.state_write()]));
+        out.push(Effect::synced_write(vec![self.replica_state_write()]));
     }
 }
 
 /// Returns `state` as it is after the forced recovery with this `placement_epoch`, which leaves
 /// only `voters` in the group.
-fn recovered_state(state: &ReplicaState, voters: &[NodeId], placement_epoch: u64) -> ReplicaState {
+fn state_after_forced_recovery(
+    state: &ReplicaState,
+    voters: &[NodeId],
+    placement_epoch: u64,
+) -> ReplicaState {
     let mut voters = voters.to_vec();
     voters.sort_unstable();
     ReplicaState {
-        voters,
+        voters: NodeId::to_numbers(&voters),
         learners: Vec::new(),
         recovery_epoch: placement_epoch,
         // Forget what an earlier replica on this node had acknowledged: the replicas that relied on
@@ -139,18 +144,18 @@ fn recovered_state(state: &ReplicaState, voters: &[NodeId], placement_epoch: u64
 }
 
 /// Returns the writes for an offline forced recovery of the replica of `group`, with these voters.
-pub fn recovery_writes(
+pub fn offline_recovery_writes(
     state: &ReplicaState,
     group: GroupId,
     voters: &[NodeId],
     placement_epoch: u64,
 ) -> Vec<Write> {
-    let mut state = recovered_state(state, voters, placement_epoch);
+    let mut state = state_after_forced_recovery(state, voters, placement_epoch);
     if state.is_salvaged && voters.len() == 1 {
         state.may_have_lost_log = false;
         state.is_salvaged = false;
     }
-    vec![Write::State { group, state }]
+    vec![Write::ReplicaState { group, state }]
 }
 
 /// Applies a stopped replica's whole log to `machine`, including uncommitted entries. Returns the
@@ -159,19 +164,19 @@ pub fn recovery_writes(
 /// # Errors
 /// Fails if the snapshot or an entry is missing or cannot be read, if the machine rejects the
 /// snapshot, or if this node does not support a version in the log.
-pub fn replay<M: Machine>(
+pub fn replay_whole_log<M: Machine>(
     store: &dyn LogStore,
     group: GroupId,
     state: &ReplicaState,
     machine: &mut M,
-    versions: &Versions,
+    versions: &FormatVersions,
 ) -> Result<u64, Error> {
-    restore(store, group, state, machine, versions)?;
+    restore_machine(store, group, state, machine, versions)?;
 
     let last_index = store.last_index(group, state.generation)?.unwrap_or(0);
     for index in state.snapshot_index + 1..=last_index {
         let Some(entry) = store.entry(group, state.generation, index)? else {
-            return Err(crate::log::Error::Missing { group, index }.into());
+            return Err(crate::log::Error::MissingEntry { group, index }.into());
         };
         replay_entry(group, &entry, machine, versions)?;
     }
@@ -184,21 +189,21 @@ pub(super) fn replay_entry<M: Machine>(
     group: GroupId,
     entry: &LogEntry,
     machine: &mut M,
-    versions: &Versions,
+    versions: &FormatVersions,
 ) -> Result<(), Error> {
     if !entry::is_normal(entry) {
         return Ok(());
     }
-    let Some(content) = Content::decode(&entry.data) else {
+    let Some(content) = EntryContent::decode(&entry.data) else {
         return Ok(());
     };
 
     let LogEntry { index, term, .. } = *entry;
-    if content.version != INTERNAL_VERSION {
-        check_version(group, index, content.version, versions)?;
+    if content.version != INTERNAL_ENTRY_VERSION {
+        check_version_supported(group, index, content.version, versions)?;
         apply_content(machine, EntryId { index, term }, &content, &mut Vec::new());
-    } else if content.payload == repair::LOST_PAYLOAD {
-        machine.apply_lost(index);
+    } else if content.payload == repair::LOST_ENTRY_PAYLOAD {
+        machine.apply_lost_entry(index);
     }
     Ok(())
 }

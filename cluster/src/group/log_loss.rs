@@ -38,10 +38,10 @@ use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType};
 use raft::{GetEntriesContext, ProgressState, ProgressTracker};
 
 use super::codec::{self, LogReport};
-use super::entry::INTERNAL_VERSION;
+use super::entry::INTERNAL_ENTRY_VERSION;
 use super::members::decode_members;
 use super::terms::LogEnd;
-use super::{ACTIVE_TICKS, Effect, GroupCore};
+use super::{Effect, GroupCore, LEADER_IDLE_AFTER_TICKS};
 use crate::NodeId;
 use crate::machine::Machine;
 
@@ -55,55 +55,55 @@ const READMISSION_FIXED_LEN: usize = 25;
 
 /// The number by which the log writer reports the write that gives a replica its vote back after a
 /// log loss. It cannot collide with `Ready` numbers, which count from 1.
-pub(super) const EXIT_WRITE_NUMBER: u64 = u64::MAX;
+pub(super) const LOG_LOSS_EXIT_WRITE_NUMBER: u64 = u64::MAX;
 
 /// A replica that may have lost its log tells its peers so on every tick, for this many ticks.
-const EAGER_REPORT_TICKS: u64 = 10;
+const FREQUENT_LOG_REPORT_TICKS: u64 = 10;
 
-/// After the first [`EAGER_REPORT_TICKS`], a replica that may have lost its log tells its peers so
-/// at this interval.
-const REPORT_PERIOD_TICKS: u64 = 10;
+/// After the first [`FREQUENT_LOG_REPORT_TICKS`], a replica that may have lost its log tells its
+/// peers so at this interval.
+const LOG_REPORT_INTERVAL_TICKS: u64 = 10;
 
 /// A peer's report that its log is empty counts towards bootstrapping a new group for this many
 /// ticks. The peer repeats the report before then.
-const REPORT_VALID_TICKS: u64 = 20;
+const EMPTY_LOG_REPORT_TTL_TICKS: u64 = 20;
 
 /// A replica's state for handling its own log loss and that of its peers.
 #[derive(Debug, Default)]
-pub(super) struct LogLoss {
+pub(super) struct LogLossState {
     /// The ticks spent in the log-loss state.
-    ticks: u64,
+    elapsed_ticks: u64,
     /// In the log-loss state: the tick at which each peer last reported an empty log.
-    empty_peers: BTreeMap<NodeId, u64>,
+    empty_log_report_ticks: BTreeMap<NodeId, u64>,
     /// On a leader: the peers that have reported a log loss, and so asked to get their votes back.
     readmissions: BTreeMap<NodeId, Readmission>,
     /// The replica state has changed, and the next poll must persist it.
     must_store_state: bool,
     /// The next poll must send the peers a log report, which says where this replica's log ends and
     /// whether it may have been lost.
-    is_report_due: bool,
+    is_log_report_due: bool,
     /// In the log-loss state: the last leader or candidate that assumed this replica still had its
     /// log.
-    contacted_by: Option<NodeId>,
-    /// A single peer that the next poll must tell where this replica's log ends. It is either the
-    /// only other voter, which has lost its log and may not know that the group has just two
-    /// voters, or a peer that overestimates this replica's log or is ahead of it.
-    report_to: Option<NodeId>,
+    last_contacting_peer: Option<NodeId>,
+    /// One peer to which the next poll must send a log report. That is needed in two cases: the
+    /// peer is the only other voter and has lost its log, or it overestimates this replica's log or
+    /// is ahead of it.
+    extra_report_recipient: Option<NodeId>,
     /// In the log-loss state, in a group of two voters: the other voter, once it has reported that
     /// its log is intact.
-    intact_partner: Option<NodeId>,
+    intact_other_voter: Option<NodeId>,
     /// The nodes that this replica sends its log reports to while it knows no members. They are
     /// either the voters that it would have bootstrapped with, which may not know that the group
-    /// exists, or the nodes given to [`GroupCore::seek_group`].
-    initial_voters: Vec<NodeId>,
+    /// exists, or the nodes given to [`GroupCore::set_fallback_report_recipients`].
+    fallback_report_recipients: Vec<NodeId>,
     /// Set while the write that ends the log-loss state is due or in flight.
-    exit: Option<LogLossExit>,
+    exit_write: Option<ExitWriteProgress>,
 }
 
 /// The progress of the write that records that a replica has recovered from its log loss, and may
 /// vote again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LogLossExit {
+enum ExitWriteProgress {
     /// The next poll must emit the write.
     Due,
     /// The writer has the write, and has not reported it as persisted.
@@ -119,30 +119,30 @@ struct Readmission {
     term: u64,
     /// The index of the log entry that gives the peer its vote back; `None` if it is not appended
     /// yet.
-    index: Option<u64>,
+    entry_index: Option<u64>,
 }
 
 impl<M: Machine> GroupCore<M> {
     /// Whether this replica may have lost its log, and has not caught up since.
     pub fn may_have_lost_log(&self) -> bool {
-        self.state().may_have_lost_log || self.is_leaving_log_loss()
+        self.replica_state().may_have_lost_log || self.is_leaving_log_loss()
     }
 
     /// Whether this replica has recovered from its log loss, but the write that records that is
     /// still due or in flight.
     fn is_leaving_log_loss(&self) -> bool {
-        self.log_loss.exit.is_some()
+        self.log_loss.exit_write.is_some()
     }
 
     /// Makes a replica that has lost its log, and knows no members, send its log reports to
     /// `nodes`. The replicas there may be dormant, and would never contact this one.
-    pub fn seek_group(&mut self, nodes: &[NodeId]) {
+    pub fn set_fallback_report_recipients(&mut self, nodes: &[NodeId]) {
         if self.may_have_lost_log()
-            && self.members.is_empty()
-            && self.log_loss.initial_voters.is_empty()
+            && self.voters.is_empty()
+            && self.log_loss.fallback_report_recipients.is_empty()
         {
-            self.log_loss.initial_voters = nodes.to_vec();
-            self.log_loss.is_report_due = true;
+            self.log_loss.fallback_report_recipients = nodes.to_vec();
+            self.log_loss.is_log_report_due = true;
         }
     }
 
@@ -155,48 +155,48 @@ impl<M: Machine> GroupCore<M> {
             "a log that has lost only some of its entries is a fatal error"
         );
         tracing::warn!(
-            group = self.group,
+            group = self.group.get(),
             "the replica held entries that the group has lost, and is being restored"
         );
-        self.state_mut().may_have_lost_log = true;
+        self.replica_state_mut().may_have_lost_log = true;
         self.log_loss.must_store_state = true;
-        self.log_loss.is_report_due = true;
+        self.log_loss.is_log_report_due = true;
     }
 
     /// Handles a tick while this replica may have lost its log: tries to bootstrap the group, if
     /// configured to, and schedules the periodic report of its last index to its peers.
     pub(super) fn tick_log_loss(&mut self) {
-        self.log_loss.ticks += 1;
-        let ticks = self.log_loss.ticks;
-        self.tick_survey(ticks);
-        if self.options.bootstrap_after_ticks > 0 {
+        self.log_loss.elapsed_ticks += 1;
+        let ticks = self.log_loss.elapsed_ticks;
+        self.request_log_summaries_if_due(ticks);
+        if self.options.bootstrap_delay_ticks > 0 {
             self.try_bootstrap();
         }
 
         // Limit the rate of reports: all replicas of a node may have lost their logs at once.
         let is_report_tick =
-            ticks <= EAGER_REPORT_TICKS || ticks.is_multiple_of(REPORT_PERIOD_TICKS);
+            ticks <= FREQUENT_LOG_REPORT_TICKS || ticks.is_multiple_of(LOG_REPORT_INTERVAL_TICKS);
         if is_report_tick && !self.is_leaving_log_loss() {
-            self.log_loss.is_report_due = true;
+            self.log_loss.is_log_report_due = true;
         }
     }
 
     /// Whether this replica may vote and acknowledge despite its log loss, because the only other
     /// voter has reported an intact log. That voter has all committed entries, and is part of every
     /// quorum.
-    pub(super) fn votes_with_partner(&self) -> bool {
-        let Some(partner) = self.log_loss.intact_partner else {
+    pub(super) fn may_vote_despite_log_loss(&self) -> bool {
+        let Some(partner) = self.log_loss.intact_other_voter else {
             return false;
         };
-        self.members.len() == 2 && self.members.contains(&partner)
+        self.voters.len() == 2 && self.voters.contains(&partner)
     }
 
     /// Whether this replica has an intact log and is one of exactly two voters, and no third voter
     /// can have been added without its knowledge.
-    pub fn is_pair(&self) -> bool {
-        let is_intact = !self.may_have_lost_log() && !self.lacks_promised_entries();
-        let is_one_of_two = self.members.len() == 2 && self.members.contains(&self.node);
-        let has_applied_commits = self.applied >= self.state().commit;
+    pub fn is_intact_in_two_voter_group(&self) -> bool {
+        let is_intact = !self.may_have_lost_log() && !self.lacks_previously_acked_entries();
+        let is_one_of_two = self.voters.len() == 2 && self.voters.contains(&self.node);
+        let has_applied_commits = self.applied_index >= self.replica_state().commit;
         if !is_intact || !is_one_of_two || !has_applied_commits {
             return false;
         }
@@ -211,69 +211,70 @@ impl<M: Machine> GroupCore<M> {
     fn has_unapplied_conf_change(&self) -> bool {
         let log = &self.raw_node.raft.raft_log;
         let context = GetEntriesContext::empty(false);
-        let Ok(entries) = log.slice(self.applied + 1, log.last_index() + 1, None, context) else {
+        let Ok(entries) = log.slice(self.applied_index + 1, log.last_index() + 1, None, context)
+        else {
             return true;
         };
 
-        let are_some_unread = self.applied + (entries.len() as u64) < log.last_index();
+        let are_some_unread = self.applied_index + (entries.len() as u64) < log.last_index();
         let is_change = |entry: &Entry| entry.entry_type != EntryType::EntryNormal as i32;
         are_some_unread || entries.iter().any(is_change)
     }
 
     /// Answers a vote request with a log report, so that the candidate learns of the log loss.
-    pub(super) fn report_to_candidate(&mut self, candidate: NodeId) {
+    pub(super) fn report_log_loss_to_candidate(&mut self, candidate: NodeId) {
         if !self.is_leaving_log_loss() {
-            self.log_loss.is_report_due = true;
-            self.log_loss.contacted_by = Some(candidate);
+            self.log_loss.is_log_report_due = true;
+            self.log_loss.last_contacting_peer = Some(candidate);
         }
     }
 
     /// Whether the log lacks entries that an earlier, removed replica on this node had
     /// acknowledged.
-    pub(super) fn lacks_promised_entries(&self) -> bool {
-        self.log_end() < LogEnd::promised_by(self.state())
+    pub(super) fn lacks_previously_acked_entries(&self) -> bool {
+        self.log_end() < LogEnd::acked_by_earlier_replica(self.replica_state())
     }
 
     /// Schedules a log report to all peers if the log lacks entries that an earlier replica on this
     /// node had acknowledged. Called while no leader is known: an idle leader that mistakes this
     /// replica for the earlier one would never contact it.
     pub(super) fn report_missing_entries(&mut self) {
-        if !self.may_have_lost_log() && self.lacks_promised_entries() {
-            self.log_loss.is_report_due = true;
+        if !self.may_have_lost_log() && self.lacks_previously_acked_entries() {
+            self.log_loss.is_log_report_due = true;
         }
     }
 
     /// Schedules a log report to `peer`, whether or not this replica has lost its log.
-    pub(super) fn report_log_to(&mut self, peer: NodeId) {
-        self.log_loss.report_to = Some(peer);
+    pub(super) fn schedule_log_report_to(&mut self, peer: NodeId) {
+        self.log_loss.extra_report_recipient = Some(peer);
     }
 
     /// If `message` is a heartbeat, lowers its commit index to the one that this replica knows.
     ///
     /// The leader's number is based on acknowledgements for the lost log, and this replica may have
     /// different entries at those indexes. So it learns the commit index only from appends.
-    pub(super) fn distrust_heartbeat(&mut self, message: &mut Message) {
+    pub(super) fn clamp_heartbeat_commit_index(&mut self, message: &mut Message) {
         if message.get_msg_type() != MessageType::MsgHeartbeat {
             return;
         }
         if message.commit > self.last_index() && !self.is_leaving_log_loss() {
             // The leader does not know of the log loss yet.
-            self.log_loss.is_report_due = true;
-            self.log_loss.contacted_by = Some(message.from);
+            self.log_loss.is_log_report_due = true;
+            self.log_loss.last_contacting_peer = Some(NodeId(message.from));
         }
         message.commit = message.commit.min(self.raw_node.raft.raft_log.committed);
     }
 
-    /// In a group of two voters, lets the other voter (the partner) get the vote of this replica
-    /// with log loss even with a shorter log, if that log is intact. For that, `vote_request` is
-    /// changed to show a log as long as this one.
+    /// In a group of two voters: lets this replica, which may have lost its log, vote for the other
+    /// voter (the partner) even if the partner's intact log is shorter. It does so by changing
+    /// `vote_request` to show a log as long as this replica's.
     ///
     /// The partner has all committed entries; any extra ones here are entries that it sent as
     /// leader but did not persist. This does not apply during a membership change, because a new
     /// voter may have committed them together with this replica.
-    pub(super) fn defer_to_partner(&self, vote_request: &mut Message) {
-        let is_from_partner =
-            self.votes_with_partner() && self.log_loss.intact_partner == Some(vote_request.from);
+    pub(super) fn adjust_vote_request_of_intact_voter(&self, vote_request: &mut Message) {
+        let is_from_partner = self.may_vote_despite_log_loss()
+            && self.log_loss.intact_other_voter == Some(NodeId(vote_request.from));
         if !self.may_have_lost_log() || !is_from_partner {
             return;
         }
@@ -294,13 +295,14 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Restricts a response of a replica with log loss: outside a pair, it acknowledges only
-    /// committed entries. It always hides its commit index, so that the leader does not rely on it
-    /// too early: see [`GroupCore::has_caught_up`].
-    pub(super) fn limit_response(&self, message: &mut Message) {
+    /// Restricts a Raft response of a replica that may have lost its log. The response acknowledges
+    /// only committed entries, unless the group has two voters and the other one is intact. Its
+    /// commit index is always set to 0, so that the leader does not rely on this replica too early:
+    /// see [`GroupCore::has_caught_up`].
+    pub(super) fn restrict_response_after_log_loss(&self, message: &mut Message) {
         match message.get_msg_type() {
             MessageType::MsgAppendResponse => {
-                if !message.reject && !self.votes_with_partner() {
+                if !message.reject && !self.may_vote_despite_log_loss() {
                     message.index = message.index.min(self.raw_node.raft.raft_log.committed);
                 }
                 message.commit = 0;
@@ -312,15 +314,15 @@ impl<M: Machine> GroupCore<M> {
 
     /// Handles a peer's report on where its log ends and whether it may have lost it. Depending on
     /// this replica's state, that can bootstrap a new group, or make a leader restore the peer.
-    pub(super) fn receive_report(&mut self, report: &LogReport) {
+    pub(super) fn receive_log_report(&mut self, report: &LogReport) {
         let peer = report.from;
-        if report.is_pair && peer != self.node {
-            self.learn_of_pair(report);
+        if report.is_two_voter_group && peer != self.node {
+            self.adopt_two_voter_membership(report);
         }
         if !self.is_member(peer) || peer == self.node {
             tracing::debug!(
-                group = self.group,
-                from = peer,
+                group = self.group.get(),
+                from = peer.get(),
                 "a non-member asks to be readmitted"
             );
             return;
@@ -328,46 +330,49 @@ impl<M: Machine> GroupCore<M> {
 
         if report.may_have_lost_log && self.leader() == Some(peer) {
             // A replica that has lost its log is no longer the leader.
-            self.forget_leader();
+            self.expire_leader();
         }
-        if report.may_have_lost_log && self.is_pair() && self.members.contains(&peer) {
+        if report.may_have_lost_log
+            && self.is_intact_in_two_voter_group()
+            && self.voters.contains(&peer)
+        {
             // The partner may vote again as soon as it knows that this log is intact.
-            self.report_log_to(peer);
+            self.schedule_log_report_to(peer);
         }
 
         if self.may_have_lost_log() {
             self.handle_report_during_log_loss(report);
         } else if !report.may_have_lost_log {
-            self.handle_intact_report(report);
+            self.handle_report_without_log_loss(report);
         } else if self.raw_node.raft.term == 0 && self.last_index() == 0 {
             // There was no election yet, and the peer may still need this replica's report to
             // bootstrap.
-            self.log_loss.is_report_due = true;
+            self.log_loss.is_log_report_due = true;
         } else if self.is_raft_leader() {
-            self.readmit(report);
+            self.readmit_after_log_loss(report);
         }
     }
 
     /// Handles a peer's `report` that it and this replica are the only voters. A replica with log
     /// loss that is not ahead of the peer adopts those two as its members: it only knows the
     /// initial members, or those of a snapshot, and the group may have shrunk since.
-    fn learn_of_pair(&mut self, report: &LogReport) {
+    fn adopt_two_voter_membership(&mut self, report: &LogReport) {
         let mut pair = [report.from, self.node];
         pair.sort_unstable();
-        let is_ahead = self.last_index() > report.applied;
-        if !self.may_have_lost_log() || is_ahead || self.members == pair {
+        let is_ahead = self.last_index() > report.applied_index;
+        if !self.may_have_lost_log() || is_ahead || self.voters == pair {
             return;
         }
 
         tracing::debug!(
-            group = self.group,
+            group = self.group.get(),
             "a replica without its log learns that its group is a pair"
         );
-        self.set_members(&ConfState {
-            voters: pair.to_vec(),
+        self.set_raft_configuration(&ConfState {
+            voters: NodeId::to_numbers(&pair),
             ..ConfState::default()
         });
-        self.members = pair.to_vec();
+        self.voters = pair.to_vec();
         self.learners.clear();
         self.store_members();
     }
@@ -375,23 +380,23 @@ impl<M: Machine> GroupCore<M> {
     /// Copies the members into the replica state, and makes the next poll persist that.
     fn store_members(&mut self) {
         let state = &mut self.raw_node.mut_store().state;
-        state.voters.clone_from(&self.members);
-        state.learners.clone_from(&self.learners);
+        state.voters = NodeId::to_numbers(&self.voters);
+        state.learners = NodeId::to_numbers(&self.learners);
         self.log_loss.must_store_state = true;
     }
 
     /// Handles a member's report while this replica is in the log-loss state. The report may show
     /// that the member is an intact partner, or that the group is new.
     fn handle_report_during_log_loss(&mut self, report: &LogReport) {
-        if report.is_pair {
-            self.log_loss.intact_partner = Some(report.from);
+        if report.is_two_voter_group {
+            self.log_loss.intact_other_voter = Some(report.from);
         }
         if report.last_index > 0 {
-            self.log_loss.empty_peers.remove(&report.from);
+            self.log_loss.empty_log_report_ticks.remove(&report.from);
         } else {
             self.log_loss
-                .empty_peers
-                .insert(report.from, self.log_loss.ticks);
+                .empty_log_report_ticks
+                .insert(report.from, self.log_loss.elapsed_ticks);
         }
         self.try_bootstrap();
     }
@@ -399,7 +404,7 @@ impl<M: Machine> GroupCore<M> {
     /// Handles a log report from a peer that does not claim to have lost its log. If its log is
     /// shorter than it had acknowledged, its replica was removed and recreated before the group
     /// noticed. A leader then sends it the whole log again.
-    fn handle_intact_report(&mut self, report: &LogReport) {
+    fn handle_report_without_log_loss(&mut self, report: &LogReport) {
         let matched_index = self.matched_index(report.from);
         // A last index of 1 may mean an empty log: see `log_report`.
         let may_be_empty = report.last_index == 1;
@@ -409,21 +414,21 @@ impl<M: Machine> GroupCore<M> {
             return;
         }
 
-        self.reset_progress(report);
-        self.active_ticks = ACTIVE_TICKS;
+        self.reset_peer_progress(report);
+        self.ticks_until_idle = LEADER_IDLE_AFTER_TICKS;
         self.raw_node.ping();
         tracing::info!(
-            group = self.group,
-            peer = report.from,
+            group = self.group.get(),
+            peer = report.from.get(),
             "a replica started empty, and is being restored"
         );
     }
 
     /// On a leader: forgets what the sender of `report` has acknowledged, and probes its log from
     /// the reported last index. Does nothing if raft-rs does not know the sender.
-    fn reset_progress(&mut self, report: &LogReport) {
+    fn reset_peer_progress(&mut self, report: &LogReport) {
         let last_index = self.last_index();
-        let Some(progress) = self.raw_node.raft.mut_prs().get_mut(report.from) else {
+        let Some(progress) = self.raw_node.raft.mut_prs().get_mut(report.from.get()) else {
             return;
         };
 
@@ -444,70 +449,70 @@ impl<M: Machine> GroupCore<M> {
     /// Bootstraps a new group if all other voters have reported an empty log, and no existing group
     /// is known.
     fn try_bootstrap(&mut self) {
-        let has_waited = self.log_loss.ticks >= self.options.bootstrap_after_ticks;
-        let is_empty_voter = self.members.contains(&self.node) && self.last_index() == 0;
+        let has_waited = self.log_loss.elapsed_ticks >= self.options.bootstrap_delay_ticks;
+        let is_empty_voter = self.voters.contains(&self.node) && self.last_index() == 0;
         if !has_waited || !is_empty_voter || self.is_leaving_log_loss() {
             return;
         }
 
-        let mut other_voters = self.members.iter().filter(|voter| **voter != self.node);
+        let mut other_voters = self.voters.iter().filter(|voter| **voter != self.node);
         if other_voters.all(|voter| self.has_reported_empty_log(*voter)) {
             // Send one more log report, which the other voters may still need to bootstrap.
-            self.log_loss.is_report_due = true;
+            self.log_loss.is_log_report_due = true;
             self.begin_log_loss_exit();
         }
     }
 
-    /// Whether `peer` has reported an empty log within the last [`REPORT_VALID_TICKS`].
+    /// Whether `peer` has reported an empty log within the last [`EMPTY_LOG_REPORT_TTL_TICKS`].
     fn has_reported_empty_log(&self, peer: NodeId) -> bool {
-        let report_tick = self.log_loss.empty_peers.get(&peer);
-        report_tick.is_some_and(|tick| tick + REPORT_VALID_TICKS >= self.log_loss.ticks)
+        let report_tick = self.log_loss.empty_log_report_ticks.get(&peer);
+        report_tick
+            .is_some_and(|tick| tick + EMPTY_LOG_REPORT_TTL_TICKS >= self.log_loss.elapsed_ticks)
     }
 
     /// Tells the replica that its group already exists, with this `recovery_epoch`, and has a
-    /// replica on this node. The news must come from an authoritative source.
+    /// replica on this node. The caller must know that for certain.
     ///
     /// If the replica is empty and in the log-loss state, it does not bootstrap with its initial
     /// voters, but waits for a leader to send it the log, and the result is true. Any other replica
     /// does nothing and returns false. [`GroupCore::poll`] must follow.
     pub fn await_existing_group(&mut self, recovery_epoch: u64) -> bool {
-        let is_empty = self.last_index() == 0 && self.applied == 0;
-        if !self.state().may_have_lost_log || self.is_leaving_log_loss() || !is_empty {
+        let is_empty = self.last_index() == 0 && self.applied_index == 0;
+        if !self.replica_state().may_have_lost_log || self.is_leaving_log_loss() || !is_empty {
             return false;
         }
-        let is_waiting_already = self.members.is_empty() && self.recovery_epoch() >= recovery_epoch;
+        let is_waiting_already = self.voters.is_empty() && self.recovery_epoch() >= recovery_epoch;
         if is_waiting_already {
             return true;
         }
 
         // This is no warning, because a node that joins or starts late gets here too.
         tracing::info!(
-            group = self.group,
+            group = self.group.get(),
             recovery_epoch,
             "the group already exists: the replica is empty, and waits to be restored"
         );
-        let state = self.state_mut();
+        let state = self.replica_state_mut();
         state.recovery_epoch = state.recovery_epoch.max(recovery_epoch);
 
         // Without members, the replica cannot bootstrap. It learns the true ones from the log.
-        self.log_loss.initial_voters = std::mem::take(&mut self.members);
+        self.log_loss.fallback_report_recipients = std::mem::take(&mut self.voters);
         self.learners.clear();
         self.store_members();
         *self.raw_node.raft.mut_prs() = ProgressTracker::new(self.options.appends_in_flight_max);
         self.raw_node.raft.post_conf_change();
 
-        self.log_loss.intact_partner = None;
-        self.log_loss.is_report_due = true;
+        self.log_loss.intact_other_voter = None;
+        self.log_loss.is_log_report_due = true;
         true
     }
 
-    /// Tells the replica that it is the group's only one. The news must come from an authoritative
-    /// source.
+    /// Tells the replica that it is the group's only one. The caller must know that for certain.
     ///
     /// If the replica is a copy from a replaced store (see [`super::salvage`]), nobody could
     /// restore it, so it goes on with what it has. [`GroupCore::poll`] must follow.
-    pub fn resume_alone(&mut self) {
-        if self.may_have_lost_log() && self.members == [self.node] && self.last_index() > 0 {
+    pub fn resume_as_only_replica(&mut self) {
+        if self.may_have_lost_log() && self.voters == [self.node] && self.last_index() > 0 {
             self.begin_log_loss_exit();
         }
     }
@@ -515,7 +520,7 @@ impl<M: Machine> GroupCore<M> {
     /// The cluster id in the replica's state; empty if there is none. Unlike the machine's state,
     /// it is known as soon as the replica is open, without a leader.
     pub fn cluster_id(&self) -> &str {
-        &self.state().cluster_id
+        &self.replica_state().cluster_id
     }
 
     /// Persists the id of the cluster that the replica belongs to. An empty id is ignored.
@@ -524,7 +529,7 @@ impl<M: Machine> GroupCore<M> {
         if cluster_id.is_empty() || cluster_id == self.cluster_id() {
             return;
         }
-        let state = self.state_mut();
+        let state = self.replica_state_mut();
         cluster_id.clone_into(&mut state.cluster_id);
         state.first_peers.clear();
         self.log_loss.must_store_state = true;
@@ -532,28 +537,30 @@ impl<M: Machine> GroupCore<M> {
 
     /// The ids of the data directories of the peers that this node has met while the replica had no
     /// cluster id. Empty once it has one.
-    pub fn first_peers(&self) -> &[u64] {
-        &self.state().first_peers
+    pub fn peers_met_before_cluster_id(&self) -> &[u64] {
+        &self.replica_state().first_peers
     }
 
     /// Records that this node has met the peer with `data_dir_id`, unless the replica has a cluster
-    /// id already: see [`GroupCore::first_peers`].
+    /// id already: see [`GroupCore::peers_met_before_cluster_id`].
     ///
-    /// That needs no write of its own: the replica writes its state before it first votes, and with
-    /// its first entries.
-    pub fn add_first_peer(&mut self, data_dir_id: u64) {
-        if self.cluster_id().is_empty() && !self.first_peers().contains(&data_dir_id) {
-            self.state_mut().first_peers.push(data_dir_id);
+    /// The record needs no separate write: the replica writes its state before it first votes, and
+    /// with its first entries.
+    pub fn record_peer_met_before_cluster_id(&mut self, data_dir_id: u64) {
+        if self.cluster_id().is_empty()
+            && !self.peers_met_before_cluster_id().contains(&data_dir_id)
+        {
+            self.replica_state_mut().first_peers.push(data_dir_id);
         }
     }
 
     /// Discards all log reports, because a forced recovery has replaced the members.
-    pub(super) fn forget_reports(&mut self) {
-        self.log_loss.intact_partner = None;
-        self.log_loss.report_to = None;
-        self.log_loss.empty_peers.clear();
+    pub(super) fn clear_log_reports(&mut self) {
+        self.log_loss.intact_other_voter = None;
+        self.log_loss.extra_report_recipient = None;
+        self.log_loss.empty_log_report_ticks.clear();
         self.log_loss.readmissions.clear();
-        self.log_loss.initial_voters.clear();
+        self.log_loss.fallback_report_recipients.clear();
     }
 
     /// This leader's record of `member`, if that has reported log loss in the current term.
@@ -564,20 +571,23 @@ impl<M: Machine> GroupCore<M> {
 
     /// Whether `member` has reported a log loss in this term, and its commit index has not yet
     /// reached the entry that gives it its vote back.
-    pub(super) fn is_readmitting(&self, member: NodeId) -> bool {
+    pub(super) fn is_awaiting_readmission(&self, member: NodeId) -> bool {
         let Some(readmission) = self.current_readmission(member) else {
             return false;
         };
         let member_commit = self
             .progress(member)
             .map_or(0, |progress| progress.committed_index);
-        readmission.index.is_none_or(|index| member_commit < index)
+        readmission
+            .entry_index
+            .is_none_or(|index| member_commit < index)
     }
 
     /// On a leader: handles a member's report that it may have lost its log. Appends a readmission
-    /// entry, which gives the member its vote back, unless one is on its way. The first report
-    /// since the member's node has started also resets what the member has acknowledged.
-    fn readmit(&mut self, report: &LogReport) {
+    /// entry, which gives the member its vote back, unless one is being replicated already. The
+    /// first report since the member's node has started also resets what the member has
+    /// acknowledged.
+    fn readmit_after_log_loss(&mut self, report: &LogReport) {
         assert!(self.is_raft_leader(), "only a leader readmits a replica");
         let peer = report.from;
         let previous = self
@@ -586,12 +596,13 @@ impl<M: Machine> GroupCore<M> {
 
         match previous {
             Some(Readmission {
-                index: Some(index), ..
-            }) if report.applied < index => {
+                entry_index: Some(index),
+                ..
+            }) if report.applied_index < index => {
                 if self.matched_index(peer) >= index {
                     // In a group of two voters, the peer already has its readmission entry, but
                     // only an append can tell it the commit index.
-                    self.raw_node.raft.send_append(peer);
+                    self.raw_node.raft.send_append(peer.get());
                 }
                 return;
             }
@@ -603,10 +614,10 @@ impl<M: Machine> GroupCore<M> {
                 if self.progress(peer).is_none() {
                     return;
                 }
-                self.reset_progress(report);
+                self.reset_peer_progress(report);
                 tracing::debug!(
-                    group = self.group,
-                    peer,
+                    group = self.group.get(),
+                    peer = peer.get(),
                     "a replica catches up before it votes"
                 );
             }
@@ -614,7 +625,8 @@ impl<M: Machine> GroupCore<M> {
 
         // If the proposal is refused, the peer's next report repeats it.
         let payload = self.encode_readmission(report);
-        let proposal = self.propose_entry(INTERNAL_VERSION, &[payload], self.last_time_ms);
+        let proposal =
+            self.propose_entry(INTERNAL_ENTRY_VERSION, &[payload], self.last_entry_time_ms);
         if proposal.is_ok() {
             self.record_readmission(report, Some(self.last_index()));
         }
@@ -622,11 +634,11 @@ impl<M: Machine> GroupCore<M> {
 
     /// Records that the sender of `report` waits to get its vote back. `index` is that of the
     /// readmission entry that grants it, if one is appended yet.
-    fn record_readmission(&mut self, report: &LogReport, index: Option<u64>) {
+    fn record_readmission(&mut self, report: &LogReport, entry_index: Option<u64>) {
         let readmission = Readmission {
             incarnation: report.incarnation,
             term: self.raw_node.raft.term,
-            index,
+            entry_index,
         };
         self.log_loss.readmissions.insert(report.from, readmission);
     }
@@ -637,7 +649,7 @@ impl<M: Machine> GroupCore<M> {
         let members = self.conf_state();
         let mut payload = BytesMut::with_capacity(READMISSION_FIXED_LEN + members.encoded_len());
         payload.put_u8(READMISSION_TAG);
-        payload.put_u64_le(report.from);
+        payload.put_u64_le(report.from.get());
         payload.put_u64_le(report.incarnation);
         payload.put_u64_le(self.recovery_epoch());
         payload.put_slice(&members.encode_to_vec());
@@ -667,10 +679,11 @@ impl<M: Machine> GroupCore<M> {
 
         // The replica may still know no members, because it ignores a member list from before the
         // latest forced recovery. It then does not vote until a later entry readmits it.
-        let is_for_this_replica = node == self.node && incarnation == self.options.incarnation;
+        let is_for_this_replica =
+            node == self.node.get() && incarnation == self.options.incarnation;
         if is_for_this_replica && self.may_have_lost_log() && self.knows_members() {
             tracing::debug!(
-                group = self.group,
+                group = self.group.get(),
                 "the replica has caught up and votes again"
             );
             self.begin_log_loss_exit();
@@ -693,8 +706,8 @@ impl<M: Machine> GroupCore<M> {
             return;
         }
 
-        self.set_members(&members);
-        self.refresh_members(out);
+        self.set_raft_configuration(&members);
+        self.update_members_from_raft(out);
         self.store_members();
     }
 
@@ -704,44 +717,44 @@ impl<M: Machine> GroupCore<M> {
         if self.is_leaving_log_loss() {
             return;
         }
-        let state = self.state_mut();
+        let state = self.replica_state_mut();
         state.may_have_lost_log = false;
         state.is_salvaged = false;
-        self.log_loss.exit = Some(LogLossExit::Due);
+        self.log_loss.exit_write = Some(ExitWriteProgress::Due);
     }
 
     /// Lets the replica vote and campaign, now that the end of the log-loss state is persisted.
     pub(super) fn finish_log_loss_exit(&mut self) {
-        self.log_loss.exit = None;
+        self.log_loss.exit_write = None;
         self.restart_election_timer();
     }
 
     /// Emits the pending write of the replica state, and the pending log reports.
     pub(super) fn poll_log_loss(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        if self.log_loss.exit == Some(LogLossExit::Due) {
-            self.log_loss.exit = Some(LogLossExit::Submitted);
+        if self.log_loss.exit_write == Some(ExitWriteProgress::Due) {
+            self.log_loss.exit_write = Some(ExitWriteProgress::Submitted);
             out.push(Effect::Write {
-                writes: vec![self.state_write()],
+                writes: vec![self.replica_state_write()],
                 sync: true,
-                number: Some(EXIT_WRITE_NUMBER),
+                number: Some(LOG_LOSS_EXIT_WRITE_NUMBER),
             });
         } else if self.log_loss.must_store_state {
-            out.push(Effect::synced_write(vec![self.state_write()]));
+            out.push(Effect::synced_write(vec![self.replica_state_write()]));
         }
         self.log_loss.must_store_state = false;
 
         let mut recipients = Vec::new();
-        if let Some(peer) = self.log_loss.report_to.take() {
+        if let Some(peer) = self.log_loss.extra_report_recipient.take() {
             recipients.push(peer);
-        } else if !self.log_loss.is_report_due {
+        } else if !self.log_loss.is_log_report_due {
             return;
         }
-        if self.log_loss.is_report_due {
-            self.log_loss.is_report_due = false;
+        if self.log_loss.is_log_report_due {
+            self.log_loss.is_log_report_due = false;
             recipients.extend(self.report_recipients());
         }
 
-        let report = codec::encode_report(&self.log_report());
+        let report = codec::encode_log_report(&self.log_report());
         for to in recipients {
             let message = report.clone();
             out.push(Effect::Send { to, message });
@@ -750,18 +763,18 @@ impl<M: Machine> GroupCore<M> {
 
     /// Whether this replica knows that its group exists, but not its members, and so reports to the
     /// initial voters. Those may not know that the group exists.
-    fn is_awaiting_group(&self) -> bool {
+    fn is_awaiting_existing_group(&self) -> bool {
         self.may_have_lost_log()
-            && self.members.is_empty()
-            && !self.log_loss.initial_voters.is_empty()
+            && self.voters.is_empty()
+            && !self.log_loss.fallback_report_recipients.is_empty()
     }
 
     /// Describes this replica's log for its peers.
     fn log_report(&self) -> LogReport {
         // Report at least 1 if the group is known to exist, because 0 would let peers bootstrap a
         // new one.
-        let has_promised = !self.may_have_lost_log() && self.state().promised_index > 0;
-        let last_index = if self.is_awaiting_group() || has_promised {
+        let has_promised = !self.may_have_lost_log() && self.replica_state().promised_index > 0;
+        let last_index = if self.is_awaiting_existing_group() || has_promised {
             self.last_index().max(1)
         } else {
             self.last_index()
@@ -771,32 +784,32 @@ impl<M: Machine> GroupCore<M> {
             from: self.node,
             incarnation: self.options.incarnation,
             last_index,
-            applied: self.applied,
+            applied_index: self.applied_index,
             may_have_lost_log: self.may_have_lost_log(),
-            is_pair: self.is_pair(),
+            is_two_voter_group: self.is_intact_in_two_voter_group(),
         }
     }
 
     /// The nodes that get a log report that is due: the leader, or all voters if no leader is
     /// known, and the nodes that may need the report although they are not known as voters here.
     fn report_recipients(&self) -> Vec<NodeId> {
-        let mut recipients = self.members.clone();
+        let mut recipients = self.voters.clone();
         if let Some(leader) = self.leader() {
             recipients.retain(|voter| *voter == leader);
         }
 
         // The last peer that has made contact, and the leader, may not be known as voters here.
-        let contact = self.log_loss.contacted_by;
-        let unknown_contact = contact.filter(|contact| !self.members.contains(contact));
-        let has_entries_but_no_members = self.members.is_empty() && self.last_index() > 0;
+        let contact = self.log_loss.last_contacting_peer;
+        let unknown_contact = contact.filter(|contact| !self.voters.contains(contact));
+        let has_entries_but_no_members = self.voters.is_empty() && self.last_index() > 0;
         let unknown_leader = if has_entries_but_no_members && self.leader() != unknown_contact {
             self.leader()
         } else {
             None
         };
 
-        if self.is_awaiting_group() {
-            for &voter in &self.log_loss.initial_voters {
+        if self.is_awaiting_existing_group() {
+            for &voter in &self.log_loss.fallback_report_recipients {
                 if Some(voter) != unknown_leader {
                     recipients.push(voter);
                 }

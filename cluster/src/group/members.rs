@@ -16,8 +16,8 @@
 //!   the previous one. So it never campaigns with a configuration that is two changes old, even
 //!   after a restart. The majorities of two configurations that differ by one change always
 //!   overlap.
-//! - A removed replica leaves a tombstone with its promises: its term, its vote, and the end of its
-//!   log. A later replica of the group on the same node honours them.
+//! - A removed replica leaves a tombstone with its term, its vote, and the end of its log. A later
+//!   replica of the group on the same node honours them.
 //! - A replica leaves the log-loss state (see [`super::log_loss`]) when it applies its own
 //!   addition, unless that addition was decided for an earlier replica: it then has everything that
 //!   was committed before. Until then it is not promoted, because a few voters with log loss would
@@ -37,20 +37,20 @@ use raft::eraftpb::{
 };
 
 use super::terms::LogEnd;
-use super::{ACTIVE_TICKS, Effect, Error, GroupCore, Role, is_majority, storage};
+use super::{Effect, Error, GroupCore, LEADER_IDLE_AFTER_TICKS, Role, is_majority, storage};
 use crate::log::{LogEntry, LogStore, ReplicaState, Write};
 use crate::machine::Machine;
 use crate::{GroupId, NodeId};
 
 /// How many entries a replica may lag behind the leader and still count as caught up.
-const LAG_MAX: u64 = 64;
+const CAUGHT_UP_LAG_ENTRIES_MAX: u64 = 64;
 
 /// The maximum number of members in a group. Longer member lists from peers are rejected.
 const MEMBERS_MAX: usize = 64;
 
 /// The progress of a reconfiguration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reconfiguration {
+pub enum ReconfigurationStatus {
     /// The group has the target voters. [`GroupCore::is_reconfiguration_durable`] tells whether the
     /// removed replicas may be deleted.
     Done,
@@ -78,14 +78,14 @@ pub(super) struct DurabilityProbe {
     index: u64,
     /// The voters that knew the last membership change to be committed when the probe entry was
     /// appended.
-    informed_voters: Vec<NodeId>,
+    voters_knowing_commit: Vec<NodeId>,
 }
 
 /// A leader's next step towards the target members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum ReconfigurationStep {
     /// Propose this membership change for this node.
-    Change(ConfChangeType, NodeId),
+    ProposeChange(ConfChangeType, NodeId),
     /// Hand over to this voter, because the leader itself has to leave.
     TransferLeadership(NodeId),
     /// Wait for a replica to catch up or to become available.
@@ -108,32 +108,33 @@ impl<M: Machine> GroupCore<M> {
         &self.learners
     }
 
-    /// Takes the next step towards `goal`, if this replica is the leader. `may_join` tells whether
-    /// a node is reachable and has a replica that no earlier placement decision will remove. Call
-    /// this after every event until the reconfiguration is done; [`GroupCore::poll`] must follow.
+    /// Takes the next step towards `target`, if this replica is the leader. `may_join` tells
+    /// whether a node is reachable and has a replica that no earlier placement decision will
+    /// remove. Call this after every event until the reconfiguration is done; [`GroupCore::poll`]
+    /// must follow.
     pub fn reconfigure(
         &mut self,
-        goal: &TargetMembers<'_>,
+        target: &TargetMembers<'_>,
         may_join: &dyn Fn(NodeId) -> bool,
-    ) -> Reconfiguration {
+    ) -> ReconfigurationStatus {
         if self.role != Role::Leader {
-            return Reconfiguration::InProgress;
+            return ReconfigurationStatus::InProgress;
         }
         if self.raw_node.raft.has_pending_conf() || self.is_transferring() {
-            self.active_ticks = ACTIVE_TICKS;
-            return Reconfiguration::InProgress;
+            self.ticks_until_idle = LEADER_IDLE_AFTER_TICKS;
+            return ReconfigurationStatus::InProgress;
         }
-        match self.next_step(goal, may_join) {
-            Step::Change(kind, node) => {
-                self.propose_change(kind, node, goal.placement_epoch);
-                Reconfiguration::InProgress
+        match self.next_reconfiguration_step(target, may_join) {
+            ReconfigurationStep::ProposeChange(kind, node) => {
+                self.propose_membership_change(kind, node, target.placement_epoch);
+                ReconfigurationStatus::InProgress
             }
-            Step::TransferLeadership(to) => {
+            ReconfigurationStep::TransferLeadership(to) => {
                 self.transfer_leadership(to);
-                Reconfiguration::InProgress
+                ReconfigurationStatus::InProgress
             }
-            Step::Wait => Reconfiguration::InProgress,
-            Step::Done => Reconfiguration::Done,
+            ReconfigurationStep::Wait => ReconfigurationStatus::InProgress,
+            ReconfigurationStep::Done => ReconfigurationStatus::Done,
         }
     }
 
@@ -151,18 +152,18 @@ impl<M: Machine> GroupCore<M> {
         {
             return false;
         }
-        self.active_ticks = ACTIVE_TICKS;
+        self.ticks_until_idle = LEADER_IDLE_AFTER_TICKS;
 
         if let Some(probe) = &self.durability_probe {
-            let voters = || probe.informed_voters.iter().copied();
+            let voters = || probe.voters_knowing_commit.iter().copied();
             let acknowledging = voters().filter(|voter| self.matched_index(*voter) >= probe.index);
-            if is_majority(acknowledging.count(), self.members.len()) {
+            if is_majority(acknowledging.count(), self.voters.len()) {
                 return true;
             }
 
             // The probe can still succeed while enough of its voters are reachable.
             let reachable = voters().filter(|voter| !self.is_down(*voter));
-            if is_majority(reachable.count(), self.members.len()) {
+            if is_majority(reachable.count(), self.voters.len()) {
                 return false;
             }
         }
@@ -173,14 +174,14 @@ impl<M: Machine> GroupCore<M> {
     /// Appends the empty entry whose acknowledgements prove that the last membership change is
     /// durable. Does so only if a majority of the voters knows that the change is committed.
     fn try_propose_durability_probe(&mut self) {
-        let mut informed_voters = self.members.clone();
-        informed_voters.retain(|&voter| {
+        let mut voters_knowing_commit = self.voters.clone();
+        voters_knowing_commit.retain(|&voter| {
             let knows_change = self
                 .progress(voter)
-                .is_some_and(|progress| progress.committed_index >= self.last_change_index);
+                .is_some_and(|progress| progress.committed_index >= self.last_conf_change_index);
             voter == self.node || knows_change
         });
-        if !is_majority(informed_voters.len(), self.members.len()) {
+        if !is_majority(voters_knowing_commit.len(), self.voters.len()) {
             return;
         }
 
@@ -188,7 +189,7 @@ impl<M: Machine> GroupCore<M> {
         if proposal.is_ok() {
             self.durability_probe = Some(DurabilityProbe {
                 index: self.last_index(),
-                informed_voters,
+                voters_knowing_commit,
             });
         }
     }
@@ -196,9 +197,9 @@ impl<M: Machine> GroupCore<M> {
     /// Transfers leadership to the voter `to` once it has the whole log. The transfer times out
     /// after a second. Does nothing if this replica is not the leader, or `to` is not a voter.
     pub fn transfer_leadership(&mut self, to: NodeId) {
-        if self.is_raft_leader() && to != self.node && self.members.contains(&to) {
-            self.active_ticks = ACTIVE_TICKS;
-            self.raw_node.transfer_leader(to);
+        if self.is_raft_leader() && to != self.node && self.voters.contains(&to) {
+            self.ticks_until_idle = LEADER_IDLE_AFTER_TICKS;
+            self.raw_node.transfer_leader(to.get());
         }
     }
 
@@ -213,94 +214,107 @@ impl<M: Machine> GroupCore<M> {
         if member == self.node {
             return true;
         }
-        let lags_slightly = self.matched_index(member) + LAG_MAX >= self.last_index();
-        lags_slightly && self.has_whole_log(member) && !self.is_down(member)
+        let lags_slightly =
+            self.matched_index(member) + CAUGHT_UP_LAG_ENTRIES_MAX >= self.last_index();
+        lags_slightly && self.is_follower_log_intact(member) && !self.is_down(member)
     }
 
     /// On a leader: whether the follower on `member` has answered in this term, and is not
     /// recovering from the loss of its log. The follower may still lag.
-    pub(super) fn has_whole_log(&self, member: NodeId) -> bool {
+    pub(super) fn is_follower_log_intact(&self, member: NodeId) -> bool {
         let Some(progress) = self.progress(member) else {
             return false;
         };
         // A replica in the log-loss state reports a commit index of 0.
-        progress.matched > 0 && progress.committed_index > 0 && !self.is_readmitting(member)
+        progress.matched > 0
+            && progress.committed_index > 0
+            && !self.is_awaiting_readmission(member)
     }
 
     /// On a leader: the number of entries that the slowest other member lacks.
-    pub fn replica_lag(&self) -> u64 {
+    pub fn slowest_member_lag_entries(&self) -> u64 {
         let members = self.raw_node.raft.prs().iter();
-        let peers = members.filter(|(member, _)| **member != self.node);
+        let peers = members.filter(|(member, _)| **member != self.node.get());
         let matched_min = peers.map(|(_, progress)| progress.matched).min();
         matched_min.map_or(0, |matched| self.last_index().saturating_sub(matched))
     }
 
     /// Whether `node` is known to be unreachable.
     pub fn is_down(&self, node: NodeId) -> bool {
-        self.unreachable.contains(&node)
+        self.unreachable_peers.contains(&node)
     }
 
-    /// Chooses the leader's next step towards `goal`. All additions come before any removal of a
+    /// Chooses the leader's next step towards `target`. All additions come before any removal of a
     /// voter, and the leader itself leaves last.
-    fn next_step(&self, goal: &TargetMembers<'_>, may_join: &dyn Fn(NodeId) -> bool) -> Step {
+    fn next_reconfiguration_step(
+        &self,
+        target: &TargetMembers<'_>,
+        may_join: &dyn Fn(NodeId) -> bool,
+    ) -> ReconfigurationStep {
         for learner in &self.learners {
-            if !goal.voters.contains(learner) {
-                return Step::Change(ConfChangeType::RemoveNode, *learner);
+            if !target.voters.contains(learner) {
+                return ReconfigurationStep::ProposeChange(ConfChangeType::RemoveNode, *learner);
             }
         }
-        if let Some(step) = self.next_addition(goal, may_join) {
+        if let Some(step) = self.next_addition_step(target, may_join) {
             return step;
         }
-        if let Some(step) = self.next_removal(goal) {
+        if let Some(step) = self.next_removal_step(target) {
             return step;
         }
-        if goal.voters.contains(&self.node) {
-            return Step::Done;
+        if target.voters.contains(&self.node) {
+            return ReconfigurationStep::Done;
         }
-        match self.choose_successor(goal.preferred_leader) {
-            Some(successor) => Step::TransferLeadership(successor),
-            None => Step::Wait,
+        match self.choose_successor(target.preferred_leader) {
+            Some(successor) => ReconfigurationStep::TransferLeadership(successor),
+            None => ReconfigurationStep::Wait,
         }
     }
 
-    /// The step that promotes a learner or adds a new one. `None` if all nodes of `goal` are voters
-    /// already.
-    fn next_addition(
+    /// The step that promotes a learner or adds a new one. `None` if all nodes of `target` are
+    /// voters already.
+    fn next_addition_step(
         &self,
-        goal: &TargetMembers<'_>,
+        target: &TargetMembers<'_>,
         may_join: &dyn Fn(NodeId) -> bool,
-    ) -> Option<Step> {
+    ) -> Option<ReconfigurationStep> {
         for &learner in &self.learners {
             // The present voters must have a majority too: a pending promotion would keep a pair
             // from restoring a voter that has lost its log (see `is_pair`).
-            let voters = self.members.iter().copied();
+            let voters = self.voters.iter().copied();
             let may_promote = self.has_caught_up_majority(voters.clone())
                 && self.has_caught_up_majority(voters.chain([learner]));
             if may_promote && self.has_caught_up(learner) {
-                return Some(Step::Change(ConfChangeType::AddNode, learner));
+                return Some(ReconfigurationStep::ProposeChange(
+                    ConfChangeType::AddNode,
+                    learner,
+                ));
             }
         }
 
         let mut must_wait = !self.learners.is_empty();
-        for &node in goal.voters {
+        for &node in target.voters {
             if self.is_member(node) {
                 continue;
             }
             if may_join(node) {
-                return Some(Step::Change(ConfChangeType::AddLearnerNode, node));
+                return Some(ReconfigurationStep::ProposeChange(
+                    ConfChangeType::AddLearnerNode,
+                    node,
+                ));
             }
             must_wait = true;
         }
-        must_wait.then_some(Step::Wait)
+        must_wait.then_some(ReconfigurationStep::Wait)
     }
 
-    /// The step that removes a voter that `goal` does not have. `None` if there is no such voter
+    /// The step that removes a voter that `target` does not have. `None` if there is no such voter
     /// besides this leader.
-    fn next_removal(&self, goal: &TargetMembers<'_>) -> Option<Step> {
-        let voters = self.members.iter().copied();
+    fn next_removal_step(&self, target: &TargetMembers<'_>) -> Option<ReconfigurationStep> {
+        let voters = self.voters.iter().copied();
         let mut surplus_voters = voters
             .clone()
-            .filter(|voter| *voter != self.node && !goal.voters.contains(voter));
+            .filter(|voter| *voter != self.node && !target.voters.contains(voter));
 
         // Remove unreachable or lagging voters first.
         let lagging_voter = surplus_voters
@@ -310,19 +324,22 @@ impl<M: Machine> GroupCore<M> {
 
         let remaining_voters = voters.filter(|voter| *voter != leaving_voter);
         if self.has_caught_up_majority(remaining_voters) {
-            Some(Step::Change(ConfChangeType::RemoveNode, leaving_voter))
+            Some(ReconfigurationStep::ProposeChange(
+                ConfChangeType::RemoveNode,
+                leaving_voter,
+            ))
         } else {
-            Some(Step::Wait)
+            Some(ReconfigurationStep::Wait)
         }
     }
 
     /// Chooses the next leader among the other voters that have caught up: a healthy one if
     /// possible, and among equals `preferred_leader`.
     fn choose_successor(&self, preferred_leader: NodeId) -> Option<NodeId> {
-        let voters = self.members.iter().copied();
+        let voters = self.voters.iter().copied();
         voters
             .filter(|voter| *voter != self.node && self.has_caught_up(*voter))
-            .min_by_key(|voter| (self.is_sick(*voter), *voter != preferred_leader))
+            .min_by_key(|voter| (self.is_disk_sick(*voter), *voter != preferred_leader))
     }
 
     /// Whether a majority of `voters` is reachable and holds the log.
@@ -333,58 +350,67 @@ impl<M: Machine> GroupCore<M> {
 
     /// Whether `node` is a voter or a learner, as far as this replica knows.
     pub(super) fn is_member(&self, node: NodeId) -> bool {
-        self.members.contains(&node) || self.learners.contains(&node)
+        self.voters.contains(&node) || self.learners.contains(&node)
     }
 
     /// Whether this replica knows any of the group's members. One that has joined an existing group
     /// learns them from the log.
     pub(super) fn knows_members(&self) -> bool {
-        !self.members.is_empty() || !self.learners.is_empty()
+        !self.voters.is_empty() || !self.learners.is_empty()
     }
 
     /// The voters and learners, in the form in which entries list them.
     pub(super) fn conf_state(&self) -> ConfState {
         ConfState {
-            voters: self.members.clone(),
-            learners: self.learners.clone(),
+            voters: NodeId::to_numbers(&self.voters),
+            learners: NodeId::to_numbers(&self.learners),
             ..ConfState::default()
         }
     }
 
     /// Proposes a membership change for `node`, which lists the present members too.
-    fn propose_change(&mut self, kind: ConfChangeType, node: NodeId, placement_epoch: u64) {
+    fn propose_membership_change(
+        &mut self,
+        kind: ConfChangeType,
+        node: NodeId,
+        placement_epoch: u64,
+    ) {
         assert!(
             !self.raw_node.raft.has_pending_conf(),
             "the members change one at a time"
         );
         let mut change = ConfChange {
-            node_id: node,
+            node_id: node.get(),
             id: placement_epoch.max(self.recovery_epoch()),
             context: self.conf_state().encode_to_vec(),
             ..ConfChange::default()
         };
         change.set_change_type(kind);
 
-        self.active_ticks = ACTIVE_TICKS;
+        self.ticks_until_idle = LEADER_IDLE_AFTER_TICKS;
         match self.raw_node.propose_conf_change(Vec::new(), change) {
             Ok(()) => tracing::debug!(
-                group = self.group,
-                member = node,
+                group = self.group.get(),
+                member = node.get(),
                 ?kind,
                 "changing the group's membership"
             ),
             // The change is proposed again after the next event.
             Err(error) => {
-                tracing::debug!(group = self.group, %error, "a membership change was not proposed");
+                tracing::debug!(group = self.group.get(), %error, "a membership change was not proposed");
             }
         }
     }
 
     /// Applies a committed membership change. Every replica ignores an invalid one in the same way.
-    pub(super) fn apply_change(&mut self, entry: &Entry, out: &mut Vec<Effect<M::Effect>>) {
-        let Some(decoded) = decode_change(entry.entry_type, &entry.data) else {
+    pub(super) fn apply_membership_change(
+        &mut self,
+        entry: &Entry,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) {
+        let Some(decoded) = decode_membership_change(entry.entry_type, &entry.data) else {
             tracing::warn!(
-                group = self.group,
+                group = self.group.get(),
                 index = entry.index,
                 "malformed membership change"
             );
@@ -396,15 +422,15 @@ impl<M: Machine> GroupCore<M> {
         if !is_void {
             self.apply_change_to_raft(&decoded, entry.index);
         }
-        self.last_change_index = entry.index;
-        self.refresh_members(out);
+        self.last_conf_change_index = entry.index;
+        self.update_members_from_raft(out);
 
         if !is_void && self.may_have_lost_log() && self.adds_this_replica(&decoded.change) {
-            if self.state().is_salvaged {
+            if self.replica_state().is_salvaged {
                 // The replica may have applied this entry before, and acknowledged later ones that
-                // it has forgotten.
+                // it has since lost.
                 tracing::debug!(
-                    group = self.group,
+                    group = self.group.get(),
                     "a salvaged replica applies its addition, and gets no vote by it"
                 );
             } else {
@@ -415,9 +441,9 @@ impl<M: Machine> GroupCore<M> {
         }
 
         // Persist the commit index before the change is acted on: see the module's invariants.
-        let state = self.state_mut();
+        let state = self.replica_state_mut();
         state.commit = state.commit.max(entry.index);
-        out.push(Effect::synced_write(vec![self.state_write()]));
+        out.push(Effect::synced_write(vec![self.replica_state_write()]));
     }
 
     /// Applies the membership change in the entry at `index` to the configuration of raft-rs. A
@@ -427,70 +453,71 @@ impl<M: Machine> GroupCore<M> {
         // recovery had voided.
         let previous = &decoded.previous_members;
         let has_diverged = self.recovery_epoch() > 0
-            && (self.members != previous.voters || self.learners != previous.learners);
+            && (self.voters != NodeId::from_numbers(&previous.voters)
+                || self.learners != NodeId::from_numbers(&previous.learners));
         if !self.knows_members() || has_diverged {
-            self.set_members(previous);
+            self.set_raft_configuration(previous);
         }
 
         if let Err(error) = self.raw_node.apply_conf_change(&decoded.change) {
-            tracing::warn!(group = self.group, index, %error, "an invalid membership change");
+            tracing::warn!(group = self.group.get(), index, %error, "an invalid membership change");
         }
     }
 
     /// Whether `change` adds or promotes this replica, rather than an earlier one on the same node.
     fn adds_this_replica(&self, change: &ConfChange) -> bool {
-        let adds_this_node =
-            change.node_id == self.node && change.get_change_type() != ConfChangeType::RemoveNode;
+        let adds_this_node = change.node_id == self.node.get()
+            && change.get_change_type() != ConfChangeType::RemoveNode;
         let epoch_min = self
-            .state()
+            .replica_state()
             .placement_epoch
-            .max(self.options.added_since_epoch);
+            .max(self.options.addition_epoch_min);
         let placement_epoch = change.id;
         adds_this_node && placement_epoch > 0 && placement_epoch >= epoch_min
     }
 
-    /// Replaces the configuration in raft-rs with `target`. [`GroupCore::members`] does not change
-    /// until [`GroupCore::refresh_members`] is called.
-    pub(super) fn set_members(&mut self, target: &ConfState) {
+    /// Replaces the configuration in raft-rs with `target`. [`GroupCore::voters`] does not change
+    /// until [`GroupCore::update_members_from_raft`] is called.
+    pub(super) fn set_raft_configuration(&mut self, target: &ConfState) {
         let current = self.raw_node.raft.prs().conf().to_conf_state();
         for voter in &target.voters {
             if !current.voters.contains(voter) {
-                self.change_configuration(ConfChangeType::AddNode, *voter);
+                self.change_raft_configuration(ConfChangeType::AddNode, NodeId(*voter));
             }
         }
         for learner in &target.learners {
             if !current.learners.contains(learner) {
-                self.change_configuration(ConfChangeType::AddLearnerNode, *learner);
+                self.change_raft_configuration(ConfChangeType::AddLearnerNode, NodeId(*learner));
             }
         }
 
         // Removals come last, because there must always be at least one voter.
         for member in current.voters.iter().chain(&current.learners) {
             if !target.voters.contains(member) && !target.learners.contains(member) {
-                self.change_configuration(ConfChangeType::RemoveNode, *member);
+                self.change_raft_configuration(ConfChangeType::RemoveNode, NodeId(*member));
             }
         }
     }
 
     /// Makes one change to the configuration in raft-rs, without an entry in the log.
-    fn change_configuration(&mut self, kind: ConfChangeType, node: NodeId) {
+    fn change_raft_configuration(&mut self, kind: ConfChangeType, node: NodeId) {
         let mut change = ConfChange {
-            node_id: node,
+            node_id: node.get(),
             ..ConfChange::default()
         };
         change.set_change_type(kind);
         if let Err(error) = self.raw_node.apply_conf_change(&change) {
-            tracing::warn!(group = self.group, %error, "invalid membership");
+            tracing::warn!(group = self.group.get(), %error, "invalid membership");
         }
     }
 
     /// Copies the current configuration from raft-rs, and steps down if this replica is no longer a
     /// voter.
-    pub(super) fn refresh_members(&mut self, out: &mut Vec<Effect<M::Effect>>) {
+    pub(super) fn update_members_from_raft(&mut self, out: &mut Vec<Effect<M::Effect>>) {
         let configuration = self.raw_node.raft.prs().conf().to_conf_state();
-        self.members = configuration.voters;
-        self.members.sort_unstable();
-        self.learners = configuration.learners;
+        self.voters = NodeId::from_numbers(&configuration.voters);
+        self.voters.sort_unstable();
+        self.learners = NodeId::from_numbers(&configuration.learners);
         self.learners.sort_unstable();
         self.durability_probe = None;
 
@@ -504,11 +531,11 @@ impl<M: Machine> GroupCore<M> {
 
         if let Some(leader) = self.leader()
             && leader != self.node
-            && !self.members.contains(&leader)
+            && !self.voters.contains(&leader)
         {
-            self.forget_leader();
+            self.expire_leader();
         }
-        out.push(Effect::Members);
+        out.push(Effect::MembersChanged);
     }
 
     /// Tells the voters, with a pre-vote request, that this replica has stepped down as leader
@@ -524,20 +551,20 @@ impl<M: Machine> GroupCore<M> {
         self.must_announce_step_down = false;
 
         let log_end = self.log_end();
-        for voter in self.members.clone() {
+        for voter in self.voters.clone() {
             if voter == self.node {
                 continue;
             }
             let request = Message {
                 msg_type: MessageType::MsgRequestPreVote as i32,
-                from: self.node,
-                to: voter,
+                from: self.node.get(),
+                to: voter.get(),
                 term: self.raw_node.raft.term + 1,
                 index: log_end.index,
                 log_term: log_end.term,
                 ..Message::default()
             };
-            self.send(request, out)?;
+            self.send_raft_message(request, out)?;
         }
         Ok(())
     }
@@ -545,18 +572,18 @@ impl<M: Machine> GroupCore<M> {
     /// Whether the candidate's log is at least as up to date as that of an earlier, removed replica
     /// on this node.
     pub(super) fn may_vote_for(&self, vote_request: &Message) -> bool {
-        LogEnd::of_candidate(vote_request) >= LogEnd::promised_by(self.state())
+        LogEnd::of_candidate(vote_request) >= LogEnd::acked_by_earlier_replica(self.replica_state())
     }
 
     /// Returns the writes that replace this removed replica with a tombstone. The replica must not
     /// be used afterwards.
-    pub fn retire(&self) -> Vec<Write> {
-        tombstone_writes(self.group, self.state(), self.log_end())
+    pub fn retirement_writes(&self) -> Vec<Write> {
+        tombstone_writes(self.group, self.replica_state(), self.log_end())
     }
 }
 
 /// Decodes the data of a membership change. Returns `None` if the entry is not a valid change.
-fn decode_change(entry_type: i32, data: &[u8]) -> Option<MembershipChange> {
+fn decode_membership_change(entry_type: i32, data: &[u8]) -> Option<MembershipChange> {
     if entry_type != EntryType::EntryConfChange as i32 {
         return None;
     }
@@ -576,8 +603,8 @@ fn decode_change(entry_type: i32, data: &[u8]) -> Option<MembershipChange> {
 
 /// The voters once `entry` is applied. `None` if it is no membership change, or one that the forced
 /// recovery with `recovery_epoch` has voided.
-pub(super) fn voters_after(entry: &LogEntry, recovery_epoch: u64) -> Option<Vec<NodeId>> {
-    let decoded = decode_change(entry.kind.into(), &entry.data)?;
+pub(super) fn voters_after_entry(entry: &LogEntry, recovery_epoch: u64) -> Option<Vec<NodeId>> {
+    let decoded = decode_membership_change(entry.kind.into(), &entry.data)?;
     let change = decoded.change;
     if change.id < recovery_epoch {
         return None;
@@ -588,7 +615,7 @@ pub(super) fn voters_after(entry: &LogEntry, recovery_epoch: u64) -> Option<Vec<
     if change.get_change_type() == ConfChangeType::AddNode {
         voters.push(change.node_id);
     }
-    Some(voters)
+    Some(NodeId::from_numbers(&voters))
 }
 
 /// Decodes the member list in an entry. Returns `None` if it is invalid.
@@ -606,7 +633,7 @@ pub(super) fn decode_members(bytes: &[u8]) -> Option<ConfState> {
 /// Returns the writes that replace all data of a removed replica with its tombstone. The replica
 /// has this `state`, and its log ends at `log_end`.
 fn tombstone_writes(group: GroupId, state: &ReplicaState, log_end: LogEnd) -> Vec<Write> {
-    let promised_end = log_end.max(LogEnd::promised_by(state));
+    let promised_end = log_end.max(LogEnd::acked_by_earlier_replica(state));
     let state = ReplicaState {
         term: state.term,
         vote: state.vote,
@@ -619,19 +646,22 @@ fn tombstone_writes(group: GroupId, state: &ReplicaState, log_end: LogEnd) -> Ve
         may_have_lost_log: state.may_have_lost_log,
         ..ReplicaState::default()
     };
-    vec![Write::DropGroup { group }, Write::State { group, state }]
+    vec![
+        Write::DropGroup { group },
+        Write::ReplicaState { group, state },
+    ]
 }
 
 /// Returns the writes that replace the stopped replica of `group` with a tombstone. Returns none if
 /// there is no replica, or if it is retired already.
-pub(super) fn retire(
+pub(super) fn stored_replica_retirement_writes(
     store: &dyn LogStore,
     group: GroupId,
 ) -> Result<Vec<Write>, crate::log::Error> {
-    let Some(state) = store.state(group)?.filter(|state| !state.removed) else {
+    let Some(state) = store.replica_state(group)?.filter(|state| !state.removed) else {
         return Ok(Vec::new());
     };
-    let last_index = storage::stored_last(store, group, &state)?;
+    let last_index = storage::read_stored_last_index(store, group, &state)?;
     let log_end = LogEnd::new(&state.terms, last_index);
     Ok(tombstone_writes(group, &state, log_end))
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use raft::RawNode;
 
-use super::compaction::restore;
-use super::repair::{PeerQueries, Repair};
-use super::storage::LogView;
+use super::compaction::restore_machine;
+use super::repair::{Repair, RepairExchange};
+use super::storage::RaftLogStorage;
 use super::{
-    ACTIVE_TICKS, ELECTION_TICKS, Effect, Error, GroupCore, Heartbeats, Options, Role, log_loss,
-    staging,
+    ELECTION_TIMEOUT_TICKS, Effect, Error, GroupCore, HeartbeatTimer, LEADER_IDLE_AFTER_TICKS,
+    Options, Role, log_loss, staging,
 };
 use crate::log::{LogStore, ReplicaState, Write};
 use crate::machine::Machine;
@@ -29,20 +29,22 @@ impl<M: Machine> GroupCore<M> {
     pub fn open(
         node: NodeId,
         group: GroupId,
-        members: &[NodeId],
+        initial_voters: &[NodeId],
         store: Arc<dyn LogStore>,
         mut machine: M,
         options: Options,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<Self, Error> {
-        let state = match store.state(group)? {
+        let state = match store.replica_state(group)? {
             Some(state) if !state.removed => state,
             tombstone => {
                 let state = match tombstone {
-                    Some(tombstone) => state_after_tombstone(tombstone, node, members, &options),
-                    None => first_state(node, members, &options),
+                    Some(tombstone) => {
+                        state_after_tombstone(tombstone, node, initial_voters, &options)
+                    }
+                    None => initial_replica_state(node, initial_voters, &options),
                 };
-                out.push(Effect::synced_write(vec![Write::State {
+                out.push(Effect::synced_write(vec![Write::ReplicaState {
                     group,
                     state: state.clone(),
                 }]));
@@ -50,23 +52,25 @@ impl<M: Machine> GroupCore<M> {
             }
         };
 
-        let writes = drop_abandoned_snapshots(&*store, group, &state, options.incarnation)?;
+        let writes =
+            abandoned_snapshot_removal_writes(&*store, group, &state, options.incarnation)?;
         if !writes.is_empty() {
             out.push(Effect::unsynced_write(writes));
         }
 
-        let restored = match restore(&*store, group, &state, &mut machine, &options.versions) {
-            Ok(restored) => Some(restored),
-            Err(Error::Log(error)) if error.repairable_by().is_some() => {
-                tracing::warn!(
-                    group,
-                    %error,
-                    "the replica cannot read its snapshot, and repairs it"
-                );
-                None
-            }
-            Err(error) => return Err(error),
-        };
+        let restored =
+            match restore_machine(&*store, group, &state, &mut machine, &options.versions) {
+                Ok(restored) => Some(restored),
+                Err(Error::Log(error)) if error.group_that_can_repair().is_some() => {
+                    tracing::warn!(
+                        group = group.get(),
+                        %error,
+                        "the replica cannot read its snapshot, and repairs it"
+                    );
+                    None
+                }
+                Err(error) => return Err(error),
+            };
         let lacks_machine = restored.is_none();
         let repair = Repair::needed_at_open(&state, lacks_machine);
         let applied = if lacks_machine {
@@ -76,15 +80,15 @@ impl<M: Machine> GroupCore<M> {
         };
         let restored = restored.unwrap_or_default();
 
-        let last_index = LogView::find_last_index(&*store, group, &state)?;
-        let freed = state.freed.clone();
-        let view = LogView::new(store, group, state, last_index, &options);
+        let last_index = RaftLogStorage::find_last_index(&*store, group, &state)?;
+        let freed_indexes = state.freed.clone();
+        let view = RaftLogStorage::new(store, group, state, last_index, &options);
         let core = Self::new(node, group, view, applied, machine, options)?;
         Ok(Self {
-            last_time_ms: restored.stamp.time_ms,
-            version: restored.stamp.version,
-            snapshot_bytes: restored.bytes,
-            freed,
+            last_entry_time_ms: restored.stamp.timestamp_ms,
+            format_version: restored.stamp.version,
+            snapshot_bytes: restored.size_bytes,
+            freed_indexes,
             repair,
             ..core
         })
@@ -94,70 +98,70 @@ impl<M: Machine> GroupCore<M> {
     pub(super) fn new(
         node: NodeId,
         group: GroupId,
-        view: LogView,
-        applied: u64,
+        view: RaftLogStorage,
+        applied_index: u64,
         machine: M,
         options: Options,
     ) -> Result<Self, Error> {
-        let members = view.state.voters.clone();
+        let voters = view.state.voters.clone();
         let learners = view.state.learners.clone();
         let term_start = view.state.terms.last().map_or(0, |start| start.index);
-        let appends_in_term = view.stored_last().saturating_sub(term_start);
-        let raw_node = new_raw_node(node, group, view, applied, &options)?;
+        let appends_since_term_start = view.last_appended_index().saturating_sub(term_start);
+        let raw_node = new_raw_node(node, group, view, applied_index, &options)?;
         let mut core = Self {
             group,
             node,
-            members,
-            learners,
-            last_change_index: applied,
+            voters: NodeId::from_numbers(&voters),
+            learners: NodeId::from_numbers(&learners),
+            last_conf_change_index: applied_index,
             durability_probe: None,
             was_removed_as_leader: false,
             must_announce_step_down: false,
-            sickness: Default::default(),
+            sick_disks: Default::default(),
             options,
             raw_node,
             machine,
-            applied,
-            last_time_ms: 0,
+            applied_index,
+            last_entry_time_ms: 0,
             clock: None,
-            version: 0,
+            format_version: 0,
             role: Role::Follower,
             reported_role: None,
-            messages_after_write: VecDeque::new(),
+            messages_awaiting_write: VecDeque::new(),
             writes_in_flight: VecDeque::new(),
             log_bytes_since_snapshot: 0,
-            reclaim: None,
-            spare: Default::default(),
+            requested_reclaim: None,
+            spare_entries: Default::default(),
             uncommitted_bytes: 0,
-            appends_in_term,
+            appends_since_term_start,
             has_unstored_commit: false,
             snapshot_bytes: 0,
-            unreachable: Vec::new(),
+            unreachable_peers: Vec::new(),
             snapshots_in_flight: BTreeMap::new(),
-            log_needed_after: 0,
-            replicated_index: 0,
-            active_ticks: ACTIVE_TICKS,
-            heartbeats: Heartbeats::default(),
+            log_needed_after_index: 0,
+            fully_replicated_index: 0,
+            ticks_until_idle: LEADER_IDLE_AFTER_TICKS,
+            heartbeat_timer: HeartbeatTimer::default(),
             last_index_at_tick: 0,
-            confirmations: Default::default(),
+            read_index_rounds: Default::default(),
             leader_expiry_ticks: None,
-            election_in_ticks: 0,
-            elections_without_result: 0,
+            ticks_until_campaign: 0,
+            failed_election_count: 0,
             random_state: random_seed(node, group),
             staged_snapshot: None,
             oversized_snapshot: None,
             machine_effects: Vec::new(),
-            applying: None,
+            applying_index: None,
             fatal_error: None,
-            freed: Vec::new(),
-            may_remove_freed: false,
-            log_loss: log_loss::LogLoss::default(),
-            must_store_recovery: false,
-            damage: None,
+            freed_indexes: Vec::new(),
+            may_remove_freed_entries: false,
+            log_loss: log_loss::LogLossState::default(),
+            must_store_forced_recovery: false,
+            pending_read_error: None,
             repair: None,
-            peer_queries: PeerQueries::default(),
+            repair_exchange: RepairExchange::default(),
         };
-        core.forget_answers();
+        core.discard_repair_answers();
         core.restart_election_timer();
         Ok(core)
     }
@@ -170,36 +174,46 @@ impl<M: Machine> GroupCore<M> {
     pub(super) fn restart_raft(&mut self, last_index: u64) -> Result<(), Error> {
         let view = self.raw_node.store();
         assert_eq!(
-            self.applied, view.state.snapshot_index,
+            self.applied_index, view.state.snapshot_index,
             "raft-rs starts from the stored snapshot"
         );
-        let view = LogView::new(
-            view.store().clone(),
+        let view = RaftLogStorage::new(
+            view.log_store().clone(),
             self.group,
             view.state.clone(),
             last_index,
             &self.options,
         );
-        self.raw_node = new_raw_node(self.node, self.group, view, self.applied, &self.options)?;
+        self.raw_node = new_raw_node(
+            self.node,
+            self.group,
+            view,
+            self.applied_index,
+            &self.options,
+        )?;
 
-        self.messages_after_write.clear();
+        self.messages_awaiting_write.clear();
         self.writes_in_flight.clear();
         self.reported_role = None;
         self.leader_expiry_ticks = None;
-        self.reclaim = None;
-        self.last_change_index = self.applied;
+        self.requested_reclaim = None;
+        self.last_conf_change_index = self.applied_index;
         self.restart_election_timer();
         Ok(())
     }
 }
 
 /// Returns the state of a new replica on a node that has no trace of the group.
-fn first_state(node: NodeId, members: &[NodeId], options: &Options) -> ReplicaState {
+fn initial_replica_state(
+    node: NodeId,
+    initial_voters: &[NodeId],
+    options: &Options,
+) -> ReplicaState {
     // A sole voter has no peer to catch up from, unless it learns of one during the bootstrap
     // delay.
-    let may_have_peers = members != [node] || options.bootstrap_after_ticks > 0;
+    let may_have_peers = initial_voters != [node] || options.bootstrap_delay_ticks > 0;
     ReplicaState {
-        voters: members.to_vec(),
+        voters: NodeId::to_numbers(initial_voters),
         may_have_lost_log: options.may_have_lost_log && may_have_peers,
         placement_epoch: options.placement_epoch,
         recovery_epoch: options.recovery_epoch,
@@ -213,7 +227,7 @@ fn first_state(node: NodeId, members: &[NodeId], options: &Options) -> ReplicaSt
 fn state_after_tombstone(
     tombstone: ReplicaState,
     node: NodeId,
-    members: &[NodeId],
+    initial_voters: &[NodeId],
     options: &Options,
 ) -> ReplicaState {
     if tombstone.recovery_epoch < options.recovery_epoch {
@@ -222,10 +236,10 @@ fn state_after_tombstone(
         return ReplicaState {
             term: tombstone.term,
             vote: tombstone.vote,
-            voters: members.to_vec(),
+            voters: NodeId::to_numbers(initial_voters),
             placement_epoch: options.placement_epoch,
             recovery_epoch: options.recovery_epoch,
-            may_have_lost_log: members != [node],
+            may_have_lost_log: initial_voters != [node],
             ..ReplicaState::default()
         };
     }
@@ -234,11 +248,11 @@ fn state_after_tombstone(
     let voters = if tombstone.may_have_lost_log {
         Vec::new()
     } else {
-        members.to_vec()
+        initial_voters.to_vec()
     };
     ReplicaState {
         removed: false,
-        voters,
+        voters: NodeId::to_numbers(&voters),
         placement_epoch: options.placement_epoch,
         ..tombstone
     }
@@ -249,17 +263,20 @@ fn state_after_tombstone(
 ///
 /// Those of this `incarnation` must stay: a replica can be opened, or opened again after a panic,
 /// while a snapshot for it arrives.
-fn drop_abandoned_snapshots(
+fn abandoned_snapshot_removal_writes(
     store: &dyn LogStore,
     group: GroupId,
     state: &ReplicaState,
     incarnation: u64,
 ) -> Result<Vec<Write>, Error> {
-    let first_generation = staging::first_generation(incarnation);
+    let first_generation = staging::first_log_generation(incarnation);
     let mut writes = Vec::new();
-    for generation in store.generations(group)? {
-        if generation != state.generation && generation < first_generation {
-            writes.push(Write::DropGeneration { group, generation });
+    for log_generation in store.log_generations(group)? {
+        if log_generation != state.generation && log_generation < first_generation {
+            writes.push(Write::DropLogGeneration {
+                group,
+                log_generation,
+            });
         }
     }
     Ok(writes)
@@ -269,30 +286,30 @@ fn drop_abandoned_snapshots(
 /// between groups.
 fn random_seed(node: NodeId, group: GroupId) -> u64 {
     /// 2^64 divided by the golden ratio. Multiplying by it spreads small ids over all bits.
-    const MIXER: u64 = 0x9e37_79b9_7f4a_7c15;
+    const GOLDEN_RATIO_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
     // The state of xorshift must not be 0.
-    (node ^ group.rotate_left(32)).wrapping_mul(MIXER) | 1
+    (node.get() ^ group.get().rotate_left(32)).wrapping_mul(GOLDEN_RATIO_MULTIPLIER) | 1
 }
 
 /// Starts raft-rs on the log in `view`, whose entries up to `applied` are applied.
 fn new_raw_node(
     node: NodeId,
     group: GroupId,
-    view: LogView,
+    view: RaftLogStorage,
     applied: u64,
     options: &Options,
-) -> Result<RawNode<LogView>, Error> {
+) -> Result<RawNode<RaftLogStorage>, Error> {
     let config = raft::Config {
-        id: node,
-        election_tick: ELECTION_TICKS,
+        id: node.get(),
+        election_tick: ELECTION_TIMEOUT_TICKS,
         heartbeat_tick: 1,
         applied: applied.max(view.state.snapshot_index),
         max_size_per_msg: options.append_bytes_max,
         max_inflight_msgs: options.appends_in_flight_max,
         check_quorum: true,
         pre_vote: true,
-        skip_bcast_commit: !options.eager_commit,
+        skip_bcast_commit: !options.broadcasts_commit_eagerly,
         max_committed_size_per_ready: 8 << 20,
         ..raft::Config::default()
     };

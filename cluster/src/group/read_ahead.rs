@@ -2,12 +2,12 @@
 //! have read.
 //!
 //! ```text
-//! an entry is not in memory ─▶ wanted ─▶ one read at a time ─▶ Event::Fetched ─▶ whoever waits asks again
+//! an entry is not in memory ─▶ queued ─▶ one read at a time ─▶ Event::Fetched ─▶ whoever waits asks again
 //!                                ▲                                                 │ uses what was read ahead
 //!                                └────────── twice as many entries behind it ◀─────┘
 //! ```
 //!
-//! A *wanted* read is one that is queued and has not started. Read-ahead grows for each sequential
+//! Read-ahead grows for each sequential
 //! reader, costs little for a reader that jumps around, and needs no registration of readers. The
 //! latest result stays cached whatever its size, so whoever has asked for a read can always go on.
 
@@ -16,49 +16,49 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use crate::GroupId;
-use crate::log::reader::Read;
+use crate::log::reader::ReadRequest;
 use crate::log::{Error, LogEntry};
 
 /// How many entries a first read takes: the requested one and the next. If the next one is used,
 /// the reader is sequential.
-const FIRST_ENTRIES: usize = 2;
+const FIRST_READ_ENTRY_COUNT: usize = 2;
 
 /// One read is limited to the size of the cache divided by this number. A sequential reader needs
 /// room for two reads: the one that it uses, and the next.
-const READS_PER_CACHE: usize = 8;
+const READ_SIZE_CACHE_DIVISOR: usize = 8;
 
 /// A read for an append may take this many bytes however small the cache is. With one small entry
 /// for each read, followers would catch up more slowly than the log grows.
-const APPEND_BYTES_MIN: usize = 32 << 10;
+const APPEND_READ_BYTES_MIN: usize = 32 << 10;
 
 /// The limit on the number of entries in a read for an append to a follower. There is none: only
 /// their size limits the read.
-const APPEND_ENTRIES: usize = usize::MAX;
+const APPEND_READ_ENTRIES_MAX: usize = usize::MAX;
 
-/// The limit for the number of cached reads, and for the number of wanted ones. Both lists are
-/// searched linearly.
-const READS_MAX: usize = 256;
+/// The limit for the number of cached reads, and separately for the number of queued ones. It is
+/// small because both lists are searched linearly.
+const QUEUED_OR_CACHED_READS_MAX: usize = 256;
 
 /// One replica's background reads of log entries: the queued ones, the running one, and the cached
 /// results.
 #[derive(Default)]
 pub(super) struct ReadAhead {
     /// The reads that have not started, by the index of their first entry.
-    wanted: BTreeMap<u64, WantedRead>,
+    queued_reads: BTreeMap<u64, QueuedRead>,
     /// The sequence number of the read that was queued last.
     last_sequence: u64,
-    running: Option<Read>,
+    running_read: Option<ReadRequest>,
     /// The results of finished reads, oldest first.
-    results: VecDeque<ReadResult>,
-    /// The size of `results`.
-    bytes: usize,
+    cached_results: VecDeque<ReadResult>,
+    /// The size of `cached_results`.
+    cached_bytes: usize,
     /// Set if the latest read has not returned the entry that it was for.
-    failure: Option<ReadFailure>,
+    last_failure: Option<ReadFailure>,
 }
 
 /// A queued read of log entries that has not started yet.
 #[derive(Clone, Copy)]
-struct WantedRead {
+struct QueuedRead {
     /// Reads start in the order of this number.
     sequence: u64,
     entries_max: usize,
@@ -70,7 +70,7 @@ struct ReadResult {
     entries: Vec<LogEntry>,
     bytes: usize,
     /// Whether the entries after these are to be requested once a reader proves to be sequential.
-    may_read_on: bool,
+    may_prefetch_next: bool,
 }
 
 /// A read that has not returned the entry that it was for.
@@ -91,15 +91,15 @@ impl ReadResult {
 
 impl ReadAhead {
     /// Whether a finished read has a result for this index, so that [`ReadAhead::get`] is ready.
-    pub(super) fn has(&self, index: u64) -> bool {
+    pub(super) fn has_result_for(&self, index: u64) -> bool {
         if self
-            .failure
+            .last_failure
             .as_ref()
             .is_some_and(|failure| failure.index == index)
         {
             return true;
         }
-        let mut newest_first = self.results.iter().rev();
+        let mut newest_first = self.cached_results.iter().rev();
         newest_first.any(|result| result.position(index).is_some())
     }
 
@@ -110,7 +110,7 @@ impl ReadAhead {
             return Poll::Ready(Ok(Some(entry)));
         }
 
-        let Some(failure) = &mut self.failure else {
+        let Some(failure) = &mut self.last_failure else {
             return Poll::Pending;
         };
         if failure.index != index {
@@ -118,7 +118,7 @@ impl ReadAhead {
         }
         match failure.error.take() {
             Some(error) => {
-                self.failure = None;
+                self.last_failure = None;
                 Poll::Ready(Err(error))
             }
             None => Poll::Ready(Ok(None)),
@@ -128,125 +128,128 @@ impl ReadAhead {
     /// Returns the cached entry with this index. If its use shows that the reader is sequential,
     /// requests twice as many entries after those of the same read.
     fn use_cached_entry(&mut self, index: u64) -> Option<LogEntry> {
-        let mut newest_first = self.results.iter_mut().rev();
+        let mut newest_first = self.cached_results.iter_mut().rev();
         let (position, result) =
             newest_first.find_map(|result| Some((result.position(index)?, result)))?;
         let entry = result.entries[position].clone();
 
-        // The first entry was asked for, so only the use of a later one is a sign. A read that had
-        // room for just one entry gets the benefit of the doubt.
+        // The first entry was requested explicitly, so only the use of a later one shows sequential
+        // reading. A read that had room for just one entry also counts as sequential.
         let entry_count = result.entries.len();
         let is_sequential = position > 0 || entry_count == 1;
-        if is_sequential && result.may_read_on {
-            result.may_read_on = false;
+        if is_sequential && result.may_prefetch_next {
+            result.may_prefetch_next = false;
             let next_index = result.entries[entry_count - 1].index + 1;
-            self.want_entries(next_index, 2 * entry_count);
+            self.request_entries(next_index, 2 * entry_count);
         }
         Some(entry)
     }
 
     /// Requests a read of the entry at `index`. The request is dropped if too many reads are
-    /// wanted; the caller repeats it after the next read has finished.
-    pub(super) fn want(&mut self, index: u64) {
-        self.want_entries(index, FIRST_ENTRIES);
+    /// queued; the caller repeats it after the next read has finished.
+    pub(super) fn request_entry(&mut self, index: u64) {
+        self.request_entries(index, FIRST_READ_ENTRY_COUNT);
     }
 
-    /// Extends the wanted read of the entry at `index` to as many entries as fit, for an append to
+    /// Extends the queued read of the entry at `index` to as many entries as fit, for an append to
     /// a follower.
     pub(super) fn extend_for_append(&mut self, index: u64) {
-        if let Some(read) = self.wanted.get_mut(&index) {
-            read.entries_max = APPEND_ENTRIES;
+        if let Some(read) = self.queued_reads.get_mut(&index) {
+            read.entries_max = APPEND_READ_ENTRIES_MAX;
         }
     }
 
     /// Queues a read of up to `entries_max` entries from `first_index` on, unless that read is
-    /// wanted already or the queue is full.
-    fn want_entries(&mut self, first_index: u64, entries_max: usize) {
-        if self.wanted.len() >= READS_MAX || self.is_wanted(first_index) {
+    /// already queued or running, or the queue is full.
+    fn request_entries(&mut self, first_index: u64, entries_max: usize) {
+        if self.queued_reads.len() >= QUEUED_OR_CACHED_READS_MAX || self.is_requested(first_index) {
             return;
         }
         self.last_sequence += 1;
-        let read = WantedRead {
+        let read = QueuedRead {
             sequence: self.last_sequence,
             entries_max,
         };
-        self.wanted.insert(first_index, read);
+        self.queued_reads.insert(first_index, read);
     }
 
     /// Whether a read that begins with this index waits or runs.
-    pub(super) fn is_wanted(&self, index: u64) -> bool {
+    pub(super) fn is_requested(&self, index: u64) -> bool {
         let is_running = self
-            .running
+            .running_read
             .as_ref()
             .is_some_and(|read| read.indexes.start == index);
-        is_running || self.wanted.contains_key(&index)
+        is_running || self.queued_reads.contains_key(&index)
     }
 
     /// Starts the read that has waited longest, and returns it for the reader threads. Returns
     /// `None` if a read is running, or none is needed.
     ///
-    /// The entries from the index `end` on are in memory anyway, and are not read.
-    pub(super) fn start(
+    /// The entries from `first_cached_index` on are in memory anyway, and are not read.
+    pub(super) fn start_next_read(
         &mut self,
         group: GroupId,
-        generation: u32,
-        end: u64,
+        log_generation: u32,
+        first_cached_index: u64,
         cache_bytes_max: impl FnOnce() -> usize,
-    ) -> Option<Read> {
-        if self.running.is_some() {
+    ) -> Option<ReadRequest> {
+        if self.running_read.is_some() {
             return None;
         }
-        let (first_index, wanted) = self.pop_needed_read(end)?;
+        let (first_index, queued_read) = self.pop_needed_read(first_cached_index)?;
 
-        let mut bytes_max = cache_bytes_max() / READS_PER_CACHE;
-        if wanted.entries_max == APPEND_ENTRIES {
-            bytes_max = bytes_max.max(APPEND_BYTES_MIN);
+        let mut bytes_max = cache_bytes_max() / READ_SIZE_CACHE_DIVISOR;
+        if queued_read.entries_max == APPEND_READ_ENTRIES_MAX {
+            bytes_max = bytes_max.max(APPEND_READ_BYTES_MIN);
         }
-        self.running = Some(Read {
+        self.running_read = Some(ReadRequest {
             group,
-            generation,
-            indexes: first_index..end,
-            entries_max: wanted.entries_max,
+            log_generation,
+            indexes: first_index..first_cached_index,
+            entries_max: queued_read.entries_max,
             bytes_max,
             result: Arc::default(),
         });
-        self.running.clone()
+        self.running_read.clone()
     }
 
-    /// Takes the oldest wanted read out of the queue, with its first index. Drops the reads whose
+    /// Takes the oldest read out of the queue, with its first index. Drops the reads whose
     /// first entry has been read meanwhile, or lies at or after `end`.
-    fn pop_needed_read(&mut self, end: u64) -> Option<(u64, WantedRead)> {
+    fn pop_needed_read(&mut self, end: u64) -> Option<(u64, QueuedRead)> {
         loop {
-            let (&first_index, &read) = self.wanted.iter().min_by_key(|(_, read)| read.sequence)?;
-            self.wanted.remove(&first_index);
-            if first_index < end && !self.has(first_index) {
+            let (&first_index, &read) = self
+                .queued_reads
+                .iter()
+                .min_by_key(|(_, read)| read.sequence)?;
+            self.queued_reads.remove(&first_index);
+            if first_index < end && !self.has_result_for(first_index) {
                 return Some((first_index, read));
             }
         }
     }
 
     /// Caches the result of the running read, if that is done. Returns the number of its entries.
-    pub(super) fn finish(&mut self, cache_bytes_max: usize) -> usize {
-        let Some(read) = &self.running else {
+    pub(super) fn finish_running_read(&mut self, cache_bytes_max: usize) -> usize {
+        let Some(read) = &self.running_read else {
             return 0;
         };
         let Some(result) = read.result.get().cloned() else {
             return 0;
         };
         let index = read.indexes.start;
-        self.running = None;
+        self.running_read = None;
 
         let entries = match result {
             Ok(entries) => entries,
             Err(error) => {
                 let error = Some(error);
-                self.failure = Some(ReadFailure { index, error });
+                self.last_failure = Some(ReadFailure { index, error });
                 return 0;
             }
         };
 
         let has_wanted_entry = entries.first().is_some_and(|entry| entry.index == index);
-        self.failure = if has_wanted_entry {
+        self.last_failure = if has_wanted_entry {
             None
         } else {
             Some(ReadFailure { index, error: None })
@@ -266,45 +269,47 @@ impl ReadAhead {
             .iter()
             .map(|entry| size_of::<LogEntry>() + entry.data.len())
             .sum();
-        self.bytes += bytes;
+        self.cached_bytes += bytes;
 
-        while self.bytes > cache_bytes_max || self.results.len() >= READS_MAX {
-            let Some(oldest) = self.results.pop_front() else {
+        while self.cached_bytes > cache_bytes_max
+            || self.cached_results.len() >= QUEUED_OR_CACHED_READS_MAX
+        {
+            let Some(oldest) = self.cached_results.pop_front() else {
                 break;
             };
-            self.bytes -= oldest.bytes;
+            self.cached_bytes -= oldest.bytes;
         }
 
-        // Reading on is useless if the next result would evict this one.
-        self.results.push_back(ReadResult {
+        // Prefetching more is useless if the next result would evict this one.
+        self.cached_results.push_back(ReadResult {
             entries,
             bytes,
-            may_read_on: bytes <= cache_bytes_max / 2,
+            may_prefetch_next: bytes <= cache_bytes_max / 2,
         });
     }
 
     /// The size of the cached entries, in bytes.
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) fn cached_bytes(&self) -> usize {
+        self.cached_bytes
     }
 
     /// Whether a read of log entries is queued or running.
     pub(super) fn is_reading(&self) -> bool {
-        self.running.is_some() || !self.wanted.is_empty()
+        self.running_read.is_some() || !self.queued_reads.is_empty()
     }
 
-    /// Empties the cache. The wanted and running reads go on.
+    /// Empties the cache. The queued and running reads go on.
     pub(super) fn release_memory(&mut self) {
-        self.results = VecDeque::new();
-        self.bytes = 0;
-        self.failure = None;
+        self.cached_results = VecDeque::new();
+        self.cached_bytes = 0;
+        self.last_failure = None;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::memory::{MemoryStore, Record};
+    use crate::log::memory::{MemoryStore, RecordId};
     use crate::log::{LogStore as _, Write};
 
     const END: u64 = 1_001;
@@ -323,10 +328,10 @@ mod tests {
             store
                 .write(
                     &[Write::Append {
-                        group: 1,
-                        generation: 0,
+                        group: GroupId(1),
+                        log_generation: 0,
                         entries,
-                        stored_last: 0,
+                        previous_last_index: 0,
                     }],
                     false,
                 )
@@ -338,10 +343,10 @@ mod tests {
     /// Performs all wanted reads, and returns the number of their entries.
     fn settle(ahead: &mut ReadAhead, store: &MemoryStore, cache: usize) -> usize {
         let mut entries = 0;
-        while let Some(read) = ahead.start(1, 0, END, || cache) {
+        while let Some(read) = ahead.start_next_read(GroupId(1), 0, END, || cache) {
             read.perform(store, || true);
-            entries += ahead.finish(cache);
-            assert!(ahead.bytes() <= cache || ahead.results.len() == 1);
+            entries += ahead.finish_running_read(cache);
+            assert!(ahead.cached_bytes() <= cache || ahead.cached_results.len() == 1);
         }
         entries
     }
@@ -356,12 +361,15 @@ mod tests {
         let mut waits = 0;
         let mut entries = 0;
         for index in indexes {
-            if !ahead.has(index) {
+            if !ahead.has_result_for(index) {
                 waits += 1;
-                ahead.want(index);
+                ahead.request_entry(index);
                 entries += settle(&mut ahead, store, cache);
             }
-            assert_eq!(ahead.get(index), Poll::Ready(store.entry(1, 0, index)));
+            assert_eq!(
+                ahead.get(index),
+                Poll::Ready(store.entry(GroupId(1), 0, index))
+            );
             entries += settle(&mut ahead, store, cache);
         }
         (waits, entries)
@@ -389,31 +397,33 @@ mod tests {
     #[test]
     fn a_read_for_an_append_takes_many_entries_without_a_cache() {
         let mut ahead = ReadAhead::default();
-        ahead.want(1);
+        ahead.request_entry(1);
         ahead.extend_for_append(1);
         assert_eq!(
             settle(&mut ahead, &store(1..END), 0),
-            APPEND_BYTES_MIN.div_ceil(100)
+            APPEND_READ_BYTES_MIN.div_ceil(100)
         );
     }
 
     #[test]
     fn only_the_reader_of_a_damaged_or_missing_entry_finds_out() {
         let store = store((1..END).filter(|index| *index != 50));
-        store.corrupt(Record::Entry(1, 0, 20));
+        store.corrupt_record(RecordId::Entry(GroupId(1), 0, 20));
         cost(&store, 1..END, CACHE);
     }
 
     #[test]
     fn the_read_of_an_earlier_replica_is_not_taken_for_the_running_one() {
         let start = |ahead: &mut ReadAhead| {
-            ahead.want(1);
-            ahead.start(1, 0, END, || CACHE).expect("it is wanted")
+            ahead.request_entry(1);
+            ahead
+                .start_next_read(GroupId(1), 0, END, || CACHE)
+                .expect("it is wanted")
         };
         let mut ahead = ReadAhead::default();
         start(&mut ahead);
         start(&mut ReadAhead::default()).perform(&store(1..END), || true);
-        assert_eq!(ahead.finish(CACHE), 0);
-        assert!(ahead.is_wanted(1) && ahead.get(1).is_pending());
+        assert_eq!(ahead.finish_running_read(CACHE), 0);
+        assert!(ahead.is_requested(1) && ahead.get(1).is_pending());
     }
 }

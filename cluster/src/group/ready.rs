@@ -15,26 +15,28 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
 
 use super::codec::{self, EntryId};
-use super::entry::{self, INTERNAL_VERSION};
-use super::storage::Retention;
-use super::{Content, Effect, Error, GroupCore, check_version, repair, salvage, terms};
+use super::entry::{self, INTERNAL_ENTRY_VERSION};
+use super::storage::CacheRetention;
+use super::{
+    Effect, EntryContent, Error, GroupCore, check_version_supported, repair, salvage, terms,
+};
 use crate::NodeId;
 use crate::log::{LogEntry, Write};
 use crate::machine::{Machine, Meta};
 
 /// About how many bytes the store needs for an entry besides its data.
-const ENTRY_OVERHEAD: u64 = 32;
+const ENTRY_OVERHEAD_BYTES: u64 = 32;
 
 /// A batch of work from raft-rs (a `Ready`) whose writes are not persisted yet.
 pub(super) struct WriteInFlight {
     /// The number of the `Ready`, which the writer reports back.
-    pub(super) number: u64,
+    pub(super) ready_number: u64,
     /// The index of the last entry that is written; `None` if the write has no entries.
     pub(super) last_index: Option<u64>,
 }
 
 /// Raft messages that must not be sent before a write is persisted.
-pub(super) struct WaitingMessages {
+pub(super) struct MessagesAwaitingWrite {
     /// The messages wait for all writes up to this number.
     write_number: u64,
     messages: Vec<Message>,
@@ -59,7 +61,7 @@ impl<M: Machine> GroupCore<M> {
         if !self.is_repairing() {
             match self.poll_raft(out) {
                 Ok(()) => {}
-                Err(Error::Log(error)) if error.repairable_by().is_some() => {
+                Err(Error::Log(error)) if error.group_that_can_repair().is_some() => {
                     self.begin_repair(&error, out)?;
                 }
                 Err(error) => return Err(error),
@@ -68,7 +70,7 @@ impl<M: Machine> GroupCore<M> {
 
         self.drop_ignored_snapshot(out);
         self.update_role();
-        self.report_role(out);
+        self.report_role_change(out);
         Ok(())
     }
 
@@ -80,26 +82,26 @@ impl<M: Machine> GroupCore<M> {
             !(self.is_raft_leader() && self.may_have_lost_log()),
             "a replica that may have lost its log does not lead"
         );
-        self.raw_node.store().check_reads()?;
+        self.raw_node.store().check_no_read_failed()?;
         // Queued work that does not depend on a `Ready`.
-        self.send_confirmations(out)?;
+        self.send_read_index_messages(out)?;
         self.poll_reclaim(out);
         self.remove_spare_entries(out);
 
-        self.may_remove_freed = true;
+        self.may_remove_freed_entries = true;
         while self.raw_node.has_ready() {
             self.handle_ready(out)?;
         }
 
         // An entry that was just applied may have ended the log-loss state.
         self.poll_log_loss(out);
-        self.send_persisted_messages(out)?;
+        self.send_messages_of_persisted_writes(out)?;
         self.announce_step_down(out)?;
-        self.store_commit_without_majority(out);
-        self.store_wanted_snapshot(out);
+        self.store_commit_if_quorum_lost(out);
+        self.take_snapshot_if_requested(out);
         // Tell the node how much disk space this replica could free, and drop the payloads that
         // were only held for this poll.
-        self.claim_spare_entries();
+        self.report_spare_entries_usage();
         self.raw_node.mut_store().release_payloads();
 
         // The caller reads the entries that the machine's effects refer to, and then polls again.
@@ -110,23 +112,26 @@ impl<M: Machine> GroupCore<M> {
         if !has_machine_effects {
             self.raw_node
                 .mut_store()
-                .evict_if_caches_are_full(self.applied);
+                .evict_if_caches_are_full(self.applied_index);
         }
 
         // Start a repair if an earlier one has postponed missing entries until now, or if a read
         // has failed.
-        self.check_deferred_entries(self.applied)?;
-        self.raw_node.store().check_reads()?;
+        self.check_deferred_entries(self.applied_index)?;
+        self.raw_node.store().check_no_read_failed()?;
         Ok(())
     }
 
     /// Stores the commit index if a majority of the voters is down. No leader would then tell a
     /// restarted replica what is committed, and operators would see none of it.
-    fn store_commit_without_majority(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        if self.unreachable.is_empty() || self.reaches_majority() || self.may_have_lost_log() {
+    fn store_commit_if_quorum_lost(&mut self, out: &mut Vec<Effect<M::Effect>>) {
+        if self.unreachable_peers.is_empty()
+            || self.can_reach_majority()
+            || self.may_have_lost_log()
+        {
             return;
         }
-        if let Some(write) = self.take_commit_write() {
+        if let Some(write) = self.take_commit_index_write() {
             out.push(Effect::synced_write(vec![write]));
         }
     }
@@ -135,19 +140,19 @@ impl<M: Machine> GroupCore<M> {
     /// snapshot, the vote and the entries, and applies what is committed.
     fn handle_ready(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
         let mut ready = self.raw_node.ready();
-        self.raw_node.store().check_reads()?;
-        let number = ready.number();
+        self.raw_node.store().check_no_read_failed()?;
+        let ready_number = ready.number();
 
         // These are a leader's messages, which may leave before its own write.
         for message in ready.take_messages() {
-            self.send(message, out)?;
+            self.send_raft_message(message, out)?;
         }
 
         let mut writes = Vec::new();
         if !ready.snapshot().is_empty() {
             self.install_snapshot(ready.snapshot(), &mut writes)?;
-            self.refresh_members(out);
-            out.push(Effect::Restored);
+            self.update_members_from_raft(out);
+            out.push(Effect::SnapshotRestored);
         }
         if let Some(hard_state) = ready.hs() {
             self.store_hard_state(hard_state, &mut writes);
@@ -162,7 +167,7 @@ impl<M: Machine> GroupCore<M> {
         }
 
         let mut responses = ready.take_persisted_messages();
-        if self.is_sick(self.node) {
+        if self.is_disk_sick(self.node) {
             // The disk may hang for days. One waiting answer to a heartbeat says all that the later
             // ones would.
             responses.retain(|message| !self.repeats_waiting_heartbeat_response(message));
@@ -171,9 +176,12 @@ impl<M: Machine> GroupCore<M> {
         self.raw_node.advance_append_async(ready);
 
         if writes.is_empty() {
-            self.finish_ready_without_writes(number, responses);
+            self.finish_ready_without_writes(ready_number, responses);
         } else {
-            let write = WriteInFlight { number, last_index };
+            let write = WriteInFlight {
+                ready_number,
+                last_index,
+            };
             self.submit_ready(write, writes, responses, out)?;
         }
         self.apply_committed(committed_entries, out)
@@ -202,7 +210,7 @@ impl<M: Machine> GroupCore<M> {
         state.vote = hard_state.vote;
         state.commit = hard_state.commit;
         if needs_write {
-            writes.push(self.state_write());
+            writes.push(self.replica_state_write());
         }
     }
 
@@ -210,36 +218,43 @@ impl<M: Machine> GroupCore<M> {
     /// writes that store them.
     fn store_entries(&mut self, entries: Vec<LogEntry>, writes: &mut Vec<Write>) {
         assert!(
-            entries[0].index > self.applied,
+            entries[0].index > self.applied_index,
             "an applied entry is never replaced"
         );
 
         let mut begins_term = false;
         for entry in &entries {
-            let has_changed = terms::end_with(&mut self.state_mut().terms, entry.index, entry.term);
+            let has_changed = terms::record_last_entry(
+                &mut self.replica_state_mut().terms,
+                entry.index,
+                entry.term,
+            );
             if has_changed {
                 begins_term = true;
             }
         }
         if begins_term {
-            self.appends_in_term = 0;
+            self.appends_since_term_start = 0;
         } else {
-            self.appends_in_term += 1;
+            self.appends_since_term_start += 1;
         }
 
         // The replica state lists where each term starts. It also has the commit index, which must
         // be stored with a membership change: see the invariants in `members.rs`.
         let changes_members = !entries.iter().all(entry::is_normal);
-        if begins_term || salvage::must_repeat_terms(self.appends_in_term) || changes_members {
-            writes.push(self.state_write());
+        if begins_term
+            || salvage::must_store_term_starts_again(self.appends_since_term_start)
+            || changes_members
+        {
+            writes.push(self.replica_state_write());
         }
 
-        let stored_last = self.raw_node.mut_store().append(&entries);
+        let previous_last_index = self.raw_node.mut_store().append(&entries);
         writes.push(Write::Append {
             group: self.group,
-            generation: self.state().generation,
+            log_generation: self.replica_state().generation,
             entries,
-            stored_last,
+            previous_last_index,
         });
     }
 
@@ -252,30 +267,33 @@ impl<M: Machine> GroupCore<M> {
         responses: Vec<Message>,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
-        let number = write.number;
+        let number = write.ready_number;
         assert!(
             self.writes_in_flight
                 .back()
-                .is_none_or(|previous| previous.number < number),
+                .is_none_or(|previous| previous.ready_number < number),
             "writes are submitted in the order of their numbers"
         );
 
         // The log writer's thread can send plain acknowledgements itself. That is not allowed if
-        // they would overtake waiting messages, or if this replica may have lost its log: `send`
-        // must then restrict what they acknowledge.
+        // they would overtake waiting messages, or if this replica may have lost its log:
+        // `send_raft_message` must then restrict what they acknowledge.
         let is_acknowledgement =
             |message: &Message| message.get_msg_type() == MessageType::MsgAppendResponse;
-        let can_writer_respond = self.messages_after_write.is_empty()
+        let can_writer_respond = self.messages_awaiting_write.is_empty()
             && !self.may_have_lost_log()
             && responses.iter().all(is_acknowledgement);
         if can_writer_respond {
             for response in responses {
                 let to = response.to;
                 let message = self.encode_message(&response)?;
-                out.push(Effect::SendStored { to, message });
+                out.push(Effect::SendAfterWrite {
+                    to: NodeId(to),
+                    message,
+                });
             }
         } else {
-            self.hold_messages(number, responses);
+            self.hold_messages_until_write(number, responses);
         }
 
         self.writes_in_flight.push_back(write);
@@ -291,20 +309,21 @@ impl<M: Machine> GroupCore<M> {
     /// once all earlier writes are, and its `responses` wait for those.
     fn finish_ready_without_writes(&mut self, number: u64, responses: Vec<Message>) {
         if let Some(last_write) = self.writes_in_flight.back() {
-            self.hold_messages(last_write.number, responses);
+            self.hold_messages_until_write(last_write.ready_number, responses);
         } else {
-            self.hold_messages(number, responses);
+            self.hold_messages_until_write(number, responses);
             self.raw_node.on_persist_ready(number);
         }
     }
 
     /// Holds `messages` back until no write up to `write_number` is in flight.
-    fn hold_messages(&mut self, write_number: u64, messages: Vec<Message>) {
+    fn hold_messages_until_write(&mut self, write_number: u64, messages: Vec<Message>) {
         if !messages.is_empty() {
-            self.messages_after_write.push_back(WaitingMessages {
-                write_number,
-                messages,
-            });
+            self.messages_awaiting_write
+                .push_back(MessagesAwaitingWrite {
+                    write_number,
+                    messages,
+                });
         }
     }
 
@@ -314,23 +333,29 @@ impl<M: Machine> GroupCore<M> {
         if message.get_msg_type() != MessageType::MsgHeartbeatResponse {
             return false;
         }
-        self.messages_after_write
+        self.messages_awaiting_write
             .iter()
             .flat_map(|waiting| &waiting.messages)
             .any(|other| other.msg_type == message.msg_type && other.term == message.term)
     }
 
     /// Sends the messages that were held back for writes that are now persisted.
-    fn send_persisted_messages(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
-        let first_in_flight = self.writes_in_flight.front().map(|write| write.number);
-        while let Some(waiting) = self.messages_after_write.front_mut() {
+    fn send_messages_of_persisted_writes(
+        &mut self,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<(), Error> {
+        let first_in_flight = self
+            .writes_in_flight
+            .front()
+            .map(|write| write.ready_number);
+        while let Some(waiting) = self.messages_awaiting_write.front_mut() {
             if first_in_flight.is_some_and(|number| number <= waiting.write_number) {
                 break;
             }
             let messages = std::mem::take(&mut waiting.messages);
-            self.messages_after_write.pop_front();
+            self.messages_awaiting_write.pop_front();
             for message in messages {
-                self.send(message, out)?;
+                self.send_raft_message(message, out)?;
             }
         }
         Ok(())
@@ -340,26 +365,29 @@ impl<M: Machine> GroupCore<M> {
     ///
     /// Raft uses the field `reject_hint` only in responses, so a leader's appends, heartbeats and
     /// snapshots each carry another number in it.
-    pub(super) fn send(
+    pub(super) fn send_raft_message(
         &mut self,
         mut message: Message,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
         if self.may_have_lost_log() {
-            self.limit_response(&mut message);
+            self.restrict_response_after_log_loss(&mut message);
         }
 
         let to = message.to;
         match message.get_msg_type() {
-            MessageType::MsgAppend if self.is_down(to) => return Ok(()),
-            MessageType::MsgAppend => message.reject_hint = self.log_needed_by_any_member(),
+            MessageType::MsgAppend if self.is_down(NodeId(to)) => return Ok(()),
+            MessageType::MsgAppend => message.reject_hint = self.lowest_catch_up_index(),
             MessageType::MsgHeartbeat => message.reject_hint = self.index_held_by_all_members(),
             MessageType::MsgSnapshot => return self.send_snapshot(message, out),
             _ => {}
         }
 
         let message = self.encode_message(&message)?;
-        out.push(Effect::Send { to, message });
+        out.push(Effect::Send {
+            to: NodeId(to),
+            message,
+        });
         Ok(())
     }
 
@@ -371,7 +399,7 @@ impl<M: Machine> GroupCore<M> {
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
         // Announce the snapshot's estimated size, so that the receiver can make room for it.
-        announcement.reject_hint = self.snapshot_cost();
+        announcement.reject_hint = self.estimated_snapshot_transfer_bytes();
         let message = self.encode_message(&announcement)?;
 
         // The snapshot replaces the receiver's entries, which may be the last copies of entries
@@ -379,20 +407,20 @@ impl<M: Machine> GroupCore<M> {
         self.check_deferred_entries(u64::MAX)?;
 
         let to = announcement.to;
-        let snapshot_index = self.state().snapshot_index;
-        self.snapshots_in_flight.insert(to, snapshot_index);
+        let snapshot_index = self.replica_state().snapshot_index;
+        self.snapshots_in_flight.insert(NodeId(to), snapshot_index);
         out.push(Effect::SendSnapshot {
-            to,
+            to: NodeId(to),
             message,
-            state: Box::new(self.state().clone()),
-            live: self.live_ranges_before(snapshot_index + 1),
+            state: Box::new(self.replica_state().clone()),
+            live_indexes: self.live_ranges_before(snapshot_index + 1),
         });
         Ok(())
     }
 
     /// The indexes below `end` of the entries that the machine still needs, as ascending ranges.
     fn live_ranges_before(&self, end: u64) -> Vec<Range<u64>> {
-        let live = self.machine.live().into_iter();
+        let live = self.machine.live_index_ranges().into_iter();
         live.take_while(|range| range.start < end)
             .map(|range| range.start..range.end.min(end))
             .collect()
@@ -407,18 +435,18 @@ impl<M: Machine> GroupCore<M> {
 
     /// On a leader: the log index after which the slowest member still needs entries. Members that
     /// need a snapshot anyway do not count.
-    fn log_needed_by_any_member(&self) -> u64 {
+    fn lowest_catch_up_index(&self) -> u64 {
         let members = self.raw_node.raft.prs().iter();
-        let indexes =
-            members.filter_map(|(member, progress)| self.log_needed_by(*member, progress));
+        let indexes = members
+            .filter_map(|(member, progress)| self.catch_up_index_of(NodeId(*member), progress));
         indexes.min().unwrap_or(0)
     }
 
     /// On a leader: the index up to which all members have the log. It is 0 while a member that has
     /// lost its log has not caught up and regained its vote.
     fn index_held_by_all_members(&self) -> u64 {
-        let index_held_by = |(member, progress): (&NodeId, &raft::Progress)| {
-            if self.is_readmitting(*member) {
+        let index_held_by = |(member, progress): (&u64, &raft::Progress)| {
+            if self.is_awaiting_readmission(NodeId(*member)) {
                 0
             } else {
                 progress.matched
@@ -452,7 +480,7 @@ impl<M: Machine> GroupCore<M> {
         }
 
         // This is decided once for all entries, although one of them may remove this leader.
-        let emits_effects = self.is_raft_leader() || self.options.effects_everywhere;
+        let emits_effects = self.is_raft_leader() || self.options.emits_effects_on_followers;
         for entry in entries {
             self.apply_entry(&entry, out)?;
             if emits_effects {
@@ -462,14 +490,16 @@ impl<M: Machine> GroupCore<M> {
             }
         }
         self.raw_node.advance_apply_to(last_index);
-        self.compact(out);
+        self.compact_log_if_due(out);
 
         let retention = if self.is_raft_leader() {
-            Retention::Full
+            CacheRetention::Full
         } else {
-            Retention::Small
+            CacheRetention::Small
         };
-        self.raw_node.mut_store().evict(last_index, retention);
+        self.raw_node
+            .mut_store()
+            .evict_applied_entries(last_index, retention);
         Ok(())
     }
 
@@ -482,23 +512,24 @@ impl<M: Machine> GroupCore<M> {
     ) -> Result<(), Error> {
         assert_eq!(
             entry.index,
-            self.applied + 1,
+            self.applied_index + 1,
             "entries are applied in order"
         );
 
-        // Read first: if that fails, a repair stores the machine as the state after `applied`.
-        let data = match codec::placeholder_len(entry) {
+        // Read first: if that fails, a repair stores the machine as the state after
+        // `applied_index`.
+        let data = match codec::payload_len_in_placeholder(entry) {
             Some(_) => self.raw_node.mut_store().payload(EntryId::of(entry))?,
             None => Bytes::new(),
         };
-        self.applied = entry.index;
-        self.log_bytes_since_snapshot += data.len() as u64 + ENTRY_OVERHEAD;
+        self.applied_index = entry.index;
+        self.log_bytes_since_snapshot += data.len() as u64 + ENTRY_OVERHEAD_BYTES;
 
         if entry.entry_type != EntryType::EntryNormal as i32 {
-            self.apply_change(entry, out);
+            self.apply_membership_change(entry, out);
             return Ok(());
         }
-        let Some(content) = Content::decode(&data) else {
+        let Some(content) = EntryContent::decode(&data) else {
             // The entry is empty.
             return Ok(());
         };
@@ -507,12 +538,12 @@ impl<M: Machine> GroupCore<M> {
             let payload_bytes = content.payload.len() as u64;
             self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(payload_bytes);
         }
-        self.last_time_ms = self.last_time_ms.max(content.time_ms);
+        self.last_entry_time_ms = self.last_entry_time_ms.max(content.time_ms);
 
-        if content.version != INTERNAL_VERSION {
+        if content.version != INTERNAL_ENTRY_VERSION {
             self.apply_to_machine(entry, content)?;
-        } else if content.payload == repair::LOST_PAYLOAD {
-            self.machine.apply_lost(entry.index);
+        } else if content.payload == repair::LOST_ENTRY_PAYLOAD {
+            self.machine.apply_lost_entry(entry.index);
         } else {
             self.apply_readmission(content.payload, out);
         }
@@ -521,22 +552,26 @@ impl<M: Machine> GroupCore<M> {
 
     /// Applies the `content` of a normal entry to the machine. Fails if this node does not support
     /// the entry's version.
-    fn apply_to_machine(&mut self, entry: &Entry, mut content: Content<'_>) -> Result<(), Error> {
-        check_version(
+    fn apply_to_machine(
+        &mut self,
+        entry: &Entry,
+        mut content: EntryContent<'_>,
+    ) -> Result<(), Error> {
+        check_version_supported(
             self.group,
             entry.index,
             content.version,
             &self.options.versions,
         )?;
-        self.version = self.version.max(content.version);
+        self.format_version = self.format_version.max(content.version);
 
         // A skipped entry is applied with an empty payload, so it still advances the machine's time
         // and version.
-        if self.options.skipped_entries.contains(&entry.index) {
+        if self.options.skipped_entry_indexes.contains(&entry.index) {
             content.payload = &[];
         }
 
-        self.applying = Some(entry.index);
+        self.applying_index = Some(entry.index);
         let entry_id = EntryId::of(entry);
         apply_content(
             &mut self.machine,
@@ -546,8 +581,11 @@ impl<M: Machine> GroupCore<M> {
         );
         // This comes after the machine has changed, so that tests show that a crash leaves none of
         // those changes behind.
-        super::panic_if_injected(self.options.panics_on.as_deref(), content.payload);
-        self.applying = None;
+        super::panic_if_injected(
+            self.options.injected_panic_pattern.as_deref(),
+            content.payload,
+        );
+        self.applying_index = None;
         Ok(())
     }
 }
@@ -557,18 +595,18 @@ impl<M: Machine> GroupCore<M> {
 pub(super) fn apply_content<M: Machine>(
     machine: &mut M,
     entry_id: EntryId,
-    content: &Content<'_>,
+    content: &EntryContent<'_>,
     effects: &mut Vec<M::Effect>,
 ) {
     let meta = Meta {
         index: entry_id.index,
         term: entry_id.term,
-        time_ms: content.time_ms,
+        timestamp_ms: content.time_ms,
         version: content.version,
     };
-    if content.holes.is_empty() {
+    if content.lost_ranges.is_empty() {
         machine.apply(&meta, content.payload, effects);
     } else {
-        machine.apply_partial(&meta, content.payload, &content.holes, effects);
+        machine.apply_damaged_entry(&meta, content.payload, &content.lost_ranges, effects);
     }
 }

@@ -17,7 +17,7 @@
 //! | it is not applied, but a peer has applied it | the replica takes that peer's snapshot |
 //! | it cannot have been committed | the log is truncated |
 //! | every replica has answered that it lacks the same parts | only those are lost: see [`partial`] |
-//! | every replica has answered that it has no copy | it is lost: see [`GroupCore::lost_entries`] and [`Machine::apply_lost`] |
+//! | every replica has answered that it has no copy | it is lost: see [`GroupCore::lost_entry_indexes`] and [`Machine::apply_lost_entry`] |
 //!
 //! Until then the replica waits. An entry that fails with an error of the device is never given up.
 //! The approach is that of "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al.,
@@ -34,13 +34,13 @@ use std::ops::Range;
 use raft::eraftpb::EntryType;
 use warren_proto::transport::{LogPosition, RepairRequest};
 
-pub(super) use self::partial::Content;
-pub(super) use self::peers::{PeerQueries, first_nonce};
+pub(super) use self::partial::EntryContent;
+pub(super) use self::peers::{RepairExchange, first_repair_nonce};
 use self::remedy::Remedy;
 use self::shared_bodies::BodyReservation;
-pub use self::shared_bodies::RepairedBodies;
-use self::snapshot::Download;
-use super::compaction::gaps;
+pub use self::shared_bodies::SharedBodyRepairTracker;
+use self::snapshot::SnapshotDownload;
+use super::compaction::uncovered_ranges;
 use super::entry::ENTRY_HEADER_LEN;
 use super::terms::{self, LogEnd};
 use super::{Effect, Error, GroupCore};
@@ -61,82 +61,88 @@ const REPAIR_WRITE_NUMBER: u64 = u64::MAX - 1;
 
 /// The payload of the internal entry that takes the place of one that was lost before it was
 /// applied.
-pub(super) const LOST_PAYLOAD: &[u8] = &[2];
+pub(super) const LOST_ENTRY_PAYLOAD: &[u8] = &[2];
 
-/// Damage often spans neighbours, so this many entries after a damaged one are verified too.
-const VERIFIED_NEIGHBOURS: u64 = 64;
+/// After a damaged entry, this many following entries are verified too, because damage often spans
+/// several.
+const ENTRIES_VERIFIED_AFTER_DAMAGE: u64 = 64;
 
 /// One step of a repair reads about this many bytes, and one answer to a peer has about as many.
-const STEP_BYTES: usize = 4 << 20;
+const REPAIR_STEP_BYTES: usize = 4 << 20;
 
-/// Each read counts as this many bytes towards [`STEP_BYTES`], on top of the size of its entry.
+/// Each read counts as this many bytes towards [`REPAIR_STEP_BYTES`], on top of the size of its
+/// entry.
 const READ_OVERHEAD_BYTES: usize = 4 << 10;
 
 /// After this many ticks without progress, a repair reads the failed entries again, and repeats its
 /// request to the peers.
-const RETRY_TICKS: u64 = 10;
+const REPAIR_RETRY_INTERVAL_TICKS: u64 = 10;
 
 /// If another group's repair on this node has requested a shared message body that this repair
 /// lacks too, this repair waits for that request. After this many ticks without progress, it
 /// requests the entry itself.
-const SHARED_BODY_WAIT_TICKS: u64 = 3 * RETRY_TICKS;
+const SHARED_BODY_WAIT_TICKS: u64 = 3 * REPAIR_RETRY_INTERVAL_TICKS;
 
 /// While a repair makes no progress, the replica logs what it waits for at this interval.
-const COMPLAINT_TICKS: u64 = 300;
+const STALL_LOG_INTERVAL_TICKS: u64 = 300;
 
 /// The state of a replica's running repair of its damaged log or snapshot.
 #[derive(Debug, Default)]
 pub(super) struct Repair {
     /// The stored snapshot is damaged, so the machine is empty.
-    lacks_machine: bool,
+    is_snapshot_damaged: bool,
     /// Whether every missing entry that the state machine needs must be restored now. Otherwise the
     /// repair may postpone one, because the entries that are not applied yet may make it unneeded.
     needs_all_live_entries: bool,
     /// The write of the last step is not persisted yet. The log must not be read until it is.
-    is_writing: bool,
+    is_write_in_flight: bool,
     /// The entries that the last step could not read, by their indexes.
-    faults: BTreeMap<u64, Fault>,
+    unreadable_entries: BTreeMap<u64, UnreadableCause>,
     /// The peer's snapshot that the repair is fetching, if any.
-    download: Option<Download>,
-    /// The nodes that can have a replica. `None` until [`GroupCore::set_holders`] names them.
-    holders: Option<Vec<NodeId>>,
+    snapshot_download: Option<SnapshotDownload>,
+    /// The nodes that can have a replica. `None` until [`GroupCore::set_possible_replica_nodes`]
+    /// names them.
+    possible_replica_nodes: Option<Vec<NodeId>>,
     ticks_without_progress: u64,
     /// The peers have been asked for what the repair needs now.
-    has_asked: bool,
+    has_asked_peers: bool,
     /// The shared message bodies that this repair has requested on behalf of all repairs of the
     /// node.
-    reservation: BodyReservation,
+    body_reservation: BodyReservation,
 }
 
 /// Why an entry cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
+enum UnreadableCause {
     /// The entry is stored, but damaged or of the wrong term.
     Corrupt,
     /// The store does not have the entry.
     Missing,
     /// The disk has reported an IO error, which may be temporary.
-    Device,
+    IoError,
 }
 
 /// How one step of a repair has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum StepResult {
+enum RepairStepResult {
     /// The step has changed the log or the replica state, and that must be written.
     Advanced,
     /// The repair needs answers from its peers.
-    Waiting,
+    WaitingForPeers,
 }
 
 impl Repair {
-    /// The repair that a replica with this `state` needs when it is opened, if any. `lacks_machine`
-    /// says that its snapshot could not be read.
-    pub(super) fn needed_at_open(state: &ReplicaState, lacks_machine: bool) -> Option<Box<Self>> {
-        if !lacks_machine && !has_unverified_entries(state) {
+    /// The repair that a replica with this `state` needs when it is opened, if any.
+    /// `is_snapshot_damaged` says that its snapshot could not be read.
+    pub(super) fn needed_at_open(
+        state: &ReplicaState,
+        is_snapshot_damaged: bool,
+    ) -> Option<Box<Self>> {
+        if !is_snapshot_damaged && !has_unverified_entries(state) {
             return None;
         }
         Some(Box::new(Self {
-            lacks_machine,
+            is_snapshot_damaged,
             ..Self::default()
         }))
     }
@@ -145,18 +151,18 @@ impl Repair {
     /// caused before the repair are ignored.
     pub(super) fn handle_persisted(&mut self, number: u64) {
         if number == REPAIR_WRITE_NUMBER {
-            self.is_writing = false;
+            self.is_write_in_flight = false;
         }
     }
 
     /// Resets the state of the finished repair step. The next step begins once this step's write is
     /// persisted.
     fn finish_step(&mut self) {
-        self.faults.clear();
-        self.is_writing = true;
-        self.has_asked = false;
+        self.unreadable_entries.clear();
+        self.is_write_in_flight = true;
+        self.has_asked_peers = false;
         self.ticks_without_progress = 0;
-        self.download = None;
+        self.snapshot_download = None;
     }
 }
 
@@ -174,23 +180,24 @@ impl<M: Machine> GroupCore<M> {
     /// Tells a repair in progress which nodes can have a replica of the group. The list must come
     /// from a source that is up to date.
     ///
-    /// Without it, the repair gives nothing up as lost: the members that the log names may be old.
-    pub fn set_holders(&mut self, holders: Vec<NodeId>) {
+    /// Until this is called, the repair declares no entry lost, because the members that its log
+    /// names may be outdated.
+    pub fn set_possible_replica_nodes(&mut self, holders: Vec<NodeId>) {
         if let Some(repair) = &mut self.repair {
-            repair.holders = Some(holders);
+            repair.possible_replica_nodes = Some(holders);
         }
     }
 
     /// The indexes, ascending, of the entries that the state machine still needs but of which no
     /// replica has a whole copy. A leader must make the machine forget what is lost.
-    pub fn lost_entries(&self) -> impl Iterator<Item = u64> {
-        let lost_indexes = self.state().lost.iter().copied();
+    pub fn lost_entry_indexes(&self) -> impl Iterator<Item = u64> {
+        let lost_indexes = self.replica_state().lost.iter().copied();
         lost_indexes.filter(|index| self.machine.is_live(*index))
     }
 
     /// Whether a repair has found that no replica has a whole copy of the entry at `index`.
     pub(super) fn is_known_lost(&self, index: u64) -> bool {
-        self.state().lost.binary_search(&index).is_ok()
+        self.replica_state().lost.binary_search(&index).is_ok()
     }
 
     /// Begins a repair for the read that has failed with `error`: the replica leaves Raft, as in a
@@ -200,11 +207,11 @@ impl<M: Machine> GroupCore<M> {
         error: &log::Error,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
-        let last_index = self.raw_node.store().stored_last();
+        let last_index = self.raw_node.store().last_appended_index();
         match *error {
             // Entries seldom go missing alone, and the others can be anywhere.
-            log::Error::Missing { .. } => self.mark_unverified(1..last_index + 1),
-            log::Error::Corrupt { index, .. } | log::Error::Unreadable { index, .. } => {
+            log::Error::MissingEntry { .. } => self.mark_unverified(1..last_index + 1),
+            log::Error::CorruptEntry { index, .. } | log::Error::UnreadableEntry { index, .. } => {
                 self.mark_unverified(index..index + 1);
             }
             _ => {}
@@ -213,29 +220,29 @@ impl<M: Machine> GroupCore<M> {
             return Ok(());
         }
         tracing::warn!(
-            group = self.group,
+            group = self.group.get(),
             %error,
             "the replica cannot read its log, and repairs it"
         );
 
         let mut writes = Vec::new();
-        self.machine.take_freed(&mut self.freed);
-        self.remove_freed(&mut writes, out);
-        if self.applied > 0 {
+        self.machine.take_freed_indexes(&mut self.freed_indexes);
+        self.remove_freed_entries(&mut writes, out);
+        if self.applied_index > 0 {
             // From now on, nothing that is applied has to be applied again.
             self.store_snapshot(&mut writes);
         }
         self.restart_raft(last_index)?;
-        self.forget_answers();
+        self.discard_repair_answers();
 
         // An entry that was needed has turned out to be missing, so this repair postpones none.
-        let needs_all_live_entries = matches!(error, log::Error::Missing { .. });
+        let needs_all_live_entries = matches!(error, log::Error::MissingEntry { .. });
         if needs_all_live_entries {
-            self.state_mut().verifies_again_at = 0;
+            self.replica_state_mut().verifies_again_at = 0;
         }
         self.repair = Some(Box::new(Repair {
             needs_all_live_entries,
-            is_writing: true,
+            is_write_in_flight: true,
             ..Repair::default()
         }));
         self.submit_repair_writes(writes, out);
@@ -248,14 +255,14 @@ impl<M: Machine> GroupCore<M> {
     /// A repair postpones a missing entry if applying the rest of the log may make it unneeded.
     /// When that rest is applied, the error from this function starts a repair that postpones none.
     pub(super) fn check_deferred_entries(&self, applied: u64) -> Result<(), log::Error> {
-        let state = self.state();
+        let state = self.replica_state();
         let due_index = state
             .verifies_again_at
-            .min(self.raw_node.store().stored_last());
+            .min(self.raw_node.store().last_appended_index());
         if due_index == 0 || due_index > applied {
             return Ok(());
         }
-        Err(log::Error::Missing {
+        Err(log::Error::MissingEntry {
             group: self.group,
             index: state.compacted_index,
         })
@@ -264,12 +271,14 @@ impl<M: Machine> GroupCore<M> {
     /// Widens the range of entries that the repair must read and check so that it covers `indexes`,
     /// as far as the log reaches.
     fn mark_unverified(&mut self, indexes: Range<u64>) {
-        let end = indexes.end.min(self.raw_node.store().stored_last() + 1);
+        let end = indexes
+            .end
+            .min(self.raw_node.store().last_appended_index() + 1);
         if indexes.start >= end {
             return;
         }
 
-        let state = self.state_mut();
+        let state = self.replica_state_mut();
         state.unverified_start = if has_unverified_entries(state) {
             state.unverified_start.min(indexes.start)
         } else {
@@ -280,7 +289,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Emits the `writes` of one repair step and the replica state, as one synced write.
     fn submit_repair_writes(&self, mut writes: Vec<Write>, out: &mut Vec<Effect<M::Effect>>) {
-        writes.push(self.state_write());
+        writes.push(self.replica_state_write());
         out.push(Effect::Write {
             writes,
             sync: true,
@@ -298,55 +307,62 @@ impl<M: Machine> GroupCore<M> {
 
         if repair
             .ticks_without_progress
-            .is_multiple_of(COMPLAINT_TICKS)
+            .is_multiple_of(STALL_LOG_INTERVAL_TICKS)
         {
             tracing::error!(
-                group = self.group,
-                entries = ?repair.faults.keys(),
-                lacks_snapshot = repair.lacks_machine,
+                group = self.group.get(),
+                entries = ?repair.unreadable_entries.keys(),
+                lacks_snapshot = repair.is_snapshot_damaged,
                 "no running node has what this replica cannot read: start the other nodes, or see \
                  the guide on recovery"
             );
-            repair.download = None;
-            self.peer_queries.answers.clear();
+            repair.snapshot_download = None;
+            self.repair_exchange.answers.clear();
         }
-        if repair.ticks_without_progress.is_multiple_of(RETRY_TICKS) {
-            repair.faults.clear();
-            repair.has_asked = false;
+        if repair
+            .ticks_without_progress
+            .is_multiple_of(REPAIR_RETRY_INTERVAL_TICKS)
+        {
+            repair.unreadable_entries.clear();
+            repair.has_asked_peers = false;
         }
     }
 
     /// Begins a repair if a read has failed, answers the peers' repair requests, and takes the next
     /// step of this replica's own repair. When all is verified, the replica rejoins Raft.
     pub(super) fn poll_repair(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
-        if let Some(error) = self.damage.take() {
+        if let Some(error) = self.pending_read_error.take() {
             self.begin_repair(&error, out)?;
         }
-        if self.repair.as_ref().is_some_and(|repair| repair.is_writing) {
+        if self
+            .repair
+            .as_ref()
+            .is_some_and(|repair| repair.is_write_in_flight)
+        {
             return Ok(());
         }
-        self.poll_peer_queries(out)?;
+        self.poll_repair_exchange(out)?;
 
         let Some(mut repair) = self.repair.take() else {
             return Ok(());
         };
-        if !repair.lacks_machine && !has_unverified_entries(self.state()) {
+        if !repair.is_snapshot_damaged && !has_unverified_entries(self.replica_state()) {
             tracing::info!(
-                group = self.group,
+                group = self.group.get(),
                 "the replica has verified its log, and returns to its group"
             );
-            self.forget_answers();
-            return self.restart_raft(self.raw_node.store().stored_last());
+            self.discard_repair_answers();
+            return self.restart_raft(self.raw_node.store().last_appended_index());
         }
 
         let mut writes = Vec::new();
         match self.take_repair_step(&mut repair, &mut writes, out)? {
-            StepResult::Advanced => {
+            RepairStepResult::Advanced => {
                 repair.finish_step();
                 self.submit_repair_writes(writes, out);
             }
-            StepResult::Waiting if repair.has_asked => {}
-            StepResult::Waiting => self.ask_for_repair(&mut repair, out),
+            RepairStepResult::WaitingForPeers if repair.has_asked_peers => {}
+            RepairStepResult::WaitingForPeers => self.request_repair_from_peers(&mut repair, out),
         }
         self.repair = Some(repair);
         Ok(())
@@ -358,16 +374,16 @@ impl<M: Machine> GroupCore<M> {
         repair: &mut Repair,
         writes: &mut Vec<Write>,
         out: &mut Vec<Effect<M::Effect>>,
-    ) -> Result<StepResult, Error> {
+    ) -> Result<RepairStepResult, Error> {
         assert!(
-            !repair.is_writing,
+            !repair.is_write_in_flight,
             "a repair reads the log only when its last write is persisted"
         );
 
         let download_result = self.continue_download(repair, writes, out)?;
-        if download_result == StepResult::Advanced {
-            Ok(StepResult::Advanced)
-        } else if repair.lacks_machine {
+        if download_result == RepairStepResult::Advanced {
+            Ok(RepairStepResult::Advanced)
+        } else if repair.is_snapshot_damaged {
             self.replace_damaged_snapshot(repair, writes, out)
         } else {
             self.repair_entries(repair, writes, out)
@@ -376,17 +392,18 @@ impl<M: Machine> GroupCore<M> {
 
     /// Asks the peers for the entries that cannot be read, and for the next chunk of a snapshot
     /// that is being fetched.
-    fn ask_for_repair(&self, repair: &mut Repair, out: &mut Vec<Effect<M::Effect>>) {
-        repair.has_asked = true;
-        // The last reservation has lasted until now, when the bodies that it brought are written.
-        repair.reservation = BodyReservation::new(self.options.repaired_bodies.clone());
+    fn request_repair_from_peers(&self, repair: &mut Repair, out: &mut Vec<Effect<M::Effect>>) {
+        repair.has_asked_peers = true;
+        // The previous reservation is released only now, when the bodies that it has fetched are
+        // written.
+        repair.body_reservation = BodyReservation::new(self.options.body_repair_tracker.clone());
 
         let mut request = RepairRequest::default();
-        for &index in repair.faults.keys() {
+        for &index in repair.unreadable_entries.keys() {
             // If other repairs have asked for all that the entry lacks, their answers repair it
             // too.
-            let lacking_bodies = self.lacking_bodies(index);
-            let reserved_count = repair.reservation.reserve(&lacking_bodies);
+            let lacking_bodies = self.missing_shared_bodies(index);
+            let reserved_count = repair.body_reservation.reserve(&lacking_bodies);
             let is_left_to_others = !lacking_bodies.is_empty() && reserved_count == 0;
             if !is_left_to_others || repair.ticks_without_progress >= SHARED_BODY_WAIT_TICKS {
                 let term = self.term_at(index);
@@ -394,51 +411,54 @@ impl<M: Machine> GroupCore<M> {
             }
         }
 
-        if let Some(download) = &repair.download {
-            request.snapshot_from = download.from;
-            request.offer = download.offer;
+        if let Some(download) = &repair.snapshot_download {
+            request.snapshot_from = download.from.get();
+            request.offer = download.snapshot_index;
             request.chunk = download.chunks.len() as u32;
         }
-        self.ask_peers(request, out);
+        self.broadcast_repair_request(request, out);
     }
 
     /// The shared bodies of the entry at `index` that the store lacks; none if the rest of the
     /// entry cannot be read either.
-    fn lacking_bodies(&self, index: u64) -> Vec<BodyKey> {
-        let store = self.raw_node.store().store();
-        let generation = self.state().generation;
+    fn missing_shared_bodies(&self, index: u64) -> Vec<BodyKey> {
+        let store = self.raw_node.store().log_store();
+        let generation = self.replica_state().generation;
         let Ok(Some(stripped)) = store.stripped_entry(self.group, generation, index) else {
             return Vec::new();
         };
         let keys = stripped.references.iter().map(|reference| reference.key);
-        keys.filter(|key| !store.has_body(key)).collect()
+        keys.filter(|key| !store.has_shared_body(key)).collect()
     }
 
     /// The term that this log's entry at `index` has, which is known even if the entry cannot be
     /// read.
     fn term_at(&self, index: u64) -> u64 {
-        terms::at(&self.state().terms, index)
+        terms::term_at(&self.replica_state().terms, index)
     }
 
     /// The end of the log that was handed to the writer, including entries that cannot be read.
     fn stored_log_end(&self) -> LogEnd {
-        LogEnd::new(&self.state().terms, self.raw_node.store().stored_last())
+        LogEnd::new(
+            &self.replica_state().terms,
+            self.raw_node.store().last_appended_index(),
+        )
     }
 
     /// Reads the entry at `index` in order to verify it. The result lacks the entry's shared bodies
     /// if another repair has just read all of them.
-    fn read_unverified(&self, index: u64) -> Result<Option<LogEntry>, log::Error> {
-        let store = self.raw_node.store().store();
-        let generation = self.state().generation;
+    fn read_entry_to_verify(&self, index: u64) -> Result<Option<LogEntry>, log::Error> {
+        let store = self.raw_node.store().log_store();
+        let generation = self.replica_state().generation;
         let Some(stripped) = store.stripped_entry(self.group, generation, index)? else {
             return Ok(None);
         };
 
-        let bodies = &self.options.repaired_bodies;
+        let bodies = &self.options.body_repair_tracker;
         let keys = stripped.references.iter().map(|reference| reference.key);
         if keys
             .clone()
-            .all(|key| store.has_body(&key) && bodies.is_verified(&key))
+            .all(|key| store.has_shared_body(&key) && bodies.is_verified(&key))
         {
             return Ok(Some(stripped.entry));
         }
@@ -448,19 +468,19 @@ impl<M: Machine> GroupCore<M> {
         Ok(whole_entry)
     }
 
-    /// Reads the next unverified entries, and records those that fail in `repair.faults`. The
-    /// unverified range then begins with the first that has failed, or after the last that was
-    /// read.
+    /// Reads the next unverified entries, and records those that fail in
+    /// `repair.unreadable_entries`. The unverified range then begins with the first that has
+    /// failed, or after the last that was read.
     fn verify_next_entries(
         &mut self,
         repair: &mut Repair,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
-        let start = self.state().unverified_start;
-        let first_uncompacted = self.state().compacted_index + 1;
+        let start = self.replica_state().unverified_start;
+        let first_uncompacted = self.replica_state().compacted_index + 1;
 
         // The log must have the live entries of its compacted part, and all later entries.
-        let live = self.machine.live();
+        let live = self.machine.live_index_ranges();
         let needed_indexes = live
             .iter()
             .map(|range| range.start..range.end.min(first_uncompacted))
@@ -471,34 +491,35 @@ impl<M: Machine> GroupCore<M> {
         let mut read_bytes = 0;
         for index in needed_indexes {
             next_index = index;
-            if index >= self.state().unverified_end || read_bytes >= STEP_BYTES {
+            if index >= self.replica_state().unverified_end || read_bytes >= REPAIR_STEP_BYTES {
                 break;
             }
 
             read_bytes += READ_OVERHEAD_BYTES;
-            let fault = match self.read_unverified(index) {
+            let cause = match self.read_entry_to_verify(index) {
                 Ok(Some(entry)) if entry.term == self.term_at(index) => {
                     read_bytes += entry.data.len();
                     continue;
                 }
                 Ok(None) if self.is_known_lost(index) => continue,
-                Ok(None) => Fault::Missing,
-                Ok(Some(_)) | Err(log::Error::Corrupt { .. }) => Fault::Corrupt,
-                Err(log::Error::Unreadable { .. }) => Fault::Device,
+                Ok(None) => UnreadableCause::Missing,
+                Ok(Some(_)) | Err(log::Error::CorruptEntry { .. }) => UnreadableCause::Corrupt,
+                Err(log::Error::UnreadableEntry { .. }) => UnreadableCause::IoError,
                 Err(error) => return Err(error.into()),
             };
-            repair.faults.insert(index, fault);
-            self.mark_unverified(index..index + 1 + VERIFIED_NEIGHBOURS);
+            repair.unreadable_entries.insert(index, cause);
+            self.mark_unverified(index..index + 1 + ENTRIES_VERIFIED_AFTER_DAMAGE);
         }
 
-        if self.state().is_salvaged {
-            let compacted_ranges = gaps(start..next_index.min(first_uncompacted), &live);
-            self.repeat_removal(compacted_ranges, out);
+        if self.replica_state().is_salvaged {
+            let compacted_ranges =
+                uncovered_ranges(start..next_index.min(first_uncompacted), &live);
+            self.remove_compacted_leftovers(compacted_ranges, out);
         }
 
-        let first_fault = repair.faults.keys().next().copied();
-        let state = self.state_mut();
-        state.unverified_start = first_fault.unwrap_or(next_index);
+        let first_unreadable_index = repair.unreadable_entries.keys().next().copied();
+        let state = self.replica_state_mut();
+        state.unverified_start = first_unreadable_index.unwrap_or(next_index);
         if state.unverified_start >= state.unverified_end {
             state.unverified_start = 0;
             state.unverified_end = 0;
@@ -506,12 +527,16 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Removes whatever is still stored in `ranges`, which compaction has removed before. A store
-    /// that has lost synced writes may have lost that removal, and no later one would cover these
-    /// ranges.
-    fn repeat_removal(&self, mut ranges: Vec<Range<u64>>, out: &mut Vec<Effect<M::Effect>>) {
-        let store = self.raw_node.store().store();
-        let generation = self.state().generation;
+    /// Removes any entries that are still stored in `ranges`, although compaction has removed them
+    /// before. A store that has lost synced writes may have lost that removal, and no later
+    /// compaction would cover these ranges.
+    fn remove_compacted_leftovers(
+        &self,
+        mut ranges: Vec<Range<u64>>,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) {
+        let store = self.raw_node.store().log_store();
+        let generation = self.replica_state().generation;
 
         // Most ranges are empty, and removing a wide one would slow down the store's reads for
         // nothing.
@@ -521,7 +546,9 @@ impl<M: Machine> GroupCore<M> {
             !is_empty
         });
         if !ranges.is_empty() {
-            out.push(Effect::unsynced_write(vec![self.remove_write(ranges)]));
+            out.push(Effect::unsynced_write(vec![
+                self.entry_removal_write(ranges),
+            ]));
         }
     }
 
@@ -533,29 +560,31 @@ impl<M: Machine> GroupCore<M> {
         repair: &mut Repair,
         writes: &mut Vec<Write>,
         out: &mut Vec<Effect<M::Effect>>,
-    ) -> Result<StepResult, Error> {
-        if repair.faults.is_empty() {
+    ) -> Result<RepairStepResult, Error> {
+        if repair.unreadable_entries.is_empty() {
             self.verify_next_entries(repair, out)?;
         }
-        let Some(&first_fault) = repair.faults.keys().next() else {
-            return Ok(StepResult::Advanced);
+        let Some(&first_unreadable_index) = repair.unreadable_entries.keys().next() else {
+            return Ok(RepairStepResult::Advanced);
         };
 
-        // Damage that was reported since the last step can lie before the known faults.
-        let is_verified_before_faults = first_fault == self.state().unverified_start;
-        let mut result = StepResult::Waiting;
+        // Damage that was reported since the last step can lie before the known unreadable entries.
+        let are_earlier_entries_verified =
+            first_unreadable_index == self.replica_state().unverified_start;
+        let mut result = RepairStepResult::WaitingForPeers;
         let mut is_blocked = false;
-        for (index, fault) in repair.faults.clone() {
-            match self.choose_remedy(repair, index, fault, is_blocked) {
-                Remedy::Store(entry) => self.store_repaired_entry(index, entry, writes),
+        for (index, cause) in repair.unreadable_entries.clone() {
+            match self.choose_remedy(repair, index, cause, is_blocked) {
+                Remedy::StoreCopy(entry) => self.store_repaired_entry(index, entry, writes),
                 Remedy::RemoveFreed => self.remove_applied_entry(index, writes),
                 Remedy::RemoveLost => {
-                    self.state_mut().has_given_up = true;
+                    self.replica_state_mut().has_given_up = true;
                     self.remove_applied_entry(index, writes);
                 }
-                Remedy::Defer if is_verified_before_faults => {
+                Remedy::Defer if are_earlier_entries_verified => {
                     self.compact_to(index, writes);
-                    self.state_mut().verifies_again_at = self.raw_node.store().stored_last();
+                    self.replica_state_mut().verifies_again_at =
+                        self.raw_node.store().last_appended_index();
                 }
                 Remedy::DownloadSnapshot(peer) => {
                     repair.start_download(peer);
@@ -563,12 +592,12 @@ impl<M: Machine> GroupCore<M> {
                 }
                 Remedy::Truncate => {
                     tracing::warn!(
-                        group = self.group,
+                        group = self.group.get(),
                         index,
                         "the log is truncated at a damaged entry that was not committed"
                     );
                     self.truncate_after(index - 1, writes)?;
-                    return Ok(StepResult::Advanced);
+                    return Ok(RepairStepResult::Advanced);
                 }
                 Remedy::MarkLost => self.mark_entry_lost(index, writes),
                 Remedy::Defer | Remedy::Wait => {
@@ -577,9 +606,9 @@ impl<M: Machine> GroupCore<M> {
                 }
             }
 
-            result = StepResult::Advanced;
-            if is_verified_before_faults && !is_blocked {
-                self.state_mut().unverified_start = index + 1;
+            result = RepairStepResult::Advanced;
+            if are_earlier_entries_verified && !is_blocked {
+                self.replica_state_mut().unverified_start = index + 1;
             }
         }
         Ok(result)
@@ -594,34 +623,34 @@ impl<M: Machine> GroupCore<M> {
             "index and term identify an entry in all logs"
         );
 
-        let is_marked_lost = entry.data.get(ENTRY_HEADER_LEN..) == Some(LOST_PAYLOAD);
+        let is_marked_lost = entry.data.get(ENTRY_HEADER_LEN..) == Some(LOST_ENTRY_PAYLOAD);
         let is_partial = partial::is_partial(&entry);
         if is_marked_lost || is_partial {
-            self.state_mut().has_given_up = true;
+            self.replica_state_mut().has_given_up = true;
         }
-        if is_partial && index <= self.applied {
-            self.record_loss(index, writes);
+        if is_partial && index <= self.applied_index {
+            self.record_lost_entry(index, writes);
         }
-        writes.push(self.overwrite(entry));
+        writes.push(self.entry_overwrite_write(entry));
     }
 
     /// Replaces the unapplied entry at `index`, which no replica has, with an internal entry that
     /// tells the machine of the loss.
     fn mark_entry_lost(&mut self, index: u64, writes: &mut Vec<Write>) {
         assert!(
-            index > self.applied,
+            index > self.applied_index,
             "only an entry that is yet to be applied is marked as lost"
         );
         tracing::error!(
-            group = self.group,
+            group = self.group.get(),
             index,
             "no replica has this entry: the group goes on without it"
         );
-        self.state_mut().has_given_up = true;
+        self.replica_state_mut().has_given_up = true;
 
         // A header of zeros has the internal version, and no time.
-        let data = [&[0; ENTRY_HEADER_LEN], LOST_PAYLOAD].concat();
-        writes.push(self.overwrite(LogEntry {
+        let data = [&[0; ENTRY_HEADER_LEN], LOST_ENTRY_PAYLOAD].concat();
+        writes.push(self.entry_overwrite_write(LogEntry {
             index,
             term: self.term_at(index),
             kind: EntryType::EntryNormal as u8,
@@ -631,31 +660,31 @@ impl<M: Machine> GroupCore<M> {
 
     /// Returns the write that puts `entry` in the place of the stored one, and leaves the later
     /// entries as they are.
-    fn overwrite(&self, entry: LogEntry) -> Write {
+    fn entry_overwrite_write(&self, entry: LogEntry) -> Write {
         Write::Append {
             group: self.group,
-            generation: self.state().generation,
+            log_generation: self.replica_state().generation,
             // An append removes the entries after it up to this index, so it removes none.
-            stored_last: entry.index,
+            previous_last_index: entry.index,
             entries: vec![entry],
         }
     }
 
     /// Removes the damaged entry at `index`, which is applied, and goes on without it.
     fn remove_applied_entry(&mut self, index: u64, writes: &mut Vec<Write>) {
-        self.record_loss(index, writes);
+        self.record_lost_entry(index, writes);
         let indexes = index..index + 1;
-        writes.push(self.remove_write(vec![indexes]));
+        writes.push(self.entry_removal_write(vec![indexes]));
     }
 
     /// Records that the applied entry at `index` is lost, wholly or in part. Compacts the log up to
     /// it, because no follower must get it in an append.
-    fn record_loss(&mut self, index: u64, writes: &mut Vec<Write>) {
+    fn record_lost_entry(&mut self, index: u64, writes: &mut Vec<Write>) {
         self.compact_to(index, writes);
         if !self.machine.is_live(index) {
             return;
         }
-        let lost_indexes = &mut self.state_mut().lost;
+        let lost_indexes = &mut self.replica_state_mut().lost;
         if let Err(position) = lost_indexes.binary_search(&index) {
             lost_indexes.insert(position, index);
         }
@@ -664,16 +693,16 @@ impl<M: Machine> GroupCore<M> {
     /// Removes the entries after `last_index`, and restarts raft-rs on the shorter log.
     fn truncate_after(&mut self, last_index: u64, writes: &mut Vec<Write>) -> Result<(), Error> {
         assert!(
-            last_index >= self.applied,
+            last_index >= self.applied_index,
             "an applied entry is never truncated"
         );
-        let tail = last_index + 1..self.raw_node.store().stored_last() + 1;
-        writes.push(self.remove_write(vec![tail]));
+        let tail = last_index + 1..self.raw_node.store().last_appended_index() + 1;
+        writes.push(self.entry_removal_write(vec![tail]));
 
-        let state = self.state_mut();
+        let state = self.replica_state_mut();
         state.terms.retain(|start| start.index <= last_index);
         state.unverified_end = state.unverified_end.min(last_index + 1);
-        self.forget_answers();
+        self.discard_repair_answers();
         self.restart_raft(last_index)
     }
 }

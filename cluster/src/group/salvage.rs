@@ -1,46 +1,46 @@
 //! Salvage: copies what can be read out of a damaged or outdated store into a new one. Each replica
 //! then repairs its gaps from its peers.
 //!
-//! A store has *forgotten* writes if it lacks some that it had synced. The *remains* of a damaged
+//! A store has *lost writes* if it lacks some that it had synced. The *remains* of a damaged
 //! entry are its intact parts. A *shared body* is a large message body that the store keeps once
 //! for all groups.
 //!
-//! A store that has forgotten writes can have later ones. A repair asks for a missing entry by its
-//! index and term, so the copy keeps only a log whose terms it knows: see `Fit`. So that one lost
-//! page cannot cost more than the writes on it, a replica stores the start of a term many
-//! times: see `must_repeat_terms`.
+//! A store that has lost writes can still have later ones. A repair asks for a missing entry by its
+//! index and term, so the copy keeps only a log whose terms it knows: see `TermCheck`. So that one
+//! lost page cannot cost more than the writes on it, a replica stores the start of a term many
+//! times: see `must_store_term_starts_again`.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::{entry, members, terms};
-use crate::log::bodies::{BodyKey, Reference, Stripped};
-use crate::log::remains::Remains;
+use crate::log::bodies::{BodyKey, SharedBodyRef, StrippedEntry};
+use crate::log::remains::DamagedEntry;
 use crate::log::{Error, LogEntry, LogStore, ReplicaState, Write};
 use crate::{GroupId, NodeId};
 
 /// The size of the entries that are read, and copied, at a time.
-const BATCH_BYTES: usize = 4 << 20;
+const COPY_BATCH_BYTES: usize = 4 << 20;
 
 /// If the end of a log cannot be read, the search for it ends after this many unreadable entries in
 /// a row.
-const UNREADABLE_MAX: u64 = 1_024;
+const CONSECUTIVE_UNREADABLE_ENTRIES_MAX: u64 = 1_024;
 
 /// After a term starts, this many appends in a row also store the replica state, which records
 /// where the term starts. Together they fill several pages of the write-ahead log, so one lost page
 /// does not lose that record.
-const TERM_REPEATS: u64 = 64;
+const TERM_START_REPEAT_COUNT: u64 = 64;
 
 /// Whether a replica must store its state, which lists the starts of the terms, together with the
 /// append that has the number `appends_in_term` in its term.
 ///
-/// A damaged store may lose a run of writes that includes the start of a term. If fewer than
-/// [`TERM_REPEATS`] appends after that start are lost, the next append has the terms. After a
-/// longer gap they come within as many appends again. A group's only replica needs this too:
-/// salvaging finds a replica by its state, and the gap may have taken the first write of that
-/// state.
-pub(super) fn must_repeat_terms(appends_in_term: u64) -> bool {
-    appends_in_term <= TERM_REPEATS || appends_in_term.is_power_of_two()
+/// A damaged store may lose consecutive writes, among them the one that records the start of a
+/// term. So that record is repeated with each of the first [`TERM_START_REPEAT_COUNT`] appends, and
+/// then whenever the append's number is a power of two. A group's only replica needs this too:
+/// salvaging finds a replica by its state, and the first write of that state may be among the lost
+/// ones.
+pub(super) fn must_store_term_starts_again(appends_in_term: u64) -> bool {
+    appends_in_term <= TERM_START_REPEAT_COUNT || appends_in_term.is_power_of_two()
 }
 
 /// Whether `node` is the only voter of the group, according to the stored log. `None` if the store
@@ -53,7 +53,7 @@ pub fn is_sole_voter(
     group: GroupId,
     node: NodeId,
 ) -> Result<Option<bool>, Error> {
-    let Some(state) = store.state(group)?.filter(|state| !state.removed) else {
+    let Some(state) = store.replica_state(group)?.filter(|state| !state.removed) else {
         return Ok(None);
     };
     let voters = stored_voters(store, group, &state)?;
@@ -66,15 +66,20 @@ pub(super) fn stored_voters(
     group: GroupId,
     state: &ReplicaState,
 ) -> Result<Vec<NodeId>, Error> {
-    let mut voters = state.voters.clone();
+    let mut voters = NodeId::from_numbers(&state.voters);
     let mut next_index = state.snapshot_index + 1;
     loop {
-        let entries = store.entries(group, state.generation, next_index..u64::MAX, BATCH_BYTES)?;
+        let entries = store.entries(
+            group,
+            state.generation,
+            next_index..u64::MAX,
+            COPY_BATCH_BYTES,
+        )?;
         if entries.is_empty() {
             return Ok(voters);
         }
         for entry in &entries {
-            if let Some(new_voters) = members::voters_after(entry, state.recovery_epoch) {
+            if let Some(new_voters) = members::voters_after_entry(entry, state.recovery_epoch) {
                 voters = new_voters;
             }
             next_index = entry.index + 1;
@@ -84,7 +89,7 @@ pub(super) fn stored_voters(
 
 /// How much of a store was copied.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Copied {
+pub struct CopyOutcome {
     /// Every record could be read.
     pub is_complete: bool,
     /// Whether every replica of the old store was copied. If not, the node cannot tell a new group
@@ -92,45 +97,48 @@ pub struct Copied {
     pub has_all_replicas: bool,
     /// Whether some copied log ends before entries that could be read, because their terms are
     /// unknown.
-    pub has_cut_log: bool,
+    pub has_truncated_log: bool,
 }
 
-/// A filter that decides whether [`copy`] copies an entry of a group.
-pub type Keeps<'a> = &'a dyn Fn(GroupId, &Stripped) -> bool;
+/// A filter that decides whether [`copy_store`] copies an entry of a group.
+pub type EntryFilter<'a> = &'a dyn Fn(GroupId, &StrippedEntry) -> bool;
 
-/// Copies all replicas from the store `from` into the empty store `to`, and syncs it. The entries
-/// that the filter `keeps` rejects are left out, and their replica later fetches them from its
-/// peers, as it does damaged ones.
+/// Copies all replicas from the store `old_store` into the empty store `new_store`, and syncs it.
+/// The entries that `entry_filter` rejects are left out, and their replica later fetches them from
+/// its peers, as it does damaged ones.
 ///
-/// `has_forgotten` says that `from` may lack writes that it had synced. Its replicas then have no
-/// vote until they have caught up: see `group/log_loss.rs`. The same holds for a replica whose
-/// state, or the end of whose log, is unreadable.
+/// `may_have_lost_writes` says that `old_store` may lack writes that it had synced. Its replicas
+/// then have no vote until they have caught up: see `group/log_loss.rs`. The same holds for a
+/// replica whose state, or the end of whose log, is unreadable.
 ///
 /// # Errors
-/// Fails if `to` cannot be written, or if a read fails for another reason than damage, such as an
-/// error of the device.
-pub fn copy(
-    from: &dyn LogStore,
-    to: &dyn LogStore,
-    has_forgotten: bool,
-    keeps: Keeps<'_>,
-) -> Result<Copied, Error> {
+/// Fails if `new_store` cannot be written, or if a read fails for another reason than damage, such
+/// as an error of the device.
+pub fn copy_store(
+    old_store: &dyn LogStore,
+    new_store: &dyn LogStore,
+    may_have_lost_writes: bool,
+    entry_filter: EntryFilter<'_>,
+) -> Result<CopyOutcome, Error> {
     let mut copier = StoreCopier {
-        from,
-        to,
-        keeps,
-        has_forgotten,
+        old_store,
+        new_store,
+        entry_filter,
+        may_have_lost_writes,
         is_complete: true,
-        has_cut_log: false,
+        has_truncated_log: false,
         damaged_bodies: BTreeSet::new(),
     };
 
-    let groups = copier.tolerate_damage(from.groups())?;
-    let mut has_all_replicas = groups.is_some() && !has_forgotten;
+    let groups = copier.tolerate_damage(old_store.groups())?;
+    let mut has_all_replicas = groups.is_some() && !may_have_lost_writes;
     for group in groups.unwrap_or_default() {
-        let Some(state) = copier.tolerate_damage(from.state(group))?.flatten() else {
+        let Some(state) = copier
+            .tolerate_damage(old_store.replica_state(group))?
+            .flatten()
+        else {
             tracing::error!(
-                group,
+                group = group.get(),
                 "the state of a replica cannot be read from the old store"
             );
             has_all_replicas = false;
@@ -139,20 +147,20 @@ pub fn copy(
         copier.copy_replica(group, state)?;
     }
 
-    to.write(&[], true)?;
-    Ok(Copied {
+    new_store.write(&[], true)?;
+    Ok(CopyOutcome {
         is_complete: copier.is_complete,
         has_all_replicas,
-        has_cut_log: copier.has_cut_log,
+        has_truncated_log: copier.has_truncated_log,
     })
 }
 
 /// Whether an entry from a store that has lost synced writes belongs to the log, judged by the
 /// terms that its replica's state records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fit {
+enum TermCheck {
     /// The entry belongs to the log.
-    Fits,
+    BelongsToLog,
     /// A write that the store has lost had replaced or removed the entry.
     Replaced,
     /// The store has lost the write that began the entry's term. So it is unknown which term the
@@ -162,37 +170,39 @@ enum Fit {
     UnknownTerm,
 }
 
-impl Fit {
+impl TermCheck {
     /// Compares the term of `entry` with the terms in `state`. A committed entry always fits.
     fn of(entry: &LogEntry, state: &ReplicaState) -> Self {
         let last_known_term = state.terms.last().map_or(0, |start| start.term);
         if entry.index > state.commit + 1 && entry.term > last_known_term {
             Self::UnknownTerm
-        } else if entry.index > state.commit && entry.term < terms::at(&state.terms, entry.index) {
+        } else if entry.index > state.commit
+            && entry.term < terms::term_at(&state.terms, entry.index)
+        {
             Self::Replaced
         } else {
-            Self::Fits
+            Self::BelongsToLog
         }
     }
 }
 
 /// Copies the replicas of one store, and records what it could not read.
 struct StoreCopier<'a> {
-    from: &'a dyn LogStore,
-    to: &'a dyn LogStore,
-    keeps: Keeps<'a>,
+    old_store: &'a dyn LogStore,
+    new_store: &'a dyn LogStore,
+    entry_filter: EntryFilter<'a>,
     /// The old store may lack writes that it had synced.
-    has_forgotten: bool,
+    may_have_lost_writes: bool,
     /// Every record so far could be read.
     is_complete: bool,
     /// Some log was cut before an entry whose term is unknown.
-    has_cut_log: bool,
+    has_truncated_log: bool,
     /// The shared bodies that could not be copied as a whole.
     damaged_bodies: BTreeSet<BodyKey>,
 }
 
 /// The progress of the copy of one replica's log.
-struct LogScan {
+struct LogCopyProgress {
     group: GroupId,
     /// The state that the copy will have.
     state: ReplicaState,
@@ -200,14 +210,13 @@ struct LogScan {
     next_index: u64,
     /// The highest index that the old log is known to reach.
     last_index: u64,
-    /// The index at which the log ends if the entries that do not [fit](Fit) the recorded terms are
-    /// left out.
-    last_fitting_index: u64,
+    /// The index at which the log ends if the entries that contradict the recorded terms are left
+    /// out.
+    last_accepted_index: u64,
     /// Whether the old log is known to end at `last_index`.
-    knows_end: bool,
-    /// Whether some entry was left out because it does not [fit](Fit) the terms in the replica's
-    /// state.
-    has_misfits: bool,
+    is_log_end_known: bool,
+    /// Whether some entry was left out because it contradicts the terms in the replica's state.
+    has_rejected_entries: bool,
     /// Whether this is the only replica of its group, as far as the log has been read.
     is_only_replica: bool,
     /// The size limit for the next read.
@@ -215,25 +224,29 @@ struct LogScan {
 }
 
 /// The result of reading the next entries of a log in the old store.
-enum Batch {
+enum BatchRead {
     /// The next stored entries. Empty if the next index has no entry, but later ones may have.
-    Entries(Vec<Stripped>),
+    Entries(Vec<StrippedEntry>),
     /// The entry at the next index is damaged.
     Damaged,
     /// The log has no further entries.
     End,
 }
 
-impl LogScan {
+impl LogCopyProgress {
     /// Whether there may be entries at or after `next_index`.
     fn has_more(&self) -> bool {
-        let search_margin = if self.knows_end { 0 } else { UNREADABLE_MAX };
+        let search_margin = if self.is_log_end_known {
+            0
+        } else {
+            CONSECUTIVE_UNREADABLE_ENTRIES_MAX
+        };
         self.next_index <= self.last_index + search_margin
     }
 
     /// Moves past `entry`, decides whether it belongs to the log, and learns its term if it does.
-    /// `has_forgotten` says that the old store may lack writes.
-    fn accept(&mut self, entry: &LogEntry, has_forgotten: bool) -> Fit {
+    /// `may_have_lost_writes` says that the old store may lack writes that it had synced.
+    fn check_and_advance(&mut self, entry: &LogEntry, may_have_lost_writes: bool) -> TermCheck {
         self.next_index = entry.index + 1;
         self.last_index = self.last_index.max(entry.index);
         if entry.index > self.state.snapshot_index && !entry::is_normal(entry) {
@@ -241,19 +254,19 @@ impl LogScan {
         }
 
         // The only replica of a group never replaces an entry, and no peer compares its terms.
-        let fit = if has_forgotten && !self.is_only_replica {
-            Fit::of(entry, &self.state)
+        let fit = if may_have_lost_writes && !self.is_only_replica {
+            TermCheck::of(entry, &self.state)
         } else {
-            Fit::Fits
+            TermCheck::BelongsToLog
         };
         match fit {
-            Fit::Fits => {
-                self.last_fitting_index = self.last_fitting_index.max(entry.index);
+            TermCheck::BelongsToLog => {
+                self.last_accepted_index = self.last_accepted_index.max(entry.index);
                 self.learn_term(entry);
             }
-            Fit::Replaced => self.has_misfits = true,
-            Fit::UnknownTerm => {
-                self.has_misfits = true;
+            TermCheck::Replaced => self.has_rejected_entries = true,
+            TermCheck::UnknownTerm => {
+                self.has_rejected_entries = true;
                 self.state.term = self.state.term.max(entry.term);
             }
         }
@@ -261,7 +274,7 @@ impl LogScan {
     }
 
     /// Records that a term starts with `entry`, if the state does not know that term. The write
-    /// that recorded the start of a term can be among the forgotten ones.
+    /// that recorded the start of a term can be among the lost ones.
     fn learn_term(&mut self, entry: &LogEntry) {
         let state = &mut self.state;
         if state
@@ -269,7 +282,7 @@ impl LogScan {
             .last()
             .is_none_or(|start| start.term < entry.term)
         {
-            terms::end_with(&mut state.terms, entry.index, entry.term);
+            terms::record_last_entry(&mut state.terms, entry.index, entry.term);
             state.term = state.term.max(entry.term);
         }
     }
@@ -294,19 +307,19 @@ impl StoreCopier<'_> {
     fn copy_replica(&mut self, group: GroupId, state: ReplicaState) -> Result<(), Error> {
         self.copy_snapshot(group, &state)?;
 
-        let mut scan = self.start_scan(group, state)?;
+        let mut scan = self.start_log_copy(group, state)?;
         self.copy_log(&mut scan)?;
-        if scan.has_misfits {
+        if scan.has_rejected_entries {
             self.is_complete = false;
             // The remains of damaged entries may have been copied behind the end.
-            let behind_end = scan.last_fitting_index + 1..scan.last_index + 1;
-            let removal = Write::Remove {
+            let behind_end = scan.last_accepted_index + 1..scan.last_index + 1;
+            let removal = Write::RemoveEntries {
                 group,
-                generation: scan.state.generation,
+                log_generation: scan.state.generation,
                 ranges: vec![behind_end],
             };
-            self.to.write(&[removal], false)?;
-            scan.last_index = scan.last_fitting_index;
+            self.new_store.write(&[removal], false)?;
+            scan.last_index = scan.last_accepted_index;
         }
 
         let mut state = scan.state;
@@ -314,70 +327,76 @@ impl StoreCopier<'_> {
             state.unverified_start = 1;
             state.unverified_end = scan.last_index + 1;
         }
-        if self.has_forgotten || !scan.knows_end {
+        if self.may_have_lost_writes || !scan.is_log_end_known {
             state.may_have_lost_log = true;
             state.is_salvaged = !state.removed;
         }
-        self.to.write(&[Write::State { group, state }], false)
+        self.new_store
+            .write(&[Write::ReplicaState { group, state }], false)
     }
 
     /// Copies those chunks of a replica's snapshot that can be read.
     fn copy_snapshot(&mut self, group: GroupId, state: &ReplicaState) -> Result<(), Error> {
-        let generation = state.generation;
+        let log_generation = state.generation;
         let snapshot_index = state.snapshot_index;
         for number in 0..state.snapshot_chunks {
             let read = self
-                .from
-                .snapshot_chunk(group, generation, snapshot_index, number);
+                .old_store
+                .snapshot_chunk(group, log_generation, snapshot_index, number);
             if let Some(data) = self.tolerate_damage(read)?.flatten() {
                 let write = Write::SnapshotChunk {
                     group,
-                    generation,
+                    log_generation,
                     snapshot_index,
                     number,
                     data,
                 };
-                self.to.write(&[write], false)?;
+                self.new_store.write(&[write], false)?;
             }
         }
         Ok(())
     }
 
     /// Finds out where the log of the replica with this `state` begins and, if possible, ends.
-    fn start_scan(&mut self, group: GroupId, state: ReplicaState) -> Result<LogScan, Error> {
-        let stored_end = self.tolerate_damage(self.from.last_index(group, state.generation))?;
+    fn start_log_copy(
+        &mut self,
+        group: GroupId,
+        state: ReplicaState,
+    ) -> Result<LogCopyProgress, Error> {
+        let stored_end =
+            self.tolerate_damage(self.old_store.last_index(group, state.generation))?;
         let stored_last_index = stored_end.flatten().unwrap_or(0);
-        let last_fitting_index = state.commit.max(state.unverified_end.saturating_sub(1));
-        Ok(LogScan {
+        let last_accepted_index = state.commit.max(state.unverified_end.saturating_sub(1));
+        Ok(LogCopyProgress {
             group,
             next_index: state.terms.first().map_or(1, |start| start.index),
-            last_index: stored_last_index.max(last_fitting_index),
-            last_fitting_index,
-            knows_end: stored_end.is_some(),
-            has_misfits: false,
+            last_index: stored_last_index.max(last_accepted_index),
+            last_accepted_index,
+            is_log_end_known: stored_end.is_some(),
+            has_rejected_entries: false,
             is_only_replica: state.voters.len() == 1 && state.learners.is_empty(),
-            batch_bytes: BATCH_BYTES,
+            batch_bytes: COPY_BATCH_BYTES,
             state,
         })
     }
 
     /// Copies a log's entries, and the intact parts of the damaged ones, until the log ends or an
     /// entry has an unknown term.
-    fn copy_log(&mut self, scan: &mut LogScan) -> Result<(), Error> {
+    fn copy_log(&mut self, scan: &mut LogCopyProgress) -> Result<(), Error> {
         while scan.has_more() {
             let mut writes = Vec::new();
             let entries = match self.read_batch(scan)? {
-                Batch::Entries(entries) => entries,
-                Batch::Damaged => {
+                BatchRead::Entries(entries) => entries,
+                BatchRead::Damaged => {
                     if scan.next_index <= scan.last_index {
-                        self.copy_remains(scan, &mut writes)?;
+                        self.copy_intact_parts(scan, &mut writes)?;
                     }
                     Vec::new()
                 }
-                Batch::End => {
+                BatchRead::End => {
                     // After unreadable entries beyond `last_index`, the true end is still unknown.
                     if scan.next_index <= scan.last_index + 1 {
-                        scan.knows_end = true;
+                        scan.is_log_end_known = true;
                     }
                     return Ok(());
                 }
@@ -386,97 +405,103 @@ impl StoreCopier<'_> {
             // Without any entry, the scan goes on at the next index.
             scan.next_index += 1;
             for stripped in entries {
-                match scan.accept(&stripped.entry, self.has_forgotten) {
-                    Fit::Fits if (self.keeps)(scan.group, &stripped) => {
+                match scan.check_and_advance(&stripped.entry, self.may_have_lost_writes) {
+                    TermCheck::BelongsToLog if (self.entry_filter)(scan.group, &stripped) => {
                         self.copy_entry(scan.group, scan.state.generation, stripped, &mut writes)?;
                     }
-                    Fit::Fits | Fit::Replaced => {}
-                    Fit::UnknownTerm => {
-                        self.to.write(&writes, false)?;
-                        self.record_cut_log(scan);
+                    TermCheck::BelongsToLog | TermCheck::Replaced => {}
+                    TermCheck::UnknownTerm => {
+                        self.new_store.write(&writes, false)?;
+                        self.record_truncated_log(scan);
                         return Ok(());
                     }
                 }
             }
-            self.to.write(&writes, false)?;
+            self.new_store.write(&writes, false)?;
         }
         Ok(())
     }
 
     /// Reads the entries from `scan.next_index` on: many at once if that works, or else only that
     /// one.
-    fn read_batch(&mut self, scan: &mut LogScan) -> Result<Batch, Error> {
+    fn read_batch(&mut self, scan: &mut LogCopyProgress) -> Result<BatchRead, Error> {
         let group = scan.group;
         let generation = scan.state.generation;
         let indexes = scan.next_index..u64::MAX;
         let read = self
-            .from
+            .old_store
             .stripped_entries(group, generation, indexes, scan.batch_bytes);
         if let Some(entries) = self.tolerate_damage(read)? {
-            scan.batch_bytes = BATCH_BYTES.min(2 * scan.batch_bytes + 1);
+            scan.batch_bytes = COPY_BATCH_BYTES.min(2 * scan.batch_bytes + 1);
             if entries.is_empty() {
-                return Ok(Batch::End);
+                return Ok(BatchRead::End);
             }
-            return Ok(Batch::Entries(entries));
+            return Ok(BatchRead::Entries(entries));
         }
 
         // Near damage, read one entry at a time, or each attempt would read up to the damage again.
         scan.batch_bytes = 0;
-        let read = self.from.stripped_entry(group, generation, scan.next_index);
+        let read = self
+            .old_store
+            .stripped_entry(group, generation, scan.next_index);
         let Some(stored_entry) = self.tolerate_damage(read)? else {
-            return Ok(Batch::Damaged);
+            return Ok(BatchRead::Damaged);
         };
         Ok(match stored_entry {
-            Some(stripped) => Batch::Entries(vec![stripped]),
-            None if scan.next_index > scan.last_index => Batch::End,
-            None => Batch::Entries(Vec::new()),
+            Some(stripped) => BatchRead::Entries(vec![stripped]),
+            None if scan.next_index > scan.last_index => BatchRead::End,
+            None => BatchRead::Entries(Vec::new()),
         })
     }
 
     /// Records that the copied log ends before entries that the old store still has.
-    fn record_cut_log(&mut self, scan: &mut LogScan) {
+    fn record_truncated_log(&mut self, scan: &mut LogCopyProgress) {
         tracing::error!(
-            group = scan.group,
-            after = scan.last_fitting_index,
+            group = scan.group.get(),
+            after = scan.last_accepted_index,
             "the start of a term is lost, so the later entries stay in the old store. \
              Their messages are lost unless another replica has them"
         );
         // This keeps the old store from being deleted.
         scan.state.has_given_up = true;
-        self.has_cut_log = true;
+        self.has_truncated_log = true;
     }
 
     /// Reads what is intact of a damaged entry in the old store.
-    fn read_remains(
+    fn read_intact_parts(
         &mut self,
         group: GroupId,
         generation: u32,
         index: u64,
-    ) -> Result<Option<Remains>, Error> {
-        let read = self.from.remains(group, generation, index);
+    ) -> Result<Option<DamagedEntry>, Error> {
+        let read = self.old_store.read_damaged_entry(group, generation, index);
         Ok(self.tolerate_damage(read)?.flatten())
     }
 
     /// Adds the write that keeps what is intact of the damaged entry at `scan.next_index`. Another
     /// replica's copy may be damaged too, in another place.
-    fn copy_remains(&mut self, scan: &LogScan, writes: &mut Vec<Write>) -> Result<(), Error> {
+    fn copy_intact_parts(
+        &mut self,
+        scan: &LogCopyProgress,
+        writes: &mut Vec<Write>,
+    ) -> Result<(), Error> {
         let group = scan.group;
-        let generation = scan.state.generation;
-        let Some(remains) = self.read_remains(group, generation, scan.next_index)? else {
+        let log_generation = scan.state.generation;
+        let Some(remains) = self.read_intact_parts(group, log_generation, scan.next_index)? else {
             return Ok(());
         };
 
-        if remains.holes.is_empty() {
+        if remains.damaged_ranges.is_empty() {
             writes.push(Write::Append {
                 group,
-                generation,
+                log_generation,
                 entries: vec![remains.entry],
-                stored_last: 0,
+                previous_last_index: 0,
             });
         } else {
-            writes.push(Write::Remains {
+            writes.push(Write::DamagedEntry {
                 group,
-                generation,
+                log_generation,
                 remains,
             });
         }
@@ -489,37 +514,39 @@ impl StoreCopier<'_> {
     fn copy_entry(
         &mut self,
         group: GroupId,
-        generation: u32,
-        stripped: Stripped,
+        log_generation: u32,
+        stripped: StrippedEntry,
         writes: &mut Vec<Write>,
     ) -> Result<(), Error> {
         let index = stripped.entry.index;
         let mut lacking_bodies = stripped.references.clone();
         lacking_bodies.retain(|reference| {
-            !self.to.has_body(&reference.key) && !self.damaged_bodies.contains(&reference.key)
+            !self.new_store.has_shared_body(&reference.key)
+                && !self.damaged_bodies.contains(&reference.key)
         });
         writes.push(Write::AppendStripped {
             group,
-            generation,
+            log_generation,
             stripped,
         });
         if lacking_bodies.is_empty() {
             return Ok(());
         }
 
-        let remains = match self.tolerate_damage(self.from.entry(group, generation, index))? {
-            Some(whole_entry) => whole_entry.map(|entry| Remains {
-                entry,
-                holes: Vec::new(),
-            }),
-            None => self.read_remains(group, generation, index)?,
-        };
+        let remains =
+            match self.tolerate_damage(self.old_store.entry(group, log_generation, index))? {
+                Some(whole_entry) => whole_entry.map(|entry| DamagedEntry {
+                    entry,
+                    damaged_ranges: Vec::new(),
+                }),
+                None => self.read_intact_parts(group, log_generation, index)?,
+            };
         if let Some(remains) = remains {
             for reference in &lacking_bodies {
                 self.copy_body(group, reference, &remains, writes);
             }
         }
-        self.to.write(&std::mem::take(writes), false)
+        self.new_store.write(&std::mem::take(writes), false)
     }
 
     /// Adds the write that copies one shared message body, unless all of it is damaged. `remains`
@@ -528,29 +555,29 @@ impl StoreCopier<'_> {
     fn copy_body(
         &mut self,
         group: GroupId,
-        reference: &Reference,
-        remains: &Remains,
+        reference: &SharedBodyRef,
+        remains: &DamagedEntry,
         writes: &mut Vec<Write>,
     ) {
         // The body's holes count from its own start.
         let Range { start, end } = reference.range();
-        let holes: Vec<Range<usize>> = remains
-            .holes
+        let damaged_ranges: Vec<Range<usize>> = remains
+            .damaged_ranges
             .iter()
             .map(|hole| hole.start.clamp(start, end) - start..hole.end.clamp(start, end) - start)
             .filter(|hole| !hole.is_empty())
             .collect();
-        if !holes.is_empty() {
+        if !damaged_ranges.is_empty() {
             self.damaged_bodies.insert(reference.key);
         }
 
         let whole_body = 0..end - start;
-        if holes.first() != Some(&whole_body) {
-            writes.push(Write::Body {
+        if damaged_ranges.first() != Some(&whole_body) {
+            writes.push(Write::SharedBody {
                 group,
                 key: reference.key,
                 data: remains.entry.data.slice(start..end),
-                holes,
+                damaged_ranges,
             });
         }
     }
@@ -576,12 +603,15 @@ mod tests {
             .map(|&(index, term)| LogPosition { index, term })
             .collect();
         let state = ReplicaState {
-            voters: voters.to_vec(),
+            voters: NodeId::to_numbers(voters),
             commit: 2,
             terms,
             ..ReplicaState::default()
         };
-        let mut writes = vec![Write::State { group: 1, state }];
+        let mut writes = vec![Write::ReplicaState {
+            group: GroupId(1),
+            state,
+        }];
         for &(index, term) in entries {
             let entries = vec![LogEntry {
                 index,
@@ -590,23 +620,23 @@ mod tests {
                 data: bytes::Bytes::new(),
             }];
             writes.push(Write::Append {
-                group: 1,
-                generation: 0,
+                group: GroupId(1),
+                log_generation: 0,
                 entries,
-                stored_last: 0,
+                previous_last_index: 0,
             });
         }
         old.write(&writes, true).expect("memory works");
 
         let new = MemoryStore::new();
-        copy(&old, &new, true, &|_, _| true).expect("memory works");
+        copy_store(&old, &new, true, &|_, _| true).expect("memory works");
         let state = new
-            .state(1)
+            .replica_state(GroupId(1))
             .expect("memory works")
             .expect("the state is copied");
         assert!(state.may_have_lost_log);
         let entries = new
-            .entries(1, 0, 0..u64::MAX, usize::MAX)
+            .entries(GroupId(1), 0, 0..u64::MAX, usize::MAX)
             .expect("memory works");
         (
             entries
@@ -621,13 +651,13 @@ mod tests {
     fn entries_behind_a_gap_are_kept_if_their_terms_are_known() {
         let entries = [(1, 1), (2, 1), (5, 2), (6, 2)];
         assert_eq!(
-            copied(&[1, 2, 3], &[(1, 1), (4, 2)], &entries),
+            copied(&[1, 2, 3].map(NodeId), &[(1, 1), (4, 2)], &entries),
             (entries.to_vec(), 6)
         );
 
         let after_the_commit = [(1, 1), (2, 1), (3, 2), (5, 2)];
         assert_eq!(
-            copied(&[1, 2, 3], &[(1, 1)], &after_the_commit),
+            copied(&[1, 2, 3].map(NodeId), &[(1, 1)], &after_the_commit),
             (after_the_commit.to_vec(), 5)
         );
     }
@@ -636,17 +666,20 @@ mod tests {
     fn a_log_ends_before_a_term_whose_start_is_forgotten_unless_it_has_no_peers() {
         let entries = [(1, 1), (2, 1), (3, 1), (5, 2), (6, 2)];
         assert_eq!(
-            copied(&[1, 2, 3], &[(1, 1)], &entries),
+            copied(&[1, 2, 3].map(NodeId), &[(1, 1)], &entries),
             (entries[..3].to_vec(), 3)
         );
-        assert_eq!(copied(&[1], &[(1, 1)], &entries), (entries.to_vec(), 6));
+        assert_eq!(
+            copied(&[NodeId(1)], &[(1, 1)], &entries),
+            (entries.to_vec(), 6)
+        );
     }
 
     #[test]
     fn entries_that_a_forgotten_write_has_replaced_are_left_out() {
         let entries = [(1, 1), (2, 1), (3, 1), (4, 2), (5, 1), (6, 1)];
         assert_eq!(
-            copied(&[1, 2, 3], &[(1, 1), (3, 2)], &entries),
+            copied(&[1, 2, 3].map(NodeId), &[(1, 1), (3, 2)], &entries),
             (vec![(1, 1), (2, 1), (4, 2)], 4)
         );
     }

@@ -4,8 +4,8 @@
 //! machine, and role changes.
 //!
 //! The *core* is the replica without IO. A *dormant* replica is an idle one that has been reduced
-//! to a small record, without an actor. A replica is *settled*, and so may become dormant, when its
-//! whole log is applied and nothing is in flight.
+//! to a small record, without an actor. A replica may become dormant when its whole log is applied
+//! and nothing is in flight.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,23 +16,23 @@ use bytes::Bytes;
 use super::dormant::ReplicaLocation;
 use super::snapshot_source::SnapshotSource;
 use super::{
-    DormantGroup, Effect, Error, Event, GroupCore, Options, ProposeError, Reconfiguration, Role,
-    Status, TargetMembers,
+    DormantGroup, Effect, Error, Event, GroupCore, Options, ProposeError, ReconfigurationStatus,
+    Role, Status, TargetMembers,
 };
 use crate::liveness::PeerState;
 use crate::log::reader::SubmitRead;
-use crate::log::writer::{Done, Persisted, Request, Submit};
+use crate::log::writer::{PersistedCallback, PersistedListener, Request, SubmitWrite};
 use crate::log::{self, LogStore, ReplicaState, Write};
 use crate::machine::Machine;
 use crate::metrics::METRICS;
-use crate::transport::{Envelope, OutgoingSnapshot, Port, SnapshotError, Transport};
-use crate::version::Versions;
+use crate::transport::{Envelope, MailboxKind, OutgoingSnapshot, SnapshotError, Transport};
+use crate::version::FormatVersions;
 use crate::{GroupId, NodeId};
 
-/// The access to the disk and the network, and the facts about the node, that all groups of a node
-/// share.
+/// The handles to the disk and the network that all groups of a node share, together with the
+/// node's identity, format versions and clock offset.
 #[derive(Clone)]
-pub struct Io {
+pub struct NodeIo {
     /// This node.
     pub node: NodeId,
     /// This node's incarnation, which grows with every start.
@@ -40,7 +40,7 @@ pub struct Io {
     /// Identifies the data directory: the first incarnation that used it. 0 if unknown.
     pub data_dir_id: u64,
     /// The supported and the agreed format version.
-    pub versions: Versions,
+    pub versions: FormatVersions,
     /// How far the cluster's time is ahead of this node's clock.
     pub clock_offset: super::SharedClockOffset,
     /// The node's log store, for reads that block until the disk answers.
@@ -48,41 +48,47 @@ pub struct Io {
     /// The queue of the reader threads, which read log entries without blocking the caller.
     pub reader: Arc<dyn SubmitRead>,
     /// The queue of the node's log writer, which performs the writes of all groups.
-    pub writer: Arc<dyn Submit>,
+    pub writer: Arc<dyn SubmitWrite>,
     /// The peer links to other nodes.
     pub transport: Arc<dyn Transport>,
     /// Forwards completed writes and snapshot transfers to the group's mailbox.
-    pub events: Arc<dyn Events>,
+    pub events: Arc<dyn GroupEventSink>,
 }
 
-impl Io {
+impl NodeIo {
     /// Opens a replica and applies its log, without writing or sending anything. Waits for the
-    /// disk. `members` are the initial voters, in case the replica is new.
+    /// disk. `initial_voters` are only used if the replica is new.
     ///
-    /// If the replica has nothing left to do (it is *settled*) and passes `is_idle`, returns it as
+    /// If the replica has nothing left to do and passes `is_idle`, returns it as
     /// a dormant record, with its state machine. `is_idle` may adjust the group's clock. Otherwise,
     /// and after any error, returns `None`.
-    pub fn load<M: Machine>(
+    pub fn load_as_dormant<M: Machine>(
         &self,
         group: GroupId,
-        members: &[NodeId],
+        initial_voters: &[NodeId],
         machine: M,
         options: Options,
         is_idle: impl FnOnce(&mut GroupCore<M>) -> bool,
     ) -> Option<(DormantGroup, M)> {
-        let options = self.complete_options(options);
-        GroupCore::load(self.location_of(group), members, machine, options, is_idle)
+        let options = self.with_node_wide_options(options);
+        GroupCore::load_as_dormant(
+            self.location_of(group),
+            initial_voters,
+            machine,
+            options,
+            is_idle,
+        )
     }
 
     /// Reads the timestamp and the payload of a dormant replica's entry. Returns `None` unless the
     /// entry is stored and intact. Waits for the disk.
-    pub fn read_dormant(
+    pub fn read_dormant_entry(
         &self,
         group: GroupId,
         dormant: &DormantGroup,
         index: u64,
     ) -> Option<(u64, Bytes)> {
-        dormant.read(&*self.store, group, index)
+        dormant.read_entry(&*self.store, group, index)
     }
 
     /// Hands `request` to the node's log writer.
@@ -96,13 +102,13 @@ impl Io {
     pub(super) fn submit_unsynced(&self, write: Write) {
         self.submit(Request {
             writes: vec![write],
-            sync: false,
-            done: None,
+            needs_sync: false,
+            on_persisted: None,
         });
     }
 
     /// Fills in those of a group's `options` that all groups of the node have in common.
-    fn complete_options(&self, options: Options) -> Options {
+    fn with_node_wide_options(&self, options: Options) -> Options {
         Options {
             incarnation: self.incarnation,
             versions: self.versions.clone(),
@@ -129,45 +135,45 @@ fn is_peer_up(peers: &[(NodeId, PeerState)], node: NodeId) -> bool {
 }
 
 /// Forwards events from other threads to a group's mailbox.
-pub trait Events: Persisted {
+pub trait GroupEventSink: PersistedListener {
     /// Tells the group how the transfer of a snapshot has ended.
-    fn report(&self, group: GroupId, event: Event);
+    fn deliver_event(&self, group: GroupId, event: Event);
 }
 
-/// Forwards the log writer's notifications of persisted writes to [`Events`].
+/// Forwards the log writer's notifications of persisted writes to [`GroupEventSink`].
 struct PersistedForwarder {
-    events: Arc<dyn Events>,
+    events: Arc<dyn GroupEventSink>,
 }
 
-impl Persisted for PersistedForwarder {
-    fn persisted(&self, group: GroupId, number: u64) {
-        self.events.persisted(group, number);
+impl PersistedListener for PersistedForwarder {
+    fn on_persisted(&self, group: GroupId, number: u64) {
+        self.events.on_persisted(group, number);
     }
 }
 
-/// Sends a group's acknowledgements from the writer's thread, and then notifies [`Events`]. So the
-/// leader need not wait until this follower's actor is scheduled.
+/// Sends a group's acknowledgements from the writer's thread, and then notifies [`GroupEventSink`].
+/// So the leader need not wait until this follower's actor is scheduled.
 struct AckSender {
     messages: Vec<(NodeId, Envelope)>,
     transport: Arc<dyn Transport>,
-    events: Arc<dyn Events>,
+    events: Arc<dyn GroupEventSink>,
 }
 
-impl Persisted for AckSender {
-    fn persisted(&self, group: GroupId, number: u64) {
+impl PersistedListener for AckSender {
+    fn on_persisted(&self, group: GroupId, number: u64) {
         for (to, envelope) in &self.messages {
             // Ignore a failed send, because Raft retransmits lost messages.
             let _ = self.transport.send(*to, envelope.clone());
         }
-        self.events.persisted(group, number);
+        self.events.on_persisted(group, number);
     }
 }
 
 /// Addresses an encoded Raft message to the replica of `group` on another node.
 fn raft_envelope(group: GroupId, message: Bytes) -> Envelope {
     Envelope {
-        port: Port::RAFT,
-        to: group,
+        port: MailboxKind::RAFT,
+        to: group.get(),
         payload: message,
     }
 }
@@ -175,15 +181,15 @@ fn raft_envelope(group: GroupId, message: Bytes) -> Envelope {
 /// An effect of the replica that the shell does not carry out itself, and passes on to the actor
 /// that drives the replica.
 #[derive(Debug)]
-pub enum Output<E> {
+pub enum ShellOutput<E> {
     /// An effect of an applied entry.
     Machine(E),
     /// The machine's state was replaced by a peer's snapshot.
-    Restored,
+    SnapshotRestored,
     /// The group's members have changed.
-    Members,
+    MembersChanged,
     /// This replica's role, term or leader has changed.
-    Role {
+    RoleChanged {
         /// This replica's current role.
         role: Role,
         /// The current term.
@@ -197,35 +203,35 @@ pub enum Output<E> {
 pub struct GroupShell<M: Machine> {
     group: GroupId,
     core: GroupCore<M>,
-    io: Io,
+    io: NodeIo,
     /// The log writer notifies this listener of each persisted write for which no acknowledgement
     /// has to be sent to a leader.
-    listener: Arc<dyn Persisted>,
+    persisted_listener: Arc<dyn PersistedListener>,
     /// The effects that the replica has emitted, and that the next `GroupShell::poll` carries out.
-    effects: Vec<Effect<M::Effect>>,
+    pending_effects: Vec<Effect<M::Effect>>,
     /// The proposal whose commit latency is being measured. One is measured at a time.
-    timed_proposal: Option<TimedProposal>,
+    latency_sample: Option<CommitLatencySample>,
     /// The last measured time from a proposal until it was applied.
     commit_latency: Duration,
 }
 
 /// A proposal whose commit latency is being measured.
 #[derive(Clone, Copy)]
-struct TimedProposal {
+struct CommitLatencySample {
     index: u64,
     proposed_at: Instant,
 }
 
 impl<M: Machine> GroupShell<M> {
-    /// Opens the stored replica of `group`, or creates one with `members` as its voters.
+    /// Opens the stored replica of `group`, or creates one with `initial_voters`.
     ///
     /// # Errors
     /// Fails if the store cannot be read or has lost committed entries, or if the machine cannot be
     /// restored from the snapshot.
     pub fn open(
-        io: Io,
+        io: NodeIo,
         group: GroupId,
-        members: &[NodeId],
+        initial_voters: &[NodeId],
         machine: M,
         options: Options,
     ) -> Result<Self, Error> {
@@ -233,10 +239,10 @@ impl<M: Machine> GroupShell<M> {
         let core = GroupCore::open(
             io.node,
             group,
-            members,
+            initial_voters,
             io.store.clone(),
             machine,
-            io.complete_options(options),
+            io.with_node_wide_options(options),
             &mut effects,
         )?;
         Ok(Self::new(io, group, core, effects))
@@ -247,21 +253,21 @@ impl<M: Machine> GroupShell<M> {
     ///
     /// # Errors
     /// Fails if raft-rs rejects the replica's state or its options.
-    pub fn resume(
-        io: Io,
+    pub fn wake_from_dormant(
+        io: NodeIo,
         group: GroupId,
         dormant: &DormantGroup,
         machine: M,
         options: Options,
     ) -> Result<Self, Error> {
         let mut effects = Vec::new();
-        let peers = io.transport.peers();
-        let core = GroupCore::resume(
+        let peers = io.transport.peer_states();
+        let core = GroupCore::wake_from_dormant(
             io.location_of(group),
             |node| node == io.node || is_peer_up(&peers, node),
             dormant,
             machine,
-            io.complete_options(options),
+            io.with_node_wide_options(options),
             &mut effects,
         )?;
         Ok(Self::new(io, group, core, effects))
@@ -269,15 +275,20 @@ impl<M: Machine> GroupShell<M> {
 
     /// Wraps a replica (`core`) that was just opened or woken. `effects` are those that it has
     /// emitted meanwhile; the first poll carries them out.
-    fn new(io: Io, group: GroupId, core: GroupCore<M>, effects: Vec<Effect<M::Effect>>) -> Self {
+    fn new(
+        io: NodeIo,
+        group: GroupId,
+        core: GroupCore<M>,
+        pending_effects: Vec<Effect<M::Effect>>,
+    ) -> Self {
         let events = io.events.clone();
         Self {
             group,
             core,
             io,
-            listener: Arc::new(PersistedForwarder { events }),
-            effects,
-            timed_proposal: None,
+            persisted_listener: Arc::new(PersistedForwarder { events }),
+            pending_effects,
+            latency_sample: None,
             commit_latency: Duration::ZERO,
         }
     }
@@ -285,8 +296,8 @@ impl<M: Machine> GroupShell<M> {
     /// Writes the commit index without a sync, so that after a restart the replica can apply its
     /// whole log without a leader. If a power cut undoes the write, the replica learns the index
     /// from a leader.
-    pub fn store_commit(&mut self) {
-        if let Some(write) = self.core.take_commit_write() {
+    pub fn store_commit_index(&mut self) {
+        if let Some(write) = self.core.take_commit_index_write() {
             self.io.submit_unsynced(write);
         }
     }
@@ -317,8 +328,8 @@ impl<M: Machine> GroupShell<M> {
     /// Tells the replica which members of its group are unreachable, including those that never
     /// connected to this process. [`GroupShell::poll`] must follow.
     pub fn detect_unreachable_members(&mut self) {
-        let peers = self.io.transport.peers();
-        let members = [self.core.members(), self.core.learners()].concat();
+        let peers = self.io.transport.peer_states();
+        let members = [self.core.voters(), self.core.learners()].concat();
         for member in members {
             if member != self.io.node && !is_peer_up(&peers, member) {
                 self.core.handle(Event::PeerDown(member));
@@ -326,13 +337,16 @@ impl<M: Machine> GroupShell<M> {
         }
     }
 
-    /// On a leader: takes the next step towards the members in `goal`. A node is only added if it
-    /// is reachable and listed in `ready`, the nodes whose replicas may join. [`GroupShell::poll`]
-    /// must follow.
-    pub fn reconfigure(&mut self, goal: &TargetMembers<'_>, ready: &[NodeId]) -> Reconfiguration {
-        let peers = self.io.transport.peers();
-        let may_join = |node: NodeId| ready.contains(&node) && is_peer_up(&peers, node);
-        self.core.reconfigure(goal, &may_join)
+    /// On a leader: takes the next step towards the members in `target`. A node is only added if it
+    /// is reachable and listed in `joinable_nodes`. [`GroupShell::poll`] must follow.
+    pub fn reconfigure(
+        &mut self,
+        target: &TargetMembers<'_>,
+        joinable_nodes: &[NodeId],
+    ) -> ReconfigurationStatus {
+        let peers = self.io.transport.peer_states();
+        let may_join = |node: NodeId| joinable_nodes.contains(&node) && is_peer_up(&peers, node);
+        self.core.reconfigure(target, &may_join)
     }
 
     /// Handles one event; [`GroupShell::poll`] must follow before the actor does anything else.
@@ -347,21 +361,25 @@ impl<M: Machine> GroupShell<M> {
     /// Refuses the proposal if this replica is not the leader, if too many bytes are uncommitted,
     /// or during a leader transfer.
     pub fn propose(&mut self, parts: &[Bytes], now_ms: u64) -> Result<(), ProposeError> {
-        let time_ms = self.core.next_meta(now_ms).time_ms;
-        self.propose_at(parts, time_ms)
+        let time_ms = self.core.next_entry_meta(now_ms).timestamp_ms;
+        self.propose_with_timestamp(parts, time_ms)
     }
 
     /// Proposes one entry whose payload is the concatenation of `parts`, with the timestamp
-    /// `time_ms`. That must be a time that [`GroupCore::next_meta`] has returned since the last
-    /// proposal.
+    /// `time_ms`. That must be a time that [`GroupCore::next_entry_meta`] has returned since the
+    /// last proposal.
     ///
     /// # Errors
     /// Refuses the proposal if this replica is not the leader, if too many bytes are uncommitted,
     /// or during a leader transfer.
-    pub fn propose_at(&mut self, parts: &[Bytes], time_ms: u64) -> Result<(), ProposeError> {
-        self.core.propose_at(parts, time_ms)?;
-        if self.timed_proposal.is_none() {
-            self.timed_proposal = Some(TimedProposal {
+    pub fn propose_with_timestamp(
+        &mut self,
+        parts: &[Bytes],
+        time_ms: u64,
+    ) -> Result<(), ProposeError> {
+        self.core.propose_with_timestamp(parts, time_ms)?;
+        if self.latency_sample.is_none() {
+            self.latency_sample = Some(CommitLatencySample {
                 index: self.core.last_index(),
                 proposed_at: Instant::now(),
             });
@@ -370,25 +388,25 @@ impl<M: Machine> GroupShell<M> {
     }
 
     /// Removes everything that the store holds of the group. The shell must not be used afterwards.
-    pub fn drop_group(&mut self) {
-        self.core.options.disk_space.forget(self.group);
+    pub fn delete_stored_group(&mut self) {
+        self.core.options.disk_space.remove_group(self.group);
         self.io
             .submit_unsynced(Write::DropGroup { group: self.group });
     }
 
     /// Replaces the data of this replica, which was removed from its group, with a tombstone.
     /// Notifies `listener` when that is persisted. The shell must not be used afterwards.
-    pub fn retire(&mut self, listener: Arc<dyn Persisted>) {
-        self.core.options.disk_space.forget(self.group);
-        let done = Done {
+    pub fn retire(&mut self, listener: Arc<dyn PersistedListener>) {
+        self.core.options.disk_space.remove_group(self.group);
+        let done = PersistedCallback {
             listener,
             group: self.group,
-            number: 0,
+            write_number: 0,
         };
         self.io.submit(Request {
-            writes: self.core.retire(),
-            sync: true,
-            done: Some(done),
+            writes: self.core.retirement_writes(),
+            needs_sync: true,
+            on_persisted: Some(done),
         });
     }
 
@@ -398,19 +416,19 @@ impl<M: Machine> GroupShell<M> {
     /// # Panics
     /// Unless [`GroupCore::must_discard_log`] is true.
     pub fn discard_log(&mut self) {
-        let writes = self.core.discard_log();
+        let writes = self.core.discard_log_writes();
         METRICS.discarded_logs.inc();
         self.io.submit(Request {
             writes,
-            sync: true,
-            done: None,
+            needs_sync: true,
+            on_persisted: None,
         });
     }
 
     /// Submits the next read of log entries to the reader threads, if one is due. This or
-    /// [`GroupShell::poll`] must follow [`GroupCore::fetch`].
-    pub fn start_read(&mut self) {
-        if let Some(read) = self.core.next_read() {
+    /// [`GroupShell::poll`] must follow [`GroupCore::prefetch_entry`].
+    pub fn submit_next_read(&mut self) {
+        if let Some(read) = self.core.take_next_read() {
             self.io.reader.submit_read(read);
         }
     }
@@ -421,30 +439,30 @@ impl<M: Machine> GroupShell<M> {
     /// # Errors
     /// Returns the replica's fatal error, if [`GroupCore::poll`] reports one. No effect is
     /// performed then.
-    pub fn poll(&mut self, out: &mut Vec<Output<M::Effect>>) -> Result<(), Error> {
+    pub fn poll(&mut self, out: &mut Vec<ShellOutput<M::Effect>>) -> Result<(), Error> {
         let was_repairing = self.core.is_repairing();
-        let is_survey_due =
-            self.core.oversized_snapshot.is_some() && self.core.peer_queries.is_survey_due();
+        let is_survey_due = self.core.oversized_snapshot.is_some()
+            && self.core.repair_exchange.is_summary_request_due();
         if was_repairing || is_survey_due {
             // The replica is about to ask its peers about their logs. The members that an old log
             // names may have been replaced, so it is told to ask all nodes.
-            let peers = self.io.transport.peers();
+            let peers = self.io.transport.peer_states();
             self.core
-                .set_other_nodes(peers.into_iter().map(|(node, _)| node).collect());
+                .set_extra_nodes_to_ask(peers.into_iter().map(|(node, _)| node).collect());
         }
 
-        self.core.poll(&mut self.effects)?;
+        self.core.poll(&mut self.pending_effects)?;
         if !was_repairing && self.core.is_repairing() {
-            METRICS.repairs.inc();
+            METRICS.repairs_started.inc();
         }
         self.measure_commit_latency();
 
         let have_members_changed = self
-            .effects
+            .pending_effects
             .iter()
-            .any(|effect| matches!(effect, Effect::Members));
+            .any(|effect| matches!(effect, Effect::MembersChanged));
         self.perform_effects(out);
-        self.start_read();
+        self.submit_next_read();
         if have_members_changed {
             // The core may not know yet that a new member is unreachable.
             self.detect_unreachable_members();
@@ -455,20 +473,20 @@ impl<M: Machine> GroupShell<M> {
     /// Records the commit latency of the proposal that is being measured, if its entry is applied
     /// by now.
     fn measure_commit_latency(&mut self) {
-        if let Some(proposal) = self.timed_proposal
-            && self.core.applied >= proposal.index
+        if let Some(proposal) = self.latency_sample
+            && self.core.applied_index >= proposal.index
         {
             self.commit_latency = proposal.proposed_at.elapsed();
-            self.timed_proposal = None;
-            METRICS.commit.observe(self.commit_latency);
+            self.latency_sample = None;
+            METRICS.commit_latency.observe(self.commit_latency);
         }
     }
 
     /// Carries out the replica's writes and sends in their order, and moves the effects that the
     /// actor must handle into `out`.
-    fn perform_effects(&mut self, out: &mut Vec<Output<M::Effect>>) {
+    fn perform_effects(&mut self, out: &mut Vec<ShellOutput<M::Effect>>) {
         let group = self.group;
-        let mut effects = std::mem::take(&mut self.effects);
+        let mut effects = std::mem::take(&mut self.pending_effects);
         // The acknowledgements that wait for the next write.
         let mut acks = Vec::new();
 
@@ -478,39 +496,43 @@ impl<M: Machine> GroupShell<M> {
                     // Ignore a failed send, because Raft retransmits lost messages.
                     let _ = self.io.transport.send(to, raft_envelope(group, message));
                 }
-                Effect::SendStored { to, message } => {
+                Effect::SendAfterWrite { to, message } => {
                     acks.push((to, raft_envelope(group, message)));
                 }
                 Effect::Write {
                     writes,
-                    sync,
+                    sync: needs_sync,
                     number,
                 } => {
-                    let done = number.map(|number| Done {
+                    let on_persisted = number.map(|write_number| PersistedCallback {
                         listener: self.write_listener(std::mem::take(&mut acks)),
                         group,
-                        number,
+                        write_number,
                     });
-                    self.io.submit(Request { writes, sync, done });
+                    self.io.submit(Request {
+                        writes,
+                        needs_sync,
+                        on_persisted,
+                    });
                 }
-                Effect::Machine(effect) => out.push(Output::Machine(effect)),
-                Effect::Restored => out.push(Output::Restored),
-                Effect::Members => out.push(Output::Members),
-                Effect::Role { role, term, leader } => {
+                Effect::Machine(effect) => out.push(ShellOutput::Machine(effect)),
+                Effect::SnapshotRestored => out.push(ShellOutput::SnapshotRestored),
+                Effect::MembersChanged => out.push(ShellOutput::MembersChanged),
+                Effect::RoleChanged { role, term, leader } => {
                     // Stop measuring the commit latency: another leader may have replaced the timed
                     // entry.
-                    self.timed_proposal = None;
+                    self.latency_sample = None;
                     if role == Role::Leader {
-                        METRICS.elections.inc();
+                        METRICS.elections_won.inc();
                     }
-                    out.push(Output::Role { role, term, leader });
+                    out.push(ShellOutput::RoleChanged { role, term, leader });
                 }
                 Effect::SendSnapshot {
                     to,
                     message,
                     state,
-                    live,
-                } => self.send_snapshot(to, message, &state, live),
+                    live_indexes,
+                } => self.send_snapshot(to, message, &state, live_indexes),
             }
         }
         assert!(
@@ -519,14 +541,14 @@ impl<M: Machine> GroupShell<M> {
         );
 
         // Keep the buffer for the next poll.
-        self.effects = effects;
+        self.pending_effects = effects;
     }
 
     /// Returns the listener that the log writer notifies when a write is persisted. That listener
     /// first sends `acks`, the Raft acknowledgements that wait for the write.
-    fn write_listener(&self, acks: Vec<(NodeId, Envelope)>) -> Arc<dyn Persisted> {
+    fn write_listener(&self, acks: Vec<(NodeId, Envelope)>) -> Arc<dyn PersistedListener> {
         if acks.is_empty() {
-            return self.listener.clone();
+            return self.persisted_listener.clone();
         }
         Arc::new(AckSender {
             messages: acks,
@@ -551,9 +573,11 @@ impl<M: Machine> GroupShell<M> {
         let snapshot = OutgoingSnapshot {
             group,
             message,
-            chunks: Box::new(source.clone().into_parts(live)),
-            bodies: Box::new(move |wanted: &[_]| source.read_bodies(wanted)),
-            done: Box::new(move |result| report_transfer(&*events, group, to, result)),
+            parts: Box::new(source.clone().into_parts(live)),
+            read_bodies: Box::new(move |wanted: &[_]| source.read_bodies(wanted)),
+            on_finished: Box::new(move |result| {
+                report_snapshot_transfer_result(&*events, group, to, result)
+            }),
         };
         self.io.transport.send_snapshot(to, snapshot);
     }
@@ -561,20 +585,20 @@ impl<M: Machine> GroupShell<M> {
 
 /// Tells `group` how the transfer of its snapshot to the node `to` has ended. If a read of the
 /// store has failed, reports that damage first.
-fn report_transfer(
-    events: &dyn Events,
+fn report_snapshot_transfer_result(
+    events: &dyn GroupEventSink,
     group: GroupId,
     to: NodeId,
     result: Result<(), SnapshotError>,
 ) {
     if let Err(error) = &result {
-        tracing::debug!(group, to, %error, "snapshot not sent");
+        tracing::debug!(group = group.get(), to = to.get(), %error, "snapshot not sent");
     }
     if let Err(SnapshotError::Source(source)) = &result
         && let Some(error) = source.downcast_ref::<log::Error>()
     {
-        events.report(group, Event::Damaged(error.clone().into()));
+        events.deliver_event(group, Event::ReadFailed(error.clone().into()));
     }
-    let ok = result.is_ok();
-    events.report(group, Event::SnapshotSent { to, ok });
+    let has_succeeded = result.is_ok();
+    events.deliver_event(group, Event::SnapshotSent { to, has_succeeded });
 }

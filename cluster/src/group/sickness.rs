@@ -7,7 +7,8 @@
 //!
 //! 1. The replica's owner transfers the leadership, as it does for maintenance. That needs no write
 //!    of the leader.
-//! 2. If the replica still leads after [`HANDOVER_TICKS`], it steps down, and tells its followers.
+//! 2. If the replica still leads after [`SICK_LEADER_TIMEOUT_TICKS`], it steps down, and tells its
+//!    followers.
 //! 3. If its followers hear nothing of it for as long, they elect without it. A hung disk may have
 //!    blocked its thread.
 //! 4. It lets the others campaign first.
@@ -17,100 +18,101 @@
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::{ELECTION_TICKS, GroupCore, is_majority};
+use super::{ELECTION_TIMEOUT_TICKS, GroupCore, is_majority};
 use crate::NodeId;
 use crate::machine::Machine;
 
 /// How many ticks a leader with a hung or slow disk has to transfer its leadership, before it
 /// simply steps down. That is the timeout of a leader transfer.
-const HANDOVER_TICKS: u32 = ELECTION_TICKS as u32;
+const SICK_LEADER_TIMEOUT_TICKS: u32 = ELECTION_TIMEOUT_TICKS as u32;
 
 /// How many ticks later than usual a replica with a hung or slow disk campaigns. The other voters
 /// have had several attempts by then.
-pub(super) const CAMPAIGN_DELAY_TICKS: u64 = 2 * ELECTION_TICKS as u64;
+pub(super) const SICK_DISK_CAMPAIGN_DELAY_TICKS: u64 = 2 * ELECTION_TIMEOUT_TICKS as u64;
 
 /// What a replica knows about nodes whose disks are sick: hung or very slow.
 #[derive(Debug, Default)]
-pub(super) struct Sickness {
+pub(super) struct SickDisks {
     /// The cluster's nodes with a sick disk, whether or not they are members of this group.
     nodes: Vec<NodeId>,
     /// For how many ticks this replica has stayed leader although its sick disk requires it to hand
     /// over.
-    overdue_ticks: u32,
+    sick_leader_ticks: u32,
 }
 
 impl<M: Machine> GroupCore<M> {
     /// Whether the disk of `node` is known to be sick: hung, or far slower than those of most
     /// nodes.
-    pub fn is_sick(&self, node: NodeId) -> bool {
-        self.sickness.nodes.contains(&node)
+    pub fn is_disk_sick(&self, node: NodeId) -> bool {
+        self.sick_disks.nodes.contains(&node)
     }
 
     /// Whether this replica must give up its leadership: its disk is sick, and the other voters are
     /// able to elect a healthy leader without it.
-    pub fn must_give_way(&self) -> bool {
-        if !self.is_sick(self.node) || !self.is_raft_leader() {
+    pub fn must_yield_leadership(&self) -> bool {
+        if !self.is_disk_sick(self.node) || !self.is_raft_leader() {
             return false;
         }
         // A healthy voter that lags would lose the election, and needs this leader to catch up.
-        let is_successor = |voter: &NodeId| !self.is_sick(*voter) && self.has_caught_up(*voter);
-        self.members.iter().any(is_successor)
-            && self.can_elect_without(self.node, |voter| self.has_whole_log(voter))
+        let is_successor =
+            |voter: &NodeId| !self.is_disk_sick(*voter) && self.has_caught_up(*voter);
+        self.voters.iter().any(is_successor)
+            && self.can_elect_without(self.node, |voter| self.is_follower_log_intact(voter))
     }
 
     /// Replaces the list of nodes with a sick disk, and adjusts the timers that depend on it.
     pub(super) fn set_sick_nodes(&mut self, nodes: Vec<NodeId>) {
-        if nodes == self.sickness.nodes {
+        if nodes == self.sick_disks.nodes {
             return;
         }
-        let previously_sick = std::mem::replace(&mut self.sickness.nodes, nodes);
+        let previously_sick = std::mem::replace(&mut self.sick_disks.nodes, nodes);
 
         // A leader has not waited for a sick follower, which may therefore lack entries or the
         // commit index.
         for node in &previously_sick {
-            if *node != self.node && !self.is_sick(*node) {
+            if *node != self.node && !self.is_disk_sick(*node) {
                 self.probe_peer(*node);
             }
         }
 
-        if previously_sick.contains(&self.node) != self.is_sick(self.node) {
+        if previously_sick.contains(&self.node) != self.is_disk_sick(self.node) {
             self.restart_election_timer();
         }
-        self.watch_sick_leader();
+        self.start_sick_leader_timeout();
     }
 
     /// Whether this replica should let the other voters campaign first, because its disk is hung or
     /// slow and they can elect a leader without it.
-    pub(super) fn campaigns_last(&self) -> bool {
-        self.is_sick(self.node) && self.can_elect_without(self.node, |_| true)
+    pub(super) fn should_campaign_last(&self) -> bool {
+        self.is_disk_sick(self.node) && self.can_elect_without(self.node, |_| true)
     }
 
     /// Whether the reachable voters other than `left_out` that pass `can_vote` are a majority, and
     /// one of them is healthy.
     fn can_elect_without(&self, left_out: NodeId, can_vote: impl Fn(NodeId) -> bool) -> bool {
-        let mut voters = self.members.clone();
+        let mut voters = self.voters.clone();
         voters.retain(|voter| *voter != left_out && !self.is_down(*voter) && can_vote(*voter));
-        let has_healthy_voter = voters.iter().any(|voter| !self.is_sick(*voter));
-        is_majority(voters.len(), self.members.len()) && has_healthy_voter
+        let has_healthy_voter = voters.iter().any(|voter| !self.is_disk_sick(*voter));
+        is_majority(voters.len(), self.voters.len()) && has_healthy_voter
     }
 
     /// Makes this leader step down if its disk is hung or slow, and it has failed to transfer its
-    /// leadership for [`HANDOVER_TICKS`]. Called at each tick of a leader.
-    pub(super) fn step_down_if_overdue(&mut self) {
-        if !self.must_give_way() {
-            self.sickness.overdue_ticks = 0;
+    /// leadership for [`SICK_LEADER_TIMEOUT_TICKS`]. Called at each tick of a leader.
+    pub(super) fn step_down_if_transfer_overdue(&mut self) {
+        if !self.must_yield_leadership() {
+            self.sick_disks.sick_leader_ticks = 0;
             return;
         }
-        self.sickness.overdue_ticks += 1;
-        if self.sickness.overdue_ticks < HANDOVER_TICKS {
+        self.sick_disks.sick_leader_ticks += 1;
+        if self.sick_disks.sick_leader_ticks < SICK_LEADER_TIMEOUT_TICKS {
             return;
         }
 
         tracing::debug!(
-            group = self.group,
+            group = self.group.get(),
             "a sick leader steps down without a transfer"
         );
-        self.sickness.overdue_ticks = 0;
+        self.sick_disks.sick_leader_ticks = 0;
         // The term and the vote stay as they are, so there is nothing to write.
         let term = self.raw_node.raft.term;
         self.raw_node.raft.become_follower(term, raft::INVALID_ID);
@@ -121,12 +123,16 @@ impl<M: Machine> GroupCore<M> {
     /// On a follower whose leader has a hung or slow disk: starts a timeout, unless one is running.
     /// If the leader stays silent until it expires, the follower forgets that leader, so that
     /// another can be elected.
-    pub(super) fn watch_sick_leader(&mut self) {
+    pub(super) fn start_sick_leader_timeout(&mut self) {
         let Some(leader) = self.leader() else {
             return;
         };
-        if leader != self.node && self.is_sick(leader) && self.can_elect_without(leader, |_| true) {
-            self.leader_expiry_ticks.get_or_insert(HANDOVER_TICKS);
+        if leader != self.node
+            && self.is_disk_sick(leader)
+            && self.can_elect_without(leader, |_| true)
+        {
+            self.leader_expiry_ticks
+                .get_or_insert(SICK_LEADER_TIMEOUT_TICKS);
         }
     }
 
@@ -135,10 +141,10 @@ impl<M: Machine> GroupCore<M> {
     ///
     /// The entries that wait for a sick disk are in memory. They would otherwise raise the memory
     /// alarm, which blocks the publishers of the whole cluster.
-    pub(super) fn must_shed(&self, message: &Message) -> bool {
-        self.is_sick(self.node)
+    pub(super) fn must_drop_append(&self, message: &Message) -> bool {
+        self.is_disk_sick(self.node)
             && message.get_msg_type() == MessageType::MsgAppend
             && !message.entries.is_empty()
-            && self.options.caches_size.is_exhausted()
+            && self.options.cache_budget.is_exhausted()
     }
 }

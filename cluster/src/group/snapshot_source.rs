@@ -12,12 +12,12 @@ use bytes::Bytes;
 use warren_proto::transport::{BodyPosition, BodyReference};
 
 use crate::GroupId;
-use crate::log::bodies::Stripped;
+use crate::log::bodies::StrippedEntry;
 use crate::log::{LogStore, ReplicaState};
 use crate::transport::{self, BoxError, SnapshotPart};
 
 /// The target size of a snapshot part with live entries, in bytes.
-const PART_BYTES: usize = 512 << 10;
+const SNAPSHOT_PART_BYTES: usize = 512 << 10;
 
 /// Why a snapshot cannot be sent although the store works.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ enum SourceError {
 pub(super) struct SnapshotSource {
     store: Arc<dyn LogStore>,
     group: GroupId,
-    generation: u32,
+    log_generation: u32,
     snapshot_index: u64,
     chunk_count: u32,
 }
@@ -46,7 +46,7 @@ impl SnapshotSource {
         Self {
             store,
             group,
-            generation: state.generation,
+            log_generation: state.generation,
             snapshot_index: state.snapshot_index,
             chunk_count: state.snapshot_chunks,
         }
@@ -65,12 +65,15 @@ impl SnapshotSource {
 
     /// Reads the shared bodies that the receiver lacks. The body of an entry that was removed in
     /// the meantime is empty.
-    pub(super) fn read_bodies(&self, wanted: &[BodyPosition]) -> Result<Vec<Bytes>, BoxError> {
+    pub(super) fn read_bodies(
+        &self,
+        requested_bodies: &[BodyPosition],
+    ) -> Result<Vec<Bytes>, BoxError> {
         let mut bodies = Vec::new();
         // Each entry is read once, for all its bodies.
-        for positions in wanted.chunk_by(|one, other| one.index == other.index) {
+        for positions in requested_bodies.chunk_by(|one, other| one.index == other.index) {
             let index = positions[0].index;
-            let entry = self.store.entry(self.group, self.generation, index)?;
+            let entry = self.store.entry(self.group, self.log_generation, index)?;
             for position in positions {
                 match &entry {
                     Some(entry) => bodies.push(copy_body(&entry.data, position)?),
@@ -78,7 +81,7 @@ impl SnapshotSource {
                 }
             }
         }
-        self.check_generation()?;
+        self.check_log_not_replaced()?;
         Ok(bodies)
     }
 
@@ -87,14 +90,14 @@ impl SnapshotSource {
         let index = self.snapshot_index;
         match self
             .store
-            .snapshot_chunk(self.group, self.generation, index, number)?
+            .snapshot_chunk(self.group, self.log_generation, index, number)?
         {
             Some(chunk) => Ok(chunk),
             None => Err(SourceError::SnapshotReplaced { index }.into()),
         }
     }
 
-    /// Reads entries for the next `indexes`, until they have about [`PART_BYTES`].
+    /// Reads entries for the next `indexes`, until they have about [`SNAPSHOT_PART_BYTES`].
     ///
     /// An entry that was removed in the meantime is skipped: the log after the snapshot frees it on
     /// the receiver too.
@@ -105,14 +108,14 @@ impl SnapshotSource {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for index in indexes {
-            if let Some(stripped) = self
-                .store
-                .stripped_entry(self.group, self.generation, index)?
+            if let Some(stripped) =
+                self.store
+                    .stripped_entry(self.group, self.log_generation, index)?
             {
                 bytes += stripped.len();
-                entries.push(encode_stripped(stripped));
+                entries.push(encode_stripped_entry(stripped));
             }
-            if bytes >= PART_BYTES {
+            if bytes >= SNAPSHOT_PART_BYTES {
                 break;
             }
         }
@@ -121,9 +124,9 @@ impl SnapshotSource {
 
     /// Fails if the replica's log was replaced or deleted during the transfer. The entries that are
     /// missing for that reason would be mistaken for ones that are no longer needed.
-    fn check_generation(&self) -> Result<(), BoxError> {
-        match self.store.state(self.group)? {
-            Some(state) if state.generation == self.generation && !state.removed => Ok(()),
+    fn check_log_not_replaced(&self) -> Result<(), BoxError> {
+        match self.store.replica_state(self.group)? {
+            Some(state) if state.generation == self.log_generation && !state.removed => Ok(()),
             _ => Err(SourceError::GenerationDropped.into()),
         }
     }
@@ -153,7 +156,7 @@ impl SnapshotParts {
 
         if !self.is_finished {
             self.is_finished = true;
-            self.source.check_generation()?;
+            self.source.check_log_not_replaced()?;
         }
         Ok(None)
     }
@@ -178,7 +181,7 @@ fn copy_body(data: &[u8], position: &BodyPosition) -> Result<Bytes, SourceError>
 
 /// Converts a stored entry, which has references in place of its shared message bodies, to the
 /// message that a snapshot transfer sends.
-fn encode_stripped(stripped: Stripped) -> transport::LogEntry {
+fn encode_stripped_entry(stripped: StrippedEntry) -> transport::LogEntry {
     let references = stripped.references.iter().map(|reference| BodyReference {
         offset: reference.offset,
         key: reference.key.to_vec().into(),

@@ -37,24 +37,26 @@ use parking_lot::{Condvar, Mutex};
 use warren_proto::METADATA_GROUP;
 
 use super::compaction::BODY_TO_REFERENCE_RATIO;
-use super::disk_space::Admission;
-use super::{DiskSpace, Event, Shortage, codec};
-use crate::log::bodies::{BODY_LEN_MIN, BodyKey, Reference, Stripped, shared_len};
-use crate::log::writer::{Done, Persisted, Request, Submit};
+use super::disk_space::WriteAdmission;
+use super::{DiskSpace, Event, SnapshotSpaceShortage, codec};
+use crate::log::bodies::{
+    BodyKey, SHARED_BODY_BYTES_MIN, SharedBodyRef, StrippedEntry, total_body_bytes,
+};
+use crate::log::writer::{PersistedCallback, PersistedListener, Request, SubmitWrite};
 use crate::log::{LogEntry, LogStore, Write, body_position};
 use crate::transport::{
-    self, BodyPosition, BoxError, PAYLOAD_LEN_MAX, Refused, SnapshotEnd, SnapshotOffer,
+    self, BodyPosition, BoxError, PAYLOAD_LEN_MAX, SnapshotEnd, SnapshotOffer, SnapshotRefused,
     SnapshotSink,
 };
 use crate::{GroupId, NodeId};
 
 /// The receiver of a snapshot requests about this many bytes of missing message bodies at a time.
 /// That is as much as a peer link has in flight.
-const WANTED_BYTES: usize = 2 << 20;
+const BODY_REQUEST_BATCH_BYTES: usize = 2 << 20;
 
 /// A snapshot that was refused for its size is tried again when the disk has room for the bytes
 /// that had arrived, plus those bytes divided by this number.
-const RETRY_MARGIN_DIVISOR: u64 = 8;
+const RETRY_SPACE_MARGIN_DIVISOR: u64 = 8;
 
 /// Why the receiver ends the transfer of a snapshot. In the messages, "it" is the snapshot or its
 /// sender.
@@ -80,13 +82,13 @@ enum StagingError {
 
 /// The state that all incoming snapshot transfers of a node share.
 #[derive(Default)]
-struct Transfers {
+struct IncomingTransfers {
     /// The next candidate for the generation number under which an incoming snapshot is stored.
-    next_generation: AtomicU32,
+    next_log_generation: AtomicU32,
     disk_space: Arc<DiskSpace>,
     /// For each group whose last snapshot would have filled the disk: how many bytes of it had
     /// arrived.
-    refused_bytes: Mutex<BTreeMap<GroupId, u64>>,
+    received_bytes_at_refusal: Mutex<BTreeMap<GroupId, u64>>,
     /// The groups whose first snapshot offer was refused because its shared message bodies would
     /// not fit on the disk, and that have not got a snapshot since. Their next offer is not refused
     /// for that reason.
@@ -104,8 +106,8 @@ struct Transfers {
 /// them. Each group receives at most one at a time.
 pub struct SnapshotStager {
     store: Arc<dyn LogStore>,
-    writer: Arc<dyn Submit>,
-    transfers: Arc<Transfers>,
+    writer: Arc<dyn SubmitWrite>,
+    transfers: Arc<IncomingTransfers>,
 }
 
 impl SnapshotStager {
@@ -113,14 +115,14 @@ impl SnapshotStager {
     /// since 1970.
     pub fn new(
         store: Arc<dyn LogStore>,
-        writer: Arc<dyn Submit>,
+        writer: Arc<dyn SubmitWrite>,
         disk_space: Arc<DiskSpace>,
         incarnation: u64,
     ) -> Self {
-        let transfers = Transfers {
-            next_generation: AtomicU32::new(first_generation(incarnation)),
+        let transfers = IncomingTransfers {
+            next_log_generation: AtomicU32::new(first_log_generation(incarnation)),
             disk_space,
-            ..Transfers::default()
+            ..IncomingTransfers::default()
         };
         Self {
             store,
@@ -135,47 +137,51 @@ impl SnapshotStager {
     ///
     /// # Errors
     /// Refuses the snapshot if the group is already receiving one, or if it is known not to fit.
-    pub fn begin(
+    pub fn begin_receiving(
         &self,
         from: NodeId,
         offer: SnapshotOffer,
         deliver: impl Fn(Event) + Send + 'static,
-    ) -> Result<Box<dyn SnapshotSink>, Refused> {
+    ) -> Result<Box<dyn SnapshotSink>, SnapshotRefused> {
         let SnapshotOffer { group, message } = offer;
         let transfers = &self.transfers;
         let is_only_transfer = transfers.receiving_groups.lock().insert(group);
         if !is_only_transfer {
             let reason = format!("a snapshot of group {group} is under way already");
-            return Err(Refused(reason));
+            return Err(SnapshotRefused(reason));
         }
-        tracing::debug!(group, from, "receiving a snapshot");
+        tracing::debug!(
+            group = group.get(),
+            from = from.get(),
+            "receiving a snapshot"
+        );
 
         // The sender puts its estimate of the size into a field that Raft uses only in responses.
         let announcement = codec::decode(message.clone());
         let announced_bytes = announcement.map_or(0, |decoded| decoded.message.reject_hint);
         let mut sink = Box::new(StagingSink {
             group,
-            generation: transfers.unused_generation(&*self.store, group),
-            empty_generation: None,
+            log_generation: transfers.allocate_log_generation(&*self.store, group),
+            empty_log_generation: None,
             announced_bytes,
             written_bytes: 0,
-            message,
-            chunks: Vec::new(),
+            announcement: message,
+            machine_chunks: Vec::new(),
             entry_count: 0,
             last_entry_index: 0,
             writer: self.writer.clone(),
             store: self.store.clone(),
             transfers: transfers.clone(),
-            lacking_bodies: VecDeque::new(),
+            missing_bodies: VecDeque::new(),
             requested_bodies: Vec::new(),
-            deliver: Box::new(deliver),
+            deliver_event: Box::new(deliver),
             is_complete: false,
         });
 
         if transfers.is_still_too_large(group, announced_bytes) {
-            sink.report_refusal();
+            sink.report_transfer_refused();
             let reason = format!("the disk has no room for a snapshot of group {group}");
-            return Err(Refused(reason));
+            return Err(SnapshotRefused(reason));
         }
         if !transfers
             .disk_space
@@ -183,39 +189,39 @@ impl SnapshotStager {
         {
             let is_first_offer = transfers.postponed_groups.lock().insert(group);
             if is_first_offer {
-                sink.report_refusal();
+                sink.report_transfer_refused();
                 let reason = format!("the node first makes room for a snapshot of group {group}");
-                return Err(Refused(reason));
+                return Err(SnapshotRefused(reason));
             }
         }
         Ok(sink)
     }
 }
 
-impl Transfers {
+impl IncomingTransfers {
     /// Allocates a generation number (the number under which a log is stored) that `group` does not
     /// use yet.
-    fn unused_generation(&self, store: &dyn LogStore, group: GroupId) -> u32 {
-        let current_generation = generation_in_use(store, group);
-        let stored_generations = store.generations(group).unwrap_or_default();
+    fn allocate_log_generation(&self, store: &dyn LogStore, group: GroupId) -> u32 {
+        let current_generation = current_log_generation(store, group);
+        let stored_generations = store.log_generations(group).unwrap_or_default();
         loop {
-            let generation = self.next_generation.fetch_add(1, Ordering::Relaxed);
+            let generation = self.next_log_generation.fetch_add(1, Ordering::Relaxed);
             if Some(generation) != current_generation && !stored_generations.contains(&generation) {
                 return generation;
             }
         }
     }
 
-    /// Whether the group's last snapshot did not fit, and the next one would only fill the disk
-    /// again. The announced size alone does not show that, because it is an estimate. Forgets the
-    /// last refusal once there is room.
+    /// Whether the group's last snapshot did not fit on the disk, and the next one would not fit
+    /// either. That is judged by the bytes that had arrived, because the announced size is only an
+    /// estimate. Clears the record of the refusal once there is room.
     fn is_still_too_large(&self, group: GroupId, announced_bytes: u64) -> bool {
-        let mut refused_bytes = self.refused_bytes.lock();
+        let mut refused_bytes = self.received_bytes_at_refusal.lock();
         let Some(&arrived_bytes) = refused_bytes.get(&group) else {
             return false;
         };
 
-        let margin_bytes = arrived_bytes / RETRY_MARGIN_DIVISOR;
+        let margin_bytes = arrived_bytes / RETRY_SPACE_MARGIN_DIVISOR;
         let needed_bytes = announced_bytes.min(arrived_bytes + margin_bytes);
         if needed_bytes > self.disk_space.usable_bytes() {
             return true;
@@ -230,7 +236,7 @@ impl Transfers {
 ///
 /// So a lower number is from an earlier incarnation. A higher one can be too, if that incarnation
 /// has staged more than one snapshot per second.
-pub(super) fn first_generation(incarnation: u64) -> u32 {
+pub(super) fn first_log_generation(incarnation: u64) -> u32 {
     let seconds = incarnation / 1_000 % u64::from(u32::MAX);
     // Generation 0 is that of a replica's first log.
     (seconds as u32).max(1)
@@ -244,15 +250,18 @@ pub(super) fn first_generation(incarnation: u64) -> u32 {
 ///
 /// # Errors
 /// Fails if the store cannot list its groups and generations, or cannot be written.
-pub fn drop_staged(store: &dyn LogStore) -> Result<(), crate::log::Error> {
+pub fn delete_staged_snapshots(store: &dyn LogStore) -> Result<(), crate::log::Error> {
     let mut writes = Vec::new();
     for group in store.groups()? {
-        let Some(current_generation) = generation_in_use(store, group) else {
+        let Some(current_generation) = current_log_generation(store, group) else {
             continue;
         };
-        for generation in store.generations(group)? {
-            if generation != current_generation {
-                writes.push(Write::DropGeneration { group, generation });
+        for log_generation in store.log_generations(group)? {
+            if log_generation != current_generation {
+                writes.push(Write::DropLogGeneration {
+                    group,
+                    log_generation,
+                });
             }
         }
     }
@@ -264,48 +273,48 @@ pub fn drop_staged(store: &dyn LogStore) -> Result<(), crate::log::Error> {
 
 /// The generation number under which the group's current log is stored. `None` if the replica's
 /// state is not stored, or cannot be read.
-fn generation_in_use(store: &dyn LogStore, group: GroupId) -> Option<u32> {
-    let state = store.state(group).ok().flatten()?;
+fn current_log_generation(store: &dyn LogStore, group: GroupId) -> Option<u32> {
+    let state = store.replica_state(group).ok().flatten()?;
     Some(state.generation)
 }
 
 /// A message body that an entry of an incoming snapshot refers to, and that is stored apart from
 /// the entry, once for all groups.
 #[derive(Clone, Copy)]
-struct EntryBody {
+struct ReferencedBody {
     /// The index of the entry.
     index: u64,
-    reference: Reference,
+    reference: SharedBodyRef,
 }
 
 /// The sink that writes one incoming snapshot to the store.
 struct StagingSink {
     group: GroupId,
     /// The generation under which the snapshot is written.
-    generation: u32,
+    log_generation: u32,
     /// The generation that the replica would use for its empty log, if it discarded the old one.
     /// `None` until room is short.
-    empty_generation: Option<u32>,
+    empty_log_generation: Option<u32>,
     /// The sender's estimate of the snapshot's size. Release 0.1.0 sends 0.
     announced_bytes: u64,
     written_bytes: u64,
     /// The Raft message that announced the snapshot.
-    message: Bytes,
+    announcement: Bytes,
     /// The machine's state. Stored last, because only the end of the transfer confirms the
     /// announced length.
-    chunks: Vec<Bytes>,
+    machine_chunks: Vec<Bytes>,
     entry_count: u64,
     last_entry_index: u64,
-    writer: Arc<dyn Submit>,
+    writer: Arc<dyn SubmitWrite>,
     store: Arc<dyn LogStore>,
-    transfers: Arc<Transfers>,
+    transfers: Arc<IncomingTransfers>,
     /// The shared message bodies that the node lacked when their entries were written, and that
     /// this transfer has not requested yet.
-    lacking_bodies: VecDeque<EntryBody>,
+    missing_bodies: VecDeque<ReferencedBody>,
     /// The shared message bodies that this transfer has requested from the sender, and waits for.
-    requested_bodies: Vec<EntryBody>,
+    requested_bodies: Vec<ReferencedBody>,
     /// Hands an event to the replica.
-    deliver: Box<dyn Fn(Event) + Send>,
+    deliver_event: Box<dyn Fn(Event) + Send>,
     /// Whether the whole snapshot is stored, and the replica was told so.
     is_complete: bool,
 }
@@ -313,20 +322,20 @@ struct StagingSink {
 impl StagingSink {
     /// Submits `writes` and blocks until they are synced, so that at most one part of the transfer
     /// is queued in memory.
-    fn write(&mut self, writes: Vec<Write>) -> Result<(), BoxError> {
+    fn write_and_sync(&mut self, writes: Vec<Write>) -> Result<(), BoxError> {
         let bytes = writes.iter().map(|write| write.len() as u64).sum();
         self.reserve_space(bytes)?;
 
         let waiter = Arc::new(SyncWaiter::default());
-        let done = Done {
+        let done = PersistedCallback {
             listener: waiter.clone(),
             group: self.group,
-            number: 0,
+            write_number: 0,
         };
         self.writer.submit(Request {
             writes,
-            sync: true,
-            done: Some(done),
+            needs_sync: true,
+            on_persisted: Some(done),
         })?;
         waiter.wait();
         Ok(())
@@ -336,10 +345,10 @@ impl StagingSink {
     /// the size of those in the replica's old log, capped in proportion to the snapshot's announced
     /// size.
     fn expected_shared_bytes(&self) -> u64 {
-        let Some(generation) = generation_in_use(&*self.store, self.group) else {
+        let Some(generation) = current_log_generation(&*self.store, self.group) else {
             return 0;
         };
-        let old_bytes = self.store.shared_bytes(self.group, generation);
+        let old_bytes = self.store.shared_body_bytes(self.group, generation);
         old_bytes.min(self.announced_bytes.saturating_mul(BODY_TO_REFERENCE_RATIO))
     }
 
@@ -358,35 +367,35 @@ impl StagingSink {
             .saturating_sub(self.written_bytes)
             .max(bytes);
         if !disk_space.fits_beside_log(remaining_bytes) {
-            self.report_shortage();
+            self.report_space_shortage();
         }
 
         // A small snapshot never waits for space. It is no more than a peer link has in flight, and
         // the disk alarm's margin allows for such writes.
-        let can_wait = self.written_bytes + remaining_bytes > WANTED_BYTES as u64;
+        let can_wait = self.written_bytes + remaining_bytes > BODY_REQUEST_BATCH_BYTES as u64;
         loop {
-            match disk_space.admit(bytes, can_wait) {
-                Admission::Granted => {
+            match disk_space.admit_write(bytes, can_wait) {
+                WriteAdmission::Granted => {
                     self.written_bytes += bytes;
                     return Ok(());
                 }
-                Admission::Wait => {
+                WriteAdmission::Wait => {
                     disk_space.wait_for_space(bytes);
                     // Report again: last time, the peers may not yet have been able to confirm that
                     // the replica can discard its log.
-                    self.report_shortage();
+                    self.report_space_shortage();
                 }
-                Admission::Refused => {
+                WriteAdmission::Refused => {
                     tracing::warn!(
-                        group = self.group,
+                        group = self.group.get(),
                         "the disk has no room for a snapshot: the replica stays behind"
                     );
                     let arrived_bytes = self.written_bytes + bytes;
                     self.transfers
-                        .refused_bytes
+                        .received_bytes_at_refusal
                         .lock()
                         .insert(self.group, arrived_bytes);
-                    self.report_refusal();
+                    self.report_transfer_refused();
                     return Err(StagingError::NoRoom);
                 }
             }
@@ -395,56 +404,57 @@ impl StagingSink {
 
     /// Tells the replica that the disk is short of space for the snapshot, while the transfer goes
     /// on.
-    fn report_shortage(&mut self) {
+    fn report_space_shortage(&mut self) {
         let shortage = self.describe_shortage();
-        (self.deliver)(Event::SnapshotLacksRoom(Box::new(shortage)));
+        (self.deliver_event)(Event::SnapshotLacksRoom(Box::new(shortage)));
     }
 
     /// Tells the replica that the transfer has ended for lack of room.
-    fn report_refusal(&mut self) {
-        let shortage = Shortage {
-            is_refused: true,
+    fn report_transfer_refused(&mut self) {
+        let shortage = SnapshotSpaceShortage {
+            is_transfer_refused: true,
             ..self.describe_shortage()
         };
-        (self.deliver)(Event::SnapshotLacksRoom(Box::new(shortage)));
+        (self.deliver_event)(Event::SnapshotLacksRoom(Box::new(shortage)));
     }
 
     /// Builds the report that tells the replica that the disk is short of space. The first call
     /// allocates the generation number that the replica uses if it discards its log.
-    fn describe_shortage(&mut self) -> Shortage {
-        let generation = *self
-            .empty_generation
-            .get_or_insert_with(|| self.transfers.unused_generation(&*self.store, self.group));
-        Shortage {
-            message: self.message.clone(),
-            generation,
-            is_refused: false,
+    fn describe_shortage(&mut self) -> SnapshotSpaceShortage {
+        let empty_log_generation = *self.empty_log_generation.get_or_insert_with(|| {
+            self.transfers
+                .allocate_log_generation(&*self.store, self.group)
+        });
+        SnapshotSpaceShortage {
+            announcement: self.announcement.clone(),
+            empty_log_generation,
+            is_transfer_refused: false,
         }
     }
 
-    /// Chooses about [`WANTED_BYTES`] of the missing message bodies for this transfer to request
-    /// next. Adds them to `requested_by_node`, the bodies that any transfer of this node has
-    /// requested.
+    /// Chooses about [`BODY_REQUEST_BATCH_BYTES`] of the missing message bodies for this transfer
+    /// to request next. Adds them to `requested_by_node`, the bodies that any transfer of this node
+    /// has requested.
     ///
     /// A body that has been requested already goes to the back of the queue. One that the store has
     /// got meanwhile is dropped.
     fn choose_bodies_to_request(&mut self, requested_by_node: &mut BTreeSet<BodyKey>) {
         let mut bytes = 0;
         let mut pending_bodies = Vec::new();
-        while bytes < WANTED_BYTES {
-            let Some(body) = self.lacking_bodies.pop_front() else {
+        while bytes < BODY_REQUEST_BATCH_BYTES {
+            let Some(body) = self.missing_bodies.pop_front() else {
                 break;
             };
             let key = body.reference.key;
             if requested_by_node.contains(&key) {
                 pending_bodies.push(body);
-            } else if !self.store.has_body(&key) {
+            } else if !self.store.has_shared_body(&key) {
                 bytes += body.reference.range().len();
                 requested_by_node.insert(key);
                 self.requested_bodies.push(body);
             }
         }
-        self.lacking_bodies.extend(pending_bodies);
+        self.missing_bodies.extend(pending_bodies);
     }
 
     /// Withdraws this transfer's requests for shared message bodies, and wakes the other transfers
@@ -460,38 +470,42 @@ impl StagingSink {
     /// Returns the write that stores `data`, which the sender has sent for the requested `body`.
     /// Empty data means that the sender has removed the entry, so the write then removes it here
     /// too.
-    fn body_write(&self, body: EntryBody, data: Bytes) -> Result<Write, StagingError> {
+    fn body_write(&self, body: ReferencedBody, data: Bytes) -> Result<Write, StagingError> {
         if data.is_empty() {
             // The sender has removed the entry. The log after the snapshot frees it here too.
             let indexes = body.index..body.index + 1;
-            return Ok(Write::Remove {
+            return Ok(Write::RemoveEntries {
                 group: self.group,
-                generation: self.generation,
+                log_generation: self.log_generation,
                 ranges: vec![indexes],
             });
         }
-        if !body.reference.names(&data) {
+        if !body.reference.matches_body(&data) {
             return Err(StagingError::WrongBody);
         }
-        Ok(Write::Body {
+        Ok(Write::SharedBody {
             group: self.group,
             key: body.reference.key,
             data,
-            holes: Vec::new(),
+            damaged_ranges: Vec::new(),
         })
     }
 
     /// Checks that everything has arrived that the sender says it has sent. Returns the index of
     /// the snapshot.
     fn check_complete(&self, end: &SnapshotEnd) -> Result<u64, StagingError> {
-        let state_len: u64 = self.chunks.iter().map(|chunk| chunk.len() as u64).sum();
-        let lacks_bodies = !self.lacking_bodies.is_empty() || !self.requested_bodies.is_empty();
+        let state_len: u64 = self
+            .machine_chunks
+            .iter()
+            .map(|chunk| chunk.len() as u64)
+            .sum();
+        let lacks_bodies = !self.missing_bodies.is_empty() || !self.requested_bodies.is_empty();
         if state_len != end.state_len || self.entry_count != end.entry_count || lacks_bodies {
             return Err(StagingError::WrongLength);
         }
 
-        let snapshot_index =
-            codec::announced_snapshot_index(&self.message).ok_or(StagingError::NoAnnouncement)?;
+        let snapshot_index = codec::announced_snapshot_index(&self.announcement)
+            .ok_or(StagingError::NoAnnouncement)?;
         if self.last_entry_index > snapshot_index {
             return Err(StagingError::EntryBeyondSnapshot);
         }
@@ -500,13 +514,13 @@ impl StagingSink {
 }
 
 impl SnapshotSink for StagingSink {
-    fn state(&mut self, chunk: Bytes) -> Result<(), BoxError> {
+    fn receive_state_chunk(&mut self, chunk: Bytes) -> Result<(), BoxError> {
         // Copied: the chunk may be a slice of a larger receive buffer.
-        self.chunks.push(Bytes::copy_from_slice(&chunk));
+        self.machine_chunks.push(Bytes::copy_from_slice(&chunk));
         Ok(())
     }
 
-    fn entries(&mut self, entries: Vec<transport::LogEntry>) -> Result<(), BoxError> {
+    fn receive_entries(&mut self, entries: Vec<transport::LogEntry>) -> Result<(), BoxError> {
         let mut writes = Vec::with_capacity(entries.len());
         let mut bodies = Vec::new();
         for entry in entries {
@@ -517,33 +531,34 @@ impl SnapshotSink for StagingSink {
             self.last_entry_index = index;
             self.entry_count += 1;
 
-            let stripped = decode_stripped(entry).ok_or(StagingError::InvalidEntry)?;
+            let stripped = decode_stripped_entry(entry).ok_or(StagingError::InvalidEntry)?;
             for &reference in &stripped.references {
-                bodies.push(EntryBody { index, reference });
+                bodies.push(ReferencedBody { index, reference });
             }
             writes.push(Write::AppendStripped {
                 group: self.group,
-                generation: self.generation,
+                log_generation: self.log_generation,
                 stripped,
             });
         }
-        self.write(writes)?;
+        self.write_and_sync(writes)?;
 
-        // The entries hold their bodies from now on, so one that the store has cannot be freed.
+        // The written entries now keep their bodies from being freed, so a body that the store has
+        // at this point stays.
         for body in bodies {
-            if !self.store.has_body(&body.reference.key) {
-                self.lacking_bodies.push_back(body);
+            if !self.store.has_shared_body(&body.reference.key) {
+                self.missing_bodies.push_back(body);
             }
         }
         Ok(())
     }
 
-    fn wanted(&mut self) -> Vec<BodyPosition> {
+    fn next_missing_bodies(&mut self) -> Vec<BodyPosition> {
         let transfers = self.transfers.clone();
         let mut requested_by_node = transfers.requested_bodies.lock();
         loop {
             self.choose_bodies_to_request(&mut requested_by_node);
-            if !self.requested_bodies.is_empty() || self.lacking_bodies.is_empty() {
+            if !self.requested_bodies.is_empty() || self.missing_bodies.is_empty() {
                 break;
             }
             // Other transfers have asked for all that this one lacks. It has asked for nothing, so
@@ -557,7 +572,7 @@ impl SnapshotSink for StagingSink {
             .collect()
     }
 
-    fn bodies(&mut self, bodies: Vec<Bytes>) -> Result<(), BoxError> {
+    fn receive_bodies(&mut self, bodies: Vec<Bytes>) -> Result<(), BoxError> {
         if bodies.len() != self.requested_bodies.len() {
             return Err(StagingError::WrongBodyCount.into());
         }
@@ -566,7 +581,7 @@ impl SnapshotSink for StagingSink {
         for (body, data) in self.requested_bodies.iter().zip(bodies) {
             writes.push(self.body_write(*body, data)?);
         }
-        self.write(writes)?;
+        self.write_and_sync(writes)?;
         self.release_requested_bodies();
         Ok(())
     }
@@ -574,12 +589,12 @@ impl SnapshotSink for StagingSink {
     fn finish(mut self: Box<Self>, end: SnapshotEnd) -> Result<(), BoxError> {
         let snapshot_index = self.check_complete(&end)?;
 
-        let chunks = std::mem::take(&mut self.chunks);
+        let chunks = std::mem::take(&mut self.machine_chunks);
         let chunk_count = u32::try_from(chunks.len())?;
         for (number, data) in (0..).zip(chunks) {
-            self.write(vec![Write::SnapshotChunk {
+            self.write_and_sync(vec![Write::SnapshotChunk {
                 group: self.group,
-                generation: self.generation,
+                log_generation: self.log_generation,
                 snapshot_index,
                 number,
                 data,
@@ -588,10 +603,10 @@ impl SnapshotSink for StagingSink {
 
         self.is_complete = true;
         self.transfers.postponed_groups.lock().remove(&self.group);
-        (self.deliver)(Event::SnapshotStaged {
-            message: self.message.clone(),
-            generation: self.generation,
-            chunks: chunk_count,
+        (self.deliver_event)(Event::SnapshotStaged {
+            message: self.announcement.clone(),
+            log_generation: self.log_generation,
+            chunk_count,
         });
         Ok(())
     }
@@ -603,18 +618,19 @@ impl Drop for StagingSink {
         self.release_requested_bodies();
         self.transfers.receiving_groups.lock().remove(&self.group);
 
-        let is_in_use = generation_in_use(&*self.store, self.group) == Some(self.generation);
+        let is_in_use =
+            current_log_generation(&*self.store, self.group) == Some(self.log_generation);
         if !self.is_complete && self.written_bytes > 0 && !is_in_use {
-            let writes = vec![Write::DropGeneration {
+            let writes = vec![Write::DropLogGeneration {
                 group: self.group,
-                generation: self.generation,
+                log_generation: self.log_generation,
             }];
             // Submitting fails only if the writer has stopped. It has then reported why, and the
             // node is shutting down.
             let _ = self.writer.submit(Request {
                 writes,
-                sync: false,
-                done: None,
+                needs_sync: false,
+                on_persisted: None,
             });
         }
     }
@@ -623,23 +639,23 @@ impl Drop for StagingSink {
 /// Converts a received snapshot entry, which has references in place of its shared message bodies,
 /// to the form that the store takes. Returns `None` unless the bodies are in ascending order, lie
 /// within the complete entry, and give that entry a valid size.
-fn decode_stripped(entry: transport::LogEntry) -> Option<Stripped> {
+fn decode_stripped_entry(entry: transport::LogEntry) -> Option<StrippedEntry> {
     let mut references = Vec::new();
     let mut bodies_end = 0;
     for encoded in &entry.references {
-        let reference = Reference {
+        let reference = SharedBodyRef {
             offset: encoded.offset,
             key: encoded.key[..].try_into().ok()?,
         };
         let body = reference.range();
-        if body.start < bodies_end || body.len() < BODY_LEN_MIN {
+        if body.start < bodies_end || body.len() < SHARED_BODY_BYTES_MIN {
             return None;
         }
         bodies_end = body.end;
         references.push(reference);
     }
 
-    let whole_len = entry.data.len() + shared_len(&references);
+    let whole_len = entry.data.len() + total_body_bytes(&references);
     if entry.index == u64::MAX || whole_len < bodies_end || whole_len > PAYLOAD_LEN_MAX {
         return None;
     }
@@ -650,14 +666,14 @@ fn decode_stripped(entry: transport::LogEntry) -> Option<Stripped> {
         kind: entry.kind.try_into().ok()?,
         data: entry.data,
     };
-    Some(Stripped { entry, references })
+    Some(StrippedEntry { entry, references })
 }
 
 /// Lets a thread wait until the log writer has synced a request.
 #[derive(Default)]
 struct SyncWaiter {
     is_synced: Mutex<bool>,
-    has_changed: Condvar,
+    synced_signal: Condvar,
 }
 
 impl SyncWaiter {
@@ -665,14 +681,14 @@ impl SyncWaiter {
     fn wait(&self) {
         let mut is_synced = self.is_synced.lock();
         while !*is_synced {
-            self.has_changed.wait(&mut is_synced);
+            self.synced_signal.wait(&mut is_synced);
         }
     }
 }
 
-impl Persisted for SyncWaiter {
-    fn persisted(&self, _: GroupId, _: u64) {
+impl PersistedListener for SyncWaiter {
+    fn on_persisted(&self, _: GroupId, _: u64) {
         *self.is_synced.lock() = true;
-        self.has_changed.notify_one();
+        self.synced_signal.notify_one();
     }
 }

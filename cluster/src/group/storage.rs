@@ -22,26 +22,26 @@ use warren_proto::transport::LogSummary;
 use super::codec::{self, EntryId};
 use super::read_ahead::ReadAhead;
 use super::snapshot_retries::SnapshotRetries;
-use super::types::{Cache, Error, Options};
+use super::types::{CacheStats, Error, Options};
 use super::{entry, terms};
-use crate::log::reader::Read;
+use crate::log::reader::ReadRequest;
 use crate::log::{self, LogEntry, LogStore, ReplicaState};
 use crate::{GroupId, NodeId};
 
 /// The capacity of the cache for single entries read from the store.
-const SINGLE_READS_MAX: usize = 8;
+const SINGLE_READ_CACHE_ENTRIES_MAX: usize = 8;
 
 /// The size limit for the cache of single entries, in bytes. Its newest entry is kept even if it is
 /// larger.
-const SINGLE_READS_BYTES_MAX: usize = 2 << 20;
+const SINGLE_READ_CACHE_BYTES_MAX: usize = 2 << 20;
 
 /// How many of the entry ranges that raft-rs has read from the store are cached until the end of a
 /// poll: one for each follower, and one for applying.
-const RANGE_READS_MAX: usize = 4;
+const CACHED_RANGE_READS_MAX: usize = 4;
 
 /// The limit for all groups' entry caches together, as a multiple of one cache's size limit. Above
 /// it, leaders too shrink their caches to a follower's size.
-const FULL_CACHES_MAX: usize = 32;
+const TOTAL_CACHE_SIZE_FACTOR: usize = 32;
 
 /// The entry cache of a follower, or of any replica while memory is short, has the normal size
 /// divided by this number.
@@ -49,7 +49,7 @@ const SMALL_CACHE_DIVISOR: usize = 16;
 
 /// How many of the entries that are persisted and applied stay in the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Retention {
+pub(super) enum CacheRetention {
     /// Keep up to the cache's full size. For a leader, which reads entries again to deliver their
     /// messages and to send them to followers that are behind.
     Full,
@@ -60,31 +60,35 @@ pub(super) enum Retention {
     Nothing,
 }
 
-/// The size of several groups' entry caches together, and the limit for it, in bytes.
+/// The memory budget that the log entry caches of several groups share: their total size, and its
+/// limit, in bytes.
 #[derive(Debug)]
-pub struct CachesSize {
-    bytes: AtomicUsize,
+pub struct SharedCacheBudget {
+    used_bytes: AtomicUsize,
     bytes_max: usize,
 }
 
-impl CachesSize {
+impl SharedCacheBudget {
     /// Creates the counter for caches that share the limit `bytes_max`.
     ///
     /// Above that total, each group shrinks its cache, even if few caches are full. Above twice
     /// that, groups only keep the entries that are not persisted or not applied.
     pub fn with_limit(bytes_max: usize) -> Self {
-        let bytes = AtomicUsize::new(0);
-        Self { bytes, bytes_max }
+        let used_bytes = AtomicUsize::new(0);
+        Self {
+            used_bytes,
+            bytes_max,
+        }
     }
 
     /// Whether the caches hold so much that groups keep only the entries that are not persisted or
     /// not applied.
     pub(super) fn is_exhausted(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > self.bytes_max.saturating_mul(2)
+        self.used_bytes.load(Ordering::Relaxed) > self.bytes_max.saturating_mul(2)
     }
 }
 
-impl Default for CachesSize {
+impl Default for SharedCacheBudget {
     fn default() -> Self {
         Self::with_limit(usize::MAX)
     }
@@ -94,7 +98,7 @@ impl Default for CachesSize {
 /// replica state.
 ///
 /// raft-rs reads through a shared reference, so the fields that its reads change are cells.
-pub(super) struct LogView {
+pub(super) struct RaftLogStorage {
     store: Arc<dyn LogStore>,
     group: GroupId,
     /// The replica state that is persisted beside the entries. Its `commit` lags behind the commit
@@ -105,30 +109,30 @@ pub(super) struct LogView {
     cache_bytes: usize,
     cache_bytes_max: usize,
     /// The total cache size of all groups that share the limit.
-    caches_size: Arc<CachesSize>,
-    /// The bytes that this replica has added to the total in `caches_size`.
-    counted_bytes: usize,
+    cache_budget: Arc<SharedCacheBudget>,
+    /// The bytes that this replica has added to the total in `cache_budget`.
+    bytes_charged_to_budget: usize,
     /// The index of the last entry that was handed to the writer.
     last_index: u64,
     /// The index up to which entries are written to the store.
     persisted_index: u64,
     /// The last few entries that were read from the store one by one, newest at the end.
-    single_reads: VecDeque<LogEntry>,
+    single_read_cache: VecDeque<LogEntry>,
     /// The total number of entries that were read singly or by the reader threads.
-    pub(super) reads_total: u64,
+    pub(super) disk_read_count: u64,
     /// The ranges of entries that raft-rs has just read from the store. Their payloads will be
     /// needed next.
-    range_reads: RefCell<VecDeque<Vec<LogEntry>>>,
+    range_read_cache: RefCell<VecDeque<Vec<LogEntry>>>,
     read_ahead: RefCell<ReadAhead>,
     /// Whether an append to a follower waits for entries that the reader threads have yet to read.
-    pub(super) is_append_waiting: Cell<bool>,
+    pub(super) is_append_awaiting_read: Cell<bool>,
     /// The payloads of entries that were passed to raft-rs and are not appended to the log yet.
     held_payloads: BTreeMap<EntryId, Bytes>,
     /// A member needs a snapshot, but the stored one was taken before it joined.
-    pub(super) is_snapshot_wanted: Cell<bool>,
+    pub(super) needs_snapshot_with_new_member: Cell<bool>,
     pub(super) snapshot_retries: SnapshotRetries,
     /// Whether a snapshot transfer waits for a fresh snapshot to be taken.
-    pub(super) renewal: Cell<SnapshotRenewal>,
+    pub(super) snapshot_renewal: Cell<SnapshotRenewal>,
     /// The error of a read that raft-rs requested. raft-rs would panic on the error and lose the
     /// reason, so it was given a dummy result instead. All later output of raft-rs must be
     /// discarded.
@@ -145,7 +149,7 @@ pub(super) enum SnapshotRenewal {
     /// No transfer waits for a new snapshot.
     Idle,
     /// A transfer waits, and the next poll must take a snapshot if it can.
-    Wanted,
+    Requested,
     /// The replica has taken a new snapshot if it could, so the stored snapshot is now sent as it
     /// is.
     Done,
@@ -160,15 +164,15 @@ enum ReadMode {
     Deferred,
 }
 
-impl Drop for LogView {
+impl Drop for RaftLogStorage {
     fn drop(&mut self) {
-        self.caches_size
-            .bytes
-            .fetch_sub(self.counted_bytes, Ordering::Relaxed);
+        self.cache_budget
+            .used_bytes
+            .fetch_sub(self.bytes_charged_to_budget, Ordering::Relaxed);
     }
 }
 
-impl LogView {
+impl RaftLogStorage {
     /// Reads the index at which the stored log ends. Fails if the log ends before its stored commit
     /// index, because the store has then lost entries.
     pub(super) fn find_last_index(
@@ -176,11 +180,11 @@ impl LogView {
         group: GroupId,
         state: &ReplicaState,
     ) -> Result<u64, Error> {
-        let last_index = stored_last(store, group, state)?;
+        let last_index = read_stored_last_index(store, group, state)?;
         if last_index < state.commit {
             // raft-rs would panic. A commit index is only stored with or after the entries that it
             // covers.
-            return Err(Error::Lost {
+            return Err(Error::AckedEntriesLost {
                 group,
                 last_index,
                 commit: state.commit,
@@ -204,30 +208,30 @@ impl LogView {
             cache: VecDeque::new(),
             cache_bytes: 0,
             cache_bytes_max: options.cache_bytes_max,
-            caches_size: options.caches_size.clone(),
-            counted_bytes: 0,
+            cache_budget: options.cache_budget.clone(),
+            bytes_charged_to_budget: 0,
             last_index,
             persisted_index: last_index,
-            single_reads: VecDeque::new(),
-            reads_total: 0,
-            range_reads: RefCell::default(),
+            single_read_cache: VecDeque::new(),
+            disk_read_count: 0,
+            range_read_cache: RefCell::default(),
             read_ahead: RefCell::default(),
-            is_append_waiting: Cell::new(false),
+            is_append_awaiting_read: Cell::new(false),
             held_payloads: BTreeMap::new(),
-            is_snapshot_wanted: Cell::new(false),
+            needs_snapshot_with_new_member: Cell::new(false),
             snapshot_retries: SnapshotRetries::default(),
-            renewal: Cell::new(SnapshotRenewal::Idle),
+            snapshot_renewal: Cell::new(SnapshotRenewal::Idle),
             read_error: Cell::new(None),
         }
     }
 
     /// The index of the last entry that was handed to the writer.
-    pub(super) fn stored_last(&self) -> u64 {
+    pub(super) fn last_appended_index(&self) -> u64 {
         self.last_index
     }
 
     /// The node's store, for reads that bypass the caches.
-    pub(super) fn store(&self) -> &Arc<dyn LogStore> {
+    pub(super) fn log_store(&self) -> &Arc<dyn LogStore> {
         &self.store
     }
 
@@ -239,7 +243,7 @@ impl LogView {
 
     /// Fails if a read for raft-rs has failed since the last call. The output of raft-rs must then
     /// not be used.
-    pub(super) fn check_reads(&self) -> Result<(), log::Error> {
+    pub(super) fn check_no_read_failed(&self) -> Result<(), log::Error> {
         match self.read_error.take() {
             Some(error) => Err(error),
             None => Ok(()),
@@ -250,7 +254,7 @@ impl LogView {
     /// cached range reads.
     pub(super) fn release_payloads(&mut self) {
         self.held_payloads.clear();
-        self.range_reads.get_mut().clear();
+        self.range_read_cache.get_mut().clear();
     }
 
     /// Converts entries from raft-rs to log entries, replacing each placeholder with its held
@@ -264,7 +268,7 @@ impl LogView {
 
     fn attach_payload(&mut self, entry: Entry) -> LogEntry {
         let entry_id = EntryId::of(&entry);
-        let data = match codec::placeholder_len(&entry) {
+        let data = match codec::payload_len_in_placeholder(&entry) {
             None => Bytes::from(entry.data),
             Some(len) => {
                 let payload = self
@@ -305,7 +309,7 @@ impl LogView {
 
     fn missing_entry_error(&self, index: u64) -> log::Error {
         let group = self.group;
-        log::Error::Missing { group, index }
+        log::Error::MissingEntry { group, index }
     }
 
     /// Appends `entries`, which must be contiguous and after the compacted part, and truncates any
@@ -344,7 +348,7 @@ impl LogView {
         }
         self.last_index = last.index;
         // Entries that wait for the disk count too, although they cannot be evicted.
-        self.update_caches_size();
+        self.update_cache_budget();
         stored_last
     }
 
@@ -360,8 +364,9 @@ impl LogView {
             // This also discards the running read, which may return replaced entries.
             *self.read_ahead.get_mut() = ReadAhead::default();
         }
-        self.single_reads.retain(|entry| entry.index < first_index);
-        self.range_reads.get_mut().clear();
+        self.single_read_cache
+            .retain(|entry| entry.index < first_index);
+        self.range_read_cache.get_mut().clear();
     }
 
     /// Records that the writer has persisted all entries up to `index`.
@@ -371,18 +376,18 @@ impl LogView {
 
     /// Evicts cached entries that are persisted and applied, oldest first, until the cache is as
     /// small as `retention` says.
-    pub(super) fn evict(&mut self, applied: u64, retention: Retention) {
+    pub(super) fn evict_applied_entries(&mut self, applied: u64, retention: CacheRetention) {
         match retention {
-            Retention::Full => {
-                self.update_caches_size();
-                self.shrink_cache(applied, self.cache_limit());
+            CacheRetention::Full => {
+                self.update_cache_budget();
+                self.shrink_cache(applied, self.leader_cache_bytes_max());
             }
-            Retention::Small => {
+            CacheRetention::Small => {
                 self.shrink_cache(applied, self.cache_bytes_max / SMALL_CACHE_DIVISOR);
             }
-            Retention::Nothing => {
+            CacheRetention::Nothing => {
                 self.shrink_cache(applied, 0);
-                self.single_reads.clear();
+                self.single_read_cache.clear();
                 self.read_ahead.get_mut().release_memory();
                 self.cache.shrink_to_fit();
             }
@@ -392,7 +397,7 @@ impl LogView {
     /// Evicts all entries that are persisted and applied, if the caches of all groups together hold
     /// more than twice their limit. Many small caches can add up to that much.
     pub(super) fn evict_if_caches_are_full(&mut self, applied: u64) {
-        if self.caches_size.is_exhausted() {
+        if self.cache_budget.is_exhausted() {
             self.shrink_cache(applied, 0);
         }
     }
@@ -409,14 +414,14 @@ impl LogView {
             self.cache_bytes -= entry.data.len();
             self.cache.pop_front();
         }
-        self.update_caches_size();
+        self.update_cache_budget();
     }
 
     /// The size limit for a leader's cache, which is lower while all groups together cache much.
-    fn cache_limit(&self) -> usize {
-        let full_caches_bytes = self.cache_bytes_max.saturating_mul(FULL_CACHES_MAX);
-        let total_bytes_max = full_caches_bytes.min(self.caches_size.bytes_max);
-        if self.caches_size.bytes.load(Ordering::Relaxed) <= total_bytes_max {
+    fn leader_cache_bytes_max(&self) -> usize {
+        let full_caches_bytes = self.cache_bytes_max.saturating_mul(TOTAL_CACHE_SIZE_FACTOR);
+        let total_bytes_max = full_caches_bytes.min(self.cache_budget.bytes_max);
+        if self.cache_budget.used_bytes.load(Ordering::Relaxed) <= total_bytes_max {
             self.cache_bytes_max
         } else {
             self.cache_bytes_max / SMALL_CACHE_DIVISOR
@@ -424,21 +429,23 @@ impl LogView {
     }
 
     /// Updates this replica's part in the total size of all replicas' entry caches.
-    fn update_caches_size(&mut self) {
-        let bytes = self.cache_bytes + self.read_ahead.get_mut().bytes();
+    fn update_cache_budget(&mut self) {
+        let bytes = self.cache_bytes + self.read_ahead.get_mut().cached_bytes();
         // The addition wraps around, so it subtracts if the cache has shrunk.
-        let growth = bytes.wrapping_sub(self.counted_bytes);
-        self.caches_size.bytes.fetch_add(growth, Ordering::Relaxed);
-        self.counted_bytes = bytes;
+        let growth = bytes.wrapping_sub(self.bytes_charged_to_budget);
+        self.cache_budget
+            .used_bytes
+            .fetch_add(growth, Ordering::Relaxed);
+        self.bytes_charged_to_budget = bytes;
     }
 
     /// Switches this view to the received snapshot that is stored under `state.generation`: empties
     /// the caches, and replaces the replica state.
-    pub(super) fn reset(&mut self, state: ReplicaState) {
+    pub(super) fn reset_to_snapshot(&mut self, state: ReplicaState) {
         self.cache.clear();
         self.cache_bytes = 0;
-        self.single_reads.clear();
-        self.range_reads.get_mut().clear();
+        self.single_read_cache.clear();
+        self.range_read_cache.get_mut().clear();
         *self.read_ahead.get_mut() = ReadAhead::default();
         self.last_index = state.snapshot_index;
         self.persisted_index = state.snapshot_index;
@@ -451,10 +458,10 @@ impl LogView {
         if let Some(entry) = self.cached_entry(index) {
             return Ok(Some(entry.clone()));
         }
-        if let Some(entry) = self.single_read(index) {
+        if let Some(entry) = self.cached_single_read(index) {
             return Ok(Some(entry.clone()));
         }
-        for entries in self.range_reads.get_mut().iter().rev() {
+        for entries in self.range_read_cache.get_mut().iter().rev() {
             if let Some(first) = entries.first()
                 && let Some(entry) =
                     offset_from(first, index).and_then(|offset| entries.get(offset))
@@ -474,8 +481,8 @@ impl LogView {
     }
 
     /// The entry at `index`, if it is among the last ones that were read one by one.
-    fn single_read(&self, index: u64) -> Option<&LogEntry> {
-        self.single_reads
+    fn cached_single_read(&self, index: u64) -> Option<&LogEntry> {
+        self.single_read_cache
             .iter()
             .rev()
             .find(|entry| entry.index == index)
@@ -483,24 +490,30 @@ impl LogView {
 
     /// Keeps an entry that was read on its own, and evicts older ones beyond the limits.
     fn cache_single_read(&mut self, entry: LogEntry) {
-        self.reads_total += 1;
-        self.single_reads.push_back(entry);
+        self.disk_read_count += 1;
+        self.single_read_cache.push_back(entry);
 
-        while self.single_reads.len() > 1 {
-            let bytes: usize = self.single_reads.iter().map(|entry| entry.data.len()).sum();
-            if self.single_reads.len() <= SINGLE_READS_MAX && bytes <= SINGLE_READS_BYTES_MAX {
+        while self.single_read_cache.len() > 1 {
+            let bytes: usize = self
+                .single_read_cache
+                .iter()
+                .map(|entry| entry.data.len())
+                .sum();
+            if self.single_read_cache.len() <= SINGLE_READ_CACHE_ENTRIES_MAX
+                && bytes <= SINGLE_READ_CACHE_BYTES_MAX
+            {
                 break;
             }
-            self.single_reads.pop_front();
+            self.single_read_cache.pop_front();
         }
     }
 
     /// Requests the entry at `index` from the reader threads, unless it is in memory. Returns true
-    /// if [`LogView::entry`] can now return without waiting for the disk.
-    pub(super) fn fetch(&mut self, index: u64) -> bool {
+    /// if [`RaftLogStorage::entry`] can now return without waiting for the disk.
+    pub(super) fn prefetch_entry(&mut self, index: u64) -> bool {
         let is_in_memory = index >= self.first_cached_index()
-            || self.single_read(index).is_some()
-            || self.read_ahead.get_mut().has(index);
+            || self.cached_single_read(index).is_some()
+            || self.read_ahead.get_mut().has_result_for(index);
         if is_in_memory {
             return true;
         }
@@ -519,13 +532,13 @@ impl LogView {
     fn poll_entry(&self, index: u64) -> Poll<Result<Option<LogEntry>, log::Error>> {
         let mut read_ahead = self.read_ahead.borrow_mut();
         let mut result = read_ahead.get(index);
-        if result.is_pending() && !read_ahead.is_wanted(index) {
+        if result.is_pending() && !read_ahead.is_requested(index) {
             result = self
                 .store
                 .entry_from_memory(self.group, self.state.generation, index);
         }
         if result.is_pending() {
-            read_ahead.want(index);
+            read_ahead.request_entry(index);
         }
         result
     }
@@ -542,7 +555,7 @@ impl LogView {
         for index in indexes {
             let Poll::Ready(result) = self.poll_entry(index) else {
                 self.read_ahead.borrow_mut().extend_for_append(index);
-                self.is_append_waiting.set(true);
+                self.is_append_awaiting_read.set(true);
                 break;
             };
             let Some(entry) = result? else {
@@ -562,18 +575,19 @@ impl LogView {
 
     /// The size in bytes of the message bodies that this log's entries refer to, and that the store
     /// keeps once for all groups.
-    pub(super) fn shared_bytes(&self) -> u64 {
-        self.store.shared_bytes(self.group, self.state.generation)
+    pub(super) fn shared_body_bytes(&self) -> u64 {
+        self.store
+            .shared_body_bytes(self.group, self.state.generation)
     }
 
     /// Returns the next queued read of log entries for the reader threads, and marks it as running.
     /// Returns `None` if a read is running already, or none is needed.
-    pub(super) fn next_read(&mut self) -> Option<Read> {
-        self.read_ahead.borrow_mut().start(
+    pub(super) fn take_next_read(&mut self) -> Option<ReadRequest> {
+        self.read_ahead.borrow_mut().start_next_read(
             self.group,
             self.state.generation,
             self.first_cached_index(),
-            || self.cache_limit(),
+            || self.leader_cache_bytes_max(),
         )
     }
 
@@ -584,19 +598,22 @@ impl LogView {
 
     /// Caches the result of the running read, if the reader threads have performed it.
     pub(super) fn finish_read(&mut self) {
-        let cache_bytes_max = self.cache_limit();
-        let entry_count = self.read_ahead.get_mut().finish(cache_bytes_max);
-        self.reads_total += entry_count as u64;
-        self.update_caches_size();
+        let cache_bytes_max = self.leader_cache_bytes_max();
+        let entry_count = self
+            .read_ahead
+            .get_mut()
+            .finish_running_read(cache_bytes_max);
+        self.disk_read_count += entry_count as u64;
+        self.update_cache_budget();
     }
 
     /// Describes the part of the log that is in memory.
-    pub(super) fn cache(&self) -> Cache {
-        let bytes = self.cache_bytes + self.read_ahead.borrow().bytes();
-        Cache {
+    pub(super) fn cache_stats(&self) -> CacheStats {
+        let bytes = self.cache_bytes + self.read_ahead.borrow().cached_bytes();
+        CacheStats {
             first_index: self.first_cached_index(),
             bytes: bytes as u64,
-            reads: self.reads_total,
+            disk_read_count: self.disk_read_count,
         }
     }
 
@@ -688,9 +705,9 @@ impl LogView {
     /// Caches `entries`, which raft-rs has just read, until the end of the poll. raft-rs got only
     /// placeholders, so their payloads are looked up next.
     fn cache_range_read(&self, entries: Vec<LogEntry>) {
-        let mut range_reads = self.range_reads.borrow_mut();
+        let mut range_reads = self.range_read_cache.borrow_mut();
         range_reads.push_back(entries);
-        if range_reads.len() > RANGE_READS_MAX {
+        if range_reads.len() > CACHED_RANGE_READS_MAX {
             range_reads.pop_front();
         }
     }
@@ -712,21 +729,21 @@ impl LogView {
         }
 
         let state = &self.state;
-        if !state.voters.contains(&member) && !state.learners.contains(&member) {
+        if !state.voters.contains(&member.get()) && !state.learners.contains(&member.get()) {
             // The receiver would reject a snapshot that does not list it as a member.
-            self.is_snapshot_wanted.set(true);
+            self.needs_snapshot_with_new_member.set(true);
             return false;
         }
         if state.snapshot_index == 0 || state.snapshot_index < index_min {
             return false;
         }
 
-        let is_renewed = self.renewal.get() == SnapshotRenewal::Done;
-        if !is_renewed && self.shared_bytes() > 0 {
-            self.renewal.set(SnapshotRenewal::Wanted);
+        let is_renewed = self.snapshot_renewal.get() == SnapshotRenewal::Done;
+        if !is_renewed && self.shared_body_bytes() > 0 {
+            self.snapshot_renewal.set(SnapshotRenewal::Requested);
             return false;
         }
-        self.renewal.set(SnapshotRenewal::Idle);
+        self.snapshot_renewal.set(SnapshotRenewal::Idle);
         true
     }
 }
@@ -740,7 +757,7 @@ fn offset_from(first: &LogEntry, index: u64) -> Option<usize> {
 
 /// Reads the index at which a stored log ends. Missing entries that a repair has yet to restore
 /// count as part of the log.
-pub(super) fn stored_last(
+pub(super) fn read_stored_last_index(
     store: &dyn LogStore,
     group: GroupId,
     state: &ReplicaState,
@@ -755,7 +772,7 @@ pub(super) fn stored_last(
 /// Converts a log entry for raft-rs, replacing its payload with a placeholder.
 fn to_raft_entry(entry: &LogEntry) -> Entry {
     let data = if entry::is_normal(entry) {
-        codec::placeholder(&entry.data)
+        codec::payload_placeholder(&entry.data)
     } else {
         entry.data.to_vec()
     };
@@ -768,7 +785,7 @@ fn to_raft_entry(entry: &LogEntry) -> Entry {
     }
 }
 
-impl Storage for LogView {
+impl Storage for RaftLogStorage {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let state = &self.state;
         let hard_state = HardState {
@@ -804,7 +821,7 @@ impl Storage for LogView {
             }
             Ok(entries) => Ok(entries),
             Err(error) => {
-                // raft-rs would panic on the error, so `check_reads` reports it instead.
+                // raft-rs would panic on the error, so `check_no_read_failed` reports it instead.
                 self.read_error.set(Some(error));
                 Ok(Vec::new())
             }
@@ -824,7 +841,7 @@ impl Storage for LogView {
         if index > self.last_index {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
-        Ok(terms::at(&self.state.terms, index))
+        Ok(terms::term_at(&self.state.terms, index))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
@@ -838,7 +855,7 @@ impl Storage for LogView {
     /// Returns only the snapshot's metadata, and the entries' terms. The state and the live entries
     /// are sent on a separate stream.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let is_ready = self.prepare_snapshot_for(to, request_index);
+        let is_ready = self.prepare_snapshot_for(NodeId(to), request_index);
         if !is_ready {
             return Err(raft::Error::Store(
                 StorageError::SnapshotTemporarilyUnavailable,

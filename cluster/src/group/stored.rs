@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use super::shell::Io;
-use crate::log::writer::{Done, Persisted, Request};
+use super::shell::NodeIo;
+use crate::log::writer::{PersistedCallback, PersistedListener, Request};
 use crate::log::{Error, ReplicaState, Write};
 use crate::machine::Machine;
 use crate::{GroupId, NodeId};
 
-impl Io {
+impl NodeIo {
     /// Lists all groups of which the store holds anything, ascending.
     ///
     /// # Errors
@@ -23,7 +23,7 @@ impl Io {
     /// # Errors
     /// Fails if the replica's state cannot be read.
     pub fn is_stored(&self, group: GroupId) -> Result<bool, Error> {
-        Ok(self.store.state(group)?.is_some())
+        Ok(self.store.replica_state(group)?.is_some())
     }
 
     /// The stored state of the group's replica. `None` if the store has no replica of the group, or
@@ -31,8 +31,11 @@ impl Io {
     ///
     /// # Errors
     /// Fails if the replica's state cannot be read.
-    pub fn stored(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
-        Ok(self.store.state(group)?.filter(|state| !state.removed))
+    pub fn stored_replica_state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
+        Ok(self
+            .store
+            .replica_state(group)?
+            .filter(|state| !state.removed))
     }
 
     /// The group's voters, according to the log of the stored replica with this state. Reads the
@@ -54,39 +57,53 @@ impl Io {
     /// # Errors
     /// Fails if the snapshot cannot be read, has an unsupported version, or is rejected by the
     /// machine.
-    pub fn check_snapshot(
+    pub fn check_snapshot_restorable(
         &self,
         group: GroupId,
         mut machine: impl Machine,
     ) -> Result<(), super::Error> {
-        if let Some(state) = self.stored(group)? {
-            super::compaction::restore(&*self.store, group, &state, &mut machine, &self.versions)?;
+        if let Some(state) = self.stored_replica_state(group)? {
+            super::compaction::restore_machine(
+                &*self.store,
+                group,
+                &state,
+                &mut machine,
+                &self.versions,
+            )?;
         }
         Ok(())
     }
 
     /// Deletes everything that the store holds of the group. Its replica must not run.
-    pub fn delete_stored(&self, group: GroupId) {
+    pub fn delete_stored_group(&self, group: GroupId) {
         self.submit_unsynced(Write::DropGroup { group });
     }
 
-    /// Deletes a received snapshot, stored under `generation`, that no replica will install.
-    pub fn delete_staged(&self, group: GroupId, generation: u32) {
-        self.submit_unsynced(Write::DropGeneration { group, generation });
+    /// Deletes a received snapshot, stored under `log_generation`, that no replica will install.
+    pub fn delete_staged_snapshot(&self, group: GroupId, log_generation: u32) {
+        self.submit_unsynced(Write::DropLogGeneration {
+            group,
+            log_generation,
+        });
     }
 
-    /// Notifies `listener`, with `number`, once all writes submitted for the group so far are
+    /// Notifies `listener`, with `write_number`, once all writes submitted for the group so far are
     /// written.
-    pub fn after_writes(&self, group: GroupId, number: u64, listener: Arc<dyn Persisted>) {
-        let done = Done {
+    pub fn notify_after_pending_writes(
+        &self,
+        group: GroupId,
+        write_number: u64,
+        listener: Arc<dyn PersistedListener>,
+    ) {
+        let done = PersistedCallback {
             listener,
             group,
-            number,
+            write_number,
         };
         self.submit(Request {
             writes: Vec::new(),
-            sync: false,
-            done: Some(done),
+            needs_sync: false,
+            on_persisted: Some(done),
         });
     }
 
@@ -95,17 +112,21 @@ impl Io {
     ///
     /// # Errors
     /// Fails if the replica's state or the end of its log cannot be read.
-    pub fn retire_stored(&self, group: GroupId, listener: Arc<dyn Persisted>) -> Result<(), Error> {
-        let writes = super::members::retire(&*self.store, group)?;
-        let done = Done {
+    pub fn retire_stored_replica(
+        &self,
+        group: GroupId,
+        listener: Arc<dyn PersistedListener>,
+    ) -> Result<(), Error> {
+        let writes = super::members::stored_replica_retirement_writes(&*self.store, group)?;
+        let done = PersistedCallback {
             listener,
             group,
-            number: 0,
+            write_number: 0,
         };
         self.submit(Request {
-            sync: !writes.is_empty(),
+            needs_sync: !writes.is_empty(),
             writes,
-            done: Some(done),
+            on_persisted: Some(done),
         });
         Ok(())
     }

@@ -24,7 +24,7 @@ pub(super) struct LogEnd {
 impl LogEnd {
     /// The end of a log that has these `terms`, and whose last entry is at `index`.
     pub(super) fn new(terms: &[LogPosition], index: u64) -> Self {
-        let term = at(terms, index);
+        let term = term_at(terms, index);
         Self { term, index }
     }
 
@@ -43,7 +43,7 @@ impl LogEnd {
 
     /// The end of the log that an earlier replica on this node had acknowledged, as `state` records
     /// it. Both numbers are 0 if there was no such replica.
-    pub(super) fn promised_by(state: &ReplicaState) -> Self {
+    pub(super) fn acked_by_earlier_replica(state: &ReplicaState) -> Self {
         Self {
             term: state.promised_term,
             index: state.promised_index,
@@ -52,14 +52,14 @@ impl LogEnd {
 }
 
 /// The term of the entry at `index`; 0 before the first known term.
-pub(super) fn at(terms: &[LogPosition], index: u64) -> u64 {
+pub(super) fn term_at(terms: &[LogPosition], index: u64) -> u64 {
     let begun_count = terms.partition_point(|start| start.index <= index);
     terms[..begun_count].last().map_or(0, |start| start.term)
 }
 
 /// Records that the log now ends with an entry of `term` at `index`. Returns false if that entry
 /// only continues the last term, so that the list stays as it is.
-pub(super) fn end_with(terms: &mut Vec<LogPosition>, index: u64, term: u64) -> bool {
+pub(super) fn record_last_entry(terms: &mut Vec<LogPosition>, index: u64, term: u64) -> bool {
     if let Some(last_start) = terms.last()
         && last_start.index <= index
         && last_start.term == term
@@ -68,7 +68,7 @@ pub(super) fn end_with(terms: &mut Vec<LogPosition>, index: u64, term: u64) -> b
     }
 
     terms.retain(|start| start.index < index);
-    if at(terms, index) != term {
+    if term_at(terms, index) != term {
         terms.push(LogPosition { index, term });
     }
     true
@@ -76,7 +76,11 @@ pub(super) fn end_with(terms: &mut Vec<LogPosition>, index: u64, term: u64) -> b
 
 /// Drops the terms that end before `compacted_index`, unless they have an entry that the state
 /// machine still needs. `live` has the indexes of those entries, and must be ascending.
-pub(super) fn prune(terms: &mut Vec<LogPosition>, compacted_index: u64, live: &[Range<u64>]) {
+pub(super) fn prune_compacted_terms(
+    terms: &mut Vec<LogPosition>,
+    compacted_index: u64,
+    live: &[Range<u64>],
+) {
     let mut needed_terms = Vec::with_capacity(terms.len());
     for (position, start) in terms.iter().enumerate() {
         let is_needed = match terms.get(position + 1) {

@@ -23,13 +23,13 @@ mod space;
 mod versions;
 mod world;
 
-const GROUP: GroupId = 9;
-const NODES: [NodeId; 3] = [1, 2, 3];
+const GROUP: GroupId = GroupId(9);
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 #[test]
 fn a_new_group_elects_and_applies() {
     let mut world = World::new(1);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     assert!(world.propose(2) && world.propose(3));
     world.heal();
@@ -40,14 +40,14 @@ fn a_new_group_elects_and_applies() {
 #[test]
 fn followers_elect_at_once_when_the_leaders_node_is_gone() {
     let mut world = World::new(1);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     assert!(world.propose(2));
     world.heal();
-    world.crash(1);
+    world.crash(NodeId(1));
     // No tick is needed: `PeerDown` alone starts the election.
-    world.event(3, Event::PeerDown(1));
-    world.event(2, Event::PeerDown(1));
+    world.event(NodeId(3), Event::PeerDown(NodeId(1)));
+    world.event(NodeId(2), Event::PeerDown(NodeId(1)));
     world.settle();
     let leads = world
         .cores()
@@ -65,11 +65,11 @@ fn a_candidate_without_answers_asks_ever_less_often_until_there_is_news() {
     // Counts the candidate's vote requests within `ticks` ticks, while none is answered.
     let mut asks = |news: Option<Event>, ticks: usize| {
         for news in news.into_iter() {
-            world.event(1, news);
+            world.event(NodeId(1), news);
         }
         let mut asked = 0;
         for _ in 0..ticks {
-            world.event(1, Event::Tick);
+            world.event(NodeId(1), Event::Tick);
             asked += usize::from(!world.packets.is_empty());
             world.packets.clear();
         }
@@ -84,7 +84,7 @@ fn a_candidate_without_answers_asks_ever_less_often_until_there_is_news() {
         "it asked {later} times in 1,000 ticks"
     );
     assert!(
-        asks(Some(Event::PeerLinkReset(2)), 7) > 0,
+        asks(Some(Event::PeerLinkReset(NodeId(2))), 7) > 0,
         "it waits though a peer can hear it"
     );
 }
@@ -92,7 +92,7 @@ fn a_candidate_without_answers_asks_ever_less_often_until_there_is_news() {
 #[test]
 fn an_idle_group_needs_no_ticks() {
     let mut world = World::new(1);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     assert!(world.propose(2));
     for _ in 0..10 {
@@ -106,7 +106,7 @@ fn an_idle_group_needs_no_ticks() {
         "all were told that the last entry is committed"
     );
     assert!(
-        world.cores().all(|core| !core.is_active()),
+        world.cores().all(|core| !core.needs_ticks()),
         "somebody still wants ticks"
     );
 }
@@ -114,24 +114,24 @@ fn an_idle_group_needs_no_ticks() {
 #[test]
 fn a_leader_ticks_until_its_followers_know_what_is_committed() {
     let mut world = World::new(1);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     assert!(world.propose(2));
     world.settle();
     for _ in 0..10 {
-        world.event(1, Event::Tick);
+        world.event(NodeId(1), Event::Tick);
         // All messages to node 3 are silently dropped.
-        world.packets.retain(|(_, to, _)| *to != 3);
+        world.packets.retain(|(_, to, _)| *to != NodeId(3));
         world.settle();
     }
     assert!(!world.agreed(), "the third cannot know yet");
     assert!(
-        world.replicas[&1]
+        world.replicas[&NodeId(1)]
             .core
             .as_ref()
-            .is_some_and(GroupCore::is_active)
+            .is_some_and(GroupCore::needs_ticks)
     );
-    world.event(1, Event::Tick);
+    world.event(NodeId(1), Event::Tick);
     world.settle();
     assert!(world.agreed(), "the next heartbeat tells it");
 }
@@ -139,11 +139,11 @@ fn a_leader_ticks_until_its_followers_know_what_is_committed() {
 #[test]
 fn a_replica_that_was_away_long_gets_a_snapshot_with_the_live_entries() {
     let mut world = World::new(1);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
-    world.crash(3);
+    world.crash(NodeId(3));
     for node in [1, 2] {
-        world.event(node, Event::PeerDown(3));
+        world.event(NodeId(node), Event::PeerDown(NodeId(3)));
     }
     assert!(world.propose(1_000), "a value that stays live");
     for value in 0..200 {
@@ -151,15 +151,18 @@ fn a_replica_that_was_away_long_gets_a_snapshot_with_the_live_entries() {
         world.settle();
     }
     world.heal();
-    let third = world.replicas[&3].core.as_ref().expect("it is open");
+    let third = world.replicas[&NodeId(3)]
+        .core
+        .as_ref()
+        .expect("it is open");
     assert!(
         third.status().snapshot_index > 0,
         "it caught up without a snapshot: the log was not compacted"
     );
     assert!(
-        world.replicas[&3]
+        world.replicas[&NodeId(3)]
             .store
-            .state(GROUP)
+            .replica_state(GROUP)
             .expect("healthy")
             .expect("a state")
             .generation
@@ -171,18 +174,18 @@ fn a_replica_that_was_away_long_gets_a_snapshot_with_the_live_entries() {
 /// A group whose node 3 is back after its peers have taken snapshots. No messages are in flight.
 fn with_one_far_behind() -> World {
     let mut world = World::new(1);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
-    world.crash(3);
+    world.crash(NodeId(3));
     for node in [1, 2] {
-        world.event(node, Event::PeerDown(3));
+        world.event(NodeId(node), Event::PeerDown(NodeId(3)));
     }
     // None of these entries stays live, so the state is small and snapshots are frequent.
     for value in 0..60 {
         assert!(world.propose(2 * value + 1));
         world.settle();
     }
-    world.open(3);
+    world.open(NodeId(3));
     world.packets.clear();
     world
 }
@@ -190,7 +193,7 @@ fn with_one_far_behind() -> World {
 #[test]
 fn entries_needed_by_a_snapshot_in_flight_are_kept() {
     let mut world = with_one_far_behind();
-    world.event(1, Event::PeerUp(3));
+    world.event(NodeId(1), Event::PeerUp(NodeId(3)));
     let mut value = 121;
     while world.snapshots == 0 {
         let raft = |packet: &(NodeId, NodeId, Packet)| matches!(packet.2, Packet::Raft(_));
@@ -202,7 +205,7 @@ fn entries_needed_by_a_snapshot_in_flight_are_kept() {
                 world.write(node);
             }
         }
-        world.event(1, Event::Tick);
+        world.event(NodeId(1), Event::Tick);
     }
     // The transfer lasts for several snapshot intervals.
     let away = world
@@ -222,18 +225,18 @@ fn entries_needed_by_a_snapshot_in_flight_are_kept() {
     for _ in 0..130 {
         assert!(world.propose(value));
         value += 2;
-        let index = world.packets.iter().position(|(_, to, _)| *to == 3);
+        let index = world.packets.iter().position(|(_, to, _)| *to == NodeId(3));
         for index in index.into_iter() {
             world.receive(index);
         }
-        let on = |packet: &(NodeId, NodeId, Packet)| packet.1 != 3;
+        let on = |packet: &(NodeId, NodeId, Packet)| packet.1 != NodeId(3);
         while let Some(index) = world.packets.iter().position(on) {
             world.receive(index);
         }
-        world.write(3);
+        world.write(NodeId(3));
         for node in [1, 2] {
-            while !world.replicas[&node].writes.is_empty() {
-                world.write(node);
+            while !world.replicas[&NodeId(node)].writes.is_empty() {
+                world.write(NodeId(node));
             }
         }
     }
@@ -245,20 +248,20 @@ fn entries_needed_by_a_snapshot_in_flight_are_kept() {
 #[test]
 fn a_peer_link_reset_does_not_mark_a_dead_peer_as_reachable() {
     let mut world = World::new(1);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
-    world.event(1, Event::PeerDown(3));
-    world.event(1, Event::PeerLinkReset(3));
+    world.event(NodeId(1), Event::PeerDown(NodeId(3)));
+    world.event(NodeId(1), Event::PeerLinkReset(NodeId(3)));
     assert!(world.propose(2));
     let appends = world.packets.iter().filter(|(_, to, packet)| {
         let Packet::Raft(message) = packet else {
             return false;
         };
         let message = codec::decode(message.clone()).expect("well-formed").message;
-        *to == 3 && message.get_msg_type() == MessageType::MsgAppend
+        *to == NodeId(3) && message.get_msg_type() == MessageType::MsgAppend
     });
     assert_eq!(appends.count(), 0, "it is not there");
-    world.event(1, Event::PeerUp(3));
+    world.event(NodeId(1), Event::PeerUp(NodeId(3)));
     world.heal();
     world.check();
 }
@@ -266,28 +269,28 @@ fn a_peer_link_reset_does_not_mark_a_dead_peer_as_reachable() {
 #[test]
 fn a_late_message_does_not_reinstate_a_dead_leader() {
     let mut world = World::new(1);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     assert!(world.propose(2));
     let late: Vec<Bytes> = world
         .packets
         .iter()
         .filter_map(|(_, to, packet)| match packet {
-            Packet::Raft(message) if *to != 1 => Some(message.clone()),
+            Packet::Raft(message) if *to != NodeId(1) => Some(message.clone()),
             _ => None,
         })
         .collect();
-    world.crash(1);
+    world.crash(NodeId(1));
     for node in [2, 3] {
-        world.event(node, Event::PeerDown(1));
+        world.event(NodeId(node), Event::PeerDown(NodeId(1)));
     }
     world.packets.clear();
     for (node, message) in [2, 3].into_iter().zip(late) {
-        world.event(node, Event::Message(message));
+        world.event(NodeId(node), Event::Message(message));
     }
     for _ in 0..20 {
         for node in [2, 3] {
-            world.event(node, Event::Tick);
+            world.event(NodeId(node), Event::Tick);
         }
         world.settle();
     }
@@ -300,37 +303,42 @@ fn a_late_message_does_not_reinstate_a_dead_leader() {
 #[test]
 fn a_follower_learns_from_a_candidate_that_its_leader_is_stale() {
     let mut world = World::new(1);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     assert!(world.propose(2));
     world.heal();
-    world.event(1, Event::PeerLinkReset(3));
+    world.event(NodeId(1), Event::PeerLinkReset(NodeId(3)));
     let late = std::mem::take(&mut world.packets);
-    world.crash(1);
+    world.crash(NodeId(1));
     for node in [2, 3] {
-        world.event(node, Event::PeerDown(1));
+        world.event(NodeId(node), Event::PeerDown(NodeId(1)));
         // Node 1 is up again, but has no replica of this group yet.
-        world.event(node, Event::PeerUp(1));
+        world.event(NodeId(node), Event::PeerUp(NodeId(1)));
     }
     world.packets = late;
-    world.packets.retain(|(_, to, _)| *to == 3);
+    world.packets.retain(|(_, to, _)| *to == NodeId(3));
     world.settle();
-    let third = |world: &World| world.replicas[&3].core.as_ref().and_then(GroupCore::leader);
-    assert_eq!(third(&world), Some(1), "it believes what it hears");
+    let third = |world: &World| {
+        world.replicas[&NodeId(3)]
+            .core
+            .as_ref()
+            .and_then(GroupCore::leader)
+    };
+    assert_eq!(third(&world), Some(NodeId(1)), "it believes what it hears");
     for _ in 0..200 {
         for node in [2, 3] {
-            if world.replicas[&node]
+            if world.replicas[&NodeId(node)]
                 .core
                 .as_ref()
-                .is_some_and(GroupCore::is_active)
+                .is_some_and(GroupCore::needs_ticks)
             {
-                world.event(node, Event::Tick);
+                world.event(NodeId(node), Event::Tick);
             }
         }
         world.settle();
     }
     assert!(
-        third(&world).is_some_and(|leader| leader != 1),
+        third(&world).is_some_and(|leader| leader != NodeId(1)),
         "it still believes it"
     );
 }
@@ -338,26 +346,29 @@ fn a_follower_learns_from_a_candidate_that_its_leader_is_stale() {
 #[test]
 fn data_staged_for_an_ended_incarnation_is_discarded() {
     let mut world = World::new(1);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     let chunk = Write::SnapshotChunk {
         group: GROUP,
-        generation: 77,
+        log_generation: 77,
         snapshot_index: 5,
         number: 0,
         data: Bytes::from_static(b"half of it"),
     };
-    world.replicas[&2]
+    world.replicas[&NodeId(2)]
         .store
         .write(&[chunk], true)
         .expect("a healthy store");
-    world.crash(2);
+    world.crash(NodeId(2));
     // An incarnation is a time in milliseconds, and counts its generations from that time in
     // seconds.
     world.runs = 78_000;
-    world.open(2);
+    world.open(NodeId(2));
     world.settle();
-    assert_eq!(world.replicas[&2].store.generations(GROUP), Ok(vec![0]));
+    assert_eq!(
+        world.replicas[&NodeId(2)].store.log_generations(GROUP),
+        Ok(vec![0])
+    );
 }
 
 /// Arbitrary messages from a peer. The numbers are mostly small, so that they match real indexes
@@ -420,7 +431,7 @@ fn survives(world: &mut World, events: Vec<Event>) {
     for event in events {
         let core = world
             .replicas
-            .get_mut(&1)
+            .get_mut(&NodeId(1))
             .and_then(|replica| replica.core.as_mut());
         let core = core.expect("it is open");
         core.handle(event);
@@ -429,11 +440,11 @@ fn survives(world: &mut World, events: Vec<Event>) {
             return;
         }
         world.packets.clear();
-        world.perform(1, effects);
-        while !world.replicas[&1].writes.is_empty() {
-            world.write(1);
+        world.perform(NodeId(1), effects);
+        while !world.replicas[&NodeId(1)].writes.is_empty() {
+            world.write(NodeId(1));
         }
-        world.event(1, Event::Tick);
+        world.event(NodeId(1), Event::Tick);
     }
 }
 
@@ -444,7 +455,7 @@ proptest! {
         leads in any::<bool>(),
     ) {
         let mut world = World::new(3);
-        world.event(if leads { 1 } else { 2 }, Event::Campaign);
+        world.event(if leads { NodeId(1) } else { NodeId(2) }, Event::Campaign);
         world.heal();
         for value in 0..3 {
             prop_assert!(world.propose(value));
@@ -454,20 +465,20 @@ proptest! {
             let bytes = codec::encode(&message, 0, |_| Ok::<_, std::convert::Infallible>(Bytes::new()));
             let mut bytes = bytes.expect("nothing is looked up").to_vec();
             for entry in &message.entries {
-                bytes.resize(bytes.len() + codec::placeholder_len(entry).unwrap_or(0), 7);
+                bytes.resize(bytes.len() + codec::payload_len_in_placeholder(entry).unwrap_or(0), 7);
             }
             let message = Bytes::from(bytes);
             if staged {
-                let store = &world.replicas[&1].store;
+                let store = &world.replicas[&NodeId(1)].store;
                 let chunk = Write::SnapshotChunk {
                     group: GROUP,
-                    generation: 50,
+                    log_generation: 50,
                     snapshot_index: codec::announced_snapshot_index(&message).unwrap_or(1),
                     number: 0,
                     data: Tape::default().snapshot().remove(0),
                 };
                 store.write(&[chunk], true).expect("a healthy store");
-                Event::SnapshotStaged { message, generation: 50, chunks: 1 }
+                Event::SnapshotStaged { message, log_generation: 50, chunk_count: 1 }
             } else {
                 Event::Message(message)
             }
@@ -479,13 +490,13 @@ proptest! {
     #[test]
     fn no_bytes_of_a_peer_end_the_process(bytes in proptest::collection::vec(any::<u8>(), 0..64), flips in any::<u64>()) {
         let mut world = World::new(3);
-        world.event(2, Event::Campaign);
+        world.event(NodeId(2), Event::Campaign);
         world.heal();
         prop_assert!(world.propose(1));
         // Real messages with one byte changed, and random bytes.
         let mut events: Vec<Event> = Vec::new();
         for (_, to, packet) in world.packets.drain(..) {
-            if let (1, Packet::Raft(message)) = (to, packet) {
+            if let (NodeId(1), Packet::Raft(message)) = (to, packet) {
                 let mut message = message.to_vec();
                 let at = flips as usize % message.len();
                 message[at] ^= (flips >> 32) as u8;

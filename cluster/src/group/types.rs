@@ -11,9 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::SharedClockOffset;
-use super::storage::CachesSize;
+use super::storage::SharedCacheBudget;
 use crate::log::{ReplicaState, Write};
-use crate::version::Versions;
+use crate::version::FormatVersions;
 use crate::{GroupId, NodeId};
 
 /// The limits and settings of one group.
@@ -31,22 +31,23 @@ pub struct Options {
     pub cache_bytes_max: usize,
     /// The total cache size of all groups that share this counter. While it is high, each group
     /// caches less.
-    pub caches_size: Arc<CachesSize>,
+    pub cache_budget: Arc<SharedCacheBudget>,
     /// The free space of the disk, which all groups of a node share.
     pub disk_space: Arc<super::DiskSpace>,
     /// The shared message bodies that log repairs have requested or verified. All groups of one
     /// store share this record, so that each body is fetched once.
-    pub repaired_bodies: Arc<super::RepairedBodies>,
+    pub body_repair_tracker: Arc<super::SharedBodyRepairTracker>,
     /// How many bytes the log may grow before the group takes a snapshot and compacts the log.
-    pub snapshot_log_bytes: u64,
+    pub snapshot_threshold_bytes: u64,
     /// How long entries that are no longer needed may stay in a log that does not grow. The replica
-    /// has no timer for this: its actor measures the time, and calls [`super::GroupCore::reclaim`].
-    pub reclaim_after_ms: u64,
+    /// has no timer for this: its actor measures the time, and calls
+    /// [`super::GroupCore::request_space_reclaim`].
+    pub reclaim_delay_ms: u64,
     /// Whether followers are told of each commit at once, rather than with the next append or
     /// heartbeat.
-    pub eager_commit: bool,
+    pub broadcasts_commit_eagerly: bool,
     /// Whether every replica emits the effects of applied entries, not only the leader.
-    pub effects_everywhere: bool,
+    pub emits_effects_on_followers: bool,
     /// This node's incarnation, which grows with every start.
     pub incarnation: u64,
     /// Whether a replica without stored state may have existed before, on a disk that was lost.
@@ -54,26 +55,27 @@ pub struct Options {
     /// How many ticks an empty replica that may have lost its log waits before it starts the group
     /// as a new one, even if its peers are empty too. Other nodes may still report that the group
     /// exists: see [`super::GroupCore::await_existing_group`].
-    pub bootstrap_after_ticks: u64,
+    pub bootstrap_delay_ticks: u64,
     /// The number of the placement decision that puts the replica on this node. It is stored if the
     /// replica is new: see [`ReplicaState::placement_epoch`].
     pub placement_epoch: u64,
-    /// The number (epoch) of the earliest placement decision that can have added this replica to
-    /// its group. A membership change with an older epoch added an earlier replica on this node. So
-    /// applying it does not give this replica its vote after a log loss.
-    pub added_since_epoch: u64,
+    /// The lowest placement epoch (the number of a decision about where replicas are) that the
+    /// membership change which added this replica can have. A change with a lower epoch added an
+    /// earlier replica on this node, so applying it does not give this replica its vote back after
+    /// a log loss.
+    pub addition_epoch_min: u64,
     /// The epoch of the group's latest forced recovery. It is stored if the replica is new: see
     /// [`ReplicaState::recovery_epoch`].
     pub recovery_epoch: u64,
     /// The supported and the agreed format version.
-    pub versions: Versions,
+    pub versions: FormatVersions,
     /// How far the cluster's time is ahead of this node's clock.
     pub clock_offset: SharedClockOffset,
     /// The indexes of entries to skip, because the machine cannot apply them. Every replica must
     /// get the same list.
-    pub skipped_entries: Vec<u64>,
+    pub skipped_entry_indexes: Vec<u64>,
     /// For tests: the machine panics when it applies an entry that contains these bytes.
-    pub panics_on: Option<Bytes>,
+    pub injected_panic_pattern: Option<Bytes>,
 }
 
 impl Default for Options {
@@ -83,28 +85,28 @@ impl Default for Options {
             appends_in_flight_max: 64,
             uncommitted_bytes_max: 64 << 20,
             cache_bytes_max: 4 << 20,
-            caches_size: Arc::default(),
+            cache_budget: Arc::default(),
             disk_space: Arc::default(),
-            repaired_bodies: Arc::default(),
-            snapshot_log_bytes: 4 << 20,
-            reclaim_after_ms: 20_000,
-            eager_commit: false,
-            effects_everywhere: false,
+            body_repair_tracker: Arc::default(),
+            snapshot_threshold_bytes: 4 << 20,
+            reclaim_delay_ms: 20_000,
+            broadcasts_commit_eagerly: false,
+            emits_effects_on_followers: false,
             incarnation: 0,
             may_have_lost_log: false,
-            bootstrap_after_ticks: 0,
+            bootstrap_delay_ticks: 0,
             placement_epoch: 0,
-            added_since_epoch: 0,
+            addition_epoch_min: 0,
             recovery_epoch: 0,
-            versions: Versions::default(),
+            versions: FormatVersions::default(),
             clock_offset: SharedClockOffset::default(),
-            skipped_entries: Vec::new(),
-            panics_on: None,
+            skipped_entry_indexes: Vec::new(),
+            injected_panic_pattern: None,
         }
     }
 }
 
-/// For tests: injects the panic that [`Options::panics_on`] asks for.
+/// For tests: injects the panic that [`Options::injected_panic_pattern`] asks for.
 ///
 /// # Panics
 /// If `payload` contains the bytes `panics_on`.
@@ -136,10 +138,11 @@ pub enum Event {
     Message(Bytes),
     /// The writer has stored everything up to the write with this number.
     Persisted(u64),
-    /// The reader threads have finished the read that [`super::GroupCore::next_read`] returned.
-    Fetched,
+    /// The reader threads have finished the read that [`super::GroupCore::take_next_read`]
+    /// returned.
+    EntriesFetched,
     /// 100 ms have passed. A replica needs ticks only while it
-    /// [is active](super::GroupCore::is_active).
+    /// [is active](super::GroupCore::needs_ticks).
     Tick,
     /// A peer is dead or unreachable.
     PeerDown(NodeId),
@@ -153,18 +156,18 @@ pub enum Event {
     /// Start an election now, unless this node's disk is hung or very slow and the other voters can
     /// elect a leader without it. Sent to the preferred leader of a new group.
     Campaign,
-    /// A peer's snapshot has arrived completely, and is stored under `generation`, ready to be
+    /// A peer's snapshot has arrived completely, and is stored under `log_generation`, ready to be
     /// installed.
     SnapshotStaged {
         /// The Raft message that announced the snapshot.
         message: Bytes,
         /// The generation number under which the snapshot's entries and chunks are stored.
-        generation: u32,
+        log_generation: u32,
         /// The number of chunks of machine state in the snapshot.
-        chunks: u32,
+        chunk_count: u32,
     },
     /// A peer's snapshot does not fit on the disk beside this replica's log.
-    SnapshotLacksRoom(Box<super::Shortage>),
+    SnapshotLacksRoom(Box<super::SnapshotSpaceShortage>),
     /// The disk is short of space: remove the log entries that are only kept so that other members
     /// can catch up.
     RemoveSpareEntries,
@@ -173,13 +176,13 @@ pub enum Event {
         /// The node that the snapshot was sent to.
         to: NodeId,
         /// Whether the whole snapshot arrived.
-        ok: bool,
+        has_succeeded: bool,
     },
     /// Hand leadership to a voter. See [`super::GroupCore::transfer_leadership`].
     TransferLeader(NodeId),
     /// A read of this replica's records has failed. The next poll returns the error, unless the
     /// replica can repair it.
-    Damaged(Box<crate::log::Error>),
+    ReadFailed(Box<crate::log::Error>),
 }
 
 /// An action that a replica asks its IO shell to carry out. Effects must be carried out in their
@@ -195,7 +198,7 @@ pub enum Effect<E> {
     },
     /// A Raft message that is sent once the next [`Effect::Write`] is persisted, because it
     /// acknowledges that write.
-    SendStored {
+    SendAfterWrite {
         /// The node to send the message to.
         to: NodeId,
         /// The encoded Raft message, opaque to the transport.
@@ -215,11 +218,11 @@ pub enum Effect<E> {
     /// An effect of an applied entry.
     Machine(E),
     /// The machine's state was replaced by a peer's snapshot.
-    Restored,
-    /// The group's members have changed: see [`super::GroupCore::members`].
-    Members,
+    SnapshotRestored,
+    /// The group's members have changed: see [`super::GroupCore::voters`].
+    MembersChanged,
     /// This replica's role, term or leader has changed.
-    Role {
+    RoleChanged {
         /// This replica's current role.
         role: Role,
         /// The current term.
@@ -238,7 +241,7 @@ pub enum Effect<E> {
         state: Box<ReplicaState>,
         /// The indexes of the entries that the state machine still needs, as ascending ranges.
         /// These entries are sent with the snapshot.
-        live: Vec<std::ops::Range<u64>>,
+        live_indexes: Vec<std::ops::Range<u64>>,
     },
 }
 
@@ -293,7 +296,7 @@ pub enum Error {
         "group {group}: the log ends at {last_index}, but it once reached {commit}: \
          the store lost what it had acknowledged"
     )]
-    Lost {
+    AckedEntriesLost {
         /// The group whose replica has failed.
         group: GroupId,
         /// The index of the last entry in this replica's log.
@@ -306,7 +309,7 @@ pub enum Error {
         "group {group}: the entry at {index} is of version {version}; this node supports versions \
          up to {supported}: start the newer release, which the cluster runs"
     )]
-    Version {
+    UnsupportedVersion {
         /// The group whose replica has failed.
         group: GroupId,
         /// The log index of the entry whose version is not supported.
@@ -331,10 +334,10 @@ impl Error {
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Log(error) => error.is_damage(),
-            Self::Lost { .. } => true,
+            Self::AckedEntriesLost { .. } => true,
             // A snapshot with the right checksum that the machine rejects would be rejected from
             // any other node too.
-            Self::Raft { .. } | Self::Version { .. } | Self::Restore { .. } => false,
+            Self::Raft { .. } | Self::UnsupportedVersion { .. } | Self::Restore { .. } => false,
         }
     }
 }
@@ -342,16 +345,16 @@ impl Error {
 /// Checks that this node supports the version of the entry or snapshot at `index`.
 ///
 /// # Errors
-/// Returns [`Error::Version`] if `version` is newer than this node supports.
-pub fn check_version(
+/// Returns [`Error::UnsupportedVersion`] if `version` is newer than this node supports.
+pub fn check_version_supported(
     group: GroupId,
     index: u64,
     version: u16,
-    versions: &Versions,
+    versions: &FormatVersions,
 ) -> Result<(), Error> {
-    let supported = versions.supported();
+    let supported = versions.newest_supported();
     if version > supported {
-        return Err(Error::Version {
+        return Err(Error::UnsupportedVersion {
             group,
             index,
             version,
@@ -361,15 +364,15 @@ pub fn check_version(
     Ok(())
 }
 
-/// The part of a replica's log that is in memory.
+/// Statistics about the part of a replica's log that is in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cache {
+pub struct CacheStats {
     /// The index of the first entry in memory.
     pub first_index: u64,
     /// The size of the entries in memory, in bytes.
     pub bytes: u64,
     /// Entries read from disk since the replica was opened.
-    pub reads: u64,
+    pub disk_read_count: u64,
 }
 
 /// A replica's role, term and log positions, for operators.
@@ -384,9 +387,9 @@ pub struct Status {
     /// The index of the last entry in this replica's log.
     pub last_index: u64,
     /// The commit index.
-    pub commit: u64,
+    pub commit_index: u64,
     /// The index of the last applied entry.
-    pub applied: u64,
+    pub applied_index: u64,
     /// The index of the last entry that the stored snapshot covers.
     pub snapshot_index: u64,
     /// Whether the replica has left Raft to repair its log.

@@ -10,7 +10,7 @@ use crate::NodeId;
 
 /// The limit for indexes and terms in a peer's message. Real values never come close, and the limit
 /// keeps arithmetic on them from overflowing.
-const NUMBER_MAX: u64 = u64::MAX / 4;
+const INDEX_OR_TERM_MAX: u64 = u64::MAX / 4;
 
 /// Whether the message is of a type that peers exchange, complete and self-consistent.
 pub(super) fn is_well_formed(message: &Message) -> bool {
@@ -27,7 +27,7 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         message.commit_term,
         message.reject_hint,
     ];
-    if numbers.iter().any(|number| *number > NUMBER_MAX) || message.request_snapshot != 0 {
+    if numbers.iter().any(|number| *number > INDEX_OR_TERM_MAX) || message.request_snapshot != 0 {
         return false;
     }
 
@@ -92,7 +92,7 @@ fn is_consistent_append(message: &Message) -> bool {
 /// Whether the snapshot that `message` announces has a possible index, term and configuration.
 fn has_valid_snapshot(message: &Message) -> bool {
     let metadata = message.get_snapshot().get_metadata();
-    (1..=NUMBER_MAX).contains(&metadata.index)
+    (1..=INDEX_OR_TERM_MAX).contains(&metadata.index)
         && (1..=message.term).contains(&metadata.term)
         && is_simple_configuration(metadata.get_conf_state())
 }
@@ -100,7 +100,10 @@ fn has_valid_snapshot(message: &Message) -> bool {
 /// Whether the configuration has a voter, lists each member once, and is not a joint configuration.
 fn is_simple_configuration(members: &ConfState) -> bool {
     let nodes = members.voters.iter().chain(&members.learners).copied();
-    let valid_nodes: BTreeSet<NodeId> = nodes.filter(|node| *node != raft::INVALID_ID).collect();
+    let valid_nodes: BTreeSet<NodeId> = nodes
+        .filter(|node| *node != raft::INVALID_ID)
+        .map(NodeId)
+        .collect();
     let are_distinct = valid_nodes.len() == members.voters.len() + members.learners.len();
 
     let is_joint = !members.voters_outgoing.is_empty()
@@ -110,7 +113,7 @@ fn is_simple_configuration(members: &ConfState) -> bool {
 }
 
 /// Whether a well-formed message is consistent with the `term`, `role` and `log` of its receiver.
-pub(super) fn is_plausible<S: Storage>(
+pub(super) fn is_consistent_with_receiver<S: Storage>(
     message: &Message,
     term: u64,
     role: StateRole,

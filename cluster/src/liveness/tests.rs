@@ -1,8 +1,8 @@
 //! Table tests: each line has an event and the effects that it must produce.
 //!
 //! Times are in ms: `unreachable_after_ms` is 1,000, `disconnected_after_ms` 500,
-//! `own_pause_ms` 250. The time between two lines passes in ticks of 50 ms, or in a single tick
-//! before a `pause`.
+//! `local_pause_threshold_ms` 250. The time between two lines passes in ticks of 50 ms, or in a
+//! single tick before a `pause`.
 
 use super::*;
 
@@ -10,9 +10,9 @@ fn check(table: &str) {
     let options = Options {
         unreachable_after_ms: 1_000,
         disconnected_after_ms: 500,
-        own_pause_ms: 250,
+        local_pause_threshold_ms: 250,
     };
-    let mut liveness = Liveness::new(options);
+    let mut liveness = FailureDetector::new(options);
     let mut ticked_ms = 0;
     for line in table.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let (input, expected) = line.split_once("--").expect("a line is: event -- effects");
@@ -22,62 +22,68 @@ fn check(table: &str) {
         let mut out = Vec::new();
         if words[1] == "pause" {
             ticked_ms = now_ms;
-            liveness.step(now_ms, Event::Tick, &mut out);
+            liveness.handle_event(now_ms, Event::Tick, &mut out);
         }
         while ticked_ms + 50 <= now_ms {
             ticked_ms += 50;
-            liveness.step(ticked_ms, Event::Tick, &mut out);
+            liveness.handle_event(ticked_ms, Event::Tick, &mut out);
         }
         match words[1] {
             "tick" | "pause" => {}
             "opened" => {
-                liveness.step(
+                liveness.handle_event(
                     now_ms,
-                    Event::Opened {
-                        node: number(2),
+                    Event::StreamOpened {
+                        node: NodeId(number(2)),
                         incarnation: number(3),
                     },
                     &mut out,
                 );
             }
             "closed" => {
-                let event = Event::Closed {
-                    node: number(2),
+                let event = Event::StreamClosed {
+                    node: NodeId(number(2)),
                     incarnation: number(3),
                 };
-                liveness.step(now_ms, event, &mut out);
+                liveness.handle_event(now_ms, event, &mut out);
             }
             "ended" => {
-                let event = Event::Ended {
-                    node: number(2),
+                let event = Event::IncarnationEnded {
+                    node: NodeId(number(2)),
                     incarnation: number(3),
                 };
-                liveness.step(now_ms, event, &mut out);
+                liveness.handle_event(now_ms, event, &mut out);
             }
-            "refused" => liveness.step(now_ms, Event::Refused { node: number(2) }, &mut out),
+            "refused" => liveness.handle_event(
+                now_ms,
+                Event::ConnectionRefused {
+                    node: NodeId(number(2)),
+                },
+                &mut out,
+            ),
             "heard" => {
-                let event = Event::Heard {
-                    node: number(2),
+                let event = Event::BytesReceived {
+                    node: NodeId(number(2)),
                     incarnation: number(3),
-                    at_ms: now_ms,
+                    received_at_ms: now_ms,
                 };
-                liveness.step(now_ms, event, &mut out);
+                liveness.handle_event(now_ms, event, &mut out);
             }
             other => panic!("no such event: {other}"),
         }
         let said: Vec<String> = out
             .iter()
             .map(|effect| match effect {
-                Effect::Changed(node, PeerState::Up { incarnation }) => {
+                Effect::PeerStateChanged(node, PeerState::Up { incarnation }) => {
                     format!("{node} up {incarnation}")
                 }
-                Effect::Changed(node, PeerState::Unreachable { incarnation }) => {
+                Effect::PeerStateChanged(node, PeerState::Unreachable { incarnation }) => {
                     format!("{node} unreachable {incarnation}")
                 }
-                Effect::Changed(node, PeerState::Dead { incarnation }) => {
+                Effect::PeerStateChanged(node, PeerState::Dead { incarnation }) => {
                     format!("{node} dead {incarnation}")
                 }
-                Effect::Replaced(node) => format!("{node} replaced"),
+                Effect::PeerRestarted(node) => format!("{node} replaced"),
             })
             .collect();
         assert_eq!(said.join(", "), expected.trim(), "after: {line}");
@@ -227,32 +233,32 @@ fn peers_are_told_apart() {
 
 #[test]
 fn a_stale_incarnation_is_not_admitted() {
-    let mut liveness = Liveness::new(Options {
+    let mut liveness = FailureDetector::new(Options {
         unreachable_after_ms: 1_000,
         disconnected_after_ms: 500,
-        own_pause_ms: 250,
+        local_pause_threshold_ms: 250,
     });
-    assert_eq!(liveness.admit(2, 1), Ok(()));
-    liveness.step(
+    assert_eq!(liveness.check_incarnation_current(NodeId(2), 1), Ok(()));
+    liveness.handle_event(
         0,
-        Event::Opened {
-            node: 2,
+        Event::StreamOpened {
+            node: NodeId(2),
             incarnation: 7,
         },
         &mut Vec::new(),
     );
     assert_eq!(
-        liveness.admit(2, 6),
-        Err(Stale {
+        liveness.check_incarnation_current(NodeId(2), 6),
+        Err(StaleIncarnation {
             claimed: 6,
             seen: 7
         })
     );
-    assert_eq!(liveness.admit(2, 7), Ok(()));
-    assert_eq!(liveness.admit(2, 8), Ok(()));
+    assert_eq!(liveness.check_incarnation_current(NodeId(2), 7), Ok(()));
+    assert_eq!(liveness.check_incarnation_current(NodeId(2), 8), Ok(()));
     assert_eq!(
         liveness.states().collect::<Vec<_>>(),
-        [(2, PeerState::Up { incarnation: 7 })]
+        [(NodeId(2), PeerState::Up { incarnation: 7 })]
     );
 }
 

@@ -14,19 +14,20 @@ use super::{Error, LogEntry, LogStore};
 use crate::GroupId;
 use crate::metrics::METRICS;
 
-/// A read fetches no further entry after this time, which is also what a sync may take. So on a
-/// slow disk, read-ahead delays neither the read's first entry nor other groups for long.
+/// A read fetches no further entry once it has run for this long, which is about the duration of a
+/// sync. So on a slow disk, read-ahead delays neither the requested entry nor other groups for
+/// long.
 const READ_TIME_MAX: Duration = Duration::from_millis(10);
 /// Read-ahead stops at a gap of this many removed entries. Looking them up costs about as much as
 /// starting another read.
-const GAP_MAX: u64 = 64;
+const READ_AHEAD_GAP_ENTRIES_MAX: u64 = 64;
 
 /// A request to read one entry, and to read ahead some of those after it.
 #[derive(Clone, Debug)]
-pub struct Read {
+pub struct ReadRequest {
     /// The group whose log is read.
     pub group: GroupId,
-    pub(crate) generation: u32,
+    pub(crate) log_generation: u32,
     /// The first index is the one that is needed. The others may be read ahead.
     pub(crate) indexes: Range<u64>,
     pub(crate) entries_max: usize,
@@ -38,9 +39,9 @@ pub struct Read {
     pub(crate) result: Arc<OnceLock<Result<Vec<LogEntry>, Error>>>,
 }
 
-impl Read {
+impl ReadRequest {
     /// Reads the first entry, and further ones while `has_time` says so, and stores the result in
-    /// the request. The caller must then send the group `Event::Fetched`.
+    /// the request. The caller must then send the group `Event::EntriesFetched`.
     pub fn perform(&self, store: &dyn LogStore, has_time: impl FnMut() -> bool) {
         self.result
             .get_or_init(|| self.read_entries(store, has_time));
@@ -54,19 +55,19 @@ impl Read {
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut last_found = self.indexes.start;
-        if let Some(first) = store.entry(self.group, self.generation, self.indexes.start)? {
+        if let Some(first) = store.entry(self.group, self.log_generation, self.indexes.start)? {
             bytes = first.data.len();
             entries.push(first);
         }
 
         for index in self.indexes.clone().skip(1) {
             let is_full = entries.len() >= self.entries_max || bytes >= self.bytes_max;
-            let is_gap_too_wide = index - last_found > GAP_MAX;
+            let is_gap_too_wide = index - last_found > READ_AHEAD_GAP_ENTRIES_MAX;
             if is_full || is_gap_too_wide || !has_time() {
                 break;
             }
 
-            match store.entry(self.group, self.generation, index) {
+            match store.entry(self.group, self.log_generation, index) {
                 Ok(Some(entry)) => {
                     last_found = index;
                     bytes += entry.data.len();
@@ -85,14 +86,14 @@ impl Read {
 /// by its replacement in simulations.
 pub trait SubmitRead: Send + Sync + 'static {
     /// Queues a read; never waits for the disk.
-    fn submit_read(&self, read: Read);
+    fn submit_read(&self, read: ReadRequest);
 }
 
-/// A listener that is notified when a [`Read`] has its result.
-pub trait Fetched: Send + Sync + 'static {
+/// A listener that is notified when a [`ReadRequest`] has its result.
+pub trait ReadListener: Send + Sync + 'static {
     /// Reports that the read which `group` has requested has its result. This is called on a reader
     /// thread; it must not block, and must not lose the notification.
-    fn fetched(&self, group: GroupId);
+    fn on_read_finished(&self, group: GroupId);
 }
 
 /// The handle of the reader threads. They end when it is dropped.
@@ -101,23 +102,23 @@ pub struct Reader {
 }
 
 struct QueuedRead {
-    read: Read,
+    read: ReadRequest,
     submitted_at: Instant,
 }
 
 impl Reader {
-    /// Starts this many reader `threads`. They do not keep the store open.
+    /// Starts `thread_count` reader threads. They do not keep the store open.
     ///
     /// # Errors
     /// [`Error::Io`] if a thread cannot be spawned.
     pub fn start(
         store: Arc<dyn LogStore>,
-        threads: usize,
-        listener: Arc<dyn Fetched>,
+        thread_count: usize,
+        listener: Arc<dyn ReadListener>,
     ) -> Result<Self, Error> {
         let (reads_tx, reads_rx) = mpsc::channel();
         let reads_rx = Arc::new(Mutex::new(reads_rx));
-        for _ in 0..threads {
+        for _ in 0..thread_count {
             let store = Arc::downgrade(&store);
             let reads_rx = reads_rx.clone();
             let listener = listener.clone();
@@ -131,7 +132,7 @@ impl Reader {
 }
 
 impl SubmitRead for Reader {
-    fn submit_read(&self, read: Read) {
+    fn submit_read(&self, read: ReadRequest) {
         let submitted_at = Instant::now();
         // Fails only if the store was closed, and then the node is shutting down.
         let _ = self.reads_tx.send(QueuedRead { read, submitted_at });
@@ -142,7 +143,7 @@ impl SubmitRead for Reader {
 fn serve_reads(
     reads_rx: &Mutex<mpsc::Receiver<QueuedRead>>,
     store: &Weak<dyn LogStore>,
-    listener: &dyn Fetched,
+    listener: &dyn ReadListener,
 ) {
     loop {
         // The lock ends with this statement, so that other threads take reads meanwhile.
@@ -156,7 +157,7 @@ fn serve_reads(
 
         let started = Instant::now();
         read.perform(&*store, || started.elapsed() < READ_TIME_MAX);
-        METRICS.read.observe(submitted_at.elapsed());
-        listener.fetched(read.group);
+        METRICS.log_read_latency.observe(submitted_at.elapsed());
+        listener.on_read_finished(read.group);
     }
 }

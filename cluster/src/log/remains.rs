@@ -1,5 +1,5 @@
-//! What is left of a damaged entry, and the outline that confines the damage to the bodies that it
-//! has hit.
+//! Damaged log entries: which of their bytes are intact, and how the damage is confined to the
+//! message bodies that it has hit.
 //!
 //! ```text
 //! outline = (len:varint byte*len body_len:varint)*
@@ -18,19 +18,19 @@ use super::LogEntry;
 use super::bodies::FindBodies;
 use crate::GroupId;
 
-/// A damaged entry, and which parts of it cannot be trusted.
+/// A damaged log entry, with the byte ranges of its data that may be wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remains {
+pub struct DamagedEntry {
     /// The entry. Its data has the original length, with arbitrary bytes in the damaged ranges.
     pub entry: LogEntry,
-    /// The ranges of the entry's data that may be wrong. [`Remains::restore`] shrinks them to the
-    /// message bodies that they overlap.
-    pub holes: Vec<Range<usize>>,
+    /// The ranges of the entry's data that may be wrong. [`DamagedEntry::restore_from_outline`]
+    /// shrinks them to the message bodies that they overlap.
+    pub damaged_ranges: Vec<Range<usize>>,
 }
 
 /// Encodes the outline of an entry: its data without the bodies that `find` reports, but with their
 /// lengths. Without `find`, all its data counts as one body.
-pub fn outline(group: GroupId, entry: &LogEntry, find: Option<FindBodies>) -> Vec<u8> {
+pub fn encode_entry_outline(group: GroupId, entry: &LogEntry, find: Option<FindBodies>) -> Vec<u8> {
     let mut outline = Vec::new();
     let mut previous_end = 0;
     let mut add_body = |body: Range<usize>, _name| {
@@ -51,16 +51,16 @@ pub fn outline(group: GroupId, entry: &LogEntry, find: Option<FindBodies>) -> Ve
     outline
 }
 
-impl Remains {
+impl DamagedEntry {
     /// The entry, if no range of its data is damaged.
-    pub fn whole(self) -> Option<LogEntry> {
-        self.holes.is_empty().then_some(self.entry)
+    pub fn into_intact_entry(self) -> Option<LogEntry> {
+        self.damaged_ranges.is_empty().then_some(self.entry)
     }
 
     /// Overwrites the bytes around the message bodies from a spare copy, the entry's [`outline`],
     /// and shrinks each damaged range to the bodies in it. `None` if the outline does not fit the
     /// entry.
-    pub fn restore(mut self, mut outline: &[u8]) -> Option<Self> {
+    pub fn restore_from_outline(mut self, mut outline: &[u8]) -> Option<Self> {
         let mut data = self.entry.data.to_vec();
         let mut bodies = Vec::new();
         let mut offset = 0_usize;
@@ -83,8 +83,8 @@ impl Remains {
         }
 
         self.entry.data = data.into();
-        self.holes = self
-            .holes
+        self.damaged_ranges = self
+            .damaged_ranges
             .iter()
             .filter_map(|hole| shrink_to_bodies(hole, &bodies))
             .collect();
@@ -101,11 +101,11 @@ impl Remains {
 
         let mut data = self.entry.data.to_vec();
         let mut common_holes = Vec::new();
-        for hole in &self.holes {
+        for hole in &self.damaged_ranges {
             let hole = hole.start.min(len)..hole.end.min(len);
             data[hole.clone()].copy_from_slice(&other.entry.data[hole.clone()]);
 
-            for other_hole in &other.holes {
+            for other_hole in &other.damaged_ranges {
                 let overlap = hole.start.max(other_hole.start)..hole.end.min(other_hole.end);
                 if !overlap.is_empty() {
                     common_holes.push(overlap);
@@ -113,7 +113,7 @@ impl Remains {
             }
         }
         self.entry.data = data.into();
-        self.holes = common_holes;
+        self.damaged_ranges = common_holes;
         self
     }
 }

@@ -10,16 +10,16 @@ use super::{Error, LogStore};
 use crate::GroupId;
 
 /// Each read counts as at least this many bytes: a block of the disk.
-const READ_BYTES_MIN: usize = 4 << 10;
+const BYTES_CHARGED_PER_READ_MIN: usize = 4 << 10;
 
 /// One pass over a store, which reads every record in order to find damage.
 #[derive(Debug)]
 pub struct Scrub {
     /// The groups that are not finished. The first one is being read.
-    groups: VecDeque<GroupId>,
+    remaining_groups: VecDeque<GroupId>,
     /// What is left to read of the group at the front of `groups`; `None` until its replica state
     /// has been read.
-    unread: Option<UnreadRecords>,
+    unread_records: Option<UnreadRecords>,
 }
 
 /// How far a [`Scrub`] is after a step.
@@ -34,11 +34,11 @@ pub enum ScrubProgress {
 /// The records of one replica that a pass has not read yet.
 #[derive(Debug)]
 struct UnreadRecords {
-    generation: u32,
+    log_generation: u32,
     snapshot_index: u64,
     /// The numbers of the snapshot's chunks, which are read before the entries.
-    chunks: Range<u32>,
-    entries: Range<u64>,
+    chunk_numbers: Range<u32>,
+    entry_indexes: Range<u64>,
 }
 
 impl Scrub {
@@ -47,10 +47,10 @@ impl Scrub {
     /// # Errors
     /// If the store cannot list its groups.
     pub fn new(store: &dyn LogStore) -> Result<Self, Error> {
-        let groups = store.groups()?.into();
+        let remaining_groups = store.groups()?.into();
         Ok(Self {
-            groups,
-            unread: None,
+            remaining_groups,
+            unread_records: None,
         })
     }
 
@@ -60,14 +60,14 @@ impl Scrub {
     /// The error of the first record that cannot be read. The next step goes on behind that record.
     pub fn step(&mut self, store: &dyn LogStore, bytes_max: usize) -> Result<ScrubProgress, Error> {
         let mut bytes = 0;
-        while let Some(&group) = self.groups.front() {
+        while let Some(&group) = self.remaining_groups.front() {
             if bytes >= bytes_max {
                 return Ok(ScrubProgress::Unfinished);
             }
             match self.read_next(store, group, bytes_max - bytes) {
-                Ok(read_bytes) => bytes += read_bytes.max(READ_BYTES_MIN),
+                Ok(read_bytes) => bytes += read_bytes.max(BYTES_CHARGED_PER_READ_MIN),
                 Err(error) => {
-                    self.skip_after(&error);
+                    self.skip_failed_record(&error);
                     return Err(error);
                 }
             }
@@ -77,19 +77,22 @@ impl Scrub {
 
     /// Skips what has caused `error`: the entry that it names, or else the rest of the snapshot, or
     /// else the rest of the group.
-    fn skip_after(&mut self, error: &Error) {
-        match (&mut self.unread, error) {
-            (Some(unread), Error::Corrupt { index, .. } | Error::Unreadable { index, .. }) => {
-                unread.entries.start = unread.entries.start.max(*index) + 1;
+    fn skip_failed_record(&mut self, error: &Error) {
+        match (&mut self.unread_records, error) {
+            (
+                Some(unread),
+                Error::CorruptEntry { index, .. } | Error::UnreadableEntry { index, .. },
+            ) => {
+                unread.entry_indexes.start = unread.entry_indexes.start.max(*index) + 1;
             }
-            (Some(unread), _) if !unread.chunks.is_empty() => unread.chunks = 0..0,
+            (Some(unread), _) if !unread.chunk_numbers.is_empty() => unread.chunk_numbers = 0..0,
             _ => self.finish_group(),
         }
     }
 
     fn finish_group(&mut self) {
-        self.unread = None;
-        self.groups.pop_front();
+        self.unread_records = None;
+        self.remaining_groups.pop_front();
     }
 
     /// Reads the group's state, its next chunk or its next entries, and returns their size.
@@ -99,32 +102,37 @@ impl Scrub {
         group: GroupId,
         bytes_max: usize,
     ) -> Result<usize, Error> {
-        let Some(unread) = &mut self.unread else {
-            let state = store.state(group)?.unwrap_or_default();
+        let Some(unread) = &mut self.unread_records else {
+            let state = store.replica_state(group)?.unwrap_or_default();
             let last_index = store.last_index(group, state.generation)?.unwrap_or(0);
-            self.unread = Some(UnreadRecords {
-                generation: state.generation,
+            self.unread_records = Some(UnreadRecords {
+                log_generation: state.generation,
                 snapshot_index: state.snapshot_index,
-                chunks: 0..state.snapshot_chunks,
-                entries: 1..last_index + 1,
+                chunk_numbers: 0..state.snapshot_chunks,
+                entry_indexes: 1..last_index + 1,
             });
             return Ok(0);
         };
 
-        if !unread.chunks.is_empty() {
+        if !unread.chunk_numbers.is_empty() {
             let chunk = store.snapshot_chunk(
                 group,
-                unread.generation,
+                unread.log_generation,
                 unread.snapshot_index,
-                unread.chunks.start,
+                unread.chunk_numbers.start,
             )?;
-            unread.chunks.start += 1;
+            unread.chunk_numbers.start += 1;
             return Ok(chunk.map_or(0, |chunk| chunk.len()));
         }
 
-        let entries = store.entries(group, unread.generation, unread.entries.clone(), bytes_max)?;
+        let entries = store.entries(
+            group,
+            unread.log_generation,
+            unread.entry_indexes.clone(),
+            bytes_max,
+        )?;
         match entries.last() {
-            Some(last) => unread.entries.start = last.index + 1,
+            Some(last) => unread.entry_indexes.start = last.index + 1,
             None => self.finish_group(),
         }
         Ok(entries.iter().map(|entry| entry.data.len()).sum())
@@ -135,12 +143,12 @@ impl Scrub {
 mod tests {
     use bytes::Bytes;
 
-    use super::super::memory::{MemoryStore, Record};
+    use super::super::memory::{MemoryStore, RecordId};
     use super::super::suite::append;
     use super::super::{ReplicaState, Write};
     use super::*;
 
-    fn whole_pass(corrupt: Option<Record>) -> Result<(), Error> {
+    fn whole_pass(corrupt: Option<RecordId>) -> Result<(), Error> {
         let store = MemoryStore::new();
         for group in [1, 2] {
             let state = ReplicaState {
@@ -150,23 +158,26 @@ mod tests {
                 ..ReplicaState::default()
             };
             let chunk = Write::SnapshotChunk {
-                group,
-                generation: 1,
+                group: GroupId(group),
+                log_generation: 1,
                 snapshot_index: 5,
                 number: 0,
                 data: Bytes::from_static(b"state"),
             };
             store.write(
                 &[
-                    Write::State { group, state },
+                    Write::ReplicaState {
+                        group: GroupId(group),
+                        state,
+                    },
                     chunk,
-                    append(group, 1..21, 1, 0),
+                    append(GroupId(group), 1..21, 1, 0),
                 ],
                 true,
             )?;
         }
         if let Some(record) = corrupt {
-            store.corrupt(record);
+            store.corrupt_record(record);
         }
         let mut scrub = Scrub::new(&store)?;
         while scrub.step(&store, 50)? == ScrubProgress::Unfinished {}
@@ -177,10 +188,10 @@ mod tests {
     fn a_pass_finds_any_corrupt_record() {
         assert_eq!(whole_pass(None), Ok(()));
         for record in [
-            Record::State(2),
-            Record::Chunk(2, 1, 5, 0),
-            Record::Entry(1, 1, 1),
-            Record::Entry(2, 1, 20),
+            RecordId::State(GroupId(2)),
+            RecordId::Chunk(GroupId(2), 1, 5, 0),
+            RecordId::Entry(GroupId(1), 1, 1),
+            RecordId::Entry(GroupId(2), 1, 20),
         ] {
             let found = whole_pass(Some(record));
             assert!(found.is_err_and(|error| error.is_damage()), "{record:?}");

@@ -1,7 +1,7 @@
 //! The contract tests for every store: one function for each guarantee of [`LogStore`]. The crate
 //! `warren-store` includes this file too.
 
-use super::bodies::{BODY_LEN_MIN, BodyName};
+use super::bodies::{SHARED_BODY_BYTES_MIN, SharedBodyName};
 use super::*;
 
 /// Creates an empty store.
@@ -46,7 +46,7 @@ pub(crate) fn entry(index: u64, term: u64, len: usize) -> LogEntry {
 }
 
 /// The length of the bodies of [`holder`].
-pub(crate) const BODY_LEN: usize = BODY_LEN_MIN;
+pub(crate) const BODY_LEN: usize = SHARED_BODY_BYTES_MIN;
 const HOLDER_KIND: u8 = 200;
 
 /// A test entry with a shared body for each of `fillers`, and a byte of its own before and after
@@ -68,10 +68,10 @@ pub(crate) fn holder(index: u64, term: u64, fillers: &[u8]) -> LogEntry {
 pub(crate) fn find_bodies(
     _: GroupId,
     entry: &LogEntry,
-    found: &mut dyn FnMut(Range<usize>, Option<BodyName>),
+    found: &mut dyn FnMut(Range<usize>, Option<SharedBodyName>),
 ) {
     let len = entry.data.len();
-    let name = Some([0; size_of::<BodyName>()]);
+    let name = Some([0; size_of::<SharedBodyName>()]);
     match entry.kind {
         HOLDER_KIND => (1..len)
             .step_by(BODY_LEN + 2)
@@ -88,20 +88,25 @@ pub(crate) fn entries(range: Range<u64>, term: u64) -> Vec<LogEntry> {
 }
 
 /// An append of [`entries`] to generation 1.
-pub(crate) fn append(group: GroupId, range: Range<u64>, term: u64, stored_last: u64) -> Write {
+pub(crate) fn append(
+    group: GroupId,
+    range: Range<u64>,
+    term: u64,
+    previous_last_index: u64,
+) -> Write {
     Write::Append {
         group,
-        generation: 1,
+        log_generation: 1,
         entries: entries(range, term),
-        stored_last,
+        previous_last_index,
     }
 }
 
 /// A removal of one range.
-pub(crate) fn remove(group: GroupId, generation: u32, range: Range<u64>) -> Write {
-    Write::Remove {
+pub(crate) fn remove(group: GroupId, log_generation: u32, range: Range<u64>) -> Write {
+    Write::RemoveEntries {
         group,
-        generation,
+        log_generation,
         ranges: std::iter::once(range).collect(),
     }
 }
@@ -131,81 +136,92 @@ fn write(store: &dyn LogStore, writes: &[Write]) {
 
 fn empty(store: &dyn LogStore) {
     assert_eq!(store.groups(), Ok(vec![]));
-    assert_eq!(store.state(1), Ok(None));
-    assert_eq!(store.last_index(1, 1), Ok(None));
-    assert_eq!(store.entries(1, 1, 0..u64::MAX, 100), Ok(vec![]));
-    assert_eq!(store.entry(1, 1, 1), Ok(None));
-    assert_eq!(store.snapshot_chunk(1, 1, 1, 0), Ok(None));
+    assert_eq!(store.replica_state(GroupId(1)), Ok(None));
+    assert_eq!(store.last_index(GroupId(1), 1), Ok(None));
+    assert_eq!(store.entries(GroupId(1), 1, 0..u64::MAX, 100), Ok(vec![]));
+    assert_eq!(store.entry(GroupId(1), 1, 1), Ok(None));
+    assert_eq!(store.snapshot_chunk(GroupId(1), 1, 1, 0), Ok(None));
     assert_eq!(store.write(&[], false), Ok(()));
     assert_eq!(store.write(&[], true), Ok(()));
-    store.disk_usage().expect("a readable directory");
+    store.disk_usage_bytes().expect("a readable directory");
 }
 
 fn round_trip(store: &dyn LogStore) {
     let log = vec![entry(1, 1, 0), entry(2, 1, 1), entry(3, 2, 100_000)];
     let writes = [
         Write::Append {
-            group: 5,
-            generation: 1,
+            group: GroupId(5),
+            log_generation: 1,
             entries: log.clone(),
-            stored_last: 0,
+            previous_last_index: 0,
         },
-        Write::State {
-            group: 5,
+        Write::ReplicaState {
+            group: GroupId(5),
             state: state(3),
         },
     ];
     store.write(&writes, true).expect("a writable store");
-    assert_eq!(store.groups(), Ok(vec![5]));
-    assert_eq!(store.state(5), Ok(Some(state(3))));
-    assert_eq!(store.last_index(5, 1), Ok(Some(3)));
-    assert_eq!(store.entries(5, 1, 1..4, usize::MAX), Ok(log.clone()));
-    assert_eq!(store.entry(5, 1, 3), Ok(Some(log[2].clone())));
+    assert_eq!(store.groups(), Ok(vec![GroupId(5)]));
+    assert_eq!(store.replica_state(GroupId(5)), Ok(Some(state(3))));
+    assert_eq!(store.last_index(GroupId(5), 1), Ok(Some(3)));
+    assert_eq!(
+        store.entries(GroupId(5), 1, 1..4, usize::MAX),
+        Ok(log.clone())
+    );
+    assert_eq!(store.entry(GroupId(5), 1, 3), Ok(Some(log[2].clone())));
     write(
         store,
-        &[Write::State {
-            group: 5,
+        &[Write::ReplicaState {
+            group: GroupId(5),
             state: state(4),
         }],
     );
-    assert_eq!(store.state(5), Ok(Some(state(4))));
-    // An empty append does nothing, whatever its `stored_last`.
+    assert_eq!(store.replica_state(GroupId(5)), Ok(Some(state(4))));
+    // An empty append does nothing, whatever its `previous_last_index`.
     write(
         store,
         &[Write::Append {
-            group: 5,
-            generation: 1,
+            group: GroupId(5),
+            log_generation: 1,
             entries: vec![],
-            stored_last: 3,
+            previous_last_index: 3,
         }],
     );
-    assert_eq!(indexes(store, 5, 1), [1, 2, 3]);
+    assert_eq!(indexes(store, GroupId(5), 1), [1, 2, 3]);
 }
 
 fn conflicting_tail(store: &dyn LogStore) {
-    write(store, &[append(1, 1..11, 1, 0)]);
-    write(store, &[append(1, 4..6, 2, 10)]);
+    write(store, &[append(GroupId(1), 1..11, 1, 0)]);
+    write(store, &[append(GroupId(1), 4..6, 2, 10)]);
     let mut expected = entries(1..4, 1);
     expected.extend(entries(4..6, 2));
-    assert_eq!(store.entries(1, 1, 0..100, usize::MAX), Ok(expected));
-    assert_eq!(store.last_index(1, 1), Ok(Some(5)));
+    assert_eq!(
+        store.entries(GroupId(1), 1, 0..100, usize::MAX),
+        Ok(expected)
+    );
+    assert_eq!(store.last_index(GroupId(1), 1), Ok(Some(5)));
     // Overwrite entries repeatedly, then remove them: no old version may reappear.
     for term in 3..9 {
         write(
             store,
-            &[append(1, 4..8, term, if term == 3 { 5 } else { 7 })],
+            &[append(
+                GroupId(1),
+                4..8,
+                term,
+                if term == 3 { 5 } else { 7 },
+            )],
         );
     }
-    assert_eq!(store.entry(1, 1, 7), Ok(Some(entry(7, 8, 20))));
-    write(store, &[remove(1, 1, 1..8)]);
-    assert_eq!(indexes(store, 1, 1), [0; 0]);
-    // A `stored_last` that is too high is harmless.
-    write(store, &[append(1, 8..10, 9, 300)]);
-    assert_eq!(indexes(store, 1, 1), [8, 9]);
+    assert_eq!(store.entry(GroupId(1), 1, 7), Ok(Some(entry(7, 8, 20))));
+    write(store, &[remove(GroupId(1), 1, 1..8)]);
+    assert_eq!(indexes(store, GroupId(1), 1), [0; 0]);
+    // A `previous_last_index` that is too high is harmless.
+    write(store, &[append(GroupId(1), 8..10, 9, 300)]);
+    assert_eq!(indexes(store, GroupId(1), 1), [8, 9]);
 }
 
 fn removal(store: &dyn LogStore) {
-    write(store, &[append(1, 1..21, 1, 0)]);
+    write(store, &[append(GroupId(1), 1..21, 1, 0)]);
     #[expect(
         clippy::reversed_empty_ranges,
         reason = "an empty range is what is tried"
@@ -213,63 +229,75 @@ fn removal(store: &dyn LogStore) {
     let ranges = vec![1..5, 7..8, 9..9, 12..10, 30..40, 18..19];
     write(
         store,
-        &[Write::Remove {
-            group: 1,
-            generation: 1,
+        &[Write::RemoveEntries {
+            group: GroupId(1),
+            log_generation: 1,
             ranges,
         }],
     );
     assert_eq!(
-        indexes(store, 1, 1),
+        indexes(store, GroupId(1), 1),
         [5, 6, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 19, 20]
     );
-    assert_eq!(store.entry(1, 1, 7), Ok(None));
-    assert_eq!(store.entry(1, 1, 8), Ok(Some(entry(8, 1, 20))));
+    assert_eq!(store.entry(GroupId(1), 1, 7), Ok(None));
+    assert_eq!(store.entry(GroupId(1), 1, 8), Ok(Some(entry(8, 1, 20))));
     // Removal is idempotent.
     write(
         store,
-        &[Write::Remove {
-            group: 1,
-            generation: 1,
+        &[Write::RemoveEntries {
+            group: GroupId(1),
+            log_generation: 1,
             ranges: vec![1..6, 7..8],
         }],
     );
     assert_eq!(
-        store.entries(1, 1, 0..9, usize::MAX),
+        store.entries(GroupId(1), 1, 0..9, usize::MAX),
         Ok(vec![entry(6, 1, 20), entry(8, 1, 20)])
     );
-    assert_eq!(store.last_index(1, 1), Ok(Some(20)));
-    write(store, &[remove(1, 1, 20..21)]);
-    assert_eq!(store.last_index(1, 1), Ok(Some(19)));
+    assert_eq!(store.last_index(GroupId(1), 1), Ok(Some(20)));
+    write(store, &[remove(GroupId(1), 1, 20..21)]);
+    assert_eq!(store.last_index(GroupId(1), 1), Ok(Some(19)));
 }
 
 fn removal_of_wide_ranges(store: &dyn LogStore) {
     for start in (1..10_001).step_by(1000) {
-        write(store, &[append(1, start..start + 1000, 1, start - 1)]);
+        write(
+            store,
+            &[append(GroupId(1), start..start + 1000, 1, start - 1)],
+        );
     }
     write(
         store,
-        &[Write::Remove {
-            group: 1,
-            generation: 1,
+        &[Write::RemoveEntries {
+            group: GroupId(1),
+            log_generation: 1,
             ranges: vec![1..5000, 5001..9999],
         }],
     );
-    assert_eq!(indexes(store, 1, 1), [5000, 9999, 10_000]);
-    assert_eq!(store.entry(1, 1, 4999), Ok(None));
-    assert_eq!(store.entry(1, 1, 5000), Ok(Some(entry(5000, 1, 20))));
+    assert_eq!(indexes(store, GroupId(1), 1), [5000, 9999, 10_000]);
+    assert_eq!(store.entry(GroupId(1), 1, 4999), Ok(None));
+    assert_eq!(
+        store.entry(GroupId(1), 1, 5000),
+        Ok(Some(entry(5000, 1, 20)))
+    );
     // The indexes can be reused, as when a log is truncated and grows again.
-    write(store, &[append(1, 4000..4010, 2, 10_000)]);
-    assert_eq!(indexes(store, 1, 1), (4000..4010).collect::<Vec<_>>());
-    write(store, &[remove(1, 1, 4000..4005)]);
-    assert_eq!(indexes(store, 1, 1), (4005..4010).collect::<Vec<_>>());
+    write(store, &[append(GroupId(1), 4000..4010, 2, 10_000)]);
+    assert_eq!(
+        indexes(store, GroupId(1), 1),
+        (4000..4010).collect::<Vec<_>>()
+    );
+    write(store, &[remove(GroupId(1), 1, 4000..4005)]);
+    assert_eq!(
+        indexes(store, GroupId(1), 1),
+        (4005..4010).collect::<Vec<_>>()
+    );
 }
 
 fn reads_are_bounded(store: &dyn LogStore) {
-    write(store, &[append(1, 1..11, 1, 0)]);
+    write(store, &[append(GroupId(1), 1..11, 1, 0)]);
     let read = |range: Range<u64>, bytes_max| {
         let found = store
-            .entries(1, 1, range, bytes_max)
+            .entries(GroupId(1), 1, range, bytes_max)
             .expect("a readable store");
         found.iter().map(|entry| entry.index).collect::<Vec<_>>()
     };
@@ -289,31 +317,34 @@ fn groups_are_apart(store: &dyn LogStore) {
         write(
             store,
             &[
-                append(group, 1..4, group, 0),
-                Write::State {
-                    group,
+                append(GroupId(group), 1..4, group, 0),
+                Write::ReplicaState {
+                    group: GroupId(group),
                     state: state(group),
                 },
             ],
         );
     }
-    assert_eq!(store.groups(), Ok(groups.to_vec()));
-    write(store, &[append(256, 4..5, 1, 3)]);
+    assert_eq!(store.groups(), Ok(GroupId::from_numbers(&groups)));
+    write(store, &[append(GroupId(256), 4..5, 1, 3)]);
     for group in groups {
-        assert_eq!(store.state(group), Ok(Some(state(group))));
+        assert_eq!(store.replica_state(GroupId(group)), Ok(Some(state(group))));
         assert_eq!(
-            store.last_index(group, 1),
+            store.last_index(GroupId(group), 1),
             Ok(Some(if group == 256 { 4 } else { 3 }))
         );
-        assert_eq!(store.entry(group, 1, 2), Ok(Some(entry(2, group, 20))));
+        assert_eq!(
+            store.entry(GroupId(group), 1, 2),
+            Ok(Some(entry(2, group, 20)))
+        );
     }
-    assert_eq!(store.last_index(3, 1), Ok(None));
+    assert_eq!(store.last_index(GroupId(3), 1), Ok(None));
 }
 
 fn snapshots(store: &dyn LogStore) {
     let chunk = |snapshot_index, number, text: &'static str| Write::SnapshotChunk {
-        group: 1,
-        generation: 1,
+        group: GroupId(1),
+        log_generation: 1,
         snapshot_index,
         number,
         data: Bytes::from_static(text.as_bytes()),
@@ -328,51 +359,51 @@ fn snapshots(store: &dyn LogStore) {
         ],
     );
     assert_eq!(
-        store.snapshot_chunk(1, 1, 10, 1),
+        store.snapshot_chunk(GroupId(1), 1, 10, 1),
         Ok(Some(Bytes::from_static(b"older")))
     );
     write(
         store,
         &[
             Write::RemoveSnapshot {
-                group: 1,
-                generation: 1,
+                group: GroupId(1),
+                log_generation: 1,
                 snapshot_index: 10,
             },
             chunk(20, 1, "other"),
         ],
     );
-    assert_eq!(store.snapshot_chunk(1, 1, 10, 0), Ok(None));
-    assert_eq!(store.snapshot_chunk(1, 1, 10, 1), Ok(None));
+    assert_eq!(store.snapshot_chunk(GroupId(1), 1, 10, 0), Ok(None));
+    assert_eq!(store.snapshot_chunk(GroupId(1), 1, 10, 1), Ok(None));
     assert_eq!(
-        store.snapshot_chunk(1, 1, 20, 0),
+        store.snapshot_chunk(GroupId(1), 1, 20, 0),
         Ok(Some(Bytes::from_static(b"new")))
     );
     assert_eq!(
-        store.snapshot_chunk(1, 1, 20, 1),
+        store.snapshot_chunk(GroupId(1), 1, 20, 1),
         Ok(Some(Bytes::from_static(b"other")))
     );
-    assert_eq!(store.snapshot_chunk(1, 2, 20, 0), Ok(None));
-    assert_eq!(store.snapshot_chunk(1, 1, 20, 2), Ok(None));
+    assert_eq!(store.snapshot_chunk(GroupId(1), 2, 20, 0), Ok(None));
+    assert_eq!(store.snapshot_chunk(GroupId(1), 1, 20, 2), Ok(None));
     // The same snapshot may be stored again after it was removed.
     write(store, &[chunk(10, 0, "again")]);
     assert_eq!(
-        store.snapshot_chunk(1, 1, 10, 0),
+        store.snapshot_chunk(GroupId(1), 1, 10, 0),
         Ok(Some(Bytes::from_static(b"again")))
     );
-    assert_eq!(store.snapshot_chunk(1, 1, 10, 1), Ok(None));
+    assert_eq!(store.snapshot_chunk(GroupId(1), 1, 10, 1), Ok(None));
 }
 
 fn generations(store: &dyn LogStore) {
-    let staged = |first: u64, stored_last| Write::Append {
-        group: 1,
-        generation: 2,
+    let staged = |first: u64, previous_last_index| Write::Append {
+        group: GroupId(1),
+        log_generation: 2,
         entries: entries(first..first + 2, 5),
-        stored_last,
+        previous_last_index,
     };
     let chunk = Write::SnapshotChunk {
-        group: 1,
-        generation: 2,
+        group: GroupId(1),
+        log_generation: 2,
         snapshot_index: 50,
         number: 0,
         data: Bytes::from_static(b"state"),
@@ -380,70 +411,70 @@ fn generations(store: &dyn LogStore) {
     write(
         store,
         &[
-            append(1, 1..11, 1, 0),
-            Write::State {
-                group: 1,
+            append(GroupId(1), 1..11, 1, 0),
+            Write::ReplicaState {
+                group: GroupId(1),
                 state: state(1),
             },
         ],
     );
-    assert_eq!(store.generations(1), Ok(vec![1]));
-    assert_eq!(store.generations(0), Ok(vec![]));
-    assert_eq!(store.generations(2), Ok(vec![]));
+    assert_eq!(store.log_generations(GroupId(1)), Ok(vec![1]));
+    assert_eq!(store.log_generations(GroupId(0)), Ok(vec![]));
+    assert_eq!(store.log_generations(GroupId(2)), Ok(vec![]));
     // An aborted transfer, then another one with the same generation.
     write(store, &[staged(3, 0), staged(8, 4), chunk.clone()]);
-    assert_eq!(store.generations(1), Ok(vec![1, 2]));
-    assert_eq!(indexes(store, 1, 2), [3, 4, 8, 9]);
-    assert_eq!(indexes(store, 1, 1), (1..11).collect::<Vec<_>>());
+    assert_eq!(store.log_generations(GroupId(1)), Ok(vec![1, 2]));
+    assert_eq!(indexes(store, GroupId(1), 2), [3, 4, 8, 9]);
+    assert_eq!(indexes(store, GroupId(1), 1), (1..11).collect::<Vec<_>>());
     write(
         store,
-        &[Write::DropGeneration {
-            group: 1,
-            generation: 2,
+        &[Write::DropLogGeneration {
+            group: GroupId(1),
+            log_generation: 2,
         }],
     );
-    assert_eq!(indexes(store, 1, 2), [0; 0]);
-    assert_eq!(store.snapshot_chunk(1, 2, 50, 0), Ok(None));
-    assert_eq!(store.generations(1), Ok(vec![1]));
+    assert_eq!(indexes(store, GroupId(1), 2), [0; 0]);
+    assert_eq!(store.snapshot_chunk(GroupId(1), 2, 50, 0), Ok(None));
+    assert_eq!(store.log_generations(GroupId(1)), Ok(vec![1]));
     let elsewhere = Write::SnapshotChunk {
-        group: u64::MAX,
-        generation: u32::MAX,
+        group: GroupId::MAX,
+        log_generation: u32::MAX,
         snapshot_index: 1,
         number: 0,
         data: Bytes::from_static(b"state"),
     };
     write(store, &[staged(8, 0), chunk, elsewhere]);
-    assert_eq!(store.generations(u64::MAX), Ok(vec![u32::MAX]));
+    assert_eq!(store.log_generations(GroupId(u64::MAX)), Ok(vec![u32::MAX]));
     write(
         store,
         &[
-            Write::DropGeneration {
-                group: 1,
-                generation: 1,
+            Write::DropLogGeneration {
+                group: GroupId(1),
+                log_generation: 1,
             },
-            Write::State {
-                group: 1,
+            Write::ReplicaState {
+                group: GroupId(1),
                 state: state(9),
             },
         ],
     );
-    assert_eq!(indexes(store, 1, 1), [0; 0]);
-    assert_eq!(indexes(store, 1, 2), [8, 9]);
-    assert_eq!(store.state(1), Ok(Some(state(9))));
+    assert_eq!(indexes(store, GroupId(1), 1), [0; 0]);
+    assert_eq!(indexes(store, GroupId(1), 2), [8, 9]);
+    assert_eq!(store.replica_state(GroupId(1)), Ok(Some(state(9))));
     assert_eq!(
-        store.snapshot_chunk(1, 2, 50, 0),
+        store.snapshot_chunk(GroupId(1), 2, 50, 0),
         Ok(Some(Bytes::from_static(b"state")))
     );
-    write(store, &[remove(1, 2, 8..9)]);
-    assert_eq!(indexes(store, 1, 2), [9]);
+    write(store, &[remove(GroupId(1), 2, 8..9)]);
+    assert_eq!(indexes(store, GroupId(1), 2), [9]);
 }
 
 fn drops_reach_no_further(store: &dyn LogStore) {
     let groups = [6, 7, 8, u64::MAX];
     for group in groups {
         let chunk = Write::SnapshotChunk {
-            group,
-            generation: 1,
+            group: GroupId(group),
+            log_generation: 1,
             snapshot_index: 2,
             number: 0,
             data: Bytes::new(),
@@ -451,9 +482,9 @@ fn drops_reach_no_further(store: &dyn LogStore) {
         write(
             store,
             &[
-                append(group, 1..4, 1, 0),
-                Write::State {
-                    group,
+                append(GroupId(group), 1..4, 1, 0),
+                Write::ReplicaState {
+                    group: GroupId(group),
                     state: state(1),
                 },
                 chunk,
@@ -461,14 +492,22 @@ fn drops_reach_no_further(store: &dyn LogStore) {
         );
     }
     for (dropped, left) in [(7, vec![6, 8, u64::MAX]), (u64::MAX, vec![6, 8])] {
-        write(store, &[Write::DropGroup { group: dropped }]);
-        assert_eq!(store.groups(), Ok(left.clone()));
-        assert_eq!(store.state(dropped), Ok(None));
-        assert_eq!(store.last_index(dropped, 1), Ok(None));
-        assert_eq!(store.snapshot_chunk(dropped, 1, 2, 0), Ok(None));
+        write(
+            store,
+            &[Write::DropGroup {
+                group: GroupId(dropped),
+            }],
+        );
+        assert_eq!(store.groups(), Ok(GroupId::from_numbers(&left)));
+        assert_eq!(store.replica_state(GroupId(dropped)), Ok(None));
+        assert_eq!(store.last_index(GroupId(dropped), 1), Ok(None));
+        assert_eq!(store.snapshot_chunk(GroupId(dropped), 1, 2, 0), Ok(None));
         for group in left {
-            assert_eq!(store.last_index(group, 1), Ok(Some(3)));
-            assert_eq!(store.snapshot_chunk(group, 1, 2, 0), Ok(Some(Bytes::new())));
+            assert_eq!(store.last_index(GroupId(group), 1), Ok(Some(3)));
+            assert_eq!(
+                store.snapshot_chunk(GroupId(group), 1, 2, 0),
+                Ok(Some(Bytes::new()))
+            );
         }
     }
 }
@@ -477,29 +516,32 @@ fn order_within_a_list(store: &dyn LogStore) {
     write(
         store,
         &[
-            append(1, 1..6, 1, 0),
-            remove(1, 1, 1..3),
-            append(1, 3..5, 2, 5),
-            Write::State {
-                group: 1,
+            append(GroupId(1), 1..6, 1, 0),
+            remove(GroupId(1), 1, 1..3),
+            append(GroupId(1), 3..5, 2, 5),
+            Write::ReplicaState {
+                group: GroupId(1),
                 state: state(1),
             },
-            Write::State {
-                group: 1,
+            Write::ReplicaState {
+                group: GroupId(1),
                 state: state(2),
             },
-            append(2, 1..3, 1, 0),
-            Write::State {
-                group: 2,
+            append(GroupId(2), 1..3, 1, 0),
+            Write::ReplicaState {
+                group: GroupId(2),
                 state: state(1),
             },
-            Write::DropGroup { group: 2 },
+            Write::DropGroup { group: GroupId(2) },
         ],
     );
-    assert_eq!(store.entries(1, 1, 0..10, usize::MAX), Ok(entries(3..5, 2)));
-    assert_eq!(store.state(1), Ok(Some(state(2))));
-    assert_eq!(store.groups(), Ok(vec![1]));
-    assert_eq!(store.last_index(2, 1), Ok(None));
+    assert_eq!(
+        store.entries(GroupId(1), 1, 0..10, usize::MAX),
+        Ok(entries(3..5, 2))
+    );
+    assert_eq!(store.replica_state(GroupId(1)), Ok(Some(state(2))));
+    assert_eq!(store.groups(), Ok(vec![GroupId(1)]));
+    assert_eq!(store.last_index(GroupId(2), 1), Ok(None));
 }
 
 /// Randomly appends to, truncates, compacts and drops logs, and compares the store with a model
@@ -540,9 +582,9 @@ fn against_model(make: Make<'_>) {
         let mut model: BTreeMap<(GroupId, u32), BTreeMap<u64, LogEntry>> = BTreeMap::new();
         // Where each log ends, removed entries included.
         let mut lasts: BTreeMap<(GroupId, u32), u64> = BTreeMap::new();
-        for (number, (group, generation, step)) in steps.into_iter().enumerate() {
-            let log = model.entry((group, generation)).or_default();
-            let last = lasts.entry((group, generation)).or_default();
+        for (number, (group, log_generation, step)) in steps.into_iter().enumerate() {
+            let log = model.entry((GroupId(group), log_generation)).or_default();
+            let last = lasts.entry((GroupId(group), log_generation)).or_default();
             match step {
                 Step::Append {
                     first_back,
@@ -555,33 +597,48 @@ fn against_model(make: Make<'_>) {
                         _ => entry(index, number as u64, 30),
                     });
                     let new: Vec<_> = new.collect();
-                    let stored_last = log.last_key_value().map_or(0, |(index, _)| *index) + slack;
+                    let previous_last_index =
+                        log.last_key_value().map_or(0, |(index, _)| *index) + slack;
                     log.split_off(&first);
                     log.extend(new.iter().map(|entry| (entry.index, entry.clone())));
                     *last = first + count - 1;
                     write(
                         &*store,
                         &[Write::Append {
-                            group,
-                            generation,
+                            group: GroupId(group),
+                            log_generation,
                             entries: new,
-                            stored_last,
+                            previous_last_index,
                         }],
                     );
                 }
                 Step::Remove { from, len } => {
                     log.retain(|index, _| !(from..from + len).contains(index));
-                    write(&*store, &[remove(group, generation, from..from + len)]);
+                    write(
+                        &*store,
+                        &[remove(GroupId(group), log_generation, from..from + len)],
+                    );
                 }
                 Step::Drop { group: false } => {
                     log.clear();
                     *last = 0;
-                    write(&*store, &[Write::DropGeneration { group, generation }]);
+                    write(
+                        &*store,
+                        &[Write::DropLogGeneration {
+                            group: GroupId(group),
+                            log_generation,
+                        }],
+                    );
                 }
                 Step::Drop { group: true } => {
-                    model.retain(|key, _| key.0 != group);
-                    lasts.retain(|key, _| key.0 != group);
-                    write(&*store, &[Write::DropGroup { group }]);
+                    model.retain(|key, _| key.0 != GroupId(group));
+                    lasts.retain(|key, _| key.0 != GroupId(group));
+                    write(
+                        &*store,
+                        &[Write::DropGroup {
+                            group: GroupId(group),
+                        }],
+                    );
                 }
             }
             for ((group, generation), log) in &model {

@@ -23,27 +23,27 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 pub use self::sharing::Backlog;
-use self::sizing::BatchSize;
+use self::sizing::AdaptiveBatchLimit;
 use super::{Error, LogStore, Write};
 use crate::GroupId;
-use crate::disk_health::{Sample, WriteTimes};
-use crate::inline::{self, Job, Thread};
+use crate::disk_health::{WriteLatencySample, WriteTimes};
+use crate::inline::{self, InlineJob, ThreadKind};
 use crate::metrics::METRICS;
 
 mod sharing;
 mod sizing;
 
 /// A write that takes longer than this is logged.
-const SLOW_WRITE: Duration = Duration::from_secs(1);
-/// Up to this many queued bytes, the writer is only woken when the submitting thread has finished
-/// handling its current event, so that one sync covers all requests from that event. More bytes are
-/// worth a sync of their own.
-const DEFERRED_BYTES_MAX: usize = 32 << 10;
+const SLOW_WRITE_LOG_THRESHOLD: Duration = Duration::from_secs(1);
+/// While at most this many bytes are queued, the writer's thread is only woken once the submitting
+/// thread has finished handling its current event. So one sync covers all requests from that event.
+/// With more bytes queued, the writer is woken at once.
+const DEFERRED_WAKEUP_BYTES_MAX: usize = 32 << 10;
 /// How often the writer checks whether a congested store has recovered.
-const CONGESTION_POLL: Duration = Duration::from_millis(2);
+const CONGESTION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The longest time that the writer delays requests for a congested store. A store that has failed
 /// in the background stays congested, and only reports its error to a write.
-const HOLD_BACK_MAX: Duration = Duration::from_secs(1);
+const CONGESTION_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Writes of one group that are persisted atomically.
 pub struct Request {
@@ -51,15 +51,15 @@ pub struct Request {
     /// group.
     pub writes: Vec<Write>,
     /// Whether the writes must be synced to disk before `done` is called.
-    pub sync: bool,
+    pub needs_sync: bool,
     /// The completion callback.
-    pub done: Option<Done>,
+    pub on_persisted: Option<PersistedCallback>,
 }
 
 impl Request {
     /// The request's group; `None` if it has neither writes nor a callback.
     fn group(&self) -> Option<GroupId> {
-        match &self.done {
+        match &self.on_persisted {
             Some(done) => Some(done.group),
             None => self.writes.first().map(Write::group),
         }
@@ -68,41 +68,41 @@ impl Request {
 
 /// The callback for a persisted request, with its arguments.
 #[derive(Clone)]
-pub struct Done {
+pub struct PersistedCallback {
     /// The listener to notify when the request is persisted. Called on the writer's thread.
-    pub listener: Arc<dyn Persisted>,
+    pub listener: Arc<dyn PersistedListener>,
     /// The group to pass to `listener`.
     pub group: GroupId,
     /// The number to pass to `listener`; opaque to the writer.
-    pub number: u64,
+    pub write_number: u64,
 }
 
 /// A listener that is notified when a request is persisted.
-pub trait Persisted: Send + Sync {
+pub trait PersistedListener: Send + Sync {
     /// Reports that the request with this `number` is persisted. This is called once per request,
     /// in the order of submission within a group. It runs on the writer's thread, and must not
     /// wait.
-    fn persisted(&self, group: GroupId, number: u64);
+    fn on_persisted(&self, group: GroupId, number: u64);
 }
 
 /// The writer no longer accepts requests: it was stopped, or it failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the log writer has stopped")]
-pub struct Stopped;
+pub struct WriterStopped;
 
 /// Persists each group's requests in order and reports their completion. Implemented by [`Writer`],
 /// and by its replacement in simulations.
-pub trait Submit: Send + Sync {
+pub trait SubmitWrite: Send + Sync {
     /// Queues a request; never waits for the disk.
     ///
     /// # Errors
-    /// [`Stopped`] if the writer was stopped or has failed.
-    fn submit(&self, request: Request) -> Result<(), Stopped>;
+    /// [`WriterStopped`] if the writer was stopped or has failed.
+    fn submit(&self, request: Request) -> Result<(), WriterStopped>;
 }
 
 /// The writer thread and its queue. Dropping it calls [`Writer::stop`].
 pub struct Writer {
-    shared: Arc<Shared>,
+    shared: Arc<SharedWriterState>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -118,11 +118,11 @@ impl Writer {
         // Boxed, so that the thread's loop is compiled with this crate's optimizations and not with
         // the caller's.
         let on_fatal: Box<dyn FnOnce(Error) + Send> = Box::new(on_fatal);
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(SharedWriterState::default());
         let thread_shared = shared.clone();
         let thread = std::thread::Builder::new()
             .name("log-writer".into())
-            .spawn(move || run(&thread_shared, &*store, on_fatal))
+            .spawn(move || run_writer_thread(&thread_shared, &*store, on_fatal))
             .map_err(|error| Error::Io(format!("no thread for the log writer: {error}")))?;
         Ok(Self {
             shared,
@@ -135,19 +135,19 @@ impl Writer {
     /// The queue has no bound of its own: each group bounds its uncommitted entries.
     ///
     /// # Errors
-    /// [`Stopped`] if the writer was stopped or has failed.
-    pub fn submit(&self, request: Request) -> Result<(), Stopped> {
+    /// [`WriterStopped`] if the writer was stopped or has failed.
+    pub fn submit(&self, request: Request) -> Result<(), WriterStopped> {
         let mut queue = self.shared.queue.lock();
         if queue.is_stopped {
-            return Err(Stopped);
+            return Err(WriterStopped);
         }
         queue.backlog.push(request);
-        METRICS.waiting_bytes.set(queue.backlog.bytes() as i64);
+        METRICS.log_backlog_bytes.set(queue.backlog.bytes() as i64);
 
         // Wake the writer only when this thread has finished handling its current event, so that
         // one sync covers all the requests from that event.
-        if queue.is_writer_asleep && queue.backlog.bytes() <= DEFERRED_BYTES_MAX {
-            let is_deferred = inline::defer(&self.shared);
+        if queue.is_writer_asleep && queue.backlog.bytes() <= DEFERRED_WAKEUP_BYTES_MAX {
+            let is_deferred = inline::try_defer(&self.shared);
             if is_deferred {
                 return Ok(());
             }
@@ -158,16 +158,16 @@ impl Writer {
 
     /// Returns the durations of the disk writes since the last call, and how long the write in
     /// progress has been running. Never waits for the disk.
-    pub fn take_sample(&self) -> Sample {
+    pub fn take_latency_sample(&self) -> WriteLatencySample {
         let sample = self.shared.write_times.lock().take_sample(uptime_ms());
         METRICS
-            .write_age_seconds
-            .set(sample.running_ms.unwrap_or(0) as f64 / 1_000.0);
+            .running_write_age_seconds
+            .set(sample.running_write_age_ms.unwrap_or(0) as f64 / 1_000.0);
         sample
     }
 
     /// Stops accepting requests, persists and reports the queued ones, and joins the thread. Must
-    /// not be called from a [`Persisted`] or from `on_fatal`.
+    /// not be called from a [`PersistedListener`] or from `on_fatal`.
     pub fn stop(&self) {
         self.shared.queue.lock().is_stopped = true;
         self.shared.wakeup.notify_one();
@@ -180,8 +180,8 @@ impl Writer {
     }
 }
 
-impl Submit for Writer {
-    fn submit(&self, request: Request) -> Result<(), Stopped> {
+impl SubmitWrite for Writer {
+    fn submit(&self, request: Request) -> Result<(), WriterStopped> {
         Self::submit(self, request)
     }
 }
@@ -194,7 +194,7 @@ impl Drop for Writer {
 
 /// The state that the writer's thread shares with the threads that submit requests.
 #[derive(Default)]
-struct Shared {
+struct SharedWriterState {
     queue: Mutex<RequestQueue>,
     /// The writer's thread waits on this while it has nothing to write.
     wakeup: Condvar,
@@ -214,23 +214,23 @@ struct RequestQueue {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PendingWork {
     /// The writer is stopped, and no request is left.
-    Finished,
+    WriterStopped,
     /// So few bytes are queued that no group would be held back for a congested store.
-    Light,
+    SmallBacklog,
     /// So many bytes are queued that a group may have to be held back for a congested store.
-    Heavy,
+    LargeBacklog,
 }
 
 /// The requests that are written together, merged into one list of writes.
 #[derive(Default)]
 struct WriteBatch {
     writes: Vec<Write>,
-    callbacks: Vec<Done>,
+    callbacks: Vec<PersistedCallback>,
     /// Whether any of the requests asks for a sync.
-    sync: bool,
+    needs_sync: bool,
 }
 
-impl Shared {
+impl SharedWriterState {
     /// Unlocks the queue, and wakes the writer's thread if it is asleep. The check saves a system
     /// call while the writer is busy.
     fn wake_writer(&self, mut queue: MutexGuard<'_, RequestQueue>) {
@@ -244,8 +244,8 @@ impl Shared {
 
 /// Wakes the writer's thread. [`Writer::submit`] defers this until the submitting thread has
 /// finished handling its current event.
-impl Job for Shared {
-    fn run(self: Arc<Self>, _: Thread) {
+impl InlineJob for SharedWriterState {
+    fn run(self: Arc<Self>, _: ThreadKind) {
         self.wake_writer(self.queue.lock());
     }
 }
@@ -255,11 +255,11 @@ impl WriteBatch {
         let mut batch = Self::default();
         for request in requests {
             batch.writes.extend(request.writes);
-            if let Some(done) = request.done {
+            if let Some(done) = request.on_persisted {
                 batch.callbacks.push(done);
             }
-            if request.sync {
-                batch.sync = true;
+            if request.needs_sync {
+                batch.needs_sync = true;
             }
         }
         batch
@@ -268,14 +268,18 @@ impl WriteBatch {
     /// Tells each request's listener that it is persisted.
     fn report_persisted(&self) {
         for done in &self.callbacks {
-            done.listener.persisted(done.group, done.number);
+            done.listener.on_persisted(done.group, done.write_number);
         }
     }
 }
 
 /// The body of the writer's thread. After a failed write or a panic, it refuses further requests
 /// and calls `on_fatal`.
-fn run(shared: &Shared, store: &dyn LogStore, on_fatal: Box<dyn FnOnce(Error) + Send>) {
+fn run_writer_thread(
+    shared: &SharedWriterState,
+    store: &dyn LogStore,
+    on_fatal: Box<dyn FnOnce(Error) + Send>,
+) {
     let outcome = catch_unwind(AssertUnwindSafe(|| write_until_stopped(shared, store)));
     let error = match outcome {
         Ok(Ok(())) => return,
@@ -297,48 +301,54 @@ fn run(shared: &Shared, store: &dyn LogStore, on_fatal: Box<dyn FnOnce(Error) + 
 }
 
 /// Writes and reports one batch after the other, until the writer is stopped or a write fails.
-fn write_until_stopped(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
-    let mut batch_size = BatchSize::new(store.batch_bytes_max());
+fn write_until_stopped(shared: &SharedWriterState, store: &dyn LogStore) -> Result<(), Error> {
+    let mut batch_size = AdaptiveBatchLimit::new(store.batch_bytes_max());
     let mut last_uncongested = Instant::now();
     loop {
         let work = wait_for_requests(shared);
-        if work == PendingWork::Finished {
+        if work == PendingWork::WriterStopped {
             return Ok(());
         }
 
         let started = Instant::now();
         let may_hold_back =
-            work == PendingWork::Heavy && started - last_uncongested < HOLD_BACK_MAX;
+            work == PendingWork::LargeBacklog && started - last_uncongested < CONGESTION_DELAY_MAX;
         // Asking the store takes a lock, and is of no use while no group could be held back.
         let is_congested = may_hold_back && store.is_congested();
         let requests = take_requests(shared, batch_size.bytes_max(), is_congested);
         let batch = WriteBatch::from_requests(requests);
 
-        if batch.sync || !batch.writes.is_empty() {
+        if batch.needs_sync || !batch.writes.is_empty() {
             let bytes: usize = batch.writes.iter().map(Write::len).sum();
-            shared.write_times.lock().begin(bytes, uptime_ms());
-            store.write(&batch.writes, batch.sync)?;
-            shared.write_times.lock().end(batch.sync, uptime_ms());
+            shared
+                .write_times
+                .lock()
+                .record_write_start(bytes, uptime_ms());
+            store.write(&batch.writes, batch.needs_sync)?;
+            shared
+                .write_times
+                .lock()
+                .record_write_end(batch.needs_sync, uptime_ms());
 
             let duration = started.elapsed();
-            observe_write(&batch, bytes, duration);
-            if batch.sync && !is_congested {
+            record_write_metrics(&batch, bytes, duration);
+            if batch.needs_sync && !is_congested {
                 batch_size.record_sync(bytes, duration);
             }
         }
 
-        // Within `inline::turn`, the work that the listeners trigger runs on this thread. That
-        // would delay the next batch, so it is only allowed if no request waits.
+        // Within `inline::run_with_inline_jobs`, the work that the listeners trigger runs on this
+        // thread. That would delay the next batch, so it is only allowed if no request waits.
         let is_idle = shared.queue.lock().backlog.is_empty();
         if is_idle {
-            inline::turn(Thread::Io, || batch.report_persisted());
+            inline::run_with_inline_jobs(ThreadKind::Io, || batch.report_persisted());
         } else {
             batch.report_persisted();
         }
 
         if is_congested {
             METRICS
-                .stall_seconds
+                .write_stall_seconds
                 .inc_by(started.elapsed().as_secs_f64());
         } else {
             last_uncongested = Instant::now();
@@ -347,51 +357,51 @@ fn write_until_stopped(shared: &Shared, store: &dyn LogStore) -> Result<(), Erro
 }
 
 /// Records a completed write in the metrics, and logs it if it was slow.
-fn observe_write(batch: &WriteBatch, bytes: usize, duration: Duration) {
-    if duration > SLOW_WRITE {
+fn record_write_metrics(batch: &WriteBatch, bytes: usize, duration: Duration) {
+    if duration > SLOW_WRITE_LOG_THRESHOLD {
         let ms = duration.as_millis() as u64;
         tracing::warn!(ms, bytes, "the disk is slow: a write to the log took long");
     }
-    if batch.sync {
-        METRICS.sync.observe(duration);
-        METRICS.batch_bytes.observe(bytes as f64);
+    if batch.needs_sync {
+        METRICS.log_sync_latency.observe(duration);
+        METRICS.log_batch_bytes.observe(bytes as f64);
     }
 }
 
 /// The clock of the [`WriteTimes`]: the milliseconds since it was first read.
 fn uptime_ms() -> u64 {
-    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
-    FIRST.elapsed().as_millis() as u64
+    static FIRST_READ_AT: LazyLock<Instant> = LazyLock::new(Instant::now);
+    FIRST_READ_AT.elapsed().as_millis() as u64
 }
 
 /// Waits until requests are queued, or the writer is stopped.
-fn wait_for_requests(shared: &Shared) -> PendingWork {
+fn wait_for_requests(shared: &SharedWriterState) -> PendingWork {
     let mut queue = shared.queue.lock();
     while queue.backlog.is_empty() {
         if queue.is_stopped {
-            return PendingWork::Finished;
+            return PendingWork::WriterStopped;
         }
         queue.is_writer_asleep = true;
         shared.wakeup.wait(&mut queue);
     }
     queue.is_writer_asleep = false;
 
-    if queue.backlog.may_be_held_back() {
-        PendingWork::Heavy
+    if queue.backlog.may_be_delayed_by_congestion() {
+        PendingWork::LargeBacklog
     } else {
-        PendingWork::Light
+        PendingWork::SmallBacklog
     }
 }
 
 /// Takes the requests of the next batch. If congestion holds back all requests, waits for a new one
-/// or for [`CONGESTION_POLL`], and returns an empty list.
-fn take_requests(shared: &Shared, bytes_max: usize, is_congested: bool) -> Vec<Request> {
+/// or for [`CONGESTION_POLL_INTERVAL`], and returns an empty list.
+fn take_requests(shared: &SharedWriterState, bytes_max: usize, is_congested: bool) -> Vec<Request> {
     let mut queue = shared.queue.lock();
-    let requests = queue.backlog.take(bytes_max, is_congested);
-    METRICS.waiting_bytes.set(queue.backlog.bytes() as i64);
+    let requests = queue.backlog.take_batch(bytes_max, is_congested);
+    METRICS.log_backlog_bytes.set(queue.backlog.bytes() as i64);
     if requests.is_empty() {
         queue.is_writer_asleep = true;
-        shared.wakeup.wait_for(&mut queue, CONGESTION_POLL);
+        shared.wakeup.wait_for(&mut queue, CONGESTION_POLL_INTERVAL);
     }
     requests
 }

@@ -19,10 +19,10 @@ use openssl::x509::store::X509Lookup;
 use openssl::x509::verify::X509VerifyFlags;
 use openssl::x509::{X509, X509VerifyResult};
 use sha2::{Digest as _, Sha256};
-use warren_proto::tls::{CrlCheck, Settings, VERSIONS};
+use warren_proto::tls::{CrlCheck, Settings, TLS_VERSION_NAMES};
 
 use super::verify::{self, VerifyPolicy};
-use super::{Error, Fingerprint, describe_errors};
+use super::{Error, FilesFingerprint, describe_errors};
 
 /// The size limit for a file. A revocation list of this size has half a million entries.
 pub(super) const FILE_LEN_MAX: u64 = 32 << 20;
@@ -33,7 +33,7 @@ const SECURITY_LEVEL: u8 = 1;
 const LEGACY_SECURITY_LEVEL: u32 = 0;
 /// The signature schemes of a handshake, as a list in OpenSSL's syntax. OpenSSL's default depends
 /// on its build, and may lack Ed448.
-const SIGNATURES: &str = "ECDSA+SHA256:ECDSA+SHA384:ECDSA+SHA512:ed25519:ed448:\
+const SIGNATURE_SCHEMES: &str = "ECDSA+SHA256:ECDSA+SHA384:ECDSA+SHA512:ed25519:ed448:\
     rsa_pss_pss_sha256:rsa_pss_pss_sha384:rsa_pss_pss_sha512:\
     rsa_pss_rsae_sha256:rsa_pss_rsae_sha384:rsa_pss_rsae_sha512:\
     RSA+SHA256:RSA+SHA384:RSA+SHA512";
@@ -103,7 +103,7 @@ pub(super) fn build(settings: &Settings) -> Result<SslContext, Error> {
         set_peer_verification(&mut context, settings, authorities)?;
     }
 
-    super::clear_errors();
+    super::clear_openssl_errors();
     Ok(context.build())
 }
 
@@ -128,7 +128,7 @@ impl OfferedVersions {
         }
 
         let is_listed = |version: &str| settings.versions.iter().any(|listed| listed == version);
-        let [tls_1_0, tls_1_1, tls_1_2, tls_1_3] = VERSIONS.map(is_listed);
+        let [tls_1_0, tls_1_1, tls_1_2, tls_1_3] = TLS_VERSION_NAMES.map(is_listed);
         Self {
             tls_1_0,
             tls_1_1,
@@ -167,7 +167,7 @@ impl OfferedVersions {
 fn set_algorithms(context: &mut SslContextBuilder, settings: &Settings) -> Result<(), Error> {
     let mut versions = OfferedVersions::from_settings(settings);
     let mut default_ciphers = DEFAULT_CIPHERS.to_owned();
-    let mut signatures = SIGNATURES.to_owned();
+    let mut signatures = SIGNATURE_SCHEMES.to_owned();
     if versions.includes_legacy() {
         // These versions need SHA-1 and CBC.
         context.set_security_level(LEGACY_SECURITY_LEVEL);
@@ -247,7 +247,8 @@ fn read_dh_group(settings: &Settings) -> Result<Dh<Params>, Error> {
         return Ok(Dh::from_pqg(prime, None, generator)?);
     };
     let pem = read_file(path)?;
-    Dh::params_from_pem(&pem).map_err(|_| Error::unfit(path, "holds no DH parameters in PEM"))
+    Dh::params_from_pem(&pem)
+        .map_err(|_| Error::invalid_content(path, "holds no DH parameters in PEM"))
 }
 
 /// Sets this end's certificate chain: the certificates in `cert_path`, followed by their missing
@@ -270,7 +271,7 @@ fn set_certificate_chain(
 
     let unusable = |stack| {
         let reason = format!("cannot be used: {}", describe_errors(&stack));
-        Error::unfit(cert_path, reason)
+        Error::invalid_content(cert_path, reason)
     };
     let leaf = chain.remove(0);
     context.set_certificate(&leaf).map_err(unusable)?;
@@ -325,7 +326,7 @@ fn set_private_key(
             "is not the key of the certificate in {}",
             cert_path.display()
         );
-        Error::unfit(key_path, reason)
+        Error::invalid_content(key_path, reason)
     };
     context.set_private_key(&key).map_err(key_mismatch)?;
     context.check_private_key().map_err(key_mismatch)
@@ -343,11 +344,11 @@ fn read_private_key(path: &Path, mut password: &[u8]) -> Result<PKey<Private>, E
 
     match outcome {
         Ok(key) => Ok(key),
-        Err(_) if is_encrypted => Err(Error::unfit(
+        Err(_) if is_encrypted => Err(Error::invalid_content(
             path,
             "is encrypted, and the password is missing or wrong, or the cipher is obsolete",
         )),
-        Err(_) => Err(Error::unfit(path, "holds no private key in PEM")),
+        Err(_) => Err(Error::invalid_content(path, "holds no private key in PEM")),
     }
 }
 
@@ -373,7 +374,7 @@ fn set_trust_store(
         }
         lookup
             .load_crl_file(&*file_name, SslFiletype::ASN1)
-            .map_err(|_| Error::unfit(&path, "holds no revocation list"))?;
+            .map_err(|_| Error::invalid_content(&path, "holds no revocation list"))?;
     }
     Ok(())
 }
@@ -468,7 +469,7 @@ fn is_revocation_list(path: &Path) -> bool {
 }
 
 /// Reads and hashes all files that the settings name, so that a change can be detected.
-pub(super) fn fingerprint(settings: &Settings) -> Result<Fingerprint, Error> {
+pub(super) fn hash_configured_files(settings: &Settings) -> Result<FilesFingerprint, Error> {
     let revocation_lists = revocation_list_files(settings)?;
     let optional_files = [
         &settings.cert_file,
@@ -492,7 +493,7 @@ pub(super) fn fingerprint(settings: &Settings) -> Result<Fingerprint, Error> {
 fn read_certificates(path: &Path) -> Result<Vec<X509>, Error> {
     match X509::stack_from_pem(&read_file(path)?) {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) | Err(_) => Err(Error::unfit(path, "holds no certificate in PEM")),
+        Ok(_) | Err(_) => Err(Error::invalid_content(path, "holds no certificate in PEM")),
     }
 }
 
@@ -507,7 +508,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
 
     if bytes.len() as u64 > FILE_LEN_MAX {
         let reason = format!("is longer than {FILE_LEN_MAX} bytes");
-        return Err(Error::unfit(path, reason));
+        return Err(Error::invalid_content(path, reason));
     }
     Ok(bytes)
 }

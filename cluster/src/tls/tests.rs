@@ -43,7 +43,7 @@ impl Authority {
             cert_file: Some(self.dir.join(format!("{name}.pem"))),
             key_file: Some(self.dir.join(format!("{name}.key"))),
             ca_file: Some(self.dir.join("ca.pem")),
-            ..Settings::verifying()
+            ..Settings::with_peer_verification()
         }
     }
 
@@ -148,7 +148,9 @@ fn errors_name_the_invalid_file() {
             "none of the ciphers",
         ),
     ] {
-        let error = Credentials::read(settings).expect_err(expected).to_string();
+        let error = Credentials::load_for_listener(settings)
+            .expect_err(expected)
+            .to_string();
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -157,12 +159,15 @@ fn errors_name_the_invalid_file() {
 fn changed_files_are_reloaded_if_valid() {
     let authority = Authority::new("reload");
     let files = authority.issue("a");
-    let credentials = Credentials::read(files).expect("they fit");
+    let credentials = Credentials::load_for_listener(files).expect("they fit");
     let first = credentials.certificate();
-    assert!(!credentials.reload().expect("they fit"), "nothing changed");
+    assert!(
+        !credentials.reload_if_changed().expect("they fit"),
+        "nothing changed"
+    );
 
     authority.issue("a");
-    assert!(credentials.reload().expect("they fit"));
+    assert!(credentials.reload_if_changed().expect("they fit"));
     let second = credentials.certificate();
     assert_ne!(first, second);
 
@@ -170,17 +175,17 @@ fn changed_files_are_reloaded_if_valid() {
     // is reported once.
     authority.issue("b");
     std::fs::copy(authority.dir.join("b.pem"), authority.dir.join("a.pem")).expect("copied");
-    assert!(credentials.reload().is_err());
+    assert!(credentials.reload_if_changed().is_err());
     assert_eq!(credentials.certificate(), second);
-    assert!(!credentials.reload().expect("said already"));
+    assert!(!credentials.reload_if_changed().expect("said already"));
     std::fs::copy(authority.dir.join("b.key"), authority.dir.join("a.key")).expect("copied");
-    assert!(credentials.reload().expect("they fit"));
+    assert!(credentials.reload_if_changed().expect("they fit"));
     assert_ne!(credentials.certificate(), second);
 }
 
 #[test]
 fn private_keys_are_not_printed() {
     let authority = Authority::new("debug");
-    let credentials = Credentials::read(authority.issue("a")).expect("they fit");
+    let credentials = Credentials::load_for_listener(authority.issue("a")).expect("they fit");
     assert!(!format!("{credentials:?}").contains("PRIVATE"));
 }

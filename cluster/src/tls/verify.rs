@@ -1,5 +1,5 @@
-//! Decides on the faults that OpenSSL finds in the other end's certificates, and records why one is
-//! refused.
+//! Decides which errors in the other end's certificates are tolerated, and records why a
+//! certificate is refused.
 
 use std::sync::{LazyLock, OnceLock};
 
@@ -22,10 +22,11 @@ const INVALID_CA: i32 = 79;
 
 /// The index of the OpenSSL `ex_data` slot in which a TLS session keeps the error message that says
 /// which certificate was refused, and why.
-pub(super) static REFUSAL_SLOT: LazyLock<Index<Ssl, OnceLock<String>>> =
+pub(super) static REFUSAL_REASON_SLOT: LazyLock<Index<Ssl, OnceLock<String>>> =
     LazyLock::new(|| Ssl::new_ex_index().expect("it only fails without memory"));
 
-/// The settings that decide which faults in the other end's certificates are tolerated.
+/// The settings that decide which verification errors in the other end's certificates are
+/// tolerated.
 #[derive(Clone, Copy)]
 pub(super) struct VerifyPolicy {
     pub(super) crl_check: CrlCheck,
@@ -35,10 +36,10 @@ pub(super) struct VerifyPolicy {
 
 impl VerifyPolicy {
     /// OpenSSL's verify callback: returns whether the verification continues, and otherwise records
-    /// why not. OpenSSL calls it at each fault, and with `is_valid` for each certificate that
-    /// passes.
+    /// why not. OpenSSL calls it for each verification error, and with `is_valid` for each
+    /// certificate that passes.
     pub(super) fn verify(self, is_valid: bool, store: &mut X509StoreContextRef) -> bool {
-        if self.accepts(is_valid, store) {
+        if self.accepts_certificate(is_valid, store) {
             store.set_error(X509VerifyResult::OK);
             return true;
         }
@@ -52,9 +53,9 @@ impl VerifyPolicy {
         false
     }
 
-    /// Whether the certificate that is being checked is acceptable, despite its fault if it has
-    /// one.
-    fn accepts(self, is_valid: bool, store: &X509StoreContextRef) -> bool {
+    /// Whether the certificate that is being checked is acceptable, despite its verification error
+    /// if it has one.
+    fn accepts_certificate(self, is_valid: bool, store: &X509StoreContextRef) -> bool {
         let depth = store.error_depth() as usize;
         let is_last_in_chain = store.chain().is_some_and(|chain| chain.len() == depth + 1);
         let is_root = is_last_in_chain && !self.allows_pinning;
@@ -73,15 +74,15 @@ impl VerifyPolicy {
             // Hand-made roots often do not say that they are authorities. An untrusted one was
             // refused before this check.
             INVALID_CA | INVALID_PURPOSE => {
-                is_root && store.current_cert().is_some_and(is_unconstrained)
+                is_root && store.current_cert().is_some_and(has_no_usage_constraints)
             }
             _ => false,
         }
     }
 }
 
-/// Stores why the other end's certificate is refused in the TLS session's [`REFUSAL_SLOT`], unless
-/// an earlier refusal is there.
+/// Stores why the other end's certificate is refused in the TLS session's [`REFUSAL_REASON_SLOT`],
+/// unless an earlier refusal is there.
 fn record_refusal(store: &X509StoreContextRef, reason: &str) {
     let Some(slot) = refusal_slot(store) else {
         return;
@@ -90,7 +91,7 @@ fn record_refusal(store: &X509StoreContextRef, reason: &str) {
         return;
     };
 
-    // If the fault is in an issuer's certificate, name that one too.
+    // If the error is in an issuer's certificate, name that one too.
     let full_reason = match store.current_cert() {
         Some(issuer) if store.error_depth() > 0 => {
             format!("{reason} (at {})", format_name(issuer.subject_name()))
@@ -100,11 +101,11 @@ fn record_refusal(store: &X509StoreContextRef, reason: &str) {
     slot.get_or_init(|| describe_refusal(leaf, &full_reason));
 }
 
-/// Returns the [`REFUSAL_SLOT`] of the TLS session whose certificates `store` verifies.
+/// Returns the [`REFUSAL_REASON_SLOT`] of the TLS session whose certificates `store` verifies.
 fn refusal_slot(store: &X509StoreContextRef) -> Option<&OnceLock<String>> {
     let session_index = X509StoreContext::ssl_idx().ok()?;
     let session = store.ex_data(session_index)?;
-    session.ex_data(*REFUSAL_SLOT)
+    session.ex_data(*REFUSAL_REASON_SLOT)
 }
 
 /// Builds the sentence that names a refused certificate, its issuer and the reason.
@@ -118,7 +119,7 @@ pub(super) fn describe_refusal(leaf: &X509Ref, reason: &str) -> String {
 
 /// Whether a certificate has neither a Basic Constraints nor a Key Usage extension, and so says
 /// nothing about its uses.
-fn is_unconstrained(certificate: &X509Ref) -> bool {
+fn has_no_usage_constraints(certificate: &X509Ref) -> bool {
     // The bindings show extensions only as text.
     let Ok(text) = certificate.to_text() else {
         return false;

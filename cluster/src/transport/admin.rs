@@ -17,8 +17,8 @@ use warren_proto::transport as wire;
 use wire::{admin_request, admin_response};
 
 use super::failure::RpcFailure;
-use super::grpc::{self, MESSAGE_LEN_MAX, STREAM_BUFFER_LEN, Shared};
-use super::handshake::{self, Caller, HandshakeError, Purpose};
+use super::grpc::{self, MESSAGE_LEN_MAX, STREAM_BUFFER_LEN, TransportState};
+use super::handshake::{self, Caller, HandshakeError, StreamPurpose};
 use super::listener::ConnectionState;
 use super::{PAYLOAD_LEN_MAX, Secret};
 use crate::tls::Credentials;
@@ -27,10 +27,10 @@ use crate::tls::Credentials;
 /// answer. It leaves room for the gRPC message's framing.
 const DOCUMENT_LEN_MAX: usize = MESSAGE_LEN_MAX - 1_024;
 /// How many rows are buffered until the tool reads them.
-const ROWS_MAX: usize = 64;
+const BUFFERED_ROWS_MAX: usize = 64;
 /// Binary data in an operator's request or its answer is sent in pieces of this size, so that
-/// [`ROWS_MAX`] buffered pieces take 4 MiB.
-const PIECE_LEN: usize = 64 << 10;
+/// [`BUFFERED_ROWS_MAX`] buffered pieces take 4 MiB.
+const BINARY_PIECE_BYTES: usize = 64 << 10;
 /// How long a node waits for a tool to close the stream after its answer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a tool waits to connect to a node and complete the handshake.
@@ -43,13 +43,13 @@ const EX_TEMPFAIL: u32 = 75;
 const EX_NOPERM: u32 = 77;
 
 /// The node's end of an admin call's response stream.
-type Responses = mpsc::Sender<Result<wire::AdminResponse, Status>>;
+type AdminResponseSender = mpsc::Sender<Result<wire::AdminResponse, Status>>;
 
 /// Handles the requests (admin calls) that the operator's tool sends to this node.
 pub trait AdminHandler: Send + Sync + 'static {
     /// Starts to handle `call`, a JSON document. Must return at once, because it runs on the
     /// transport's own thread. The answer may follow from any thread.
-    fn call(&self, call: String, answer: AdminAnswer);
+    fn handle_call(&self, call: String, answer: AdminAnswer);
 }
 
 /// The handle through which a node answers one request from the operator's tool. If it is dropped
@@ -73,7 +73,7 @@ pub struct AdminError {
     pub text: String,
     /// Whether the stream broke before the answer ended. If so, the node has not refused the call,
     /// and may have executed it.
-    pub is_broken: bool,
+    pub is_stream_broken: bool,
 }
 
 impl AdminError {
@@ -82,14 +82,14 @@ impl AdminError {
         Self {
             status: status.into(),
             text: text.into(),
-            is_broken: false,
+            is_stream_broken: false,
         }
     }
 
     /// Creates the error for an answer whose stream broke.
-    fn broken(cause: &str) -> Self {
+    fn broken_stream(cause: &str) -> Self {
         Self {
-            is_broken: true,
+            is_stream_broken: true,
             ..Self::new(EX_UNAVAILABLE, format!("the node's answer broke: {cause}"))
         }
     }
@@ -100,7 +100,7 @@ impl AdminError {
 pub enum AdminRowError {
     /// The operator's tool has disconnected.
     #[error("the operator has disconnected")]
-    Gone,
+    Disconnected,
     /// The row is larger than about 4 MiB.
     #[error("a row is too long")]
     TooLong,
@@ -111,7 +111,7 @@ impl AdminAnswer {
     ///
     /// # Errors
     /// Fails if the row is too long or the tool has disconnected.
-    pub async fn row(&self, row: String) -> Result<(), AdminRowError> {
+    pub async fn send_row(&self, row: String) -> Result<(), AdminRowError> {
         if row.len() > DOCUMENT_LEN_MAX {
             return Err(AdminRowError::TooLong);
         }
@@ -125,12 +125,12 @@ impl AdminAnswer {
     ///
     /// # Panics
     /// Panics if it is called from async code.
-    pub fn blocking_row(&self, row: String) -> Result<(), AdminRowError> {
+    pub fn blocking_send_row(&self, row: String) -> Result<(), AdminRowError> {
         if row.len() > DOCUMENT_LEN_MAX {
             return Err(AdminRowError::TooLong);
         }
         let outcome = self.items_tx.blocking_send(admin_response::Kind::Row(row));
-        outcome.map_err(|_| AdminRowError::Gone)
+        outcome.map_err(|_| AdminRowError::Disconnected)
     }
 
     /// Sends a binary item. Waits while the tool reads slowly.
@@ -146,7 +146,7 @@ impl AdminAnswer {
 
     async fn send_item(&self, item: admin_response::Kind) -> Result<(), AdminRowError> {
         let outcome = self.items_tx.send(item).await;
-        outcome.map_err(|_| AdminRowError::Gone)
+        outcome.map_err(|_| AdminRowError::Disconnected)
     }
 
     /// Receives the tool's next binary item. Returns `None` if the tool has disconnected, or the
@@ -176,12 +176,13 @@ impl AdminAnswer {
     }
 }
 
-/// Splits a binary item into pieces of at most [`PIECE_LEN`] bytes. An empty item has one piece.
+/// Splits a binary item into pieces of at most [`BINARY_PIECE_BYTES`] bytes. An empty item has one
+/// piece.
 fn split_into_pieces(data: Bytes) -> impl Iterator<Item = wire::AdminData> {
-    let piece_count = data.len().div_ceil(PIECE_LEN).max(1);
+    let piece_count = data.len().div_ceil(BINARY_PIECE_BYTES).max(1);
     (0..piece_count).map(move |index| {
-        let start = index * PIECE_LEN;
-        let end = data.len().min(start + PIECE_LEN);
+        let start = index * BINARY_PIECE_BYTES;
+        let end = data.len().min(start + BINARY_PIECE_BYTES);
         wire::AdminData {
             bytes: data.slice(start..end),
             is_last: index + 1 == piece_count,
@@ -191,13 +192,14 @@ fn split_into_pieces(data: Bytes) -> impl Iterator<Item = wire::AdminData> {
 
 /// Serves an admin call: authenticates the tool, then passes the call to the handler.
 pub(super) async fn serve(
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     connection: Arc<ConnectionState>,
     mut requests: Streaming<wire::AdminRequest>,
-    responses: Responses,
+    responses: AdminResponseSender,
 ) {
-    let purpose = Purpose::Admin;
-    let caller = handshake::accept(&shared, purpose, &connection, &mut requests, &responses).await;
+    let purpose = StreamPurpose::Admin;
+    let caller =
+        handshake::run_as_callee(&shared, purpose, &connection, &mut requests, &responses).await;
     if caller.is_none() {
         return;
     }
@@ -230,7 +232,7 @@ pub(super) async fn serve(
 /// Reads the call that follows the handshake. Returns `None` if it does not come in time, or
 /// something else comes.
 async fn receive_call(
-    shared: &Shared,
+    shared: &TransportState,
     requests: &mut Streaming<wire::AdminRequest>,
 ) -> Option<String> {
     let outcome = tokio::time::timeout(shared.handshake_timeout(), requests.message()).await;
@@ -277,19 +279,19 @@ async fn forward_pieces(
 /// Passes the call to the handler, forwards its rows and binary items to the tool, and returns the
 /// handler's outcome. Returns `Ok` early if the tool disconnects.
 async fn run_handler(
-    shared: &Shared,
+    shared: &TransportState,
     call: String,
     pieces_rx: mpsc::Receiver<wire::AdminData>,
-    responses: &Responses,
+    responses: &AdminResponseSender,
 ) -> Result<(), AdminError> {
-    let (items_tx, mut items_rx) = mpsc::channel(ROWS_MAX);
+    let (items_tx, mut items_rx) = mpsc::channel(BUFFERED_ROWS_MAX);
     let (outcome_tx, outcome_rx) = oneshot::channel();
     let answer = AdminAnswer {
         items_tx,
         pieces_rx,
         outcome_tx,
     };
-    shared.admin_handler().call(call, answer);
+    shared.admin_handler().handle_call(call, answer);
 
     loop {
         let item = tokio::select! {
@@ -369,7 +371,7 @@ impl AdminRows {
         loop {
             let response = match self.responses.message().await {
                 Ok(response) => response,
-                Err(status) => return Err(AdminError::broken(status.message())),
+                Err(status) => return Err(AdminError::broken_stream(status.message())),
             };
             match response.and_then(|response| response.kind) {
                 Some(admin_response::Kind::Data(piece)) if data.len() <= PAYLOAD_LEN_MAX => {
@@ -383,7 +385,7 @@ impl AdminRows {
                 Some(admin_response::Kind::Error(error)) => {
                     return Err(AdminError::new(error.status, error.text));
                 }
-                _ => return Err(AdminError::broken("it ended early")),
+                _ => return Err(AdminError::broken_stream("it ended early")),
             }
         }
     }
@@ -418,7 +420,7 @@ pub async fn admin_call(
         return Err(AdminError::new(EX_SOFTWARE, "the call is too long"));
     }
 
-    let caller = Caller::for_tool(cluster, secret);
+    let caller = Caller::for_admin_tool(cluster, secret);
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, send_call(address, caller, tls, call)).await {
         Ok(Ok(rows)) => Ok(rows),
         Ok(Err(error)) => Err(explain_handshake_error(address, error)),
@@ -436,19 +438,19 @@ async fn send_call(
     tls: Option<Credentials>,
     call: String,
 ) -> Result<AdminRows, HandshakeError> {
-    let endpoint = grpc::endpoint(address).map_err(RpcFailure::from)?;
+    let endpoint = grpc::build_endpoint(address).map_err(RpcFailure::from)?;
     let channel = match tls {
         None => endpoint.connect().await,
         Some(tls) => super::tls::connect(&endpoint, tls).await,
     };
-    let mut client = grpc::client(channel.map_err(RpcFailure::from)?);
+    let mut client = grpc::build_client(channel.map_err(RpcFailure::from)?);
 
     let (requests_tx, requests_rx) = mpsc::channel::<wire::AdminRequest>(STREAM_BUFFER_LEN);
     // Cannot fail or wait, because the channel is new.
-    let _ = requests_tx.send(handshake::first_message(&caller)).await;
+    let _ = requests_tx.send(handshake::hello_request(&caller)).await;
     let requests = ReceiverStream::new(requests_rx);
     let mut responses = client.admin(requests).await?.into_inner();
-    handshake::call(caller, &requests_tx, &mut responses, |_callee| Ok(())).await?;
+    handshake::run_as_caller(caller, &requests_tx, &mut responses, |_callee| Ok(())).await?;
 
     // If the stream has broken, reading the answer reports that.
     let kind = Some(admin_request::Kind::Call(call));
@@ -464,8 +466,10 @@ async fn send_call(
 fn explain_handshake_error(address: &str, error: HandshakeError) -> AdminError {
     match error {
         HandshakeError::Refused(refusal) => AdminError::new(EX_NOPERM, refusal.to_string()),
-        HandshakeError::Forgotten(reason) => AdminError::new(EX_NOPERM, reason),
-        HandshakeError::Stopped { .. } => AdminError::new(EX_UNAVAILABLE, "the node is stopped"),
+        HandshakeError::RemovedFromCluster(reason) => AdminError::new(EX_NOPERM, reason),
+        HandshakeError::CalleeStopped { .. } => {
+            AdminError::new(EX_UNAVAILABLE, "the node is stopped")
+        }
         HandshakeError::Failed(failure) if failure.is_refusal() => {
             AdminError::new(EX_NOPERM, failure.text)
         }

@@ -16,14 +16,14 @@ use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
 use warren_proto::transport as wire;
 
-use super::send_queue::BATCH_LEN;
+use super::send_queue::BULK_BATCH_BYTES_MAX;
 
 /// The shortest part of a payload that is deduplicated. For less than a page, the lookup and two
 /// more fragments outweigh the saving.
-pub(super) const SHARED_LEN_MIN: usize = 4 << 10;
-/// The size limit for a dictionary: a quarter of the smallest send queue. It is part of the
-/// protocol.
-pub(super) const BYTES_MAX: usize = 8 << 20;
+pub(super) const SHARED_FRAGMENT_BYTES_MIN: usize = 4 << 10;
+/// The size limit for a dictionary, in bytes. It is part of the protocol, because both ends must
+/// evict the same fragments. It is a quarter of the smallest send queue.
+pub(super) const DICTIONARY_BYTES_MAX: usize = 8 << 20;
 
 /// What a peer did wrong if the deduplicated fragments in one of its messages cannot be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,18 +47,18 @@ pub(super) struct Dictionary {
     /// The keys of `fragments`, oldest first.
     eviction_order: VecDeque<u64>,
     /// The sum of [`charged_bytes`] over all fragments.
-    bytes: usize,
+    total_charged_bytes: usize,
 }
 
 impl Dictionary {
     /// Replaces the shared fragments that the receiver already has with references, and remembers
     /// the new ones. The sender calls this for each batch.
     pub(super) fn compress(&mut self, batch: &mut [wire::Envelope]) {
-        self.compress_with(batch, |bytes| FxBuildHasher.hash_one(bytes));
+        self.compress_with_hash(batch, |bytes| FxBuildHasher.hash_one(bytes));
     }
 
     /// Compresses a batch with the given hash function, so that tests can provoke collisions.
-    fn compress_with(&mut self, batch: &mut [wire::Envelope], hash: impl Fn(&[u8]) -> u64) {
+    fn compress_with_hash(&mut self, batch: &mut [wire::Envelope], hash: impl Fn(&[u8]) -> u64) {
         self.clear_on_heartbeat(batch);
 
         for fragment in batch.iter_mut().filter(|fragment| fragment.is_shared) {
@@ -89,7 +89,7 @@ impl Dictionary {
 
             // Without this limit, a short batch of references could expand to gigabytes.
             expanded_len += fragment.payload.len();
-            if expanded_len > BATCH_LEN {
+            if expanded_len > BULK_BATCH_BYTES_MAX {
                 return Err(ExpandError::BatchTooLong);
             }
         }
@@ -105,8 +105,8 @@ impl Dictionary {
 
     /// Adds a fragment with a new key, after evicting the oldest ones to make room for it.
     fn insert(&mut self, fragment: &wire::Envelope) {
-        self.bytes += charged_bytes(&fragment.payload);
-        while self.bytes > BYTES_MAX {
+        self.total_charged_bytes += charged_bytes(&fragment.payload);
+        while self.total_charged_bytes > DICTIONARY_BYTES_MAX {
             let Some(oldest_key) = self.eviction_order.pop_front() else {
                 break;
             };
@@ -114,7 +114,7 @@ impl Dictionary {
                 .fragments
                 .remove(&oldest_key)
                 .expect("each key in the eviction order has a fragment");
-            self.bytes -= charged_bytes(&evicted);
+            self.total_charged_bytes -= charged_bytes(&evicted);
         }
 
         // A slice would keep its whole buffer allocated.
@@ -125,10 +125,10 @@ impl Dictionary {
     }
 }
 
-/// The bytes that a fragment counts towards [`BYTES_MAX`]. The minimum bounds the number of
-/// fragments.
+/// The bytes that a fragment counts towards [`DICTIONARY_BYTES_MAX`]. The minimum bounds the number
+/// of fragments.
 fn charged_bytes(fragment: &[u8]) -> usize {
-    fragment.len().max(SHARED_LEN_MIN)
+    fragment.len().max(SHARED_FRAGMENT_BYTES_MIN)
 }
 
 #[cfg(test)]
@@ -156,14 +156,14 @@ mod tests {
             let mut sender = Dictionary::default();
             let mut receiver = Dictionary::default();
             for bytes in batches {
-                let piece = |byte| shared(byte, if byte % 8 == 0 { 1 } else { BATCH_LEN / 2 });
+                let piece = |byte| shared(byte, if byte % 8 == 0 { 1 } else { BULK_BATCH_BYTES_MAX / 2 });
                 let sent: Vec<_> = bytes.into_iter().flatten().map(piece).collect();
                 let mut batch = sent.clone();
-                sender.compress_with(&mut batch, |bytes| u64::from(bytes[0]) % keys);
+                sender.compress_with_hash(&mut batch, |bytes| u64::from(bytes[0]) % keys);
                 prop_assert_eq!(receiver.expand(&mut batch), Ok(()));
                 prop_assert!(batch.iter().zip(&sent).all(|(one, other)| one.payload == other.payload));
                 let held: usize = receiver.fragments.values().map(Bytes::len).sum();
-                prop_assert!(held <= BYTES_MAX && (held == 0) == sent.is_empty());
+                prop_assert!(held <= DICTIONARY_BYTES_MAX && (held == 0) == sent.is_empty());
             }
             prop_assert!(sender == receiver);
         }
@@ -173,9 +173,9 @@ mod tests {
     fn bad_references_are_refused() {
         let expand =
             |lens: [usize; 2]| Dictionary::default().expand(&mut lens.map(|len| shared(1, len)));
-        assert_eq!(expand([BATCH_LEN / 2, 0]), Ok(()));
+        assert_eq!(expand([BULK_BATCH_BYTES_MAX / 2, 0]), Ok(()));
         assert_eq!(
-            expand([BATCH_LEN / 2 + 1, 0]),
+            expand([BULK_BATCH_BYTES_MAX / 2 + 1, 0]),
             Err(ExpandError::BatchTooLong)
         );
         assert_eq!(expand([0, 1]), Err(ExpandError::UnknownKey));

@@ -16,7 +16,7 @@ use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::inline::{self, Job, Thread};
+use crate::inline::{self, InlineJob, ThreadKind};
 
 /// An executor for hyper whose tasks run on the thread that wakes them, if possible.
 #[derive(Clone)]
@@ -45,8 +45,8 @@ impl hyper::rt::Executor<BoxFuture<'static, ()>> for InlineExecutor {
     }
 }
 
-/// A future that any thread may poll: either the thread that wakes it, as a [`Job`], or a thread of
-/// the runtime, through its [`RuntimeTask`].
+/// A future that any thread may poll: either the thread that wakes it, as a [`InlineJob`], or a
+/// thread of the runtime, through its [`RuntimeTask`].
 struct InlineTask {
     /// `None` once the future has ended.
     future: Mutex<Option<BoxFuture<'static, ()>>>,
@@ -87,15 +87,15 @@ impl InlineTask {
 impl Wake for InlineTask {
     fn wake(self: Arc<Self>) {
         self.is_woken.store(true, Ordering::SeqCst);
-        let will_run_inline = inline::defer(&self);
+        let will_run_inline = inline::try_defer(&self);
         if !will_run_inline {
             self.runtime_waker.wake();
         }
     }
 }
 
-impl Job for InlineTask {
-    fn run(self: Arc<Self>, _: Thread) {
+impl InlineJob for InlineTask {
+    fn run(self: Arc<Self>, _: ThreadKind) {
         let Some(mut slot) = self.future.try_lock() else {
             // Another thread is polling the future, and may have missed this wake-up.
             self.runtime_waker.wake();
@@ -112,7 +112,7 @@ impl Job for InlineTask {
 
     /// Always true. The task of an HTTP/2 connection is woken only by the task of its stream, and
     /// must run directly after it. Slow work between the two would hold up the whole peer link.
-    fn is_continued(&self) -> bool {
+    fn runs_follow_ups_first(&self) -> bool {
         true
     }
 }

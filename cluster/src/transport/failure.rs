@@ -18,7 +18,7 @@ pub(super) struct RpcFailure {
 
 impl RpcFailure {
     /// Creates a failure that this end has detected itself, without a status or an IO error.
-    pub(super) fn local(text: &str) -> Self {
+    pub(super) fn detected_locally(text: &str) -> Self {
         Self {
             text: text.to_owned(),
             code: None,

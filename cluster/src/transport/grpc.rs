@@ -28,16 +28,16 @@ use wire::transport_client::TransportClient;
 use wire::transport_server::{Transport as Service, TransportServer};
 
 use super::failure::RpcFailure;
-use super::handshake::{Authenticated, PeerRegistry, Refusal};
+use super::handshake::{AuthenticatedPeer, PeerRegistry, Refusal};
 use super::listener::{self, Clock, ConnectionState};
 use super::peer_link::{PeerLink, incoming, outgoing};
 use super::{
-    AdminHandler, Envelope, Error, Identity, Inbox, Options, OutgoingSnapshot, Peer, PeerLinkStats,
-    PeerState, SendError, Transport, admin, snapshot,
+    AdminHandler, Envelope, Error, Inbox, NodeIdentity, Options, OutgoingSnapshot, Peer,
+    PeerLinkStats, PeerState, SendError, Transport, admin, snapshot,
 };
 use crate::NodeId;
-use crate::inline::{self, Thread};
-use crate::liveness::{self, Effect, Event, Liveness, Stale};
+use crate::inline::{self, ThreadKind};
+use crate::liveness::{self, Effect, Event, FailureDetector, StaleIncarnation};
 
 /// The size limit for a gRPC message. It leaves room for a peer link's batch, a part of a snapshot
 /// or an operator's document.
@@ -46,22 +46,22 @@ pub(super) const MESSAGE_LEN_MAX: usize = 4 << 20;
 pub(super) const STREAM_BUFFER_LEN: usize = 2;
 /// The HTTP/2 flow control window of a stream, in bytes. It limits the bytes in flight, which
 /// matters because a short, urgent envelope can overtake only what is still in the send queue.
-const STREAM_WINDOW: u32 = 2 << 20;
+const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// The HTTP/2 flow control window of a connection, in bytes.
-const CONNECTION_WINDOW: u32 = 16 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// The size limit for an HTTP/2 frame that the server receives, in bytes.
 const FRAME_LEN_MAX: u32 = 256 << 10;
 /// The maximum number of concurrent streams on one incoming connection.
-const STREAMS_MAX: u32 = 64;
-/// The limit for concurrent incoming snapshots is `snapshots_max` times the number of peers. At
-/// least this many peers are assumed.
-const SNAPSHOT_PEERS_MIN: usize = 8;
+const STREAMS_PER_CONNECTION_MAX: u32 = 64;
+/// The limit for concurrent incoming snapshots is the limit for outgoing ones times the number of
+/// peers. A node with fewer peers than this uses this number instead.
+const ASSUMED_SNAPSHOT_SENDERS_MIN: usize = 8;
 /// The size of the blocking thread pool, which runs snapshot sources, snapshot sinks and DNS
 /// lookups.
 const BLOCKING_THREADS_MAX: usize = 32;
 /// The number of cores per thread for outgoing streams. On a small machine, more threads would
 /// only wake each other.
-const CORES_PER_SENDER: usize = 8;
+const CORES_PER_SEND_THREAD: usize = 8;
 /// How long each step of a shutdown waits: for the operator's requests in progress, and for threads
 /// that are storing snapshots.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,11 +71,11 @@ const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
 /// [`REFUSAL_LOG_INTERVAL_MS`].
 const RECENT_REFUSALS_MAX: usize = 256;
 /// The failure detector ticks at least this often within [`Options::unreachable_after_ms`].
-const TICKS_PER_TIMEOUT: u64 = 20;
+const DETECTOR_TICKS_PER_TIMEOUT: u64 = 20;
 
 /// A transport that has bound its port and queues envelopes, but does not accept or open
 /// connections yet.
-pub struct Bound {
+pub struct BoundTransport {
     transport: Arc<GrpcTransport>,
     address: SocketAddr,
     /// Tells the thread to start. If this is dropped instead, the thread exits.
@@ -85,7 +85,7 @@ pub struct Bound {
 }
 
 /// The running transport. Dropping it shuts it down.
-pub struct Handle {
+pub struct TransportHandle {
     transport: Arc<GrpcTransport>,
     address: SocketAddr,
     stop_tx: Option<oneshot::Sender<()>>,
@@ -94,35 +94,35 @@ pub struct Handle {
 
 /// The [`Transport`] that sends over gRPC. Envelopes sent after a shutdown are never delivered.
 pub struct GrpcTransport {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
 }
 
 /// The peer links, by the node id of their peer.
 type PeerLinks = BTreeMap<NodeId, Arc<PeerLink>>;
 
 /// The state shared by all of the transport's tasks.
-pub(super) struct Shared {
-    pub(super) identity: Identity,
+pub(super) struct TransportState {
+    pub(super) identity: NodeIdentity,
     pub(super) options: Options,
     /// Set when the transport is opened, before the first task runs.
     handlers: OnceLock<Handlers>,
     links: ArcSwap<PeerLinks>,
     /// Permanently removed nodes, each with the highest data directory id that the removal applies
     /// to.
-    forgotten: ArcSwap<BTreeMap<NodeId, u64>>,
+    removed_nodes: ArcSwap<BTreeMap<NodeId, u64>>,
     pub(super) clock: Clock,
     /// The runtime of the transport's own thread.
     pub(super) runtime: tokio::runtime::Handle,
     /// The runtime of the outgoing streams.
     pub(super) send_runtime: tokio::runtime::Handle,
-    liveness: Mutex<Liveness>,
+    failure_detector: Mutex<FailureDetector>,
     /// The log lines about refused handshakes, each with the time in milliseconds when it was last
     /// logged.
     recent_refusals: Mutex<HashMap<String, u64>>,
     /// Limits the snapshots that are being sent.
     pub(super) outgoing_snapshot_permits: Semaphore,
     /// The number of outgoing snapshots that are being sent or wait for a permit.
-    pub(super) pending_snapshots: AtomicUsize,
+    pub(super) outgoing_snapshot_count: AtomicUsize,
     /// Limits the snapshots that are being received.
     pub(super) incoming_snapshot_permits: Semaphore,
     /// Limits the number of requests from the operator's tool that are in progress.
@@ -142,27 +142,27 @@ impl GrpcTransport {
     /// # Errors
     /// Fails if [`GrpcTransport::bind`] fails.
     pub fn start(
-        identity: Identity,
+        identity: NodeIdentity,
         listen: SocketAddr,
         peers: Vec<Peer>,
         options: Options,
         inbox: Arc<dyn Inbox>,
         admin: Arc<dyn AdminHandler>,
-    ) -> Result<Handle, Error> {
+    ) -> Result<TransportHandle, Error> {
         Ok(Self::bind(identity, listen, peers, options)?.open(inbox, admin))
     }
 
-    /// Binds the listening socket. Envelopes for peers are queued until [`Bound::open`].
+    /// Binds the listening socket. Envelopes for peers are queued until [`BoundTransport::open`].
     ///
     /// # Errors
     /// Fails if the secret is empty, if a node's id, name or address is invalid or duplicate, if
     /// the address cannot be bound, or if a thread cannot be started.
     pub fn bind(
-        identity: Identity,
+        identity: NodeIdentity,
         listen: SocketAddr,
         peers: Vec<Peer>,
         options: Options,
-    ) -> Result<Bound, Error> {
+    ) -> Result<BoundTransport, Error> {
         validate_configuration(&identity, &peers)?;
 
         let listen_error = |source| Error::Listen {
@@ -175,7 +175,7 @@ impl GrpcTransport {
 
         let runtime = build_main_runtime().map_err(Error::Thread)?;
         let send_runtime = build_send_runtime().map_err(Error::Thread)?;
-        let shared = Arc::new(Shared::new(
+        let shared = Arc::new(TransportState::new(
             identity,
             peers,
             options,
@@ -194,13 +194,13 @@ impl GrpcTransport {
                     // start.
                     return;
                 }
-                runtime.block_on(run(thread_shared, listener, stop_rx));
+                runtime.block_on(run_transport(thread_shared, listener, stop_rx));
                 runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
                 send_runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
             })
             .map_err(Error::Thread)?;
 
-        Ok(Bound {
+        Ok(BoundTransport {
             transport: Arc::new(Self { shared }),
             address,
             open_tx,
@@ -217,7 +217,7 @@ impl GrpcTransport {
 
     /// Returns the log texts of the last minute's refusals: which peers this node has refused,
     /// which have refused this node, and why.
-    pub fn refusals(&self) -> Vec<String> {
+    pub fn recent_handshake_refusals(&self) -> Vec<String> {
         let now_ms = self.shared.clock.now_ms();
         let recent_refusals = self.shared.recent_refusals.lock();
         recent_refusals
@@ -236,8 +236,8 @@ impl Transport for GrpcTransport {
         }
     }
 
-    fn peers(&self) -> Vec<(NodeId, PeerState)> {
-        self.shared.liveness.lock().states().collect()
+    fn peer_states(&self) -> Vec<(NodeId, PeerState)> {
+        self.shared.failure_detector.lock().states().collect()
     }
 
     fn set_peers(&self, peers: Vec<Peer>) {
@@ -248,8 +248,8 @@ impl Transport for GrpcTransport {
             .spawn(async move { shared.set_peers(peers) });
     }
 
-    fn set_forgotten(&self, forgotten: BTreeMap<NodeId, u64>) {
-        self.shared.forgotten.store(Arc::new(forgotten));
+    fn set_removed_nodes(&self, forgotten: BTreeMap<NodeId, u64>) {
+        self.shared.removed_nodes.store(Arc::new(forgotten));
     }
 
     fn send_snapshot(&self, to: NodeId, snapshot: OutgoingSnapshot) {
@@ -257,7 +257,7 @@ impl Transport for GrpcTransport {
     }
 }
 
-impl Bound {
+impl BoundTransport {
     /// The transport through which this node sends to its peers.
     pub fn transport(&self) -> Arc<GrpcTransport> {
         Arc::clone(&self.transport)
@@ -265,14 +265,14 @@ impl Bound {
 
     /// Starts to accept connections and to connect to peers, on the transport's thread. The inbox
     /// may be called before this returns.
-    pub fn open(self, inbox: Arc<dyn Inbox>, admin: Arc<dyn AdminHandler>) -> Handle {
+    pub fn open(self, inbox: Arc<dyn Inbox>, admin: Arc<dyn AdminHandler>) -> TransportHandle {
         let handlers = Handlers { inbox, admin };
         let is_first = self.transport.shared.handlers.set(handlers).is_ok();
         assert!(is_first, "a transport is opened only once");
 
         // Cannot fail: the thread waits for this signal as long as `self` exists.
         let _ = self.open_tx.send(());
-        Handle {
+        TransportHandle {
             transport: self.transport,
             address: self.address,
             stop_tx: Some(self.stop_tx),
@@ -281,7 +281,7 @@ impl Bound {
     }
 }
 
-impl Handle {
+impl TransportHandle {
     /// The transport through which this node sends to its peers.
     pub fn transport(&self) -> Arc<GrpcTransport> {
         Arc::clone(&self.transport)
@@ -315,15 +315,15 @@ impl Handle {
     }
 }
 
-impl Drop for Handle {
+impl Drop for TransportHandle {
     fn drop(&mut self) {
         self.stop_and_join();
     }
 }
 
-impl Shared {
+impl TransportState {
     fn new(
-        identity: Identity,
+        identity: NodeIdentity,
         peers: Vec<Peer>,
         options: Options,
         runtime: &Runtime,
@@ -337,12 +337,13 @@ impl Shared {
             .into_iter()
             .map(|peer| (peer.node, PeerLink::new(peer, &options)))
             .collect();
-        let liveness = Liveness::new(liveness::Options {
+        let liveness = FailureDetector::new(liveness::Options {
             unreachable_after_ms: options.unreachable_after_ms,
             disconnected_after_ms: options.unreachable_after_ms / 2,
-            own_pause_ms: options.unreachable_after_ms / 4,
+            local_pause_threshold_ms: options.unreachable_after_ms / 4,
         });
-        let incoming_snapshots_max = options.snapshots_max * links.len().max(SNAPSHOT_PEERS_MIN);
+        let incoming_snapshots_max =
+            options.concurrent_snapshots_max * links.len().max(ASSUMED_SNAPSHOT_SENDERS_MIN);
 
         Self {
             identity,
@@ -350,21 +351,21 @@ impl Shared {
             clock,
             runtime: runtime.handle().clone(),
             send_runtime: send_runtime.handle().clone(),
-            liveness: Mutex::new(liveness),
+            failure_detector: Mutex::new(liveness),
             recent_refusals: Mutex::default(),
-            outgoing_snapshot_permits: Semaphore::new(options.snapshots_max),
-            pending_snapshots: AtomicUsize::new(0),
+            outgoing_snapshot_permits: Semaphore::new(options.concurrent_snapshots_max),
+            outgoing_snapshot_count: AtomicUsize::new(0),
             incoming_snapshot_permits: Semaphore::new(incoming_snapshots_max),
             admin_call_permits: Arc::new(Semaphore::new(options.admin_calls_max)),
             links: ArcSwap::from_pointee(links),
-            forgotten: ArcSwap::default(),
+            removed_nodes: ArcSwap::default(),
             options,
         }
     }
 
     /// Returns the latest incarnation of the peer that has authenticated, or 0 if none has.
     pub(super) fn latest_incarnation(&self, node: NodeId) -> u64 {
-        let state = self.liveness.lock().state(node);
+        let state = self.failure_detector.lock().state(node);
         state.map_or(0, PeerState::incarnation)
     }
 
@@ -383,7 +384,7 @@ impl Shared {
     }
 
     pub(super) fn handshake_timeout(&self) -> Duration {
-        Duration::from_millis(self.options.handshake_ms)
+        Duration::from_millis(self.options.handshake_timeout_ms)
     }
 
     /// The interval of HTTP/2 pings. A connection is closed if a ping gets no answer within two
@@ -403,7 +404,7 @@ impl Shared {
         let old_links = self.links.load_full();
         let mut new_links = PeerLinks::new();
         for peer in peers {
-            if peer.node == self.identity.node || endpoint(&peer.address).is_err() {
+            if peer.node == self.identity.node || build_endpoint(&peer.address).is_err() {
                 continue;
             }
             let link = match old_links.get(&peer.node) {
@@ -434,15 +435,18 @@ impl Shared {
             }
             let peer = &link.peer;
             tracing::info!(peer = %peer.name, address = %peer.address, "a new peer");
-            tokio::spawn(outgoing::run(Arc::clone(self), Arc::clone(link)));
+            tokio::spawn(outgoing::keep_stream_open(
+                Arc::clone(self),
+                Arc::clone(link),
+            ));
         }
     }
 
     /// Removes a former peer from the failure detector. If the peer was up, tells the inbox that
     /// it is unreachable now.
     fn stop_tracking_liveness(&self, node: NodeId) {
-        let mut liveness = self.liveness.lock();
-        let last_state = liveness.forget(node);
+        let mut liveness = self.failure_detector.lock();
+        let last_state = liveness.remove_peer(node);
         if let Some(PeerState::Up { incarnation }) = last_state {
             self.inbox()
                 .peer_changed(node, PeerState::Unreachable { incarnation });
@@ -451,12 +455,19 @@ impl Shared {
 
     /// Checks a node that this node has connected to. Refuses a node of another cluster, and one
     /// that was permanently removed and still has its old data directory.
-    pub(super) fn check_callee(&self, callee: &Authenticated) -> Result<(), Refusal> {
-        if self.identity.membership.is_foreign(&callee.introduction) {
-            return Err(Refusal::ForeignData(callee.name.clone()));
+    pub(super) fn check_callee_in_cluster(
+        &self,
+        callee: &AuthenticatedPeer,
+    ) -> Result<(), Refusal> {
+        if self
+            .identity
+            .membership
+            .is_from_other_cluster(&callee.introduction)
+        {
+            return Err(Refusal::OtherClusterData(callee.name.clone()));
         }
-        if self.is_forgotten(callee.node, callee.data_dir_id) {
-            return Err(Refusal::Forgotten(callee.name.clone()));
+        if self.is_removed_from_cluster(callee.node, callee.data_dir_id) {
+            return Err(Refusal::RemovedFromCluster(callee.name.clone()));
         }
         Ok(())
     }
@@ -466,17 +477,17 @@ impl Shared {
     /// this.
     pub(super) fn update_liveness(&self, event: Event) {
         let mut effects = Vec::new();
-        self.liveness
+        self.failure_detector
             .lock()
-            .step(self.clock.now_ms(), event, &mut effects);
+            .handle_event(self.clock.now_ms(), event, &mut effects);
 
         for effect in effects {
             match effect {
-                Effect::Changed(node, state) => {
+                Effect::PeerStateChanged(node, state) => {
                     self.log_peer_state(node, state);
                     self.inbox().peer_changed(node, state);
                 }
-                Effect::Replaced(node) => {
+                Effect::PeerRestarted(node) => {
                     if let Some(link) = self.peer_link(node) {
                         link.reset();
                         self.inbox().peer_link_reset(node);
@@ -497,7 +508,7 @@ impl Shared {
 
     /// Logs that a node was refused or has refused this one, unless the same text was logged
     /// recently.
-    pub(super) fn log_refusal(&self, text: String) {
+    pub(super) fn log_handshake_refusal(&self, text: String) {
         let now_ms = self.clock.now_ms();
         let mut recent_refusals = self.recent_refusals.lock();
         if let Some(&logged_ms) = recent_refusals.get(&text)
@@ -530,24 +541,30 @@ impl Shared {
             None => endpoint.connect().await?,
             Some(tls) => super::tls::connect(&endpoint, tls.clone()).await?,
         };
-        Ok(client(channel))
+        Ok(build_client(channel))
     }
 }
 
-impl PeerRegistry for Shared {
+impl PeerRegistry for TransportState {
     fn name_of(&self, node: NodeId) -> Option<String> {
         self.peer_link(node).map(|link| link.peer.name.clone())
     }
 
-    fn is_forgotten(&self, node: NodeId, data_dir_id: u64) -> bool {
-        let forgotten = self.forgotten.load();
+    fn is_removed_from_cluster(&self, node: NodeId, data_dir_id: u64) -> bool {
+        let forgotten = self.removed_nodes.load();
         forgotten
             .get(&node)
             .is_some_and(|last_removed_id| data_dir_id <= *last_removed_id)
     }
 
-    fn admit(&self, node: NodeId, incarnation: u64) -> Result<(), Stale> {
-        self.liveness.lock().admit(node, incarnation)
+    fn check_incarnation_current(
+        &self,
+        node: NodeId,
+        incarnation: u64,
+    ) -> Result<(), StaleIncarnation> {
+        self.failure_detector
+            .lock()
+            .check_incarnation_current(node, incarnation)
     }
 }
 
@@ -564,16 +581,16 @@ fn is_recent_refusal(logged_ms: u64, now_ms: u64) -> bool {
 }
 
 /// Builds the gRPC endpoint for a `host:port`. Fails if the address makes no valid URI.
-pub(super) fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
+pub(super) fn build_endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?
         .tcp_nodelay(true)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW);
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     Ok(endpoint)
 }
 
 /// Wraps a connection in a gRPC client that has the transport's size limit for messages.
-pub(super) fn client(channel: Channel) -> TransportClient<Channel> {
+pub(super) fn build_client(channel: Channel) -> TransportClient<Channel> {
     TransportClient::new(channel)
         .max_decoding_message_size(MESSAGE_LEN_MAX)
         .max_encoding_message_size(MESSAGE_LEN_MAX)
@@ -594,14 +611,14 @@ fn build_send_runtime() -> std::io::Result<Runtime> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .worker_threads(cores.div_ceil(CORES_PER_SENDER))
+        .worker_threads(cores.div_ceil(CORES_PER_SEND_THREAD))
         .thread_name("warren-send")
         .build()
 }
 
 /// Checks that there is a secret, that all peers have valid addresses, and that all nodes have
 /// unique names and unique ids other than 0.
-fn validate_configuration(identity: &Identity, peers: &[Peer]) -> Result<(), Error> {
+fn validate_configuration(identity: &NodeIdentity, peers: &[Peer]) -> Result<(), Error> {
     if identity.secret.expose().is_empty() {
         return Err(Error::NoSecret);
     }
@@ -609,18 +626,24 @@ fn validate_configuration(identity: &Identity, peers: &[Peer]) -> Result<(), Err
     let mut nodes = vec![(identity.node, identity.name.as_str())];
     for peer in peers {
         if !is_valid_address(&peer.address) {
-            return Err(Error::Address(peer.name.clone(), peer.address.clone()));
+            return Err(Error::InvalidAddress(
+                peer.name.clone(),
+                peer.address.clone(),
+            ));
         }
         nodes.push((peer.node, peer.name.as_str()));
     }
 
     for (index, &(node, name)) in nodes.iter().enumerate() {
-        if node == 0 {
-            return Err(Error::NoId(name.to_owned()));
+        if node == NodeId::NONE {
+            return Err(Error::ZeroNodeId(name.to_owned()));
         }
         for &(earlier_node, earlier_name) in &nodes[..index] {
             if earlier_node == node || earlier_name == name {
-                return Err(Error::Duplicate(earlier_name.to_owned(), name.to_owned()));
+                return Err(Error::DuplicateNode(
+                    earlier_name.to_owned(),
+                    name.to_owned(),
+                ));
             }
         }
     }
@@ -632,12 +655,16 @@ fn is_valid_address(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else {
         return false;
     };
-    !host.is_empty() && port.parse::<u16>().is_ok() && endpoint(address).is_ok()
+    !host.is_empty() && port.parse::<u16>().is_ok() && build_endpoint(address).is_ok()
 }
 
 /// The main task of the transport's thread: starts the outgoing streams and the failure detector,
 /// and serves incoming connections until the stop signal.
-async fn run(shared: Arc<Shared>, listener: TcpListener, stop_rx: oneshot::Receiver<()>) {
+async fn run_transport(
+    shared: Arc<TransportState>,
+    listener: TcpListener,
+    stop_rx: oneshot::Receiver<()>,
+) {
     let listener = match tokio::net::TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => {
@@ -647,10 +674,13 @@ async fn run(shared: Arc<Shared>, listener: TcpListener, stop_rx: oneshot::Recei
     };
 
     for link in shared.links.load().values() {
-        tokio::spawn(outgoing::run(Arc::clone(&shared), Arc::clone(link)));
+        tokio::spawn(outgoing::keep_stream_open(
+            Arc::clone(&shared),
+            Arc::clone(link),
+        ));
     }
     tokio::spawn(run_failure_detector(Arc::clone(&shared)));
-    tokio::spawn(inline::serve(Thread::Io));
+    tokio::spawn(inline::run_deferred_jobs_forever(ThreadKind::Io));
 
     let connections = listener::accept_connections(
         listener,
@@ -666,10 +696,10 @@ async fn run(shared: Arc<Shared>, listener: TcpListener, stop_rx: oneshot::Recei
         .max_encoding_message_size(MESSAGE_LEN_MAX);
     let keep_alive_interval = shared.keep_alive_interval();
     let server = Server::builder()
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_LEN_MAX)
-        .max_concurrent_streams(STREAMS_MAX)
+        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .http2_keepalive_interval(Some(keep_alive_interval))
         .http2_keepalive_timeout(Some(2 * keep_alive_interval))
         .serve_with_incoming(service, connections);
@@ -686,7 +716,7 @@ async fn run(shared: Arc<Shared>, listener: TcpListener, stop_rx: oneshot::Recei
 
 /// Waits for the stop signal, then briefly for admin calls in progress, so that operators still get
 /// their answers.
-async fn wait_for_stop(shared: &Shared, stop_rx: oneshot::Receiver<()>) {
+async fn wait_for_stop(shared: &TransportState, stop_rx: oneshot::Receiver<()>) {
     let _ = stop_rx.await;
 
     // Each call holds a permit, so all calls have ended once all permits can be acquired.
@@ -697,12 +727,12 @@ async fn wait_for_stop(shared: &Shared, stop_rx: oneshot::Receiver<()>) {
 
 /// Periodically tells the failure detector when each peer last sent bytes, and ticks it. Also
 /// makes idle outgoing streams send heartbeats. Never returns.
-async fn run_failure_detector(shared: Arc<Shared>) {
+async fn run_failure_detector(shared: Arc<TransportState>) {
     let options = &shared.options;
-    let tick_ms = (options.unreachable_after_ms / TICKS_PER_TIMEOUT)
-        .min(options.ping_ms / 2)
+    let tick_ms = (options.unreachable_after_ms / DETECTOR_TICKS_PER_TIMEOUT)
+        .min(options.heartbeat_interval_ms / 2)
         .max(1);
-    let ticks_per_heartbeat = options.ping_ms / tick_ms;
+    let ticks_per_heartbeat = options.heartbeat_interval_ms / tick_ms;
     let mut ticks = tokio::time::interval(Duration::from_millis(tick_ms));
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
@@ -710,7 +740,7 @@ async fn run_failure_detector(shared: Arc<Shared>) {
         ticks.tick().await;
         for link in shared.links.load_full().values() {
             link.queue.tick(ticks_per_heartbeat);
-            if let Some(event) = link.last_heard_event() {
+            if let Some(event) = link.last_received_event() {
                 shared.update_liveness(event);
             }
         }
@@ -720,7 +750,7 @@ async fn run_failure_detector(shared: Arc<Shared>) {
 
 /// The gRPC service that peers and the operator's tool call.
 struct GrpcService {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
 }
 
 #[tonic::async_trait]

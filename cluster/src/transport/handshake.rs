@@ -17,16 +17,16 @@ use prost::Message as _;
 use sha2::Sha256;
 use warren_proto::transport::Hello;
 
-pub(super) use self::stream::{HandshakeError, accept, call, first_message};
-use super::{Identity, Introduction, Relation, Secret};
+pub(super) use self::stream::{HandshakeError, hello_request, run_as_callee, run_as_caller};
+use super::{ClusterRelation, NodeIdentity, PeerIntroduction, Secret};
 use crate::NodeId;
-use crate::liveness::Stale;
-use crate::version::{FIRST, LATEST};
+use crate::liveness::StaleIncarnation;
+use crate::version::{LATEST, OLDEST_SUPPORTED};
 
 /// The name that an operator's tool sends in its hello.
-pub(super) const TOOL_NAME: &str = "warrenctl";
+pub(super) const ADMIN_TOOL_NAME: &str = "warrenctl";
 /// The node id that an operator's tool sends in its hello. No node has it.
-const TOOL_NODE_ID: NodeId = 0;
+const ADMIN_TOOL_NODE_ID: NodeId = NodeId::NONE;
 
 /// The number of random bytes in a hello, which keep a proof from being replayed.
 const CHALLENGE_LEN: usize = 32;
@@ -38,15 +38,15 @@ const TRUNCATED_NAME_LEN: usize = 32;
 
 /// What a stream is opened for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum StreamPurpose {
     PeerLink,
     Snapshot,
     Admin,
 }
 
-impl Purpose {
+impl StreamPurpose {
     /// The text for this purpose that goes into the handshake's HMAC. It is part of the protocol.
-    fn label(self) -> &'static str {
+    fn hmac_label(self) -> &'static str {
         match self {
             Self::PeerLink => "link",
             Self::Snapshot => "snapshot",
@@ -64,7 +64,7 @@ enum Role {
 
 impl Role {
     /// The text for this role that goes into the handshake's HMAC. It is part of the protocol.
-    fn label(self) -> &'static str {
+    fn hmac_label(self) -> &'static str {
         match self {
             Self::Caller => "warren caller",
             Self::Callee => "warren callee",
@@ -91,14 +91,17 @@ impl EncodedHello {
     fn decode(bytes: Bytes, sender: &str) -> Result<Self, Refusal> {
         match Hello::decode(bytes.clone()) {
             Ok(hello) => Ok(Self { hello, bytes }),
-            Err(_) => Err(Refusal::malformed(sender, Violation::UndecodableHello)),
+            Err(_) => Err(Refusal::malformed(
+                sender,
+                ProtocolViolation::UndecodableHello,
+            )),
         }
     }
 }
 
 /// How the other end has violated the handshake protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Violation {
+pub(super) enum ProtocolViolation {
     #[error("its hello does not decode")]
     UndecodableHello,
     #[error("a name is too long")]
@@ -120,7 +123,7 @@ pub(super) enum Violation {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("{0:?} broke the handshake: {1}")]
-    Malformed(String, Violation),
+    Malformed(String, ProtocolViolation),
     #[error(
         "{name:?} is of an older release: it supports formats up to version {their_max}, and \
          version {our_min} is needed"
@@ -149,19 +152,19 @@ pub(super) enum Refusal {
         "{0:?} is not part of the cluster any more: it was forgotten, and may join again with an \
          empty data directory"
     )]
-    Forgotten(String),
+    RemovedFromCluster(String),
     #[error(
         "{0:?} has missed a forced recovery: if the recovery removed it, it may join again with \
          an empty data directory; if it is a survivor, run recover_lost_majority on it as well"
     )]
-    OlderEpoch(String),
+    OlderRecoveryEpoch(String),
     #[error("{0:?} has taken part in a later forced recovery")]
-    NewerEpoch(String),
+    NewerRecoveryEpoch(String),
     #[error(
         "{0:?} has the data of another cluster of the same name: one of the two nodes has a \
          foreign data directory"
     )]
-    ForeignData(String),
+    OtherClusterData(String),
     #[error("{0:?} (id {1}) is not part of the cluster: a new node has to join it")]
     UnknownNode(String, NodeId),
     #[error("{name:?} has the id {node}, which is that of {owner_name:?}")]
@@ -179,13 +182,13 @@ pub(super) enum Refusal {
     #[error("{0:?} has another cluster secret")]
     WrongSecret(String),
     #[error("{0:?}: {1}")]
-    Stale(String, Stale),
+    StaleIncarnation(String, StaleIncarnation),
     #[error("{0:?} called a node that is stopped")]
-    Stopped(String),
+    CalleeStopped(String),
 }
 
 impl Refusal {
-    fn malformed(name: &str, violation: Violation) -> Self {
+    fn malformed(name: &str, violation: ProtocolViolation) -> Self {
         Self::Malformed(name.to_owned(), violation)
     }
 }
@@ -195,29 +198,33 @@ pub(super) trait PeerRegistry {
     /// Returns the name of the peer with this id, or `None` if there is no such peer.
     fn name_of(&self, node: NodeId) -> Option<String>;
     /// Whether the cluster has permanently removed the node with that data directory.
-    fn is_forgotten(&self, node: NodeId, data_dir_id: u64) -> bool;
+    fn is_removed_from_cluster(&self, node: NodeId, data_dir_id: u64) -> bool;
     /// Refuses an incarnation that is older than the latest one seen.
-    fn admit(&self, node: NodeId, incarnation: u64) -> Result<(), Stale>;
+    fn check_incarnation_current(
+        &self,
+        node: NodeId,
+        incarnation: u64,
+    ) -> Result<(), StaleIncarnation>;
 }
 
 /// The other end, after it has authenticated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Authenticated {
+pub(super) struct AuthenticatedPeer {
     pub(super) name: String,
     pub(super) node: NodeId,
     pub(super) incarnation: u64,
     /// The data directory id that the other end reports; 0 if unknown.
     pub(super) data_dir_id: u64,
     /// The view of the cluster that the other end reports.
-    pub(super) introduction: Introduction,
+    pub(super) introduction: PeerIntroduction,
 }
 
 /// The calling end of a handshake, while it waits for the callee's hello.
 #[derive(Debug)]
 pub(super) struct Caller {
     secret: Secret,
-    purpose: Purpose,
-    ours: EncodedHello,
+    purpose: StreamPurpose,
+    our_hello: EncodedHello,
     /// `None` for a tool, which accepts any node.
     expected_callee: Option<ExpectedCallee>,
 }
@@ -233,14 +240,14 @@ struct ExpectedCallee {
 #[derive(Debug)]
 pub(super) struct CallerAwaitingProof {
     caller: Caller,
-    theirs: EncodedHello,
+    their_hello: EncodedHello,
 }
 
 impl Caller {
     /// Starts the handshake of a node that calls the node with the given name and id.
     pub(super) fn for_node(
-        identity: &Identity,
-        purpose: Purpose,
+        identity: &NodeIdentity,
+        purpose: StreamPurpose,
         name: &str,
         node: NodeId,
     ) -> Self {
@@ -248,7 +255,7 @@ impl Caller {
         Self {
             secret: identity.secret.clone(),
             purpose,
-            ours: EncodedHello::new(build_hello(identity, node)),
+            our_hello: EncodedHello::new(build_hello(identity, node)),
             expected_callee: Some(ExpectedCallee { name, node }),
         }
     }
@@ -256,35 +263,35 @@ impl Caller {
     /// Adds to this node's hello the latest incarnation (process lifetime) of the callee that this
     /// node has met. The callee may have lost that number with its disk.
     pub(super) fn with_callee_incarnation(mut self, incarnation: u64) -> Self {
-        let mut hello = self.ours.hello;
+        let mut hello = self.our_hello.hello;
         hello.your_incarnation = incarnation;
-        self.ours = EncodedHello::new(hello);
+        self.our_hello = EncodedHello::new(hello);
         self
     }
 
     /// Starts the handshake of an operator's tool, which may call any node of the cluster.
-    pub(super) fn for_tool(cluster: &str, secret: Secret) -> Self {
+    pub(super) fn for_admin_tool(cluster: &str, secret: Secret) -> Self {
         let hello = Hello {
-            version_min: FIRST.into(),
+            version_min: OLDEST_SUPPORTED.into(),
             version_max: LATEST.into(),
             cluster: cluster.to_owned(),
-            name: TOOL_NAME.to_owned(),
-            node: TOOL_NODE_ID,
+            name: ADMIN_TOOL_NAME.to_owned(),
+            node: ADMIN_TOOL_NODE_ID.get(),
             incarnation: 0,
             challenge: random_challenge(),
             ..Hello::default()
         };
         Self {
             secret,
-            purpose: Purpose::Admin,
-            ours: EncodedHello::new(hello),
+            purpose: StreamPurpose::Admin,
+            our_hello: EncodedHello::new(hello),
             expected_callee: None,
         }
     }
 
     /// Returns the encoded hello, which is the first message to send.
     pub(super) fn hello(&self) -> Bytes {
-        self.ours.bytes.clone()
+        self.our_hello.bytes.clone()
     }
 
     /// Checks the callee's hello. Returns the next state, and the proof to send.
@@ -296,28 +303,29 @@ impl Caller {
             Some(expected) => expected.name.as_str(),
             None => "the node",
         };
-        let theirs = EncodedHello::decode(callee_hello, callee_name)?;
-        check_hello(&theirs.hello, &self.ours.hello)?;
+        let their_hello = EncodedHello::decode(callee_hello, callee_name)?;
+        check_hello_compatible(&their_hello.hello, &self.our_hello.hello)?;
         if let Some(expected) = &self.expected_callee
-            && (expected.name != theirs.hello.name || expected.node != theirs.hello.node)
+            && (expected.name != their_hello.hello.name
+                || expected.node != NodeId(their_hello.hello.node))
         {
             return Err(Refusal::WrongNode {
                 expected_name: expected.name.clone(),
-                name: theirs.hello.name,
-                node: theirs.hello.node,
+                name: their_hello.hello.name,
+                node: NodeId(their_hello.hello.node),
             });
         }
 
-        let proof = prove(
+        let proof = compute_proof(
             &self.secret,
             Role::Caller,
             self.purpose,
-            &self.ours,
-            &theirs,
+            &self.our_hello,
+            &their_hello,
         );
         let next_state = CallerAwaitingProof {
             caller: self,
-            theirs,
+            their_hello,
         };
         Ok((next_state, proof))
     }
@@ -325,20 +333,23 @@ impl Caller {
 
 impl CallerAwaitingProof {
     /// Verifies the callee's proof, and returns who the callee is.
-    pub(super) fn verify_proof(self, proof: &[u8]) -> Result<Authenticated, Refusal> {
-        let Self { caller, theirs } = self;
+    pub(super) fn verify_proof(self, proof: &[u8]) -> Result<AuthenticatedPeer, Refusal> {
+        let Self {
+            caller,
+            their_hello,
+        } = self;
         let expected = proof_mac(
             &caller.secret,
             Role::Callee,
             caller.purpose,
-            &caller.ours,
-            &theirs,
+            &caller.our_hello,
+            &their_hello,
         );
         // `verify_slice` compares in constant time.
         if expected.verify_slice(proof).is_err() {
-            return Err(Refusal::WrongSecret(theirs.hello.name));
+            return Err(Refusal::WrongSecret(their_hello.hello.name));
         }
-        Ok(Authenticated::from_hello(theirs.hello))
+        Ok(AuthenticatedPeer::from_hello(their_hello.hello))
     }
 }
 
@@ -346,19 +357,19 @@ impl CallerAwaitingProof {
 #[derive(Debug)]
 pub(super) struct Callee {
     secret: Secret,
-    purpose: Purpose,
+    purpose: StreamPurpose,
     /// Why the caller will be refused. The refusal is deferred until the caller has authenticated,
     /// so that this node still learns the caller's view of the cluster.
     deferred_refusal: Option<Refusal>,
-    ours: EncodedHello,
-    theirs: EncodedHello,
+    our_hello: EncodedHello,
+    their_hello: EncodedHello,
 }
 
 /// The callee's decision about a caller whose proof is valid.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct HandshakeDecision {
     /// Who the caller is.
-    pub(super) caller: Authenticated,
+    pub(super) caller: AuthenticatedPeer,
     /// Why the caller is refused despite its valid proof.
     pub(super) deferred_refusal: Option<Refusal>,
     /// The callee's own proof, which is sent even if the caller is refused.
@@ -368,36 +379,37 @@ pub(super) struct HandshakeDecision {
 impl Callee {
     /// Checks the caller's hello. Returns the callee's state, and the hello to send in reply.
     pub(super) fn new(
-        identity: &Identity,
-        purpose: Purpose,
+        identity: &NodeIdentity,
+        purpose: StreamPurpose,
         caller_hello: Bytes,
         peers: &dyn PeerRegistry,
     ) -> Result<(Self, Bytes), Refusal> {
-        let theirs = EncodedHello::decode(caller_hello, "the caller")?;
-        let ours = EncodedHello::new(build_hello(identity, theirs.hello.node));
-        check_hello(&theirs.hello, &ours.hello)?;
+        let their_hello = EncodedHello::decode(caller_hello, "the caller")?;
+        let our_hello = EncodedHello::new(build_hello(identity, NodeId(their_hello.hello.node)));
+        check_hello_compatible(&their_hello.hello, &our_hello.hello)?;
 
-        let is_tool = purpose == Purpose::Admin && theirs.hello.node == TOOL_NODE_ID;
+        let is_tool =
+            purpose == StreamPurpose::Admin && their_hello.hello.node == ADMIN_TOOL_NODE_ID.get();
         let deferred_refusal = if is_tool {
             None
         } else {
-            check_calling_node(identity, &theirs.hello, peers)?
+            check_calling_node(identity, &their_hello.hello, peers)?
         };
 
-        let reply = ours.bytes.clone();
+        let reply = our_hello.bytes.clone();
         let callee = Self {
             secret: identity.secret.clone(),
             purpose,
             deferred_refusal,
-            ours,
-            theirs,
+            our_hello,
+            their_hello,
         };
         Ok((callee, reply))
     }
 
     /// The name that the caller claims.
     pub(super) fn caller_name(&self) -> &str {
-        &self.theirs.hello.name
+        &self.their_hello.hello.name
     }
 
     /// Verifies the caller's proof. Does not check whether a newer incarnation of the caller has
@@ -407,43 +419,43 @@ impl Callee {
             secret,
             purpose,
             deferred_refusal,
-            ours,
-            theirs,
+            our_hello,
+            their_hello,
         } = self;
-        let expected = proof_mac(&secret, Role::Caller, purpose, &theirs, &ours);
+        let expected = proof_mac(&secret, Role::Caller, purpose, &their_hello, &our_hello);
         // `verify_slice` compares in constant time.
         if expected.verify_slice(proof).is_err() {
-            return Err(Refusal::WrongSecret(theirs.hello.name));
+            return Err(Refusal::WrongSecret(their_hello.hello.name));
         }
 
         Ok(HandshakeDecision {
-            proof: prove(&secret, Role::Callee, purpose, &theirs, &ours),
+            proof: compute_proof(&secret, Role::Callee, purpose, &their_hello, &our_hello),
             deferred_refusal,
-            caller: Authenticated::from_hello(theirs.hello),
+            caller: AuthenticatedPeer::from_hello(their_hello.hello),
         })
     }
 }
 
-impl Authenticated {
+impl AuthenticatedPeer {
     /// Builds the identity of the other end from what its `hello` claims. That end must have proved
     /// that it knows the secret.
     fn from_hello(hello: Hello) -> Self {
-        let introduction = Introduction {
-            node: hello.node,
+        let introduction = PeerIntroduction {
+            node: NodeId(hello.node),
             name: hello.name.clone(),
             address: hello.address,
             data_dir_id: hello.data_dir_id,
             cluster_id: hello.cluster_id,
             recovery_epoch: hello.recovery_epoch,
-            lists_us: hello.lists_you,
-            time_ms: hello.time_ms,
-            clock_opinion: hello.clock_opinion.unwrap_or_default(),
-            our_incarnation: hello.your_incarnation,
+            lists_us_as_member: hello.lists_you,
+            sent_at_ms: hello.time_ms,
+            clock_offset_report: hello.clock_opinion.unwrap_or_default(),
+            our_last_seen_incarnation: hello.your_incarnation,
         };
         Self {
             introduction,
             name: hello.name,
-            node: hello.node,
+            node: NodeId(hello.node),
             incarnation: hello.incarnation,
             data_dir_id: hello.data_dir_id,
         }
@@ -455,49 +467,51 @@ impl Authenticated {
 /// An error refuses the caller at once. `Ok(Some(_))` is a refusal that waits until the caller has
 /// authenticated: the caller was removed from the cluster, or is not known yet.
 fn check_calling_node(
-    identity: &Identity,
+    identity: &NodeIdentity,
     caller: &Hello,
     peers: &dyn PeerRegistry,
 ) -> Result<Option<Refusal>, Refusal> {
     let duplicate_id = |owner_name| Refusal::DuplicateId {
         name: caller.name.clone(),
-        node: caller.node,
+        node: NodeId(caller.node),
         owner_name,
     };
-    if caller.node == identity.node {
+    if caller.node == identity.node.get() {
         return Err(duplicate_id(identity.name.clone()));
     }
 
-    let known_name = peers.name_of(caller.node);
-    let deferred_refusal = if peers.is_forgotten(caller.node, caller.data_dir_id) {
-        Some(Refusal::Forgotten(caller.name.clone()))
+    let known_name = peers.name_of(NodeId(caller.node));
+    let deferred_refusal = if peers.is_removed_from_cluster(NodeId(caller.node), caller.data_dir_id)
+    {
+        Some(Refusal::RemovedFromCluster(caller.name.clone()))
     } else if let Some(known_name) = known_name {
         if known_name != caller.name {
             return Err(duplicate_id(known_name));
         }
         None
     } else {
-        let refusal = Refusal::UnknownNode(caller.name.clone(), caller.node);
+        let refusal = Refusal::UnknownNode(caller.name.clone(), NodeId(caller.node));
         // A tool that opens a node's stream has no view of the cluster to learn from.
-        if caller.node == TOOL_NODE_ID {
+        if caller.node == ADMIN_TOOL_NODE_ID.get() {
             return Err(refusal);
         }
         Some(refusal)
     };
 
-    if let Err(stale) = peers.admit(caller.node, caller.incarnation) {
-        return Err(Refusal::Stale(caller.name.clone(), stale));
+    if let Err(stale) = peers.check_incarnation_current(NodeId(caller.node), caller.incarnation) {
+        return Err(Refusal::StaleIncarnation(caller.name.clone(), stale));
     }
     Ok(deferred_refusal)
 }
 
-/// Builds this node's hello, with a new challenge. `receiver` is a node's id or [`TOOL_NODE_ID`].
-fn build_hello(identity: &Identity, receiver: NodeId) -> Hello {
+/// Builds this node's hello, with a new challenge. `receiver` is a node's id or
+/// [`ADMIN_TOOL_NODE_ID`].
+fn build_hello(identity: &NodeIdentity, receiver: NodeId) -> Hello {
     let view = identity.membership.view();
-    let version_min = if receiver == TOOL_NODE_ID {
-        FIRST
+    let version_min = if receiver == ADMIN_TOOL_NODE_ID {
+        OLDEST_SUPPORTED
     } else {
-        identity.versions.agreed()
+        identity.versions.cluster_version()
     };
     let recovery_epoch = if view.cluster_id.is_empty() {
         None
@@ -507,30 +521,33 @@ fn build_hello(identity: &Identity, receiver: NodeId) -> Hello {
 
     Hello {
         version_min: version_min.into(),
-        version_max: identity.versions.supported().into(),
+        version_max: identity.versions.newest_supported().into(),
         cluster: identity.cluster.clone(),
         name: identity.name.clone(),
-        node: identity.node,
+        node: identity.node.get(),
         incarnation: identity.incarnation,
         challenge: random_challenge(),
         data_dir_id: identity.data_dir_id,
         cluster_id: view.cluster_id.clone(),
         recovery_epoch,
-        lists_you: view.lists(receiver),
+        lists_you: view.is_member(receiver),
         address: identity.address.clone(),
         time_ms: (identity.now_ms)(),
         your_incarnation: 0,
-        clock_opinion: Some((identity.clock_opinion)()),
+        clock_opinion: Some((identity.read_clock_offset)()),
     }
 }
 
 /// Refuses a node from another cluster or with another recovery epoch.
-pub(super) fn check_relation(identity: &Identity, other: &Authenticated) -> Result<(), Refusal> {
+pub(super) fn check_same_cluster_and_epoch(
+    identity: &NodeIdentity,
+    other: &AuthenticatedPeer,
+) -> Result<(), Refusal> {
     match identity.membership.view().relation_to(&other.introduction) {
-        Relation::Same => Ok(()),
-        Relation::OlderEpoch => Err(Refusal::OlderEpoch(other.name.clone())),
-        Relation::NewerEpoch => Err(Refusal::NewerEpoch(other.name.clone())),
-        Relation::OtherCluster => Err(Refusal::ForeignData(other.name.clone())),
+        ClusterRelation::SameCluster => Ok(()),
+        ClusterRelation::OlderRecoveryEpoch => Err(Refusal::OlderRecoveryEpoch(other.name.clone())),
+        ClusterRelation::NewerRecoveryEpoch => Err(Refusal::NewerRecoveryEpoch(other.name.clone())),
+        ClusterRelation::OtherCluster => Err(Refusal::OtherClusterData(other.name.clone())),
     }
 }
 
@@ -540,7 +557,7 @@ fn random_challenge() -> Bytes {
 
 /// Checks that the other end's hello is well formed, shares a format version with this end's, and
 /// names the same cluster.
-fn check_hello(theirs: &Hello, ours: &Hello) -> Result<(), Refusal> {
+fn check_hello_compatible(theirs: &Hello, ours: &Hello) -> Result<(), Refusal> {
     let texts = [
         &theirs.name,
         &theirs.cluster,
@@ -549,7 +566,7 @@ fn check_hello(theirs: &Hello, ours: &Hello) -> Result<(), Refusal> {
     ];
     if texts.iter().any(|text| text.len() > NAME_LEN_MAX) {
         let name = theirs.name.chars().take(TRUNCATED_NAME_LEN).collect();
-        return Err(Refusal::Malformed(name, Violation::NameTooLong));
+        return Err(Refusal::Malformed(name, ProtocolViolation::NameTooLong));
     }
 
     if theirs.version_max < ours.version_min {
@@ -577,17 +594,17 @@ fn check_hello(theirs: &Hello, ours: &Hello) -> Result<(), Refusal> {
     if theirs.challenge.len() != CHALLENGE_LEN {
         return Err(Refusal::malformed(
             &theirs.name,
-            Violation::WrongChallengeLength,
+            ProtocolViolation::WrongChallengeLength,
         ));
     }
     Ok(())
 }
 
 /// Computes the proof with which the end in `role` shows that it knows the secret.
-fn prove(
+fn compute_proof(
     secret: &Secret,
     role: Role,
-    purpose: Purpose,
+    purpose: StreamPurpose,
     caller: &EncodedHello,
     callee: &EncodedHello,
 ) -> Bytes {
@@ -600,15 +617,15 @@ fn prove(
 fn proof_mac(
     secret: &Secret,
     role: Role,
-    purpose: Purpose,
+    purpose: StreamPurpose,
     caller: &EncodedHello,
     callee: &EncodedHello,
 ) -> Hmac<Sha256> {
     let mut mac =
         Hmac::<Sha256>::new_from_slice(secret.expose()).expect("HMAC takes a key of any length");
     let fields: [&[u8]; 4] = [
-        role.label().as_bytes(),
-        purpose.label().as_bytes(),
+        role.hmac_label().as_bytes(),
+        purpose.hmac_label().as_bytes(),
         &caller.bytes,
         &callee.bytes,
     ];

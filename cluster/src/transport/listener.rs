@@ -1,9 +1,9 @@
 //! Accepts connections, limits them until they have authenticated, and tracks their activity for
 //! liveness.
 //!
-//! A connection must finish a handshake within [`super::Options::handshake_ms`], and may send
-//! [`UNAUTHENTICATED_LEN_MAX`] bytes until then. At most [`UNAUTHENTICATED_MAX`] such connections
-//! are open at a time.
+//! A connection must finish a handshake within [`super::Options::handshake_timeout_ms`], and may
+//! send [`UNAUTHENTICATED_BYTES_MAX`] bytes until then. At most [`UNAUTHENTICATED_CONNECTIONS_MAX`]
+//! such connections are open at a time.
 
 use std::io;
 use std::pin::Pin;
@@ -18,31 +18,31 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep};
 use tonic::transport::server::Connected;
 
-use crate::admission::{Admission, Eviction, Ticket};
+use crate::admission::{AdmissionControl, AdmissionTicket, EvictionSignal};
 use crate::tls::Credentials;
 
 /// How many bytes a connection may send before it has authenticated. A handshake takes about 1 KiB.
-const UNAUTHENTICATED_LEN_MAX: u64 = 64 << 10;
-/// The maximum number of open unauthenticated connections; see [`Admission`].
-const UNAUTHENTICATED_MAX: usize = 64;
+const UNAUTHENTICATED_BYTES_MAX: u64 = 64 << 10;
+/// The maximum number of open unauthenticated connections; see [`AdmissionControl`].
+const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 64;
 /// The pause after a failed accept, for example when the process is out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A monotonic clock that counts milliseconds since the transport's start.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
-    start: Instant,
+    started_at: Instant,
 }
 
 impl Clock {
     pub(super) fn start() -> Self {
         Self {
-            start: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 
     pub(super) fn now_ms(self) -> u64 {
-        u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
 
@@ -50,14 +50,14 @@ impl Clock {
 #[derive(Debug)]
 pub(super) struct ConnectionState {
     clock: Clock,
-    last_received_ms: AtomicU64,
+    last_received_at_ms: AtomicU64,
     is_authenticated: AtomicBool,
 }
 
 impl ConnectionState {
     /// When the connection last received bytes, by the transport's [`Clock`].
-    pub(super) fn last_received_ms(&self) -> u64 {
-        self.last_received_ms.load(Ordering::Relaxed)
+    pub(super) fn last_received_at_ms(&self) -> u64 {
+        self.last_received_at_ms.load(Ordering::Relaxed)
     }
 
     /// Records that the caller has authenticated, which lifts the limits on its connection.
@@ -66,21 +66,21 @@ impl ConnectionState {
     }
 
     fn record_received_bytes(&self) {
-        self.last_received_ms
+        self.last_received_at_ms
             .store(self.clock.now_ms(), Ordering::Relaxed);
     }
 }
 
 /// An accepted connection, as passed to the gRPC server.
 pub(super) struct AcceptedConnection {
-    stream: Box<dyn Duplex>,
+    stream: Box<dyn DuplexStream>,
     state: Arc<ConnectionState>,
 }
 
 /// A plain or a TLS connection.
-trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+trait DuplexStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> DuplexStream for S {}
 
 /// The socket of an accepted connection. It records when bytes arrive, and fails if the caller
 /// exceeds the limits for unauthenticated connections.
@@ -95,9 +95,9 @@ struct MonitoredSocket {
 struct HandshakeLimits {
     deadline: Pin<Box<Sleep>>,
     received_bytes: u64,
-    eviction: Eviction,
+    eviction: EvictionSignal,
     /// Holds the connection's slot among the unauthenticated ones.
-    _ticket: Ticket,
+    _ticket: AdmissionTicket,
 }
 
 impl Connected for AcceptedConnection {
@@ -111,7 +111,7 @@ impl Connected for AcceptedConnection {
 /// Accepts TCP connections, as far as the admission control allows.
 struct Acceptor {
     listener: TcpListener,
-    admission: Admission,
+    admission: AdmissionControl,
     clock: Clock,
     handshake_timeout: Duration,
 }
@@ -124,7 +124,7 @@ impl Acceptor {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection of another node");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
@@ -136,7 +136,7 @@ impl Acceptor {
 
             let state = ConnectionState {
                 clock: self.clock,
-                last_received_ms: AtomicU64::new(self.clock.now_ms()),
+                last_received_at_ms: AtomicU64::new(self.clock.now_ms()),
                 is_authenticated: AtomicBool::new(false),
             };
             let limits = HandshakeLimits {
@@ -164,7 +164,7 @@ pub(super) fn accept_connections(
 ) -> impl Stream<Item = io::Result<AcceptedConnection>> {
     let acceptor = Acceptor {
         listener,
-        admission: Admission::new(UNAUTHENTICATED_MAX),
+        admission: AdmissionControl::new(UNAUTHENTICATED_CONNECTIONS_MAX),
         clock,
         handshake_timeout,
     };
@@ -218,7 +218,7 @@ impl MonitoredSocket {
             return Ok(());
         }
 
-        if limits.received_bytes > UNAUTHENTICATED_LEN_MAX {
+        if limits.received_bytes > UNAUTHENTICATED_BYTES_MAX {
             return Err(io::Error::other(
                 "the caller sent too much before it authenticated",
             ));

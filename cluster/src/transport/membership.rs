@@ -20,7 +20,7 @@ pub struct MembershipView {
     /// If the node has restarted with data but without a cluster id: the ids of the data
     /// directories of the peers that it had met before. Only those peers can tell the node which
     /// cluster its data belong to. Otherwise empty.
-    pub first_peers: Vec<u64>,
+    pub peers_met_before_cluster_id: Vec<u64>,
     /// The epoch of the cluster's latest forced recovery; 0 if there was none.
     pub recovery_epoch: u64,
     /// The cluster's nodes, as far as this node knows.
@@ -32,21 +32,21 @@ pub struct MembershipView {
 
 /// How another node's view compares with this node's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Relation {
+pub enum ClusterRelation {
     /// Both are in the same cluster, or one of them knows of no cluster.
-    Same,
+    SameCluster,
     /// The other node is in a different cluster with the same name.
     OtherCluster,
     /// The other node has an older recovery epoch: it was left out of a forced recovery, or was not
     /// told that it is a survivor.
-    OlderEpoch,
+    OlderRecoveryEpoch,
     /// The other node has a newer recovery epoch: this node has missed a forced recovery.
-    NewerEpoch,
+    NewerRecoveryEpoch,
 }
 
 impl MembershipView {
     /// Whether the given node is a member of the cluster; `None` if this view cannot tell.
-    pub fn lists(&self, node: NodeId) -> Option<bool> {
+    pub fn is_member(&self, node: NodeId) -> Option<bool> {
         if self.cluster_id.is_empty() {
             return None;
         }
@@ -62,32 +62,38 @@ impl MembershipView {
     }
 
     /// Compares another node's cluster id and recovery epoch with this view.
-    pub fn relation_to(&self, other: &Introduction) -> Relation {
+    pub fn relation_to(&self, other: &PeerIntroduction) -> ClusterRelation {
         if other.cluster_id.is_empty() {
-            return Relation::Same;
+            return ClusterRelation::SameCluster;
         }
-        let may_adopt_cluster_id =
-            self.first_peers.is_empty() || self.first_peers.contains(&other.data_dir_id);
+        let may_adopt_cluster_id = self.peers_met_before_cluster_id.is_empty()
+            || self
+                .peers_met_before_cluster_id
+                .contains(&other.data_dir_id);
         if self.cluster_id.is_empty() && may_adopt_cluster_id {
-            return Relation::Same;
+            return ClusterRelation::SameCluster;
         }
         if self.cluster_id != other.cluster_id {
-            return Relation::OtherCluster;
+            return ClusterRelation::OtherCluster;
         }
 
         match other.recovery_epoch {
-            Some(recovery_epoch) if recovery_epoch < self.recovery_epoch => Relation::OlderEpoch,
-            Some(recovery_epoch) if recovery_epoch > self.recovery_epoch => Relation::NewerEpoch,
-            _ => Relation::Same,
+            Some(recovery_epoch) if recovery_epoch < self.recovery_epoch => {
+                ClusterRelation::OlderRecoveryEpoch
+            }
+            Some(recovery_epoch) if recovery_epoch > self.recovery_epoch => {
+                ClusterRelation::NewerRecoveryEpoch
+            }
+            _ => ClusterRelation::SameCluster,
         }
     }
 }
 
 /// The current [`MembershipView`]. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Membership(Arc<ArcSwap<MembershipView>>);
+pub struct SharedMembershipView(Arc<ArcSwap<MembershipView>>);
 
-impl Membership {
+impl SharedMembershipView {
     /// Returns the current view.
     pub fn view(&self) -> Arc<MembershipView> {
         self.0.load_full()
@@ -96,8 +102,8 @@ impl Membership {
     /// Whether the other node's store belongs to another cluster. Nothing else that such a node
     /// says counts, and nothing may pass between the two. A node without data learns its cluster
     /// while its peer links are open, so this can become true after the handshake.
-    pub fn is_foreign(&self, other: &Introduction) -> bool {
-        self.0.load().relation_to(other) == Relation::OtherCluster
+    pub fn is_from_other_cluster(&self, other: &PeerIntroduction) -> bool {
+        self.0.load().relation_to(other) == ClusterRelation::OtherCluster
     }
 
     /// Replaces the view. Returns whether it changed.
@@ -112,7 +118,7 @@ impl Membership {
 
 /// What an authenticated node reports about itself and its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Introduction {
+pub struct PeerIntroduction {
     /// The reporting node's id.
     pub node: NodeId,
     /// The reporting node's name.
@@ -129,15 +135,15 @@ pub struct Introduction {
     pub recovery_epoch: Option<u64>,
     /// Whether the reporting node lists this node as a member of its cluster; `None` if not
     /// reported.
-    pub lists_us: Option<bool>,
+    pub lists_us_as_member: Option<bool>,
     /// The reporting node's clock at the handshake, in milliseconds since 1970; 0 if not reported.
-    pub time_ms: u64,
+    pub sent_at_ms: u64,
     /// The reporting node's offset to the time that most nodes agree on, and the latest forward
     /// jump of that time, at the handshake.
-    pub clock_opinion: warren_proto::group::ClockOpinion,
+    pub clock_offset_report: warren_proto::group::ClockOpinion,
     /// The latest incarnation (process lifetime) of this node that the reporting node has met; 0 if
     /// not reported.
-    pub our_incarnation: u64,
+    pub our_last_seen_incarnation: u64,
 }
 
 #[cfg(test)]
@@ -147,18 +153,18 @@ mod tests {
     fn view(cluster_id: &str, recovery_epoch: u64) -> MembershipView {
         MembershipView {
             cluster_id: cluster_id.to_owned(),
-            first_peers: Vec::new(),
+            peers_met_before_cluster_id: Vec::new(),
             recovery_epoch,
-            nodes: BTreeSet::from([1, 2]),
+            nodes: BTreeSet::from([1, 2].map(NodeId)),
             is_up_to_date: false,
         }
     }
 
-    fn met(cluster_id: &str, recovery_epoch: Option<u64>) -> Introduction {
-        Introduction {
+    fn met(cluster_id: &str, recovery_epoch: Option<u64>) -> PeerIntroduction {
+        PeerIntroduction {
             cluster_id: cluster_id.to_owned(),
             recovery_epoch,
-            ..Introduction::default()
+            ..PeerIntroduction::default()
         }
     }
 
@@ -166,46 +172,55 @@ mod tests {
     fn views_are_compared_by_cluster_id_and_reported_epoch() {
         let own = view("id", 1 << 56);
         for (theirs, side) in [
-            (met("", None), Relation::Same),
-            (met("id", None), Relation::Same),
-            (met("id", Some(1 << 56)), Relation::Same),
-            (met("id", Some(0)), Relation::OlderEpoch),
-            (met("id", Some(2 << 56)), Relation::NewerEpoch),
-            (met("other", Some(1 << 56)), Relation::OtherCluster),
-            (met("other", None), Relation::OtherCluster),
+            (met("", None), ClusterRelation::SameCluster),
+            (met("id", None), ClusterRelation::SameCluster),
+            (met("id", Some(1 << 56)), ClusterRelation::SameCluster),
+            (met("id", Some(0)), ClusterRelation::OlderRecoveryEpoch),
+            (
+                met("id", Some(2 << 56)),
+                ClusterRelation::NewerRecoveryEpoch,
+            ),
+            (met("other", Some(1 << 56)), ClusterRelation::OtherCluster),
+            (met("other", None), ClusterRelation::OtherCluster),
         ] {
             assert_eq!(own.relation_to(&theirs), side, "{theirs:?}");
         }
-        assert_eq!(view("", 0).relation_to(&met("id", Some(7))), Relation::Same);
+        assert_eq!(
+            view("", 0).relation_to(&met("id", Some(7))),
+            ClusterRelation::SameCluster
+        );
         let restarted = MembershipView {
-            first_peers: vec![5],
+            peers_met_before_cluster_id: vec![5],
             ..view("", 0)
         };
         assert_eq!(
             restarted.relation_to(&met("id", None)),
-            Relation::OtherCluster
+            ClusterRelation::OtherCluster
         );
         assert_eq!(
-            restarted.relation_to(&Introduction {
+            restarted.relation_to(&PeerIntroduction {
                 data_dir_id: 5,
                 ..met("id", None)
             }),
-            Relation::Same
+            ClusterRelation::SameCluster
         );
     }
 
     #[test]
     fn only_an_up_to_date_view_denies_membership() {
         let own = view("id", 0);
-        assert_eq!((own.lists(1), own.lists(3)), (Some(true), None));
+        assert_eq!(
+            (own.is_member(NodeId(1)), own.is_member(NodeId(3))),
+            (Some(true), None)
+        );
         let current = MembershipView {
             is_up_to_date: true,
             ..own
         };
         assert_eq!(
-            (current.lists(1), current.lists(3)),
+            (current.is_member(NodeId(1)), current.is_member(NodeId(3))),
             (Some(true), Some(false))
         );
-        assert_eq!(MembershipView::default().lists(1), None);
+        assert_eq!(MembershipView::default().is_member(NodeId(1)), None);
     }
 }

@@ -43,12 +43,12 @@ struct IncomingStream {
     incarnation: u64,
     connection: Arc<ConnectionState>,
     /// Tells the stream's task to end. Clones share it, so it also identifies the stream.
-    superseded: Arc<Notify>,
+    superseded_signal: Arc<Notify>,
 }
 
 /// Whether envelopes may be missing between a new incoming stream and the one before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Continuity {
+enum StreamContinuity {
     /// The stream is the first of its incarnation, and no other stream was open.
     FirstStream,
     /// The stream supersedes an open one, or its incarnation had an earlier one. Envelopes that the
@@ -61,12 +61,12 @@ impl IncomingStream {
         Self {
             incarnation,
             connection,
-            superseded: Arc::new(Notify::new()),
+            superseded_signal: Arc::new(Notify::new()),
         }
     }
 
     fn is_same_stream(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.superseded, &other.superseded)
+        Arc::ptr_eq(&self.superseded_signal, &other.superseded_signal)
     }
 }
 
@@ -74,9 +74,9 @@ impl PeerLink {
     /// Creates a peer link that has no streams yet.
     pub(super) fn new(peer: Peer, options: &Options) -> Arc<Self> {
         let queue = SendQueue::new(
-            options.queue_bytes_max,
-            options.queue_len_max,
-            options.shared_parts,
+            options.send_queue_bytes_max,
+            options.send_queue_len_max,
+            options.find_shared_parts,
         );
         Arc::new(Self {
             peer,
@@ -92,7 +92,7 @@ impl PeerLink {
 
     /// Builds the gRPC endpoint for the peer's address.
     pub(super) fn endpoint(&self) -> Result<Endpoint, RpcFailure> {
-        grpc::endpoint(&self.peer.address).map_err(RpcFailure::from)
+        grpc::build_endpoint(&self.peer.address).map_err(RpcFailure::from)
     }
 
     /// Ends both streams and drops the queued envelopes. The outgoing stream then reconnects.
@@ -112,32 +112,32 @@ impl PeerLink {
         let counters = self.queue.counters();
         PeerLinkStats {
             node: self.peer.node,
-            open: counters.is_open,
-            queued: counters.queued,
+            is_open: counters.is_open,
+            queued_envelopes: counters.queued_envelopes,
             queued_bytes: counters.queued_bytes,
-            sent: counters.sent,
+            sent_envelopes: counters.sent_envelopes,
             sent_bytes: counters.sent_bytes,
-            refused: counters.refused,
-            received: self.received_envelopes.load(Ordering::Relaxed),
+            refused_envelopes: counters.refused_envelopes,
+            received_envelopes: self.received_envelopes.load(Ordering::Relaxed),
             received_bytes: self.received_bytes.load(Ordering::Relaxed),
-            resets: counters.resets,
+            reset_count: counters.reset_count,
         }
     }
 
     /// Builds the event that tells the failure detector when the peer last sent bytes. Returns
     /// `None` if no incoming stream is open.
-    pub(super) fn last_heard_event(&self) -> Option<Event> {
+    pub(super) fn last_received_event(&self) -> Option<Event> {
         let current = self.incoming_stream.lock();
         let stream = current.as_ref()?;
-        Some(Event::Heard {
+        Some(Event::BytesReceived {
             node: self.peer.node,
             incarnation: stream.incarnation,
-            at_ms: stream.connection.last_received_ms(),
+            received_at_ms: stream.connection.last_received_at_ms(),
         })
     }
 
     /// Makes `stream` the current incoming stream, and ends the one that it supersedes.
-    fn register_incoming(&self, stream: IncomingStream) -> Continuity {
+    fn register_incoming(&self, stream: IncomingStream) -> StreamContinuity {
         let incarnation = stream.incarnation;
         let superseded_stream = self.replace_incoming(Some(stream));
         let previous_incarnation = self
@@ -145,9 +145,9 @@ impl PeerLink {
             .swap(incarnation, Ordering::Relaxed);
 
         if previous_incarnation == incarnation || superseded_stream.is_some() {
-            Continuity::PossibleLoss
+            StreamContinuity::PossibleLoss
         } else {
-            Continuity::FirstStream
+            StreamContinuity::FirstStream
         }
     }
 
@@ -155,7 +155,7 @@ impl PeerLink {
     fn replace_incoming(&self, new_stream: Option<IncomingStream>) -> Option<IncomingStream> {
         let old_stream = std::mem::replace(&mut *self.incoming_stream.lock(), new_stream);
         if let Some(old_stream) = &old_stream {
-            old_stream.superseded.notify_one();
+            old_stream.superseded_signal.notify_one();
         }
         old_stream
     }
@@ -182,7 +182,7 @@ impl PeerLink {
 ///
 /// References to such fragments take time to process but hardly any room in the socket. Without
 /// yielding, one stream could starve the other peer links and the failure detector.
-async fn yield_if_shared(batch: &[wire::Envelope]) {
+async fn yield_if_deduplicated(batch: &[wire::Envelope]) {
     if batch.iter().any(|fragment| fragment.is_shared) {
         tokio::task::yield_now().await;
     }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use warren_proto::transport as wire;
 
-use super::{Envelope, Flow, PAYLOAD_LEN_MAX, Port};
+use super::{Envelope, MailboxKind, OrderedFlow, PAYLOAD_LEN_MAX};
 
 /// A fragment is empty, does not continue the previous one, or announces too long a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,21 +17,27 @@ pub(super) struct InvalidFragment;
 pub(super) struct PartialPayload {
     bytes: Vec<u8>,
     /// The number of bytes that are still to come.
-    missing_len: u64,
+    remaining_bytes: u64,
 }
 
 impl PartialPayload {
     /// Begins a payload with its first fragment, after which `missing_len` more bytes follow.
     /// Fails if the fragment is empty or the total exceeds [`PAYLOAD_LEN_MAX`].
-    pub(super) fn begin(fragment: &[u8], missing_len: u64) -> Result<Self, InvalidFragment> {
-        let total_len = missing_len.saturating_add(fragment.len() as u64);
+    pub(super) fn from_first_fragment(
+        fragment: &[u8],
+        remaining_bytes: u64,
+    ) -> Result<Self, InvalidFragment> {
+        let total_len = remaining_bytes.saturating_add(fragment.len() as u64);
         if fragment.is_empty() || total_len > PAYLOAD_LEN_MAX as u64 {
             return Err(InvalidFragment);
         }
 
         let mut bytes = Vec::with_capacity(total_len as usize);
         bytes.extend_from_slice(fragment);
-        Ok(Self { bytes, missing_len })
+        Ok(Self {
+            bytes,
+            remaining_bytes,
+        })
     }
 
     /// Appends the next fragment, after which `missing_len` more bytes follow. Fails if the
@@ -41,18 +47,18 @@ impl PartialPayload {
         fragment: &[u8],
         missing_len: u64,
     ) -> Result<(), InvalidFragment> {
-        let expected_missing_len = self.missing_len.checked_sub(fragment.len() as u64);
+        let expected_missing_len = self.remaining_bytes.checked_sub(fragment.len() as u64);
         if fragment.is_empty() || expected_missing_len != Some(missing_len) {
             return Err(InvalidFragment);
         }
 
         self.bytes.extend_from_slice(fragment);
-        self.missing_len = missing_len;
+        self.remaining_bytes = missing_len;
         Ok(())
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.missing_len == 0
+        self.remaining_bytes == 0
     }
 
     /// Returns the payload, which must be complete.
@@ -65,12 +71,12 @@ impl PartialPayload {
 /// Reassembles the envelopes of one incoming stream. At most one is incomplete at a time.
 #[derive(Default)]
 pub(super) struct Reassembler {
-    partial: Option<PartialEnvelope>,
+    partial_envelope: Option<PartialEnvelope>,
 }
 
 /// An envelope whose last fragment has not arrived yet.
 struct PartialEnvelope {
-    port: Port,
+    port: MailboxKind,
     to: u64,
     payload: PartialPayload,
 }
@@ -85,19 +91,19 @@ impl Reassembler {
         &mut self,
         fragment: wire::Envelope,
     ) -> Result<Option<Envelope>, InvalidFragment> {
-        let port = Port(fragment.port);
+        let port = MailboxKind(fragment.port);
         let to = fragment.to;
 
         // Short envelopes for other mailboxes can overtake, and arrive whole between two fragments.
         let is_last = fragment.rest == 0;
-        if is_last && !self.is_reassembling(Flow::of(port, to)) {
+        if is_last && !self.is_reassembling(OrderedFlow::of(port, to)) {
             let payload = Bytes::copy_from_slice(&fragment.payload);
             return Ok(Some(Envelope { port, to, payload }));
         }
 
-        let Some(partial) = &mut self.partial else {
-            let payload = PartialPayload::begin(&fragment.payload, fragment.rest)?;
-            self.partial = Some(PartialEnvelope { port, to, payload });
+        let Some(partial) = &mut self.partial_envelope else {
+            let payload = PartialPayload::from_first_fragment(&fragment.payload, fragment.rest)?;
+            self.partial_envelope = Some(PartialEnvelope { port, to, payload });
             return Ok(None);
         };
         if partial.port != port || partial.to != to {
@@ -108,15 +114,18 @@ impl Reassembler {
             return Ok(None);
         }
 
-        let partial = self.partial.take().expect("a fragment was just appended");
+        let partial = self
+            .partial_envelope
+            .take()
+            .expect("a fragment was just appended");
         let payload = partial.payload.into_bytes();
         Ok(Some(Envelope { port, to, payload }))
     }
 
     /// Whether an envelope of this flow is incomplete.
-    fn is_reassembling(&self, flow: Flow) -> bool {
-        self.partial
+    fn is_reassembling(&self, flow: OrderedFlow) -> bool {
+        self.partial_envelope
             .as_ref()
-            .is_some_and(|partial| Flow::of(partial.port, partial.to) == flow)
+            .is_some_and(|partial| OrderedFlow::of(partial.port, partial.to) == flow)
     }
 }

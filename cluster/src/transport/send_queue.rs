@@ -5,11 +5,11 @@
 //!
 //! The queue consists of two FIFO queues, called *lanes*, so that a group with little traffic does
 //! not wait behind the megabytes of a busy one. A short envelope takes the *express lane* if its
-//! [`Flow`] may overtake everything in the *bulk lane*. A *batch* is the content of one gRPC
+//! [`OrderedFlow`] may overtake everything in the *bulk lane*. A *batch* is the content of one gRPC
 //! message. Each batch has all of the express lane and then some of the bulk lane, so every flow
 //! stays in order and neither lane starves.
 //!
-//! Envelopes in the bulk lane are sent in *fragments*. The [`SharedParts`] of a payload, which
+//! Envelopes in the bulk lane are sent in *fragments*. The [`FindSharedParts`] of a payload, which
 //! probably recur in other envelopes, become fragments of their own, so that the [dictionary] can
 //! replace repeated ones with references.
 
@@ -25,42 +25,42 @@ use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 use warren_proto::transport as wire;
 
-use super::dictionary::{self, SHARED_LEN_MIN};
-use super::{Envelope, PAYLOAD_LEN_MAX, Port, SendError, SharedParts};
+use super::dictionary::{self, SHARED_FRAGMENT_BYTES_MIN};
+use super::{Envelope, FindSharedParts, MailboxKind, PAYLOAD_LEN_MAX, SendError};
 use crate::metrics::METRICS;
 use crate::{GroupId, inline};
 
 /// The most payload bytes that one gRPC message takes from the queue of ordinary (bulk) envelopes.
-/// Longer payloads are fragmented. A short, urgent (express) envelope may have to wait for that
-/// many bytes.
-pub(super) const BATCH_LEN: usize = 256 << 10;
+/// Longer payloads are fragmented. So this also bounds the bytes that a short, urgent (express)
+/// envelope waits behind.
+pub(super) const BULK_BATCH_BYTES_MAX: usize = 256 << 10;
 /// Up to this many queued bytes, the thread that sends an envelope writes them to the socket
 /// itself. Copying more takes longer than waking the stream's own thread.
-const INLINE_BYTES_MAX: usize = 32 << 10;
+const INLINE_SEND_BYTES_MAX: usize = 32 << 10;
 /// The maximum number of envelopes in one batch.
-const BATCH_COUNT_MAX: usize = 4_096;
+const BATCH_ENVELOPES_MAX: usize = 4_096;
 /// The queue's size limit while the peer link is down: enough for the one-off messages at startup.
-const CLOSED_BYTES_MAX: usize = 1 << 20;
+const LINK_DOWN_QUEUE_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of queued envelopes while the peer link is down.
-const CLOSED_LEN_MAX: usize = 1_024;
+const LINK_DOWN_QUEUE_LEN_MAX: usize = 1_024;
 /// The bytes charged for each envelope in addition to its payload.
-const OVERHEAD: usize = 64;
+const ENVELOPE_OVERHEAD_BYTES: usize = 64;
 /// The longest payload that may take the express lane, in which short envelopes overtake the other
 /// queued ones.
-const EXPRESS_LEN_MAX: usize = 16 << 10;
+const EXPRESS_PAYLOAD_BYTES_MAX: usize = 16 << 10;
 /// The size limit for the express lane, in which short envelopes overtake the others, including the
 /// overhead. Further envelopes take the ordinary (bulk) lane. The limit applies to Raft messages
 /// and to other envelopes separately, so that clients cannot push votes and heartbeats out of the
 /// express lane.
-const EXPRESS_BYTES_MAX: usize = 128 << 10;
-/// Long envelopes with deliveries for client sessions may fill the send queue's size limit divided
-/// by this number. Further ones are refused. Their messages can wait in the log, where they take no
-/// memory, and the send queue keeps room for replication.
-const DELIVERIES_DIVISOR: usize = 4;
+const EXPRESS_LANE_BYTES_MAX: usize = 128 << 10;
+/// Limits the share of the send queue that long deliveries to client sessions may fill: the queue's
+/// size limit divided by this number. Further deliveries are refused, so that room is left for
+/// replication. Their messages wait in the log, where they take no memory.
+const DELIVERY_SHARE_DIVISOR: usize = 4;
 
 /// A sequence of envelopes on a peer link that must arrive in the order in which they were sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Flow {
+pub enum OrderedFlow {
     /// The Raft messages of one group, other than the metadata group.
     Raft(GroupId),
     /// The batches and resync requests for one queue.
@@ -71,13 +71,15 @@ pub enum Flow {
     Control,
 }
 
-impl Flow {
+impl OrderedFlow {
     /// Returns the flow of an envelope for the mailbox `to` of `port`.
-    pub fn of(port: Port, to: u64) -> Self {
+    pub fn of(port: MailboxKind, to: u64) -> Self {
         match port {
-            Port::RAFT if to != warren_proto::METADATA_GROUP => Self::Raft(to),
-            Port::QUEUE | Port::RESYNC => Self::Queue(to),
-            Port::SESSION => Self::Session(to),
+            MailboxKind::RAFT if to != warren_proto::METADATA_GROUP.get() => {
+                Self::Raft(GroupId(to))
+            }
+            MailboxKind::QUEUE | MailboxKind::RESYNC => Self::Queue(GroupId(to)),
+            MailboxKind::SESSION => Self::Session(to),
             _ => Self::Control,
         }
     }
@@ -103,14 +105,14 @@ impl Flow {
 pub(super) struct SendQueue {
     /// The limits while the peer link is open.
     limits: Limits,
-    shared_parts: SharedParts,
+    shared_parts_finder: FindSharedParts,
     state: Mutex<State>,
 }
 
 /// How much a send queue may hold.
 #[derive(Clone, Copy)]
 struct Limits {
-    /// The size limit in bytes, including each envelope's [`OVERHEAD`].
+    /// The size limit in bytes, including each envelope's [`ENVELOPE_OVERHEAD_BYTES`].
     bytes_max: usize,
     /// The maximum number of envelopes.
     len_max: usize,
@@ -120,43 +122,44 @@ struct Limits {
 #[derive(Clone, Debug, Default)]
 pub(super) struct StreamToken {
     /// The number of resets before this token. The token is stale after a further one.
-    generation: u64,
-    reset: Arc<Notify>,
+    reset_count: u64,
+    reset_signal: Arc<Notify>,
 }
 
 impl StreamToken {
     /// Waits until the queue is reset. Only one task may wait at a time.
     pub(super) async fn wait_for_reset(&self) {
-        self.reset.notified().await;
+        self.reset_signal.notified().await;
     }
 }
 
 /// The part of a send queue that its mutex guards.
 #[derive(Default)]
 struct State {
-    /// The express lane: short envelopes that are sent ahead of those in `bulk`.
-    express: Vec<Envelope>,
+    /// The express lane: short envelopes that are sent ahead of those in `bulk_lane`.
+    express_lane: Vec<Envelope>,
     /// The size of the express lane's Raft messages in bytes, including the overhead.
     express_raft_bytes: usize,
     /// The size of the express lane's other envelopes in bytes, including the overhead.
     express_other_bytes: usize,
     /// The bulk lane: all envelopes that are too long, or not allowed, to overtake others.
-    bulk: VecDeque<BulkEnvelope>,
+    bulk_lane: VecDeque<BulkEnvelope>,
     /// The number of envelopes in the bulk lane, for each flow that has any.
-    bulk_flows: FxHashMap<Flow, usize>,
-    /// The number of envelopes in the bulk lane that belong to a [`Flow::Raft`].
-    bulk_raft_len: usize,
+    bulk_count_by_flow: FxHashMap<OrderedFlow, usize>,
+    /// The number of envelopes in the bulk lane that belong to a [`OrderedFlow::Raft`].
+    bulk_raft_count: usize,
     /// The payload bytes of the queued envelopes that are for client sessions and too long for the
     /// express lane.
-    delivery_bytes: usize,
+    long_delivery_bytes: usize,
     /// The payload bytes of the bulk lane's first envelope that were sent already.
-    front_sent_bytes: usize,
+    first_bulk_sent_bytes: usize,
     /// The size of the queued envelopes in bytes, including their overhead.
-    bytes: usize,
+    total_bytes: usize,
     /// The token of the stream that may drain the queue.
     token: StreamToken,
-    /// Wakes the stream while it waits for a batch. Every sender wakes it, since the thread of the
-    /// first sender may be held up before it runs the stream inline.
+    /// Wakes the stream while it waits for a batch. Every sender wakes the stream, not only the
+    /// first, because the first sender's thread may be delayed before it runs the stream's task
+    /// itself.
     stream_waker: Option<Waker>,
     /// The calls of [`SendQueue::tick`] since the last batch.
     idle_ticks: u64,
@@ -166,7 +169,7 @@ struct State {
     is_open: bool,
     /// A send was refused as full, and no batch has reported since then that the queue is writable
     /// again.
-    has_refused: bool,
+    has_refused_send: bool,
     counters: Counters,
 }
 
@@ -183,12 +186,12 @@ struct BulkEnvelope {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Counters {
     pub(super) is_open: bool,
-    pub(super) queued: u64,
+    pub(super) queued_envelopes: u64,
     pub(super) queued_bytes: u64,
-    pub(super) sent: u64,
+    pub(super) sent_envelopes: u64,
     pub(super) sent_bytes: u64,
-    pub(super) refused: u64,
-    pub(super) resets: u64,
+    pub(super) refused_envelopes: u64,
+    pub(super) reset_count: u64,
 }
 
 /// The envelopes for one gRPC message. An empty batch is a heartbeat.
@@ -200,10 +203,14 @@ pub(super) struct Batch {
 
 impl SendQueue {
     /// Creates an empty queue for a peer link that is down.
-    pub(super) fn new(bytes_max: usize, len_max: usize, shared_parts: SharedParts) -> Self {
+    pub(super) fn new(
+        bytes_max: usize,
+        len_max: usize,
+        shared_parts_finder: FindSharedParts,
+    ) -> Self {
         Self {
             limits: Limits { bytes_max, len_max },
-            shared_parts,
+            shared_parts_finder,
             state: Mutex::default(),
         }
     }
@@ -223,20 +230,20 @@ impl SendQueue {
             self.limits.while_link_is_down()
         };
         if !state.has_room_for(&envelope, limits) {
-            state.has_refused = true;
-            state.counters.refused += 1;
+            state.has_refused_send = true;
+            state.counters.refused_envelopes += 1;
             if state.is_open {
-                METRICS.peer_link_full.inc();
+                METRICS.send_queue_full_refusals.inc();
             }
             return Err(SendError::Full(envelope));
         }
         state.push(envelope, shared_parts);
 
-        if state.bytes <= INLINE_BYTES_MAX {
+        if state.total_bytes <= INLINE_SEND_BYTES_MAX {
             state.wake_stream();
         } else if let Some(waker) = state.stream_waker.take() {
             // This thread should not copy that much, so leave the stream to its own thread.
-            inline::refusing(|| waker.wake());
+            inline::run_without_inline_jobs(|| waker.wake());
         }
         Ok(())
     }
@@ -244,12 +251,14 @@ impl SendQueue {
     /// Returns the ranges of the envelope's payload that probably recur in other envelopes, and
     /// have a size that is worth deduplicating.
     fn find_shared_parts(&self, envelope: &Envelope) -> Vec<Range<usize>> {
-        if charged_bytes(envelope) <= SHARED_LEN_MIN {
+        if charged_bytes(envelope) <= SHARED_FRAGMENT_BYTES_MIN {
             return Vec::new();
         }
-        let mut parts = (self.shared_parts)(envelope);
+        let mut parts = (self.shared_parts_finder)(envelope);
         // A part that is longer than the dictionary would evict its own beginning.
-        parts.retain(|part| (SHARED_LEN_MIN..=dictionary::BYTES_MAX).contains(&part.len()));
+        parts.retain(|part| {
+            (SHARED_FRAGMENT_BYTES_MIN..=dictionary::DICTIONARY_BYTES_MAX).contains(&part.len())
+        });
         parts
     }
 
@@ -268,13 +277,13 @@ impl SendQueue {
     pub(super) fn open(&self) -> StreamToken {
         let mut state = self.state.lock();
         state.is_open = true;
-        state.has_refused = false;
+        state.has_refused_send = false;
         state.token.clone()
     }
 
     /// Whether the token is still valid, because the queue was not reset since it was issued.
-    pub(super) fn is_current(&self, token: &StreamToken) -> bool {
-        self.state.lock().token.generation == token.generation
+    pub(super) fn is_token_valid(&self, token: &StreamToken) -> bool {
+        self.state.lock().token.reset_count == token.reset_count
     }
 
     /// Marks the peer link as down and invalidates the current [`StreamToken`], so that its stream
@@ -283,22 +292,22 @@ impl SendQueue {
     pub(super) fn reset(&self) {
         let mut state = self.state.lock();
         let new_token = StreamToken {
-            generation: state.token.generation + 1,
-            reset: Arc::default(),
+            reset_count: state.token.reset_count + 1,
+            reset_signal: Arc::default(),
         };
         let old_token = std::mem::replace(&mut state.token, new_token);
         state.is_open = false;
         state.clear_lanes();
-        state.counters.resets += 1;
+        state.counters.reset_count += 1;
 
         if let Some(waker) = state.stream_waker.take() {
             waker.wake();
         }
-        old_token.reset.notify_one();
+        old_token.reset_signal.notify_one();
     }
 
-    /// Takes up to about [`BATCH_LEN`] bytes of envelopes. Waits while the queue is empty and no
-    /// heartbeat is due. Returns `None` if the token is stale.
+    /// Takes up to about [`BULK_BATCH_BYTES_MAX`] bytes of envelopes. Waits while the queue is
+    /// empty and no heartbeat is due. Returns `None` if the token is stale.
     pub(super) async fn next_batch(&self, token: &StreamToken) -> Option<Batch> {
         poll_fn(|context| self.poll_batch(token, context.waker())).await
     }
@@ -306,7 +315,7 @@ impl SendQueue {
     /// Takes the next batch if there is one, and otherwise registers `waker` to wait for it.
     fn poll_batch(&self, token: &StreamToken, waker: &Waker) -> Poll<Option<Batch>> {
         let mut state = self.state.lock();
-        if state.token.generation != token.generation {
+        if state.token.reset_count != token.reset_count {
             return Poll::Ready(None);
         }
         if state.is_empty() && !state.is_heartbeat_due {
@@ -319,9 +328,9 @@ impl SendQueue {
         state.is_heartbeat_due = false;
         let envelopes = state.take_batch();
 
-        let is_writable_again = state.has_refused && state.is_below_half_of(self.limits);
+        let is_writable_again = state.has_refused_send && state.is_below_half_of(self.limits);
         if is_writable_again {
-            state.has_refused = false;
+            state.has_refused_send = false;
         }
         Poll::Ready(Some(Batch {
             envelopes,
@@ -334,8 +343,8 @@ impl SendQueue {
         let state = self.state.lock();
         Counters {
             is_open: state.is_open,
-            queued: state.len() as u64,
-            queued_bytes: (state.bytes - state.len() * OVERHEAD) as u64,
+            queued_envelopes: state.len() as u64,
+            queued_bytes: (state.total_bytes - state.len() * ENVELOPE_OVERHEAD_BYTES) as u64,
             ..state.counters
         }
     }
@@ -345,22 +354,22 @@ impl Limits {
     /// Returns the lower limits that apply while no outgoing stream is open.
     fn while_link_is_down(self) -> Self {
         Self {
-            bytes_max: self.bytes_max.min(CLOSED_BYTES_MAX),
-            len_max: self.len_max.min(CLOSED_LEN_MAX),
+            bytes_max: self.bytes_max.min(LINK_DOWN_QUEUE_BYTES_MAX),
+            len_max: self.len_max.min(LINK_DOWN_QUEUE_LEN_MAX),
         }
     }
 
     /// The limit for the payload bytes of queued long envelopes for client sessions. Once it is
     /// reached, further such envelopes are refused.
-    fn delivery_bytes_max(self) -> usize {
-        self.bytes_max / DELIVERIES_DIVISOR
+    fn long_delivery_bytes_max(self) -> usize {
+        self.bytes_max / DELIVERY_SHARE_DIVISOR
     }
 }
 
 impl State {
     /// The number of queued envelopes.
     fn len(&self) -> usize {
-        self.express.len() + self.bulk.len()
+        self.express_lane.len() + self.bulk_lane.len()
     }
 
     fn is_empty(&self) -> bool {
@@ -372,17 +381,20 @@ impl State {
         if self.is_empty() {
             return true;
         }
-        if is_long_delivery(envelope) && self.delivery_bytes >= limits.delivery_bytes_max() {
+        if is_long_delivery(envelope)
+            && self.long_delivery_bytes >= limits.long_delivery_bytes_max()
+        {
             return false;
         }
-        self.bytes + charged_bytes(envelope) <= limits.bytes_max && self.len() < limits.len_max
+        self.total_bytes + charged_bytes(envelope) <= limits.bytes_max
+            && self.len() < limits.len_max
     }
 
     /// Whether the queue has drained to half of each limit, so that refused senders should retry.
     fn is_below_half_of(&self, limits: Limits) -> bool {
-        self.bytes < limits.bytes_max / 2
+        self.total_bytes < limits.bytes_max / 2
             && self.len() <= limits.len_max / 2
-            && self.delivery_bytes < limits.delivery_bytes_max() / 2
+            && self.long_delivery_bytes < limits.long_delivery_bytes_max() / 2
     }
 
     /// Wakes the stream if it waits for a batch, and keeps its waker for the next sender.
@@ -394,79 +406,79 @@ impl State {
 
     /// Drops all queued envelopes.
     fn clear_lanes(&mut self) {
-        self.express.clear();
+        self.express_lane.clear();
         self.express_raft_bytes = 0;
         self.express_other_bytes = 0;
-        self.bulk.clear();
-        self.bulk_flows.clear();
-        self.bulk_raft_len = 0;
-        self.delivery_bytes = 0;
-        self.front_sent_bytes = 0;
-        self.bytes = 0;
+        self.bulk_lane.clear();
+        self.bulk_count_by_flow.clear();
+        self.bulk_raft_count = 0;
+        self.long_delivery_bytes = 0;
+        self.first_bulk_sent_bytes = 0;
+        self.total_bytes = 0;
     }
 
     /// Queues the envelope. It takes the express lane, which is sent first, if it is short, may
     /// overtake everything in the bulk lane, and finds room there. Otherwise it takes the bulk
     /// lane.
     fn push(&mut self, envelope: Envelope, shared_parts: Vec<Range<usize>>) {
-        let flow = Flow::of(envelope.port, envelope.to);
+        let flow = OrderedFlow::of(envelope.port, envelope.to);
         let bytes = charged_bytes(&envelope);
-        self.bytes += bytes;
+        self.total_bytes += bytes;
 
-        let is_short = envelope.payload.len() <= EXPRESS_LEN_MAX;
+        let is_short = envelope.payload.len() <= EXPRESS_PAYLOAD_BYTES_MAX;
         if is_short && self.may_overtake_bulk(flow) {
-            let express_bytes = if envelope.port == Port::RAFT {
+            let express_bytes = if envelope.port == MailboxKind::RAFT {
                 &mut self.express_raft_bytes
             } else {
                 &mut self.express_other_bytes
             };
-            if *express_bytes + bytes <= EXPRESS_BYTES_MAX {
+            if *express_bytes + bytes <= EXPRESS_LANE_BYTES_MAX {
                 *express_bytes += bytes;
-                self.express.push(envelope);
+                self.express_lane.push(envelope);
                 return;
             }
         }
 
-        *self.bulk_flows.entry(flow).or_default() += 1;
+        *self.bulk_count_by_flow.entry(flow).or_default() += 1;
         if flow.is_raft() {
-            self.bulk_raft_len += 1;
+            self.bulk_raft_count += 1;
         }
         if is_long_delivery(&envelope) {
-            self.delivery_bytes += envelope.payload.len();
+            self.long_delivery_bytes += envelope.payload.len();
         }
-        self.bulk.push_back(BulkEnvelope {
+        self.bulk_lane.push_back(BulkEnvelope {
             envelope,
             shared_parts,
         });
     }
 
     /// Whether an envelope of `flow` may be sent ahead of all ordinary (bulk) envelopes in the
-    /// queue: see [`Flow::may_overtake`].
-    fn may_overtake_bulk(&self, flow: Flow) -> bool {
+    /// queue: see [`OrderedFlow::may_overtake`].
+    fn may_overtake_bulk(&self, flow: OrderedFlow) -> bool {
         match flow {
-            Flow::Control => self.bulk_raft_len == self.bulk.len(),
-            Flow::Raft(_) | Flow::Queue(_) | Flow::Session(_) => {
-                !self.bulk_flows.contains_key(&flow)
+            OrderedFlow::Control => self.bulk_raft_count == self.bulk_lane.len(),
+            OrderedFlow::Raft(_) | OrderedFlow::Queue(_) | OrderedFlow::Session(_) => {
+                !self.bulk_count_by_flow.contains_key(&flow)
             }
         }
     }
 
     /// Removes and returns the content of the next gRPC message: all short, urgent (express)
-    /// envelopes, then up to [`BATCH_LEN`] bytes of the other ones.
+    /// envelopes, then up to [`BULK_BATCH_BYTES_MAX`] bytes of the other ones.
     fn take_batch(&mut self) -> Vec<wire::Envelope> {
-        let mut batch = Vec::with_capacity(self.len().min(BATCH_COUNT_MAX));
+        let mut batch = Vec::with_capacity(self.len().min(BATCH_ENVELOPES_MAX));
         self.take_express_lane(&mut batch);
         self.take_bulk_fragments(&mut batch);
 
         if self.is_empty() {
-            assert_eq!(self.bytes, 0, "an empty send queue counts no bytes");
+            assert_eq!(self.total_bytes, 0, "an empty send queue counts no bytes");
         }
         batch
     }
 
     /// Moves all envelopes of the express lane to the batch.
     fn take_express_lane(&mut self, batch: &mut Vec<wire::Envelope>) {
-        for Envelope { port, to, payload } in self.express.drain(..) {
+        for Envelope { port, to, payload } in self.express_lane.drain(..) {
             self.counters.count_sent(payload.len());
             batch.push(wire::Envelope {
                 port: port.0,
@@ -476,51 +488,52 @@ impl State {
             });
         }
 
-        self.bytes -= self.express_raft_bytes + self.express_other_bytes;
+        self.total_bytes -= self.express_raft_bytes + self.express_other_bytes;
         self.express_raft_bytes = 0;
         self.express_other_bytes = 0;
     }
 
-    /// Moves fragments from the front of the bulk lane to the batch, up to [`BATCH_LEN`] bytes.
+    /// Moves fragments from the front of the bulk lane to the batch, up to [`BULK_BATCH_BYTES_MAX`]
+    /// bytes.
     fn take_bulk_fragments(&mut self, batch: &mut Vec<wire::Envelope>) {
-        let mut room = BATCH_LEN;
-        while room > 0 && batch.len() < BATCH_COUNT_MAX {
-            let Some(front) = self.bulk.front() else {
+        let mut room = BULK_BATCH_BYTES_MAX;
+        while room > 0 && batch.len() < BATCH_ENVELOPES_MAX {
+            let Some(front) = self.bulk_lane.front() else {
                 break;
             };
-            let fragment = front.fragment_at(self.front_sent_bytes);
+            let fragment = front.fragment_at(self.first_bulk_sent_bytes);
             let fragment_len = fragment.payload.len();
             // A fragment is never cut to fit, so that equal shared parts give equal fragments.
             if fragment_len > room {
                 break;
             }
 
-            room = room.saturating_sub(fragment_len + OVERHEAD);
-            self.front_sent_bytes += fragment_len;
+            room = room.saturating_sub(fragment_len + ENVELOPE_OVERHEAD_BYTES);
+            self.first_bulk_sent_bytes += fragment_len;
             if fragment.rest == 0 {
-                self.pop_bulk();
+                self.remove_first_bulk_envelope();
             }
             batch.push(fragment);
         }
     }
 
     /// Removes the bulk lane's first envelope, after its last fragment was taken.
-    fn pop_bulk(&mut self) {
-        let Some(BulkEnvelope { envelope, .. }) = self.bulk.pop_front() else {
+    fn remove_first_bulk_envelope(&mut self) {
+        let Some(BulkEnvelope { envelope, .. }) = self.bulk_lane.pop_front() else {
             return;
         };
-        self.front_sent_bytes = 0;
-        self.bytes -= charged_bytes(&envelope);
+        self.first_bulk_sent_bytes = 0;
+        self.total_bytes -= charged_bytes(&envelope);
         self.counters.count_sent(envelope.payload.len());
         if is_long_delivery(&envelope) {
-            self.delivery_bytes -= envelope.payload.len();
+            self.long_delivery_bytes -= envelope.payload.len();
         }
 
-        let flow = Flow::of(envelope.port, envelope.to);
+        let flow = OrderedFlow::of(envelope.port, envelope.to);
         if flow.is_raft() {
-            self.bulk_raft_len -= 1;
+            self.bulk_raft_count -= 1;
         }
-        if let Entry::Occupied(mut count) = self.bulk_flows.entry(flow) {
+        if let Entry::Occupied(mut count) = self.bulk_count_by_flow.entry(flow) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
@@ -531,8 +544,8 @@ impl State {
 
 impl BulkEnvelope {
     /// Returns the fragment that begins at byte `start` of the payload. A fragment has at most
-    /// [`BATCH_LEN`] bytes, and ends where one of the deduplicated ranges in `shared_parts` begins
-    /// or ends.
+    /// [`BULK_BATCH_BYTES_MAX`] bytes, and ends where one of the deduplicated ranges in
+    /// `shared_parts` begins or ends.
     fn fragment_at(&self, start: usize) -> wire::Envelope {
         let payload = &self.envelope.payload;
         let next_part_index = self.shared_parts.partition_point(|part| part.end <= start);
@@ -541,7 +554,9 @@ impl BulkEnvelope {
             Some(part) if part.start > start => (part.start, false),
             Some(_) | None => (payload.len(), false),
         };
-        let end = boundary.min(payload.len()).min(start + BATCH_LEN);
+        let end = boundary
+            .min(payload.len())
+            .min(start + BULK_BATCH_BYTES_MAX);
 
         wire::Envelope {
             port: self.envelope.port.0,
@@ -557,20 +572,20 @@ impl BulkEnvelope {
 
 impl Counters {
     fn count_sent(&mut self, payload_len: usize) {
-        self.sent += 1;
+        self.sent_envelopes += 1;
         self.sent_bytes += payload_len as u64;
     }
 }
 
 /// The bytes that the envelope counts towards the queue's size limit.
 fn charged_bytes(envelope: &Envelope) -> usize {
-    envelope.payload.len() + OVERHEAD
+    envelope.payload.len() + ENVELOPE_OVERHEAD_BYTES
 }
 
-/// Whether the envelope is for a client's session, and longer than `EXPRESS_LEN_MAX`. Such
-/// envelopes have a size limit of their own in the queue, given by [`DELIVERIES_DIVISOR`].
+/// Whether the envelope is for a client's session, and longer than `EXPRESS_PAYLOAD_BYTES_MAX`.
+/// Such envelopes have a size limit of their own in the queue, given by [`DELIVERY_SHARE_DIVISOR`].
 fn is_long_delivery(envelope: &Envelope) -> bool {
-    envelope.port == Port::SESSION && envelope.payload.len() > EXPRESS_LEN_MAX
+    envelope.port == MailboxKind::SESSION && envelope.payload.len() > EXPRESS_PAYLOAD_BYTES_MAX
 }
 
 #[cfg(test)]

@@ -108,17 +108,17 @@ impl Inbox for RecorderInbox {
         self.0.note(Seen::Writable(node));
     }
 
-    fn forgotten(&self, reason: String) {
+    fn removed_from_cluster(&self, reason: String) {
         self.0.note(Seen::Forgotten(reason));
     }
 
-    fn snapshot_begin(
+    fn begin_incoming_snapshot(
         &self,
         from: NodeId,
         offer: SnapshotOffer,
-    ) -> Result<Box<dyn SnapshotSink>, Refused> {
+    ) -> Result<Box<dyn SnapshotSink>, SnapshotRefused> {
         if offer.message == "unwanted" {
-            return Err(Refused("not wanted here".to_owned()));
+            return Err(SnapshotRefused("not wanted here".to_owned()));
         }
         self.0
             .note(Seen::SinkEvent(SinkEvent::Begun(from, offer.group)));
@@ -129,19 +129,19 @@ impl Inbox for RecorderInbox {
 struct TestAdminHandler;
 
 impl AdminHandler for TestAdminHandler {
-    fn call(&self, call: String, answer: AdminAnswer) {
+    fn handle_call(&self, call: String, answer: AdminAnswer) {
         std::thread::spawn(move || match call.as_str() {
             "count" => {
                 for row in 0..1_000 {
                     answer
-                        .blocking_row(row.to_string())
+                        .blocking_send_row(row.to_string())
                         .expect("the tool reads");
                 }
                 answer.finish();
             }
             "fail" => {
                 answer
-                    .blocking_row("one".to_owned())
+                    .blocking_send_row("one".to_owned())
                     .expect("the tool reads");
                 answer.fail(64, "no such verb");
             }
@@ -150,18 +150,18 @@ impl AdminHandler for TestAdminHandler {
     }
 }
 
-fn identity(node: NodeId, incarnation: u64, secret: &str) -> Identity {
-    Identity {
+fn identity(node: NodeId, incarnation: u64, secret: &str) -> NodeIdentity {
+    NodeIdentity {
         address: String::new(),
-        membership: Membership::default(),
+        membership: SharedMembershipView::default(),
         cluster: "burrow".to_owned(),
         name: format!("n{node}"),
         node,
         incarnation,
         data_dir_id: 1,
-        versions: Versions::default(),
+        versions: FormatVersions::default(),
         now_ms: || 0,
-        clock_opinion: Default::default,
+        read_clock_offset: Default::default,
         secret: Secret::new(secret.as_bytes().to_vec()),
     }
 }
@@ -191,11 +191,11 @@ fn free() -> SocketAddr {
 }
 
 fn start(
-    identity: Identity,
+    identity: NodeIdentity,
     listen: SocketAddr,
     peers: Vec<Peer>,
     options: Options,
-) -> (Handle, Arc<Recorder>) {
+) -> (TransportHandle, Arc<Recorder>) {
     let recorder = Arc::new(Recorder {
         poison_len: 13,
         ..Recorder::default()
@@ -221,18 +221,23 @@ fn patient() -> Options {
 }
 
 /// Two connected nodes, n1 and n2, both with incarnation 1.
-fn pair(options: Options) -> [(Handle, Arc<Recorder>, SocketAddr); 2] {
+fn pair(options: Options) -> [(TransportHandle, Arc<Recorder>, SocketAddr); 2] {
     let at1 = free();
     let at2 = free();
     let (h1, r1) = start(
-        identity(1, 1, "s"),
+        identity(NodeId(1), 1, "s"),
         at1,
-        vec![peer(2, at2)],
+        vec![peer(NodeId(2), at2)],
         options.clone(),
     );
-    let (h2, r2) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], options);
-    r1.wait_for(&Seen::Writable(2));
-    r2.wait_for(&Seen::Writable(1));
+    let (h2, r2) = start(
+        identity(NodeId(2), 1, "s"),
+        at2,
+        vec![peer(NodeId(1), at1)],
+        options,
+    );
+    r1.wait_for(&Seen::Writable(NodeId(2)));
+    r2.wait_for(&Seen::Writable(NodeId(1)));
     [(h1, r1, at1), (h2, r2, at2)]
 }
 
@@ -241,7 +246,7 @@ fn envelope(to: u64, len: usize) -> Envelope {
         .map(|at| u8::try_from((at as u64 * 31 + to) % 251).unwrap_or(0))
         .collect();
     Envelope {
-        port: Port::NODE,
+        port: MailboxKind::NODE,
         to,
         payload: Bytes::from(payload),
     }
@@ -271,8 +276,12 @@ fn envelopes_arrive_in_order_both_ways() {
         .chain((0..8).map(|at| envelope(at, lens[at as usize])))
         .collect();
     for envelope in &sent {
-        h1.transport().send(2, envelope.clone()).expect("room");
-        h2.transport().send(1, envelope.clone()).expect("room");
+        h1.transport()
+            .send(NodeId(2), envelope.clone())
+            .expect("room");
+        h2.transport()
+            .send(NodeId(1), envelope.clone())
+            .expect("room");
     }
     for (recorder, from) in [(&r1, 2), (&r2, 1)] {
         let is_envelope = |seen: &&Seen| matches!(seen, Seen::Envelope(..));
@@ -285,7 +294,7 @@ fn envelopes_arrive_in_order_both_ways() {
             .collect();
         let due: Vec<Seen> = sent
             .iter()
-            .map(|envelope| Seen::Envelope(from, envelope.clone()))
+            .map(|envelope| Seen::Envelope(NodeId(from), envelope.clone()))
             .collect();
         assert!(
             arrived == due,
@@ -293,12 +302,16 @@ fn envelopes_arrive_in_order_both_ways() {
         );
     }
     assert_eq!(
-        h1.transport().peers(),
-        [(2, PeerState::Up { incarnation: 1 })]
+        h1.transport().peer_states(),
+        [(NodeId(2), PeerState::Up { incarnation: 1 })]
     );
     let stats = h1.transport().stats();
     assert_eq!(
-        (stats[0].sent, stats[0].received, stats[0].resets),
+        (
+            stats[0].sent_envelopes,
+            stats[0].received_envelopes,
+            stats[0].reset_count
+        ),
         (2_008, 2_008, 0)
     );
 }
@@ -307,28 +320,47 @@ fn envelopes_arrive_in_order_both_ways() {
 fn what_is_sent_before_the_peer_link_opens_arrives() {
     let at1 = free();
     let at2 = free();
-    let (h1, _r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
+    let (h1, _r1) = start(
+        identity(NodeId(1), 1, "s"),
+        at1,
+        vec![peer(NodeId(2), at2)],
+        patient(),
+    );
     for to in 0..100 {
-        h1.transport().send(2, envelope(to, 10)).expect("little");
+        h1.transport()
+            .send(NodeId(2), envelope(to, 10))
+            .expect("little");
     }
-    let (_h2, r2) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], patient());
+    let (_h2, r2) = start(
+        identity(NodeId(2), 1, "s"),
+        at2,
+        vec![peer(NodeId(1), at1)],
+        patient(),
+    );
     let seen = r2.wait("100 envelopes", |seen| {
-        seen.contains(&Seen::Envelope(1, envelope(99, 10)))
+        seen.contains(&Seen::Envelope(NodeId(1), envelope(99, 10)))
     });
-    assert!(seen.contains(&Seen::Envelope(1, envelope(0, 10))));
+    assert!(seen.contains(&Seen::Envelope(NodeId(1), envelope(0, 10))));
 }
 
 #[test]
 fn a_restarted_peer_is_a_new_incarnation() {
     let [(h1, r1, at1), (h2, _r2, at2)] = pair(patient());
     h2.shutdown();
-    r1.wait_for(&dead(2, 1));
-    h1.transport().send(2, envelope(1, 10)).expect("little"); // For the dead incarnation: never delivered.
-    let (h2, r2) = start(identity(2, 5, "s"), at2, vec![peer(1, at1)], patient());
-    let seen = r1.wait_for(&up(2, 5));
+    r1.wait_for(&dead(NodeId(2), 1));
+    h1.transport()
+        .send(NodeId(2), envelope(1, 10))
+        .expect("little"); // For the dead incarnation: never delivered.
+    let (h2, r2) = start(
+        identity(NodeId(2), 5, "s"),
+        at2,
+        vec![peer(NodeId(1), at1)],
+        patient(),
+    );
+    let seen = r1.wait_for(&up(NodeId(2), 5));
     r1.wait("a peer link to the new run", |seen| {
         seen.iter()
-            .filter(|seen| **seen == Seen::Writable(2))
+            .filter(|seen| **seen == Seen::Writable(NodeId(2)))
             .count()
             == 2
     });
@@ -336,16 +368,23 @@ fn a_restarted_peer_is_a_new_incarnation() {
         .iter()
         .filter(|seen| matches!(seen, Seen::Peer(..)))
         .collect();
-    assert_eq!(peers, [&up(2, 1), &dead(2, 1), &up(2, 5)]);
+    assert_eq!(
+        peers,
+        [&up(NodeId(2), 1), &dead(NodeId(2), 1), &up(NodeId(2), 5)]
+    );
     let position = |due: &Seen| seen.iter().rposition(|seen| seen == due).expect("seen");
     assert!(
-        position(&dead(2, 1)) < position(&Seen::Reset(2))
-            && position(&Seen::Reset(2)) < position(&up(2, 5))
+        position(&dead(NodeId(2), 1)) < position(&Seen::Reset(NodeId(2)))
+            && position(&Seen::Reset(NodeId(2))) < position(&up(NodeId(2), 5))
     );
-    h1.transport().send(2, envelope(2, 10)).expect("room");
-    h2.transport().send(1, envelope(3, 10)).expect("room");
-    r2.wait_for(&Seen::Envelope(1, envelope(2, 10)));
-    r1.wait_for(&Seen::Envelope(2, envelope(3, 10)));
+    h1.transport()
+        .send(NodeId(2), envelope(2, 10))
+        .expect("room");
+    h2.transport()
+        .send(NodeId(1), envelope(3, 10))
+        .expect("room");
+    r2.wait_for(&Seen::Envelope(NodeId(1), envelope(2, 10)));
+    r1.wait_for(&Seen::Envelope(NodeId(2), envelope(3, 10)));
     assert_eq!(r2.envelopes(), 1);
 }
 
@@ -354,34 +393,51 @@ fn a_stale_incarnation_is_refused() {
     let at1 = free();
     let at2 = free();
     let at3 = free();
-    let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
-    let (_new, _) = start(identity(2, 9, "s"), at2, vec![peer(1, at1)], patient());
-    r1.wait_for(&up(2, 9));
-    let (old, r_old) = start(identity(2, 8, "s"), at3, vec![peer(1, at1)], patient());
+    let (h1, r1) = start(
+        identity(NodeId(1), 1, "s"),
+        at1,
+        vec![peer(NodeId(2), at2)],
+        patient(),
+    );
+    let (_new, _) = start(
+        identity(NodeId(2), 9, "s"),
+        at2,
+        vec![peer(NodeId(1), at1)],
+        patient(),
+    );
+    r1.wait_for(&up(NodeId(2), 9));
+    let (old, r_old) = start(
+        identity(NodeId(2), 8, "s"),
+        at3,
+        vec![peer(NodeId(1), at1)],
+        patient(),
+    );
     let text = "\"n2\": incarnation 8 of that node has ended: incarnation 9 was seen";
     wait_refusal(&h1, text);
     wait_refusal(&old, text);
-    old.transport().send(1, envelope(1, 1)).expect("little");
+    old.transport()
+        .send(NodeId(1), envelope(1, 1))
+        .expect("little");
     assert_eq!((r1.envelopes(), r_old.envelopes()), (0, 0));
     assert_eq!(
-        h1.transport().peers(),
-        [(2, PeerState::Up { incarnation: 9 })]
+        h1.transport().peer_states(),
+        [(NodeId(2), PeerState::Up { incarnation: 9 })]
     );
 }
 
 /// Waits until the node reports a refusal that contains `text`.
-fn wait_refusal(handle: &Handle, text: &str) {
+fn wait_refusal(handle: &TransportHandle, text: &str) {
     let start = Instant::now();
     while !handle
         .transport()
-        .refusals()
+        .recent_handshake_refusals()
         .iter()
         .any(|refusal| refusal.contains(text))
     {
         assert!(
             start.elapsed() < DEADLINE,
             "waited in vain for {text}: {:?}",
-            handle.transport().refusals()
+            handle.transport().recent_handshake_refusals()
         );
         std::thread::yield_now();
     }
@@ -390,14 +446,14 @@ fn wait_refusal(handle: &Handle, text: &str) {
 #[test]
 fn a_full_queue_hands_back_and_tells_when_there_is_room() {
     let options = Options {
-        queue_bytes_max: 8 << 20,
+        send_queue_bytes_max: 8 << 20,
         ..patient()
     };
     let [(h1, r1, _), (_h2, r2, _)] = pair(options);
     let held = r2.gate.lock().expect("no panic");
     let mut sent = 0;
     let back = loop {
-        match h1.transport().send(2, envelope(sent, 100_000)) {
+        match h1.transport().send(NodeId(2), envelope(sent, 100_000)) {
             Ok(()) => sent += 1,
             Err(error) => break error,
         }
@@ -410,40 +466,40 @@ fn a_full_queue_hands_back_and_tells_when_there_is_room() {
         .lock()
         .expect("no panic")
         .iter()
-        .filter(|seen| **seen == Seen::Writable(2))
+        .filter(|seen| **seen == Seen::Writable(NodeId(2)))
         .count();
     drop(held);
     r1.wait("room", |seen| {
         seen.iter()
-            .filter(|seen| **seen == Seen::Writable(2))
+            .filter(|seen| **seen == Seen::Writable(NodeId(2)))
             .count()
             > before
     });
     h1.transport()
-        .send(2, envelope(sent, 100_000))
+        .send(NodeId(2), envelope(sent, 100_000))
         .expect("room again");
     r2.wait("all of them", |seen| {
-        seen.last() == Some(&Seen::Envelope(1, envelope(sent, 100_000)))
+        seen.last() == Some(&Seen::Envelope(NodeId(1), envelope(sent, 100_000)))
     });
     assert_eq!(r2.envelopes() as u64, sent + 1);
 }
 
 #[test]
 fn unknown_peers_and_payloads_too_long_are_handed_back() {
-    let (handle, _) = start(identity(1, 1, "s"), free(), Vec::new(), patient());
+    let (handle, _) = start(identity(NodeId(1), 1, "s"), free(), Vec::new(), patient());
     let error = handle
         .transport()
-        .send(9, envelope(1, 10))
+        .send(NodeId(9), envelope(1, 10))
         .expect_err("no such peer");
     assert!(matches!(error, SendError::NoPeer(_)));
     let [(h1, ..), _other] = pair(patient());
     let long = Envelope {
-        port: Port::RAFT,
+        port: MailboxKind::RAFT,
         to: 1,
         payload: Bytes::from(vec![0; PAYLOAD_LEN_MAX + 1]),
     };
     assert!(matches!(
-        h1.transport().send(2, long),
+        h1.transport().send(NodeId(2), long),
         Err(SendError::TooLong(_))
     ));
 }
@@ -475,16 +531,19 @@ impl Process {
             return false;
         };
         let (listen, at1) = addresses.split_once(' ').expect("two addresses");
-        let peers = vec![peer(1, at1.parse().expect("an address"))];
+        let peers = vec![peer(NodeId(1), at1.parse().expect("an address"))];
         let (handle, recorder) = start(
-            identity(2, 1, "s"),
+            identity(NodeId(2), 1, "s"),
             listen.parse().expect("an address"),
             peers,
             patient(),
         );
         // The envelope tells the test that the stream from this node is open, too.
-        recorder.wait_for(&Seen::Writable(1));
-        handle.transport().send(1, envelope(7, 10)).expect("room");
+        recorder.wait_for(&Seen::Writable(NodeId(1)));
+        handle
+            .transport()
+            .send(NodeId(1), envelope(7, 10))
+            .expect("room");
         let _end = std::io::stdin().read(&mut [0]);
         true
     }
@@ -509,13 +568,18 @@ fn a_killed_process_is_dead_without_having_been_silent() {
     }
     let at1 = free();
     let at2 = free();
-    let (_h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
+    let (_h1, r1) = start(
+        identity(NodeId(1), 1, "s"),
+        at1,
+        vec![peer(NodeId(2), at2)],
+        patient(),
+    );
     let mut process = Process::start(at2, at1);
-    r1.wait_for(&Seen::Writable(2));
-    r1.wait_for(&Seen::Envelope(2, envelope(7, 10)));
+    r1.wait_for(&Seen::Writable(NodeId(2)));
+    r1.wait_for(&Seen::Envelope(NodeId(2), envelope(7, 10)));
     process.0.kill().expect("SIGKILL");
-    let seen = r1.wait_for(&dead(2, 1));
-    assert!(!seen.contains(&silent(2, 1)));
+    let seen = r1.wait_for(&dead(NodeId(2), 1));
+    assert!(!seen.contains(&silent(NodeId(2), 1)));
 }
 
 #[test]
@@ -526,79 +590,113 @@ fn a_suspended_process_is_unreachable_until_it_resumes() {
         unreachable_after_ms: 400,
         ..Options::default()
     };
-    let (_h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], options);
+    let (_h1, r1) = start(
+        identity(NodeId(1), 1, "s"),
+        at1,
+        vec![peer(NodeId(2), at2)],
+        options,
+    );
     let process = Process::start(at2, at1);
-    r1.wait_for(&Seen::Writable(2));
-    r1.wait_for(&Seen::Envelope(2, envelope(7, 10)));
+    r1.wait_for(&Seen::Writable(NodeId(2)));
+    r1.wait_for(&Seen::Envelope(NodeId(2), envelope(7, 10)));
     process.signal(Signal::STOP);
-    let seen = r1.wait_for(&silent(2, 1));
+    let seen = r1.wait_for(&silent(NodeId(2), 1));
     let frozen_at = seen.len();
     // Keep-alive pings time out too, so both streams are closed.
     r1.wait("both streams to break", |seen| {
         seen[frozen_at..]
             .iter()
-            .filter(|seen| **seen == Seen::Reset(2))
+            .filter(|seen| **seen == Seen::Reset(NodeId(2)))
             .count()
             == 2
     });
     process.signal(Signal::CONT);
     r1.wait("the peer to be up again", |seen| {
-        seen[frozen_at..].contains(&up(2, 1)) && seen[frozen_at..].contains(&Seen::Writable(2))
+        seen[frozen_at..].contains(&up(NodeId(2), 1))
+            && seen[frozen_at..].contains(&Seen::Writable(NodeId(2)))
     });
-    assert!(!r1.seen.lock().expect("no panic").contains(&dead(2, 1)));
+    assert!(
+        !r1.seen
+            .lock()
+            .expect("no panic")
+            .contains(&dead(NodeId(2), 1))
+    );
 }
 
 #[test]
 fn adding_and_removing_a_peer_leaves_other_peer_links_open() {
     let [(h1, r1, at1), (_h2, r2, at2)] = pair(patient());
     let at3 = free();
-    let (_h3, r3) = start(identity(3, 1, "s"), at3, vec![peer(1, at1)], patient());
-    h1.transport().set_peers(vec![peer(2, at2), peer(3, at3)]);
-    r1.wait_for(&Seen::Writable(3));
-    r3.wait_for(&Seen::Writable(1));
-    h1.transport().send(3, envelope(7, 10)).expect("room");
-    r3.wait_for(&Seen::Envelope(1, envelope(7, 10)));
+    let (_h3, r3) = start(
+        identity(NodeId(3), 1, "s"),
+        at3,
+        vec![peer(NodeId(1), at1)],
+        patient(),
+    );
+    h1.transport()
+        .set_peers(vec![peer(NodeId(2), at2), peer(NodeId(3), at3)]);
+    r1.wait_for(&Seen::Writable(NodeId(3)));
+    r3.wait_for(&Seen::Writable(NodeId(1)));
+    h1.transport()
+        .send(NodeId(3), envelope(7, 10))
+        .expect("room");
+    r3.wait_for(&Seen::Envelope(NodeId(1), envelope(7, 10)));
     // n3 is permanently removed and told so. The peer link to n2 is not affected.
-    h1.transport().set_forgotten(BTreeMap::from([(3, 1)]));
-    h1.transport().set_peers(vec![peer(2, at2)]);
-    r1.wait_for(&silent(3, 1));
+    h1.transport()
+        .set_removed_nodes(BTreeMap::from([(NodeId(3), 1)]));
+    h1.transport().set_peers(vec![peer(NodeId(2), at2)]);
+    r1.wait_for(&silent(NodeId(3), 1));
     r3.wait("it is told", |seen| {
         seen.iter().any(|seen| matches!(seen, Seen::Forgotten(_)))
     });
     assert!(matches!(
-        h1.transport().send(3, envelope(8, 10)),
+        h1.transport().send(NodeId(3), envelope(8, 10)),
         Err(SendError::NoPeer(_))
     ));
-    h1.transport().send(2, envelope(9, 10)).expect("room");
-    let seen = r2.wait_for(&Seen::Envelope(1, envelope(9, 10)));
+    h1.transport()
+        .send(NodeId(2), envelope(9, 10))
+        .expect("room");
+    let seen = r2.wait_for(&Seen::Envelope(NodeId(1), envelope(9, 10)));
     assert_eq!(
         seen.iter()
-            .filter(|seen| **seen == Seen::Writable(1))
+            .filter(|seen| **seen == Seen::Writable(NodeId(1)))
             .count(),
         1
     );
     assert!(!seen.iter().any(|seen| matches!(seen, Seen::Forgotten(_))));
     // With a new data directory, n3 counts as a new node.
     let at3 = free();
-    let anew = Identity {
+    let anew = NodeIdentity {
         data_dir_id: 2,
-        ..identity(3, 2, "s")
+        ..identity(NodeId(3), 2, "s")
     };
-    h1.transport().set_peers(vec![peer(2, at2), peer(3, at3)]);
-    let (_h3, r3) = start(anew, at3, vec![peer(1, at1)], patient());
-    r3.wait_for(&Seen::Writable(1));
-    r1.wait_for(&up(3, 2));
+    h1.transport()
+        .set_peers(vec![peer(NodeId(2), at2), peer(NodeId(3), at3)]);
+    let (_h3, r3) = start(anew, at3, vec![peer(NodeId(1), at1)], patient());
+    r3.wait_for(&Seen::Writable(NodeId(1)));
+    r1.wait_for(&up(NodeId(3), 2));
 }
 
 #[test]
 fn an_unauthenticated_node_cannot_report_a_removal() {
     let at1 = free();
     let at2 = free();
-    let (h1, _r1) = start(identity(1, 1, "other"), at1, vec![peer(2, at2)], patient());
-    h1.transport().set_forgotten(BTreeMap::from([(2, 1)]));
-    let (h2, r2) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], patient());
+    let (h1, _r1) = start(
+        identity(NodeId(1), 1, "other"),
+        at1,
+        vec![peer(NodeId(2), at2)],
+        patient(),
+    );
+    h1.transport()
+        .set_removed_nodes(BTreeMap::from([(NodeId(2), 1)]));
+    let (h2, r2) = start(
+        identity(NodeId(2), 1, "s"),
+        at2,
+        vec![peer(NodeId(1), at1)],
+        patient(),
+    );
     let until = Instant::now() + DEADLINE;
-    while h2.transport().refusals().is_empty() {
+    while h2.transport().recent_handshake_refusals().is_empty() {
         assert!(Instant::now() < until, "nothing was refused");
         std::thread::yield_now();
     }

@@ -15,44 +15,48 @@ use std::sync::Weak;
 
 use prost::Message as _;
 use warren_cluster::GroupId;
-use warren_cluster::log::bodies::{self, Change, Plan, Reference, Stripped};
-use warren_cluster::log::remains::{Remains, outline};
-use warren_cluster::log::{LogEntry, LogStore as _, REMOVED_SINGLY_MAX, ReplicaState, Write};
+use warren_cluster::log::bodies::{
+    self, BodyRecordChange, BodySharingPlan, SharedBodyRef, StrippedEntry,
+};
+use warren_cluster::log::remains::{DamagedEntry, encode_entry_outline};
+use warren_cluster::log::{
+    LogEntry, LogStore as _, POINT_DELETES_PER_RANGE_MAX, ReplicaState, Write,
+};
 
+use super::blob_files::BlobLocation;
 use super::blob_index::BlobKey;
 use super::disk::Commit;
-use super::files::BlobLocation;
 use super::{DamagedStore, RocksStore, keys};
 
-/// An entry with fewer bytes than this stays in RocksDB: in a blob file, the pointer to it would
-/// take a good part of the entry's own length.
+/// An entry with fewer bytes than this stays in RocksDB. Moving it to a blob file would save
+/// little, because RocksDB would then have to store its location.
 const LARGE_ENTRY_LEN_MIN: usize = 512;
 /// A write puts its large entries into the blob file only if they have this many bytes together: a
 /// block of the disk. Otherwise they stay in RocksDB, whose compactions rewrite them, which costs
 /// little for so few bytes.
-const BLOB_WRITE_LEN_MIN: usize = bodies::BODY_LEN_MIN;
+const BLOB_WRITE_LEN_MIN: usize = bodies::SHARED_BODY_BYTES_MIN;
 
 /// The RocksDB tombstones that a batch writes. The thread that reclaims disk space learns of them
 /// only after the write, or it could compact before the tombstones exist.
 #[derive(Default)]
-pub(super) struct Removals {
+pub(super) struct WrittenTombstones {
     pub(super) has_single_deletes: bool,
     /// The key ranges that the batch's range tombstones cover.
-    pub(super) ranges: Vec<Range<Vec<u8>>>,
+    pub(super) deleted_ranges: Vec<Range<Vec<u8>>>,
 }
 
-/// The damaged store that is being copied into this one: see [`RocksStore::share_files_of`].
+/// The damaged store that is being copied into this one: see [`RocksStore::reuse_blob_files_of`].
 #[derive(Default)]
 pub(super) struct RebuildSource {
-    pub(super) store: Weak<DamagedStore>,
+    pub(super) damaged_store: Weak<DamagedStore>,
     /// Maps the number of each blob file of the damaged store that this store has hard-linked to
     /// the number that the file has in this store.
-    links: BTreeMap<u32, u32>,
+    linked_file_numbers: BTreeMap<u32, u32>,
 }
 
 impl RebuildSource {
-    pub(super) fn has_links(&self) -> bool {
-        !self.links.is_empty()
+    pub(super) fn has_linked_files(&self) -> bool {
+        !self.linked_file_numbers.is_empty()
     }
 }
 
@@ -62,31 +66,31 @@ struct BatchBuilder<'a, 'b> {
     commit: &'a mut Commit<'b>,
     /// Whether the large entries of these writes go to the blob file.
     uses_blob_file: bool,
-    removals: Removals,
+    tombstones: WrittenTombstones,
 }
 
 /// Puts `writes` into `commit`, with the changes of shared bodies that they cause.
-pub(super) fn fill(
+pub(super) fn fill_commit(
     store: &RocksStore,
     commit: &mut Commit<'_>,
     writes: &[Write],
-) -> io::Result<Removals> {
+) -> io::Result<WrittenTombstones> {
     let plan = store
-        .holders
+        .body_holders
         .lock()
-        .plan(writes, store.find_bodies, |key| store.has_body(key));
+        .plan_writes(writes, store.find_bodies, |key| store.has_shared_body(key));
     let mut builder = BatchBuilder {
         store,
         commit,
         uses_blob_file: large_entries_len(writes, &plan) >= BLOB_WRITE_LEN_MIN,
-        removals: Removals::default(),
+        tombstones: WrittenTombstones::default(),
     };
 
     for change in &plan.changes {
         builder.add_body_change(change)?;
     }
 
-    let mut references = plan.references.iter();
+    let mut references = plan.references_per_entry.iter();
     for write in writes {
         builder.add_write(write, &mut references)?;
     }
@@ -94,20 +98,20 @@ pub(super) fn fill(
         references.next().is_none(),
         "the plan has references only for appended entries"
     );
-    Ok(builder.removals)
+    Ok(builder.tombstones)
 }
 
 /// The total length of the large entries in `writes`, without their shared bodies.
-fn large_entries_len(writes: &[Write], plan: &Plan) -> usize {
+fn large_entries_len(writes: &[Write], plan: &BodySharingPlan) -> usize {
     let len_if_large = |len: usize| if len >= LARGE_ENTRY_LEN_MIN { len } else { 0 };
 
-    let mut references = plan.references.iter();
+    let mut references = plan.references_per_entry.iter();
     let mut total = 0;
     for write in writes {
         match write {
             Write::Append { entries, .. } => {
                 for (entry, references) in entries.iter().zip(&mut references) {
-                    total += len_if_large(entry.data.len() - bodies::shared_len(references));
+                    total += len_if_large(entry.data.len() - bodies::total_body_bytes(references));
                 }
             }
             Write::AppendStripped { stripped, .. } => {
@@ -124,103 +128,121 @@ impl BatchBuilder<'_, '_> {
     fn add_write<'r>(
         &mut self,
         write: &Write,
-        references: &mut impl Iterator<Item = &'r Vec<Reference>>,
+        references: &mut impl Iterator<Item = &'r Vec<SharedBodyRef>>,
     ) -> io::Result<()> {
         match *write {
             Write::Append {
                 group,
-                generation,
+                log_generation,
                 ref entries,
-                stored_last,
+                previous_last_index,
             } => {
-                self.append(group, generation, entries, stored_last, references)?;
+                self.append_entries(
+                    group,
+                    log_generation,
+                    entries,
+                    previous_last_index,
+                    references,
+                )?;
             }
             Write::AppendStripped {
                 group,
-                generation,
+                log_generation,
                 ref stripped,
             } => {
-                self.append_stripped(group, generation, stripped)?;
+                self.append_stripped(group, log_generation, stripped)?;
             }
-            Write::Remains {
+            Write::DamagedEntry {
                 group,
-                generation,
+                log_generation,
                 ref remains,
             } => {
-                self.put_remains(group, generation, remains)?;
+                self.put_damaged_entry(group, log_generation, remains)?;
             }
-            // `fill` has already stored the body, as one of the plan's changes.
-            Write::Body { .. } => {}
-            Write::State { group, ref state } => self.put_state(group, state),
-            Write::Remove {
+            // `fill_commit` has already stored the body, as one of the plan's changes.
+            Write::SharedBody { .. } => {}
+            Write::ReplicaState { group, ref state } => self.put_state(group, state),
+            Write::RemoveEntries {
                 group,
-                generation,
+                log_generation,
                 ref ranges,
             } => {
                 for range in ranges {
-                    self.remove_entries(group, generation, range.clone());
+                    self.remove_entries(group, log_generation, range.clone());
                 }
             }
             Write::SnapshotChunk {
                 group,
-                generation,
+                log_generation,
                 snapshot_index,
                 number,
                 ref data,
             } => {
-                let key = keys::chunk(group, generation, snapshot_index, number);
+                let key = keys::chunk_key(group, log_generation, snapshot_index, number);
                 self.put_in_replicas_family(&key, &[data]);
             }
             Write::RemoveSnapshot {
                 group,
-                generation,
+                log_generation,
                 snapshot_index,
             } => {
-                self.delete_chunk_range(keys::snapshot_chunks(group, generation, snapshot_index));
+                self.delete_chunk_range(keys::snapshot_chunk_keys(
+                    group,
+                    log_generation,
+                    snapshot_index,
+                ));
             }
-            Write::DropGeneration { group, generation } => self.drop_generation(group, generation),
+            Write::DropLogGeneration {
+                group,
+                log_generation,
+            } => self.drop_generation(group, log_generation),
             Write::DropGroup { group } => self.drop_group(group),
         }
         Ok(())
     }
 
     /// Puts or deletes a shared body, or the record that an entry refers to such a body.
-    fn add_body_change(&mut self, change: &Change) -> io::Result<()> {
+    fn add_body_change(&mut self, change: &BodyRecordChange) -> io::Result<()> {
         match change {
-            Change::PutBody(key, body, holes) if holes.is_empty() => {
+            BodyRecordChange::PutBody(key, body, holes) if holes.is_empty() => {
                 let key = BlobKey::body(key);
-                match self.link_from_source(&key, &[body]) {
+                match self.link_record_from_damaged_store(&key, &[body]) {
                     Some(location) => self.commit.put_location(key, location),
                     None => self.commit.put_in_blob_file(key, &[body], &[], &[])?,
                 }
             }
-            Change::PutBody(key, body, holes) => {
+            BodyRecordChange::PutBody(key, body, holes) => {
                 self.commit
                     .put_in_blob_file(BlobKey::body(key), &[body], &[], holes)?;
-                self.store.disk.blob_index().note_damage(BlobKey::body(key));
+                self.store
+                    .storage
+                    .blob_index()
+                    .mark_damaged(BlobKey::body(key));
             }
-            Change::PutHolder(holder, key) => {
-                self.put_in_entries_family(&keys::holder(*holder, key), &[]);
+            BodyRecordChange::PutReference(holder, key) => {
+                self.put_in_entries_family(&keys::holder_key(*holder, key), &[]);
             }
-            Change::DeleteBody(key) => {
+            BodyRecordChange::DeleteBody(key) => {
                 let key = BlobKey::body(key);
-                self.commit.forget_locations(&key, &key);
+                self.commit.remove_blob_locations(&key, &key);
                 self.single_delete(&key.encode());
             }
-            Change::DeleteHolder(holder, key) => self.single_delete(&keys::holder(*holder, key)),
+            BodyRecordChange::DeleteReference(holder, key) => {
+                self.single_delete(&keys::holder_key(*holder, key))
+            }
         }
         Ok(())
     }
 
     /// Deletes the stored entries from the first index of `entries` up to `stored_last`, and stores
     /// `entries` in their place.
-    fn append<'r>(
+    fn append_entries<'r>(
         &mut self,
         group: GroupId,
         generation: u32,
         entries: &[LogEntry],
         stored_last: u64,
-        references: &mut impl Iterator<Item = &'r Vec<Reference>>,
+        references: &mut impl Iterator<Item = &'r Vec<SharedBodyRef>>,
     ) -> io::Result<()> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return Ok(());
@@ -234,7 +256,7 @@ impl BatchBuilder<'_, '_> {
             first.index..stored_last.saturating_add(1),
         );
         // If `stored_last` is too low, the blob index still must not keep an overwritten entry.
-        self.forget_locations(group, generation..=generation, first.index..=last.index);
+        self.remove_blob_locations(group, generation..=generation, first.index..=last.index);
 
         let find_bodies = self.store.find_bodies;
         for (entry, index) in entries.iter().zip(first.index..) {
@@ -246,10 +268,10 @@ impl BatchBuilder<'_, '_> {
                 .next()
                 .expect("the plan has references for each entry");
 
-            let key = keys::entry(group, generation, index);
-            let pieces = bodies::strip(&entry.data, references);
+            let key = keys::entry_key(group, generation, index);
+            let pieces = bodies::strip_bodies(&entry.data, references);
             self.put_entry(key, entry, references, &pieces, || {
-                outline(group, entry, find_bodies)
+                encode_entry_outline(group, entry, find_bodies)
             })?;
         }
         Ok(())
@@ -260,20 +282,22 @@ impl BatchBuilder<'_, '_> {
         &mut self,
         group: GroupId,
         generation: u32,
-        stripped: &Stripped,
+        stripped: &StrippedEntry,
     ) -> io::Result<()> {
         let find_bodies = self.store.find_bodies;
         let make_outline = || {
             // The bytes of the bodies do not matter for an outline, so zeros stand in for them.
-            let Ok(with_zeros) = stripped.clone().join(|_, _| Ok::<_, Infallible>(()));
+            let Ok(with_zeros) = stripped
+                .clone()
+                .join_with_bodies(|_, _| Ok::<_, Infallible>(()));
             match with_zeros {
-                Some(whole) => outline(group, &whole.entry, find_bodies),
+                Some(whole) => encode_entry_outline(group, &whole.entry, find_bodies),
                 None => Vec::new(),
             }
         };
 
         let entry = &stripped.entry;
-        let key = keys::entry(group, generation, entry.index);
+        let key = keys::entry_key(group, generation, entry.index);
         self.put_entry(
             key,
             entry,
@@ -289,49 +313,51 @@ impl BatchBuilder<'_, '_> {
         &mut self,
         key: keys::EntryKey,
         entry: &LogEntry,
-        references: &[Reference],
+        references: &[SharedBodyRef],
         pieces: &[&[u8]],
         make_outline: impl FnOnce() -> Vec<u8>,
     ) -> io::Result<()> {
-        let header = keys::entry_header(entry, references);
+        let header = keys::encode_entry_header(entry, references);
         let payload = [&[header.as_slice()], pieces].concat();
         let is_large = keys::total_len(pieces) >= LARGE_ENTRY_LEN_MIN;
         let blob_key = BlobKey::Entry(key);
 
-        if is_large && let Some(location) = self.link_from_source(&blob_key, &payload) {
+        if is_large && let Some(location) = self.link_record_from_damaged_store(&blob_key, &payload)
+        {
             self.commit.put_location(blob_key, location);
         } else if is_large && self.uses_blob_file {
-            let spare = [header.as_slice(), &make_outline()].concat();
+            let spare_bytes = [header.as_slice(), &make_outline()].concat();
             self.commit
-                .put_in_blob_file(blob_key, &payload, &spare, &[])?;
+                .put_in_blob_file(blob_key, &payload, &spare_bytes, &[])?;
         } else {
             self.put_in_entries_family(&key, &payload);
         }
         Ok(())
     }
 
-    /// Stores a damaged entry. It goes to the blob file whatever its length, because only a record
-    /// there has a checksum per block, and so can tell which of its parts are damaged.
-    fn put_remains(
+    /// Stores a damaged entry, with the ranges of its data that are known to be wrong. It goes to
+    /// the blob file whatever its length, because only a blob record has a checksum per block, and
+    /// so can tell which of its parts are damaged.
+    fn put_damaged_entry(
         &mut self,
         group: GroupId,
         generation: u32,
-        remains: &Remains,
+        remains: &DamagedEntry,
     ) -> io::Result<()> {
         let entry = &remains.entry;
-        let header = keys::entry_header(entry, &[]);
+        let header = keys::encode_entry_header(entry, &[]);
         let spare = [
             header.as_slice(),
-            &outline(group, entry, self.store.find_bodies),
+            &encode_entry_outline(group, entry, self.store.find_bodies),
         ]
         .concat();
         let holes_in_payload: Vec<_> = remains
-            .holes
+            .damaged_ranges
             .iter()
             .map(|hole| header.len() + hole.start..header.len() + hole.end)
             .collect();
 
-        let key = BlobKey::Entry(keys::entry(group, generation, entry.index));
+        let key = BlobKey::Entry(keys::entry_key(group, generation, entry.index));
         self.commit
             .put_in_blob_file(key, &[&header, &entry.data], &spare, &holes_in_payload)
     }
@@ -339,25 +365,29 @@ impl BatchBuilder<'_, '_> {
     /// Stores a replica's state in both column families, and so in two files. The second copy is
     /// needed because no other node could restore this replica's Raft vote.
     fn put_state(&mut self, group: GroupId, state: &ReplicaState) {
-        let key = keys::state(group);
+        let key = keys::state_key(group);
         let payload = state.encode_to_vec();
         self.put_in_replicas_family(&key, &[&payload]);
-        self.put_in_entries_family(&keys::second_copy(&key), &[&payload]);
+        self.put_in_entries_family(&keys::second_copy_key(&key), &[&payload]);
     }
 
     /// During a rebuild, avoids writing a record again: finds the same record in a blob file of the
     /// damaged store, hard-links that file into this store, and returns the record's location here.
     /// `None` if no store is being copied, it has no such record, or the link fails.
-    fn link_from_source(&mut self, key: &BlobKey, payload: &[&[u8]]) -> Option<BlobLocation> {
+    fn link_record_from_damaged_store(
+        &mut self,
+        key: &BlobKey,
+        payload: &[&[u8]],
+    ) -> Option<BlobLocation> {
         let mut source = self.store.rebuild_source.lock();
-        let old_store = source.store.upgrade()?;
-        let (path, old_location) = old_store.find_record(&key.encode(), payload)?;
+        let old_store = source.damaged_store.upgrade()?;
+        let (path, old_location) = old_store.find_identical_blob_record(&key.encode(), payload)?;
 
-        let file = match source.links.get(&old_location.file) {
+        let file = match source.linked_file_numbers.get(&old_location.file) {
             Some(&file) => file,
             None => self.commit.link_blob_file(&path).ok()?,
         };
-        source.links.insert(old_location.file, file);
+        source.linked_file_numbers.insert(old_location.file, file);
         Some(BlobLocation {
             file,
             ..old_location
@@ -365,21 +395,24 @@ impl BatchBuilder<'_, '_> {
     }
 
     fn drop_generation(&mut self, group: GroupId, generation: u32) {
-        self.forget_locations(group, generation..=generation, 0..=u64::MAX);
-        self.delete_entry_range(keys::generation_entries(group, generation));
-        self.delete_chunk_range(keys::generation_chunks(group, generation));
+        self.remove_blob_locations(group, generation..=generation, 0..=u64::MAX);
+        self.delete_entry_range(keys::generation_entry_keys(group, generation));
+        self.delete_chunk_range(keys::generation_chunk_keys(group, generation));
     }
 
     fn drop_group(&mut self, group: GroupId) {
-        self.forget_locations(group, 0..=u32::MAX, 0..=u64::MAX);
-        self.delete_entry_range(keys::group_entries(group));
-        self.delete_chunk_range(keys::group_chunks(group));
+        self.remove_blob_locations(group, 0..=u32::MAX, 0..=u64::MAX);
+        self.delete_entry_range(keys::group_entry_keys(group));
+        self.delete_chunk_range(keys::group_chunk_keys(group));
 
         // A state is overwritten many times, so a single delete would not do.
-        let state_key = keys::state(group);
+        let state_key = keys::state_key(group);
         let batch = &mut self.commit.batch;
         batch.delete_cf(self.store.replicas_family(), state_key);
-        batch.delete_cf(self.store.entries_family(), keys::second_copy(&state_key));
+        batch.delete_cf(
+            self.store.entries_family(),
+            keys::second_copy_key(&state_key),
+        );
     }
 
     /// Removes the entries in `indexes`: one by one, or with a range tombstone if they are many.
@@ -387,31 +420,35 @@ impl BatchBuilder<'_, '_> {
         if indexes.is_empty() {
             return;
         }
-        self.forget_locations(
+        self.remove_blob_locations(
             group,
             generation..=generation,
             indexes.start..=indexes.end - 1,
         );
 
-        if indexes.end - indexes.start > REMOVED_SINGLY_MAX {
-            self.delete_entry_range(keys::entry_range(group, generation, &indexes));
+        if indexes.end - indexes.start > POINT_DELETES_PER_RANGE_MAX {
+            self.delete_entry_range(keys::entry_key_range(group, generation, &indexes));
         } else {
             for index in indexes {
-                self.single_delete(&keys::entry(group, generation, index));
+                self.single_delete(&keys::entry_key(group, generation, index));
             }
         }
     }
 
     /// Takes a range of a group's entries out of the blob index. The caller deletes their keys.
-    fn forget_locations(
+    fn remove_blob_locations(
         &mut self,
         group: GroupId,
         generations: RangeInclusive<u32>,
         indexes: RangeInclusive<u64>,
     ) {
-        let first = BlobKey::Entry(keys::entry(group, *generations.start(), *indexes.start()));
-        let last = BlobKey::Entry(keys::entry(group, *generations.end(), *indexes.end()));
-        self.commit.forget_locations(&first, &last);
+        let first = BlobKey::Entry(keys::entry_key(
+            group,
+            *generations.start(),
+            *indexes.start(),
+        ));
+        let last = BlobKey::Entry(keys::entry_key(group, *generations.end(), *indexes.end()));
+        self.commit.remove_blob_locations(&first, &last);
     }
 
     fn put_in_entries_family(&mut self, key: &[u8], payload: &[&[u8]]) {
@@ -433,7 +470,7 @@ impl BatchBuilder<'_, '_> {
         self.commit
             .batch
             .single_delete_cf(self.store.entries_family(), key);
-        self.removals.has_single_deletes = true;
+        self.tombstones.has_single_deletes = true;
     }
 
     /// Deletes entries with a range tombstone. Only for wide ranges: each tombstone slows down all
@@ -444,7 +481,7 @@ impl BatchBuilder<'_, '_> {
         self.commit
             .batch
             .delete_range_cf(family, &bounds.start, &bounds.end);
-        self.removals.ranges.push(bounds);
+        self.tombstones.deleted_ranges.push(bounds);
     }
 
     /// Deletes snapshot chunks with a range tombstone.

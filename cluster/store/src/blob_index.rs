@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - A file's `live_bytes` is the sum of the sizes of the indexed records in it.
-//! - A file is only forgotten when it is complete and no indexed record lies in it.
+//! - A file leaves the index only when it is complete and no indexed record lies in it.
 //! - Only an indexed record can be marked as damaged.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use std::ops::Bound;
 
 use warren_cluster::log::bodies::BodyKey;
 
-use super::files::{BlobLocation, HEADER_LEN};
+use super::blob_files::{BlobLocation, RECORD_HEADER_LEN};
 use super::keys::{self, EntryKey};
 
 /// The key of a record that can lie in a blob file.
@@ -39,11 +39,11 @@ pub(super) struct FileUsage {
 /// The locations of all records in blob files, and how many bytes of each file are still needed.
 #[derive(Default)]
 pub(super) struct BlobIndex {
-    records: BTreeMap<BlobKey, BlobLocation>,
+    locations: BTreeMap<BlobKey, BlobLocation>,
     /// The length and the live bytes of each blob file, by its number.
-    files: BTreeMap<u32, FileUsage>,
+    usage_by_file: BTreeMap<u32, FileUsage>,
     /// The stored bodies that a read has failed on.
-    damaged: BTreeSet<BlobKey>,
+    damaged_records: BTreeSet<BlobKey>,
     /// Whether a file has become deletable since [`BlobIndex::take_deletable_files`] was last
     /// called.
     has_deletable_file: bool,
@@ -58,7 +58,7 @@ impl BlobKey {
     pub(super) fn encode(&self) -> Vec<u8> {
         match self {
             Self::Entry(key) => key.to_vec(),
-            Self::Body(key) => keys::body(key),
+            Self::Body(key) => keys::body_key(key),
         }
     }
 
@@ -77,7 +77,7 @@ impl BlobKey {
             Self::Entry(_) => keys::ENTRY_KEY_LEN,
             Self::Body(_) => keys::BODY_KEY_LEN,
         };
-        (HEADER_LEN + key_len) as u64 + u64::from(location.len)
+        (RECORD_HEADER_LEN + key_len) as u64 + u64::from(location.len)
     }
 }
 
@@ -90,12 +90,12 @@ impl FileUsage {
 
 impl BlobIndex {
     pub(super) fn get(&self, key: &BlobKey) -> Option<BlobLocation> {
-        self.records.get(key).copied()
+        self.locations.get(key).copied()
     }
 
     /// The length and the live bytes of each blob file, by its number.
-    pub(super) fn files(&self) -> &BTreeMap<u32, FileUsage> {
-        &self.files
+    pub(super) fn usage_by_file(&self) -> &BTreeMap<u32, FileUsage> {
+        &self.usage_by_file
     }
 
     /// The records from `start` on, in the order of their keys.
@@ -103,34 +103,34 @@ impl BlobIndex {
         &self,
         start: Bound<BlobKey>,
     ) -> impl Iterator<Item = (&BlobKey, &BlobLocation)> {
-        self.records.range((start, Bound::Unbounded))
+        self.locations.range((start, Bound::Unbounded))
     }
 
     /// Adds a record, or moves it to a new location.
     pub(super) fn insert(&mut self, key: BlobKey, location: BlobLocation) {
-        let usage = self.files.entry(location.file).or_default();
+        let usage = self.usage_by_file.entry(location.file).or_default();
         usage.live_bytes += key.record_len(location);
 
-        if let Some(old_location) = self.records.insert(key.clone(), location) {
+        if let Some(old_location) = self.locations.insert(key.clone(), location) {
             self.count_as_garbage(&key, old_location);
         }
     }
 
     /// Removes up to `count_max` records from `first` to `last`, both included, and returns their
     /// keys.
-    pub(super) fn remove(
+    pub(super) fn remove_range(
         &mut self,
         first: &BlobKey,
         last: &BlobKey,
         count_max: usize,
     ) -> Vec<BlobKey> {
         let removed: Vec<_> = self
-            .records
+            .locations
             .extract_if(first..=last, |_, _| true)
             .take(count_max)
             .collect();
         for (key, location) in &removed {
-            self.damaged.remove(key);
+            self.damaged_records.remove(key);
             self.count_as_garbage(key, *location);
         }
         removed.into_iter().map(|(key, _)| key).collect()
@@ -139,7 +139,7 @@ impl BlobIndex {
     /// Subtracts a removed or moved record from the live bytes of its file.
     fn count_as_garbage(&mut self, key: &BlobKey, location: BlobLocation) {
         let usage = self
-            .files
+            .usage_by_file
             .get_mut(&location.file)
             .expect("a file with a record has a usage");
         let record_len = key.record_len(location);
@@ -155,8 +155,8 @@ impl BlobIndex {
     }
 
     /// Records that nothing more is appended to `file`, which has `len` bytes.
-    pub(super) fn complete_file(&mut self, file: u32, len: u64) {
-        let usage = self.files.entry(file).or_default();
+    pub(super) fn mark_file_complete(&mut self, file: u32, len: u64) {
+        let usage = self.usage_by_file.entry(file).or_default();
         assert!(
             usage.final_len.is_none(),
             "blob file {file} is completed only once"
@@ -173,11 +173,11 @@ impl BlobIndex {
         self.has_deletable_file
     }
 
-    /// Forgets the complete files that have no live record, and returns their numbers. The caller
-    /// deletes them.
+    /// Removes from the index the complete files that have no live record, and returns their
+    /// numbers. The caller deletes the files.
     pub(super) fn take_deletable_files(&mut self) -> Vec<u32> {
         self.has_deletable_file = false;
-        self.files
+        self.usage_by_file
             .extract_if(.., |_, usage| usage.is_deletable())
             .map(|(file, _)| file)
             .collect()
@@ -185,20 +185,20 @@ impl BlobIndex {
 
     /// Records that a read has corrected a record of `file`, unless the file is gone by now.
     pub(super) fn note_correction(&mut self, file: u32) {
-        if let Some(usage) = self.files.get_mut(&file) {
+        if let Some(usage) = self.usage_by_file.get_mut(&file) {
             usage.has_corrections = true;
         }
     }
 
     /// Whether the record is stored, and not marked as damaged.
-    pub(super) fn has_intact(&self, key: &BlobKey) -> bool {
-        self.records.contains_key(key) && !self.damaged.contains(key)
+    pub(super) fn has_intact_record(&self, key: &BlobKey) -> bool {
+        self.locations.contains_key(key) && !self.damaged_records.contains(key)
     }
 
     /// Marks a record as damaged until it is removed. Does nothing if it is not stored.
-    pub(super) fn note_damage(&mut self, key: BlobKey) {
-        if self.records.contains_key(&key) {
-            self.damaged.insert(key);
+    pub(super) fn mark_damaged(&mut self, key: BlobKey) {
+        if self.locations.contains_key(&key) {
+            self.damaged_records.insert(key);
         }
     }
 }

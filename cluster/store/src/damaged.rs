@@ -10,8 +10,8 @@
 //! it finds, never that a record is absent. For the same reason, a [scan](super::scan) can supply
 //! the records of files that RocksDB cannot open.
 //!
-//! Invariant: unless [`DamagedStore::has_forgotten`], a read returns what was last synced, or
-//! fails. A replica may keep its vote only because of that.
+//! Invariant: unless [`DamagedStore::may_have_lost_writes`], a read returns what was last synced,
+//! or fails. A replica may keep its vote only because of that.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,32 +22,33 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use rocksdb::{ColumnFamily, DB};
 use warren_cluster::GroupId;
-use warren_cluster::log::bodies::Stripped;
-use warren_cluster::log::remains::Remains;
-use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
+use warren_cluster::log::bodies::StrippedEntry;
+use warren_cluster::log::remains::DamagedEntry;
+use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, StoreIdentity, Write};
 
-use super::disk::write_error;
-use super::files::{BlobFiles, BlobLocation};
-use super::open::{check_identity, damage_error, open_error, unusable_error};
-use super::read::{ReadMode, join_bodies};
-use super::recovery::{Recovery, State, Tables, UnreadablePolicy};
+use super::blob_files::{BlobFiles, BlobLocation};
+use super::disk::classify_write_error;
+use super::open::{check_identity, classify_open_error, damage_error, unusable_error};
+use super::read::{ReadMode, join_shared_bodies};
+use super::recovery::{Completeness, Recovery, TablesSummary, UnreadablePolicy};
 use super::scan::TableScan;
-use super::view::{Trust, View};
-use super::{RocksStore, Sizes, keys, manifest};
+use super::view::{ManifestTrust, TablesView};
+use super::{RocksStore, StoreSizes, keys, manifest};
 
 /// Read access to what is left of a damaged store. Reads from damaged or missing files fail, as do
 /// all writes.
 pub struct DamagedStore {
     store: RocksStore,
-    /// Whether synced writes may be missing without a trace.
-    has_forgotten: bool,
-    unreadable: UnreadablePolicy,
+    /// Whether synced writes may be missing, so that a read could return outdated data without an
+    /// error.
+    may_have_lost_writes: bool,
+    unreadable_policy: UnreadablePolicy,
     /// An index of the SST tables that is built without RocksDB, when a record is first needed that
     /// RocksDB cannot supply.
-    scan: OnceLock<TableScan>,
+    table_scan: OnceLock<TableScan>,
     /// The temporary directory with the database of `store`. It is deleted after the database is
     /// closed.
-    _view: View,
+    _view: TablesView,
 }
 
 /// The SST tables of a damaged store, opened in a temporary directory, and the recovered writes
@@ -55,7 +56,7 @@ pub struct DamagedStore {
 struct OpenedTables {
     db: DB,
     recovery: Recovery,
-    view: View,
+    view: TablesView,
 }
 
 /// An intact entry or body that was found although a normal read of it may fail.
@@ -71,16 +72,17 @@ impl DamagedStore {
     ///
     /// # Errors
     /// The errors of [`RocksStore::open`], such as an unusable directory or another node's
-    /// identity. [`Error::Damaged`] means that nothing at all can be read.
+    /// identity. [`Error::DamagedStore`] means that nothing at all can be read.
     pub fn open(
         path: &Path,
-        identity: &Identity,
-        unreadable: UnreadablePolicy,
+        identity: &StoreIdentity,
+        unreadable_policy: UnreadablePolicy,
     ) -> Result<Self, Error> {
-        let tables = OpenedTables::with_most_trust(path, unreadable)?;
+        let tables = OpenedTables::open_with_fallbacks(path, unreadable_policy)?;
 
-        // A damaged identity is no reason to give the rest up.
-        if let Ok(Some(stored)) = &tables.recovery.identity
+        // Refuse another node's store or another format, but go on if the identity record is only
+        // damaged.
+        if let Ok(Some(stored)) = &tables.recovery.stored_identity
             && let Err(error) = check_identity(path, stored, identity)
             && !error.is_damage()
         {
@@ -88,32 +90,32 @@ impl DamagedStore {
         }
         tables
             .recovery
-            .salvage_into(&tables.db)
-            .map_err(|error| open_error(path, &error))?;
+            .apply_surviving_writes(&tables.db)
+            .map_err(|error| classify_open_error(path, &error))?;
 
         let OpenedTables { db, recovery, view } = tables;
-        let store = RocksStore::new(path, db, Sizes::MAX);
-        let may_lack_table = view.trust != Trust::Whole;
-        let may_lack_write = matches!(recovery.state, State::Incomplete(_));
-        let has_forgotten = may_lack_table || may_lack_write || !can_list_replicas(&store);
+        let store = RocksStore::new(path, db, StoreSizes::MAX);
+        let may_lack_table = view.manifest_trust != ManifestTrust::Whole;
+        let may_lack_write = matches!(recovery.completeness, Completeness::Incomplete(_));
+        let may_have_lost_writes = may_lack_table || may_lack_write || !can_list_replicas(&store);
         Ok(Self {
             store,
-            has_forgotten,
-            unreadable,
-            scan: OnceLock::new(),
+            may_have_lost_writes,
+            unreadable_policy,
+            table_scan: OnceLock::new(),
             _view: view,
         })
     }
 
     /// Whether writes that were synced may be missing without a trace, as after damage to the
     /// write-ahead log.
-    pub fn has_forgotten(&self) -> bool {
-        self.has_forgotten
+    pub fn may_have_lost_writes(&self) -> bool {
+        self.may_have_lost_writes
     }
 
     /// Finds the record with this key in a blob file, and returns the file's path and the record's
     /// location. `None` unless the record is intact and its payload consists of `pieces`.
-    pub(super) fn find_record(
+    pub(super) fn find_identical_blob_record(
         &self,
         key: &[u8],
         pieces: &[&[u8]],
@@ -128,15 +130,16 @@ impl DamagedStore {
         if !unmatched.is_empty() {
             return None;
         }
-        Some((self.store.disk.files.path(location.file), location))
+        Some((self.store.storage.blob_files.path(location.file), location))
     }
 
-    /// Looks for an intact entry or body in every way: under its key and by the second copy of its
-    /// location, in damaged blocks and in tables that RocksDB cannot open.
+    /// Searches for an intact copy of an entry or a shared body. Tries the record's own key and the
+    /// second copy of its location: first in RocksDB without its block checksums, and if that finds
+    /// nothing, in a scan of the SST tables.
     fn rescue_record(&self, key: &[u8]) -> Option<RescuedRecord> {
         let lookups = [
             (self.store.entries_family(), key.to_vec()),
-            (self.store.replicas_family(), keys::location_copy(key)),
+            (self.store.replicas_family(), keys::location_copy_key(key)),
         ];
         let mut candidates: Vec<_> = lookups
             .iter()
@@ -166,7 +169,7 @@ impl DamagedStore {
 
     /// The intact payload that RocksDB finds under `key` if it does not verify its blocks.
     fn read_from_damaged_block(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
-        let Ok(Some(value)) = self.store.read_value(family, key, ReadMode::Unverified) else {
+        let Ok(Some(value)) = self.store.read_raw_value(family, key, ReadMode::Unverified) else {
             return None;
         };
         let payload = self.store.verified_payload(family, key, &value)?;
@@ -175,16 +178,18 @@ impl DamagedStore {
 
     /// The intact payload that a scan of the tables finds under `key`.
     fn read_from_scan(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
-        let scan = self.scan.get_or_init(|| TableScan::read(self.store.path()));
-        let value = scan.value(key)?;
+        let scan = self
+            .table_scan
+            .get_or_init(|| TableScan::read(self.store.path()));
+        let value = scan.read_value(key)?;
         let payload = self.store.verified_payload(family, key, &value)?;
         Some(payload.into_owned())
     }
 
-    /// Turns an error into [`Error::Damaged`] if it shows damage, or if an operator has accepted
-    /// the loss of what the device cannot read.
+    /// Turns an error into [`Error::DamagedStore`] if it shows damage, or if an operator has
+    /// accepted the loss of what the device cannot read.
     fn classify_error(&self, error: Error) -> Error {
-        if counts_as_damage(&error, self.unreadable) {
+        if counts_as_damage(&error, self.unreadable_policy) {
             damage_error(self.store.path(), error)
         } else {
             error
@@ -193,13 +198,13 @@ impl DamagedStore {
 
     /// Returns the `result` of a normal read, unless that read has found damage. Then returns what
     /// `rescue` finds, or the damage error if it finds nothing.
-    fn or_rescue<T>(
+    fn rescue_if_damaged<T>(
         &self,
         result: Result<T, Error>,
         rescue: impl FnOnce() -> Option<T>,
     ) -> Result<T, Error> {
         match result {
-            Err(error) if counts_as_damage(&error, self.unreadable) => {
+            Err(error) if counts_as_damage(&error, self.unreadable_policy) => {
                 rescue().ok_or_else(|| self.classify_error(error))
             }
             result => result,
@@ -209,28 +214,31 @@ impl DamagedStore {
     /// Returns the `result` of a normal read of a record that may be absent. If that read has found
     /// damage, returns the record that `rescue` finds, or else the damage error: a rescue can never
     /// prove that a record is absent.
-    fn or_rescue_present<T>(
+    fn rescue_optional_if_damaged<T>(
         &self,
         result: Result<Option<T>, Error>,
         rescue: impl FnOnce() -> Option<T>,
     ) -> Result<Option<T>, Error> {
-        self.or_rescue(result, || rescue().map(Some))
+        self.rescue_if_damaged(result, || rescue().map(Some))
     }
 
     /// Lists the groups that have a replica state in either column family, without RocksDB's
     /// checksums. Each family is read up to its first unreadable part. `None` if no group is found.
-    fn unverified_groups(&self) -> Option<Vec<GroupId>> {
+    fn list_groups_unverified(&self) -> Option<Vec<GroupId>> {
         let lists = [
-            (self.store.entries_family(), keys::state_copies()),
-            (self.store.replicas_family(), keys::states()),
+            (self.store.entries_family(), keys::all_state_copy_keys()),
+            (self.store.replicas_family(), keys::all_state_keys()),
         ];
         let mut groups = BTreeSet::new();
         for (family, bounds) in lists {
             // The groups that were found before an error count too. A garbled group id does no
             // harm: reading its state fails the checksum.
-            let _ = self
-                .store
-                .read_groups(family, bounds, ReadMode::Unverified, &mut groups);
+            let _ = self.store.collect_groups_with_state(
+                family,
+                bounds,
+                ReadMode::Unverified,
+                &mut groups,
+            );
         }
 
         if groups.is_empty() {
@@ -241,7 +249,7 @@ impl DamagedStore {
     }
 
     /// Reads a replica's state from a damaged block. The damage may hide a later state.
-    fn unverified_state(&self, group: GroupId) -> Option<ReplicaState> {
+    fn read_state_unverified(&self, group: GroupId) -> Option<ReplicaState> {
         if let Ok(Some(state)) = self.store.read_state(group, ReadMode::Unverified) {
             return Some(state);
         }
@@ -255,8 +263,8 @@ impl DamagedStore {
         let Ok(Some(stripped)) = self.stripped_entry(group, generation, index) else {
             return None;
         };
-        let entry = join_bodies(group, stripped, |key| {
-            let body = self.rescue_record(&keys::body(key));
+        let entry = join_shared_bodies(group, stripped, |key| {
+            let body = self.rescue_record(&keys::body_key(key));
             Ok(body.map(|body| body.payload))
         });
         entry.ok()
@@ -267,12 +275,12 @@ impl OpenedTables {
     /// Opens the tables of the store in `path`, relying on its manifest as far as possible: first
     /// with all of RocksDB's checks, then tolerating missing tables, and last with a manifest that
     /// is rebuilt from the tables.
-    fn with_most_trust(path: &Path, unreadable: UnreadablePolicy) -> Result<Self, Error> {
-        if let Err(error) = manifest::restore_current(path) {
+    fn open_with_fallbacks(path: &Path, unreadable: UnreadablePolicy) -> Result<Self, Error> {
+        if let Err(error) = manifest::repair_current_file(path) {
             tracing::warn!(%error, "the name of the store's manifest cannot be restored");
         }
         if !manifest::is_truncated(path, unreadable)? {
-            for trust in [Trust::Whole, Trust::Manifest] {
+            for trust in [ManifestTrust::Whole, ManifestTrust::Manifest] {
                 match Self::open(path, trust, unreadable) {
                     Err(error) if counts_as_damage(&error, unreadable) => {
                         tracing::info!(
@@ -281,32 +289,40 @@ impl OpenedTables {
                             "the damaged store's tables cannot be opened in this way"
                         );
                     }
-                    Ok(tables) if tables.may_have_old_manifest() => break,
+                    Ok(tables) if tables.may_have_outdated_manifest() => break,
                     result => return result,
                 }
             }
         }
-        Self::open(path, Trust::Tables, unreadable)
+        Self::open(path, ManifestTrust::Tables, unreadable)
     }
 
     /// Opens the store's tables in a temporary directory, and finds the writes that they lack.
     /// `trust` says how far the store's manifest is relied on.
-    fn open(path: &Path, trust: Trust, unreadable: UnreadablePolicy) -> Result<Self, Error> {
-        let view = View::new(path, trust).map_err(|error| view_error(path, error))?;
-        let mut tables = Tables::read(path, view.path(), view.options(), unreadable)?;
-        if trust == Trust::Tables {
+    fn open(
+        path: &Path,
+        trust: ManifestTrust,
+        unreadable: UnreadablePolicy,
+    ) -> Result<Self, Error> {
+        let view =
+            TablesView::new(path, trust).map_err(|error| classify_view_error(path, error))?;
+        let mut tables = TablesSummary::read(path, view.path(), view.options(), unreadable)?;
+        if trust == ManifestTrust::Tables {
             // The new manifest knows nothing of the store's write-ahead log.
-            tables.first_live_log = 0;
+            tables.first_live_wal_number = 0;
         }
-        let db = view.open().map_err(|error| open_error(path, &error))?;
+        let db = view
+            .open()
+            .map_err(|error| classify_open_error(path, &error))?;
         let recovery = Recovery::analyze(&BlobFiles::new(path), tables, unreadable)?;
         Ok(Self { db, recovery, view })
     }
 
-    /// Whether writes are missing that may lie in tables which the manifest does not name. A
-    /// manifest can lose its last records before their length is recorded.
-    fn may_have_old_manifest(&self) -> bool {
-        if !matches!(self.recovery.state, State::Incomplete(_)) {
+    /// Whether the store lacks writes, and has more SST tables than its manifest names. The
+    /// manifest may then have lost its last records, and the missing writes may lie in those
+    /// tables.
+    fn may_have_outdated_manifest(&self) -> bool {
+        if !matches!(self.recovery.completeness, Completeness::Incomplete(_)) {
             return false;
         }
         self.db
@@ -322,10 +338,12 @@ fn counts_as_damage(error: &Error, unreadable: UnreadablePolicy) -> bool {
 }
 
 /// Classifies the failure to create a view of the store in `path`.
-fn view_error(path: &Path, error: io::Error) -> Error {
+fn classify_view_error(path: &Path, error: io::Error) -> Error {
     match error.downcast::<rocksdb::Error>() {
-        Ok(error) => open_error(path, &error),
-        Err(error) if error.kind() == io::ErrorKind::StorageFull => write_error(path, error),
+        Ok(error) => classify_open_error(path, &error),
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            classify_write_error(path, error)
+        }
         Err(error) => unusable_error(path, &error),
     }
 }
@@ -339,31 +357,36 @@ fn can_list_replicas(store: &RocksStore) -> bool {
     let family = store.entries_family();
     let mut groups = BTreeSet::new();
     store
-        .read_groups(family, keys::state_copies(), ReadMode::Latest, &mut groups)
+        .collect_groups_with_state(
+            family,
+            keys::all_state_copy_keys(),
+            ReadMode::Latest,
+            &mut groups,
+        )
         .is_ok()
 }
 
 impl LogStore for DamagedStore {
     fn groups(&self) -> Result<Vec<GroupId>, Error> {
-        self.or_rescue(self.store.groups(), || self.unverified_groups())
+        self.rescue_if_damaged(self.store.groups(), || self.list_groups_unverified())
     }
 
-    fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
-        self.or_rescue(self.store.state(group), || {
+    fn replica_state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
+        self.rescue_if_damaged(self.store.replica_state(group), || {
             match self.store.read_state_copy(group, ReadMode::Latest) {
                 // The intact copy also proves that there is no state.
                 Ok(copy) => Some(copy),
                 // The state may be outdated. That is only harmless if the store may have lost
                 // writes, because its replicas then do not vote until they have caught up.
-                Err(_) if self.has_forgotten => self.unverified_state(group).map(Some),
+                Err(_) if self.may_have_lost_writes => self.read_state_unverified(group).map(Some),
                 Err(_) => None,
             }
         })
     }
 
-    fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
+    fn log_generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
         self.store
-            .generations(group)
+            .log_generations(group)
             .map_err(|error| self.classify_error(error))
     }
 
@@ -392,7 +415,7 @@ impl LogStore for DamagedStore {
         index: u64,
     ) -> Result<Option<LogEntry>, Error> {
         let result = self.store.entry(group, generation, index);
-        self.or_rescue_present(result, || self.rescue_entry(group, generation, index))
+        self.rescue_optional_if_damaged(result, || self.rescue_entry(group, generation, index))
     }
 
     fn stripped_entry(
@@ -400,11 +423,11 @@ impl LogStore for DamagedStore {
         group: GroupId,
         generation: u32,
         index: u64,
-    ) -> Result<Option<Stripped>, Error> {
+    ) -> Result<Option<StrippedEntry>, Error> {
         let result = self.store.stripped_entry(group, generation, index);
-        self.or_rescue_present(result, || {
-            let record = self.rescue_record(&keys::entry(group, generation, index))?;
-            keys::split_entry(index, &record.payload)
+        self.rescue_optional_if_damaged(result, || {
+            let record = self.rescue_record(&keys::entry_key(group, generation, index))?;
+            keys::decode_entry_payload(index, &record.payload)
         })
     }
 
@@ -414,21 +437,21 @@ impl LogStore for DamagedStore {
         generation: u32,
         range: Range<u64>,
         bytes_max: usize,
-    ) -> Result<Vec<Stripped>, Error> {
+    ) -> Result<Vec<StrippedEntry>, Error> {
         self.store
             .stripped_entries(group, generation, range, bytes_max)
             .map_err(|error| self.classify_error(error))
     }
 
-    fn remains(
+    fn read_damaged_entry(
         &self,
         group: GroupId,
         generation: u32,
         index: u64,
-    ) -> Result<Option<Remains>, Error> {
-        let key = keys::entry(group, generation, index);
+    ) -> Result<Option<DamagedEntry>, Error> {
+        let key = keys::entry_key(group, generation, index);
         self.store
-            .read_remains(&key, index, self.unreadable)
+            .read_remains(&key, index, self.unreadable_policy)
             .map_err(|error| self.classify_error(error))
     }
 
@@ -442,9 +465,9 @@ impl LogStore for DamagedStore {
         let result = self
             .store
             .snapshot_chunk(group, generation, snapshot_index, number);
-        self.or_rescue_present(result, || {
+        self.rescue_optional_if_damaged(result, || {
             let family = self.store.replicas_family();
-            let key = keys::chunk(group, generation, snapshot_index, number);
+            let key = keys::chunk_key(group, generation, snapshot_index, number);
             let chunk = self
                 .read_from_damaged_block(family, &key)
                 .or_else(|| self.read_from_scan(family, &key))?;
@@ -456,7 +479,7 @@ impl LogStore for DamagedStore {
         self.store.write(writes, sync)
     }
 
-    fn disk_usage(&self) -> Result<u64, Error> {
-        self.store.disk_usage()
+    fn disk_usage_bytes(&self) -> Result<u64, Error> {
+        self.store.disk_usage_bytes()
     }
 }

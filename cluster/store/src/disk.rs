@@ -17,24 +17,24 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{DB, WriteBatch, WriteOptions};
-use warren_cluster::log::{Error, REMOVED_SINGLY_MAX};
+use warren_cluster::log::{Error, POINT_DELETES_PER_RANGE_MAX};
 
+use super::blob_files::{BlobAppender, BlobFiles, BlobLocation};
 use super::blob_index::{BlobIndex, BlobKey};
-use super::files::{Appender, BlobFiles, BlobLocation};
 use super::journal::{Durability, Journal};
-use super::{entries_family, keys, replicas_family, shows_damage};
+use super::{entries_family, indicates_damage, keys, replicas_family};
 
 /// The most records that are removed from or looked up in the [`BlobIndex`] under one lock, for
 /// which readers and the writer may have to wait.
-pub(super) const RECORDS_PER_LOCK: usize = 4_096;
+pub(super) const RECORDS_PER_INDEX_LOCK_MAX: usize = 4_096;
 
 /// A store's database and blob files, shared between its readers, its writer and the thread that
 /// reclaims disk space.
-pub(super) struct Disk {
+pub(super) struct Storage {
     pub(super) db: DB,
-    pub(super) files: BlobFiles,
+    pub(super) blob_files: BlobFiles,
     /// The writer begins a new blob file once one has this length, in bytes.
-    pub(super) file_len: u64,
+    pub(super) full_blob_file_len: u64,
     blob_index: Mutex<BlobIndex>,
     /// Numbers the writes and makes them durable. Locked for the whole of a commit. `None` in a
     /// store that is only read.
@@ -46,19 +46,19 @@ pub(super) struct Disk {
 /// One atomic write that is being filled: a batch for RocksDB, and records for a blob file.
 pub(super) struct Commit<'a> {
     pub(super) batch: WriteBatch,
-    disk: &'a Disk,
+    disk: &'a Storage,
     journal: &'a mut Journal,
     /// Appends to the writer's blob file; `None` until the commit has a record for it.
-    appender: Option<Appender<Arc<File>>>,
+    appender: Option<BlobAppender<Arc<File>>>,
 }
 
-impl Disk {
+impl Storage {
     /// Wraps an open database. Commits fail until a [`Journal`] is put into `journal`.
-    pub(super) fn new(directory: &Path, db: DB, file_len: u64) -> Self {
+    pub(super) fn new(directory: &Path, db: DB, full_blob_file_len: u64) -> Self {
         Self {
             db,
-            files: BlobFiles::new(directory),
-            file_len,
+            blob_files: BlobFiles::new(directory),
+            full_blob_file_len,
             blob_index: Mutex::default(),
             journal: Mutex::new(None),
             first_failure: OnceLock::new(),
@@ -74,7 +74,7 @@ impl Disk {
     /// # Errors
     /// Fails without calling `action` if the store is read-only, or a write has failed before. An
     /// error of `action` counts as a failed write.
-    pub(super) fn between_commits<T>(
+    pub(super) fn run_between_commits<T>(
         &self,
         action: impl FnOnce(&mut Journal) -> io::Result<T>,
     ) -> Result<T, Error> {
@@ -95,7 +95,7 @@ impl Disk {
         sync: bool,
         fill: impl FnOnce(&mut Commit<'_>) -> io::Result<()>,
     ) -> Result<(), Error> {
-        self.between_commits(|journal| {
+        self.run_between_commits(|journal| {
             let mut commit = Commit {
                 batch: WriteBatch::default(),
                 disk: self,
@@ -110,7 +110,7 @@ impl Disk {
     /// Closes the blob file that the writer appends to. The writer's next records go to a new file.
     pub(super) fn rotate_blob_file(&self, journal: &mut Journal) {
         self.blob_index()
-            .complete_file(journal.active_file(), journal.active_file_len());
+            .mark_file_complete(journal.active_file_number(), journal.active_file_len());
         journal.switch_to_next_file();
     }
 
@@ -126,13 +126,13 @@ impl Disk {
     /// one than `error`.
     fn record_failure(&self, error: io::Error) -> Error {
         self.first_failure
-            .get_or_init(|| write_error(&self.files.directory, error))
+            .get_or_init(|| classify_write_error(&self.blob_files.directory, error))
             .clone()
     }
 }
 
 /// Classifies the failure of a write to the store in `path`: a full disk, damage, or any other.
-pub(super) fn write_error(path: &Path, error: io::Error) -> Error {
+pub(super) fn classify_write_error(path: &Path, error: io::Error) -> Error {
     let path = path.to_path_buf();
     let reason = error.to_string();
     // RocksDB passes the operating system's error on only as text.
@@ -141,14 +141,14 @@ pub(super) fn write_error(path: &Path, error: io::Error) -> Error {
     }
     match error.downcast::<rocksdb::Error>() {
         // After a compaction has met a wrong checksum, RocksDB refuses all writes with that error.
-        Ok(error) if shows_damage(&error) => Error::Damaged { path, reason },
+        Ok(error) if indicates_damage(&error) => Error::DamagedStore { path, reason },
         _ => Error::Io(reason),
     }
 }
 
 impl Commit<'_> {
     /// Appends a record to the writer's blob file, and stores its location. `key` must not be
-    /// stored yet. The other arguments are those of [`Appender::append`].
+    /// stored yet. The other arguments are those of [`BlobAppender::append`].
     pub(super) fn put_in_blob_file(
         &mut self,
         key: BlobKey,
@@ -160,7 +160,7 @@ impl Commit<'_> {
             Some(appender) => appender,
             None => self
                 .appender
-                .insert(self.journal.appender(&self.disk.files)?),
+                .insert(self.journal.open_appender(&self.disk.blob_files)?),
         };
         let location = appender.append(&key.encode(), pieces, spare, holes)?;
         self.put_location(key, location);
@@ -173,7 +173,7 @@ impl Commit<'_> {
     pub(super) fn put_location(&mut self, key: BlobKey, location: BlobLocation) {
         let db = &self.disk.db;
         let record_key = key.encode();
-        let copy_key = keys::location_copy(&record_key);
+        let copy_key = keys::location_copy_key(&record_key);
         let payload = location.encode();
 
         let copy_value = keys::encode_record(&copy_key, &[&payload]);
@@ -187,7 +187,7 @@ impl Commit<'_> {
 
     /// Points `key` to the copy of its record that garbage collection has made at `to`. Does
     /// nothing if the record is no longer at `from`, because it was removed or replaced meanwhile.
-    pub(super) fn relocate(&mut self, key: BlobKey, from: BlobLocation, to: BlobLocation) {
+    pub(super) fn relocate_record(&mut self, key: BlobKey, from: BlobLocation, to: BlobLocation) {
         assert_eq!(from.len, to.len, "a copy is as long as its original");
         if self.disk.blob_index().get(&key) != Some(from) {
             return;
@@ -199,36 +199,39 @@ impl Commit<'_> {
         let record_key = key.encode();
         self.batch.single_delete_cf(entries_family(db), &record_key);
         self.batch
-            .single_delete_cf(replicas_family(db), keys::location_copy(&record_key));
+            .single_delete_cf(replicas_family(db), keys::location_copy_key(&record_key));
         self.put_location(key, to);
     }
 
     /// Removes the records from `first` to `last`, both included, from the blob index, and deletes
     /// the copies of their locations. The caller deletes the records' own keys.
-    pub(super) fn forget_locations(&mut self, first: &BlobKey, last: &BlobKey) {
+    pub(super) fn remove_blob_locations(&mut self, first: &BlobKey, last: &BlobKey) {
         assert!(first <= last, "a range of keys ascends");
         let family = replicas_family(&self.disk.db);
 
         let mut removed_count = 0;
         loop {
-            let removed = self.disk.blob_index().remove(first, last, RECORDS_PER_LOCK);
+            let removed =
+                self.disk
+                    .blob_index()
+                    .remove_range(first, last, RECORDS_PER_INDEX_LOCK_MAX);
             if removed.is_empty() {
                 break;
             }
-            if removed_count < REMOVED_SINGLY_MAX {
+            if removed_count < POINT_DELETES_PER_RANGE_MAX {
                 for key in &removed {
                     self.batch
-                        .single_delete_cf(family, keys::location_copy(&key.encode()));
+                        .single_delete_cf(family, keys::location_copy_key(&key.encode()));
                 }
             }
             removed_count += removed.len() as u64;
         }
 
         // A range tombstone covers the copies that were too many to delete singly.
-        if removed_count > REMOVED_SINGLY_MAX {
-            let start = keys::location_copy(&first.encode());
+        if removed_count > POINT_DELETES_PER_RANGE_MAX {
+            let start = keys::location_copy_key(&first.encode());
             // A tombstone excludes its end, so that is the least key after `last`.
-            let mut end = keys::location_copy(&last.encode());
+            let mut end = keys::location_copy_key(&last.encode());
             end.push(0);
             self.batch.delete_range_cf(family, start, end);
         }
@@ -236,10 +239,10 @@ impl Commit<'_> {
 
     /// Adds another store's blob file to this store by a hard link, and returns its number here.
     pub(super) fn link_blob_file(&mut self, path: &Path) -> io::Result<u32> {
-        let number = self.journal.take_odd_number();
+        let number = self.journal.allocate_odd_file_number();
         let len = fs::metadata(path)?.len();
-        fs::hard_link(path, self.disk.files.path(number))?;
-        self.disk.blob_index().complete_file(number, len);
+        fs::hard_link(path, self.disk.blob_files.path(number))?;
+        self.disk.blob_index().mark_file_complete(number, len);
         Ok(number)
     }
 
@@ -254,7 +257,7 @@ impl Commit<'_> {
         } = self;
 
         let must_be_synced = sync || appender.is_some();
-        let durability = journal.prepare(&disk.db, &mut batch, appender, sync)?;
+        let durability = journal.stamp_and_sync_write(&disk.db, &mut batch, appender, sync)?;
         let is_synced = durability != Durability::Unsynced;
         assert_eq!(
             is_synced, must_be_synced,
@@ -267,10 +270,10 @@ impl Commit<'_> {
             .write_opt(batch, &options)
             .map_err(io::Error::other)?;
         if is_synced {
-            journal.note_synced();
+            journal.record_writes_synced();
         }
 
-        if journal.active_file_len() >= disk.file_len {
+        if journal.active_file_len() >= disk.full_blob_file_len {
             disk.rotate_blob_file(journal);
         }
         Ok(())

@@ -37,34 +37,33 @@ use warren_cluster::GroupId;
 use warren_cluster::group::DiskSpace;
 #[cfg(test)]
 use warren_cluster::log::bodies;
-use warren_cluster::log::bodies::{BodyKey, FindBodies, Holders, Stripped};
-use warren_cluster::log::remains::Remains;
-use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
+use warren_cluster::log::bodies::{BodyKey, BodyReferenceTracker, FindBodies, StrippedEntry};
+use warren_cluster::log::remains::DamagedEntry;
+use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, StoreIdentity, Write};
 
-use self::batch::{RebuildSource, Removals};
+use self::batch::{RebuildSource, WrittenTombstones};
 use self::blob_index::BlobKey;
 pub use self::damaged::DamagedStore;
-use self::disk::Disk;
-use self::known::KnownGroups;
-use self::open::shows_damage;
-pub use self::options::WORKING_BYTES;
-use self::options::{MEMTABLES_CONGESTED, Sizes};
-use self::read::{RangeEnd, ReadMode, SizeLimit, join_bodies};
+use self::disk::Storage;
+use self::known_groups::KnownGroups;
+use self::open::indicates_damage;
+pub use self::options::COMPACTION_HEADROOM_BYTES;
+use self::options::{CONGESTED_MEMTABLE_COUNT, StoreSizes};
+use self::read::{RangeEnd, ReadMode, SizeLimit, join_shared_bodies};
 pub use self::recovery::UnreadablePolicy;
-pub use self::upkeep::PERIOD as UPKEEP_PERIOD;
+pub use self::upkeep::BUSY_SWEEP_INTERVAL as UPKEEP_PERIOD;
 use self::upkeep::Upkeep;
 
 mod batch;
+mod blob_files;
 mod blob_index;
 mod damaged;
 mod disk;
-mod files;
 mod framing;
 mod journal;
 mod keys;
-mod known;
+mod known_groups;
 mod manifest;
-mod mark;
 mod open;
 mod options;
 mod parity;
@@ -74,23 +73,24 @@ mod remains;
 mod scan;
 mod upkeep;
 mod view;
+mod write_stamp;
 
 /// The version number of the layout of keys and records. Opening a store writes this number into
 /// it, so a build with another layout may only write its own number once its cluster has switched
 /// to a new [format version](warren_cluster::version).
-const FORMAT: u32 = 22;
+const STORE_FORMAT_VERSION: u32 = 22;
 
 /// Stores the logs of all Raft groups of a node, in RocksDB and blob files in a directory of their
 /// own.
 pub struct RocksStore {
     /// The thread that reclaims disk space. It stops before the database is closed.
     upkeep: Upkeep,
-    disk: Arc<Disk>,
+    storage: Arc<Storage>,
     /// Finds the message bodies in new entries that other entries may share. If this is `None`,
     /// entries are stored whole.
     find_bodies: Option<FindBodies>,
     /// Which log entries refer to which shared bodies.
-    holders: Mutex<Holders>,
+    body_holders: Mutex<BodyReferenceTracker>,
     /// During a rebuild: the damaged store that is being copied into this one.
     rebuild_source: Mutex<RebuildSource>,
     /// Tells without a read that the store has no record of a group.
@@ -105,11 +105,11 @@ impl RocksStore {
     /// Opens the store in `path`. Creates the directory and the store if they do not exist.
     ///
     /// # Errors
-    /// [`Error::Unusable`], [`Error::NoSpace`], [`Error::Locked`], [`Error::Foreign`],
-    /// [`Error::WrongIdentity`], [`Error::Format`] and [`Error::Damaged`] name the directory and
-    /// say what is wrong with it. [`Error::Io`] if the device fails.
-    pub fn open(path: impl AsRef<Path>, identity: &Identity) -> Result<Self, Error> {
-        Self::open_with_memory(path, identity, u64::MAX)
+    /// [`Error::UnusableDirectory`], [`Error::NoSpace`], [`Error::Locked`], [`Error::NotAStore`],
+    /// [`Error::WrongIdentity`], [`Error::UnsupportedFormat`] and [`Error::DamagedStore`] name the
+    /// directory and say what is wrong with it. [`Error::Io`] if the device fails.
+    pub fn open(path: impl AsRef<Path>, identity: &StoreIdentity) -> Result<Self, Error> {
+        Self::open_with_memory_limit(path, identity, u64::MAX)
     }
 
     /// Opens or creates the store in `path`, for a node that may use `node_memory` bytes. Below
@@ -118,12 +118,12 @@ impl RocksStore {
     /// # Errors
     /// The errors of [`RocksStore::open`]: the directory is unusable, in use, damaged or not this
     /// node's.
-    pub fn open_with_memory(
+    pub fn open_with_memory_limit(
         path: impl AsRef<Path>,
-        identity: &Identity,
+        identity: &StoreIdentity,
         node_memory: u64,
     ) -> Result<Self, Error> {
-        let sizes = Sizes::for_memory(node_memory);
+        let sizes = StoreSizes::for_memory(node_memory);
         let mut store = Self::open_without_upkeep(path.as_ref(), identity, sizes)?;
         store.upkeep.start()?;
         Ok(store)
@@ -131,14 +131,14 @@ impl RocksStore {
 
     /// Turns on [shared bodies](warren_cluster::log::bodies): a body that `find` reports in several
     /// new entries is stored only once.
-    pub fn sharing(mut self, find: FindBodies) -> Self {
+    pub fn with_body_sharing(mut self, find: FindBodies) -> Self {
         self.find_bodies = Some(find);
         self
     }
 
     /// Makes the store free its garbage sooner when `disk_space` says that the disk alarm is near.
-    pub fn watching(self, disk_space: Arc<DiskSpace>) -> Self {
-        self.upkeep.watch(disk_space);
+    pub fn with_disk_space_monitor(self, disk_space: Arc<DiskSpace>) -> Self {
+        self.upkeep.set_disk_space_monitor(disk_space);
         self
     }
 
@@ -146,78 +146,78 @@ impl RocksStore {
     ///
     /// While `old` is open, a record that lies in one of its blob files is not written again: this
     /// store gets a hard link to that file. So the copy needs little room.
-    pub fn share_files_of(&self, old: &Arc<DamagedStore>) {
-        self.rebuild_source.lock().store = Arc::downgrade(old);
+    pub fn reuse_blob_files_of(&self, old: &Arc<DamagedStore>) {
+        self.rebuild_source.lock().damaged_store = Arc::downgrade(old);
     }
 
     /// Wraps an open database. The returned store can be read, but has not loaded its in-memory
     /// indexes, and refuses writes.
-    fn new(path: &Path, db: DB, sizes: Sizes) -> Self {
-        let disk = Arc::new(Disk::new(path, db, sizes.file));
+    fn new(path: &Path, db: DB, sizes: StoreSizes) -> Self {
+        let storage = Arc::new(Storage::new(path, db, sizes.blob_file_bytes));
         Self {
-            upkeep: Upkeep::new(disk.clone()),
-            disk,
+            upkeep: Upkeep::new(storage.clone()),
+            storage,
             find_bodies: None,
-            holders: Mutex::default(),
+            body_holders: Mutex::default(),
             rebuild_source: Mutex::default(),
             known_groups: Mutex::new(KnownGroups::up_to(GroupId::MAX)),
-            memtable_bytes: sizes.memtable,
+            memtable_bytes: sizes.memtable_bytes,
             _directory_lock: None,
         }
     }
 
     fn path(&self) -> &Path {
-        &self.disk.files.directory
+        &self.storage.blob_files.directory
     }
 
     fn entries_family(&self) -> &ColumnFamily {
-        entries_family(&self.disk.db)
+        entries_family(&self.storage.db)
     }
 
     fn replicas_family(&self) -> &ColumnFamily {
-        replicas_family(&self.disk.db)
+        replicas_family(&self.storage.db)
     }
 }
 
 impl LogStore for RocksStore {
     fn groups(&self) -> Result<Vec<GroupId>, Error> {
         let mut groups = BTreeSet::new();
-        self.read_groups(
+        self.collect_groups_with_state(
             self.replicas_family(),
-            keys::states(),
+            keys::all_state_keys(),
             ReadMode::Latest,
             &mut groups,
         )?;
         Ok(groups.into_iter().collect())
     }
 
-    fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
+    fn replica_state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
         if self.known_groups.lock().is_certainly_absent(group) {
             return Ok(None);
         }
         self.read_confirming_damage(|mode| self.read_state(group, mode))
     }
 
-    fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
+    fn log_generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
         if self.known_groups.lock().is_certainly_absent(group) {
             return Ok(Vec::new());
         }
 
         let mut generations = BTreeSet::new();
         let key_ranges = [
-            (self.entries_family(), keys::group_entries(group)),
-            (self.replicas_family(), keys::group_chunks(group)),
+            (self.entries_family(), keys::group_entry_keys(group)),
+            (self.replicas_family(), keys::group_chunk_keys(group)),
         ];
         for (family, mut unread) in key_ranges {
             // Read the first key of each generation, then skip to the next generation.
-            while let Some(key) = self.find_key(family, &unread, RangeEnd::First)?
-                && let Some(generation) = keys::generation(&key)
+            while let Some(key) = self.find_first_or_last_key(family, &unread, RangeEnd::First)?
+                && let Some(generation) = keys::log_generation_in_key(&key)
             {
                 generations.insert(generation);
                 let generation_keys = if key.len() == keys::ENTRY_KEY_LEN {
-                    keys::generation_entries(group, generation)
+                    keys::generation_entry_keys(group, generation)
                 } else {
-                    keys::generation_chunks(group, generation)
+                    keys::generation_chunk_keys(group, generation)
                 };
                 unread.start = generation_keys.end;
             }
@@ -229,9 +229,10 @@ impl LogStore for RocksStore {
         if self.known_groups.lock().is_certainly_absent(group) {
             return Ok(None);
         }
-        let bounds = keys::generation_entries(group, generation);
-        let last_key = self.find_key(self.entries_family(), &bounds, RangeEnd::Last)?;
-        Ok(last_key.as_deref().and_then(keys::entry_index))
+        let bounds = keys::generation_entry_keys(group, generation);
+        let last_key =
+            self.find_first_or_last_key(self.entries_family(), &bounds, RangeEnd::Last)?;
+        Ok(last_key.as_deref().and_then(keys::index_in_entry_key))
     }
 
     fn entries(
@@ -243,10 +244,10 @@ impl LogStore for RocksStore {
     ) -> Result<Vec<LogEntry>, Error> {
         let limit = SizeLimit {
             bytes_max,
-            entry_len: Stripped::whole_len,
+            measure_entry: StrippedEntry::len_with_bodies,
         };
-        self.read_range(group, generation, range, limit, |stripped, mode| {
-            join_bodies(group, stripped, |key| self.read_body(key, mode))
+        self.read_entry_range(group, generation, range, limit, |stripped, mode| {
+            join_shared_bodies(group, stripped, |key| self.read_body(key, mode))
         })
     }
 
@@ -256,12 +257,12 @@ impl LogStore for RocksStore {
         generation: u32,
         range: Range<u64>,
         bytes_max: usize,
-    ) -> Result<Vec<Stripped>, Error> {
+    ) -> Result<Vec<StrippedEntry>, Error> {
         let limit = SizeLimit {
             bytes_max,
-            entry_len: Stripped::len,
+            measure_entry: StrippedEntry::len,
         };
-        self.read_range(group, generation, range, limit, |stripped, _| Ok(stripped))
+        self.read_entry_range(group, generation, range, limit, |stripped, _| Ok(stripped))
     }
 
     fn entry(
@@ -291,26 +292,30 @@ impl LogStore for RocksStore {
         group: GroupId,
         generation: u32,
         index: u64,
-    ) -> Result<Option<Stripped>, Error> {
-        self.read_confirming_damage(|mode| self.read_stripped(group, generation, index, mode))
+    ) -> Result<Option<StrippedEntry>, Error> {
+        self.read_confirming_damage(|mode| self.read_stripped_entry(group, generation, index, mode))
     }
 
-    fn remains(
+    fn read_damaged_entry(
         &self,
         group: GroupId,
         generation: u32,
         index: u64,
-    ) -> Result<Option<Remains>, Error> {
-        let key = keys::entry(group, generation, index);
+    ) -> Result<Option<DamagedEntry>, Error> {
+        let key = keys::entry_key(group, generation, index);
         self.read_remains(&key, index, UnreadablePolicy::Fail)
     }
 
-    fn has_body(&self, key: &BodyKey) -> bool {
-        self.disk.blob_index().has_intact(&BlobKey::body(key))
+    fn has_shared_body(&self, key: &BodyKey) -> bool {
+        self.storage
+            .blob_index()
+            .has_intact_record(&BlobKey::body(key))
     }
 
-    fn shared_bytes(&self, group: GroupId, generation: u32) -> u64 {
-        self.holders.lock().shared_bytes(group, generation)
+    fn shared_body_bytes(&self, group: GroupId, generation: u32) -> u64 {
+        self.body_holders
+            .lock()
+            .shared_body_bytes(group, generation)
     }
 
     fn snapshot_chunk(
@@ -320,7 +325,7 @@ impl LogStore for RocksStore {
         snapshot_index: u64,
         number: u32,
     ) -> Result<Option<Bytes>, Error> {
-        let key = keys::chunk(group, generation, snapshot_index, number);
+        let key = keys::chunk_key(group, generation, snapshot_index, number);
         let corrupt = || Error::CorruptRecord {
             group,
             what: format!("chunk {number} of the snapshot at {snapshot_index}"),
@@ -331,22 +336,22 @@ impl LogStore for RocksStore {
     }
 
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
-        if sync && self.rebuild_source.lock().has_links() {
+        if sync && self.rebuild_source.lock().has_linked_files() {
             // Earlier writes refer to blob files that were hard-linked from the damaged store, so
             // those links must be durable too.
-            self.disk
-                .between_commits(|_| self.disk.files.sync_directory())?;
+            self.storage
+                .run_between_commits(|_| self.storage.blob_files.sync_directory())?;
         }
 
         self.known_groups.lock().note_writes(writes);
-        let mut removals = Removals::default();
-        self.disk.commit(sync, |commit| {
-            removals = batch::fill(self, commit, writes)?;
+        let mut tombstones = WrittenTombstones::default();
+        self.storage.commit(sync, |commit| {
+            tombstones = batch::fill_commit(self, commit, writes)?;
             Ok(())
         })?;
 
         let bytes = writes.iter().map(Write::len).sum();
-        self.upkeep.note_write(bytes, removals);
+        self.upkeep.note_write(bytes, tombstones);
         Ok(())
     }
 
@@ -360,14 +365,14 @@ impl LogStore for RocksStore {
             return true;
         }
         let unflushed_memtables = int_property(
-            &self.disk.db,
+            &self.storage.db,
             self.entries_family(),
             "rocksdb.num-immutable-mem-table",
         );
-        unflushed_memtables >= MEMTABLES_CONGESTED
+        unflushed_memtables >= CONGESTED_MEMTABLE_COUNT
     }
 
-    fn disk_usage(&self) -> Result<u64, Error> {
+    fn disk_usage_bytes(&self) -> Result<u64, Error> {
         /// The unit of `st_blocks`, whatever the file system's block size.
         const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -388,13 +393,13 @@ impl LogStore for RocksStore {
 /// The column family with the log entries, the shared bodies, and the records of which entry refers
 /// to which body.
 fn entries_family(db: &DB) -> &ColumnFamily {
-    db.cf_handle(keys::ENTRIES)
+    db.cf_handle(keys::ENTRIES_FAMILY)
         .expect("the store is opened with this family")
 }
 
 /// The column family with the replica states, the snapshot chunks and the store's own records.
 fn replicas_family(db: &DB) -> &ColumnFamily {
-    db.cf_handle(keys::REPLICAS)
+    db.cf_handle(keys::REPLICAS_FAMILY)
         .expect("the store is opened with this family")
 }
 

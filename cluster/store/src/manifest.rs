@@ -9,16 +9,16 @@ use std::path::Path;
 use std::{fs, io};
 
 use super::Error;
-use super::framing::{BLOCK_LEN, intact_len};
+use super::framing::{BLOCK_LEN, intact_prefix_len};
 use super::recovery::UnreadablePolicy;
 
 /// The name of the file in which the store records how long RocksDB's manifest was at its last
 /// sync. It holds a line with the manifest's name and length, twice.
-const LENGTH_SYNCED: &str = "LENGTH-SYNCED";
+const SYNCED_LENGTH_FILE: &str = "LENGTH-SYNCED";
 /// The name of RocksDB's file with the manifest's name.
-pub(super) const CURRENT: &str = "CURRENT";
+pub(super) const CURRENT_FILE: &str = "CURRENT";
 /// The name of a manifest is this and a number.
-pub(super) const PREFIX: &str = "MANIFEST-";
+pub(super) const MANIFEST_FILE_PREFIX: &str = "MANIFEST-";
 
 /// Syncs the manifest and records its length, if that has changed. A failure is only logged.
 pub(super) fn record_synced_len(directory: &Path) {
@@ -28,12 +28,12 @@ pub(super) fn record_synced_len(directory: &Path) {
 }
 
 fn try_record_synced_len(directory: &Path) -> io::Result<()> {
-    let current = fs::read_to_string(directory.join(CURRENT))?;
+    let current = fs::read_to_string(directory.join(CURRENT_FILE))?;
     let name = current.trim();
     let manifest = fs::File::open(directory.join(name))?;
     let len = manifest.metadata()?.len();
     let text = format!("{name} {len}\n").repeat(2);
-    if fs::read_to_string(directory.join(LENGTH_SYNCED)).is_ok_and(|known| known == text) {
+    if fs::read_to_string(directory.join(SYNCED_LENGTH_FILE)).is_ok_and(|known| known == text) {
         return Ok(());
     }
     manifest.sync_data()?;
@@ -43,30 +43,31 @@ fn try_record_synced_len(directory: &Path) -> io::Result<()> {
     let mut last_block = vec![0; len as usize % BLOCK_LEN];
     let last_block_start = len - last_block.len() as u64;
     manifest.read_exact_at(&mut last_block, last_block_start)?;
-    if last_block.is_empty() || intact_len(&last_block) < last_block.len() {
+    if last_block.is_empty() || intact_prefix_len(&last_block) < last_block.len() {
         return Ok(());
     }
-    fs::write(directory.join(LENGTH_SYNCED), text)
+    fs::write(directory.join(SYNCED_LENGTH_FILE), text)
 }
 
 /// Whether RocksDB's manifest has lost synced records: its intact records end before the length
 /// that was recorded for it.
 pub(super) fn is_truncated(directory: &Path, unreadable: UnreadablePolicy) -> Result<bool, Error> {
-    let recorded = unreadable.read_file(&directory.join(LENGTH_SYNCED))?;
-    let Some((name, synced_len)) = decode_length(&recorded) else {
+    let recorded = unreadable.read_file(&directory.join(SYNCED_LENGTH_FILE))?;
+    let Some((name, synced_len)) = decode_name_and_length(&recorded) else {
         return Ok(false);
     };
-    let current = unreadable.read_file(&directory.join(CURRENT))?;
+    let current = unreadable.read_file(&directory.join(CURRENT_FILE))?;
     // RocksDB may have begun another manifest since.
     if current.trim_ascii() != name.as_bytes() {
         return Ok(false);
     }
     let manifest = unreadable.read_file(&directory.join(name))?;
-    Ok(intact_len(&manifest) < synced_len)
+    Ok(intact_prefix_len(&manifest) < synced_len)
 }
 
-/// The manifest's name and length in the `content` of [`LENGTH_SYNCED`], if its two lines agree.
-fn decode_length(content: &[u8]) -> Option<(&str, usize)> {
+/// The manifest's name and length in the `content` of [`SYNCED_LENGTH_FILE`], if its two lines
+/// agree.
+fn decode_name_and_length(content: &[u8]) -> Option<(&str, usize)> {
     let (line, copy) = str::from_utf8(content).ok()?.trim().split_once('\n')?;
     if line != copy {
         return None;
@@ -77,16 +78,19 @@ fn decode_length(content: &[u8]) -> Option<(&str, usize)> {
 
 /// Repairs the file [`CURRENT`]: unless it names an existing manifest, it gets the name of the
 /// latest one.
-pub(super) fn restore_current(directory: &Path) -> io::Result<()> {
+pub(super) fn repair_current_file(directory: &Path) -> io::Result<()> {
     let mut manifests = Vec::new();
     for file in fs::read_dir(directory)? {
         let name = file?.file_name().to_string_lossy().into_owned();
-        if let Some(Ok(number)) = name.strip_prefix(PREFIX).map(str::parse::<u64>) {
+        if let Some(Ok(number)) = name
+            .strip_prefix(MANIFEST_FILE_PREFIX)
+            .map(str::parse::<u64>)
+        {
             manifests.push((number, name + "\n"));
         }
     }
 
-    let current = match fs::read(directory.join(CURRENT)) {
+    let current = match fs::read(directory.join(CURRENT_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         current => current?,
     };
@@ -94,7 +98,7 @@ pub(super) fn restore_current(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     match manifests.iter().max() {
-        Some((_, line)) => fs::write(directory.join(CURRENT), line),
+        Some((_, line)) => fs::write(directory.join(CURRENT_FILE), line),
         None => Ok(()),
     }
 }

@@ -13,53 +13,53 @@ pub(super) const MIB: usize = 1 << 20;
 const MEMTABLES_MAX: i32 = 6;
 /// With this many memtables waiting for a flush, the store is congested. With one more, RocksDB
 /// slows down all writes.
-pub(super) const MEMTABLES_CONGESTED: u64 = MEMTABLES_MAX as u64 - 2;
+pub(super) const CONGESTED_MEMTABLE_COUNT: u64 = MEMTABLES_MAX as u64 - 2;
 const REPLICAS_MEMTABLE_BYTES_MAX: usize = 4 * MIB;
 pub(super) const BLOCK_CACHE_BYTES: usize = 16 * MIB;
 pub(super) const TABLE_BLOCK_BYTES: usize = 16 << 10;
 /// The size limit for the write-ahead log. It is larger than the memtables, so that flushes are
 /// triggered by full memtables and not by this limit.
-const WAL_BYTES_MAX: u64 = 2 * Sizes::MAX.memtable as u64;
+const WAL_BYTES_MAX: u64 = 2 * StoreSizes::MAX.memtable_bytes as u64;
 /// The size of the first level of tables, and of the input of one compaction below it. So a
 /// compaction needs at most about twice this much room, whatever the size of the store.
-const COMPACTION_BYTES: u64 = 32 * MIB as u64;
+const COMPACTION_INPUT_BYTES_MAX: u64 = 32 * MIB as u64;
 /// The free disk space that RocksDB needs for its compactions while data is written to it. A store
 /// that is smaller than this needs less.
-pub const WORKING_BYTES: u64 = 2 * COMPACTION_BYTES;
-const TABLE_BYTES: u64 = COMPACTION_BYTES / 8;
+pub const COMPACTION_HEADROOM_BYTES: u64 = 2 * COMPACTION_INPUT_BYTES_MAX;
+const SST_TABLE_TARGET_BYTES: u64 = COMPACTION_INPUT_BYTES_MAX / 8;
 /// The size of one write of a flush. A sync of the write-ahead log is several disk requests in a
 /// row, and each may wait for such a write. Smaller writes would waste the IOPS of cloud volumes.
-const WRITE_BYTES_MAX: u64 = 256 << 10;
+const FLUSH_WRITE_BYTES_MAX: u64 = 256 << 10;
 const OPEN_FILES_MAX: i32 = 512;
 
 /// The sizes that differ between stores: on a node with little memory, and in tests.
 #[derive(Clone, Copy)]
-pub(super) struct Sizes {
+pub(super) struct StoreSizes {
     /// The size of one memtable of the entries' column family, in bytes.
-    pub(super) memtable: usize,
+    pub(super) memtable_bytes: usize,
     /// The size in bytes at which a blob file is complete, which is also what one step of upkeep
     /// copies. It is kept small also because a file system with online discard blocks all syncs
     /// while it discards a deleted file's blocks.
-    pub(super) file: u64,
+    pub(super) blob_file_bytes: u64,
 }
 
-impl Sizes {
+impl StoreSizes {
     /// The sizes for a node with enough memory.
     pub(super) const MAX: Self = Self {
-        memtable: 8 * MIB,
-        file: 8 * MIB as u64,
+        memtable_bytes: 8 * MIB,
+        blob_file_bytes: 8 * MIB as u64,
     };
 
     /// The sizes for a node that may use `memory_bytes` of memory.
     pub(super) fn for_memory(memory_bytes: u64) -> Self {
         /// A memtable takes at most the node's memory divided by this.
-        const MEMORY_DIVISOR: u64 = 96;
+        const MEMORY_TO_MEMTABLE_RATIO: u64 = 96;
         const MEMTABLE_BYTES_MIN: u64 = 2 * MIB as u64;
 
-        let share = memory_bytes / MEMORY_DIVISOR;
-        let memtable = share.clamp(MEMTABLE_BYTES_MIN, Self::MAX.memtable as u64);
+        let share = memory_bytes / MEMORY_TO_MEMTABLE_RATIO;
+        let memtable = share.clamp(MEMTABLE_BYTES_MIN, Self::MAX.memtable_bytes as u64);
         Self {
-            memtable: memtable as usize,
+            memtable_bytes: memtable as usize,
             ..Self::MAX
         }
     }
@@ -98,7 +98,7 @@ fn common_options(wal_option: &str) -> Options {
 
     // Sync files incrementally, or a large flush would delay the next sync of the write-ahead log.
     options.set_bytes_per_sync(MIB as u64);
-    options.set_writable_file_max_buffer_size(WRITE_BYTES_MAX);
+    options.set_writable_file_max_buffer_size(FLUSH_WRITE_BYTES_MAX);
     // Backlogs are read sequentially, so let the operating system read ahead.
     options.set_advise_random_on_open(false);
     options.set_allow_concurrent_memtable_write(false);
@@ -112,13 +112,16 @@ fn common_options(wal_option: &str) -> Options {
 }
 
 /// The store's two column families, which share one block cache.
-pub(super) fn families(sizes: Sizes) -> [ColumnFamilyDescriptor; 2] {
+pub(super) fn family_descriptors(sizes: StoreSizes) -> [ColumnFamilyDescriptor; 2] {
     let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
-    let replicas = family_options(&cache, sizes.memtable.min(REPLICAS_MEMTABLE_BYTES_MAX));
-    let entries = family_options(&cache, sizes.memtable);
+    let replicas = family_options(
+        &cache,
+        sizes.memtable_bytes.min(REPLICAS_MEMTABLE_BYTES_MAX),
+    );
+    let entries = family_options(&cache, sizes.memtable_bytes);
     [
-        ColumnFamilyDescriptor::new(keys::REPLICAS, replicas),
-        ColumnFamilyDescriptor::new(keys::ENTRIES, entries),
+        ColumnFamilyDescriptor::new(keys::REPLICAS_FAMILY, replicas),
+        ColumnFamilyDescriptor::new(keys::ENTRIES_FAMILY, entries),
     ]
 }
 
@@ -129,9 +132,9 @@ pub(super) fn family_options(cache: &Cache, memtable_bytes: usize) -> Options {
     options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(memtable_bytes);
     options.set_max_write_buffer_number(MEMTABLES_MAX);
-    options.set_max_bytes_for_level_base(COMPACTION_BYTES);
-    options.set_max_compaction_bytes(COMPACTION_BYTES);
-    options.set_target_file_size_base(TABLE_BYTES);
+    options.set_max_bytes_for_level_base(COMPACTION_INPUT_BYTES_MAX);
+    options.set_max_compaction_bytes(COMPACTION_INPUT_BYTES_MAX);
+    options.set_target_file_size_base(SST_TABLE_TARGET_BYTES);
 
     // Compact files with many tombstones at once, to reclaim the space of the removed records.
     let window_keys = 1024;

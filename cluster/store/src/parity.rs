@@ -11,7 +11,7 @@
 use std::ops::Range;
 
 /// A record is cut into about this many stripes, within the limits for their length.
-const STRIPES: usize = 64;
+const TARGET_STRIPE_COUNT: usize = 64;
 const STRIPE_LEN_MIN: usize = 8;
 /// With this length, a run of damage as long as a sector of a disk (4 KiB) can be corrected.
 const STRIPE_LEN_MAX: usize = 8 << 10;
@@ -21,7 +21,7 @@ pub(crate) struct Uncorrectable;
 
 /// The length of a stripe, and so of the parity: 2 to 3 % of most records.
 pub(crate) fn stripe_len(data_len: usize) -> usize {
-    (data_len / STRIPES)
+    (data_len / TARGET_STRIPE_COUNT)
         .next_power_of_two()
         .clamp(STRIPE_LEN_MIN, STRIPE_LEN_MAX)
 }
@@ -108,10 +108,12 @@ fn split_at_widest_gap(offsets: &[usize]) -> (&[usize], &[usize]) {
     offsets.split_at(after_gap.unwrap_or(0))
 }
 
-/// The stripes in which the low offsets may be wrong, if the high ones are wrong in `high_stripe`.
+/// Returns the stripes to try for the wrong bytes at low offsets within a stripe, assuming that
+/// those at high offsets lie in `high_stripe`.
 ///
-/// Each pair of stripes that is tried could fit the checksum by chance. So only two single bytes
-/// may lie anywhere; more must be one run, which ends in `high_stripe` or in the next stripe.
+/// Each pair of stripes that is tried could fit the checksum by chance. So all stripes are tried
+/// only for up to two wrong bytes. More must be one contiguous range, which ends in `high_stripe`
+/// or in the next stripe.
 fn low_stripes_to_try(high_stripe: usize, stripe_count: usize, wrong_bytes: usize) -> Range<usize> {
     if wrong_bytes <= 2 {
         0..stripe_count

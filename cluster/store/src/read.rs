@@ -13,14 +13,14 @@ use bytes::{BufMut as _, Bytes};
 use prost::Message as _;
 use rocksdb::{ColumnFamily, DBRawIterator, ReadOptions, ReadTier, Snapshot, WriteBatch};
 use warren_cluster::GroupId;
-use warren_cluster::log::bodies::{BodyKey, Stripped};
-use warren_cluster::log::remains::Remains;
+use warren_cluster::log::bodies::{BodyKey, StrippedEntry};
+use warren_cluster::log::remains::DamagedEntry;
 use warren_cluster::log::{Error, LogEntry, ReplicaState};
 use warren_cluster::metrics::METRICS;
 
+use super::blob_files::{self, BlobLocation};
 use super::blob_index::BlobKey;
-use super::files::{self, BlobLocation};
-use super::open::{damage_error, shows_damage};
+use super::open::{damage_error, indicates_damage};
 use super::{RocksStore, keys};
 
 /// Which state of the database a read sees, and whether it waits for the disk and verifies
@@ -50,7 +50,7 @@ pub(super) struct SizeLimit {
     /// The limit for all entries together. The first entry may exceed it.
     pub(super) bytes_max: usize,
     /// Tells how many bytes an entry counts as.
-    pub(super) entry_len: fn(&Stripped) -> usize,
+    pub(super) measure_entry: fn(&StrippedEntry) -> usize,
 }
 
 impl ReadMode<'_> {
@@ -89,13 +89,13 @@ impl RocksStore {
         }
 
         loop {
-            let deletions_before = self.disk.files.deletion_count();
-            let snapshot = self.disk.db.snapshot();
+            let deletions_before = self.storage.blob_files.deletion_count();
+            let snapshot = self.storage.db.snapshot();
             let result = read(ReadMode::AtSnapshot(&snapshot));
 
             // A snapshot does not keep garbage collection from deleting a blob file.
-            let may_have_missed_file = matches!(result, Err(Error::Damaged { .. }))
-                && self.disk.files.deletion_count() != deletions_before;
+            let may_have_missed_file = matches!(result, Err(Error::DamagedStore { .. }))
+                && self.storage.blob_files.deletion_count() != deletions_before;
             if !may_have_missed_file {
                 return result;
             }
@@ -103,8 +103,8 @@ impl RocksStore {
     }
 
     /// Classifies RocksDB's error of a read as damage or as a failure of the device.
-    pub(super) fn read_error(&self, error: &rocksdb::Error) -> Error {
-        if shows_damage(error) {
+    pub(super) fn classify_read_error(&self, error: &rocksdb::Error) -> Error {
+        if indicates_damage(error) {
             damage_error(self.path(), error)
         } else {
             Error::Io(error.to_string())
@@ -112,7 +112,7 @@ impl RocksStore {
     }
 
     /// An iterator over the keys within `bounds`. The caller must seek first.
-    fn iterator(
+    fn range_iterator(
         &self,
         family: &ColumnFamily,
         bounds: Range<Vec<u8>>,
@@ -122,52 +122,54 @@ impl RocksStore {
         options.set_iterate_range(bounds);
         // A scan through a backlog must not evict the blocks that point reads need.
         options.fill_cache(false);
-        self.disk.db.raw_iterator_cf_opt(family, options)
+        self.storage.db.raw_iterator_cf_opt(family, options)
     }
 
     /// The first or the last stored key within `bounds`.
-    pub(super) fn find_key(
+    pub(super) fn find_first_or_last_key(
         &self,
         family: &ColumnFamily,
         bounds: &Range<Vec<u8>>,
         end: RangeEnd,
     ) -> Result<Option<Vec<u8>>, Error> {
         self.read_confirming_damage(|mode| {
-            let mut rows = self.iterator(family, bounds.clone(), mode);
+            let mut rows = self.range_iterator(family, bounds.clone(), mode);
             match end {
                 RangeEnd::First => rows.seek_to_first(),
                 RangeEnd::Last => rows.seek_to_last(),
             }
-            rows.status().map_err(|error| self.read_error(&error))?;
+            rows.status()
+                .map_err(|error| self.classify_read_error(&error))?;
             Ok(rows.key().map(<[u8]>::to_vec))
         })
     }
 
     /// Adds to `groups` each group that has a replica state within `bounds`. After an error,
     /// `groups` has those that were found before it.
-    pub(super) fn read_groups(
+    pub(super) fn collect_groups_with_state(
         &self,
         family: &ColumnFamily,
         bounds: Range<Vec<u8>>,
         mode: ReadMode<'_>,
         groups: &mut BTreeSet<GroupId>,
     ) -> Result<(), Error> {
-        let mut rows = self.iterator(family, bounds, mode);
+        let mut rows = self.range_iterator(family, bounds, mode);
         rows.seek_to_first();
         while let Some(key) = rows.key() {
-            if let Some(group) = keys::state_group(key) {
+            if let Some(group) = keys::group_in_state_key(key) {
                 groups.insert(group);
             }
             rows.next();
         }
-        rows.status().map_err(|error| self.read_error(&error))
+        rows.status()
+            .map_err(|error| self.classify_read_error(&error))
     }
 
     /// Parses each key and payload within `bounds`, and passes the result to `visit`. If damage
     /// makes the read start again, `visit` sees the first records twice.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if a value is corrupt, or `parse` returns `None`.
+    /// [`Error::DamagedStore`] if a value is corrupt, or `parse` returns `None`.
     pub(super) fn visit_records<T>(
         &self,
         family: &ColumnFamily,
@@ -177,7 +179,7 @@ impl RocksStore {
     ) -> Result<(), Error> {
         let corrupt = || damage_error(self.path(), "a reference to a body is corrupt");
         self.read_confirming_damage(|mode| {
-            let mut rows = self.iterator(family, bounds.clone(), mode);
+            let mut rows = self.range_iterator(family, bounds.clone(), mode);
             rows.seek_to_first();
             while let Some((key, value)) = rows.item() {
                 let payload = self
@@ -187,7 +189,8 @@ impl RocksStore {
                 visit(record);
                 rows.next();
             }
-            rows.status().map_err(|error| self.read_error(&error))
+            rows.status()
+                .map_err(|error| self.classify_read_error(&error))
         })
     }
 
@@ -200,8 +203,11 @@ impl RocksStore {
         mode: ReadMode<'_>,
         corrupt: impl Fn() -> Error,
     ) -> Result<Option<Bytes>, Error> {
-        let found = self.disk.db.get_pinned_cf_opt(family, key, &mode.options());
-        let Some(value) = found.map_err(|error| self.read_error(&error))? else {
+        let found = self
+            .storage
+            .db
+            .get_pinned_cf_opt(family, key, &mode.options());
+        let Some(value) = found.map_err(|error| self.classify_read_error(&error))? else {
             return Ok(None);
         };
         let payload = self
@@ -215,7 +221,7 @@ impl RocksStore {
         group: GroupId,
         mode: ReadMode<'_>,
     ) -> Result<Option<ReplicaState>, Error> {
-        self.read_state_at(self.replicas_family(), &keys::state(group), group, mode)
+        self.read_state_by_key(self.replicas_family(), &keys::state_key(group), group, mode)
     }
 
     /// Reads the second copy of a replica's state, which lies in the entries' family.
@@ -224,11 +230,11 @@ impl RocksStore {
         group: GroupId,
         mode: ReadMode<'_>,
     ) -> Result<Option<ReplicaState>, Error> {
-        let key = keys::second_copy(&keys::state(group));
-        self.read_state_at(self.entries_family(), &key, group, mode)
+        let key = keys::second_copy_key(&keys::state_key(group));
+        self.read_state_by_key(self.entries_family(), &key, group, mode)
     }
 
-    fn read_state_at(
+    fn read_state_by_key(
         &self,
         family: &ColumnFamily,
         key: &[u8],
@@ -247,16 +253,16 @@ impl RocksStore {
     }
 
     /// Reads a value from RocksDB, without verifying the store's own checksum in it.
-    pub(super) fn read_value(
+    pub(super) fn read_raw_value(
         &self,
         family: &ColumnFamily,
         key: &[u8],
         mode: ReadMode<'_>,
     ) -> Result<Option<Vec<u8>>, Error> {
-        self.disk
+        self.storage
             .db
             .get_cf_opt(family, key, &mode.options())
-            .map_err(|error| self.read_error(&error))
+            .map_err(|error| self.classify_read_error(&error))
     }
 
     /// Verifies a value from RocksDB and returns its payload; `None` if it is corrupt beyond what
@@ -287,11 +293,11 @@ impl RocksStore {
         corrected_value: &[u8],
     ) {
         // No commit may come between the comparison and the write.
-        let _no_commits = self.disk.journal.lock();
+        let _no_commits = self.storage.journal.lock();
         if key.len() != keys::ENTRY_KEY_LEN {
             return;
         }
-        let Ok(Some(current_value)) = self.read_value(family, key, ReadMode::Unverified) else {
+        let Ok(Some(current_value)) = self.read_raw_value(family, key, ReadMode::Unverified) else {
             return;
         };
         if current_value != damaged_value {
@@ -302,7 +308,7 @@ impl RocksStore {
         batch.single_delete_cf(family, key);
         batch.put_cf(family, key, corrected_value);
         // If this fails or a crash undoes it, the next read corrects the value again.
-        let _ = self.disk.db.write(batch);
+        let _ = self.storage.db.write(batch);
     }
 
     /// Corrects a corrupt value from its parity, and if that succeeds, warns the operator.
@@ -312,7 +318,7 @@ impl RocksStore {
             path = %self.path().display(),
             "a damaged record is corrected from its parity: check the disk"
         );
-        METRICS.corrections.inc();
+        METRICS.corrected_records.inc();
         Some(corrected)
     }
 
@@ -329,26 +335,28 @@ impl RocksStore {
             return Ok(Some(Bytes::copy_from_slice(payload_or_location)));
         };
 
-        let mut value = self.read_blob(location, mode)?;
+        let mut value = self.read_raw_blob_value(location, mode)?;
         if keys::decode_record(key, &value).is_none() {
             let Some(corrected) = self.correct_and_report(key, &value) else {
                 return Ok(None);
             };
-            self.disk.blob_index().note_correction(location.file);
+            self.storage.blob_index().note_correction(location.file);
             value = corrected;
         }
 
         let value = Bytes::from(value);
-        Ok(Some(value.slice_ref(files::payload(&value))))
+        Ok(Some(
+            value.slice_ref(blob_files::payload_of_verified_value(&value)),
+        ))
     }
 
     /// Reads a value from a blob file, without verifying it. A missing file counts as damage.
-    pub(super) fn read_blob(
+    pub(super) fn read_raw_blob_value(
         &self,
         location: BlobLocation,
         mode: ReadMode<'_>,
     ) -> Result<Vec<u8>, Error> {
-        let files = &self.disk.files;
+        let files = &self.storage.blob_files;
         let result = if mode.may_wait_for_disk() {
             files.read(location)
         } else {
@@ -371,7 +379,7 @@ impl RocksStore {
     /// Verifies RocksDB's `value` for an entry or a shared body, and returns the record's payload:
     /// from the value itself, or from the blob file that the value points to. `None` if either is
     /// corrupt.
-    fn resolve_value(
+    fn load_payload_from_value(
         &self,
         key: &[u8],
         value: &[u8],
@@ -390,16 +398,16 @@ impl RocksStore {
         key: &BodyKey,
         mode: ReadMode<'_>,
     ) -> Result<Option<Bytes>, Error> {
-        let record_key = keys::body(key);
-        let result = match self.read_value(self.entries_family(), &record_key, mode)? {
-            Some(value) => self.resolve_value(&record_key, &value, mode),
+        let record_key = keys::body_key(key);
+        let result = match self.read_raw_value(self.entries_family(), &record_key, mode)? {
+            Some(value) => self.load_payload_from_value(&record_key, &value, mode),
             None => Ok(None),
         };
 
         // A read that may not wait for the disk also fails on an intact body.
         let has_failed = !matches!(result, Ok(Some(_)));
         if has_failed && mode.may_wait_for_disk() {
-            self.disk.blob_index().note_damage(BlobKey::body(key));
+            self.storage.blob_index().mark_damaged(BlobKey::body(key));
         }
         result
     }
@@ -410,29 +418,30 @@ impl RocksStore {
         key: &[u8],
         value: &[u8],
         mode: ReadMode<'_>,
-    ) -> Result<Stripped, Error> {
-        let (group, index) = keys::entry_group(key)
-            .zip(keys::entry_index(key))
+    ) -> Result<StrippedEntry, Error> {
+        let (group, index) = keys::group_in_entry_key(key)
+            .zip(keys::index_in_entry_key(key))
             .unwrap_or_default();
         let payload = self
-            .resolve_value(key, value, mode)
-            .map_err(|error| entry_error(group, index, error))?;
+            .load_payload_from_value(key, value, mode)
+            .map_err(|error| attribute_error_to_entry(group, index, error))?;
         payload
-            .and_then(|payload| keys::split_entry(index, &payload))
-            .ok_or(Error::Corrupt { group, index })
+            .and_then(|payload| keys::decode_entry_payload(index, &payload))
+            .ok_or(Error::CorruptEntry { group, index })
     }
 
     /// Reads an entry without its shared bodies; `None` if it is not stored.
-    pub(super) fn read_stripped(
+    pub(super) fn read_stripped_entry(
         &self,
         group: GroupId,
         generation: u32,
         index: u64,
         mode: ReadMode<'_>,
-    ) -> Result<Option<Stripped>, Error> {
-        let key = keys::entry(group, generation, index);
-        let found = self.read_value(self.entries_family(), &key, mode);
-        let Some(value) = found.map_err(|error| entry_error(group, index, error))? else {
+    ) -> Result<Option<StrippedEntry>, Error> {
+        let key = keys::entry_key(group, generation, index);
+        let found = self.read_raw_value(self.entries_family(), &key, mode);
+        let Some(value) = found.map_err(|error| attribute_error_to_entry(group, index, error))?
+        else {
             return Ok(None);
         };
         self.decode_entry(&key, &value, mode).map(Some)
@@ -446,29 +455,29 @@ impl RocksStore {
         index: u64,
         mode: ReadMode<'_>,
     ) -> Result<Option<LogEntry>, Error> {
-        let Some(stripped) = self.read_stripped(group, generation, index, mode)? else {
+        let Some(stripped) = self.read_stripped_entry(group, generation, index, mode)? else {
             return Ok(None);
         };
-        join_bodies(group, stripped, |key| self.read_body(key, mode)).map(Some)
+        join_shared_bodies(group, stripped, |key| self.read_body(key, mode)).map(Some)
     }
 
     /// Reads the stored entries in `indexes`, ascending and up to `limit`. Passes each, without its
     /// shared bodies, to `finish`, and returns the results.
-    pub(super) fn read_range<T>(
+    pub(super) fn read_entry_range<T>(
         &self,
         group: GroupId,
         generation: u32,
         indexes: Range<u64>,
         limit: SizeLimit,
-        finish: impl Fn(Stripped, ReadMode<'_>) -> Result<T, Error>,
+        finish: impl Fn(StrippedEntry, ReadMode<'_>) -> Result<T, Error>,
     ) -> Result<Vec<T>, Error> {
         if indexes.is_empty() {
             return Ok(Vec::new());
         }
 
         self.read_confirming_damage(|mode| {
-            let bounds = keys::entry_range(group, generation, &indexes);
-            let mut rows = self.iterator(self.entries_family(), bounds, mode);
+            let bounds = keys::entry_key_range(group, generation, &indexes);
+            let mut rows = self.range_iterator(self.entries_family(), bounds, mode);
             let mut entries = Vec::new();
             let mut total_bytes = 0;
             let mut next_index = indexes.start;
@@ -485,7 +494,7 @@ impl RocksStore {
                 }
 
                 let stripped = self.decode_entry(key, value, mode)?;
-                let entry_len = (limit.entry_len)(&stripped);
+                let entry_len = (limit.measure_entry)(&stripped);
                 if !fits(entry_len) {
                     break;
                 }
@@ -496,8 +505,9 @@ impl RocksStore {
                 rows.next();
             }
 
-            rows.status()
-                .map_err(|error| entry_error(group, next_index, self.read_error(&error)))?;
+            rows.status().map_err(|error| {
+                attribute_error_to_entry(group, next_index, self.classify_read_error(&error))
+            })?;
             Ok(entries)
         })
     }
@@ -506,29 +516,30 @@ impl RocksStore {
 /// Puts the shared bodies, which `read_body` returns, back into a stripped entry of `group`.
 ///
 /// # Errors
-/// [`Error::Corrupt`] if a body is missing or does not fit, and the errors of `read_body`.
-pub(super) fn join_bodies(
+/// [`Error::CorruptEntry`] if a body is missing or does not fit, and the errors of `read_body`.
+pub(super) fn join_shared_bodies(
     group: GroupId,
-    stripped: Stripped,
+    stripped: StrippedEntry,
     read_body: impl Fn(&BodyKey) -> Result<Option<Bytes>, Error>,
 ) -> Result<LogEntry, Error> {
     let index = stripped.entry.index;
-    let joined = stripped.join(|key, out| {
+    let joined = stripped.join_with_bodies(|key, out| {
         if let Some(body) = read_body(key)? {
             out.put_slice(&body);
         }
         Ok(())
     });
     joined
-        .map_err(|error| entry_error(group, index, error))?
-        .and_then(Remains::whole)
-        .ok_or(Error::Corrupt { group, index })
+        .map_err(|error| attribute_error_to_entry(group, index, error))?
+        .and_then(DamagedEntry::into_intact_entry)
+        .ok_or(Error::CorruptEntry { group, index })
 }
 
-/// Makes an error of the device name the entry that was being read. Other errors stay as they are.
-fn entry_error(group: GroupId, index: u64, error: Error) -> Error {
+/// Turns an I/O error into one that names the entry that was being read. Other errors stay as they
+/// are.
+fn attribute_error_to_entry(group: GroupId, index: u64, error: Error) -> Error {
     match error {
-        Error::Io(reason) => Error::Unreadable {
+        Error::Io(reason) => Error::UnreadableEntry {
             group,
             index,
             reason,

@@ -10,11 +10,11 @@ use std::convert::Infallible;
 use std::ops::Range;
 
 use bytes::{BufMut as _, Bytes};
-use warren_cluster::log::bodies::{BodyKey, Stripped};
-use warren_cluster::log::remains::Remains;
+use warren_cluster::log::bodies::{BodyKey, StrippedEntry};
+use warren_cluster::log::remains::DamagedEntry;
 use warren_cluster::log::{Error, LogEntry};
 
-use super::files::{self, BlobLocation, DAMAGED, InspectedPayload};
+use super::blob_files::{self, BYTE_DAMAGED, BlobLocation, InspectedPayload};
 use super::read::ReadMode;
 use super::{RocksStore, UnreadablePolicy, keys};
 
@@ -29,22 +29,24 @@ impl RocksStore {
         key: &[u8],
         index: u64,
         unreadable: UnreadablePolicy,
-    ) -> Result<Option<Remains>, Error> {
-        let Some(record) = self.inspect_record(key, unreadable)? else {
+    ) -> Result<Option<DamagedEntry>, Error> {
+        let Some(record) = self.read_with_damage_map(key, unreadable)? else {
             return Ok(None);
         };
 
         // The header of a damaged record is taken from its spare copy, where the entry's outline
         // follows it in place of the data.
-        let trusted_bytes = record.spare.as_ref().unwrap_or(&record.payload);
-        let Some(header) = keys::split_entry(index, trusted_bytes) else {
+        let trusted_bytes = record.spare_bytes.as_ref().unwrap_or(&record.payload);
+        let Some(header) = keys::decode_entry_payload(index, trusted_bytes) else {
             return Ok(None);
         };
         let header_len = trusted_bytes.len() - header.entry.data.len();
 
         let mut bodies = BTreeMap::new();
         for reference in &header.references {
-            if let Some(body) = self.inspect_record(&keys::body(&reference.key), unreadable)? {
+            if let Some(body) =
+                self.read_with_damage_map(&keys::body_key(&reference.key), unreadable)?
+            {
                 bodies.insert(reference.key, body);
             }
         }
@@ -59,30 +61,34 @@ impl RocksStore {
         let (Some(mut remains), Some(damage_map)) = (data, damage_map) else {
             return Ok(None);
         };
-        remains.holes.extend(damaged_ranges(&damage_map.entry.data));
+        remains
+            .damaged_ranges
+            .extend(damaged_ranges(&damage_map.entry.data));
 
-        if record.spare.is_none() {
+        if record.spare_bytes.is_none() {
             return Ok(Some(remains));
         }
         let outline = &header.entry.data;
-        Ok(remains.restore(outline))
+        Ok(remains.restore_from_outline(outline))
     }
 
     /// Reads the payload of an entry or a shared body even if it is damaged, together with a map of
     /// its damaged bytes. `None` if nothing of it is found.
-    fn inspect_record(
+    fn read_with_damage_map(
         &self,
         key: &[u8],
         unreadable: UnreadablePolicy,
     ) -> Result<Option<InspectedPayload>, Error> {
-        match self.read_confirming_damage(|mode| self.inspect_record_once(key, unreadable, mode)) {
+        match self
+            .read_confirming_damage(|mode| self.try_read_with_damage_map(key, unreadable, mode))
+        {
             Err(error) if error.is_damage() => Ok(None),
             result => result,
         }
     }
 
-    /// Makes one attempt for [`RocksStore::inspect_record`].
-    fn inspect_record_once(
+    /// Makes one attempt for [`RocksStore::read_with_damage_map`].
+    fn try_read_with_damage_map(
         &self,
         key: &[u8],
         unreadable: UnreadablePolicy,
@@ -90,12 +96,14 @@ impl RocksStore {
     ) -> Result<Option<InspectedPayload>, Error> {
         // If a damaged table hides the record's key, try the second copy of its location, in the
         // other column family.
-        let (family, lookup_key) = match self.read_value(self.entries_family(), key, mode) {
-            Err(error) if error.is_damage() => (self.replicas_family(), keys::location_copy(key)),
+        let (family, lookup_key) = match self.read_raw_value(self.entries_family(), key, mode) {
+            Err(error) if error.is_damage() => {
+                (self.replicas_family(), keys::location_copy_key(key))
+            }
             _ => (self.entries_family(), key.to_vec()),
         };
         let value = self
-            .read_value(family, &lookup_key, mode)?
+            .read_raw_value(family, &lookup_key, mode)?
             .unwrap_or_default();
         let Some(payload_or_location) = self.verified_payload(family, &lookup_key, &value) else {
             return Ok(None);
@@ -104,37 +112,42 @@ impl RocksStore {
             return Ok(Some(InspectedPayload::intact(&payload_or_location)));
         };
 
-        let blob = match self.read_blob(location, mode) {
-            Err(Error::Io(_)) if unreadable == UnreadablePolicy::TreatAsDamage => {
-                self.disk.files.read_readable_pages(location)
-            }
+        let blob = match self.read_raw_blob_value(location, mode) {
+            Err(Error::Io(_)) if unreadable == UnreadablePolicy::TreatAsDamage => self
+                .storage
+                .blob_files
+                .read_zeroing_unreadable_pages(location),
             result => result?,
         };
         if keys::decode_record(key, &blob).is_some() {
-            return Ok(Some(InspectedPayload::intact(files::payload(&blob))));
+            return Ok(Some(InspectedPayload::intact(
+                blob_files::payload_of_verified_value(&blob),
+            )));
         }
         if let Some(corrected) = keys::correct_record(key, &blob) {
-            return Ok(Some(InspectedPayload::intact(files::payload(&corrected))));
+            return Ok(Some(InspectedPayload::intact(
+                blob_files::payload_of_verified_value(&corrected),
+            )));
         }
-        Ok(files::inspect_corrupt_value(key, &blob.into()))
+        Ok(blob_files::inspect_corrupt_value(key, &blob.into()))
     }
 }
 
 /// Joins `stripped_data` with the bodies that `header` refers to. A body that `find_body` lacks
 /// becomes a hole. `None` if the references do not fit the data.
 fn join_with_bodies<'a>(
-    header: &Stripped,
+    header: &StrippedEntry,
     stripped_data: Bytes,
     find_body: impl Fn(&BodyKey) -> Option<&'a Bytes>,
-) -> Option<Remains> {
-    let stripped = Stripped {
+) -> Option<DamagedEntry> {
+    let stripped = StrippedEntry {
         entry: LogEntry {
             data: stripped_data,
             ..header.entry
         },
         references: header.references.clone(),
     };
-    let Ok(joined) = stripped.join(|key, out| {
+    let Ok(joined) = stripped.join_with_bodies(|key, out| {
         if let Some(body) = find_body(key) {
             out.put_slice(body);
         }
@@ -143,13 +156,13 @@ fn join_with_bodies<'a>(
     joined
 }
 
-/// The runs of [`DAMAGED`] bytes in a damage map, ascending.
+/// The runs of [`BYTE_DAMAGED`] bytes in a damage map, ascending.
 fn damaged_ranges(damage_map: &[u8]) -> Vec<Range<usize>> {
     let mut ranges = Vec::new();
     let mut start = 0;
     for run in damage_map.chunk_by(u8::eq) {
         let end = start + run.len();
-        if run[0] == DAMAGED {
+        if run[0] == BYTE_DAMAGED {
             ranges.push(start..end);
         }
         start = end;

@@ -23,7 +23,7 @@ use super::view::TABLE_SUFFIX;
 const KEY_SUFFIX_LEN: usize = 8;
 /// A block has one restart point for each this many records.
 const RESTART_INTERVAL: usize = 16;
-const RESTART_LEN: usize = 4;
+const RESTART_POINT_LEN: usize = 4;
 /// The length of what follows a block's restart points: their count, a kind and a checksum.
 const BLOCK_TRAILER_LEN: usize = 9;
 
@@ -35,20 +35,20 @@ pub(super) struct TableScan {
 }
 
 struct ValueLocation {
-    table: Arc<Path>,
+    table_path: Arc<Path>,
     range: Range<usize>,
 }
 
 /// Iterates over the keys of a table, each with the range of its value in the file. Ends at the
 /// first record that is malformed.
 struct TableRecords<'a> {
-    table: &'a [u8],
-    unread: &'a [u8],
+    table_bytes: &'a [u8],
+    unread_bytes: &'a [u8],
     /// The previous record's key, with its suffix. A key is stored without the prefix that it
     /// shares with the previous one.
     previous_key: Vec<u8>,
     /// The number of records that were read from the present block.
-    records_in_block: usize,
+    block_record_count: usize,
 }
 
 impl TableScan {
@@ -60,8 +60,8 @@ impl TableScan {
             let table = Arc::<Path>::from(path);
             for (key, range) in TableRecords::new(&bytes) {
                 if keys::is_intact_or_correctable(&key, &bytes[range.clone()]) {
-                    let table = table.clone();
-                    locations.insert(key, ValueLocation { table, range });
+                    let table_path = table.clone();
+                    locations.insert(key, ValueLocation { table_path, range });
                 }
             }
         }
@@ -70,10 +70,10 @@ impl TableScan {
 
     /// Reads the value that the scan has found for `key`; `None` if there is none, or the read
     /// fails.
-    pub(super) fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn read_value(&self, key: &[u8]) -> Option<Vec<u8>> {
         let location = self.locations.get(key)?;
         let mut value = vec![0; location.range.len()];
-        let table = File::open(&location.table).ok()?;
+        let table = File::open(&location.table_path).ok()?;
         table
             .read_exact_at(&mut value, location.range.start as u64)
             .ok()?;
@@ -93,21 +93,21 @@ fn tables_oldest_first(directory: &Path) -> BTreeSet<PathBuf> {
 }
 
 impl<'a> TableRecords<'a> {
-    fn new(table: &'a [u8]) -> Self {
+    fn new(table_bytes: &'a [u8]) -> Self {
         Self {
-            table,
-            unread: table,
+            table_bytes,
+            unread_bytes: table_bytes,
             previous_key: Vec::new(),
-            records_in_block: 0,
+            block_record_count: 0,
         }
     }
 
     fn take_varint(&mut self) -> Option<usize> {
-        prost::decode_length_delimiter(&mut self.unread).ok()
+        prost::decode_length_delimiter(&mut self.unread_bytes).ok()
     }
 
     fn take_bytes(&mut self, len: usize) -> Option<&'a [u8]> {
-        self.unread.split_off(..len)
+        self.unread_bytes.split_off(..len)
     }
 }
 
@@ -117,11 +117,11 @@ impl Iterator for TableRecords<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         // A block's records end at its first restart point, which is four zero bytes. No record
         // begins with those, because no key is empty.
-        let is_end_of_block = self.unread.starts_with(&[0; RESTART_LEN]);
+        let is_end_of_block = self.unread_bytes.starts_with(&[0; RESTART_POINT_LEN]);
         if is_end_of_block {
-            let restarts = self.records_in_block.div_ceil(RESTART_INTERVAL);
-            self.take_bytes(restarts * RESTART_LEN + BLOCK_TRAILER_LEN)?;
-            self.records_in_block = 0;
+            let restarts = self.block_record_count.div_ceil(RESTART_INTERVAL);
+            self.take_bytes(restarts * RESTART_POINT_LEN + BLOCK_TRAILER_LEN)?;
+            self.block_record_count = 0;
         }
 
         let shared_len = self.take_varint()?;
@@ -134,11 +134,11 @@ impl Iterator for TableRecords<'_> {
         let key_len = key_with_suffix.len().checked_sub(KEY_SUFFIX_LEN)?;
         let key = key_with_suffix[..key_len].to_vec();
 
-        let value_start = self.table.len() - self.unread.len();
+        let value_start = self.table_bytes.len() - self.unread_bytes.len();
         self.take_bytes(value_len)?;
 
         self.previous_key = key_with_suffix;
-        self.records_in_block += 1;
+        self.block_record_count += 1;
         Some((key, value_start..value_start + value_len))
     }
 }

@@ -8,7 +8,7 @@ use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use warren_host::files::supports_direct_io;
 
 use self::device::SYNCS;
-use super::files::BlobLocation;
+use super::blob_files::BlobLocation;
 use super::open::encode_identity;
 use super::options::MIB;
 use super::suite::{self, append, entries, entry, remove, state};
@@ -32,13 +32,13 @@ impl Directory {
     }
 
     pub(super) fn open(&self) -> Result<RocksStore, Error> {
-        self.open_with(Sizes::MAX)
+        self.open_with(StoreSizes::MAX)
     }
 
-    pub(super) fn open_with(&self, sizes: Sizes) -> Result<RocksStore, Error> {
+    pub(super) fn open_with(&self, sizes: StoreSizes) -> Result<RocksStore, Error> {
         Ok(
             RocksStore::open_without_upkeep(&self.0, &identity("rabbits", "a"), sizes)?
-                .sharing(suite::find_bodies),
+                .with_body_sharing(suite::find_bodies),
         )
     }
 
@@ -59,8 +59,8 @@ impl Drop for Directory {
     }
 }
 
-fn identity(cluster: &str, node: &str) -> Identity {
-    Identity {
+fn identity(cluster: &str, node: &str) -> StoreIdentity {
+    StoreIdentity {
         cluster: cluster.into(),
         node: node.into(),
     }
@@ -114,17 +114,19 @@ fn passes_the_store_contract_suite() {
 #[test]
 fn an_entry_of_an_old_file_is_not_read_from_memory() -> Result<(), Error> {
     let directory = Directory::new();
-    let store = directory.open_with(Sizes {
-        file: 1,
-        ..Sizes::MAX
+    let store = directory.open_with(StoreSizes {
+        blob_file_bytes: 1,
+        ..StoreSizes::MAX
     })?;
-    (1..=10).try_for_each(|index| store.write(&[append_one(1, entry(index, 1, 5_000))], false))?;
-    assert_eq!(store.entry(1, 1, 1)?, Some(entry(1, 1, 5_000)));
-    assert_eq!(store.entry_from_memory(1, 1, 1), Poll::Pending);
+    (1..=10).try_for_each(|index| {
+        store.write(&[append_one(GroupId(1), entry(index, 1, 5_000))], false)
+    })?;
+    assert_eq!(store.entry(GroupId(1), 1, 1)?, Some(entry(1, 1, 5_000)));
+    assert_eq!(store.entry_from_memory(GroupId(1), 1, 1), Poll::Pending);
     // Not every file system can read without waiting.
     assert!(
-        [Poll::Pending, Poll::Ready(store.entry(1, 1, 10))]
-            .contains(&store.entry_from_memory(1, 1, 10))
+        [Poll::Pending, Poll::Ready(store.entry(GroupId(1), 1, 10))]
+            .contains(&store.entry_from_memory(GroupId(1), 1, 10))
     );
     Ok(())
 }
@@ -132,8 +134,8 @@ fn an_entry_of_an_old_file_is_not_read_from_memory() -> Result<(), Error> {
 pub(super) fn append_one(group: GroupId, entry: LogEntry) -> Write {
     Write::Append {
         group,
-        generation: 1,
-        stored_last: entry.index - 1,
+        log_generation: 1,
+        previous_last_index: entry.index - 1,
         entries: vec![entry],
     }
 }
@@ -150,11 +152,11 @@ impl<W: Wrapper> LogStore for Wrapped<W> {
     fn groups(&self) -> Result<Vec<GroupId>, Error> {
         self.0.store().groups()
     }
-    fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
-        self.0.store().state(group)
+    fn replica_state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
+        self.0.store().replica_state(group)
     }
-    fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
-        self.0.store().generations(group)
+    fn log_generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
+        self.0.store().log_generations(group)
     }
     fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error> {
         self.0.store().last_index(group, generation)
@@ -188,15 +190,15 @@ impl<W: Wrapper> LogStore for Wrapped<W> {
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
         self.0.write(writes, sync)
     }
-    fn disk_usage(&self) -> Result<u64, Error> {
-        self.0.store().disk_usage()
+    fn disk_usage_bytes(&self) -> Result<u64, Error> {
+        self.0.store().disk_usage_bytes()
     }
 }
 
 fn flush(store: &RocksStore) {
     [store.entries_family(), store.replicas_family()]
         .into_iter()
-        .try_for_each(|family| store.disk.db.flush_cf(family))
+        .try_for_each(|family| store.storage.db.flush_cf(family))
         .expect("a flush");
 }
 
@@ -210,16 +212,16 @@ fn passes_the_store_contract_suite_when_memory_is_flushed_and_files_are_copied_a
         fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
             self.0.write(writes, sync)?;
             flush(&self.0);
-            self.0.upkeep.collect()
+            self.0.upkeep.collect_all_garbage()
         }
     }
     let directories = RefCell::new(Vec::new());
     suite::run(&|| {
         let directory = Directory::new();
         let store = directory
-            .open_with(Sizes {
-                file: 8 << 10,
-                ..Sizes::MAX
+            .open_with(StoreSizes {
+                blob_file_bytes: 8 << 10,
+                ..StoreSizes::MAX
             })
             .expect("a new store");
         directories.borrow_mut().push(directory);
@@ -234,9 +236,9 @@ fn every_write_survives_a_killed_process() {
     store
         .write(
             &[
-                append(1, 1..101, 1, 0),
-                Write::State {
-                    group: 1,
+                append(GroupId(1), 1..101, 1, 0),
+                Write::ReplicaState {
+                    group: GroupId(1),
                     state: state(90),
                 },
             ],
@@ -244,26 +246,28 @@ fn every_write_survives_a_killed_process() {
         )
         .expect("a write");
     store
-        .write(&[append(1, 90..96, 2, 100)], true)
+        .write(&[append(GroupId(1), 90..96, 2, 100)], true)
         .expect("a write");
-    store.write(&[remove(1, 1, 1..50)], false).expect("a write");
+    store
+        .write(&[remove(GroupId(1), 1, 1..50)], false)
+        .expect("a write");
     let copy = killed(&directory);
     let reopened = copy.open().expect("the killed process's store");
     let mut expected = entries(50..90, 1);
     expected.extend(entries(90..96, 2));
     assert_eq!(
-        LogStore::entries(&reopened, 1, 1, 0..u64::MAX, usize::MAX),
+        LogStore::entries(&reopened, GroupId(1), 1, 0..u64::MAX, usize::MAX),
         Ok(expected.clone())
     );
-    assert_eq!(reopened.state(1), Ok(Some(state(90))));
+    assert_eq!(reopened.replica_state(GroupId(1)), Ok(Some(state(90))));
     // The entries also survive a clean shutdown.
     drop(reopened);
     let again = copy.open().expect("the closed store");
     assert_eq!(
-        LogStore::entries(&again, 1, 1, 0..u64::MAX, usize::MAX),
+        LogStore::entries(&again, GroupId(1), 1, 0..u64::MAX, usize::MAX),
         Ok(expected)
     );
-    assert_eq!(again.groups(), Ok(vec![1]));
+    assert_eq!(again.groups(), Ok(vec![GroupId(1)]));
 }
 
 #[test]
@@ -279,21 +283,21 @@ fn last_index_after_cutting_the_tail(is_synced: bool) -> Result<Option<u64>, Err
     for index in 1..=20 {
         store
             .write(
-                &[append(1, index..index + 1, 1, index - 1)],
+                &[append(GroupId(1), index..index + 1, 1, index - 1)],
                 index < 20 || is_synced,
             )
             .expect("a write");
     }
     let copy = killed(&directory);
-    copy.file(journal::RING, b"");
+    copy.file(journal::RING_FILE, b"");
     let path = copy.0.join(logs(&copy).pop().expect("a write-ahead log"));
     let bytes = std::fs::read(&path).expect("a readable file");
     std::fs::write(&path, &bytes[..bytes.len() - 10]).expect("a writable file");
     assert_eq!(
-        copy.open_damaged().entry(1, 1, 19),
+        copy.open_damaged().entry(GroupId(1), 1, 19),
         Ok(Some(entry(19, 1, 20)))
     );
-    copy.open()?.last_index(1, 1)
+    copy.open()?.last_index(GroupId(1), 1)
 }
 
 #[test]
@@ -301,18 +305,21 @@ fn a_missing_cut_or_garbled_write_ahead_log_is_damage_unless_the_ring_makes_up_f
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     for index in 1..=3 {
-        let state = Write::State {
-            group: 1,
+        let state = Write::ReplicaState {
+            group: GroupId(1),
             state: state(index),
         };
         // A flush of one family starts a new file. The old one stays, for the entries.
         store
-            .disk
+            .storage
             .db
             .flush_cf(store.replicas_family())
             .expect("a flush");
         store
-            .write(&[append(1, index..index + 1, 1, index - 1), state], true)
+            .write(
+                &[append(GroupId(1), index..index + 1, 1, index - 1), state],
+                true,
+            )
             .expect("a write");
     }
     let logs = logs(&directory);
@@ -335,23 +342,26 @@ fn a_missing_cut_or_garbled_write_ahead_log_is_damage_unless_the_ring_makes_up_f
         let with_ring = killed(&copy);
         match with_ring.open().and_then(|store| {
             Ok((
-                LogStore::entries(&store, 1, 1, 1..4, usize::MAX)?,
-                store.state(1)?,
+                LogStore::entries(&store, GroupId(1), 1, 1..4, usize::MAX)?,
+                store.replica_state(GroupId(1))?,
             ))
         }) {
             Ok(found) => assert_eq!(found, (entries(1..4, 1), Some(state(3))), "{name}: {how}"),
             Err(error) => assert!(error.is_damage(), "{name}: {how}: {error}"),
         }
-        copy.file(journal::RING, b"");
+        copy.file(journal::RING_FILE, b"");
         assert!(refusal(&copy).is_damage(), "{name}: {how}");
         assert!(
             refusal(&copy).is_damage(),
             "the first attempt has hidden the damage"
         );
         let left = copy.open_damaged();
-        let kept =
-            (1..=3).filter(|index| left.entry(1, 1, *index) == Ok(Some(entry(*index, 1, 20))));
-        assert!(left.has_forgotten() && kept.count() >= 2, "{name}: {how}");
+        let kept = (1..=3)
+            .filter(|index| left.entry(GroupId(1), 1, *index) == Ok(Some(entry(*index, 1, 20))));
+        assert!(
+            left.may_have_lost_writes() && kept.count() >= 2,
+            "{name}: {how}"
+        );
     }
 }
 
@@ -359,13 +369,13 @@ fn a_missing_cut_or_garbled_write_ahead_log_is_damage_unless_the_ring_makes_up_f
 fn the_tail_of_an_earlier_log_counts_until_both_families_are_flushed() -> Result<(), Error> {
     let directory = Directory::new();
     let store = directory.open()?;
-    store.write(&[append(1, 1..2, 1, 0)], true)?;
-    store.write(&[append(1, 2..3, 1, 1)], false)?;
+    store.write(&[append(GroupId(1), 1..2, 1, 0)], true)?;
+    store.write(&[append(GroupId(1), 2..3, 1, 1)], false)?;
     let first = logs(&directory).remove(0);
     let is_damaged_without_the_tail = || {
         let copy = killed(&directory);
         damage(&copy, &first, |bytes| bytes.truncate(bytes.len() - 1));
-        let has_forgotten = copy.open_damaged().has_forgotten();
+        let has_forgotten = copy.open_damaged().may_have_lost_writes();
         assert_eq!(
             copy.open().err().map(|error| error.is_damage()),
             has_forgotten.then_some(true)
@@ -373,14 +383,14 @@ fn the_tail_of_an_earlier_log_counts_until_both_families_are_flushed() -> Result
         has_forgotten
     };
     store
-        .disk
+        .storage
         .db
         .flush_cf(store.replicas_family())
         .expect("a flush");
     assert!(is_damaged_without_the_tail());
 
     store
-        .disk
+        .storage
         .db
         .flush_cf(store.entries_family())
         .expect("a flush");
@@ -392,15 +402,15 @@ fn the_tail_of_an_earlier_log_counts_until_both_families_are_flushed() -> Result
 #[test]
 fn a_write_costs_one_sync_and_a_large_entry_is_written_once() -> Result<(), Error> {
     let directory = Directory::new();
-    let store = directory.open_with(Sizes {
-        file: 100_000,
-        ..Sizes::MAX
+    let store = directory.open_with(StoreSizes {
+        blob_file_bytes: 100_000,
+        ..StoreSizes::MAX
     })?;
     SYNCS.set(0);
     for index in 1..=60 {
         store.write(
             &[append_one(
-                1,
+                GroupId(1),
                 entry(index, 1, if index % 2 == 0 { 20 } else { 50_000 }),
             )],
             true,
@@ -421,16 +431,16 @@ fn a_write_costs_one_sync_and_a_large_entry_is_written_once() -> Result<(), Erro
     Ok(())
 }
 
-/// A store with 20 synced entries of this size, as after a power cut in which the file `SYNCED` has
-/// lost everything.
+/// A store with 20 synced entries of this size, as after a power cut in which the file
+/// `LAST_SYNCED_WRITE_FILE` has lost everything.
 fn after_power_cut(len: usize) -> Directory {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     (1..=20)
-        .try_for_each(|index| store.write(&[append_one(1, entry(index, 1, len))], true))
+        .try_for_each(|index| store.write(&[append_one(GroupId(1), entry(index, 1, len))], true))
         .expect("a write");
     let copy = killed(&directory);
-    copy.file(journal::SYNCED, b"");
+    copy.file(journal::LAST_SYNCED_WRITE_FILE, b"");
     copy
 }
 
@@ -439,8 +449,8 @@ fn zeros_are_a_torn_tail_unless_a_later_write_says_that_they_were_synced() {
     let last_index = |change: fn(&mut Vec<u8>)| {
         let directory = after_power_cut(3_000);
         damage(&directory, ".log", change);
-        damage(&directory, journal::RING, change);
-        directory.open()?.last_index(1, 1)
+        damage(&directory, journal::RING_FILE, change);
+        directory.open()?.last_index(GroupId(1), 1)
     };
     assert_eq!(
         last_index(|bytes| bytes.iter_mut().rev().take(300).for_each(|byte| *byte = 0)),
@@ -469,9 +479,9 @@ fn zeros_are_a_torn_tail_unless_a_later_write_says_that_they_were_synced() {
 #[test]
 fn the_ring_has_what_the_write_ahead_log_has_not_synced_and_does_not_grow() -> Result<(), Error> {
     let directory = Directory::new();
-    let sizes = Sizes {
-        file: 400_000,
-        ..Sizes::MAX
+    let sizes = StoreSizes {
+        blob_file_bytes: 400_000,
+        ..StoreSizes::MAX
     };
     let store = directory.open_with(sizes)?;
     let len = |name: &str| {
@@ -483,11 +493,11 @@ fn the_ring_has_what_the_write_ahead_log_has_not_synced_and_does_not_grow() -> R
     let mut synced_len = 0;
     let mut laps = 0;
     for index in 1..=150 {
-        let ring = std::fs::read(directory.0.join(journal::RING)).expect("it exists");
+        let ring = std::fs::read(directory.0.join(journal::RING_FILE)).expect("it exists");
         let entry_len = if index % 7 == 0 { 5_000 } else { 1_000 };
-        store.write(&[append_one(1, entry(index, 1, entry_len))], true)?;
+        store.write(&[append_one(GroupId(1), entry(index, 1, entry_len))], true)?;
         if entry_len == 1_000
-            && std::fs::read(directory.0.join(journal::RING)).is_ok_and(|now| now == ring)
+            && std::fs::read(directory.0.join(journal::RING_FILE)).is_ok_and(|now| now == ring)
         {
             synced_len = len(&log);
             laps += 1;
@@ -499,12 +509,13 @@ fn the_ring_has_what_the_write_ahead_log_has_not_synced_and_does_not_grow() -> R
                 &std::fs::read(directory.0.join(&log)).expect("it exists")[..synced_len],
             );
             assert_eq!(
-                LogStore::entries(&copy.open_with(sizes)?, 1, 1, 0..151, usize::MAX)?.len() as u64,
+                LogStore::entries(&copy.open_with(sizes)?, GroupId(1), 1, 0..151, usize::MAX)?.len()
+                    as u64,
                 index
             );
         }
     }
-    assert!(laps > 1 && len(journal::RING) <= 50_000, "{laps} laps");
+    assert!(laps > 1 && len(journal::RING_FILE) <= 50_000, "{laps} laps");
     Ok(())
 }
 
@@ -515,8 +526,8 @@ fn a_damaged_store_has_forgotten_nothing_if_the_ring_has_the_rest() {
     std::fs::remove_file(directory.0.join("CURRENT")).expect("a store has this file");
     for _ in 0..2 {
         let left = directory.open_damaged();
-        assert!(!left.has_forgotten());
-        assert_eq!(left.entry(1, 1, 20), Ok(Some(entry(20, 1, 1_000))));
+        assert!(!left.may_have_lost_writes());
+        assert_eq!(left.entry(GroupId(1), 1, 20), Ok(Some(entry(20, 1, 1_000))));
     }
 }
 
@@ -529,8 +540,8 @@ fn no_write_succeeds_in_a_file_that_was_cut_or_deleted() -> Result<(), Error> {
     for is_deleted in [false, true] {
         let directory = Directory::new();
         let store = directory.open()?;
-        store.write(&[append_one(1, entry(1, 1, 5_000))], true)?;
-        let path = store.disk.files.path(2);
+        store.write(&[append_one(GroupId(1), entry(1, 1, 5_000))], true)?;
+        let path = store.storage.blob_files.path(2);
         if is_deleted {
             std::fs::remove_file(path)
         } else {
@@ -539,7 +550,7 @@ fn no_write_succeeds_in_a_file_that_was_cut_or_deleted() -> Result<(), Error> {
         .expect("it exists");
         assert!(
             store
-                .write(&[append_one(1, entry(2, 1, 5_000))], true)
+                .write(&[append_one(GroupId(1), entry(2, 1, 5_000))], true)
                 .is_err()
         );
     }
@@ -552,13 +563,16 @@ fn the_journal_has_what_the_write_ahead_log_has_lost() -> Result<(), Error> {
         let directory = after_power_cut(50_000);
         damage(&directory, ".log", |bytes| bytes.truncate(bytes.len() / 3));
         damage(&directory, ".blob", change);
-        let left = directory.open_damaged().entry(1, 1, 19);
+        let left = directory.open_damaged().entry(GroupId(1), 1, 19);
         assert!(
             left == Ok(Some(entry(19, 1, 50_000))) || left.is_err_and(|error| error.is_damage())
         );
-        directory
-            .open()
-            .map(|store| (store.last_index(1, 1), store.entry(1, 1, 19).map(drop)))
+        directory.open().map(|store| {
+            (
+                store.last_index(GroupId(1), 1),
+                store.entry(GroupId(1), 1, 19).map(drop),
+            )
+        })
     };
     assert_eq!(open(|_| {})?, (Ok(Some(20)), Ok(())));
     for change in [
@@ -592,8 +606,8 @@ fn the_journal_has_what_the_write_ahead_log_has_lost() -> Result<(), Error> {
         damaged,
         (
             Ok(Some(20)),
-            Err(Error::Corrupt {
-                group: 1,
+            Err(Error::CorruptEntry {
+                group: GroupId(1),
                 index: 19
             })
         )
@@ -607,9 +621,11 @@ fn damage_among_the_journaled_records_hides_no_later_write() -> Result<(), Error
     damage(&original, ".log", |bytes| bytes.truncate(bytes.len() / 4));
     let file = std::fs::read(original.0.join("bodies-000002.blob")).expect("the first file");
     let next = |at: &usize| {
-        let (key, value) =
-            files::split_record(*file[*at..].first_chunk()?, &file[at + files::HEADER_LEN..])?;
-        Some(at + files::HEADER_LEN + key.len() + value.len())
+        let (key, value) = blob_files::split_record(
+            *file[*at..].first_chunk()?,
+            &file[at + blob_files::RECORD_HEADER_LEN..],
+        )?;
+        Some(at + blob_files::RECORD_HEADER_LEN + key.len() + value.len())
     };
     let starts = Vec::from_iter(std::iter::successors(Some(0), next));
     // From the end: the file's length, then each write's journal and its entry.
@@ -622,7 +638,7 @@ fn damage_among_the_journaled_records_hides_no_later_write() -> Result<(), Error
         let directory = killed(&original);
         damage(&directory, ".blob", |bytes| bytes[at] ^= 4);
         assert_eq!(
-            LogStore::entries(&directory.open()?, 1, 1, 1..21, usize::MAX)?.len(),
+            LogStore::entries(&directory.open()?, GroupId(1), 1, 1..21, usize::MAX)?.len(),
             20,
             "byte {at}"
         );
@@ -630,7 +646,7 @@ fn damage_among_the_journaled_records_hides_no_later_write() -> Result<(), Error
     let directory = killed(&original);
     damage(&directory, ".blob", |bytes| bytes[entry_15..][..20].fill(0));
     assert_eq!(
-        LogStore::entries(&directory.open()?, 1, 1, 1..21, usize::MAX)?.len(),
+        LogStore::entries(&directory.open()?, GroupId(1), 1, 1..21, usize::MAX)?.len(),
         20
     );
 
@@ -640,7 +656,7 @@ fn damage_among_the_journaled_records_hides_no_later_write() -> Result<(), Error
         }
     });
     assert!(refusal(&original).is_damage());
-    let left = LogStore::entries(&original.open_damaged(), 1, 1, 1..21, usize::MAX)?;
+    let left = LogStore::entries(&original.open_damaged(), GroupId(1), 1, 1..21, usize::MAX)?;
     assert_eq!(
         Vec::from_iter(left.iter().map(|entry| entry.index)),
         Vec::from_iter((1..21).filter(|index| ![15, 19].contains(index)))
@@ -655,14 +671,14 @@ fn a_run_of_damage_anywhere_in_a_record_costs_only_the_bodies_in_its_blocks() ->
     let whole = entry(1, 1, 12_000);
     original
         .open()?
-        .write(&[append_one(1, whole.clone())], true)?;
+        .write(&[append_one(GroupId(1), whole.clone())], true)?;
     let store = original.open()?;
     let BlobLocation { file, offset, len } = store
-        .disk
+        .storage
         .blob_index()
-        .get(&BlobKey::Entry(keys::entry(1, 1, 1)))
+        .get(&BlobKey::Entry(keys::entry_key(GroupId(1), 1, 1)))
         .expect("a place");
-    let path = store.disk.files.path(file);
+    let path = store.storage.blob_files.path(file);
     let intact = std::fs::read(&path).expect("a readable file");
     let start = offset as usize;
     let end = (offset + len) as usize;
@@ -670,14 +686,18 @@ fn a_run_of_damage_anywhere_in_a_record_costs_only_the_bodies_in_its_blocks() ->
         let mut bytes = intact.clone();
         bytes[run_end.saturating_sub(RUN_LEN).max(start)..run_end.min(end)].fill(0xa5);
         std::fs::write(&path, bytes).expect("a writable file");
-        let Remains { entry, holes } = store
-            .remains(1, 1, 1)?
+        let DamagedEntry {
+            entry,
+            damaged_ranges,
+        } = store
+            .read_damaged_entry(GroupId(1), 1, 1)?
             .unwrap_or_else(|| panic!("nothing is left at {run_end}"));
         assert!(
-            holes.iter().map(Range::len).sum::<usize>() <= RUN_LEN + (1 << 10),
-            "{holes:?}"
+            damaged_ranges.iter().map(Range::len).sum::<usize>() <= RUN_LEN + (1 << 10),
+            "{damaged_ranges:?}"
         );
-        let is_lost = |at: usize| at % 1_000 >= 10 && holes.iter().any(|hole| hole.contains(&at));
+        let is_lost =
+            |at: usize| at % 1_000 >= 10 && damaged_ranges.iter().any(|hole| hole.contains(&at));
         assert!(
             (0..whole.data.len()).all(|at| is_lost(at) || entry.data[at] == whole.data[at]),
             "at {run_end}"
@@ -694,32 +714,35 @@ fn the_remains_of_two_damaged_copies_make_a_whole_entry() -> Result<(), Error> {
             let directory = Directory::new();
             directory.open()?.write(
                 &[
-                    append_one(1, whole.clone()),
-                    Write::State {
-                        group: 1,
+                    append_one(GroupId(1), whole.clone()),
+                    Write::ReplicaState {
+                        group: GroupId(1),
                         state: state(0),
                     },
                 ],
                 true,
             )?;
             damage(&directory, ".blob", change);
-            let remains = directory.open()?.remains(1, 1, 1)?;
+            let remains = directory.open()?.read_damaged_entry(GroupId(1), 1, 1)?;
             let rebuilt = Directory::new();
             let new = rebuilt.open()?;
-            warren_cluster::group::salvage::copy(
+            warren_cluster::group::salvage::copy_store(
                 &directory.open_damaged(),
                 &new,
                 false,
                 &|_, _| true,
             )?;
             assert_eq!(
-                new.entry(1, 1, 1),
-                Err(Error::Corrupt { group: 1, index: 1 })
+                new.entry(GroupId(1), 1, 1),
+                Err(Error::CorruptEntry {
+                    group: GroupId(1),
+                    index: 1
+                })
             );
             let remains = remains.expect("most of it is intact");
             assert!(
-                new.remains(1, 1, 1)?
-                    .is_some_and(|kept| kept.holes == remains.holes),
+                new.read_damaged_entry(GroupId(1), 1, 1)?
+                    .is_some_and(|kept| kept.damaged_ranges == remains.damaged_ranges),
                 "a rebuild keeps what is intact"
             );
             drop(new);
@@ -732,8 +755,8 @@ fn the_remains_of_two_damaged_copies_make_a_whole_entry() -> Result<(), Error> {
             });
             let lost_bytes = rebuilt
                 .open()?
-                .remains(1, 1, 1)?
-                .map(|kept| kept.holes.iter().map(Range::len).sum::<usize>());
+                .read_damaged_entry(GroupId(1), 1, 1)?
+                .map(|kept| kept.damaged_ranges.iter().map(Range::len).sum::<usize>());
             assert!(
                 lost_bytes.is_some_and(|bytes| bytes <= 6 << 10),
                 "also after more damage: {lost_bytes:?}"
@@ -742,19 +765,19 @@ fn the_remains_of_two_damaged_copies_make_a_whole_entry() -> Result<(), Error> {
         };
         let one = remains(|bytes| bytes[5_000..5_900].fill(0))?;
         assert!(
-            one.holes.iter().map(Range::len).sum::<usize>() <= 2 << 10,
+            one.damaged_ranges.iter().map(Range::len).sum::<usize>() <= 2 << 10,
             "{:?}",
-            one.holes
+            one.damaged_ranges
         );
         assert_eq!(
             one.clone()
                 .merge(remains(|bytes| bytes[5_100..5_950].fill(9))?)
-                .whole(),
+                .into_intact_entry(),
             None
         );
         assert!(
             one.merge(remains(|bytes| bytes[7_200..8_100].fill(0))?)
-                .whole()
+                .into_intact_entry()
                 == Some(whole)
         );
     }
@@ -772,13 +795,13 @@ fn a_copy_of_a_store_shares_its_blob_files() -> Result<(), Error> {
         suite::holder(2, 1, &[1, 2]),
         entry(3, 1, 20),
     ];
-    let state = Write::State {
-        group: 1,
+    let state = Write::ReplicaState {
+        group: GroupId(1),
         state: state(0),
     };
     old.open()?.write(
         &[
-            &entries.clone().map(|entry| append_one(1, entry))[..],
+            &entries.clone().map(|entry| append_one(GroupId(1), entry))[..],
             &[state],
         ]
         .concat(),
@@ -787,18 +810,18 @@ fn a_copy_of_a_store_shares_its_blob_files() -> Result<(), Error> {
     old.open()?;
     let left = Arc::new(old.open_damaged());
     let new = directory.open()?;
-    new.share_files_of(&left);
-    warren_cluster::group::salvage::copy(&*left, &new, false, &|_, _| true)?;
+    new.reuse_blob_files_of(&left);
+    warren_cluster::group::salvage::copy_store(&*left, &new, false, &|_, _| true)?;
     let links = |file: &u32| {
-        std::fs::metadata(new.disk.files.path(*file))
+        std::fs::metadata(new.storage.blob_files.path(*file))
             .expect("it exists")
             .nlink()
     };
     assert_eq!(
         Vec::from_iter(
-            new.disk
-                .files
-                .list()
+            new.storage
+                .blob_files
+                .list_file_lens()
                 .expect("a directory")
                 .keys()
                 .map(links)
@@ -806,7 +829,7 @@ fn a_copy_of_a_store_shares_its_blob_files() -> Result<(), Error> {
         [2]
     );
     drop((left, old, new));
-    assert!(LogStore::entries(&directory.open()?, 1, 1, 0..9, usize::MAX)? == entries);
+    assert!(LogStore::entries(&directory.open()?, GroupId(1), 1, 0..9, usize::MAX)? == entries);
     Ok(())
 }
 
@@ -817,9 +840,9 @@ fn a_corrupt_entry_is_named() {
     store
         .write(
             &[
-                append(4, 1..11, 1, 0),
-                Write::State {
-                    group: 4,
+                append(GroupId(4), 1..11, 1, 0),
+                Write::ReplicaState {
+                    group: GroupId(4),
                     state: state(1),
                 },
             ],
@@ -828,48 +851,57 @@ fn a_corrupt_entry_is_named() {
         .expect("a write");
     let garble = |family: &ColumnFamily, key: &[u8]| {
         let mut value = store
-            .disk
+            .storage
             .db
             .get_cf(family, key)
             .expect("a readable store")
             .expect("a stored value");
         value.reverse();
         store
-            .disk
+            .storage
             .db
             .put_cf(family, key, value)
             .expect("a writable store");
     };
-    garble(store.entries_family(), &keys::entry(4, 1, 7));
-    let corrupt = Error::Corrupt { group: 4, index: 7 };
+    garble(store.entries_family(), &keys::entry_key(GroupId(4), 1, 7));
+    let corrupt = Error::CorruptEntry {
+        group: GroupId(4),
+        index: 7,
+    };
     assert_eq!(corrupt.to_string(), "entry 7 of group 4 is corrupt");
-    assert_eq!(store.entry(4, 1, 7), Err(corrupt.clone()));
+    assert_eq!(store.entry(GroupId(4), 1, 7), Err(corrupt.clone()));
     assert_eq!(
-        LogStore::entries(&store, 4, 1, 1..11, usize::MAX),
+        LogStore::entries(&store, GroupId(4), 1, 1..11, usize::MAX),
         Err(corrupt)
     );
     assert_eq!(
-        LogStore::entries(&store, 4, 1, 1..7, usize::MAX),
+        LogStore::entries(&store, GroupId(4), 1, 1..7, usize::MAX),
         Ok(entries(1..7, 1))
     );
-    assert_eq!(store.entry(4, 1, 8), Ok(Some(entry(8, 1, 20))));
+    assert_eq!(store.entry(GroupId(4), 1, 8), Ok(Some(entry(8, 1, 20))));
 
-    garble(store.replicas_family(), &keys::state(4));
+    garble(store.replicas_family(), &keys::state_key(GroupId(4)));
     assert_eq!(
-        store.state(4).expect_err("a corrupt state").to_string(),
+        store
+            .replica_state(GroupId(4))
+            .expect_err("a corrupt state")
+            .to_string(),
         "the replica state of group 4 is corrupt"
     );
     let chunk = Write::SnapshotChunk {
-        group: 4,
-        generation: 1,
+        group: GroupId(4),
+        log_generation: 1,
         snapshot_index: 9,
         number: 2,
         data: Bytes::from_static(b"x"),
     };
     store.write(&[chunk], true).expect("a write");
-    garble(store.replicas_family(), &keys::chunk(4, 1, 9, 2));
+    garble(
+        store.replicas_family(),
+        &keys::chunk_key(GroupId(4), 1, 9, 2),
+    );
     let error = store
-        .snapshot_chunk(4, 1, 9, 2)
+        .snapshot_chunk(GroupId(4), 1, 9, 2)
         .expect_err("a corrupt chunk");
     assert_eq!(
         error.to_string(),
@@ -882,10 +914,10 @@ fn a_corrupt_file_is_named() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     store
-        .write(&[append(1, 1..2001, 1, 0)], true)
+        .write(&[append(GroupId(1), 1..2001, 1, 0)], true)
         .expect("a write");
     store
-        .disk
+        .storage
         .db
         .flush_cf(store.entries_family())
         .expect("a flush");
@@ -904,26 +936,29 @@ fn a_corrupt_file_is_named() {
     bytes[at] ^= 1;
     std::fs::write(&table, bytes).expect("a writable file");
     let store = directory.open().expect("a store that opens");
-    let error = LogStore::entries(&store, 1, 1, 1..2001, usize::MAX).expect_err("a corrupt block");
+    let error =
+        LogStore::entries(&store, GroupId(1), 1, 1..2001, usize::MAX).expect_err("a corrupt block");
     let name = table
         .file_name()
         .expect("a file's name")
         .to_string_lossy()
         .into_owned();
-    assert!(matches!(&error, Error::Damaged { .. }), "{error}");
+    assert!(matches!(&error, Error::DamagedStore { .. }), "{error}");
     assert!(
         error.to_string().contains(&name) && error.to_string().contains("damaged"),
         "{error}"
     );
     drop(store);
     let left = directory.open_damaged();
-    assert!(!left.has_forgotten());
-    assert!((1..2001).all(|index| left.entry(1, 1, index) == Ok(Some(entry(index, 1, 20)))));
+    assert!(!left.may_have_lost_writes());
+    assert!(
+        (1..2001).all(|index| left.entry(GroupId(1), 1, index) == Ok(Some(entry(index, 1, 20))))
+    );
     drop(left);
     damage(&directory, ".sst", |bytes| bytes.truncate(bytes.len() - 1));
     let left = directory.open_damaged();
     assert!(
-        (1..2001).all(|index| left.entry(1, 1, index) == Ok(Some(entry(index, 1, 20)))),
+        (1..2001).all(|index| left.entry(GroupId(1), 1, index) == Ok(Some(entry(index, 1, 20)))),
         "without its footer"
     );
 }
@@ -933,10 +968,10 @@ fn a_cut_manifest_costs_no_file_and_a_cut_blob_file_no_intact_entry() {
     let directory = Directory::new();
     let entries: Vec<_> = (1..=3).map(|index| entry(index, 1, 2_000)).collect();
     let append = Write::Append {
-        group: 1,
-        generation: 1,
+        group: GroupId(1),
+        log_generation: 1,
         entries: entries.clone(),
-        stored_last: 0,
+        previous_last_index: 0,
     };
     directory
         .open()
@@ -959,12 +994,15 @@ fn a_cut_manifest_costs_no_file_and_a_cut_blob_file_no_intact_entry() {
     damage(&directory, ".blob", |bytes| bytes.truncate(5_000));
     let read = directory
         .open()
-        .map(|store| (store.entry(1, 1, 2), store.entry(1, 1, 3)));
+        .map(|store| (store.entry(GroupId(1), 1, 2), store.entry(GroupId(1), 1, 3)));
     assert_eq!(
         read,
         Ok((
             Ok(entries.get(1).cloned()),
-            Err(Error::Corrupt { group: 1, index: 3 })
+            Err(Error::CorruptEntry {
+                group: GroupId(1),
+                index: 3
+            })
         ))
     );
     cut(find("MANIFEST-"));
@@ -1015,20 +1053,26 @@ fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
             damage(&copy, part, change);
             let left = copy.open_damaged();
             let new = new.open().expect("a new store");
-            warren_cluster::group::salvage::copy(&left, &new, left.has_forgotten(), &|_, _| true)
-                .expect("a working disk");
+            warren_cluster::group::salvage::copy_store(
+                &left,
+                &new,
+                left.may_have_lost_writes(),
+                &|_, _| true,
+            )
+            .expect("a working disk");
             assert!(
-                LogStore::entries(&new, 1, 1, 0..9, usize::MAX).as_deref() == Ok(&entries[..count]),
+                LogStore::entries(&new, GroupId(1), 1, 0..9, usize::MAX).as_deref()
+                    == Ok(&entries[..count]),
                 "{part}"
             );
         }
     };
     for entry in &entries {
         let append = Write::Append {
-            group: 1,
-            generation: 1,
+            group: GroupId(1),
+            log_generation: 1,
             entries: vec![entry.clone()],
-            stored_last: 0,
+            previous_last_index: 0,
         };
         let state = ReplicaState {
             generation: 1,
@@ -1036,7 +1080,16 @@ fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
             ..ReplicaState::default()
         };
         store
-            .write(&[append, Write::State { group: 1, state }], true)
+            .write(
+                &[
+                    append,
+                    Write::ReplicaState {
+                        group: GroupId(1),
+                        state,
+                    },
+                ],
+                true,
+            )
             .expect("a write");
         if entry.index == 4 {
             check(4);
@@ -1048,15 +1101,19 @@ fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
     drop(store);
     damage(&directory, ".blob", flip);
     let store = directory.open().expect("only a value is damaged");
-    assert_eq!(store.entry(1, 1, 1), Ok(entries.first().cloned()));
-    store.upkeep.collect().expect("a working disk");
-    let key = keys::entry(1, 1, 1);
+    assert_eq!(store.entry(GroupId(1), 1, 1), Ok(entries.first().cloned()));
+    store.upkeep.collect_all_garbage().expect("a working disk");
+    let key = keys::entry_key(GroupId(1), 1, 1);
     let place = store
-        .disk
+        .storage
         .blob_index()
         .get(&BlobKey::Entry(key))
         .expect("the entry is large");
-    let value = store.disk.files.read(place).expect("a working disk");
+    let value = store
+        .storage
+        .blob_files
+        .read(place)
+        .expect("a working disk");
     assert!(
         keys::decode_record(&key, &value).is_some(),
         "the entry is written anew"
@@ -1112,18 +1169,18 @@ fn a_later_format_is_refused() {
     record[0] = 99;
     record.extend_from_slice(b"something new");
     store
-        .disk
+        .storage
         .db
         .put(
-            keys::IDENTITY,
-            keys::encode_record(&keys::IDENTITY, &[&record]),
+            keys::IDENTITY_KEY,
+            keys::encode_record(&keys::IDENTITY_KEY, &[&record]),
         )
         .expect("a write");
     drop(store);
-    let expected = Error::Format {
+    let expected = Error::UnsupportedFormat {
         path: directory.0.clone(),
         found: 99,
-        supported: FORMAT,
+        supported: STORE_FORMAT_VERSION,
     };
     assert_eq!(
         DamagedStore::open(
@@ -1143,13 +1200,13 @@ fn a_corrupt_identity_is_refused() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     store
-        .disk
+        .storage
         .db
-        .put(keys::IDENTITY, b"nonsense")
+        .put(keys::IDENTITY_KEY, b"nonsense")
         .expect("a write");
     drop(store);
     assert!(
-        matches!(refusal(&directory), Error::Damaged { reason, .. } if reason == "its identity is corrupt")
+        matches!(refusal(&directory), Error::DamagedStore { reason, .. } if reason == "its identity is corrupt")
     );
 }
 
@@ -1160,7 +1217,7 @@ fn a_directory_that_is_not_a_store_is_refused() {
     let error = refusal(&directory);
     assert_eq!(
         error,
-        Error::Foreign {
+        Error::NotAStore {
             path: directory.0.clone(),
             reason: "it holds notes.txt".into()
         }
@@ -1180,14 +1237,14 @@ fn a_directory_that_is_not_a_store_is_refused() {
     other.put(b"a", b"b").expect("a write");
     drop(other);
     assert!(
-        matches!(refusal(&directory), Error::Foreign { reason, .. } if reason.contains("without Warren's mark"))
+        matches!(refusal(&directory), Error::NotAStore { reason, .. } if reason.contains("without Warren's mark"))
     );
 
     let directory = Directory::new();
     options.create_missing_column_families(true);
     drop(DB::open_cf(&options, &directory.0, ["default", "photos"]).expect("a new database"));
     assert!(
-        matches!(refusal(&directory), Error::Foreign { reason, .. } if reason.contains("photos"))
+        matches!(refusal(&directory), Error::NotAStore { reason, .. } if reason.contains("photos"))
     );
 }
 
@@ -1207,14 +1264,14 @@ fn a_store_without_its_manifest_is_damaged() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     store
-        .write(&[append(1, 1..10, 1, 0)], true)
+        .write(&[append(GroupId(1), 1..10, 1, 0)], true)
         .expect("a write");
     drop(store);
     std::fs::remove_file(directory.0.join("CURRENT")).expect("a writable directory");
-    assert!(matches!(refusal(&directory), Error::Damaged { .. }));
+    assert!(matches!(refusal(&directory), Error::DamagedStore { .. }));
 
     directory.file("CURRENT", b"MANIFEST-999999\n");
-    assert!(matches!(refusal(&directory), Error::Damaged { .. }));
+    assert!(matches!(refusal(&directory), Error::DamagedStore { .. }));
 }
 
 #[test]
@@ -1226,14 +1283,14 @@ fn an_unusable_directory_is_named() {
         .map(|_| ())
         .expect_err("a file is in the way");
     assert!(
-        matches!(&error, Error::Unusable { path: named, .. } if *named == path),
+        matches!(&error, Error::UnusableDirectory { path: named, .. } if *named == path),
         "{error}"
     );
     // Not writable, even for root.
     let error = RocksStore::open("/proc/self/warren", &identity("rabbits", "a"))
         .map(|_| ())
         .expect_err("no directory");
-    assert!(matches!(error, Error::Unusable { .. }), "{error}");
+    assert!(matches!(error, Error::UnusableDirectory { .. }), "{error}");
 }
 
 #[test]
@@ -1252,19 +1309,19 @@ fn opening_a_new_group_reads_no_snapshot_of_another() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     let chunk = Write::SnapshotChunk {
-        group: 1,
-        generation: 0,
+        group: GroupId(1),
+        log_generation: 0,
         snapshot_index: 1,
         number: 0,
         data: vec![0; MIB].into(),
     };
-    let state = Write::State {
-        group: 1,
+    let state = Write::ReplicaState {
+        group: GroupId(1),
         state: ReplicaState::default(),
     };
     store.write(&[state, chunk], true).expect("a working disk");
     store
-        .disk
+        .storage
         .db
         .flush_cf(store.replicas_family())
         .expect("a working disk");
@@ -1272,10 +1329,12 @@ fn opening_a_new_group_reads_no_snapshot_of_another() {
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut reads = PerfContext::default();
     reads.reset();
-    assert_eq!(store.state(2), Ok(None));
-    assert_eq!(store.generations(2), Ok(Vec::new()));
+    assert_eq!(store.replica_state(GroupId(2)), Ok(None));
+    assert_eq!(store.log_generations(GroupId(2)), Ok(Vec::new()));
     assert!(reads.metric(PerfMetric::BlockReadByte) < options::TABLE_BLOCK_BYTES as u64);
-    store.snapshot_chunk(1, 0, 1, 0).expect("a working disk");
+    store
+        .snapshot_chunk(GroupId(1), 0, 1, 0)
+        .expect("a working disk");
     assert!(
         reads.metric(PerfMetric::BlockReadByte) >= MIB as u64,
         "reads are counted"

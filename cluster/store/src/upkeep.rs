@@ -4,7 +4,7 @@
 //! A background thread deletes a blob file as soon as it has no records left, and
 //! [collects](collect) the garbage in the others. RocksDB's compactions are driven by write volume,
 //! and draining a queue writes very little: only small tombstones, which stay in the memtable. So
-//! every [`PERIOD`], the thread also makes a *sweep*, in which it:
+//! every [`BUSY_SWEEP_INTERVAL`], the thread also makes a *sweep*, in which it:
 //!
 //! - flushes tombstones, if there is enough data on disk for them to matter;
 //! - compacts the ranges that range tombstones cover;
@@ -12,12 +12,12 @@
 //!
 //! The cost of each step is proportional to the data written or removed since it last ran. A slow
 //! sweep is followed by a longer pause. While little is written, as during a disk alarm, the store
-//! is *quiet*, and sweeps come every [`QUIET_PERIOD`]. Otherwise it is *busy*.
+//! is *quiet*, and sweeps come every [`ACTIVITY_PERIOD`]. Otherwise it is *busy*.
 //!
 //! Garbage must not raise the disk alarm. A node that catches up with many queues makes garbage
 //! quickly: it removes their old entries queue by queue, from files that all of them share. So near
 //! the alarm, each removal wakes the thread, and Raft groups that write much wait while it
-//! collects: see [`Pressure`].
+//! collects: see [`DiskPressure`].
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,73 +29,74 @@ use parking_lot::{Condvar, Mutex};
 use rocksdb::{ColumnFamily, CompactOptions, DB};
 use warren_cluster::group::DiskSpace;
 
-use self::collect::{Collector, Pressure, StepOutcome};
-use super::batch::Removals;
-use super::disk::Disk;
+use self::collect::{DiskPressure, GarbageCollector, StepOutcome};
+use super::batch::WrittenTombstones;
+use super::disk::Storage;
 use super::{Error, entries_family, int_property, keys, manifest, replicas_family};
 
 mod collect;
 
 /// How often a busy store flushes and compacts to reclaim space in RocksDB, and so about the
 /// longest that removed entries keep their space.
-pub const PERIOD: Duration = Duration::from_secs(10);
+pub const BUSY_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval over which the store's write activity is measured. A store with few writes also
 /// reclaims space in RocksDB this often.
-const QUIET_PERIOD: Duration = Duration::from_secs(2);
+const ACTIVITY_PERIOD: Duration = Duration::from_secs(2);
 /// After flushing and compacting, the thread waits at least this many times as long as that took
 /// before it does so again in a busy store.
-const PAUSE_FACTOR: u32 = 10;
+const PAUSE_TO_SWEEP_TIME_RATIO: u32 = 10;
 /// Blob files without live records are deleted at most this often, because that takes a sync.
-const DELETION_PERIOD: Duration = Duration::from_millis(100);
+const FILE_DELETION_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const MIB: u64 = 1 << 20;
 /// A store counts as quiet (nearly idle) if fewer bytes than this were written in the last
-/// [`QUIET_PERIOD`].
-const QUIET_BYTES: u64 = 4 * MIB;
+/// [`ACTIVITY_PERIOD`].
+const BUSY_BYTES_PER_PERIOD_MIN: u64 = 4 * MIB;
 /// In a busy store with fewer bytes of entries than this, tombstones are not worth a flush:
 /// RocksDB's own flushes soon reclaim the space.
 const BUSY_RECLAIM_BYTES_MIN: u64 = 64 * MIB;
 /// In a nearly idle store with fewer bytes of entries than this, tombstones are not worth a flush.
-const QUIET_RECLAIM_BYTES_MIN: u64 = QUIET_BYTES;
+const QUIET_RECLAIM_BYTES_MIN: u64 = BUSY_BYTES_PER_PERIOD_MIN;
 /// With less free space than this above the disk alarm's limit, a busy store can reach the limit
-/// within one [`QUIET_PERIOD`]: the log writes up to about 500 MB/s.
-const NEAR_ALARM_BYTES: u64 = 1_024 * MIB;
+/// within one [`ACTIVITY_PERIOD`]: the log writes up to about 500 MB/s.
+const NEAR_ALARM_MARGIN_BYTES: u64 = 1_024 * MIB;
 /// The replicas' column family is compacted when it has grown to twice its size after the last
 /// compaction, plus this many bytes.
-const REPLICAS_SLACK_BYTES: u64 = 32 * MIB;
+const REPLICAS_COMPACTION_SLACK_BYTES: u64 = 32 * MIB;
 /// If more ranges than this await compaction, they are replaced with one range that covers all
 /// entries.
-const RANGES_MAX: usize = 64;
+const RANGES_TO_COMPACT_MAX: usize = 64;
 
 /// The handle of the background thread that reclaims disk space. Dropping it stops the thread.
 pub(super) struct Upkeep {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// The state that the thread which reclaims disk space shares with the store's writer.
-struct Shared {
-    disk: Arc<Disk>,
+struct SharedState {
+    storage: Arc<Storage>,
     /// The node's measurements of its free disk space. Without them, the disk alarm is assumed to
     /// be far away.
     disk_space: OnceLock<Arc<DiskSpace>>,
-    /// Whether garbage is being collected under [`Pressure::Urgent`], so that large writes should
-    /// wait.
-    is_behind: AtomicBool,
-    /// Entries were removed one by one since the last flush.
+    /// Whether garbage is being collected under [`DiskPressure::Urgent`], so that large writes
+    /// should wait.
+    is_collecting_urgently: AtomicBool,
+    /// Whether single deletes have been written to RocksDB since this thread last flushed them.
     has_unflushed_deletes: AtomicBool,
-    /// The bytes written in the present [`QUIET_PERIOD`].
-    written_bytes: AtomicU64,
+    /// The bytes written in the present [`ACTIVITY_PERIOD`].
+    bytes_written_in_period: AtomicU64,
     /// The size of the replicas' family after its last compaction.
-    compacted_replicas_bytes: AtomicU64,
-    tasks: Mutex<Tasks>,
-    tasks_changed: Condvar,
+    replicas_bytes_after_compaction: AtomicU64,
+    pending_work: Mutex<PendingWork>,
+    pending_work_changed: Condvar,
 }
 
 /// What the thread that reclaims disk space is asked to do.
 #[derive(Default)]
-struct Tasks {
+struct PendingWork {
     should_stop: bool,
-    /// A blob file is empty, or entries were removed near the disk alarm.
+    /// Whether to collect garbage now: a blob file has no live record left, or entries were removed
+    /// while the disk alarm is near.
     has_garbage: bool,
     /// The key ranges that range tombstones cover, and that await a compaction.
     ranges_to_compact: Vec<Range<Vec<u8>>>,
@@ -104,41 +105,41 @@ struct Tasks {
 /// Whether clients keep the store busy. Space is reclaimed more thoroughly in a quiet (nearly idle)
 /// store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Activity {
+enum StoreActivity {
     Quiet,
     Busy,
 }
 
 /// The state of the loop of the thread that reclaims disk space.
-struct Worker<'a> {
-    shared: &'a Shared,
-    collector: Collector,
-    /// Whether the store was busy in the last [`QUIET_PERIOD`]. Both written bytes and bytes
+struct UpkeepWorker<'a> {
+    shared: &'a SharedState,
+    collector: GarbageCollector,
+    /// Whether the store was busy in the last [`ACTIVITY_PERIOD`]. Both written bytes and bytes
     /// removed from the blob files count.
-    activity: Activity,
-    /// When the present [`QUIET_PERIOD`] ends.
-    period_end: Instant,
+    activity: StoreActivity,
+    /// When the present [`ACTIVITY_PERIOD`] ends.
+    activity_period_ends_at: Instant,
     /// When RocksDB is next flushed and compacted if the store stays busy.
-    next_busy_sweep: Instant,
+    next_busy_sweep_at: Instant,
     /// The size of the live records in blob files when the present period began.
-    live_bytes: u64,
+    live_bytes_at_period_start: u64,
 }
 
 impl Upkeep {
     /// Creates the handle of the thread that reclaims space on `disk`. Nothing is done before
     /// [`Upkeep::start`].
-    pub(super) fn new(disk: Arc<Disk>) -> Self {
-        let replicas_bytes = table_bytes(&disk.db, replicas_family(&disk.db));
-        let shared = Shared {
-            disk,
+    pub(super) fn new(storage: Arc<Storage>) -> Self {
+        let replicas_bytes = total_sst_bytes(&storage.db, replicas_family(&storage.db));
+        let shared = SharedState {
+            storage,
             disk_space: OnceLock::new(),
-            is_behind: AtomicBool::new(false),
-            // The previous process may have left some.
+            is_collecting_urgently: AtomicBool::new(false),
+            // The previous process may have left unflushed deletes.
             has_unflushed_deletes: AtomicBool::new(true),
-            written_bytes: AtomicU64::new(0),
-            compacted_replicas_bytes: AtomicU64::new(replicas_bytes),
-            tasks: Mutex::default(),
-            tasks_changed: Condvar::new(),
+            bytes_written_in_period: AtomicU64::new(0),
+            replicas_bytes_after_compaction: AtomicU64::new(replicas_bytes),
+            pending_work: Mutex::default(),
+            pending_work_changed: Condvar::new(),
         };
         Self {
             shared: Arc::new(shared),
@@ -156,16 +157,16 @@ impl Upkeep {
             // The last process exited before it compacted its range tombstones. Their ranges are
             // not recorded, so compact everything.
             self.shared
-                .tasks
+                .pending_work
                 .lock()
                 .ranges_to_compact
-                .push(whole_entries_family());
+                .push(entries_family_key_range());
         }
 
         let shared = self.shared.clone();
         let thread = std::thread::Builder::new()
             .name("log-upkeep".into())
-            .spawn(move || Worker::new(&shared).run())
+            .spawn(move || UpkeepWorker::new(&shared).run())
             .map_err(|error| Error::Io(format!("no thread for the log's upkeep: {error}")))?;
         self.thread = Some(thread);
         Ok(())
@@ -173,59 +174,63 @@ impl Upkeep {
 
     /// Gives the thread the node's measurements of free disk space, so that it collects garbage
     /// sooner near the disk alarm. Only the first call counts.
-    pub(super) fn watch(&self, disk_space: Arc<DiskSpace>) {
+    pub(super) fn set_disk_space_monitor(&self, disk_space: Arc<DiskSpace>) {
         self.shared.disk_space.get_or_init(|| disk_space);
     }
 
     /// Whether large writes should wait, because they would raise the disk alarm before the garbage
     /// is freed.
     pub(super) fn is_behind(&self) -> bool {
-        self.shared.is_behind.load(Ordering::Relaxed)
+        self.shared.is_collecting_urgently.load(Ordering::Relaxed)
     }
 
     /// Records a completed write of about `bytes`, and wakes the thread if that has left garbage
     /// which should not wait.
-    pub(super) fn note_write(&self, bytes: usize, removals: Removals) {
+    pub(super) fn note_write(&self, bytes: usize, tombstones: WrittenTombstones) {
         let shared = &self.shared;
         shared
-            .written_bytes
+            .bytes_written_in_period
             .fetch_add(bytes as u64, Ordering::Relaxed);
-        if removals.has_single_deletes {
+        if tombstones.has_single_deletes {
             shared.has_unflushed_deletes.store(true, Ordering::Relaxed);
         }
 
-        let has_deletable_file = shared.disk.blob_index().has_deletable_file();
-        let has_removed_near_alarm =
-            removals.has_single_deletes && shared.above_alarm_bytes() < NEAR_ALARM_BYTES;
+        let has_deletable_file = shared.storage.blob_index().has_deletable_file();
+        let has_removed_near_alarm = tombstones.has_single_deletes
+            && shared.free_bytes_above_alarm() < NEAR_ALARM_MARGIN_BYTES;
         let has_garbage = has_deletable_file || has_removed_near_alarm;
 
-        let mut tasks = shared.tasks.lock();
-        tasks.ranges_to_compact.extend(removals.ranges);
-        if tasks.ranges_to_compact.len() > RANGES_MAX {
-            tasks.ranges_to_compact = vec![whole_entries_family()];
+        let mut tasks = shared.pending_work.lock();
+        tasks.ranges_to_compact.extend(tombstones.deleted_ranges);
+        if tasks.ranges_to_compact.len() > RANGES_TO_COMPACT_MAX {
+            tasks.ranges_to_compact = vec![entries_family_key_range()];
         }
         if has_garbage && !tasks.has_garbage {
             tasks.has_garbage = true;
-            shared.tasks_changed.notify_one();
+            shared.pending_work_changed.notify_one();
         }
     }
 
     /// Reclaims at once all the space, in the blob files and in RocksDB, that the thread would in
     /// an idle store.
     #[cfg(test)]
-    pub(super) fn sweep(&self) -> Result<(), Error> {
-        self.collect()?;
+    pub(super) fn reclaim_all_space(&self) -> Result<(), Error> {
+        self.collect_all_garbage()?;
         self.shared
-            .sweep(Activity::Quiet)
+            .sweep_rocksdb(StoreActivity::Quiet)
             .map_err(|error| Error::Io(error.to_string()))
     }
 
     /// Collects at once all the garbage in the blob files that the thread would in a quiet store.
     #[cfg(test)]
-    pub(super) fn collect(&self) -> Result<(), Error> {
-        let mut collector = Collector::default();
+    pub(super) fn collect_all_garbage(&self) -> Result<(), Error> {
+        let mut collector = GarbageCollector::default();
         loop {
-            let outcome = collector.step(&self.shared.disk, Activity::Quiet, Pressure::None)?;
+            let outcome = collector.collect_step(
+                &self.shared.storage,
+                StoreActivity::Quiet,
+                DiskPressure::None,
+            )?;
             if outcome == StepOutcome::NothingToCopy {
                 return Ok(());
             }
@@ -235,11 +240,11 @@ impl Upkeep {
 
 impl Drop for Upkeep {
     fn drop(&mut self) {
-        self.shared.tasks.lock().should_stop = true;
-        self.shared.tasks_changed.notify_one();
+        self.shared.pending_work.lock().should_stop = true;
+        self.shared.pending_work_changed.notify_one();
         if let Some(thread) = self.thread.take() {
             // Cancel running compactions, or the join would wait for them. This loses no data.
-            self.shared.disk.db.cancel_all_background_work(true);
+            self.shared.storage.db.cancel_all_background_work(true);
             if thread.join().is_err() {
                 tracing::error!("the log's upkeep panicked");
             }
@@ -247,10 +252,10 @@ impl Drop for Upkeep {
     }
 }
 
-impl Activity {
-    /// The activity of a store in which `bytes` have changed in one [`QUIET_PERIOD`].
+impl StoreActivity {
+    /// The activity of a store in which `bytes` have changed in one [`ACTIVITY_PERIOD`].
     fn from_changed_bytes(bytes: u64) -> Self {
-        if bytes < QUIET_BYTES {
+        if bytes < BUSY_BYTES_PER_PERIOD_MIN {
             Self::Quiet
         } else {
             Self::Busy
@@ -258,15 +263,15 @@ impl Activity {
     }
 }
 
-impl<'a> Worker<'a> {
-    fn new(shared: &'a Shared) -> Self {
+impl<'a> UpkeepWorker<'a> {
+    fn new(shared: &'a SharedState) -> Self {
         Self {
             shared,
-            collector: Collector::default(),
-            activity: Activity::Busy,
-            period_end: Instant::now() + QUIET_PERIOD,
-            next_busy_sweep: Instant::now() + PERIOD,
-            live_bytes: 0,
+            collector: GarbageCollector::default(),
+            activity: StoreActivity::Busy,
+            activity_period_ends_at: Instant::now() + ACTIVITY_PERIOD,
+            next_busy_sweep_at: Instant::now() + BUSY_SWEEP_INTERVAL,
+            live_bytes_at_period_start: 0,
         }
     }
 
@@ -276,18 +281,18 @@ impl<'a> Worker<'a> {
         let mut pause_before_next_copy = None;
         loop {
             if let Some(pause) = pause_before_next_copy {
-                self.shared.sleep(pause);
+                self.shared.sleep_unless_stopped(pause);
             } else {
-                self.shared.sleep(DELETION_PERIOD);
-                self.shared.wait_for_garbage(self.period_end);
+                self.shared.sleep_unless_stopped(FILE_DELETION_INTERVAL_MIN);
+                self.shared.wait_for_garbage(self.activity_period_ends_at);
             }
-            if self.shared.tasks.lock().should_stop {
+            if self.shared.pending_work.lock().should_stop {
                 return;
             }
 
             let now = Instant::now();
-            if now >= self.period_end {
-                self.end_period(now);
+            if now >= self.activity_period_ends_at {
+                self.end_activity_period(now);
             }
             pause_before_next_copy = self.collect_garbage();
         }
@@ -295,42 +300,48 @@ impl<'a> Worker<'a> {
 
     /// Measures the write activity of the period that has ended, and flushes and compacts RocksDB
     /// if that is due.
-    fn end_period(&mut self, now: Instant) {
-        let written_bytes = self.shared.written_bytes.swap(0, Ordering::Relaxed);
-        let live_bytes = collect::live_bytes(&self.shared.disk);
-        let drained_bytes = self.live_bytes.saturating_sub(live_bytes);
-        self.live_bytes = live_bytes;
+    fn end_activity_period(&mut self, now: Instant) {
+        let written_bytes = self
+            .shared
+            .bytes_written_in_period
+            .swap(0, Ordering::Relaxed);
+        let live_bytes = collect::total_live_bytes(&self.shared.storage);
+        let drained_bytes = self.live_bytes_at_period_start.saturating_sub(live_bytes);
+        self.live_bytes_at_period_start = live_bytes;
         // A backlog that is being drained frees whole files soon, so it is not worth copying.
-        self.activity = Activity::from_changed_bytes(written_bytes + drained_bytes);
+        self.activity = StoreActivity::from_changed_bytes(written_bytes + drained_bytes);
 
-        let write_activity = Activity::from_changed_bytes(written_bytes);
-        if write_activity == Activity::Quiet || now >= self.next_busy_sweep {
-            if let Err(error) = self.shared.sweep(write_activity) {
+        let write_activity = StoreActivity::from_changed_bytes(written_bytes);
+        if write_activity == StoreActivity::Quiet || now >= self.next_busy_sweep_at {
+            if let Err(error) = self.shared.sweep_rocksdb(write_activity) {
                 // Not fatal: it only means that space is not reclaimed. A broken disk fails the
                 // next write.
                 tracing::warn!(%error, "the log's upkeep failed");
             }
-            self.next_busy_sweep = Instant::now() + PERIOD.max(now.elapsed() * PAUSE_FACTOR);
+            self.next_busy_sweep_at =
+                Instant::now() + BUSY_SWEEP_INTERVAL.max(now.elapsed() * PAUSE_TO_SWEEP_TIME_RATIO);
         }
-        self.period_end = Instant::now() + QUIET_PERIOD;
+        self.activity_period_ends_at = Instant::now() + ACTIVITY_PERIOD;
     }
 
     /// Makes one step of garbage collection in the blob files. Returns the pause before the next
     /// step, or `None` if there is nothing more to copy.
     fn collect_garbage(&mut self) -> Option<Duration> {
-        let disk = &self.shared.disk;
+        let disk = &self.shared.storage;
         let started = Instant::now();
-        let pressure = Pressure::measure(disk, self.shared.above_alarm_bytes());
-        let outcome = self.collector.step(disk, self.activity, pressure);
+        let pressure = DiskPressure::measure(disk, self.shared.free_bytes_above_alarm());
+        let outcome = self.collector.collect_step(disk, self.activity, pressure);
 
         // An error here is that of a failed write, which the writer reports.
         let may_have_more = outcome == Ok(StepOutcome::CopyAttempted);
-        let is_behind = may_have_more && pressure == Pressure::Urgent;
-        self.shared.is_behind.store(is_behind, Ordering::Relaxed);
+        let is_behind = may_have_more && pressure == DiskPressure::Urgent;
+        self.shared
+            .is_collecting_urgently
+            .store(is_behind, Ordering::Relaxed);
 
         if !may_have_more {
             None
-        } else if self.activity == Activity::Quiet || is_behind {
+        } else if self.activity == StoreActivity::Quiet || is_behind {
             Some(Duration::ZERO)
         } else {
             // Beside clients that keep the store busy, collection takes at most half of the disk's
@@ -340,48 +351,49 @@ impl<'a> Worker<'a> {
     }
 }
 
-impl Shared {
+impl SharedState {
     /// The free space above the limit of the disk alarm; `u64::MAX` if it is not measured.
-    fn above_alarm_bytes(&self) -> u64 {
+    fn free_bytes_above_alarm(&self) -> u64 {
         self.disk_space
             .get()
-            .map_or(u64::MAX, |disk_space| disk_space.above_alarm_bytes())
+            .map_or(u64::MAX, |disk_space| disk_space.bytes_until_alarm())
     }
 
     /// Waits for `duration`, or until the thread is to stop.
-    fn sleep(&self, duration: Duration) {
-        let mut tasks = self.tasks.lock();
-        self.tasks_changed
+    fn sleep_unless_stopped(&self, duration: Duration) {
+        let mut tasks = self.pending_work.lock();
+        self.pending_work_changed
             .wait_while_for(&mut tasks, |tasks| !tasks.should_stop, duration);
     }
 
     /// Waits until `deadline`, until a write reports garbage, or until the thread is to stop.
     fn wait_for_garbage(&self, deadline: Instant) {
-        let is_idle = |tasks: &mut Tasks| !tasks.should_stop && !tasks.has_garbage;
-        let mut tasks = self.tasks.lock();
-        self.tasks_changed
+        let is_idle = |tasks: &mut PendingWork| !tasks.should_stop && !tasks.has_garbage;
+        let mut tasks = self.pending_work.lock();
+        self.pending_work_changed
             .wait_while_until(&mut tasks, is_idle, deadline);
         tasks.has_garbage = false;
     }
 
     /// Reclaims the space of removed records in RocksDB, by flushes and compactions. Also records
     /// the manifest's length, so that a start can detect a truncated manifest.
-    fn sweep(&self, activity: Activity) -> Result<(), rocksdb::Error> {
+    fn sweep_rocksdb(&self, activity: StoreActivity) -> Result<(), rocksdb::Error> {
         self.flush_single_deletes(activity)?;
         self.compact_deleted_ranges()?;
         self.compact_replicas_if_grown();
-        manifest::record_synced_len(self.disk.db.path());
+        manifest::record_synced_len(self.storage.db.path());
         Ok(())
     }
 
-    /// Flushes the tombstones of single entries, if the store has enough entries for that to pay.
-    fn flush_single_deletes(&self, activity: Activity) -> Result<(), rocksdb::Error> {
-        let db = &self.disk.db;
+    /// Flushes the memtables if they have single deletes, and the entries take enough disk space
+    /// for a flush to be worthwhile.
+    fn flush_single_deletes(&self, activity: StoreActivity) -> Result<(), rocksdb::Error> {
+        let db = &self.storage.db;
         let family = entries_family(db);
-        let table_bytes = table_bytes(db, family);
+        let table_bytes = total_sst_bytes(db, family);
         let is_worth_flushing = match activity {
-            Activity::Busy => table_bytes >= BUSY_RECLAIM_BYTES_MIN,
-            Activity::Quiet => {
+            StoreActivity::Busy => table_bytes >= BUSY_RECLAIM_BYTES_MIN,
+            StoreActivity::Quiet => {
                 // Unflushed entries are on the disk too, in the write-ahead log.
                 let memtable_bytes = int_property(db, family, "rocksdb.cur-size-all-mem-tables");
                 table_bytes + memtable_bytes >= QUIET_RECLAIM_BYTES_MIN
@@ -393,29 +405,29 @@ impl Shared {
 
         let had_deletes = self.has_unflushed_deletes.swap(false, Ordering::Relaxed);
         if had_deletes {
-            self.flush()?;
+            self.flush_both_families()?;
         }
         Ok(())
     }
 
     /// Flushes both families, because a file of the write-ahead log is only deleted when neither
     /// needs it.
-    fn flush(&self) -> Result<(), rocksdb::Error> {
-        self.disk.db.flush_cf(entries_family(&self.disk.db))?;
-        self.disk.db.flush_cf(replicas_family(&self.disk.db))
+    fn flush_both_families(&self) -> Result<(), rocksdb::Error> {
+        self.storage.db.flush_cf(entries_family(&self.storage.db))?;
+        self.storage.db.flush_cf(replicas_family(&self.storage.db))
     }
 
     /// Compacts the key ranges that range tombstones cover, which removes those tombstones too.
     fn compact_deleted_ranges(&self) -> Result<(), rocksdb::Error> {
-        let ranges = std::mem::take(&mut self.tasks.lock().ranges_to_compact);
+        let ranges = std::mem::take(&mut self.pending_work.lock().ranges_to_compact);
         if ranges.is_empty() {
             return Ok(());
         }
 
-        let family = entries_family(&self.disk.db);
-        self.flush()?;
+        let family = entries_family(&self.storage.db);
+        self.flush_both_families()?;
         for range in ranges {
-            self.disk.db.compact_range_cf_opt(
+            self.storage.db.compact_range_cf_opt(
                 family,
                 Some(range.start),
                 Some(range.end),
@@ -427,10 +439,10 @@ impl Shared {
 
     /// Compacts the replicas' family, where old snapshots accumulate, once its size has doubled.
     fn compact_replicas_if_grown(&self) {
-        let db = &self.disk.db;
+        let db = &self.storage.db;
         let family = replicas_family(db);
-        let compacted_bytes = self.compacted_replicas_bytes.load(Ordering::Relaxed);
-        if table_bytes(db, family) < 2 * compacted_bytes + REPLICAS_SLACK_BYTES {
+        let compacted_bytes = self.replicas_bytes_after_compaction.load(Ordering::Relaxed);
+        if total_sst_bytes(db, family) < 2 * compacted_bytes + REPLICAS_COMPACTION_SLACK_BYTES {
             return;
         }
 
@@ -440,15 +452,15 @@ impl Shared {
             None::<&[u8]>,
             &non_exclusive_compaction(),
         );
-        self.compacted_replicas_bytes
-            .store(table_bytes(db, family), Ordering::Relaxed);
+        self.replicas_bytes_after_compaction
+            .store(total_sst_bytes(db, family), Ordering::Relaxed);
     }
 
     /// Whether the tables of the entries' column family have a range tombstone. Also true if
     /// RocksDB does not report their number.
     fn may_hold_range_tombstones(&self) -> bool {
-        let properties = self.disk.db.property_value_cf(
-            entries_family(&self.disk.db),
+        let properties = self.storage.db.property_value_cf(
+            entries_family(&self.storage.db),
             "rocksdb.aggregated-table-properties",
         );
         let Ok(Some(properties)) = properties else {
@@ -462,13 +474,13 @@ impl Shared {
 }
 
 /// The size of a column family's tables on the disk.
-fn table_bytes(db: &DB, family: &ColumnFamily) -> u64 {
+fn total_sst_bytes(db: &DB, family: &ColumnFamily) -> u64 {
     int_property(db, family, "rocksdb.total-sst-files-size")
 }
 
 /// A key range that covers all keys of the entries' family.
-fn whole_entries_family() -> Range<Vec<u8>> {
-    Vec::new()..keys::holders().end
+fn entries_family_key_range() -> Range<Vec<u8>> {
+    Vec::new()..keys::all_holder_keys().end
 }
 
 /// Options for a manual compaction that does not block automatic ones.

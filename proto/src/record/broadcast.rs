@@ -8,49 +8,53 @@ use std::ops::Range;
 
 use super::span::CommandSpan;
 use super::writer::BATCH_CAPACITY_MIN;
-use super::{BatchWriter, COMMAND_HEADER_LEN, KIND_BROADCAST, Publish, SessionId, Stored, batches};
+use super::{
+    BatchWriter, COMMAND_HEADER_LEN, KIND_BROADCAST, Publish, SessionId, StoredMessage,
+    decode_batches,
+};
 use crate::buffer::Append;
-use crate::machine::BodyName;
+use crate::machine::SharedBodyName;
 
 /// The least number of bytes that storing a message once for several queues must save. A payload
 /// that is kept outside its batch can take a disk block of its own.
-const SAVED_BYTES_MIN: usize = 4_096;
+const SHARING_SAVED_BYTES_MIN: usize = 4_096;
 
-/// Names a publish payload: payloads with equal ids have equal bytes, in all queues and on all
+/// Identifies a publish payload: payloads with equal ids have equal bytes, in all queues and on all
 /// nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PayloadId {
     session: SessionId,
     /// The number that the session has given this message, which it sends to several queues.
-    broadcast: u64,
+    broadcast_number: u64,
     ttl_ms: Option<u64>,
-    is_repeat: bool,
+    is_possible_duplicate: bool,
 }
 
 /// A range of a log entry's payload that holds messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Part {
-    /// The bytes from the start of the part's first message to the end of its last.
+pub struct MessageRange {
+    /// The bytes from the start of the first message to the end of the last.
     pub range: Range<usize>,
-    /// Set if the part is exactly one publish payload that its session has sent to several queues.
-    pub id: Option<PayloadId>,
+    /// The payload's id if the range is exactly one publish payload that its session has sent to
+    /// several queues; otherwise `None`.
+    pub shared_payload_id: Option<PayloadId>,
 }
 
 impl PayloadId {
     /// Encodes the id as the name of a shared body. The names of a session's broadcasts sort in the
     /// order of their numbers.
-    pub fn name(&self) -> BodyName {
+    pub fn shared_body_name(&self) -> SharedBodyName {
         let numbers = [
-            self.session.node,
+            self.session.node.get(),
             self.session.incarnation,
             self.session.id,
-            self.broadcast,
+            self.broadcast_number,
             self.ttl_ms.unwrap_or(0),
         ]
         .map(u64::to_be_bytes);
-        let flags = [self.ttl_ms.is_some(), self.is_repeat].map(u8::from);
+        let flags = [self.ttl_ms.is_some(), self.is_possible_duplicate].map(u8::from);
 
-        let mut name = [0; size_of::<BodyName>()];
+        let mut name = [0; size_of::<SharedBodyName>()];
         let (number_bytes, flag_bytes) = name.split_at_mut(size_of_val(&numbers));
         number_bytes.copy_from_slice(numbers.as_flattened());
         flag_bytes.copy_from_slice(&flags);
@@ -58,13 +62,13 @@ impl PayloadId {
     }
 
     /// The id of the publish `payload` of a session's broadcast; `None` if it cannot be decoded.
-    fn new(session: SessionId, broadcast: u64, payload: &[u8]) -> Option<Self> {
-        let message = Stored::decode(payload).ok()?;
+    fn new(session: SessionId, broadcast_number: u64, payload: &[u8]) -> Option<Self> {
+        let message = StoredMessage::decode(payload).ok()?;
         Some(Self {
             session,
-            broadcast,
+            broadcast_number,
             ttl_ms: message.ttl_ms,
-            is_repeat: message.is_repeat,
+            is_possible_duplicate: message.is_possible_duplicate,
         })
     }
 }
@@ -78,18 +82,18 @@ impl Publish<'_> {
             return false;
         }
         let saved_copies = queues - 1;
-        self.payload_len() >= BATCH_CAPACITY_MIN.max(SAVED_BYTES_MIN / saved_copies)
+        self.payload_len() >= BATCH_CAPACITY_MIN.max(SHARING_SAVED_BYTES_MIN / saved_copies)
     }
 }
 
 impl BatchWriter {
     /// Adds a message that the session sends to several queues under this `number`, so that a node
-    /// can store it once. The copies may only differ in `ttl_ms` and `is_repeat`.
+    /// can store it once. The copies may only differ in `ttl_ms` and `is_possible_duplicate`.
     ///
     /// # Panics
     ///
     /// If the exchange or the routing key is longer than 255 bytes.
-    pub fn broadcast(&mut self, number: u64, message: &Publish<'_>) {
+    pub fn push_broadcast(&mut self, number: u64, message: &Publish<'_>) {
         let len = size_of_val(&number) + message.payload_len();
         self.bytes.reserve(COMMAND_HEADER_LEN + len);
         self.begin_command(KIND_BROADCAST, len);
@@ -100,32 +104,39 @@ impl BatchWriter {
 
 /// Finds each message in a log entry's payload, in order, and returns its byte range. Ignores what
 /// cannot be decoded.
-pub fn messages(entry: &[u8]) -> impl Iterator<Item = Part> {
-    batches(entry).flatten().flat_map(move |batch| {
+pub fn message_ranges(entry: &[u8]) -> impl Iterator<Item = MessageRange> {
+    decode_batches(entry).flatten().flat_map(move |batch| {
         batch
-            .spans()
-            .filter_map(move |span| message_part(entry, batch.session, &span))
+            .command_spans()
+            .filter_map(move |span| message_range_of_command(entry, batch.session, &span))
     })
 }
 
-/// The part of `entry` that holds the message of one of `session`'s commands; `None` if the command
-/// has no message.
-fn message_part(entry: &[u8], session: SessionId, span: &CommandSpan) -> Option<Part> {
-    let range = span.message_start?..span.command.end;
-    let id = span
-        .broadcast
+/// The range of `entry` that holds the message of one of `session`'s commands; `None` if the
+/// command has no message.
+fn message_range_of_command(
+    entry: &[u8],
+    session: SessionId,
+    span: &CommandSpan,
+) -> Option<MessageRange> {
+    let range = span.message_start?..span.command_range.end;
+    let shared_payload_id = span
+        .broadcast_number
         .and_then(|number| PayloadId::new(session, number, &entry[range.clone()]));
-    Some(Part { range, id })
+    Some(MessageRange {
+        range,
+        shared_payload_id,
+    })
 }
 
 /// Finds the byte ranges with messages in a log entry's payload, in order: one for each message
 /// that is shared with other queues (a broadcast), and one for each run of other messages. Ignores
 /// what cannot be decoded.
-pub fn parts(entry: &[u8]) -> Vec<Part> {
-    let mut parts: Vec<Part> = Vec::new();
-    for message in messages(entry) {
+pub fn coalesced_message_ranges(entry: &[u8]) -> Vec<MessageRange> {
+    let mut parts: Vec<MessageRange> = Vec::new();
+    for message in message_ranges(entry) {
         match parts.last_mut() {
-            Some(run) if run.id.is_none() && message.id.is_none() => {
+            Some(run) if run.shared_payload_id.is_none() && message.shared_payload_id.is_none() => {
                 run.range.end = message.range.end;
             }
             _ => parts.push(message),

@@ -4,10 +4,11 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
 use super::{
-    Error, NumberRange, Result, decode_protobuf, take, take_range, take_u8, take_u32, take_u64,
+    Error, NumberRange, Result, decode_protobuf, take_bytes, take_number_range, take_u8, take_u32,
+    take_u64,
 };
 use crate::buffer::Append;
-use crate::{GroupId, queue};
+use crate::{GroupId, MessageNumber, queue};
 
 // The flags of a delivery.
 const FLAG_REDELIVERED: u8 = 1;
@@ -28,22 +29,22 @@ pub struct Delivery {
     /// The message's sequence number in its queue, by which acks and rejects refer to it. In a
     /// stream, the message's offset; for a chunk of several messages, the offset of the first that
     /// the consumer has asked for.
-    pub seq: u64,
+    pub number: MessageNumber,
     /// For a basic.get, the sequence number of the command that this answers. For a stream, the
     /// offset at which the consumer's previous delivery left off, so that the session can detect a
     /// missed delivery. Otherwise 0.
-    pub get_seq: u64,
+    pub get_seq_or_previous_offset: u64,
     /// Whether the message was delivered before.
     pub redelivered: bool,
     /// Whether the leader sends this before the delivery is committed. A session that accepts it
     /// must send a receipt: see [`Command::EarlyReceipts`](super::Command::EarlyReceipts).
     pub is_early: bool,
     /// How often the message was delivered before.
-    pub acquired: u32,
+    pub earlier_delivery_count: u32,
     /// How many earlier deliveries of the message failed.
-    pub failed: u32,
+    pub failed_delivery_count: u32,
     /// A publish payload, which [`Stored::decode`](super::Stored::decode) reads, or a
-    /// [chunk](super::ChunkHead) of a stream.
+    /// [chunk](super::StreamChunkHeader) of a stream.
     pub payload: Bytes,
 }
 
@@ -58,13 +59,13 @@ pub struct Events {
     /// The term of the leader that sends this.
     pub term: u64,
     /// The queue has applied all of the session's commands up to this sequence number. The
-    /// publishes among them are confirmed, except for those in `refused`.
-    pub applied: u64,
-    /// The session's credit: how many bytes of batches it may have sent beyond `applied`. 0 means
-    /// that the credit is unchanged.
-    pub credit: u32,
+    /// publishes among them are confirmed, except for the refused ones.
+    pub last_applied_seq: u64,
+    /// The session's credit: how many bytes of batches it may have sent that the queue has not
+    /// applied yet. 0 means that the credit is unchanged.
+    pub credit_bytes: u32,
     /// The sequence numbers of publishes that the queue did not accept.
-    pub refused: Vec<NumberRange>,
+    pub refused_publishes: Vec<NumberRange>,
     /// Replies to commands, each with the command's sequence number.
     pub replies: Vec<(u64, queue::Reply)>,
     /// Messages for consumers, in the order in which they must be delivered.
@@ -81,14 +82,14 @@ impl Events {
             .sum();
         out.reserve(EVENTS_HEADER_CAPACITY + deliveries_capacity);
 
-        out.put_u64_le(self.group);
+        out.put_u64_le(self.group.get());
         out.put_u64_le(self.recovery_epoch);
         out.put_u64_le(self.term);
-        out.put_u64_le(self.applied);
-        out.put_u32_le(self.credit);
+        out.put_u64_le(self.last_applied_seq);
+        out.put_u32_le(self.credit_bytes);
 
-        out.put_u32_le(self.refused.len() as u32);
-        for range in &self.refused {
+        out.put_u32_le(self.refused_publishes.len() as u32);
+        for range in &self.refused_publishes {
             out.put_u64_le(range.first);
             out.put_u32_le(range.len);
         }
@@ -114,24 +115,24 @@ impl Events {
     pub fn decode(bytes: &Bytes) -> Result<Self> {
         let input = &mut &bytes[..];
         let mut events = Self {
-            group: take_u64(input, "group")?,
+            group: GroupId(take_u64(input, "group")?),
             recovery_epoch: take_u64(input, "recovery epoch")?,
             term: take_u64(input, "term")?,
-            applied: take_u64(input, "applied")?,
-            credit: take_u32(input, "credit")?,
+            last_applied_seq: take_u64(input, "applied")?,
+            credit_bytes: take_u32(input, "credit")?,
             ..Self::default()
         };
 
         let refused_count = take_u32(input, "refused count")?;
         for _ in 0..refused_count {
-            events.refused.push(take_range(input)?);
+            events.refused_publishes.push(take_number_range(input)?);
         }
 
         let reply_count = take_u32(input, "reply count")?;
         for _ in 0..reply_count {
             let seq = take_u64(input, "reply number")?;
             let len = take_u32(input, "reply length")? as usize;
-            let reply = decode_protobuf(take(input, len, "reply")?, "reply")?;
+            let reply = decode_protobuf(take_bytes(input, len, "reply")?, "reply")?;
             events.replies.push((seq, reply));
         }
 
@@ -160,11 +161,11 @@ impl Delivery {
 
         out.put_u32_le(self.consumer);
         out.put_u64_le(self.delivery_id);
-        out.put_u64_le(self.seq);
-        out.put_u64_le(self.get_seq);
+        out.put_u64_le(self.number.get());
+        out.put_u64_le(self.get_seq_or_previous_offset);
         out.put_u8(flags);
-        out.put_u32_le(self.acquired);
-        out.put_u32_le(self.failed);
+        out.put_u32_le(self.earlier_delivery_count);
+        out.put_u32_le(self.failed_delivery_count);
         out.put_u32_le(self.payload.len() as u32);
         out.put_slice(&self.payload);
     }
@@ -175,23 +176,23 @@ impl Delivery {
     fn decode(input: &mut &[u8], buffer: &Bytes) -> Result<Self> {
         let consumer = take_u32(input, "delivery")?;
         let delivery_id = take_u64(input, "delivery")?;
-        let seq = take_u64(input, "delivery")?;
-        let get_seq = take_u64(input, "delivery")?;
+        let number = MessageNumber(take_u64(input, "delivery")?);
+        let get_seq_or_previous_offset = take_u64(input, "delivery")?;
         let flags = take_u8(input, "delivery")?;
-        let acquired = take_u32(input, "delivery")?;
-        let failed = take_u32(input, "delivery")?;
+        let earlier_delivery_count = take_u32(input, "delivery")?;
+        let failed_delivery_count = take_u32(input, "delivery")?;
         let len = take_u32(input, "delivery length")? as usize;
-        let payload = buffer.slice_ref(take(input, len, "delivery payload")?);
+        let payload = buffer.slice_ref(take_bytes(input, len, "delivery payload")?);
 
         Ok(Self {
             consumer,
             delivery_id,
-            seq,
-            get_seq,
+            number,
+            get_seq_or_previous_offset,
             redelivered: flags & FLAG_REDELIVERED != 0,
             is_early: flags & FLAG_EARLY != 0,
-            acquired,
-            failed,
+            earlier_delivery_count,
+            failed_delivery_count,
             payload,
         })
     }

@@ -1,9 +1,11 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::GroupId;
+use crate::MessageNumber;
 
 const SESSION: SessionId = SessionId {
-    node: 7,
+    node: NodeId(7),
     incarnation: 3,
     id: 9,
 };
@@ -12,13 +14,13 @@ fn message(body: &[Bytes]) -> Publish<'_> {
     Publish {
         persistent: true,
         priority: Some(4),
-        origin: Some(Origin {
-            group: 3,
-            id: 2,
-            floor: 1,
+        origin: Some(MessageOrigin {
+            source_group: 3,
+            message_number: 2,
+            resend_low_watermark: 1,
         }),
         is_moved: true,
-        is_repeat: true,
+        is_possible_duplicate: true,
         format: Format::Amqp091,
         annotations: &[0x10, 1],
         bcc: b"\x01k",
@@ -40,13 +42,13 @@ fn a_publish_is_found_by_its_offset() {
     second.settle(Outcome::Reject, &[NumberRange { first: 5, len: 3 }]);
     let entry = [first.finish(), second.finish()].concat();
 
-    let decoded: Vec<_> = batches(&entry)
+    let decoded: Vec<_> = decode_batches(&entry)
         .collect::<Result<_>>()
         .expect("both batches decode");
     assert_eq!(
         decoded
             .iter()
-            .map(|b| (b.first_seq, b.count))
+            .map(|b| (b.first_seq, b.command_count))
             .collect::<Vec<_>>(),
         [(11, 1), (12, 2)]
     );
@@ -61,7 +63,7 @@ fn a_publish_is_found_by_its_offset() {
         &entry[offset as usize..offset as usize + payload.len()],
         payload
     );
-    let stored = Stored::decode(payload).expect("the payload decodes");
+    let stored = StoredMessage::decode(payload).expect("the payload decodes");
     assert_eq!(
         (stored.exchange, stored.routing_key),
         (&b"logs"[..], &b"kern.critical"[..])
@@ -89,7 +91,7 @@ fn a_publish_payload_has_a_fixed_encoding() {
         b"\x02\0\0\0\x01k\x02\0\0\0\x10\x01\x04logs\x0dkern.critical\x05\0\0\0\x90\0\x01x\x02body";
     assert_eq!(payload, [&[0, 255, 4][..], &numbers, rest].concat());
     assert_eq!(payload.len(), message(&body).payload_len());
-    let stored = Stored::decode(&payload).expect("the payload decodes");
+    let stored = StoredMessage::decode(&payload).expect("the payload decodes");
     assert_eq!(
         (stored.with_body(&body), stored.body),
         (message(&body), &b"body"[..])
@@ -98,7 +100,7 @@ fn a_publish_payload_has_a_fixed_encoding() {
 
 #[test]
 fn an_unknown_protocol_is_an_error() {
-    let decode = |format, flags| Stored::decode(&[format, flags, 0, 0, 0, 0, 0, 0]).err();
+    let decode = |format, flags| StoredMessage::decode(&[format, flags, 0, 0, 0, 0, 0, 0]).err();
     assert_eq!(decode(0, 0), None);
     assert_eq!(decode(4, 0), Some(Error::Invalid("format")));
 }
@@ -107,7 +109,7 @@ fn an_unknown_protocol_is_an_error() {
 fn consecutive_numbers_extend_the_last_range() {
     let mut ranges = Vec::new();
     for number in [1, 2, 3, 7, 8, 10] {
-        NumberRange::push(&mut ranges, number);
+        NumberRange::append_number(&mut ranges, number);
     }
     assert_eq!(
         ranges,
@@ -133,7 +135,7 @@ fn every_truncation_is_an_error() {
     batch.publish(&message(&body));
     let bytes = batch.finish();
     for len in 1..bytes.len() {
-        let result: Result<Vec<_>> = batches(&bytes[..len]).collect();
+        let result: Result<Vec<_>> = decode_batches(&bytes[..len]).collect();
         assert!(result.is_err(), "a batch cut to {len} bytes decoded");
     }
 }
@@ -141,28 +143,28 @@ fn every_truncation_is_an_error() {
 proptest! {
     #[test]
     fn events_round_trip(
-        applied: u64,
+        last_applied_seq: u64,
         refused in proptest::collection::vec((any::<u64>(), 1..u32::MAX), 0..4),
         ready: u64,
         payloads in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..64), 0..5),
     ) {
         let events = Events {
-            group: 5,
+            group: GroupId(5),
             recovery_epoch: 7,
             term: 2,
-            applied,
-            credit: 70_000,
-            refused: refused.into_iter().map(|(first, len)| NumberRange { first, len }).collect(),
+            last_applied_seq,
+            credit_bytes: 70_000,
+            refused_publishes: refused.into_iter().map(|(first, len)| NumberRange { first, len }).collect(),
             replies: vec![(8, queue::Reply { kind: Some(queue::reply::Kind::GetOk(queue::GetOk { ready })) })],
             deliveries: payloads.into_iter().enumerate().map(|(n, payload)| Delivery {
                 consumer: n as u32,
                 delivery_id: 1 + n as u64,
-                seq: ready,
-                get_seq: applied,
+                number: MessageNumber(ready),
+                get_seq_or_previous_offset: last_applied_seq,
                 redelivered: n % 2 == 0,
                 is_early: n > 1,
-                acquired: 3,
-                failed: 1,
+                earlier_delivery_count: 3,
+                failed_delivery_count: 1,
                 payload: payload.into(),
             }).collect(),
         };
@@ -173,15 +175,15 @@ proptest! {
 
     #[test]
     fn random_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
-        for batch in batches(&bytes).flatten() {
+        for batch in decode_batches(&bytes).flatten() {
             for command in batch.commands().flatten() {
                 if let Command::Publish { payload, .. } = command {
-                    let _ = Stored::decode(payload);
+                    let _ = StoredMessage::decode(payload);
                 }
             }
         }
-        let _ = (peek(&bytes), reads_ready_messages(&bytes));
-        let _ = Stored::decode(&bytes);
+        let _ = (peek_batch_summary(&bytes), reads_ready_messages(&bytes));
+        let _ = StoredMessage::decode(&bytes);
         let _ = Events::decode(&Bytes::from(bytes));
     }
 }
@@ -207,11 +209,17 @@ fn a_broadcast_is_read_as_a_publish() {
         [1, 2, 5].map(|queues| message.is_worth_sharing(queues)),
         [false, false, true]
     );
-    batch.broadcast(1, &message);
+    batch.push_broadcast(1, &message);
     batch.publish(&message);
     let batch = batch.finish();
-    let payloads: Vec<_> = publishes(&batch)
+    let payloads: Vec<_> = publish_offsets_and_lens(&batch)
         .map(|(offset, len)| &batch[offset as usize..][..len as usize])
         .collect();
-    assert_eq!((payloads[0], peek(&batch).publishes), (payloads[1], 2));
+    assert_eq!(
+        (
+            payloads[0],
+            peek_batch_summary(&batch).estimated_publish_count
+        ),
+        (payloads[1], 2)
+    );
 }

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use serde_json::{Value, json};
 use warren_tests::brokers::addresses;
 use warren_tests::cluster::await_some;
-use warren_tests::mqtt::{Client, Code, Connect, Publish, clean, message, persistent};
+use warren_tests::mqtt::{Client, Connect, Publish, ReasonCode, clean, message, persistent};
 
 use super::{PATIENCE, Response, ask, base64, get, has, lacks_tenant_rules, metrics, send, until};
 use crate::case::{Account, Case, ctl, ctl_refused};
@@ -115,7 +115,7 @@ fn mqtt_sessions_are_listed_and_ended() {
         ask_as(&name, "DELETE", &format!("{sessions}/here")).status,
         204
     );
-    assert_eq!(here.ended(), Some(Code::TAKEN_OVER));
+    assert_eq!(here.ended(), Some(ReasonCode::TAKEN_OVER));
     assert_eq!(ask("DELETE", &format!("{sessions}/here"), "").status, 404);
     ctl(&format!("-p {name} delete_mqtt_session a/way"));
     until(

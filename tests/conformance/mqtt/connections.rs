@@ -29,7 +29,7 @@ fn every_version_connects_and_exchanges_messages_with_the_others() {
         for client in &mut clients {
             assert_eq!(
                 Publish {
-                    id: 0,
+                    packet_id: 0,
                     ..client.take()
                 },
                 message("t", qos, "m")
@@ -51,39 +51,42 @@ fn a_refused_login_gets_the_code_of_its_version() {
     let both = [
         (
             as_user(Some(format!("{name}:{name}")), Some("wrong")),
-            Code::BAD_CREDENTIALS,
+            ReasonCode::BAD_CREDENTIALS,
         ),
         (
             as_user(Some(format!("{name}:{name}")), Some("")),
-            Code::BAD_CREDENTIALS,
+            ReasonCode::BAD_CREDENTIALS,
         ),
         (
             as_user(Some(format!("{name}:{name}")), None),
-            Code::BAD_CREDENTIALS,
+            ReasonCode::BAD_CREDENTIALS,
         ),
         (
             as_user(Some(format!("no such vhost:{name}")), Some("secret")),
-            Code::BAD_CREDENTIALS,
+            ReasonCode::BAD_CREDENTIALS,
         ),
         // The user has no permissions in the default virtual host.
         (
             as_user(Some(name.clone()), Some("secret")),
-            Code::NOT_AUTHORIZED,
+            ReasonCode::NOT_AUTHORIZED,
         ),
     ];
     let with_method = asking(clean("c"), |asked| {
         asked.authentication_method = Some("SCRAM-SHA-1".to_owned())
     });
     let single = [
-        (as_user(None, Some("secret")), Code::BAD_CREDENTIALS),
+        (as_user(None, Some("secret")), ReasonCode::BAD_CREDENTIALS),
         (
             stage.login(asking(clean("c"), |asked| asked.packet_size_max = Some(5))),
-            Code::PACKET_TOO_LARGE,
+            ReasonCode::PACKET_TOO_LARGE,
         ),
-        (stage.login(with_method), Code::BAD_AUTHENTICATION_METHOD),
+        (
+            stage.login(with_method),
+            ReasonCode::BAD_AUTHENTICATION_METHOD,
+        ),
         (
             stage.login(in_version(V311, persistent(""))),
-            Code::INVALID_CLIENT_ID,
+            ReasonCode::INVALID_CLIENT_ID,
         ),
     ];
     let cases = both.into_iter().flat_map(|(connect, code)| {
@@ -119,7 +122,7 @@ fn the_user_name_is_split_at_its_last_colon() {
     );
     assert_eq!(
         other.try_publish(message("t", 1, "elsewhere")),
-        Code::NO_SUBSCRIBERS
+        ReasonCode::NO_SUBSCRIBERS
     );
     first.publish(message("t", 1, "here"));
     expect(&mut first, &["here"]);
@@ -147,7 +150,7 @@ fn an_empty_client_id_is_replaced_by_a_unique_one() {
         stage.connect(1, clean(&first)).granted.assigned_client_id,
         None
     );
-    assert_eq!(clients[0].ended(), Some(Code::TAKEN_OVER));
+    assert_eq!(clients[0].ended(), Some(ReasonCode::TAKEN_OVER));
 }
 
 #[test]
@@ -156,7 +159,10 @@ fn a_connection_limit_refuses_further_clients() {
     stage.ctl(r#"set_vhost_limits -p NAME '{"max-connections":1}'"#);
     let _first = stage.connect(0, clean("first"));
     std::thread::scope(|scope| {
-        for (version, code) in [(V5, Code::QUOTA_EXCEEDED), (V311, Code::NOT_AUTHORIZED)] {
+        for (version, code) in [
+            (V5, ReasonCode::QUOTA_EXCEEDED),
+            (V311, ReasonCode::NOT_AUTHORIZED),
+        ] {
             let connect = stage.login(in_version(version, clean("second")));
             scope.spawn(move || {
                 assert_eq!(
@@ -203,7 +209,7 @@ fn bad_input_ends_the_connection_with_its_code() {
     for (sent, code) in cases {
         let mut client = stage.connect(0, clean("c"));
         client.socket.send(sent);
-        assert_eq!(client.ended(), Some(Code(code)), "{sent:x?}");
+        assert_eq!(client.ended(), Some(ReasonCode(code)), "{sent:x?}");
     }
     let mut old = stage.connect(0, in_version(V311, clean("c")));
     old.socket.send(cases[0].0);
@@ -222,7 +228,7 @@ fn silence_ends_a_connection_after_one_and_a_half_keep_alives() {
             ..clean("silent")
         },
     );
-    assert_eq!(silent.ended(), Some(Code::KEEP_ALIVE_TIMEOUT));
+    assert_eq!(silent.ended(), Some(ReasonCode::KEEP_ALIVE_TIMEOUT));
     assert!(since(began) >= Duration::from_millis(1_500));
     patient.ping();
 }
@@ -233,12 +239,12 @@ fn an_operator_ends_a_connection_or_deletes_a_queue_that_it_shares() {
     let mut client = stage.subscriber(0, persistent("c"), "$share/g/t", 1);
     stage.ctl(&format!(
         "delete_queue -p NAME {}",
-        warren_mqtt::names::share_queue("g", "t")
+        warren_mqtt::names::shared_queue_name("g", "t")
     ));
-    assert!(client.ended().is_some_and(Code::is_error));
+    assert!(client.ended().is_some_and(ReasonCode::is_error));
     let mut client = stage.connect(0, clean("d"));
     stage.ctl("close_all_user_connections NAME because");
-    assert_eq!(client.ended(), Some(Code::ADMINISTRATIVE_ACTION));
+    assert_eq!(client.ended(), Some(ReasonCode::ADMINISTRATIVE_ACTION));
 }
 
 #[test]
@@ -272,13 +278,13 @@ fn the_options_of_a_node_take_effect() {
     let mut refused = Client::connect(&address, &persistent("away"));
     refused.subscribe("a/next", 0);
     refused.post(message("b", 1, ""));
-    assert_eq!(refused.ended(), Some(Code::NOT_AUTHORIZED));
+    assert_eq!(refused.ended(), Some(ReasonCode::NOT_AUTHORIZED));
     client.subscribe("a/#", 1);
     client.publish(retained(message("a/b.c", 1, "m")));
     assert_eq!(client.take().topic, "a/b/c");
     assert_eq!(
         client.try_publish(retained(message("a/refused", 1, "m"))),
-        Code::QUOTA_EXCEEDED
+        ReasonCode::QUOTA_EXCEEDED
     );
     client.publish(message("a/next", 1, "m"));
     assert_eq!(client.take().topic, "a/next");
@@ -287,5 +293,5 @@ fn the_options_of_a_node_take_effect() {
         "a/next"
     );
     cluster.finish();
-    assert_eq!(client.ended(), Some(Code::SHUTTING_DOWN));
+    assert_eq!(client.ended(), Some(ReasonCode::SHUTTING_DOWN));
 }

@@ -74,7 +74,7 @@ fn subscribers_get_converted_messages_of_amqp() {
         for client in clients.iter_mut() {
             assert_eq!(
                 Publish {
-                    id: 0,
+                    packet_id: 0,
                     ..client.take()
                 },
                 expected
@@ -127,7 +127,7 @@ fn a_message_that_matches_none_of_many_filters_is_unroutable() {
             .map(|lamp| (format!("lamp{lamp}/+/set"), at(1)))
             .collect();
         hub.call(Packet::Subscribe {
-            id: 1,
+            packet_id: 1,
             subscription_id: None,
             filters,
         });
@@ -165,7 +165,7 @@ fn a_message_that_matches_none_of_many_filters_is_unroutable() {
         );
         assert_eq!(
             device.try_publish(message(&key.replace('.', "/"), 1, "")),
-            Code::NO_SUBSCRIBERS
+            ReasonCode::NO_SUBSCRIBERS
         );
     }
     expect(&mut hub, &keys[..1]);

@@ -27,15 +27,15 @@ fn publishing_needs_write_and_subscribing_needs_the_queue_and_the_exchange() {
             assert_eq!(
                 code,
                 if may_subscribe {
-                    Code(1)
+                    ReasonCode(1)
                 } else {
-                    Code::NOT_AUTHORIZED
+                    ReasonCode::NOT_AUTHORIZED
                 },
                 "{rights}"
             );
         }
         let code = stage.publisher().try_publish(message("other", 1, ""));
-        assert_eq!(code == Code::NOT_AUTHORIZED, !may_publish, "{rights}");
+        assert_eq!(code == ReasonCode::NOT_AUTHORIZED, !may_publish, "{rights}");
     }
 }
 
@@ -51,7 +51,7 @@ fn topic_permissions_see_the_routing_key_and_the_escaped_client_id() {
             stage
                 .connect(0, clean(id))
                 .try_publish(message("a/t", 1, "foreign")),
-            Code::NOT_AUTHORIZED,
+            ReasonCode::NOT_AUTHORIZED,
             "{id}"
         );
     }
@@ -59,40 +59,43 @@ fn topic_permissions_see_the_routing_key_and_the_escaped_client_id() {
     let mut other = stage.connect(0, persistent("b"));
     assert_eq!(
         other.try_publish(retained(message("a/t", 2, "foreign"))),
-        Code::NOT_AUTHORIZED
+        ReasonCode::NOT_AUTHORIZED
     );
     assert_eq!(
         stage.refusal(Connect {
             will: Some(message("a/t", 0, "will")),
             ..clean("b")
         }),
-        Some(Code::NOT_AUTHORIZED)
+        Some(ReasonCode::NOT_AUTHORIZED)
     );
     own.subscribe("a/t", 1);
     own.publish(message("a/t", 1, "own"));
     expect(&mut own, &["own"]);
 
     for (version, refused, filter) in [
-        (V5, Code::NOT_AUTHORIZED, "a/#"),
-        (V311, Code::UNSPECIFIED, "#"),
-        (V5, Code::NOT_AUTHORIZED, "$share/b/a/#"),
+        (V5, ReasonCode::NOT_AUTHORIZED, "a/#"),
+        (V311, ReasonCode::UNSPECIFIED, "#"),
+        (V5, ReasonCode::NOT_AUTHORIZED, "$share/b/a/#"),
     ] {
         let mut other = stage.connect(0, in_version(version, clean("b")));
         let filters = ["b/1", filter, "b/2"]
             .map(|filter| (filter.to_owned(), at(1)))
             .into();
         let answer = other.call(Packet::Subscribe {
-            id: 1,
+            packet_id: 1,
             subscription_id: None,
             filters,
         });
-        assert_eq!(answer, Packet::SubAck(1, vec![Code(1), refused, Code(1)]));
+        assert_eq!(
+            answer,
+            Packet::SubAck(1, vec![ReasonCode(1), refused, ReasonCode(1)])
+        );
     }
     // A dot in an id does not lead into another client's topics.
     let mut dotted = stage.subscriber(0, clean("a.t"), "a.t/#", 1);
     assert_eq!(
         dotted.subscribe_with("a/t/#", at(1), None),
-        Code::NOT_AUTHORIZED
+        ReasonCode::NOT_AUTHORIZED
     );
 }
 
@@ -105,7 +108,7 @@ fn a_client_id_with_a_wildcard_gets_no_topics_of_its_own() {
             stage
                 .connect(0, clean(id))
                 .subscribe_with(filter, at(1), None),
-            Code::NOT_AUTHORIZED,
+            ReasonCode::NOT_AUTHORIZED,
             "{id}"
         );
     }
@@ -126,7 +129,7 @@ fn resuming_a_session_needs_the_permissions_for_its_subscriptions() {
     for id in filters.iter() {
         assert_eq!(
             stage.refusal(persistent(id)),
-            Some(Code::NOT_AUTHORIZED),
+            Some(ReasonCode::NOT_AUTHORIZED),
             "{id}"
         )
     }
@@ -163,18 +166,18 @@ fn another_users_session_is_only_taken_with_the_permissions_for_its_queue() {
     let mut first = await_some("the intruder's end", PATIENCE, attempt);
     // Its own user needs none.
     let mut device = stage.connect(1, clean("device"));
-    assert_eq!(first.ended(), Some(Code::TAKEN_OVER));
+    assert_eq!(first.ended(), Some(ReasonCode::TAKEN_OVER));
 
     assert_eq!(
         Client::attempt(&address(0), &intruder).err(),
-        Some(Some(Code::NOT_AUTHORIZED))
+        Some(Some(ReasonCode::NOT_AUTHORIZED))
     );
     device.ping();
     stage.ctl(&format!(
         "set_permissions -p NAME {user} '^mqtt-' '.*' '^mqtt-'"
     ));
     let _successor = Client::connect(&address(0), &intruder);
-    assert_eq!(device.ended(), Some(Code::TAKEN_OVER));
+    assert_eq!(device.ended(), Some(ReasonCode::TAKEN_OVER));
 }
 
 #[test]
@@ -237,7 +240,10 @@ fn a_subscription_ends_with_its_permission_before_another_message_arrives() {
         for mut client in clients {
             let told = client.try_read(PATIENCE);
             assert!(
-                matches!(told, Ok(Some(Packet::Disconnect(Code::NOT_AUTHORIZED, _)))),
+                matches!(
+                    told,
+                    Ok(Some(Packet::Disconnect(ReasonCode::NOT_AUTHORIZED, _)))
+                ),
                 "{narrowing}: {told:?}"
             );
         }
@@ -288,7 +294,7 @@ fn a_user_without_permissions_keeps_nobody_from_a_client_id() {
     };
     let mut squatter = Client::connect(&address(0), &squatter);
     stage.connect(1, clean("device"));
-    assert_eq!(squatter.ended(), Some(Code::TAKEN_OVER));
+    assert_eq!(squatter.ended(), Some(ReasonCode::TAKEN_OVER));
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn acknowledgements_keep_the_order_of_the_publishes() {
     // A message without a queue could be answered at once, before one that waits for a disk.
     let mut client = stage.publisher();
     let topics = || {
-        [("stored", OK), ("unknown", Code::NO_SUBSCRIBERS)]
+        [("stored", OK), ("unknown", ReasonCode::NO_SUBSCRIBERS)]
             .into_iter()
             .cycle()
             .take(100)
@@ -46,7 +46,7 @@ fn a_full_queue_refuses_a_message() {
     let mut client = stage.publisher();
     assert_eq!(
         [1, 1, 2].map(|qos| client.try_publish(message("t", qos, ""))),
-        [OK, Code::QUOTA_EXCEEDED, Code::QUOTA_EXCEEDED]
+        [OK, ReasonCode::QUOTA_EXCEEDED, ReasonCode::QUOTA_EXCEEDED]
     );
     let mut client = stage.connect(0, in_version(V311, clean("old")));
     client.post(message("t", 1, ""));
@@ -77,7 +77,7 @@ fn a_full_session_refuses_qos_2_before_pubrec_and_still_gets_a_will() {
     await_len(1);
     assert_eq!(
         client.try_publish(message("t", 2, "refused")),
-        Code::QUOTA_EXCEEDED
+        ReasonCode::QUOTA_EXCEEDED
     );
     let mut old = stage.connect(0, in_version(V311, persistent("old")));
     old.post(message("t", 2, "refused"));
@@ -99,7 +99,7 @@ fn a_packet_id_of_qos_2_publishes_once_until_it_is_released() {
     let mut subscriber = stage.subscriber(0, clean("subscriber"), "t", 1);
     let sent = |payload, dup| {
         Packet::Publish(Publish {
-            id: 7,
+            packet_id: 7,
             dup,
             ..message("t", 2, payload)
         })
@@ -128,7 +128,7 @@ fn more_unreleased_messages_than_the_receive_maximum_end_the_connection() {
     client.send(Packet::PingReq);
     while client.answer() != Packet::PingResp {}
     client.post(message("t", 2, ""));
-    assert_eq!(client.ended(), Some(Code::RECEIVE_MAX_EXCEEDED));
+    assert_eq!(client.ended(), Some(ReasonCode::RECEIVE_MAX_EXCEEDED));
 }
 
 #[test]
@@ -152,14 +152,14 @@ fn properties_and_large_payloads_pass_unchanged_but_not_to_older_versions() {
     for client in new.iter_mut() {
         assert!(
             Publish {
-                id: 0,
+                packet_id: 0,
                 ..client.take()
             } == sent
         )
     }
     assert!(
         Publish {
-            id: 0,
+            packet_id: 0,
             ..old.take()
         } == plain
     );
@@ -198,9 +198,9 @@ fn a_topic_must_fit_into_a_routing_key_but_a_client_id_may_be_long() {
     expect(&mut other, &["2"]);
     assert_eq!(
         client.subscribe_with(&"t".repeat(256), at(0), None),
-        Code::INVALID_FILTER
+        ReasonCode::INVALID_FILTER
     );
     client.publish(message(&"t".repeat(255), 1, ""));
     client.post(message(&"t".repeat(256), 1, ""));
-    assert_eq!(client.ended(), Some(Code::INVALID_TOPIC));
+    assert_eq!(client.ended(), Some(ReasonCode::INVALID_TOPIC));
 }

@@ -4,7 +4,7 @@ use super::*;
 
 /// Subscribes, and returns the retained messages that arrive before a live one, sorted.
 #[track_caller]
-fn retained_for(client: &mut Client, filter: &str, options: Options) -> Vec<String> {
+fn retained_for(client: &mut Client, filter: &str, options: SubscriptionOptions) -> Vec<String> {
     client.subscribe_with(filter, options, None);
     client.publish(message("$end", 1, ""));
     let all = std::iter::repeat_with(|| client.take()).take_while(|message| message.retain);
@@ -57,7 +57,7 @@ fn retain_handling_says_which_subscriptions_get_them() {
                 retained_for(
                     &mut client,
                     filter,
-                    Options {
+                    SubscriptionOptions {
                         retain_handling,
                         ..at(1)
                     }
@@ -81,13 +81,13 @@ fn a_retained_message_follows_the_suback_with_its_properties_and_the_identifier(
     for connect in sessions() {
         let mut client = stage.connect(0, connect);
         client.send(Packet::Subscribe {
-            id: 1,
+            packet_id: 1,
             subscription_id: Some(7),
             filters: vec![("t".to_owned(), at(1))],
         });
         assert_eq!(
             client.try_read(PATIENCE),
-            Ok(Some(Packet::SubAck(1, vec![Code(1)])))
+            Ok(Some(Packet::SubAck(1, vec![ReasonCode(1)])))
         );
         let mut got = client.take();
         assert!(
@@ -100,7 +100,7 @@ fn a_retained_message_follows_the_suback_with_its_properties_and_the_identifier(
             got,
             having(
                 Publish {
-                    id: got.id,
+                    packet_id: got.packet_id,
                     qos: QOS[1],
                     ..sent.clone()
                 },
@@ -156,14 +156,14 @@ fn a_persistent_session_gets_its_retained_messages_across_connections() {
     let mut client = stage.subscriber(0, connect(), "+", 2);
     let [a, b, c, d] = [(); 4].map(|()| client.receive());
     assert_eq!(
-        client.call(Packet::PubRec(a.id, OK)),
-        Packet::PubRel(a.id, OK)
+        client.call(Packet::PubRec(a.packet_id, OK)),
+        Packet::PubRel(a.packet_id, OK)
     );
     drop(client);
     publisher.publish(retained(message("c", 1, "later")));
 
     let mut client = stage.connect(2, persistent("c"));
-    assert_eq!(client.answer(), Packet::PubRel(a.id, OK));
+    assert_eq!(client.answer(), Packet::PubRel(a.packet_id, OK));
     for message in [b, c, d] {
         assert_eq!(
             client.receive(),

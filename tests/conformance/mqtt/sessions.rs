@@ -128,14 +128,14 @@ fn unfinished_deliveries_are_repeated_in_order_with_their_packet_ids() {
     let [received, _, acknowledged, first, second] = [(); 5].map(|()| client.receive());
     client.acknowledge(&acknowledged);
     assert_eq!(
-        client.call(Packet::PubRec(received.id, OK)),
-        Packet::PubRel(received.id, OK)
+        client.call(Packet::PubRec(received.packet_id, OK)),
+        Packet::PubRel(received.packet_id, OK)
     );
     drop(client);
 
     for node in [1, 2] {
         let mut client = stage.connect(node, persistent("c"));
-        assert_eq!(client.answer(), Packet::PubRel(received.id, OK));
+        assert_eq!(client.answer(), Packet::PubRel(received.packet_id, OK));
         for message in [&first, &second] {
             assert_eq!(
                 client.receive(),
@@ -147,8 +147,8 @@ fn unfinished_deliveries_are_repeated_in_order_with_their_packet_ids() {
         }
     }
     let mut client = stage.connect(0, persistent("c"));
-    assert_eq!(client.answer(), Packet::PubRel(received.id, OK));
-    client.send(Packet::PubComp(received.id, OK));
+    assert_eq!(client.answer(), Packet::PubRel(received.packet_id, OK));
+    client.send(Packet::PubComp(received.packet_id, OK));
     expect(&mut client, &["first", "second"]);
     client.disconnect();
 
@@ -167,7 +167,7 @@ fn a_second_connection_takes_over_on_any_node() {
             let mut new = stage.connect(node, connect.clone());
             assert_eq!(
                 (new.is_present, old.ended()),
-                (!connect.clean_start, Some(Code::TAKEN_OVER))
+                (!connect.clean_start, Some(ReasonCode::TAKEN_OVER))
             );
             if connect.clean_start {
                 new.subscribe("t", 1);
@@ -299,7 +299,7 @@ fn a_delivery_with_qos_2_is_completed_although_the_client_has_lowered_its_limits
         asking(persistent("c"), |asked| asked.packet_size_max = Some(500)),
     );
     assert_eq!(client.receive(), Publish { dup: true, ..small });
-    assert_eq!(client.answer(), Packet::PubRel(large.id, OK));
+    assert_eq!(client.answer(), Packet::PubRel(large.packet_id, OK));
 }
 
 #[test]
@@ -310,7 +310,7 @@ fn a_session_outlives_the_queue_of_its_shared_subscription() {
     client.disconnect();
     let mut publisher = stage.publisher();
     publisher.publish(message("own", 1, "kept"));
-    let share = warren_mqtt::names::share_queue("workers", "jobs");
+    let share = warren_mqtt::names::shared_queue_name("workers", "jobs");
     stage.ctl(&format!("delete_queue -p NAME {share}"));
     stage.await_no_queue(&share);
     let mut client = stage.connect(0, persistent("c"));

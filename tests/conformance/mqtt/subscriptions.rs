@@ -29,7 +29,10 @@ fn filters_match_by_levels_and_wildcards_spare_dollar_topics() {
                 1,
                 vec![filter.to_owned(), "never".to_owned()],
             ));
-            assert_eq!(answer, Packet::UnsubAck(1, vec![OK, Code::NO_SUBSCRIPTION]));
+            assert_eq!(
+                answer,
+                Packet::UnsubAck(1, vec![OK, ReasonCode::NO_SUBSCRIPTION])
+            );
         }
     }
 }
@@ -46,7 +49,7 @@ fn a_message_has_the_lower_qos_and_a_filter_replaces_itself() {
                 publisher.publish(message("t", sent, [granted, sent]));
                 assert_eq!(
                     Publish {
-                        id: 0,
+                        packet_id: 0,
                         ..client.take()
                     },
                     message("t", granted.min(sent), [granted, sent])
@@ -68,7 +71,7 @@ fn overlapping_filters_get_one_copy_with_the_highest_qos_and_all_identifiers() {
             ("+/b", 0, None),
             ("c", 2, Some(3)),
         ] {
-            assert_eq!(client.subscribe_with(filter, at(qos), id), Code(qos));
+            assert_eq!(client.subscribe_with(filter, at(qos), id), ReasonCode(qos));
         }
         publisher.publish(message("a/b", 2, "both"));
         publisher.publish(message("c", 2, "end"));
@@ -87,13 +90,13 @@ fn no_local_spares_the_publisher_and_retain_as_published_keeps_the_flag() {
     let stage = Stage::new();
     for connect in sessions() {
         let mut client = stage.connect(0, connect);
-        let fresh = Options {
+        let fresh = SubscriptionOptions {
             retain_handling: 2,
             ..at(1)
         };
         client.subscribe_with(
             "foreign",
-            Options {
+            SubscriptionOptions {
                 no_local: true,
                 ..fresh
             },
@@ -101,7 +104,7 @@ fn no_local_spares_the_publisher_and_retain_as_published_keeps_the_flag() {
         );
         client.subscribe_with(
             "kept",
-            Options {
+            SubscriptionOptions {
                 retain_as_published: true,
                 ..fresh
             },
@@ -115,14 +118,14 @@ fn no_local_spares_the_publisher_and_retain_as_published_keeps_the_flag() {
             .publish(retained(message("foreign", 1, "other")));
         assert_eq!(
             Publish {
-                id: 0,
+                packet_id: 0,
                 ..client.take()
             },
             retained(message("kept", 1, "own"))
         );
         assert_eq!(
             Publish {
-                id: 0,
+                packet_id: 0,
                 ..client.take()
             },
             message("foreign", 1, "other")
@@ -184,7 +187,7 @@ fn refused_and_oversized_messages_become_dead_letters() {
     for client in &mut clients {
         let got = client.receive();
         assert_eq!(got.payload, fitting);
-        client.send(Packet::PubAck(got.id, Code::UNSPECIFIED));
+        client.send(Packet::PubAck(got.packet_id, ReasonCode::UNSPECIFIED));
     }
     for payload in [large, fitting] {
         let (dead, _) = old.until("a dead letter", |old| old.get(1, "dead", true));
@@ -203,7 +206,10 @@ fn the_members_of_a_shared_subscription_get_each_message_once() {
     let mut publisher = stage.publisher();
     publisher.publish(retained(message("t/old", 1, "retained")));
     let mut one = stage.connect(0, asking(clean("one"), |asked| asked.receive_max = Some(1)));
-    assert_eq!(one.subscribe_with("$share/g/t/+", at(2), Some(5)), Code(1));
+    assert_eq!(
+        one.subscribe_with("$share/g/t/+", at(2), Some(5)),
+        ReasonCode(1)
+    );
     let mut other_group = stage.subscriber(0, clean("other"), "$share/h/t/+", 1);
     publisher.publish(message("t/a", 2, "0"));
     let held = one.receive();
@@ -248,7 +254,7 @@ fn only_a_shared_subscription_needs_room_for_a_queue() {
         let mut client = stage.subscriber(0, connect, "t", 1);
         assert_eq!(
             client.subscribe_with("$share/g/t", at(1), None),
-            Code::QUOTA_EXCEEDED
+            ReasonCode::QUOTA_EXCEEDED
         );
     }
 }
@@ -270,11 +276,11 @@ fn one_packet_has_thousands_of_filters_and_each_gets_its_retained_message() {
         let mut client = stage.connect(0, connect);
         let filters = topics.iter().map(|topic| (topic.clone(), at(1))).collect();
         let answer = client.call(Packet::Subscribe {
-            id: 1,
+            packet_id: 1,
             subscription_id: None,
             filters,
         });
-        assert_eq!(answer, Packet::SubAck(1, vec![Code(1); topics.len()]));
+        assert_eq!(answer, Packet::SubAck(1, vec![ReasonCode(1); topics.len()]));
         let got = std::iter::repeat_with(|| client.take()).filter(|message| message.retain);
         assert!(
             got.take(topics.len())
@@ -324,7 +330,7 @@ fn a_bridge_of_mosquitto_gets_the_retain_flag_and_not_its_own_messages() {
             0,
             Connect {
                 version,
-                is_bridge: true,
+                is_mosquitto_bridge: true,
                 ..connect
             },
             "site/+",
@@ -337,7 +343,7 @@ fn a_bridge_of_mosquitto_gets_the_retain_flag_and_not_its_own_messages() {
                 .publish(retained(message("site/alarm", 1, payload)));
             assert_eq!(
                 Publish {
-                    id: 0,
+                    packet_id: 0,
                     ..bridge.take()
                 },
                 retained(message("site/alarm", 1, payload))

@@ -105,7 +105,7 @@ fn a_client_that_resumes_its_session_cancels_its_delayed_will() {
     let mut heir = stage.subscriber(0, clean("heir"), "will", 1);
     let mut first = stage.connect(1, with_will(persistent("c"), "returned", 1_000));
     first.send(Packet::Disconnect(
-        Code::DISCONNECT_WITH_WILL,
+        ReasonCode::DISCONNECT_WITH_WILL,
         Properties::default(),
     ));
     first.ended();

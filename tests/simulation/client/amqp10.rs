@@ -8,7 +8,7 @@ use warren_amqp10::codec::performative::{
     AnyTarget, Attach, Begin, Disposition, Flow, Modified, Open, Rejected, SaslInit, Source, State,
     Symbol, Target, Transfer,
 };
-use warren_amqp10::codec::{Performative, fault, frame};
+use warren_amqp10::codec::{Performative, error, frame};
 use warren_codec::amqp091::Method;
 use warren_model::amqp10::{Value, Writer};
 
@@ -76,15 +76,15 @@ impl Client {
             // A queue is missing or the node was partitioned: the client reconnects.
             let text = format!("client {} loses its link: {error:?}", self.id);
             let expected = [
-                fault::NOT_FOUND,
-                fault::RESOURCE_DELETED,
-                fault::INTERNAL_ERROR,
-                fault::PRECONDITION_FAILED,
-                fault::ILLEGAL_STATE,
+                error::NOT_FOUND,
+                error::RESOURCE_DELETED,
+                error::INTERNAL_ERROR,
+                error::PRECONDITION_FAILED,
+                error::ILLEGAL_STATE,
             ];
             let is_refused = |condition| {
                 options.logins
-                    && [fault::UNAUTHORIZED_ACCESS, fault::NOT_ALLOWED].contains(&condition)
+                    && [error::UNAUTHORIZED_ACCESS, error::NOT_ALLOWED].contains(&condition)
             };
             if error.is_some_and(|error| {
                 expected.contains(&error.condition.0) || is_refused(error.condition.0)
@@ -112,7 +112,7 @@ impl Client {
                     mechanism: Symbol("PLAIN"),
                     initial_response: Some(b"\0guest\0guest"),
                 };
-                frame::put(&mut self.out, 0, &init);
+                frame::put_performative(&mut self.out, 0, &init);
             }
             Performative::SaslOutcome(_) => {
                 self.out.extend_from_slice(frame::AMQP_HEADER);
@@ -121,7 +121,7 @@ impl Client {
                     max_frame_size: Some(4_096),
                     ..Open::default()
                 };
-                frame::put(&mut self.out, 0, &open);
+                frame::put_performative(&mut self.out, 0, &open);
             }
             Performative::Open(_) => {
                 let begin = Begin {
@@ -130,7 +130,7 @@ impl Client {
                     outgoing_window: WINDOW,
                     ..Begin::default()
                 };
-                frame::put(&mut self.out, 0, &begin);
+                frame::put_performative(&mut self.out, 0, &begin);
             }
             Performative::Begin(_) => self.attach(options),
             Performative::Attach(_) => self.enter(Phase::Running, now_ms),
@@ -160,8 +160,11 @@ impl Client {
             _ => stream.into_iter().collect(),
         };
         let offset = [OFFSET_FILTER, &self.position.to_be_bytes()].concat();
-        let filter = Writer::collect(|out| {
-            out.map(|map| map.symbol_key("offset").put(Value::from_trusted(&offset)))
+        let filter = Writer::write_to_new_buffer(|out| {
+            out.map(|map| {
+                map.put_symbol_key("offset")
+                    .put(Value::from_trusted(&offset))
+            })
         });
         let filter = if self.purpose == Purpose::Read {
             Value::from_trusted(&filter)
@@ -188,7 +191,7 @@ impl Client {
                 initial_delivery_count: (!is_receiver).then_some(0),
                 ..Attach::default()
             };
-            frame::put(&mut self.out, 0, &attach);
+            frame::put_performative(&mut self.out, 0, &attach);
             self.links.by_handle.push(Link::default());
         }
     }
@@ -244,7 +247,7 @@ impl Client {
                 self.id
             ));
         }
-        let first_acquirer = section(&payload, HEADER).multiple().nth(3);
+        let first_acquirer = section(&payload, HEADER).iter_multiple().nth(3);
         let offset = section(&payload, MESSAGE_ANNOTATIONS)
             .get("x-stream-offset")
             .and_then(Value::as_integer);
@@ -300,7 +303,7 @@ impl Client {
             echo,
             ..Flow::default()
         };
-        frame::put(&mut self.out, 0, &flow);
+        frame::put_performative(&mut self.out, 0, &flow);
     }
 
     /// Whether the broker's window and the credit of all links allow another message.
@@ -313,13 +316,13 @@ impl Client {
     /// Publishes a message with the next tag, in one frame.
     pub(super) fn transfer(&mut self, queue: usize, body: &[u8], options: &Options) {
         self.links.by_handle[queue].delivery_count += 1;
-        let payload = Writer::collect(|out| {
-            out.described(HEADER).list(|header| header.put(true));
+        let payload = Writer::write_to_new_buffer(|out| {
+            out.put_descriptor(HEADER).list(|header| header.put(true));
             if options.stream {
-                out.described(MESSAGE_ANNOTATIONS)
-                    .map(|map| map.symbol_key("x-cc").list(|keys| keys.put(STREAM)));
+                out.put_descriptor(MESSAGE_ANNOTATIONS)
+                    .map(|map| map.put_symbol_key("x-cc").list(|keys| keys.put(STREAM)));
             }
-            out.described(DATA).put(body);
+            out.put_descriptor(DATA).put(body);
         });
         let tag = self.next_tag.to_be_bytes();
         let transfer = Transfer {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use warren_stomp::codec::{Decoder, Frame, Head};
+use warren_stomp::codec::{Decoder, Frame, FrameHead};
 
 use super::{
     Checker, Client, MessageId, Mutation, Options, Phase, Purpose, Random, body, queue_name,
@@ -33,16 +33,16 @@ pub(super) struct State {
 }
 
 impl Client {
-    fn send(&mut self, head: Head, body: Vec<u8>) {
-        head.put(Bytes::from(body), &mut self.out, |_, _| {});
+    fn send(&mut self, head: FrameHead, body: Vec<u8>) {
+        head.write_frame(Bytes::from(body), &mut self.out, |_, _| {});
     }
 
     /// A frame for a queue, which it declares as the other clients do.
-    fn for_queue(command: &str, queue: usize, options: &Options) -> Head {
-        let head =
-            Head::new(command).with("destination", format_args!("/queue/{}", queue_name(queue)));
+    fn for_queue(command: &str, queue: usize, options: &Options) -> FrameHead {
+        let head = FrameHead::new(command)
+            .with_header("destination", format_args!("/queue/{}", queue_name(queue)));
         if options.queues[queue].quorum {
-            head.with("x-queue-type", "quorum")
+            head.with_header("x-queue-type", "quorum")
         } else {
             head
         }
@@ -50,10 +50,10 @@ impl Client {
 
     fn subscribe(&mut self, queue: usize, ack: &str, options: &Options, random: &mut Random) {
         let head = Self::for_queue("SUBSCRIBE", queue, options)
-            .with("id", ack)
-            .with("ack", ack);
+            .with_header("id", ack)
+            .with_header("ack", ack);
         self.send(
-            head.with("prefetch-count", random.pick(&options.prefetch)),
+            head.with_header("prefetch-count", random.pick(&options.prefetch)),
             Vec::new(),
         );
     }
@@ -163,9 +163,9 @@ impl Client {
         let all = format!("{first}-{}", self.next_tag - 1);
         let is_hasty = self.mutation == Some(Mutation::AnswersCommitAtOnce);
         let bound = |command, has_receipt: bool| {
-            let head = Head::new(command).with("transaction", "t");
+            let head = FrameHead::new(command).with_header("transaction", "t");
             if has_receipt {
-                head.with("receipt", &all)
+                head.with_header("receipt", &all)
             } else {
                 head
             }
@@ -174,11 +174,11 @@ impl Client {
             self.send(bound("BEGIN", is_hasty), Vec::new());
         }
         for (tag, (id, len)) in (first..).zip(messages) {
-            let head = Self::for_queue("SEND", id.queue, options).with("persistent", true);
+            let head = Self::for_queue("SEND", id.queue, options).with_header("persistent", true);
             let head = if is_transaction {
-                head.with("transaction", "t")
+                head.with_header("transaction", "t")
             } else {
-                head.with("receipt", format_args!("{tag}-{tag}"))
+                head.with_header("receipt", format_args!("{tag}-{tag}"))
             };
             self.send(head, body(*id, *len));
         }
@@ -197,9 +197,9 @@ impl Client {
         if !self.draining && self.stomp.renewals == self.stomp.renewed && random.below(30) == 0 {
             self.stomp.renewals += 1;
             self.send(
-                Head::new("UNSUBSCRIBE")
-                    .with("id", "client")
-                    .with("receipt", "renewed"),
+                FrameHead::new("UNSUBSCRIBE")
+                    .with_header("id", "client")
+                    .with_header("receipt", "renewed"),
                 Vec::new(),
             );
             self.subscribe(queue, "client", options, random);
@@ -218,7 +218,8 @@ impl Client {
             };
             let requeues =
                 !self.draining && random.below(100) < options.mix.requeue + options.mix.reject;
-            let mut head = Head::new(if requeues { "NACK" } else { "ACK" }).with("id", ack);
+            let mut head =
+                FrameHead::new(if requeues { "NACK" } else { "ACK" }).with_header("id", ack);
             // An aborted transaction settles nothing.
             let end = (random.below(8) == 0).then(|| {
                 if self.draining || random.below(2) == 0 {
@@ -228,8 +229,11 @@ impl Client {
                 }
             });
             if end.is_some() {
-                self.send(Head::new("BEGIN").with("transaction", "t"), Vec::new());
-                head.add("transaction", "t");
+                self.send(
+                    FrameHead::new("BEGIN").with_header("transaction", "t"),
+                    Vec::new(),
+                );
+                head.add_header("transaction", "t");
             }
             self.send(head, Vec::new());
             if let Some(end) = end {
@@ -238,7 +242,10 @@ impl Client {
                 } else {
                     end
                 };
-                self.send(Head::new(end).with("transaction", "t"), Vec::new());
+                self.send(
+                    FrameHead::new(end).with_header("transaction", "t"),
+                    Vec::new(),
+                );
             }
             let is_covered = |other: &u64, (_, of): &mut (String, u64)| {
                 *other == tag || (*of > 0 && *of == subscription)

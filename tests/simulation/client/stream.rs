@@ -14,8 +14,8 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use warren_model::amqp10::sections::Sections;
 use warren_proto::queue::stream_from::At;
-use warren_stream::client::{self, Chunk, Incoming};
-use warren_stream::codec::{Code, Reader, Writer, key};
+use warren_stream::client::{self, BrokerFrame, Chunk};
+use warren_stream::codec::{FieldReader, FrameWriter, ResponseCode, key};
 
 use super::{Checker, Client, MessageId, Mutation, Options, Phase, Purpose, Random, STREAM, body};
 
@@ -80,35 +80,38 @@ impl Lasting {
 impl Client {
     pub(super) fn hear_stream(&mut self, now_ms: u64, random: &mut Random, checker: &mut Checker) {
         while self.phase != Phase::Closed
-            && let Some(frame) = Incoming::take(&mut self.read).expect("the frames are valid")
+            && let Some(frame) =
+                BrokerFrame::take_from_input(&mut self.read).expect("the frames are valid")
         {
             let result = match frame {
-                Incoming::Tune => {
+                BrokerFrame::Tune => {
                     // A small limit cuts a reader's chunks.
                     let frame_max = if self.purpose == Purpose::Produce {
                         0
                     } else {
                         *random.pick(&[0, 400])
                     };
-                    client::open(&mut self.out, frame_max, "/");
+                    client::put_tune_and_open(&mut self.out, frame_max, "/");
                     Ok(true)
                 }
-                Incoming::Response(key, code, fields) => {
+                BrokerFrame::Response(key, code, fields) => {
                     self.on_response((key, code), &fields, now_ms, random)
                 }
-                Incoming::Outcomes(_, outcomes) => Ok(self.on_outcomes(&outcomes, checker)),
-                Incoming::Chunk(chunk) => self.on_chunk(chunk, checker).map(|()| true),
-                Incoming::ConsumerUpdate {
-                    correlation,
+                BrokerFrame::PublishOutcomes(_, outcomes) => {
+                    Ok(self.on_outcomes(&outcomes, checker))
+                }
+                BrokerFrame::Chunk(chunk) => self.on_chunk(chunk, checker).map(|()| true),
+                BrokerFrame::ConsumerUpdate {
+                    correlation_id,
                     is_active,
                     ..
                 } => {
-                    self.on_update(correlation, is_active, checker);
+                    self.on_update(correlation_id, is_active, checker);
                     Ok(true)
                 }
-                Incoming::CreditRefused(..) if self.purpose == Purpose::Member => Ok(true),
+                BrokerFrame::CreditRefused(..) if self.purpose == Purpose::Member => Ok(true),
                 // A node that is cut off loses its consumers, and ends its named publishers.
-                Incoming::MetadataUpdate(_) => Ok(false),
+                BrokerFrame::MetadataUpdate(_) => Ok(false),
                 other => Err(format!("the broker sent {other:?} unasked")),
             };
             match result {
@@ -130,21 +133,24 @@ impl Client {
         now_ms: u64,
         random: &mut Random,
     ) -> Result<bool, String> {
-        let is = |wanted: Code| code == wanted as u16;
+        let is = |wanted: ResponseCode| code == wanted as u16;
         // A node may have no leader, or not know the user yet.
-        if is(Code::NotAvailable) || is(Code::LoginFailed) || is(Code::VhostRefused) {
+        if is(ResponseCode::StreamNotAvailable)
+            || is(ResponseCode::LoginFailed)
+            || is(ResponseCode::VhostRefused)
+        {
             return Ok(false);
         }
         match key {
             key::OPEN => {
-                let mut request = client::request(&mut self.out, key::CREATE_SUPER_STREAM);
+                let mut request = client::begin_request(&mut self.out, key::CREATE_SUPER_STREAM);
                 request
-                    .str(SUPER_STREAM)
-                    .list(["idle", STREAM], Writer::str)
-                    .list(["0", "1"], Writer::str)
-                    .u32(0);
+                    .put_string(SUPER_STREAM)
+                    .put_list(["idle", STREAM], FrameWriter::put_string)
+                    .put_list(["0", "1"], FrameWriter::put_string)
+                    .put_u32(0);
             }
-            key::CREATE_SUPER_STREAM if is(Code::Ok) || is(Code::StreamExists) => {
+            key::CREATE_SUPER_STREAM if is(ResponseCode::Ok) || is(ResponseCode::StreamExists) => {
                 self.begin_stream(now_ms, random)
             }
             key::QUERY_SEQUENCE => {
@@ -155,7 +161,7 @@ impl Client {
                     .filter(|(.., is_confirmed)| *is_confirmed)
                     .map(|(id, ..)| *id)
                     .max();
-                let highest = Reader(fields).u64().ok();
+                let highest = FieldReader(fields).read_u64().ok();
                 if highest < confirmed {
                     return Err(format!(
                         "its sequence is {highest:?}, although {confirmed:?} is confirmed"
@@ -164,11 +170,14 @@ impl Client {
                 self.enter(Phase::Running, now_ms);
                 self.resend(random);
             }
-            key::UNSUBSCRIBE if is(Code::Ok) => self.enter(Phase::Running, now_ms),
-            key::QUERY_OFFSET => {
-                self.on_offset(Reader(fields).u64().ok().filter(|_| is(Code::Ok)))?
-            }
-            _ if is(Code::Ok) => {}
+            key::UNSUBSCRIBE if is(ResponseCode::Ok) => self.enter(Phase::Running, now_ms),
+            key::QUERY_OFFSET => self.on_offset(
+                FieldReader(fields)
+                    .read_u64()
+                    .ok()
+                    .filter(|_| is(ResponseCode::Ok)),
+            )?,
+            _ if is(ResponseCode::Ok) => {}
             _ => return Err(format!("the request {key:#x} gets the code {code:#x}")),
         }
         Ok(true)
@@ -182,13 +191,13 @@ impl Client {
             } else {
                 &name
             };
-            client::request(&mut self.out, key::DECLARE_PUBLISHER)
-                .u8(0)
-                .str(declared)
-                .str(STREAM);
-            client::request(&mut self.out, key::QUERY_SEQUENCE)
-                .str(&name)
-                .str(STREAM);
+            client::begin_request(&mut self.out, key::DECLARE_PUBLISHER)
+                .put_u8(0)
+                .put_string(declared)
+                .put_string(STREAM);
+            client::begin_request(&mut self.out, key::QUERY_SEQUENCE)
+                .put_string(&name)
+                .put_string(STREAM);
             return;
         }
         self.enter(Phase::Running, now_ms);
@@ -211,7 +220,7 @@ impl Client {
         };
         self.stream.credit = *random.pick(&[1, 2, 10]);
         self.stream.is_subscribed = true;
-        client::subscribe(
+        client::put_subscribe(
             &mut self.out,
             0,
             STREAM,
@@ -221,9 +230,9 @@ impl Client {
     }
 
     fn query_offset(&mut self, name: &str, query: Query) {
-        client::request(&mut self.out, key::QUERY_OFFSET)
-            .str(name)
-            .str(STREAM);
+        client::begin_request(&mut self.out, key::QUERY_OFFSET)
+            .put_string(name)
+            .put_string(STREAM);
         self.stream.queries.push_back(query);
     }
 
@@ -237,7 +246,11 @@ impl Client {
             Some(Query::Start(correlation)) => {
                 self.position = found.map_or(0, |stored| stored + 1);
                 self.stream.is_active = self.stream.is_subscribed;
-                client::updated(&mut self.out, correlation, At::Offset(self.position));
+                client::put_consumer_update_response(
+                    &mut self.out,
+                    correlation,
+                    At::Offset(self.position),
+                );
             }
             query => {
                 return Err(format!(
@@ -260,7 +273,7 @@ impl Client {
         self.stream.is_active = false;
         self.stream.stepping_down = Some(correlation);
         if self.mutation == Some(Mutation::SkipsStepDown) {
-            client::updated(&mut self.out, correlation, At::Next(true));
+            client::put_consumer_update_response(&mut self.out, correlation, At::Next(true));
         }
     }
 
@@ -276,13 +289,14 @@ impl Client {
         if self.purpose == Purpose::Member && !self.stream.is_active {
             return Err("a member that is not active gets a chunk".to_owned());
         }
-        let end = chunk.first + u64::from(chunk.messages);
+        let end = chunk.first_offset + u64::from(chunk.message_count);
         let mut messages = Vec::new();
-        while chunk.next(|offset, message| messages.push((offset, message.to_vec()))) {}
-        if chunk.first != end || end <= self.position {
+        while chunk.take_next_message(|offset, message| messages.push((offset, message.to_vec()))) {
+        }
+        if chunk.first_offset != end || end <= self.position {
             return Err(format!(
                 "a chunk ends at {}, claims {end}, and the reader is at {}",
-                chunk.first, self.position
+                chunk.first_offset, self.position
             ));
         }
         // A chunk begins too early only if the start lies within a sub-entry.
@@ -300,7 +314,7 @@ impl Client {
             let body = Sections::read(message)
                 .map_err(|error| error.to_string())?
                 .body
-                .bytes();
+                .to_plain_bytes();
             self.read_at(0, false, Some(*offset), &body, checker);
         }
         self.held.clear();
@@ -314,7 +328,7 @@ impl Client {
     /// Returns whether all are confirmed.
     fn on_outcomes(&mut self, outcomes: &[(u64, u16)], checker: &mut Checker) -> bool {
         for (id, code) in outcomes {
-            if *code != Code::Ok as u16 {
+            if *code != ResponseCode::Ok as u16 {
                 self.lasting.failed.insert(*id);
                 continue;
             }
@@ -339,7 +353,9 @@ impl Client {
         {
             self.lasting.entries.pop_front();
         }
-        outcomes.iter().all(|(_, code)| *code == Code::Ok as u16)
+        outcomes
+            .iter()
+            .all(|(_, code)| *code == ResponseCode::Ok as u16)
     }
 
     /// Sends all entries that are not confirmed, and some before them.
@@ -363,12 +379,12 @@ impl Client {
                 let mut entries = Vec::from_iter(
                     messages
                         .iter()
-                        .map(|(id, len)| client::entry(&body(*id, *len))),
+                        .map(|(id, len)| client::encode_entry(&body(*id, *len))),
                 );
                 (
                     *id,
                     if entries.len() > 1 {
-                        client::sub_entry(&entries)
+                        client::encode_sub_entry(&entries)
                     } else {
                         entries.remove(0)
                     },
@@ -377,7 +393,7 @@ impl Client {
         let mut entries = Vec::from_iter(entries);
         entries.sort_by_key(|(id, _)| self.lasting.failed.contains(id));
         for frame in entries.chunks(8) {
-            client::publish(
+            client::put_publish(
                 &mut self.out,
                 0,
                 frame.iter().map(|(id, entry)| (*id, entry)),
@@ -409,19 +425,19 @@ impl Client {
         {
             if self.purpose == Purpose::Read {
                 let name = format!("reader-{}-{}", self.id, self.connections);
-                client::store_offset(&mut self.out, &name, STREAM, offset);
+                client::put_store_offset(&mut self.out, &name, STREAM, offset);
                 self.query_offset(&name.clone(), Query::Stored(name, offset));
             } else if self.stream.is_active || steps_down.is_some() {
-                client::store_offset(&mut self.out, GROUP, STREAM, offset);
+                client::put_store_offset(&mut self.out, GROUP, STREAM, offset);
             }
         }
         if let Some(correlation) = steps_down {
             checker.cancelled(self.id);
-            client::updated(&mut self.out, correlation, At::Next(true));
+            client::put_consumer_update_response(&mut self.out, correlation, At::Next(true));
         }
         if leaves && self.stream.is_subscribed {
             checker.cancelled(self.id);
-            client::request(&mut self.out, key::UNSUBSCRIBE).u8(0);
+            client::begin_request(&mut self.out, key::UNSUBSCRIBE).put_u8(0);
             // The response comes after all that is on its way for the subscription.
             self.stream = State::default();
             self.enter(Phase::Preparing(1), now_ms);
@@ -430,7 +446,7 @@ impl Client {
         } else if self.stream.credit < 3 {
             let more = random.from(1, 3) as u16;
             self.stream.credit += more;
-            client::credit(&mut self.out, 0, more);
+            client::put_credit(&mut self.out, 0, more);
         }
     }
 

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use warren_cluster::NodeId;
-use warren_mqtt::codec::{Code, Connect, Options, Packet, Properties, Publish, Qos, Version};
+use warren_mqtt::codec::{
+    Connect, Packet, Properties, Publish, Qos, ReasonCode, SubscriptionOptions, Version,
+};
 
 use super::Shared;
 use super::connection::{Connection, Goodbye};
@@ -133,7 +135,7 @@ impl Device {
         });
         let receive_max = *shared.random.pick(&[None, None, Some(1), Some(3)]);
         let connect = Connect {
-            is_bridge: false,
+            is_mosquitto_bridge: false,
             version,
             clean_start,
             keep_alive_s,
@@ -262,31 +264,31 @@ impl Device {
         let flight = |id| {
             self.flights
                 .iter()
-                .position(|flight| flight.publish.id == id)
+                .position(|flight| flight.publish.packet_id == id)
         };
         let stray = || format!("{packet:?} answers nothing");
         match packet {
             Packet::ConnAck {
-                is_present,
-                code: Code::SUCCESS,
+                is_session_present,
+                code: ReasonCode::SUCCESS,
                 ..
-            } => self.resume(key, is_present, shared)?,
+            } => self.resume(key, is_session_present, shared)?,
             Packet::ConnAck {
-                code: Code::UNAVAILABLE,
+                code: ReasonCode::UNAVAILABLE,
                 ..
             }
             | Packet::PingResp => {}
             Packet::Disconnect(code, _)
                 if !matches!(
                     code,
-                    Code::MALFORMED | Code::PROTOCOL_ERROR | Code::NOT_AUTHORIZED
+                    ReasonCode::MALFORMED | ReasonCode::PROTOCOL_ERROR | ReasonCode::NOT_AUTHORIZED
                 ) => {}
             Packet::Publish(publish) => return self.receive(key, &publish, shared),
             Packet::PubRel(id, _) => {
                 let code = self
                     .unreleased
                     .remove(&id)
-                    .map_or(Code::UNKNOWN_PACKET_ID, |_| Code::SUCCESS);
+                    .map_or(ReasonCode::UNKNOWN_PACKET_ID, |_| ReasonCode::SUCCESS);
                 return Ok(Some(Packet::PubComp(id, code)));
             }
             Packet::PubAck(id, code) | Packet::PubRec(id, code) => {
@@ -319,13 +321,13 @@ impl Device {
                 }
                 if qos == Qos::ExactlyOnce && !code.is_error() {
                     self.flights[at].is_received = true;
-                    return Ok(Some(Packet::PubRel(id, Code::SUCCESS)));
+                    return Ok(Some(Packet::PubRel(id, ReasonCode::SUCCESS)));
                 }
                 self.flights.remove(at);
             }
             Packet::PubComp(id, _) => {
                 self.flights
-                    .retain(|flight| flight.publish.id != id || !flight.is_received);
+                    .retain(|flight| flight.publish.packet_id != id || !flight.is_received);
             }
             Packet::SubAck(REQUEST_ID, codes) if codes.iter().any(|code| code.is_error()) => {
                 shared.connection(key).awaited.clear();
@@ -392,7 +394,7 @@ impl Device {
                 ..publish.clone()
             });
             shared.connection(key).output.push(if *is_received {
-                Packet::PubRel(publish.id, Code::SUCCESS)
+                Packet::PubRel(publish.packet_id, ReasonCode::SUCCESS)
             } else {
                 again
             });
@@ -440,16 +442,16 @@ impl Device {
             .collect();
         let filters = vec![(
             filter_of(&subscriptions[at]),
-            Options {
+            SubscriptionOptions {
                 qos: *qos,
-                ..Options::default()
+                ..SubscriptionOptions::default()
             },
         )];
         let connection = shared.connection(key);
         connection.awaited = awaited;
         self.subscribes += 1;
         connection.output.push(Packet::Subscribe {
-            id: REQUEST_ID,
+            packet_id: REQUEST_ID,
             subscription_id: None,
             filters,
         });
@@ -492,8 +494,8 @@ impl Device {
                 .awaited
                 .retain(|topic, least| *topic != publish.topic || *least >= number);
         }
-        let known =
-            (publish.qos == Qos::ExactlyOnce).then(|| self.unreleased.insert(publish.id, number));
+        let known = (publish.qos == Qos::ExactlyOnce)
+            .then(|| self.unreleased.insert(publish.packet_id, number));
         let connection = shared.connection(key);
         match known.flatten() {
             Some(known) if known == number && publish.dup => shared.coverage.resent_deliveries += 1,
@@ -543,9 +545,11 @@ impl Device {
     pub(super) fn publish(&mut self, key: u64, topic: usize, shared: &mut Shared) {
         let is_healed = shared.healed_us.is_some();
         let window = if is_healed { 1 } else { shared.window };
-        let Some(id) =
-            (1..=window).find(|id| self.flights.iter().all(|flight| flight.publish.id != *id))
-        else {
+        let Some(id) = (1..=window).find(|id| {
+            self.flights
+                .iter()
+                .all(|flight| flight.publish.packet_id != *id)
+        }) else {
             return;
         };
         let qos = *shared.random.pick(&QOS[usize::from(is_healed)..]);
@@ -553,7 +557,7 @@ impl Device {
         let (number, mut publish) =
             shared.compose(topic, qos, if is_healed { 0 } else { 2_000 }, None);
         if qos > Qos::AtMostOnce {
-            publish.id = id;
+            publish.packet_id = id;
             self.flights.push(Flight {
                 number,
                 publish: publish.clone(),
@@ -579,12 +583,12 @@ impl Device {
         let is_v5 = connection.version == Version::V5;
         let session_expiry_s = (is_v5 && ends_session && self.role == Role::Visitor).then_some(0);
         let code = if is_v5 && keeps_will {
-            Code::DISCONNECT_WITH_WILL
+            ReasonCode::DISCONNECT_WITH_WILL
         } else {
-            Code::SUCCESS
+            ReasonCode::SUCCESS
         };
         connection.least_expiry_s = session_expiry_s.unwrap_or(connection.expiry_s);
-        connection.goodbye = if code == Code::SUCCESS {
+        connection.goodbye = if code == ReasonCode::SUCCESS {
             Goodbye::Sent
         } else {
             Goodbye::None
@@ -630,15 +634,15 @@ impl Device {
         };
         connection.output.push(match (drawn, filter) {
             (0, _) if connection.version == Version::V5 => {
-                Packet::Disconnect(Code::DISCONNECT_WITH_WILL, ends_session)
+                Packet::Disconnect(ReasonCode::DISCONNECT_WITH_WILL, ends_session)
             }
             (1, Some(filter)) => Packet::Unsubscribe(MEDDLING_ID, vec![filter]),
             (2, Some(_)) => Packet::Subscribe {
-                id: MEDDLING_ID,
+                packet_id: MEDDLING_ID,
                 subscription_id: None,
-                filters: vec![(everything, Options::default())],
+                filters: vec![(everything, SubscriptionOptions::default())],
             },
-            (1 | 2, None) => Packet::PubRel(1, Code::SUCCESS),
+            (1 | 2, None) => Packet::PubRel(1, ReasonCode::SUCCESS),
             _ => return Ok(()),
         });
         shared.coverage.meddlings += 1;
@@ -666,8 +670,8 @@ fn filter_of(subscription: &Subscription) -> String {
 fn acknowledgement(publish: &Publish) -> Option<Packet> {
     match publish.qos {
         Qos::AtMostOnce => None,
-        Qos::AtLeastOnce => Some(Packet::PubAck(publish.id, Code::SUCCESS)),
-        Qos::ExactlyOnce => Some(Packet::PubRec(publish.id, Code::SUCCESS)),
+        Qos::AtLeastOnce => Some(Packet::PubAck(publish.packet_id, ReasonCode::SUCCESS)),
+        Qos::ExactlyOnce => Some(Packet::PubRec(publish.packet_id, ReasonCode::SUCCESS)),
     }
 }
 
@@ -679,12 +683,12 @@ pub(super) fn describe(packet: &Packet) -> String {
             qos,
             retain,
             dup,
-            id,
+            packet_id,
             payload,
             ..
         }) => {
             format!(
-                "message {:?} of {topic}, {qos:?}, id {id}, dup: {dup}, retain: {retain}",
+                "message {:?} of {topic}, {qos:?}, id {packet_id}, dup: {dup}, retain: {retain}",
                 number_in(payload)
             )
         }
@@ -701,8 +705,10 @@ pub(super) fn describe(packet: &Packet) -> String {
             )
         }
         Packet::ConnAck {
-            is_present, code, ..
-        } => format!("CONNACK {code:x?}, present: {is_present}"),
+            is_session_present,
+            code,
+            ..
+        } => format!("CONNACK {code:x?}, present: {is_session_present}"),
         Packet::Disconnect(code, it) => format!(
             "DISCONNECT {code:x?} {:?} {:?}",
             it.reason, it.session_expiry_s

@@ -120,10 +120,10 @@ impl Promises {
         let may_repeat = publish.dup && publish.qos == Qos::AtLeastOnce;
         match copies
             .iter_mut()
-            .find(|(id, last)| may_repeat && *id == publish.id && *last != key)
+            .find(|(id, last)| may_repeat && *id == publish.packet_id && *last != key)
         {
             Some((_, last)) => *last = key,
-            None => copies.push((publish.id, key)),
+            None => copies.push((publish.packet_id, key)),
         }
         if copies.len() > message.copies && is_granted && !subscription.is_shared {
             return Err(format!(

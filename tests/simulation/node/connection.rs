@@ -3,10 +3,10 @@
 use bytes::BytesMut;
 use tokio::sync::oneshot;
 use warren_cluster::GroupId;
-use warren_machines::auth::Denial;
+use warren_machines::auth::DenialReason;
 use warren_machines::metadata::Change;
 use warren_session::logins::LoginError;
-use warren_session::session::Drive as _;
+use warren_session::session::DriveSession as _;
 
 use super::{Completion, Effect, LimitUsage, Session};
 
@@ -33,15 +33,16 @@ impl Session {
                 }
             };
             match channel {
-                Some(channel) => self.complete(Completion::Submit(channel, result)),
-                None => self.complete(Completion::EndExclusive),
+                Some(channel) => self.complete(Completion::ProposeChange(channel, result)),
+                None => self.complete(Completion::DeleteExclusiveQueues),
             }
         }
         self.outcomes = waiting;
     }
 
     pub(super) fn complete(&mut self, completion: Completion) {
-        self.core.act(|session| session.complete(completion));
+        self.core
+            .with_session(|session| session.on_effect_completed(completion));
     }
 
     /// Takes the steps of the actor. Returns the queues that were found to be deleted.
@@ -51,7 +52,7 @@ impl Session {
         self.write(out);
         self.core.flush(&mut self.leaders);
         self.perform();
-        self.leaders.end_turn()
+        self.leaders.take_deleted_queues()
     }
 
     pub(super) fn perform(&mut self) {
@@ -66,39 +67,48 @@ impl Session {
         }
         for effect in effects {
             match effect {
-                Effect::Submit(channel, change) => {
-                    self.outcomes.push((Some(channel), client.ask(*change)))
-                }
-                Effect::PutInForce(channel) => {
-                    self.outcomes.push((Some(channel), client.put_in_force()))
-                }
+                Effect::ProposeChange(channel, change) => self
+                    .outcomes
+                    .push((Some(channel), client.submit_with_receiver(*change))),
+                Effect::AwaitMetadataPropagation(channel) => self
+                    .outcomes
+                    .push((Some(channel), client.request_routing_barrier())),
                 // The simulation sets no connection limits, so report zero usage on other nodes.
                 Effect::CountConnections(channel) => {
                     self.complete(Completion::CountConnections(channel, LimitUsage::default()))
                 }
                 // The password is right, so the node does not know the user yet.
                 Effect::LogIn(_) => {
-                    let error = LoginError::UserTable(Denial::Refused("not found".into()));
+                    let error = LoginError::UserTable(DenialReason::Refused("not found".into()));
                     self.complete(Completion::LogIn(Err(error)));
                 }
-                Effect::Renew(..) | Effect::Ask(_) => {
+                Effect::RenewToken(..) | Effect::CheckPermission(_) => {
                     unreachable!("a local user has no other backend")
                 }
                 // No need to wait for the node's other connections to read their input: all run on
                 // one thread and have done so.
-                Effect::CatchUp(channel) => self.complete(Completion::CatchUp(channel)),
-                Effect::Reply(reply) => directory.send_reply(*reply),
-                Effect::AskReply(channel, token) => {
+                Effect::AwaitSocketReads(channel) => {
+                    self.complete(Completion::AwaitSocketReads(channel))
+                }
+                Effect::SendDirectReply(reply) => directory.send_direct_reply(*reply),
+                Effect::FindRemoteRequester(channel, token) => {
                     let vhost = self.core.describe().vhost;
-                    directory.ask_reply(self.core.session().id(), channel, &vhost, &token);
+                    directory.query_reply_consumer(
+                        self.core.session().id(),
+                        channel,
+                        &vhost,
+                        &token,
+                    );
                 }
                 Effect::EndSession(groups) => {
                     directory.end_session(groups, self.core.session().id())
                 }
-                Effect::EndExclusive => {
+                Effect::DeleteExclusiveQueues => {
                     let session = self.core.session().id();
-                    self.outcomes
-                        .push((None, client.ask(Change::SessionEnded { session })));
+                    self.outcomes.push((
+                        None,
+                        client.submit_with_receiver(Change::SessionEnded { session }),
+                    ));
                 }
             }
         }
@@ -109,7 +119,7 @@ impl Session {
         loop {
             let written = {
                 let mut slices = [std::io::IoSlice::new(&[]); 16];
-                let count = self.core.session().output().chunks(&mut slices);
+                let count = self.core.session().output().fill_io_slices(&mut slices);
                 for slice in &slices[..count] {
                     out.extend_from_slice(slice);
                 }

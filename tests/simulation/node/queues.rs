@@ -7,12 +7,12 @@ use warren_directory::budget::NodeMemory;
 use warren_directory::directory::Inbound;
 use warren_directory::mailbox::MailboxRef;
 use warren_machines::metadata::Queue;
-use warren_replicas::queue::Kinds;
-use warren_replicas::queue::environment::Start;
+use warren_replicas::queue::MachineKinds;
+use warren_replicas::queue::environment::StartQueueActor;
 use warren_replicas::queue::handle::SweepEvent;
 use warren_replicas::queue::replica::QueueReplica;
 use warren_replicas::queue::supervisor::SupervisedReplica;
-use warren_replicas::queue::transient::{Pool, TransientQueue};
+use warren_replicas::queue::transient::{TransientMessagePool, TransientQueue};
 
 use super::NodeProcess;
 use crate::boxes::{Boxes, Letter, Target};
@@ -22,14 +22,14 @@ use crate::mutation::Mutation;
 /// other threads.
 pub(super) struct Starter(pub(super) Arc<Boxes>);
 
-impl Start for Starter {
-    fn transient(&self, queue: Arc<Queue>, register: &mut dyn FnMut(MailboxRef<Inbound>)) {
+impl StartQueueActor for Starter {
+    fn start_transient(&self, queue: Arc<Queue>, register: &mut dyn FnMut(MailboxRef<Inbound>)) {
         let target = Target::Queue(queue.group);
         register(Arc::new(self.0.slot(target)));
         self.0.begin(target, Letter::Begin(queue));
     }
 
-    fn replica(&self, replica: SupervisedReplica) -> MailboxRef<Inbound> {
+    fn start_replica(&self, replica: SupervisedReplica) -> MailboxRef<Inbound> {
         let target = Target::Queue(replica.queue().group);
         self.0.begin(target, Letter::Wake(Box::new(replica)));
         Arc::new(self.0.slot(target))
@@ -45,18 +45,18 @@ impl Drop for NodeProcess {
 impl NodeProcess {
     pub(super) fn begin_transient(&mut self, queue: Arc<Queue>, wall_ms: u64) {
         // The workload is too small for paging, so no file is created.
-        let pool = Arc::new(Pool::new(
+        let pool = Arc::new(TransientMessagePool::new(
             std::env::temp_dir(),
-            NodeMemory::new(Pool::BUDGET_MAX),
+            NodeMemory::new(TransientMessagePool::MEMORY_BUDGET_BYTES_MAX),
         ));
         let group = queue.group;
         let directory = self.directory.clone();
         let metadata = self.client.clone();
-        let kind = Kinds(warren_mqtt::MACHINES.into())
+        let kind = MachineKinds(warren_mqtt::MACHINE_KINDS.into())
             .for_queue(&queue)
             .expect("the node has all machines");
         let mut transient = TransientQueue::new(queue, kind, directory, metadata, pool, wall_ms);
-        transient.begin(wall_ms);
+        transient.start(wall_ms);
         self.transients.insert(group, transient);
     }
 
@@ -94,7 +94,7 @@ impl NodeProcess {
     /// Sets the sweep's timer. Returns when it fires, if that has changed.
     pub(crate) fn arm_sweep(&mut self, wall_ms: u64, now_us: u64) -> Option<u64> {
         let is_missed = self.mutation == Some(Mutation::MissesDeadline) && self.sweep.is_done();
-        let due_ms = self.sweep.next_step_ms(wall_ms).filter(|_| !is_missed)?;
+        let due_ms = self.sweep.next_step_at_ms(wall_ms).filter(|_| !is_missed)?;
         let due_us = now_us + 1_000 * due_ms.saturating_sub(wall_ms).clamp(1, 10_000);
         self.sweep_us
             .is_none_or(|armed_us| due_us < armed_us)
@@ -120,7 +120,7 @@ impl NodeProcess {
             .handles()
             .filter(|handle| !self.queues.contains_key(&handle.group()));
         self.dormant = handles
-            .filter_map(|handle| Some((handle.group(), handle.peek(wall_ms)?)))
+            .filter_map(|handle| Some((handle.group(), handle.copy_dormant_replica(wall_ms)?)))
             .collect();
     }
 }

@@ -13,8 +13,8 @@ use tokio::sync::oneshot::{self, Receiver, error::TryRecvError};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::Inbound;
 use warren_machines::backup::{
-    Action, Ask, BACKUPS_MAX, Backup, Error, IDLE_TIMEOUT_MS, Outcome, RENEW_MS, Reply, Step,
-    StepResult, WIDTH,
+    Action, Backup, Error, Outcome, QUEUES_PER_STEP_MAX, RENEW_INTERVAL_MS, Reply,
+    SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOTS_PER_QUEUE_MAX, Step, StepRequest, StepResult,
 };
 use warren_machines::metadata;
 use warren_model::message;
@@ -32,10 +32,10 @@ pub(crate) struct Backups {
     tool: Option<Tool>,
     files: Vec<File>,
     /// A step that arrives again, much later.
-    late: Option<Ask>,
+    late: Option<StepRequest>,
     has_abandoned: bool,
     /// When each queue last had no room for another snapshot.
-    full_ms: BTreeMap<u64, u64>,
+    full_ms: BTreeMap<GroupId, u64>,
 }
 
 struct Tool {
@@ -50,10 +50,10 @@ struct Tool {
 }
 
 enum Wait {
-    Answers(Ask, Vec<Receiver<(StepResult, Bytes)>>),
+    Answers(StepRequest, Vec<Receiver<(StepResult, Bytes)>>),
     /// For a node's metadata to be current: to find the deleted queues of a step, or else for a
     /// listing.
-    Metadata(NodeId, Receiver<metadata::Outcome>, Option<Ask>),
+    Metadata(NodeId, Receiver<metadata::Outcome>, Option<StepRequest>),
 }
 
 #[derive(Default)]
@@ -112,7 +112,7 @@ impl World {
             let core = Backup::new(
                 self.now_us,
                 part_bytes,
-                *backups.random.pick(&[1, 2, WIDTH]),
+                *backups.random.pick(&[1, 2, QUEUES_PER_STEP_MAX]),
             );
             backups.late = None;
             let file = File {
@@ -126,7 +126,7 @@ impl World {
                 wait: None,
                 renewed_ms: 0,
                 blocked_until_ms: 0,
-                reader: 0,
+                reader: NodeId::NONE,
             });
         }
         self.after(backups.random.from(1_000, 60_000), Event::Backup);
@@ -137,9 +137,11 @@ impl World {
     fn run_tool(&mut self, mut tool: Tool, backups: &mut Backups) -> Option<Tool> {
         let now_ms = self.now_ms();
         let random = &mut backups.random;
-        if now_ms >= tool.renewed_ms + RENEW_MS && self.mutation != Some(Mutation::NeverRenews) {
+        if now_ms >= tool.renewed_ms + RENEW_INTERVAL_MS
+            && self.mutation != Some(Mutation::NeverRenews)
+        {
             tool.renewed_ms = now_ms;
-            self.send_step(&tool.core.ask_all(Step::Renew), random);
+            self.send_step(&tool.core.request_for_all_nodes(Step::Renew), random);
         }
         if now_ms < tool.blocked_until_ms {
             return Some(tool);
@@ -160,7 +162,7 @@ impl World {
                 backups
                     .full_ms
                     .get(&group)
-                    .is_some_and(|full_ms| now_ms < full_ms + RENEW_MS)
+                    .is_some_and(|full_ms| now_ms < full_ms + RENEW_INTERVAL_MS)
             };
             let is_crowded_out = matches!(error, Error::Stalled(group) if was_full(group));
             let is_spoiled = self
@@ -178,16 +180,17 @@ impl World {
             return Some(tool);
         }
         match tool.core.next_action() {
-            Action::List => tool.wait = self.await_metadata(None, random),
-            Action::Ask(mut ask) => {
+            Action::ListQueues => tool.wait = self.await_metadata(None, random),
+            Action::SendStep(mut ask) => {
                 if let Step::Read { from, .. } = &mut ask.step
                     && self.mutation == Some(Mutation::ResumesTooFar)
                 {
                     from.messages += u64::from(from.messages > 0 && ask.node != Some(tool.reader));
                 }
                 let is_full = |group| {
-                    self.replicas(group)
-                        .any(|it| it.core().machine().base().backups().count() == BACKUPS_MAX)
+                    self.replicas(group).any(|it| {
+                        it.core().machine().base().backup_ids().count() == SNAPSHOTS_PER_QUEUE_MAX
+                    })
                 };
                 backups.full_ms.extend(
                     ask.groups
@@ -197,18 +200,18 @@ impl World {
                 );
                 let answers = self.send_step(&ask, random);
                 if ask.step == Step::Open && self.mutation == Some(Mutation::ClosesEarly) {
-                    self.send_step(&tool.core.ask_all(Step::Close), random);
+                    self.send_step(&tool.core.request_for_all_nodes(Step::Close), random);
                 }
                 backups.late.get_or_insert_with(|| ask.clone());
                 tool.wait = Some(Wait::Answers(ask, answers));
             }
-            Action::Header(counts) => {
+            Action::WriteHeader(counts) => {
                 tool.file.counts = counts.into_iter().collect();
                 if !self.healed && random.chance(100) {
-                    tool.blocked_until_ms = now_ms + IDLE_TIMEOUT_MS + RENEW_MS;
+                    tool.blocked_until_ms = now_ms + SNAPSHOT_IDLE_TIMEOUT_MS + RENEW_INTERVAL_MS;
                 }
             }
-            Action::End => {
+            Action::WriteEndMarker => {
                 backups.files.push(tool.file);
                 return None;
             }
@@ -237,7 +240,7 @@ impl World {
                     tool.file.settled = settled.map(|(id, ..)| id).collect();
                 }
                 match tool.core.on_reply(&ask, &reply, self.now_ms())? {
-                    Outcome::Part { group, is_first } => {
+                    Outcome::WritePart { group, is_first } => {
                         let Ok(Record {
                             kind: Some(Kind::Part(part)),
                         }) = Record::decode(&*parts[0])
@@ -253,7 +256,7 @@ impl World {
                             u64::from(!is_first && tool.reader != reply.answers[0].node);
                         tool.reader = reply.answers[0].node;
                     }
-                    Outcome::Stuck => tool.wait = self.await_metadata(Some(ask), random),
+                    Outcome::TryAnotherNode => tool.wait = self.await_metadata(Some(ask), random),
                     Outcome::Progress | Outcome::Waiting => {}
                 }
             }
@@ -276,7 +279,7 @@ impl World {
                             .map(|queue| (queue.group, queue.name.to_string()))
                             .collect();
                         tool.core
-                            .on_listing(tool.file.names.keys().copied().collect());
+                            .on_queues_listed(tool.file.names.keys().copied().collect());
                     }
                     (Ok(_), Some(catalog), Some(ask)) => {
                         let mut deleted = ask.groups.clone();
@@ -299,13 +302,13 @@ impl World {
         Ok(())
     }
 
-    fn await_metadata(&mut self, ask: Option<Ask>, random: &mut Random) -> Option<Wait> {
+    fn await_metadata(&mut self, ask: Option<StepRequest>, random: &mut Random) -> Option<Wait> {
         let id = Some(*random.pick(&self.members)).filter(|id| self.serves_tool(*id))?;
         let outcome = self.nodes[&id]
             .process
             .as_ref()?
             .client
-            .ask(metadata::Change::NoOp);
+            .submit_with_receiver(metadata::Change::NoOp);
         self.after_step(id, Ok(()));
         Some(Wait::Metadata(id, outcome, ask))
     }
@@ -314,7 +317,11 @@ impl World {
         self.nodes[&id].frozen_until_us <= self.now_us && !self.is_foreign(id)
     }
 
-    fn send_step(&mut self, ask: &Ask, random: &mut Random) -> Vec<Receiver<(StepResult, Bytes)>> {
+    fn send_step(
+        &mut self,
+        ask: &StepRequest,
+        random: &mut Random,
+    ) -> Vec<Receiver<(StepResult, Bytes)>> {
         let mut answers = Vec::new();
         // This bug shows only if the snapshots open at different times.
         let lost = if ask.step == Step::Open && self.mutation == Some(Mutation::ClosesEarly) {
@@ -333,14 +340,15 @@ impl World {
             process
                 .inbox
                 .directory
-                .renew_backup(ask.backup, self.nodes[&id].wall_ms(self.now_us));
+                .renew_backup_lease(ask.backup, self.nodes[&id].wall_ms(self.now_us));
             // A snapshot that is not released takes the room of later ones, so the faults alone
             // lose those steps.
             let groups = ask
                 .groups
                 .iter()
                 .filter(|_| ask.step == Step::Release || !random.chance(lost));
-            for mailbox in groups.filter_map(|group| process.inbox.directory.mailbox(*group)) {
+            for mailbox in groups.filter_map(|group| process.inbox.directory.group_mailbox(*group))
+            {
                 let (answer, answered) = oneshot::channel();
                 mailbox.force_send(Inbound::Backup {
                     id: ask.backup,
@@ -361,9 +369,15 @@ impl World {
             .values()
             .flat_map(|node| &node.process)
             .flat_map(|process| process.replicas());
-        match replicas
-            .find(|(_, replica)| replica.core().machine().base().backups().next().is_some())
-        {
+        match replicas.find(|(_, replica)| {
+            replica
+                .core()
+                .machine()
+                .base()
+                .backup_ids()
+                .next()
+                .is_some()
+        }) {
             _ if self
                 .backups
                 .as_ref()
@@ -401,7 +415,7 @@ impl World {
                 messages: messages.to_vec(),
                 ..Part::default()
             }
-            .count();
+            .message_count();
             if found != *count {
                 return Err(format!(
                     "has {found} messages of {queue}, and its header says {count}"
@@ -414,13 +428,13 @@ impl World {
             let records = messages
                 .iter()
                 .filter_map(|message| Some((message.state.as_ref()?, &message.payload)));
-            let singles =
-                records
-                    .filter(|(state, _)| state.count() > 0)
-                    .flat_map(|(state, payload)| {
-                        message::bundle::messages(payload.clone(), 0, usize::MAX)
-                            .map(move |single| (state, u64::from(single.nth), single.payload))
-                    });
+            let singles = records
+                .filter(|(state, _)| state.message_count() > 0)
+                .flat_map(|(state, payload)| {
+                    message::bundle::unbundle_messages(payload.clone(), 0, usize::MAX).map(
+                        move |single| (state, u64::from(single.index_in_bundle), single.payload),
+                    )
+                });
             for ((state, nth, payload), offset) in singles.zip(0..) {
                 let id = message::Message::read(&payload)
                     .ok()

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde_json::json;
-use warren_bridge::definition::{SHOVEL, UPSTREAM};
-use warren_bridge::port::{self, Command, Consumer, Message, Port as _};
+use warren_bridge::definition::{SHOVEL_COMPONENT, UPSTREAM_COMPONENT};
+use warren_bridge::port::{self, Command, ConsumerSettings, Message, Port as _};
 use warren_cluster::NodeId;
 use warren_machines::metadata::{
     ApplyTo, Bind, Change, DeclareQueue, Destination, NodeIncarnation, Parameter, Placement,
@@ -14,12 +14,13 @@ use warren_machines::metadata::{
 };
 use warren_model::types::Table;
 use warren_proto::record::SessionId;
-use warren_session::internal::Queues;
+use warren_session::internal::QueueFilter;
 
 use self::end::End;
 use self::host::{Host, Shared};
 use super::{Event, World};
 use crate::checker::Violation;
+use crate::ids::node_ids;
 use crate::options::Faults;
 use crate::random::Random;
 
@@ -36,7 +37,7 @@ const MESSAGES: u64 = 150;
 /// The `src-delete-after` of [`Kind::Count`].
 const COUNT: u64 = 100;
 /// The node of the remote ends. Only faults stop it.
-const STEADY_NODE: NodeId = 3;
+const STEADY_NODE: NodeId = NodeId(3);
 const STEP_US: u64 = 3_000;
 /// The time limit for each phase.
 const PHASE_MS: u64 = 90_000;
@@ -185,7 +186,7 @@ impl Bridging<'_> {
                 arguments: Table::new(),
                 session: SessionId::SYSTEM,
             };
-            self.world.change(1, Change::Bind(bind))?;
+            self.world.change(NodeId(1), Change::Bind(bind))?;
         }
         let len = if kind == Kind::Stream {
             streams::OLD_LEN
@@ -197,7 +198,7 @@ impl Bridging<'_> {
         let uri = |is_remote| if is_remote { "amqp://far" } else { "amqp://" };
         let from = uri(self.setup.is_source_remote);
         let to = uri(self.setup.is_destination_remote);
-        let mut component = SHOVEL;
+        let mut component = SHOVEL_COMPONENT;
         let mut value =
             json!({"src-uri": from, "src-queue": SOURCE, "dest-uri": to, "dest-queue": TARGET});
         match kind {
@@ -208,7 +209,7 @@ impl Bridging<'_> {
                 value = json!({"src-uri": from, "src-queue": SOURCE, "dest-uri": to, "dest-exchange": EXCHANGE})
             }
             Kind::FederatedQueue => {
-                (component, value) = (UPSTREAM, json!({"uri": from, "queue": SOURCE}))
+                (component, value) = (UPSTREAM_COMPONENT, json!({"uri": from, "queue": SOURCE}))
             }
         }
         let policy = SetPolicy {
@@ -218,11 +219,11 @@ impl Bridging<'_> {
             pattern: TARGET.into(),
             apply_to: ApplyTo::All,
             priority: 0,
-            definition: [(UPSTREAM.to_owned(), "bridge".into())]
+            definition: [(UPSTREAM_COMPONENT.to_owned(), "bridge".into())]
                 .into_iter()
                 .collect(),
         };
-        self.world.change(1, Change::SetPolicy(policy))?;
+        self.world.change(NodeId(1), Change::SetPolicy(policy))?;
         if matches!(kind, Kind::Overflow | Kind::FederatedQueue) {
             self.readers.entry(TARGET).or_default();
         }
@@ -235,7 +236,8 @@ impl Bridging<'_> {
             value,
             ..Parameter::default()
         };
-        self.world.change(1, Change::SetParameter(parameter))?;
+        self.world
+            .change(NodeId(1), Change::SetParameter(parameter))?;
         self.until("a message has moved", |run| run.len(TARGET) > Some(0))
     }
 
@@ -252,21 +254,24 @@ impl Bridging<'_> {
             auto_delete,
             exclusive_owner: None,
             arguments,
-            placement: Placement::on(vec![1, 2, 3], self.world.work.from(1, 3)),
+            placement: Placement::replicated(
+                node_ids(3).collect(),
+                NodeId(self.world.work.from(1, 3)),
+            ),
         };
-        self.world.change(1, Change::DeclareQueue(declare))
+        self.world.change(NodeId(1), Change::DeclareQueue(declare))
     }
 
     /// Publishes one message for each number to the empty source.
     fn fill_source(&mut self, numbers: &[u8]) -> Result<(), Violation> {
-        let mut publisher = End::open(self.world, 1, false, 0);
+        let mut publisher = End::open(self.world, NodeId(1), false, 0);
         for number in numbers {
             let mut message = Message::default();
             message.queue = Some(SOURCE.into());
             message.properties = Bytes::from_static(&[0, 0]);
             message.body = vec![*number].into();
             publisher
-                .publish(&mut message, Queues::All)
+                .publish(&mut message, QueueFilter::All)
                 .expect("it only buffers");
         }
         self.shared.orphans.push(publisher.break_after(PHASE_MS));
@@ -292,7 +297,7 @@ impl Bridging<'_> {
             self.until("the next disturbance is due", |run| {
                 run.world.now_ms() >= until_ms
             })?;
-            let any = self.world.faults.from(1, 3);
+            let any = NodeId(self.world.faults.from(1, 3));
             let holder = self
                 .hosts
                 .values()
@@ -309,7 +314,7 @@ impl Bridging<'_> {
                 }
                 (Life::Faulty, drawn @ 0..2) => self.world.crash(holder, drawn == 0),
                 (Life::Ordinary, 0) if holder != STEADY_NODE => self.restart(holder)?,
-                (_, 1) => (1..=3).for_each(|node| {
+                (_, 1) => node_ids(3).for_each(|node| {
                     self.ask(Change::DrainNode {
                         node,
                         draining: node == holder,
@@ -322,8 +327,12 @@ impl Bridging<'_> {
                         .first()
                         .map(|node| self.world.catalog_of(*node));
                     for queue in catalog.unwrap_or_default().all_queues() {
-                        let leader = self.world.faults.from(1, 3);
-                        self.ask(Change::pin_queue(queue.group, vec![1, 2, 3], leader));
+                        let leader = NodeId(self.world.faults.from(1, 3));
+                        self.ask(Change::pin_queue(
+                            queue.group,
+                            node_ids(3).collect(),
+                            leader,
+                        ));
                     }
                 }
             }
@@ -517,10 +526,10 @@ impl Bridging<'_> {
             let end = end.get_or_insert_with(|| {
                 let mut end = End::open(self.world, node, false, 0);
                 let prefetch = self.setup.reader_prefetch;
-                end.send(Command::Consume(Consumer {
+                end.send(Command::Consume(ConsumerSettings {
                     queue: (*queue).into(),
                     prefetch,
-                    ..Consumer::default()
+                    ..ConsumerSettings::default()
                 }));
                 end
             });
@@ -534,7 +543,7 @@ impl Bridging<'_> {
                         node, message.tag
                     )
                 });
-                got.push((message.body[0], message.is_repeat));
+                got.push((message.body[0], message.may_be_duplicate));
                 end.send(Command::Ack(message.tag, false));
                 if self.world.work.below(50) == 0 {
                     *pause_until_ms = self.world.now_ms() + self.world.work.from(0, 1_200);
@@ -575,9 +584,9 @@ impl Bridging<'_> {
         };
         let cores = self.world.replicas(group).map(|replica| replica.core());
         let core = cores
-            .max_by_key(|core| (core.status().applied, leads(core)))
+            .max_by_key(|core| (core.status().applied_index, leads(core)))
             .filter(|core| leads(core))?;
         let stats = core.machine().stats();
-        Some(stats.ready + stats.unacked)
+        Some(stats.ready_count + stats.unacked_count)
     }
 }

@@ -15,6 +15,7 @@ use warren_proto::group::ClockOpinion;
 
 use super::{Summary, World};
 use crate::checker::Violation;
+use crate::ids::node_ids;
 use crate::ledger::Ledger;
 use crate::mutation::Mutation;
 use crate::node::EPOCH_MS;
@@ -64,7 +65,7 @@ pub(super) fn run(
     world.checker.ledger = Ledger::new(world.options.features.clone(), CLOCK_ERROR_MS);
     world.declare_features()?;
     world.change(
-        1,
+        NodeId(1),
         Change::RaiseVersion {
             version: version::LATEST,
         },
@@ -73,7 +74,7 @@ pub(super) fn run(
         world
             .ready_nodes()
             .into_iter()
-            .all(|node| world.catalog_of(node).version() >= version::LATEST)
+            .all(|node| world.catalog_of(node).format_version() >= version::LATEST)
     };
     world.wait_until("all nodes have switched", has_switched)?;
     if is_behind {
@@ -90,13 +91,13 @@ pub(super) fn run(
 
 impl World {
     fn restart_with_wrong_clock(&mut self, random: &mut Random) -> Result<(), Violation> {
-        let wrong = random.from(1, 3);
-        let late = (wrong + random.below(2)) % 3 + 1;
+        let wrong = NodeId(random.from(1, 3));
+        let late = NodeId((wrong.get() + random.below(2)) % 3 + 1);
         let outage_ms = random.from(100, 5_000);
         let delay_ms = *random.pick(&[0, 4_000, 8_000]);
         let is_outage = random.below(4) > 0;
         self.say(|| format!("node {wrong} gets a wrong clock; outage: {is_outage}, node {late} is {delay_ms} ms late"));
-        for id in 1..=3 {
+        for id in node_ids(3) {
             if !is_outage && id != wrong && self.nodes[&id].skew_ms == 0 {
                 continue;
             }
@@ -113,10 +114,10 @@ impl World {
         self.pass((outage_ms + delay_ms).saturating_sub(LEAD_MS))?;
         self.options.messages += MESSAGES;
         self.wait_until("all nodes have the real time", |world| {
-            (1..=3).all(|id| world.has_real_time(id))
+            node_ids(3).all(|id| world.has_real_time(id))
         })?;
         // New leaders must know the lag.
-        self.crash(random.from(1, 3), true);
+        self.crash(NodeId(random.from(1, 3)), true);
         self.wait_until("all nodes are back", |world| world.ready_nodes().len() == 3)
     }
 
@@ -124,7 +125,7 @@ impl World {
     fn correct_all_clocks(&mut self, random: &mut Random) -> Result<(), Violation> {
         let first = random.below(3);
         for turn in 0..6 {
-            let id = (first + turn) % 3 + 1;
+            let id = NodeId((first + turn) % 3 + 1);
             // Queues are idle when the second node returns and the time jumps, unless they get
             // messages just before.
             if turn == 0 || random.below(3) == 0 {
@@ -139,7 +140,7 @@ impl World {
             self.wait_until("all nodes are back", |world| world.ready_nodes().len() == 3)?;
         }
         self.wait_until("all nodes have the real time", |world| {
-            (1..=3).all(|id| world.has_real_time(id))
+            node_ids(3).all(|id| world.has_real_time(id))
         })
     }
 
@@ -176,9 +177,9 @@ impl World {
             let opinion = if misses_correction {
                 ClockOpinion::default()
             } else {
-                theirs.shared_clock().opinion()
+                theirs.shared_clock().report_for_peers()
             };
-            process.directory.compare_clock(
+            process.directory.record_peer_clock(
                 *peer,
                 other.skew_ms - node.skew_ms,
                 opinion,

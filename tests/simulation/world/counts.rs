@@ -1,15 +1,16 @@
 //! What a message costs when nothing fails: the counts of `cluster/README.md` that do not depend on
 //! threads.
 
-use warren_cluster::transport::{Envelope, Port};
+use warren_cluster::transport::{Envelope, MailboxKind};
 use warren_cluster::{GroupId, NodeId};
-use warren_machines::metadata::GROUP;
-use warren_replicas::queue::Affinity;
+use warren_machines::metadata::GROUP_ID;
+use warren_replicas::queue::LeaderAffinity;
 use warren_replicas::queue::replica::QueueReplica;
 
 use super::{Role, Summary, World};
 use crate::checker::Violation;
 use crate::client::Purpose;
+use crate::ids::node_after;
 use crate::mutation::Mutation;
 use crate::options::Options;
 
@@ -33,7 +34,8 @@ pub(super) struct Counts {
 
 impl Counts {
     pub(super) fn note(&mut self, envelope: &Envelope) {
-        self.envelopes += u64::from(envelope.port == Port::RAFT && envelope.to != GROUP);
+        self.envelopes +=
+            u64::from(envelope.port == MailboxKind::RAFT && GroupId(envelope.to) != GROUP_ID);
     }
 }
 
@@ -56,9 +58,9 @@ pub(super) fn run(
         snapshot_log_bytes: 4 << 20,
         reclaim_after_ms: 60_000,
         dormancy: Default::default(),
-        affinity: Some(Affinity {
-            period_ms: 1_000,
-            batches_min: 10,
+        affinity: Some(LeaderAffinity {
+            observation_period_ms: 1_000,
+            batch_count_min: 10,
         }),
         ..options
     };
@@ -76,7 +78,7 @@ pub(super) fn run(
     })?;
     world.publish_slowly(MESSAGES)?;
     let group = world
-        .catalog_of(1)
+        .catalog_of(NodeId(1))
         .all_queues()
         .next()
         .expect("it has taken messages")
@@ -115,7 +117,7 @@ impl World {
 
     /// The clients move to a node that does not lead. The leader must follow them.
     fn gather_clients(&mut self, group: GroupId) -> Result<(), Violation> {
-        let id = self.leading(group).0 % 3 + 1;
+        let id = node_after(self.leading(group).0, 3);
         self.pass(1_000)?;
         for at in 0..self.seats.len() {
             self.seats[at].only_node = Some(id);
@@ -161,7 +163,7 @@ impl World {
         })?;
         self.pass(DEFERRED_MS)?;
         let (id, leader) = self.leading(group);
-        if leader.machine().stats().unacked > 0 {
+        if leader.machine().stats().unacked_count > 0 {
             return Err(Violation(format!(
                 "node {id} has not committed an acknowledgement in {DEFERRED_MS} ms"
             )));

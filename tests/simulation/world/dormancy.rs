@@ -4,10 +4,11 @@
 use warren_cluster::{GroupId, NodeId};
 use warren_machines::metadata::{Change, DeclareQueue, Placement};
 use warren_model::types::Table;
-use warren_replicas::queue::environment::Dormancy;
+use warren_replicas::queue::environment::DormancyPolicy;
 
 use super::{Event, Summary, World};
 use crate::checker::Violation;
+use crate::ids::node_ids;
 use crate::mutation::Mutation;
 use crate::options::Options;
 
@@ -25,8 +26,8 @@ pub(super) fn run(
     verbose: bool,
 ) -> Result<Summary, Violation> {
     // A small mailbox or peer link would add retries, which depend on chance.
-    let dormancy = Dormancy {
-        awake_max: 0,
+    let dormancy = DormancyPolicy {
+        awake_count_threshold: 0,
         ..options.dormancy
     };
     let options = Options {
@@ -69,16 +70,16 @@ impl World {
             auto_delete: false,
             exclusive_owner: None,
             arguments: Table::new(),
-            placement: Placement::on(vec![1, 2, 3], at % 3 + 1),
+            placement: Placement::replicated(node_ids(3).collect(), NodeId(at % 3 + 1)),
         };
-        self.change(1, Change::DeclareQueue(declare))?;
+        self.change(NodeId(1), Change::DeclareQueue(declare))?;
         let group = self
-            .catalog_of(1)
+            .catalog_of(NodeId(1))
             .queue("/", &name)
             .expect("a node reads its writes")
             .group;
         if at / 3 % 3 < 2 {
-            self.ask_for_leader(1, group);
+            self.ask_for_leader(NodeId(1), group);
         }
         Ok(group)
     }
@@ -89,7 +90,7 @@ impl World {
             .as_ref()
             .expect("the node is up")
             .directory
-            .ask(group, false);
+            .query_leader(group, false);
         self.after_step(id, Ok(()));
     }
 
@@ -130,7 +131,7 @@ impl World {
         self.await_sleep(groups)?;
         // A kill loses the last writes that were not synced, and a replica that has lost its commit
         // index has to wake.
-        self.change(1, Change::NoOp)?;
+        self.change(NodeId(1), Change::NoOp)?;
         self.pass(1_000)?;
         let id = self.metadata_leader().expect("a change was answered");
         let envelopes = self.envelopes;
@@ -152,13 +153,13 @@ impl World {
     /// The queue of node 1 elects a leader without that node, and falls dormant. The node must
     /// catch up by itself, and lead.
     fn miss_entries(&mut self, group: GroupId) -> Result<(), Violation> {
-        self.stop(1);
+        self.stop(NodeId(1));
         self.pass(2_000)?;
-        self.ask_for_leader(2, group);
+        self.ask_for_leader(NodeId(2), group);
         self.await_sleep(&[group])?;
-        self.start_again(1);
+        self.start_again(NodeId(1));
         self.wait_until("the node leads its queue again", |world| {
-            let replica = world.nodes[&1]
+            let replica = world.nodes[&NodeId(1)]
                 .process
                 .as_ref()
                 .and_then(|process| process.replica(group));

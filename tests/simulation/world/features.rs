@@ -2,7 +2,7 @@
 //! leaders move, and nodes drain and restart one at a time.
 
 use warren_cluster::{NodeId, version};
-use warren_machines::base::Bounds;
+use warren_machines::base::InternalLimits;
 use warren_machines::metadata::{ApplyTo, Change, SetPolicy};
 
 use super::{DRAIN_MS, Summary, World};
@@ -42,13 +42,20 @@ pub(super) fn draw_options(seed: u64, random: &mut Random) -> Options {
         discard: random.below(50),
     };
     let mut shrink = |bound, small: [u32; 2]| *random.pick(&[bound, small[0], small[1]]);
-    options.bounds = Bounds {
-        names_max: Bounds::DEFAULT.names_max,
-        expired_max: shrink(options.bounds.expired_max as u32, [2, 10]) as usize,
-        dead_letters_throttled: shrink(options.bounds.dead_letters_throttled, [2, 10]),
-        dead_letters_max: shrink(options.bounds.dead_letters_max, [15, 50]),
-        window: shrink(options.bounds.window, [3, 16]),
-        window_bytes: shrink(options.bounds.window_bytes, [1_000, 5_000]),
+    options.bounds = InternalLimits {
+        stream_names_max: InternalLimits::DEFAULT.stream_names_max,
+        expiries_per_entry_max: shrink(options.bounds.expiries_per_entry_max as u32, [2, 10])
+            as usize,
+        dead_letter_throttle_threshold: shrink(
+            options.bounds.dead_letter_throttle_threshold,
+            [2, 10],
+        ),
+        pending_dead_letters_max: shrink(options.bounds.pending_dead_letters_max, [15, 50]),
+        dead_letters_in_flight_max: shrink(options.bounds.dead_letters_in_flight_max, [3, 16]),
+        dead_letter_bytes_in_flight_max: shrink(
+            options.bounds.dead_letter_bytes_in_flight_max,
+            [1_000, 5_000],
+        ),
     };
     options
 }
@@ -100,7 +107,7 @@ impl World {
         })?;
         if plans.iter().any(QueuePlan::needs_switch) {
             self.change(
-                1,
+                NodeId(1),
                 Change::RaiseVersion {
                     version: version::LATEST,
                 },
@@ -111,7 +118,7 @@ impl World {
             .enumerate()
             .filter(|(_, plan)| plan.settings.len() > 1)
         {
-            self.change(1, self.policy(at, 0))?;
+            self.change(NodeId(1), self.policy(at, 0))?;
         }
         self.seat(Purpose::Feature(Role::Manage), false);
         self.wait_until("the queues are declared", |world| {

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use warren_cluster::NodeId;
 use warren_cluster::log::LogStore as _;
-use warren_machines::metadata::GROUP;
+use warren_machines::metadata::GROUP_ID;
 
 use super::{Event, Node, Store, World};
 
@@ -77,6 +77,6 @@ impl World {
 fn knows_cluster(node: &Node) -> bool {
     node.store
         .memory()
-        .state(GROUP)
+        .replica_state(GROUP_ID)
         .is_ok_and(|state| state.is_some_and(|state| !state.cluster_id.is_empty()))
 }

@@ -83,7 +83,7 @@ impl World {
         self.checker.forget_removals(id);
         self.summary.gaps += 1;
 
-        if copied.has_cut_log && gap.len() as u64 <= PAGE_WRITES && !is_from_first_release {
+        if copied.has_truncated_log && gap.len() as u64 <= PAGE_WRITES && !is_from_first_release {
             self.checker.fail(format!(
                 "one page of node {id} has cost the entries behind it"
             ));
@@ -102,8 +102,8 @@ impl World {
 /// Checks Raft's log matching: if the copy ends with an entry of the whole log, both have the same
 /// terms up to there.
 fn first_mismatch(whole: &Store, copy: &Store, group: GroupId) -> Option<u64> {
-    let whole_state = whole.state(group).expect("a healthy store")?;
-    let copied_state = copy.state(group).expect("a healthy store")?;
+    let whole_state = whole.replica_state(group).expect("a healthy store")?;
+    let copied_state = copy.replica_state(group).expect("a healthy store")?;
     let last = copy.intact_entries(group).pop()?;
     // Nobody compares the terms of a group's only replica.
     let is_alone = copied_state.voters.len() == 1;
@@ -130,7 +130,7 @@ fn remove_repeated_terms(history: &mut [Vec<Write>]) {
     for batch in history {
         let mut writes = std::mem::take(batch).into_iter().peekable();
         while let Some(write) = writes.next() {
-            if let Write::State { group, state } = &write {
+            if let Write::ReplicaState { group, state } = &write {
                 let without_commit = ReplicaState {
                     commit: 0,
                     ..state.clone()
@@ -171,7 +171,7 @@ fn term_starts(history: &[Vec<Write>]) -> Vec<Vec<usize>> {
     let mut starts: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
     for (number, batch) in history.iter().enumerate() {
         for write in batch {
-            let Write::State { group, state } = write else {
+            let Write::ReplicaState { group, state } = write else {
                 continue;
             };
             let Some(last) = state.terms.last() else {

@@ -16,7 +16,7 @@ impl World {
         else {
             return false;
         };
-        if process.catalog().is_forgotten(id, data_dir_id) {
+        if process.catalog().is_data_dir_banned(id, data_dir_id) {
             // Data directory ids come from the clock. This node's clock is behind, so its new id is
             // among those that the cluster refuses since the node was forgotten. The operator
             // advances the clock and resets the data directory.

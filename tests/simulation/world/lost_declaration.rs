@@ -7,7 +7,9 @@ use std::ops::Range;
 
 use warren_cluster::log::{LogStore as _, Write};
 use warren_cluster::{GroupId, NodeId, version};
-use warren_machines::metadata::{Change, DeclareQueue, GROUP, IDS_MAX, Placement, Queue};
+use warren_machines::metadata::{
+    COMMAND_IDS_PER_ENTRY_MAX, Change, DeclareQueue, GROUP_ID, Placement, Queue,
+};
 
 use super::{Event, Summary, World};
 use crate::checker::Violation;
@@ -18,7 +20,7 @@ use crate::options::Options;
 /// The seeds of these runs.
 pub(crate) const SEEDS: Range<u64> = 920_000_000_000..930_000_000_000;
 
-const NODES: [NodeId; 3] = [1, 2, 3];
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The publisher has at least this many confirms when the nodes fail.
 const BACKLOG: u64 = 50;
 /// The time limit for each step after the loss.
@@ -39,14 +41,14 @@ pub(super) fn run(
         world.checker.confirmed >= BACKLOG && world.is_whole()
     })?;
 
-    let catalog = world.catalog_of(1);
+    let catalog = world.catalog_of(NodeId(1));
     let queue = Queue::clone(catalog.all_queues().next().expect("it has a backlog"));
     let confirmed = world.checker.confirmed;
     for id in NODES {
         world.lose_declaration(id, queue.group);
     }
     // The metadata now apply other entries at the lost indexes, and repeat terms.
-    world.checker.ended.insert(GROUP);
+    world.checker.ended.insert(GROUP_ID);
     world.wait_without_clients("all nodes have joined again", |world| {
         world.ready_nodes().len() == NODES.len()
     })?;
@@ -55,7 +57,7 @@ pub(super) fn run(
     world.adopt(&queue)?;
     world.wait_without_clients("the adopted queue has its messages", |world| {
         let mut replicas = world.replicas(queue.group);
-        replicas.any(|replica| replica.core().machine().stats().ready >= confirmed)
+        replicas.any(|replica| replica.core().machine().stats().ready_count >= confirmed)
     })?;
     Ok(world.summary)
 }
@@ -66,7 +68,7 @@ impl World {
     fn lose_declaration(&mut self, id: NodeId, group: GroupId) {
         self.crash(id, true);
 
-        let declared_at = group / IDS_MAX;
+        let declared_at = group.get() / COMMAND_IDS_PER_ENTRY_MAX;
         let mut history = self.nodes[&id].store.history();
         let mut is_lost = false;
         for batch in &mut history {
@@ -74,7 +76,7 @@ impl World {
                 is_lost = true;
             }
             if is_lost {
-                batch.retain(|write| write.group() != GROUP);
+                batch.retain(|write| write.group() != GROUP_ID);
             }
         }
         let node = self.nodes.get_mut(&id).expect("a node");
@@ -85,9 +87,9 @@ impl World {
 
         if self.mutation == Some(Mutation::HidesSalvage) {
             let store = self.nodes[&id].store.memory();
-            if let Some(mut state) = store.state(group).expect("a healthy store") {
+            if let Some(mut state) = store.replica_state(group).expect("a healthy store") {
                 state.is_salvaged = false;
-                let write = Write::State { group, state };
+                let write = Write::ReplicaState { group, state };
                 store.write(&[write], true).expect("a healthy store");
             }
         }
@@ -95,11 +97,15 @@ impl World {
 
     /// Declares a new queue with the name of the lost one, as a client would.
     fn declare_another_queue(&mut self, lost: &Queue) -> Result<(), Violation> {
-        let placement = Placement::on(NODES.to_vec(), 1);
+        let placement = Placement::replicated(NODES.to_vec(), NodeId(1));
         self.change_without_clients(Change::DeclareQueue(declaration(
             lost, &lost.name, placement,
         )))?;
-        if self.catalog_of(1).queue_by_group(lost.group).is_some() {
+        if self
+            .catalog_of(NodeId(1))
+            .queue_by_group(lost.group)
+            .is_some()
+        {
             return Err(Violation(format!(
                 "the id {} of a stored queue is given out again",
                 lost.group
@@ -120,9 +126,12 @@ impl World {
     }
 
     fn change_without_clients(&mut self, change: Change) -> Result<(), Violation> {
-        let process = self.nodes[&1].process.as_ref().expect("it has joined");
-        let answer = process.client.ask(change);
-        self.after_step(1, Ok(()));
+        let process = self.nodes[&NodeId(1)]
+            .process
+            .as_ref()
+            .expect("it has joined");
+        let answer = process.client.submit_with_receiver(change);
+        self.after_step(NodeId(1), Ok(()));
         self.wait_without_clients("a change is answered", |_| !answer.is_empty())
     }
 
@@ -154,7 +163,7 @@ impl World {
 fn reaches(write: &Write, index: u64) -> bool {
     match write {
         Write::Append { group, entries, .. } => {
-            *group == GROUP && entries.iter().any(|entry| entry.index >= index)
+            *group == GROUP_ID && entries.iter().any(|entry| entry.index >= index)
         }
         _ => false,
     }
@@ -168,7 +177,7 @@ fn declaration(lost: &Queue, name: &str, placement: Placement) -> DeclareQueue {
         durable: true,
         auto_delete: false,
         exclusive_owner: None,
-        arguments: lost.arguments.unpack(),
+        arguments: lost.arguments.decode(),
         placement,
     }
 }

@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use warren_cluster::GroupId;
-use warren_cluster::transport::{Envelope, Inbox as _, Port};
-use warren_directory::contain::contain;
-use warren_machines::metadata::{Change, DescribeVhost};
-use warren_proto::record::{Command, system};
+use warren_cluster::transport::{Envelope, Inbox as _, MailboxKind};
+use warren_directory::contain::catch_panic;
+use warren_machines::metadata::{Change, VhostAttributes};
+use warren_proto::NodeId;
+use warren_proto::record::{Command, encode_system_batch};
 
 use super::{Event, NodeProcess, World};
 
@@ -35,7 +36,7 @@ impl World {
             .flat_map(|process| process.replicas())
         {
             let last = applied.entry(group).or_default();
-            *last = replica.core().status().applied.max(*last);
+            *last = replica.core().status().applied_index.max(*last);
         }
         applied
     }
@@ -53,8 +54,8 @@ impl World {
                     .filter(|group| process.replica(**group).is_some())
                 {
                     let envelope = Envelope {
-                        port: Port::QUEUE,
-                        to: *group,
+                        port: MailboxKind::QUEUE,
+                        to: group.get(),
                         payload: batch.clone(),
                     };
                     process.inbox.deliver(id, envelope);
@@ -76,9 +77,9 @@ impl World {
     fn add_vhost(&mut self, name: &str) {
         let id = self.members[0];
         if let Some(process) = &self.nodes[&id].process {
-            process.ask(Change::AddVhost(DescribeVhost {
+            process.ask(Change::AddVhost(VhostAttributes {
                 name: name.into(),
-                ..DescribeVhost::default()
+                ..VhostAttributes::default()
             }));
         }
         self.after_step(id, Ok(()));
@@ -96,7 +97,7 @@ impl World {
                 Event::Wake(node, ..) | Event::Tick(node, ..) | Event::Start(node) => Some(node),
                 _ => None,
             };
-            if let Err(panic) = contain(|| self.step(event)) {
+            if let Err(panic) = catch_panic(|| self.step(event)) {
                 let id = node.unwrap_or_else(|| panic!("{panic}"));
                 entries.extend(
                     self.nodes[&id]
@@ -195,8 +196,8 @@ fn hide_intended_panics() {
 #[test]
 fn an_entry_that_breaks_its_machine_stops_only_its_queue() {
     hide_intended_panics();
-    let poison = system(&Command::NodeDown {
-        node: u64::MAX,
+    let poison = encode_system_batch(&Command::NodeDown {
+        node: NodeId::MAX,
         incarnation: u64::MAX,
     });
     let mut bystanders = 0;
@@ -213,7 +214,7 @@ fn an_entry_that_breaks_its_machine_stops_only_its_queue() {
         let (victim, others) = groups.split_first().expect("every run has a queue");
         world.keep_offering(&[*victim], &poison);
         let before = world.last_applied();
-        world.keep_offering(&groups, &system(&Command::Tick));
+        world.keep_offering(&groups, &encode_system_batch(&Command::Tick));
         let after = world.last_applied();
 
         let mut broken = BTreeSet::new();

@@ -1,9 +1,9 @@
 //! Stands in for the reader threads. Time passes before and after each read, so the log can change
 //! on either side of it.
 
-use warren_cluster::log::reader::{Fetched as _, Read};
+use warren_cluster::log::reader::{ReadListener as _, ReadRequest};
 use warren_cluster::{GroupId, NodeId};
-use warren_replicas::node::Reports;
+use warren_replicas::node::CompletionForwarder;
 
 use super::{Event, World};
 use crate::mutation::Mutation;
@@ -20,7 +20,7 @@ impl World {
         }
     }
 
-    pub(super) fn perform_read(&mut self, id: NodeId, process: u64, read: &Read) {
+    pub(super) fn perform_read(&mut self, id: NodeId, process: u64, read: &ReadRequest) {
         self.summary.disk_reads += 1;
         read.perform(&*self.nodes[&id].store, || self.pace.below(16) > 0);
         if self.mutation != Some(Mutation::LosesReads) || self.pace.below(16) > 0 {
@@ -31,7 +31,7 @@ impl World {
 
     pub(super) fn report_read(&mut self, id: NodeId, group: GroupId) {
         if let Some(process) = &self.nodes[&id].process {
-            Reports::new(process.inbox.directory.clone()).fetched(group);
+            CompletionForwarder::new(process.inbox.directory.clone()).on_read_finished(group);
         }
         self.after_step(id, Ok(()));
     }

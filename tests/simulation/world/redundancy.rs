@@ -6,12 +6,15 @@ use std::sync::Arc;
 
 use warren_cluster::NodeId;
 use warren_cluster::group::Role;
-use warren_machines::metadata::{Catalog, Change, DeclareQueue, Placement, Queue, Wish};
+use warren_machines::metadata::{
+    Catalog, Change, DeclareQueue, Placement, PlacementConstraints, Queue,
+};
 use warren_model::types::Table;
 
 use super::{Event, Summary, World};
 use crate::checker::Violation;
 use crate::client::Purpose;
+use crate::ids::{node_after, node_ids};
 use crate::mutation::Mutation;
 use crate::options::Options;
 
@@ -38,7 +41,7 @@ pub(super) fn grow(
     options.burst = 1;
     options.body_max = 100;
     options.reconciler.is_enabled = true;
-    options.reconciler.replace_after_ms = REPLACE_AFTER_MS;
+    options.reconciler.replace_after_downtime_ms = REPLACE_AFTER_MS;
     // All groups tick at the same instant, so a peer link needs room for a heartbeat of each.
     options.link = options.link.max(64);
     let mut world = World::with_options(options.clone(), seed, mutation, verbose);
@@ -46,7 +49,7 @@ pub(super) fn grow(
     world
         .nodes
         .values_mut()
-        .for_each(|node| node.held = node.id > 1);
+        .for_each(|node| node.held = node.id > NodeId(1));
     world.wait_until("the first node works", |world| world.checker.confirmed > 10)?;
     world.declare_idle_queues()?;
     world.add_nodes()?;
@@ -110,7 +113,7 @@ impl World {
             .filter(|queue| !queue.is_transient() && !queue.is_lost())
         {
             let replicas = queue.replicas();
-            let size = queue.wish().size.unwrap_or(3) as usize;
+            let size = queue.placement_constraints().size.unwrap_or(3) as usize;
             let is_crowded = replicas.len() == 3 && zones(replicas) < zones(&self.members);
             if replicas.len() < size.min(self.members.len())
                 || is_crowded
@@ -125,12 +128,12 @@ impl World {
     /// Adds an MQTT store and some queues. An operator wants the first of them to have two
     /// replicas.
     fn declare_idle_queues(&mut self) -> Result<(), Violation> {
-        let placement = Placement::on(vec![1], 1);
+        let placement = Placement::replicated(vec![NodeId(1)], NodeId(1));
         self.change(
-            1,
+            NodeId(1),
             Change::DeclareStore {
                 vhost: "/".into(),
-                name: warren_mqtt::names::STORE.into(),
+                name: warren_mqtt::names::STORE_QUEUE_NAME.into(),
                 placement: placement.clone(),
             },
         )?;
@@ -144,19 +147,19 @@ impl World {
                 arguments: Table::new(),
                 placement: placement.clone(),
             };
-            self.change(1, Change::DeclareQueue(declare))?;
+            self.change(NodeId(1), Change::DeclareQueue(declare))?;
         }
         let group = self.pair().group;
-        let wish = Wish {
+        let wish = PlacementConstraints {
             size: Some(2),
-            ..Wish::default()
+            ..PlacementConstraints::default()
         };
         self.change(
-            1,
+            NodeId(1),
             Change::PlaceQueue {
                 group,
-                replicas: vec![1],
-                leader: 1,
+                replicas: vec![NodeId(1)],
+                leader: NodeId(1),
                 wish,
                 expected: None,
             },
@@ -181,7 +184,7 @@ impl World {
     }
 
     fn add_nodes(&mut self) -> Result<(), Violation> {
-        for id in 2..=6 {
+        for id in node_ids(6).skip(1) {
             self.start_held(id);
             self.wait_until("a node has joined", |world| {
                 world.ready_nodes().contains(&id)
@@ -194,7 +197,7 @@ impl World {
             .all_queues()
             .filter(|queue| queue.move_epoch().is_some())
             .count();
-        if moving > self.options.reconciler.moves_max {
+        if moving > self.options.reconciler.concurrent_moves_max {
             return Err(Violation(format!("{moving} queues move at a time")));
         }
         if let Some(leader) = self.metadata_leader().filter(|_| self.faults.below(2) == 0) {
@@ -237,17 +240,17 @@ impl World {
                     .node(id)
                     .is_some_and(|known| known.live && !known.awaits_share)
             };
-            let waiting = (1..=6)
+            let waiting = node_ids(6)
                 .filter(|id| !is_done(*id))
                 .map(|id| format!("node {id} has no share; "));
             waiting.chain([world.missing_redundancy()]).collect()
         })?;
         let catalog = self.latest_catalog();
-        let loads = Vec::from_iter((1..=6).map(|id| catalog.load(id)));
+        let loads = Vec::from_iter(node_ids(6).map(|id| catalog.node_load(id)));
         // The two nodes of a zone share one replica of each queue.
         if loads
             .iter()
-            .any(|load| load.replicas < IDLE_QUEUES / 3 || load.leaders > IDLE_QUEUES / 2)
+            .any(|load| load.replica_count < IDLE_QUEUES / 3 || load.leader_count > IDLE_QUEUES / 2)
         {
             return Err(Violation(format!("the nodes' shares are {loads:?}")));
         }
@@ -262,7 +265,8 @@ impl World {
     /// The queues must go on. No other zone may get their majority, however long this one is away.
     fn lose_zone(&mut self) -> Result<(), Violation> {
         let first = self.faults.from(1, 3);
-        for id in [first, first + 3].into_iter() {
+        let zone = [first, first + 3].map(NodeId);
+        for id in zone {
             self.kill_and_hold(id);
         }
         let away_ms = *self.faults.pick(&[1_000, REPLACE_AFTER_MS + 2_000]);
@@ -278,7 +282,7 @@ impl World {
                 "the loss of a zone has moved replicas: {missing}"
             )));
         }
-        for id in [first, first + 3].into_iter() {
+        for id in zone {
             self.start_held(id);
         }
         self.wait_until("the zone is back", |world| {
@@ -291,12 +295,16 @@ impl World {
     /// forgotten, and an empty one joins.
     fn replace_node(&mut self) -> Result<(), Violation> {
         // The queue with two replicas would have no majority.
-        let others = Vec::from_iter((2..=6).filter(|id| !self.pair().replicas().contains(id)));
+        let others = Vec::from_iter(
+            node_ids(6)
+                .skip(1)
+                .filter(|id| !self.pair().replicas().contains(id)),
+        );
         let id = *self.faults.pick(&others);
-        let before = self.latest_catalog().load(id);
+        let before = self.latest_catalog().node_load(id);
         self.kill_and_hold(id);
         self.pass(REPLACE_AFTER_MS - 500)?;
-        if self.latest_catalog().load(id) != before {
+        if self.latest_catalog().node_load(id) != before {
             return Err(Violation(format!(
                 "node {id} is replaced although it is merely down"
             )));
@@ -310,7 +318,7 @@ impl World {
                 .collect()
         })?;
         self.nodes.get_mut(&id).expect("a node").may_be_expelled = true;
-        self.change(1, Change::NodeForgotten { node: id })?;
+        self.change(NodeId(1), Change::NodeForgotten { node: id })?;
         self.members.retain(|member| *member != id);
         self.start_held(id);
         self.settle()
@@ -321,7 +329,7 @@ impl World {
         self.wait_until("the nodes are ready", |world| {
             world.ready_nodes().len() as u64 == nodes && world.is_spread(1)
         })?;
-        for id in 1..=nodes {
+        for id in node_ids(nodes) {
             self.seat(Purpose::Consume(0), false);
             self.seats.last_mut().expect("it was just added").only_node = Some(id);
         }
@@ -331,7 +339,7 @@ impl World {
                 .iter()
                 .all(|seat| world.is_attached(seat.server))
         })?;
-        let cut = self.faults.from(1, nodes);
+        let cut = NodeId(self.faults.from(1, nodes));
         let fault = self.faults.below(5);
         let group = self
             .latest_catalog()
@@ -339,13 +347,14 @@ impl World {
             .next()
             .expect("it was declared")
             .group;
-        let other = cut % nodes + 1;
+        let other = node_after(cut, nodes);
         self.change(cut, Change::pin_queue(group, self.members.clone(), cut))?;
         self.pass(2_000)?;
         let sessions = Vec::from_iter(self.seats.iter().map(|seat| seat.server));
         let for_ms = *self.faults.pick(&[300, 900, 3_000, 12_000]);
+        let seat_of = |id: NodeId| id.get() as usize - 1;
         let links = |id| [(cut, id), (id, cut)];
-        let others = (1..=nodes).filter(|id| *id != cut);
+        let others = node_ids(nodes).filter(|id| *id != cut);
         match fault {
             0 => self.reject_for(others.flat_map(links).collect(), 1_000 * for_ms),
             1 => self.block_for(others.flat_map(links).collect(), 1_000 * for_ms),
@@ -364,7 +373,7 @@ impl World {
             {
                 let due_ms = *given_up_ms.get_or_insert_with(|| self.now_ms())
                     + if fault == 0 { REFUSAL_SKEW_MS } else { 0 };
-                if self.now_ms() >= due_ms && self.seats[cut as usize - 1].server.is_some() {
+                if self.now_ms() >= due_ms && self.seats[seat_of(cut)].server.is_some() {
                     return Err(Violation(format!(
                         "node {cut} keeps a client that the others have given up"
                     )));
@@ -384,9 +393,8 @@ impl World {
         // A silent node keeps its clients for a while, and one that the majority hears keeps them
         // for good.
         let may_end = |id| id == cut && (fault == 0 || (fault < 3 && for_ms > 3_000));
-        let has_ended =
-            |id: &NodeId| self.seats[*id as usize - 1].server != sessions[*id as usize - 1];
-        if let Some(id) = (1..=nodes).filter(has_ended).find(|id| !may_end(*id)) {
+        let has_ended = |id: &NodeId| self.seats[seat_of(*id)].server != sessions[seat_of(*id)];
+        if let Some(id) = node_ids(nodes).filter(has_ended).find(|id| !may_end(*id)) {
             return Err(Violation(format!(
                 "the client of node {id} was closed after fault {fault} of node {cut}"
             )));

@@ -1,18 +1,19 @@
 //! Runs with one scripted fault under load. They check how small the cure is, which random faults
 //! would hide.
 
-use warren_cluster::log::memory::Record;
+use warren_cluster::log::memory::RecordId;
 use warren_cluster::log::{EntryId, LogStore as _, ReplicaState};
 use warren_cluster::{GroupId, NodeId};
 use warren_machines::metadata::arguments::LeaderLocator;
-use warren_machines::metadata::{Change, DeclareQueue, Placement, place_replicas};
+use warren_machines::metadata::{Change, DeclareQueue, Placement, place_new_queue};
 use warren_model::types::Table;
-use warren_proto::record::{BATCH_HEADER_LEN, Stored, publishes};
+use warren_proto::record::{BATCH_HEADER_LEN, StoredMessage, publish_offsets_and_lens};
 
 use super::sickness::{self, Ailment, Illness};
 use super::{Event, Summary, World};
 use crate::checker::{Destroyed, Violation, name};
 use crate::client::Purpose;
+use crate::ids::{links_between, node_after, node_ids};
 use crate::mutation::Mutation;
 use crate::options::{Faults, Options, QueueOptions};
 use crate::random::Random;
@@ -281,9 +282,14 @@ impl Scenario {
         world.wait_until("a backlog exists", |world| {
             world.checker.confirmed >= 50 && world.is_whole()
         })?;
-        let groups = Vec::from_iter(world.catalog_of(1).all_queues().map(|queue| queue.group));
+        let groups = Vec::from_iter(
+            world
+                .catalog_of(NodeId(1))
+                .all_queues()
+                .map(|queue| queue.group),
+        );
         let group = *world.faults.pick(&groups);
-        let id = world.faults.from(1, 3);
+        let id = NodeId(world.faults.from(1, 3));
         match self {
             Self::Absence => world.return_under_load(group, id, &drawn),
 
@@ -303,7 +309,7 @@ impl World {
         drawn: &Options,
     ) -> Result<(), Violation> {
         let generation = self.stored(id, group).generation;
-        let other = id % 3 + 1;
+        let other = node_after(id, 3);
         let restarts = self.faults.below(2) == 0;
         self.nodes.get_mut(&id).expect("a node").held = true;
         let killed = self.faults.below(2) == 0;
@@ -334,7 +340,7 @@ impl World {
                         .replica(group)?
                         .core()
                         .status()
-                        .applied,
+                        .applied_index,
                 )
             };
             world.checker.confirmed > confirmed + 50 && applied(id) >= applied(other)
@@ -384,9 +390,10 @@ impl World {
                 .iter()
                 .map(|id| world.nodes[id].store.intact_entries(group))
             {
-                entries.retain(|entry| machine.is_live(entry.index) && copies.contains(entry));
+                entries
+                    .retain(|entry| machine.is_entry_live(entry.index) && copies.contains(entry));
             }
-            (machine.stats().offsets.is_some(), entries)
+            (machine.stats().first_and_next_offset.is_some(), entries)
         };
         self.wait_until("all replicas have a live entry", |world| {
             !common(world).1.is_empty()
@@ -396,14 +403,14 @@ impl World {
         let payload = &entry.data[ENTRY_HEADER_LEN..];
         let read = |(at, len): (u32, u32)| {
             name(
-                Stored::decode(&payload[at as usize..][..len as usize])
+                StoredMessage::decode(&payload[at as usize..][..len as usize])
                     .ok()?
                     .body,
             )
         };
         // The whole entry rots, or the same bytes of each copy. Or its headers do, and another byte
         // of a message in each.
-        let mut lost = Vec::from_iter(publishes(payload));
+        let mut lost = Vec::from_iter(publish_offsets_and_lens(payload));
         let how = self.faults.below(holders.len().min(2) as u64 + 1);
         let (at, len) = *self.faults.pick(&lost);
         let end = ENTRY_HEADER_LEN + (at + len) as usize;
@@ -433,11 +440,12 @@ impl World {
             let store = self.nodes[&id].store.memory();
             let key = EntryId::new(group, state.generation, entry.index);
             match how {
-                0 => store.corrupt(Record::Entry(group, state.generation, entry.index)),
+                0 => store.corrupt_record(RecordId::Entry(group, state.generation, entry.index)),
                 1 => store.corrupt_range(key, run.clone()),
                 _ => {
                     store.corrupt_range(key, 0..ENTRY_HEADER_LEN + BATCH_HEADER_LEN);
-                    store.corrupt_range(key, end - id as usize..end - id as usize + 1);
+                    let damaged_at = end - id.get() as usize;
+                    store.corrupt_range(key, damaged_at..damaged_at + 1);
                 }
             }
         }
@@ -491,7 +499,7 @@ impl World {
 
     /// In one of three runs, the sick node leads the metadata.
     fn declare_beside_sick_disk(&mut self, sick: NodeId, drawn: &Options) -> Result<(), Violation> {
-        let healthy = sick % 3 + 1;
+        let healthy = node_after(sick, 3);
         let client = self.nodes[&healthy]
             .process
             .as_ref()
@@ -513,7 +521,7 @@ impl World {
             auto_delete: false,
             exclusive_owner: None,
             arguments: Table::new(),
-            placement: Placement::on(vec![healthy], healthy),
+            placement: Placement::replicated(vec![healthy], healthy),
         };
         let began_us = self.now_us;
         for _ in 0..3 {
@@ -531,7 +539,7 @@ impl World {
         }
         let catalog = client.view().catalog();
         let lagging = client.view().lagging_peers();
-        declare.placement = place_replicas(
+        declare.placement = place_new_queue(
             &catalog,
             healthy,
             &[],
@@ -550,7 +558,7 @@ impl World {
             world.nodes[&id]
                 .process
                 .as_ref()
-                .map(|it| it.metadata.core().status().applied)
+                .map(|it| it.metadata.core().status().applied_index)
         };
         let answered = applied(self, healthy);
         let at = self.seats.len();
@@ -570,7 +578,7 @@ impl World {
         let has_given_up = self.nodes[&sick]
             .process
             .as_ref()
-            .is_some_and(|it| it.client.view().has_given_up());
+            .is_some_and(|it| it.client.view().is_serving_stale_catalog());
         if self.seats[at].client.is_served() && applied(self, sick) < answered && !has_given_up {
             return Err(Violation(format!(
                 "node {sick} serves a client without the changes that were answered"
@@ -586,8 +594,8 @@ impl World {
         self.wait_until("the nodes are ready", |world| {
             world.ready_nodes().len() as u64 == nodes
         })?;
-        let absent = self.faults.from(1, nodes);
-        let other = absent % nodes + 1;
+        let absent = NodeId(self.faults.from(1, nodes));
+        let other = node_after(absent, nodes);
         self.options.subscribers = vec![Subscriber::to_everything(); 2];
         let join = |world: &mut Self, purpose, id| {
             let at = world.seats.len();
@@ -605,7 +613,7 @@ impl World {
         self.seats[0].client.draining = true;
         let for_us = self.faults.from(500_000, 14_000_000);
         let links = |id| [(absent, id), (id, absent)];
-        let all = (1..=nodes)
+        let all = node_ids(nodes)
             .filter(|id| *id != absent)
             .flat_map(links)
             .collect();
@@ -656,7 +664,7 @@ impl World {
                 .as_ref()
                 .expect("no node has failed")
                 .client
-                .put_in_force();
+                .request_routing_barrier();
             self.after_step(id, Ok(()));
             let began_ms = self.now_ms();
             self.wait_until("a barrier has ended", |_| !answer.is_empty())?;
@@ -676,17 +684,20 @@ impl World {
             world.ready_nodes().len() == 5
         })?;
         self.seat(Purpose::Get(0), false);
-        self.seats[0].only_node = Some(5);
+        self.seats[0].only_node = Some(NodeId(5));
         self.wait_until("the queue exists", |world| {
-            world.catalog_of(5).all_queues().next().is_some()
+            world.catalog_of(NodeId(5)).all_queues().next().is_some()
         })?;
         let group = self
-            .catalog_of(5)
+            .catalog_of(NodeId(5))
             .all_queues()
             .next()
             .expect("it was declared")
             .group;
-        self.change(5, Change::pin_queue(group, vec![1, 2, 3], 1))?;
+        self.change(
+            NodeId(5),
+            Change::pin_queue(group, node_ids(3).collect(), NodeId(1)),
+        )?;
         self.wait_until("the queue has moved", |world| {
             world.replicas(group).count() == 3 && world.is_spread(3)
         })?;
@@ -696,7 +707,10 @@ impl World {
     fn depose_unnoticed(&mut self) -> Result<(), Violation> {
         // Node 1 still hears node 3, and so a majority. If node 2 is elected, neither it nor node 5
         // is told.
-        self.block_for(vec![(1, 2), (1, 3), (2, 1), (2, 5), (3, 5)], 4_000_000);
+        self.block_for(
+            links_between(&[(1, 2), (1, 3), (2, 1), (2, 5), (3, 5)]),
+            4_000_000,
+        );
         self.pass(4_000)
     }
 
@@ -705,19 +719,22 @@ impl World {
         // Nodes 2 and 3 reach the survivor first. Unless that leads the metadata, they do not know
         // of the recovery then.
         for (other, for_us) in [(1, 10_000_000), (4, 13_000_000), (5, 13_000_000)] {
-            self.block_for(vec![(2, other), (3, other), (other, 2), (other, 3)], for_us);
+            self.block_for(
+                links_between(&[(2, other), (3, other), (other, 2), (other, 3)]),
+                for_us,
+            );
         }
         self.ask(
-            1,
+            NodeId(1),
             Change::ForceQueueRecovery {
                 group,
-                survivors: vec![1],
+                survivors: vec![NodeId(1)],
                 known_epoch: 0,
             },
         );
         for _ in 0..2 {
             self.pass(3_000)?;
-            for id in [2, 3].into_iter() {
+            for id in [2, 3].map(NodeId) {
                 self.crash(id, true);
             }
         }
@@ -731,7 +748,7 @@ impl World {
             .as_ref()
             .expect("no node has failed")
             .client
-            .ask(change);
+            .submit_with_receiver(change);
         self.after_step(id, Ok(()));
         self.wait_until("a change is answered", |_| !answer.is_empty())
     }
@@ -761,7 +778,7 @@ impl World {
         self.nodes[&id]
             .store
             .memory()
-            .state(group)
+            .replica_state(group)
             .expect("no state is damaged")
             .unwrap_or_default()
     }

@@ -12,6 +12,7 @@ use warren_model::types::Table;
 use super::{Event, Summary, World};
 use crate::checker::Violation;
 use crate::client::Purpose;
+use crate::ids::{node_after, node_before, node_ids};
 use crate::mutation::Mutation;
 use crate::options::Options;
 use crate::random::Random;
@@ -100,7 +101,7 @@ fn run_among_random_faults(seed: u64, verbose: bool) -> Result<Summary, Violatio
     let mut random = Random::new(seed, 4_343);
     let faulty_us = 1_000 * world.options.faulty_ms;
     for _ in 0..random.from(1, 4) {
-        let node = random.from(1, world.options.nodes);
+        let node = NodeId(random.from(1, world.options.nodes));
         let begin_us = random.from(1_500_000, faulty_us);
         let until_us = faulty_us.min(begin_us + random.from(500_000, 15_000_000));
         world.at(
@@ -140,7 +141,7 @@ impl World {
     /// The node that leads a queue gets sick. In some runs it leads the metadata too.
     fn sicken_leader(&mut self) -> Result<(), Violation> {
         let (group, sick) = self.begin_with_leader()?;
-        let healthy = sick % self.options.nodes + 1;
+        let healthy = node_after(sick, self.options.nodes);
         let own_client = self.seats.len();
         self.seat(Purpose::Consume(0), false);
         self.seats[own_client].only_node = Some(sick);
@@ -196,7 +197,7 @@ impl World {
             auto_delete: false,
             exclusive_owner: None,
             arguments: Table::new(),
-            placement: Placement::on(vec![healthy], healthy),
+            placement: Placement::replicated(vec![healthy], healthy),
         };
         self.change_in_time(healthy, Change::DeclareQueue(declare))?;
         let group = self
@@ -236,7 +237,7 @@ impl World {
     fn slow_all_disks(&mut self) -> Result<(), Violation> {
         let (group, leader) = self.begin_with_leader()?;
         let ailment = *self.faults.pick(&AILMENTS[..3]);
-        for id in 1..=self.options.nodes {
+        for id in node_ids(self.options.nodes) {
             self.sicken(
                 id,
                 Illness {
@@ -251,7 +252,7 @@ impl World {
     /// The leader's disk is slow, and the queue's other replicas are no majority without it.
     fn sicken_needed_leader(&mut self) -> Result<(), Violation> {
         let (group, sick) = self.begin_with_leader()?;
-        let other = sick % self.options.nodes + 1;
+        let other = node_after(sick, self.options.nodes);
         self.change(other, Change::pin_queue(group, vec![sick, other], sick))?;
         self.wait_until("the queue is a pair", |world| {
             world.replicas(group).count() == 2
@@ -301,11 +302,11 @@ impl World {
         })?;
         let leader = match self.metadata_leader() {
             Some(leader) if self.faults.below(2) == 0 => leader,
-            _ => self.faults.from(1, nodes),
+            _ => NodeId(self.faults.from(1, nodes)),
         };
-        let next = leader % nodes + 1;
-        let after_next = next % nodes + 1;
-        let before = (leader + nodes - 2) % nodes + 1;
+        let next = node_after(leader, nodes);
+        let after_next = node_after(next, nodes);
+        let before = node_before(leader, nodes);
         for (purpose, node) in [(Purpose::Publish, before), (Purpose::Consume(0), next)] {
             self.seat(purpose, false);
             self.seats.last_mut().expect("it was just added").only_node = Some(node);

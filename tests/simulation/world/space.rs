@@ -15,6 +15,7 @@ use warren_directory::directory::Inbound;
 use super::{Event, Summary, TICK_US, World};
 use crate::checker::Violation;
 use crate::client::Purpose;
+use crate::ids::node_after;
 use crate::mutation::Mutation;
 use crate::options::{Options, QueueOptions};
 use crate::random::Random;
@@ -87,8 +88,8 @@ pub(super) fn run(
         mailbox: 1_024,
         link: 65_536,
         snapshot_log_bytes: 10_000,
-        dormancy: warren_replicas::queue::environment::Dormancy {
-            awake_max: 0,
+        dormancy: warren_replicas::queue::environment::DormancyPolicy {
+            awake_count_threshold: 0,
             ..options.dormancy
         },
         ..options
@@ -135,8 +136,8 @@ fn run_erratic(seed: u64, mut random: Random, verbose: bool) -> Result<Summary, 
 
 impl World {
     fn stay_away(&mut self, random: &mut Random) -> Result<(), Violation> {
-        let absent = random.from(1, 3);
-        let present = absent % 3 + 1;
+        let absent = NodeId(random.from(1, 3));
+        let present = node_after(absent, 3);
         for queue in 0..self.options.queues.len() {
             self.seat(Purpose::Consume(queue), false);
             // So it acknowledges all that it gets.
@@ -277,7 +278,7 @@ impl World {
         for group in self.queue_groups() {
             let latest = self
                 .replicas(group)
-                .max_by_key(|replica| replica.core().status().applied);
+                .max_by_key(|replica| replica.core().status().applied_index);
             backlog_bytes += latest.map_or(0, |replica| replica.machine().log_bytes());
         }
         // A group without a leader, or a node that has just started, shows less than the queues
@@ -315,7 +316,7 @@ impl World {
     fn is_marked(&self, id: NodeId, group: GroupId) -> bool {
         self.nodes[&id]
             .store
-            .state(group)
+            .replica_state(group)
             .is_ok_and(|state| state.is_some_and(|state| state.may_have_lost_log))
     }
 
@@ -331,9 +332,10 @@ impl World {
         let states = self
             .nodes
             .values()
-            .filter_map(|node| node.store.state(group).ok()?);
+            .filter_map(|node| node.store.replica_state(group).ok()?);
         let snapshot_index = states.map(|state| state.snapshot_index).max().unwrap_or(0);
-        !replica.core().may_have_lost_log() && replica.core().status().applied >= snapshot_index
+        !replica.core().may_have_lost_log()
+            && replica.core().status().applied_index >= snapshot_index
     }
 
     fn set_capacities(&mut self, bytes: u64) {
@@ -374,10 +376,10 @@ impl World {
                         "node {id} has {bytes} bytes left, and its alarm holds all publishers"
                     ));
                 }
-                let above_alarm = bytes.saturating_sub(ALARM_BYTES);
+                let until_alarm_bytes = bytes.saturating_sub(ALARM_BYTES);
                 FreeSpace {
-                    above_alarm,
-                    usable: bytes.saturating_sub(WORKING_BYTES),
+                    until_alarm_bytes,
+                    usable_bytes: bytes.saturating_sub(WORKING_BYTES),
                 }
             }
             Some(Disks::Erratic(random)) => {
@@ -387,13 +389,13 @@ impl World {
                     *random.pick(&[0, 0, 20_000, u64::MAX])
                 };
                 FreeSpace {
-                    above_alarm: bytes,
-                    usable: bytes,
+                    until_alarm_bytes: bytes,
+                    usable_bytes: bytes,
                 }
             }
         };
         if self.mutation == Some(Mutation::StagesWithoutRoom) {
-            free.usable = u64::MAX;
+            free.usable_bytes = u64::MAX;
         }
         for group in process.disk_space.record_measurement(free) {
             let is_lost = match self.mutation {
@@ -404,7 +406,7 @@ impl World {
             if !is_lost {
                 process
                     .directory
-                    .deliver_always(group, Inbound::Group(GroupEvent::RemoveSpareEntries));
+                    .force_send_to_group(group, Inbound::Group(GroupEvent::RemoveSpareEntries));
             }
         }
     }
@@ -428,7 +430,7 @@ impl World {
                 ));
             }
             let has_entries = |other: &&crate::node::Node| {
-                let Ok(Some(state)) = other.store.state(group) else {
+                let Ok(Some(state)) = other.store.replica_state(group) else {
                     return false;
                 };
                 let last_index = other

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use warren_model::name::UserName;
 
-use super::principal::{BackendKind, Principal, Rights};
+use super::principal::{BackendKind, PermissionSource, Principal};
 
 /// Identifies a user across all authentication backends: the backend within which the name is
 /// unique (its realm), and the name.
@@ -22,25 +22,26 @@ impl Principal {
 
     /// Whether the user table has checked the login and also gives the permissions, so that the
     /// name alone describes the principal.
-    pub fn is_only_local(&self) -> bool {
-        self.authn == BackendKind::Internal && self.rights == Rights::Local
+    pub fn is_fully_internal_user(&self) -> bool {
+        self.authn == BackendKind::Internal && self.rights == PermissionSource::Local
     }
 }
 
-/// Who makes a request to the HTTP API.
+/// The authenticated sender of a request to the HTTP API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Caller {
-    /// Who has logged in.
+pub struct HttpCaller {
+    /// The user who has logged in.
     pub principal: Arc<Principal>,
     /// The address from which the request comes.
-    pub peer: IpAddr,
+    pub client_address: IpAddr,
     /// The principal's tags from all backends, as they were when the request began.
     pub tags: Vec<String>,
-    /// For [`Rights::Remote`]: the virtual hosts that the backend has allowed for this request.
+    /// For [`PermissionSource::Remote`]: the virtual hosts that the backend has allowed for this
+    /// request.
     pub allowed_vhosts: BTreeSet<String>,
 }
 
-impl Caller {
+impl HttpCaller {
     /// Whether the caller had this tag when the request began.
     pub fn has_tag(&self, tag: &str) -> bool {
         self.tags.iter().any(|candidate| candidate == tag)
@@ -48,7 +49,7 @@ impl Caller {
 
     /// Whether the caller is the user `name` of the backend `realm`, and not a user of that name
     /// from another backend.
-    pub fn is(&self, realm: BackendKind, name: &str) -> bool {
+    pub fn is_user(&self, realm: BackendKind, name: &str) -> bool {
         self.principal.realm() == realm && self.principal.name.as_str() == name
     }
 }
@@ -57,7 +58,7 @@ impl Caller {
 /// exported definitions store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Owner {
+pub enum BridgeOwner {
     /// A user who is known only through the user table.
     Local(UserName),
     /// A principal whose login or permissions come from an external backend, without its password.
@@ -65,14 +66,14 @@ pub enum Owner {
     External(Box<Principal>),
 }
 
-impl Owner {
+impl BridgeOwner {
     /// The form in which `principal` is stored as an owner. It never contains a password.
-    pub fn of(principal: &Principal) -> Self {
-        if principal.is_only_local() {
+    pub fn from_principal(principal: &Principal) -> Self {
+        if principal.is_fully_internal_user() {
             return Self::Local(principal.name.clone());
         }
         let mut without_password = principal.clone();
-        if let Rights::Remote(remote) = &mut without_password.rights {
+        if let PermissionSource::Remote(remote) = &mut without_password.rights {
             remote.password = None;
         }
         Self::External(Box::new(without_password))
@@ -81,7 +82,7 @@ impl Owner {
     /// The principal as which the owner's shovel or federation link acts.
     pub fn principal(&self) -> Principal {
         match self {
-            Self::Local(name) => Principal::local(name.clone()),
+            Self::Local(name) => Principal::internal_user(name.clone()),
             Self::External(principal) => Principal::clone(principal),
         }
     }
@@ -90,14 +91,14 @@ impl Owner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::{Password, Remote};
+    use crate::auth::{ExternalAuthorization, Password};
 
     #[test]
     fn a_stored_owner_has_its_realm_and_no_password() {
         let backend = BackendKind::Ldap;
-        let local = Principal::local("ann".into());
+        let local = Principal::internal_user("ann".into());
         let with = |password, expires_ms| {
-            let remote = Remote {
+            let remote = ExternalAuthorization {
                 backend,
                 subject: "cn=ann".into(),
                 password,
@@ -106,14 +107,18 @@ mod tests {
             };
             Principal {
                 authn: backend,
-                rights: Rights::Remote(remote),
+                rights: PermissionSource::Remote(remote),
                 expires_ms,
                 ..local.clone()
             }
         };
-        let stored = |principal| serde_json::to_string(&Owner::of(&principal)).expect("JSON");
-        let read =
-            serde_json::from_str::<Owner>(&stored(with(Some(Password(b"hush".into())), Some(1))));
+        let stored = |principal| {
+            serde_json::to_string(&BridgeOwner::from_principal(&principal)).expect("JSON")
+        };
+        let read = serde_json::from_str::<BridgeOwner>(&stored(with(
+            Some(Password(b"hush".into())),
+            Some(1),
+        )));
         assert_eq!(
             read.expect("it was written").principal(),
             with(None, Some(1))

@@ -2,7 +2,7 @@
 //!
 //! A *principal* is somebody who has logged in, through any authentication backend. The *user
 //! table* is the broker's internal database of users. A name alone grants nothing: the user table's
-//! entry of the same name counts for a principal only if [`Principal::is_local`].
+//! entry of the same name counts for a principal only if [`Principal::is_internal_user`].
 
 use std::fmt;
 use std::net::IpAddr;
@@ -42,14 +42,14 @@ impl BackendKind {
 
 /// One entry of `auth_backends`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BackendPair {
+pub struct AuthBackendPair {
     /// Decides who the client is.
     pub authn: BackendKind,
     /// Decides what the client may do.
     pub authz: BackendKind,
 }
 
-impl From<BackendKind> for BackendPair {
+impl From<BackendKind> for AuthBackendPair {
     fn from(backend: BackendKind) -> Self {
         Self {
             authn: backend,
@@ -59,7 +59,7 @@ impl From<BackendKind> for BackendPair {
 }
 
 /// Prints the pair as the option `auth.backends` spells it, such as `ldap+internal`.
-impl fmt::Display for BackendPair {
+impl fmt::Display for AuthBackendPair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.authn.name())?;
         if self.authz == self.authn {
@@ -93,12 +93,12 @@ pub struct Principal {
     /// From this time on the login is no longer valid, in milliseconds since 1970.
     pub expires_ms: Option<u64>,
     /// Where the principal's permissions come from.
-    pub rights: Rights,
+    pub rights: PermissionSource,
 }
 
 /// Where a principal's permissions come from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rights {
+pub enum PermissionSource {
     /// Everything is allowed, because the broker itself acts.
     All,
     /// The permissions are those of the principal's name in the user table.
@@ -106,12 +106,12 @@ pub enum Rights {
     /// The permissions are the scopes of the principal's token.
     Scopes(Scopes),
     /// An external server has to be asked for each permission.
-    Remote(Remote),
+    Remote(ExternalAuthorization),
 }
 
 /// What an external backend (HTTP or LDAP) needs to answer permission checks for a principal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Remote {
+pub struct ExternalAuthorization {
     /// The backend that answers.
     pub backend: BackendKind,
     /// The server's own name for the user, such as a distinguished name. For the HTTP service, the
@@ -151,7 +151,7 @@ impl fmt::Display for Access {
 /// A permission check: the operation that a principal wants to perform within a virtual host. The
 /// default exchange is called `amq.default` here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Question<S = String> {
+pub enum PermissionCheck<S = String> {
     /// Entering the virtual host from this address.
     Vhost(IpAddr),
     /// Using the queue with this name.
@@ -163,16 +163,16 @@ pub enum Question<S = String> {
     Topic(Access, S, S),
 }
 
-impl<S> Question<S> {
-    /// Converts the names: `map(String::as_str)` borrows them, and `map(ToString::to_string)`
-    /// copies them.
-    pub fn map<'a, T>(&'a self, convert: impl Fn(&'a S) -> T) -> Question<T> {
+impl<S> PermissionCheck<S> {
+    /// Converts the names: `map_names(String::as_str)` borrows them, and
+    /// `map_names(ToString::to_string)` copies them.
+    pub fn map_names<'a, T>(&'a self, convert: impl Fn(&'a S) -> T) -> PermissionCheck<T> {
         match self {
-            Self::Vhost(peer) => Question::Vhost(*peer),
-            Self::Queue(access, name) => Question::Queue(*access, convert(name)),
-            Self::Exchange(access, name) => Question::Exchange(*access, convert(name)),
+            Self::Vhost(peer) => PermissionCheck::Vhost(*peer),
+            Self::Queue(access, name) => PermissionCheck::Queue(*access, convert(name)),
+            Self::Exchange(access, name) => PermissionCheck::Exchange(*access, convert(name)),
             Self::Topic(access, exchange, key) => {
-                Question::Topic(*access, convert(exchange), convert(key))
+                PermissionCheck::Topic(*access, convert(exchange), convert(key))
             }
         }
     }
@@ -181,52 +181,54 @@ impl<S> Question<S> {
 /// Why a backend has not granted a login or a permission. The text is for the log and contains no
 /// secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Denial {
+pub enum DenialReason {
     /// The backend has refused, and the client is not told why.
     #[error("{0}")]
     Refused(String),
     /// The backend has refused, and the client may be told why.
     #[error("{0}")]
-    Disclosed(String),
+    RefusedWithPublicReason(String),
     /// The backend gave no usable answer.
     #[error("{0}")]
-    Failed(String),
+    NoUsableAnswer(String),
 }
 
 impl Principal {
     /// The principal for the user `name` of the user table.
-    pub fn local(name: UserName) -> Self {
+    pub fn internal_user(name: UserName) -> Self {
         Self {
             name,
             authn: BackendKind::Internal,
             external_tags: Vec::new(),
             expires_ms: None,
-            rights: Rights::Local,
+            rights: PermissionSource::Local,
         }
     }
 
     /// The principal as which the broker itself acts. It may do everything.
-    pub fn broker() -> Self {
+    pub fn broker_itself() -> Self {
         Self {
-            rights: Rights::All,
-            ..Self::local(UserName::default())
+            rights: PermissionSource::All,
+            ..Self::internal_user(UserName::default())
         }
     }
 
     /// Whether the principal is the user of the same name in the user table, because that table has
     /// checked its login or gives its permissions.
-    pub fn is_local(&self) -> bool {
+    pub fn is_internal_user(&self) -> bool {
         match self.rights {
-            Rights::All => false,
-            Rights::Local => true,
-            Rights::Scopes(_) | Rights::Remote(_) => self.authn == BackendKind::Internal,
+            PermissionSource::All => false,
+            PermissionSource::Local => true,
+            PermissionSource::Scopes(_) | PermissionSource::Remote(_) => {
+                self.authn == BackendKind::Internal
+            }
         }
     }
 
     /// The authentication backend within which the principal's name is unique. That is the user
     /// table if it is involved at all, or else the backend that has accepted the login.
     pub fn realm(&self) -> BackendKind {
-        if self.is_local() {
+        if self.is_internal_user() {
             BackendKind::Internal
         } else {
             self.authn
@@ -244,41 +246,42 @@ impl Principal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
     /// The client's address.
-    pub peer: IpAddr,
+    pub client_address: IpAddr,
     /// The user name that the client has given. A backend that takes tokens ignores it.
     pub user: String,
     /// The password or token; `None` only if a verified certificate has proved the name.
     pub password: Option<Password>,
     /// Whether the client uses the HTTP API, which may have backends of its own.
-    pub is_http: bool,
+    pub is_http_api_login: bool,
     /// The virtual host, if the client's protocol names it before the login.
     pub vhost: Option<String>,
     /// The client's id, if its protocol names one before the login.
     pub client_id: Option<ClientId>,
 }
 
-/// A client that has an id of its own, as MQTT clients do. Topic permissions can refer to that id.
+/// A client that has a client id, as MQTT clients do. Topic permissions can refer to that id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Device {
+pub struct IdentifiedClient {
     /// The id that the client gave before its login.
     pub client_id: ClientId,
     /// The virtual host that the client connects to.
     pub vhost: String,
-    /// Whether the client's routing keys escape the dots within a name, as [`key_word`] describes.
-    pub escapes: bool,
+    /// Whether the client's routing keys escape the dots within a name, as [`routing_key_word`]
+    /// describes.
+    pub escapes_dots: bool,
 }
 
 /// The text that replaces a variable, such as `{username}`, in a permission for routing keys if the
-/// variable's value is `name`. With `escapes`, dots and percent signs are percent-encoded, so that
-/// the name is a single word of the key.
+/// variable's value is `name`. With `escapes_dots`, dots and percent signs are percent-encoded, so
+/// that the name is a single word of the key.
 ///
 /// Returns `None` for a name with a wildcard, which would allow a binding key that covers all other
 /// names.
-pub fn key_word(name: &str, escapes: bool) -> Option<String> {
+pub fn routing_key_word(name: &str, escapes_dots: bool) -> Option<String> {
     if name.contains(['*', '#']) {
         return None;
     }
-    if escapes {
+    if escapes_dots {
         Some(name.replace('%', "%25").replace('.', "%2E"))
     } else {
         Some(name.to_owned())

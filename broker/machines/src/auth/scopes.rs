@@ -13,7 +13,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use warren_model::name::{percent_decode, percent_encode};
 
-use super::principal::{Access, Question, key_word};
+use super::principal::{Access, PermissionCheck, routing_key_word};
 
 /// The size limit for one part of a scope, before and after its claims are filled in. It is the
 /// size of the longest possible name with each byte percent-encoded.
@@ -33,8 +33,8 @@ pub struct Scope {
     /// The pattern for routing keys. Without one, the scope allows no routing key of a topic
     /// exchange.
     key: Option<Pattern>,
-    /// The pattern for routing keys with [escapes](key_word) in the values of its claims, if that
-    /// differs from `key`.
+    /// The pattern for routing keys with [escapes](routing_key_word) in the values of its claims,
+    /// if that differs from `key`.
     escaped_key: Option<Pattern>,
 }
 
@@ -109,33 +109,35 @@ impl Scopes {
     }
 
     /// Whether some scope gives this access to at least some names in the virtual host.
-    pub fn allows_some(&self, vhost: &str, access: Access) -> bool {
+    pub fn allows_any_name(&self, vhost: &str, access: Access) -> bool {
         self.iter()
             .any(|scope| scope.access == access && scope.vhost.matches(vhost, vhost))
     }
 
-    /// Whether any scope allows what `question` asks for in `vhost`. Any scope for a virtual host
+    /// Whether any scope allows what `check` asks for in `vhost`. Any scope for a virtual host
     /// allows entering it.
-    pub fn allows(&self, vhost: &str, question: Question<&str>) -> bool {
-        self.find(vhost, question, false, 0).is_some()
+    pub fn allows(&self, vhost: &str, check: PermissionCheck<&str>) -> bool {
+        self.find_allowing_scope(vhost, check, false, 0).is_some()
     }
 
-    /// The position of a scope that allows what `question` asks for in `vhost`. The scope at the
-    /// position `likely` is tried first. `escapes` says whether the client's routing keys
-    /// [escape](key_word) the dots within names.
-    pub fn find(
+    /// The position of a scope that allows what `check` asks for in `vhost`; `None` if none does.
+    /// The scope at `likely_position` is tried first. `escapes_dots` says whether the client's
+    /// routing keys [escape](routing_key_word) the dots within names.
+    pub fn find_allowing_scope(
         &self,
         vhost: &str,
-        question: Question<&str>,
-        escapes: bool,
-        likely: usize,
+        check: PermissionCheck<&str>,
+        escapes_dots: bool,
+        likely_position: usize,
     ) -> Option<usize> {
         let allows = |position: &usize| {
             self.0
                 .get(*position)
-                .is_some_and(|scope| scope.allows(vhost, question, escapes))
+                .is_some_and(|scope| scope.allows(vhost, check, escapes_dots))
         };
-        std::iter::once(likely).chain(0..self.0.len()).find(allows)
+        std::iter::once(likely_position)
+            .chain(0..self.0.len())
+            .find(allows)
     }
 }
 
@@ -167,8 +169,8 @@ impl Scope {
         let mut key = None;
         let mut escaped_key = None;
         if let Some(key_text) = key_text {
-            let plain = Pattern::parse(key_text, &|name| key_word(claim(name)?, false))?;
-            let escaped = Pattern::parse(key_text, &|name| key_word(claim(name)?, true));
+            let plain = Pattern::parse(key_text, &|name| routing_key_word(claim(name)?, false))?;
+            let escaped = Pattern::parse(key_text, &|name| routing_key_word(claim(name)?, true));
             escaped_key = escaped.ok().filter(|escaped| *escaped != plain);
             key = Some(plain);
         }
@@ -185,30 +187,30 @@ impl Scope {
 
     /// Whether this is a scope for writing or reading that has no pattern for routing keys, and so
     /// is of no use with a topic exchange.
-    pub fn lacks_key(&self) -> bool {
+    pub fn lacks_routing_key_pattern(&self) -> bool {
         self.access != Access::Configure && self.key.is_none()
     }
 
-    /// Whether this scope allows what `question` asks for in `vhost`. `escapes` says whether the
+    /// Whether this scope allows what `check` asks for in `vhost`. `escapes_dots` says whether the
     /// client's routing keys escape the dots within names.
-    fn allows(&self, vhost: &str, question: Question<&str>, escapes: bool) -> bool {
+    fn allows(&self, vhost: &str, check: PermissionCheck<&str>, escapes_dots: bool) -> bool {
         let allows_name = |access, name| self.access == access && self.name.matches(name, vhost);
-        let is_covered = match question {
-            Question::Vhost(_) => true,
-            Question::Queue(access, name) | Question::Exchange(access, name) => {
+        let is_covered = match check {
+            PermissionCheck::Vhost(_) => true,
+            PermissionCheck::Queue(access, name) | PermissionCheck::Exchange(access, name) => {
                 allows_name(access, name)
             }
-            Question::Topic(access, exchange, key) => {
-                allows_name(access, exchange) && self.allows_key(vhost, key, escapes)
+            PermissionCheck::Topic(access, exchange, key) => {
+                allows_name(access, exchange) && self.allows_routing_key(vhost, key, escapes_dots)
             }
         };
         is_covered && self.vhost.matches(vhost, vhost)
     }
 
     /// Whether the scope's pattern for routing keys matches `key` in `vhost`.
-    fn allows_key(&self, vhost: &str, key: &str, escapes: bool) -> bool {
+    fn allows_routing_key(&self, vhost: &str, key: &str, escapes_dots: bool) -> bool {
         let pattern = match (&self.escaped_key, &self.key) {
-            (Some(escaped), _) if escapes => escaped,
+            (Some(escaped), _) if escapes_dots => escaped,
             (_, Some(plain)) => plain,
             (_, None) => return false,
         };
@@ -216,7 +218,8 @@ impl Scope {
         if !pattern.has_vhost_variable() {
             return pattern.matches(key, "");
         }
-        key_word(vhost, escapes).is_some_and(|vhost_word| pattern.matches(key, &vhost_word))
+        routing_key_word(vhost, escapes_dots)
+            .is_some_and(|vhost_word| pattern.matches(key, &vhost_word))
     }
 }
 
@@ -246,17 +249,17 @@ impl Pattern {
     /// fit.
     fn try_match(&self, text: &str, vhost: &str) -> Option<()> {
         let (first, later) = self.0.split_first()?;
-        let mut unmatched = text.strip_prefix(&*first.expand(vhost, text.len())?)?;
+        let mut unmatched = text.strip_prefix(&*first.expand_vhost(vhost, text.len())?)?;
 
         let Some((last, middle)) = later.split_last() else {
             // The pattern has no wildcard.
             return unmatched.is_empty().then_some(());
         };
-        unmatched = unmatched.strip_suffix(&*last.expand(vhost, text.len())?)?;
+        unmatched = unmatched.strip_suffix(&*last.expand_vhost(vhost, text.len())?)?;
 
         // The first occurrence of a literal leaves the most room for those after it.
         for literal in middle {
-            let (_, after) = unmatched.split_once(&*literal.expand(vhost, text.len())?)?;
+            let (_, after) = unmatched.split_once(&*literal.expand_vhost(vhost, text.len())?)?;
             unmatched = after;
         }
         Some(())
@@ -280,7 +283,7 @@ impl Literal {
                 .split_once('}')
                 .ok_or(InvalidScope::UnclosedBrace)?;
             unparsed = after_variable;
-            current += &decode_query(before_brace)?;
+            current += &decode_url_query(before_brace)?;
 
             if variable == "vhost" {
                 texts.push(std::mem::take(&mut current));
@@ -297,7 +300,7 @@ impl Literal {
             current += &value;
         }
 
-        current += &decode_query(unparsed)?;
+        current += &decode_url_query(unparsed)?;
         texts.push(current);
         Ok(Self(texts))
     }
@@ -305,7 +308,7 @@ impl Literal {
     /// The literal's text with `vhost` in place of each `{vhost}`. Returns `None` if the copies of
     /// `vhost` alone have more than `len_max` bytes, to avoid building a text that is too long to
     /// match.
-    fn expand(&self, vhost: &str, len_max: usize) -> Option<Cow<'_, str>> {
+    fn expand_vhost(&self, vhost: &str, len_max: usize) -> Option<Cow<'_, str>> {
         let (first, later) = self.0.split_first()?;
         if later.is_empty() {
             return Some(Cow::Borrowed(first));
@@ -318,7 +321,7 @@ impl Literal {
 }
 
 /// Decodes a text as in a URL's query: `+` is a space, and `%XX` a byte.
-fn decode_query(text: &str) -> Result<String, InvalidScope> {
+fn decode_url_query(text: &str) -> Result<String, InvalidScope> {
     percent_decode(&text.replace('+', " ")).ok_or(InvalidScope::PercentEncoding)
 }
 
@@ -373,10 +376,10 @@ mod tests {
 
     #[test]
     fn a_scope_allows_what_it_names() {
-        use Question::{Exchange, Queue, Topic};
+        use PermissionCheck::{Exchange, Queue, Topic};
         let stars = format!("read:*/{}b*", "*a".repeat(120));
         let long = "a".repeat(255);
-        let enter = Question::Vhost([127, 0, 0, 1].into());
+        let enter = PermissionCheck::Vhost([127, 0, 0, 1].into());
         for (scope, vhost, question, is_allowed) in [
             ("read:%2F/q", "/", enter, true),
             ("read:%2f/q", "v", enter, false),
@@ -424,7 +427,7 @@ mod tests {
         let scopes = Scopes::parse(["read:*/x/{vhost}.{sub}.*"], |_| Some("a.b"));
         let allows = |vhost, key, escapes| {
             scopes
-                .find(vhost, Question::Topic(Read, "x", key), escapes, 0)
+                .find_allowing_scope(vhost, PermissionCheck::Topic(Read, "x", key), escapes, 0)
                 .is_some()
         };
         assert!(allows("v", "v.a.b.c", false) && allows("v", "v.a%2Eb.c", true));

@@ -9,12 +9,12 @@ fn hashes_are_those_of_rabbitmq() {
     // The example of RabbitMQ's guide to passwords.
     let mut salt = [0; 16];
     salt[..4].copy_from_slice(&[0x90, 0x8D, 0xC6, 0x0A]);
-    let hash = PasswordHash::new(Algorithm::Sha256, salt, b"test12");
+    let hash = PasswordHash::new(HashAlgorithm::Sha256, salt, b"test12");
     assert_eq!(
         hash.to_base64(),
         "kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR"
     );
-    let read = PasswordHash::from_base64(Algorithm::Sha256, &hash.to_base64())
+    let read = PasswordHash::from_base64(HashAlgorithm::Sha256, &hash.to_base64())
         .expect("what was written can be read");
     assert_eq!(read, hash);
     assert!(read.verify(b"test12"));
@@ -24,23 +24,26 @@ fn hashes_are_those_of_rabbitmq() {
 
 #[test]
 fn hashes_have_the_length_of_their_algorithm() {
-    let hash = PasswordHash::new(Algorithm::Sha512, [1; 16], b"x");
+    let hash = PasswordHash::new(HashAlgorithm::Sha512, [1; 16], b"x");
     assert_eq!(hash.as_bytes().len(), 68);
     assert!(hash.verify(b"x"));
     assert_eq!(
-        PasswordHash::from_bytes(Algorithm::Sha256, hash.as_bytes().clone()),
+        PasswordHash::from_bytes(HashAlgorithm::Sha256, hash.as_bytes().clone()),
         None
     );
     assert_eq!(
-        PasswordHash::from_base64(Algorithm::Sha256, "not base64!"),
+        PasswordHash::from_base64(HashAlgorithm::Sha256, "not base64!"),
         None
     );
-    assert_eq!(PasswordHash::from_base64(Algorithm::Sha256, ""), None);
+    assert_eq!(PasswordHash::from_base64(HashAlgorithm::Sha256, ""), None);
     assert_eq!(
-        Algorithm::from_name(Algorithm::Sha512.name()),
-        Some(Algorithm::Sha512)
+        HashAlgorithm::from_name(HashAlgorithm::Sha512.name()),
+        Some(HashAlgorithm::Sha512)
     );
-    assert_eq!(Algorithm::from_name("rabbit_password_hashing_md4"), None);
+    assert_eq!(
+        HashAlgorithm::from_name("rabbit_password_hashing_md4"),
+        None
+    );
 }
 
 #[test]
@@ -48,33 +51,33 @@ fn hashes_are_known_by_their_length() {
     for (text, algorithm) in [
         (
             "AQIDBDB9kM21iEUzN1lZ+6VReCsdNqS0sERdAQTcY6Xs3PMz",
-            Algorithm::Sha256,
+            HashAlgorithm::Sha256,
         ),
         (
             "AQIDBPhTH2L5HGYB1LWOrn+YpvuQmVOXKGqgsuiJRIZTILRoEvblSJo/WAsym3IZTfuaIaK5KR2o5KwFfTv6KsxfMIE=",
-            Algorithm::Sha512,
+            HashAlgorithm::Sha512,
         ),
-        ("AQIDBDgk9ci8Lfh6CKE9Y0AUfmU=", Algorithm::Md5),
+        ("AQIDBDgk9ci8Lfh6CKE9Y0AUfmU=", HashAlgorithm::Md5),
         (
             "AAECAwQFBgcICQoLDA0OD0GBazJvqT6q3BRvnz08z1gTs1GNxlQJE0ESXICVXj3v",
-            Algorithm::Argon2id,
+            HashAlgorithm::Argon2id,
         ),
     ] {
-        let hash = PasswordHash::of_any_algorithm(text).expect("a hash");
+        let hash = PasswordHash::from_base64_any_algorithm(text).expect("a hash");
         assert_eq!(
             (hash.algorithm(), hash.to_base64()),
             (algorithm, text.to_owned())
         );
         assert!(hash.verify(b"secret") && !hash.verify(b"Secret"));
-        assert_eq!(Algorithm::from_name(algorithm.name()), Some(algorithm));
+        assert_eq!(HashAlgorithm::from_name(algorithm.name()), Some(algorithm));
     }
-    assert_eq!(PasswordHash::of_any_algorithm("AQIDBA=="), None);
+    assert_eq!(PasswordHash::from_base64_any_algorithm("AQIDBA=="), None);
 }
 
 #[test]
 fn hashes_are_imported_as_rabbitmq_reads_them() {
-    let sha256 = Some(Algorithm::Sha256);
-    let md5 = Some(Algorithm::Md5);
+    let sha256 = Some(HashAlgorithm::Sha256);
+    let md5 = Some(HashAlgorithm::Md5);
     let of_sha256 = "AQIDBDB9kM21iEUzN1lZ+6VReCsdNqS0sERdAQTcY6Xs3PMz";
     let of_md5 = "AQIDBDgk9ci8Lfh6CKE9Y0AUfmU=";
     for (algorithm, text, expected) in [
@@ -94,7 +97,7 @@ fn hashes_are_imported_as_rabbitmq_reads_them() {
         (sha256, "AAA", Err(NotBase64)),
         (sha256, "***", Err(NotBase64)),
     ] {
-        let hash = PasswordHash::imported(algorithm, text);
+        let hash = PasswordHash::from_definitions(algorithm, text);
         if let Ok(Some(hash)) = &hash {
             assert!(hash.verify(b"secret"), "{text}");
         }
@@ -189,8 +192,8 @@ fn guest_may_log_in_only_from_loopback() {
 }
 
 fn credentials_of(mechanism: &str, response: &Bytes) -> Result<PlainCredentials, String> {
-    let Identity::Password(_, credentials) =
-        Identity::from_sasl(mechanism, response).map_err(|error| error.to_string())?
+    let ClaimedIdentity::Password(_, credentials) =
+        ClaimedIdentity::from_sasl(mechanism, response).map_err(|error| error.to_string())?
     else {
         panic!("no password")
     };

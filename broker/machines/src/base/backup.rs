@@ -14,38 +14,38 @@ use std::task::{Poll, ready};
 use bytes::Bytes;
 use warren_proto::backup::{Message as BackupMessage, Part};
 use warren_proto::queue::{ChangeBackup, Restore, change_backup::Change};
-use warren_proto::record::Origin;
+use warren_proto::record::MessageOrigin;
 use warren_proto::version;
 
 use super::{
-    AnyMachine, Arrival, Base, DeadLetter, LogRef, LostData, MessageMachine, Modified, Reason,
-    Route, Rules, Verdict,
+    AnyMachine, ArrivingMessage, Base, CommandVerdict, ConsumerAnnotations, DeadLetter,
+    DeadLetterReason, DeadLetterRoute, LogRef, LostData, MachineRules, MessageMachine,
 };
-use crate::backup::{BACKUPS_MAX, BackupState, Position};
+use crate::backup::{BackupState, Position, SNAPSHOTS_PER_QUEUE_MAX};
 
-/// The bytes that each message counts towards the size of a part, in addition to its payload. So a
-/// part of tiny messages takes no longer to read than others.
+/// The bytes that each message adds to the size of a backup part, besides its payload. This limits
+/// the number of tiny messages in one part, and so the time that reading it takes.
 const MESSAGE_OVERHEAD_BYTES: usize = 128;
 
 /// The publish payload of a backup record that has only state and no message: all its fields are
 /// empty.
-pub(crate) const NO_MESSAGE: Bytes = Bytes::from_static(&[0; 8]);
+pub(crate) const EMPTY_PUBLISH_PAYLOAD: Bytes = Bytes::from_static(&[0; 8]);
 
 /// The messages of a queue that belong to one backup.
 #[derive(Clone, Debug)]
 pub(crate) struct BackupSnapshot {
     /// The index of the log entry that has opened the snapshot.
-    pub(crate) opened: u64,
+    pub(crate) opened_at_index: u64,
     /// Whether the snapshot is complete. An open one still gets the messages that arrive.
     pub(crate) is_closed: bool,
     /// The snapshot's messages, held in a state machine of their own that has no sessions and
     /// applies no entries.
-    pub(crate) queue: AnyMachine,
+    pub(crate) machine: AnyMachine,
 }
 
 /// A function that reads the log entry at an index, and returns its time and its payload. It is
 /// pending while the entry is fetched from the disk, and returns `None` if the log lacks the entry.
-pub type ReadEntry<'a> = dyn FnMut(u64) -> Poll<Option<(u64, Bytes)>> + 'a;
+pub type ReadEntryFn<'a> = dyn FnMut(u64) -> Poll<Option<(u64, Bytes)>> + 'a;
 
 /// Reads the messages of a closed backup snapshot, part by part.
 pub trait BackupReader: Send {
@@ -53,34 +53,34 @@ pub trait BackupReader: Send {
     /// Returns false if this reader is already beyond that position.
     fn seek(&mut self, to: Position) -> bool;
 
-    /// Takes the next messages, in the order in which they would leave the queue, until their size
-    /// reaches `bytes`. That limit must be the same for all readers of a snapshot. Returns the
-    /// messages with the position of the next part, if there is one.
+    /// Reads the next part: the next messages, in the order in which they would leave the queue,
+    /// until their size reaches `part_bytes`. That limit must be the same for all readers of a
+    /// snapshot. Returns the part with the position of the next one, if there is one.
     ///
     /// If `read_entry` is pending, the next call goes on with the same part. If the log lacks a
     /// message, the result is `None` and the reader must be dropped.
-    fn take_part(
+    fn read_next_part(
         &mut self,
-        bytes: usize,
-        read_entry: &mut ReadEntry<'_>,
+        part_bytes: usize,
+        read_entry: &mut ReadEntryFn<'_>,
     ) -> Poll<Option<(Part, Option<Position>)>>;
 }
 
 /// The piece of a backup (a *part*) that a reader is filling with messages.
 #[derive(Default)]
-pub(crate) struct OpenPart {
+pub(crate) struct PartBuilder {
     /// Where the part begins.
-    pub(crate) position: Position,
+    pub(crate) start_position: Position,
     messages: Vec<BackupMessage>,
     /// The size of the messages so far, with their overhead.
     pub(crate) bytes: usize,
 }
 
-impl OpenPart {
-    /// An empty part that begins at `position`.
-    pub(crate) fn at(position: Position) -> Self {
+impl PartBuilder {
+    /// An empty part that begins at `start_position`.
+    pub(crate) fn starting_at(start_position: Position) -> Self {
         Self {
-            position,
+            start_position,
             ..Self::default()
         }
     }
@@ -103,10 +103,10 @@ impl OpenPart {
             ..Part::default()
         };
         let next = Position {
-            messages: self.position.messages + part.count(),
+            messages: self.start_position.messages + part.message_count(),
             index: next_index.unwrap_or(0),
         };
-        *self = Self::at(next);
+        *self = Self::starting_at(next);
         (part, next_index.is_some().then_some(next))
     }
 }
@@ -116,36 +116,36 @@ pub struct SavedMessage {
     /// Where the message is in the log. The length is 0 for a record that has only `state`.
     pub log_ref: LogRef,
     /// What a restore needs besides the publish payload, such as the expiry time.
-    pub state: Restore,
+    pub restore_state: Restore,
     /// The annotations that consumers have added to the message.
-    pub modified: Option<Modified>,
+    pub consumer_annotations: Option<ConsumerAnnotations>,
 }
 
 impl SavedMessage {
-    fn from_dead_letter(letter: DeadLetter, route: &Route) -> Self {
+    fn from_dead_letter(letter: DeadLetter, route: &DeadLetterRoute) -> Self {
         let route = serde_json::to_vec(route).expect("a route has only names and a flag");
         Self {
             log_ref: letter.log_ref,
-            state: Restore {
+            restore_state: Restore {
                 reason: letter.reason as u32,
-                time_ms: letter.time_ms,
-                failed: letter.failed,
+                time_ms: letter.dead_lettered_at_ms,
+                failed: letter.failed_count,
                 route: route.into(),
                 ..Restore::default()
             },
-            modified: letter.modified,
+            consumer_annotations: letter.consumer_annotations,
         }
     }
 
-    /// The publish payload for the backup, with the consumers' annotations. `entry` is the payload
-    /// of the message's log entry. `None` if that is too short.
-    fn payload(&self, entry: &Bytes) -> Option<Bytes> {
+    /// Cuts the message's publish payload out of `entry`, the payload of its log entry, and adds
+    /// the consumers' annotations. Returns `None` if `entry` is too short.
+    fn annotated_payload(&self, entry: &Bytes) -> Option<Bytes> {
         let stored = entry.get(self.log_ref.range())?;
         if stored.is_empty() {
-            return Some(NO_MESSAGE);
+            return Some(EMPTY_PUBLISH_PAYLOAD);
         }
-        if let Some(modified) = &self.modified
-            && let Some(annotated) = modified.annotate(&entry.slice_ref(stored))
+        if let Some(modified) = &self.consumer_annotations
+            && let Some(annotated) = modified.annotate_payload(&entry.slice_ref(stored))
         {
             return Some(annotated);
         }
@@ -156,8 +156,8 @@ impl SavedMessage {
 
 impl Base {
     /// The ids of the backups that have a snapshot of this queue, ascending.
-    pub fn backups(&self) -> impl Iterator<Item = u64> {
-        self.backups.keys().copied()
+    pub fn backup_ids(&self) -> impl Iterator<Item = u64> {
+        self.backup_snapshots.keys().copied()
     }
 
     /// The machines of the backup snapshots that are open. Each message that arrives must be added
@@ -166,33 +166,35 @@ impl Base {
     /// # Panics
     ///
     /// If `M` is not the type of this base's machine.
-    pub fn open_backups<M: Rules>(&mut self) -> impl Iterator<Item = &mut M> {
-        self.backups
+    pub fn open_backup_machines<M: MachineRules>(&mut self) -> impl Iterator<Item = &mut M> {
+        self.backup_snapshots
             .values_mut()
             .filter(|snapshot| !snapshot.is_closed)
-            .map(|snapshot| snapshot.queue.expect_mut())
+            .map(|snapshot| snapshot.machine.expect_kind_mut())
     }
 
     /// When a backup's snapshot was opened and, once it is closed, how many messages it has. `None`
     /// if the backup has no snapshot.
     pub fn backup_state(&self, backup: u64) -> Option<BackupState> {
-        let snapshot = self.backups.get(&backup)?;
-        let queue = &snapshot.queue;
+        let snapshot = self.backup_snapshots.get(&backup)?;
+        let queue = &snapshot.machine;
         let messages = snapshot
             .is_closed
-            .then(|| queue.backup_len() + queue.base().dead_letters_len());
+            .then(|| queue.backup_message_count() + queue.base().dead_letter_count());
         Some(BackupState {
-            opened: snapshot.opened,
+            opened: snapshot.opened_at_index,
             messages,
         })
     }
 
     /// Whether a command to open, close or release a backup snapshot would have any effect now.
-    pub fn is_changed_by(&self, change: ChangeBackup) -> bool {
-        let snapshot = self.backups.get(&change.backup);
+    pub fn would_apply_backup_change(&self, change: ChangeBackup) -> bool {
+        let snapshot = self.backup_snapshots.get(&change.backup);
         match change.change() {
             Change::Open => {
-                snapshot.is_none() && self.backups.len() < BACKUPS_MAX && self.can_keep_backups()
+                snapshot.is_none()
+                    && self.backup_snapshots.len() < SNAPSHOTS_PER_QUEUE_MAX
+                    && self.may_have_backup_snapshots()
             }
             Change::Close => snapshot.is_some_and(|snapshot| !snapshot.is_closed),
             Change::Release => snapshot.is_some(),
@@ -202,52 +204,58 @@ impl Base {
     /// Whether the queue may have backup snapshots: it is not deleted, and is not salvaging its log
     /// after a lost entry. During a salvage, a snapshot could get other messages than a backup has
     /// already seen in it.
-    fn can_keep_backups(&self) -> bool {
-        !self.ended && self.salvage_since.is_none()
+    fn may_have_backup_snapshots(&self) -> bool {
+        !self.is_deleted && self.salvage_start_index.is_none()
     }
 
     /// Schedules the release of the backup snapshots that need a lost log entry. Their backups then
     /// fail.
     pub(crate) fn release_backups_affected_by(&mut self, lost: LostData<'_>) {
-        for (&backup, snapshot) in &self.backups {
-            let mut indexes = snapshot.queue.held_entries().into_iter().flatten();
+        for (&backup, snapshot) in &self.backup_snapshots {
+            let mut indexes = snapshot
+                .machine
+                .entries_with_messages()
+                .into_iter()
+                .flatten();
             if indexes.any(|index| lost.affects_entry(index)) {
-                self.backup_changes.push(release_command(backup));
+                self.pending_backup_changes.push(release_command(backup));
             }
         }
     }
 
     /// Whether the log entry at `index` holds a message of any backup snapshot.
     pub(crate) fn is_in_backup(&self, index: u64) -> bool {
-        self.backups
+        self.backup_snapshots
             .values()
-            .any(|snapshot| snapshot.queue.holds(index))
+            .any(|snapshot| snapshot.machine.has_messages_in_entry(index))
     }
 
     /// Appends to `out` the indexes of the log entries that have lost their last message since the
     /// previous call, except those that a backup snapshot still needs.
     #[inline]
-    pub(crate) fn take_freed(&mut self, out: &mut Vec<u64>) {
-        self.live_entries.take_freed(out);
-        if !self.backups.is_empty() {
+    pub(crate) fn take_freed_entries(&mut self, out: &mut Vec<u64>) {
+        self.live_entries.take_freed_entries(out);
+        if !self.backup_snapshots.is_empty() {
             out.retain(|index| !self.is_in_backup(*index));
         }
     }
 
     /// Returns a reader at the start of a backup's snapshot; `None` unless the snapshot is closed.
-    pub fn read_backup(&self, backup: u64) -> Option<Box<dyn BackupReader>> {
-        let snapshot = self.backups.get(&backup)?;
-        snapshot.is_closed.then(|| snapshot.queue.read_backup())
+    pub fn closed_backup_reader(&self, backup: u64) -> Option<Box<dyn BackupReader>> {
+        let snapshot = self.backup_snapshots.get(&backup)?;
+        snapshot
+            .is_closed
+            .then(|| snapshot.machine.backup_snapshot_reader())
     }
 
     /// Returns a reader of a backup snapshot: first its dead letters, then `messages`. `self` must
     /// be the base of the snapshot's own machine.
-    pub fn backup_reader(
+    pub fn build_backup_reader(
         &self,
         messages: impl Iterator<Item = SavedMessage> + Send + 'static,
     ) -> Box<dyn BackupReader> {
-        let letters: Vec<(DeadLetter, Route)> = self
-            .dead_letters(0)
+        let letters: Vec<(DeadLetter, DeadLetterRoute)> = self
+            .dead_letters_from(0)
             .filter_map(|(number, _)| self.dead_letter(number))
             .map(|(letter, route)| (letter.clone(), route.clone()))
             .collect();
@@ -256,29 +264,33 @@ impl Base {
             .map(|(letter, route)| SavedMessage::from_dead_letter(letter, &route));
 
         let all: Box<dyn Iterator<Item = SavedMessage> + Send> = Box::new(letters.chain(messages));
-        Box::new(ListReader {
+        Box::new(MessageListReader {
             messages: all.peekable(),
-            part: OpenPart::default(),
+            part: PartBuilder::default(),
         })
     }
 
     /// If a message from a backup was a dead letter that waited to be forwarded, adds it to the
     /// dead letters and returns true. Does nothing and returns false for any other message.
-    pub fn restore_dead_letter(&mut self, log_ref: LogRef, state: &Restore) -> bool {
-        let Some(reason) = u8::try_from(state.reason).ok().and_then(Reason::decode) else {
+    pub fn restore_if_dead_letter(&mut self, log_ref: LogRef, state: &Restore) -> bool {
+        let Some(reason) = u8::try_from(state.reason)
+            .ok()
+            .and_then(DeadLetterReason::from_discriminant)
+        else {
             return false;
         };
-        self.live_entries.add();
-        self.totals.diverted += 1;
+        self.live_entries.add_message();
+        self.totals.dropped_or_dead_on_arrival += 1;
 
         let letter = DeadLetter {
             log_ref,
             reason,
-            time_ms: state.time_ms,
-            failed: state.failed,
-            modified: None,
+            dead_lettered_at_ms: state.time_ms,
+            failed_count: state.failed,
+            consumer_annotations: None,
         };
-        let route = serde_json::from_slice(&state.route).unwrap_or_else(|_| self.config.route());
+        let route = serde_json::from_slice(&state.route)
+            .unwrap_or_else(|_| self.config.dead_letter_route());
         self.dead_letters.push(letter, route);
         true
     }
@@ -287,13 +299,13 @@ impl Base {
 /// Opens, closes and releases backup snapshots as the log entry at `index` has asked. Must be
 /// called after the entry's messages are counted.
 #[cold]
-pub(crate) fn change_backups(machine: &mut impl MessageMachine, index: u64) {
+pub(crate) fn apply_pending_backup_changes(machine: &mut impl MessageMachine, index: u64) {
     let base = machine.base_mut();
-    if !base.can_keep_backups() {
-        base.backup_changes = base.backups().map(release_command).collect();
+    if !base.may_have_backup_snapshots() {
+        base.pending_backup_changes = base.backup_ids().map(release_command).collect();
     }
-    for change in std::mem::take(&mut base.backup_changes) {
-        if !machine.base().is_changed_by(change) {
+    for change in std::mem::take(&mut base.pending_backup_changes) {
+        if !machine.base().would_apply_backup_change(change) {
             continue;
         }
         match change.change() {
@@ -305,33 +317,33 @@ pub(crate) fn change_backups(machine: &mut impl MessageMachine, index: u64) {
 }
 
 /// Opens a backup's snapshot with the messages that the queue has after the log entry at `index`.
-fn open_backup(machine: &mut impl Rules, backup: u64, index: u64) {
+fn open_backup(machine: &mut impl MachineRules, backup: u64, index: u64) {
     let base = machine.base();
     let snapshot_base = Base {
         dead_letters: base.dead_letters.clone(),
         live_entries: base.live_entries.clone(),
         now_ms: base.now_ms,
-        ..Base::new(base.declared.clone())
+        ..Base::new(base.declared_config.clone())
     };
     let snapshot = BackupSnapshot {
-        opened: index,
+        opened_at_index: index,
         is_closed: false,
-        queue: machine.open_backup(snapshot_base),
+        machine: machine.open_backup_snapshot(snapshot_base),
     };
-    let replaced = machine.base_mut().backups.insert(backup, snapshot);
+    let replaced = machine.base_mut().backup_snapshots.insert(backup, snapshot);
     assert!(replaced.is_none(), "a backup has one snapshot");
 }
 
 /// Completes a backup's open snapshot, so that it can be read.
-fn close_backup(machine: &mut impl Rules, backup: u64) {
+fn close_backup(machine: &mut impl MachineRules, backup: u64) {
     // The snapshot is taken out for a moment, because the machine has to be borrowed too.
-    let backups = &mut machine.base_mut().backups;
+    let backups = &mut machine.base_mut().backup_snapshots;
     let mut snapshot = backups
         .remove(&backup)
         .expect("only an open snapshot is closed");
-    machine.close_backup(&mut snapshot.queue);
+    machine.close_backup_snapshot(&mut snapshot.machine);
     snapshot.is_closed = true;
-    machine.base_mut().backups.insert(backup, snapshot);
+    machine.base_mut().backup_snapshots.insert(backup, snapshot);
 }
 
 /// Drops a backup's snapshot, and frees the log entries that nothing else needs.
@@ -339,13 +351,17 @@ fn release_backup(machine: &mut impl MessageMachine, backup: u64) {
     // Take the freed entries while the snapshot still exists. Those that it holds are filtered out
     // here and added below, so that no entry is freed twice.
     let mut freed = Vec::new();
-    machine.take_freed(&mut freed);
+    machine.take_freed_entries(&mut freed);
 
-    if let Some(snapshot) = machine.base_mut().backups.remove(&backup) {
-        let indexes = snapshot.queue.held_entries().into_iter().flatten();
-        freed.extend(indexes.filter(|index| !machine.is_live(*index)));
+    if let Some(snapshot) = machine.base_mut().backup_snapshots.remove(&backup) {
+        let indexes = snapshot
+            .machine
+            .entries_with_messages()
+            .into_iter()
+            .flatten();
+        freed.extend(indexes.filter(|index| !machine.is_entry_live(*index)));
     }
-    machine.base_mut().live_entries.free(freed);
+    machine.base_mut().live_entries.mark_entries_freed(freed);
 }
 
 /// The command that releases a backup's snapshot.
@@ -360,35 +376,35 @@ fn release_command(backup: u64) -> ChangeBackup {
 /// queue's time. Ignores it if the machine has received it before.
 #[cold]
 pub(crate) fn restore_message(
-    machine: &mut impl Rules,
-    message: &Arrival<'_>,
+    machine: &mut impl MachineRules,
+    message: &ArrivingMessage<'_>,
     state: &Restore,
-) -> Verdict {
+) -> CommandVerdict {
     let base = machine.base();
-    // Numbers below an origin's `floor` count as received. That would include an earlier message
-    // that was refused, which a resumed restore would then wrongly skip. So no floor is set, except
-    // in older format versions.
-    let floor = if base.stamp().version >= version::EXACT_RESTORES {
+    // Numbers below an origin's `resend_low_watermark` count as received. That would include an
+    // earlier message that was refused, which a resumed restore would then wrongly skip. So no
+    // floor is set, except in older format versions.
+    let resend_low_watermark = if base.stamp().version >= version::PER_MESSAGE_RESTORE_TRACKING {
         0
     } else {
         state.number
     };
-    let origin = Origin {
-        group: state.source,
-        id: state.number,
-        floor,
+    let origin = MessageOrigin {
+        source_group: state.source,
+        message_number: state.number,
+        resend_low_watermark,
     };
     if base.received_origins.contains(&origin) {
-        return Verdict::Accepted;
+        return CommandVerdict::Accepted;
     }
 
     let state = Restore {
-        expires_ms: base.to_queue_ms(state.expires_ms, state.sent_ms),
-        delayed_until_ms: base.to_queue_ms(state.delayed_until_ms, state.sent_ms),
+        expires_ms: base.to_queue_deadline_ms(state.expires_ms, state.sent_ms),
+        delayed_until_ms: base.to_queue_deadline_ms(state.delayed_until_ms, state.sent_ms),
         ..state.clone()
     };
     let verdict = machine.restore_message(message, &state);
-    if verdict == Verdict::Accepted {
+    if verdict == CommandVerdict::Accepted {
         let origins = &mut machine.base_mut().received_origins;
         origins.record(Some(origin), message.log_ref.index);
     }
@@ -396,35 +412,35 @@ pub(crate) fn restore_message(
 }
 
 /// Reads a backup snapshot whose machine can list its messages one by one.
-struct ListReader {
+struct MessageListReader {
     messages: Peekable<Box<dyn Iterator<Item = SavedMessage> + Send>>,
-    part: OpenPart,
+    part: PartBuilder,
 }
 
-impl BackupReader for ListReader {
+impl BackupReader for MessageListReader {
     fn seek(&mut self, to: Position) -> bool {
-        if to.messages > self.part.position.messages {
-            let already_read = self.part.position.messages + self.part.messages.len() as u64;
+        if to.messages > self.part.start_position.messages {
+            let already_read = self.part.start_position.messages + self.part.messages.len() as u64;
             for _ in already_read..to.messages {
                 let skipped = self.messages.next();
                 if skipped.is_none() {
                     break;
                 }
             }
-            self.part = OpenPart::at(to);
+            self.part = PartBuilder::starting_at(to);
         }
-        self.part.position == to
+        self.part.start_position == to
     }
 
-    fn take_part(
+    fn read_next_part(
         &mut self,
-        bytes: usize,
-        read_entry: &mut ReadEntry<'_>,
+        part_bytes: usize,
+        read_entry: &mut ReadEntryFn<'_>,
     ) -> Poll<Option<(Part, Option<Position>)>> {
         // Messages that were published together share an entry, so the last one is kept.
         let mut entry_index = 0;
         let mut entry = Bytes::new();
-        while self.part.bytes < bytes
+        while self.part.bytes < part_bytes
             && let Some(message) = self.messages.peek()
         {
             let log_ref = message.log_ref;
@@ -437,10 +453,10 @@ impl BackupReader for ListReader {
             }
 
             let message = self.messages.next().expect("it was just peeked");
-            let Some(payload) = message.payload(&entry) else {
+            let Some(payload) = message.annotated_payload(&entry) else {
                 return Poll::Ready(None);
             };
-            self.part.push(message.state, payload);
+            self.part.push(message.restore_state, payload);
         }
 
         // This reader's positions only count messages, so their index is always 0.

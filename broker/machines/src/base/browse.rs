@@ -5,16 +5,18 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{LogRef, Modified};
+use warren_proto::MessageNumber;
+
+use super::{ConsumerAnnotations, LogRef};
 
 /// Where browsing starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BrowseFrom {
     /// At the message with this number, or the first one after it. In a stream the number is the
     /// offset.
-    Number(u64),
+    Number(MessageNumber),
     /// This many messages before the end of the queue.
-    End(u64),
+    BeforeEnd(u64),
 }
 
 /// The state of a browsed message.
@@ -33,13 +35,13 @@ pub enum MessageState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrowsedMessage {
     /// The message's number in the queue.
-    pub number: u64,
+    pub number: MessageNumber,
     /// Whether the message is ready, unacked or delayed.
     pub state: MessageState,
     /// How often the message was delivered before.
-    pub deliveries: u32,
+    pub delivery_count: u32,
     /// When it was published, in milliseconds since 1970; 0 if the queue does not know.
-    pub time_ms: u64,
+    pub published_at_ms: u64,
     /// The publish payload.
     pub payload: Bytes,
     /// How many bytes at the end of the body are missing from `payload`.
@@ -48,33 +50,33 @@ pub struct BrowsedMessage {
 
 /// One page of the queue's messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BrowsedPart {
+pub struct BrowsedPage {
     /// The messages, ascending by number.
     pub messages: Vec<BrowsedMessage>,
     /// The message number at which the next page begins; `None` if this is the last page.
-    pub next: Option<u64>,
+    pub next_page_start: Option<MessageNumber>,
 }
 
 /// What a machine knows of a message that an operator browses. The body is in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct ListedMessage {
     /// The message's number in the queue.
-    pub number: u64,
+    pub number: MessageNumber,
     /// Where the message is in the log.
     pub log_ref: LogRef,
     /// Whether the message is ready, unacked or delayed.
     pub state: MessageState,
     /// How often the message was delivered before.
-    pub deliveries: u32,
+    pub delivery_count: u32,
     /// The annotations that consumers have added to the message.
-    pub modified: Option<Modified>,
+    pub consumer_annotations: Option<ConsumerAnnotations>,
 }
 
-impl Listed {
+impl ListedMessage {
     /// Adds the consumers' annotations to the message's publish payload from the log.
-    pub fn annotate(&self, payload: Bytes) -> Bytes {
-        match &self.modified {
-            Some(modified) => modified.annotate(&payload).unwrap_or(payload),
+    pub fn annotate_payload(&self, payload: Bytes) -> Bytes {
+        match &self.consumer_annotations {
+            Some(modified) => modified.annotate_payload(&payload).unwrap_or(payload),
             None => payload,
         }
     }
@@ -82,10 +84,10 @@ impl Listed {
 
 impl BrowseFrom {
     /// The number of the first message to show, if the queue's messages have these `numbers`.
-    pub fn start(self, numbers: Range<u64>) -> u64 {
+    pub fn first_number(self, numbers: Range<MessageNumber>) -> MessageNumber {
         let requested = match self {
             Self::Number(number) => number,
-            Self::End(count) => numbers.end.saturating_sub(count),
+            Self::BeforeEnd(count) => MessageNumber(numbers.end.get().saturating_sub(count)),
         };
         requested.max(numbers.start)
     }

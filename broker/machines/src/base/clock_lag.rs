@@ -1,4 +1,4 @@
-//! How far a queue's time, which is the timestamp of its log entries, is behind the *agreed time*:
+//! How far a queue's time, which is the timestamp of its log entries, is behind the *cluster time*:
 //! the time on which most nodes' clocks agree.
 //!
 //! A lag arises while the nodes' clocks disagree: see `cluster/src/group/clock.rs`. Durations are
@@ -11,70 +11,72 @@ use super::Base;
 
 /// If the clock of a command's sender is this close to the queue's time, the two count as the same
 /// time. The difference is then the command's transit time, or skew that the nodes tolerate.
-const SAME_TIME_MS: u64 = 10_000;
+const CLOCK_SKEW_TOLERANCE_MS: u64 = 10_000;
 
-/// How far the timestamps of a queue's log lag behind the time that the nodes agree on, and during
-/// which period they have lagged.
+/// How far the timestamps of a queue's log lag behind the cluster time, and during which period
+/// they have lagged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ClockLag {
-    /// The current lag; `None` while the nodes agree on no time.
+    /// The current lag; `None` while there is no cluster time, because the nodes' clocks disagree.
     lag_ms: Option<u64>,
-    /// The timestamp of the first log entry that has ever lagged behind the agreed time.
-    first_began_ms: Option<u64>,
+    /// The timestamp of the first log entry that has ever lagged behind the cluster time; `None` if
+    /// none has.
+    first_lag_began_at_ms: Option<u64>,
     /// The timestamp of the entry with which the latest lag has ended; 0 if none has.
-    last_ended_ms: u64,
+    last_lag_ended_at_ms: u64,
 }
 
 impl Default for ClockLag {
     fn default() -> Self {
         Self {
             lag_ms: Some(0),
-            first_began_ms: None,
-            last_ended_ms: 0,
+            first_lag_began_at_ms: None,
+            last_lag_ended_at_ms: 0,
         }
     }
 }
 
 impl ClockLag {
     /// Records how far the log entry with the timestamp `now_ms`, and those after it, lag behind
-    /// the time that the nodes agree on.
-    pub(super) fn record(&mut self, recorded: queue::ClockLag, now_ms: u64) {
+    /// the cluster time.
+    pub(super) fn record_lag(&mut self, recorded: queue::ClockLag, now_ms: u64) {
         let has_lagged = self.lag_ms != Some(0) || recorded.follows_correction;
         if recorded.follows_correction {
-            self.first_began_ms = Some(0);
+            self.first_lag_began_at_ms = Some(0);
         }
         if recorded.lag_ms != Some(0) {
-            self.first_began_ms.get_or_insert(now_ms);
+            self.first_lag_began_at_ms.get_or_insert(now_ms);
         } else if has_lagged {
-            self.last_ended_ms = now_ms;
+            self.last_lag_ended_at_ms = now_ms;
         }
         self.lag_ms = recorded.lag_ms;
     }
 
     /// Widens the recorded period of lag for a message from a backup. Its timestamp `stamp_ms` was
     /// behind the real time, so its age counts from `age_start_ms`.
-    pub(crate) fn restore(&mut self, stamp_ms: u64, age_start_ms: u64) {
-        self.first_began_ms = Some(self.first_began_ms.unwrap_or(stamp_ms).min(stamp_ms));
-        self.last_ended_ms = self.last_ended_ms.max(age_start_ms);
+    pub(crate) fn widen_for_restored_message(&mut self, stamp_ms: u64, age_start_ms: u64) {
+        self.first_lag_began_at_ms =
+            Some(self.first_lag_began_at_ms.unwrap_or(stamp_ms).min(stamp_ms));
+        self.last_lag_ended_at_ms = self.last_lag_ended_at_ms.max(age_start_ms);
     }
 
-    /// How many milliseconds the last log entry's timestamp is behind the time that the nodes agree
-    /// on; `None` if they agreed on no time when it was proposed.
+    /// How many milliseconds the last log entry's timestamp is behind the cluster time; `None` if
+    /// the nodes' clocks disagreed when the entry was proposed.
     pub fn lag_ms(self) -> Option<u64> {
         self.lag_ms
     }
 
-    /// Converts a timestamp of the queue's log to the time that the nodes agree on, by adding the
-    /// current lag if that is known.
-    pub fn to_agreed_ms(self, queue_ms: u64) -> u64 {
+    /// Converts a timestamp of the queue's log to the cluster time, by adding the current lag if
+    /// that is known.
+    pub fn to_cluster_time_ms(self, queue_ms: u64) -> u64 {
         queue_ms.saturating_add(self.lag_ms.unwrap_or(0))
     }
 
     /// The time from which to count the age of a message with this timestamp. If the timestamp may
     /// have lagged, that is the end of the lag, so that the jump in time does not age the message.
-    pub(crate) fn age_start_ms(self, stamp_ms: u64) -> u64 {
-        match self.first_began_ms {
-            Some(began_ms) if stamp_ms >= began_ms => stamp_ms.max(self.last_ended_ms),
+    pub(crate) fn age_counts_from_ms(self, stamp_ms: u64) -> u64 {
+        match self.first_lag_began_at_ms {
+            Some(began_ms) if stamp_ms >= began_ms => stamp_ms.max(self.last_lag_ended_at_ms),
             _ => stamp_ms,
         }
     }
@@ -84,9 +86,9 @@ impl Base {
     /// Converts a deadline in a command from its sender's clock to the queue's time. `sent_ms` is
     /// what that clock showed when the command was sent, or 0 if that is unknown. A deadline of 0
     /// means none, and stays 0.
-    pub(crate) fn to_queue_ms(&self, deadline_ms: u64, sent_ms: u64) -> u64 {
-        let has_same_time = sent_ms == 0 || sent_ms.abs_diff(self.now_ms) < SAME_TIME_MS;
-        if deadline_ms == 0 || has_same_time || self.version < version::CLOCK_LAG {
+    pub(crate) fn to_queue_deadline_ms(&self, deadline_ms: u64, sent_ms: u64) -> u64 {
+        let has_same_time = sent_ms == 0 || sent_ms.abs_diff(self.now_ms) < CLOCK_SKEW_TOLERANCE_MS;
+        if deadline_ms == 0 || has_same_time || self.format_version < version::CLOCK_LAG {
             return deadline_ms;
         }
         deadline_ms
@@ -110,7 +112,7 @@ mod tests {
     #[test]
     fn a_correction_ages_nothing() {
         let mut lag = ClockLag::default();
-        lag.record(
+        lag.record_lag(
             queue::ClockLag {
                 lag_ms: Some(0),
                 follows_correction: true,
@@ -118,7 +120,7 @@ mod tests {
             7_000,
         );
         assert_eq!(
-            [1, 7_500].map(|stamp_ms| lag.age_start_ms(stamp_ms)),
+            [1, 7_500].map(|stamp_ms| lag.age_counts_from_ms(stamp_ms)),
             [7_000, 7_500]
         );
     }
@@ -126,13 +128,13 @@ mod tests {
     #[test]
     fn the_end_of_a_lag_ages_only_what_was_stamped_before_its_beginning() {
         let mut lag = ClockLag::default();
-        lag.record(lagging(Some(0)), 50);
-        lag.record(lagging(None), 100);
-        lag.record(lagging(Some(7_000)), 200);
-        assert_eq!(lag.to_agreed_ms(300), 7_300);
-        lag.record(lagging(Some(0)), 7_400);
+        lag.record_lag(lagging(Some(0)), 50);
+        lag.record_lag(lagging(None), 100);
+        lag.record_lag(lagging(Some(7_000)), 200);
+        assert_eq!(lag.to_cluster_time_ms(300), 7_300);
+        lag.record_lag(lagging(Some(0)), 7_400);
         assert_eq!(
-            [99, 100, 399, 7_500].map(|stamp_ms| lag.age_start_ms(stamp_ms)),
+            [99, 100, 399, 7_500].map(|stamp_ms| lag.age_counts_from_ms(stamp_ms)),
             [99, 7_400, 7_400, 7_500]
         );
     }

@@ -6,11 +6,14 @@
 use std::collections::BTreeMap;
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind, stream_from::At};
-use warren_proto::record::{Command, Exit, Stored};
+use warren_proto::record::{Command, RemovalReason, StoredMessage};
 
-use super::recent_keys::RecentKeys;
-use super::sessions::disconnect;
-use super::{Base, Effect, Leaving, Malformed, Rules, TakeBack, Verdict};
+use super::deduplication::DeduplicationCaches;
+use super::sessions::revoke_consumers_and_requeue;
+use super::{
+    Base, CommandVerdict, Effect, MachineRules, MalformedCommand, MessagesToRemove,
+    ReclaimedMessages, SessionSlot,
+};
 
 /// Applies a session's command that works the same in all kinds of machine, such as starting a
 /// consumer or deleting the queue.
@@ -19,12 +22,12 @@ use super::{Base, Effect, Leaving, Malformed, Rules, TakeBack, Verdict};
 ///
 /// If a session must not send this command.
 pub(crate) fn apply_shared_command(
-    machine: &mut impl Rules,
-    slot: u32,
+    machine: &mut impl MachineRules,
+    slot: SessionSlot,
     seq: u64,
     command: Command<'_>,
     out: &mut Vec<Effect>,
-) -> Result<Verdict, Malformed> {
+) -> Result<CommandVerdict, MalformedCommand> {
     let base = machine.base_mut();
     match command {
         Command::Written(report) => {
@@ -34,36 +37,37 @@ pub(crate) fn apply_shared_command(
         }
         Command::Grant(grant) => {
             if let Some(consumer) = base.consumer_slot(slot, grant.consumer) {
-                base.consumers.grant(consumer, &grant);
+                base.consumers.apply_grant(consumer, &grant);
             }
         }
         Command::RepliesReceived(received) => {
-            let refused = &mut base.sessions[slot].refused;
+            let refused = &mut base.sessions[slot].refused_seqs;
             refused.retain(|range| range.first + u64::from(range.len) - 1 > received.upto);
         }
         Command::Attach(request) => {
-            let reply = attach_consumer(machine, slot, request, out);
-            machine.base().reply(slot, seq, reply, out);
+            let reply = start_consumer(machine, slot, request, out);
+            machine.base().push_reply(slot, seq, reply, out);
         }
         Command::Cancel(request) => {
-            let queue_ended = base.ended || base.is_auto_deleted_with(slot, request.consumer);
+            let queue_ended =
+                base.is_deleted || base.cancel_triggers_auto_delete(slot, request.consumer);
             let reply = ReplyKind::Cancelled(queue::Cancelled { queue_ended });
-            base.reply(slot, seq, reply, out);
+            base.push_reply(slot, seq, reply, out);
             cancel_consumer(machine, slot, &request, out);
         }
-        Command::Delete(request) => delete(machine, slot, seq, &request, out),
+        Command::Delete(request) => apply_delete_request(machine, slot, seq, &request, out),
         // A bundle is a batch of messages from the stream protocol. A stream that is not deleted
         // handles it before this point. So a deleted queue refuses it here, and for any other queue
         // it is malformed.
         Command::Append { payload, .. } => {
-            if base.ended && Stored::decode(payload).is_ok() {
-                return Ok(Verdict::Refused);
+            if base.is_deleted && StoredMessage::decode(payload).is_ok() {
+                return Ok(CommandVerdict::Refused);
             }
-            return Err(Malformed);
+            return Err(MalformedCommand);
         }
         command => answer_without_change(machine, slot, seq, &command, out)?,
     }
-    Ok(Verdict::Accepted)
+    Ok(CommandVerdict::Accepted)
 }
 
 /// Repeats the reply to a command that a session has resent although it was applied already. Covers
@@ -73,30 +77,30 @@ pub(crate) fn apply_shared_command(
 ///
 /// If the command cannot be decoded, or a session must not send it.
 pub fn repeat_shared_reply(
-    machine: &impl Rules,
-    slot: u32,
+    machine: &impl MachineRules,
+    slot: SessionSlot,
     seq: u64,
     command: &Command<'_>,
     out: &mut Vec<Effect>,
-) -> Result<(), Malformed> {
+) -> Result<(), MalformedCommand> {
     let base = machine.base();
     match command {
         Command::Publish { payload, .. }
         | Command::Restore { payload, .. }
         | Command::Append { payload, .. } => {
-            Stored::decode(payload).map_err(|_| Malformed)?;
+            StoredMessage::decode(payload).map_err(|_| MalformedCommand)?;
         }
         Command::Written(_) | Command::Grant(_) | Command::RepliesReceived(_) => {}
         Command::Attach(attach) => {
-            base.reply(slot, seq, repeated_attach_reply(base, slot, attach), out);
+            base.push_reply(slot, seq, repeated_attach_reply(base, slot, attach), out);
         }
         Command::Cancel(_) => {
-            let queue_ended = base.ended;
+            let queue_ended = base.is_deleted;
             let reply = ReplyKind::Cancelled(queue::Cancelled { queue_ended });
-            base.reply(slot, seq, reply, out);
+            base.push_reply(slot, seq, reply, out);
         }
         Command::Delete(delete) => {
-            base.reply(slot, seq, repeated_delete_reply(machine, delete), out);
+            base.push_reply(slot, seq, repeated_delete_reply(machine, delete), out);
         }
         command => answer_without_change(machine, slot, seq, command, out)?,
     }
@@ -107,18 +111,18 @@ pub fn repeat_shared_reply(
 /// Commands about individual messages get the answers of a machine that delivers none: a basic.get
 /// finds nothing, a purge removes nothing, and settlements are ignored.
 fn answer_without_change(
-    machine: &impl Rules,
-    slot: u32,
+    machine: &impl MachineRules,
+    slot: SessionSlot,
     seq: u64,
     command: &Command<'_>,
     out: &mut Vec<Effect>,
-) -> Result<(), Malformed> {
+) -> Result<(), MalformedCommand> {
     let base = machine.base();
     let reply = match command {
         // A deleted queue does not answer these: the session learns from the metadata that the
         // queue is gone.
-        Command::Get(_) | Command::Purge | Command::Stat if base.ended => return Ok(()),
-        Command::Stat => ReplyKind::Stats(counts(machine)),
+        Command::Get(_) | Command::Purge | Command::Stat if base.is_deleted => return Ok(()),
+        Command::Stat => ReplyKind::Stats(ready_and_consumer_counts(machine)),
         Command::Get(_) => ReplyKind::GetEmpty(queue::GetEmpty {}),
         Command::Purge => ReplyKind::Purged(queue::Purged { count: 0 }),
         Command::Room(_) => ReplyKind::Room(queue::Room { is_full: false }),
@@ -126,51 +130,52 @@ fn answer_without_change(
         | Command::Modify(_)
         | Command::EarlyReceipts(_)
         | Command::Fenced(_) => return Ok(()),
-        _ => return Err(Malformed),
+        _ => return Err(MalformedCommand),
     };
-    base.reply(slot, seq, reply, out);
+    base.push_reply(slot, seq, reply, out);
     Ok(())
 }
 
 /// Rebuilds the reply to a request to start a consumer, when the session resends that request after
 /// it was applied.
-fn repeated_attach_reply(base: &Base, slot: u32, attach: &queue::Attach) -> ReplyKind {
+fn repeated_attach_reply(base: &Base, slot: SessionSlot, attach: &queue::Attach) -> ReplyKind {
     if let Some(consumer) = base.consumer_slot(slot, attach.consumer) {
         return attached_reply(&base.consumers.get(consumer).attach);
     }
 
     // The consumer does not exist: it was refused, or it had started and was then cancelled. If the
     // queue cancelled it because its node was unreachable, its session still waits for this reply.
-    let would_start =
-        !base.ended && attach.holder.is_none() && base.consumers.admits(attach.exclusive);
+    let would_start = !base.is_deleted
+        && attach.holder.is_none()
+        && base.consumers.admits_new_consumer(attach.exclusive);
     if would_start {
         ReplyKind::Cancelled(queue::Cancelled::default())
     } else {
-        let exclusive = !base.ended;
+        let exclusive = !base.is_deleted;
         ReplyKind::AttachRefused(queue::AttachRefused { exclusive })
     }
 }
 
 /// Rebuilds the reply to a request to delete the queue, when the session resends that request after
 /// it was applied.
-fn repeated_delete_reply(machine: &impl Rules, delete: &queue::Delete) -> ReplyKind {
+fn repeated_delete_reply(machine: &impl MachineRules, delete: &queue::Delete) -> ReplyKind {
     let base = machine.base();
-    if base.ended {
+    if base.is_deleted {
         return ReplyKind::Deleted(queue::Deleted { count: 0 });
     }
 
     // The queue still exists, so the deletion was refused. Repeat the refusal even if the queue has
     // become empty or unused since; the reason is then taken from `if_empty` and `if_unused`.
-    let has_messages = machine.contents().waiting() > 0;
+    let has_messages = machine.message_stats().ready_and_delayed_count() > 0;
     let not_empty = delete.if_empty && (has_messages || !delete.if_unused);
-    let in_use = delete.if_unused && (base.consumers.len() > 0 || !not_empty);
+    let in_use = delete.if_unused && (base.consumers.visible_count() > 0 || !not_empty);
     ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty })
 }
 
 /// Starts a consumer of the session in `slot` if the queue admits it. Returns the reply.
-fn attach_consumer(
-    machine: &mut impl Rules,
-    slot: u32,
+fn start_consumer(
+    machine: &mut impl MachineRules,
+    slot: SessionSlot,
     mut attach: queue::Attach,
     out: &mut Vec<Effect>,
 ) -> ReplyKind {
@@ -178,28 +183,29 @@ fn attach_consumer(
     let existing = base.consumer_slot(slot, attach.consumer);
     if let Some(existing) = existing {
         let consumer = base.consumers.get(existing);
-        if !consumer.cancelled {
+        if !consumer.is_cancelled {
             return attached_reply(&consumer.attach);
         }
     }
 
     // Consumer number 0 stands for basic.get. A number stays in use while its cancelled consumer
     // has unsettled deliveries.
-    if base.ended || attach.consumer == 0 || existing.is_some() {
+    if base.is_deleted || attach.consumer == 0 || existing.is_some() {
         return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: false });
     }
 
-    // A shovel, a federation link or a client that resumes its deliveries consumes from one session
-    // at a time: the one with the newest lease epoch. An older one is refused here, and the rivals
-    // of a newer one are disconnected below.
+    // A shovel, a federation link or a client that resumes its deliveries may consume through only
+    // one session at a time: the session with the newest lease epoch. If another session has a
+    // newer epoch, this consumer is refused. Otherwise the other sessions lose their consumers
+    // below.
     let mut rival_epochs = BTreeMap::new();
     let mut is_superseded = false;
     if let Some(holder) = attach.holder {
-        rival_epochs = base.consumers.bridge_epochs(holder.bridge);
+        rival_epochs = base.consumers.lease_epochs_by_session(holder.bridge);
         rival_epochs.remove(&slot);
         is_superseded = rival_epochs.values().any(|epoch| *epoch > holder.epoch);
     }
-    if !base.consumers.admits(attach.exclusive) || is_superseded {
+    if !base.consumers.admits_new_consumer(attach.exclusive) || is_superseded {
         return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: true });
     }
 
@@ -212,11 +218,11 @@ fn attach_consumer(
     let number = attach.consumer;
     let reply = attached_reply(&attach);
     let consumer = base.consumers.attach(slot, attach);
-    let replaced = base.sessions[slot].consumers.insert(number, consumer);
+    let replaced = base.sessions[slot].consumer_slots.insert(number, consumer);
     assert!(replaced.is_none(), "a consumer number is in use only once");
 
     if !rival_epochs.is_empty() {
-        disconnect(machine, rival_epochs.into_keys().collect(), out);
+        revoke_consumers_and_requeue(machine, rival_epochs.into_keys().collect(), out);
     }
     reply
 }
@@ -232,26 +238,27 @@ fn attached_reply(attach: &queue::Attach) -> ReplyKind {
 }
 
 impl Base {
-    /// Whether the queue is auto-deleted if its present consumers end. The consumer of a shovel or
-    /// a federation link does not count, because it ends whenever the shovel or link moves to
-    /// another node.
-    pub(crate) fn may_auto_delete(&self) -> bool {
-        self.config.auto_delete && self.consumers.has_client()
+    /// Whether the queue will be auto-deleted when its present consumers end: it is an auto-delete
+    /// queue, and has a consumer of an ordinary client. The consumer of a shovel or a federation
+    /// link does not count, because it ends whenever the shovel or link moves to another node.
+    pub(crate) fn is_auto_delete_armed(&self) -> bool {
+        self.config.auto_delete && self.consumers.has_client_consumer()
     }
 
-    /// Whether the session's consumer with this number is the last one of an auto-delete queue.
-    fn is_auto_deleted_with(&self, slot: u32, number: u32) -> bool {
+    /// Whether cancelling the session's consumer with this number deletes the queue, because it is
+    /// the last consumer of an auto-delete queue.
+    fn cancel_triggers_auto_delete(&self, slot: SessionSlot, number: u32) -> bool {
         let consumer = self.consumer_slot(slot, number);
-        self.may_auto_delete()
-            && self.consumers.len() == 1
-            && consumer.is_some_and(|consumer| self.consumers.get(consumer).is_counted())
+        self.is_auto_delete_armed()
+            && self.consumers.visible_count() == 1
+            && consumer.is_some_and(|consumer| self.consumers.get(consumer).is_visible())
     }
 }
 
 /// Cancels a consumer at the request of its session, if the consumer exists.
 fn cancel_consumer(
-    machine: &mut impl Rules,
-    slot: u32,
+    machine: &mut impl MachineRules,
+    slot: SessionSlot,
     request: &queue::Cancel,
     out: &mut Vec<Effect>,
 ) {
@@ -259,84 +266,87 @@ fn cancel_consumer(
         return;
     };
     let take_back = if request.requeue {
-        TakeBack::FromConsumer(consumer)
+        ReclaimedMessages::FromConsumer(consumer)
     } else {
-        TakeBack::Nothing
+        ReclaimedMessages::Nothing
     };
-    let may_auto_delete = machine.base().may_auto_delete();
+    let may_auto_delete = machine.base().is_auto_delete_armed();
     machine.cancel_consumers(&[consumer], take_back);
 
     // A consumer that still has unsettled deliveries keeps its number.
     let base = machine.base_mut();
     if !base.consumers.contains(consumer) {
-        base.sessions[slot].consumers.remove(&request.consumer);
+        base.sessions[slot].consumer_slots.remove(&request.consumer);
     }
     if may_auto_delete {
-        end_queue_if_unused(machine, out);
+        delete_queue_if_no_consumers(machine, out);
     }
 }
 
 /// Deletes an auto-delete queue if it has no consumers left. Call this after cancelling consumers,
-/// if [`Base::may_auto_delete`] was true before.
-pub(crate) fn end_queue_if_unused(machine: &mut impl Rules, out: &mut Vec<Effect>) {
+/// if [`Base::is_auto_delete_armed`] was true before.
+pub(crate) fn delete_queue_if_no_consumers(machine: &mut impl MachineRules, out: &mut Vec<Effect>) {
     let base = machine.base();
     // During a salvage (see `loss.rs`) the machine does not know all consumers, and it cancels the
     // known ones although their clients have not asked for that.
-    if base.consumers.len() == 0 && base.salvage_since.is_none() {
-        end_queue(machine, out);
+    if base.consumers.visible_count() == 0 && base.salvage_start_index.is_none() {
+        delete_queue(machine, out);
     }
 }
 
 /// The numbers of ready messages and of consumers, as a passive declaration reports them.
-pub(crate) fn counts(machine: &(impl Rules + ?Sized)) -> queue::Stats {
+pub(crate) fn ready_and_consumer_counts(machine: &(impl MachineRules + ?Sized)) -> queue::Stats {
     queue::Stats {
-        ready: machine.contents().ready,
-        consumers: machine.base().consumers.len() as u64,
+        ready: machine.message_stats().ready_count,
+        consumers: machine.base().consumers.visible_count() as u64,
     }
 }
 
 /// Deletes the queue at a session's request, unless `if_unused` or `if_empty` forbids that.
-fn delete(
-    machine: &mut impl Rules,
-    slot: u32,
+fn apply_delete_request(
+    machine: &mut impl MachineRules,
+    slot: SessionSlot,
     seq: u64,
     request: &queue::Delete,
     out: &mut Vec<Effect>,
 ) {
     let base = machine.base();
-    let count = machine.contents().waiting();
-    let in_use = request.if_unused && base.consumers.len() > 0;
+    let count = machine.message_stats().ready_and_delayed_count();
+    let in_use = request.if_unused && base.consumers.visible_count() > 0;
     let not_empty = request.if_empty && count > 0;
     if in_use || not_empty {
         let reply = ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty });
-        base.reply(slot, seq, reply, out);
+        base.push_reply(slot, seq, reply, out);
         return;
     }
 
-    base.reply(slot, seq, ReplyKind::Deleted(queue::Deleted { count }), out);
-    machine.base_mut().ended_by = request.user.as_str().into();
-    end_queue(machine, out);
+    base.push_reply(slot, seq, ReplyKind::Deleted(queue::Deleted { count }), out);
+    machine.base_mut().deleted_by = request.user.as_str().into();
+    delete_queue(machine, out);
 }
 
 /// Deletes the queue: removes its consumers and its messages. Dead-lettered messages stay until
 /// they are forwarded. The sessions stay with their sequence numbers, so that their commands are
 /// still answered.
-pub(crate) fn end_queue(machine: &mut impl Rules, out: &mut Vec<Effect>) {
-    if machine.base().ended {
+pub(crate) fn delete_queue(machine: &mut impl MachineRules, out: &mut Vec<Effect>) {
+    if machine.base().is_deleted {
         return;
     }
-    machine.base_mut().ended = true;
+    machine.base_mut().is_deleted = true;
 
-    let count = machine.clear();
+    let count = machine.clear_messages();
     let base = machine.base_mut();
     let kept: Vec<u64> = base.dead_letters.entry_indexes().collect();
-    let leaving = Leaving::AllBut { count, kept: &kept };
-    base.exits().remove(leaving, Exit::Deleted);
+    let leaving = MessagesToRemove::AllBut {
+        count,
+        kept_entry_indexes: &kept,
+    };
+    base.remover().remove(leaving, RemovalReason::Deleted);
 
     base.consumers.clear();
-    base.recent_keys = RecentKeys::default();
+    base.deduplication_caches = DeduplicationCaches::default();
     for slot in base.session_slots.values() {
-        base.sessions[*slot].consumers.clear();
+        base.sessions[*slot].consumer_slots.clear();
     }
-    out.push(Effect::QueueEnded);
+    out.push(Effect::QueueDeleted);
 }

@@ -14,11 +14,11 @@
 use warren_proto::queue::Configure;
 use warren_proto::version;
 
-use super::{Arguments, Config, Rules};
+use super::{Arguments, Config, MachineRules};
 
 impl Config {
     /// The command that makes a queue use these settings.
-    pub fn to_proto(&self, version: u64) -> Configure {
+    pub fn to_configure_command(&self, version: u64) -> Configure {
         let settings =
             serde_json::to_vec(&self.settings).expect("settings are numbers and strings");
         Configure {
@@ -27,9 +27,9 @@ impl Config {
         }
     }
 
-    /// These settings, with the changeable ones replaced by those in `configure`; `None` if it does
-    /// not decode.
-    pub(crate) fn changed_by(&self, configure: &Configure) -> Option<Self> {
+    /// Returns a copy of this configuration whose changeable settings are replaced by those in
+    /// `configure`; `None` if those cannot be decoded.
+    pub(crate) fn with_settings_from(&self, configure: &Configure) -> Option<Self> {
         let new: Arguments = serde_json::from_slice(&configure.settings).ok()?;
         let settings = Arguments {
             // Single active consumer, the highest priority and deduplication never change: the
@@ -43,21 +43,22 @@ impl Config {
     }
 }
 
-/// Replaces the settings, unless `configure` is not newer than the current ones.
-pub(crate) fn apply(machine: &mut impl Rules, configure: &Configure) {
+/// Applies a `Configure` command: replaces the queue's settings, unless the queue is deleted or the
+/// command's version is not newer than the current one.
+pub(crate) fn apply_configure(machine: &mut impl MachineRules, configure: &Configure) {
     let base = machine.base_mut();
-    if base.ended || configure.version <= base.config_version {
+    if base.is_deleted || configure.version <= base.config_version {
         return;
     }
-    let Some(config) = base.config.changed_by(configure) else {
-        base.totals.malformed += 1;
+    let Some(config) = base.config.with_settings_from(configure) else {
+        base.totals.malformed_batches += 1;
         return;
     };
 
-    machine.reconfigure(&config);
+    machine.prepare_for_new_config(&config);
     let base = machine.base_mut();
     if config.settings.grouping.is_some() {
-        base.require_version(version::MESSAGE_GROUPS);
+        base.raise_format_version(version::MESSAGE_GROUPS);
     }
     base.config = config;
     base.config_version = configure.version;

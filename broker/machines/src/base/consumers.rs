@@ -27,38 +27,40 @@ use bytes::Bytes;
 use warren_proto::queue::{Attach, Grant};
 
 use super::slab::Slab;
+use super::{ConsumerSlot, SessionSlot};
 
-/// The most deliveries to a consumer without a prefetch limit that its session may have left to
-/// write to the client's socket. This limits how far the queue sends ahead.
-pub const UNWRITTEN_MAX: u64 = 2_000;
-/// The limit in bytes for a consumer's deliveries that are not written to the socket yet, with or
-/// without a prefetch limit. The queue only knows the number of these deliveries, so it counts each
-/// with the size of the largest one.
+/// For a consumer without a prefetch limit: the most deliveries that the queue may have sent and
+/// the session has not written to the client's socket yet.
+pub const UNWRITTEN_DELIVERIES_MAX: u64 = 2_000;
+/// The most bytes of a consumer's deliveries that the session has not written to the client's
+/// socket yet, with or without a prefetch limit. The queue only knows the number of these
+/// deliveries, so it assumes that each is as large as the consumer's largest one.
 pub const UNWRITTEN_BYTES_MAX: u64 = 8 << 20;
 
 /// One consumer of a queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Consumer {
     /// The slot of the consumer's session.
-    pub(crate) session: u32,
+    pub(crate) session_slot: SessionSlot,
     /// The command that started the consumer. The queue keeps the current credit in it.
     pub(crate) attach: Attach,
     /// The consumer's position in the order of attachment; later consumers have higher values.
-    pub(crate) order: u64,
+    pub(crate) attach_order: u64,
     /// The number of the consumer's last delivery, counted from 1.
-    pub(crate) last_id: u64,
+    pub(crate) last_delivery_id: u64,
     /// How many deliveries the session has reported as written to the client's socket; at most
-    /// `last_id`.
-    pub(crate) written: u64,
+    /// `last_delivery_id`.
+    pub(crate) written_to_socket_count: u64,
     /// The number of deliveries that are not settled.
-    pub(crate) unsettled: u64,
-    /// The consumer was cancelled and gets no more messages.
-    pub(crate) cancelled: bool,
-    /// With single active consumer: this consumer is not the active one, or is the active one but
-    /// about to be replaced.
+    pub(crate) unsettled_count: u64,
+    /// Whether the consumer was cancelled, and so gets no more messages.
+    pub(crate) is_cancelled: bool,
+    /// Whether the consumer gets no messages because the queue has a single active consumer: it is
+    /// not the active one, or is the active one but about to be replaced.
     pub(crate) is_standby: bool,
-    /// Whether the consumer is in a rotation. True if and only if it has credit.
-    in_rotation: bool,
+    /// Whether the consumer is in the round-robin list for its priority. True if and only if it has
+    /// credit.
+    is_in_rotation: bool,
 }
 
 /// A consumer's precedence when the single active consumer is chosen. The greater rank wins.
@@ -71,33 +73,33 @@ struct ConsumerRank {
 
 impl Consumer {
     /// A consumer of the session in this slot that has had no deliveries.
-    pub(crate) fn new(session: u32, attach: Attach) -> Self {
+    pub(crate) fn new(session_slot: SessionSlot, attach: Attach) -> Self {
         Self {
-            session,
+            session_slot,
             attach,
-            order: 0,
-            last_id: 0,
-            written: 0,
-            unsettled: 0,
-            cancelled: false,
+            attach_order: 0,
+            last_delivery_id: 0,
+            written_to_socket_count: 0,
+            unsettled_count: 0,
+            is_cancelled: false,
             is_standby: false,
-            in_rotation: false,
+            is_in_rotation: false,
         }
     }
 
-    /// Whether clients and operators see this as a consumer: it is not cancelled, and is not a
-    /// *mover*, with which an operator moves messages to another queue.
-    pub(crate) fn is_counted(&self) -> bool {
-        !self.cancelled && !self.attach.is_mover
+    /// Whether clients and operators see this consumer. They do not see cancelled consumers, or
+    /// *movers*: the hidden consumers with which operators move messages to another queue.
+    pub(crate) fn is_visible(&self) -> bool {
+        !self.is_cancelled && !self.attach.is_mover
     }
 
     /// Whether the consumer is an AMQP 1.0 link, whose deliveries are limited by link credit.
-    pub(crate) fn is_link(&self) -> bool {
+    pub(crate) fn is_amqp10_link(&self) -> bool {
         self.attach.upto.is_some()
     }
 
-    fn rank(&self) -> ConsumerRank {
-        let is_paused = self.is_link() && self.attach.allowance == Some(0);
+    fn single_active_rank(&self) -> ConsumerRank {
+        let is_paused = self.is_amqp10_link() && self.attach.allowance == Some(0);
         ConsumerRank {
             is_unpaused: !is_paused,
             priority: self.attach.priority,
@@ -106,48 +108,50 @@ impl Consumer {
 
     /// Whether the consumer may get another message now.
     pub(crate) fn has_credit(&self) -> bool {
-        let is_stopped = self.cancelled || self.is_standby || self.attach.is_suspended;
+        let is_stopped = self.is_cancelled || self.is_standby || self.attach.is_suspended;
         !is_stopped
             && !self.is_allowance_used_up()
             && self.has_link_credit()
             && self.has_prefetch_credit()
     }
 
-    /// How many more messages the consumer could take, at most [`UNWRITTEN_MAX`].
-    fn demand(&self) -> u64 {
+    /// How many more messages the consumer could take, at most [`UNWRITTEN_DELIVERIES_MAX`].
+    fn remaining_capacity(&self) -> u64 {
         let attach = &self.attach;
         if !self.has_credit() {
             // A channel gives a consumer a share of its prefetch limit only once a message waits.
             let awaits_allowance = attach.allowance == Some(0)
-                && self.unsettled == 0
+                && self.unsettled_count == 0
                 && !self.is_standby
-                && !self.is_link();
+                && !self.is_amqp10_link();
             return if awaits_allowance { 1 } else { 0 };
         }
 
-        let mut demand = UNWRITTEN_MAX;
+        let mut demand = UNWRITTEN_DELIVERIES_MAX;
         if !attach.no_ack && attach.prefetch > 0 {
-            demand = demand.min(u64::from(attach.prefetch) - self.unsettled);
+            demand = demand.min(u64::from(attach.prefetch) - self.unsettled_count);
         }
         if let Some(allowance) = attach.allowance {
-            demand = demand.min(u64::from(allowance) - self.unsettled);
+            demand = demand.min(u64::from(allowance) - self.unsettled_count);
         }
         if let Some(upto) = attach.upto {
-            demand = demand.min(upto - self.last_id);
+            demand = demand.min(upto - self.last_delivery_id);
         }
         demand
     }
 
     /// Whether link credit allows another delivery. True for a consumer that is not a link.
     fn has_link_credit(&self) -> bool {
-        self.attach.upto.is_none_or(|upto| self.last_id < upto)
+        self.attach
+            .upto
+            .is_none_or(|upto| self.last_delivery_id < upto)
     }
 
     /// Whether the consumer's unsettled deliveries use up its share of the channel's prefetch limit
     /// (its *allowance*).
     fn is_allowance_used_up(&self) -> bool {
         let allowance = self.attach.allowance;
-        allowance.is_some_and(|allowance| self.unsettled >= u64::from(allowance))
+        allowance.is_some_and(|allowance| self.unsettled_count >= u64::from(allowance))
     }
 
     /// Whether another delivery fits into the consumer's own prefetch limit, and into the limits
@@ -155,25 +159,28 @@ impl Consumer {
     fn has_prefetch_credit(&self) -> bool {
         // A settled delivery was written to the socket, even if the session has not reported that
         // yet.
-        let unwritten = (self.last_id - self.written).min(self.unsettled);
+        let unwritten =
+            (self.last_delivery_id - self.written_to_socket_count).min(self.unsettled_count);
         if unwritten * u64::from(self.attach.largest) >= UNWRITTEN_BYTES_MAX {
             false
         } else if self.attach.no_ack || self.attach.prefetch == 0 {
-            unwritten < UNWRITTEN_MAX
+            unwritten < UNWRITTEN_DELIVERIES_MAX
         } else {
-            self.unsettled < u64::from(self.attach.prefetch)
+            self.unsettled_count < u64::from(self.attach.prefetch)
         }
     }
 
-    /// Whether the consumer is running, shares its channel's prefetch limit, and has not been told
-    /// since its last credit update that more messages are ready.
-    fn is_unnotified(&self) -> bool {
-        !self.cancelled && self.attach.allowance.is_some() && !self.attach.more_waits_sent
+    /// Whether the consumer's session still needs a *backlog notice*, which says that more messages
+    /// are ready than the consumer's share of its channel's prefetch limit lets through. True if
+    /// the consumer is running, has such a share, and has got no such notice since its last credit
+    /// update.
+    fn needs_backlog_notice(&self) -> bool {
+        !self.is_cancelled && self.attach.allowance.is_some() && !self.attach.more_waits_sent
     }
 
     /// Whether the queue must delay its answer to the consumer's latest credit update (grant).
     /// `has_deliverable` says whether the queue has a message that it could deliver.
-    fn must_delay_echo(&self, has_deliverable: bool) -> bool {
+    fn must_delay_grant_answer(&self, has_deliverable: bool) -> bool {
         // The number of a suspended consumer's last delivery is not known until its session has
         // reported all uncommitted deliveries that it got from the previous leader.
         if self.attach.is_suspended {
@@ -185,16 +192,16 @@ impl Consumer {
     }
 }
 
-/// Which consumers get messages.
+/// Whether all consumers of a queue get messages, or only a single active one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ActiveConsumers {
+pub(crate) enum ActiveConsumerMode {
     /// All consumers.
     #[default]
     All,
     /// One consumer at a time (`x-single-active-consumer`).
     Single {
         /// Whether a consumer with a higher priority replaces the active one.
-        preempts: bool,
+        is_preemptive: bool,
     },
 }
 
@@ -202,228 +209,241 @@ pub(crate) enum ActiveConsumers {
 #[derive(Clone, Debug)]
 struct Rotation {
     priority: i64,
-    slots: VecDeque<u32>,
+    consumer_slots: VecDeque<ConsumerSlot>,
 }
 
 /// All consumers of a queue, by slot.
 #[derive(Clone, Debug)]
 pub(crate) struct Consumers {
-    all: Slab<Consumer>,
+    by_slot: Slab<ConsumerSlot, Consumer>,
     /// The round-robin lists of consumers with credit: at most one per priority, highest priority
     /// first.
     rotations: Vec<Rotation>,
     /// The number of consumers that have credit, and so are in one of the `rotations`.
-    rotation_len: usize,
-    /// The number of consumers for which [`Consumer::is_counted`] is true.
-    counted: usize,
-    /// Whether the only consumer has exclusive access.
-    exclusive: bool,
-    /// The [`Consumer::order`] of the next new consumer.
-    next_order: u64,
-    active_consumers: ActiveConsumers,
+    with_credit_count: usize,
+    /// The number of consumers for which [`Consumer::is_visible`] is true.
+    visible_count: usize,
+    /// Whether a consumer has exclusive access. It is then the only consumer.
+    has_exclusive_consumer: bool,
+    /// The [`Consumer::attach_order`] of the next new consumer.
+    next_attach_order: u64,
+    active_consumer_mode: ActiveConsumerMode,
     /// The slot of the single active consumer, if the queue has one.
-    active: Option<u32>,
+    single_active_slot: Option<ConsumerSlot>,
     /// Slots of the consumers that share a channel's prefetch limit, and whose sessions were not
     /// told yet that more messages are ready. Can contain slots of removed consumers.
-    unnotified: Vec<u32>,
+    backlog_notice_candidates: Vec<ConsumerSlot>,
     /// The slots of the running consumers whose latest credit update (grant) the queue still has to
-    /// answer, keyed by the consumer's `order`. The answer is called an *echo*.
-    echoes_due: BTreeMap<u64, u32>,
-    /// Slots of the consumers that have started, become the single active one or stopped being it,
-    /// during this command.
-    active_changes: Vec<u32>,
+    /// answer, keyed by [`Consumer::attach_order`].
+    unanswered_grants: BTreeMap<u64, ConsumerSlot>,
+    /// The slots of the consumers whose single-active state the current command has changed: they
+    /// have started on standby, become the active consumer, or stopped being it.
+    single_active_changes: Vec<ConsumerSlot>,
 }
 
 impl Consumers {
-    pub(crate) const fn new(active_consumers: ActiveConsumers) -> Self {
+    pub(crate) const fn new(active_consumer_mode: ActiveConsumerMode) -> Self {
         Self {
-            all: Slab::new(),
+            by_slot: Slab::new(),
             rotations: Vec::new(),
-            rotation_len: 0,
-            counted: 0,
-            exclusive: false,
-            next_order: 0,
-            active_consumers,
-            active: None,
-            unnotified: Vec::new(),
-            echoes_due: BTreeMap::new(),
-            active_changes: Vec::new(),
+            with_credit_count: 0,
+            visible_count: 0,
+            has_exclusive_consumer: false,
+            next_attach_order: 0,
+            active_consumer_mode,
+            single_active_slot: None,
+            backlog_notice_candidates: Vec::new(),
+            unanswered_grants: BTreeMap::new(),
+            single_active_changes: Vec::new(),
         }
     }
 
     /// The number of consumers that clients and operators see. It leaves out cancelled consumers,
     /// and the hidden ones with which operators move messages.
-    pub(crate) fn len(&self) -> usize {
-        self.counted
+    pub(crate) fn visible_count(&self) -> usize {
+        self.visible_count
     }
 
     /// Whether a new consumer may be attached, given whether it asks for exclusive access.
-    pub(crate) fn admits(&self, exclusive: bool) -> bool {
-        !self.exclusive && (self.counted == 0 || !exclusive)
+    pub(crate) fn admits_new_consumer(&self, exclusive: bool) -> bool {
+        !self.has_exclusive_consumer && (self.visible_count == 0 || !exclusive)
     }
 
     /// Starts a consumer, and returns its slot. The consumer joins the end of the round-robin list
     /// for its priority, or competes to become the single active consumer.
-    pub(crate) fn attach(&mut self, session: u32, attach: Attach) -> u32 {
+    pub(crate) fn attach(&mut self, session: SessionSlot, attach: Attach) -> ConsumerSlot {
         let slot = self.insert(Consumer::new(session, attach));
-        if self.active_consumers == ActiveConsumers::All || !self.all[slot].is_counted() {
+        if self.active_consumer_mode == ActiveConsumerMode::All || !self.by_slot[slot].is_visible()
+        {
             self.join_rotation(slot);
         } else {
-            self.all[slot].is_standby = true;
-            self.active_changes.push(slot);
-            self.choose_active();
+            self.by_slot[slot].is_standby = true;
+            self.single_active_changes.push(slot);
+            self.elect_single_active();
         }
         slot
     }
 
     /// Stores a new or a restored consumer, without adding it to a round-robin list yet. Returns
     /// its slot.
-    pub(crate) fn insert(&mut self, mut consumer: Consumer) -> u32 {
-        consumer.order = self.next_order;
-        self.next_order += 1;
-        let slot = self.all.insert(consumer);
+    pub(crate) fn insert(&mut self, mut consumer: Consumer) -> ConsumerSlot {
+        consumer.attach_order = self.next_attach_order;
+        self.next_attach_order += 1;
+        let slot = self.by_slot.insert(consumer);
 
-        let consumer = &self.all[slot];
-        if consumer.is_counted() {
-            self.counted += 1;
+        let consumer = &self.by_slot[slot];
+        if consumer.is_visible() {
+            self.visible_count += 1;
             if consumer.attach.exclusive {
-                self.exclusive = true;
+                self.has_exclusive_consumer = true;
             }
         }
-        if consumer.attach.is_echo_due && !consumer.cancelled {
-            self.echoes_due.insert(consumer.order, slot);
+        if consumer.attach.is_echo_due && !consumer.is_cancelled {
+            self.unanswered_grants.insert(consumer.attach_order, slot);
         }
-        if consumer.is_unnotified() {
-            self.unnotified.push(slot);
+        if consumer.needs_backlog_notice() {
+            self.backlog_notice_candidates.push(slot);
         }
         slot
     }
 
     /// Replaces the single active consumer if it has ended or a consumer with a higher priority
     /// takes precedence.
-    fn choose_active(&mut self) {
-        let ActiveConsumers::Single { preempts } = self.active_consumers else {
+    fn elect_single_active(&mut self) {
+        let ActiveConsumerMode::Single { is_preemptive } = self.active_consumer_mode else {
             return;
         };
-        if self.active.is_some_and(|active| !self.is_counted(active)) {
-            self.active = None;
+        if self
+            .single_active_slot
+            .is_some_and(|active| !self.is_visible(active))
+        {
+            self.single_active_slot = None;
         }
-        let Some(best) = self.best_ranked() else {
+        let Some(best) = self.best_ranked_slot() else {
             return;
         };
-        let Some(active) = self.active else {
-            self.activate(best);
+        let Some(active) = self.single_active_slot else {
+            self.make_single_active(best);
             return;
         };
 
-        let current = &self.all[active];
-        let is_preempted = preempts && self.all[best].rank() > current.rank();
+        let current = &self.by_slot[active];
+        let is_preempted =
+            is_preemptive && self.by_slot[best].single_active_rank() > current.single_active_rank();
         // A suspended consumer may hold early deliveries for which it has sent no receipt yet.
-        let may_hold_messages = current.unsettled > 0 || current.attach.is_suspended;
+        let may_hold_messages = current.unsettled_count > 0 || current.attach.is_suspended;
         if !is_preempted {
             // If the consumer that was to replace the active one has gone, this lets the active one
             // get messages again.
-            self.activate(active);
+            self.make_single_active(active);
         } else if may_hold_messages {
             // The active consumer gets no more messages, and is replaced once it has settled its
             // deliveries.
-            self.all[active].is_standby = true;
+            self.by_slot[active].is_standby = true;
             self.prune_rotations();
         } else {
-            self.activate(best);
+            self.make_single_active(best);
         }
     }
 
     /// Makes the consumer in `slot` the single active one, and puts the previous one on standby.
-    fn activate(&mut self, slot: u32) {
-        if self.active != Some(slot) {
-            if let Some(previous) = self.active {
-                self.all[previous].is_standby = true;
-                self.active_changes.push(previous);
+    fn make_single_active(&mut self, slot: ConsumerSlot) {
+        if self.single_active_slot != Some(slot) {
+            if let Some(previous) = self.single_active_slot {
+                self.by_slot[previous].is_standby = true;
+                self.single_active_changes.push(previous);
             }
-            self.active = Some(slot);
-            self.active_changes.push(slot);
+            self.single_active_slot = Some(slot);
+            self.single_active_changes.push(slot);
         }
-        self.all[slot].is_standby = false;
+        self.by_slot[slot].is_standby = false;
         self.prune_rotations();
         self.join_rotation(slot);
     }
 
     /// Whether this slot holds a consumer that clients see: one that is not cancelled, and is not
     /// an operator's hidden consumer for moving messages.
-    fn is_counted(&self, slot: u32) -> bool {
-        self.all.get(slot).is_some_and(Consumer::is_counted)
+    fn is_visible(&self, slot: ConsumerSlot) -> bool {
+        self.by_slot.get(slot).is_some_and(Consumer::is_visible)
     }
 
     /// The consumers that clients see, with their slots. Leaves out cancelled consumers, and
     /// operators' hidden consumers for moving messages.
-    fn counted_consumers(&self) -> impl Iterator<Item = (u32, &Consumer)> {
-        self.all
+    fn visible_consumers(&self) -> impl Iterator<Item = (ConsumerSlot, &Consumer)> {
+        self.by_slot
             .iter()
-            .filter(|(_, consumer)| consumer.is_counted())
+            .filter(|(_, consumer)| consumer.is_visible())
     }
 
     /// The consumer that should be the single active one: highest rank first, then the order of
     /// attachment.
-    fn best_ranked(&self) -> Option<u32> {
-        self.counted_consumers()
-            .min_by_key(|(_, consumer)| (Reverse(consumer.rank()), consumer.order))
+    fn best_ranked_slot(&self) -> Option<ConsumerSlot> {
+        self.visible_consumers()
+            .min_by_key(|(_, consumer)| {
+                (
+                    Reverse(consumer.single_active_rank()),
+                    consumer.attach_order,
+                )
+            })
             .map(|(slot, _)| slot)
     }
 
     /// Removes the consumers without credit from the round-robin lists, and drops the empty lists.
     fn prune_rotations(&mut self) {
         for rotation in &mut self.rotations {
-            for &slot in &rotation.slots {
-                let consumer = &mut self.all[slot];
+            for &slot in &rotation.consumer_slots {
+                let consumer = &mut self.by_slot[slot];
                 if !consumer.has_credit() {
-                    consumer.in_rotation = false;
-                    self.rotation_len -= 1;
+                    consumer.is_in_rotation = false;
+                    self.with_credit_count -= 1;
                 }
             }
-            rotation.slots.retain(|&slot| self.all[slot].in_rotation);
+            rotation
+                .consumer_slots
+                .retain(|&slot| self.by_slot[slot].is_in_rotation);
         }
-        self.rotations.retain(|rotation| !rotation.slots.is_empty());
+        self.rotations
+            .retain(|rotation| !rotation.consumer_slots.is_empty());
     }
 
     /// The slot of the single active consumer, if the queue has one.
-    pub(crate) fn active(&self) -> Option<u32> {
-        self.active
+    pub(crate) fn single_active_slot(&self) -> Option<ConsumerSlot> {
+        self.single_active_slot
     }
 
     /// Restores the single active consumer from a snapshot, and puts the others on standby. Returns
     /// false if the snapshot contradicts itself.
-    pub(crate) fn restore_active(&mut self, active: Option<u32>) -> bool {
-        let ActiveConsumers::Single { preempts } = self.active_consumers else {
+    pub(crate) fn restore_single_active(&mut self, active: Option<ConsumerSlot>) -> bool {
+        let ActiveConsumerMode::Single { is_preemptive } = self.active_consumer_mode else {
             return active.is_none();
         };
         let Some(active) = active else {
-            return self.counted == 0;
+            return self.visible_count == 0;
         };
-        if !self.is_counted(active) {
+        if !self.is_visible(active) {
             return false;
         }
 
-        self.active = Some(active);
-        let rank = self.all[active].rank();
-        let is_preempted = preempts
+        self.single_active_slot = Some(active);
+        let rank = self.by_slot[active].single_active_rank();
+        let is_preempted = is_preemptive
             && self
-                .counted_consumers()
-                .any(|(_, other)| other.rank() > rank);
-        for consumer in self.all.values_mut() {
-            if consumer.is_counted() {
+                .visible_consumers()
+                .any(|(_, other)| other.single_active_rank() > rank);
+        for consumer in self.by_slot.values_mut() {
+            if consumer.is_visible() {
                 consumer.is_standby = true;
             }
         }
-        self.all[active].is_standby = is_preempted;
+        self.by_slot[active].is_standby = is_preempted;
         true
     }
 
     /// Adds a consumer to its round-robin list or removes it from there, after its credit has
     /// changed.
-    fn update_rotation(&mut self, slot: u32) {
-        let consumer = &self.all[slot];
-        if consumer.in_rotation && !consumer.has_credit() {
+    fn update_rotation(&mut self, slot: ConsumerSlot) {
+        let consumer = &self.by_slot[slot];
+        if consumer.is_in_rotation && !consumer.has_credit() {
             self.prune_rotations();
         }
         self.join_rotation(slot);
@@ -431,12 +451,12 @@ impl Consumers {
 
     /// Replaces a consumer's credit with that in `grant`: its share of the channel's prefetch limit
     /// and, for an AMQP 1.0 link, its link credit. The queue no longer answers an earlier grant.
-    pub(crate) fn grant(&mut self, slot: u32, grant: &Grant) {
-        let consumer = &mut self.all[slot];
-        if consumer.cancelled {
+    pub(crate) fn apply_grant(&mut self, slot: ConsumerSlot, grant: &Grant) {
+        let consumer = &mut self.by_slot[slot];
+        if consumer.is_cancelled {
             return;
         }
-        let is_link = consumer.is_link();
+        let is_link = consumer.is_amqp10_link();
         let attach = &mut consumer.attach;
 
         // A grant that repeats its echo number only changes the allowance. It must not bring back
@@ -447,50 +467,50 @@ impl Consumers {
             attach.drain = is_link && grant.drain;
             attach.is_echo_due = grant.echo > 0;
             if attach.is_echo_due {
-                self.echoes_due.insert(consumer.order, slot);
+                self.unanswered_grants.insert(consumer.attach_order, slot);
             } else {
-                self.echoes_due.remove(&consumer.order);
+                self.unanswered_grants.remove(&consumer.attach_order);
             }
         }
 
         let has_new_allowance = attach.allowance != grant.allowance;
         attach.allowance = grant.allowance;
         attach.more_waits_sent = false;
-        if grant.allowance.is_some() && !self.unnotified.contains(&slot) {
-            self.unnotified.push(slot);
+        if grant.allowance.is_some() && !self.backlog_notice_candidates.contains(&slot) {
+            self.backlog_notice_candidates.push(slot);
         }
 
         self.update_rotation(slot);
         // A link's allowance says whether it is paused, and so changes its rank.
         if is_link && has_new_allowance {
-            self.choose_active();
+            self.elect_single_active();
         }
     }
 
-    /// Whether a consumer may have to be sent an answer to a credit update, or a change of the
-    /// single active consumer: see [`Consumers::finish_grants`] and
-    /// [`Consumers::take_active_changes`].
+    /// Whether any consumer may still have to be sent the answer to a credit update, or a notice
+    /// that the single active consumer has changed: see [`Consumers::take_answerable_grants`] and
+    /// [`Consumers::take_single_active_changes`].
     #[inline]
-    pub(crate) fn has_credit_reports(&self) -> bool {
-        !self.echoes_due.is_empty() || !self.active_changes.is_empty()
+    pub(crate) fn has_pending_credit_notices(&self) -> bool {
+        !self.unanswered_grants.is_empty() || !self.single_active_changes.is_empty()
     }
 
     /// Returns the slots of the consumers whose credit updates (grants) the queue must answer now.
     /// AMQP 1.0 links that have asked for a drain lose their unused credit. `has_deliverable` says
     /// whether the queue has a message that it could deliver.
-    pub(crate) fn finish_grants(&mut self, has_deliverable: bool) -> Vec<u32> {
-        let finished: Vec<u32> = self
-            .echoes_due
+    pub(crate) fn take_answerable_grants(&mut self, has_deliverable: bool) -> Vec<ConsumerSlot> {
+        let finished: Vec<ConsumerSlot> = self
+            .unanswered_grants
             .extract_if(.., |_, slot| {
-                !self.all[*slot].must_delay_echo(has_deliverable)
+                !self.by_slot[*slot].must_delay_grant_answer(has_deliverable)
             })
             .map(|(_, slot)| slot)
             .collect();
         for &slot in &finished {
-            let consumer = &mut self.all[slot];
+            let consumer = &mut self.by_slot[slot];
             consumer.attach.is_echo_due = false;
             if consumer.attach.drain {
-                consumer.attach.upto = Some(consumer.last_id);
+                consumer.attach.upto = Some(consumer.last_delivery_id);
             }
         }
         for &slot in &finished {
@@ -501,114 +521,123 @@ impl Consumers {
 
     /// Takes the slots of the consumers that may have to be told whether they are the single active
     /// consumer. Some of these consumers may be removed already.
-    pub(crate) fn take_active_changes(&mut self) -> Vec<u32> {
-        self.active_changes.dedup();
-        std::mem::take(&mut self.active_changes)
+    pub(crate) fn take_single_active_changes(&mut self) -> Vec<ConsumerSlot> {
+        self.single_active_changes.dedup();
+        std::mem::take(&mut self.single_active_changes)
     }
 
     /// Whether the consumer is to be told when it becomes the single active one, or stops being it.
     /// As in RabbitMQ, only quorum queues do that, and only for AMQP 1.0 links.
-    pub(crate) fn reports_active(&self, slot: u32) -> bool {
-        self.active_consumers == ActiveConsumers::Single { preempts: true }
-            && self.is_counted(slot)
-            && self.all[slot].is_link()
+    pub(crate) fn gets_single_active_notices(&self, slot: ConsumerSlot) -> bool {
+        self.active_consumer_mode
+            == ActiveConsumerMode::Single {
+                is_preemptive: true,
+            }
+            && self.is_visible(slot)
+            && self.by_slot[slot].is_amqp10_link()
     }
 
     /// Stops deliveries to all consumers, until each is resumed.
     pub(crate) fn suspend_all(&mut self) {
-        for consumer in self.all.values_mut() {
+        for consumer in self.by_slot.values_mut() {
             consumer.attach.is_suspended = true;
         }
         self.prune_rotations();
-        assert_eq!(self.rotation_len, 0, "a suspended consumer has no credit");
+        assert_eq!(
+            self.with_credit_count, 0,
+            "a suspended consumer has no credit"
+        );
     }
 
     /// Lets a suspended consumer get messages again.
-    pub(crate) fn resume(&mut self, slot: u32) {
-        self.all[slot].attach.is_suspended = false;
+    pub(crate) fn resume(&mut self, slot: ConsumerSlot) {
+        self.by_slot[slot].attach.is_suspended = false;
         self.join_rotation(slot);
-        if self.active == Some(slot) {
-            self.choose_active();
+        if self.single_active_slot == Some(slot) {
+            self.elect_single_active();
         }
     }
 
     /// Whether a consumer that shares its channel's prefetch limit may still have to be told that
     /// more messages are ready.
     #[inline]
-    pub(crate) fn has_unnotified(&self) -> bool {
-        !self.unnotified.is_empty()
+    pub(crate) fn has_backlog_notice_candidates(&self) -> bool {
+        !self.backlog_notice_candidates.is_empty()
     }
 
     /// Calls `notify` for every consumer that could get a ready message if it had a larger share of
     /// its channel's prefetch limit, in the order of attachment. A consumer is reported only once
     /// until its share is set again. Call this only while messages are ready.
-    pub(crate) fn notify_more_waits(&mut self, mut notify: impl FnMut(&Consumer)) {
-        let all = &mut self.all;
-        self.unnotified
-            .sort_unstable_by_key(|slot| all.get(*slot).map(|consumer| consumer.order));
-        for &slot in &self.unnotified {
+    pub(crate) fn send_backlog_notices(&mut self, mut notify: impl FnMut(&Consumer)) {
+        let all = &mut self.by_slot;
+        self.backlog_notice_candidates
+            .sort_unstable_by_key(|slot| all.get(*slot).map(|consumer| consumer.attach_order));
+        for &slot in &self.backlog_notice_candidates {
             let Some(consumer) = all.get_mut(slot) else {
                 continue;
             };
             let lacks_only_allowance = !consumer.is_standby
                 && consumer.is_allowance_used_up()
                 && consumer.has_prefetch_credit();
-            if consumer.is_unnotified() && lacks_only_allowance {
+            if consumer.needs_backlog_notice() && lacks_only_allowance {
                 consumer.attach.more_waits_sent = true;
                 notify(consumer);
             }
         }
-        self.unnotified
-            .retain(|slot| all.get(*slot).is_some_and(Consumer::is_unnotified));
+        self.backlog_notice_candidates
+            .retain(|slot| all.get(*slot).is_some_and(Consumer::needs_backlog_notice));
     }
 
     /// Whether a consumer is in this slot, cancelled or not.
-    pub(crate) fn contains(&self, slot: u32) -> bool {
-        self.all.get(slot).is_some()
+    pub(crate) fn contains(&self, slot: ConsumerSlot) -> bool {
+        self.by_slot.get(slot).is_some()
     }
 
     /// Cancels consumers. Those with unsettled deliveries remain until these are settled.
-    pub(crate) fn cancel(&mut self, slots: &[u32]) {
-        let rotation_len_before = self.rotation_len;
+    pub(crate) fn cancel(&mut self, slots: &[ConsumerSlot]) {
+        let rotation_len_before = self.with_credit_count;
         for &slot in slots {
-            let consumer = &mut self.all[slot];
-            if consumer.is_counted() {
-                self.counted -= 1;
-                self.exclusive = false;
+            let consumer = &mut self.by_slot[slot];
+            if consumer.is_visible() {
+                self.visible_count -= 1;
+                self.has_exclusive_consumer = false;
             }
-            if consumer.in_rotation {
-                consumer.in_rotation = false;
-                self.rotation_len -= 1;
+            if consumer.is_in_rotation {
+                consumer.is_in_rotation = false;
+                self.with_credit_count -= 1;
             }
-            consumer.cancelled = true;
+            consumer.is_cancelled = true;
             consumer.attach.arguments = Bytes::new();
-            self.echoes_due.remove(&consumer.order);
+            self.unanswered_grants.remove(&consumer.attach_order);
         }
 
-        if self.rotation_len < rotation_len_before {
+        if self.with_credit_count < rotation_len_before {
             for rotation in &mut self.rotations {
-                rotation.slots.retain(|slot| self.all[*slot].in_rotation);
+                rotation
+                    .consumer_slots
+                    .retain(|slot| self.by_slot[*slot].is_in_rotation);
             }
         }
-        self.rotations.retain(|rotation| !rotation.slots.is_empty());
-        self.choose_active();
+        self.rotations
+            .retain(|rotation| !rotation.consumer_slots.is_empty());
+        self.elect_single_active();
 
         for &slot in slots {
-            if self.all[slot].unsettled == 0 {
-                self.all.remove(slot);
+            if self.by_slot[slot].unsettled_count == 0 {
+                self.by_slot.remove(slot);
             }
         }
     }
 
     /// Adds a consumer to the end of the round-robin list for its priority, if it has credit and is
     /// not in that list yet.
-    fn join_rotation(&mut self, slot: u32) {
-        let consumer = &mut self.all[slot];
-        if consumer.in_rotation || !consumer.has_credit() {
+    fn join_rotation(&mut self, slot: ConsumerSlot) {
+        let consumer = &mut self.by_slot[slot];
+        if consumer.is_in_rotation || !consumer.has_credit() {
             return;
         }
-        consumer.in_rotation = true;
-        self.rotation_len += 1;
+        consumer.is_in_rotation = true;
+        self.with_credit_count += 1;
 
         // The rotations are sorted by descending priority.
         let priority = consumer.attach.priority;
@@ -616,21 +645,27 @@ impl Consumers {
             .rotations
             .binary_search_by(|rotation| priority.cmp(&rotation.priority));
         match position {
-            Ok(at) => self.rotations[at].slots.push_back(slot),
+            Ok(at) => self.rotations[at].consumer_slots.push_back(slot),
             Err(at) => {
-                let slots = VecDeque::from([slot]);
-                self.rotations.insert(at, Rotation { priority, slots });
+                let consumer_slots = VecDeque::from([slot]);
+                self.rotations.insert(
+                    at,
+                    Rotation {
+                        priority,
+                        consumer_slots,
+                    },
+                );
             }
         }
     }
 
     /// Adds a consumer to the end of its round-robin list while a snapshot is restored. Returns
     /// false if the consumer does not exist, has no credit, or is in the list already.
-    pub(crate) fn restore_to_rotation(&mut self, slot: u32) -> bool {
-        let Some(consumer) = self.all.get(slot) else {
+    pub(crate) fn restore_to_rotation(&mut self, slot: ConsumerSlot) -> bool {
+        let Some(consumer) = self.by_slot.get(slot) else {
             return false;
         };
-        if consumer.in_rotation || !consumer.has_credit() {
+        if consumer.is_in_rotation || !consumer.has_credit() {
             return false;
         }
         self.join_rotation(slot);
@@ -639,22 +674,23 @@ impl Consumers {
 
     /// How many more messages all consumers together could take. Those with a negative priority,
     /// such as federation links, do not count.
-    pub(crate) fn demand(&self) -> u64 {
-        self.counted_consumers()
+    pub(crate) fn remaining_capacity(&self) -> u64 {
+        self.visible_consumers()
             .filter(|(_, consumer)| consumer.attach.priority >= 0)
-            .map(|(_, consumer)| consumer.demand())
+            .map(|(_, consumer)| consumer.remaining_capacity())
             .sum()
     }
 
-    /// The lease epochs of the consumers of one shovel, federation link or client that resumes its
-    /// deliveries, by the slots of their sessions.
-    pub(crate) fn bridge_epochs(&self, bridge: u64) -> BTreeMap<u32, u64> {
+    /// For one shovel, federation link or client that resumes its deliveries, identified by
+    /// `bridge`: maps the slot of each session through which it consumes to the lease epoch of that
+    /// consumer.
+    pub(crate) fn lease_epochs_by_session(&self, bridge: u64) -> BTreeMap<SessionSlot, u64> {
         let mut epochs = BTreeMap::new();
-        for (_, consumer) in self.all.iter() {
+        for (_, consumer) in self.by_slot.iter() {
             if let Some(holder) = consumer.attach.holder
                 && holder.bridge == bridge
             {
-                epochs.insert(consumer.session, holder.epoch);
+                epochs.insert(consumer.session_slot, holder.epoch);
             }
         }
         epochs
@@ -663,37 +699,37 @@ impl Consumers {
     /// Whether any running consumer belongs to an ordinary client. That excludes an operator's
     /// consumer for moving messages, and consumers with a lease `holder`, such as those of shovels
     /// and federation links.
-    pub(crate) fn has_client(&self) -> bool {
-        self.counted_consumers()
+    pub(crate) fn has_client_consumer(&self) -> bool {
+        self.visible_consumers()
             .any(|(_, consumer)| consumer.attach.holder.is_none())
     }
 
     /// Whether any consumer has credit.
-    pub(crate) fn any_credit(&self) -> bool {
-        self.rotation_len > 0
+    pub(crate) fn any_has_credit(&self) -> bool {
+        self.with_credit_count > 0
     }
 
     /// The position in `rotations` of the round-robin list that gets the next message: the one with
     /// the highest priority. `None` if no consumer has credit.
     #[inline]
-    pub(crate) fn next_rotation(&self) -> Option<usize> {
+    pub(crate) fn next_rotation_position(&self) -> Option<usize> {
         self.rotations
             .iter()
-            .position(|rotation| !rotation.slots.is_empty())
+            .position(|rotation| !rotation.consumer_slots.is_empty())
     }
 
-    /// Finds a *mover* with credit, which is an operator's hidden consumer for moving messages, and
-    /// makes it the first of its round-robin list. Returns that list's position in `rotations`;
-    /// `None` if no mover has credit.
-    pub(crate) fn bring_mover_forward(&mut self) -> Option<usize> {
-        // Movers are not counted, so there is none if all consumers are.
-        if self.all.len() <= self.counted {
+    /// Finds a *mover* (an operator's hidden consumer for moving messages) that has credit, and
+    /// rotates its round-robin list so that it comes first. Returns that list's position in
+    /// `rotations`; `None` if no mover has credit.
+    pub(crate) fn rotate_mover_to_front(&mut self) -> Option<usize> {
+        // Movers are invisible, so there is none if all consumers are visible.
+        if self.by_slot.len() <= self.visible_count {
             return None;
         }
         for (position, rotation) in self.rotations.iter_mut().enumerate() {
-            let mut slots = rotation.slots.iter();
-            if let Some(at) = slots.position(|slot| self.all[*slot].attach.is_mover) {
-                rotation.slots.rotate_left(at);
+            let mut slots = rotation.consumer_slots.iter();
+            if let Some(at) = slots.position(|slot| self.by_slot[*slot].attach.is_mover) {
+                rotation.consumer_slots.rotate_left(at);
                 return Some(position);
             }
         }
@@ -704,22 +740,26 @@ impl Consumers {
     /// position `rotation`. That consumer moves to the end of the list, or leaves it if its credit
     /// is used up. Returns the consumer with its slot.
     #[inline]
-    pub(crate) fn record_delivery(&mut self, rotation: usize, len: u32) -> (u32, &Consumer) {
-        let slots = &mut self.rotations[rotation].slots;
+    pub(crate) fn record_delivery(
+        &mut self,
+        rotation: usize,
+        len: u32,
+    ) -> (ConsumerSlot, &Consumer) {
+        let slots = &mut self.rotations[rotation].consumer_slots;
         let slot = *slots.front().expect("a consumer has credit");
-        let consumer = &mut self.all[slot];
+        let consumer = &mut self.by_slot[slot];
         assert!(
-            consumer.in_rotation && !consumer.cancelled,
+            consumer.is_in_rotation && !consumer.is_cancelled,
             "only a consumer in its rotation gets messages"
         );
-        consumer.last_id += 1;
-        consumer.unsettled += 1;
+        consumer.last_delivery_id += 1;
+        consumer.unsettled_count += 1;
         consumer.attach.largest = consumer.attach.largest.max(len);
 
         if !consumer.has_credit() {
             slots.pop_front();
-            consumer.in_rotation = false;
-            self.rotation_len -= 1;
+            consumer.is_in_rotation = false;
+            self.with_credit_count -= 1;
         } else if slots.len() > 1 {
             slots.rotate_left(1);
         }
@@ -729,25 +769,25 @@ impl Consumers {
     /// Counts one delivery of a consumer as settled. If this removes a cancelled consumer, returns
     /// the number that its session had given it.
     #[inline]
-    pub(crate) fn record_settlement(&mut self, slot: u32) -> Option<u32> {
-        let consumer = &mut self.all[slot];
+    pub(crate) fn record_settlement(&mut self, slot: ConsumerSlot) -> Option<u32> {
+        let consumer = &mut self.by_slot[slot];
         assert!(
-            consumer.unsettled > 0,
+            consumer.unsettled_count > 0,
             "a consumer counts each of its unacked messages"
         );
-        consumer.unsettled -= 1;
+        consumer.unsettled_count -= 1;
 
-        if consumer.cancelled {
-            if consumer.unsettled == 0 {
-                return Some(self.all.remove(slot).attach.consumer);
+        if consumer.is_cancelled {
+            if consumer.unsettled_count == 0 {
+                return Some(self.by_slot.remove(slot).attach.consumer);
             }
         } else if consumer.is_standby {
             // This may be the single active consumer, which can be replaced now that it has settled
             // all its deliveries.
-            if consumer.unsettled == 0 {
-                self.choose_active();
+            if consumer.unsettled_count == 0 {
+                self.elect_single_active();
             }
-        } else if !consumer.in_rotation {
+        } else if !consumer.is_in_rotation {
             self.join_rotation(slot);
         }
         None
@@ -755,49 +795,51 @@ impl Consumers {
 
     /// Records that the session has written `written` of the consumer's deliveries to the client's
     /// socket in total.
-    pub(crate) fn record_written(&mut self, slot: u32, written: u64) {
-        let consumer = &mut self.all[slot];
-        consumer.written = consumer.written.max(written.min(consumer.last_id));
+    pub(crate) fn record_written(&mut self, slot: ConsumerSlot, written: u64) {
+        let consumer = &mut self.by_slot[slot];
+        consumer.written_to_socket_count = consumer
+            .written_to_socket_count
+            .max(written.min(consumer.last_delivery_id));
         self.join_rotation(slot);
     }
 
     /// Removes all consumers.
     pub(crate) fn clear(&mut self) {
         *self = Self {
-            next_order: self.next_order,
-            ..Self::new(self.active_consumers)
+            next_attach_order: self.next_attach_order,
+            ..Self::new(self.active_consumer_mode)
         };
     }
 
     /// The consumer in this slot. Panics if there is none.
-    pub(crate) fn get(&self, slot: u32) -> &Consumer {
-        &self.all[slot]
+    pub(crate) fn get(&self, slot: ConsumerSlot) -> &Consumer {
+        &self.by_slot[slot]
     }
 
     /// The consumer in this slot. Panics if there is none. Changing its credit through this
     /// reference does not update the round-robin lists.
-    pub(crate) fn get_mut(&mut self, slot: u32) -> &mut Consumer {
-        &mut self.all[slot]
+    pub(crate) fn get_mut(&mut self, slot: ConsumerSlot) -> &mut Consumer {
+        &mut self.by_slot[slot]
     }
 
     /// All consumers in the order of attachment, with their slots. Includes cancelled ones with
     /// unsettled deliveries.
-    pub(crate) fn in_order(&self) -> Vec<(u32, &Consumer)> {
-        let mut all: Vec<_> = self.all.iter().collect();
-        all.sort_unstable_by_key(|(_, consumer)| consumer.order);
+    pub(crate) fn in_attach_order(&self) -> Vec<(ConsumerSlot, &Consumer)> {
+        let mut all: Vec<_> = self.by_slot.iter().collect();
+        all.sort_unstable_by_key(|(_, consumer)| consumer.attach_order);
         all
     }
 
     /// The slots of all consumers with credit, in the round-robin order in which they get the next
     /// messages.
-    pub(crate) fn rotation(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn slots_in_delivery_order(&self) -> impl Iterator<Item = ConsumerSlot> {
         self.rotations
             .iter()
-            .flat_map(|rotation| rotation.slots.iter().copied())
+            .flat_map(|rotation| rotation.consumer_slots.iter().copied())
     }
 
     /// The number of consumers that have credit, and so are in a round-robin list.
-    pub(crate) fn rotation_len(&self) -> usize {
-        self.rotation_len
+    pub(crate) fn with_credit_count(&self) -> usize {
+        self.with_credit_count
     }
 }

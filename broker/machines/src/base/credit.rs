@@ -14,55 +14,55 @@
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 
-use super::{Base, Effect};
+use super::{Base, ConsumerSlot, Effect};
 
 impl Base {
     /// Tells consumers about changes of the single active consumer, and answers the credit updates
     /// (grants) whose answers are due. `backlog` is the number of ready messages, and
     /// `has_deliverable` says whether one of them may be delivered now.
     #[inline]
-    pub(crate) fn report_credits(
+    pub(crate) fn send_credit_notices(
         &mut self,
         backlog: u64,
         has_deliverable: bool,
         out: &mut Vec<Effect>,
     ) {
-        if !self.consumers.has_credit_reports() {
+        if !self.consumers.has_pending_credit_notices() {
             return;
         }
-        for slot in self.consumers.take_active_changes() {
-            self.report_active(slot, out);
+        for slot in self.consumers.take_single_active_changes() {
+            self.send_single_active_notice(slot, out);
         }
-        for slot in self.consumers.finish_grants(has_deliverable) {
-            self.report_granted(slot, backlog, out);
+        for slot in self.consumers.take_answerable_grants(has_deliverable) {
+            self.answer_grant(slot, backlog, out);
         }
     }
 
     /// Tells the consumer in `slot` whether it is the single active one. Does nothing unless it is
     /// an AMQP 1.0 link to a quorum queue with a single active consumer.
-    pub(crate) fn report_active(&self, slot: u32, out: &mut Vec<Effect>) {
-        if self.consumers.reports_active(slot) {
+    pub(crate) fn send_single_active_notice(&self, slot: ConsumerSlot, out: &mut Vec<Effect>) {
+        if self.consumers.gets_single_active_notices(slot) {
             let consumer = self.consumers.get(slot);
             let active = queue::Active {
                 consumer: consumer.attach.consumer,
-                is_active: self.consumers.active() == Some(slot),
+                is_active: self.consumers.single_active_slot() == Some(slot),
             };
-            self.notify(consumer.session, ReplyKind::Active(active), out);
+            self.push_notice(consumer.session_slot, ReplyKind::Active(active), out);
         }
     }
 
     /// Sends the answer to a consumer's latest credit update (grant). Does nothing if the grant
     /// wants no answer, or its answer still has to wait. `backlog` is the number of ready messages.
-    pub(crate) fn report_granted(&self, slot: u32, backlog: u64, out: &mut Vec<Effect>) {
+    pub(crate) fn answer_grant(&self, slot: ConsumerSlot, backlog: u64, out: &mut Vec<Effect>) {
         let consumer = self.consumers.get(slot);
         if consumer.attach.echo > 0 && !consumer.attach.is_echo_due {
             let granted = queue::Granted {
                 consumer: consumer.attach.consumer,
                 echo: consumer.attach.echo,
-                last: consumer.last_id,
+                last: consumer.last_delivery_id,
                 ready: backlog,
             };
-            self.notify(consumer.session, ReplyKind::Granted(granted), out);
+            self.push_notice(consumer.session_slot, ReplyKind::Granted(granted), out);
         }
     }
 }

@@ -7,17 +7,17 @@
 use std::collections::BTreeMap;
 
 use warren_model::name::{ExchangeName, QueueName, RoutingKey};
-use warren_proto::record::{Exit, NumberRange};
+use warren_proto::record::{NumberRange, RemovalReason};
 
-use super::snapshot::{Error, NUMBER_MAX, ensure};
-use super::{Base, Config, Leaving, LogRef, Modified};
+use super::snapshot::{COUNTER_VALUE_MAX, Error, ensure_valid};
+use super::{Base, Config, ConsumerAnnotations, LogRef, MessagesToRemove};
 
 /// Why a message became a dead letter.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
 #[repr(u8)]
-pub enum Reason {
+pub enum DeadLetterReason {
     /// A consumer rejected the message without requeue.
     Rejected = 1,
     /// The message's own TTL, or the queue's message TTL, has passed.
@@ -28,7 +28,7 @@ pub enum Reason {
     DeliveryLimit = 4,
 }
 
-impl Reason {
+impl DeadLetterReason {
     /// The name in the `x-death` headers.
     pub fn name(self) -> &'static str {
         match self {
@@ -40,7 +40,7 @@ impl Reason {
     }
 
     /// The reason whose discriminant is `octet`, as a backup stores it.
-    pub(crate) fn decode(octet: u8) -> Option<Self> {
+    pub(crate) fn from_discriminant(octet: u8) -> Option<Self> {
         [
             Self::Rejected,
             Self::Expired,
@@ -58,19 +58,19 @@ pub struct DeadLetter {
     /// Where the message is in the log.
     pub log_ref: LogRef,
     /// Why the message became a dead letter.
-    pub reason: Reason,
+    pub reason: DeadLetterReason,
     /// When the message became a dead letter, in milliseconds since 1970.
-    pub time_ms: u64,
+    pub dead_lettered_at_ms: u64,
     /// How many deliveries of the message from this queue have failed.
-    pub failed: u32,
+    pub failed_count: u32,
     /// The annotations that this queue's consumers have added to the message.
-    pub modified: Option<Modified>,
+    pub consumer_annotations: Option<ConsumerAnnotations>,
 }
 
 /// Where a dead letter is sent. The route is taken from the queue's settings at the time when the
 /// message is dead-lettered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Route {
+pub struct DeadLetterRoute {
     /// The dead-letter exchange; `None` means the exchange that the message was published to.
     pub exchange: Option<ExchangeName>,
     /// The dead-letter routing key; `None` means the message's own routing keys.
@@ -84,11 +84,11 @@ pub struct Route {
 
 impl Config {
     /// The route that these settings give to a new dead letter.
-    pub fn route(&self) -> Route {
-        Route {
+    pub fn dead_letter_route(&self) -> DeadLetterRoute {
+        DeadLetterRoute {
             exchange: self.settings.dead_letter_exchange.clone(),
             routing_key: self.settings.dead_letter_routing_key.clone(),
-            is_at_least_once: self.settings.is_at_least_once(),
+            is_at_least_once: self.settings.dead_letters_at_least_once(),
             queue: None,
         }
     }
@@ -96,18 +96,21 @@ impl Config {
 
 impl Base {
     /// The dead letters with their numbers, ascending from the number `first` on.
-    pub fn dead_letters(&self, first: u64) -> impl DoubleEndedIterator<Item = (u64, &DeadLetter)> {
+    pub fn dead_letters_from(
+        &self,
+        first: u64,
+    ) -> impl DoubleEndedIterator<Item = (u64, &DeadLetter)> {
         self.dead_letters.iter_from(first)
     }
 
     /// The dead letter with this number, and where it goes.
-    pub fn dead_letter(&self, number: u64) -> Option<(&DeadLetter, &Route)> {
+    pub fn dead_letter(&self, number: u64) -> Option<(&DeadLetter, &DeadLetterRoute)> {
         self.dead_letters.get(number)
     }
 
     /// The number of dead-lettered messages that have not reached all their target queues yet.
     #[inline]
-    pub fn dead_letters_len(&self) -> u64 {
+    pub fn dead_letter_count(&self) -> u64 {
         self.dead_letters.len() as u64
     }
 
@@ -120,32 +123,43 @@ impl Base {
     /// Whether so many dead-lettered messages wait to be forwarded that clients' publishes must be
     /// throttled.
     #[inline]
-    pub fn throttles_publishes(&self) -> bool {
-        self.dead_letters_len() > self.config.bounds.dead_letters_throttled.into()
+    pub fn must_throttle_publishes(&self) -> bool {
+        self.dead_letter_count()
+            > self
+                .config
+                .internal_limits
+                .dead_letter_throttle_threshold
+                .into()
     }
 
     /// Turns a message into a dead letter, and returns the dead letter's number. The message must
     /// already be counted in [`Base::live_entries`].
-    pub fn add_dead_letter(&mut self, log_ref: LogRef, reason: Reason, route: Route) -> u64 {
+    pub fn add_dead_letter(
+        &mut self,
+        log_ref: LogRef,
+        reason: DeadLetterReason,
+        route: DeadLetterRoute,
+    ) -> u64 {
         let number = self.dead_letters.next_number();
         let letter = DeadLetter {
             log_ref,
             reason,
-            time_ms: self.now_ms,
-            failed: 0,
-            modified: None,
+            dead_lettered_at_ms: self.now_ms,
+            failed_count: 0,
+            consumer_annotations: None,
         };
         self.dead_letters.push(letter, route);
         number
     }
 
-    /// Removes the dead letters with these numbers, and counts them as gone for the reason `exit`.
+    /// Removes the dead letters with these numbers, and counts them under the given removal reason.
     /// Ignores unknown numbers.
-    pub(crate) fn remove_dead_letters(&mut self, exit: Exit, ranges: &[NumberRange]) {
+    pub(crate) fn remove_dead_letters(&mut self, exit: RemovalReason, ranges: &[NumberRange]) {
         for range in ranges {
             let last = range.first.saturating_add(u64::from(range.len) - 1);
-            for letter in self.dead_letters.take(range.first, last) {
-                self.exits().remove(Leaving::One(letter.log_ref), exit);
+            for letter in self.dead_letters.take_range(range.first, last) {
+                self.remover()
+                    .remove(MessagesToRemove::One(letter.log_ref), exit);
             }
         }
     }
@@ -153,8 +167,10 @@ impl Base {
 
 impl DeadLetter {
     /// The memory that the consumers' annotations take, in bytes.
-    fn modified_bytes(&self) -> usize {
-        self.modified.as_ref().map_or(0, Modified::memory)
+    fn annotation_bytes(&self) -> usize {
+        self.consumer_annotations
+            .as_ref()
+            .map_or(0, ConsumerAnnotations::memory_bytes)
     }
 }
 
@@ -164,94 +180,98 @@ impl DeadLetter {
 pub(crate) struct DeadLetters {
     by_number: BTreeMap<u64, DeadLetter>,
     /// The number of the next dead letter; the first has number 1.
-    next: u64,
+    next_number: u64,
     /// The routes, each under the number of the first dead letter that has it. A route holds for
     /// all dead letters up to the next route.
-    routes: BTreeMap<u64, Route>,
+    routes_by_first_number: BTreeMap<u64, DeadLetterRoute>,
     /// Total size of the publish payloads, in bytes.
     #[serde(skip)]
-    bytes: u64,
+    payload_bytes: u64,
     /// The memory that the consumers' annotations take, in bytes.
     #[serde(skip)]
-    modified_bytes: usize,
+    annotation_bytes: usize,
 }
 
 impl DeadLetters {
     pub(crate) const fn new() -> Self {
         Self {
             by_number: BTreeMap::new(),
-            next: 1,
-            routes: BTreeMap::new(),
-            bytes: 0,
-            modified_bytes: 0,
+            next_number: 1,
+            routes_by_first_number: BTreeMap::new(),
+            payload_bytes: 0,
+            annotation_bytes: 0,
         }
     }
 
     /// Adds a dead letter under the next number.
-    pub(crate) fn push(&mut self, dead_letter: DeadLetter, route: Route) {
-        let last_route = self.routes.values().next_back();
+    pub(crate) fn push(&mut self, dead_letter: DeadLetter, route: DeadLetterRoute) {
+        let last_route = self.routes_by_first_number.values().next_back();
         if last_route != Some(&route) {
-            self.routes.insert(self.next, route);
+            self.routes_by_first_number.insert(self.next_number, route);
         }
-        self.bytes += u64::from(dead_letter.log_ref.len);
-        self.modified_bytes += dead_letter.modified_bytes();
-        let replaced = self.by_number.insert(self.next, dead_letter);
+        self.payload_bytes += u64::from(dead_letter.log_ref.len);
+        self.annotation_bytes += dead_letter.annotation_bytes();
+        let replaced = self.by_number.insert(self.next_number, dead_letter);
         assert!(replaced.is_none(), "a dead letter's number is never reused");
-        self.next += 1;
+        self.next_number += 1;
     }
 
     /// The dead letter with this number, and its route.
-    pub(crate) fn get(&self, number: u64) -> Option<(&DeadLetter, &Route)> {
+    pub(crate) fn get(&self, number: u64) -> Option<(&DeadLetter, &DeadLetterRoute)> {
         let letter = self.by_number.get(&number)?;
-        let (_, route) = self.routes.range(..=number).next_back()?;
+        let (_, route) = self.routes_by_first_number.range(..=number).next_back()?;
         Some((letter, route))
     }
 
     /// Removes and returns the dead letters in `first..=last`.
-    fn take(&mut self, first: u64, last: u64) -> Vec<DeadLetter> {
+    fn take_range(&mut self, first: u64, last: u64) -> Vec<DeadLetter> {
         let letters: Vec<_> = self
             .by_number
             .extract_if(first..=last, |_, _| true)
             .map(|(_, letter)| letter)
             .collect();
         for letter in &letters {
-            self.bytes -= u64::from(letter.log_ref.len);
-            self.modified_bytes -= letter.modified_bytes();
+            self.payload_bytes -= u64::from(letter.log_ref.len);
+            self.annotation_bytes -= letter.annotation_bytes();
         }
         self.remove_unused_routes(first);
         letters
     }
 
-    /// Removes the routes that no dead letter uses any more. Only looks at the gap between the
-    /// remaining dead letters on both sides of the number `removed`.
+    /// Removes the routes that no dead letter uses any more, after dead letters from the number
+    /// `removed` on were removed. Only checks the routes between the nearest remaining dead letters
+    /// before and after that number.
     fn remove_unused_routes(&mut self, removed: u64) {
         let before = self.by_number.range(..removed).next_back();
         let gap_start = before.map_or(0, |(number, _)| *number) + 1;
         let after = self.iter_from(removed).next().map(|(number, _)| number);
         let gap = gap_start..=after.unwrap_or(u64::MAX);
-        let last_route = self.routes.extract_if(gap, |_, _| true).last();
+        let last_route = self
+            .routes_by_first_number
+            .extract_if(gap, |_, _| true)
+            .last();
 
         // The last route in the gap is that of the dead letter after the gap.
         if after.is_some()
             && let Some((number, route)) = last_route
         {
-            self.routes.insert(number, route);
+            self.routes_by_first_number.insert(number, route);
         }
     }
 
     /// Makes sure that no new dead letter gets a number below `next`.
-    pub(crate) fn skip_to(&mut self, next: u64) {
-        self.next = self.next.max(next);
+    pub(crate) fn skip_numbers_below(&mut self, next: u64) {
+        self.next_number = self.next_number.max(next);
     }
 
     /// Total size of the dead letters' publish payloads, in bytes.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+    pub(crate) fn payload_bytes(&self) -> u64 {
+        self.payload_bytes
     }
 
     /// The memory that consumers' annotations take, in bytes.
-    pub(crate) fn modified_bytes(&self) -> usize {
-        self.modified_bytes
+    pub(crate) fn annotation_bytes(&self) -> usize {
+        self.annotation_bytes
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -260,7 +280,7 @@ impl DeadLetters {
 
     /// The number that the next dead letter gets.
     pub(crate) fn next_number(&self) -> u64 {
-        self.next
+        self.next_number
     }
 
     /// The dead letters with their numbers, ascending from the number `first` on.
@@ -285,18 +305,25 @@ impl DeadLetters {
     ///
     /// If a dead letter has an impossible number, or no route.
     pub(crate) fn finish_restore(&mut self) -> Result<(), Error> {
-        const PART: &str = "dead letters";
+        const SNAPSHOT_PART: &str = "dead letters";
         let letters = self.by_number.values();
-        self.modified_bytes = letters.clone().map(DeadLetter::modified_bytes).sum();
-        self.bytes = letters.map(|letter| u64::from(letter.log_ref.len)).sum();
+        self.annotation_bytes = letters.clone().map(DeadLetter::annotation_bytes).sum();
+        self.payload_bytes = letters.map(|letter| u64::from(letter.log_ref.len)).sum();
 
-        ensure((1..=NUMBER_MAX).contains(&self.next), PART)?;
-        for number in self.by_number.keys().chain(self.routes.keys()) {
-            ensure((1..self.next).contains(number), PART)?;
+        ensure_valid(
+            (1..=COUNTER_VALUE_MAX).contains(&self.next_number),
+            SNAPSHOT_PART,
+        )?;
+        for number in self
+            .by_number
+            .keys()
+            .chain(self.routes_by_first_number.keys())
+        {
+            ensure_valid((1..self.next_number).contains(number), SNAPSHOT_PART)?;
         }
         // If the first dead letter has a route, all have one.
         if let Some(&first) = self.by_number.keys().next() {
-            ensure(self.get(first).is_some(), PART)?;
+            ensure_valid(self.get(first).is_some(), SNAPSHOT_PART)?;
         }
         Ok(())
     }

@@ -18,20 +18,24 @@ impl Effect {
         }
     }
 
-    /// A reply that answers no command.
+    /// Builds a *notice*: a reply that answers no command, and so has the sequence number 0.
     pub(crate) fn notice(session: SessionId, kind: ReplyKind) -> Self {
         Self::reply(session, 0, kind)
     }
 
     /// The notice that more messages are ready than a consumer's share of its channel's prefetch
     /// limit lets through.
-    pub(crate) fn more_waits(session: SessionId, consumer: u32) -> Self {
+    pub(crate) fn backlog_notice(session: SessionId, consumer: u32) -> Self {
         Self::notice(session, ReplyKind::MoreWaits(queue::MoreWaits { consumer }))
     }
 
     /// The answer to a request that the leader handles without a log entry (a *read*). If `stats`
     /// is `None`, the session has to repeat the request as a command.
-    pub fn answer(session: SessionId, read: &queue::Read, stats: Option<queue::Stats>) -> Self {
+    pub fn read_answer(
+        session: SessionId,
+        read: &queue::Read,
+        stats: Option<queue::Stats>,
+    ) -> Self {
         let number = read.number;
         Self::notice(
             session,
@@ -42,18 +46,18 @@ impl Effect {
     /// The session that receives the effect; `None` for effects that concern the node or the
     /// metadata.
     #[inline]
-    pub fn session(&self) -> Option<SessionId> {
+    pub fn recipient_session(&self) -> Option<SessionId> {
         match self {
             Self::Applied { session, .. }
             | Self::Refused { session, .. }
             | Self::Reply { session, .. }
             | Self::Deliver { session, .. }
-            | Self::Gap { session, .. }
+            | Self::SequenceGap { session, .. }
             | Self::ConsumerTimedOut { session, .. } => Some(*session),
             Self::SessionEnded { .. }
-            | Self::QueueEnded
+            | Self::QueueDeleted
             | Self::FanOut(_)
-            | Self::Called { .. } => None,
+            | Self::CallForDriver { .. } => None,
         }
     }
 
@@ -69,10 +73,12 @@ impl Effect {
     /// Adds the effect to `events`, the message that goes to the effect's session. For a delivery,
     /// `payload` is the publish payload at [`Effect::log_ref`].
     #[inline]
-    pub fn add_to(self, events: &mut Events, payload: Bytes) {
+    pub fn add_to_events(self, events: &mut Events, payload: Bytes) {
         match self {
-            Self::Applied { upto, .. } => events.applied = events.applied.max(upto),
-            Self::Refused { range, .. } => events.refused.push(range),
+            Self::Applied {
+                last_applied_seq, ..
+            } => events.last_applied_seq = events.last_applied_seq.max(last_applied_seq),
+            Self::Refused { range, .. } => events.refused_publishes.push(range),
             Self::Reply { seq, reply, .. } => events.replies.push((seq, reply)),
             Self::ConsumerTimedOut { consumer, .. } => {
                 let kind = Some(ReplyKind::ConsumerTimedOut(queue::ConsumerTimedOut {
@@ -80,37 +86,38 @@ impl Effect {
                 }));
                 events.replies.push((0, queue::Reply { kind }));
             }
-            Self::Gap { expected, .. } => {
-                events.applied = events.applied.max(expected.saturating_sub(1));
+            Self::SequenceGap { expected_seq, .. } => {
+                events.last_applied_seq =
+                    events.last_applied_seq.max(expected_seq.saturating_sub(1));
             }
             Self::Deliver {
                 consumer,
                 delivery_id,
-                get_seq,
-                seq,
-                redelivered,
+                get_seq: get_seq_or_previous_offset,
+                number,
+                is_redelivered,
                 is_early,
-                acquired,
-                failed,
-                modified,
+                acquired_count,
+                failed_count,
+                consumer_annotations,
                 ..
             } => events.deliveries.push(Delivery {
                 consumer,
                 delivery_id,
-                seq,
-                get_seq,
-                redelivered,
+                number,
+                get_seq_or_previous_offset,
+                redelivered: is_redelivered,
                 is_early,
-                acquired,
-                failed,
-                payload: modified
-                    .and_then(|modified| modified.annotate(&payload))
+                earlier_delivery_count: acquired_count,
+                failed_delivery_count: failed_count,
+                payload: consumer_annotations
+                    .and_then(|modified| modified.annotate_payload(&payload))
                     .unwrap_or(payload),
             }),
             Self::SessionEnded { .. }
-            | Self::QueueEnded
+            | Self::QueueDeleted
             | Self::FanOut(_)
-            | Self::Called { .. } => {}
+            | Self::CallForDriver { .. } => {}
         }
     }
 }

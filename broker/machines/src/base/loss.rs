@@ -16,12 +16,15 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use warren_proto::machine::Meta;
-use warren_proto::record::{Command, Exit, NumberRange, for_intact_commands, is_in_hole};
+use warren_proto::record::{
+    Command, NumberRange, RemovalReason, for_each_intact_command, overlaps_damaged_range,
+};
 
-use super::{Base, Effect, LogEntry, LogRef, MessageMachine, Rules, entries, sessions};
+use super::{Base, Effect, LogEntry, LogRef, MachineRules, MessageMachine, entries, sessions};
 
-/// A log entry dead-letters far fewer than 2 to the power of this many messages, on average. So a
-/// log index shifted left by these bits is above all dead-letter numbers used until then.
+/// On average, one log entry makes far fewer dead letters than 2 to the power of this number. So a
+/// log index, shifted left by this many bits, is higher than every dead-letter number used up to
+/// that entry.
 const DEAD_LETTERS_PER_ENTRY_BITS: u32 = 20;
 
 /// The log entries and messages that a queue has lost since it was created, because no replica had
@@ -43,7 +46,7 @@ pub enum LostData<'a> {
     /// Whole log entries, as ascending ranges of their indexes.
     Entries(&'a [NumberRange]),
     /// Parts of one log entry.
-    Parts {
+    ByteRanges {
         /// The entry's index.
         index: u64,
         /// The lost byte ranges of the entry's payload.
@@ -62,7 +65,7 @@ impl LostData<'_> {
                     entry_index.wrapping_sub(range.first) < u64::from(range.len)
                 })
             }
-            Self::Parts { index, .. } => index == entry_index,
+            Self::ByteRanges { index, .. } => index == entry_index,
         }
     }
 
@@ -70,8 +73,8 @@ impl LostData<'_> {
     pub fn contains(&self, log_ref: LogRef) -> bool {
         match *self {
             Self::Entries(_) => self.affects_entry(log_ref.index),
-            Self::Parts { index, holes } => {
-                index == log_ref.index && is_in_hole(holes, log_ref.range())
+            Self::ByteRanges { index, holes } => {
+                index == log_ref.index && overlaps_damaged_range(holes, log_ref.range())
             }
         }
     }
@@ -81,22 +84,22 @@ impl Base {
     /// Records that the log entry at `index` was lost before it was applied, and begins a
     /// *salvage*: the machine takes the publishes from the following entries, and ignores most
     /// other commands of sessions.
-    pub fn apply_lost(&mut self, index: u64) {
-        if self.salvage_since != Some(index) {
+    pub fn record_lost_entry_and_salvage(&mut self, index: u64) {
+        if self.salvage_start_index != Some(index) {
             self.losses.entries += 1;
         }
-        self.salvage_since.get_or_insert(index);
+        self.salvage_start_index.get_or_insert(index);
 
         // A target queue drops a dead letter whose number it has seen before, so skip all numbers
         // that the lost entry may have used.
         self.dead_letters
-            .skip_to(index << DEAD_LETTERS_PER_ENTRY_BITS);
+            .skip_numbers_below(index << DEAD_LETTERS_PER_ENTRY_BITS);
     }
 
     /// Whether this command of the leader ends the salvage of the log, because it reports the lost
     /// entry with which the salvage began.
     pub(crate) fn is_salvage_ended_by(&self, command: &Command<'_>) -> bool {
-        let Some(first_lost) = self.salvage_since else {
+        let Some(first_lost) = self.salvage_start_index else {
             return false;
         };
         match command {
@@ -109,30 +112,30 @@ impl Base {
 
 /// Applies the commands of a damaged log entry that are outside its lost byte ranges, `holes`. This
 /// begins a salvage of the log, as a wholly lost entry does.
-pub(crate) fn apply_partial(
+pub(crate) fn apply_damaged_entry(
     machine: &mut impl MessageMachine,
     meta: &Meta,
     payload: &[u8],
     holes: &[Range<usize>],
     out: &mut Vec<Effect>,
 ) {
-    machine.base_mut().apply_lost(meta.index);
+    machine.base_mut().record_lost_entry_and_salvage(meta.index);
     let entry = LogEntry {
         meta,
         payload: &[],
-        holes: Some(holes),
+        lost_byte_ranges: Some(holes),
     };
-    machine.open_entry(&entry, out);
-    for_intact_commands(payload, holes, |batch| {
+    machine.begin_entry(&entry, out);
+    for_each_intact_command(payload, holes, |batch| {
         entries::apply_batches(machine, meta.index, std::iter::once(Ok(batch)), out);
     });
-    entries::close(machine, meta.index, payload);
+    entries::finish_and_check_entry(machine, meta.index, payload);
 }
 
 /// Whether this command of a session is still applied while the machine salvages the log after a
 /// lost entry. `Call` commands are, so a call must never name a message by its number.
 #[inline]
-pub(crate) fn is_salvaged(command: &Command<'_>) -> bool {
+pub(crate) fn is_applied_during_salvage(command: &Command<'_>) -> bool {
     matches!(
         command,
         Command::Publish { .. }
@@ -144,24 +147,24 @@ pub(crate) fn is_salvaged(command: &Command<'_>) -> bool {
 
 /// Whether the queue or a backup snapshot has a message or a dead letter in these byte ranges of
 /// the log entry at `index`. Looks at all messages.
-pub(crate) fn has_messages_in(
-    machine: &(impl Rules + ?Sized),
+pub(crate) fn has_messages_in_holes(
+    machine: &(impl MachineRules + ?Sized),
     index: u64,
     holes: &[Range<usize>],
 ) -> bool {
     let base = machine.base();
-    let lost = LostData::Parts { index, holes };
-    let mut letters = base.dead_letters(0);
-    let mut backups = base.backups.values();
-    machine.has_own_messages_in(index, holes)
+    let lost = LostData::ByteRanges { index, holes };
+    let mut letters = base.dead_letters_from(0);
+    let mut backups = base.backup_snapshots.values();
+    machine.has_own_messages_in_holes(index, holes)
         || letters.any(|(_, letter)| lost.contains(letter.log_ref))
-        || backups.any(|snapshot| snapshot.queue.has_messages_in(index, holes))
+        || backups.any(|snapshot| snapshot.machine.has_messages_in_holes(index, holes))
 }
 
 /// Ends the salvage of the log after a lost entry. This ends all sessions too, because the salvage
 /// has ignored some of their commands.
-fn end_salvage(machine: &mut impl Rules, out: &mut Vec<Effect>) {
-    let sessions = machine.base().sessions();
+fn end_salvage(machine: &mut impl MachineRules, out: &mut Vec<Effect>) {
+    let sessions = machine.base().session_ids();
     let processes: BTreeSet<_> = sessions
         .map(|session| (session.node, session.incarnation))
         .collect();
@@ -169,12 +172,12 @@ fn end_salvage(machine: &mut impl Rules, out: &mut Vec<Effect>) {
         sessions::end_node_sessions(machine, node, incarnation, out);
         machine.after_command(out);
     }
-    machine.base_mut().salvage_since = None;
+    machine.base_mut().salvage_start_index = None;
 }
 
 /// Removes the messages in the lost byte ranges of the log entry at `index`.
-pub(crate) fn remove_parts(
-    machine: &mut impl Rules,
+pub(crate) fn remove_messages_in_holes(
+    machine: &mut impl MachineRules,
     index: u64,
     holes: &[NumberRange],
     out: &mut Vec<Effect>,
@@ -184,53 +187,59 @@ pub(crate) fn remove_parts(
         .map(|hole| hole.first as usize..hole.first.saturating_add(hole.len.into()) as usize)
         .collect();
 
-    // If this entry began the current salvage, `apply_lost` has counted it already.
-    if machine.base().salvage_since != Some(index) && has_messages_in(machine, index, &holes) {
+    // If this entry began the current salvage, `record_lost_entry_and_salvage` has counted it
+    // already.
+    if machine.base().salvage_start_index != Some(index)
+        && has_messages_in_holes(machine, index, &holes)
+    {
         machine.base_mut().losses.entries += 1;
     }
     let holes = &holes;
-    remove_lost(machine, LostData::Parts { index, holes }, out);
+    handle_lost_data(machine, LostData::ByteRanges { index, holes }, out);
 }
 
 /// Removes the messages of lost log entries. An empty list means that nobody knows which entries
 /// are lost.
-pub(crate) fn remove_entries(
-    machine: &mut impl Rules,
+pub(crate) fn remove_messages_of_lost_entries(
+    machine: &mut impl MachineRules,
     entries: &[NumberRange],
     out: &mut Vec<Effect>,
 ) {
     if entries.is_empty() {
         machine.base_mut().losses.may_be_truncated = true;
     }
-    remove_lost(machine, LostData::Entries(entries), out);
+    handle_lost_data(machine, LostData::Entries(entries), out);
 }
 
 /// Removes the lost messages and dead letters, and fails the backups that need them. Ends the
 /// salvage if this loss has begun one.
-fn remove_lost(machine: &mut impl Rules, lost: LostData<'_>, out: &mut Vec<Effect>) {
-    let salvage_since = machine.base().salvage_since;
+fn handle_lost_data(machine: &mut impl MachineRules, lost: LostData<'_>, out: &mut Vec<Effect>) {
+    let salvage_since = machine.base().salvage_start_index;
     if salvage_since.is_some_and(|index| lost.affects_entry(index)) {
         end_salvage(machine, out);
     }
     machine.base_mut().release_backups_affected_by(lost);
 
     if let LostData::Entries(_) = lost {
-        for index in machine.held_entries().into_iter().flatten() {
-            if lost.affects_entry(index) && !machine.is_lost(index) {
+        for index in machine.entries_with_messages().into_iter().flatten() {
+            if lost.affects_entry(index) && !machine.is_entry_marked_lost(index) {
                 machine.base_mut().losses.entries += 1;
             }
         }
     }
-    machine.remove_lost(lost, out);
+    machine.remove_lost_data(lost, out);
 
     let base = machine.base_mut();
     let letters: Vec<NumberRange> = base
-        .dead_letters(0)
+        .dead_letters_from(0)
         .filter(|(_, letter)| lost.contains(letter.log_ref))
         .map(|(first, _)| NumberRange { first, len: 1 })
         .collect();
     base.losses.messages += letters.len() as u64;
     machine
-        .apply_system(Command::RemoveDeadLetters(Exit::Lost, letters), out)
+        .apply_system_command(
+            Command::RemoveDeadLetters(RemovalReason::Lost, letters),
+            out,
+        )
         .expect("every machine removes dead letters");
 }

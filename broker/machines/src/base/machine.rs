@@ -8,29 +8,29 @@ use std::mem::size_of;
 use std::ops::Range;
 
 use bytes::Bytes;
-use warren_proto::machine::{Machine, Meta, RestoreError, Stamp};
+use warren_proto::machine::{Machine, Meta, RestoreError, VersionAndTime};
 use warren_proto::queue;
-use warren_proto::record::{SessionId, batches};
+use warren_proto::record::{SessionId, decode_batches};
 
 use super::{
-    Balance, Base, Config, Details, Effect, LogEntry, LogRef, RepeatCause, Rules, Scan, Stats,
-    commands, entries, loss, merge_ranges, sessions, snapshot,
+    Base, Config, Effect, LogEntry, LogRef, MachineRules, MessageBalance, RepeatCause, ScanDepth,
+    ScannedStats, Stats, commands, entries, loss, merge_ranges, sessions, snapshot,
 };
 
-/// How many messages may be blocked by their message groups before they reduce the consumers'
-/// demand that the queue reports. Below this number, the queue still asks for messages, because
-/// ones with other keys could go to the idle consumers.
-const HELD_UP_MAX: u64 = 1_000;
+/// While message groups block all ready messages, up to this many of them are not subtracted from
+/// the consumers' spare capacity. So the queue keeps asking for more messages, because ones with
+/// other keys could go to the idle consumers.
+const BLOCKED_MESSAGES_IGNORED_MAX: u64 = 1_000;
 /// The approximate size of a de-duplication key in a snapshot, in bytes.
-const KEY_SNAPSHOT_BYTES: u64 = 24;
+const SNAPSHOT_BYTES_PER_KEY: u64 = 24;
 
 /// A boxed state machine of any kind: that of a queue, of a stream, or of a protocol's store such
 /// as MQTT's.
 pub type AnyMachine = Box<dyn MessageMachine>;
 
-/// A complete queue state machine: the [`Rules`] of its kind together with the code that all kinds
-/// share. Every type that implements `Rules` and `Clone` implements this trait.
-pub trait MessageMachine: Rules {
+/// A complete queue state machine: the [`MachineRules`] of its kind together with the code that all
+/// kinds share. Every type that implements `MachineRules` and `Clone` implements this trait.
+pub trait MessageMachine: MachineRules {
     /// Creates an empty machine with the settings from the queue's declaration.
     fn new(config: Config) -> Self
     where
@@ -40,7 +40,7 @@ pub trait MessageMachine: Rules {
     }
 
     /// Restores the state that [`MessageMachine::snapshot`] has encoded. Log entries that
-    /// [`MessageMachine::take_freed`] had not returned yet are not part of a snapshot.
+    /// [`MessageMachine::take_freed_entries`] had not returned yet are not part of a snapshot.
     ///
     /// # Errors
     ///
@@ -54,14 +54,14 @@ pub trait MessageMachine: Rules {
     /// # Errors
     ///
     /// If the snapshot is damaged, or has a format version that this build cannot read.
-    fn restored(&self, chunks: &[Bytes]) -> Result<AnyMachine, RestoreError>;
+    fn restore_as_same_kind(&self, chunks: &[Bytes]) -> Result<AnyMachine, RestoreError>;
 
     /// Clones the machine into a box.
-    fn boxed(&self) -> AnyMachine;
+    fn clone_boxed(&self) -> AnyMachine;
 
     /// Encodes the whole state, in chunks of at most 1 MiB.
     fn snapshot(&self) -> Vec<Bytes> {
-        snapshot::write(self)
+        snapshot::encode_machine(self)
     }
 
     /// Applies one log entry and appends to `out` what the leader has to do. Must be called once
@@ -74,7 +74,7 @@ pub trait MessageMachine: Rules {
     /// Applies the intact parts of a log entry whose byte ranges in `holes` are lost. From then on
     /// the machine *salvages* the log, and ignores most commands other than publishes: see
     /// [`loss`].
-    fn apply_partial(
+    fn apply_damaged_entry(
         &mut self,
         meta: &Meta,
         payload: &[u8],
@@ -86,24 +86,29 @@ pub trait MessageMachine: Rules {
     /// a log entry. `time_ms` is the Raft group's time. Returns `None` if the request has to go
     /// through the log as a command, because it would change the queue or could get another answer
     /// there.
-    fn read(&self, session: SessionId, read: &queue::Read, time_ms: u64) -> Option<queue::Stats> {
+    fn answer_without_log(
+        &self,
+        session: SessionId,
+        read: &queue::Read,
+        time_ms: u64,
+    ) -> Option<queue::Stats> {
         let base = self.base();
         let state = self.delivery_state();
-        if base.ended || base.salvage_since.is_some() || !state.allows_reads {
+        if base.is_deleted || base.salvage_start_index.is_some() || !state.may_answer_without_log {
             return None;
         }
 
-        let lacks_earlier_commands = base.last_seq(session) < read.after;
+        let lacks_earlier_commands = base.last_applied_seq(session) < read.after;
         if lacks_earlier_commands {
             return None;
         }
-        let deadline = self.next_deadline();
+        let deadline = self.next_deadline_ms();
         let has_due_work = deadline.is_some_and(|due_ms| due_ms <= time_ms + 1);
-        let would_take_message = read.is_get && state.backlog > 0;
+        let would_take_message = read.is_get && state.backlog_len > 0;
         if has_due_work || would_take_message {
             return None;
         }
-        Some(commands::counts(self))
+        Some(commands::ready_and_consumer_counts(self))
     }
 
     /// Repeats what a session may have missed: the unacked deliveries of each named consumer from
@@ -117,57 +122,65 @@ pub trait MessageMachine: Rules {
     /// itself is unknown here, this applies to all its consumers: the queue was told that the
     /// session had ended, or a forced recovery has lost it. A session that was ended with its node
     /// is told to close instead.
-    fn resync(&self, request: &queue::Resync, out: &mut Vec<Effect>) {
-        sessions::resync(self, request, out);
+    fn answer_resync(&self, request: &queue::Resync, out: &mut Vec<Effect>) {
+        sessions::answer_resync(self, request, out);
     }
 
     /// Appends the effects that a replica has to carry out when it becomes the leader, even if the
     /// previous leader has already done so.
-    fn entered_leader(&self, out: &mut Vec<Effect>) {
-        if self.base().ended {
-            out.push(Effect::QueueEnded);
+    fn push_new_leader_effects(&self, out: &mut Vec<Effect>) {
+        if self.base().is_deleted {
+            out.push(Effect::QueueDeleted);
         }
         self.repeat_notices(RepeatCause::NewLeader, out);
     }
 
     /// How many messages wait for a consumer with credit.
     #[inline]
-    fn backlog(&self) -> u64 {
-        self.delivery_state().backlog
+    fn backlog_len(&self) -> u64 {
+        self.delivery_state().backlog_len
     }
 
-    /// How many messages the consumers could take at once, beyond those that already wait.
-    fn demand(&self) -> u64 {
+    /// How many more messages the consumers could take at once, after subtracting the messages that
+    /// already wait for them.
+    fn spare_consumer_capacity(&self) -> u64 {
         let state = self.delivery_state();
-        let held_up = if state.is_held_up { HELD_UP_MAX } else { 0 };
-        let available = state.backlog.saturating_sub(held_up);
-        self.base().consumers.demand().saturating_sub(available)
+        let held_up = if state.is_blocked_by_groups {
+            BLOCKED_MESSAGES_IGNORED_MAX
+        } else {
+            0
+        };
+        let available = state.backlog_len.saturating_sub(held_up);
+        self.base()
+            .consumers
+            .remaining_capacity()
+            .saturating_sub(available)
     }
 
     /// Where the oldest message is in the log, approximately. Does not iterate over the messages.
-    fn approximate_head(&self) -> Option<LogRef> {
-        self.scan_messages(Scan::Heads).head
+    fn approximate_oldest_message(&self) -> Option<LogRef> {
+        self.scan_messages(ScanDepth::HeadsOnly).oldest_message
     }
 
-    /// The statistics that need a pass over the messages. `cached_from` is the index of the first
-    /// log entry that is in memory.
-    fn details(&self, cached_from: u64) -> Details {
-        self.scan_messages(Scan::All { cached_from })
+    /// The statistics that need a pass over the messages. `first_cached_index` is the index of the
+    /// first log entry that is in memory.
+    fn scanned_stats(&self, first_cached_index: u64) -> ScannedStats {
+        self.scan_messages(ScanDepth::All { first_cached_index })
     }
 
     /// Whether the log entry at `index` holds a message that is still in the queue, or in a backup
     /// snapshot.
     #[inline]
-    fn is_live(&self, index: u64) -> bool {
-        self.holds(index) || self.base().is_in_backup(index)
+    fn is_entry_live(&self, index: u64) -> bool {
+        self.has_messages_in_entry(index) || self.base().is_in_backup(index)
     }
 
     /// The indexes of the log entries that hold a message of the queue or of a backup snapshot,
     /// ascending.
-    fn live(&self) -> Vec<Range<u64>> {
-        let mut ranges = self.held_entries();
-        for snapshot in self.base().backups.values() {
-            ranges.extend(snapshot.queue.held_entries());
+    fn live_entry_ranges(&self) -> Vec<Range<u64>> {
+        let mut ranges = self.entries_with_messages();
+        for snapshot in self.base().backup_snapshots.values() {
+            ranges.extend(snapshot.machine.entries_with_messages());
         }
         ranges.sort_by_key(|range| range.start);
         merge_ranges(ranges.into_iter())
@@ -176,85 +189,91 @@ pub trait MessageMachine: Rules {
     /// Appends the indexes of the log entries whose last message was removed since the previous
     /// call, each once.
     #[inline]
-    fn take_freed(&mut self, out: &mut Vec<u64>) {
-        self.base_mut().take_freed(out);
+    fn take_freed_entries(&mut self, out: &mut Vec<u64>) {
+        self.base_mut().take_freed_entries(out);
     }
 
     /// Whether the queue or a backup snapshot has a message in the byte ranges `holes` of the log
     /// entry at `index`. Looks at all messages.
-    fn has_messages_in(&self, index: u64, holes: &[Range<usize>]) -> bool {
-        loss::has_messages_in(self, index, holes)
+    fn has_messages_in_holes(&self, index: u64, holes: &[Range<usize>]) -> bool {
+        loss::has_messages_in_holes(self, index, holes)
     }
 
     /// The current counts of messages, consumers and sessions, and the event totals.
     fn stats(&self) -> Stats {
         let base = self.base();
         Stats {
-            dead_letters: base.dead_letters_len(),
-            dead_letter_bytes: base.dead_letters.bytes(),
-            consumers: base.consumers.len() as u64,
-            sessions: base.session_slots.len() as u64,
-            ended: base.ended,
+            dead_letter_count: base.dead_letter_count(),
+            dead_letter_bytes: base.dead_letters.payload_bytes(),
+            consumer_count: base.consumers.visible_count() as u64,
+            session_count: base.session_slots.len() as u64,
+            is_deleted: base.is_deleted,
             totals: base.totals,
-            ..self.contents()
+            ..self.message_stats()
         }
     }
 
-    /// The counts that show where every message that the queue has ever taken in is now: waiting,
-    /// unsettled, dead-lettered or gone.
-    fn balance(&self) -> Balance {
+    /// Accounts for every message that the queue has ever taken in: how many are waiting,
+    /// unsettled, dead-lettered or removed.
+    fn message_balance(&self) -> MessageBalance {
         let base = self.base();
-        let contents = self.contents();
-        Balance {
-            taken_in: base.totals.published.saturating_add(base.totals.diverted),
-            waiting: contents.waiting(),
-            unsettled: contents.unacked,
-            on_its_way: base.dead_letters_len(),
-            gone: base.totals.gone,
+        let contents = self.message_stats();
+        MessageBalance {
+            taken_in: base
+                .totals
+                .published
+                .saturating_add(base.totals.dropped_or_dead_on_arrival),
+            waiting: contents.ready_and_delayed_count(),
+            unsettled: contents.unacked_count,
+            on_its_way: base.dead_letter_count(),
+            gone: base.totals.removed,
         }
     }
 
     /// The approximate size of the messages in the log plus that of a snapshot, in bytes.
     fn log_bytes(&self) -> u64 {
         let base = self.base();
-        let key_bytes = base.recent_keys.len() as u64 * KEY_SNAPSHOT_BYTES;
-        self.stats().log_bytes() + base.dead_letters.bytes() + key_bytes + self.snapshot_bytes()
+        let key_bytes = base.deduplication_caches.key_count() as u64 * SNAPSHOT_BYTES_PER_KEY;
+        self.stats().log_bytes()
+            + base.dead_letters.payload_bytes()
+            + key_bytes
+            + self.snapshot_bytes()
     }
 
     /// Approximate memory use in bytes. Cheap: does not iterate over the messages.
-    fn memory(&self) -> usize {
-        size_of::<Base>() + self.base().memory() + self.own_memory()
+    fn memory_bytes(&self) -> usize {
+        size_of::<Base>() + self.base().memory_bytes() + self.memory_bytes_without_base()
     }
 }
 
-impl<M: Rules + Clone> MessageMachine for M {
+impl<M: MachineRules + Clone> MessageMachine for M {
     fn restore(config: Config, chunks: &[Bytes]) -> Result<Self, RestoreError> {
-        snapshot::read(config, chunks)
+        snapshot::decode_machine(config, chunks)
     }
 
-    fn restored(&self, chunks: &[Bytes]) -> Result<AnyMachine, RestoreError> {
-        let machine = Self::restore(self.base().declared.clone(), chunks)?;
+    fn restore_as_same_kind(&self, chunks: &[Bytes]) -> Result<AnyMachine, RestoreError> {
+        let machine = Self::restore(self.base().declared_config.clone(), chunks)?;
         Ok(Box::new(machine))
     }
 
-    fn boxed(&self) -> AnyMachine {
+    fn clone_boxed(&self) -> AnyMachine {
         Box::new(self.clone())
     }
 
     fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
-        self.open_entry(&LogEntry::intact(meta, payload), out);
-        entries::apply_batches(self, meta.index, batches(payload), out);
-        entries::close(self, meta.index, payload);
+        self.begin_entry(&LogEntry::intact(meta, payload), out);
+        entries::apply_batches(self, meta.index, decode_batches(payload), out);
+        entries::finish_and_check_entry(self, meta.index, payload);
     }
 
-    fn apply_partial(
+    fn apply_damaged_entry(
         &mut self,
         meta: &Meta,
         payload: &[u8],
         holes: &[Range<usize>],
         out: &mut Vec<Effect>,
     ) {
-        loss::apply_partial(self, meta, payload, holes, out);
+        loss::apply_damaged_entry(self, meta, payload, holes, out);
     }
 }
 
@@ -265,7 +284,7 @@ impl dyn MessageMachine {
     ///
     /// If the machine is not an `M`.
     #[inline]
-    pub fn expect<M: Rules>(&self) -> &M {
+    pub fn expect_kind<M: MachineRules>(&self) -> &M {
         (self as &dyn Any)
             .downcast_ref()
             .expect("a machine is only asked by its own code")
@@ -276,7 +295,7 @@ impl dyn MessageMachine {
     /// # Panics
     ///
     /// If the machine is not an `M`.
-    pub fn expect_mut<M: Rules>(&mut self) -> &mut M {
+    pub fn expect_kind_mut<M: MachineRules>(&mut self) -> &mut M {
         (self as &mut dyn Any)
             .downcast_mut()
             .expect("a machine is only asked by its own code")
@@ -285,7 +304,7 @@ impl dyn MessageMachine {
 
 impl Clone for AnyMachine {
     fn clone(&self) -> Self {
-        self.boxed()
+        self.clone_boxed()
     }
 }
 
@@ -297,18 +316,18 @@ impl Machine for AnyMachine {
         (**self).apply(meta, payload, out);
     }
 
-    fn apply_lost(&mut self, index: u64) {
-        self.base_mut().apply_lost(index);
+    fn apply_lost_entry(&mut self, index: u64) {
+        self.base_mut().record_lost_entry_and_salvage(index);
     }
 
-    fn apply_partial(
+    fn apply_damaged_entry(
         &mut self,
         meta: &Meta,
         payload: &[u8],
         holes: &[Range<usize>],
         out: &mut Vec<Effect>,
     ) {
-        (**self).apply_partial(meta, payload, holes, out);
+        (**self).apply_damaged_entry(meta, payload, holes, out);
     }
 
     fn snapshot(&self) -> Vec<Bytes> {
@@ -316,22 +335,22 @@ impl Machine for AnyMachine {
     }
 
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
-        *self = self.restored(chunks)?;
+        *self = self.restore_as_same_kind(chunks)?;
         Ok(())
     }
 
     #[inline]
-    fn stamp(&self) -> Stamp {
+    fn version_and_time(&self) -> VersionAndTime {
         self.base().stamp()
     }
 
     #[inline]
     fn is_live(&self, index: u64) -> bool {
-        (**self).is_live(index)
+        (**self).is_entry_live(index)
     }
 
-    fn live(&self) -> Vec<Range<u64>> {
-        (**self).live()
+    fn live_index_ranges(&self) -> Vec<Range<u64>> {
+        (**self).live_entry_ranges()
     }
 
     fn live_bytes(&self) -> u64 {
@@ -339,7 +358,7 @@ impl Machine for AnyMachine {
     }
 
     #[inline]
-    fn take_freed(&mut self, out: &mut Vec<u64>) {
-        (**self).take_freed(out);
+    fn take_freed_indexes(&mut self, out: &mut Vec<u64>) {
+        (**self).take_freed_entries(out);
     }
 }

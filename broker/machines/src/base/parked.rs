@@ -7,30 +7,35 @@ use bytes::Bytes;
 
 use super::AnyMachine;
 
-/// A machine that needs more memory than this many bytes is not replaced by its encoded snapshot:
-/// that would save little, and hold up the thread.
-const PACKED_MEMORY_MAX: usize = 16 << 10;
+/// The most memory, in bytes, that a machine may take and still be replaced by its encoded
+/// snapshot. Encoding a larger machine would save little memory, and block the thread.
+const PACKABLE_MACHINE_BYTES_MAX: usize = 16 << 10;
 
 /// The state machine of a dormant replica, which is one without a running actor. No entry is
 /// applied to it, and a clone is cheap.
 #[derive(Clone, Debug)]
-pub enum Parked {
+pub enum ParkedMachine {
     /// The encoded counters that belong to this replica, followed by the machine's snapshot.
     Packed(Arc<[u8]>),
     /// The machine itself, because it is too large to be encoded, or has unacked messages.
-    Whole(Arc<AnyMachine>),
+    Unpacked(Arc<AnyMachine>),
 }
 
-impl Parked {
+impl ParkedMachine {
     /// Stores the machine of a replica that becomes dormant. A small machine without unacked
     /// messages is encoded as a snapshot to save memory.
     pub fn new(machine: AnyMachine) -> Self {
         // The statistics of unsettled messages are not in a snapshot.
-        if machine.memory() > PACKED_MEMORY_MAX || machine.contents().unacked > 0 {
-            return Self::Whole(Arc::new(machine));
+        if machine.memory_bytes() > PACKABLE_MACHINE_BYTES_MAX
+            || machine.message_stats().unacked_count > 0
+        {
+            return Self::Unpacked(Arc::new(machine));
         }
 
-        let counters = (machine.base().initial_totals, machine.base().local_totals);
+        let counters = (
+            machine.base().totals_at_replica_start,
+            machine.base().local_totals,
+        );
         let mut bytes = postcard::to_allocvec(&counters).expect("it writes to memory");
         for chunk in machine.snapshot() {
             bytes.extend_from_slice(&chunk);
@@ -43,16 +48,16 @@ impl Parked {
     pub fn unpack(self, new_machine: impl FnOnce() -> AnyMachine) -> Arc<AnyMachine> {
         let bytes = match self {
             Self::Packed(bytes) => bytes,
-            Self::Whole(machine) => return machine,
+            Self::Unpacked(machine) => return machine,
         };
         let ((initial_totals, local_totals), snapshot) =
             postcard::take_from_bytes(&bytes).expect("this process has packed it");
         let mut machine = new_machine()
-            .restored(&[Bytes::copy_from_slice(snapshot)])
+            .restore_as_same_kind(&[Bytes::copy_from_slice(snapshot)])
             .expect("this process has packed it");
 
         let base = machine.base_mut();
-        base.initial_totals = initial_totals;
+        base.totals_at_replica_start = initial_totals;
         base.local_totals = local_totals;
         Arc::new(machine)
     }

@@ -31,13 +31,17 @@ use warren_proto::version;
 use super::backup::BackupSnapshot;
 use super::consumers::Consumer;
 use super::live_entries::LiveEntries;
-use super::{Base, Config, ENDED_SESSIONS_MAX, MessageMachine, Rules, Session};
+use super::{
+    Base, Config, ConsumerSlot, MachineRules, MessageMachine, REMEMBERED_ENDED_SESSIONS_MAX,
+    Session, SessionSlot,
+};
+use crate::base::slab::Slot;
 
 /// The size limit for one chunk of a snapshot, in bytes.
-const CHUNK_LEN_MAX: usize = 1 << 20;
-/// The highest number that a snapshot may contain. Real counters never get near it, and numbers
-/// that continue from it cannot overflow.
-pub const NUMBER_MAX: u64 = u64::MAX / 2;
+const CHUNK_BYTES_MAX: usize = 1 << 20;
+/// The highest value that a counter or message number in a valid snapshot may have. Real counters
+/// never get near it, and counting on from it cannot overflow.
+pub const COUNTER_VALUE_MAX: u64 = u64::MAX / 2;
 
 /// Why bytes cannot be restored as a queue's snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +59,7 @@ pub enum Error {
 /// # Errors
 ///
 /// [`Error::Invalid`] with the name of the part, if `is_valid` is false.
-pub fn ensure(is_valid: bool, part: &'static str) -> Result<(), Error> {
+pub fn ensure_valid(is_valid: bool, part: &'static str) -> Result<(), Error> {
     if is_valid {
         Ok(())
     } else {
@@ -64,10 +68,10 @@ pub fn ensure(is_valid: bool, part: &'static str) -> Result<(), Error> {
 }
 
 /// Whether the ranges ascend without overlapping, and none is empty.
-pub(crate) fn are_ascending(ranges: &[NumberRange]) -> bool {
+pub(crate) fn are_ranges_ascending(ranges: &[NumberRange]) -> bool {
     let are_valid = ranges
         .iter()
-        .all(|range| range.len > 0 && range.first <= NUMBER_MAX);
+        .all(|range| range.len > 0 && range.first <= COUNTER_VALUE_MAX);
     are_valid && ranges.is_sorted_by(|one, next| one.first + u64::from(one.len) <= next.first)
 }
 
@@ -91,9 +95,9 @@ impl Writer {
         serde::Serializer::serialize_bytes(&mut self.0, bytes).expect("it writes to memory");
     }
 
-    /// Appends a list, which [`Reader::item`] reads: `Some` of each item and then `None`. So
-    /// neither writer nor reader has to collect the items.
-    pub fn list(&mut self, items: impl Iterator<Item = impl Serialize>) {
+    /// Appends a list, which [`Reader::take_list_item`] reads: `Some` of each item and then `None`.
+    /// So neither writer nor reader has to collect the items.
+    pub fn put_list(&mut self, items: impl Iterator<Item = impl Serialize>) {
         for item in items {
             self.put(Some(item));
         }
@@ -105,7 +109,7 @@ impl Writer {
         let bytes = self.0.output.finalize().expect("it writes to memory");
         // The boxed slice has no spare capacity.
         let whole = Bytes::from(bytes.into_boxed_slice());
-        let chunks = whole.chunks(CHUNK_LEN_MAX);
+        let chunks = whole.chunks(CHUNK_BYTES_MAX);
         chunks.map(|chunk| whole.slice_ref(chunk)).collect()
     }
 }
@@ -123,56 +127,60 @@ impl<'a> Reader<'a> {
         T::deserialize(&mut self.0)
     }
 
-    /// Reads the next item of a [`Writer::list`]; `None` at the end of the list.
+    /// Reads the next item of a [`Writer::put_list`]; `None` at the end of the list.
     ///
     /// # Errors
     ///
     /// If the next bytes are neither an item nor the end of a list.
-    pub fn item<T: Deserialize<'a>>(&mut self) -> postcard::Result<Option<T>> {
+    pub fn take_list_item<T: Deserialize<'a>>(&mut self) -> postcard::Result<Option<T>> {
         self.take()
     }
 }
 
 /// Maps the slot of each session and consumer, which differs between replicas, to its position in
 /// the snapshot's lists, which does not.
-pub struct Positions {
-    pub(crate) sessions: BTreeMap<u32, u32>,
-    pub(crate) consumers: BTreeMap<u32, u32>,
+pub struct SlotPositions {
+    pub(crate) sessions: BTreeMap<SessionSlot, u32>,
+    pub(crate) consumers: BTreeMap<ConsumerSlot, u32>,
 }
 
 /// A consumer as a snapshot stores it. The order of the fields is part of the format.
 #[derive(Serialize, Deserialize)]
 struct StoredConsumer<'a> {
     /// The position of the consumer's session in the snapshot.
-    session: u32,
+    session_position: u32,
     /// The encoded [`Attach`].
-    attach: &'a [u8],
-    cancelled: bool,
-    last_id: u64,
-    written: u64,
+    encoded_attach: &'a [u8],
+    is_cancelled: bool,
+    last_delivery_id: u64,
+    written_to_socket_count: u64,
 }
 
 /// Maps each of `slots` to its position among them, counted from 0.
-fn positions(slots: impl Iterator<Item = u32>) -> BTreeMap<u32, u32> {
+fn positions_by_slot<Key: Ord>(slots: impl Iterator<Item = Key>) -> BTreeMap<Key, u32> {
     slots.zip(0..).collect()
 }
 
 /// Encodes a machine and its backup snapshots.
-pub(crate) fn write(machine: &(impl Rules + ?Sized)) -> Vec<Bytes> {
+pub(crate) fn encode_machine(machine: &(impl MachineRules + ?Sized)) -> Vec<Bytes> {
     let mut out = Writer::new();
     write_state(machine, &mut out);
 
-    let backups = &machine.base().backups;
+    let backups = &machine.base().backup_snapshots;
     out.put(backups.len());
     for (backup, snapshot) in backups {
-        out.put((backup, snapshot.opened, snapshot.is_closed));
-        write_state(&*snapshot.queue, &mut out);
+        out.put((backup, snapshot.opened_at_index, snapshot.is_closed));
+        write_state(&*snapshot.machine, &mut out);
     }
     out.into_chunks()
 }
 
-/// Restores a machine from what [`write()`] has encoded. `config` is the queue's declaration.
-pub(crate) fn read<M: MessageMachine>(config: Config, chunks: &[Bytes]) -> Result<M, RestoreError> {
+/// Restores a machine from what [`encode_machine()`] has encoded. `config` is the queue's
+/// declaration.
+pub(crate) fn decode_machine<M: MessageMachine>(
+    config: Config,
+    chunks: &[Bytes],
+) -> Result<M, RestoreError> {
     let bytes = chunks.concat();
     let input = Reader(postcard::Deserializer::from_bytes(&bytes));
     let mut machine = M::new(config);
@@ -180,9 +188,9 @@ pub(crate) fn read<M: MessageMachine>(config: Config, chunks: &[Bytes]) -> Resul
         Ok(()) => Ok(machine),
         // A snapshot from a newer build may have parts that this one cannot parse: report the
         // version, not corruption. If the state can be read, the group checks its version.
-        Err(_) if machine.base().version > version::LATEST => {
-            Err(RestoreError::Version(machine.base().version))
-        }
+        Err(_) if machine.base().format_version > version::LATEST => Err(
+            RestoreError::UnsupportedVersion(machine.base().format_version),
+        ),
         Err(error) => Err(RestoreError::Damaged(error.to_string())),
     }
 }
@@ -193,37 +201,37 @@ fn read_with_backups<M: MessageMachine>(
     mut input: Reader<'_>,
 ) -> Result<(), Error> {
     read_state(machine, &mut input)?;
-    ensure(machine.balance().adds_up(), "balance")?;
+    ensure_valid(machine.message_balance().adds_up(), "balance")?;
 
     let backup_count: usize = input.take()?;
     for _ in 0..backup_count {
-        let (backup, opened, is_closed) = input.take()?;
-        let mut queue = Box::new(M::new(machine.base().declared.clone()));
+        let (backup, opened_at_index, is_closed) = input.take()?;
+        let mut queue = Box::new(M::new(machine.base().declared_config.clone()));
         read_state(&mut *queue, &mut input)?;
         let snapshot = BackupSnapshot {
-            opened,
+            opened_at_index,
             is_closed,
-            queue,
+            machine: queue,
         };
-        machine.base_mut().backups.insert(backup, snapshot);
+        machine.base_mut().backup_snapshots.insert(backup, snapshot);
     }
 
     let left_over = input.0.finalize()?;
-    ensure(left_over.is_empty(), "end")
+    ensure_valid(left_over.is_empty(), "end")
 }
 
 /// Writes one machine without its backup snapshots.
-fn write_state(machine: &(impl Rules + ?Sized), out: &mut Writer) {
+fn write_state(machine: &(impl MachineRules + ?Sized), out: &mut Writer) {
     let base = machine.base();
     base.write_header(out);
-    let positions = base.write_sessions(out);
+    let positions = base.write_sessions_and_consumers(out);
     machine.write_state(out, &positions);
-    base.write_rotation(out, &positions);
+    base.write_delivery_order(out, &positions);
 }
 
 /// Reads what [`write_state`] has written. The last part, the consumers' round-robin order, is read
 /// when the machine's own `read_state` calls [`Base::finish_restore`].
-fn read_state(machine: &mut impl Rules, input: &mut Reader<'_>) -> Result<(), Error> {
+fn read_state(machine: &mut impl MachineRules, input: &mut Reader<'_>) -> Result<(), Error> {
     let base = machine.base_mut();
     base.read_header(input)?;
     base.read_sessions(input)?;
@@ -231,9 +239,10 @@ fn read_state(machine: &mut impl Rules, input: &mut Reader<'_>) -> Result<(), Er
     machine.read_state(input)?;
 
     let base = machine.base();
-    let contents = machine.contents();
-    let is_empty = contents.waiting() + contents.unacked == 0 && base.consumers.len() == 0;
-    ensure(!base.ended || is_empty, "deleted queue")
+    let contents = machine.message_stats();
+    let is_empty = contents.ready_and_delayed_count() + contents.unacked_count == 0
+        && base.consumers.visible_count() == 0;
+    ensure_valid(!base.is_deleted || is_empty, "deleted queue")
 }
 
 impl Base {
@@ -250,66 +259,72 @@ impl Base {
         input: &mut Reader<'_>,
         entries: impl Iterator<Item = (u64, u32)>,
     ) -> Result<(), Error> {
-        self.read_rotation(input)?;
+        self.read_delivery_order(input)?;
         let letters = self.dead_letters.entry_indexes().map(|index| (index, 1));
-        let live_entries = LiveEntries::count(entries.chain(letters));
+        let live_entries = LiveEntries::from_message_counts(entries.chain(letters));
         self.live_entries = live_entries.ok_or(Error::Invalid("entry"))?;
-        self.initial_totals = self.totals;
+        self.totals_at_replica_start = self.totals;
         Ok(())
     }
 
     /// Writes the snapshot's header: the state of the queue as a whole, such as its dead letters,
     /// totals and settings. The version and the time are those of the last applied entry.
     fn write_header(&self, out: &mut Writer) {
-        out.put(self.version);
+        out.put(self.format_version);
         out.put(self.now_ms);
         out.put(self.term);
-        out.put(self.ended);
+        out.put(self.is_deleted);
         out.put(&self.dead_letters);
         out.put(self.totals);
         out.put(self.losses);
-        out.put(self.salvage_since);
+        out.put(self.salvage_start_index);
         out.put(&self.received_origins);
 
         // The declared settings are not stored, because every replica knows them.
-        let changed_settings = (self.config_version > 0)
-            .then(|| self.config.to_proto(self.config_version).encode_to_vec());
+        let changed_settings = (self.config_version > 0).then(|| {
+            self.config
+                .to_configure_command(self.config_version)
+                .encode_to_vec()
+        });
         out.put(changed_settings);
 
-        if self.version >= version::MESSAGE_GROUPS {
-            self.recent_keys.write(out);
+        if self.format_version >= version::MESSAGE_GROUPS {
+            self.deduplication_caches.write_snapshot(out);
         }
-        if self.version >= version::CLOCK_LAG {
+        if self.format_version >= version::CLOCK_LAG {
             out.put(self.clock_lag);
         }
     }
 
     /// Reads and checks what [`Base::write_header`] has written.
     fn read_header(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
-        self.version = input.take()?;
+        self.format_version = input.take()?;
         self.now_ms = input.take()?;
         self.term = input.take()?;
-        self.ended = input.take()?;
+        self.is_deleted = input.take()?;
         self.dead_letters = input.take()?;
         self.dead_letters.finish_restore()?;
         self.totals = input.take()?;
         self.losses = input.take()?;
-        self.salvage_since = input.take()?;
+        self.salvage_start_index = input.take()?;
         self.received_origins = input.take()?;
 
         if let Some(encoded) = input.take::<Option<&[u8]>>()? {
             self.restore_settings(encoded)?;
         }
-        if self.version >= version::MESSAGE_GROUPS {
-            self.recent_keys.read(input)?;
+        if self.format_version >= version::MESSAGE_GROUPS {
+            self.deduplication_caches.read_snapshot(input)?;
         }
-        if self.version >= version::CLOCK_LAG {
+        if self.format_version >= version::CLOCK_LAG {
             self.clock_lag = input.take()?;
         }
 
         let losses = self.losses;
-        ensure(losses.entries.max(losses.messages) <= NUMBER_MAX, "losses")?;
-        ensure(
+        ensure_valid(
+            losses.entries.max(losses.messages) <= COUNTER_VALUE_MAX,
+            "losses",
+        )?;
+        ensure_valid(
             self.received_origins.is_within_limits(),
             "received dead letters",
         )
@@ -317,130 +332,141 @@ impl Base {
 
     /// Restores the settings in force from an encoded [`Configure`] command.
     fn restore_settings(&mut self, encoded: &[u8]) -> Result<(), Error> {
-        const PART: &str = "settings";
-        let configure = Configure::decode(encoded).map_err(|_| Error::Invalid(PART))?;
-        ensure(configure.version > 0, PART)?;
-        let config = self.config.changed_by(&configure);
-        self.config = config.ok_or(Error::Invalid(PART))?;
+        const SNAPSHOT_PART: &str = "settings";
+        let configure = Configure::decode(encoded).map_err(|_| Error::Invalid(SNAPSHOT_PART))?;
+        ensure_valid(configure.version > 0, SNAPSHOT_PART)?;
+        let config = self.config.with_settings_from(&configure);
+        self.config = config.ok_or(Error::Invalid(SNAPSHOT_PART))?;
         self.config_version = configure.version;
         Ok(())
     }
 
     /// Writes the sessions, and then their consumers in the order of attachment. Returns the
     /// positions at which it has written them.
-    fn write_sessions(&self, out: &mut Writer) -> Positions {
+    fn write_sessions_and_consumers(&self, out: &mut Writer) -> SlotPositions {
         let session_slots = self.session_slots.values().copied();
-        let session_positions = positions(session_slots.clone());
+        let session_positions = positions_by_slot(session_slots.clone());
         out.put(&self.ended_sessions);
-        out.put(&self.ended_with_node);
-        out.list(session_slots.map(|slot| &self.sessions[slot]));
+        out.put(&self.newest_ended_by_node_down);
+        out.put_list(session_slots.map(|slot| &self.sessions[slot]));
 
-        // This loop writes the format of `Writer::list` by hand, because each item borrows a
+        // This loop writes the format of `Writer::put_list` by hand, because each item borrows a
         // temporary encoding of its `Attach` command.
-        let consumers = self.consumers.in_order();
+        let consumers = self.consumers.in_attach_order();
         for (_, consumer) in &consumers {
             out.put(Some(StoredConsumer {
-                session: session_positions[&consumer.session],
-                attach: &consumer.attach.encode_to_vec(),
-                cancelled: consumer.cancelled,
-                last_id: consumer.last_id,
-                written: consumer.written,
+                session_position: session_positions[&consumer.session_slot],
+                encoded_attach: &consumer.attach.encode_to_vec(),
+                is_cancelled: consumer.is_cancelled,
+                last_delivery_id: consumer.last_delivery_id,
+                written_to_socket_count: consumer.written_to_socket_count,
             }));
         }
         out.put(None::<StoredConsumer<'_>>);
 
-        Positions {
+        SlotPositions {
             sessions: session_positions,
-            consumers: positions(consumers.iter().map(|(slot, _)| *slot)),
+            consumers: positions_by_slot(consumers.iter().map(|(slot, _)| *slot)),
         }
     }
 
     /// Reads and checks the ended and the running sessions.
     fn read_sessions(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         self.ended_sessions = input.take()?;
-        self.ended_with_node = input.take()?;
-        ensure(
-            self.ended_sessions.len() <= ENDED_SESSIONS_MAX,
+        self.newest_ended_by_node_down = input.take()?;
+        ensure_valid(
+            self.ended_sessions.len() <= REMEMBERED_ENDED_SESSIONS_MAX,
             "ended sessions",
         )?;
-        for (node, session) in &self.ended_with_node {
-            ensure(*node == session.node, "node")?;
+        for (node, session) in &self.newest_ended_by_node_down {
+            ensure_valid(*node == session.node, "node")?;
         }
 
-        while let Some(session) = input.item::<Session>()? {
-            ensure(are_ascending(&session.refused), "refused publishes")?;
+        while let Some(session) = input.take_list_item::<Session>()? {
+            ensure_valid(
+                are_ranges_ascending(&session.refused_seqs),
+                "refused publishes",
+            )?;
             let id = session.id;
             let slot = self.sessions.insert(session);
             let duplicate = self.session_slots.insert(id, slot);
-            ensure(duplicate.is_none(), "session")?;
+            ensure_valid(duplicate.is_none(), "session")?;
         }
 
         let mut ids = self
             .session_slots
             .keys()
             .chain(&self.ended_sessions)
-            .chain(self.ended_with_node.values());
-        ensure(ids.all(|id| *id != SessionId::SYSTEM), "session")
+            .chain(self.newest_ended_by_node_down.values());
+        ensure_valid(ids.all(|id| *id != SessionId::SYSTEM), "session")
     }
 
     /// Reads the consumers. None may contradict itself, its session or another consumer.
     fn read_consumers(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
-        const PART: &str = "consumer";
-        while let Some(stored) = input.item::<StoredConsumer<'_>>()? {
-            let attach = Attach::decode(stored.attach).map_err(|_| Error::Invalid(PART))?;
-            let session = self.sessions.get_mut(stored.session);
-            let session = session.ok_or(Error::Invalid(PART))?;
+        const SNAPSHOT_PART: &str = "consumer";
+        while let Some(stored) = input.take_list_item::<StoredConsumer<'_>>()? {
+            let attach =
+                Attach::decode(stored.encoded_attach).map_err(|_| Error::Invalid(SNAPSHOT_PART))?;
+            let session = self
+                .sessions
+                .get_mut(SessionSlot::restored(stored.session_position));
+            let session = session.ok_or(Error::Invalid(SNAPSHOT_PART))?;
             let number = attach.consumer;
-            ensure(number > 0, PART)?;
-            ensure(
-                (stored.written..=NUMBER_MAX).contains(&stored.last_id),
-                PART,
+            ensure_valid(number > 0, SNAPSHOT_PART)?;
+            ensure_valid(
+                (stored.written_to_socket_count..=COUNTER_VALUE_MAX)
+                    .contains(&stored.last_delivery_id),
+                SNAPSHOT_PART,
             )?;
-            ensure(
-                stored.cancelled || self.consumers.admits(attach.exclusive),
-                PART,
+            ensure_valid(
+                stored.is_cancelled || self.consumers.admits_new_consumer(attach.exclusive),
+                SNAPSHOT_PART,
             )?;
 
-            let mut consumer = Consumer::new(stored.session, attach);
-            consumer.cancelled = stored.cancelled;
-            consumer.last_id = stored.last_id;
-            consumer.written = stored.written;
+            let mut consumer =
+                Consumer::new(SessionSlot::restored(stored.session_position), attach);
+            consumer.is_cancelled = stored.is_cancelled;
+            consumer.last_delivery_id = stored.last_delivery_id;
+            consumer.written_to_socket_count = stored.written_to_socket_count;
             let slot = self.consumers.insert(consumer);
-            let duplicate = session.consumers.insert(number, slot);
-            ensure(duplicate.is_none(), PART)?;
+            let duplicate = session.consumer_slots.insert(number, slot);
+            ensure_valid(duplicate.is_none(), SNAPSHOT_PART)?;
         }
         Ok(())
     }
 
     /// Writes the single active consumer, and the order in which the consumers with credit get the
     /// next messages.
-    fn write_rotation(&self, out: &mut Writer, positions: &Positions) {
+    fn write_delivery_order(&self, out: &mut Writer, positions: &SlotPositions) {
         let position = |slot| positions.consumers[&slot];
-        out.put(self.consumers.active().map(position));
-        out.list(self.consumers.rotation().map(position));
+        out.put(self.consumers.single_active_slot().map(position));
+        out.put_list(self.consumers.slots_in_delivery_order().map(position));
     }
 
-    /// Reads what [`Base::write_rotation`] has written. The consumers' unsettled deliveries must be
-    /// restored first, because their credit depends on these.
-    fn read_rotation(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+    /// Reads what [`Base::write_delivery_order`] has written. The consumers' unsettled deliveries
+    /// must be restored first, because their credit depends on these.
+    fn read_delivery_order(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         let active = input.take()?;
-        let is_valid = self.consumers.restore_active(active);
-        ensure(is_valid, "active consumer")?;
-        while let Some(slot) = input.item()? {
+        let is_valid = self.consumers.restore_single_active(active);
+        ensure_valid(is_valid, "active consumer")?;
+        while let Some(slot) = input.take_list_item()? {
             let is_valid = self.consumers.restore_to_rotation(slot);
-            ensure(is_valid, "rotation")?;
+            ensure_valid(is_valid, "rotation")?;
         }
 
         let mut with_credit = 0;
-        for (_, consumer) in self.consumers.in_order() {
-            ensure(
-                !consumer.cancelled || consumer.unsettled > 0,
+        for (_, consumer) in self.consumers.in_attach_order() {
+            ensure_valid(
+                !consumer.is_cancelled || consumer.unsettled_count > 0,
                 "cancelled consumer",
             )?;
             if consumer.has_credit() {
                 with_credit += 1;
             }
         }
-        ensure(with_credit == self.consumers.rotation_len(), "rotation")
+        ensure_valid(
+            with_credit == self.consumers.with_credit_count(),
+            "rotation",
+        )
     }
 }

@@ -18,35 +18,35 @@ use super::{Consumer, LeaderTerm, QueueClient, QueueNotice};
 pub(super) struct Credit {
     /// Whether the consumer is an AMQP 1.0 link, and so has link credit. For any other consumer,
     /// `upto` is not a limit.
-    pub(super) is_link: bool,
+    pub(super) is_amqp10_link: bool,
     /// The latest credit update. Its `echo` is 0 once the queue's answer was reported.
-    pub(super) grant: queue::Grant,
+    pub(super) latest_grant: queue::Grant,
     /// The number of credit updates so far. An update that wants an answer has its number as
     /// `echo`.
     grant_count: u64,
     /// The highest delivery number that a leader may still send, under the latest credit or an
     /// earlier, larger one.
-    upto_max: u64,
+    highest_permitted_delivery_id: u64,
     /// The sequence number of the latest credit update that was written to a batch.
-    written_seq: u64,
+    batched_grant_seq: u64,
     /// The number of the last delivery that the latest credit update in a batch permits.
-    written_upto: u64,
-    /// Set when the queue has answered the latest credit update: the number of the last delivery
-    /// that must arrive before that answer is reported.
-    answer_after: Option<u64>,
+    batched_grant_upto: u64,
+    /// The number of the last delivery that must arrive before the queue's answer to the latest
+    /// credit update is reported; `None` if no such answer is waiting.
+    answer_after_delivery_id: Option<u64>,
     /// The number of ready messages in the queue's latest answer to a credit update.
-    ready: Option<u64>,
+    reported_ready_count: Option<u64>,
     /// The queue's latest notice of whether the consumer is the single active one, until it is
     /// reported.
-    unreported_active: Option<queue::Active>,
+    unreported_single_active: Option<queue::Active>,
     /// The latest leader that has said whether the consumer is active.
-    active_leader: LeaderTerm,
+    single_active_notice_leader: LeaderTerm,
 }
 
 /// The result of an attempt to pass a consumer's latest credit update (grant) on to the queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GrantProgress {
-    /// The credit update is on its way, or its consumer has ended.
+    /// The credit update was passed on, or its consumer has ended.
     Done,
     /// The credit update must wait: for the consumer's start, or until the batch with the previous
     /// update is sent.
@@ -57,55 +57,66 @@ impl Credit {
     /// The credit with which the request `attach` starts a consumer.
     pub(super) fn new(attach: &queue::Attach) -> Self {
         let upto = attach.upto.unwrap_or(u64::MAX);
-        let grant = queue::Grant {
+        let latest_grant = queue::Grant {
             consumer: attach.consumer,
             upto,
             allowance: attach.allowance,
             ..Default::default()
         };
         Self {
-            is_link: attach.upto.is_some(),
-            grant,
-            upto_max: upto,
+            is_amqp10_link: attach.upto.is_some(),
+            latest_grant,
+            highest_permitted_delivery_id: upto,
             ..Self::default()
         }
     }
 
-    /// Whether a delivery is within the credit. A leader can exceed it: a stream's leader does not
-    /// know that another one has ended a drain, and a forced recovery can bring back an earlier
-    /// grant.
-    pub(super) fn allows(&self, delivery: &Delivery) -> bool {
-        delivery.delivery_id <= self.upto_max
+    /// Whether a delivery is within the consumer's link credit. A leader can exceed that credit in
+    /// two cases: a stream's new leader does not know that the previous one has ended a drain, and
+    /// a forced recovery can bring back an earlier grant.
+    pub(super) fn allows_delivery(&self, delivery: &Delivery) -> bool {
+        delivery.delivery_id <= self.highest_permitted_delivery_id
     }
 }
 
 impl QueueClient {
     /// Sets the credit of an AMQP 1.0 link: the consumer may get its deliveries up to number
-    /// `upto`. With `drain` or `echo`, [`QueueNotice::Granted`] follows, unless the consumer ends
-    /// or gets new credit first.
-    pub fn grant(&mut self, consumer: u32, upto: u64, drain: bool, echo: bool, now_ms: u64) {
-        let open_commands = self.current_batch.as_ref().map_or(0, |batch| batch.count());
+    /// `upto`. With `drain` or `echo`, [`QueueNotice::GrantAnswered`] follows, unless the consumer
+    /// ends or gets new credit first.
+    pub fn set_link_credit(
+        &mut self,
+        consumer: u32,
+        upto: u64,
+        drain: bool,
+        echo: bool,
+        now_ms: u64,
+    ) {
+        let open_commands = self
+            .current_batch
+            .as_ref()
+            .map_or(0, |batch| batch.command_count());
         let current_batch_seq = self.next_seq - u64::from(open_commands);
         let Some(state) = self.consumers.get_mut(&consumer) else {
             return;
         };
         // The queue's delivery numbers include the lost deliveries, and the caller's do not.
-        let upto = upto.saturating_add(state.lost_deliveries);
+        let upto = upto.saturating_add(state.lost_delivery_count);
 
         let credit = &mut state.credit;
         credit.grant_count += 1;
-        credit.grant = queue::Grant {
+        credit.latest_grant = queue::Grant {
             upto,
             echo: if drain || echo { credit.grant_count } else { 0 },
             drain,
-            ..credit.grant
+            ..credit.latest_grant
         };
-        credit.upto_max = credit.upto_max.max(upto);
-        credit.answer_after = None;
+        credit.highest_permitted_delivery_id = credit.highest_permitted_delivery_id.max(upto);
+        credit.answer_after_delivery_id = None;
 
         // A client that stops its link and then releases messages must not get them again. So a
         // grant that lowers the credit is written at once, unless the current batch has a grant.
-        let is_urgent = upto < credit.written_upto && credit.written_seq < current_batch_seq;
+        let is_urgent =
+            upto < credit.batched_grant_upto && credit.batched_grant_seq < current_batch_seq;
         let progress = if is_urgent {
             self.write_grant(consumer, now_ms)
         } else {
@@ -118,20 +129,20 @@ impl QueueClient {
     }
 
     /// Lets a consumer hold at most `allowance` unsettled messages. The new limit applies to the
-    /// settlements that follow. Unless the consumer has link credit, [`QueueNotice::Granted`]
+    /// settlements that follow. Unless the consumer has link credit, [`QueueNotice::GrantAnswered`]
     /// follows for its latest allowance, even if the queue does not answer in time.
     pub fn set_allowance(&mut self, consumer: u32, allowance: Option<u32>, now_ms: u64) {
         let Some(credit) = self.credit_mut(consumer) else {
             return;
         };
-        credit.grant.allowance = allowance;
-        let wants_answer = !credit.is_link;
+        credit.latest_grant.allowance = allowance;
+        let wants_answer = !credit.is_amqp10_link;
         if wants_answer {
             credit.grant_count += 1;
-            credit.grant.echo = credit.grant_count;
-            credit.answer_after = None;
+            credit.latest_grant.echo = credit.grant_count;
+            credit.answer_after_delivery_id = None;
         }
-        let grant = credit.grant;
+        let grant = credit.latest_grant;
 
         // A stream never delivers a message again, and its consumers share no limit.
         if self.is_stream {
@@ -145,23 +156,26 @@ impl QueueClient {
 
     /// Stops waiting for the queue to acknowledge a consumer's new share of the channel's prefetch
     /// limit, if that has taken `timeout_ms` or the consumer has ended, and reports the share as
-    /// granted. If another such acknowledgement may have been lost, schedules a request to repeat
-    /// it.
+    /// granted. If one of the remaining acknowledgements is overdue, it may have been lost, so this
+    /// schedules a resync.
     pub(super) fn time_out_allowances(
         &mut self,
         now_ms: u64,
         timeout_ms: u64,
         out: &mut Vec<QueueNotice>,
     ) {
-        let is_hopeless = |consumer: &u32, since_ms: &mut u64| {
+        let is_expired_or_ended = |consumer: &u32, since_ms: &mut u64| {
             now_ms.saturating_sub(*since_ms) >= timeout_ms || !self.consumers.contains_key(consumer)
         };
-        for (consumer, _) in self.unanswered_allowances.extract_if(.., is_hopeless) {
-            out.push(QueueNotice::Granted(consumer, 0));
+        for (consumer, _) in self
+            .unanswered_allowances
+            .extract_if(.., is_expired_or_ended)
+        {
+            out.push(QueueNotice::GrantAnswered(consumer, 0));
         }
 
         if let Some(&oldest_ms) = self.unanswered_allowances.values().min()
-            && self.is_silent(oldest_ms.max(self.resynced_ms), now_ms)
+            && self.is_answer_overdue(oldest_ms.max(self.last_resync_at_ms), now_ms)
         {
             self.needs_resync = true;
         }
@@ -189,16 +203,16 @@ impl QueueClient {
         let Some(state) = self.consumers.get_mut(&consumer) else {
             return GrantProgress::Done;
         };
-        let grant = state.credit.grant;
-        if let Some(reader) = &mut state.reader {
+        let grant = state.credit.latest_grant;
+        if let Some(reader) = &mut state.stream_reader {
             reader.set_link_credit(grant);
             return GrantProgress::Done;
         }
 
-        let first_unsent_batch = self.unapplied.get(self.sent_batches);
-        let is_previous_unsent =
-            first_unsent_batch.is_some_and(|batch| state.credit.written_seq >= batch.first_seq);
-        if state.attached.is_none() || is_previous_unsent {
+        let first_unsent_batch = self.unapplied_batches.get(self.in_flight_batch_count);
+        let is_previous_unsent = first_unsent_batch
+            .is_some_and(|batch| state.credit.batched_grant_seq >= batch.first_seq);
+        if state.attach_reply.is_none() || is_previous_unsent {
             return GrantProgress::Deferred;
         }
         self.push_grant(grant, now_ms);
@@ -210,21 +224,21 @@ impl QueueClient {
         self.write_settlements(now_ms);
         let seq = self.push_command(now_ms, 0, |batch| batch.push(&Command::Grant(grant)));
         if let Some(credit) = self.credit_mut(grant.consumer) {
-            credit.written_seq = seq;
-            credit.written_upto = grant.upto;
+            credit.batched_grant_seq = seq;
+            credit.batched_grant_upto = grant.upto;
         }
     }
 
-    /// Completes an AMQP 1.0 drain without the queue's answer, if this uncommitted delivery has
-    /// used up the link's credit. The answer would have to wait for the commit, and has no news but
-    /// the number of ready messages.
+    /// Completes an AMQP 1.0 drain without waiting for the queue's answer, if this uncommitted
+    /// delivery has used up the link's credit. The answer would come only after the commit, and
+    /// would add nothing but the number of ready messages.
     pub(super) fn end_drain_early(&mut self, delivery: &Delivery) {
         if let Some(credit) = self.credit_mut(delivery.consumer)
-            && credit.grant.drain
-            && credit.ready.is_some()
-            && delivery.delivery_id == credit.upto_max
+            && credit.latest_grant.drain
+            && credit.reported_ready_count.is_some()
+            && delivery.delivery_id == credit.highest_permitted_delivery_id
         {
-            credit.answer_after = Some(delivery.delivery_id);
+            credit.answer_after_delivery_id = Some(delivery.delivery_id);
             self.unreported_credits.insert(delivery.consumer);
         }
     }
@@ -236,15 +250,17 @@ impl QueueClient {
             return;
         };
         let credit = &mut consumer.credit;
-        credit.ready = Some(granted.ready);
-        let answers_latest_grant = granted.echo == credit.grant.echo;
+        credit.reported_ready_count = Some(granted.ready);
+        let answers_latest_grant = granted.echo == credit.latest_grant.echo;
         if !answers_latest_grant {
             return;
         }
 
-        let last_delivery = granted.last.min(credit.answer_after.unwrap_or(u64::MAX));
-        credit.answer_after = Some(last_delivery);
-        let misses_deliveries = consumer.next_delivery <= last_delivery;
+        let last_delivery = granted
+            .last
+            .min(credit.answer_after_delivery_id.unwrap_or(u64::MAX));
+        credit.answer_after_delivery_id = Some(last_delivery);
+        let misses_deliveries = consumer.next_delivery_id <= last_delivery;
         if misses_deliveries {
             self.needs_resync = true;
         }
@@ -253,13 +269,13 @@ impl QueueClient {
 
     /// Handles a leader's notice of whether a consumer is the single active one. Ignores it if a
     /// later leader has already sent such a notice.
-    pub(super) fn on_active(&mut self, events: &Events, active: &queue::Active) {
+    pub(super) fn on_single_active_notice(&mut self, events: &Events, active: &queue::Active) {
         let leader = LeaderTerm::from_events(events);
         if let Some(credit) = self.credit_mut(active.consumer)
-            && leader >= credit.active_leader
+            && leader >= credit.single_active_notice_leader
         {
-            credit.unreported_active = Some(*active);
-            credit.active_leader = leader;
+            credit.unreported_single_active = Some(*active);
+            credit.single_active_notice_leader = leader;
             self.unreported_credits.insert(active.consumer);
         }
     }
@@ -267,27 +283,30 @@ impl QueueClient {
     /// Appends the pending notices about the credit of consumers that have started: whether each is
     /// the single active consumer, and the answers to credit updates whose preceding deliveries
     /// have all arrived.
-    pub(super) fn report_credits(&mut self, out: &mut Vec<QueueNotice>) {
+    pub(super) fn report_credit_notices(&mut self, out: &mut Vec<QueueNotice>) {
         // A consumer stays in the set while something is left to report later.
         self.unreported_credits.retain(|&id| {
             let Some(consumer) = self.consumers.get_mut(&id) else {
                 return false;
             };
-            if consumer.attached.is_none() {
+            if consumer.attach_reply.is_none() {
                 return true;
             }
 
-            if let Some(active) = consumer.credit.unreported_active.take() {
-                out.push(QueueNotice::Active(id, active.is_active));
+            if let Some(active) = consumer.credit.unreported_single_active.take() {
+                out.push(QueueNotice::SingleActiveState(id, active.is_active));
             }
-            if let Some(last_delivery) = consumer.credit.answer_after
-                && last_delivery < consumer.next_delivery
+            if let Some(last_delivery) = consumer.credit.answer_after_delivery_id
+                && last_delivery < consumer.next_delivery_id
             {
                 consumer.complete_grant();
                 self.unanswered_allowances.remove(&id);
-                out.push(QueueNotice::Granted(id, consumer.credit.ready.unwrap_or(0)));
+                out.push(QueueNotice::GrantAnswered(
+                    id,
+                    consumer.credit.reported_ready_count.unwrap_or(0),
+                ));
             }
-            consumer.credit.answer_after.is_some()
+            consumer.credit.answer_after_delivery_id.is_some()
         });
     }
 }
@@ -297,16 +316,16 @@ impl Consumer {
     /// drain, no credit is left.
     fn complete_grant(&mut self) {
         let credit = &mut self.credit;
-        credit.answer_after = None;
-        if credit.grant.drain {
-            credit.grant.drain = false;
-            credit.grant.upto = self.next_delivery - 1;
+        credit.answer_after_delivery_id = None;
+        if credit.latest_grant.drain {
+            credit.latest_grant.drain = false;
+            credit.latest_grant.upto = self.next_delivery_id - 1;
         }
-        credit.grant.echo = 0;
-        credit.upto_max = credit.grant.upto;
+        credit.latest_grant.echo = 0;
+        credit.highest_permitted_delivery_id = credit.latest_grant.upto;
 
-        if let Some(reader) = &mut self.reader {
-            reader.set_link_credit(credit.grant);
+        if let Some(reader) = &mut self.stream_reader {
+            reader.set_link_credit(credit.latest_grant);
         }
     }
 }

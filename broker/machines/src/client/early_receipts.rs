@@ -17,8 +17,8 @@ impl QueueClient {
     /// Whether the session may accept an uncommitted delivery from the leader that sent `events`.
     /// It may not if a later leader has announced itself, or the consumer's messages are being
     /// requeued.
-    pub(super) fn accepts_early(&self, events: &Events, delivery: &Delivery) -> bool {
-        let is_fenced_off = LeaderTerm::from_events(events) < self.fence;
+    pub(super) fn may_accept_early_delivery(&self, events: &Events, delivery: &Delivery) -> bool {
+        let is_fenced_off = LeaderTerm::from_events(events) < self.latest_handover_leader;
         // The receipt would reach the queue after the command that requeues the consumer's
         // messages.
         let is_requeuing = self
@@ -32,7 +32,7 @@ impl QueueClient {
     /// delivery. `is_settled` says that the client will not settle the message, as after a
     /// basic.get with `no_ack`.
     pub(super) fn add_receipt(&mut self, delivery: &Delivery, is_settled: bool, now_ms: u64) {
-        if let Some(last) = self.receipts.last_mut()
+        if let Some(last) = self.unwritten_receipts.last_mut()
             && continues_receipt(last, delivery)
         {
             last.len += 1;
@@ -40,16 +40,19 @@ impl QueueClient {
         }
 
         // All pending receipts become one command, which must fit into a batch.
-        if self.receipts.len() >= BATCH_BYTES_MAX / RECEIPT_BYTES_MAX {
+        if self.unwritten_receipts.len() >= BATCH_BYTES_MAX / RECEIPT_BYTES_MAX {
             self.write_receipts(now_ms);
         }
-        self.receipts.push(queue::EarlyReceipt {
+        self.unwritten_receipts.push(queue::EarlyReceipt {
             consumer: delivery.consumer,
-            // A consumer's delivery has a `delivery_id`, and the answer to a basic.get a `get_seq`.
-            delivery: delivery.delivery_id.max(delivery.get_seq),
-            message: delivery.seq,
+            // A consumer's delivery has a `delivery_id`, and the answer to a basic.get a
+            // `get_seq_or_previous_offset`.
+            delivery: delivery
+                .delivery_id
+                .max(delivery.get_seq_or_previous_offset),
+            message: delivery.number.get(),
             len: 1,
-            acquired: delivery.acquired,
+            acquired: delivery.earlier_delivery_count,
             is_settled,
         });
     }
@@ -57,11 +60,11 @@ impl QueueClient {
     /// Adds the pending receipts for uncommitted deliveries to the current batch, as one command.
     #[inline]
     pub(super) fn write_receipts(&mut self, now_ms: u64) {
-        if self.receipts.is_empty() {
+        if self.unwritten_receipts.is_empty() {
             return;
         }
         // The list must be empty before `push_command`, which calls this function again.
-        let receipts = std::mem::take(&mut self.receipts);
+        let receipts = std::mem::take(&mut self.unwritten_receipts);
         let size = receipts.len() * RECEIPT_BYTES_MAX;
         let command = Command::EarlyReceipts(queue::EarlyReceipts { receipts });
         self.push_command(now_ms, size, |batch| batch.push(&command));
@@ -72,7 +75,9 @@ impl QueueClient {
     /// leaders. It answers each handover once, with a `Fenced` command that follows all its pending
     /// receipts.
     pub(super) fn on_handover(&mut self, events: &Events, term: u64, now_ms: u64) {
-        self.fence = self.fence.max(LeaderTerm::from_events(events));
+        self.latest_handover_leader = self
+            .latest_handover_leader
+            .max(LeaderTerm::from_events(events));
 
         let handover = LeaderTerm {
             recovery_epoch: events.recovery_epoch,
@@ -93,7 +98,7 @@ fn continues_receipt(receipt: &queue::EarlyReceipt, delivery: &Delivery) -> bool
     let is_for_consumer = delivery.consumer > 0;
     is_for_consumer
         && receipt.consumer == delivery.consumer
-        && receipt.acquired == delivery.acquired
+        && receipt.acquired == delivery.earlier_delivery_count
         && receipt.delivery + len == delivery.delivery_id
-        && receipt.message + len == delivery.seq
+        && receipt.message + len == delivery.number.get()
 }

@@ -8,7 +8,9 @@
 use warren_proto::queue;
 use warren_proto::record::{Delivery, Events};
 
-use super::{PendingResync, QueueClient, REPEAT_MS, ReaderShare, Reply, ResyncPurpose};
+use super::{
+    PendingResync, QueueClient, RETRY_INTERVAL_MIN_MS, ReaderWindow, Reply, ResyncPurpose,
+};
 
 /// The maximum total size of the deliveries that the leader is asked to repeat in one request.
 const RESYNC_BYTES_MAX: u64 = 4 << 20;
@@ -17,8 +19,8 @@ impl QueueClient {
     /// Tries to skip a delivery for which the connection has no room, in order to fetch it later.
     ///
     /// Returns whether it was skipped. That is only possible for a consumer that keeps running; any
-    /// other delivery must be passed to [`QueueClient::accept`].
-    pub fn skip(&mut self, events: &Events, delivery: &Delivery) -> bool {
+    /// other delivery must be passed to [`QueueClient::accept_delivery`].
+    pub fn try_skip_delivery(&mut self, events: &Events, delivery: &Delivery) -> bool {
         if !self.consumers.contains_key(&delivery.consumer) {
             return false;
         }
@@ -31,33 +33,34 @@ impl QueueClient {
             }
         }
 
-        self.is_behind = true;
+        self.has_skipped_deliveries = true;
         true
     }
 
-    /// Whether there are skipped deliveries that [`QueueClient::fetch_skipped`] has yet to request.
+    /// Whether there are skipped deliveries that [`QueueClient::request_skipped_deliveries`] has
+    /// yet to request.
     #[inline]
-    pub fn is_behind(&self) -> bool {
-        self.is_behind
+    pub fn has_skipped_deliveries(&self) -> bool {
+        self.has_skipped_deliveries
     }
 
     /// Whether the leader has yet to answer a request for missed deliveries, or stream credit, that
-    /// was sent less than `REPEAT_MS` ago.
+    /// was sent less than `RETRY_INTERVAL_MIN_MS` ago.
     #[inline]
-    pub fn is_fetching(&self, now_ms: u64) -> bool {
+    pub fn has_recent_unanswered_resync(&self, now_ms: u64) -> bool {
         self.pending_resync
-            .is_some_and(|pending| now_ms < pending.since_ms + REPEAT_MS)
+            .is_some_and(|pending| now_ms < pending.waiting_since_ms + RETRY_INTERVAL_MIN_MS)
     }
 
     /// Returns the request that makes the leader repeat about `bytes_max` of the deliveries that
     /// the session has skipped; `None` if no consumer is left.
-    pub fn fetch_skipped(
+    pub fn request_skipped_deliveries(
         &mut self,
         bytes_max: u64,
-        share: ReaderShare,
+        share: ReaderWindow,
         now_ms: u64,
     ) -> Option<queue::Resync> {
-        self.is_behind = false;
+        self.has_skipped_deliveries = false;
         let mut request = self.start_resync(share, now_ms)?;
         request.bytes_max = bytes_max.clamp(1, RESYNC_BYTES_MAX);
         Some(request)
@@ -66,92 +69,93 @@ impl QueueClient {
     /// Returns the request that makes the leader repeat missed deliveries, if one is due. It names
     /// the next expected delivery of each consumer. It becomes due again until the leader has
     /// answered.
-    pub fn take_resync(&mut self, share: ReaderShare, now_ms: u64) -> Option<queue::Resync> {
-        // A session that is behind asks through `fetch_skipped`, when its client has room again.
-        if self.is_behind {
+    pub fn take_due_resync(&mut self, share: ReaderWindow, now_ms: u64) -> Option<queue::Resync> {
+        // A session that is behind asks through `request_skipped_deliveries`, when its client has
+        // room again.
+        if self.has_skipped_deliveries {
             return None;
         }
 
-        let may_repeat = self.resynced_ms == 0 || now_ms >= self.resynced_ms + REPEAT_MS;
+        let may_repeat =
+            self.last_resync_at_ms == 0 || now_ms >= self.last_resync_at_ms + RETRY_INTERVAL_MIN_MS;
         let is_wanted = self.needs_resync && may_repeat;
         let is_overdue = self
             .pending_resync
-            .is_some_and(|pending| self.is_silent(pending.since_ms, now_ms));
+            .is_some_and(|pending| self.is_answer_overdue(pending.waiting_since_ms, now_ms));
         if !is_wanted && !is_overdue {
             return None;
         }
 
         // Back off if the request is only a repetition of an unanswered one.
         if is_overdue && !self.needs_resync {
-            self.repeats = self.repeats.saturating_add(1);
+            self.backoff_exponent = self.backoff_exponent.saturating_add(1);
         }
         self.start_resync(share, now_ms)
     }
 
-    /// Whether a request for missed deliveries could bring anything: deliveries for a running or
-    /// ended consumer, or the news that the queue has dropped the session's client id and
-    /// subscriptions.
-    pub(super) fn has_use_for_resync(&self) -> bool {
-        self.is_registered || !self.consumers.is_empty() || !self.ended_consumers.is_empty()
+    /// Whether a resync request could have a useful answer: deliveries for a running or ended
+    /// consumer, or the news that the queue has dropped the session's client id and subscriptions.
+    pub(super) fn is_resync_useful(&self) -> bool {
+        self.has_sent_call || !self.consumers.is_empty() || !self.ended_consumers.is_empty()
     }
 
     /// Builds a request for the missing deliveries of all consumers, which replaces any pending
-    /// one. Returns `None` if such a request could bring nothing.
-    fn start_resync(&mut self, share: ReaderShare, now_ms: u64) -> Option<queue::Resync> {
+    /// one. Returns `None` if such a request could have no useful answer.
+    fn start_resync(&mut self, share: ReaderWindow, now_ms: u64) -> Option<queue::Resync> {
         self.needs_resync = false;
         self.pending_resync = None;
-        if !self.has_use_for_resync() {
+        if !self.is_resync_useful() {
             return None;
         }
-        self.resynced_ms = now_ms;
+        self.last_resync_at_ms = now_ms;
 
         let mut requests = Vec::with_capacity(self.consumers.len() + self.ended_consumers.len());
         for (&id, consumer) in &mut self.consumers {
-            let request = match &mut consumer.reader {
-                Some(reader) => reader.restart(id, consumer.next_delivery, share),
-                None => delivery_request(id, consumer.next_delivery),
+            let request = match &mut consumer.stream_reader {
+                Some(reader) => reader.build_resync_request(id, consumer.next_delivery_id, share),
+                None => consumer_resync_request(id, consumer.next_delivery_id),
             };
             requests.push(request);
         }
         for ended in &self.ended_consumers {
-            requests.push(delivery_request(ended.id, ended.next_delivery));
+            requests.push(consumer_resync_request(ended.id, ended.next_delivery_id));
         }
-        Some(self.resync_request(requests, ResyncPurpose::RepeatDeliveries, now_ms))
+        Some(self.build_and_track_resync(requests, ResyncPurpose::RepeatDeliveries, now_ms))
     }
 
     /// Builds the next numbered `Resync` message, which asks for deliveries or gives stream credit
     /// to these `consumers`, and records it as unanswered.
-    pub(super) fn resync_request(
+    pub(super) fn build_and_track_resync(
         &mut self,
         mut consumers: Vec<queue::ResyncConsumer>,
         purpose: ResyncPurpose,
         now_ms: u64,
     ) -> queue::Resync {
         // New credit must not postpone the timeout of a request that is still unanswered.
-        let since_ms = match self.pending_resync {
-            Some(pending) if purpose == ResyncPurpose::GrantCredit => pending.since_ms,
+        let waiting_since_ms = match self.pending_resync {
+            Some(pending) if purpose == ResyncPurpose::GrantCredit => pending.waiting_since_ms,
             _ => now_ms,
         };
-        self.resyncs += 1;
+        self.resync_count += 1;
         self.pending_resync = Some(PendingResync {
-            number: self.resyncs,
-            since_ms,
+            number: self.resync_count,
+            waiting_since_ms,
             purpose,
         });
 
         consumers.sort_unstable_by_key(|consumer| consumer.consumer);
-        let oldest_request = self.requests.front();
+        let oldest_request = self.pending_requests.front();
         let mut request = queue::Resync {
-            node: self.session.node,
+            node: self.session.node.get(),
             incarnation: self.session.incarnation,
             id: self.session.id,
             consumers,
-            number: self.resyncs,
+            number: self.resync_count,
             bytes_max: RESYNC_BYTES_MAX,
             first_get: oldest_request.map_or(self.next_seq, |request| request.seq),
             ..queue::Resync::default()
         };
-        self.separate_local(&mut request);
+        self.split_off_local_readers(&mut request);
         request
     }
 
@@ -159,7 +163,7 @@ impl QueueClient {
     /// this `number`. `is_partial` says that the leader has left deliveries out.
     pub(super) fn on_resynced(&mut self, number: u64, is_partial: bool, now_ms: u64) {
         if is_partial {
-            self.is_behind = true;
+            self.has_skipped_deliveries = true;
         }
         let Some(pending) = &mut self.pending_resync else {
             return;
@@ -167,12 +171,12 @@ impl QueueClient {
 
         if number < pending.number {
             // The leader is alive and works through earlier requests, so the timeout starts anew.
-            pending.since_ms = now_ms;
+            pending.waiting_since_ms = now_ms;
         } else if number == pending.number {
             self.pending_resync = None;
             // Unapplied batches keep their back-off.
-            if self.unapplied.is_empty() {
-                self.repeats = 0;
+            if self.unapplied_batches.is_empty() {
+                self.backoff_exponent = 0;
             }
             self.mark_stream_credit_confirmed();
         }
@@ -180,7 +184,7 @@ impl QueueClient {
 }
 
 /// Builds the part of a resync request that asks for a consumer's deliveries from number `next` on.
-pub(super) fn delivery_request(consumer: u32, next: u64) -> queue::ResyncConsumer {
+pub(super) fn consumer_resync_request(consumer: u32, next: u64) -> queue::ResyncConsumer {
     queue::ResyncConsumer {
         consumer,
         next,

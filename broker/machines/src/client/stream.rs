@@ -12,56 +12,59 @@
 use std::collections::VecDeque;
 
 use warren_proto::queue;
-use warren_proto::record::{ChunkHead, Delivery};
+use warren_proto::record::{Delivery, StreamChunkHeader};
 
-use super::{Consumer, QueueClient, ResyncPurpose, SILENCE_MS};
+use super::{Consumer, QueueClient, RESPONSE_TIMEOUT_MS, ResyncPurpose};
 
 /// How many bytes leaders may send ahead of what was written to the client's socket, for all
 /// readers of a connection. Each reader may exceed its share by one message.
-const WINDOW_BYTES: u64 = 8 << 20;
+const CONNECTION_WINDOW_BYTES: u64 = 8 << 20;
 /// The most bytes that a leader may send ahead of the client's socket for a single reader.
-const READER_BYTES_MAX: u64 = 2 << 20;
+const READER_WINDOW_BYTES_MAX: u64 = 2 << 20;
 /// How many messages leaders may send ahead of the client's socket, for all readers of a
 /// connection.
-const WINDOW_MESSAGES: u64 = 4 * READER_MESSAGES_MAX;
-/// The upper bound of a single reader's share of [`WINDOW_MESSAGES`].
-const READER_MESSAGES_MAX: u64 = 2_000;
-/// The lower bound of a single reader's share of [`WINDOW_MESSAGES`].
-const READER_MESSAGES_MIN: u64 = 16;
+const CONNECTION_WINDOW_MESSAGES: u64 = 4 * READER_WINDOW_MESSAGES_MAX;
+/// The upper bound of a single reader's share of [`CONNECTION_WINDOW_MESSAGES`].
+const READER_WINDOW_MESSAGES_MAX: u64 = 2_000;
+/// The lower bound of a single reader's share of [`CONNECTION_WINDOW_MESSAGES`].
+const READER_WINDOW_MESSAGES_MIN: u64 = 16;
 
-/// One stream reader's share of what leaders may send ahead of the client's socket.
+/// A stream consumer's flow-control window: how much the leader may send it beyond what was written
+/// to the client's socket. It is the consumer's share of the connection's window.
 #[derive(Clone, Copy, Debug)]
-pub struct ReaderShare {
+pub struct ReaderWindow {
     bytes: u64,
     messages: u64,
 }
 
-impl ReaderShare {
-    /// The share of each reader, for a connection with this number of readers.
-    pub fn for_readers(readers: usize) -> Self {
+impl ReaderWindow {
+    /// The window of each reader, for a connection with this number of readers.
+    pub fn for_reader_count(readers: usize) -> Self {
         let readers = (readers as u64).max(1);
         Self {
-            bytes: (WINDOW_BYTES / readers).clamp(1, READER_BYTES_MAX),
-            messages: (WINDOW_MESSAGES / readers).clamp(READER_MESSAGES_MIN, READER_MESSAGES_MAX),
+            bytes: (CONNECTION_WINDOW_BYTES / readers).clamp(1, READER_WINDOW_BYTES_MAX),
+            messages: (CONNECTION_WINDOW_MESSAGES / readers)
+                .clamp(READER_WINDOW_MESSAGES_MIN, READER_WINDOW_MESSAGES_MAX),
         }
     }
 
     /// Whether a connection with this many bytes in its output buffer is so full that no reader
     /// gets more credit.
     #[inline]
-    pub fn is_window_full(unwritten_bytes: usize) -> bool {
-        unwritten_bytes as u64 >= WINDOW_BYTES
+    pub fn is_connection_window_full(unwritten_bytes: usize) -> bool {
+        unwritten_bytes as u64 >= CONNECTION_WINDOW_BYTES
     }
 }
 
 /// The replica of a stream that delivers to a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Source {
-    /// The reader is new: [`QueueClient::place_readers`] has not chosen yet.
-    Undecided,
+enum DeliveringReplica {
+    /// The reader is new: [`QueueClient::choose_replicas_for_new_readers`] has not chosen yet.
+    NotChosenYet,
     /// The follower on this node.
-    Local {
-        /// Since when the follower has had credit and sent nothing.
+    LocalFollower {
+        /// Since when the follower has had credit and sent nothing; `None` while no such wait is
+        /// timed.
         silent_since_ms: Option<u64>,
     },
     Leader,
@@ -71,112 +74,113 @@ enum Source {
 /// consumer's start.
 #[derive(Debug)]
 pub(super) struct StreamReader {
-    source: Source,
+    delivering_replica: DeliveringReplica,
     /// The reader's position: the next message that it accepts has at least this stream offset.
-    position: u64,
+    next_offset: u64,
     /// The most deliveries that may be unsettled at once.
     prefetch: u64,
     /// Whether each delivery is a chunk of messages.
-    has_chunks: bool,
+    receives_chunks: bool,
     /// The credit of an AMQP 1.0 link, which takes the place of the prefetch limit and the
     /// settlements.
-    link: Option<queue::Grant>,
+    link_credit: Option<queue::Grant>,
     /// Whether the leader has yet to be sent a change of `link`, or the reader's position.
     has_unsent_change: bool,
     /// The number of accepted deliveries.
-    accepted: u64,
+    accepted_count: u64,
     /// The size of the accepted deliveries.
     accepted_bytes: u64,
     /// The sizes of the accepted deliveries that were not written to the socket yet.
-    unwritten: VecDeque<u32>,
-    /// The sum of `unwritten`.
+    unwritten_delivery_sizes: VecDeque<u32>,
+    /// The sum of `unwritten_delivery_sizes`.
     unwritten_bytes: u64,
     /// How many of the accepted deliveries the client has settled.
-    settled: u64,
+    settled_count: u64,
     /// The number of the last delivery that the leader was allowed to send.
-    granted: u64,
+    granted_deliveries: u64,
     /// The total size in bytes that the leader was allowed to send.
     granted_bytes: u64,
     /// Whether the leader has not confirmed the latest credit yet.
-    is_unconfirmed: bool,
+    is_credit_unconfirmed: bool,
 }
 
 impl StreamReader {
-    /// Creates the reader for a `consumer` that starts at the stream offset `position`.
-    pub(super) fn new(position: u64, consumer: &Consumer) -> Self {
-        let is_link = consumer.credit.is_link;
+    /// Creates the reader for a `consumer` that starts at the stream offset `next_offset`.
+    pub(super) fn new(next_offset: u64, consumer: &Consumer) -> Self {
+        let is_link = consumer.credit.is_amqp10_link;
         let prefetch = if is_link {
-            READER_MESSAGES_MAX
+            READER_WINDOW_MESSAGES_MAX
         } else {
             u64::from(consumer.prefetch).max(1)
         };
         Self {
-            source: Source::Undecided,
-            position,
+            delivering_replica: DeliveringReplica::NotChosenYet,
+            next_offset,
             prefetch,
-            has_chunks: consumer.has_chunks,
-            link: is_link.then(queue::Grant::default),
+            receives_chunks: consumer.receives_chunks,
+            link_credit: is_link.then(queue::Grant::default),
             has_unsent_change: false,
-            accepted: 0,
+            accepted_count: 0,
             accepted_bytes: 0,
-            unwritten: VecDeque::new(),
+            unwritten_delivery_sizes: VecDeque::new(),
             unwritten_bytes: 0,
-            settled: 0,
-            granted: 0,
+            settled_count: 0,
+            granted_deliveries: 0,
             granted_bytes: 0,
-            is_unconfirmed: false,
+            is_credit_unconfirmed: false,
         }
     }
 
     /// Replaces the reader's link credit, which may be lower than before.
     pub(super) fn set_link_credit(&mut self, grant: queue::Grant) {
-        self.link = Some(grant);
+        self.link_credit = Some(grant);
         self.has_unsent_change = true;
-        self.granted = self.granted.min(grant.upto);
+        self.granted_deliveries = self.granted_deliveries.min(grant.upto);
         // Only the leader knows whether credit is drained, and how many messages are left.
         if grant.echo > 0 {
-            self.source = Source::Leader;
+            self.delivering_replica = DeliveringReplica::Leader;
         }
     }
 
     /// Whether the reader is already past all messages of `delivery`. The delivery's number cannot
     /// tell: if a leader is asked twice from the same position, and retention has dropped the first
     /// message in between, it sends another message with the same delivery number.
-    pub(super) fn has_passed(&self, delivery: &Delivery) -> bool {
-        self.end_offset(delivery) <= self.position
+    pub(super) fn is_past_delivery(&self, delivery: &Delivery) -> bool {
+        self.end_offset(delivery) <= self.next_offset
     }
 
     /// The stream offset after a delivery's last message.
     #[inline]
     fn end_offset(&self, delivery: &Delivery) -> u64 {
-        if self.has_chunks
-            && let Some(head) = ChunkHead::read(&delivery.payload)
+        if self.receives_chunks
+            && let Some(head) = StreamChunkHeader::read(&delivery.payload)
         {
-            return head.end();
+            return head.end_offset();
         }
-        delivery.seq + 1
+        delivery.number.get() + 1
     }
 
     /// Whether `delivery` continues at the reader's position: no message is missing before it, and
     /// none of its messages was accepted before. Two leaders may cut their chunks differently.
     #[inline]
-    pub(super) fn is_next(&self, delivery: &Delivery) -> bool {
-        // For a stream, `get_seq` is the offset at which the previous delivery left off.
-        (delivery.get_seq..=delivery.seq).contains(&self.position)
+    pub(super) fn is_next_delivery(&self, delivery: &Delivery) -> bool {
+        // For a stream, `get_seq_or_previous_offset` is the offset at which the previous delivery
+        // left off.
+        (delivery.get_seq_or_previous_offset..=delivery.number.get()).contains(&self.next_offset)
     }
 
-    /// Advances the reader past a delivery for which [`StreamReader::is_next`] holds. If it comes
-    /// from this node's replica, its messages are added to `delivered_locally`.
-    pub(super) fn accept(&mut self, delivery: &Delivery, delivered_locally: &mut u64) {
+    /// Advances the reader past a delivery for which [`StreamReader::is_next_delivery`] holds. If
+    /// it comes from this node's replica, its messages are added to `delivered_locally`.
+    pub(super) fn accept_delivery(&mut self, delivery: &Delivery, delivered_locally: &mut u64) {
         self.advance_to(self.end_offset(delivery));
-        if self.is_local() {
-            *delivered_locally += self.position.saturating_sub(delivery.seq);
+        if self.reads_from_local_follower() {
+            *delivered_locally += self.next_offset.saturating_sub(delivery.number.get());
         }
 
         let len = delivery.payload.len();
-        self.accepted += 1;
+        self.accepted_count += 1;
         self.accepted_bytes += len as u64;
-        self.unwritten
+        self.unwritten_delivery_sizes
             .push_back(u32::try_from(len).unwrap_or(u32::MAX));
         self.unwritten_bytes += len as u64;
     }
@@ -184,60 +188,67 @@ impl StreamReader {
     /// Advances the position to `offset`, because no earlier message is left for this reader.
     #[inline]
     fn advance_to(&mut self, offset: u64) {
-        self.position = self.position.max(offset);
-        if let Source::Local { silent_since_ms } = &mut self.source {
+        self.next_offset = self.next_offset.max(offset);
+        if let DeliveringReplica::LocalFollower { silent_since_ms } = &mut self.delivering_replica {
             *silent_since_ms = None;
         }
     }
 
     /// Whether this node's replica delivers to the reader.
     #[inline]
-    fn is_local(&self) -> bool {
-        matches!(self.source, Source::Local { .. })
+    fn reads_from_local_follower(&self) -> bool {
+        matches!(
+            self.delivering_replica,
+            DeliveringReplica::LocalFollower { .. }
+        )
     }
 
-    /// Whether the reader expects a delivery from this node's replica. That is so while the replica
-    /// has credit: it would say so if it had no more messages.
+    /// Whether the reader expects a delivery from this node's replica, which it does while that
+    /// replica has credit. If the replica had no more messages, it would notify the session.
     fn awaits_local_replica(&self) -> bool {
-        self.is_local() && self.granted > self.accepted && self.granted_bytes > self.accepted_bytes
+        self.reads_from_local_follower()
+            && self.granted_deliveries > self.accepted_count
+            && self.granted_bytes > self.accepted_bytes
     }
 
     /// Lets the leader deliver to the reader from now on.
     fn switch_to_leader(&mut self) {
         // The leader was not sent the position of a local reader.
-        if self.is_local() {
+        if self.reads_from_local_follower() {
             self.has_unsent_change = true;
         }
-        self.source = Source::Leader;
+        self.delivering_replica = DeliveringReplica::Leader;
     }
 
     /// Records that the oldest unwritten delivery was written to the socket.
     #[inline]
     fn record_written(&mut self) {
-        let Some(len) = self.unwritten.pop_front() else {
+        let Some(len) = self.unwritten_delivery_sizes.pop_front() else {
             return;
         };
         self.unwritten_bytes = self.unwritten_bytes.saturating_sub(len.into());
         // An idle reader keeps no buffer.
-        if self.unwritten.is_empty() {
-            self.unwritten = VecDeque::new();
+        if self.unwritten_delivery_sizes.is_empty() {
+            self.unwritten_delivery_sizes = VecDeque::new();
         }
     }
 
     /// The number of the last delivery that the leader may send. The limit is what the client's
     /// prefetch or link credit and the reader's `share` of the connection allow, but never less
     /// than was granted already.
-    fn delivery_max(&self, share: ReaderShare) -> u64 {
-        let written = self.accepted - self.unwritten.len() as u64;
-        let wanted = match self.link {
+    fn grantable_deliveries(&self, share: ReaderWindow) -> u64 {
+        let written = self.accepted_count - self.unwritten_delivery_sizes.len() as u64;
+        let wanted = match self.link_credit {
             Some(link) => link.upto,
-            None => self.settled + self.prefetch,
+            None => self.settled_count + self.prefetch,
         };
-        wanted.min(written + share.messages).max(self.granted)
+        wanted
+            .min(written + share.messages)
+            .max(self.granted_deliveries)
     }
 
     /// The total size in bytes after which the leader must stop; no less than was granted already.
-    fn bytes_max(&self, share: ReaderShare) -> u64 {
+    fn grantable_bytes(&self, share: ReaderWindow) -> u64 {
         let written_bytes = self.accepted_bytes - self.unwritten_bytes;
         (written_bytes + share.bytes).max(self.granted_bytes)
     }
@@ -245,14 +256,14 @@ impl StreamReader {
     /// Whether to send new credit to the leader. Credit has two limits, deliveries and bytes. An
     /// update is worth sending when one limit is used up or can be raised by a quarter of its
     /// window, provided that the other limit would let the leader send.
-    fn is_credit_due(&self, share: ReaderShare) -> bool {
+    fn is_credit_update_due(&self, share: ReaderWindow) -> bool {
         if self.has_unsent_change {
             return true;
         }
 
-        let new_deliveries = self.delivery_max(share) - self.granted;
-        let new_bytes = self.bytes_max(share) - self.granted_bytes;
-        let has_deliveries_left = self.granted > self.accepted;
+        let new_deliveries = self.grantable_deliveries(share) - self.granted_deliveries;
+        let new_bytes = self.grantable_bytes(share) - self.granted_bytes;
+        let has_deliveries_left = self.granted_deliveries > self.accepted_count;
         let has_bytes_left = self.granted_bytes > self.accepted_bytes;
 
         let delivery_window = self.prefetch.min(share.messages);
@@ -265,38 +276,43 @@ impl StreamReader {
 
     /// Raises the credit as far as possible, and builds the request that tells the leader. `next`
     /// is the number of the delivery that the `consumer` expects next.
-    fn grant(&mut self, consumer: u32, next: u64, share: ReaderShare) -> queue::ResyncConsumer {
+    fn build_credit_request(
+        &mut self,
+        consumer: u32,
+        next: u64,
+        share: ReaderWindow,
+    ) -> queue::ResyncConsumer {
         assert!(
-            self.settled <= self.accepted,
+            self.settled_count <= self.accepted_count,
             "only accepted deliveries count as settled"
         );
         self.has_unsent_change = false;
-        self.granted = self.delivery_max(share);
-        self.granted_bytes = self.bytes_max(share);
+        self.granted_deliveries = self.grantable_deliveries(share);
+        self.granted_bytes = self.grantable_bytes(share);
         queue::ResyncConsumer {
             consumer,
             next,
-            offset: Some(self.position),
-            delivery_max: self.granted,
+            offset: Some(self.next_offset),
+            delivery_max: self.granted_deliveries,
             credit_only: true,
             bytes: self.accepted_bytes,
             bytes_max: self.granted_bytes,
-            grant: self.link,
+            grant: self.link_credit,
         }
     }
 
     /// Builds this reader's part of a request to repeat deliveries. It has the position and the
     /// credit, for a leader that may not know the reader or its position.
-    pub(super) fn restart(
+    pub(super) fn build_resync_request(
         &mut self,
         consumer: u32,
         next: u64,
-        share: ReaderShare,
+        share: ReaderWindow,
     ) -> queue::ResyncConsumer {
-        self.is_unconfirmed = false;
+        self.is_credit_unconfirmed = false;
         queue::ResyncConsumer {
             credit_only: false,
-            ..self.grant(consumer, next, share)
+            ..self.build_credit_request(consumer, next, share)
         }
     }
 }
@@ -304,7 +320,7 @@ impl StreamReader {
 impl QueueClient {
     /// Records that a delivery from a stream was written to the client's socket.
     #[inline]
-    pub fn record_stream_write(&mut self, consumer: u32) {
+    pub fn record_stream_socket_write(&mut self, consumer: u32) {
         if let Some(reader) = self.reader_mut(consumer) {
             reader.record_written();
         }
@@ -313,44 +329,44 @@ impl QueueClient {
     /// Records that the client has settled a delivery from a stream, which frees credit.
     pub(super) fn record_stream_settlement(&mut self, consumer: u32) {
         if let Some(reader) = self.reader_mut(consumer) {
-            reader.settled = reader.accepted.min(reader.settled + 1);
+            reader.settled_count = reader.accepted_count.min(reader.settled_count + 1);
         }
     }
 
     fn reader_mut(&mut self, consumer: u32) -> Option<&mut StreamReader> {
-        self.consumers.get_mut(&consumer)?.reader.as_mut()
+        self.consumers.get_mut(&consumer)?.stream_reader.as_mut()
     }
 
     fn all_readers(&self) -> impl Iterator<Item = &StreamReader> {
         self.consumers
             .values()
-            .filter_map(|consumer| consumer.reader.as_ref())
+            .filter_map(|consumer| consumer.stream_reader.as_ref())
     }
 
     fn all_readers_mut(&mut self) -> impl Iterator<Item = &mut StreamReader> {
         self.consumers
             .values_mut()
-            .filter_map(|consumer| consumer.reader.as_mut())
+            .filter_map(|consumer| consumer.stream_reader.as_mut())
     }
 
     /// Chooses the replica from which each new stream consumer begins to read: this node's follower
     /// if there is one, or else the leader. `has_follower` says whether this node has a replica
     /// that does not lead.
     #[inline]
-    pub fn place_readers(&mut self, mut has_follower: impl FnMut() -> bool) {
+    pub fn choose_replicas_for_new_readers(&mut self, mut has_follower: impl FnMut() -> bool) {
         if !self.is_stream {
             return;
         }
         for reader in self.all_readers_mut() {
-            if reader.source != Source::Undecided {
+            if reader.delivering_replica != DeliveringReplica::NotChosenYet {
                 continue;
             }
-            reader.source = if has_follower() {
-                Source::Local {
+            reader.delivering_replica = if has_follower() {
+                DeliveringReplica::LocalFollower {
                     silent_since_ms: None,
                 }
             } else {
-                Source::Leader
+                DeliveringReplica::Leader
             };
         }
     }
@@ -358,11 +374,11 @@ impl QueueClient {
     /// Copies the positions and the credit of the stream consumers that read from this node's
     /// replica into [`queue::Resync::local`]. Removes their offsets from the leader's part of the
     /// request, so that the leader does not read for them too.
-    pub(super) fn separate_local(&mut self, request: &mut queue::Resync) {
-        request.delivered_locally = std::mem::take(&mut self.delivered_locally);
+    pub(super) fn split_off_local_readers(&mut self, request: &mut queue::Resync) {
+        request.delivered_locally = std::mem::take(&mut self.unreported_local_deliveries);
         for entry in &mut request.consumers {
             let reader = self.reader_mut(entry.consumer);
-            if !reader.is_some_and(|reader| reader.is_local()) {
+            if !reader.is_some_and(|reader| reader.reads_from_local_follower()) {
                 continue;
             }
 
@@ -395,10 +411,12 @@ impl QueueClient {
     pub(super) fn time_out_local_reads(&mut self, now_ms: u64) {
         // While the session skips deliveries because its client does not read, the replica is not
         // to blame.
-        let is_behind = self.is_behind;
+        let is_behind = self.has_skipped_deliveries;
         for reader in self.all_readers_mut() {
             let expects_delivery = reader.awaits_local_replica() && !is_behind;
-            let Source::Local { silent_since_ms } = &mut reader.source else {
+            let DeliveringReplica::LocalFollower { silent_since_ms } =
+                &mut reader.delivering_replica
+            else {
                 continue;
             };
             if !expects_delivery {
@@ -407,7 +425,7 @@ impl QueueClient {
             }
 
             let since_ms = *silent_since_ms.get_or_insert(now_ms);
-            if now_ms >= since_ms + SILENCE_MS {
+            if now_ms >= since_ms + RESPONSE_TIMEOUT_MS {
                 reader.switch_to_leader();
             }
         }
@@ -416,17 +434,17 @@ impl QueueClient {
     /// Advances a reader past messages that its filter does not match, as the leader has reported.
     /// The report is valid whichever leader sent it, as long as it refers to the delivery that is
     /// expected next.
-    pub(super) fn on_reader_passed(&mut self, passed: &queue::ReaderPassed) {
+    pub(super) fn on_filtered_messages_skipped(&mut self, passed: &queue::ReaderPassed) {
         if let Some(consumer) = self.consumers.get_mut(&passed.consumer)
-            && consumer.next_delivery == passed.next
-            && let Some(reader) = &mut consumer.reader
+            && consumer.next_delivery_id == passed.next
+            && let Some(reader) = &mut consumer.stream_reader
         {
             reader.advance_to(passed.offset);
         }
     }
 
     /// The number of consumers that have started, if the queue is a stream; otherwise 0.
-    pub fn readers(&self) -> usize {
+    pub fn stream_reader_count(&self) -> usize {
         if !self.is_stream {
             return 0;
         }
@@ -435,7 +453,11 @@ impl QueueClient {
 
     /// Returns the stream credit to send to the leader, if there is enough new credit. It can be
     /// lost on the way; if no answer arrives, a resync follows.
-    pub fn take_credit(&mut self, share: ReaderShare, now_ms: u64) -> Option<queue::Resync> {
+    pub fn take_stream_credit_request(
+        &mut self,
+        share: ReaderWindow,
+        now_ms: u64,
+    ) -> Option<queue::Resync> {
         if !self.is_stream {
             return None;
         }
@@ -444,30 +466,33 @@ impl QueueClient {
         let is_resync_unanswered = self
             .pending_resync
             .is_some_and(|pending| pending.purpose == ResyncPurpose::RepeatDeliveries);
-        if self.needs_resync || self.is_behind || is_resync_unanswered {
+        if self.needs_resync || self.has_skipped_deliveries || is_resync_unanswered {
             return None;
         }
-        if !self.all_readers().any(|reader| reader.is_credit_due(share)) {
+        if !self
+            .all_readers()
+            .any(|reader| reader.is_credit_update_due(share))
+        {
             return None;
         }
 
         // The answer to this request confirms all credit, so unconfirmed credit is repeated in it.
         let mut requests = Vec::new();
         for (&id, consumer) in &mut self.consumers {
-            if let Some(reader) = &mut consumer.reader
-                && (reader.is_unconfirmed || reader.is_credit_due(share))
+            if let Some(reader) = &mut consumer.stream_reader
+                && (reader.is_credit_unconfirmed || reader.is_credit_update_due(share))
             {
-                reader.is_unconfirmed = true;
-                requests.push(reader.grant(id, consumer.next_delivery, share));
+                reader.is_credit_unconfirmed = true;
+                requests.push(reader.build_credit_request(id, consumer.next_delivery_id, share));
             }
         }
-        Some(self.resync_request(requests, ResyncPurpose::GrantCredit, now_ms))
+        Some(self.build_and_track_resync(requests, ResyncPurpose::GrantCredit, now_ms))
     }
 
     /// Records that the leader has confirmed the credit of all readers.
     pub(super) fn mark_stream_credit_confirmed(&mut self) {
         for reader in self.all_readers_mut() {
-            reader.is_unconfirmed = false;
+            reader.is_credit_unconfirmed = false;
         }
     }
 }

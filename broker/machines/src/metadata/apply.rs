@@ -1,7 +1,7 @@
 //! Applies a log entry: each command is checked completely, then performed, then answered.
 //!
-//! [`perform`] hands each kind of change to a function of its own. Those for nodes, moves, accounts
-//! and vhosts are in the modules of these names; those for queues and exchanges are here.
+//! [`perform_change`] hands each kind of change to a function of its own. Those for nodes, moves,
+//! accounts and vhosts are in the modules of these names; those for queues and exchanges are here.
 //!
 //! Each command gets a *command id* from its position in the log. An object that the command
 //! creates takes that id as its own; for a queue, the id is called its *group*. The *proposer* is
@@ -21,25 +21,26 @@ use super::arguments::Kind;
 use super::catalog::Catalog;
 use super::change::{self, Change, DeclareExchange, DeclareQueue};
 use super::connections::EVENT_EXCHANGE;
-use super::edit::{Edit, VHOST_IDS};
+use super::edit::{COMMAND_IDS_PER_VHOST, CatalogEditor};
 use super::effect::{Effect, Outcome};
-use super::incarnations::{self, Announcement};
+use super::incarnations::{self, NodeAnnouncement};
 use super::moves::{self, MoveTarget};
 use super::objects::{NodeIncarnation, Placement, TrackedConnection};
 use super::refusal::Refusal;
-use super::requests::{FirstOutcome, Occurrence, Request};
+use super::requests::{FirstOutcome, Occurrence, RequestId};
 use super::resource::Resource;
 use super::{accounts, checks, nodes, vhosts};
 
-/// A command's id is its entry's index followed by a counter of this many bits.
-const ID_BITS: u32 = 16;
+/// The number of low bits of a command id that count the commands within one log entry. The higher
+/// bits are the entry's index.
+const COMMAND_COUNTER_BITS: u32 = 16;
 
 /// The most command ids, and so commands, that one log entry can hold. Further commands in the
 /// entry are refused.
-pub const IDS_MAX: u64 = 1 << ID_BITS;
+pub const COMMAND_IDS_PER_ENTRY_MAX: u64 = 1 << COMMAND_COUNTER_BITS;
 
-/// The command ids in a dry run lie above this one, which no real log reaches.
-const DRY_RUN_IDS_ABOVE: u64 = u64::MAX / 4;
+/// A dry run gives its commands ids above this one. No real log reaches such ids.
+const DRY_RUN_COMMAND_ID_BASE: u64 = u64::MAX / 4;
 
 const UNSUITABLE_PLACEMENT: Refusal = Refusal::Malformed("placement does not suit the queue");
 
@@ -52,55 +53,65 @@ pub(super) fn apply_entry(
 ) {
     let mut ids_used = 0;
     for (request, decoded) in change::decode_commands(payload) {
-        let id = (meta.index << ID_BITS) | ids_used;
-        ids_used += decoded.as_ref().map_or(1, ids_needed);
+        let command_id = (meta.index << COMMAND_COUNTER_BITS) | ids_used;
+        ids_used += decoded.as_ref().map_or(1, command_ids_needed);
 
-        if catalog.requests.record(request) == Occurrence::Duplicate {
-            effects.push(answer_duplicate(catalog, request, decoded));
+        if catalog.applied_requests.record(request) == Occurrence::Duplicate {
+            effects.push(answer_duplicate_request(catalog, request, decoded));
             continue;
         }
 
-        // The version in the entry itself can be lower than the catalog's: a leader with a slow
-        // disk applies a switch of the format version later than its followers do.
-        let agreed = meta.version.max(catalog.version());
+        // The entry's format version can be lower than the catalog's, because a leader with a slow
+        // disk applies a version upgrade later than its followers do.
+        let cluster_version = meta.version.max(catalog.format_version());
         let result = decoded.and_then(|change| {
-            check_admissible(&change, agreed, ids_used)?;
-            perform_proposed(
-                &mut Edit {
+            check_version_and_id_limit(&change, cluster_version, ids_used)?;
+            perform_proposed_change(
+                &mut CatalogEditor {
                     catalog,
                     effects,
-                    id,
+                    command_id,
                 },
                 change,
             )
         });
 
         if let Err(refusal) = &result {
-            catalog.requests.record_refusal(request, refusal);
+            catalog.applied_requests.record_refusal(request, refusal);
         }
         let outcome = result.unwrap_or_else(Outcome::Refused);
-        effects.push(Effect::Answer { request, outcome });
+        effects.push(Effect::Reply { request, outcome });
     }
 }
 
 /// The number of command ids that are reserved for a change, whether or not it is performed. A
 /// change that can create several objects needs an id for each.
-fn ids_needed(change: &Change) -> u64 {
+fn command_ids_needed(change: &Change) -> u64 {
     match change {
-        Change::Bootstrap(_) | Change::AddVhost(_) | Change::SetMigration { .. } => VHOST_IDS,
+        Change::Bootstrap(_) | Change::AddVhost(_) | Change::SetMigration { .. } => {
+            COMMAND_IDS_PER_VHOST
+        }
         Change::All(changes) => changes.len().max(1) as u64,
         _ => 1,
     }
 }
 
-/// Refuses a change that needs a newer format version than `agreed`, or whose log entry has run out
-/// of command ids. `ids_used` counts the entry's ids so far, including those of this change.
-fn check_admissible(change: &Change, agreed: u16, ids_used: u64) -> Result<(), Refusal> {
-    let since = change.since();
-    if since > agreed {
-        return Err(Refusal::NotYet { since, agreed });
+/// Refuses a change that needs a newer format version than `cluster_version`, or whose log entry
+/// has run out of command ids. `ids_used` counts the entry's ids so far, including those of this
+/// change.
+fn check_version_and_id_limit(
+    change: &Change,
+    cluster_version: u16,
+    ids_used: u64,
+) -> Result<(), Refusal> {
+    let since = change.required_format_version();
+    if since > cluster_version {
+        return Err(Refusal::NeedsNewerFormat {
+            since,
+            agreed: cluster_version,
+        });
     }
-    if ids_used > IDS_MAX {
+    if ids_used > COMMAND_IDS_PER_ENTRY_MAX {
         return Err(Refusal::Malformed("too many commands in one entry"));
     }
     Ok(())
@@ -108,23 +119,25 @@ fn check_admissible(change: &Change, agreed: u16, ids_used: u64) -> Result<(), R
 
 /// The reply to a request that is in the log a second time. The change is not performed again,
 /// because that could undo later changes by others.
-fn answer_duplicate(
+fn answer_duplicate_request(
     catalog: &Catalog,
-    request: Request,
+    request: RequestId,
     decoded: Result<Change, Refusal>,
 ) -> Effect {
-    let result = match catalog.requests.first_outcome(request) {
+    let result = match catalog.applied_requests.first_outcome(request) {
         FirstOutcome::Unknown => return Effect::OutcomeUnknown(request),
         FirstOutcome::Refused(refusal) => Err(refusal),
-        FirstOutcome::Performed => decoded.and_then(|change| repeat_outcome(catalog, &change)),
+        FirstOutcome::Performed => {
+            decoded.and_then(|change| outcome_of_performed_change(catalog, &change))
+        }
     };
     let outcome = result.unwrap_or_else(Outcome::Refused);
-    Effect::Answer { request, outcome }
+    Effect::Reply { request, outcome }
 }
 
 /// The outcome to report for a change that was performed earlier. A declared queue is looked up
 /// again, since it may have been deleted or replaced.
-fn repeat_outcome(catalog: &Catalog, change: &Change) -> Result<Outcome, Refusal> {
+fn outcome_of_performed_change(catalog: &Catalog, change: &Change) -> Result<Outcome, Refusal> {
     let Change::DeclareQueue(declare) = change else {
         return Ok(Outcome::Done);
     };
@@ -161,44 +174,49 @@ impl Catalog {
         // catalog does not know.
         let highest_id = self
             .routing_version
-            .max(self.last_group())
-            .max(DRY_RUN_IDS_ABOVE);
+            .max(self.highest_group_id().get())
+            .max(DRY_RUN_COMMAND_ID_BASE);
 
         let mut catalog = self.clone();
         let mut effects = Vec::new();
         for (position, change) in changes.enumerate() {
-            let locate = |refusal| Box::new(DryRunRefusal { position, refusal });
-            change.check_version(self.version()).map_err(locate)?;
-            change.check_size().map_err(locate)?;
-            catalog.check_not_migrating(change).map_err(locate)?;
+            let with_position = |refusal| Box::new(DryRunRefusal { position, refusal });
+            change
+                .check_format_version(self.format_version())
+                .map_err(with_position)?;
+            change.check_size().map_err(with_position)?;
+            catalog.check_not_migrating(change).map_err(with_position)?;
 
-            let mut edit = Edit {
+            let mut edit = CatalogEditor {
                 catalog: &mut catalog,
                 effects: &mut effects,
-                id: highest_id + 1 + position as u64 * VHOST_IDS,
+                command_id: highest_id + 1 + position as u64 * COMMAND_IDS_PER_VHOST,
             };
-            perform_and_report(&mut edit, change.clone()).map_err(locate)?;
+            perform_and_report_setting(&mut edit, change.clone()).map_err(with_position)?;
             effects.clear();
         }
         Ok(catalog)
     }
 }
 
-/// Performs a change from the log, after allowing for what may have happened since it was proposed.
-/// Nodes that were removed from the cluster are dropped from its placement, and the change is
+/// Performs a change from the log, taking into account what has happened since it was proposed:
+/// nodes that were removed from the cluster are dropped from its placement, and the change is
 /// refused if a migration of its vhost now forbids it.
-fn perform_proposed(edit: &mut Edit<'_>, mut change: Change) -> Result<Outcome, Refusal> {
-    nodes::omit_forgotten(edit.catalog, &mut change);
+fn perform_proposed_change(
+    edit: &mut CatalogEditor<'_>,
+    mut change: Change,
+) -> Result<Outcome, Refusal> {
+    nodes::omit_removed_nodes(edit.catalog, &mut change);
     edit.catalog.check_not_migrating(&change)?;
-    perform_and_report(edit, change)
+    perform_and_report_setting(edit, change)
 }
 
 /// Performs all `changes` or none, each with a command id of its own. They are made on a copy of
 /// the catalog, which replaces the original if no change is refused.
-fn perform_all(edit: &mut Edit<'_>, changes: Vec<Change>) -> Result<(), Refusal> {
+fn perform_atomically(edit: &mut CatalogEditor<'_>, changes: Vec<Change>) -> Result<(), Refusal> {
     let mut catalog = edit.catalog.clone();
     let mut effects = Vec::new();
-    for (change, id) in changes.into_iter().zip(edit.id..) {
+    for (change, command_id) in changes.into_iter().zip(edit.command_id..) {
         let can_be_combined = matches!(
             change,
             Change::DeclareExchange(_)
@@ -213,12 +231,12 @@ fn perform_all(edit: &mut Edit<'_>, changes: Vec<Change>) -> Result<(), Refusal>
             ));
         }
 
-        let mut tentative = Edit {
+        let mut tentative = CatalogEditor {
             catalog: &mut catalog,
             effects: &mut effects,
-            id,
+            command_id,
         };
-        perform_proposed(&mut tentative, change)?;
+        perform_proposed_change(&mut tentative, change)?;
     }
 
     *edit.catalog = catalog;
@@ -227,9 +245,12 @@ fn perform_all(edit: &mut Edit<'_>, changes: Vec<Change>) -> Result<(), Refusal>
 }
 
 /// Performs a change, and emits [`Effect::SettingChanged`] for it if it changes a setting.
-fn perform_and_report(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
-    if !change.is_setting() {
-        return perform(edit, change);
+fn perform_and_report_setting(
+    edit: &mut CatalogEditor<'_>,
+    change: Change,
+) -> Result<Outcome, Refusal> {
+    if !change.is_setting_change() {
+        return perform_change(edit, change);
     }
 
     let report = Effect::SettingChanged(Box::new(change.clone()));
@@ -238,9 +259,10 @@ fn perform_and_report(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Re
         Change::DeleteVhost { .. } | Change::DeleteUser { .. }
     );
     let first_effect = edit.effects.len();
-    let outcome = perform(edit, change)?;
+    let outcome = perform_change(edit, change)?;
 
-    // A deletion is reported after the deletions of its parts, and a creation before its parts.
+    // Order the report so that listeners see a vhost or user deleted after its contents, and
+    // created before them.
     if is_deletion {
         edit.effects.push(report);
     } else {
@@ -251,17 +273,17 @@ fn perform_and_report(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Re
 
 /// Checks one change and applies it to the catalog. Nothing is modified until all checks have
 /// passed.
-fn perform(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
+fn perform_change(edit: &mut CatalogEditor<'_>, change: Change) -> Result<Outcome, Refusal> {
     match change {
         Change::NoOp => {}
-        Change::All(changes) => perform_all(edit, changes)?,
+        Change::All(changes) => perform_atomically(edit, changes)?,
 
         // Vhosts and their settings.
-        Change::Bootstrap(bootstrap) => vhosts::bootstrap(edit, bootstrap),
-        Change::AddVhost(describe) => vhosts::add(edit, describe)?,
-        Change::SetVhost(describe) => vhosts::update(edit, describe)?,
-        Change::DeleteVhost { name } => vhosts::delete(edit, &name)?,
-        Change::SetVhostLimits { vhost, limits } => vhosts::set_limits(edit, &vhost, limits)?,
+        Change::Bootstrap(bootstrap) => vhosts::bootstrap_cluster(edit, bootstrap),
+        Change::AddVhost(describe) => vhosts::add_vhost(edit, describe)?,
+        Change::SetVhost(describe) => vhosts::update_vhost(edit, describe)?,
+        Change::DeleteVhost { name } => vhosts::delete_vhost(edit, &name)?,
+        Change::SetVhostLimits { vhost, limits } => vhosts::set_vhost_limits(edit, &vhost, limits)?,
         Change::SetPolicy(set) => vhosts::set_policy(edit, set)?,
         Change::ClearPolicy {
             vhost,
@@ -278,7 +300,7 @@ fn perform(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             bridge,
             epoch,
             step,
-        } => vhosts::step_bridge_lease(edit, bridge, epoch, step),
+        } => vhosts::apply_lease_operation(edit, bridge, epoch, step),
         Change::SetMigration { vhost, migration } => {
             vhosts::set_migration(edit, &vhost, migration)?;
         }
@@ -287,9 +309,9 @@ fn perform(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             revision,
             mut change,
         } => {
-            edit.catalog.check_revision(&vhost, revision)?;
-            nodes::omit_forgotten(edit.catalog, &mut change);
-            return perform_and_report(edit, *change);
+            edit.catalog.check_migration_revision(&vhost, revision)?;
+            nodes::omit_removed_nodes(edit.catalog, &mut change);
+            return perform_and_report_setting(edit, *change);
         }
 
         // Users and their permissions.
@@ -298,8 +320,8 @@ fn perform(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         Change::ChangePassword { name, password } => {
             accounts::change_password(edit, &name, password)?;
         }
-        Change::SetTags { name, tags } => accounts::set_tags(edit, &name, tags)?,
-        Change::SetUserLimits { user, limits } => accounts::set_limits(edit, &user, limits)?,
+        Change::SetTags { name, tags } => accounts::set_user_tags(edit, &name, tags)?,
+        Change::SetUserLimits { user, limits } => accounts::set_user_limits(edit, &user, limits)?,
         Change::RevokeToken { user, token } => accounts::revoke_token(edit, &user, token)?,
         Change::RevokeExternalToken { bucket, token } => {
             accounts::revoke_external_token(edit, bucket, token);
@@ -324,7 +346,7 @@ fn perform(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         Change::Bind(bind) => {
             let existing = edit.catalog.check_bind(&bind)?;
             if existing.is_none() {
-                edit.add_binding(bind, edit.id);
+                edit.add_binding(bind, edit.command_id);
             }
         }
         Change::Unbind(bind) => {
@@ -341,27 +363,27 @@ fn perform(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             vhost,
             name,
             placement,
-        } => declare_store(edit, vhost, name, placement)?,
-        Change::DeleteQueue { group } => edit.end_queue(group),
-        Change::DiscardQueue { group } => edit.remove_queue(group),
-        Change::SkipEntry { group, entry } => skip_entry(edit, group, entry),
+        } => declare_protocol_store(edit, vhost, name, placement)?,
+        Change::DeleteQueue { group } => edit.delete_queue(group),
+        Change::DiscardQueue { group } => edit.discard_queue(group),
+        Change::SkipEntry { group, entry } => add_skipped_entry(edit, group, entry),
 
         // Sessions.
-        Change::SessionEnded { session } => edit.end_exclusive_queues(session),
+        Change::SessionEnded { session } => edit.delete_exclusive_queues(session),
         Change::TrackConnections { added, removed } => track_connections(edit, added, &removed),
 
         // Moves of replicas.
         Change::PlaceQueue {
             group,
             replicas,
-            leader,
-            wish,
+            leader: preferred_leader,
+            wish: constraints,
             expected,
         } => {
             let target = MoveTarget {
                 replicas,
-                leader,
-                wish,
+                preferred_leader,
+                constraints,
             };
             match expected {
                 Some(expected) => moves::start_planned_move(edit, group, target, &expected)?,
@@ -372,7 +394,7 @@ fn perform(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             group,
             placement_epoch,
         } => moves::complete_move(edit, group, placement_epoch),
-        Change::ShareAssigned { node } => moves::complete_share(edit, node),
+        Change::ShareAssigned { node } => moves::record_node_rebalanced(edit, node),
         Change::DrainNode { node, draining } => moves::set_draining(edit, node, draining)?,
 
         // Nodes.
@@ -385,7 +407,7 @@ fn perform(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             version,
             sessions_from,
         } => {
-            let announcement = Announcement {
+            let announcement = NodeAnnouncement {
                 process,
                 name,
                 address,
@@ -398,18 +420,18 @@ fn perform(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         }
         Change::NodeDown { process } => incarnations::mark_down(edit, process),
         Change::Advertise { process, addresses } => {
-            incarnations::advertise(edit, process, addresses);
+            incarnations::set_advertised_addresses(edit, process, addresses);
         }
-        Change::RaiseVersion { version } => nodes::raise_version(edit, version)?,
+        Change::RaiseVersion { version } => nodes::raise_format_version(edit, version)?,
         Change::JoinNode {
             node,
             name,
             address,
             data_dir_id,
-        } => nodes::join(edit, node, name, address, data_dir_id)?,
+        } => nodes::join_node(edit, node, name, address, data_dir_id)?,
         Change::NodeForgotten { node } => {
-            nodes::check_forget(edit.catalog, node)?;
-            nodes::forget(edit, node, 0);
+            nodes::check_node_removable(edit.catalog, node)?;
+            nodes::remove_node(edit, node, 0);
         }
         Change::ForceRecovery {
             survivors,
@@ -426,7 +448,7 @@ fn perform(edit: &mut Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
 }
 
 /// Creates an exchange, unless an equivalent one exists.
-fn declare_exchange(edit: &mut Edit<'_>, declare: DeclareExchange) -> Result<(), Refusal> {
+fn declare_exchange(edit: &mut CatalogEditor<'_>, declare: DeclareExchange) -> Result<(), Refusal> {
     let existing = edit.catalog.check_exchange_declare(&declare)?;
     if existing.is_some() {
         return Ok(());
@@ -436,7 +458,7 @@ fn declare_exchange(edit: &mut Edit<'_>, declare: DeclareExchange) -> Result<(),
         return Err(Refusal::UnknownExchangeType(declare.kind));
     };
     let is_placed = declare.delays.as_ref().is_some_and(Placement::has_replicas);
-    if kind.keeps_messages() && !is_placed {
+    if kind.stores_messages() && !is_placed {
         return Err(Refusal::Malformed(
             "an exchange that keeps messages without replicas",
         ));
@@ -448,8 +470,8 @@ fn declare_exchange(edit: &mut Edit<'_>, declare: DeclareExchange) -> Result<(),
 
 /// Creates the event exchange in `vhost`, unless it exists. Its name is reserved, so the checks of
 /// an ordinary declaration would refuse it.
-fn declare_event_exchange(edit: &mut Edit<'_>, vhost: VhostName) -> Result<(), Refusal> {
-    let contents = edit.catalog.expect_contents(&vhost)?;
+fn declare_event_exchange(edit: &mut CatalogEditor<'_>, vhost: VhostName) -> Result<(), Refusal> {
+    let contents = edit.catalog.require_vhost_contents(&vhost)?;
     if contents.exchanges.contains_key(EVENT_EXCHANGE) {
         return Ok(());
     }
@@ -466,7 +488,7 @@ fn declare_event_exchange(edit: &mut Edit<'_>, vhost: VhostName) -> Result<(), R
 }
 
 /// Creates a queue, unless an equivalent one exists. The outcome has the new or the existing queue.
-fn declare_queue(edit: &mut Edit<'_>, declare: DeclareQueue) -> Result<Outcome, Refusal> {
+fn declare_queue(edit: &mut CatalogEditor<'_>, declare: DeclareQueue) -> Result<Outcome, Refusal> {
     if let Some(existing) = edit.catalog.check_queue_declare(&declare)? {
         return Ok(Outcome::Queue(existing));
     }
@@ -474,13 +496,13 @@ fn declare_queue(edit: &mut Edit<'_>, declare: DeclareQueue) -> Result<Outcome, 
     // The proposer has validated the arguments by its own build's rules. The state machine does not
     // validate them again, so that all builds apply the log alike.
     checks::check_queue_flags(Kind::from_arguments(&declare.arguments), &declare)?;
-    check_placement(edit.catalog, &declare)?;
+    check_placement_suits_queue(edit.catalog, &declare)?;
     if let Some(owner) = declare.exclusive_owner {
         let process = NodeIncarnation {
             node: owner.node,
             incarnation: owner.incarnation,
         };
-        check_alive(edit.catalog, process)?;
+        check_incarnation_alive(edit.catalog, process)?;
     }
     check_vhost_queue_limit(edit.catalog, &declare)?;
 
@@ -492,9 +514,11 @@ fn declare_queue(edit: &mut Edit<'_>, declare: DeclareQueue) -> Result<Outcome, 
 
 /// Checks that the node incarnation that is to host a transient queue is alive, and that any other
 /// queue has replicas.
-fn check_placement(catalog: &Catalog, declare: &DeclareQueue) -> Result<(), Refusal> {
+fn check_placement_suits_queue(catalog: &Catalog, declare: &DeclareQueue) -> Result<(), Refusal> {
     match &declare.placement {
-        Placement::Transient { home } if declare.is_transient() => check_alive(catalog, *home),
+        Placement::Transient { home } if declare.is_transient() => {
+            check_incarnation_alive(catalog, *home)
+        }
         placement if placement.has_replicas() && !declare.is_transient() => Ok(()),
         _ => Err(UNSUITABLE_PLACEMENT),
     }
@@ -502,7 +526,7 @@ fn check_placement(catalog: &Catalog, declare: &DeclareQueue) -> Result<(), Refu
 
 /// Refuses a queue declaration that is tied to a node incarnation that has already ended: nothing
 /// would ever delete the queue.
-fn check_alive(catalog: &Catalog, process: NodeIncarnation) -> Result<(), Refusal> {
+fn check_incarnation_alive(catalog: &Catalog, process: NodeIncarnation) -> Result<(), Refusal> {
     let Some(node) = catalog.node(process.node) else {
         return Ok(());
     };
@@ -517,7 +541,7 @@ fn check_alive(catalog: &Catalog, process: NodeIncarnation) -> Result<(), Refusa
 
 /// Refuses a new queue if its vhost has as many queues as its limit allows.
 fn check_vhost_queue_limit(catalog: &Catalog, declare: &DeclareQueue) -> Result<(), Refusal> {
-    let contents = catalog.expect_contents(&declare.vhost)?;
+    let contents = catalog.require_vhost_contents(&declare.vhost)?;
 
     // Inboxes are exempt. Without its inbox, a node could serve none of its subscribers, and it has
     // only one in each vhost.
@@ -530,7 +554,7 @@ fn check_vhost_queue_limit(catalog: &Catalog, declare: &DeclareQueue) -> Result<
     if let Some(max) = contents.vhost.limits.queues_max()
         && contents.queue_count() as u64 >= max
     {
-        return Err(Refusal::QueueLimit {
+        return Err(Refusal::VhostQueueLimit {
             queue: declare.name.clone(),
             vhost: declare.vhost.clone(),
             max,
@@ -539,14 +563,15 @@ fn check_vhost_queue_limit(catalog: &Catalog, declare: &DeclareQueue) -> Result<
     Ok(())
 }
 
-/// Performs [`Change::AdoptQueue`]: declares a queue for the stored replicas of `group`, or
-/// restores the placement of a queue whose last move was lost.
+/// Performs [`Change::AdoptQueue`], after the metadata have lost log entries. If the queue's
+/// declaration was lost, declares a queue for the replicas of `group` that nodes still have on
+/// disk. If only its last move was lost, restores its placement.
 fn adopt_queue(
-    edit: &mut Edit<'_>,
+    edit: &mut CatalogEditor<'_>,
     group: GroupId,
     mut declare: DeclareQueue,
 ) -> Result<(), Refusal> {
-    let adoption_id = edit.id;
+    let adoption_id = edit.command_id;
     let Placement::Replicated {
         replicas,
         placement_epoch,
@@ -559,17 +584,17 @@ fn adopt_queue(
         return Err(UNSUITABLE_PLACEMENT);
     }
 
-    // The replicas may know placements and settings from lost log entries. The adoption gets a new
-    // epoch, so that the replicas take it for a later decision.
+    // The replicas may know placements and settings from the lost log entries. The adoption gets a
+    // new placement epoch, so that the replicas treat it as newer than all of those.
     let stored_epoch = *placement_epoch;
     *placement_epoch = adoption_id;
 
     if let Some(existing) = edit.catalog.queue(&declare.vhost, &declare.name) {
         if existing.group != group {
-            return Err(Refusal::NotAdopted("another queue has that name"));
+            return Err(Refusal::CannotAdoptQueue("another queue has that name"));
         }
         if stored_epoch <= existing.placement_epoch() {
-            return Err(Refusal::NotAdopted(
+            return Err(Refusal::CannotAdoptQueue(
                 "neither its declaration nor its last move is lost",
             ));
         }
@@ -577,25 +602,25 @@ fn adopt_queue(
         return Ok(());
     }
 
-    let is_id_of_earlier_command = (IDS_MAX..adoption_id).contains(&group);
+    let is_id_of_earlier_command = (COMMAND_IDS_PER_ENTRY_MAX..adoption_id).contains(&group.get());
     if !is_id_of_earlier_command || edit.catalog.queue_by_group(group).is_some() {
-        return Err(Refusal::NotAdopted(
+        return Err(Refusal::CannotAdoptQueue(
             "the id is not that of a queue without a declaration",
         ));
     }
-    edit.catalog.expect_contents(&declare.vhost)?;
+    edit.catalog.require_vhost_contents(&declare.vhost)?;
 
-    // A new queue takes the edit's id as its group.
-    edit.id = group;
+    // `add_queue` uses the command id as the new queue's group id, which must be `group` here.
+    edit.command_id = group.get();
     edit.add_queue(declare, Some(adoption_id));
-    // The routing version must not fall back to the group's id.
+    // `add_queue` has set the routing version to the old group id. It must never decrease.
     edit.catalog.routing_version = adoption_id;
     Ok(())
 }
 
 /// Creates the hidden queue in which a protocol keeps a vhost's state (a store), unless it exists.
-fn declare_store(
-    edit: &mut Edit<'_>,
+fn declare_protocol_store(
+    edit: &mut CatalogEditor<'_>,
     vhost: VhostName,
     name: QueueName,
     placement: Placement,
@@ -604,20 +629,20 @@ fn declare_store(
         return Err(Refusal::Malformed("a store without replicas"));
     }
 
-    let contents = edit.catalog.expect_contents(&vhost)?;
-    if !contents.stores.contains_key(&name) {
-        edit.add_store(vhost, name, placement, edit.id);
+    let contents = edit.catalog.require_vhost_contents(&vhost)?;
+    if !contents.protocol_stores.contains_key(&name) {
+        edit.add_protocol_store(vhost, name, placement, edit.command_id);
     }
     Ok(())
 }
 
 /// Adds `entry` to the log entries that a queue's replicas must skip. Does nothing for the hidden
 /// queue of an exchange, because the snapshot format cannot store skipped entries for such a queue.
-fn skip_entry(edit: &mut Edit<'_>, group: GroupId, entry: u64) {
+fn add_skipped_entry(edit: &mut CatalogEditor<'_>, group: GroupId, entry: u64) {
     let Some(queue) = edit.catalog.queue_by_group(group).cloned() else {
         return;
     };
-    if queue.is_delay() || queue.is_history() {
+    if queue.is_delay_queue() || queue.is_history_queue() {
         return;
     }
 
@@ -630,16 +655,16 @@ fn skip_entry(edit: &mut Edit<'_>, group: GroupId, entry: u64) {
 
 /// Starts tracking the `added` connections, and then stops tracking the `removed` ones.
 fn track_connections(
-    edit: &mut Edit<'_>,
+    edit: &mut CatalogEditor<'_>,
     added: Vec<(SessionId, TrackedConnection)>,
     removed: &[SessionId],
 ) {
     for (session, connection) in added {
         edit.catalog
-            .connections
+            .tracked_connections
             .insert(session, Arc::new(connection));
     }
     for session in removed {
-        edit.catalog.connections.remove(session);
+        edit.catalog.tracked_connections.remove(session);
     }
 }

@@ -1,9 +1,9 @@
 //! Arguments of declarations: their validation, their meaning, and when two declarations are
 //! equivalent.
 //!
-//! The node that proposes a declaration calls [`validate`]. The state machine only reads arguments
-//! and treats an invalid one as absent, so that all builds apply a log in the same way.
-//! `arguments/keys.rs` has the table of queue arguments.
+//! The node that proposes a declaration calls [`validate_queue_arguments`]. The state machine only
+//! reads arguments and treats an invalid one as absent, so that all builds apply a log in the same
+//! way. `arguments/keys.rs` has the table of queue arguments.
 
 use bytes::Bytes;
 use warren_model::exchange;
@@ -12,23 +12,25 @@ use warren_model::name::ExchangeName;
 use warren_model::types::{Table, Value, term};
 use warren_proto::version;
 
-pub use self::argument_values::age_ms;
+pub use self::argument_values::parse_age_ms;
 use self::argument_values::{
-    FILTER_BYTES, SEGMENT_BYTES_MAX, check_boolean, check_key_cache_value, integer, text,
+    SEGMENT_BYTES_MAX, STREAM_FILTER_BYTES_RANGE, as_integer, check_boolean,
+    check_deduplication_value, text_argument,
 };
-use self::keys::KEYS;
+use self::keys::KEY_RULES;
 use super::refusal::Refusal;
 use super::resource::Resource;
 pub use crate::queue_settings::{
-    Arguments, DeadLetterStrategy, DelayedRetry, Grouping, Kind, LeaderLocator, Overflow,
+    Arguments, DeadLetterStrategy, DelayedRetry, Kind, LeaderLocator, MessageGroupSettings,
+    Overflow,
 };
 
 mod argument_values;
 pub(super) mod keys;
 mod policy_values;
 
-const SEGMENT_SIZE: &str = "x-stream-max-segment-size-bytes";
-const FILTER_SIZE: &str = "x-stream-filter-size-bytes";
+const SEGMENT_SIZE_ARGUMENT: &str = "x-stream-max-segment-size-bytes";
+const FILTER_SIZE_ARGUMENT: &str = "x-stream-filter-size-bytes";
 
 /// Checks the arguments of a queue that is to be created, and reads them.
 ///
@@ -38,12 +40,17 @@ const FILTER_SIZE: &str = "x-stream-filter-size-bytes";
 ///
 /// Refuses an invalid value of an argument that this queue type supports, or else an argument that
 /// only other types support.
-pub fn validate(kind: Kind, name: &str, vhost: &str, table: &Table) -> Result<Arguments, Refusal> {
+pub fn validate_queue_arguments(
+    kind: Kind,
+    name: &str,
+    vhost: &str,
+    table: &Table,
+) -> Result<Arguments, Refusal> {
     let resource = || Resource::queue(vhost, name);
     // `x-dead-letter-exchange` is checked first and has its own error text.
     check_exchange_name_type("x-dead-letter-exchange", table, resource)?;
 
-    for key in KEYS {
+    for key in KEY_RULES {
         if let Some(check) = key.argument_check(kind)
             && let Some(value) = table.get(key.name)
             && let Err(error) = check(value, table)
@@ -56,7 +63,7 @@ pub fn validate(kind: Kind, name: &str, vhost: &str, table: &Table) -> Result<Ar
         }
     }
 
-    for key in KEYS {
+    for key in KEY_RULES {
         if key.is_only_for_other_kinds(kind) && table.contains(key.name) {
             return Err(Refusal::UnsupportedArgument {
                 key: key.name.to_owned(),
@@ -69,20 +76,21 @@ pub fn validate(kind: Kind, name: &str, vhost: &str, table: &Table) -> Result<Ar
     if kind == Kind::Stream {
         check_stream_sizes(table)?;
     }
-    Ok(Arguments::read(kind, table))
+    Ok(Arguments::from_table(kind, table))
 }
 
 /// Checks a stream's segment and filter sizes, which have their own error texts.
 fn check_stream_sizes(table: &Table) -> Result<(), Refusal> {
-    let number = |key| table.get(key).and_then(integer);
-    if number(SEGMENT_SIZE).is_some_and(|bytes| bytes > SEGMENT_BYTES_MAX) {
-        return Err(Refusal::InvalidSize(format!(
-            "Exceeded max value for {SEGMENT_SIZE}"
+    let number = |key| table.get(key).and_then(as_integer);
+    if number(SEGMENT_SIZE_ARGUMENT).is_some_and(|bytes| bytes > SEGMENT_BYTES_MAX) {
+        return Err(Refusal::InvalidStreamSize(format!(
+            "Exceeded max value for {SEGMENT_SIZE_ARGUMENT}"
         )));
     }
-    if number(FILTER_SIZE).is_some_and(|bytes| !FILTER_BYTES.contains(&bytes)) {
-        return Err(Refusal::InvalidSize(format!(
-            "Invalid value for {FILTER_SIZE}"
+    if number(FILTER_SIZE_ARGUMENT).is_some_and(|bytes| !STREAM_FILTER_BYTES_RANGE.contains(&bytes))
+    {
+        return Err(Refusal::InvalidStreamSize(format!(
+            "Invalid value for {FILTER_SIZE_ARGUMENT}"
         )));
     }
     Ok(())
@@ -90,7 +98,7 @@ fn check_stream_sizes(table: &Table) -> Result<(), Refusal> {
 
 /// The alternate exchange that an exchange's arguments name.
 pub(super) fn alternate_exchange(table: &Table) -> Option<ExchangeName> {
-    text(table, "alternate-exchange").map(ExchangeName::from)
+    text_argument(table, "alternate-exchange").map(ExchangeName::from)
 }
 
 /// Checks the arguments of an exchange that is to be created.
@@ -98,17 +106,18 @@ pub(super) fn alternate_exchange(table: &Table) -> Option<ExchangeName> {
 /// # Errors
 ///
 /// Refuses an `alternate-exchange` that is not a string.
-pub fn validate_exchange(name: &str, vhost: &str, table: &Table) -> Result<(), Refusal> {
+pub fn validate_exchange_arguments(name: &str, vhost: &str, table: &Table) -> Result<(), Refusal> {
     check_exchange_name_type("alternate-exchange", table, || {
         Resource::exchange(vhost, name)
     })
 }
 
 /// The format version that introduced a queue argument; the first version for an unknown argument.
-pub fn since(argument: &str) -> u16 {
-    KEYS.iter()
+pub fn argument_format_version(argument: &str) -> u16 {
+    KEY_RULES
+        .iter()
         .find(|key| key.name == argument)
-        .map_or(version::FIRST, |key| key.since)
+        .map_or(version::OLDEST_SUPPORTED, |key| key.since_version)
 }
 
 /// Checks the de-duplication arguments of an exchange that is to be created. Only the node that
@@ -118,17 +127,17 @@ pub fn since(argument: &str) -> u16 {
 /// # Errors
 ///
 /// Returns [`Refusal::InvalidArgument`] for the first invalid one.
-pub fn validate_key_cache(
+pub fn validate_deduplication_arguments(
     kind: exchange::Kind,
     name: &str,
     vhost: &str,
     table: &Table,
 ) -> Result<(), Refusal> {
-    let is_enabled = kind.key_cache(table).is_some();
+    let is_enabled = kind.deduplication_cache_settings(table).is_some();
     for (key, value) in table.iter() {
         let result = if is_enabled {
-            check_key_cache_value(key, value)
-        } else if key.as_str() == deduplication::ENABLED {
+            check_deduplication_value(key, value)
+        } else if key.as_str() == deduplication::ENABLE_ARGUMENT {
             check_boolean(value, table)
         } else {
             Ok(())
@@ -162,7 +171,7 @@ fn check_exchange_name_type(
 }
 
 /// Refuses a redeclaration in which a field differs from the existing queue's or exchange's.
-pub(super) fn check_field<T: PartialEq + std::fmt::Display>(
+pub(super) fn check_field_equivalent<T: PartialEq + std::fmt::Display>(
     field: &str,
     received: T,
     current: T,
@@ -181,45 +190,45 @@ pub(super) fn check_field<T: PartialEq + std::fmt::Display>(
 
 /// Checks a redeclaration: the arguments that the queue type and the format `version` support must
 /// be equivalent.
-pub(super) fn check_queue_arguments(
+pub(super) fn check_queue_arguments_equivalent(
     kind: Kind,
     version: u16,
     current: &Table,
     received: &Table,
     resource: impl Fn() -> Resource,
 ) -> Result<(), Refusal> {
-    for key in KEYS {
-        if key.argument_check(kind).is_some() && key.since <= version {
-            check_argument(key.name, current, received, &resource)?;
+    for key in KEY_RULES {
+        if key.argument_check(kind).is_some() && key.since_version <= version {
+            check_argument_equivalent(key.name, current, received, &resource)?;
         }
     }
     Ok(())
 }
 
 /// Checks a redeclaration of an exchange: the alternate exchange must be the same.
-pub(super) fn check_exchange_arguments(
+pub(super) fn check_exchange_arguments_equivalent(
     current: &Table,
     received: &Table,
     resource: impl Fn() -> Resource,
 ) -> Result<(), Refusal> {
-    check_argument("alternate-exchange", current, received, &resource)
+    check_argument_equivalent("alternate-exchange", current, received, &resource)
 }
 
 /// Checks that the argument `key` of a redeclaration is equivalent to the current one.
-fn check_argument(
+fn check_argument_equivalent(
     key: &str,
     current: &Table,
     received: &Table,
     resource: &impl Fn() -> Resource,
 ) -> Result<(), Refusal> {
-    let current = normalized(current, key);
-    let received = normalized(received, key);
+    let current = normalized_argument(current, key);
+    let received = normalized_argument(received, key);
 
     let is_equivalent = match (&received, &current) {
         (None, None) => true,
         (Some(received), Some(current)) => are_equivalent(received, current),
         // The queue may come from RabbitMQ 3, and its import has left this argument out.
-        (Some(received), None) => key == "x-queue-version" && integer(received) == Some(1),
+        (Some(received), None) => key == "x-queue-version" && as_integer(received) == Some(1),
         (None, Some(_)) => false,
     };
     if is_equivalent {
@@ -232,10 +241,10 @@ fn check_argument(
         None => "none".to_owned(),
         Some(value) if with_type => format!(
             "the value '{}' of type '{}'",
-            term::text(&value),
+            term::format_unquoted(&value),
             value.type_name()
         ),
-        Some(value) => format!("'{}'", term::text(&value)),
+        Some(value) => format!("'{}'", term::format_unquoted(&value)),
     };
     Err(Refusal::Inequivalent {
         field: key.to_owned(),
@@ -247,13 +256,13 @@ fn check_argument(
 
 /// The argument `key` in the form in which redeclarations compare and print it. An absent or empty
 /// queue type is `classic`, and a maximum age is in milliseconds, whatever its unit.
-fn normalized(table: &Table, key: &str) -> Option<Value> {
+fn normalized_argument(table: &Table, key: &str) -> Option<Value> {
     let value = table.get(key);
-    if key == "x-queue-type" && (value.is_none() || text(table, key) == Some("")) {
+    if key == "x-queue-type" && (value.is_none() || text_argument(table, key) == Some("")) {
         return Some(Value::LongStr(Bytes::from_static(b"classic")));
     }
     if key == "x-max-age"
-        && let Some(age_ms) = text(table, key).and_then(age_ms)
+        && let Some(age_ms) = text_argument(table, key).and_then(parse_age_ms)
     {
         return Some(Value::LongStr(age_ms.to_string().into()));
     }
@@ -262,17 +271,17 @@ fn normalized(table: &Table, key: &str) -> Option<Value> {
 
 /// Whether two argument values are equal, ignoring the width of integers and floats.
 fn are_equivalent(one: &Value, other: &Value) -> bool {
-    if let (Some(one), Some(other)) = (integer(one), integer(other)) {
+    if let (Some(one), Some(other)) = (as_integer(one), as_integer(other)) {
         return one == other;
     }
-    if let (Some(one), Some(other)) = (float(one), float(other)) {
+    if let (Some(one), Some(other)) = (as_float(one), as_float(other)) {
         return one == other;
     }
     one == other
 }
 
 /// The number in a floating-point field of any width; `None` for other types.
-fn float(value: &Value) -> Option<f64> {
+fn as_float(value: &Value) -> Option<f64> {
     match *value {
         Value::F32(number) => Some(number.into()),
         Value::F64(number) => Some(number),

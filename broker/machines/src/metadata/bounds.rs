@@ -21,16 +21,16 @@ const TEXT_BYTES_MAX: usize = 4 << 10;
 /// The limit for a parameter's value as JSON, and for the pattern of a permission, in bytes.
 const VALUE_BYTES_MAX: usize = 64 << 10;
 /// The limit on the number of policies in a vhost, and on the number of parameters in the cluster.
-const COUNT_MAX: usize = 1_000;
-/// The budget, in matcher steps, for matching all policies of a vhost against all its queue and
-/// exchange names, as setting a policy does. The names share the budget equally. So many steps take
-/// about half a second.
-const VHOST_STEPS: usize = 1 << 24;
+const POLICY_OR_PARAMETER_COUNT_MAX: usize = 1_000;
+/// The budget, in regular expression matcher steps, for matching all policies of a vhost against
+/// all its queue and exchange names, which happens whenever a policy is set. The names share the
+/// budget equally. Using all of it takes about half a second.
+const MATCH_STEPS_PER_VHOST: usize = 1 << 24;
 /// The matcher steps that one name is always allowed, however many names the vhost has. They are
 /// enough for a thousand patterns like `^orders`, or for 64 like `\.dead$` and a name of 120 bytes.
-const NAME_STEPS_MIN: usize = 8 << 10;
+const MATCH_STEPS_PER_NAME_MIN: usize = 8 << 10;
 /// The most matcher steps that one name may take, however few names the vhost has.
-const NAME_STEPS_MAX: usize = 64 << 10;
+const MATCH_STEPS_PER_NAME_MAX: usize = 64 << 10;
 
 impl Change {
     /// Checks the sizes of the change's names and texts. Declarations and bindings have checks of
@@ -38,7 +38,7 @@ impl Change {
     ///
     /// # Errors
     ///
-    /// Returns [`Refusal::NameTooLong`] or [`Refusal::TooLarge`] for the first that is too long.
+    /// Returns [`Refusal::NameTooLong`] or [`Refusal::TextTooLong`] for the first that is too long.
     pub fn check_size(&self) -> Result<(), Refusal> {
         match self {
             Self::AddVhost(vhost) | Self::SetVhost(vhost) => {
@@ -93,7 +93,7 @@ pub(super) fn check_name_len(name: &str) -> Result<(), Refusal> {
 fn check_text_len(what: &'static str, text: &str, max: usize) -> Result<(), Refusal> {
     let len = text.len();
     if len > max {
-        return Err(Refusal::TooLarge { what, len, max });
+        return Err(Refusal::TextTooLong { what, len, max });
     }
     Ok(())
 }
@@ -108,19 +108,19 @@ fn check_permission_len(pattern: &str) -> Result<(), Refusal> {
 
 impl Catalog {
     /// Refuses to set a runtime parameter if the cluster would then have too many of them.
-    pub(super) fn check_parameter(&self, parameter: &Parameter) -> Result<(), Refusal> {
+    pub(super) fn check_parameter_count(&self, parameter: &Parameter) -> Result<(), Refusal> {
         let mut count = self.parameters.len();
         if !self.parameters.contains_key(&parameter.key()) {
             count += 1;
         }
-        check_count("parameters in a cluster", count)
+        check_count_limit("parameters in a cluster", count)
     }
 }
 
 impl VhostContents {
     /// Refuses a policy if the vhost would then have too many policies, or if matching them against
     /// one of its queue or exchange names would take too many steps.
-    pub(super) fn check_policy(&self, policy: &Policy) -> Result<(), Refusal> {
+    pub(super) fn check_policy_limits(&self, policy: &Policy) -> Result<(), Refusal> {
         let key = policy.key();
         let mut policies: Vec<&Policy> = self
             .policies
@@ -129,43 +129,44 @@ impl VhostContents {
             .map(|(_, other)| other.as_ref())
             .collect();
         policies.push(policy);
-        check_count("policies in a vhost", policies.len())?;
+        check_count_limit("policies in a vhost", policies.len())?;
 
         for name in self.queues.keys() {
-            self.check_steps(policies.iter().copied(), name)?;
+            self.check_policy_match_cost(policies.iter().copied(), name)?;
         }
         for name in self.exchanges.keys() {
-            self.check_steps(policies.iter().copied(), name)?;
+            self.check_policy_match_cost(policies.iter().copied(), name)?;
         }
         Ok(())
     }
 
     /// Refuses the name of a new queue or exchange if matching the policies against it would take
     /// too long.
-    pub(super) fn check_new_name(&self, name: &str) -> Result<(), Refusal> {
-        self.check_steps(self.policies.values().map(Arc::as_ref), name)
+    pub(super) fn check_new_name_match_cost(&self, name: &str) -> Result<(), Refusal> {
+        self.check_policy_match_cost(self.policies.values().map(Arc::as_ref), name)
     }
 
     /// Refuses `name` if matching `policies` against it takes more than its share of the vhost's
     /// steps. Policies that others override count too, so that clearing a policy never adds steps.
-    fn check_steps<'a>(
+    fn check_policy_match_cost<'a>(
         &self,
         policies: impl Iterator<Item = &'a Policy>,
         name: &str,
     ) -> Result<(), Refusal> {
         let name_count = self.queues.len() + self.exchanges.len();
-        let max = (VHOST_STEPS / name_count.max(1)).clamp(NAME_STEPS_MIN, NAME_STEPS_MAX);
+        let max = (MATCH_STEPS_PER_VHOST / name_count.max(1))
+            .clamp(MATCH_STEPS_PER_NAME_MIN, MATCH_STEPS_PER_NAME_MAX);
 
         let mut total_steps = 0;
         let mut costliest = (0, "");
         for policy in policies {
             let steps = policy.matching_steps(name, max).unwrap_or(max + 1);
             total_steps += steps;
-            costliest = costliest.max((steps, policy.set.name.as_str()));
+            costliest = costliest.max((steps, policy.submitted.name.as_str()));
 
             if total_steps > max {
                 let (_, costliest_policy) = costliest;
-                return Err(Refusal::TooMuchMatching {
+                return Err(Refusal::PolicyMatchingTooCostly {
                     name: name.to_owned(),
                     policy: costliest_policy.to_owned(),
                     max,
@@ -176,12 +177,13 @@ impl VhostContents {
     }
 }
 
-/// Refuses a `count` above [`COUNT_MAX`]. `what` says in the refusal what is counted.
-fn check_count(what: &'static str, count: usize) -> Result<(), Refusal> {
-    if count > COUNT_MAX {
-        return Err(Refusal::TooMany {
+/// Refuses a `count` above [`POLICY_OR_PARAMETER_COUNT_MAX`]. `what` says in the refusal what is
+/// counted.
+fn check_count_limit(what: &'static str, count: usize) -> Result<(), Refusal> {
+    if count > POLICY_OR_PARAMETER_COUNT_MAX {
+        return Err(Refusal::TooManyObjects {
             what,
-            max: COUNT_MAX,
+            max: POLICY_OR_PARAMETER_COUNT_MAX,
         });
     }
     Ok(())

@@ -18,7 +18,7 @@ pub struct BridgeLease {
 /// An operation on the lease for a shovel or federation link, or one that only the lease's holder
 /// may perform.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LeaseStep {
+pub enum LeaseOperation {
     /// Makes this incarnation the holder, in a new epoch.
     Take(NodeIncarnation),
     /// Leaves the lease without a holder, in a new epoch.

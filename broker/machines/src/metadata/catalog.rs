@@ -12,8 +12,7 @@
 //! which were deleted but may still have dead-lettered messages to forward. An *inbox* is the
 //! transient queue through which one node's clean MQTT sessions get their messages.
 //!
-//! A *bridge* is a shovel or a federation link. A *forgotten* node was removed from the cluster for
-//! good. A *migration* moves a vhost in from another broker.
+//! A *bridge* is a shovel or a federation link. A *migration* moves a vhost in from another broker.
 
 use std::net::IpAddr;
 use std::ops::Bound;
@@ -27,18 +26,18 @@ use warren_proto::{GroupId, NodeId, version};
 
 use super::arguments::Kind;
 use super::bridge_leases::BridgeLease;
-use super::filters::Filters;
-use super::layouts::{Layout, Load};
+use super::filters::TopicFilters;
+use super::layouts::{Layout, NodeLoad};
 use super::migration::{Migration, Stage};
 use super::objects::{
-    Binding, Destination, Exchange, Forgotten, INBOX_SESSION, Node, NodeIncarnation, Queue,
-    RevokedTokens, TrackedConnection, User, Vhost,
+    Binding, Destination, Exchange, INBOX_OWNER_SESSION_NUMBER, Node, NodeIncarnation, Queue,
+    RemovedNode, RevokedTokens, TrackedConnection, User, Vhost,
 };
 use super::parameter::{Parameter, ParameterKey};
 use super::permission::{Permission, TopicPermissions};
 use super::policy::{EffectivePolicies, Policy, PolicyKey};
 use super::refusal::Refusal;
-use super::requests::Requests;
+use super::requests::RequestHistory;
 use super::resource::Resource;
 use crate::auth::LoginAttempt;
 
@@ -48,19 +47,20 @@ pub struct Catalog {
     /// The cluster's id; empty until the cluster has been bootstrapped.
     pub(super) cluster_id: String,
     /// The secret key that signs the web console's sign-in tokens.
-    pub(super) token_key: String,
+    pub(super) token_signing_key: String,
     /// The revoked web console tokens of users from external authentication backends. The key is
     /// the bucket to which the user's name hashes.
-    pub(super) revoked_tokens: OrdMap<u8, Arc<RevokedTokens>>,
+    pub(super) revoked_external_tokens: OrdMap<u8, Arc<RevokedTokens>>,
     /// The id of the latest command that may have changed a route.
     pub(super) routing_version: u64,
-    /// The format version that all nodes have agreed to use; 0 in an empty catalog.
-    pub(super) version: u16,
+    /// The format version that the cluster uses; 0 in an empty catalog.
+    pub(super) format_version: u16,
     /// Which requests of each node were applied, so that a retried request is not performed twice.
-    pub(super) requests: Requests,
+    pub(super) applied_requests: RequestHistory,
     pub(super) nodes: OrdMap<NodeId, Arc<Node>>,
-    /// Nodes that were removed for good; others may have joined under their names.
-    pub(super) forgotten: OrdMap<NodeId, Arc<Forgotten>>,
+    /// The nodes that were permanently removed from the cluster. New nodes may have joined under
+    /// their names.
+    pub(super) removed_nodes: OrdMap<NodeId, Arc<RemovedNode>>,
     pub(super) users: OrdMap<UserName, Arc<User>>,
     pub(super) permissions: OrdMap<(UserName, VhostName), Arc<Permission>>,
     /// Topic permissions by user and vhost. Every entry has a permission for at least one exchange.
@@ -72,25 +72,25 @@ pub struct Catalog {
     pub(super) bridge_leases: OrdMap<u64, BridgeLease>,
     /// The client connections whose `connection.closed` event another node must publish if their
     /// own node dies.
-    pub(super) connections: OrdMap<SessionId, Arc<TrackedConnection>>,
+    pub(super) tracked_connections: OrdMap<SessionId, Arc<TrackedConnection>>,
     pub(super) vhosts: OrdMap<VhostName, VhostContents>,
     /// All queues of the cluster by group id, including hidden queues and deleted ones that still
     /// forward dead-lettered messages.
-    pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
+    pub(super) queues_by_group: OrdMap<GroupId, Arc<Queue>>,
     /// The number of streams in `groups`.
     pub(super) stream_count: usize,
     /// The topic patterns that the sessions of each inbox and protocol store subscribe to, by that
     /// queue's group id.
-    pub(super) filters: OrdMap<GroupId, Filters>,
+    pub(super) topic_filters: OrdMap<GroupId, TopicFilters>,
     /// The exclusive queues, as pairs of the owning session and the queue's group id.
-    pub(super) exclusive: OrdSet<(SessionId, GroupId)>,
+    pub(super) exclusive_queues: OrdSet<(SessionId, GroupId)>,
     /// Transient queues by the node incarnation that hosts them.
-    pub(super) transient: OrdSet<(NodeIncarnation, GroupId)>,
+    pub(super) transient_queues: OrdSet<(NodeIncarnation, GroupId)>,
     /// The number of replicas and preferred leaders on each node. Nodes with none have no entry.
-    pub(super) load: OrdMap<NodeId, Load>,
+    pub(super) load_by_node: OrdMap<NodeId, NodeLoad>,
     /// The replicated queues, grouped so that those with equal placement and placement settings (a
     /// layout) are in one set. No set is empty.
-    pub(super) layouts: OrdMap<Layout, OrdSet<GroupId>>,
+    pub(super) queues_by_layout: OrdMap<Layout, OrdSet<GroupId>>,
     /// The non-durable exchanges, by vhost and name.
     pub(super) transient_exchanges: OrdSet<(VhostName, ExchangeName)>,
 }
@@ -105,25 +105,25 @@ pub(super) struct VhostContents {
     /// The vhost's queues that are not hidden.
     pub(super) queues: OrdMap<QueueName, Arc<Queue>>,
     /// The names in `queues` that belong to [inboxes](Queue::is_inbox).
-    pub(super) inboxes: OrdSet<QueueName>,
+    pub(super) inbox_names: OrdSet<QueueName>,
     /// The group ids of the hidden queues in which protocols keep their state (stores), by name. A
     /// store exists once a client has needed it.
-    pub(super) stores: OrdMap<QueueName, GroupId>,
+    pub(super) protocol_stores: OrdMap<QueueName, GroupId>,
     /// The group ids of the [ended](Queue::is_ended) queues: deleted ones that may still have
     /// dead-lettered messages to forward.
-    pub(super) ended: OrdSet<GroupId>,
+    pub(super) ended_queues: OrdSet<GroupId>,
     /// The vhost's bindings, sorted by source.
-    pub(super) bindings: OrdMap<BindingKey, Arc<Binding>>,
+    pub(super) bindings_by_source: OrdMap<BindingIdentity, Arc<Binding>>,
     /// The vhost's bindings, indexed by destination.
-    pub(super) incoming: OrdMap<(Destination, BindingKey), Arc<Binding>>,
+    pub(super) bindings_by_destination: OrdMap<(Destination, BindingIdentity), Arc<Binding>>,
     /// The estimated memory of the vhost's queues, exchanges and bindings, see `memory.rs`.
-    pub(super) memory: usize,
+    pub(super) memory_bytes: usize,
 }
 
 /// The identity of a binding, which is its key in the catalog's maps (not AMQP's binding key).
 /// Sorts by source exchange first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct BindingKey {
+pub(super) struct BindingIdentity {
     source: ExchangeName,
     /// The binding's destination. `None` sorts first, and so starts a range scan over one source's
     /// bindings.
@@ -133,7 +133,7 @@ pub(super) struct BindingKey {
     arguments: Vec<u8>,
 }
 
-impl BindingKey {
+impl BindingIdentity {
     pub(super) fn new(
         source: &ExchangeName,
         destination: &Destination,
@@ -158,12 +158,12 @@ impl BindingKey {
             &binding.source,
             &binding.destination,
             &binding.routing_key,
-            &binding.arguments.unpack(),
+            &binding.arguments.decode(),
         )
     }
 
     /// A key that sorts before all bindings from `source`, to start a range scan.
-    fn lowest_from(source: ExchangeName) -> Self {
+    fn lowest_for_source(source: ExchangeName) -> Self {
         Self {
             source,
             destination: None,
@@ -205,7 +205,7 @@ impl VhostContents {
     /// The number of queues that operators see [listed](Queue::is_listed), which excludes hidden
     /// queues and inboxes.
     pub(super) fn queue_count(&self) -> usize {
-        self.queues.len() - self.inboxes.len()
+        self.queues.len() - self.inbox_names.len()
     }
 
     pub(super) fn policies_of_queue(&self, kind: Kind, name: &str) -> EffectivePolicies {
@@ -218,47 +218,48 @@ impl VhostContents {
 
     /// Adds a binding to the index by source and to the index by destination.
     pub(super) fn insert_binding(&mut self, binding: Arc<Binding>) {
-        let key = BindingKey::of(&binding);
-        self.incoming
+        let key = BindingIdentity::of(&binding);
+        self.bindings_by_destination
             .insert((binding.destination.clone(), key.clone()), binding.clone());
-        self.memory += binding.memory;
-        self.bindings.insert(key, binding);
+        self.memory_bytes += binding.memory_bytes;
+        self.bindings_by_source.insert(key, binding);
     }
 
     /// Removes a binding from the index by source and from the index by destination, if it is
     /// there.
     pub(super) fn remove_binding(&mut self, binding: &Binding) {
-        let key = BindingKey::of(binding);
-        if let Some(removed) = self.bindings.remove(&key) {
-            self.memory -= removed.memory;
+        let key = BindingIdentity::of(binding);
+        if let Some(removed) = self.bindings_by_source.remove(&key) {
+            self.memory_bytes -= removed.memory_bytes;
         }
-        self.incoming.remove(&(binding.destination.clone(), key));
+        self.bindings_by_destination
+            .remove(&(binding.destination.clone(), key));
     }
 
     /// The bindings with this source.
-    pub(super) fn outgoing<'a>(
+    pub(super) fn bindings_from<'a>(
         &'a self,
         source: &ExchangeName,
     ) -> impl Iterator<Item = &'a Arc<Binding>> + use<'a> {
-        let first = BindingKey::lowest_from(source.clone());
+        let first = BindingIdentity::lowest_for_source(source.clone());
         let source = source.clone();
-        self.bindings
+        self.bindings_by_source
             .range(first..)
             .map(|(_, binding)| binding)
             .take_while(move |binding| binding.source == source)
     }
 
     /// The bindings with this destination.
-    pub(super) fn incoming<'a>(
+    pub(super) fn bindings_to<'a>(
         &'a self,
         destination: &Destination,
     ) -> impl Iterator<Item = &'a Arc<Binding>> + use<'a> {
         let first = (
             destination.clone(),
-            BindingKey::lowest_from(ExchangeName::default()),
+            BindingIdentity::lowest_for_source(ExchangeName::default()),
         );
         let destination = destination.clone();
-        self.incoming
+        self.bindings_by_destination
             .range((Bound::Included(first), Bound::Unbounded))
             .map(|(_, binding)| binding)
             .take_while(move |binding| binding.destination == destination)
@@ -279,14 +280,14 @@ impl Catalog {
 
     /// The secret key that signs the console's tokens; empty until the cluster has been
     /// bootstrapped.
-    pub fn token_key(&self) -> &str {
-        &self.token_key
+    pub fn token_signing_key(&self) -> &str {
+        &self.token_signing_key
     }
 
     /// The revoked web console tokens of the users from external authentication backends whose
     /// names hash to `bucket`.
-    pub fn revoked_tokens(&self, bucket: u8) -> Arc<RevokedTokens> {
-        self.revoked_tokens
+    pub fn revoked_external_tokens(&self, bucket: u8) -> Arc<RevokedTokens> {
+        self.revoked_external_tokens
             .get(&bucket)
             .cloned()
             .unwrap_or_default()
@@ -300,13 +301,13 @@ impl Catalog {
     }
 
     /// The format version that the cluster uses.
-    pub fn version(&self) -> u16 {
-        self.version.max(version::FIRST)
+    pub fn format_version(&self) -> u16 {
+        self.format_version.max(version::OLDEST_SUPPORTED)
     }
 
     /// The names of the nodes that prevent a switch to the format `version`: those that do not
     /// support it, and those that are down and so may return with an older build.
-    pub fn nodes_behind(&self, version: u16) -> Vec<&str> {
+    pub fn nodes_blocking_version(&self, version: u16) -> Vec<&str> {
         self.nodes
             .values()
             .filter(|node| !node.live || node.version < version)
@@ -320,7 +321,7 @@ impl Catalog {
     }
 
     /// The contents of a vhost, or the refusal for a vhost that does not exist.
-    pub(super) fn expect_contents(&self, vhost: &str) -> Result<&VhostContents, Refusal> {
+    pub(super) fn require_vhost_contents(&self, vhost: &str) -> Result<&VhostContents, Refusal> {
         self.vhosts
             .get(vhost)
             .ok_or_else(|| Refusal::NoVhost(vhost.into()))
@@ -339,19 +340,24 @@ impl Catalog {
     }
 
     /// The stage of the vhost's migration; [`Stage::Done`] if it never had one.
-    pub fn stage(&self, vhost: &str) -> Stage {
+    pub fn migration_stage(&self, vhost: &str) -> Stage {
         self.migration(vhost)
             .map_or(Stage::Done, |migration| migration.stage)
     }
 
-    /// Prepares the password check for a client at `peer` that logs in as `user`.
-    pub fn login_attempt(&self, peer: IpAddr, user: &str, password: &[u8]) -> LoginAttempt {
+    /// Prepares the password check for a client at `client_address` that logs in as `user`.
+    pub fn login_attempt(
+        &self,
+        client_address: IpAddr,
+        user: &str,
+        password: &[u8],
+    ) -> LoginAttempt {
         let account = self.user(user);
         LoginAttempt {
-            peer,
+            client_address,
             user: user.to_owned(),
-            hash: account
-                .and_then(|account| account.hash_for(password))
+            password_hash: account
+                .and_then(|account| account.hash_to_verify(password))
                 .cloned(),
             password: password.to_vec(),
         }
@@ -390,18 +396,22 @@ impl Catalog {
     /// Looks up a queue by its group id. Unlike the lookup by name, this also finds hidden queues,
     /// and deleted ones that still forward dead-lettered messages.
     pub fn queue_by_group(&self, group: GroupId) -> Option<&Arc<Queue>> {
-        self.groups.get(&group)
+        self.queues_by_group.get(&group)
     }
 
     /// The greatest group id of any queue, or 0. Queues that are declared later get greater ids.
-    pub fn last_group(&self) -> GroupId {
-        self.groups.keys().next_back().copied().unwrap_or(0)
+    pub fn highest_group_id(&self) -> GroupId {
+        self.queues_by_group
+            .keys()
+            .next_back()
+            .copied()
+            .unwrap_or(GroupId::NONE)
     }
 
     /// Whether a queue with this group id exists. A deleted queue that only stays to forward its
     /// dead-lettered messages does not count.
     pub fn has_queue(&self, group: GroupId) -> bool {
-        self.groups
+        self.queues_by_group
             .get(&group)
             .is_some_and(|queue| !queue.is_ended())
     }
@@ -412,25 +422,25 @@ impl Catalog {
         self.vhosts
             .get(vhost)
             .into_iter()
-            .flat_map(|contents| &contents.ended)
-            .filter_map(|group| self.groups.get(group))
+            .flat_map(|contents| &contents.ended_queues)
+            .filter_map(|group| self.queues_by_group.get(group))
     }
 
     /// Looks up by name the hidden queue in which a protocol keeps the vhost's state, such as MQTT
     /// sessions. Such a store exists once a client has needed it.
-    pub fn store(&self, vhost: &str, name: &str) -> Option<&Arc<Queue>> {
-        let group = self.vhosts.get(vhost)?.stores.get(name)?;
-        self.groups.get(group)
+    pub fn protocol_store(&self, vhost: &str, name: &str) -> Option<&Arc<Queue>> {
+        let group = self.vhosts.get(vhost)?.protocol_stores.get(name)?;
+        self.queues_by_group.get(group)
     }
 
     /// The hidden queues in which protocols keep this vhost's state, such as MQTT sessions, sorted
     /// by name.
-    pub fn stores(&self, vhost: &str) -> impl Iterator<Item = &Arc<Queue>> {
+    pub fn protocol_stores(&self, vhost: &str) -> impl Iterator<Item = &Arc<Queue>> {
         self.vhosts
             .get(vhost)
             .into_iter()
-            .flat_map(|contents| contents.stores.values())
-            .filter_map(|group| self.groups.get(group))
+            .flat_map(|contents| contents.protocol_stores.values())
+            .filter_map(|group| self.queues_by_group.get(group))
     }
 
     /// Looks up a queue that a client has named.
@@ -438,7 +448,7 @@ impl Catalog {
     /// # Errors
     ///
     /// Returns [`Refusal::NoQueue`] (404) if the queue does not exist.
-    pub fn expect_queue(&self, vhost: &str, name: &str) -> Result<&Arc<Queue>, Refusal> {
+    pub fn require_queue(&self, vhost: &str, name: &str) -> Result<&Arc<Queue>, Refusal> {
         self.queue(vhost, name)
             .ok_or_else(|| Refusal::NoQueue(Resource::queue(vhost, name)))
     }
@@ -448,15 +458,15 @@ impl Catalog {
     /// # Errors
     ///
     /// Returns [`Refusal::NoExchange`] (404) if the exchange does not exist.
-    pub fn expect_exchange(&self, vhost: &str, name: &str) -> Result<&Arc<Exchange>, Refusal> {
+    pub fn require_exchange(&self, vhost: &str, name: &str) -> Result<&Arc<Exchange>, Refusal> {
         self.exchange(vhost, name)
             .ok_or_else(|| Refusal::NoExchange(Resource::exchange(vhost, name)))
     }
 
     /// The topic patterns that the sessions of the inbox or store `group` subscribe to; `None` if
     /// that queue has never set any.
-    pub fn filters(&self, group: GroupId) -> Option<&Filters> {
-        self.filters.get(&group)
+    pub fn topic_filters(&self, group: GroupId) -> Option<&TopicFilters> {
+        self.topic_filters.get(&group)
     }
 
     /// All vhosts, sorted by name.
@@ -497,7 +507,7 @@ impl Catalog {
     }
 
     /// A vhost's runtime parameters of one component, sorted by name.
-    pub fn parameters_of<'a>(
+    pub fn component_parameters<'a>(
         &'a self,
         vhost: &'a str,
         component: &'a str,
@@ -534,7 +544,7 @@ impl Catalog {
             .get(vhost)
             .into_iter()
             .flat_map(|contents| contents.policies.values())
-            .filter(move |policy| policy.set.operator == operator)
+            .filter(move |policy| policy.submitted.operator == operator)
     }
 
     /// The policies that apply to a queue with this type and name, whether or not the queue exists.
@@ -545,33 +555,35 @@ impl Catalog {
         }
     }
 
-    /// Nodes that were removed for good; others may have joined under their names.
-    pub fn forgotten(&self) -> impl Iterator<Item = (NodeId, &Arc<Forgotten>)> {
-        self.forgotten
+    /// The nodes that were permanently removed from the cluster. New nodes may have joined under
+    /// their names.
+    pub fn removed_nodes(&self) -> impl Iterator<Item = (NodeId, &Arc<RemovedNode>)> {
+        self.removed_nodes
             .iter()
             .map(|(id, forgotten)| (*id, forgotten))
     }
 
     /// Whether `node` was removed from the cluster for good, and that removal has banned its data
     /// directory `data_dir_id`.
-    pub fn is_forgotten(&self, node: NodeId, data_dir_id: u64) -> bool {
-        let forgotten = self.forgotten.get(&node);
+    pub fn is_data_dir_banned(&self, node: NodeId, data_dir_id: u64) -> bool {
+        let forgotten = self.removed_nodes.get(&node);
         forgotten.is_some_and(|forgotten| data_dir_id <= forgotten.until)
     }
 
     /// Whether the node was removed from the cluster and has not joined again with a new data
     /// directory.
-    pub fn is_gone(&self, node: NodeId) -> bool {
-        self.forgotten.contains_key(&node) && !self.nodes.contains_key(&node)
+    pub fn is_node_removed(&self, node: NodeId) -> bool {
+        self.removed_nodes.contains_key(&node) && !self.nodes.contains_key(&node)
     }
 
-    /// Whether a joining node is already a member, for example one that lost its disk.
+    /// Whether the node that asks to join is already a member under this name, for example one that
+    /// has lost its disk. False if its data directory is banned.
     pub fn is_rejoining(&self, node: NodeId, name: &str, data_dir_id: u64) -> bool {
         let Some(member) = self.nodes.get(&node) else {
             return false;
         };
         let was_here_before = member.data_dir_id == data_dir_id || member.has_started();
-        member.name == name && was_here_before && !self.is_forgotten(node, data_dir_id)
+        member.name == name && was_here_before && !self.is_data_dir_banned(node, data_dir_id)
     }
 
     /// Looks up a member of the cluster, whether it is up or down.
@@ -582,7 +594,7 @@ impl Catalog {
     /// The id of the latest command that added or removed a node; 0: there was none.
     pub fn membership_epoch(&self) -> u64 {
         let joined = self.nodes.values().map(|node| node.joined);
-        let forgotten = self.forgotten.values().map(|forgotten| forgotten.at);
+        let forgotten = self.removed_nodes.values().map(|forgotten| forgotten.at);
         joined.chain(forgotten).max().unwrap_or(0)
     }
 
@@ -623,7 +635,7 @@ impl Catalog {
 
     /// All queues of the cluster, sorted by group id.
     pub fn all_queues(&self) -> impl Iterator<Item = &Arc<Queue>> {
-        self.groups.values()
+        self.queues_by_group.values()
     }
 
     /// All bindings of a vhost, sorted by source. Excludes the default exchange's implicit binding
@@ -632,7 +644,7 @@ impl Catalog {
         self.vhosts
             .get(vhost)
             .into_iter()
-            .flat_map(|contents| contents.bindings.values())
+            .flat_map(|contents| contents.bindings_by_source.values())
     }
 
     /// The bindings whose source is this exchange.
@@ -641,7 +653,7 @@ impl Catalog {
         self.vhosts
             .get(vhost)
             .into_iter()
-            .flat_map(move |contents| contents.outgoing(&source))
+            .flat_map(move |contents| contents.bindings_from(&source))
     }
 
     /// The bindings from this exchange to other exchanges. Its bindings to queues, which sort
@@ -651,14 +663,14 @@ impl Catalog {
         vhost: &str,
         source: &str,
     ) -> impl Iterator<Item = &Arc<Binding>> {
-        let first = BindingKey {
+        let first = BindingIdentity {
             destination: Some(Destination::Exchange(ExchangeName::default())),
-            ..BindingKey::lowest_from(ExchangeName::from(source))
+            ..BindingIdentity::lowest_for_source(ExchangeName::from(source))
         };
         self.vhosts
             .get(vhost)
             .into_iter()
-            .flat_map(move |contents| contents.bindings.range(first.clone()..))
+            .flat_map(move |contents| contents.bindings_by_source.range(first.clone()..))
             .map(|(_, binding)| binding)
             .take_while(move |binding| binding.source.as_str() == source)
     }
@@ -672,31 +684,34 @@ impl Catalog {
         self.vhosts
             .get(vhost)
             .into_iter()
-            .flat_map(move |contents| contents.incoming(destination))
+            .flat_map(move |contents| contents.bindings_to(destination))
     }
 
     /// The sessions of the node incarnation `process` that own exclusive queues, each once, in
     /// ascending order. The pseudo-session that owns the node's inboxes is left out.
-    pub fn exclusive_owners(&self, process: NodeIncarnation) -> impl Iterator<Item = SessionId> {
-        let last_key = (process.session(u64::MAX), GroupId::MAX);
+    pub fn exclusive_queue_owners(
+        &self,
+        process: NodeIncarnation,
+    ) -> impl Iterator<Item = SessionId> {
+        let last_key = (process.session_id(u64::MAX), GroupId::MAX);
         let next_owner = move |previous: &SessionId| {
             let after_previous = Bound::Excluded((*previous, GroupId::MAX));
             let mut later = self
-                .exclusive
+                .exclusive_queues
                 .range((after_previous, Bound::Included(last_key)));
             later.next().map(|(owner, _)| *owner)
         };
-        let first_owner = next_owner(&process.session(INBOX_SESSION));
+        let first_owner = next_owner(&process.session_id(INBOX_OWNER_SESSION_NUMBER));
         std::iter::successors(first_owner, next_owner)
     }
 
     /// The exclusive queues of a session.
     pub fn exclusive_queues(&self, session: SessionId) -> impl Iterator<Item = &Arc<Queue>> {
         let first = (session, GroupId::MIN);
-        self.exclusive
+        self.exclusive_queues
             .range(first..)
             .take_while(move |(owner, _)| *owner == session)
-            .filter_map(|(_, group)| self.groups.get(group))
+            .filter_map(|(_, group)| self.queues_by_group.get(group))
     }
 
     /// The number of streams in all vhosts.
@@ -713,36 +728,40 @@ impl Catalog {
     }
 
     /// How many replicas and preferred leaders are placed on the node.
-    pub fn load(&self, node: NodeId) -> Load {
-        self.load.get(&node).copied().unwrap_or_default()
+    pub fn node_load(&self, node: NodeId) -> NodeLoad {
+        self.load_by_node.get(&node).copied().unwrap_or_default()
     }
 
-    /// One item for each set of replicated queues that are placed alike: the set's oldest queue,
-    /// and the number of its queues. Hidden queues are included, lost ones are not.
-    pub fn layouts(&self) -> impl Iterator<Item = (&Arc<Queue>, usize)> {
-        self.layouts.values().filter_map(|groups| {
-            let oldest = self.groups.get(groups.get_min()?)?;
+    /// Groups the replicated queues by layout (equal placement and placement settings), and yields
+    /// each group's oldest queue with the number of its queues. Hidden queues are included. Queues
+    /// that have lost all replicas are not.
+    pub fn queue_per_layout(&self) -> impl Iterator<Item = (&Arc<Queue>, usize)> {
+        self.queues_by_layout.values().filter_map(|groups| {
+            let oldest = self.queues_by_group.get(groups.get_min()?)?;
             Some((oldest, groups.len()))
         })
     }
 
     /// Adds a queue to `groups`, or replaces it there, and updates the placement indexes.
-    pub(super) fn put_group(&mut self, queue: Arc<Queue>) {
-        self.remove_group(queue.group);
+    pub(super) fn index_queue(&mut self, queue: Arc<Queue>) {
+        self.unindex_queue(queue.group);
 
         if let Some(layout) = Layout::of(&queue) {
-            self.add_load(&layout.wanted, layout.leader);
-            self.layouts.entry(layout).or_default().insert(queue.group);
+            self.add_load(&layout.target_replicas, layout.preferred_leader);
+            self.queues_by_layout
+                .entry(layout)
+                .or_default()
+                .insert(queue.group);
         }
         if queue.kind == Kind::Stream {
             self.stream_count += 1;
         }
-        self.groups.insert(queue.group, queue);
+        self.queues_by_group.insert(queue.group, queue);
     }
 
     /// Removes a queue from `groups` and from the placement indexes, if it is there.
-    pub(super) fn remove_group(&mut self, group: GroupId) {
-        let Some(queue) = self.groups.remove(&group) else {
+    pub(super) fn unindex_queue(&mut self, group: GroupId) {
+        let Some(queue) = self.queues_by_group.remove(&group) else {
             return;
         };
         if queue.kind == Kind::Stream {
@@ -752,16 +771,16 @@ impl Catalog {
             return;
         };
 
-        self.subtract_load(&layout.wanted, layout.leader);
+        self.subtract_load(&layout.target_replicas, layout.preferred_leader);
 
-        let same_layout = &mut self.layouts[&layout];
+        let same_layout = &mut self.queues_by_layout[&layout];
         let removed = same_layout.remove(&group);
         assert!(
             removed.is_some(),
             "`put_group` indexes each replicated queue by its layout"
         );
         if same_layout.is_empty() {
-            self.layouts.remove(&layout);
+            self.queues_by_layout.remove(&layout);
         }
     }
 
@@ -769,21 +788,21 @@ impl Catalog {
     /// leadership for `leader`.
     pub(super) fn add_load(&mut self, replicas: &[NodeId], leader: NodeId) {
         for node in replicas {
-            self.load.entry(*node).or_default().replicas += 1;
+            self.load_by_node.entry(*node).or_default().replica_count += 1;
         }
-        self.load.entry(leader).or_default().leaders += 1;
+        self.load_by_node.entry(leader).or_default().leader_count += 1;
     }
 
     /// Undoes [`Catalog::add_load`], and drops the entries of nodes that are left without load.
     fn subtract_load(&mut self, replicas: &[NodeId], leader: NodeId) {
         for node in replicas {
-            self.load[node].replicas -= 1;
+            self.load_by_node[node].replica_count -= 1;
         }
-        self.load[&leader].leaders -= 1;
+        self.load_by_node[&leader].leader_count -= 1;
 
         for node in replicas.iter().chain([&leader]) {
-            if self.load(*node) == Load::default() {
-                self.load.remove(node);
+            if self.node_load(*node) == NodeLoad::default() {
+                self.load_by_node.remove(node);
             }
         }
     }

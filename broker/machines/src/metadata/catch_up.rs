@@ -11,11 +11,11 @@ impl Catalog {
     ///
     /// Every exchange is deleted, declared and bound again, because a restored catalog's exchanges
     /// have no routes yet.
-    pub fn changes_since(&self, old: &Self, effects: &mut Vec<Effect>) {
+    pub fn append_effects_since(&self, old: &Self, effects: &mut Vec<Effect>) {
         report_deletions(old, self, effects);
-        report_nodes(old, self, effects);
-        report_exchanges(self, effects);
-        report_queues(old, self, effects);
+        report_node_changes(old, self, effects);
+        report_all_exchanges(self, effects);
+        report_queue_changes(old, self, effects);
     }
 }
 
@@ -45,7 +45,7 @@ fn report_deletions(old: &Catalog, new: &Catalog, effects: &mut Vec<Effect>) {
 
 /// Reports the incarnations that have gone down or come up, and the nodes that have started or
 /// stopped draining.
-fn report_nodes(old: &Catalog, new: &Catalog, effects: &mut Vec<Effect>) {
+fn report_node_changes(old: &Catalog, new: &Catalog, effects: &mut Vec<Effect>) {
     for (_, node) in old.nodes() {
         if node.live && !is_live(new, node.process) {
             effects.push(Effect::NodeDown(node.process));
@@ -59,7 +59,7 @@ fn report_nodes(old: &Catalog, new: &Catalog, effects: &mut Vec<Effect>) {
     for (id, node) in new.nodes() {
         let was_draining = old.node(id).is_some_and(|old_node| old_node.draining);
         if node.draining != was_draining {
-            effects.push(Effect::NodeDrains(id));
+            effects.push(Effect::NodeDrainingChanged(id));
         }
     }
     effects.push(Effect::NodesChanged);
@@ -72,12 +72,12 @@ fn is_live(catalog: &Catalog, process: NodeIncarnation) -> bool {
 }
 
 /// Reports all exchanges and bindings of `new` as newly made.
-fn report_exchanges(new: &Catalog, effects: &mut Vec<Effect>) {
+fn report_all_exchanges(new: &Catalog, effects: &mut Vec<Effect>) {
     for contents in new.vhosts.values() {
         for exchange in contents.exchanges.values() {
             effects.push(Effect::ExchangeDeclared(exchange.clone()));
         }
-        for binding in contents.bindings.values() {
+        for binding in contents.bindings_by_source.values() {
             if let Some(exchange) = contents.exchanges.get(&*binding.source) {
                 effects.push(Effect::Bound {
                     exchange: exchange.clone(),
@@ -89,23 +89,23 @@ fn report_exchanges(new: &Catalog, effects: &mut Vec<Effect>) {
 }
 
 /// Reports the queues that are new, placed differently or configured differently.
-fn report_queues(old: &Catalog, new: &Catalog, effects: &mut Vec<Effect>) {
+fn report_queue_changes(old: &Catalog, new: &Catalog, effects: &mut Vec<Effect>) {
     for queue in new.all_queues() {
         let Some(old_queue) = old.queue_by_group(queue.group) else {
             effects.push(Effect::QueueDeclared(queue.clone()));
             continue;
         };
         if old_queue.placement != queue.placement {
-            effects.push(Effect::QueuePlaced(queue.clone()));
+            effects.push(Effect::QueuePlacementChanged(queue.clone()));
         }
         if is_reconfigured(old_queue, queue) {
-            effects.push(Effect::QueueConfigured(queue.clone()));
+            effects.push(Effect::QueueReconfigured(queue.clone()));
         }
     }
 }
 
 fn is_reconfigured(old: &Queue, new: &Queue) -> bool {
-    old.configured != new.configured
+    old.settings_epoch != new.settings_epoch
         || old.purpose != new.purpose
         || old.skipped_entries != new.skipped_entries
 }

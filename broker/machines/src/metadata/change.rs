@@ -18,18 +18,20 @@ use warren_model::types::Table;
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
-use super::arguments::{self, keys::policy_key_since};
-use super::bridge_leases::LeaseStep;
+use super::arguments::{self, keys::policy_key_format_version};
+use super::bridge_leases::LeaseOperation;
 use super::codec;
 use super::filters::ChangeFilters;
 use super::limits::Limits;
 use super::migration::Migration;
-use super::objects::{Binding, Destination, NodeIncarnation, Placement, TrackedConnection, Wish};
+use super::objects::{
+    Binding, Destination, NodeIncarnation, Placement, PlacementConstraints, TrackedConnection,
+};
 use super::parameter::Parameter;
 use super::permission::{SetPermissions, SetTopicPermission};
 use super::policy::SetPolicy;
 use super::refusal::Refusal;
-use super::requests::Request;
+use super::requests::RequestId;
 use crate::auth::PasswordHash;
 
 /// A change of the metadata. Any node can propose one, and every node applies it.
@@ -40,9 +42,9 @@ pub enum Change {
     Bootstrap(Bootstrap),
     /// Creates a vhost with its predeclared exchanges and its defaults. Refused if the vhost
     /// exists.
-    AddVhost(DescribeVhost),
+    AddVhost(VhostAttributes),
     /// Replaces a vhost's description, tags, default queue type and deletion protection.
-    SetVhost(DescribeVhost),
+    SetVhost(VhostAttributes),
     /// Deletes the vhost and everything in it.
     DeleteVhost {
         /// The vhost to delete.
@@ -133,15 +135,15 @@ pub enum Change {
         /// The preferred leader; 0: any.
         leader: NodeId,
         /// The operators' constraints on the queue's placement, which replace the stored ones.
-        wish: Wish,
+        wish: PlacementConstraints,
         /// The queue's placement at the time when this change was planned. If it is given, and the
         /// queue's placement differs by now, the change does nothing.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expected: Option<Box<Placement>>,
     },
-    /// Records that the reconciler has given a new node its fair share of the replicas and leaders.
+    /// Records that the reconciler has finished rebalancing replicas and leaders onto a new node.
     ShareAssigned {
-        /// The node that no longer awaits its share.
+        /// The node that needs no more rebalancing.
         node: NodeId,
     },
     /// Reports that a move is complete: the members of the queue's Raft group are now exactly the
@@ -227,8 +229,8 @@ pub enum Change {
         /// used the directory.
         data_dir_id: u64,
     },
-    /// Forced recovery after quorum loss: the cluster continues with the survivors' data and
-    /// forgets all other nodes.
+    /// Forced recovery after quorum loss: the cluster continues with the survivors' data, and
+    /// permanently removes all other nodes.
     ForceRecovery {
         /// The one or two nodes that remain.
         survivors: Vec<NodeId>,
@@ -315,7 +317,7 @@ pub enum Change {
         /// The lease's epoch as the proposer has seen it; 0: the bridge had no lease.
         epoch: u64,
         /// What to do if the epoch is still current.
-        step: LeaseStep,
+        step: LeaseOperation,
     },
     /// Stores a vhost's migration record. Creates the vhost if it is missing, so that no client
     /// finds it without the record.
@@ -368,7 +370,7 @@ pub enum Change {
 
 impl Change {
     /// Encodes the command for an entry's payload, which may hold several commands in a row.
-    pub fn encode(&self, request: Request) -> Bytes {
+    pub fn encode(&self, request: RequestId) -> Bytes {
         let mut line = Vec::new();
         codec::append_json(&mut line, &request, b' ');
         codec::append_json(&mut line, self, b'\n');
@@ -377,7 +379,7 @@ impl Change {
 
     /// The change that moves a queue to exactly these nodes, and pins it there.
     pub fn pin_queue(group: GroupId, replicas: Vec<NodeId>, leader: NodeId) -> Self {
-        let wish = Wish {
+        let wish = PlacementConstraints {
             size: u32::try_from(replicas.len()).ok(),
             excluded: Vec::new(),
             is_pinned: true,
@@ -393,7 +395,7 @@ impl Change {
 
     /// Whether this is a change that clients and bridges cause in their daily work, such as a
     /// declaration or a binding, rather than a change of settings or of the cluster.
-    pub fn is_topology(&self) -> bool {
+    pub fn is_topology_change(&self) -> bool {
         matches!(
             self,
             Self::DeclareExchange(_)
@@ -413,7 +415,7 @@ impl Change {
     }
 
     /// Whether this sets or clears a vhost, a user, a permission, a policy, a limit or a parameter.
-    pub fn is_setting(&self) -> bool {
+    pub fn is_setting_change(&self) -> bool {
         matches!(
             self,
             Self::AddVhost(_)
@@ -436,34 +438,36 @@ impl Change {
         )
     }
 
-    /// The format version that introduced this change. The change is refused until the cluster has
-    /// agreed on that version, because some node might not understand it.
+    /// The format version that introduced this change. The change is refused until the cluster uses
+    /// that version, because some node might not understand it.
     ///
     /// When you add a field or a value to an existing change, such as a new exchange type, add a
     /// match arm with a guard for it here.
-    pub fn since(&self) -> u16 {
+    pub fn required_format_version(&self) -> u16 {
         match self {
             Self::DeclareExchange(declare)
-                if declare.matching_kind() == Some(exchange::Kind::Deduplication) =>
+                if declare.routing_kind() == Some(exchange::Kind::Deduplication) =>
             {
                 version::MESSAGE_GROUPS
             }
             Self::SetPolicy(set) => set
                 .definition
                 .keys()
-                .map(|key| policy_key_since(key))
-                .fold(version::FIRST, u16::max),
-            Self::DeclareEventExchange { .. } | Self::TrackConnections { .. } => version::EVENTS,
-            Self::AdoptQueue { .. } => version::ADOPTION,
+                .map(|key| policy_key_format_version(key))
+                .fold(version::OLDEST_SUPPORTED, u16::max),
+            Self::DeclareEventExchange { .. } | Self::TrackConnections { .. } => {
+                version::EVENT_EXCHANGE
+            }
+            Self::AdoptQueue { .. } => version::ORPHANED_REPLICA_ADOPTION,
             Self::Advertise { .. } => version::STREAM_PROTOCOL,
             Self::SetParameter(parameter) if parameter.has_landmarks() => version::STREAM_LANDMARKS,
             Self::BridgeLease {
-                step: LeaseStep::Record(parameter),
+                step: LeaseOperation::Record(parameter),
                 ..
             } if parameter.has_landmarks() => version::STREAM_LANDMARKS,
             Self::All(changes) => changes
                 .iter()
-                .map(Self::since)
+                .map(Self::required_format_version)
                 .fold(version::STREAM_PROTOCOL, u16::max),
             // No `_` arm, so that whoever adds a kind of change has to state which log format
             // version introduces it.
@@ -510,53 +514,57 @@ impl Change {
             | Self::ClearParameter { .. }
             | Self::BridgeLease { .. }
             | Self::SetMigration { .. }
-            | Self::NoOp => version::FIRST,
-            Self::Migrate { change, .. } => change.since(),
+            | Self::NoOp => version::OLDEST_SUPPORTED,
+            Self::Migrate { change, .. } => change.required_format_version(),
         }
     }
 
-    /// Checks that a cluster with the format version `agreed` would obey all of this change,
+    /// Checks that a cluster with the format version `cluster_version` supports all of this change,
     /// including its arguments. Only the node that proposes the change calls this. The state
     /// machine must not, because it has to accept the arguments that an older build accepts and
     /// ignores.
     ///
     /// # Errors
     ///
-    /// Returns [`Refusal::ArgumentNotYet`] if an argument needs a newer version, or else
-    /// [`Refusal::NotYet`] if the change itself does.
-    pub fn check_version(&self, agreed: u16) -> Result<(), Refusal> {
+    /// Returns [`Refusal::ArgumentNeedsNewerFormat`] if an argument needs a newer version, or else
+    /// [`Refusal::NeedsNewerFormat`] if the change itself does.
+    pub fn check_format_version(&self, cluster_version: u16) -> Result<(), Refusal> {
         if let Self::Migrate { change, .. } = self {
-            return change.check_version(agreed);
+            return change.check_format_version(cluster_version);
         }
 
         if let Some((argument, since)) = self.newest_argument()
-            && since > agreed
+            && since > cluster_version
         {
-            return Err(Refusal::ArgumentNotYet {
+            return Err(Refusal::ArgumentNeedsNewerFormat {
                 argument: argument.to_owned(),
                 since,
-                agreed,
+                agreed: cluster_version,
             });
         }
 
-        let since = self.since();
-        if since > agreed {
-            return Err(Refusal::NotYet { since, agreed });
+        let since = self.required_format_version();
+        if since > cluster_version {
+            return Err(Refusal::NeedsNewerFormat {
+                since,
+                agreed: cluster_version,
+            });
         }
         Ok(())
     }
 
-    /// The name of the declaration's argument that needs the highest format version, with that
-    /// version. `None` if the change has no argument that could need a newer version.
+    /// Finds the argument of this declaration that needs the highest format version, and returns
+    /// its name and that version. `None` if the change has no argument that could need a newer
+    /// version.
     fn newest_argument(&self) -> Option<(&str, u16)> {
         match self {
             Self::DeclareQueue(declare) => declare
                 .arguments
                 .iter()
-                .map(|(name, _)| (name.as_str(), arguments::since(name)))
+                .map(|(name, _)| (name.as_str(), arguments::argument_format_version(name)))
                 .max_by_key(|(_, since)| *since),
-            Self::DeclareExchange(declare) if declare.has_key_cache() => {
-                Some((deduplication::ENABLED, version::MESSAGE_GROUPS))
+            Self::DeclareExchange(declare) if declare.is_deduplicating() => {
+                Some((deduplication::ENABLE_ARGUMENT, version::MESSAGE_GROUPS))
             }
             _ => None,
         }
@@ -585,7 +593,7 @@ pub struct Bootstrap {
 
 /// The attributes of a vhost that is added or updated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DescribeVhost {
+pub struct VhostAttributes {
     /// The vhost's name.
     pub name: VhostName,
     /// Free text for operators.
@@ -651,15 +659,15 @@ pub struct DeclareExchange {
 impl DeclareExchange {
     /// The exchange type by whose rules its messages would be matched; `None` if the declared type
     /// is unknown.
-    fn matching_kind(&self) -> Option<exchange::Kind> {
+    fn routing_kind(&self) -> Option<exchange::Kind> {
         let kind: exchange::Kind = self.kind.parse().ok()?;
-        Some(kind.matching(&self.arguments))
+        Some(kind.routing_kind(&self.arguments))
     }
 
     /// Whether the exchange would de-duplicate messages.
-    fn has_key_cache(&self) -> bool {
+    fn is_deduplicating(&self) -> bool {
         match self.kind.parse::<exchange::Kind>() {
-            Ok(kind) => kind.key_cache(&self.arguments).is_some(),
+            Ok(kind) => kind.deduplication_cache_settings(&self.arguments).is_some(),
             Err(_) => false,
         }
     }
@@ -727,13 +735,13 @@ pub struct Bind {
 
 impl Binding {
     /// The request that creates or deletes this binding, on behalf of the broker itself.
-    pub fn to_bind(&self) -> Bind {
+    pub fn to_bind_request(&self) -> Bind {
         Bind {
             vhost: self.vhost.clone(),
             source: self.source.clone(),
             destination: self.destination.clone(),
             routing_key: self.routing_key.clone(),
-            arguments: self.arguments.unpack(),
+            arguments: self.arguments.decode(),
             session: SessionId::SYSTEM,
         }
     }
@@ -742,7 +750,7 @@ impl Binding {
 impl Migration {
     /// Builds the change that stores this migration record for `vhost`. That change is refused if
     /// the stored record has another revision when it is applied.
-    pub fn store(self, vhost: &VhostName) -> Change {
+    pub fn into_set_change(self, vhost: &VhostName) -> Change {
         Change::SetMigration {
             vhost: vhost.clone(),
             migration: Box::new(self),
@@ -751,7 +759,7 @@ impl Migration {
 
     /// Wraps `change` as a step of this migration. The step is refused if the stored record has
     /// another revision by then.
-    pub fn fence(&self, vhost: &VhostName, change: Change) -> Change {
+    pub fn fence_change(&self, vhost: &VhostName, change: Change) -> Change {
         Change::Migrate {
             vhost: vhost.clone(),
             revision: self.revision,
@@ -764,11 +772,11 @@ impl Migration {
 /// without a valid request id: no broker wrote it, so the rest cannot be trusted either.
 pub(super) fn decode_commands(
     payload: &[u8],
-) -> impl Iterator<Item = (Request, Result<Change, Refusal>)> {
+) -> impl Iterator<Item = (RequestId, Result<Change, Refusal>)> {
     codec::lines(payload).map_while(|line| {
         let separator = line.iter().position(|byte| *byte == b' ')?;
         let (request_json, change_json) = line.split_at(separator);
-        let request = serde_json::from_slice::<Request>(request_json).ok()?;
+        let request = serde_json::from_slice::<RequestId>(request_json).ok()?;
         let change = serde_json::from_slice::<Change>(change_json)
             .map_err(|_| Refusal::Malformed("it does not decode"));
         Some((request, change))

@@ -14,7 +14,7 @@ use warren_model::types::{Table, Value};
 
 use super::arguments::{self, Arguments, Kind};
 use super::bounds::check_name_len;
-use super::catalog::{BindingKey, Catalog, VhostContents};
+use super::catalog::{BindingIdentity, Catalog, VhostContents};
 use super::change::{Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange};
 use super::objects::{Binding, Destination, Exchange, Queue};
 use super::refusal::Refusal;
@@ -54,16 +54,20 @@ pub fn check_exchange_name(name: &str) -> Result<(), Refusal> {
 /// # Errors
 ///
 /// Refuses any queue but a classic one.
-pub fn check_server_named(arguments: &Table) -> Result<(), Refusal> {
+pub fn check_may_be_server_named(arguments: &Table) -> Result<(), Refusal> {
     match Kind::from_arguments(arguments) {
         Kind::Classic => Ok(()),
-        kind @ (Kind::Quorum | Kind::Stream) => Err(Refusal::ServerNamed(kind)),
+        kind @ (Kind::Quorum | Kind::Stream) => Err(Refusal::CannotBeServerNamed(kind)),
     }
 }
 
 /// Gives a queue without `x-queue-type` the vhost's default type, or else the node's. Transient and
 /// auto-delete queues are left alone.
-pub fn fill_in_type(vhost_default: &str, node_default: Kind, declare: &mut DeclareQueue) {
+pub fn apply_default_queue_type(
+    vhost_default: &str,
+    node_default: Kind,
+    declare: &mut DeclareQueue,
+) {
     if declare.arguments.contains("x-queue-type") || declare.is_transient() || declare.auto_delete {
         return;
     }
@@ -89,7 +93,12 @@ pub fn fill_in_type(vhost_default: &str, node_default: Kind, declare: &mut Decla
 /// Refuses an invalid argument, or else a property that the queue's type does not allow.
 pub fn check_new_queue(declare: &DeclareQueue) -> Result<Arguments, Refusal> {
     let kind = Kind::from_arguments(&declare.arguments);
-    let arguments = arguments::validate(kind, &declare.name, &declare.vhost, &declare.arguments)?;
+    let arguments = arguments::validate_queue_arguments(
+        kind,
+        &declare.name,
+        &declare.vhost,
+        &declare.arguments,
+    )?;
     check_queue_flags(kind, declare)?;
     Ok(arguments)
 }
@@ -121,21 +130,21 @@ fn check_queue_equivalent(
     version: u16,
 ) -> Result<(), Refusal> {
     if existing.exclusive_owner != declare.exclusive_owner {
-        return Err(Refusal::Locked(existing.resource()));
+        return Err(Refusal::ExclusiveQueueLocked(existing.resource()));
     }
     let resource = || existing.resource();
     let durable = declare.durable && declare.exclusive_owner.is_none();
-    arguments::check_field("durable", durable, existing.durable, resource)?;
-    arguments::check_field(
+    arguments::check_field_equivalent("durable", durable, existing.durable, resource)?;
+    arguments::check_field_equivalent(
         "auto_delete",
         declare.auto_delete,
         existing.auto_delete,
         resource,
     )?;
-    arguments::check_queue_arguments(
+    arguments::check_queue_arguments_equivalent(
         existing.kind,
         version,
-        &existing.arguments.unpack(),
+        &existing.arguments.decode(),
         &declare.arguments,
         resource,
     )
@@ -146,26 +155,30 @@ fn check_queue_equivalent(
 /// # Errors
 ///
 /// Returns [`Refusal::Inequivalent`] for the first property or argument that differs.
-pub fn check_exchange_declare(
+pub fn check_exchange_equivalent(
     existing: &Exchange,
     declare: &DeclareExchange,
 ) -> Result<(), Refusal> {
     let resource = || existing.resource();
-    arguments::check_field(
+    arguments::check_field_equivalent(
         "type",
         declare.kind.as_str(),
         existing.kind.name(),
         resource,
     )?;
-    arguments::check_field("durable", declare.durable, existing.durable, resource)?;
-    arguments::check_field(
+    arguments::check_field_equivalent("durable", declare.durable, existing.durable, resource)?;
+    arguments::check_field_equivalent(
         "auto_delete",
         declare.auto_delete,
         existing.auto_delete,
         resource,
     )?;
-    arguments::check_field("internal", declare.internal, existing.internal, resource)?;
-    arguments::check_exchange_arguments(&existing.arguments.unpack(), &declare.arguments, resource)
+    arguments::check_field_equivalent("internal", declare.internal, existing.internal, resource)?;
+    arguments::check_exchange_arguments_equivalent(
+        &existing.arguments.decode(),
+        &declare.arguments,
+        resource,
+    )
 }
 
 impl Catalog {
@@ -182,13 +195,13 @@ impl Catalog {
         &self,
         declare: &DeclareQueue,
     ) -> Result<Option<Arc<Queue>>, Refusal> {
-        let contents = self.expect_contents(&declare.vhost)?;
+        let contents = self.require_vhost_contents(&declare.vhost)?;
         check_name_len(&declare.name)?;
         let Some(existing) = contents.queues.get(&*declare.name) else {
-            contents.check_new_name(&declare.name)?;
+            contents.check_new_name_match_cost(&declare.name)?;
             return Ok(None);
         };
-        check_queue_equivalent(existing, declare, self.version())?;
+        check_queue_equivalent(existing, declare, self.format_version())?;
         Ok(Some(existing.clone()))
     }
 
@@ -197,7 +210,11 @@ impl Catalog {
     /// # Errors
     ///
     /// Returns [`Refusal::ClusterQueueLimit`] if the limit is reached.
-    pub fn check_queues_max(&self, declare: &DeclareQueue, max: u64) -> Result<(), Refusal> {
+    pub fn check_cluster_queue_limit(
+        &self,
+        declare: &DeclareQueue,
+        max: u64,
+    ) -> Result<(), Refusal> {
         if max == 0 {
             return Ok(());
         }
@@ -214,7 +231,11 @@ impl Catalog {
     /// # Errors
     ///
     /// Returns [`Refusal::ExchangeLimit`] if the limit is reached.
-    pub fn check_exchanges_max(&self, declare: &DeclareExchange, max: u64) -> Result<(), Refusal> {
+    pub fn check_cluster_exchange_limit(
+        &self,
+        declare: &DeclareExchange,
+        max: u64,
+    ) -> Result<(), Refusal> {
         if max == 0 {
             return Ok(());
         }
@@ -235,7 +256,7 @@ impl Catalog {
     /// # Errors
     ///
     /// Returns [`Refusal::VhostLimit`] if the limit is reached.
-    pub fn check_vhosts_max(&self, vhost: &str, max: u64) -> Result<(), Refusal> {
+    pub fn check_cluster_vhost_limit(&self, vhost: &str, max: u64) -> Result<(), Refusal> {
         if max > 0 && self.vhosts.len() as u64 >= max {
             let vhost = vhost.into();
             return Err(Refusal::VhostLimit { vhost, max });
@@ -257,20 +278,20 @@ impl Catalog {
         let Ok(kind) = declare.kind.parse::<exchange::Kind>() else {
             return Err(Refusal::UnknownExchangeType(declare.kind.clone()));
         };
-        let contents = self.expect_contents(&declare.vhost)?;
+        let contents = self.require_vhost_contents(&declare.vhost)?;
         check_exchange_name(&declare.name)?;
         if let Some(existing) = contents.exchanges.get(&*declare.name) {
-            check_exchange_declare(existing, declare)?;
+            check_exchange_equivalent(existing, declare)?;
             return Ok(Some(existing.clone()));
         }
 
         if declare.name.starts_with(RESERVED_PREFIX) {
             return Err(Refusal::ReservedExchangeName(declare.name.clone()));
         }
-        arguments::validate_exchange(&declare.name, &declare.vhost, &declare.arguments)?;
+        arguments::validate_exchange_arguments(&declare.name, &declare.vhost, &declare.arguments)?;
         exchange::validate_arguments(kind, &declare.arguments)
             .map_err(|error| Refusal::InvalidExchange(error.0))?;
-        contents.check_new_name(&declare.name)?;
+        contents.check_new_name_match_cost(&declare.name)?;
         Ok(None)
     }
 
@@ -284,7 +305,7 @@ impl Catalog {
         &self,
         delete: &DeleteExchange,
     ) -> Result<Option<Arc<Exchange>>, Refusal> {
-        let contents = self.expect_contents(&delete.vhost)?;
+        let contents = self.require_vhost_contents(&delete.vhost)?;
         check_exchange_name(&delete.name)?;
         let resource = || Resource::exchange(&delete.vhost, &delete.name);
         if delete.name.starts_with(RESERVED_PREFIX) {
@@ -293,7 +314,7 @@ impl Catalog {
         let Some(existing) = contents.exchanges.get(&*delete.name) else {
             return Ok(None);
         };
-        if delete.if_unused && contents.outgoing(&delete.name).next().is_some() {
+        if delete.if_unused && contents.bindings_from(&delete.name).next().is_some() {
             return Err(Refusal::ExchangeInUse(resource()));
         }
         Ok(Some(existing.clone()))
@@ -306,27 +327,30 @@ impl Catalog {
     /// Refuses if the vhost, the source or the destination does not exist, if the binding is
     /// invalid for the source's type, or if the queue is exclusive to another session.
     pub fn check_bind(&self, bind: &Bind) -> Result<Option<Arc<Binding>>, Refusal> {
-        let contents = self.expect_contents(&bind.vhost)?;
+        let contents = self.require_vhost_contents(&bind.vhost)?;
         check_binding_names(bind)?;
-        let source = self.expect_exchange(&bind.vhost, &bind.source)?;
+        let source = self.require_exchange(&bind.vhost, &bind.source)?;
         let queue = match &bind.destination {
-            Destination::Queue(name) => Some(self.expect_queue(&bind.vhost, name)?),
+            Destination::Queue(name) => Some(self.require_queue(&bind.vhost, name)?),
             Destination::Exchange(name) => {
-                self.expect_exchange(&bind.vhost, name)?;
+                self.require_exchange(&bind.vhost, name)?;
                 None
             }
         };
 
-        let matching = source.matching();
+        let matching = source.routing_kind();
         exchange::validate_binding(matching, &bind.routing_key, &bind.arguments)
             .map_err(|error| Refusal::InvalidBinding(error.0))?;
         if matching == exchange::Kind::LocalRandom {
             check_local_random_destination(queue)?;
         }
         if let Some(queue) = queue {
-            queue.check_access(bind.session)?;
+            queue.check_exclusive_access(bind.session)?;
         }
-        Ok(contents.bindings.get(&binding_key(bind)).cloned())
+        Ok(contents
+            .bindings_by_source
+            .get(&binding_identity(bind))
+            .cloned())
     }
 
     /// Returns the binding that would be removed; `None` if it, its source or its destination does
@@ -337,21 +361,25 @@ impl Catalog {
     /// Refuses an unknown vhost, the default exchange, an overlong name or key, and a queue that is
     /// exclusive to another session.
     pub fn check_unbind(&self, bind: &Bind) -> Result<Option<Arc<Binding>>, Refusal> {
-        let contents = self.expect_contents(&bind.vhost)?;
+        let contents = self.require_vhost_contents(&bind.vhost)?;
         check_binding_names(bind)?;
-        let Some(binding) = contents.bindings.get(&binding_key(bind)) else {
+        let Some(binding) = contents.bindings_by_source.get(&binding_identity(bind)) else {
             return Ok(None);
         };
         if let Destination::Queue(name) = &bind.destination
             && let Some(queue) = contents.queues.get(&**name)
         {
-            queue.check_access(bind.session)?;
+            queue.check_exclusive_access(bind.session)?;
         }
         Ok(Some(binding.clone()))
     }
 
     /// Checks that the vhost's migration record has this revision. Without a record, that is 0.
-    pub(super) fn check_revision(&self, vhost: &VhostName, revision: u64) -> Result<(), Refusal> {
+    pub(super) fn check_migration_revision(
+        &self,
+        vhost: &VhostName,
+        revision: u64,
+    ) -> Result<(), Refusal> {
         let current = self
             .migration(vhost)
             .map_or(0, |migration| migration.revision);
@@ -378,10 +406,12 @@ impl Catalog {
             Change::SetPolicy(set) => &set.vhost,
             Change::SetParameter(parameter) => &parameter.vhost,
             Change::ClearPolicy { vhost, .. } | Change::ClearParameter { vhost, .. } => vhost,
-            Change::DeleteVhost { name } if !self.stage(name).is_relayed() => name,
+            Change::DeleteVhost { name } if !self.migration_stage(name).is_served_by_source() => {
+                name
+            }
             _ => return Ok(()),
         };
-        if self.stage(vhost).has_moved() {
+        if self.migration_stage(vhost).is_switch_committed() {
             Ok(())
         } else {
             Err(Refusal::Migrating(vhost.clone()))
@@ -396,7 +426,7 @@ fn check_local_random_destination(queue: Option<&Arc<Queue>>) -> Result<(), Refu
         return Err(Refusal::InvalidBinding("Destination not found".to_owned()));
     };
     if queue.kind != Kind::Classic {
-        let module = queue.kind.module();
+        let module = queue.kind.erlang_module_name();
         let text = format!("Queue type {module} not valid for this exchange type");
         return Err(Refusal::InvalidBinding(text));
     }
@@ -412,8 +442,8 @@ fn check_binding_names(bind: &Bind) -> Result<(), Refusal> {
     check_name_len(&bind.routing_key)
 }
 
-fn binding_key(bind: &Bind) -> BindingKey {
-    BindingKey::new(
+fn binding_identity(bind: &Bind) -> BindingIdentity {
+    BindingIdentity::new(
         &bind.source,
         &bind.destination,
         &bind.routing_key,

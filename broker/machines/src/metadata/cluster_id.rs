@@ -2,13 +2,13 @@
 //!
 //! An id is `ID` at first, and `ID.COUNT.SURVIVORS` after a forced recovery.
 
-/// The position of the lowest bit of the forced recovery count within an epoch of the metadata
-/// group. Ordinary membership changes use the bits below it.
-const COUNT_BIT: u32 = 56;
+/// An epoch of the metadata's Raft group stores the number of forced recoveries in the bits from
+/// this one upwards. Ordinary membership changes use the lower bits.
+const RECOVERY_COUNT_SHIFT: u32 = 56;
 
-/// The epoch of the metadata group's forced recovery number `count`.
+/// The epoch that the metadata's Raft group has after its `count`-th forced recovery.
 pub fn nth_recovery_epoch(count: u64) -> u64 {
-    count << COUNT_BIT
+    count << RECOVERY_COUNT_SHIFT
 }
 
 /// The epoch of the latest forced recovery in the cluster id's history; 0: there was none.
@@ -16,12 +16,13 @@ pub fn recovery_epoch_of(cluster_id: &str) -> u64 {
     nth_recovery_epoch(recovery_count(cluster_id))
 }
 
-/// The cluster id and the epoch after a forced recovery. `survivors` is a number that identifies
-/// the set of survivors, so every survivor computes the same id, and another set gets another one.
-pub fn recovered_cluster_id(cluster_id: &str, survivors: u64) -> (String, u64) {
+/// The cluster id and the epoch after a forced recovery. `survivor_set_id` identifies the set of
+/// surviving nodes, so all of them compute the same cluster id, and a different set computes a
+/// different one.
+pub fn recovered_cluster_id(cluster_id: &str, survivor_set_id: u64) -> (String, u64) {
     let original_id = cluster_id.split('.').next().unwrap_or_default();
     let count = recovery_count(cluster_id) + 1;
-    let new_id = format!("{original_id}.{count}.{survivors:016x}");
+    let new_id = format!("{original_id}.{count}.{survivor_set_id:016x}");
     (new_id, nth_recovery_epoch(count))
 }
 

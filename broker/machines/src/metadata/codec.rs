@@ -58,7 +58,7 @@ pub(super) mod password {
     use serde::de::Error as _;
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
-    use crate::auth::{Algorithm, PasswordHash};
+    use crate::auth::{HashAlgorithm, PasswordHash};
 
     pub(crate) fn serialize<S: Serializer>(
         hash: &Option<PasswordHash>,
@@ -77,7 +77,7 @@ pub(super) mod password {
             return Ok(None);
         };
         let invalid = || D::Error::custom("invalid password hash");
-        let algorithm = Algorithm::from_name(&algorithm).ok_or_else(invalid)?;
+        let algorithm = HashAlgorithm::from_name(&algorithm).ok_or_else(invalid)?;
         let hash = PasswordHash::from_base64(algorithm, &text).ok_or_else(invalid)?;
         Ok(Some(hash))
     }

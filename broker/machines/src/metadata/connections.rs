@@ -21,40 +21,42 @@ pub const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
 impl Catalog {
     /// The number of tracked connections in the whole cluster.
     pub fn tracked_connection_count(&self) -> usize {
-        self.connections.len()
+        self.tracked_connections.len()
     }
 
     /// Looks up the connection of `session`, if it is tracked.
     pub fn tracked_connection(&self, session: SessionId) -> Option<&Arc<TrackedConnection>> {
-        self.connections.get(&session)
+        self.tracked_connections.get(&session)
     }
 
     /// The sessions of the tracked connections that belong to `process`, one lifetime of a node's
     /// process.
     pub fn tracked_sessions(&self, process: NodeIncarnation) -> impl Iterator<Item = SessionId> {
-        let first = process.session(0);
-        let last = process.session(u64::MAX);
-        self.connections
+        let first = process.session_id(0);
+        let last = process.session_id(u64::MAX);
+        self.tracked_connections
             .range(first..=last)
             .map(|(session, _)| *session)
     }
 
-    /// The sessions of the tracked connections that the cluster has [given
-    /// up](Catalog::is_given_up), because their node was marked down, has restarted or has left.
-    /// The cost does not depend on the number of other connections.
-    pub fn given_up_sessions(&self) -> impl Iterator<Item = SessionId> {
-        let first_session = self.connections.keys().next().copied();
+    /// The sessions of the tracked connections that are [orphaned](Catalog::is_session_orphaned),
+    /// because their node was marked down, has restarted or has left the cluster. The cost does not
+    /// depend on the number of other connections.
+    pub fn orphaned_sessions(&self) -> impl Iterator<Item = SessionId> {
+        let first_session = self.tracked_connections.keys().next().copied();
         let first_of_each_node = std::iter::successors(first_session, move |session| {
             self.first_tracked_session_after(session.node)
         });
 
-        // A node's given-up sessions sort before its other ones, because incarnations and session
+        // A node's orphaned sessions sort before its other ones, because incarnations and session
         // numbers only grow.
         first_of_each_node.flat_map(move |first| {
-            self.connections
+            self.tracked_connections
                 .range(first..)
                 .map(|(session, _)| *session)
-                .take_while(move |session| session.node == first.node && self.is_given_up(*session))
+                .take_while(move |session| {
+                    session.node == first.node && self.is_session_orphaned(*session)
+                })
         })
     }
 
@@ -66,14 +68,14 @@ impl Catalog {
             id: u64::MAX,
         };
         let mut later = self
-            .connections
+            .tracked_connections
             .range((Bound::Excluded(last_of_node), Bound::Unbounded));
         later.next().map(|(session, _)| *session)
     }
 
     /// Whether the session's node was marked down, has restarted or has left the cluster since the
     /// session began.
-    pub fn is_given_up(&self, session: SessionId) -> bool {
+    pub fn is_session_orphaned(&self, session: SessionId) -> bool {
         let Some(node) = self.node(session.node) else {
             return true;
         };

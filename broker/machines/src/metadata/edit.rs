@@ -15,7 +15,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use warren_model::exchange::{self, Matcher, Target};
 use warren_model::name::{ExchangeName, QueueName, UserName, VhostName};
-use warren_model::types::table::PackedTable;
+use warren_model::types::table::EncodedTable;
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId};
 
@@ -26,43 +26,44 @@ use super::effect::Effect;
 use super::filters::ChangeFilters;
 use super::memory;
 use super::objects::{
-    Binding, Destination, Exchange, INBOX_SESSION, NodeIncarnation, PREDECLARED, Placement,
-    Purpose, Queue, TRACE_EXCHANGE, User, Vhost,
+    Binding, Destination, Exchange, INBOX_OWNER_SESSION_NUMBER, NodeIncarnation,
+    PREDECLARED_EXCHANGES, Placement, Queue, QueuePurpose, TRACE_EXCHANGE, User, Vhost,
 };
 use super::permission::{Permission, SetTopicPermission, TopicPermission};
-use super::policy::{EffectivePolicies, Policies, Policy, PolicyKey};
+use super::policy::{ClassicQueuePolicies, EffectivePolicies, Policy, PolicyKey};
 
 /// The number of ids reserved for a command that creates a vhost: one for each predeclared
 /// exchange.
-pub(super) const VHOST_IDS: u64 = PREDECLARED.len() as u64;
+pub(super) const COMMAND_IDS_PER_VHOST: u64 = PREDECLARED_EXCHANGES.len() as u64;
 
 /// Write access to the catalog, for applying one command.
-pub(super) struct Edit<'a> {
+pub(super) struct CatalogEditor<'a> {
     pub(super) catalog: &'a mut Catalog,
     pub(super) effects: &'a mut Vec<Effect>,
     /// The command's id, which is also the id of the object that it creates. Several objects get
     /// consecutive ids. Later commands get greater ones.
-    pub(super) id: u64,
+    pub(super) command_id: u64,
 }
 
-impl Edit<'_> {
+impl CatalogEditor<'_> {
     /// Raises the routing version, so that sessions drop the routes that they have cached.
     fn invalidate_routes(&mut self) {
-        self.catalog.routing_version = self.id;
+        self.catalog.routing_version = self.command_id;
     }
 
-    /// Emits the effect that reports `part`, a change of a setting that the current command
-    /// implies. For example, deleting a user also clears the user's permissions.
-    pub(super) fn report_setting(&mut self, part: Change) {
-        self.effects.push(Effect::SettingChanged(Box::new(part)));
+    /// Emits the effect that reports `implied_change`, a change of a setting that follows from the
+    /// current command. For example, deleting a user also clears the user's permissions.
+    pub(super) fn report_setting_change(&mut self, implied_change: Change) {
+        self.effects
+            .push(Effect::SettingChanged(Box::new(implied_change)));
     }
 
-    /// Adds a vhost with its predeclared exchanges, which take [`VHOST_IDS`] ids.
+    /// Adds a vhost with its predeclared exchanges, which take [`COMMAND_IDS_PER_VHOST`] ids.
     pub(super) fn add_vhost(&mut self, vhost: Vhost) {
         let vhost_name = vhost.name.clone();
         let mut contents = VhostContents::new(Arc::new(vhost));
 
-        for (id, (name, kind)) in (self.id..).zip(PREDECLARED) {
+        for (id, (name, kind)) in (self.command_id..).zip(PREDECLARED_EXCHANGES) {
             let declare = DeclareExchange {
                 vhost: vhost_name.clone(),
                 name: name.into(),
@@ -91,12 +92,16 @@ impl Edit<'_> {
             return;
         };
 
-        let bindings = contents.bindings.values().cloned().collect();
-        self.effects.push(Effect::BindingsDropped(bindings));
+        let bindings = contents.bindings_by_source.values().cloned().collect();
+        self.effects
+            .push(Effect::BindingsDeletedWithSource(bindings));
 
-        let hidden_groups = contents.stores.values().chain(&contents.ended);
+        let hidden_groups = contents
+            .protocol_stores
+            .values()
+            .chain(&contents.ended_queues);
         let hidden_queues: Vec<_> = hidden_groups
-            .filter_map(|group| self.catalog.groups.get(group).cloned())
+            .filter_map(|group| self.catalog.queues_by_group.get(group).cloned())
             .collect();
         for queue in contents.queues.values().chain(&hidden_queues) {
             self.unregister_queue(queue);
@@ -108,14 +113,14 @@ impl Edit<'_> {
         self.remove_permissions(|(_, vhost)| vhost == name);
         let parameters = remove_where(&mut self.catalog.parameters, |(vhost, _, _)| vhost == name);
         for (vhost, component, parameter) in parameters {
-            self.report_setting(Change::ClearParameter {
+            self.report_setting_change(Change::ClearParameter {
                 vhost,
                 component,
                 name: parameter,
             });
         }
         for policy in contents.policies.keys() {
-            self.report_setting(Change::ClearPolicy {
+            self.report_setting_change(Change::ClearPolicy {
                 vhost: name.clone(),
                 name: policy.name.clone(),
                 operator: policy.is_operator,
@@ -157,7 +162,7 @@ impl Edit<'_> {
         let mut updated = Vec::new();
         for exchange in contents.exchanges.values() {
             let policies = contents.policies_of_exchange(&exchange.name);
-            if !policies.is_same(&exchange.policies) {
+            if !policies.ptr_eq(&exchange.policies) {
                 updated.push(exchange.with_policies(policies));
             }
         }
@@ -169,13 +174,13 @@ impl Edit<'_> {
         }
     }
 
-    /// Gives each protocol store of the vhost the current policies, as JSON. A store matches the
-    /// policies itself, against the queue names that its parts, such as MQTT sessions, stand for.
+    /// Gives each protocol store of the vhost the current policies, as JSON. The store matches them
+    /// itself, against the names of the queues that it emulates, such as those of MQTT sessions.
     fn apply_policies_to_stores(&mut self, vhost: &str) {
-        let policies = Policies::encode(self.catalog.vhosts[vhost].policies.values());
+        let policies = ClassicQueuePolicies::encode(self.catalog.vhosts[vhost].policies.values());
         let outdated: Vec<_> = self
             .catalog
-            .stores(vhost)
+            .protocol_stores(vhost)
             .filter(|store| store.settings.policies != policies)
             .cloned()
             .collect();
@@ -194,30 +199,30 @@ impl Edit<'_> {
         let mut outdated = Vec::new();
         for queue in contents.queues.values().filter(|queue| !queue.is_inbox()) {
             let policies = contents.policies_of_queue(queue.kind, &queue.name);
-            if !policies.is_same(&queue.policies) {
+            if !policies.ptr_eq(&queue.policies) {
                 outdated.push((queue.clone(), policies));
             }
         }
 
-        let version = self.catalog.version();
+        let version = self.catalog.format_version();
         for (old, policies) in outdated {
-            let settings = policies.settings(old.kind, &old.arguments.unpack(), version);
+            let settings = policies.queue_settings(old.kind, &old.arguments.decode(), version);
             let settings_changed = settings != old.settings;
             let has_dead_letter_exchange = settings.dead_letter_exchange.is_some();
 
             let queue = self.replace_queue(Queue {
                 policies,
                 settings,
-                configured: if settings_changed {
-                    self.id
+                settings_epoch: if settings_changed {
+                    self.command_id
                 } else {
-                    old.configured
+                    old.settings_epoch
                 },
                 may_have_dead_letters: old.may_have_dead_letters || has_dead_letter_exchange,
                 ..Queue::clone(&old)
             });
             if settings_changed {
-                self.effects.push(Effect::QueueConfigured(queue));
+                self.effects.push(Effect::QueueReconfigured(queue));
             }
         }
     }
@@ -227,7 +232,7 @@ impl Edit<'_> {
     /// alone give. This is needed because a new format version can carry more settings, and builds
     /// differ in how they interpret policies.
     pub(super) fn reconfigure_queues(&mut self) {
-        let version = self.catalog.version();
+        let version = self.catalog.format_version();
         let queues: Vec<_> = self
             .catalog
             .all_queues()
@@ -236,9 +241,12 @@ impl Edit<'_> {
             .collect();
 
         for queue in queues {
-            let arguments = queue.arguments.unpack();
-            let settings = queue.policies.settings(queue.kind, &arguments, version);
-            if queue.configured > 0 || settings != Arguments::read(queue.kind, &arguments) {
+            let arguments = queue.arguments.decode();
+            let settings = queue
+                .policies
+                .queue_settings(queue.kind, &arguments, version);
+            if queue.settings_epoch > 0 || settings != Arguments::from_table(queue.kind, &arguments)
+            {
                 self.configure_queue(&queue, settings);
             }
         }
@@ -251,10 +259,10 @@ impl Edit<'_> {
     fn configure_queue(&mut self, old: &Queue, settings: Arguments) {
         let queue = self.replace_queue(Queue {
             settings,
-            configured: self.id,
+            settings_epoch: self.command_id,
             ..old.clone()
         });
-        self.effects.push(Effect::QueueConfigured(queue));
+        self.effects.push(Effect::QueueReconfigured(queue));
     }
 
     /// Replaces a queue with its updated version. Emits no effect.
@@ -265,7 +273,7 @@ impl Edit<'_> {
         {
             contents.queues.insert(queue.name.clone(), queue.clone());
         }
-        self.catalog.put_group(queue.clone());
+        self.catalog.index_queue(queue.clone());
         queue
     }
 
@@ -323,12 +331,12 @@ impl Edit<'_> {
     fn remove_permissions(&mut self, should_remove: impl Fn(&(UserName, VhostName)) -> bool) {
         let removed = remove_where(&mut self.catalog.permissions, &should_remove);
         for (user, vhost) in removed {
-            self.report_setting(Change::ClearPermissions { user, vhost });
+            self.report_setting_change(Change::ClearPermissions { user, vhost });
         }
 
         let removed = remove_where(&mut self.catalog.topic_permissions, &should_remove);
         for (user, vhost) in removed {
-            self.report_setting(Change::ClearTopicPermission {
+            self.report_setting_change(Change::ClearTopicPermission {
                 user,
                 vhost,
                 exchange: None,
@@ -356,14 +364,14 @@ impl Edit<'_> {
         };
         let hidden_queue_placement = declare.delays.take();
 
-        let mut exchange = new_exchange(self.id, kind, declare);
+        let mut exchange = new_exchange(self.command_id, kind, declare);
         let policies = contents.policies_of_exchange(&exchange.name);
-        if !policies.is_none() {
+        if !policies.is_empty() {
             exchange = exchange.with_policies(policies);
         }
         let exchange = Arc::new(exchange);
 
-        contents.memory += memory::exchange_bytes(&exchange);
+        contents.memory_bytes += memory::exchange_bytes(&exchange);
         contents
             .exchanges
             .insert(exchange.name.clone(), exchange.clone());
@@ -374,7 +382,7 @@ impl Edit<'_> {
         self.effects
             .push(Effect::ExchangeDeclared(exchange.clone()));
 
-        if kind.keeps_messages()
+        if kind.stores_messages()
             && let Some(placement) = hidden_queue_placement
         {
             self.add_hidden_queue(Queue::for_exchange(&exchange, placement));
@@ -382,61 +390,64 @@ impl Edit<'_> {
         self.invalidate_routes();
     }
 
-    /// Adds the hidden queue in which a protocol keeps a vhost's state (a store). `configured` is
-    /// the id of the command that last changed the store's settings: see [`Queue::configured`].
-    pub(super) fn add_store(
+    /// Adds the hidden queue in which a protocol keeps a vhost's state (a store). `settings_epoch`
+    /// is the id of the command that last changed the store's settings.
+    pub(super) fn add_protocol_store(
         &mut self,
         vhost: VhostName,
         name: QueueName,
         placement: Placement,
-        configured: u64,
+        settings_epoch: u64,
     ) {
         let Some(contents) = self.catalog.vhosts.get_mut(&*vhost) else {
             return;
         };
-        contents.stores.insert(name.clone(), self.id);
+        contents
+            .protocol_stores
+            .insert(name.clone(), GroupId(self.command_id));
 
-        let policies = Policies::encode(contents.policies.values());
-        let store = Queue::for_store(self.id, vhost, &name, placement, policies);
+        let policies = ClassicQueuePolicies::encode(contents.policies.values());
+        let store =
+            Queue::for_protocol_store(GroupId(self.command_id), vhost, &name, placement, policies);
         self.add_hidden_queue(Queue {
-            configured,
+            settings_epoch,
             ..store
         });
     }
 
     fn add_hidden_queue(&mut self, queue: Queue) {
         let queue = Arc::new(queue);
-        self.catalog.put_group(queue.clone());
+        self.catalog.index_queue(queue.clone());
         self.effects.push(Effect::QueueDeclared(queue));
     }
 
-    /// Adds a queue, and returns it; `None` if its vhost does not exist. For a queue that is
-    /// restored from a snapshot or adopted, `configured` overrides [`Queue::configured`], the id of
-    /// the command that last changed the queue's settings.
+    /// Adds a queue, and returns it; `None` if its vhost does not exist. `settings_epoch` is given
+    /// for a queue that is restored from a snapshot or adopted: it is the id of the command that
+    /// last changed the queue's settings.
     pub(super) fn add_queue(
         &mut self,
         declare: DeclareQueue,
-        configured: Option<u64>,
+        settings_epoch: Option<u64>,
     ) -> Option<Arc<Queue>> {
         let mut queue = self.new_queue(declare);
-        if let Some(configured) = configured {
-            queue.configured = configured;
+        if let Some(configured) = settings_epoch {
+            queue.settings_epoch = configured;
         }
         let queue = Arc::new(queue);
 
         let contents = self.catalog.vhosts.get_mut(&*queue.vhost)?;
-        contents.memory += memory::queue_bytes(&queue);
+        contents.memory_bytes += memory::queue_bytes(&queue);
         contents.queues.insert(queue.name.clone(), queue.clone());
         if queue.is_inbox() {
-            contents.inboxes.insert(queue.name.clone());
+            contents.inbox_names.insert(queue.name.clone());
         }
 
-        self.catalog.put_group(queue.clone());
+        self.catalog.index_queue(queue.clone());
         if let Some(owner) = queue.exclusive_owner {
-            self.catalog.exclusive.insert((owner, queue.group));
+            self.catalog.exclusive_queues.insert((owner, queue.group));
         }
-        if let Some(home) = queue.home() {
-            self.catalog.transient.insert((home, queue.group));
+        if let Some(home) = queue.transient_host() {
+            self.catalog.transient_queues.insert((home, queue.group));
         }
 
         self.effects.push(Effect::QueueDeclared(queue.clone()));
@@ -449,26 +460,27 @@ impl Edit<'_> {
         let kind = Kind::from_arguments(&declare.arguments);
         let is_inbox = declare
             .exclusive_owner
-            .is_some_and(|owner| owner.id == INBOX_SESSION);
+            .is_some_and(|owner| owner.id == INBOX_OWNER_SESSION_NUMBER);
 
         // Neither policies nor arguments apply to an inbox.
         let mut policies = EffectivePolicies::default();
         let mut settings = Arguments::default();
-        let mut configured = 0;
+        let mut settings_epoch = 0;
         if !is_inbox {
             policies = self
                 .catalog
                 .policies_of_queue(&declare.vhost, kind, &declare.name);
-            settings = policies.settings(kind, &declare.arguments, self.catalog.version());
+            settings =
+                policies.queue_settings(kind, &declare.arguments, self.catalog.format_version());
             // The queue's state machine starts with the settings from its arguments alone. A
-            // non-zero `configured` marks that it must be sent the effective settings.
-            if settings != Arguments::read(kind, &declare.arguments) {
-                configured = self.id;
+            // non-zero settings epoch means that it must be sent the effective settings.
+            if settings != Arguments::from_table(kind, &declare.arguments) {
+                settings_epoch = self.command_id;
             }
         }
 
         Queue {
-            group: self.id,
+            group: GroupId(self.command_id),
             vhost: declare.vhost,
             name: declare.name,
             kind,
@@ -476,13 +488,13 @@ impl Edit<'_> {
             declared_durable: declare.durable,
             auto_delete: declare.auto_delete,
             exclusive_owner: declare.exclusive_owner,
-            arguments: PackedTable::from(&declare.arguments),
+            arguments: EncodedTable::from(&declare.arguments),
             policies,
             may_have_dead_letters: settings.dead_letter_exchange.is_some(),
             settings,
-            configured,
+            settings_epoch,
             placement: declare.placement,
-            purpose: Purpose::Clients,
+            purpose: QueuePurpose::Ordinary,
             skipped_entries: Vec::new(),
         }
     }
@@ -493,19 +505,19 @@ impl Edit<'_> {
             skipped_entries,
             ..old.clone()
         });
-        self.effects.push(Effect::QueueConfigured(queue));
+        self.effects.push(Effect::QueueReconfigured(queue));
     }
 
     /// Replaces a queue's placement.
     pub(super) fn set_placement(&mut self, group: GroupId, placement: Placement) {
-        let Some(old) = self.catalog.groups.get(&group).cloned() else {
+        let Some(old) = self.catalog.queues_by_group.get(&group).cloned() else {
             return;
         };
         let queue = self.replace_queue(Queue {
             placement,
             ..Queue::clone(&old)
         });
-        self.effects.push(Effect::QueuePlaced(queue));
+        self.effects.push(Effect::QueuePlacementChanged(queue));
         // Cached routes hold the old placement.
         self.invalidate_routes();
     }
@@ -513,12 +525,12 @@ impl Edit<'_> {
     /// Deletes a queue as far as clients can see. If the queue may have dead-lettered messages to
     /// forward, it stays as a hidden, ended queue until its leader asks for its removal. Otherwise
     /// it is removed at once.
-    pub(super) fn end_queue(&mut self, group: GroupId) {
-        let Some(queue) = self.catalog.groups.get(&group).cloned() else {
+    pub(super) fn delete_queue(&mut self, group: GroupId) {
+        let Some(queue) = self.catalog.queues_by_group.get(&group).cloned() else {
             return;
         };
         if !queue.may_have_dead_letters || queue.is_lost() {
-            self.remove_queue(group);
+            self.discard_queue(group);
             return;
         }
         if queue.is_hidden() {
@@ -528,24 +540,24 @@ impl Edit<'_> {
             return;
         };
 
-        contents.ended.insert(group);
+        contents.ended_queues.insert(group);
         if let Some(owner) = queue.exclusive_owner {
-            self.catalog.exclusive.remove(&(owner, group));
+            self.catalog.exclusive_queues.remove(&(owner, group));
         }
 
         let ended = self.replace_queue(Queue {
-            purpose: Purpose::Ended,
+            purpose: QueuePurpose::Ended,
             policies: EffectivePolicies::default(),
-            settings: Arguments::read(queue.kind, &queue.arguments.unpack()),
+            settings: Arguments::from_table(queue.kind, &queue.arguments.decode()),
             ..Queue::clone(&queue)
         });
-        self.effects.push(Effect::QueueConfigured(ended));
-        self.release_name(&queue);
+        self.effects.push(Effect::QueueReconfigured(ended));
+        self.remove_name_and_bindings(&queue);
     }
 
     /// Removes a queue at once, even if it still has dead-lettered messages to forward.
-    pub(super) fn remove_queue(&mut self, group: GroupId) {
-        let Some(queue) = self.catalog.groups.get(&group).cloned() else {
+    pub(super) fn discard_queue(&mut self, group: GroupId) {
+        let Some(queue) = self.catalog.queues_by_group.get(&group).cloned() else {
             return;
         };
         let Some(contents) = self.catalog.vhosts.get_mut(&*queue.vhost) else {
@@ -553,31 +565,31 @@ impl Edit<'_> {
         };
 
         match queue.purpose {
-            Purpose::Clients => {
-                contents.memory -= memory::queue_bytes(&queue);
+            QueuePurpose::Ordinary => {
+                contents.memory_bytes -= memory::queue_bytes(&queue);
                 self.unregister_queue(&queue);
-                self.release_name(&queue);
+                self.remove_name_and_bindings(&queue);
             }
             // The name was released when the queue ended, and another queue may have it now.
-            Purpose::Ended => {
-                contents.ended.remove(&group);
-                contents.memory -= memory::queue_bytes(&queue);
+            QueuePurpose::Ended => {
+                contents.ended_queues.remove(&group);
+                contents.memory_bytes -= memory::queue_bytes(&queue);
                 self.unregister_queue(&queue);
             }
-            Purpose::Store => {
-                contents.stores.remove(&queue.name);
+            QueuePurpose::ProtocolStore => {
+                contents.protocol_stores.remove(&queue.name);
                 self.unregister_queue(&queue);
             }
             // An exchange's hidden queue is only deleted with its exchange.
-            Purpose::Delays | Purpose::History => {}
+            QueuePurpose::DelayedMessages | QueuePurpose::RecentHistory => {}
         }
     }
 
     /// Frees a queue's name in its vhost, and removes the bindings to that name.
-    fn release_name(&mut self, queue: &Queue) {
+    fn remove_name_and_bindings(&mut self, queue: &Queue) {
         if let Some(contents) = self.catalog.vhosts.get_mut(&*queue.vhost) {
             contents.queues.remove(&*queue.name);
-            contents.inboxes.remove(&*queue.name);
+            contents.inbox_names.remove(&*queue.name);
         }
         self.invalidate_routes();
 
@@ -590,13 +602,13 @@ impl Edit<'_> {
     /// Removes a queue from the cluster-wide indexes, and reports its deletion. The caller removes
     /// it from its vhost.
     fn unregister_queue(&mut self, queue: &Arc<Queue>) {
-        self.catalog.remove_group(queue.group);
-        self.catalog.filters.remove(&queue.group);
+        self.catalog.unindex_queue(queue.group);
+        self.catalog.topic_filters.remove(&queue.group);
         if let Some(owner) = queue.exclusive_owner {
-            self.catalog.exclusive.remove(&(owner, queue.group));
+            self.catalog.exclusive_queues.remove(&(owner, queue.group));
         }
-        if let Some(home) = queue.home() {
-            self.catalog.transient.remove(&(home, queue.group));
+        if let Some(home) = queue.transient_host() {
+            self.catalog.transient_queues.remove(&(home, queue.group));
         }
         self.effects.push(Effect::QueueDeleted(queue.clone()));
     }
@@ -609,7 +621,7 @@ impl Edit<'_> {
         self.effects.push(Effect::ExchangeDeleted(exchange.clone()));
 
         if let Some(group) = exchange.hidden_queue_group()
-            && let Some(queue) = self.catalog.groups.get(&group).cloned()
+            && let Some(queue) = self.catalog.queues_by_group.get(&group).cloned()
         {
             self.unregister_queue(&queue);
         }
@@ -623,8 +635,8 @@ impl Edit<'_> {
         self.remove_unused_exchanges(unused);
     }
 
-    /// Adds a binding. `number` becomes its [`Binding::number`] if its source is a consistent hash
-    /// exchange.
+    /// Adds a binding. `number` becomes its [`Binding::creation_order`] if its source is a
+    /// consistent hash exchange.
     pub(super) fn add_binding(&mut self, bind: Bind, number: u64) {
         let Some(contents) = self.catalog.vhosts.get_mut(&*bind.vhost) else {
             return;
@@ -640,16 +652,16 @@ impl Edit<'_> {
             Destination::Exchange(name) => Target::Exchange(name.clone()),
         };
 
-        let is_numbered = exchange.matching() == exchange::Kind::ConsistentHash;
+        let is_numbered = exchange.routing_kind() == exchange::Kind::ConsistentHash;
         let binding = Arc::new(Binding {
-            memory: memory::binding_bytes(&exchange, &bind.routing_key, &bind.arguments),
-            number: if is_numbered { number } else { 0 },
+            memory_bytes: memory::binding_bytes(&exchange, &bind.routing_key, &bind.arguments),
+            creation_order: if is_numbered { number } else { 0 },
             vhost: bind.vhost,
             source: bind.source,
             destination: bind.destination,
             target,
             routing_key: bind.routing_key,
-            arguments: PackedTable::from(&bind.arguments),
+            arguments: EncodedTable::from(&bind.arguments),
         });
 
         contents.insert_binding(binding.clone());
@@ -659,10 +671,10 @@ impl Edit<'_> {
 
     /// Adds and removes topic patterns that the sessions of an inbox or a store subscribe to.
     pub(super) fn change_filters(&mut self, change: ChangeFilters) {
-        if !self.catalog.groups.contains_key(&change.group) {
+        if !self.catalog.queues_by_group.contains_key(&change.group) {
             return;
         }
-        let filters = self.catalog.filters.entry(change.group).or_default();
+        let filters = self.catalog.topic_filters.entry(change.group).or_default();
         filters.apply(change);
         self.invalidate_routes();
     }
@@ -683,7 +695,7 @@ impl Edit<'_> {
         contents.remove_binding(binding);
 
         if let Some(exchange) = contents.exchanges.get(&*binding.source) {
-            if exchange.auto_delete && contents.outgoing(&binding.source).next().is_none() {
+            if exchange.auto_delete && contents.bindings_from(&binding.source).next().is_none() {
                 unused.push(exchange.clone());
             }
             self.effects.push(Effect::Unbound {
@@ -725,14 +737,15 @@ impl Edit<'_> {
             return;
         }
         contents.exchanges.remove(&*exchange.name);
-        contents.memory -= memory::exchange_bytes(exchange);
+        contents.memory_bytes -= memory::exchange_bytes(exchange);
 
         // The exchange's outgoing bindings are removed without an `Unbound` effect for each.
-        let outgoing: Vec<_> = contents.outgoing(&exchange.name).cloned().collect();
+        let outgoing: Vec<_> = contents.bindings_from(&exchange.name).cloned().collect();
         for binding in &outgoing {
             contents.remove_binding(binding);
         }
-        self.effects.push(Effect::BindingsDropped(outgoing));
+        self.effects
+            .push(Effect::BindingsDeletedWithSource(outgoing));
 
         self.unregister_exchange(exchange);
         self.invalidate_routes();
@@ -750,14 +763,14 @@ impl Edit<'_> {
     }
 
     /// Deletes the exclusive queues of a session that has ended.
-    pub(super) fn end_exclusive_queues(&mut self, session: SessionId) {
+    pub(super) fn delete_exclusive_queues(&mut self, session: SessionId) {
         let groups: Vec<_> = self
             .catalog
             .exclusive_queues(session)
             .map(|queue| queue.group)
             .collect();
         for group in groups {
-            self.end_queue(group);
+            self.delete_queue(group);
         }
     }
 
@@ -772,18 +785,19 @@ impl Edit<'_> {
 
         let groups: Vec<_> = self
             .catalog
-            .transient
+            .transient_queues
             .range(keys)
             .map(|(_, group)| *group)
             .collect();
         for group in groups {
-            self.remove_queue(group);
+            self.discard_queue(group);
         }
     }
 
-    /// Removes the transient exchanges that may predate a full cluster restart: those for which no
-    /// live node knows that the cluster has been up ever since their declaration.
-    pub(super) fn remove_orphaned_exchanges(&mut self) {
+    /// Removes the non-durable exchanges that may have been declared before a full cluster restart.
+    /// An exchange stays only if some live node knows that the cluster has been up ever since its
+    /// declaration.
+    pub(super) fn remove_stale_transient_exchanges(&mut self) {
         let live_nodes = self.catalog.nodes.values().filter(|node| node.live);
         let up_since = live_nodes.map(|node| node.since).min();
 
@@ -812,10 +826,10 @@ fn new_exchange(id: u64, kind: exchange::Kind, declare: DeclareExchange) -> Exch
         durable: declare.durable,
         auto_delete: declare.auto_delete,
         internal: declare.internal,
-        arguments: PackedTable::from(table),
+        arguments: EncodedTable::from(table),
         policies: EffectivePolicies::default(),
-        alternate: arguments::alternate_exchange(table),
-        key_cache: kind.key_cache(table).map(Box::new),
+        alternate_exchange: arguments::alternate_exchange(table),
+        deduplication_cache: kind.deduplication_cache_settings(table).map(Box::new),
         routes: Arc::new(ArcSwap::from_pointee(Matcher::new(kind, table))),
     }
 }

@@ -10,7 +10,7 @@ use warren_proto::NodeId;
 use super::change::Change;
 use super::objects::{Binding, Exchange, NodeIncarnation, Queue};
 use super::refusal::Refusal;
-use super::requests::Request;
+use super::requests::RequestId;
 
 /// The result of a change.
 #[derive(Clone, Debug)]
@@ -27,17 +27,17 @@ pub enum Outcome {
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// The reply to `request`. Only the node and incarnation that made the request act on it.
-    Answer {
+    Reply {
         /// The request that is answered.
-        request: Request,
+        request: RequestId,
         /// Whether the change was made or refused.
         outcome: Outcome,
     },
     /// The request is a duplicate whose outcome is no longer known. The requester must stop
     /// retrying it.
-    OutcomeUnknown(Request),
-    /// A change of [settings](Change::is_setting) was made, by its own request or as a part of
-    /// another change.
+    OutcomeUnknown(RequestId),
+    /// A change of [settings](Change::is_setting_change) was made, by its own request or as a part
+    /// of another change.
     SettingChanged(Box<Change>),
     /// The vhost was deleted. The effects for its contents precede this one.
     VhostDeleted(VhostName),
@@ -63,22 +63,22 @@ pub enum Effect {
     },
     /// These bindings were removed because their source was deleted. They get no
     /// [`Effect::Unbound`].
-    BindingsDropped(Vec<Arc<Binding>>),
+    BindingsDeletedWithSource(Vec<Arc<Binding>>),
     /// A new queue exists, which may be a hidden one.
     QueueDeclared(Arc<Queue>),
     /// The queue was removed with its group, so its replicas are to be deleted.
     QueueDeleted(Arc<Queue>),
     /// The queue's replicas or its preferred leader changed.
-    QueuePlaced(Arc<Queue>),
+    QueuePlacementChanged(Arc<Queue>),
     /// The queue's settings or the log entries that it must skip changed, or the queue was deleted
     /// and stays only to forward its dead-lettered messages.
-    QueueConfigured(Arc<Queue>),
+    QueueReconfigured(Arc<Queue>),
     /// The incarnation has started, or has returned after it was marked down.
     NodeUp(NodeIncarnation),
     /// The incarnation was marked down, or a later one of its node has started.
     NodeDown(NodeIncarnation),
     /// The node started or stopped draining.
-    NodeDrains(NodeId),
+    NodeDrainingChanged(NodeId),
     /// A node was added or removed, or its name or address changed.
     NodesChanged,
 }

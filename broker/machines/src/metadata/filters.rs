@@ -13,14 +13,14 @@ use std::ops::Bound;
 
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
-use warren_model::exchange::Work;
-use warren_model::exchange::patterns::{self, SEARCH_STEPS};
+use warren_model::exchange::RoutingCost;
+use warren_model::exchange::patterns::{self, STEPS_PER_MAP_SEARCH};
 use warren_model::name::{ExchangeName, RoutingKey};
 use warren_proto::GroupId;
 
 /// A search for a matching filter gives up after visiting this many prefixes, and the queue then
 /// gets the message as if a filter had matched. No routing key of up to eight words needs so many.
-const PREFIXES_MAX: usize = 1 << 10;
+const VISITED_PREFIXES_MAX: usize = 1 << 10;
 
 /// Adds filters to an inbox or a store, and removes others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,66 +41,69 @@ pub struct ChangeFilters {
 impl ChangeFilters {
     /// The maximum number of keys in one change. They fit into a snapshot's chunk even if JSON
     /// escapes each of their bytes.
-    pub const KEYS_MAX: usize = 512;
+    pub const FILTER_COUNT_MAX: usize = 512;
 }
 
 /// The current filters of one inbox or store.
 #[derive(Clone, Default)]
-pub struct Filters {
+pub struct TopicFilters {
     /// The sequence number of the latest change that was applied.
-    pub number: u64,
+    pub last_change_number: u64,
     /// For a store: the exchange whose messages the filters are for.
     pub(super) exchange: Option<ExchangeName>,
     /// The filters, which are topic patterns.
-    pub keys: OrdSet<RoutingKey>,
+    pub patterns: OrdSet<RoutingKey>,
 }
 
-impl Filters {
+impl TopicFilters {
     /// Applies a change, unless a later one was applied already.
     pub(super) fn apply(&mut self, change: ChangeFilters) {
-        if change.number < self.number {
+        if change.number < self.last_change_number {
             return;
         }
 
-        self.number = change.number;
+        self.last_change_number = change.number;
         self.exchange = change.exchange;
-        self.keys.extend(change.added);
+        self.patterns.extend(change.added);
         for key in &change.removed {
-            self.keys.remove(key);
+            self.patterns.remove(key);
         }
     }
 
     /// The changes that recreate these filters, for a snapshot. Even without any filter there is
     /// one change, which carries the sequence number.
     pub(super) fn to_changes(&self, group: GroupId) -> impl Iterator<Item = ChangeFilters> {
-        let change_count = self.keys.len() / ChangeFilters::KEYS_MAX + 1;
-        let mut keys = self.keys.iter().cloned();
+        let change_count = self.patterns.len() / ChangeFilters::FILTER_COUNT_MAX + 1;
+        let mut keys = self.patterns.iter().cloned();
         (0..change_count).map(move |_| ChangeFilters {
             group,
-            number: self.number,
+            number: self.last_change_number,
             exchange: self.exchange.clone(),
-            added: keys.by_ref().take(ChangeFilters::KEYS_MAX).collect(),
+            added: keys
+                .by_ref()
+                .take(ChangeFilters::FILTER_COUNT_MAX)
+                .collect(),
             removed: Vec::new(),
         })
     }
 
     /// Whether the routing key matches a filter. Charges the cost of the search to `work`.
-    pub(super) fn matches(&self, routing_key: &str, work: &Work) -> bool {
-        let mut search = Search {
-            filters: &self.keys,
+    pub(super) fn matches(&self, routing_key: &str, work: &RoutingCost) -> bool {
+        let mut search = FilterSearch {
+            filters: &self.patterns,
             routing_key,
             prefix: String::new(),
             prefixes_visited: 0,
         };
         let is_found = search.has_match_below_prefix(Some(routing_key));
-        work.charge_steps(SEARCH_STEPS * search.prefixes_visited);
+        work.charge_steps(STEPS_PER_MAP_SEARCH * search.prefixes_visited);
         is_found
     }
 }
 
 /// A depth-first search for a filter that matches a routing key. It walks the sorted filters as if
 /// they were a trie of words.
-struct Search<'a> {
+struct FilterSearch<'a> {
     filters: &'a OrdSet<RoutingKey>,
     routing_key: &'a str,
     /// The trie node that is being visited: empty, or words that each end with a dot.
@@ -108,7 +111,7 @@ struct Search<'a> {
     prefixes_visited: usize,
 }
 
-impl Search<'_> {
+impl FilterSearch<'_> {
     /// Whether a filter that begins with the current prefix matches. `unmatched` has the words of
     /// the routing key that the prefix has not matched; `None` if there are no more.
     fn has_match_below_prefix(&mut self, unmatched: Option<&str>) -> bool {
@@ -122,7 +125,9 @@ impl Search<'_> {
         let Some(first) = candidates.next() else {
             return false;
         };
-        if self.prefixes_visited > PREFIXES_MAX || patterns::matches(first, self.routing_key) {
+        if self.prefixes_visited > VISITED_PREFIXES_MAX
+            || patterns::matches(first, self.routing_key)
+        {
             return true;
         }
         let has_other_candidates = candidates.next().is_some();
@@ -140,7 +145,7 @@ impl Search<'_> {
         let Some(unmatched) = unmatched else {
             return false;
         };
-        let (word, later_words) = patterns::first_word(unmatched);
+        let (word, later_words) = patterns::split_first_word(unmatched);
         let is_literal = !matches!(word, "*" | "#");
         if is_literal && self.has_match_with_word(prefix_len, word, later_words) {
             return true;
@@ -180,18 +185,18 @@ mod tests {
             added: vec!["a".into()],
             ..ChangeFilters::default()
         };
-        let mut filters = Filters::default();
-        let mut restored = Filters::default();
+        let mut filters = TopicFilters::default();
+        let mut restored = TopicFilters::default();
         filters.apply(add.clone());
         filters.apply(ChangeFilters {
             number: 2,
             removed: add.added.clone(),
             ..ChangeFilters::default()
         });
-        for change in filters.to_changes(0).chain([add]) {
+        for change in filters.to_changes(GroupId::NONE).chain([add]) {
             restored.apply(change);
         }
-        assert!(!restored.matches("a", &Work::default()));
+        assert!(!restored.matches("a", &RoutingCost::default()));
     }
 
     #[test]
@@ -202,19 +207,19 @@ mod tests {
                 .map(|number| format!("d.{number}.*").into())
                 .collect()
         };
-        let mut filters = Filters::default();
-        let mut restored = Filters::default();
+        let mut filters = TopicFilters::default();
+        let mut restored = TopicFilters::default();
         filters.apply(ChangeFilters {
             added: keys(1),
             removed: keys(3),
             ..ChangeFilters::default()
         });
-        for change in filters.to_changes(0) {
+        for change in filters.to_changes(GroupId::NONE) {
             restored.apply(change);
         }
         for number in 0..10_000 {
             let found = [&filters, &restored]
-                .map(|set| set.matches(&format!("d.{number}.x"), &Work::default()));
+                .map(|set| set.matches(&format!("d.{number}.x"), &RoutingCost::default()));
             assert_eq!(found, [number % 3 > 0; 2], "{number}");
         }
     }
@@ -226,8 +231,8 @@ mod tests {
             key in "((a|ab|[*]|#|)[.]){0,3}(a|ab|[*]|#|)",
         ) {
             let expected = keys.iter().any(|filter| patterns::matches(filter, &key));
-            let filters = Filters { keys: keys.into_iter().map(RoutingKey::from).collect(), ..Filters::default() };
-            prop_assert_eq!(filters.matches(&key, &Work::default()), expected);
+            let filters = TopicFilters { patterns: keys.into_iter().map(RoutingKey::from).collect(), ..TopicFilters::default() };
+            prop_assert_eq!(filters.matches(&key, &RoutingCost::default()), expected);
         }
     }
 }

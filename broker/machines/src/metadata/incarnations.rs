@@ -15,14 +15,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::edit::Edit;
+use warren_proto::GroupId;
+
+use super::edit::CatalogEditor;
 use super::effect::Effect;
 use super::objects::{Node, NodeIncarnation};
 use super::refusal::Refusal;
 
 /// What a node reports about itself when it comes up: the fields of
 /// [`Change::NodeUp`](super::Change::NodeUp).
-pub(super) struct Announcement {
+pub(super) struct NodeAnnouncement {
     pub(super) process: NodeIncarnation,
     pub(super) name: String,
     pub(super) address: String,
@@ -34,22 +36,25 @@ pub(super) struct Announcement {
 
 /// Records that an incarnation is running, which ends the earlier ones of its node. Refuses a node
 /// that does not support the cluster's format version.
-pub(super) fn mark_up(edit: &mut Edit<'_>, announcement: Announcement) -> Result<(), Refusal> {
-    let agreed = edit.catalog.version();
-    if announcement.version < agreed {
-        return Err(Refusal::TooOld {
+pub(super) fn mark_up(
+    edit: &mut CatalogEditor<'_>,
+    announcement: NodeAnnouncement,
+) -> Result<(), Refusal> {
+    let cluster_version = edit.catalog.format_version();
+    if announcement.version < cluster_version {
+        return Err(Refusal::NodeTooOld {
             node: announcement.name,
             supported: announcement.version,
-            agreed,
+            agreed: cluster_version,
         });
     }
 
-    // A forgotten node has to join again. Until then its announcements are ignored.
+    // Ignore the announcements of a node that was removed from the cluster, until it joins again.
     let process = announcement.process;
     let is_banned = edit
         .catalog
-        .is_forgotten(process.node, announcement.data_dir_id);
-    if is_banned || edit.catalog.is_gone(process.node) {
+        .is_data_dir_banned(process.node, announcement.data_dir_id);
+    if is_banned || edit.catalog.is_node_removed(process.node) {
         return Ok(());
     }
 
@@ -60,7 +65,7 @@ pub(super) fn mark_up(edit: &mut Edit<'_>, announcement: Announcement) -> Result
         return Ok(());
     }
 
-    let node = announced_node(edit, old, announcement);
+    let node = node_from_announcement(edit, old, announcement);
     if let Some(old) = old
         && old.live
         && old.process != process
@@ -81,7 +86,7 @@ pub(super) fn mark_up(edit: &mut Edit<'_>, announcement: Announcement) -> Result
     if process.incarnation > 0 {
         edit.remove_transient_queues(process.node, process.incarnation - 1);
     }
-    edit.remove_orphaned_exchanges();
+    edit.remove_stale_transient_exchanges();
 
     if !is_repetition {
         edit.effects.push(Effect::NodeUp(process));
@@ -91,7 +96,11 @@ pub(super) fn mark_up(edit: &mut Edit<'_>, announcement: Announcement) -> Result
 
 /// Builds the record that the catalog keeps for a node after the node has announced that it is up.
 /// `old` is the node's record so far, if it has one.
-fn announced_node(edit: &Edit<'_>, old: Option<&Node>, announcement: Announcement) -> Node {
+fn node_from_announcement(
+    edit: &CatalogEditor<'_>,
+    old: Option<&Node>,
+    announcement: NodeAnnouncement,
+) -> Node {
     let mut node = Node {
         process: announcement.process,
         live: true,
@@ -104,7 +113,7 @@ fn announced_node(edit: &Edit<'_>, old: Option<&Node>, announcement: Announcemen
         data_dir_id: announcement.data_dir_id,
         // One of the cluster's initial nodes starts no replica before the metadata know the node,
         // so it cannot have lost a log.
-        first_group: 0,
+        first_group: GroupId::NONE,
         joined: 0,
         version: announcement.version,
         sessions_from: announcement.sessions_from,
@@ -119,13 +128,14 @@ fn announced_node(edit: &Edit<'_>, old: Option<&Node>, announcement: Announcemen
     node.first_group = if old.data_dir_id == node.data_dir_id {
         old.first_group
     } else {
-        edit.id
+        GroupId(edit.command_id)
     };
 
     if old.process == node.process {
         node.draining = old.draining;
         node.advertised.clone_from(&old.advertised);
-        // An earlier announcement of this incarnation may arrive again. It must not decrease this.
+        // A duplicate of an earlier announcement may arrive late. It must not lower
+        // `sessions_from`.
         node.sessions_from = node.sessions_from.max(old.sessions_from);
     }
     node
@@ -134,21 +144,24 @@ fn announced_node(edit: &Edit<'_>, old: Option<&Node>, announcement: Announcemen
 /// Computes the [`Node::since`] of the incarnation `process`, which is announcing itself: the id of
 /// the command since which the cluster is known to have been up without a full restart. `old` is
 /// the node's record so far. The module's comment explains the rules.
-fn cluster_up_since(edit: &Edit<'_>, old: Option<&Node>, process: NodeIncarnation) -> u64 {
+fn cluster_up_since(edit: &CatalogEditor<'_>, old: Option<&Node>, process: NodeIncarnation) -> u64 {
     match old {
         Some(old) if old.live && old.process == process => old.since,
-        Some(old) if old.live => edit.id,
+        Some(old) if old.live => edit.command_id,
         // Inherit the latest `since` among the live nodes: an earlier one may belong to an
         // incarnation that has ended unnoticed.
         _ => {
             let live_nodes = edit.catalog.nodes.values().filter(|node| node.live);
-            live_nodes.map(|node| node.since).max().unwrap_or(edit.id)
+            live_nodes
+                .map(|node| node.since)
+                .max()
+                .unwrap_or(edit.command_id)
         }
     }
 }
 
 /// Records that the incarnation `process` and all earlier ones of its node have ended.
-pub(super) fn mark_down(edit: &mut Edit<'_>, process: NodeIncarnation) {
+pub(super) fn mark_down(edit: &mut CatalogEditor<'_>, process: NodeIncarnation) {
     edit.remove_transient_queues(process.node, process.incarnation);
 
     if let Some(node) = edit.catalog.nodes.get_mut(&process.node)
@@ -158,7 +171,8 @@ pub(super) fn mark_down(edit: &mut Edit<'_>, process: NodeIncarnation) {
         if node.live {
             edit.effects.push(Effect::NodeDown(node.process));
         }
-        // Each incarnation numbers its sessions from the start.
+        // `sessions_from` only applies to the incarnation that announced it, because each
+        // incarnation numbers its sessions from the start.
         if node.process != process {
             node.sessions_from = 0;
         }
@@ -166,12 +180,12 @@ pub(super) fn mark_down(edit: &mut Edit<'_>, process: NodeIncarnation) {
         node.live = false;
     }
 
-    edit.remove_orphaned_exchanges();
+    edit.remove_stale_transient_exchanges();
 }
 
 /// Sets the addresses at which clients reach `process`, if it is its node's latest incarnation.
-pub(super) fn advertise(
-    edit: &mut Edit<'_>,
+pub(super) fn set_advertised_addresses(
+    edit: &mut CatalogEditor<'_>,
     process: NodeIncarnation,
     addresses: BTreeMap<String, (String, u16)>,
 ) {

@@ -7,15 +7,15 @@
 
 use warren_proto::NodeId;
 
-use super::objects::{Queue, Wish};
+use super::objects::{PlacementConstraints, Queue};
 
-/// A node's share of the replicated queues, once all moves are done.
+/// How many replicas and preferred leaders are placed on a node, once all moves are done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Load {
+pub struct NodeLoad {
     /// The number of queues that have this node among their target replicas.
-    pub replicas: usize,
+    pub replica_count: usize,
     /// The number of queues that prefer this node as their leader.
-    pub leaders: usize,
+    pub leader_count: usize,
 }
 
 /// Everything about a queue that decides where it is and where it should be. The reconciler treats
@@ -23,12 +23,12 @@ pub struct Load {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Layout {
     /// The target replicas, sorted.
-    pub(super) wanted: Vec<NodeId>,
+    pub(super) target_replicas: Vec<NodeId>,
     /// The old and the new nodes of a move in progress, sorted.
-    moving: Option<Vec<NodeId>>,
+    replicas_during_move: Option<Vec<NodeId>>,
     /// The preferred leader; 0: any.
-    pub(super) leader: NodeId,
-    wish: Wish,
+    pub(super) preferred_leader: NodeId,
+    constraints: PlacementConstraints,
     is_pinned: bool,
     group_size: Option<u32>,
     target_group_size: Option<u32>,
@@ -43,10 +43,10 @@ impl Layout {
 
         let is_moving = queue.move_epoch().is_some();
         Some(Self {
-            wanted: sorted(queue.wanted()),
-            moving: is_moving.then(|| sorted(queue.replicas())),
-            leader: queue.preferred_leader(),
-            wish: queue.wish().clone(),
+            target_replicas: sorted_nodes(queue.target_replicas()),
+            replicas_during_move: is_moving.then(|| sorted_nodes(queue.replicas())),
+            preferred_leader: queue.preferred_leader(),
+            constraints: queue.placement_constraints().clone(),
             is_pinned: queue.is_pinned(),
             group_size: queue.settings.group_size,
             target_group_size: queue.settings.target_group_size,
@@ -54,7 +54,7 @@ impl Layout {
     }
 }
 
-fn sorted(nodes: &[NodeId]) -> Vec<NodeId> {
+fn sorted_nodes(nodes: &[NodeId]) -> Vec<NodeId> {
     let mut nodes = nodes.to_vec();
     nodes.sort_unstable();
     nodes

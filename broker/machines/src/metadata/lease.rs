@@ -5,12 +5,12 @@
 //! it must not send publisher confirms for the messages that it routes.
 //!
 //! A *barrier* is a node's wait until the other nodes have a change. The *routing version* grows
-//! with each change that may affect routes. It is *in force* once every node that holds a lease is
-//! known to route by that version or a later one.
+//! with each change that may affect routes. It has *propagated* once every node that holds a lease
+//! is known to route by that version or a later one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The value of [`ReadLease::lost_ms`] until the replica notices that the lease has ended.
+/// The value of [`ReadLease::lost_at_ms`] until the replica notices that the lease has ended.
 const NOT_LOST: u64 = u64::MAX;
 
 /// The time for which this node may route by its copy of the metadata. Only the node's metadata
@@ -19,18 +19,18 @@ const NOT_LOST: u64 = u64::MAX;
 pub struct ReadLease {
     now_ms: fn() -> u64,
     /// When the lease ends, on the clock `now_ms`.
-    until_ms: AtomicU64,
+    expires_at_ms: AtomicU64,
     /// When the replica noticed that the lease had ended, or [`NOT_LOST`].
-    lost_ms: AtomicU64,
+    lost_at_ms: AtomicU64,
     /// The latest routing version by which every node that holds a lease is known to route.
-    routing_version: AtomicU64,
+    propagated_routing_version: AtomicU64,
 }
 
 impl Default for ReadLease {
     fn default() -> Self {
         Self {
-            until_ms: u64::MAX.into(),
-            routing_version: u64::MAX.into(),
+            expires_at_ms: u64::MAX.into(),
+            propagated_routing_version: u64::MAX.into(),
             ..Self::new(|| 0)
         }
     }
@@ -39,15 +39,15 @@ impl Default for ReadLease {
 impl ReadLease {
     /// The longest time for which a lease is granted. It must be the same on all nodes, because a
     /// node that restarts no longer knows which leases it has granted.
-    pub const LENGTH_MS_MAX: u64 = 2_000;
+    pub const DURATION_MS_MAX: u64 = 2_000;
 
     /// A lease that is not held yet.
     pub(super) fn new(now_ms: fn() -> u64) -> Self {
         Self {
             now_ms,
-            until_ms: 0.into(),
-            lost_ms: NOT_LOST.into(),
-            routing_version: 0.into(),
+            expires_at_ms: 0.into(),
+            lost_at_ms: NOT_LOST.into(),
+            propagated_routing_version: 0.into(),
         }
     }
 
@@ -55,27 +55,27 @@ impl ReadLease {
     /// on it.
     #[inline]
     pub fn is_held(&self) -> bool {
-        self.now_ms() < self.until_ms.load(Ordering::Acquire)
+        self.now_ms() < self.expires_at_ms.load(Ordering::Acquire)
     }
 
     /// For how long the node has been trying to get the lease back; 0 if it has not noticed a loss.
     /// The time counts from when the node noticed the loss, so it leaves out any time for which the
     /// process was frozen before that.
-    pub fn lost_for_ms(&self) -> u64 {
+    pub fn ms_since_loss(&self) -> u64 {
         self.now_ms()
-            .saturating_sub(self.lost_ms.load(Ordering::Acquire))
+            .saturating_sub(self.lost_at_ms.load(Ordering::Acquire))
     }
 
     /// Whether every node that holds a lease is known to route by this routing version, or by a
     /// later one.
-    pub fn is_in_force(&self, routing_version: u64) -> bool {
-        routing_version <= self.routing_version.load(Ordering::Acquire)
+    pub fn is_version_propagated(&self, routing_version: u64) -> bool {
+        routing_version <= self.propagated_routing_version.load(Ordering::Acquire)
     }
 
     /// Records that every node that holds a lease is now known to route by this routing version, or
     /// by a later one. Called when the barrier that waited for those nodes has ended.
-    pub fn put_in_force(&self, routing_version: u64) {
-        self.routing_version
+    pub fn record_version_propagated(&self, routing_version: u64) {
+        self.propagated_routing_version
             .fetch_max(routing_version, Ordering::Release);
     }
 
@@ -90,9 +90,9 @@ impl ReadLease {
         let lost_ms = if now_ms < until_ms {
             NOT_LOST
         } else {
-            self.lost_ms.load(Ordering::Acquire).min(now_ms)
+            self.lost_at_ms.load(Ordering::Acquire).min(now_ms)
         };
-        self.lost_ms.store(lost_ms, Ordering::Release);
-        self.until_ms.store(until_ms, Ordering::Release);
+        self.lost_at_ms.store(lost_ms, Ordering::Release);
+        self.expires_at_ms.store(until_ms, Ordering::Release);
     }
 }

@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use super::refusal::Refusal;
 
 /// The names of a vhost's limits.
-pub const VHOST_LIMITS: &[&str] = &[MAX_CONNECTIONS, MAX_QUEUES];
+pub const VHOST_LIMIT_NAMES: &[&str] = &[CONNECTION_LIMIT_NAME, QUEUE_LIMIT_NAME];
 /// The names of a user's limits.
-pub const USER_LIMITS: &[&str] = &[MAX_CHANNELS, MAX_CONNECTIONS];
+pub const USER_LIMIT_NAMES: &[&str] = &[CHANNEL_LIMIT_NAME, CONNECTION_LIMIT_NAME];
 
-const MAX_CONNECTIONS: &str = "max-connections";
-const MAX_CHANNELS: &str = "max-channels";
-const MAX_QUEUES: &str = "max-queues";
+const CONNECTION_LIMIT_NAME: &str = "max-connections";
+const CHANNEL_LIMIT_NAME: &str = "max-channels";
+const QUEUE_LIMIT_NAME: &str = "max-queues";
 
 /// Limits by name. A negative value means no limit; 0 allows nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,17 +22,17 @@ pub struct Limits(pub BTreeMap<String, i64>);
 impl Limits {
     /// The limit on open connections in the whole cluster, if any.
     pub fn connections_max(&self) -> Option<u64> {
-        self.get(MAX_CONNECTIONS)
+        self.get(CONNECTION_LIMIT_NAME)
     }
 
     /// The limit on open channels in the whole cluster, if any.
     pub fn channels_max(&self) -> Option<u64> {
-        self.get(MAX_CHANNELS)
+        self.get(CHANNEL_LIMIT_NAME)
     }
 
     /// The limit on the number of queues of all types, if any.
     pub fn queues_max(&self) -> Option<u64> {
-        self.get(MAX_QUEUES)
+        self.get(QUEUE_LIMIT_NAME)
     }
 
     /// The limit called `name`; `None` if it is not set, or negative.
@@ -46,7 +46,7 @@ impl Limits {
     /// # Errors
     ///
     /// Refuses the first limit whose name is not in `valid_names`.
-    pub fn check(&self, valid_names: &[&str]) -> Result<(), Refusal> {
+    pub fn check_names(&self, valid_names: &[&str]) -> Result<(), Refusal> {
         for name in self.0.keys() {
             if !valid_names.contains(&name.as_str()) {
                 let choices = valid_names.join(", ");

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use super::permission::SetPermissions;
 
 /// The user name under which the broker publishes the copied messages to their queues.
-pub const COPIER: &str = "migration";
+pub const MIGRATION_USER_NAME: &str = "migration";
 
 /// The state of one vhost's migration, as the metadata store it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ pub struct Migration {
     /// How far the migration has come.
     pub stage: Stage,
     /// The broker from which the vhost moves.
-    pub source: Source,
+    pub source: SourceBroker,
     /// The users that the migration has copied. They are deleted if the source deletes them before
     /// the switch.
     pub users: BTreeSet<String>,
@@ -51,7 +51,7 @@ pub struct Migration {
     /// source. The source may count each attempt as a delivery of those messages.
     pub attempts: u64,
     /// The latest attempt to switch the clients over to this cluster.
-    pub switch: Switch,
+    pub switch: SwitchAttempt,
 }
 
 /// A stage of a migration. The module's diagram shows their order.
@@ -89,7 +89,7 @@ pub enum Stage {
 
 /// The broker from which a vhost moves, and how it is reached.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Source {
+pub struct SourceBroker {
     /// The URLs of the HTTP API of the source's nodes, without a user.
     pub api: Vec<String>,
     /// The URIs of the AMQP ports of the source's nodes, without a user.
@@ -111,7 +111,7 @@ pub struct Source {
 
 /// An attempt to switch a vhost's clients and messages from the source to this cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Switch {
+pub struct SwitchAttempt {
     /// When the attempt began, in milliseconds since 1970.
     pub began_ms: u64,
     /// The longest time for which clients may have to wait during the switch.
@@ -143,7 +143,7 @@ pub struct QueueTransfer {
     /// The number of messages in the source's queue once the clients were locked out of the source.
     pub found: u64,
     /// The messages that this cluster's queue had accepted when the switch was committed.
-    pub moved: Copied,
+    pub moved: CopiedMessages,
     /// The number of messages that were still at the source after the switch. A shovel moves them.
     pub left: u64,
 }
@@ -166,24 +166,24 @@ pub enum TransferMode {
 
 /// Identifies the messages at the head of a source queue that were copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copied {
+pub struct CopiedMessages {
     /// The number of messages.
     pub count: u64,
-    /// The sum of the messages' hashes, by which they are recognized again. For a stream, the
-    /// offset after the last message.
+    /// For a queue: the sum of the messages' hashes, by which the migration recognizes them at the
+    /// source again. For a stream: the offset after the last copied message.
     pub mark: u64,
 }
 
 impl TransferMode {
     /// Whether a shovel moves the queue's messages after the pause, instead of their being copied
     /// during it.
-    pub fn is_followed(self) -> bool {
+    pub fn is_shoveled_after_switch(self) -> bool {
         matches!(self, Self::Followed | Self::FollowedAndCollected)
     }
 
     /// Whether the source may put more messages into the queue after the switch, which a shovel has
     /// to collect.
-    pub fn is_collected(self) -> bool {
+    pub fn expects_late_messages(self) -> bool {
         matches!(self, Self::Collected | Self::FollowedAndCollected)
     }
 }
@@ -203,22 +203,22 @@ impl Stage {
     }
 
     /// Whether the source serves the clients.
-    pub fn is_relayed(self) -> bool {
+    pub fn is_served_by_source(self) -> bool {
         matches!(self, Self::Copying | Self::Relaying | Self::Aborted)
     }
 
     /// Whether clients must have no permissions at the source in this stage.
-    pub fn is_locked(self) -> bool {
-        matches!(self, Self::Locking | Self::Moving) || self.has_moved()
+    pub fn is_source_locked(self) -> bool {
+        matches!(self, Self::Locking | Self::Moving) || self.is_switch_committed()
     }
 
     /// Whether the switch is committed, so that this cluster's queues are the authoritative ones.
-    pub fn has_moved(self) -> bool {
-        self == Self::Opening || self.is_open()
+    pub fn is_switch_committed(self) -> bool {
+        self == Self::Opening || self.is_served_here()
     }
 
     /// Whether this cluster serves the clients.
-    pub fn is_open(self) -> bool {
+    pub fn is_served_here(self) -> bool {
         matches!(self, Self::Releasing | Self::Done)
     }
 }
@@ -226,7 +226,7 @@ impl Stage {
 impl Migration {
     /// A copy of the record in `stage`. If the migration ends with that stage, the copy lacks the
     /// source's secrets.
-    pub fn at(&self, stage: Stage) -> Self {
+    pub fn with_stage(&self, stage: Stage) -> Self {
         let mut next = Self {
             stage,
             ..self.clone()
@@ -247,7 +247,7 @@ impl Migration {
     }
 }
 
-impl std::fmt::Debug for Source {
+impl std::fmt::Debug for SourceBroker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Source")
             .field("cluster_id", &self.cluster_id)

@@ -10,7 +10,7 @@
 //! move is not mistaken for that of a later one.
 //!
 //! A node *awaits its share* while the reconciler has yet to rebalance replicas and leaders onto
-//! it.
+//! it. The *founders* of a Raft group are its initial voters.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use std::sync::Arc;
 use warren_proto::{GroupId, NodeId};
 
 use super::catalog::Catalog;
-use super::edit::Edit;
+use super::edit::CatalogEditor;
 use super::effect::Effect;
-use super::objects::{Placement, Wish};
+use super::objects::{Placement, PlacementConstraints};
 use super::refusal::Refusal;
 
 /// The hard limit for a group's size. It is more than any queue needs.
@@ -30,21 +30,21 @@ pub(super) const REPLICAS_MAX: usize = 32;
 pub(super) struct MoveTarget {
     pub(super) replicas: Vec<NodeId>,
     /// The preferred leader; 0: any.
-    pub(super) leader: NodeId,
-    pub(super) wish: Wish,
+    pub(super) preferred_leader: NodeId,
+    pub(super) constraints: PlacementConstraints,
 }
 
 /// Sets a queue's target replicas and preferred leader. Does nothing if the queue does not exist or
 /// is transient. Refuses a list of replicas that no group can have.
 pub(super) fn start_move(
-    edit: &mut Edit<'_>,
+    edit: &mut CatalogEditor<'_>,
     group: GroupId,
     target: MoveTarget,
 ) -> Result<(), Refusal> {
     let target_set: BTreeSet<NodeId> = target.replicas.iter().copied().collect();
     let has_valid_size = (1..=REPLICAS_MAX).contains(&target.replicas.len());
     let has_duplicates = target_set.len() < target.replicas.len();
-    if !has_valid_size || has_duplicates || target_set.contains(&0) {
+    if !has_valid_size || has_duplicates || target_set.contains(&NodeId(0)) {
         return Err(Refusal::Malformed(
             "a queue without replicas, or with one twice",
         ));
@@ -57,10 +57,10 @@ pub(super) fn start_move(
         return Ok(());
     }
 
-    let old_target_set: BTreeSet<NodeId> = queue.wanted().iter().copied().collect();
+    let old_target_set: BTreeSet<NodeId> = queue.target_replicas().iter().copied().collect();
     let is_new_target = target_set != old_target_set;
     let placement_epoch = if is_new_target {
-        edit.id
+        edit.command_id
     } else {
         queue.placement_epoch()
     };
@@ -69,24 +69,27 @@ pub(super) fn start_move(
     let founders = if placement_epoch == 0 {
         Vec::new()
     } else {
-        queue.founders().to_vec()
+        queue.initial_voters().to_vec()
     };
 
     let is_moving = is_new_target || queue.move_epoch().is_some();
     let (replicas, wanted) = if is_moving {
-        (union(queue.replicas(), &target.replicas), target.replicas)
+        (
+            union_of_nodes(queue.replicas(), &target.replicas),
+            target.replicas,
+        )
     } else {
         (target.replicas, Vec::new())
     };
 
     let placement = Placement::Replicated {
         replicas,
-        leader: target.leader,
+        leader: target.preferred_leader,
         wanted,
         placement_epoch,
         founders,
         recovery_epoch: queue.recovery_epoch(),
-        wish: target.wish,
+        wish: target.constraints,
     };
     if placement != queue.placement {
         edit.set_placement(group, placement);
@@ -95,7 +98,7 @@ pub(super) fn start_move(
 }
 
 /// The nodes of `old`, followed by those of `new` that are not among them.
-fn union(old: &[NodeId], new: &[NodeId]) -> Vec<NodeId> {
+fn union_of_nodes(old: &[NodeId], new: &[NodeId]) -> Vec<NodeId> {
     let mut nodes = old.to_vec();
     nodes.extend(new.iter().filter(|node| !old.contains(node)));
     nodes
@@ -105,7 +108,7 @@ fn union(old: &[NodeId], new: &[NodeId]) -> Vec<NodeId> {
 /// nothing if the plan is out of date: the queue has another placement by now, or a target node was
 /// removed from the cluster.
 pub(super) fn start_planned_move(
-    edit: &mut Edit<'_>,
+    edit: &mut CatalogEditor<'_>,
     group: GroupId,
     target: MoveTarget,
     expected: &Placement,
@@ -116,12 +119,12 @@ pub(super) fn start_planned_move(
     let has_forgotten_node = target
         .replicas
         .iter()
-        .any(|node| edit.catalog.is_gone(*node));
+        .any(|node| edit.catalog.is_node_removed(*node));
     if queue.placement != *expected || has_forgotten_node {
         return Ok(());
     }
 
-    note_lost_shares(edit.catalog, queue.wanted(), &target.replicas);
+    flag_underloaded_nodes(edit.catalog, queue.target_replicas(), &target.replicas);
     start_move(edit, group, target)
 }
 
@@ -129,14 +132,17 @@ pub(super) fn start_planned_move(
 /// reconciler later rebalances onto them. A node is marked if it loses its replica to a node that
 /// already has at least as many replicas. The reconciler makes such moves away from a node that has
 /// been down for long.
-fn note_lost_shares(catalog: &mut Catalog, old: &[NodeId], new: &[NodeId]) {
+fn flag_underloaded_nodes(catalog: &mut Catalog, old: &[NodeId], new: &[NodeId]) {
     let receivers = new.iter().filter(|node| !old.contains(node));
-    let Some(highest_load) = receivers.map(|node| catalog.load(*node).replicas).max() else {
+    let Some(highest_load) = receivers
+        .map(|node| catalog.node_load(*node).replica_count)
+        .max()
+    else {
         return;
     };
 
     for giver in old.iter().filter(|node| !new.contains(node)) {
-        if catalog.load(*giver).replicas <= highest_load
+        if catalog.node_load(*giver).replica_count <= highest_load
             && let Some(node) = catalog.nodes.get_mut(giver)
         {
             Arc::make_mut(node).awaits_share = true;
@@ -146,7 +152,7 @@ fn note_lost_shares(catalog: &mut Catalog, old: &[NodeId], new: &[NodeId]) {
 
 /// Completes a queue's move: only its target replicas remain. A report for an earlier placement
 /// epoch is ignored.
-pub(super) fn complete_move(edit: &mut Edit<'_>, group: GroupId, placement_epoch: u64) {
+pub(super) fn complete_move(edit: &mut CatalogEditor<'_>, group: GroupId, placement_epoch: u64) {
     let Some(queue) = edit.catalog.queue_by_group(group) else {
         return;
     };
@@ -165,8 +171,8 @@ pub(super) fn complete_move(edit: &mut Edit<'_>, group: GroupId, placement_epoch
     edit.set_placement(group, placement);
 }
 
-/// Records that the reconciler has given a node its fair share of the replicas and leaders.
-pub(super) fn complete_share(edit: &mut Edit<'_>, node: NodeId) {
+/// Records that the reconciler has finished rebalancing replicas and leaders onto a node.
+pub(super) fn record_node_rebalanced(edit: &mut CatalogEditor<'_>, node: NodeId) {
     if let Some(member) = edit.catalog.nodes.get_mut(&node) {
         Arc::make_mut(member).awaits_share = false;
     }
@@ -174,7 +180,7 @@ pub(super) fn complete_share(edit: &mut Edit<'_>, node: NodeId) {
 
 /// Sets whether a node is draining, which moves leaders and clients off it.
 pub(super) fn set_draining(
-    edit: &mut Edit<'_>,
+    edit: &mut CatalogEditor<'_>,
     node: NodeId,
     draining: bool,
 ) -> Result<(), Refusal> {
@@ -183,7 +189,7 @@ pub(super) fn set_draining(
     };
     if member.draining != draining {
         Arc::make_mut(member).draining = draining;
-        edit.effects.push(Effect::NodeDrains(node));
+        edit.effects.push(Effect::NodeDrainingChanged(node));
     }
     Ok(())
 }

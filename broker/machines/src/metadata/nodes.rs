@@ -1,4 +1,4 @@
-//! Cluster membership: joining, forgetting nodes, forced recovery, and raising the format version.
+//! Cluster membership: joining and removing nodes, forced recovery, and raising the format version.
 //!
 //! ```text
 //!              JoinNode                NodeUp                        NodeForgotten
@@ -7,10 +7,10 @@
 //!       └────────────── JoinNode with another data directory ──────────────────────────┘
 //! ```
 //!
-//! To *forget* a node is to remove it from the cluster for good. Nodes of the same name are told
+//! A *forgotten* node was permanently removed from the cluster. Nodes of the same name are told
 //! apart by the id of their data directory, which is the number of the first incarnation (process
-//! lifetime) that used it. Forgetting a node bans that directory permanently, even after another
-//! node has joined under the same name.
+//! lifetime) that used it. Removing a node bans that directory permanently, even after another node
+//! has joined under the same name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use warren_proto::{GroupId, NodeId};
 
 use super::catalog::Catalog;
 use super::change::Change;
-use super::edit::Edit;
+use super::edit::CatalogEditor;
 use super::effect::Effect;
 use super::incarnations;
 use super::moves::{self, MoveTarget};
-use super::objects::{Forgotten, Node, NodeIncarnation, Placement, Queue};
+use super::objects::{Node, NodeIncarnation, Placement, Queue, RemovedNode};
 use super::refusal::Refusal;
 
 /// The maximum number of survivors in a forced recovery. With two, the one with the more recent log
@@ -31,8 +31,8 @@ use super::refusal::Refusal;
 pub const SURVIVORS_MAX: usize = 2;
 
 /// Adds a node to the cluster, or lets a member rejoin. Idempotent.
-pub(super) fn join(
-    edit: &mut Edit<'_>,
+pub(super) fn join_node(
+    edit: &mut CatalogEditor<'_>,
     node: NodeId,
     name: String,
     address: String,
@@ -56,18 +56,18 @@ pub(super) fn join(
             incarnation: 0,
         },
         live: false,
-        since: edit.id,
+        since: edit.command_id,
         name,
         address,
         zone: String::new(),
         awaits_share: true,
         draining: false,
         data_dir_id,
-        first_group: edit.id,
-        joined: edit.id,
-        // The node announces its format version only once it runs. Until then assume the agreed
+        first_group: GroupId(edit.command_id),
+        joined: edit.command_id,
+        // The node announces its format version only once it runs. Until then assume the cluster's
         // version, which every node must support.
-        version: edit.catalog.version(),
+        version: edit.catalog.format_version(),
         sessions_from: 0,
         advertised: BTreeMap::new(),
     };
@@ -85,11 +85,11 @@ fn check_join(
     address: &str,
     data_dir_id: u64,
 ) -> Result<(), Refusal> {
-    if node == 0 || name.is_empty() || address.is_empty() {
+    if node == NodeId::NONE || name.is_empty() || address.is_empty() {
         return Err(Refusal::Malformed("a node without a name or an address"));
     }
-    if catalog.is_forgotten(node, data_dir_id) {
-        return Err(Refusal::NodeForgotten(name.to_owned()));
+    if catalog.is_data_dir_banned(node, data_dir_id) {
+        return Err(Refusal::DataDirBanned(name.to_owned()));
     }
 
     let other_members = || catalog.nodes().filter(|(id, _)| *id != node);
@@ -110,32 +110,35 @@ fn check_join(
 
 /// Switches the cluster to the format `version`, unless it already uses that version or a newer
 /// one. Refuses the switch unless every node runs and supports that version.
-pub(super) fn raise_version(edit: &mut Edit<'_>, version: u16) -> Result<(), Refusal> {
-    if version <= edit.catalog.version() {
+pub(super) fn raise_format_version(
+    edit: &mut CatalogEditor<'_>,
+    version: u16,
+) -> Result<(), Refusal> {
+    if version <= edit.catalog.format_version() {
         return Ok(());
     }
-    let nodes_behind = edit.catalog.nodes_behind(version);
+    let nodes_behind = edit.catalog.nodes_blocking_version(version);
     if !nodes_behind.is_empty() {
-        return Err(Refusal::NodesBehind {
+        return Err(Refusal::NodesBlockVersion {
             version,
             nodes: nodes_behind.join(", "),
         });
     }
 
-    edit.catalog.version = version;
+    edit.catalog.format_version = version;
     edit.reconfigure_queues();
     Ok(())
 }
 
-/// Removes forgotten nodes from a proposed placement, because a replica would never start there. If
-/// no node remains, the change will be refused.
-pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
+/// Drops the nodes that were removed from the cluster from a proposed placement, because a replica
+/// would never start there. If no node remains, the change will be refused.
+pub(super) fn omit_removed_nodes(catalog: &Catalog, change: &mut Change) {
     let Some((replicas, leader)) = proposed_replicas(change) else {
         return;
     };
-    replicas.retain(|node| !catalog.is_gone(*node));
-    if catalog.is_gone(*leader) {
-        *leader = replicas.first().copied().unwrap_or(0);
+    replicas.retain(|node| !catalog.is_node_removed(*node));
+    if catalog.is_node_removed(*leader) {
+        *leader = replicas.first().copied().unwrap_or(NodeId::NONE);
     }
 }
 
@@ -167,12 +170,12 @@ fn proposed_replicas(change: &mut Change) -> Option<(&mut Vec<NodeId>, &mut Node
 
 /// Checks that `node` may be removed from the cluster for good: it is down, and no queue is placed
 /// on it.
-pub(super) fn check_forget(catalog: &Catalog, node: NodeId) -> Result<(), Refusal> {
+pub(super) fn check_node_removable(catalog: &Catalog, node: NodeId) -> Result<(), Refusal> {
     let member = catalog.node(node);
     if let Some(member) = member
         && member.live
     {
-        return Err(Refusal::NodeRuns(member.name.clone()));
+        return Err(Refusal::NodeStillAlive(member.name.clone()));
     }
 
     let mut queues = catalog
@@ -192,9 +195,9 @@ pub(super) fn check_forget(catalog: &Catalog, node: NodeId) -> Result<(), Refusa
     })
 }
 
-/// Removes a node, and bans its data directories with ids up to `until` or its last incarnation,
-/// whichever is greater.
-pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
+/// Permanently removes a node from the cluster. Bans its data directories with ids up to
+/// `banned_through` or up to its last incarnation, whichever is greater.
+pub(super) fn remove_node(edit: &mut CatalogEditor<'_>, node: NodeId, banned_through: u64) {
     let Some(member) = edit.catalog.node(node).cloned() else {
         return;
     };
@@ -205,33 +208,33 @@ pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
     };
     incarnations::mark_down(edit, every_incarnation);
     edit.catalog.nodes.remove(&node);
-    edit.catalog.requests.forget(node);
-    lift_exclusions(edit, node);
+    edit.catalog.applied_requests.remove_node(node);
+    clear_node_exclusions(edit, node);
 
     let earlier_ban = edit
         .catalog
-        .forgotten
+        .removed_nodes
         .get(&node)
         .map_or(0, |earlier| earlier.until);
-    let forgotten = Forgotten {
+    let forgotten = RemovedNode {
         name: member.name.clone(),
-        until: until
+        until: banned_through
             .max(member.process.incarnation)
             .max(member.data_dir_id)
             .max(earlier_ban),
-        at: edit.id,
+        at: edit.command_id,
     };
-    edit.catalog.forgotten.insert(node, Arc::new(forgotten));
+    edit.catalog.removed_nodes.insert(node, Arc::new(forgotten));
     edit.effects.push(Effect::NodesChanged);
 }
 
 /// Takes a node that was removed from the cluster off every queue's list of excluded nodes. A node
 /// that later joins under the same name is a different node, which no operator has excluded.
-fn lift_exclusions(edit: &mut Edit<'_>, node: NodeId) {
+fn clear_node_exclusions(edit: &mut CatalogEditor<'_>, node: NodeId) {
     let queues: Vec<_> = edit
         .catalog
         .all_queues()
-        .filter(|queue| queue.wish().excluded.contains(&node))
+        .filter(|queue| queue.placement_constraints().excluded.contains(&node))
         .cloned()
         .collect();
 
@@ -245,12 +248,12 @@ fn lift_exclusions(edit: &mut Edit<'_>, node: NodeId) {
 }
 
 /// Applies a forced recovery after quorum loss: the cluster continues with the survivors under a
-/// new `cluster_id`. All other nodes are forgotten, and their data directories banned up to
-/// `until`.
+/// new `cluster_id`. All other nodes are removed, and their data directories with ids up to
+/// `banned_through` are banned.
 pub(super) fn force_recovery(
-    edit: &mut Edit<'_>,
+    edit: &mut CatalogEditor<'_>,
     survivors: &[NodeId],
-    until: u64,
+    banned_through: u64,
     cluster_id: String,
 ) -> Result<(), Refusal> {
     let survivors: BTreeSet<NodeId> = survivors.iter().copied().collect();
@@ -264,7 +267,7 @@ pub(super) fn force_recovery(
         return Ok(());
     }
     for node in lost_nodes {
-        forget(edit, node, until);
+        remove_node(edit, node, banned_through);
     }
 
     let replicated_queues: Vec<_> = edit
@@ -285,7 +288,7 @@ pub(super) fn force_recovery(
 /// are certain to be a quorum, this starts an ordinary move. Otherwise the queue gets a forced
 /// recovery of its own, or is marked as lost if no replica has survived.
 fn restrict_to_survivors(
-    edit: &mut Edit<'_>,
+    edit: &mut CatalogEditor<'_>,
     queue: &Queue,
     survivors: &BTreeSet<NodeId>,
 ) -> Result<(), Refusal> {
@@ -296,13 +299,13 @@ fn restrict_to_survivors(
     }
 
     if replicas.is_empty() {
-        mark_lost(edit, queue);
+        mark_queue_lost(edit, queue);
         Ok(())
-    } else if queue.is_sure_quorum(replicas.len()) {
+    } else if queue.is_guaranteed_quorum(replicas.len()) {
         let target = MoveTarget {
-            leader: edit.catalog.leader_among(queue, &replicas),
+            preferred_leader: edit.catalog.choose_leader_among(queue, &replicas),
             replicas,
-            wish: queue.wish().clone(),
+            constraints: queue.placement_constraints().clone(),
         };
         moves::start_move(edit, queue.group, target)
     } else {
@@ -312,20 +315,20 @@ fn restrict_to_survivors(
 
 /// Marks a queue as lost: no node starts a replica of it, even if a node rejoins under its old
 /// name. A deleted queue that only stayed to forward its dead-lettered messages is removed instead.
-fn mark_lost(edit: &mut Edit<'_>, queue: &Queue) {
+fn mark_queue_lost(edit: &mut CatalogEditor<'_>, queue: &Queue) {
     if queue.is_ended() {
-        edit.remove_queue(queue.group);
+        edit.discard_queue(queue.group);
         return;
     }
 
     let placement = Placement::Replicated {
         replicas: queue.replicas().to_vec(),
-        leader: 0,
+        leader: NodeId::NONE,
         wanted: Vec::new(),
-        placement_epoch: edit.id,
+        placement_epoch: edit.command_id,
         founders: Vec::new(),
-        recovery_epoch: edit.id,
-        wish: queue.wish().clone(),
+        recovery_epoch: edit.command_id,
+        wish: queue.placement_constraints().clone(),
     };
     edit.set_placement(queue.group, placement);
 }
@@ -333,7 +336,7 @@ fn mark_lost(edit: &mut Edit<'_>, queue: &Queue) {
 /// Applies a forced recovery of one queue from its surviving replicas, which are in the recovery
 /// epoch `known_epoch`. Does nothing if the queue does not exist.
 pub(super) fn force_queue_recovery(
-    edit: &mut Edit<'_>,
+    edit: &mut CatalogEditor<'_>,
     group: GroupId,
     survivors: &[NodeId],
     known_epoch: u64,
@@ -355,12 +358,12 @@ pub(super) fn force_queue_recovery(
 
     let placement = Placement::Replicated {
         replicas: survivors.to_vec(),
-        leader: edit.catalog.leader_among(&queue, survivors),
+        leader: edit.catalog.choose_leader_among(&queue, survivors),
         wanted: Vec::new(),
-        placement_epoch: edit.id,
+        placement_epoch: edit.command_id,
         founders: survivors.to_vec(),
-        recovery_epoch: edit.id,
-        wish: queue.wish().clone(),
+        recovery_epoch: edit.command_id,
+        wish: queue.placement_constraints().clone(),
     };
     edit.set_placement(group, placement);
     Ok(())

@@ -8,8 +8,8 @@
 //! lifetime of a node's process. A *move* changes the set of nodes that have a queue's replicas. A
 //! *forced recovery* lets a Raft group that has lost its quorum go on with its surviving replicas.
 //!
-//! Clients cannot see *hidden* queues, whose kinds `Purpose` lists. Among them are *stores*, in
-//! which a protocol keeps a vhost's state, and *ended* queues, which were deleted but may still
+//! Clients cannot see *hidden* queues, whose kinds `QueuePurpose` lists. Among them are *stores*,
+//! in which a protocol keeps a vhost's state, and *ended* queues, which were deleted but may still
 //! have dead-lettered messages to forward. An *inbox* is the transient queue through which one
 //! node's clean MQTT sessions get their messages.
 
@@ -20,10 +20,10 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 use warren_model::exchange::{self, Matcher, Target};
-use warren_model::message::deduplication::KeyCache;
+use warren_model::message::deduplication::KeyCacheSettings;
 use warren_model::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
-use warren_model::types::table::PackedTable;
-use warren_proto::record::{Origin, SessionId};
+use warren_model::types::table::EncodedTable;
+use warren_proto::record::{MessageOrigin, SessionId};
 use warren_proto::{GroupId, NodeId};
 
 use super::arguments::{self, Arguments, DeadLetterStrategy, Kind, LeaderLocator, Overflow};
@@ -36,13 +36,13 @@ use crate::auth::PasswordHash;
 
 /// The number of the pseudo-session that owns a node's inboxes as its exclusive queues. Real
 /// sessions are numbered from 1.
-pub(super) const INBOX_SESSION: u64 = 0;
+pub(super) const INBOX_OWNER_SESSION_NUMBER: u64 = 0;
 
 /// The one predeclared exchange to which clients cannot publish.
 pub(super) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
 
 /// The names and types of the exchanges that every vhost has.
-pub(super) const PREDECLARED: [(&str, exchange::Kind); 7] = [
+pub(super) const PREDECLARED_EXCHANGES: [(&str, exchange::Kind); 7] = [
     ("", exchange::Kind::Direct),
     ("amq.direct", exchange::Kind::Direct),
     ("amq.fanout", exchange::Kind::Fanout),
@@ -54,8 +54,10 @@ pub(super) const PREDECLARED: [(&str, exchange::Kind); 7] = [
 
 /// The type of the predeclared exchange `name`; `None` if `name` is not one of the exchanges that
 /// every vhost has.
-pub fn predeclared(name: &str) -> Option<exchange::Kind> {
-    let (_, kind) = PREDECLARED.iter().find(|(other, _)| *other == name)?;
+pub fn predeclared_exchange_kind(name: &str) -> Option<exchange::Kind> {
+    let (_, kind) = PREDECLARED_EXCHANGES
+        .iter()
+        .find(|(other, _)| *other == name)?;
     Some(*kind)
 }
 
@@ -79,11 +81,11 @@ impl NodeIncarnation {
     /// The pseudo-session that owns this incarnation's inboxes. No connection has its number, so
     /// the inboxes are locked for all clients.
     pub fn inbox_owner(self) -> SessionId {
-        self.session(INBOX_SESSION)
+        self.session_id(INBOX_OWNER_SESSION_NUMBER)
     }
 
     /// The id of this incarnation's session with the number `id`.
-    pub(super) fn session(self, id: u64) -> SessionId {
+    pub(super) fn session_id(self, id: u64) -> SessionId {
         SessionId {
             node: self.node,
             incarnation: self.incarnation,
@@ -107,14 +109,14 @@ pub enum Placement {
         /// The id of the command that last changed the target replicas; 0: unchanged since the
         /// declaration.
         placement_epoch: u64,
-        /// The nodes on which the Raft group began, at the declaration or at the latest forced
-        /// recovery. Unused while `placement_epoch` is 0, when `replicas` are those nodes.
+        /// The Raft group's initial voters, as of the declaration or the latest forced recovery.
+        /// Unused while `placement_epoch` is 0, because `replicas` are the initial voters then.
         founders: Vec<NodeId>,
-        /// The epoch of the latest forced recovery, whose survivors became the `founders`; 0: there
-        /// was none.
+        /// The epoch of the latest forced recovery, whose survivors became the group's initial
+        /// voters (`founders`); 0: there was none.
         recovery_epoch: u64,
         /// What operators have asked for this queue's placement.
-        wish: Wish,
+        wish: PlacementConstraints,
     },
     /// The queue lives in the memory of one node, and ends with that node's incarnation.
     Transient {
@@ -126,7 +128,7 @@ pub enum Placement {
 impl Placement {
     /// The placement of a new replicated queue on `replicas`, with `leader` as its preferred leader
     /// (0: any).
-    pub fn on(replicas: Vec<NodeId>, leader: NodeId) -> Self {
+    pub fn replicated(replicas: Vec<NodeId>, leader: NodeId) -> Self {
         Self::Replicated {
             replicas,
             leader,
@@ -134,7 +136,7 @@ impl Placement {
             placement_epoch: 0,
             founders: Vec::new(),
             recovery_epoch: 0,
-            wish: Wish::default(),
+            wish: PlacementConstraints::default(),
         }
     }
 
@@ -147,7 +149,7 @@ impl Placement {
 /// What operators have asked for one queue's placement. The [reconciler](super::reconciler)
 /// respects these constraints when it moves replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Wish {
+pub struct PlacementConstraints {
     /// The number of replicas that the queue should have; `None`: the number in the queue's
     /// declaration, or else the configured default.
     pub size: Option<u32>,
@@ -158,20 +160,20 @@ pub struct Wish {
     pub is_pinned: bool,
 }
 
-/// What a queue is used for. With any purpose but `Clients` it is a hidden queue, which cannot be
+/// What a queue is used for. With any purpose but `Ordinary` it is a hidden queue, which cannot be
 /// looked up by name or used by clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Purpose {
+pub enum QueuePurpose {
     /// An ordinary queue, which clients can use.
     #[default]
-    Clients,
+    Ordinary,
     /// Holds the messages that the delayed exchange of the same name has not routed yet.
-    Delays,
+    DelayedMessages,
     /// Holds the latest messages of the recent-history exchange of the same name.
-    History,
+    RecentHistory,
     /// Holds what a protocol keeps for its vhost, such as MQTT sessions. The queue's name selects
     /// its state machine.
-    Store,
+    ProtocolStore,
     /// The queue was deleted, and only stays until its dead-lettered messages have reached their
     /// target queues. Another queue may have its name by now.
     Ended,
@@ -200,20 +202,20 @@ pub struct Queue {
     /// connection ends.
     pub exclusive_owner: Option<SessionId>,
     /// The declaration's arguments, as the client sent them.
-    pub arguments: PackedTable,
+    pub arguments: EncodedTable,
     /// The user policy and the operator policy that apply to the queue.
     pub policies: EffectivePolicies,
     /// The effective settings, merged from `arguments` and `policies`. The queue's own state
     /// machine may not have applied them yet.
     pub settings: Arguments,
     /// The id of the command that last changed `settings`; 0: they follow from `arguments` alone.
-    pub configured: u64,
+    pub settings_epoch: u64,
     /// Whether `settings` have ever had a dead-letter exchange.
     pub may_have_dead_letters: bool,
     /// The nodes on which the queue lives.
     pub placement: Placement,
     /// Whether the queue is an ordinary one, or which kind of hidden queue it is.
-    pub purpose: Purpose,
+    pub purpose: QueuePurpose,
     /// Entries of the queue's log that its replicas must not apply, because they crash on them.
     /// Ascending.
     pub skipped_entries: Vec<u64>,
@@ -233,11 +235,18 @@ impl Queue {
 
         if exchange.kind == exchange::Kind::RecentHistory {
             let settings = Arguments {
-                len_max: Some(exchange::history_len(&exchange.arguments.unpack())),
+                len_max: Some(exchange::recent_history_len(&exchange.arguments.decode())),
                 bytes_max: Some(HISTORY_BYTES_MAX),
                 ..Arguments::default()
             };
-            return Self::new_hidden(group, vhost, name, Purpose::History, settings, placement);
+            return Self::new_hidden(
+                GroupId(group),
+                vhost,
+                name,
+                QueuePurpose::RecentHistory,
+                settings,
+                placement,
+            );
         }
 
         let settings = Arguments {
@@ -248,13 +257,20 @@ impl Queue {
         };
         Self {
             kind: Kind::Quorum,
-            ..Self::new_hidden(group, vhost, name, Purpose::Delays, settings, placement)
+            ..Self::new_hidden(
+                GroupId(group),
+                vhost,
+                name,
+                QueuePurpose::DelayedMessages,
+                settings,
+                placement,
+            )
         }
     }
 
     /// Builds the hidden queue in which a protocol keeps a vhost's state, such as MQTT sessions.
     /// `policies` are the vhost's policies as JSON.
-    pub(super) fn for_store(
+    pub(super) fn for_protocol_store(
         group: GroupId,
         vhost: VhostName,
         name: &str,
@@ -267,7 +283,14 @@ impl Queue {
             overflow: Overflow::RejectPublish,
             ..Arguments::default()
         };
-        Self::new_hidden(group, vhost, name, Purpose::Store, settings, placement)
+        Self::new_hidden(
+            group,
+            vhost,
+            name,
+            QueuePurpose::ProtocolStore,
+            settings,
+            placement,
+        )
     }
 
     /// A durable classic queue that has `settings`, but no arguments or policies.
@@ -275,7 +298,7 @@ impl Queue {
         group: GroupId,
         vhost: VhostName,
         name: &str,
-        purpose: Purpose,
+        purpose: QueuePurpose,
         settings: Arguments,
         placement: Placement,
     ) -> Self {
@@ -288,9 +311,9 @@ impl Queue {
             declared_durable: true,
             auto_delete: false,
             exclusive_owner: None,
-            arguments: PackedTable::default(),
+            arguments: EncodedTable::default(),
             policies: EffectivePolicies::default(),
-            configured: 0,
+            settings_epoch: 0,
             may_have_dead_letters: settings.dead_letter_exchange.is_some(),
             settings,
             placement,
@@ -301,34 +324,34 @@ impl Queue {
 
     /// Whether this is the hidden queue of a delayed exchange.
     #[inline]
-    pub fn is_delay(&self) -> bool {
-        self.purpose == Purpose::Delays
+    pub fn is_delay_queue(&self) -> bool {
+        self.purpose == QueuePurpose::DelayedMessages
     }
 
     /// Whether this is the hidden queue of a recent-history exchange.
     #[inline]
-    pub fn is_history(&self) -> bool {
-        self.purpose == Purpose::History
+    pub fn is_history_queue(&self) -> bool {
+        self.purpose == QueuePurpose::RecentHistory
     }
 
     /// Whether this is an inbox: a protocol's queue that passes its messages on to a node's
     /// sessions. An inbox's name selects its state machine.
     pub fn is_inbox(&self) -> bool {
         self.exclusive_owner
-            .is_some_and(|owner| owner.id == INBOX_SESSION)
+            .is_some_and(|owner| owner.id == INBOX_OWNER_SESSION_NUMBER)
     }
 
     /// Whether the queue was deleted, and only stays to forward its dead-lettered messages.
     #[inline]
     pub fn is_ended(&self) -> bool {
-        self.purpose == Purpose::Ended
+        self.purpose == QueuePurpose::Ended
     }
 
     /// Whether clients cannot see the queue: it keeps an exchange's messages or a protocol's state,
     /// or it was deleted and only forwards its dead-lettered messages.
     #[inline]
     pub fn is_hidden(&self) -> bool {
-        self.purpose != Purpose::Clients
+        self.purpose != QueuePurpose::Ordinary
     }
 
     /// Whether the queue is in operators' lists and counts of queues: it is neither hidden nor an
@@ -341,18 +364,18 @@ impl Queue {
     /// Whether the queue counts as local for a client that is connected to `node`: that node hosts
     /// the transient queue, is the preferred leader, or has a replica of a queue without a
     /// preferred leader.
-    pub fn is_local(&self, node: NodeId) -> bool {
+    pub fn is_local_to(&self, node: NodeId) -> bool {
         match &self.placement {
             Placement::Transient { home } => home.node == node,
             Placement::Replicated {
                 leader, replicas, ..
-            } => *leader == node || (*leader == 0 && replicas.contains(&node)),
+            } => *leader == node || (*leader == NodeId::NONE && replicas.contains(&node)),
         }
     }
 
     /// The nodes on which the queue is to have replicas once a move in progress is done; empty for
     /// a transient queue.
-    pub fn wanted(&self) -> &[NodeId] {
+    pub fn target_replicas(&self) -> &[NodeId] {
         match &self.placement {
             Placement::Replicated { wanted, .. } if !wanted.is_empty() => wanted,
             Placement::Replicated { replicas, .. } => replicas,
@@ -361,22 +384,23 @@ impl Queue {
     }
 
     /// What operators have asked for the queue's placement; nothing for a transient queue.
-    pub fn wish(&self) -> &Wish {
-        static NONE: Wish = Wish {
+    pub fn placement_constraints(&self) -> &PlacementConstraints {
+        static NO_CONSTRAINTS: PlacementConstraints = PlacementConstraints {
             size: None,
             excluded: Vec::new(),
             is_pinned: false,
         };
         match &self.placement {
             Placement::Replicated { wish, .. } => wish,
-            Placement::Transient { .. } => &NONE,
+            Placement::Transient { .. } => &NO_CONSTRAINTS,
         }
     }
 
     /// Whether an operator has chosen the queue's nodes, or the queue asks for a leader on its
     /// client's node.
     pub fn is_pinned(&self) -> bool {
-        self.wish().is_pinned || self.settings.leader_locator == Some(LeaderLocator::ClientLocal)
+        self.placement_constraints().is_pinned
+            || self.settings.leader_locator == Some(LeaderLocator::ClientLocal)
     }
 
     /// The id of the command that last changed the target replicas; 0: unchanged since the
@@ -392,9 +416,9 @@ impl Queue {
 
     /// The node that should become the first leader of the queue's new Raft group: the preferred
     /// leader, or else the first replica.
-    pub fn first_leader(&self) -> Option<NodeId> {
+    pub fn initial_leader(&self) -> Option<NodeId> {
         match self.preferred_leader() {
-            0 => self.replicas().first().copied(),
+            NodeId::NONE => self.replicas().first().copied(),
             leader => Some(leader),
         }
     }
@@ -402,7 +426,7 @@ impl Queue {
     /// Whether any `count` of the queue's replicas are certain to be a quorum of its Raft group.
     /// This is false once the placement has ever changed, because added replicas are listed at
     /// once, while they may still be learners.
-    pub fn is_sure_quorum(&self, count: usize) -> bool {
+    pub fn is_guaranteed_quorum(&self, count: usize) -> bool {
         self.placement_epoch() == 0 && 2 * count > self.replicas().len()
     }
 
@@ -419,9 +443,9 @@ impl Queue {
         }
     }
 
-    /// The nodes on which the queue's Raft group began, at the declaration or at the latest forced
-    /// recovery. Empty for a transient or lost queue.
-    pub fn founders(&self) -> &[NodeId] {
+    /// The Raft group's initial voters, as of the declaration or the latest forced recovery. Empty
+    /// for a transient queue, and for one that has lost all its replicas.
+    pub fn initial_voters(&self) -> &[NodeId] {
         match &self.placement {
             Placement::Replicated {
                 replicas,
@@ -444,11 +468,13 @@ impl Queue {
     /// The sender id under which other queues deduplicate the messages that this queue forwards to
     /// them. The id changes with a forced recovery, because this queue may have lost part of its
     /// log, and then reuses the sequence numbers of its messages and dead letters.
-    pub fn source_number(&self, recovery_epoch: u64) -> u64 {
-        let flag_bits = Origin::FORWARDED | Origin::STORE | Origin::RETRIED;
-        let number = (self.group ^ recovery_epoch.rotate_left(32)) & !flag_bits;
-        if self.purpose == Purpose::Store {
-            number | Origin::STORE
+    pub fn forwarding_sender_id(&self, recovery_epoch: u64) -> u64 {
+        let flag_bits = MessageOrigin::FORWARDED_FLAG
+            | MessageOrigin::FROM_HIDDEN_QUEUE_FLAG
+            | MessageOrigin::AT_LEAST_ONCE_FLAG;
+        let number = (self.group.get() ^ recovery_epoch.rotate_left(32)) & !flag_bits;
+        if self.purpose == QueuePurpose::ProtocolStore {
+            number | MessageOrigin::FROM_HIDDEN_QUEUE_FLAG
         } else {
             number
         }
@@ -456,14 +482,14 @@ impl Queue {
 
     /// Whether all replicas, and so all of the queue's messages, were lost permanently.
     pub fn is_lost(&self) -> bool {
-        self.recovery_epoch() > 0 && self.founders().is_empty()
+        self.recovery_epoch() > 0 && self.initial_voters().is_empty()
     }
 
     /// The replica that should lead when it can, 0 for any.
     pub fn preferred_leader(&self) -> NodeId {
         match &self.placement {
             Placement::Replicated { leader, .. } => *leader,
-            Placement::Transient { .. } => 0,
+            Placement::Transient { .. } => NodeId::NONE,
         }
     }
 
@@ -484,7 +510,7 @@ impl Queue {
     }
 
     /// The incarnation that hosts a transient queue; `None` for a replicated queue.
-    pub fn home(&self) -> Option<NodeIncarnation> {
+    pub fn transient_host(&self) -> Option<NodeIncarnation> {
         match self.placement {
             Placement::Replicated { .. } => None,
             Placement::Transient { home } => Some(home),
@@ -494,17 +520,18 @@ impl Queue {
     /// Whether the queue lives on a single node without a log, instead of being replicated.
     #[inline]
     pub fn is_transient(&self) -> bool {
-        self.home().is_some()
+        self.transient_host().is_some()
     }
 
     /// Checks that `session` may use the queue.
     ///
     /// # Errors
     ///
-    /// Returns [`Refusal::Locked`] (405) if the queue is exclusive to another session.
-    pub fn check_access(&self, session: SessionId) -> Result<(), Refusal> {
+    /// Returns [`Refusal::ExclusiveQueueLocked`] (405) if the queue is exclusive to another
+    /// session.
+    pub fn check_exclusive_access(&self, session: SessionId) -> Result<(), Refusal> {
         match self.exclusive_owner {
-            Some(owner) if owner != session => Err(Refusal::Locked(self.resource())),
+            Some(owner) if owner != session => Err(Refusal::ExclusiveQueueLocked(self.resource())),
             _ => Ok(()),
         }
     }
@@ -533,14 +560,14 @@ pub struct Exchange {
     /// Whether the exchange accepts messages only from other exchanges, not from clients.
     pub internal: bool,
     /// The declaration's arguments, as the client sent them.
-    pub arguments: PackedTable,
+    pub arguments: EncodedTable,
     /// The user policy and the operator policy that apply to the exchange.
     pub policies: EffectivePolicies,
     /// The alternate exchange for unroutable messages, set by an argument or a policy.
-    pub alternate: Option<ExchangeName>,
+    pub alternate_exchange: Option<ExchangeName>,
     /// How the exchange's queues remember de-duplication keys; `None` unless the exchange
     /// de-duplicates.
-    pub key_cache: Option<Box<KeyCache>>,
+    pub deduplication_cache: Option<Box<KeyCacheSettings>>,
     /// The matcher for the current bindings. Updated copies of this exchange share it.
     pub(super) routes: Arc<ArcSwap<Matcher>>,
 }
@@ -548,9 +575,9 @@ pub struct Exchange {
 impl Exchange {
     /// A copy of the exchange with its policies replaced by `policies`.
     pub(super) fn with_policies(&self, policies: EffectivePolicies) -> Self {
-        let from_arguments = arguments::alternate_exchange(&self.arguments.unpack());
+        let from_arguments = arguments::alternate_exchange(&self.arguments.decode());
         Self {
-            alternate: from_arguments.or_else(|| policies.alternate_exchange()),
+            alternate_exchange: from_arguments.or_else(|| policies.alternate_exchange()),
             policies,
             ..self.clone()
         }
@@ -558,9 +585,9 @@ impl Exchange {
 
     /// The exchange type by whose rules messages are matched. It differs from `kind` only for a
     /// delayed exchange, which names that type in an argument.
-    pub fn matching(&self) -> exchange::Kind {
+    pub fn routing_kind(&self) -> exchange::Kind {
         if self.kind == exchange::Kind::Delayed {
-            self.kind.matching(&self.arguments.unpack())
+            self.kind.routing_kind(&self.arguments.decode())
         } else {
             self.kind
         }
@@ -586,18 +613,18 @@ impl Exchange {
 
     /// The group of the exchange's hidden queue, if its type has one.
     pub fn hidden_queue_group(&self) -> Option<GroupId> {
-        self.kind.keeps_messages().then_some(self.id)
+        self.kind.stores_messages().then_some(GroupId(self.id))
     }
 
     /// The group of a delayed exchange's hidden queue.
-    pub fn delay_group(&self) -> Option<GroupId> {
-        (self.kind == exchange::Kind::Delayed).then_some(self.id)
+    pub fn delay_queue_group(&self) -> Option<GroupId> {
+        (self.kind == exchange::Kind::Delayed).then_some(GroupId(self.id))
     }
 
     /// The group of a recent-history exchange's hidden queue.
     #[inline]
-    pub fn history_group(&self) -> Option<GroupId> {
-        (self.kind == exchange::Kind::RecentHistory).then_some(self.id)
+    pub fn history_queue_group(&self) -> Option<GroupId> {
+        (self.kind == exchange::Kind::RecentHistory).then_some(GroupId(self.id))
     }
 
     /// Whether two messages with the same routing key may be routed differently: to other targets,
@@ -605,9 +632,9 @@ impl Exchange {
     /// key.
     #[inline]
     pub fn uses_more_than_the_key(&self) -> bool {
-        self.kind.keeps_messages()
-            || self.key_cache.is_some()
-            || self.with_routes(Matcher::uses_more_than_the_key)
+        self.kind.stores_messages()
+            || self.deduplication_cache.is_some()
+            || self.with_routes(Matcher::depends_on_more_than_routing_key)
     }
 
     /// The exchange's name and vhost, as replies and errors print them.
@@ -667,12 +694,12 @@ pub struct Binding {
     /// The binding key, which the source interprets according to its type.
     pub routing_key: RoutingKey,
     /// The binding's arguments, such as the headers that a headers exchange matches.
-    pub arguments: PackedTable,
+    pub arguments: EncodedTable,
     /// The binding's position in the order of creation, if its source is a consistent hash
     /// exchange: later bindings have greater numbers. 0 for other sources.
-    pub number: u64,
+    pub creation_order: u64,
     /// The binding's estimated memory use in bytes: see `memory.rs`.
-    pub(super) memory: usize,
+    pub(super) memory_bytes: usize,
 }
 
 impl Binding {
@@ -680,16 +707,16 @@ impl Binding {
     ///
     /// As in RabbitMQ, a modulus hash exchange orders its targets by name, exchanges first, and a
     /// consistent hash exchange by the time of their bindings.
-    pub fn rank(&self, kind: exchange::Kind) -> exchange::Rank {
+    pub fn sort_key(&self, kind: exchange::Kind) -> exchange::BindingRank {
         if kind != exchange::Kind::ModulusHash {
-            return exchange::Rank(self.number, None);
+            return exchange::BindingRank(self.creation_order, None);
         }
 
         let exchanges_first = match self.target {
             Target::Exchange(_) => 0,
             Target::Queue(_) => 1,
         };
-        exchange::Rank(exchanges_first, Some(self.destination.name().into()))
+        exchange::BindingRank(exchanges_first, Some(self.destination.name().into()))
     }
 }
 
@@ -743,7 +770,7 @@ impl RevokedTokens {
     const LEN_MAX: usize = 256;
 
     /// Every token with an id below this one is revoked.
-    pub fn floor(&self) -> u64 {
+    pub fn revoked_below(&self) -> u64 {
         if self.0.len() < Self::LEN_MAX {
             return 0;
         }
@@ -752,7 +779,7 @@ impl RevokedTokens {
 
     /// Whether the token with this id is revoked.
     pub fn contains(&self, token: u64) -> bool {
-        token < self.floor() || self.0.contains(&token)
+        token < self.revoked_below() || self.0.contains(&token)
     }
 
     /// Revokes a token. If the set is full, its lowest id is dropped; that id stays revoked,
@@ -768,7 +795,7 @@ impl RevokedTokens {
 impl User {
     /// The hash to compare `password` with. `None` if the user has no password or `password` is
     /// empty.
-    pub fn hash_for(&self, password: &[u8]) -> Option<&PasswordHash> {
+    pub fn hash_to_verify(&self, password: &[u8]) -> Option<&PasswordHash> {
         if password.is_empty() {
             return None;
         }
@@ -778,7 +805,7 @@ impl User {
     /// Whether `password` is this user's. This can block for long, because some hash algorithms are
     /// slow on purpose.
     pub fn verify_password(&self, password: &[u8]) -> bool {
-        self.hash_for(password)
+        self.hash_to_verify(password)
             .is_some_and(|hash| hash.verify(password))
     }
 
@@ -795,9 +822,9 @@ pub struct Node {
     pub process: NodeIncarnation,
     /// Whether the node's latest incarnation is considered alive.
     pub live: bool,
-    /// The id of the command since which this incarnation knows that the cluster has been up
-    /// without a full restart. A non-durable exchange is deleted once its id is below the `since`
-    /// of every live node.
+    /// The id of the earliest command since which, as far as this incarnation can prove, the
+    /// cluster has been up without a full restart. A non-durable exchange is deleted once its id is
+    /// below the `since` of every live node.
     pub since: u64,
     /// The node's name, which is unique in the cluster.
     pub name: String,
@@ -815,9 +842,9 @@ pub struct Node {
     /// The id of the node's data directory, which is the number of the first incarnation that used
     /// the directory; 0: unknown.
     pub data_dir_id: u64,
-    /// Raft groups with ids below this one are older than the node's data directory. If the node
-    /// has no data for such a group, it may have lost that group's log. 0 for the first directory
-    /// of one of the cluster's initial nodes.
+    /// Raft groups with ids below this one were created before the node's data directory. If the
+    /// node has no data for such a group, it may have lost that group's log. 0 for the first data
+    /// directory of one of the cluster's initial nodes.
     pub first_group: GroupId,
     /// The id of the command that added the node; 0 for one of the cluster's initial nodes.
     pub joined: u64,
@@ -839,9 +866,9 @@ impl Node {
     }
 }
 
-/// A node that was removed for good.
+/// The record of a node that was permanently removed from the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Forgotten {
+pub struct RemovedNode {
     /// The name that the node had.
     pub name: String,
     /// The node's data directories with ids up to this one are banned. The node may rejoin with a

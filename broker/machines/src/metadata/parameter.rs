@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use warren_model::name::VhostName;
 use warren_proto::GroupId;
 
-use crate::auth::Owner;
+use crate::auth::BridgeOwner;
 
 /// A runtime parameter, whose value the state machine does not interpret. It is a global parameter
 /// if vhost and component are empty.
@@ -21,14 +21,14 @@ pub struct Parameter {
     /// For a shovel or a federation upstream: the user whose permissions limit what it may do with
     /// this cluster's queues and exchanges; `None`: no limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub user: Option<Owner>,
+    pub user: Option<BridgeOwner>,
     /// Whether the shovel or upstream was restored from a backup. It then does not run until it is
     /// restarted or set again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,
     /// For a shovel: its progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub checkpoint: Option<Checkpoint>,
+    pub checkpoint: Option<ShovelCheckpoint>,
     /// For a shovel whose user may not declare the shovel's queue: the name of that queue, and the
     /// name of the server-named queue that is used instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -62,7 +62,7 @@ impl Parameter {
     /// The checkpoint from which the shovel resumes if its definition becomes `value`. If `value`
     /// differs from this parameter's value, the shovel was edited, so the count of the messages
     /// that remain to be moved is dropped.
-    pub(super) fn checkpoint_for(&self, value: &str) -> Option<Checkpoint> {
+    pub(super) fn checkpoint_for_definition(&self, value: &str) -> Option<ShovelCheckpoint> {
         let mut checkpoint = self.checkpoint?;
         if self.value != value {
             checkpoint.remaining = None;
@@ -73,7 +73,7 @@ impl Parameter {
 
 /// A shovel's progress, from which the next node that runs it resumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checkpoint {
+pub struct ShovelCheckpoint {
     /// The number of messages to move before the shovel deletes itself; `None`: no limit.
     pub remaining: Option<u64>,
     /// The next offset to read, if the source is a stream.
@@ -92,7 +92,7 @@ pub struct Checkpoint {
 pub struct Landmarks {
     /// The oldest message that the stream had when the shovel last connected.
     pub first: Option<Landmark>,
-    /// The message at [`Checkpoint::offset`], or the one before it.
+    /// The message at [`ShovelCheckpoint::offset`], or the one before it.
     pub latest: Option<Landmark>,
 }
 

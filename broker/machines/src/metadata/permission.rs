@@ -12,12 +12,12 @@ use warren_model::pattern::{self, Pattern};
 
 use super::refusal::Refusal;
 pub use crate::auth::Access;
-use crate::auth::{Device, key_word};
+use crate::auth::{IdentifiedClient, routing_key_word};
 
 // The variables that a topic permission may contain.
-const CLIENT_ID: &str = "{client_id}";
-const USERNAME: &str = "{username}";
-const VHOST: &str = "{vhost}";
+const CLIENT_ID_VARIABLE: &str = "{client_id}";
+const USERNAME_VARIABLE: &str = "{username}";
+const VHOST_VARIABLE: &str = "{vhost}";
 
 /// A regular expression that matches nothing.
 const MATCHES_NOTHING: &str = "(?!)";
@@ -55,32 +55,32 @@ pub struct SetTopicPermission {
 /// Permissions of one user in one vhost.
 #[derive(Clone, Debug)]
 pub struct Permission {
-    configure: Expression,
-    write: Expression,
-    read: Expression,
+    configure: PermissionRegex,
+    write: PermissionRegex,
+    read: PermissionRegex,
 }
 
 /// An unanchored regular expression. The empty one matches only the empty name.
 #[derive(Clone, Debug)]
-struct Expression {
+struct PermissionRegex {
     text: String,
     /// The compiled expression; `None` if the text is not a valid regular expression. It then
     /// matches nothing.
-    pattern: Option<Pattern>,
+    compiled: Option<Pattern>,
 }
 
-impl Expression {
+impl PermissionRegex {
     fn new(text: &str) -> Self {
         let source = if text.is_empty() { "^$" } else { text };
         Self {
             text: text.to_owned(),
-            pattern: Pattern::new(source).ok(),
+            compiled: Pattern::new(source).ok(),
         }
     }
 
     /// Refuses an expression that does not compile.
-    fn check(&self) -> Result<(), Refusal> {
-        if self.pattern.is_some() {
+    fn check_compiles(&self) -> Result<(), Refusal> {
+        if self.compiled.is_some() {
             Ok(())
         } else {
             Err(Refusal::InvalidPattern(self.text.clone()))
@@ -88,7 +88,7 @@ impl Expression {
     }
 
     fn matches(&self, name: &str) -> bool {
-        self.pattern
+        self.compiled
             .as_ref()
             .is_some_and(|pattern| pattern.matches(name))
     }
@@ -96,12 +96,12 @@ impl Expression {
 
 impl Permission {
     /// Compiles the three expressions. Accepts invalid ones, so that a log written by another build
-    /// always applies; [`Permission::check`] reports them.
+    /// always applies; [`Permission::check_patterns_compile`] reports them.
     pub fn new(configure: &str, write: &str, read: &str) -> Self {
         Self {
-            configure: Expression::new(configure),
-            write: Expression::new(write),
-            read: Expression::new(read),
+            configure: PermissionRegex::new(configure),
+            write: PermissionRegex::new(write),
+            read: PermissionRegex::new(read),
         }
     }
 
@@ -110,24 +110,24 @@ impl Permission {
     /// # Errors
     ///
     /// Returns [`Refusal::InvalidPattern`] with the first invalid expression.
-    pub fn check(&self) -> Result<(), Refusal> {
-        self.configure.check()?;
-        self.write.check()?;
-        self.read.check()
+    pub fn check_patterns_compile(&self) -> Result<(), Refusal> {
+        self.configure.check_compiles()?;
+        self.write.check_compiles()?;
+        self.read.check_compiles()
     }
 
     /// Whether `access` to the queue or exchange `name` is granted. The default exchange is checked
     /// under the name `amq.default`.
     pub fn allows(&self, access: Access, name: &str) -> bool {
-        self.expression(access).matches(name)
+        self.regex_for(access).matches(name)
     }
 
     /// The expression's text, for listings.
-    pub fn text(&self, access: Access) -> &str {
-        &self.expression(access).text
+    pub fn pattern_text(&self, access: Access) -> &str {
+        &self.regex_for(access).text
     }
 
-    fn expression(&self, access: Access) -> &Expression {
+    fn regex_for(&self, access: Access) -> &PermissionRegex {
         match access {
             Access::Configure => &self.configure,
             Access::Write => &self.write,
@@ -139,15 +139,16 @@ impl Permission {
 /// The routing keys that a user may use when publishing or binding to one topic exchange.
 #[derive(Clone, Debug)]
 pub struct TopicPermission {
-    write: Expression,
-    read: Expression,
+    write: PermissionRegex,
+    read: PermissionRegex,
 }
 
 impl TopicPermission {
     /// Compiles the write and read expressions, in which `{username}` and `{vhost}` stand for the
-    /// user's and the vhost's name. Accepts invalid ones; [`TopicPermission::check`] reports them.
+    /// user's and the vhost's name. Accepts invalid ones;
+    /// [`TopicPermission::check_patterns_compile`] reports them.
     pub fn new(user: &str, vhost: &str, write: &str, read: &str) -> Self {
-        let variables = Variables::new(user, vhost, None);
+        let variables = VariableReplacements::new(user, vhost, None);
         Self {
             write: variables.compile(write),
             read: variables.compile(read),
@@ -164,21 +165,21 @@ impl TopicPermission {
     /// # Errors
     ///
     /// Returns [`Refusal::InvalidPattern`] with the first invalid expression.
-    pub fn check(&self) -> Result<(), Refusal> {
-        self.write.check()?;
-        self.read.check()
+    pub fn check_patterns_compile(&self) -> Result<(), Refusal> {
+        self.write.check_compiles()?;
+        self.read.check_compiles()
     }
 
     /// The expression's original text, with its variables unexpanded.
-    pub fn text(&self, access: Access) -> &str {
-        &self.expression(access).text
+    pub fn pattern_text(&self, access: Access) -> &str {
+        &self.regex_for(access).text
     }
 
     fn allows(&self, access: Access, routing_key: &str) -> bool {
-        self.expression(access).matches(routing_key)
+        self.regex_for(access).matches(routing_key)
     }
 
-    fn expression(&self, access: Access) -> &Expression {
+    fn regex_for(&self, access: Access) -> &PermissionRegex {
         match access {
             Access::Read => &self.read,
             Access::Write | Access::Configure => &self.write,
@@ -187,20 +188,20 @@ impl TopicPermission {
 }
 
 /// The regular expressions that replace the variables of a topic permission.
-struct Variables {
+struct VariableReplacements {
     username: String,
     vhost: String,
     client_id: String,
 }
 
-impl Variables {
+impl VariableReplacements {
     /// The replacements for a client of `user` in `vhost`. `device` has the client id, if the
     /// client has one; without it, `{client_id}` stays as it is.
-    fn new(user: &str, vhost: &str, device: Option<&Device>) -> Self {
-        let escapes = device.is_some_and(|device| device.escapes);
+    fn new(user: &str, vhost: &str, device: Option<&IdentifiedClient>) -> Self {
+        let escapes = device.is_some_and(|device| device.escapes_dots);
         let client_id = match device {
             Some(device) => name_as_regex(&device.client_id, escapes),
-            None => CLIENT_ID.to_owned(),
+            None => CLIENT_ID_VARIABLE.to_owned(),
         };
         Self {
             username: name_as_regex(user, escapes),
@@ -210,19 +211,19 @@ impl Variables {
     }
 
     /// Compiles `text` with its variables replaced. The expression keeps the original text.
-    fn compile(&self, text: &str) -> Expression {
+    fn compile(&self, text: &str) -> PermissionRegex {
         // Split first, so that a name that contains `{client_id}` is not expanded again.
         let parts: Vec<String> = text
-            .split(CLIENT_ID)
+            .split(CLIENT_ID_VARIABLE)
             .map(|part| {
-                part.replace(USERNAME, &self.username)
-                    .replace(VHOST, &self.vhost)
+                part.replace(USERNAME_VARIABLE, &self.username)
+                    .replace(VHOST_VARIABLE, &self.vhost)
             })
             .collect();
         let expanded = parts.join(&self.client_id);
-        Expression {
+        PermissionRegex {
             text: text.to_owned(),
-            ..Expression::new(&expanded)
+            ..PermissionRegex::new(&expanded)
         }
     }
 }
@@ -230,7 +231,7 @@ impl Variables {
 /// The regular expression that matches exactly `name` as it appears in a routing key. It matches
 /// nothing if `name` has a wildcard.
 fn name_as_regex(name: &str, escapes: bool) -> String {
-    match key_word(name, escapes) {
+    match routing_key_word(name, escapes) {
         Some(word) => pattern::escape(&word),
         None => MATCHES_NOTHING.to_owned(),
     }
@@ -261,16 +262,22 @@ impl TopicPermissions {
     /// These permissions with their variables expanded for one of the user's clients that has a
     /// client id (`device`). Returns `None` if the result would be the same as `self`, so that the
     /// caller can share `self`.
-    pub fn of_client(&self, user: &str, vhost: &str, device: &Device) -> Option<Self> {
-        let is_escaped = |name| key_word(name, device.escapes) != key_word(name, false);
-        let depends_on_device = self.has_variable(CLIENT_ID)
-            || (is_escaped(user) && self.has_variable(USERNAME))
-            || (is_escaped(vhost) && self.has_variable(VHOST));
+    pub fn expanded_for_client(
+        &self,
+        user: &str,
+        vhost: &str,
+        device: &IdentifiedClient,
+    ) -> Option<Self> {
+        let is_escaped =
+            |name| routing_key_word(name, device.escapes_dots) != routing_key_word(name, false);
+        let depends_on_device = self.has_variable(CLIENT_ID_VARIABLE)
+            || (is_escaped(user) && self.has_variable(USERNAME_VARIABLE))
+            || (is_escaped(vhost) && self.has_variable(VHOST_VARIABLE));
         if !depends_on_device {
             return None;
         }
 
-        let variables = Variables::new(user, vhost, Some(device));
+        let variables = VariableReplacements::new(user, vhost, Some(device));
         let mut by_exchange = BTreeMap::new();
         for (exchange, permission) in &self.by_exchange {
             let expanded = TopicPermission {
@@ -298,7 +305,7 @@ impl PartialEq for Permission {
     fn eq(&self, other: &Self) -> bool {
         [Access::Configure, Access::Write, Access::Read]
             .into_iter()
-            .all(|access| self.text(access) == other.text(access))
+            .all(|access| self.pattern_text(access) == other.pattern_text(access))
     }
 }
 

@@ -23,7 +23,7 @@ use super::objects::{Placement, Queue};
 /// Returns at least one node and at most `group_size`. A queue that is declared while a node is
 /// down, or before one of the `members` has first started, still gets its full set of replicas. The
 /// absent node catches up later.
-pub fn place(
+pub fn choose_replica_nodes(
     catalog: &Catalog,
     local: NodeId,
     live: &[NodeId],
@@ -34,11 +34,11 @@ pub fn place(
     candidates.extend(live);
     candidates.extend(members);
     candidates.insert(local);
-    candidates.retain(|node| catalog.may_come_up(*node));
+    candidates.retain(|node| catalog.can_ever_start(*node));
     let candidates: Vec<NodeId> = candidates.into_iter().collect();
 
-    let zone_max = catalog.zone_max_among(&candidates, group_size);
-    let replicas = choose_replicas(catalog, &candidates, local, live, group_size, zone_max);
+    let zone_max = catalog.replicas_per_zone_max_among(&candidates, group_size);
+    let replicas = choose_with_zone_limit(catalog, &candidates, local, live, group_size, zone_max);
     let up_count = replicas
         .iter()
         .filter(|node| **node == local || live.contains(node))
@@ -49,12 +49,12 @@ pub fn place(
 
     // Too few of the chosen nodes are up for a quorum. The queue must work at once, so choose again
     // without the limit per zone. The reconciler spreads the queue when the other zones are back.
-    choose_replicas(catalog, &candidates, local, live, group_size, usize::MAX)
+    choose_with_zone_limit(catalog, &candidates, local, live, group_size, usize::MAX)
 }
 
 /// Picks up to `group_size` of the sorted `candidates`, one by one, by the preferences of
 /// [`place`]. A zone has room while it has fewer than `zone_max` of the replicas.
-fn choose_replicas(
+fn choose_with_zone_limit(
     catalog: &Catalog,
     candidates: &[NodeId],
     local: NodeId,
@@ -70,7 +70,7 @@ fn choose_replicas(
             let replicas_in_zone = catalog.count_in_zone_of(*node, &chosen);
             let is_zone_full = replicas_in_zone >= zone_max;
             let is_down = !live.contains(node);
-            let load = catalog.load(*node).replicas;
+            let load = catalog.node_load(*node).replica_count;
             (is_remote, is_zone_full, is_down, replicas_in_zone, load)
         };
         let remaining = candidates
@@ -99,15 +99,15 @@ impl Catalog {
     }
 
     /// Whether a replica on this node can ever start.
-    fn may_come_up(&self, node: NodeId) -> bool {
+    fn can_ever_start(&self, node: NodeId) -> bool {
         if self.node(node).is_some() {
             return true;
         }
-        // A forced recovery also abandons those of the cluster's initial nodes that had not
-        // registered in the survivors' metadata. It cannot list them as forgotten, because it does
-        // not know them.
+        // A forced recovery also excludes the initial nodes that had not yet registered in the
+        // survivors' metadata. They are not listed as removed, because the survivors do not know
+        // them. So after a forced recovery, no unknown node can start.
         let was_recovered = recovery_epoch_of(self.cluster_id()) > 0;
-        !self.is_gone(node) && !was_recovered
+        !self.is_node_removed(node) && !was_recovered
     }
 
     /// The node's zone, if it has named one.
@@ -131,7 +131,7 @@ impl Catalog {
     /// The most replicas, out of `size`, that one zone may have. Normally that is so few that the
     /// replicas in the other zones are a majority. If `nodes` span too few zones for that, it is
     /// the size of the fullest zone in the most even spread.
-    fn zone_max_among(&self, nodes: &[NodeId], size: usize) -> usize {
+    fn replicas_per_zone_max_among(&self, nodes: &[NodeId], size: usize) -> usize {
         // Number the nodes within each zone from 1. The most even spread takes the nodes with the
         // lowest numbers, and the highest number that it takes is the size of its fullest zone.
         let mut numbers_in_zone: Vec<usize> = (0..nodes.len())
@@ -147,32 +147,38 @@ impl Catalog {
     /// The most replicas, out of an existing queue's `size`, that one zone may have, if the queue
     /// must avoid the `excluded` nodes. The limit also counts on nodes that are down, so that the
     /// outage of one zone does not let another zone collect a majority of the replicas.
-    pub(super) fn zone_replicas_max(&self, excluded: &[NodeId], size: usize) -> usize {
+    pub(super) fn replicas_per_zone_max(&self, excluded: &[NodeId], size: usize) -> usize {
         let nodes: Vec<NodeId> = self
             .started_nodes()
             .filter(|node| !excluded.contains(node))
             .collect();
-        self.zone_max_among(&nodes, size)
+        self.replicas_per_zone_max_among(&nodes, size)
     }
 
     /// Picks one of the `usable` nodes for one more replica of a queue that has `replicas` and
     /// should have `size` of them. It picks the least loaded node in the zone with the fewest of
     /// the replicas. `None` if no node is left in a zone that is below its limit.
-    pub(super) fn spare_node(
+    pub(super) fn node_for_new_replica(
         &self,
         excluded: &[NodeId],
         replicas: &[NodeId],
         size: usize,
         usable: &[NodeId],
     ) -> Option<NodeId> {
-        let zone_max = self.zone_replicas_max(excluded, size);
+        let zone_max = self.replicas_per_zone_max(excluded, size);
         let replicas_in_zone = |node: NodeId| self.count_in_zone_of(node, replicas);
         usable
             .iter()
             .copied()
             .filter(|node| !replicas.contains(node) && !excluded.contains(node))
             .filter(|node| replicas_in_zone(*node) < zone_max)
-            .min_by_key(|node| (replicas_in_zone(*node), self.load(*node).replicas, *node))
+            .min_by_key(|node| {
+                (
+                    replicas_in_zone(*node),
+                    self.node_load(*node).replica_count,
+                    *node,
+                )
+            })
     }
 
     /// Adds `usable` nodes that are not `excluded` to `replicas` until there are `size`, as far as
@@ -185,7 +191,7 @@ impl Catalog {
         usable: &[NodeId],
     ) -> Vec<NodeId> {
         while replicas.len() < size
-            && let Some(spare) = self.spare_node(excluded, &replicas, size, usable)
+            && let Some(spare) = self.node_for_new_replica(excluded, &replicas, size, usable)
         {
             replicas.push(spare);
         }
@@ -194,21 +200,25 @@ impl Catalog {
 
     /// The queue's preferred leader if it is among `replicas`, or else the live one of them that
     /// leads the fewest queues. 0 if `replicas` is empty.
-    pub fn leader_among(&self, queue: &Queue, replicas: &[NodeId]) -> NodeId {
+    pub fn choose_leader_among(&self, queue: &Queue, replicas: &[NodeId]) -> NodeId {
         // The lowest rank is the best, and `false` sorts before `true`.
         let rank = |node: &NodeId| {
             let is_other_leader = *node != queue.preferred_leader();
             let is_down = self.node(*node).is_none_or(|member| !member.live);
-            (is_other_leader, is_down, self.load(*node).leaders)
+            (is_other_leader, is_down, self.node_load(*node).leader_count)
         };
-        replicas.iter().copied().min_by_key(rank).unwrap_or(0)
+        replicas
+            .iter()
+            .copied()
+            .min_by_key(rank)
+            .unwrap_or(NodeId::NONE)
     }
 }
 
 /// Places a new replicated queue that a client of `local` declares. `group_size` and
 /// `leader_locator` apply unless the queue's arguments or policies set them. Nodes that are
 /// `lagging` are avoided like those that are down.
-pub fn place_replicas(
+pub fn place_new_queue(
     catalog: &Catalog,
     local: NodeId,
     members: &[NodeId],
@@ -217,7 +227,7 @@ pub fn place_replicas(
     leader_locator: LeaderLocator,
     declare: &DeclareQueue,
 ) -> Placement {
-    let settings = settings_of(catalog, declare);
+    let settings = new_queue_settings(catalog, declare);
     let group_size = settings.group_size.map_or(group_size, |size| size as usize);
     let leader_locator = settings.leader_locator.unwrap_or(leader_locator);
     new_placement(catalog, local, members, lagging, group_size, leader_locator)
@@ -229,7 +239,7 @@ pub fn place_replicas(
 pub struct BulkPlacer {
     /// The metadata, with the load of the queues placed so far.
     catalog: Catalog,
-    lagging: Vec<NodeId>,
+    lagging_nodes: Vec<NodeId>,
 }
 
 impl BulkPlacer {
@@ -238,21 +248,21 @@ impl BulkPlacer {
     pub fn new(catalog: Catalog, lagging: &[NodeId]) -> Self {
         Self {
             catalog,
-            lagging: lagging.to_vec(),
+            lagging_nodes: lagging.to_vec(),
         }
     }
 
     /// Places the next queue of an import that the node `local` performs. `members` are the
     /// cluster's configured members. `group_size` applies unless the queue's arguments or policies
     /// set it.
-    pub fn place(
+    pub fn place_queue(
         &mut self,
         local: NodeId,
         members: &[NodeId],
         group_size: usize,
         declare: &DeclareQueue,
     ) -> Placement {
-        let settings = settings_of(&self.catalog, declare);
+        let settings = new_queue_settings(&self.catalog, declare);
         let group_size = settings.group_size.map_or(group_size, |size| size as usize);
         let leader = if settings.leader_locator == Some(LeaderLocator::ClientLocal) {
             local
@@ -266,7 +276,7 @@ impl BulkPlacer {
             &self.catalog,
             leader,
             members,
-            &self.lagging,
+            &self.lagging_nodes,
             group_size,
             LeaderLocator::ClientLocal,
         );
@@ -290,7 +300,7 @@ impl BulkPlacer {
         let catalog = &self.catalog;
         let serving_nodes = catalog
             .nodes()
-            .filter(|(id, node)| node.live && !node.draining && !self.lagging.contains(id))
+            .filter(|(id, node)| node.live && !node.draining && !self.lagging_nodes.contains(id))
             .map(|(id, _)| id);
         let mut candidates: Vec<NodeId> = serving_nodes.collect();
 
@@ -299,21 +309,21 @@ impl BulkPlacer {
         // in the meantime.
         if tolerated_failures(group_size) > 0 {
             let is_starting =
-                |node: &NodeId| catalog.node(*node).is_none() && catalog.may_come_up(*node);
+                |node: &NodeId| catalog.node(*node).is_none() && catalog.can_ever_start(*node);
             candidates.extend(members.iter().copied().filter(is_starting));
         }
 
         candidates
             .into_iter()
-            .min_by_key(|node| (catalog.load(*node).leaders, *node != local, *node))
+            .min_by_key(|node| (catalog.node_load(*node).leader_count, *node != local, *node))
     }
 }
 
 /// The settings that a new queue would get from its arguments and policies.
-fn settings_of(catalog: &Catalog, declare: &DeclareQueue) -> Arguments {
+fn new_queue_settings(catalog: &Catalog, declare: &DeclareQueue) -> Arguments {
     let kind = Kind::from_arguments(&declare.arguments);
     let policies = catalog.policies_of_queue(&declare.vhost, kind, &declare.name);
-    policies.settings(kind, &declare.arguments, catalog.version())
+    policies.queue_settings(kind, &declare.arguments, catalog.format_version())
 }
 
 /// Places the hidden queue of an exchange or a protocol, which a client of `local` causes to be
@@ -350,14 +360,14 @@ fn new_placement(
         .filter(|(id, node)| node.live && !lagging.contains(id))
         .map(|(id, _)| id)
         .collect();
-    let replicas = place(catalog, local, &live, members, group_size);
+    let replicas = choose_replica_nodes(catalog, local, &live, members, group_size);
     let leader = match leader_locator {
         LeaderLocator::ClientLocal => replicas.first().copied(),
         LeaderLocator::Balanced => replicas
             .iter()
             .copied()
             .filter(|node| live.contains(node))
-            .min_by_key(|node| (catalog.load(*node).leaders, *node)),
+            .min_by_key(|node| (catalog.node_load(*node).leader_count, *node)),
     };
-    Placement::on(replicas, leader.unwrap_or(0))
+    Placement::replicated(replicas, leader.unwrap_or(NodeId::NONE))
 }

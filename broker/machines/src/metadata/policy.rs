@@ -21,14 +21,14 @@ use warren_model::pattern::Pattern;
 use warren_model::types::Table;
 use warren_proto::version;
 
-pub use super::arguments::keys::Definition;
+pub use super::arguments::keys::PolicyDefinition;
 use super::arguments::keys::{operator_merge, policy_rule};
 use super::arguments::{Arguments, Kind};
 use super::refusal::Refusal;
 
 mod checks;
 
-pub use self::checks::{InvalidDefinition, check_definition, is_operator_key, is_without_effect};
+pub use self::checks::{InvalidDefinition, check_definition, is_ignored_key, is_operator_key};
 
 /// The kinds of objects that a policy applies to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +78,7 @@ impl ApplyTo {
     }
 
     /// The error text for an unknown `apply-to` value. RabbitMQ's text has the double space too.
-    pub fn unrecognised(name: &str) -> String {
+    pub fn unknown_value_error(name: &str) -> String {
         format!(
             "apply-to '{name}' unrecognised; should be one of: 'queues', 'classic_queues',  \
              'quorum_queues', 'streams', 'exchanges', or 'all'"
@@ -116,7 +116,7 @@ pub struct SetPolicy {
     /// Of several matching policies, the one with the highest priority applies.
     pub priority: i64,
     /// The settings that the policy gives.
-    pub definition: Definition,
+    pub definition: PolicyDefinition,
 }
 
 impl SetPolicy {
@@ -126,7 +126,7 @@ impl SetPolicy {
     ///
     /// Returns [`Refusal::InvalidPolicy`] if the name is empty, or the pattern or the definition is
     /// invalid.
-    pub fn check(&self) -> Result<(), Refusal> {
+    pub fn validate(&self) -> Result<(), Refusal> {
         let invalid = |reason: String| Err(Refusal::InvalidPolicy(reason));
         if self.name.is_empty() {
             return invalid("a policy needs a name".to_owned());
@@ -152,28 +152,31 @@ pub(super) struct PolicyKey {
 #[derive(Clone)]
 pub struct Policy {
     /// The policy as it was submitted.
-    pub set: SetPolicy,
+    pub submitted: SetPolicy,
     /// The compiled pattern; `None` if the pattern is invalid. Then the policy matches nothing.
-    compiled: Option<Pattern>,
+    compiled_pattern: Option<Pattern>,
 }
 
 impl Policy {
     /// Compiles the policy's pattern. Accepts an invalid one, so that a log written by another
-    /// build always applies; [`SetPolicy::check`] reports it.
-    pub(super) fn new(set: SetPolicy) -> Self {
-        let compiled = Pattern::new(&set.pattern).ok();
-        Self { set, compiled }
+    /// build always applies; [`SetPolicy::validate`] reports it.
+    pub(super) fn new(submitted: SetPolicy) -> Self {
+        let compiled_pattern = Pattern::new(&submitted.pattern).ok();
+        Self {
+            submitted,
+            compiled_pattern,
+        }
     }
 
     pub(super) fn key(&self) -> PolicyKey {
         PolicyKey {
-            is_operator: self.set.operator,
-            name: self.set.name.clone(),
+            is_operator: self.submitted.operator,
+            name: self.submitted.name.clone(),
         }
     }
 
     fn matches(&self, name: &str) -> bool {
-        self.compiled
+        self.compiled_pattern
             .as_ref()
             .is_some_and(|pattern| pattern.matches(name))
     }
@@ -181,10 +184,12 @@ impl Policy {
     /// The number of regular expression matcher steps that matching the pattern against `name`
     /// takes, rounded up; `None` if that is more than `max`.
     pub(super) fn matching_steps(&self, name: &str, max: usize) -> Option<usize> {
-        let Some(pattern) = &self.compiled else {
+        let Some(pattern) = &self.compiled_pattern else {
             return Some(1);
         };
-        pattern.try_match(name, max).map(|result| result.steps)
+        pattern
+            .match_within_budget(name, max)
+            .map(|result| result.cost_in_steps)
     }
 
     /// Whether the policy can apply to a queue of this type and name. It cannot if the type does
@@ -192,34 +197,34 @@ impl Policy {
     pub fn matches_queue(&self, kind: Kind, name: &str) -> bool {
         let is_supported =
             |key: &String| policy_rule(key).is_none_or(|rule| rule.kinds.contains(&kind));
-        self.set.apply_to.includes_queue(kind)
-            && self.set.definition.keys().all(is_supported)
+        self.submitted.apply_to.includes_queue(kind)
+            && self.submitted.definition.keys().all(is_supported)
             && self.matches(name)
     }
 
     /// Whether the policy can apply to an exchange of this name.
     pub fn matches_exchange(&self, name: &str) -> bool {
-        self.set.apply_to.includes_exchanges() && self.matches(name)
+        self.submitted.apply_to.includes_exchanges() && self.matches(name)
     }
 }
 
 impl fmt::Debug for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.set.fmt(f)
+        self.submitted.fmt(f)
     }
 }
 
 /// A vhost's policies for classic queues. The hidden queue that keeps a protocol's state (a store)
 /// gets them in [`Arguments::policies`], and applies them to its sessions.
 #[derive(Clone, Debug, Default)]
-pub struct Policies(Vec<Arc<Policy>>);
+pub struct ClassicQueuePolicies(Vec<Arc<Policy>>);
 
-impl Policies {
+impl ClassicQueuePolicies {
     /// Encodes as JSON those of a vhost's policies that apply to classic queues. The result is
     /// empty if there are none.
     pub(super) fn encode<'a>(all: impl Iterator<Item = &'a Arc<Policy>>) -> Box<str> {
         let sets: Vec<&SetPolicy> = all
-            .map(|policy| &policy.set)
+            .map(|policy| &policy.submitted)
             .filter(|set| set.apply_to.includes_queue(Kind::Classic))
             .collect();
         if sets.is_empty() {
@@ -246,9 +251,9 @@ impl Policies {
     }
 
     /// The settings that these policies would give a classic queue with this name and no arguments.
-    pub fn settings(&self, name: &str) -> Arguments {
+    pub fn settings_for_queue(&self, name: &str) -> Arguments {
         let policies = EffectivePolicies::for_queue(self.0.iter(), Kind::Classic, name);
-        policies.settings(Kind::Classic, &Table::new(), version::FIRST)
+        policies.queue_settings(Kind::Classic, &Table::new(), version::OLDEST_SUPPORTED)
     }
 }
 
@@ -268,7 +273,7 @@ impl EffectivePolicies {
         kind: Kind,
         name: &str,
     ) -> Self {
-        Self::select(policies, |policy| policy.matches_queue(kind, name))
+        Self::select_highest_priority(policies, |policy| policy.matches_queue(kind, name))
     }
 
     /// Selects the policies that apply to an exchange. `policies` are the vhost's, sorted by name.
@@ -276,18 +281,18 @@ impl EffectivePolicies {
         policies: impl Iterator<Item = &'a Arc<Policy>>,
         name: &str,
     ) -> Self {
-        Self::select(policies, |policy| policy.matches_exchange(name))
+        Self::select_highest_priority(policies, |policy| policy.matches_exchange(name))
     }
 
     /// Selects the user policy and the operator policy with the highest priority among those that
     /// `matches` accepts.
-    fn select<'a>(
+    fn select_highest_priority<'a>(
         policies: impl Iterator<Item = &'a Arc<Policy>>,
         matches: impl Fn(&Policy) -> bool,
     ) -> Self {
         let mut selected = Self::default();
         for policy in policies {
-            let best = if policy.set.operator {
+            let best = if policy.submitted.operator {
                 &mut selected.operator
             } else {
                 &mut selected.user
@@ -296,7 +301,7 @@ impl EffectivePolicies {
             // test, so it comes last.
             let outranks_best = best
                 .as_ref()
-                .is_none_or(|best| best.set.priority < policy.set.priority);
+                .is_none_or(|best| best.submitted.priority < policy.submitted.priority);
             if outranks_best && matches(policy) {
                 *best = Some(Arc::clone(policy));
             }
@@ -305,22 +310,22 @@ impl EffectivePolicies {
     }
 
     /// Whether neither a user policy nor an operator policy applies.
-    pub fn is_none(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.user.is_none() && self.operator.is_none()
     }
 
     /// The merged definition of the user policy and the operator policy. For limits the stricter
     /// value wins, for other keys the operator's.
-    pub fn definition(&self) -> Definition {
+    pub fn merged_definition(&self) -> PolicyDefinition {
         let mut definition = match &self.user {
-            Some(policy) => policy.set.definition.clone(),
-            None => Definition::new(),
+            Some(policy) => policy.submitted.definition.clone(),
+            None => PolicyDefinition::new(),
         };
         let Some(operator_policy) = &self.operator else {
             return definition;
         };
 
-        for (key, operator_value) in &operator_policy.set.definition {
+        for (key, operator_value) in &operator_policy.submitted.definition {
             let merged = if let Some(merge) = operator_merge(key)
                 && let Some(user_number) = definition.get(key).and_then(Value::as_i64)
                 && let Some(operator_number) = operator_value.as_i64()
@@ -336,13 +341,13 @@ impl EffectivePolicies {
 
     /// The effective settings of a queue with these arguments, in a cluster that uses the format
     /// `version`.
-    pub fn settings(&self, kind: Kind, arguments: &Table, version: u16) -> Arguments {
-        Arguments::merged(kind, arguments, &self.definition(), version)
+    pub fn queue_settings(&self, kind: Kind, arguments: &Table, version: u16) -> Arguments {
+        Arguments::merged_with_policies(kind, arguments, &self.merged_definition(), version)
     }
 
     /// The alternate exchange that the policies set. An exchange's own argument takes precedence.
     pub(super) fn alternate_exchange(&self) -> Option<ExchangeName> {
-        let definition = self.definition();
+        let definition = self.merged_definition();
         definition
             .get("alternate-exchange")?
             .as_str()
@@ -351,7 +356,7 @@ impl EffectivePolicies {
 
     /// Whether `self` and `other` have the very same policies, compared by address. A policy that
     /// was set again counts as a different one, even with the same contents.
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub fn ptr_eq(&self, other: &Self) -> bool {
         let address = |policy: &Option<Arc<Policy>>| policy.as_ref().map(Arc::as_ptr);
         address(&self.user) == address(&other.user)
             && address(&self.operator) == address(&other.operator)

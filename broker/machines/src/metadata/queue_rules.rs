@@ -9,7 +9,7 @@ use super::objects::Queue;
 
 /// The arguments that must still match when a client is allowed to redeclare a quorum queue as a
 /// classic queue.
-const COMPARED_ARGUMENTS: [&str; 7] = [
+const RELAXED_REDECLARATION_ARGUMENTS: [&str; 7] = [
     "x-dead-letter-exchange",
     "x-dead-letter-routing-key",
     "x-expires",
@@ -23,17 +23,17 @@ const COMPARED_ARGUMENTS: [&str; 7] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueRules {
     /// The types that new queues may have.
-    pub types: Vec<Kind>,
+    pub allowed_types: Vec<Kind>,
     /// Whether a new queue may be neither durable nor exclusive.
-    pub transient_nonexclusive: bool,
+    pub allows_transient_nonexclusive: bool,
     /// Whether an existing quorum queue may be redeclared as a classic queue.
-    pub relaxed_redeclaration: bool,
+    pub allows_relaxed_redeclaration: bool,
 }
 
 /// Why the node's configuration forbids a new queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QueueNotAllowed {
-    /// The type is not among [`QueueRules::types`].
+    /// The type is not among [`QueueRules::allowed_types`].
     #[error("queue type {} is not enabled", .0.name())]
     Type(Kind),
     /// The queue is neither durable nor exclusive.
@@ -45,11 +45,11 @@ pub enum QueueNotAllowed {
 
 impl Default for QueueRules {
     fn default() -> Self {
-        let types = vec![Kind::Classic, Kind::Quorum, Kind::Stream];
+        let allowed_types = vec![Kind::Classic, Kind::Quorum, Kind::Stream];
         Self {
-            types,
-            transient_nonexclusive: true,
-            relaxed_redeclaration: false,
+            allowed_types,
+            allows_transient_nonexclusive: true,
+            allows_relaxed_redeclaration: false,
         }
     }
 }
@@ -61,14 +61,14 @@ impl QueueRules {
     ///
     /// Fails if the queue's type is disabled, or if it is a forbidden transient, non-exclusive
     /// queue.
-    pub fn check_new(&self, declare: &DeclareQueue) -> Result<(), QueueNotAllowed> {
+    pub fn check_queue_allowed(&self, declare: &DeclareQueue) -> Result<(), QueueNotAllowed> {
         let kind = Kind::from_arguments(&declare.arguments);
-        if !self.types.contains(&kind) {
+        if !self.allowed_types.contains(&kind) {
             return Err(QueueNotAllowed::Type(kind));
         }
 
         let is_transient_nonexclusive = !declare.durable && declare.exclusive_owner.is_none();
-        if is_transient_nonexclusive && !self.transient_nonexclusive {
+        if is_transient_nonexclusive && !self.allows_transient_nonexclusive {
             return Err(QueueNotAllowed::TransientNonexclusive);
         }
         Ok(())
@@ -77,8 +77,12 @@ impl QueueRules {
     /// Relaxes the redeclaration of a quorum queue as a classic queue, if the rules allow that.
     /// Returns the declaration to compare with `existing` instead of `declare`: it can differ from
     /// the queue only in a few essential arguments. Returns `None` if the usual rules apply.
-    pub fn relax(&self, existing: &Queue, declare: &DeclareQueue) -> Option<DeclareQueue> {
-        if !self.relaxed_redeclaration {
+    pub fn relax_redeclaration(
+        &self,
+        existing: &Queue,
+        declare: &DeclareQueue,
+    ) -> Option<DeclareQueue> {
+        if !self.allows_relaxed_redeclaration {
             return None;
         }
         if existing.kind != Kind::Quorum
@@ -87,8 +91,8 @@ impl QueueRules {
             return None;
         }
 
-        let is_compared = |name: &str| COMPARED_ARGUMENTS.contains(&name);
-        let existing_arguments = existing.arguments.unpack();
+        let is_compared = |name: &str| RELAXED_REDECLARATION_ARGUMENTS.contains(&name);
+        let existing_arguments = existing.arguments.decode();
         let from_queue = existing_arguments
             .iter()
             .filter(|(name, _)| !is_compared(name.as_str()));

@@ -63,7 +63,7 @@ pub enum Refusal {
          connection or the exclusive property value does not match that of the original \
          declaration."
     )]
-    Locked(Resource),
+    ExclusiveQueueLocked(Resource),
     /// Clients may not declare queues whose names begin with `amq.`.
     #[error("queue name '{0}' contains reserved prefix 'amq.*'")]
     ReservedQueueName(QueueName),
@@ -93,7 +93,7 @@ pub enum Refusal {
         term: String,
     },
     /// Only queues of other types accept the argument.
-    #[error("invalid arg '{key}' for {resource} of queue type {}", .kind.module())]
+    #[error("invalid arg '{key}' for {resource} of queue type {}", .kind.erlang_module_name())]
     UnsupportedArgument {
         /// The argument's name.
         key: String,
@@ -104,7 +104,7 @@ pub enum Refusal {
     },
     /// A stream's segment size or filter size is out of bounds.
     #[error("{0}")]
-    InvalidSize(String),
+    InvalidStreamSize(String),
     /// An argument that names an exchange is not a string.
     #[error("invalid type '{type_name}' for arg '{key}' in {resource}")]
     InvalidArgumentType {
@@ -124,8 +124,8 @@ pub enum Refusal {
         resource: Resource,
     },
     /// Queues of this type cannot be server-named.
-    #[error("Cannot declare a server-named queue for type {}", .0.module())]
-    ServerNamed(Kind),
+    #[error("Cannot declare a server-named queue for type {}", .0.erlang_module_name())]
+    CannotBeServerNamed(Kind),
     /// The exchange's arguments are not valid for its type.
     #[error("{0}")]
     InvalidExchange(String),
@@ -146,7 +146,7 @@ pub enum Refusal {
     NoParameter,
     /// The vhost has as many queues as its limit allows.
     #[error("cannot declare queue '{queue}': queue limit in vhost '{vhost}' ({max}) is reached")]
-    QueueLimit {
+    VhostQueueLimit {
         /// The queue that was to be declared.
         queue: QueueName,
         /// The vhost that is full.
@@ -183,7 +183,7 @@ pub enum Refusal {
     NameTooLong(usize),
     /// A text in the change exceeds its size limit.
     #[error("{what} has {len} bytes, and may have {max}")]
-    TooLarge {
+    TextTooLong {
         /// Which text it is, such as "the description".
         what: &'static str,
         /// The text's size in bytes.
@@ -193,7 +193,7 @@ pub enum Refusal {
     },
     /// There would be too many policies or parameters.
     #[error("there may be at most {max} {what}")]
-    TooMany {
+    TooManyObjects {
         /// What is counted, such as "policies in a vhost".
         what: &'static str,
         /// The highest number that is allowed.
@@ -204,7 +204,7 @@ pub enum Refusal {
         "matching the vhost's policies against the name '{name}' takes more than {max} steps; \
          simplify the pattern of policy '{policy}', or use fewer policies"
     )]
-    TooMuchMatching {
+    PolicyMatchingTooCostly {
         /// The name of the queue or exchange.
         name: String,
         /// The policy whose pattern took the most steps.
@@ -217,7 +217,7 @@ pub enum Refusal {
         "this needs formats of version {since}, and the cluster uses version {agreed}: upgrade all \
          nodes, and run 'warrenctl enable_feature_flag all'"
     )]
-    NotYet {
+    NeedsNewerFormat {
         /// The format version that the change needs.
         since: u16,
         /// The format version that the cluster uses.
@@ -225,8 +225,8 @@ pub enum Refusal {
     },
     /// An argument needs a newer format version than the cluster uses. Nodes of an older release
     /// would ignore the argument.
-    #[error("'{argument}' cannot be used yet: {}", Self::NotYet { since: *since, agreed: *agreed })]
-    ArgumentNotYet {
+    #[error("'{argument}' cannot be used yet: {}", Self::NeedsNewerFormat { since: *since, agreed: *agreed })]
+    ArgumentNeedsNewerFormat {
         /// The argument's name.
         argument: String,
         /// The format version that the argument needs.
@@ -239,7 +239,7 @@ pub enum Refusal {
         "node '{node}' is of an older release: it supports formats up to version {supported}, and \
          the cluster uses version {agreed}"
     )]
-    TooOld {
+    NodeTooOld {
         /// The node's name.
         node: String,
         /// The highest format version that the node supports.
@@ -249,13 +249,13 @@ pub enum Refusal {
     },
     /// The node with this name cannot be removed from the cluster while it is alive.
     #[error("node '{0}' is still marked alive")]
-    NodeRuns(String),
+    NodeStillAlive(String),
     /// The format version cannot be raised, because some nodes are down or do not support it.
     #[error(
         "formats of version {version} can be enabled once every node runs and supports them; these \
          do not: {nodes}"
     )]
-    NodesBehind {
+    NodesBlockVersion {
         /// The format version that was to be enabled.
         version: u16,
         /// The names of those nodes, separated by commas.
@@ -275,15 +275,15 @@ pub enum Refusal {
     /// member's name.
     #[error("the address {0} is that of node '{1}' already")]
     AddressInUse(String, String),
-    /// The node with this name tries to join with a data directory that was banned when it was
-    /// forgotten.
+    /// The node with this name tries to join with a data directory that was banned when the node
+    /// was removed from the cluster.
     #[error(
         "node '{0}' was forgotten by the cluster, with its data directory; it may join again \
          with an empty one, and with a clock that is not behind the others'"
     )]
-    NodeForgotten(String),
+    DataDirBanned(String),
     /// The node cannot be removed from the cluster while queues are placed on it.
-    #[error("node '{node}' is still to hold a replica of {queue}{}", and_more(*.more))]
+    #[error("node '{node}' is still to hold a replica of {queue}{}", other_queues_suffix(*.more))]
     NodeInUse {
         /// The node's name.
         node: String,
@@ -303,7 +303,7 @@ pub enum Refusal {
     /// Replicas that nodes have on disk, but whose declaration the metadata have lost, cannot be
     /// turned into a queue again. The text says why.
     #[error("the queue cannot be adopted: {0}")]
-    NotAdopted(&'static str),
+    CannotAdoptQueue(&'static str),
     /// The command does not decode or has invalid contents, as when something other than this
     /// broker wrote it.
     #[error("malformed metadata command: {0}")]
@@ -311,7 +311,7 @@ pub enum Refusal {
 }
 
 /// The end of the text of [`Refusal::NodeInUse`], for `more` further queues.
-fn and_more(more: usize) -> String {
+fn other_queues_suffix(more: usize) -> String {
     match more {
         0 => String::new(),
         _ => format!(" and of {more} other queue(s)"),
@@ -332,7 +332,7 @@ impl Refusal {
                 Reason::NotFound
             }
             Self::Repeated { reason, .. } => *reason,
-            Self::Locked(_) => Reason::Locked,
+            Self::ExclusiveQueueLocked(_) => Reason::Locked,
             Self::ReservedQueueName(_)
             | Self::ReservedExchangeName(_)
             | Self::DefaultExchange
@@ -341,7 +341,7 @@ impl Refusal {
             | Self::InvalidArgument { .. }
             | Self::UnsupportedArgument { .. }
             | Self::InvalidArgumentType { .. } => Reason::Conflict,
-            Self::QueueLimit { .. }
+            Self::VhostQueueLimit { .. }
             | Self::ClusterQueueLimit { .. }
             | Self::ExchangeLimit { .. }
             | Self::VhostLimit { .. } => Reason::LimitReached,
@@ -350,33 +350,33 @@ impl Refusal {
             Self::Malformed(_)
             | Self::NodeExists(_)
             | Self::AddressInUse(..)
-            | Self::NodeForgotten(_)
+            | Self::DataDirBanned(_)
             | Self::NodeInUse { .. } => Reason::InternalError,
             Self::VhostExists(_)
             | Self::VhostProtected
-            | Self::NotAdopted(_)
+            | Self::CannotAdoptQueue(_)
             | Self::Migrating(_)
             | Self::MigrationChanged(_)
             | Self::UserExists(_)
             | Self::ExchangeInUse(_)
             | Self::UnknownExchangeType(_)
-            | Self::InvalidSize(_)
+            | Self::InvalidStreamSize(_)
             | Self::InvalidProperty { .. }
-            | Self::ServerNamed(_)
+            | Self::CannotBeServerNamed(_)
             | Self::InvalidExchange(_)
             | Self::InvalidBinding(_)
             | Self::InvalidPattern(_)
             | Self::InvalidPolicy(_)
             | Self::InvalidLimit(_)
             | Self::NameTooLong(_)
-            | Self::TooLarge { .. }
-            | Self::TooMany { .. }
-            | Self::TooMuchMatching { .. }
-            | Self::NotYet { .. }
-            | Self::ArgumentNotYet { .. }
-            | Self::TooOld { .. }
-            | Self::NodeRuns(_)
-            | Self::NodesBehind { .. }
+            | Self::TextTooLong { .. }
+            | Self::TooManyObjects { .. }
+            | Self::PolicyMatchingTooCostly { .. }
+            | Self::NeedsNewerFormat { .. }
+            | Self::ArgumentNeedsNewerFormat { .. }
+            | Self::NodeTooOld { .. }
+            | Self::NodeStillAlive(_)
+            | Self::NodesBlockVersion { .. }
             | Self::AbandonedReplica(_) => Reason::PreconditionFailed,
         }
     }

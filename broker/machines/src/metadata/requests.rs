@@ -14,20 +14,20 @@ use warren_proto::NodeId;
 
 use super::refusal::{Reason, Refusal};
 
-/// How many applied request numbers above a gap are remembered. If there are more, the requests in
-/// the gap are skipped and never performed.
-const AHEAD_MAX: usize = 1 << 16;
+/// How many request numbers above the watermark are remembered as applied. If there are more, the
+/// watermark moves past the first missing numbers, and those requests are never performed.
+const APPLIED_AFTER_GAP_MAX: usize = 1 << 16;
 /// How many refusals are remembered for each node.
-pub(super) const REFUSED_MAX: usize = 256;
+pub(super) const REFUSALS_PER_NODE_MAX: usize = 256;
 /// How many characters of a refusal's text are remembered. The text can quote a client's arguments.
-const TEXT_LEN_MAX: usize = 512;
+const REFUSAL_CHARS_MAX: usize = 512;
 
 /// Identifies a request. Every node applies the command, but only this incarnation of this node
 /// waits for the reply.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct Request {
+pub struct RequestId {
     /// The node that has made the request. The requests of node 0 are not deduplicated.
     pub node: NodeId,
     /// The incarnation of `node` that has made the request.
@@ -44,7 +44,7 @@ pub(super) enum Occurrence {
     Duplicate,
 }
 
-/// What became of a duplicate request when it was first applied.
+/// Whether a duplicate request was performed or refused when it was first applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum FirstOutcome {
     Performed,
@@ -56,8 +56,8 @@ pub(super) enum FirstOutcome {
 /// The requests that were applied, by node. Only a node's latest incarnation that made a request is
 /// tracked; requests of its older incarnations are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Requests {
-    pub(super) nodes: OrdMap<NodeId, AppliedRequests>,
+pub(super) struct RequestHistory {
+    pub(super) by_node: OrdMap<NodeId, AppliedRequests>,
 }
 
 /// Which requests of one incarnation were applied, and which of those were refused.
@@ -65,25 +65,26 @@ pub(super) struct Requests {
 pub(super) struct AppliedRequests {
     pub(super) incarnation: u64,
     /// The watermark: all requests with numbers up to and including this one have been applied.
-    pub(super) floor: u64,
-    /// The numbers of requests that were applied after a gap, all greater than `floor + 1`.
-    pub(super) ahead: OrdSet<u64>,
+    pub(super) applied_through: u64,
+    /// The numbers of requests that were applied after a gap, all greater than
+    /// `applied_through + 1`.
+    pub(super) applied_after_gap: OrdSet<u64>,
     /// The reason and the text of the latest refusals, by request number.
-    pub(super) refused: OrdMap<u64, (Reason, String)>,
-    /// Requests up to this number may have been refused or skipped although they are not in
-    /// `refused`.
-    pub(super) unknown_through: u64,
+    pub(super) refusals: OrdMap<u64, (Reason, String)>,
+    /// The outcome of a request up to this number is unknown unless it is among the remembered
+    /// refusals: the request may have been performed, refused or skipped.
+    pub(super) outcome_unknown_through: u64,
 }
 
-impl Requests {
+impl RequestHistory {
     /// Records that the request is in the log. Requests of node 0 are never recorded, and always
     /// count as new.
-    pub(super) fn record(&mut self, request: Request) -> Occurrence {
-        if request.node == 0 {
+    pub(super) fn record(&mut self, request: RequestId) -> Occurrence {
+        if request.node == NodeId::NONE {
             return Occurrence::First;
         }
 
-        let applied = self.nodes.entry(request.node).or_default();
+        let applied = self.by_node.entry(request.node).or_default();
         if request.incarnation < applied.incarnation {
             return Occurrence::Duplicate;
         }
@@ -96,37 +97,43 @@ impl Requests {
         applied.record(request.id)
     }
 
-    /// Remembers the refusal of a request that [`Requests::record`] has just recorded.
-    pub(super) fn record_refusal(&mut self, request: Request, refusal: &Refusal) {
-        let Some(applied) = self.nodes.get_mut(&request.node) else {
+    /// Remembers the refusal of a request that [`RequestHistory::record`] has just recorded.
+    pub(super) fn record_refusal(&mut self, request: RequestId, refusal: &Refusal) {
+        let Some(applied) = self.by_node.get_mut(&request.node) else {
             return;
         };
-        let text = refusal.to_string().chars().take(TEXT_LEN_MAX).collect();
-        applied.refused.insert(request.id, (refusal.reason(), text));
+        let text = refusal
+            .to_string()
+            .chars()
+            .take(REFUSAL_CHARS_MAX)
+            .collect();
+        applied
+            .refusals
+            .insert(request.id, (refusal.reason(), text));
 
-        if applied.refused.len() > REFUSED_MAX {
+        if applied.refusals.len() > REFUSALS_PER_NODE_MAX {
             let oldest = *applied
-                .refused
+                .refusals
                 .keys()
                 .next()
                 .expect("the map is over its limit");
-            applied.refused.remove(&oldest);
-            applied.unknown_through = applied.unknown_through.max(oldest);
+            applied.refusals.remove(&oldest);
+            applied.outcome_unknown_through = applied.outcome_unknown_through.max(oldest);
         }
     }
 
     /// Looks up whether a duplicate request was performed or refused the first time.
-    pub(super) fn first_outcome(&self, request: Request) -> FirstOutcome {
-        let Some(applied) = self.nodes.get(&request.node) else {
+    pub(super) fn first_outcome(&self, request: RequestId) -> FirstOutcome {
+        let Some(applied) = self.by_node.get(&request.node) else {
             return FirstOutcome::Unknown;
         };
         if applied.incarnation != request.incarnation {
             return FirstOutcome::Unknown;
         }
 
-        if let Some((reason, text)) = applied.refused.get(&request.id).cloned() {
+        if let Some((reason, text)) = applied.refusals.get(&request.id).cloned() {
             FirstOutcome::Refused(Refusal::Repeated { reason, text })
-        } else if request.id > applied.unknown_through {
+        } else if request.id > applied.outcome_unknown_through {
             FirstOutcome::Performed
         } else {
             FirstOutcome::Unknown
@@ -134,29 +141,32 @@ impl Requests {
     }
 
     /// Drops all that is remembered about a node's requests.
-    pub(super) fn forget(&mut self, node: NodeId) {
-        self.nodes.remove(&node);
+    pub(super) fn remove_node(&mut self, node: NodeId) {
+        self.by_node.remove(&node);
     }
 }
 
 impl AppliedRequests {
     /// Records the request number `id`, and raises the watermark as far as there is no gap.
     fn record(&mut self, id: u64) -> Occurrence {
-        if id <= self.floor || self.ahead.contains(&id) {
+        if id <= self.applied_through || self.applied_after_gap.contains(&id) {
             return Occurrence::Duplicate;
         }
-        self.ahead.insert(id);
+        self.applied_after_gap.insert(id);
 
-        if self.ahead.len() > AHEAD_MAX {
+        if self.applied_after_gap.len() > APPLIED_AFTER_GAP_MAX {
             // Give up on the requests in the first gap.
-            let after_gap = self.ahead.get_min().expect("the set is over its limit");
-            self.floor = after_gap - 1;
-            self.unknown_through = self.unknown_through.max(self.floor);
+            let after_gap = self
+                .applied_after_gap
+                .get_min()
+                .expect("the set is over its limit");
+            self.applied_through = after_gap - 1;
+            self.outcome_unknown_through = self.outcome_unknown_through.max(self.applied_through);
         }
 
-        while self.ahead.contains(&(self.floor + 1)) {
-            self.floor += 1;
-            self.ahead.remove(&self.floor);
+        while self.applied_after_gap.contains(&(self.applied_through + 1)) {
+            self.applied_through += 1;
+            self.applied_after_gap.remove(&self.applied_through);
         }
         Occurrence::First
     }

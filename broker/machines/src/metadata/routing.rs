@@ -16,7 +16,7 @@ use warren_proto::queue::DeduplicationKey;
 use warren_proto::{GroupId, version};
 
 use super::catalog::{Catalog, VhostContents};
-use super::filters::Filters;
+use super::filters::TopicFilters;
 use super::objects::{Exchange, Queue};
 
 /// Why a message cannot be routed.
@@ -35,15 +35,15 @@ pub enum Unroutable {
 
 /// Routing searches its visited exchanges linearly while there are fewer than this, then uses a
 /// hash set.
-const FEW_EXCHANGES: usize = 16;
+const LINEAR_SEARCH_EXCHANGES_MAX: usize = 16;
 
 impl Catalog {
     /// The distinct queues that a message is routed to, sorted by group. All its routing keys are
     /// used: its own, CC and BCC.
     ///
-    /// If a delayed exchange delays the message, its hidden queue ([`Queue::is_delay`]) replaces
-    /// all its targets. A recent-history exchange's hidden queue ([`Queue::is_history`]) gets the
-    /// message in addition to the targets.
+    /// If a delayed exchange delays the message, its hidden queue ([`Queue::is_delay_queue`])
+    /// replaces all its targets. A recent-history exchange's hidden queue
+    /// ([`Queue::is_history_queue`]) gets the message in addition to the targets.
     ///
     /// Exchange-to-exchange bindings are followed, visiting each exchange once. If none of an
     /// exchange's bindings matches, its alternate exchange is used, provided that it exists.
@@ -58,7 +58,7 @@ impl Catalog {
         exchange: &str,
         message: &RoutingInput<'_>,
     ) -> Result<Vec<Arc<Queue>>, Unroutable> {
-        self.route_with_keys(vhost, exchange, message, &mut Vec::new())
+        self.route_with_deduplication_keys(vhost, exchange, message, &mut Vec::new())
     }
 
     /// Routes a message as [`Catalog::route`] does, and also collects its de-duplication keys.
@@ -71,7 +71,7 @@ impl Catalog {
     ///
     /// Fails if the vhost or the exchange does not exist, if routing exceeds its cost limit, or if
     /// an exchange on the route has crashed.
-    pub fn route_with_keys(
+    pub fn route_with_deduplication_keys(
         &self,
         vhost: &str,
         exchange: &str,
@@ -91,7 +91,9 @@ impl Catalog {
         groups.sort_unstable();
         groups.dedup();
 
-        let queues = groups.iter().filter_map(|group| self.groups.get(group));
+        let queues = groups
+            .iter()
+            .filter_map(|group| self.queues_by_group.get(group));
         Ok(queues.filter(|queue| !queue.is_ended()).cloned().collect())
     }
 
@@ -113,12 +115,12 @@ impl Catalog {
         let mut targets = Vec::new();
 
         let mut position = 0;
-        while let Some(&exchange) = reached.in_order.get(position) {
+        while let Some(&exchange) = reached.exchanges_in_order.get(position) {
             let key = match inherited_keys.get(&position) {
                 Some(key) => Some(*key),
                 None => self.deduplication_key(exchange, message),
             };
-            let exchanges_before = reached.in_order.len();
+            let exchanges_before = reached.exchanges_in_order.len();
             let groups_before = groups.len();
 
             targets.clear();
@@ -126,13 +128,13 @@ impl Catalog {
                 self.find_targets(contents, exchange, matcher, message, &mut targets)
             })?;
 
-            if let Some(history) = exchange.history_group()
-                && !message.is_not_stored()
+            if let Some(history) = exchange.history_queue_group()
+                && !message.is_excluded_from_history()
             {
                 groups.push(history);
             }
             if targets.is_empty()
-                && let Some(alternate) = &exchange.alternate
+                && let Some(alternate) = &exchange.alternate_exchange
             {
                 reached.add(alternate, message);
             }
@@ -146,11 +148,11 @@ impl Catalog {
             // Pass the de-duplication key on to the exchanges and queues that this exchange has
             // added.
             if let Some(key) = key {
-                let new_positions = exchanges_before..reached.in_order.len();
+                let new_positions = exchanges_before..reached.exchanges_in_order.len();
                 inherited_keys.extend(new_positions.map(|position| (position, key)));
                 keys.extend(groups[groups_before..].iter().map(|group| (*group, key)));
             }
-            if message.work.is_over_limit() {
+            if message.cost.is_over_limit() {
                 return Err(Unroutable::TooMuchWork);
             }
             position += 1;
@@ -165,11 +167,11 @@ impl Catalog {
         exchange: &Exchange,
         message: &RoutingInput<'_>,
     ) -> Option<DeduplicationKey> {
-        let cache = exchange.key_cache.as_ref()?;
-        if self.version() < version::MESSAGE_GROUPS {
+        let cache = exchange.deduplication_cache.as_ref()?;
+        if self.format_version() < version::MESSAGE_GROUPS {
             return None;
         }
-        cache.key(exchange.id, message.headers?)
+        cache.key_from_headers(exchange.id, message.headers?)
     }
 
     /// Fills the empty `targets` with the queues and exchanges to which one exchange passes the
@@ -185,19 +187,19 @@ impl Catalog {
         if matches!(matcher, Matcher::Failed) {
             return Err(Unroutable::ExchangeFailed);
         }
-        if let Some(group) = exchange.delay_group()
+        if let Some(group) = exchange.delay_queue_group()
             && message.delay_ms().is_some()
         {
             targets.push(Target::Queue(group));
             return Ok(());
         }
 
-        matcher.matches(message, targets);
+        matcher.append_matching_targets(message, targets);
         // A store has no bindings. It is a candidate if it has filters on this exchange.
-        for (store, _) in self.store_filters_on(contents, &exchange.name) {
+        for (store, _) in self.stores_filtering_exchange(contents, &exchange.name) {
             targets.push(Target::Queue(store));
         }
-        self.retain_subscribed(message, targets);
+        self.drop_unsubscribed_targets(message, targets);
         if matches!(matcher, Matcher::LocalRandom(_)) {
             self.retain_one_local_queue(message, targets);
         }
@@ -206,34 +208,34 @@ impl Catalog {
 
     /// The topic patterns by which the vhost's protocol stores subscribe to `exchange`, one set for
     /// each store. Stores have these filters in place of bindings.
-    pub fn stored_filters<'a>(
+    pub fn protocol_store_filters<'a>(
         &'a self,
         vhost: &str,
         exchange: &'a str,
-    ) -> impl Iterator<Item = &'a Filters> {
+    ) -> impl Iterator<Item = &'a TopicFilters> {
         self.vhosts
             .get(vhost)
             .into_iter()
-            .flat_map(move |contents| self.store_filters_on(contents, exchange))
+            .flat_map(move |contents| self.stores_filtering_exchange(contents, exchange))
             .map(|(_, filters)| filters)
     }
 
     /// The groups of a vhost's stores that have filters on `exchange`, each with those filters.
-    fn store_filters_on<'a>(
+    fn stores_filtering_exchange<'a>(
         &'a self,
         contents: &'a VhostContents,
         exchange: &'a str,
-    ) -> impl Iterator<Item = (GroupId, &'a Filters)> {
+    ) -> impl Iterator<Item = (GroupId, &'a TopicFilters)> {
         contents
-            .stores
+            .protocol_stores
             .values()
-            .filter_map(|store| Some((*store, self.filters.get(store)?)))
+            .filter_map(|store| Some((*store, self.topic_filters.get(store)?)))
             .filter(move |(_, filters)| filters.exchange.as_deref() == Some(exchange))
     }
 
     /// Removes from `targets` the inboxes and stores in which nobody subscribes to the message.
-    fn retain_subscribed(&self, message: &RoutingInput<'_>, targets: &mut Vec<Target>) {
-        if self.filters.is_empty() {
+    fn drop_unsubscribed_targets(&self, message: &RoutingInput<'_>, targets: &mut Vec<Target>) {
+        if self.topic_filters.is_empty() {
             return;
         }
 
@@ -241,9 +243,10 @@ impl Catalog {
         targets.sort_unstable();
         targets.dedup();
 
-        let matches = |filters: &Filters| filters.matches(message.routing_keys[0], &message.work);
+        let matches =
+            |filters: &TopicFilters| filters.matches(message.routing_keys[0], &message.cost);
         targets.retain(|target| match target {
-            Target::Queue(group) => self.filters.get(group).is_none_or(matches),
+            Target::Queue(group) => self.topic_filters.get(group).is_none_or(matches),
             Target::Exchange(_) => true,
         });
     }
@@ -253,14 +256,14 @@ impl Catalog {
     fn retain_one_local_queue(&self, message: &RoutingInput<'_>, targets: &mut Vec<Target>) {
         targets.retain(|target| match target {
             Target::Queue(group) => self
-                .groups
+                .queues_by_group
                 .get(group)
-                .is_some_and(|queue| queue.is_local(message.node)),
+                .is_some_and(|queue| queue.is_local_to(message.routing_node)),
             Target::Exchange(_) => false,
         });
 
         if targets.len() > 1 {
-            let chosen = message.draw % targets.len() as u64;
+            let chosen = message.random_number % targets.len() as u64;
             targets.swap(0, chosen as usize);
             targets.truncate(1);
         }
@@ -269,7 +272,7 @@ impl Catalog {
 
 /// Routes through the default exchange, for which each routing key is the name of a queue.
 fn route_by_queue_name(contents: &VhostContents, message: &RoutingInput<'_>) -> Vec<Arc<Queue>> {
-    message.work.charge_steps(message.routing_keys.len());
+    message.cost.charge_steps(message.routing_keys.len());
 
     // Inboxes are left out. One would give the message to the subscribers of its first key,
     // bypassing the permissions on their exchange.
@@ -290,38 +293,41 @@ fn route_by_queue_name(contents: &VhostContents, message: &RoutingInput<'_>) -> 
 /// The exchanges that a message has reached so far, each once.
 struct ReachedExchanges<'a> {
     contents: &'a VhostContents,
-    in_order: Vec<&'a Exchange>,
-    /// The ids of the exchanges in `in_order`. The set is only filled once there are
-    /// [`FEW_EXCHANGES`].
-    ids: FxHashSet<u64>,
+    exchanges_in_order: Vec<&'a Exchange>,
+    /// The ids of the exchanges in `exchanges_in_order`. The set is only filled once there are
+    /// [`LINEAR_SEARCH_EXCHANGES_MAX`].
+    exchange_ids: FxHashSet<u64>,
 }
 
 impl<'a> ReachedExchanges<'a> {
     fn new(contents: &'a VhostContents, first: &'a Exchange) -> Self {
         Self {
             contents,
-            in_order: vec![first],
-            ids: FxHashSet::default(),
+            exchanges_in_order: vec![first],
+            exchange_ids: FxHashSet::default(),
         }
     }
 
     /// Appends the exchange `name`, unless it does not exist or the message has reached it before.
     fn add(&mut self, name: &str, message: &RoutingInput<'_>) {
-        message.work.charge_steps(1);
+        message.cost.charge_steps(1);
         let Some(exchange) = self.contents.exchanges.get(name) else {
             return;
         };
 
-        if self.in_order.len() == FEW_EXCHANGES {
-            self.ids.extend(self.in_order.iter().map(|other| other.id));
+        if self.exchanges_in_order.len() == LINEAR_SEARCH_EXCHANGES_MAX {
+            self.exchange_ids
+                .extend(self.exchanges_in_order.iter().map(|other| other.id));
         }
-        let is_new = if self.in_order.len() < FEW_EXCHANGES {
-            self.in_order.iter().all(|other| other.id != exchange.id)
+        let is_new = if self.exchanges_in_order.len() < LINEAR_SEARCH_EXCHANGES_MAX {
+            self.exchanges_in_order
+                .iter()
+                .all(|other| other.id != exchange.id)
         } else {
-            self.ids.insert(exchange.id)
+            self.exchange_ids.insert(exchange.id)
         };
         if is_new {
-            self.in_order.push(exchange);
+            self.exchanges_in_order.push(exchange);
         }
     }
 }

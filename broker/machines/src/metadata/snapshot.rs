@@ -21,10 +21,10 @@ use super::bridge_leases::BridgeLease;
 use super::catalog::{Catalog, VhostContents};
 use super::change::{Bind, DeclareExchange, DeclareQueue};
 use super::codec;
-use super::edit::Edit;
+use super::edit::CatalogEditor;
 use super::filters::ChangeFilters;
 use super::objects::{
-    Exchange, Forgotten, Node, Placement, Queue, RevokedTokens, TrackedConnection, User, Vhost,
+    Exchange, Node, Placement, Queue, RemovedNode, RevokedTokens, TrackedConnection, User, Vhost,
 };
 use super::parameter::Parameter;
 use super::permission::{Access, Permission, SetPermissions, SetTopicPermission};
@@ -33,15 +33,15 @@ use super::refusal::{Reason, Refusal};
 use super::requests::AppliedRequests;
 
 /// The size limit for a chunk that has more than one row.
-const CHUNK_LEN_MAX: usize = 1 << 20;
+const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// One line of a metadata snapshot. A row refers only to what earlier rows contain.
 #[derive(Serialize, Deserialize)]
 enum Row {
     /// The snapshot's first row, with the cluster-wide values.
     Header {
-        /// The agreed format version. Every build that supports it must be able to read the other
-        /// rows.
+        /// The cluster's format version. Every build that supports it must be able to read the
+        /// other rows.
         version: u16,
         cluster_id: String,
         token_key: String,
@@ -57,7 +57,7 @@ enum Row {
         unknown_through: u64,
     },
     Node(Node),
-    Forgotten(NodeId, Forgotten),
+    Forgotten(NodeId, RemovedNode),
     Vhost(Vhost),
     User(User),
     RevokedTokens(u8, RevokedTokens),
@@ -77,7 +77,7 @@ enum Row {
     /// space of a full one.
     Like(GroupId, QueueName, u64, GroupId),
     Store(StoreRow),
-    /// A binding, with its [number](super::Binding::number).
+    /// A binding, with its [number](super::Binding::creation_order).
     Binding(Bind, u64),
     Filters(ChangeFilters),
     Connection(SessionId, TrackedConnection),
@@ -112,13 +112,13 @@ struct StoreRow {
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error("a row does not decode: {0}")]
-    Row(#[from] serde_json::Error),
+    UndecodableRow(#[from] serde_json::Error),
     #[error("rows out of order")]
-    Order,
+    RowsOutOfOrder,
     #[error("{found} rows where {expected} were written")]
-    Cut { expected: u64, found: u64 },
+    WrongRowCount { expected: u64, found: u64 },
     #[error("{0}")]
-    Content(#[from] Refusal),
+    InvalidContent(#[from] Refusal),
 }
 
 /// Encodes rows, and collects them in chunks.
@@ -136,7 +136,7 @@ impl Writer {
         codec::append_json(&mut self.current_chunk, &row, b'\n');
         self.row_count += 1;
 
-        if row_start > 0 && self.current_chunk.len() > CHUNK_LEN_MAX {
+        if row_start > 0 && self.current_chunk.len() > CHUNK_BYTES_MAX {
             let earlier_rows = Bytes::copy_from_slice(&self.current_chunk[..row_start]);
             self.full_chunks.push(earlier_rows);
             self.current_chunk.drain(..row_start);
@@ -156,9 +156,9 @@ impl Writer {
 pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     let mut writer = Writer::default();
     writer.push(Row::Header {
-        version: catalog.version(),
+        version: catalog.format_version(),
         cluster_id: catalog.cluster_id.clone(),
-        token_key: catalog.token_key.clone(),
+        token_key: catalog.token_signing_key.clone(),
         routing_version: catalog.routing_version,
     });
 
@@ -166,13 +166,13 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     for vhost in catalog.vhosts() {
         writer.push(Row::Vhost(Vhost::clone(vhost)));
     }
-    write_accounts(catalog, &mut writer);
+    write_users_and_permissions(catalog, &mut writer);
     write_parameters_and_policies(catalog, &mut writer);
     write_exchanges(catalog, &mut writer);
     write_queues(catalog, &mut writer);
     write_stores(catalog, &mut writer);
     write_bindings_and_filters(catalog, &mut writer);
-    for (session, connection) in &catalog.connections {
+    for (session, connection) in &catalog.tracked_connections {
         writer.push(Row::Connection(
             *session,
             TrackedConnection::clone(connection),
@@ -182,36 +182,36 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     writer.finish()
 }
 
-/// Writes the nodes' applied requests, the members and the forgotten nodes.
+/// Writes the nodes' applied requests, the members and the removed nodes.
 fn write_nodes(catalog: &Catalog, writer: &mut Writer) {
-    for (node, applied) in &catalog.requests.nodes {
+    for (node, applied) in &catalog.applied_requests.by_node {
         writer.push(Row::Requests {
             node: *node,
             incarnation: applied.incarnation,
-            floor: applied.floor,
-            ahead: applied.ahead.iter().copied().collect(),
+            floor: applied.applied_through,
+            ahead: applied.applied_after_gap.iter().copied().collect(),
             refused: applied
-                .refused
+                .refusals
                 .iter()
                 .map(|(id, why)| (*id, why.clone()))
                 .collect(),
-            unknown_through: applied.unknown_through,
+            unknown_through: applied.outcome_unknown_through,
         });
     }
     for node in catalog.nodes.values() {
         writer.push(Row::Node(Node::clone(node)));
     }
-    for (node, forgotten) in &catalog.forgotten {
-        writer.push(Row::Forgotten(*node, Forgotten::clone(forgotten)));
+    for (node, forgotten) in &catalog.removed_nodes {
+        writer.push(Row::Forgotten(*node, RemovedNode::clone(forgotten)));
     }
 }
 
 /// Writes the users, the revoked tokens, the permissions and the topic permissions.
-fn write_accounts(catalog: &Catalog, writer: &mut Writer) {
+fn write_users_and_permissions(catalog: &Catalog, writer: &mut Writer) {
     for user in catalog.users.values() {
         writer.push(Row::User(User::clone(user)));
     }
-    for (bucket, tokens) in &catalog.revoked_tokens {
+    for (bucket, tokens) in &catalog.revoked_external_tokens {
         writer.push(Row::RevokedTokens(*bucket, RevokedTokens::clone(tokens)));
     }
 
@@ -219,9 +219,9 @@ fn write_accounts(catalog: &Catalog, writer: &mut Writer) {
         writer.push(Row::Permissions(SetPermissions {
             user: user.clone(),
             vhost: vhost.clone(),
-            configure: permission.text(Access::Configure).to_owned(),
-            write: permission.text(Access::Write).to_owned(),
-            read: permission.text(Access::Read).to_owned(),
+            configure: permission.pattern_text(Access::Configure).to_owned(),
+            write: permission.pattern_text(Access::Write).to_owned(),
+            read: permission.pattern_text(Access::Read).to_owned(),
         }));
     }
     for ((user, vhost), permissions) in &catalog.topic_permissions {
@@ -230,8 +230,8 @@ fn write_accounts(catalog: &Catalog, writer: &mut Writer) {
                 user: user.clone(),
                 vhost: vhost.clone(),
                 exchange: exchange.clone(),
-                write: permission.text(Access::Write).to_owned(),
-                read: permission.text(Access::Read).to_owned(),
+                write: permission.pattern_text(Access::Write).to_owned(),
+                read: permission.pattern_text(Access::Read).to_owned(),
             }));
         }
     }
@@ -247,7 +247,7 @@ fn write_parameters_and_policies(catalog: &Catalog, writer: &mut Writer) {
     }
     for contents in catalog.vhosts.values() {
         for policy in contents.policies.values() {
-            writer.push(Row::Policy(policy.set.clone()));
+            writer.push(Row::Policy(policy.submitted.clone()));
         }
     }
 }
@@ -259,7 +259,7 @@ fn write_exchanges(catalog: &Catalog, writer: &mut Writer) {
         for exchange in contents.exchanges.values() {
             writer.push(Row::Exchange {
                 id: exchange.id,
-                declared: declared_exchange(catalog, exchange),
+                declared: exchange_declaration(catalog, exchange),
             });
         }
     }
@@ -267,7 +267,7 @@ fn write_exchanges(catalog: &Catalog, writer: &mut Writer) {
 
 /// Writes the clients' queues and the ended queues, each as a [`Row::Like`] if that is possible.
 fn write_queues(catalog: &Catalog, writer: &mut Writer) {
-    // For each likeness, the group of the first queue that has it.
+    // For each combination of shared properties, the group id of the first queue that has it.
     let mut models = FxHashMap::default();
 
     for queue in catalog.all_queues() {
@@ -276,7 +276,7 @@ fn write_queues(catalog: &Catalog, writer: &mut Writer) {
         }
 
         let mut model = queue.group;
-        if let Some(likeness) = Likeness::of(queue) {
+        if let Some(likeness) = SharedQueueProperties::of(queue) {
             model = *models.entry(likeness).or_insert(queue.group);
         }
 
@@ -291,18 +291,18 @@ fn write_queues(catalog: &Catalog, writer: &mut Writer) {
 
 /// What a queue must have in common with another one to be written as a [`Row::Like`].
 #[derive(PartialEq, Eq, Hash)]
-struct Likeness<'a> {
+struct SharedQueueProperties<'a> {
     vhost: &'a VhostName,
     arguments: &'a [u8],
     declared_durable: bool,
     auto_delete: bool,
     may_have_dead_letters: bool,
-    configured: u64,
+    settings_epoch: u64,
     /// The placement, with its epoch set to 0.
     placement: Placement,
 }
 
-impl<'a> Likeness<'a> {
+impl<'a> SharedQueueProperties<'a> {
     /// The properties by which `queue` is compared with others for the short form of a row; `None`
     /// for an unusual queue, which always gets a full row.
     fn of(queue: &'a Queue) -> Option<Self> {
@@ -315,21 +315,21 @@ impl<'a> Likeness<'a> {
             declared_durable: queue.declared_durable,
             auto_delete: queue.auto_delete,
             may_have_dead_letters: queue.may_have_dead_letters,
-            configured: queue.configured,
-            placement: with_epoch(queue.placement.clone(), 0),
+            settings_epoch: queue.settings_epoch,
+            placement: with_placement_epoch(queue.placement.clone(), 0),
         })
     }
 }
 
 fn write_stores(catalog: &Catalog, writer: &mut Writer) {
     for vhost in catalog.vhosts.keys() {
-        for store in catalog.stores(vhost) {
+        for store in catalog.protocol_stores(vhost) {
             writer.push(Row::Store(StoreRow {
                 name: store.name.clone(),
                 group: store.group,
                 vhost: store.vhost.clone(),
                 placement: store.placement.clone(),
-                configured: store.configured,
+                configured: store.settings_epoch,
                 skipped_entries: store.skipped_entries.clone(),
             }));
         }
@@ -338,11 +338,14 @@ fn write_stores(catalog: &Catalog, writer: &mut Writer) {
 
 fn write_bindings_and_filters(catalog: &Catalog, writer: &mut Writer) {
     for contents in catalog.vhosts.values() {
-        for binding in contents.bindings.values() {
-            writer.push(Row::Binding(binding.to_bind(), binding.number));
+        for binding in contents.bindings_by_source.values() {
+            writer.push(Row::Binding(
+                binding.to_bind_request(),
+                binding.creation_order,
+            ));
         }
     }
-    for (group, filters) in &catalog.filters {
+    for (group, filters) in &catalog.topic_filters {
         for change in filters.to_changes(*group) {
             writer.push(Row::Filters(change));
         }
@@ -352,8 +355,8 @@ fn write_bindings_and_filters(catalog: &Catalog, writer: &mut Writer) {
 fn queue_row(queue: &Queue) -> QueueRow {
     QueueRow {
         group: queue.group,
-        declared: declared_queue(queue),
-        configured: queue.configured,
+        declared: queue_declaration(queue),
+        configured: queue.settings_epoch,
         may_have_dead_letters: queue.may_have_dead_letters,
         is_ended: queue.is_ended(),
         skipped_entries: queue.skipped_entries.clone(),
@@ -361,7 +364,7 @@ fn queue_row(queue: &Queue) -> QueueRow {
 }
 
 /// `placement` with its placement epoch replaced by `epoch`. A transient placement has none.
-fn with_epoch(mut placement: Placement, epoch: u64) -> Placement {
+fn with_placement_epoch(mut placement: Placement, epoch: u64) -> Placement {
     if let Placement::Replicated {
         placement_epoch, ..
     } = &mut placement
@@ -372,10 +375,10 @@ fn with_epoch(mut placement: Placement, epoch: u64) -> Placement {
 }
 
 /// The declaration that recreates `exchange`, with the current placement of its hidden queue.
-fn declared_exchange(catalog: &Catalog, exchange: &Exchange) -> DeclareExchange {
+fn exchange_declaration(catalog: &Catalog, exchange: &Exchange) -> DeclareExchange {
     let hidden_queue = exchange
         .hidden_queue_group()
-        .and_then(|group| catalog.groups.get(&group));
+        .and_then(|group| catalog.queues_by_group.get(&group));
     DeclareExchange {
         vhost: exchange.vhost.clone(),
         name: exchange.name.clone(),
@@ -383,20 +386,20 @@ fn declared_exchange(catalog: &Catalog, exchange: &Exchange) -> DeclareExchange 
         durable: exchange.durable,
         auto_delete: exchange.auto_delete,
         internal: exchange.internal,
-        arguments: exchange.arguments.unpack(),
+        arguments: exchange.arguments.decode(),
         delays: hidden_queue.map(|queue| queue.placement.clone()),
     }
 }
 
 /// The declaration that recreates `queue`, with its current placement.
-fn declared_queue(queue: &Queue) -> DeclareQueue {
+fn queue_declaration(queue: &Queue) -> DeclareQueue {
     DeclareQueue {
         vhost: queue.vhost.clone(),
         name: queue.name.clone(),
         durable: queue.declared_durable,
         auto_delete: queue.auto_delete,
         exclusive_owner: queue.exclusive_owner,
-        arguments: queue.arguments.unpack(),
+        arguments: queue.arguments.decode(),
         placement: queue.placement.clone(),
     }
 }
@@ -408,7 +411,9 @@ pub(super) fn read(chunks: &[Bytes]) -> Result<Catalog, RestoreError> {
         Ok(()) => Ok(catalog),
         // A snapshot from a newer build may have rows that this one cannot parse: report the
         // version, not corruption.
-        Err(_) if catalog.version > version::LATEST => Err(RestoreError::Version(catalog.version)),
+        Err(_) if catalog.format_version > version::LATEST => {
+            Err(RestoreError::UnsupportedVersion(catalog.format_version))
+        }
         Err(error) => Err(RestoreError::Damaged(error.to_string())),
     }
 }
@@ -424,11 +429,11 @@ fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
         routing_version,
     }) = rows.next().transpose()?
     else {
-        return Err(Error::Order);
+        return Err(Error::RowsOutOfOrder);
     };
-    catalog.version = version;
+    catalog.format_version = version;
     catalog.cluster_id = cluster_id;
-    catalog.token_key = token_key;
+    catalog.token_signing_key = token_key;
 
     let mut found = 1;
     let expected = loop {
@@ -441,10 +446,10 @@ fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
         found += 1;
     };
     if found != expected {
-        return Err(Error::Cut { expected, found });
+        return Err(Error::WrongRowCount { expected, found });
     }
     if rows.next().is_some() {
-        return Err(Error::Order);
+        return Err(Error::RowsOutOfOrder);
     }
     // Restore the routing version last, because adding objects changes it.
     catalog.routing_version = routing_version;
@@ -454,36 +459,37 @@ fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
 /// Adds the object of one row to the catalog. Fails if the row refers to something that earlier
 /// rows do not contain.
 fn restore_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
-    // The effects are discarded: after a restore, `Catalog::changes_since` computes the right ones.
-    let mut edit = Edit {
+    // The effects are discarded: after a restore, `Catalog::append_effects_since` computes the
+    // right ones.
+    let mut edit = CatalogEditor {
         catalog,
         effects: &mut Vec::new(),
-        id: 0,
+        command_id: 0,
     };
     match row {
-        Row::Header { .. } | Row::End(_) => return Err(Error::Order),
+        Row::Header { .. } | Row::End(_) => return Err(Error::RowsOutOfOrder),
         Row::Requests {
             node,
             incarnation,
-            floor,
+            floor: applied_through,
             ahead,
             refused,
-            unknown_through,
+            unknown_through: outcome_unknown_through,
         } => {
             let applied = AppliedRequests {
                 incarnation,
-                floor,
-                ahead: ahead.into_iter().collect(),
-                refused: refused.into_iter().collect(),
-                unknown_through,
+                applied_through,
+                applied_after_gap: ahead.into_iter().collect(),
+                refusals: refused.into_iter().collect(),
+                outcome_unknown_through,
             };
-            edit.catalog.requests.nodes.insert(node, applied);
+            edit.catalog.applied_requests.by_node.insert(node, applied);
         }
         Row::Node(node) => {
             edit.catalog.nodes.insert(node.process.node, Arc::new(node));
         }
         Row::Forgotten(node, forgotten) => {
-            edit.catalog.forgotten.insert(node, Arc::new(forgotten));
+            edit.catalog.removed_nodes.insert(node, Arc::new(forgotten));
         }
         Row::Vhost(vhost) => {
             let name = vhost.name.clone();
@@ -493,7 +499,9 @@ fn restore_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
         }
         Row::User(user) => edit.put_user(user),
         Row::RevokedTokens(bucket, tokens) => {
-            edit.catalog.revoked_tokens.insert(bucket, Arc::new(tokens));
+            edit.catalog
+                .revoked_external_tokens
+                .insert(bucket, Arc::new(tokens));
         }
         Row::Permissions(set) => {
             let permission = Permission::new(&set.configure, &set.write, &set.read);
@@ -513,7 +521,7 @@ fn restore_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
                 .catalog
                 .vhosts
                 .get_mut(&*set.vhost)
-                .ok_or(Error::Order)?;
+                .ok_or(Error::RowsOutOfOrder)?;
             let policy = Policy::new(set);
             contents.policies.insert(policy.key(), Arc::new(policy));
         }
@@ -521,8 +529,8 @@ fn restore_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             let Ok(kind) = declared.kind.parse() else {
                 return Err(Refusal::UnknownExchangeType(declared.kind).into());
             };
-            edit.catalog.expect_contents(&declared.vhost)?;
-            edit.id = id;
+            edit.catalog.require_vhost_contents(&declared.vhost)?;
+            edit.command_id = id;
             edit.add_exchange(kind, declared);
         }
         Row::Queue(row) => restore_queue(&mut edit, row)?,
@@ -530,11 +538,11 @@ fn restore_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             let model = edit
                 .catalog
                 .queue_by_group(model_group)
-                .ok_or(Error::Order)?;
+                .ok_or(Error::RowsOutOfOrder)?;
             let mut row = queue_row(model);
             row.group = group;
             row.declared.name = name;
-            row.declared.placement = with_epoch(row.declared.placement, placement_epoch);
+            row.declared.placement = with_placement_epoch(row.declared.placement, placement_epoch);
             restore_queue(&mut edit, row)?;
         }
         Row::Store(row) => restore_store(&mut edit, row)?,
@@ -542,7 +550,7 @@ fn restore_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
         Row::Filters(change) => edit.change_filters(change),
         Row::Connection(session, connection) => {
             edit.catalog
-                .connections
+                .tracked_connections
                 .insert(session, Arc::new(connection));
         }
     }
@@ -552,33 +560,33 @@ fn restore_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
 /// Recreates the row's queue under its old group id, and then restores the state that its
 /// declaration does not give: its skipped entries, whether it may have dead letters, and whether it
 /// was deleted.
-fn restore_queue(edit: &mut Edit<'_>, row: QueueRow) -> Result<(), Error> {
-    edit.id = row.group;
+fn restore_queue(edit: &mut CatalogEditor<'_>, row: QueueRow) -> Result<(), Error> {
+    edit.command_id = row.group.get();
     let queue = edit
         .add_queue(row.declared, Some(row.configured))
-        .ok_or(Error::Order)?;
+        .ok_or(Error::RowsOutOfOrder)?;
     edit.replace_queue(Queue {
         may_have_dead_letters: row.may_have_dead_letters,
         skipped_entries: row.skipped_entries,
         ..Queue::clone(&queue)
     });
     if row.is_ended {
-        edit.end_queue(row.group);
+        edit.delete_queue(row.group);
     }
     Ok(())
 }
 
 /// Declares the row's store again under its old group.
-fn restore_store(edit: &mut Edit<'_>, row: StoreRow) -> Result<(), Error> {
-    edit.catalog.expect_contents(&row.vhost)?;
-    edit.id = row.group;
-    edit.add_store(row.vhost, row.name, row.placement, row.configured);
+fn restore_store(edit: &mut CatalogEditor<'_>, row: StoreRow) -> Result<(), Error> {
+    edit.catalog.require_vhost_contents(&row.vhost)?;
+    edit.command_id = row.group.get();
+    edit.add_protocol_store(row.vhost, row.name, row.placement, row.configured);
 
     let store = edit
         .catalog
         .queue_by_group(row.group)
         .cloned()
-        .ok_or(Error::Order)?;
+        .ok_or(Error::RowsOutOfOrder)?;
     edit.set_skipped_entries(&store, row.skipped_entries);
     Ok(())
 }

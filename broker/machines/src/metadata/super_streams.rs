@@ -23,7 +23,7 @@ use super::placement::BulkPlacer;
 use super::resource::Resource;
 
 /// The binding argument that gives a partition's position in its super stream.
-const ORDER: &str = "x-stream-partition-order";
+const PARTITION_ORDER_ARGUMENT: &str = "x-stream-partition-order";
 
 /// A stream with the binding that makes it a partition.
 type Partition<'a> = (&'a Arc<Queue>, &'a Arc<Binding>);
@@ -41,13 +41,13 @@ pub struct SuperStream {
 
 /// What decides where a new super stream's partitions get their replicas, besides the catalog.
 #[derive(Clone, Copy, Debug)]
-pub struct PartitionPlacing<'a> {
+pub struct PartitionPlacementInput<'a> {
     /// The node that handles the request.
-    pub local: NodeId,
+    pub local_node: NodeId,
     /// The configured members of the cluster, including those that have not started yet.
     pub members: &'a [NodeId],
     /// The nodes to avoid because they are slow.
-    pub lagging: &'a [NodeId],
+    pub lagging_nodes: &'a [NodeId],
     /// The number of replicas, unless the arguments or a policy set it.
     pub group_size: usize,
 }
@@ -61,20 +61,22 @@ impl SuperStream {
     /// Refuses with [`Reason::Conflict`] if the exchange or a stream exists already, and with
     /// [`Reason::PreconditionFailed`] if a name, key or argument is invalid or the limit is
     /// reached.
-    pub fn declaration(
+    pub fn declaration_change(
         &self,
         catalog: &Catalog,
         vhost: &VhostName,
-        placing: PartitionPlacing<'_>,
+        placing: PartitionPlacementInput<'_>,
         queues_max: u64,
     ) -> Result<Change, Refusal> {
         self.check_names_and_keys()?;
         if catalog.exchange(vhost, &self.name).is_some() {
-            return Err(exists_already(&Resource::exchange(vhost, &self.name)));
+            return Err(already_exists_refusal(&Resource::exchange(
+                vhost, &self.name,
+            )));
         }
-        let queue_count = catalog.groups.len() + self.partitions.len();
+        let queue_count = catalog.queues_by_group.len() + self.partitions.len();
         if queues_max > 0 && queue_count as u64 > queues_max {
-            return Err(invalid(format!(
+            return Err(precondition_failed(format!(
                 "the cluster would have more than {queues_max} queues"
             )));
         }
@@ -88,22 +90,27 @@ impl SuperStream {
             ..DeclareExchange::default()
         })];
 
-        let mut placer = BulkPlacer::new(catalog.clone(), placing.lagging);
+        let mut placer = BulkPlacer::new(catalog.clone(), placing.lagging_nodes);
         for ((name, key), order) in self.partitions.iter().zip(0_i64..) {
             if catalog.queue(vhost, name).is_some() {
-                return Err(exists_already(&Resource::queue(vhost, name)));
+                return Err(already_exists_refusal(&Resource::queue(vhost, name)));
             }
-            let mut declare = self.unplaced_stream(vhost, name);
-            check_new_queue(&declare).map_err(|refusal| invalid(refusal.to_string()))?;
-            declare.placement =
-                placer.place(placing.local, placing.members, placing.group_size, &declare);
+            let mut declare = self.unplaced_stream_declaration(vhost, name);
+            check_new_queue(&declare)
+                .map_err(|refusal| precondition_failed(refusal.to_string()))?;
+            declare.placement = placer.place_queue(
+                placing.local_node,
+                placing.members,
+                placing.group_size,
+                &declare,
+            );
 
             let bind = Bind {
                 vhost: vhost.clone(),
                 source: self.name.as_str().into(),
                 destination: Destination::Queue(declare.name.clone()),
                 routing_key: key.as_str().into(),
-                arguments: table_with(ORDER, order),
+                arguments: table_with(PARTITION_ORDER_ARGUMENT, order),
                 session: SessionId::SYSTEM,
             };
             changes.push(Change::DeclareQueue(declare));
@@ -119,27 +126,31 @@ impl SuperStream {
         for (name, _) in &self.partitions {
             let is_new = partition_names.insert(name);
             if !is_new {
-                return Err(invalid(format!("the partition '{name}' is named twice")));
+                return Err(precondition_failed(format!(
+                    "the partition '{name}' is named twice"
+                )));
             }
         }
 
         for name in partition_names.into_iter().chain([&self.name]) {
-            check_queue_name(name).map_err(|refusal| invalid(refusal.to_string()))?;
+            check_queue_name(name).map_err(|refusal| precondition_failed(refusal.to_string()))?;
             if name.is_empty() || name.contains(['\r', '\n']) {
-                return Err(invalid(format!(
+                return Err(precondition_failed(format!(
                     "the name {name:?} is empty or has a line break"
                 )));
             }
         }
 
         if self.partitions.iter().any(|(_, key)| key.len() > LEN_MAX) {
-            return Err(invalid("a binding key has more than 255 bytes".to_owned()));
+            return Err(precondition_failed(
+                "a binding key has more than 255 bytes".to_owned(),
+            ));
         }
         Ok(())
     }
 
     /// The declaration of the partition `name`, with a dummy placement that the caller replaces.
-    fn unplaced_stream(&self, vhost: &VhostName, name: &str) -> DeclareQueue {
+    fn unplaced_stream_declaration(&self, vhost: &VhostName, name: &str) -> DeclareQueue {
         DeclareQueue {
             vhost: vhost.clone(),
             name: name.into(),
@@ -161,8 +172,12 @@ impl Catalog {
     /// # Errors
     ///
     /// Refuses with [`Reason::NotFound`] if the exchange does not exist.
-    pub fn partitions(&self, vhost: &str, name: &str) -> Result<Vec<Partition<'_>>, Refusal> {
-        self.expect_exchange(vhost, name)?;
+    pub fn super_stream_partitions(
+        &self,
+        vhost: &str,
+        name: &str,
+    ) -> Result<Vec<Partition<'_>>, Refusal> {
+        self.require_exchange(vhost, name)?;
 
         let mut partitions = Vec::new();
         for binding in self.bindings_from(vhost, name) {
@@ -191,10 +206,16 @@ impl Catalog {
             if_unused: false,
         })];
 
-        for (queue, binding) in self.partitions(vhost, name)? {
-            if binding.arguments.unpack().get(ORDER).is_none() {
-                return Err(invalid(format!(
-                    "'{name}' is no super stream: the stream '{}' is bound to it without {ORDER}",
+        for (queue, binding) in self.super_stream_partitions(vhost, name)? {
+            if binding
+                .arguments
+                .decode()
+                .get(PARTITION_ORDER_ARGUMENT)
+                .is_none()
+            {
+                return Err(precondition_failed(format!(
+                    "'{name}' is no super stream: the stream '{}' is bound to it without \
+                     {PARTITION_ORDER_ARGUMENT}",
                     queue.name
                 )));
             }
@@ -206,8 +227,8 @@ impl Catalog {
 
 /// The position that a binding gives its partition, as a number or as a number in a string.
 fn partition_order(binding: &Binding) -> Option<i64> {
-    let arguments = binding.arguments.unpack();
-    let order = arguments.get(ORDER)?;
+    let arguments = binding.arguments.decode();
+    let order = arguments.get(PARTITION_ORDER_ARGUMENT)?;
     order.as_i64().or_else(|| order.as_str()?.parse().ok())
 }
 
@@ -218,10 +239,10 @@ fn table_with(key: &'static str, value: impl Into<Value>) -> Table {
     table
 }
 
-fn invalid(text: String) -> Refusal {
+fn precondition_failed(text: String) -> Refusal {
     Refusal::new(Reason::PreconditionFailed, text)
 }
 
-fn exists_already(resource: &Resource) -> Refusal {
+fn already_exists_refusal(resource: &Resource) -> Refusal {
     Refusal::new(Reason::Conflict, format!("{resource} exists already"))
 }

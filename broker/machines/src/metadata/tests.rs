@@ -1,10 +1,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::auth::{Algorithm, PasswordHash};
+use crate::auth::{HashAlgorithm, PasswordHash};
 use bytes::Bytes;
 use warren_model::exchange::{Matcher, RoutingInput, Target};
 use warren_model::types::{Table, Value};
+use warren_proto::NodeId;
 use warren_proto::machine::{Machine as _, Meta};
 use warren_proto::record::SessionId;
 use warren_proto::version;
@@ -44,7 +45,7 @@ impl Node {
         };
         node.apply(&Change::Bootstrap(Bootstrap { version, ..latest }));
         node.apply(&Change::NodeUp {
-            process: process(1, 1),
+            process: process(NodeId(1), 1),
             name: "one".into(),
             address: String::new(),
             zone: String::new(),
@@ -61,8 +62,8 @@ impl Node {
 
     fn apply(&mut self, change: &Change) -> Vec<Effect> {
         self.request += 1;
-        let payload = change.encode(Request {
-            node: 1,
+        let payload = change.encode(RequestId {
+            node: NodeId(1),
             incarnation: 1,
             id: self.request,
         });
@@ -74,7 +75,7 @@ impl Node {
         let meta = Meta {
             index: self.index,
             term: 1,
-            time_ms: 1,
+            timestamp_ms: 1,
             version: version::LATEST,
         };
         let mut out = Vec::new();
@@ -91,7 +92,7 @@ impl Node {
                         self.matchers
                             .insert(
                                 exchange.id,
-                                Matcher::new(exchange.kind, &exchange.arguments.unpack())
+                                Matcher::new(exchange.kind, &exchange.arguments.decode())
                             )
                             .is_none(),
                         "an id is reused"
@@ -117,7 +118,7 @@ impl Node {
         &mut self,
         exchange: &Exchange,
         binding: &Binding,
-        change: fn(&mut Matcher, &str, &Table, &Target, warren_model::exchange::Rank),
+        change: fn(&mut Matcher, &str, &Table, &Target, warren_model::exchange::BindingRank),
     ) {
         let matcher = self
             .matchers
@@ -126,9 +127,9 @@ impl Node {
         change(
             matcher,
             &binding.routing_key,
-            &binding.arguments.unpack(),
+            &binding.arguments.decode(),
             &binding.target,
-            binding.rank(exchange.matching()),
+            binding.sort_key(exchange.routing_kind()),
         );
         exchange.publish_routes(Arc::new(matcher.clone()));
     }
@@ -136,7 +137,7 @@ impl Node {
     fn outcome(&mut self, change: &Change) -> Outcome {
         let effects = self.apply(change);
         match effects.last() {
-            Some(Effect::Answer { outcome, .. }) => outcome.clone(),
+            Some(Effect::Reply { outcome, .. }) => outcome.clone(),
             other => panic!("the last effect is {other:?}"),
         }
     }
@@ -163,19 +164,19 @@ impl Node {
         };
         let mut effects = Vec::new();
         node.catalog()
-            .changes_since(&Catalog::default(), &mut effects);
+            .append_effects_since(&Catalog::default(), &mut effects);
         node.perform(&effects);
         node
     }
 }
 
-fn process(node: u64, incarnation: u64) -> NodeIncarnation {
+fn process(node: NodeId, incarnation: u64) -> NodeIncarnation {
     NodeIncarnation { node, incarnation }
 }
 
 fn session(id: u64) -> SessionId {
     SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id,
     }
@@ -191,7 +192,7 @@ fn bootstrap() -> Change {
         permissions: None,
         user: AddUser {
             name: "guest".into(),
-            password: Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest")),
+            password: Some(PasswordHash::new(HashAlgorithm::Sha256, [1; 16], b"guest")),
             tags: vec!["administrator".into()],
         },
     })
@@ -205,7 +206,7 @@ fn declare(name: &str) -> DeclareQueue {
         auto_delete: false,
         exclusive_owner: None,
         arguments: Table::new(),
-        placement: Placement::on(vec![1, 2, 3], 1),
+        placement: Placement::replicated(vec![NodeId(1), NodeId(2), NodeId(3)], NodeId(1)),
     }
 }
 
@@ -218,7 +219,10 @@ fn exchange(name: &str, kind: &str) -> DeclareExchange {
         auto_delete: false,
         internal: false,
         arguments: Table::new(),
-        delays: (kind == "x-delayed-message").then_some(Placement::on(vec![1, 2, 3], 2)),
+        delays: (kind == "x-delayed-message").then_some(Placement::replicated(
+            vec![NodeId(1), NodeId(2), NodeId(3)],
+            NodeId(2),
+        )),
     }
 }
 
@@ -307,12 +311,13 @@ fn group_ids_are_never_used_again() {
     let mut payload = Vec::new();
     for id in 0..3u64 {
         let name = format!("q{id}");
-        payload.extend_from_slice(&Change::DeclareQueue(declare(&name)).encode(Request::default()));
+        payload
+            .extend_from_slice(&Change::DeclareQueue(declare(&name)).encode(RequestId::default()));
     }
     node.apply_payload(&payload);
     for queue in node.catalog().all_queues() {
         assert!(seen.insert(queue.group));
-        assert_eq!(queue.group >> 16, node.index);
+        assert_eq!(queue.group.get() >> 16, node.index);
     }
     assert_eq!(seen.len(), 8);
 }
@@ -329,9 +334,12 @@ fn permissions_are_searched_for_in_names() {
     check(Access::Write, "x", false);
     check(Access::Read, "xxbxx", true);
     check(Access::Read, "xxx", false);
-    assert_eq!(permission.check(), Ok(()));
+    assert_eq!(permission.check_patterns_compile(), Ok(()));
     let broken = Permission::new(".*", "(", ".*");
-    assert_eq!(broken.check(), Err(Refusal::InvalidPattern("(".into())));
+    assert_eq!(
+        broken.check_patterns_compile(),
+        Err(Refusal::InvalidPattern("(".into()))
+    );
     assert!(!broken.allows(Access::Write, "("));
 }
 
@@ -374,10 +382,10 @@ fn policy_patterns_are_pcre_and_match_bytes() {
 #[test]
 fn a_protected_vhost_cannot_be_deleted() {
     let mut node = Node::bootstrapped();
-    let describe = |is_protected| DescribeVhost {
+    let describe = |is_protected| VhostAttributes {
         name: "v".into(),
         is_protected,
-        ..DescribeVhost::default()
+        ..VhostAttributes::default()
     };
     let delete = Change::DeleteVhost { name: "v".into() };
     node.apply(&Change::AddVhost(describe(false)));
@@ -398,9 +406,9 @@ fn users_vhosts_and_permissions_are_added_and_deleted() {
         password: None,
         tags: Vec::new(),
     });
-    let vhost = Change::AddVhost(DescribeVhost {
+    let vhost = Change::AddVhost(VhostAttributes {
         name: "v".into(),
-        ..DescribeVhost::default()
+        ..VhostAttributes::default()
     });
     let permissions = |user: &str, vhost: &str| {
         let configure = "a".into();
@@ -431,14 +439,14 @@ fn users_vhosts_and_permissions_are_added_and_deleted() {
     assert!(
         node.catalog()
             .permission("u", "v")
-            .is_some_and(|permission| permission.text(Access::Write) == "b")
+            .is_some_and(|permission| permission.pattern_text(Access::Write) == "b")
     );
     node.apply(&Change::ClearPermissions {
         user: "u".into(),
         vhost: "/".into(),
     });
     assert!(node.catalog().permission("u", "/").is_none());
-    let password = Some(PasswordHash::new(Algorithm::Sha256, [0; 16], b"p"));
+    let password = Some(PasswordHash::new(HashAlgorithm::Sha256, [0; 16], b"p"));
     node.apply(&Change::ChangePassword {
         name: "u".into(),
         password,
@@ -470,11 +478,14 @@ fn revoked_tokens_stay_revoked_in_bounded_space() {
         node.apply(&Change::RevokeExternalToken { bucket: 7, token });
     }
     let node = node.restored();
-    assert_eq!(node.catalog().token_key(), "key");
+    assert_eq!(node.catalog().token_signing_key(), "key");
     let user = node.catalog().user("guest").expect("bootstrapped").clone();
     assert_eq!(user.revoked_tokens.0.len(), 256);
-    assert_eq!(*node.catalog().revoked_tokens(7), user.revoked_tokens);
-    assert!(!node.catalog().revoked_tokens(8).contains(2));
+    assert_eq!(
+        *node.catalog().revoked_external_tokens(7),
+        user.revoked_tokens
+    );
+    assert!(!node.catalog().revoked_external_tokens(8).contains(2));
     assert!((1..=1_000).all(|token| user.revoked_tokens.contains(2 * token)));
     assert_eq!(
         [3, 1_999, 2_001].map(|token| user.revoked_tokens.contains(token)),
@@ -520,14 +531,14 @@ fn a_password_epoch_is_never_reused() {
 #[test]
 fn a_duplicate_of_a_refused_bind_is_refused() {
     let mut node = Node::bootstrapped();
-    let payload = Change::Bind(bind("amq.direct", to_queue("missing"), "k")).encode(Request {
-        node: 2,
+    let payload = Change::Bind(bind("amq.direct", to_queue("missing"), "k")).encode(RequestId {
+        node: NodeId(2),
         incarnation: 1,
         id: 1,
     });
     for _ in 0..2 {
         let effects = node.apply_payload(&payload);
-        let [Effect::Answer { outcome, .. }] = effects.as_slice() else {
+        let [Effect::Reply { outcome, .. }] = effects.as_slice() else {
             panic!("{effects:?}")
         };
         assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
@@ -542,8 +553,8 @@ fn repeated_requests_are_answered_and_not_repeated() {
     };
     let binding = bind("amq.direct", to_queue("q"), "k");
     node.apply(&Change::Bind(binding.clone()));
-    let unbind = Change::Unbind(binding.clone()).encode(Request {
-        node: 2,
+    let unbind = Change::Unbind(binding.clone()).encode(RequestId {
+        node: NodeId(2),
         incarnation: 1,
         id: 1,
     });
@@ -553,7 +564,7 @@ fn repeated_requests_are_answered_and_not_repeated() {
     assert!(
         matches!(
             again.as_slice(),
-            [Effect::Answer {
+            [Effect::Reply {
                 outcome: Outcome::Done,
                 ..
             }]
@@ -562,15 +573,15 @@ fn repeated_requests_are_answered_and_not_repeated() {
     );
     assert_eq!(node.catalog().bindings("/").count(), 1);
 
-    let declare = Change::DeclareQueue(declare("q")).encode(Request {
-        node: 2,
+    let declare = Change::DeclareQueue(declare("q")).encode(RequestId {
+        node: NodeId(2),
         incarnation: 1,
         id: 5,
     });
     for _ in 0..2 {
         let answer = node.apply_payload(&declare);
         let [
-            Effect::Answer {
+            Effect::Reply {
                 outcome: Outcome::Queue(again),
                 ..
             },
@@ -582,14 +593,14 @@ fn repeated_requests_are_answered_and_not_repeated() {
     }
     // Requests of an older incarnation are ignored.
     let old = Change::DeleteQueue { group: queue.group };
-    node.apply_payload(&old.encode(Request {
-        node: 2,
+    node.apply_payload(&old.encode(RequestId {
+        node: NodeId(2),
         incarnation: 0,
         id: 9,
     }));
     assert!(node.catalog().queue("/", "q").is_some());
-    node.apply_payload(&old.encode(Request {
-        node: 2,
+    node.apply_payload(&old.encode(RequestId {
+        node: NodeId(2),
         incarnation: 2,
         id: 1,
     }));
@@ -598,10 +609,10 @@ fn repeated_requests_are_answered_and_not_repeated() {
 
 #[test]
 fn request_deduplication_state_is_bounded() {
-    let mut requests = requests::Requests::default();
+    let mut requests = requests::RequestHistory::default();
     let mut first = |id| {
-        requests.record(Request {
-            node: 1,
+        requests.record(RequestId {
+            node: NodeId(1),
             incarnation: 1,
             id,
         }) == requests::Occurrence::First
@@ -610,8 +621,8 @@ fn request_deduplication_state_is_bounded() {
     assert!((2..=70_000).all(&mut first));
     assert!(!(2..=70_000).any(&mut first));
     assert!(!first(1), "too far behind");
-    let lost = Request {
-        node: 1,
+    let lost = RequestId {
+        node: NodeId(1),
         incarnation: 1,
         id: 1,
     };
@@ -622,9 +633,9 @@ fn request_deduplication_state_is_bounded() {
     );
     assert!(
         requests
-            .nodes
+            .by_node
             .iter()
-            .all(|(_, applied)| applied.ahead.len() <= 1 << 16)
+            .all(|(_, applied)| applied.applied_after_gap.len() <= 1 << 16)
     );
 }
 
@@ -644,7 +655,7 @@ fn undecodable_commands_are_ignored() {
     let answer = node.apply_payload(br#"{"node":0,"incarnation":0,"id":0} {"Unknown":{}}"#);
     assert!(matches!(
         answer.as_slice(),
-        [Effect::Answer {
+        [Effect::Reply {
             outcome: Outcome::Refused(Refusal::Malformed(_)),
             ..
         }]
@@ -675,7 +686,7 @@ fn snapshots_are_cut_into_chunks_and_missing_ones_noticed() {
     assert_eq!(restored.machine.snapshot(), chunks);
     let queues = restored
         .catalog()
-        .route("/", "amq.topic", &RoutingInput::by_key(&["a.b"]))
+        .route("/", "amq.topic", &RoutingInput::from_routing_keys(&["a.b"]))
         .expect("an exchange");
     assert_eq!(queues.len(), 400);
     for missing in 0..chunks.len() {
@@ -716,7 +727,7 @@ fn long_chains_end_without_recursion() {
     node.apply(&last);
     assert_eq!(
         node.catalog()
-            .route("/", "x0", &RoutingInput::by_key(&["k"]))
+            .route("/", "x0", &RoutingInput::from_routing_keys(&["k"]))
             .map(|queues| queues.len()),
         Ok(1)
     );
@@ -777,9 +788,9 @@ fn routing_version_changes_with_routes() {
     );
     check(
         &mut node,
-        Change::AddVhost(DescribeVhost {
+        Change::AddVhost(VhostAttributes {
             name: "v".into(),
-            ..DescribeVhost::default()
+            ..VhostAttributes::default()
         }),
         true,
     );
@@ -800,7 +811,7 @@ fn a_restored_replica_gets_the_effects_that_it_missed() {
     node.apply(&Change::DeleteQueue { group });
     node.apply(&Change::DeclareQueue(declare("new")));
     node.apply(&Change::NodeUp {
-        process: process(1, 2),
+        process: process(NodeId(1), 2),
         name: String::new(),
         address: String::new(),
         zone: String::new(),
@@ -809,7 +820,9 @@ fn a_restored_replica_gets_the_effects_that_it_missed() {
         sessions_from: 0,
     });
     let mut effects = Vec::new();
-    node.restored().catalog().changes_since(&old, &mut effects);
+    node.restored()
+        .catalog()
+        .append_effects_since(&old, &mut effects);
     let told: Vec<_> = effects
         .iter()
         .filter_map(|effect| match effect {
@@ -839,7 +852,7 @@ fn the_first_live_session_of_a_returning_incarnation_is_remembered_until_the_nex
     let mut node = Node::bootstrapped();
     let mut up = |incarnation, sessions_from| {
         let effects = node.apply(&Change::NodeUp {
-            process: process(1, incarnation),
+            process: process(NodeId(1), incarnation),
             name: String::new(),
             address: String::new(),
             zone: String::new(),
@@ -850,7 +863,7 @@ fn the_first_live_session_of_a_returning_incarnation_is_remembered_until_the_nex
         let known = |catalog: &Catalog| {
             catalog
                 .nodes()
-                .find(|(id, _)| *id == 1)
+                .find(|(id, _)| *id == NodeId(1))
                 .map(|(_, node)| node.sessions_from)
         };
         let restored = known(node.restored().catalog());
@@ -874,7 +887,7 @@ fn the_first_live_session_of_a_returning_incarnation_is_remembered_until_the_nex
     assert_eq!(up(6, 0), (0, true));
     assert_eq!(up(6, 7), (7, true));
     node.apply(&Change::NodeDown {
-        process: process(1, 8),
+        process: process(NodeId(1), 8),
     });
     let first = node
         .catalog()
@@ -900,7 +913,7 @@ fn readers_keep_the_catalog_they_took() {
     view.publish(node.catalog().clone());
     let route = |vhost, exchange| {
         view.catalog()
-            .route(vhost, exchange, &RoutingInput::by_key(&["q"]))
+            .route(vhost, exchange, &RoutingInput::from_routing_keys(&["q"]))
     };
     assert_eq!(route("/", "").map(|queues| queues.len()), Ok(1));
     assert!(kept.queue("/", "q").is_none());
@@ -919,7 +932,7 @@ fn a_queue_matched_by_several_keys_is_routed_to_once() {
     let route = |exchange, keys: &[&str]| {
         let queues = node
             .catalog()
-            .route("/", exchange, &RoutingInput::by_key(keys))
+            .route("/", exchange, &RoutingInput::from_routing_keys(keys))
             .expect("an exchange");
         queues
             .iter()

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use warren_model::name::VhostName;
 
 use super::accounts::new_user;
-use super::bridge_leases::{BridgeLease, LeaseStep};
-use super::change::{Bootstrap, Change, DescribeVhost};
-use super::edit::Edit;
+use super::bridge_leases::{BridgeLease, LeaseOperation};
+use super::change::{Bootstrap, Change, VhostAttributes};
+use super::edit::CatalogEditor;
 use super::limits::Limits;
 use super::migration::Migration;
 use super::objects::Vhost;
@@ -23,25 +23,25 @@ use super::refusal::Refusal;
 
 /// Sets the cluster's id, and creates its first vhost and user. Does nothing if the cluster has
 /// been bootstrapped.
-pub(super) fn bootstrap(edit: &mut Edit<'_>, bootstrap: Bootstrap) {
+pub(super) fn bootstrap_cluster(edit: &mut CatalogEditor<'_>, bootstrap: Bootstrap) {
     if edit.catalog.is_bootstrapped() {
         return;
     }
-    edit.catalog.version = bootstrap.version;
+    edit.catalog.format_version = bootstrap.version;
     edit.catalog.cluster_id = bootstrap.cluster_id;
-    edit.catalog.token_key = bootstrap.token_key;
+    edit.catalog.token_signing_key = bootstrap.token_key;
 
     if edit.catalog.vhost(&bootstrap.vhost).is_none() {
-        let describe = DescribeVhost {
+        let describe = VhostAttributes {
             name: bootstrap.vhost.clone(),
             defaults: bootstrap.defaults,
-            ..DescribeVhost::default()
+            ..VhostAttributes::default()
         };
         create_with_defaults(edit, describe);
     }
 
     let user_name = bootstrap.user.name.clone();
-    edit.put_user(new_user(bootstrap.user, edit.id));
+    edit.put_user(new_user(bootstrap.user, edit.command_id));
 
     let permission = match &bootstrap.permissions {
         Some([configure, write, read]) => Permission::new(configure, write, read),
@@ -51,7 +51,10 @@ pub(super) fn bootstrap(edit: &mut Edit<'_>, bootstrap: Bootstrap) {
 }
 
 /// Creates a vhost. Refuses a name that is taken.
-pub(super) fn add(edit: &mut Edit<'_>, describe: DescribeVhost) -> Result<(), Refusal> {
+pub(super) fn add_vhost(
+    edit: &mut CatalogEditor<'_>,
+    describe: VhostAttributes,
+) -> Result<(), Refusal> {
     if edit.catalog.vhost(&describe.name).is_some() {
         return Err(Refusal::VhostExists(describe.name));
     }
@@ -61,7 +64,7 @@ pub(super) fn add(edit: &mut Edit<'_>, describe: DescribeVhost) -> Result<(), Re
 
 /// Creates a vhost that does not exist yet, with its default limits, policies and users. Each
 /// default is reported as if an operator had set it.
-fn create_with_defaults(edit: &mut Edit<'_>, describe: DescribeVhost) {
+fn create_with_defaults(edit: &mut CatalogEditor<'_>, describe: VhostAttributes) {
     let vhost = describe.name;
     let defaults = describe.defaults;
     edit.add_vhost(Vhost {
@@ -75,20 +78,20 @@ fn create_with_defaults(edit: &mut Edit<'_>, describe: DescribeVhost) {
     });
 
     for set in defaults.policies {
-        edit.report_setting(Change::SetPolicy(set.clone()));
+        edit.report_setting_change(Change::SetPolicy(set.clone()));
         edit.put_policy(&vhost, Policy::new(set));
     }
 
     for (add, [configure, write, read]) in defaults.users {
         let user = add.name.clone();
         if edit.catalog.user(&user).is_none() {
-            edit.report_setting(Change::AddUser(add.clone()));
-            edit.put_user(new_user(add, edit.id));
+            edit.report_setting_change(Change::AddUser(add.clone()));
+            edit.put_user(new_user(add, edit.command_id));
         }
 
         let permission = Permission::new(&configure, &write, &read);
         edit.put_permission(user.clone(), vhost.clone(), permission);
-        edit.report_setting(Change::SetPermissions(SetPermissions {
+        edit.report_setting_change(Change::SetPermissions(SetPermissions {
             user,
             vhost: vhost.clone(),
             configure,
@@ -99,7 +102,10 @@ fn create_with_defaults(edit: &mut Edit<'_>, describe: DescribeVhost) {
 }
 
 /// Replaces a vhost's attributes. Its limits and its migration record stay.
-pub(super) fn update(edit: &mut Edit<'_>, describe: DescribeVhost) -> Result<(), Refusal> {
+pub(super) fn update_vhost(
+    edit: &mut CatalogEditor<'_>,
+    describe: VhostAttributes,
+) -> Result<(), Refusal> {
     let vhost = vhost_mut(edit, &describe.name)?;
     vhost.description = describe.description;
     vhost.tags = describe.tags;
@@ -109,8 +115,8 @@ pub(super) fn update(edit: &mut Edit<'_>, describe: DescribeVhost) -> Result<(),
 }
 
 /// Deletes a vhost with everything in it. Refuses a protected vhost.
-pub(super) fn delete(edit: &mut Edit<'_>, name: &VhostName) -> Result<(), Refusal> {
-    let contents = edit.catalog.expect_contents(name)?;
+pub(super) fn delete_vhost(edit: &mut CatalogEditor<'_>, name: &VhostName) -> Result<(), Refusal> {
+    let contents = edit.catalog.require_vhost_contents(name)?;
     if contents.vhost.is_protected {
         return Err(Refusal::VhostProtected);
     }
@@ -118,8 +124,8 @@ pub(super) fn delete(edit: &mut Edit<'_>, name: &VhostName) -> Result<(), Refusa
     Ok(())
 }
 
-pub(super) fn set_limits(
-    edit: &mut Edit<'_>,
+pub(super) fn set_vhost_limits(
+    edit: &mut CatalogEditor<'_>,
     name: &VhostName,
     limits: Limits,
 ) -> Result<(), Refusal> {
@@ -131,21 +137,22 @@ pub(super) fn set_limits(
 /// Stores a migration record under a new revision, and creates its vhost if that is missing.
 /// Refuses a record that is not based on the stored revision.
 pub(super) fn set_migration(
-    edit: &mut Edit<'_>,
+    edit: &mut CatalogEditor<'_>,
     name: &VhostName,
     mut migration: Box<Migration>,
 ) -> Result<(), Refusal> {
-    edit.catalog.check_revision(name, migration.revision)?;
+    edit.catalog
+        .check_migration_revision(name, migration.revision)?;
 
     if edit.catalog.vhost(name).is_none() {
-        let describe = DescribeVhost {
+        let describe = VhostAttributes {
             name: name.clone(),
-            ..DescribeVhost::default()
+            ..VhostAttributes::default()
         };
         create_with_defaults(edit, describe);
     }
 
-    migration.revision = edit.id;
+    migration.revision = edit.command_id;
     let vhost = vhost_mut(edit, name).expect("the vhost existed, or was just created");
     vhost.migration = Some(migration);
     Ok(())
@@ -153,7 +160,10 @@ pub(super) fn set_migration(
 
 /// Mutable access to a vhost's attributes, or the refusal for a vhost that does not exist. The
 /// attributes are copied on write, so catalogs that were already published keep the old ones.
-fn vhost_mut<'a>(edit: &'a mut Edit<'_>, name: &VhostName) -> Result<&'a mut Vhost, Refusal> {
+fn vhost_mut<'a>(
+    edit: &'a mut CatalogEditor<'_>,
+    name: &VhostName,
+) -> Result<&'a mut Vhost, Refusal> {
     match edit.catalog.vhosts.get_mut(name) {
         Some(contents) => Ok(Arc::make_mut(&mut contents.vhost)),
         None => Err(Refusal::NoVhost(name.clone())),
@@ -161,25 +171,25 @@ fn vhost_mut<'a>(edit: &'a mut Edit<'_>, name: &VhostName) -> Result<&'a mut Vho
 }
 
 /// Adds or replaces a policy, if the vhost's policies stay within their bounds.
-pub(super) fn set_policy(edit: &mut Edit<'_>, set: SetPolicy) -> Result<(), Refusal> {
+pub(super) fn set_policy(edit: &mut CatalogEditor<'_>, set: SetPolicy) -> Result<(), Refusal> {
     let vhost = set.vhost.clone();
     let policy = Policy::new(set);
     edit.catalog
-        .expect_contents(&vhost)?
-        .check_policy(&policy)?;
+        .require_vhost_contents(&vhost)?
+        .check_policy_limits(&policy)?;
     edit.put_policy(&vhost, policy);
     Ok(())
 }
 
 /// Removes a user policy or an operator policy. Refuses one that does not exist.
 pub(super) fn clear_policy(
-    edit: &mut Edit<'_>,
+    edit: &mut CatalogEditor<'_>,
     vhost: &VhostName,
     name: String,
     is_operator: bool,
 ) -> Result<(), Refusal> {
     let key = PolicyKey { is_operator, name };
-    let contents = edit.catalog.expect_contents(vhost)?;
+    let contents = edit.catalog.require_vhost_contents(vhost)?;
     if !contents.policies.contains_key(&key) {
         return Err(Refusal::NoParameter);
     }
@@ -189,15 +199,18 @@ pub(super) fn clear_policy(
 
 /// Adds or replaces a runtime parameter. A shovel that is replaced keeps its checkpoint and its
 /// substitute queue.
-pub(super) fn set_parameter(edit: &mut Edit<'_>, mut parameter: Parameter) -> Result<(), Refusal> {
-    edit.catalog.check_parameter(&parameter)?;
+pub(super) fn set_parameter(
+    edit: &mut CatalogEditor<'_>,
+    mut parameter: Parameter,
+) -> Result<(), Refusal> {
+    edit.catalog.check_parameter_count(&parameter)?;
     if !parameter.is_global() {
-        edit.catalog.expect_contents(&parameter.vhost)?;
+        edit.catalog.require_vhost_contents(&parameter.vhost)?;
     }
 
     let key = parameter.key();
     if let Some(old) = edit.catalog.parameters.get(&key) {
-        parameter.checkpoint = old.checkpoint_for(&parameter.value);
+        parameter.checkpoint = old.checkpoint_for_definition(&parameter.value);
         parameter.substitute.clone_from(&old.substitute);
     }
     edit.catalog.parameters.insert(key, Arc::new(parameter));
@@ -205,7 +218,10 @@ pub(super) fn set_parameter(edit: &mut Edit<'_>, mut parameter: Parameter) -> Re
 }
 
 /// Removes a runtime parameter. Refuses one that does not exist.
-pub(super) fn clear_parameter(edit: &mut Edit<'_>, key: &ParameterKey) -> Result<(), Refusal> {
+pub(super) fn clear_parameter(
+    edit: &mut CatalogEditor<'_>,
+    key: &ParameterKey,
+) -> Result<(), Refusal> {
     match edit.catalog.parameters.remove(key) {
         Some(_) => Ok(()),
         None => Err(Refusal::NoParameter),
@@ -214,11 +230,11 @@ pub(super) fn clear_parameter(edit: &mut Edit<'_>, key: &ParameterKey) -> Result
 
 /// Performs `step` on the lease for a shovel or federation link, if the lease still has
 /// `expected_epoch`. So a node that has lost the lease can change nothing.
-pub(super) fn step_bridge_lease(
-    edit: &mut Edit<'_>,
+pub(super) fn apply_lease_operation(
+    edit: &mut CatalogEditor<'_>,
     bridge: u64,
     expected_epoch: u64,
-    step: LeaseStep,
+    step: LeaseOperation,
 ) {
     let leases = &mut edit.catalog.bridge_leases;
     let current_epoch = leases.get(&bridge).map_or(0, |lease| lease.epoch);
@@ -227,31 +243,31 @@ pub(super) fn step_bridge_lease(
     }
 
     match step {
-        LeaseStep::Take(holder) => {
+        LeaseOperation::Take(holder) => {
             let lease = BridgeLease {
-                epoch: edit.id,
+                epoch: edit.command_id,
                 holder: Some(holder),
             };
             leases.insert(bridge, lease);
         }
-        LeaseStep::Release => {
+        LeaseOperation::Release => {
             let lease = BridgeLease {
-                epoch: edit.id,
+                epoch: edit.command_id,
                 holder: None,
             };
             leases.insert(bridge, lease);
         }
-        LeaseStep::Forget => {
+        LeaseOperation::Forget => {
             leases.remove(&bridge);
         }
-        LeaseStep::Record(report) => record_shovel_progress(edit, &report),
+        LeaseOperation::Record(report) => record_shovel_progress(edit, &report),
     }
 }
 
 /// Copies a shovel's checkpoint and substitute queue from `report` into the shovel's stored
 /// parameter. The report comes from the node that runs the shovel. Deletes the shovel if it has no
 /// more messages to move.
-fn record_shovel_progress(edit: &mut Edit<'_>, report: &Parameter) {
+fn record_shovel_progress(edit: &mut CatalogEditor<'_>, report: &Parameter) {
     let key = report.key();
     let Some(stored) = edit.catalog.parameters.get(&key) else {
         return;
@@ -261,7 +277,7 @@ fn record_shovel_progress(edit: &mut Edit<'_>, report: &Parameter) {
     if let Some(substitute) = &report.substitute {
         updated.substitute = Some(substitute.clone());
     }
-    if let Some(checkpoint) = report.checkpoint_for(&stored.value) {
+    if let Some(checkpoint) = report.checkpoint_for_definition(&stored.value) {
         updated.checkpoint = Some(checkpoint);
     }
 

@@ -5,8 +5,9 @@
 //! latest one, and tells them whether it is recent enough to be used.
 //!
 //! A node that makes a change normally confirms it to the client only when all reachable nodes have
-//! applied it. It does not wait for a *lagging* node. That node instead makes its own clients wait
-//! until it has caught up, or *gives up* waiting if it is too far behind.
+//! applied it. It does not wait for a *lagging* node. The lagging node instead makes its own
+//! clients wait until it has caught up. If it is too far behind, it abandons that wait, and serves
+//! them from its stale catalog.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,24 +25,24 @@ use super::permission::Permission;
 #[derive(Clone, Default)]
 pub struct View {
     catalog: Arc<ArcSwap<Catalog>>,
-    lag: Arc<Lag>,
-    lease: Arc<ReadLease>,
+    lag: Arc<ApplyLag>,
+    read_lease: Arc<ReadLease>,
 }
 
 /// What this node knows about nodes that are slow to apply changes, itself included. It is not
 /// replicated.
 #[derive(Default)]
-struct Lag {
+struct ApplyLag {
     /// The log index up to which other nodes have confirmed changes to their clients without
     /// waiting for this node to apply them.
-    required: AtomicU64,
+    required_index: AtomicU64,
     /// The log index that the published catalog has reached.
-    reached: AtomicU64,
+    applied_index: AtomicU64,
     /// The log index up to which this node's clients no longer wait for the catalog, because the
     /// node is too far behind.
-    given_up: AtomicU64,
+    wait_abandoned_index: AtomicU64,
     /// The other nodes that are lagging.
-    peers: ArcSwap<Vec<NodeId>>,
+    lagging_peers: ArcSwap<Vec<NodeId>>,
 }
 
 impl View {
@@ -54,7 +55,7 @@ impl View {
     /// `now_ms` is a monotonic clock that goes on while the process is frozen.
     pub fn with_clock(now_ms: fn() -> u64) -> Self {
         Self {
-            lease: Arc::new(ReadLease::new(now_ms)),
+            read_lease: Arc::new(ReadLease::new(now_ms)),
             ..Self::default()
         }
     }
@@ -70,64 +71,66 @@ impl View {
         self.catalog.store(Arc::new(catalog));
     }
 
-    /// The log index that [`View::reached`] must reach before a request that arrives now may use
-    /// the catalog. Other nodes have confirmed changes up to this index to their clients, without
-    /// waiting for this node to apply them.
+    /// The log index that [`View::applied_index`] must reach before a request that arrives now may
+    /// use the catalog. Other nodes have confirmed changes up to this index to their clients,
+    /// without waiting for this node to apply them.
     #[inline]
-    pub fn required(&self) -> u64 {
-        self.lag.required.load(Ordering::Acquire)
+    pub fn required_index(&self) -> u64 {
+        self.lag.required_index.load(Ordering::Acquire)
     }
 
     /// The log index that the catalog has reached. Call this before reading the catalog.
     #[inline]
-    pub fn reached(&self) -> u64 {
-        self.lag.reached.load(Ordering::Acquire)
+    pub fn applied_index(&self) -> u64 {
+        self.lag.applied_index.load(Ordering::Acquire)
     }
 
     /// The log index that counts as applied for clients' requests, which wait until it is at least
-    /// [`View::required`]. It is the index that the catalog has reached, or a later one that this
-    /// node has [given up](View::give_up) waiting for. Only messages that are confirmed already
-    /// wait for [`View::reached`] instead, without a time limit.
+    /// [`View::required_index`]. It is the catalog's applied index, or a later one if this node has
+    /// [abandoned the wait](View::abandon_catch_up_wait) for that. Messages that are already
+    /// confirmed wait for [`View::applied_index`] instead, without a time limit.
     #[inline]
-    pub fn served(&self) -> u64 {
-        self.reached()
-            .max(self.lag.given_up.load(Ordering::Acquire))
+    pub fn serving_index(&self) -> u64 {
+        self.applied_index()
+            .max(self.lag.wait_abandoned_index.load(Ordering::Acquire))
     }
 
     /// Whether this node has stopped waiting to catch up, and serves clients from a catalog that
     /// lacks changes which other nodes have already confirmed. Call this before reading the
     /// catalog.
     #[inline]
-    pub fn has_given_up(&self) -> bool {
-        self.lag.given_up.load(Ordering::Acquire) > self.reached()
+    pub fn is_serving_stale_catalog(&self) -> bool {
+        self.lag.wait_abandoned_index.load(Ordering::Acquire) > self.applied_index()
     }
 
     /// This node's read lease: the time for which it may route by its own copy of the metadata.
     #[inline]
-    pub fn lease(&self) -> &ReadLease {
-        &self.lease
+    pub fn read_lease(&self) -> &ReadLease {
+        &self.read_lease
     }
 
-    /// Stops clients from waiting for the changes that are [required](View::required) now, because
-    /// this node is too far behind.
-    pub fn give_up(&self) {
-        self.lag.given_up.store(self.required(), Ordering::Release);
+    /// Lets clients proceed without the changes up to the current [required
+    /// index](View::required_index), because this node is too far behind.
+    pub fn abandon_catch_up_wait(&self) {
+        self.lag
+            .wait_abandoned_index
+            .store(self.required_index(), Ordering::Release);
     }
 
-    /// Sets [`View::required`] and [`View::reached`].
-    pub fn set_progress(&self, required: u64, reached: u64) {
-        self.lag.reached.store(reached, Ordering::Release);
-        self.lag.required.store(required, Ordering::Release);
+    /// Sets [`View::required_index`] and [`View::applied_index`].
+    pub fn set_log_indexes(&self, required: u64, reached: u64) {
+        self.lag.applied_index.store(reached, Ordering::Release);
+        self.lag.required_index.store(required, Ordering::Release);
     }
 
     /// The other nodes that were slow to apply this node's latest change, or have reported a hung
     /// or very slow disk since.
     pub fn lagging_peers(&self) -> Arc<Vec<NodeId>> {
-        self.lag.peers.load_full()
+        self.lag.lagging_peers.load_full()
     }
 
     /// Adds `peer` to the [lagging peers](View::lagging_peers), or removes it from them.
-    pub fn set_lagging(&self, peer: NodeId, is_lagging: bool) {
+    pub fn set_peer_lagging(&self, peer: NodeId, is_lagging: bool) {
         let current = self.lagging_peers();
         if current.contains(&peer) == is_lagging {
             return;
@@ -139,7 +142,7 @@ impl View {
         } else {
             peers.retain(|other| *other != peer);
         }
-        self.lag.peers.store(Arc::new(peers));
+        self.lag.lagging_peers.store(Arc::new(peers));
     }
 
     /// Whether the latest catalog has this vhost.

@@ -5,21 +5,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{size_of, take};
 
-use super::disposal::dispose;
-use super::message_groups::{MemberState, MessageGroups};
+use warren_proto::MessageNumber;
+
+use super::background_drop::drop_in_background_if_large;
+use super::message_groups::{GroupedMessageState, MessageGroups};
 use crate::base::block_map::BlockMap;
-use crate::base::{Grouping, Modified, TREE_ENTRY};
+use crate::base::{BTREE_ENTRY_OVERHEAD_BYTES, ConsumerAnnotations, MessageGroupSettings};
 
 /// The attributes of one message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Attributes {
     /// When the message expires, in milliseconds since 1970; 0: never.
-    pub(super) expires_ms: u64,
+    pub(super) expires_at_ms: u64,
     /// The message's size for `x-max-length-bytes`; 0 if the queue has no such limit.
-    pub(super) size: u32,
+    pub(super) counted_bytes: u32,
     /// The deduplication key, which no other message in the queue has; 0 if the message has no key,
     /// or the queue does not deduplicate.
-    pub(super) key: u128,
+    pub(super) deduplication_key: u128,
 }
 
 /// The attributes of a queue's messages, with the indexes that follow from them. The queue must
@@ -27,17 +29,17 @@ pub(super) struct Attributes {
 #[derive(Clone, Debug, Default)]
 pub(super) struct AttributeIndex {
     /// The attributes by message number, for ready, delayed and unacked messages.
-    all: BlockMap<Attributes>,
+    by_number: BlockMap<MessageNumber, Attributes>,
     /// `(expires_ms, message number)` of all ready messages that expire.
-    due: BTreeSet<(u64, u64)>,
+    ready_by_expiry: BTreeSet<(u64, MessageNumber)>,
     /// The total size of the ready messages for `x-max-length-bytes`.
-    ready_size: u64,
+    ready_counted_bytes: u64,
     /// All deduplication keys.
-    keys: BTreeSet<u128>,
+    deduplication_keys: BTreeSet<u128>,
     /// Consumers' annotations by message number.
-    modified: BTreeMap<u64, Modified>,
+    annotations_by_number: BTreeMap<MessageNumber, ConsumerAnnotations>,
     /// The memory that `modified` takes, in bytes.
-    modified_bytes: usize,
+    annotation_bytes: usize,
     /// The message groups, if the queue has them. The queue adds messages to them directly, and
     /// this index passes each later change of a message's state on to them.
     pub(super) message_groups: Option<Box<MessageGroups>>,
@@ -46,8 +48,15 @@ pub(super) struct AttributeIndex {
 impl Drop for AttributeIndex {
     /// Leaves large collections to another thread to free.
     fn drop(&mut self) {
-        let all = take(&mut self.all);
-        dispose(all.len(), (all, take(&mut self.due), take(&mut self.keys)));
+        let all = take(&mut self.by_number);
+        drop_in_background_if_large(
+            all.len(),
+            (
+                all,
+                take(&mut self.ready_by_expiry),
+                take(&mut self.deduplication_keys),
+            ),
+        );
         self.set_grouping(None);
     }
 }
@@ -55,34 +64,34 @@ impl Drop for AttributeIndex {
 impl AttributeIndex {
     /// Returns a copy in which the attributes and annotations of single messages can be looked up.
     /// It has no expiry index, keys, ready size or message groups, and so is cheap.
-    pub(super) fn lookup_copy(&self) -> Self {
+    pub(super) fn clone_without_indexes(&self) -> Self {
         let mut copy = Self::default();
-        copy.all = self.all.clone();
-        copy.modified = self.modified.clone();
-        copy.modified_bytes = self.modified_bytes;
+        copy.by_number = self.by_number.clone();
+        copy.annotations_by_number = self.annotations_by_number.clone();
+        copy.annotation_bytes = self.annotation_bytes;
         copy
     }
 
-    /// Begins or changes the message groups, or ends them if `settings` is `None`.
-    pub(super) fn set_grouping(&mut self, settings: Option<&Grouping>) {
+    /// Creates or reconfigures the message groups, or removes them if `settings` is `None`.
+    pub(super) fn set_grouping(&mut self, settings: Option<&MessageGroupSettings>) {
         let Some(settings) = settings else {
             if let Some(groups) = self.message_groups.take() {
-                dispose(groups.members_len(), groups);
+                drop_in_background_if_large(groups.message_count(), groups);
             }
             return;
         };
         match &mut self.message_groups {
-            Some(groups) => groups.configure(settings.clone()),
+            Some(groups) => groups.change_settings(settings.clone()),
             None => self.message_groups = Some(Box::new(MessageGroups::new(settings.clone()))),
         }
     }
 
     /// Adds the attributes of a message that is not ready yet.
-    pub(super) fn add(&mut self, seq: u64, attributes: Attributes) {
+    pub(super) fn add(&mut self, number: MessageNumber, attributes: Attributes) {
         if attributes != Attributes::default() {
-            self.all.insert(seq, attributes);
-            if attributes.key > 0 {
-                self.keys.insert(attributes.key);
+            self.by_number.insert(number, attributes);
+            if attributes.deduplication_key > 0 {
+                self.deduplication_keys.insert(attributes.deduplication_key);
             }
         }
     }
@@ -90,140 +99,170 @@ impl AttributeIndex {
     /// Records that a message becomes ready: adds it to the expiry index and to the total ready
     /// size, and tells its message group.
     #[inline]
-    pub(super) fn mark_ready(&mut self, seq: u64) {
+    pub(super) fn mark_ready(&mut self, number: MessageNumber) {
         if let Some(groups) = &mut self.message_groups {
-            groups.mark_ready(seq);
+            groups.mark_ready(number);
         }
-        let Some(attributes) = self.all.get(seq) else {
+        let Some(attributes) = self.by_number.get(number) else {
             return;
         };
-        self.ready_size += u64::from(attributes.size);
-        if attributes.expires_ms > 0 {
-            let is_new = self.due.insert((attributes.expires_ms, seq));
-            assert!(is_new, "message {seq} was ready already");
+        self.ready_counted_bytes += u64::from(attributes.counted_bytes);
+        if attributes.expires_at_ms > 0 {
+            let is_new = self
+                .ready_by_expiry
+                .insert((attributes.expires_at_ms, number));
+            assert!(is_new, "message {number} was ready already");
         }
     }
 
     /// Records that a ready message is delivered: removes it from the expiry index and from the
     /// total ready size, and tells its message group.
     #[inline]
-    pub(super) fn mark_delivered(&mut self, seq: u64) {
+    pub(super) fn mark_delivered(&mut self, number: MessageNumber) {
         if let Some(groups) = &mut self.message_groups {
-            groups.mark_unsettled(seq);
+            groups.mark_unsettled(number);
         }
-        self.mark_not_ready(seq);
+        self.mark_not_ready(number);
     }
 
     /// Removes the attributes of a ready message that leaves the queue. Returns its annotations.
-    pub(super) fn remove_ready(&mut self, seq: u64) -> Option<Modified> {
+    pub(super) fn remove_ready(&mut self, number: MessageNumber) -> Option<ConsumerAnnotations> {
         if let Some(groups) = &mut self.message_groups {
-            groups.remove(seq, MemberState::Ready);
+            groups.remove_message(number, GroupedMessageState::Ready);
         }
-        self.mark_not_ready(seq);
-        self.remove(seq)
+        self.mark_not_ready(number);
+        self.remove_unsettled(number)
     }
 
     /// Removes a message that stops being ready from the expiry index and from the total ready
     /// size.
     #[inline]
-    fn mark_not_ready(&mut self, seq: u64) {
-        if self.all.is_empty() {
+    fn mark_not_ready(&mut self, number: MessageNumber) {
+        if self.by_number.is_empty() {
             return;
         }
-        let Some(attributes) = self.all.get(seq) else {
+        let Some(attributes) = self.by_number.get(number) else {
             return;
         };
-        self.ready_size -= u64::from(attributes.size);
-        if attributes.expires_ms > 0 {
-            let was_due = self.due.remove(&(attributes.expires_ms, seq));
-            assert!(was_due, "message {seq} was not ready");
+        self.ready_counted_bytes -= u64::from(attributes.counted_bytes);
+        if attributes.expires_at_ms > 0 {
+            let was_due = self
+                .ready_by_expiry
+                .remove(&(attributes.expires_at_ms, number));
+            assert!(was_due, "message {number} was not ready");
         }
     }
 
-    /// Removes the attributes of a message that is not ready and leaves the queue. Returns its
-    /// annotations.
+    /// Removes the attributes of an unacked or delayed message that leaves the queue. Returns the
+    /// annotations that consumers have added to it.
     #[inline]
-    pub(super) fn remove(&mut self, seq: u64) -> Option<Modified> {
+    pub(super) fn remove_unsettled(
+        &mut self,
+        number: MessageNumber,
+    ) -> Option<ConsumerAnnotations> {
         if let Some(groups) = &mut self.message_groups {
-            groups.remove(seq, MemberState::Unsettled);
+            groups.remove_message(number, GroupedMessageState::Unsettled);
         }
 
         // Most queues have no attributes or annotations, and save the searches.
-        if !self.all.is_empty() {
-            let attributes = self.all.remove(seq).unwrap_or_default();
-            if attributes.key > 0 {
-                self.keys.remove(&attributes.key);
+        if !self.by_number.is_empty() {
+            let attributes = self.by_number.remove(number).unwrap_or_default();
+            if attributes.deduplication_key > 0 {
+                self.deduplication_keys
+                    .remove(&attributes.deduplication_key);
             }
         }
-        if self.modified.is_empty() {
+        if self.annotations_by_number.is_empty() {
             return None;
         }
-        let modified = self.modified.remove(&seq)?;
-        self.modified_bytes -= modified.memory();
+        let modified = self.annotations_by_number.remove(&number)?;
+        self.annotation_bytes -= modified.memory_bytes();
         Some(modified)
     }
 
     /// The annotations that consumers have added to a message.
     #[inline]
-    pub(super) fn modified(&self, seq: u64) -> Option<&Modified> {
-        self.modified.get(&seq)
+    pub(super) fn consumer_annotations(
+        &self,
+        number: MessageNumber,
+    ) -> Option<&ConsumerAnnotations> {
+        self.annotations_by_number.get(&number)
     }
 
     /// Replaces the annotations that consumers have added to a message.
-    pub(super) fn set_modified(&mut self, seq: u64, modified: Modified) {
-        self.modified_bytes += modified.memory();
-        let replaced = self.modified.insert(seq, modified);
+    pub(super) fn set_consumer_annotations(
+        &mut self,
+        number: MessageNumber,
+        modified: ConsumerAnnotations,
+    ) {
+        self.annotation_bytes += modified.memory_bytes();
+        let replaced = self.annotations_by_number.insert(number, modified);
         if let Some(replaced) = replaced {
-            self.modified_bytes -= replaced.memory();
+            self.annotation_bytes -= replaced.memory_bytes();
         }
     }
 
     /// All annotations that consumers have added, by message number.
-    pub(super) fn all_modified(&self) -> &BTreeMap<u64, Modified> {
-        &self.modified
+    pub(super) fn all_consumer_annotations(&self) -> &BTreeMap<MessageNumber, ConsumerAnnotations> {
+        &self.annotations_by_number
     }
 
     /// The memory that consumers' annotations take.
-    pub(super) fn modified_bytes(&self) -> usize {
-        self.modified_bytes
+    pub(super) fn annotation_bytes(&self) -> usize {
+        self.annotation_bytes
     }
 
-    /// Forgets all messages but those with the numbers in `kept`, which then count as not ready.
-    pub(super) fn keep_only(&mut self, kept: impl Iterator<Item = u64>) {
-        if self.all.is_empty() && self.modified.is_empty() && self.message_groups.is_none() {
+    /// Removes all messages but those with the numbers in `kept`, which then count as not ready.
+    pub(super) fn keep_only(&mut self, kept: impl Iterator<Item = MessageNumber>) {
+        if self.by_number.is_empty()
+            && self.annotations_by_number.is_empty()
+            && self.message_groups.is_none()
+        {
             return;
         }
         let before = take(self);
-        let kept: Vec<u64> = kept.collect();
+        let kept: Vec<MessageNumber> = kept.collect();
         if let Some(groups) = &before.message_groups {
-            self.message_groups = Some(Box::new(groups.copy_only(&kept)));
+            self.message_groups = Some(Box::new(groups.copy_as_unsettled(&kept)));
         }
-        for seq in kept {
-            self.add(seq, before.get(seq));
-            if let Some(modified) = before.modified(seq) {
-                self.set_modified(seq, modified.clone());
+        for number in kept {
+            self.add(number, before.get(number));
+            if let Some(modified) = before.consumer_annotations(number) {
+                self.set_consumer_annotations(number, modified.clone());
             }
         }
     }
 
     /// Changes the size with which a message counts against `x-max-length-bytes`.
-    pub(super) fn resize(&mut self, seq: u64, size: u32, is_ready: bool) {
-        let known = self.all.remove(seq).unwrap_or_default();
+    pub(super) fn set_counted_bytes(
+        &mut self,
+        number: MessageNumber,
+        counted_bytes: u32,
+        is_ready: bool,
+    ) {
+        let known = self.by_number.remove(number).unwrap_or_default();
         if is_ready {
-            self.ready_size = self.ready_size - u64::from(known.size) + u64::from(size);
+            self.ready_counted_bytes = self.ready_counted_bytes - u64::from(known.counted_bytes)
+                + u64::from(counted_bytes);
         }
-        self.add(seq, Attributes { size, ..known });
+        self.add(
+            number,
+            Attributes {
+                counted_bytes,
+                ..known
+            },
+        );
     }
 
     /// Whether the message with this number has expired at `now_ms`.
-    pub(super) fn has_expired(&self, seq: u64, now_ms: u64) -> bool {
-        let expires_ms = self.get(seq).expires_ms;
+    pub(super) fn has_expired(&self, number: MessageNumber, now_ms: u64) -> bool {
+        let expires_ms = self.get(number).expires_at_ms;
         expires_ms > 0 && expires_ms <= now_ms
     }
 
     /// When the message expires, in milliseconds since 1970; `u64::MAX`: never.
-    pub(super) fn expires_ms(&self, seq: u64) -> u64 {
-        match self.get(seq).expires_ms {
+    pub(super) fn expires_at_ms(&self, number: MessageNumber) -> u64 {
+        match self.get(number).expires_at_ms {
             0 => u64::MAX,
             expires_ms => expires_ms,
         }
@@ -231,59 +270,65 @@ impl AttributeIndex {
 
     /// The next ready message that expires, as `(expires_ms, message number)`.
     #[inline]
-    pub(super) fn next_expiry(&self) -> Option<(u64, u64)> {
-        self.due.first().copied()
+    pub(super) fn next_expiry(&self) -> Option<(u64, MessageNumber)> {
+        self.ready_by_expiry.first().copied()
     }
 
     /// Whether any ready message has expired.
     #[inline]
-    pub(super) fn has_due(&self, now_ms: u64) -> bool {
+    pub(super) fn has_expired_ready_messages(&self, now_ms: u64) -> bool {
         self.next_expiry()
             .is_some_and(|(due_ms, _)| due_ms <= now_ms)
     }
 
     /// Whether more than `count` ready messages have expired.
-    pub(super) fn has_more_due(&self, count: usize, now_ms: u64) -> bool {
-        self.due.len() > count && self.due.range(..=(now_ms, u64::MAX)).nth(count).is_some()
+    pub(super) fn has_more_expired_than(&self, count: usize, now_ms: u64) -> bool {
+        self.ready_by_expiry.len() > count
+            && self
+                .ready_by_expiry
+                .range(..=(now_ms, MessageNumber::MAX))
+                .nth(count)
+                .is_some()
     }
 
     /// The total size of the ready messages for `x-max-length-bytes`.
-    pub(super) fn ready_size(&self) -> u64 {
-        self.ready_size
+    pub(super) fn ready_counted_bytes(&self) -> u64 {
+        self.ready_counted_bytes
     }
 
     /// All attributes, ascending by message number.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &Attributes)> {
-        self.all.iter()
+    pub(super) fn iter(&self) -> impl Iterator<Item = (MessageNumber, &Attributes)> {
+        self.by_number.iter()
     }
 
     /// Whether a message in the queue has this deduplication key.
-    pub(super) fn has_key(&self, key: u128) -> bool {
-        self.keys.contains(&key)
+    pub(super) fn has_deduplication_key(&self, key: u128) -> bool {
+        self.deduplication_keys.contains(&key)
     }
 
     /// The number of messages that have a deduplication key.
     #[cfg(test)]
     pub(super) fn keys_len(&self) -> usize {
-        self.keys.len()
+        self.deduplication_keys.len()
     }
 
     /// Approximate memory use in bytes.
-    pub(super) fn memory(&self) -> usize {
-        self.all.memory()
-            + self.modified_bytes
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.by_number.memory_bytes()
+            + self.annotation_bytes
             + self
                 .message_groups
                 .as_ref()
-                .map_or(0, |groups| groups.memory())
-            + (self.due.len() + self.keys.len()) * (size_of::<(u64, u64)>() + TREE_ENTRY)
+                .map_or(0, |groups| groups.memory_bytes())
+            + (self.ready_by_expiry.len() + self.deduplication_keys.len())
+                * (size_of::<(u64, MessageNumber)>() + BTREE_ENTRY_OVERHEAD_BYTES)
     }
 
     /// The attributes of a message; defaults if it has none.
-    pub(super) fn get(&self, seq: u64) -> Attributes {
-        if self.all.is_empty() {
+    pub(super) fn get(&self, number: MessageNumber) -> Attributes {
+        if self.by_number.is_empty() {
             return Attributes::default();
         }
-        self.all.get(seq).copied().unwrap_or_default()
+        self.by_number.get(number).copied().unwrap_or_default()
     }
 }

@@ -7,30 +7,30 @@ use warren_proto::queue::Restore;
 use super::QueueMachine;
 use super::attribute_index::Attributes;
 use super::delayed::DelayedMessage;
-use super::message_groups::MemberState;
-use super::ready::Message;
+use super::message_groups::GroupedMessageState;
+use super::ready::QueuedMessage;
 use crate::base::backup::SavedMessage;
-use crate::base::{Arrival, Base, LogRef, Rules as _};
+use crate::base::{ArrivingMessage, Base, LogRef, MachineRules as _};
 
 impl QueueMachine {
     /// Returns a machine on `base` that has this queue's messages, with the unacked ones requeued.
-    pub(super) fn copy_messages(&self, base: Base) -> Self {
+    pub(super) fn copy_for_backup(&self, base: Base) -> Self {
         let mut copy = Self {
             ready: self.ready.clone(),
             delayed: self.delayed.clone(),
-            attribute_index: self.attribute_index.lookup_copy(),
+            attribute_index: self.attribute_index.clone_without_indexes(),
             ..Self::from_base(base)
         };
-        for (seq, unacked) in self.unacked.iter() {
+        for (number, unacked) in self.unacked.iter() {
             if unacked.is_orphan() {
-                copy.attribute_index.remove(seq);
+                copy.attribute_index.remove_unsettled(number);
             } else {
-                let message = Message {
+                let message = QueuedMessage {
                     log_ref: unacked.log_ref,
-                    acquired: unacked.acquired.saturating_add(1),
-                    failed: unacked.failed,
+                    acquired_count: unacked.acquired_count.saturating_add(1),
+                    failed_count: unacked.failed_count,
                 };
-                copy.ready.requeue(seq, message);
+                copy.ready.requeue(number, message);
             }
         }
         copy
@@ -38,32 +38,35 @@ impl QueueMachine {
 
     /// Adds a message that has just arrived in the queue to the open backup snapshots.
     #[cold]
-    pub(super) fn add_to_backups(
+    pub(super) fn add_message_to_open_backups(
         &mut self,
         log_ref: LogRef,
         priority: Option<u8>,
-        expires_ms: u64,
+        expires_at_ms: u64,
     ) {
         let attributes = Attributes {
-            expires_ms,
+            expires_at_ms,
             ..Attributes::default()
         };
-        for snapshot in self.base.open_backups::<Self>() {
-            let seq = snapshot.ready.push(log_ref, priority);
-            snapshot.attribute_index.add(seq, attributes);
-            snapshot.base.live_entries.add_to_closed(log_ref.index, 1);
+        for snapshot in self.base.open_backup_machines::<Self>() {
+            let number = snapshot.ready.push(log_ref, priority);
+            snapshot.attribute_index.add(number, attributes);
+            snapshot
+                .base
+                .live_entries
+                .add_to_finished_entry(log_ref.index, 1);
         }
     }
 
     /// Adds the dead letter with this number to the open backup snapshots. This is for a message
     /// that has become a dead letter on its arrival, and so was never added as a message.
-    pub(super) fn add_dead_letter_to_backups(&mut self, number: u64) {
+    pub(super) fn add_dead_letter_to_open_backups(&mut self, number: u64) {
         let Some((letter, route)) = self.base.dead_letters.get(number) else {
             return;
         };
         let letter = letter.clone();
         let route = route.clone();
-        for snapshot in self.base.open_backups::<Self>() {
+        for snapshot in self.base.open_backup_machines::<Self>() {
             snapshot
                 .base
                 .dead_letters
@@ -71,90 +74,99 @@ impl QueueMachine {
             snapshot
                 .base
                 .live_entries
-                .add_to_closed(letter.log_ref.index, 1);
+                .add_to_finished_entry(letter.log_ref.index, 1);
         }
     }
 
     /// Lists this machine's messages for a backup, in the order of delivery, with the delayed ones
     /// at their original positions. Only called on the machine of a backup snapshot.
-    pub(super) fn saved_messages(&self) -> impl Iterator<Item = SavedMessage> + use<> {
+    pub(super) fn messages_for_backup(&self) -> impl Iterator<Item = SavedMessage> + use<> {
         let mut messages = self.ready.clone();
-        for (seq, delayed) in self.delayed.iter() {
-            messages.requeue(seq, delayed.message);
+        for (number, delayed) in self.delayed.iter() {
+            messages.requeue(number, delayed.message);
         }
         let delayed = self.delayed.clone();
-        let attributes = self.attribute_index.lookup_copy();
+        let attributes = self.attribute_index.clone_without_indexes();
 
         std::iter::from_fn(move || {
-            let (seq, message) = messages.pop()?;
-            let state = Restore {
-                expires_ms: attributes.get(seq).expires_ms,
-                delayed_until_ms: delayed.until_ms(seq).unwrap_or(0),
-                acquired: message.acquired,
-                failed: message.failed,
+            let (number, message) = messages.pop()?;
+            let restore_state = Restore {
+                expires_ms: attributes.get(number).expires_at_ms,
+                delayed_until_ms: delayed.ready_at_ms(number).unwrap_or(0),
+                acquired: message.acquired_count,
+                failed: message.failed_count,
                 ..Restore::default()
             };
             Some(SavedMessage {
                 log_ref: message.log_ref,
-                state,
-                modified: attributes.modified(seq).cloned(),
+                restore_state,
+                consumer_annotations: attributes.consumer_annotations(number).cloned(),
             })
         })
     }
 
     /// Adds a message from a backup, unless another message in the queue has its de-duplication
     /// key. Length limits do not refuse it, because the queue has accepted it before.
-    pub(super) fn add_restored(&mut self, arrival: &Arrival<'_>, state: &Restore) {
-        let key = self.unique_key(arrival);
-        if key > 0 && self.attribute_index.has_key(key) {
-            self.base.count_duplicate();
+    pub(super) fn add_restored_message(&mut self, arrival: &ArrivingMessage<'_>, state: &Restore) {
+        let deduplication_key = self.enforced_deduplication_key(arrival);
+        if deduplication_key > 0
+            && self
+                .attribute_index
+                .has_deduplication_key(deduplication_key)
+        {
+            self.base.count_dropped_duplicate();
             return;
         }
 
         let log_ref = arrival.log_ref;
-        let priority = self.numbering_priority(&arrival.stored);
-        let seq = self.ready.reserve_number(log_ref, priority);
-        self.base.live_entries.add();
+        let priority = self.priority_level_for_number(&arrival.stored);
+        let number = self.ready.reserve_number(log_ref, priority);
+        self.base.live_entries.add_message();
         self.base.totals.published += 1;
 
-        let expires_ms = if state.renews_expiry {
-            self.expires_ms(&arrival.stored)
+        let expires_at_ms = if state.renews_expiry {
+            self.new_message_expires_at_ms(&arrival.stored)
         } else {
             state.expires_ms
         };
-        let size = self.counted_size(arrival.payload);
+        let counted_bytes = self.bytes_counted_for_limit(arrival.payload);
         self.attribute_index.add(
-            seq,
+            number,
             Attributes {
-                expires_ms,
-                size,
-                key,
+                expires_at_ms,
+                counted_bytes,
+                deduplication_key,
             },
         );
 
-        let message = Message {
+        let message = QueuedMessage {
             log_ref,
             // A consumer may have got the message after the backup.
-            acquired: state.acquired.max(1),
-            failed: state.failed,
+            acquired_count: state.acquired.max(1),
+            failed_count: state.failed,
         };
-        let until_ms = state
+        let ready_at_ms = state
             .delayed_until_ms
-            .min(self.attribute_index.expires_ms(seq));
-        let member_state = if until_ms > self.base.now_ms {
-            self.delayed
-                .insert(seq, DelayedMessage { until_ms, message });
-            MemberState::Unsettled
+            .min(self.attribute_index.expires_at_ms(number));
+        let member_state = if ready_at_ms > self.base.now_ms {
+            self.delayed.insert(
+                number,
+                DelayedMessage {
+                    ready_at_ms,
+                    message,
+                },
+            );
+            GroupedMessageState::Unsettled
         } else {
-            self.ready.requeue(seq, message);
-            self.attribute_index.mark_ready(seq);
-            MemberState::Ready
+            self.ready.requeue(number, message);
+            self.attribute_index.mark_ready(number);
+            GroupedMessageState::Ready
         };
 
         if let Some(groups) = self.message_groups() {
-            let group_key = groups.key_of(arrival.payload);
-            self.add_to_message_group(seq, group_key, &arrival.stored, member_state);
+            let group_key = groups.group_key_of(arrival.payload);
+            self.add_to_message_group(number, group_key, &arrival.stored, member_state);
         }
-        self.add_to_backups(log_ref, priority, expires_ms);
+        self.add_message_to_open_backups(log_ref, priority, expires_at_ms);
     }
 }

@@ -6,137 +6,177 @@
 
 use std::collections::BTreeMap;
 
+use warren_proto::MessageNumber;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::Exit;
+use warren_proto::record::RemovalReason;
 
-use super::ready::Message;
-use super::{QueueMachine, Unacked};
-use crate::base::{Effect, Leaving, Redelivered};
+use super::ready::QueuedMessage;
+use super::{QueueMachine, UnackedMessage};
+use crate::base::{Effect, MessagesToRemove, ResyncCoverage, SessionSlot};
 
 /// An unacked delivery that is sent again because its session may have missed it.
 #[derive(Clone, Copy)]
 struct RepeatedDelivery<'a> {
     /// The session's number for the consumer; 0 for a basic.get.
-    consumer: u32,
+    consumer_number: u32,
     /// The message's number in the queue.
-    seq: u64,
-    unacked: &'a Unacked,
+    number: MessageNumber,
+    unacked: &'a UnackedMessage,
 }
 
 impl QueueMachine {
-    /// The effect that delivers the message with the number `seq` to the session and consumer that
+    /// The effect that delivers the message with this `number` to the session and consumer that
     /// `unacked` names.
-    pub(super) fn delivery_effect(&self, seq: u64, unacked: &Unacked) -> Effect {
-        let is_get = unacked.consumer == Unacked::GET;
+    pub(super) fn delivery_effect(
+        &self,
+        number: MessageNumber,
+        unacked: &UnackedMessage,
+    ) -> Effect {
+        let is_get = unacked.consumer_slot == UnackedMessage::BASIC_GET_SLOT;
         Effect::Deliver {
-            session: self.base.sessions[unacked.session].id,
+            session: self.base.sessions[unacked.session_slot].id,
             consumer: self.consumer_number(unacked),
-            delivery_id: if is_get { 0 } else { unacked.delivery },
-            get_seq: if is_get { unacked.delivery } else { 0 },
-            seq,
-            redelivered: unacked.acquired > 0,
+            delivery_id: if is_get { 0 } else { unacked.delivery_id },
+            get_seq: if is_get { unacked.delivery_id } else { 0 },
+            number,
+            is_redelivered: unacked.acquired_count > 0,
             is_early: false,
-            acquired: unacked.acquired,
-            failed: unacked.failed,
-            modified: self.attribute_index.modified(seq).cloned(),
+            acquired_count: unacked.acquired_count,
+            failed_count: unacked.failed_count,
+            consumer_annotations: self.attribute_index.consumer_annotations(number).cloned(),
             log_ref: unacked.log_ref,
         }
     }
 
     /// The session's number for the consumer that holds a message; 0 for a basic.get.
     #[inline]
-    pub(super) fn consumer_number(&self, unacked: &Unacked) -> u32 {
-        if unacked.consumer == Unacked::GET {
+    pub(super) fn consumer_number(&self, unacked: &UnackedMessage) -> u32 {
+        if unacked.consumer_slot == UnackedMessage::BASIC_GET_SLOT {
             0
         } else {
-            self.base.consumers.get(unacked.consumer).attach.consumer
+            self.base
+                .consumers
+                .get(unacked.consumer_slot)
+                .attach
+                .consumer
         }
     }
 
     /// The reply that follows the delivery for a basic.get, with the number of messages that are
     /// still ready.
-    fn get_ok(&self) -> ReplyKind {
+    fn get_ok_reply(&self) -> ReplyKind {
         let ready = self.ready.len() as u64;
         ReplyKind::GetOk(queue::GetOk { ready })
     }
 
     /// Replies with the ready message at `position`, counted from 1, as for a basic.get without
     /// acknowledgement, but leaves it in the queue.
-    pub(super) fn peek(&self, slot: u32, seq: u64, position: u32, out: &mut Vec<Effect>) {
+    pub(super) fn answer_peek(
+        &self,
+        slot: SessionSlot,
+        seq: u64,
+        position: u32,
+        out: &mut Vec<Effect>,
+    ) {
         let skipped = (position as usize).saturating_sub(1);
-        let Some((number, log_ref)) = self.ready.messages().nth(skipped) else {
+        let Some((number, log_ref)) = self.ready.log_refs().nth(skipped) else {
             let reply = ReplyKind::GetEmpty(queue::GetEmpty {});
-            self.base.reply(slot, seq, reply, out);
+            self.base.push_reply(slot, seq, reply, out);
             return;
         };
-        let unacked = Unacked::new(Message::new(log_ref), slot, Unacked::GET, seq);
+        let unacked = UnackedMessage::new(
+            QueuedMessage::new(log_ref),
+            slot,
+            UnackedMessage::BASIC_GET_SLOT,
+            seq,
+        );
         out.push(self.delivery_effect(number, &unacked));
-        self.base.reply(slot, seq, self.get_ok(), out);
+        self.base.push_reply(slot, seq, self.get_ok_reply(), out);
     }
 
     /// Applies a basic.get: delivers the next ready message to the session in `slot`, and replies.
-    pub(super) fn get(&mut self, slot: u32, seq: u64, get: queue::Get, out: &mut Vec<Effect>) {
-        self.record_use();
-        self.receivers[slot].is_receiver = true;
+    pub(super) fn apply_basic_get(
+        &mut self,
+        slot: SessionSlot,
+        seq: u64,
+        get: queue::Get,
+        out: &mut Vec<Effect>,
+    ) {
+        self.restart_idle_time();
+        self.receivers[slot].has_asked_for_messages = true;
 
         // The handover is not finished for the queue or for this session. The previous leader may
         // have answered this command already, or have given the next message to somebody else, so
         // the session has to ask again.
-        if self.handover.is_some() || self.receivers[slot].unfenced_term > 0 {
+        if self.handover.is_some() || self.receivers[slot].unanswered_handover_term > 0 {
             let reply = ReplyKind::GetAgain(queue::GetAgain {});
-            self.base.reply(slot, seq, reply, out);
+            self.base.push_reply(slot, seq, reply, out);
             return;
         }
 
-        self.expire_all();
-        let Some((number, message)) = self.take_next() else {
-            self.base.local_totals.got_empty += 1;
+        self.expire_all_due_messages();
+        let Some((number, message)) = self.take_next_deliverable() else {
+            self.base.local_totals.empty_gets += 1;
             let reply = ReplyKind::GetEmpty(queue::GetEmpty {});
-            self.base.reply(slot, seq, reply, out);
+            self.base.push_reply(slot, seq, reply, out);
             return;
         };
 
-        let unacked = Unacked::new(message, slot, Unacked::GET, seq);
+        let unacked = UnackedMessage::new(message, slot, UnackedMessage::BASIC_GET_SLOT, seq);
         out.push(self.delivery_effect(number, &unacked));
         self.record_get_delivery(number, unacked, get.no_ack);
         if get.is_acked_by_session {
-            self.base.local_totals.got_no_ack += 1;
-            self.acked_by_sessions.insert(number);
+            self.base.local_totals.delivered_by_get_no_ack += 1;
+            self.unacked_no_ack_gets.insert(number);
         }
-        self.base.reply(slot, seq, self.get_ok(), out);
+        self.base.push_reply(slot, seq, self.get_ok_reply(), out);
     }
 
     /// Answers a basic.get that was applied before. If the session no longer holds a message from
     /// it, the session has to ask again.
-    pub(super) fn repeat_get(&self, slot: u32, seq: u64, out: &mut Vec<Effect>) {
+    pub(super) fn repeat_get_answer(&self, slot: SessionSlot, seq: u64, out: &mut Vec<Effect>) {
         let delivered = self.unacked.iter().find(|(_, unacked)| {
-            unacked.session == slot && unacked.consumer == Unacked::GET && unacked.delivery == seq
+            unacked.session_slot == slot
+                && unacked.consumer_slot == UnackedMessage::BASIC_GET_SLOT
+                && unacked.delivery_id == seq
         });
         let reply = match delivered {
             Some((number, unacked)) => {
                 out.push(self.delivery_effect(number, unacked));
-                self.get_ok()
+                self.get_ok_reply()
             }
             None => ReplyKind::GetAgain(queue::GetAgain {}),
         };
-        self.base.reply(slot, seq, reply, out);
+        self.base.push_reply(slot, seq, reply, out);
     }
 
     /// Tells a session whether the queue would refuse a message of `size` bytes because it is full.
-    pub(super) fn answer_room(&self, slot: u32, seq: u64, size: u32, out: &mut Vec<Effect>) {
+    pub(super) fn answer_whether_full(
+        &self,
+        slot: SessionSlot,
+        seq: u64,
+        size: u32,
+        out: &mut Vec<Effect>,
+    ) {
         let is_full = self.base.config.settings.refuses_when_full()
-            && !self.would_deliver(None)
-            && self.exceeds_limit(size, None);
+            && !self.would_deliver_at_once(None)
+            && self.would_exceed_length_limit(size, None);
         let reply = ReplyKind::Room(queue::Room { is_full });
-        self.base.reply(slot, seq, reply, out);
+        self.base.push_reply(slot, seq, reply, out);
     }
 
     /// Answers a request to purge the message group with this key. The answer has one byte: 1 if
     /// messages are left, so that the session must repeat the request.
-    pub(super) fn answer_group_purge(&self, slot: u32, seq: u64, key: &str, out: &mut Vec<Effect>) {
-        let has_more = self.waiting_with(key).next().is_some();
+    pub(super) fn answer_group_purge(
+        &self,
+        slot: SessionSlot,
+        seq: u64,
+        key: &str,
+        out: &mut Vec<Effect>,
+    ) {
+        let has_more = self.waiting_seqs_with_key(key).next().is_some();
         let reply = ReplyKind::Answer(vec![u8::from(has_more)].into());
-        self.base.reply(slot, seq, reply, out);
+        self.base.push_reply(slot, seq, reply, out);
     }
 
     /// Removes the ready and the delayed messages, and returns the count to report to the client.
@@ -145,19 +185,19 @@ impl QueueMachine {
     /// deliver before the commit. These stay ready until the handover ends, which removes
     /// those that nobody holds.
     pub(super) fn purge(&mut self) -> u64 {
-        self.expire_all();
+        self.expire_all_due_messages();
         let was_purged = self
             .handover
             .as_ref()
-            .is_some_and(|handover| handover.is_purged);
+            .is_some_and(|handover| handover.was_queue_purged);
         let spared = self.take_leased_for_purge();
         let mut count = (self.ready.len() + self.delayed.len()) as u64;
         self.release_purged_entries(count, &spared);
 
         self.ready.clear();
         self.delayed.clear();
-        let unacked_numbers = self.unacked.iter().map(|(seq, _)| seq);
-        let spared_numbers = spared.iter().map(|(seq, _)| *seq);
+        let unacked_numbers = self.unacked.iter().map(|(number, _)| number);
+        let spared_numbers = spared.iter().map(|(number, _)| *number);
         self.attribute_index
             .keep_only(unacked_numbers.chain(spared_numbers));
 
@@ -165,33 +205,36 @@ impl QueueMachine {
         if !was_purged {
             count += spared.len() as u64;
         }
-        for (seq, message) in spared {
-            self.ready.requeue(seq, message);
-            self.attribute_index.mark_ready(seq);
+        for (number, message) in spared {
+            self.ready.requeue(number, message);
+            self.attribute_index.mark_ready(number);
         }
         count
     }
 
     /// Releases the log entries of all `count` ready and delayed messages, and counts these as
     /// purged. The `spared` messages are no longer among the ready ones, and keep their entries.
-    fn release_purged_entries(&mut self, count: u64, spared: &[(u64, Message)]) {
+    fn release_purged_entries(&mut self, count: u64, spared: &[(MessageNumber, QueuedMessage)]) {
         // Iterate over either the remaining or the purged messages, whichever are fewer.
         let remaining = self.unacked.len() + self.base.dead_letters.len();
         if count > remaining as u64 {
             let mut kept = Vec::new();
             kept.extend(
-                self.stored_unacked()
+                self.unacked_in_log()
                     .map(|(_, unacked)| unacked.log_ref.index),
             );
             kept.extend(self.base.dead_letters.entry_indexes());
             kept.extend(spared.iter().map(|(_, message)| message.log_ref.index));
-            let leaving = Leaving::AllBut { count, kept: &kept };
-            self.base.exits().remove(leaving, Exit::Purged);
+            let leaving = MessagesToRemove::AllBut {
+                count,
+                kept_entry_indexes: &kept,
+            };
+            self.base.remover().remove(leaving, RemovalReason::Purged);
         } else {
-            for (_, log_ref) in self.ready.messages().chain(self.delayed.log_refs()) {
+            for (_, log_ref) in self.ready.log_refs().chain(self.delayed.log_refs()) {
                 self.base
-                    .exits()
-                    .remove(Leaving::One(log_ref), Exit::Purged);
+                    .remover()
+                    .remove(MessagesToRemove::One(log_ref), RemovalReason::Purged);
             }
         }
     }
@@ -200,30 +243,31 @@ impl QueueMachine {
     /// as the request's size limit allows.
     pub(super) fn repeat_deliveries(
         &self,
-        slot: u32,
+        slot: SessionSlot,
         request: &queue::Resync,
         out: &mut Vec<Effect>,
-    ) -> Redelivered {
-        if self.receivers[slot].unacked == 0 {
-            return Redelivered::All;
+    ) -> ResyncCoverage {
+        if self.receivers[slot].unacked_count == 0 {
+            return ResyncCoverage::All;
         }
         let mut deliveries = self.requested_deliveries(slot, request);
         let requested = deliveries.len();
         if request.bytes_max > 0 {
-            deliveries = keep_oldest(&deliveries, request.bytes_max);
+            deliveries = select_oldest_deliveries(&deliveries, request.bytes_max);
         }
 
         for delivery in &deliveries {
             let unacked = delivery.unacked;
-            out.push(self.delivery_effect(delivery.seq, unacked));
-            if unacked.consumer == Unacked::GET {
-                self.base.reply(slot, unacked.delivery, self.get_ok(), out);
+            out.push(self.delivery_effect(delivery.number, unacked));
+            if unacked.consumer_slot == UnackedMessage::BASIC_GET_SLOT {
+                self.base
+                    .push_reply(slot, unacked.delivery_id, self.get_ok_reply(), out);
             }
         }
         if deliveries.len() < requested {
-            Redelivered::Partial
+            ResyncCoverage::Partial
         } else {
-            Redelivered::All
+            ResyncCoverage::All
         }
     }
 
@@ -231,11 +275,12 @@ impl QueueMachine {
     /// and delivery number.
     fn requested_deliveries(
         &self,
-        slot: u32,
+        slot: SessionSlot,
         request: &queue::Resync,
     ) -> Vec<RepeatedDelivery<'_>> {
         // The number of the first delivery to repeat, by the consumer's slot.
-        let mut first_wanted = BTreeMap::from([(Unacked::GET, request.first_get)]);
+        let mut first_wanted =
+            BTreeMap::from([(UnackedMessage::BASIC_GET_SLOT, request.first_get)]);
         for requested in &request.consumers {
             if let Some(consumer) = self.base.consumer_slot(slot, requested.consumer) {
                 let first = first_wanted.entry(consumer).or_insert(requested.next);
@@ -244,20 +289,22 @@ impl QueueMachine {
         }
 
         let mut deliveries = Vec::new();
-        for (seq, unacked) in self.stored_unacked() {
-            if unacked.session == slot
-                && let Some(&first) = first_wanted.get(&unacked.consumer)
-                && unacked.delivery >= first
+        for (number, unacked) in self.unacked_in_log() {
+            if unacked.session_slot == slot
+                && let Some(&first) = first_wanted.get(&unacked.consumer_slot)
+                && unacked.delivery_id >= first
             {
-                let consumer = self.consumer_number(unacked);
+                let consumer_number = self.consumer_number(unacked);
                 deliveries.push(RepeatedDelivery {
-                    consumer,
-                    seq,
+                    consumer_number,
+                    number,
                     unacked,
                 });
             }
         }
-        deliveries.sort_unstable_by_key(|delivery| (delivery.consumer, delivery.unacked.delivery));
+        deliveries.sort_unstable_by_key(|delivery| {
+            (delivery.consumer_number, delivery.unacked.delivery_id)
+        });
         deliveries
     }
 }
@@ -265,26 +312,28 @@ impl QueueMachine {
 /// Selects deliveries of about `bytes_max` bytes in total. Prefers the oldest messages, so that no
 /// consumer starves, and always keeps the replies to basic.get. `deliveries` must be sorted by
 /// consumer and delivery number.
-fn keep_oldest<'a>(
+fn select_oldest_deliveries<'a>(
     deliveries: &[RepeatedDelivery<'a>],
     bytes_max: u64,
 ) -> Vec<RepeatedDelivery<'a>> {
     let mut by_age = Vec::with_capacity(deliveries.len());
-    for of_consumer in deliveries.chunk_by(|one, other| one.consumer == other.consumer) {
+    for of_consumer in
+        deliveries.chunk_by(|one, other| one.consumer_number == other.consumer_number)
+    {
         // A consumer's deliveries stay in order, so a requeued message counts as no older than
         // those before it.
-        let mut newest_seq = 0;
+        let mut newest_number = MessageNumber::MIN;
         for delivery in of_consumer {
-            newest_seq = newest_seq.max(delivery.seq);
-            by_age.push((newest_seq, *delivery));
+            newest_number = newest_number.max(delivery.number);
+            by_age.push((newest_number, *delivery));
         }
     }
-    by_age.sort_by_key(|(newest_seq, _)| *newest_seq);
+    by_age.sort_by_key(|(newest_number, _)| *newest_number);
 
     let mut kept = Vec::new();
     let mut bytes = 0;
     for (_, delivery) in by_age {
-        let is_get = delivery.consumer == 0;
+        let is_get = delivery.consumer_number == 0;
         if is_get {
             kept.push(delivery);
         } else if bytes < bytes_max {

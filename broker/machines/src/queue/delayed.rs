@@ -3,8 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::disposal::dispose;
-use super::ready::Message;
+use warren_proto::MessageNumber;
+
+use super::background_drop::drop_in_background_if_large;
+use super::ready::QueuedMessage;
 use crate::base::LogRef;
 use crate::queue_settings::DelayedRetry;
 
@@ -29,77 +31,81 @@ impl DelayedRetry {
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub(super) struct DelayedMessage {
     /// When the message becomes ready, in milliseconds since 1970.
-    pub(super) until_ms: u64,
-    pub(super) message: Message,
+    pub(super) ready_at_ms: u64,
+    pub(super) message: QueuedMessage,
 }
 
 /// All requeued messages that are not ready yet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DelayedMessages {
-    by_seq: BTreeMap<u64, DelayedMessage>,
+    by_number: BTreeMap<MessageNumber, DelayedMessage>,
     /// `(until_ms, message number)` of each message.
-    due: BTreeSet<(u64, u64)>,
+    by_ready_time: BTreeSet<(u64, MessageNumber)>,
 }
 
 impl DelayedMessages {
-    /// Adds the message with the number `seq`. Returns false if it was delayed already.
-    pub(super) fn insert(&mut self, seq: u64, delayed: DelayedMessage) -> bool {
-        self.due.insert((delayed.until_ms, seq));
-        self.by_seq.insert(seq, delayed).is_none()
+    /// Adds the message with this `number`. Returns false if it was delayed already.
+    pub(super) fn insert(&mut self, number: MessageNumber, delayed: DelayedMessage) -> bool {
+        self.by_ready_time.insert((delayed.ready_at_ms, number));
+        self.by_number.insert(number, delayed).is_none()
     }
 
     /// Removes and returns a message whose delay has passed.
-    pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<(u64, Message)> {
-        let (until_ms, seq) = *self.due.first()?;
+    pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<(MessageNumber, QueuedMessage)> {
+        let (until_ms, number) = *self.by_ready_time.first()?;
         if until_ms > now_ms {
             return None;
         }
-        self.due.pop_first();
+        self.by_ready_time.pop_first();
         let delayed = self
-            .by_seq
-            .remove(&seq)
+            .by_number
+            .remove(&number)
             .expect("both maps hold the same messages");
-        Some((seq, delayed.message))
+        Some((number, delayed.message))
     }
 
     /// Removes a message before its delay has passed.
-    pub(super) fn remove(&mut self, seq: u64) -> Option<Message> {
-        let delayed = self.by_seq.remove(&seq)?;
-        self.due.remove(&(delayed.until_ms, seq));
+    pub(super) fn remove(&mut self, number: MessageNumber) -> Option<QueuedMessage> {
+        let delayed = self.by_number.remove(&number)?;
+        self.by_ready_time.remove(&(delayed.ready_at_ms, number));
         Some(delayed.message)
     }
 
     /// When the next message becomes ready, in milliseconds since 1970.
-    pub(super) fn first_due(&self) -> Option<u64> {
-        self.due.first().map(|(until_ms, _)| *until_ms)
+    pub(super) fn next_ready_at_ms(&self) -> Option<u64> {
+        self.by_ready_time.first().map(|(until_ms, _)| *until_ms)
     }
 
     /// When this message becomes ready, in milliseconds since 1970.
-    pub(super) fn until_ms(&self, seq: u64) -> Option<u64> {
-        self.by_seq.get(&seq).map(|delayed| delayed.until_ms)
+    pub(super) fn ready_at_ms(&self, number: MessageNumber) -> Option<u64> {
+        self.by_number
+            .get(&number)
+            .map(|delayed| delayed.ready_at_ms)
     }
 
-    pub(super) fn contains(&self, seq: u64) -> bool {
-        self.by_seq.contains_key(&seq)
+    pub(super) fn contains(&self, number: MessageNumber) -> bool {
+        self.by_number.contains_key(&number)
     }
 
     /// All messages, ascending by number.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &DelayedMessage)> {
-        self.by_seq.iter().map(|(seq, delayed)| (*seq, delayed))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (MessageNumber, &DelayedMessage)> {
+        self.by_number
+            .iter()
+            .map(|(number, delayed)| (*number, delayed))
     }
 
     /// The number of each message and its place in the log, ascending by number.
-    pub(super) fn log_refs(&self) -> impl Iterator<Item = (u64, LogRef)> {
+    pub(super) fn log_refs(&self) -> impl Iterator<Item = (MessageNumber, LogRef)> {
         self.iter()
-            .map(|(seq, delayed)| (seq, delayed.message.log_ref))
+            .map(|(number, delayed)| (number, delayed.message.log_ref))
     }
 
     pub(super) fn len(&self) -> usize {
-        self.by_seq.len()
+        self.by_number.len()
     }
 
     /// Removes all messages. If they are many, another thread frees their memory.
     pub(super) fn clear(&mut self) {
-        dispose(self.len(), std::mem::take(self));
+        drop_in_background_if_large(self.len(), std::mem::take(self));
     }
 }

@@ -3,11 +3,12 @@
 
 use std::ops::Range;
 
+use warren_proto::MessageNumber;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::{Exit, Outcome};
+use warren_proto::record::{Outcome, RemovalReason};
 
-use super::{QueueMachine, Unacked};
-use crate::base::{Effect, Leaving, LostData};
+use super::{QueueMachine, UnackedMessage};
+use crate::base::{Effect, LostData, MessagesToRemove, SessionSlot};
 
 impl QueueMachine {
     /// Removes the ready, delayed and unacked messages that are in a lost part of the log.
@@ -20,15 +21,17 @@ impl QueueMachine {
             }
         }
         // Requeue the unacked ones, so that they are removed together with the others.
-        self.settle_all(|unacked| lost.contains(unacked.log_ref), Outcome::Release);
+        self.settle_all_matching(|unacked| lost.contains(unacked.log_ref), Outcome::Release);
 
-        let waiting = self.ready.messages().chain(self.delayed.log_refs());
+        let waiting = self.ready.log_refs().chain(self.delayed.log_refs());
         let lost_messages: Vec<_> = waiting
             .filter(|(_, log_ref)| lost.contains(*log_ref))
             .collect();
-        for (seq, log_ref) in lost_messages {
-            self.remove_waiting(seq);
-            self.base.exits().remove(Leaving::One(log_ref), Exit::Lost);
+        for (number, log_ref) in lost_messages {
+            self.take_ready_or_delayed(number);
+            self.base
+                .remover()
+                .remove(MessagesToRemove::One(log_ref), RemovalReason::Lost);
             self.base.losses.messages += 1;
         }
     }
@@ -37,18 +40,23 @@ impl QueueMachine {
     /// replay of the log after a lost entry, which has ignored deliveries and settlements. The
     /// unacked messages are marked when their sessions end.
     pub(super) fn mark_ready_as_redelivered(&mut self) {
-        let numbers: Vec<u64> = self.ready.messages().map(|(seq, _)| seq).collect();
-        for seq in numbers {
-            if let Some(mut message) = self.ready.remove(seq) {
-                message.acquired = message.acquired.max(1);
-                self.ready.requeue(seq, message);
+        let numbers: Vec<MessageNumber> = self.ready.log_refs().map(|(number, _)| number).collect();
+        for number in numbers {
+            if let Some(mut message) = self.ready.remove(number) {
+                message.acquired_count = message.acquired_count.max(1);
+                self.ready.requeue(number, message);
             }
         }
     }
 
     /// Tells a session that asks for missed deliveries which of them it will never get, because
     /// their messages are gone. Does nothing if the queue has never lost a log entry.
-    pub(super) fn repeat_lost(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) {
+    pub(super) fn repeat_lost_delivery_notices(
+        &self,
+        slot: SessionSlot,
+        request: &queue::Resync,
+        out: &mut Vec<Effect>,
+    ) {
         if self.base.losses.entries == 0 {
             return;
         }
@@ -59,18 +67,23 @@ impl QueueMachine {
             let mut deliveries: Vec<u64> = self
                 .unacked
                 .iter()
-                .filter(|(_, unacked)| unacked.consumer == consumer)
-                .map(|(_, unacked)| unacked.delivery)
+                .filter(|(_, unacked)| unacked.consumer_slot == consumer)
+                .map(|(_, unacked)| unacked.delivery_id)
                 .collect();
             deliveries.sort_unstable();
             // The number of the next delivery closes the last gap.
-            deliveries.push(self.base.consumers.get(consumer).last_id + 1);
+            deliveries.push(self.base.consumers.get(consumer).last_delivery_id + 1);
 
             // Each gap between the deliveries that still exist is lost.
             let mut expected = requested.next;
             for delivery in deliveries {
                 if expected < delivery {
-                    self.report_lost(slot, requested.consumer, expected..delivery, out);
+                    self.report_lost_delivery_range(
+                        slot,
+                        requested.consumer,
+                        expected..delivery,
+                        out,
+                    );
                 }
                 expected = expected.max(delivery + 1);
             }
@@ -79,26 +92,40 @@ impl QueueMachine {
 
     /// Tells a session that the message of one of its deliveries is lost. For a basic.get, tells it
     /// to send the request again.
-    fn report_lost_delivery(&self, unacked: &Unacked, out: &mut Vec<Effect>) {
-        let Unacked {
-            session, delivery, ..
+    fn report_lost_delivery(&self, unacked: &UnackedMessage, out: &mut Vec<Effect>) {
+        let UnackedMessage {
+            session_slot,
+            delivery_id,
+            ..
         } = *unacked;
-        if unacked.consumer == Unacked::GET {
+        if unacked.consumer_slot == UnackedMessage::BASIC_GET_SLOT {
             let reply = ReplyKind::GetAgain(queue::GetAgain {});
-            self.base.reply(session, delivery, reply, out);
+            self.base.push_reply(session_slot, delivery_id, reply, out);
         } else {
             let consumer = self.consumer_number(unacked);
-            self.report_lost(session, consumer, delivery..delivery + 1, out);
+            self.report_lost_delivery_range(
+                session_slot,
+                consumer,
+                delivery_id..delivery_id + 1,
+                out,
+            );
         }
     }
 
     /// Tells the session in `slot` not to wait for these deliveries to its consumer.
-    fn report_lost(&self, slot: u32, consumer: u32, deliveries: Range<u64>, out: &mut Vec<Effect>) {
+    fn report_lost_delivery_range(
+        &self,
+        slot: SessionSlot,
+        consumer: u32,
+        deliveries: Range<u64>,
+        out: &mut Vec<Effect>,
+    ) {
         let lost = queue::DeliveriesLost {
             consumer,
             first: deliveries.start,
             end: deliveries.end,
         };
-        self.base.notify(slot, ReplyKind::DeliveriesLost(lost), out);
+        self.base
+            .push_notice(slot, ReplyKind::DeliveriesLost(lost), out);
     }
 }

@@ -2,14 +2,14 @@
 //!
 //! A *message group* is the messages that have the same key. It is *eligible* if it has a ready
 //! message, and fewer unsettled ones than its concurrency allows; otherwise its ready messages are
-//! *held up*. The eligible ones wait in a *ring*, a circular list, for each [`Rank`]. The next
-//! delivery is the first ready message of the first message group in the best ring. A message group
-//! whose rank changes goes to the end of its new ring, so those with equal ranks alternate.
+//! *blocked*. The eligible groups wait in a *ring*, a circular list, for each [`DeliveryRank`]. The
+//! next delivery is the first ready message of the first message group in the best ring. A message
+//! group whose rank changes goes to the end of its new ring, so groups with equal ranks alternate.
 //!
-//! The *members*, which are the messages in message groups, are all numbered as if they had the
-//! default priority. So their numbers are in the order of their arrival. Messages from before the
-//! queue had message groups are no members, and leave first. A change of `x-message-group-by`
-//! begins a new *keying*: a generation of keys. The messages of older keyings leave first too.
+//! The messages in message groups are all numbered as if they had the default priority. So their
+//! numbers are in the order of their arrival. Messages from before the queue had message groups are
+//! *ungrouped*, and leave first. A change of `x-message-group-by` begins a new *key generation*.
+//! The messages of older key generations leave first too.
 //!
 //! This is only an index: the queue keeps the messages, and says when one changes its state.
 
@@ -20,15 +20,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
 
 use serde::{Deserialize, Serialize};
-use warren_proto::record::Exit;
+use warren_proto::MessageNumber;
+use warren_proto::record::RemovalReason;
 
 pub use self::listing::{ListedMessageGroup, MessageGroupList};
 use super::QueueMachine;
-use super::ready::Message;
+use super::ready::QueuedMessage;
 use crate::base::block_map::BlockMap;
-use crate::base::slab::Slab;
-use crate::base::snapshot::{Error, Reader, Writer, ensure};
-use crate::base::{Grouping, Leaving, TREE_ENTRY};
+use crate::base::slab::{MessageGroupSlot, Slab, Slot};
+use crate::base::snapshot::{Error, Reader, Writer, ensure_valid};
+use crate::base::{BTREE_ENTRY_OVERHEAD_BYTES, MessageGroupSettings, MessagesToRemove};
 
 /// The name of the message groups in errors about a snapshot.
 const SNAPSHOT_PART: &str = "message groups";
@@ -37,25 +38,25 @@ const SNAPSHOT_PART: &str = "message groups";
 /// a small number, its *slot*. Slots differ between replicas, so no order may depend on them.
 #[derive(Clone, Debug)]
 pub(super) struct MessageGroups {
-    settings: Grouping,
-    /// The generation of keys (*keying*) of the messages that arrive now: how often
+    settings: MessageGroupSettings,
+    /// The key generation of the messages that arrive now: the number of times that
     /// `x-message-group-by` has changed.
-    keying: u32,
+    key_generation: u32,
     /// The message groups by slot. None is empty.
-    groups: Slab<MessageGroup>,
+    groups: Slab<MessageGroupSlot, MessageGroup>,
     /// `(hash of the key, slot)` of each message group.
-    by_key: BTreeSet<(u32, u32)>,
+    slots_by_key_hash: BTreeSet<(u32, MessageGroupSlot)>,
     /// The total length of the keys, in bytes.
     key_bytes: usize,
-    /// The messages that are in a message group (the *members*), by message number.
-    members: BlockMap<Member>,
+    /// The messages that are in a message group, by message number.
+    grouped_messages: BlockMap<MessageNumber, GroupedMessage>,
     /// `(slot, message number)` of each ready message other than the first of its message group.
-    later_ready: BTreeSet<(u32, u64)>,
+    ready_behind_first: BTreeSet<(MessageGroupSlot, MessageNumber)>,
     /// The number of ready messages in all message groups.
-    ready_len: usize,
-    /// The message groups that may deliver now form a circular list (*ring*) for each rank. This
-    /// has the slot of the first message group of each ring.
-    rings: BTreeMap<Rank, u32>,
+    ready_count: usize,
+    /// The slot of the first message group of each ring. A *ring* is the circular list of the
+    /// message groups that have the same rank and may deliver now.
+    ring_heads_by_rank: BTreeMap<DeliveryRank, MessageGroupSlot>,
 }
 
 /// The messages that have the same key, and arrived under the same `x-message-group-by` setting.
@@ -64,45 +65,46 @@ struct MessageGroup {
     /// Empty for the messages without a key, whose concurrency is not limited.
     key: Box<str>,
     /// The generation of the `x-message-group-by` setting under which the messages arrived.
-    keying: u32,
+    key_generation: u32,
     /// The number of the group's messages that are ready.
-    ready: u32,
+    ready_count: u32,
     /// The number of the group's messages that are delivered, or wait for a delayed retry.
-    unsettled: u32,
+    unsettled_count: u32,
     /// The number of the group's first ready message, if there is one.
-    first: u64,
+    first_ready_number: MessageNumber,
     /// The priority of the group's first ready message, if there is one.
-    priority: u8,
+    first_ready_priority: u8,
     /// The slot of the previous message group in the circular list of this one's rank. Only valid
     /// while this group may deliver.
-    previous: u32,
+    previous_in_ring: MessageGroupSlot,
     /// The slot of the next message group in the circular list of this one's rank. Only valid while
     /// this group may deliver.
-    next: u32,
+    next_in_ring: MessageGroupSlot,
 }
 
-/// Decides which message group delivers first: the one with the lowest rank. That is the oldest
-/// generation of keys (`keying`), then the highest priority, then the fewest unsettled messages.
+/// Decides which message group delivers first: the one with the lowest rank. That is the oldest key
+/// generation, then the highest priority, then the fewest unsettled messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
-    keying: u32,
+struct DeliveryRank {
+    key_generation: u32,
     priority: Reverse<u8>,
-    unsettled: u32,
+    unsettled_count: u32,
 }
 
 /// A message in a message group.
 #[derive(Clone, Copy, Debug, Default)]
-struct Member {
+struct GroupedMessage {
     /// The slot of the message group.
-    slot: u32,
+    group_slot: MessageGroupSlot,
     /// When the message arrived, in seconds since 1970.
-    arrived_s: u32,
+    arrived_at_s: u32,
     priority: u8,
 }
 
-/// The state of a message, as far as its message group cares.
+/// Whether a message in a message group waits for delivery, or counts against the group's
+/// concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MemberState {
+pub(super) enum GroupedMessageState {
     Ready,
     /// Delivered and not settled, or waiting for a delayed retry.
     Unsettled,
@@ -111,20 +113,21 @@ pub(super) enum MemberState {
 /// A message of a message group, as a snapshot stores it. The order of the fields is part of the
 /// format.
 #[derive(Serialize, Deserialize)]
-struct StoredMember<'a> {
-    seq: u64,
-    arrived_s: u32,
+struct StoredGroupedMessage<'a> {
+    number: MessageNumber,
+    arrived_at_s: u32,
     priority: u8,
     /// The position of the message group in the snapshot, which is its slot once it is restored.
-    group: u32,
+    group_position: u32,
     /// The key of the message group and that key's generation. Only stored with the group's first
     /// message.
     #[serde(borrow)]
-    new_group: Option<(&'a str, u32)>,
+    key_and_generation: Option<(&'a str, u32)>,
 }
 
-/// Hashes a key. The hash is only used to find the key, so it may differ between builds. A tenant
-/// would need billions of attempts for each key that collides with another.
+/// Hashes a message group's key. The hash is only used to look the key up, so it may differ between
+/// builds. Provoking collisions is impractical: a tenant would need billions of attempts for each
+/// colliding key.
 fn hash_key(key: &str) -> u32 {
     let mut hasher = DefaultHasher::new();
     hasher.write(key.as_bytes());
@@ -132,143 +135,151 @@ fn hash_key(key: &str) -> u32 {
 }
 
 impl MessageGroups {
-    pub(super) fn new(settings: Grouping) -> Self {
+    pub(super) fn new(settings: MessageGroupSettings) -> Self {
         Self {
             settings,
-            keying: 0,
+            key_generation: 0,
             groups: Slab::new(),
-            by_key: BTreeSet::new(),
+            slots_by_key_hash: BTreeSet::new(),
             key_bytes: 0,
-            members: BlockMap::new(),
-            later_ready: BTreeSet::new(),
-            ready_len: 0,
-            rings: BTreeMap::new(),
+            grouped_messages: BlockMap::new(),
+            ready_behind_first: BTreeSet::new(),
+            ready_count: 0,
+            ring_heads_by_rank: BTreeMap::new(),
         }
     }
 
     /// The number of message groups.
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn group_count(&self) -> usize {
         self.groups.len()
     }
 
     /// The number of messages in all message groups.
-    pub(super) fn members_len(&self) -> usize {
-        self.members.len()
+    pub(super) fn message_count(&self) -> usize {
+        self.grouped_messages.len()
     }
 
     /// Whether the message with this number is in a message group.
-    pub(super) fn contains(&self, seq: u64) -> bool {
-        self.members.get(seq).is_some()
+    pub(super) fn contains_message(&self, number: MessageNumber) -> bool {
+        self.grouped_messages.get(number).is_some()
     }
 
     /// The key that decides the message group of the message in this publish payload.
-    pub(super) fn key_of(&self, payload: &[u8]) -> Box<str> {
-        self.settings.by.key(payload)
+    pub(super) fn group_key_of(&self, payload: &[u8]) -> Box<str> {
+        self.settings.by.group_key_of(payload)
     }
 
     /// Approximate memory use in bytes.
-    pub(super) fn memory(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         const KEY_ALLOCATION_BYTES: usize = 8;
-        self.groups.end() * size_of::<MessageGroup>()
-            + self.groups.len() * (KEY_ALLOCATION_BYTES + TREE_ENTRY)
+        self.groups.slot_upper_bound() * size_of::<MessageGroup>()
+            + self.groups.len() * (KEY_ALLOCATION_BYTES + BTREE_ENTRY_OVERHEAD_BYTES)
             + self.key_bytes
-            + self.members.memory()
-            + self.later_ready.len() * (size_of::<(u32, u64)>() + TREE_ENTRY)
+            + self.grouped_messages.memory_bytes()
+            + self.ready_behind_first.len()
+                * (size_of::<(MessageGroupSlot, MessageNumber)>() + BTREE_ENTRY_OVERHEAD_BYTES)
     }
 
-    /// Adds a message that has just arrived. Its number `seq` must be the highest so far.
-    pub(super) fn add(
+    /// Adds a message that has just arrived. Its `number` must be the highest so far.
+    pub(super) fn add_new_message(
         &mut self,
-        seq: u64,
+        number: MessageNumber,
         key: Box<str>,
         priority: u8,
         now_ms: u64,
-        state: MemberState,
+        state: GroupedMessageState,
     ) {
-        let slot = match self.find_group(&key, self.keying) {
+        let group_slot = match self.find_group(&key, self.key_generation) {
             Some(slot) => slot,
-            None => self.insert_group(key, self.keying),
+            None => self.insert_group(key, self.key_generation),
         };
-        let member = Member {
-            slot,
-            arrived_s: u32::try_from(now_ms / 1_000).unwrap_or(u32::MAX),
+        let member = GroupedMessage {
+            group_slot,
+            arrived_at_s: u32::try_from(now_ms / 1_000).unwrap_or(u32::MAX),
             priority,
         };
-        let old_rank = self.rank(slot);
-        self.add_member(seq, member, state);
-        self.update_ring(slot, old_rank);
+        let old_rank = self.rank_if_eligible(group_slot);
+        self.insert_into_group(number, member, state);
+        self.update_ring(group_slot, old_rank);
     }
 
     /// Records that an unsettled message is ready again. Ignores a message that is in no message
     /// group.
-    pub(super) fn mark_ready(&mut self, seq: u64) {
-        let Some(&member) = self.members.get(seq) else {
+    pub(super) fn mark_ready(&mut self, number: MessageNumber) {
+        let Some(&member) = self.grouped_messages.get(number) else {
             return;
         };
-        let old_rank = self.rank(member.slot);
-        self.groups[member.slot].unsettled -= 1;
-        self.add_ready(seq, member);
-        self.update_ring(member.slot, old_rank);
+        let old_rank = self.rank_if_eligible(member.group_slot);
+        self.groups[member.group_slot].unsettled_count -= 1;
+        self.add_to_group_ready(number, member);
+        self.update_ring(member.group_slot, old_rank);
     }
 
     /// Records that a ready message is delivered. Ignores a message that is in no message group.
-    pub(super) fn mark_unsettled(&mut self, seq: u64) {
-        let Some(&Member { slot, .. }) = self.members.get(seq) else {
+    pub(super) fn mark_unsettled(&mut self, number: MessageNumber) {
+        let Some(&GroupedMessage { group_slot, .. }) = self.grouped_messages.get(number) else {
             return;
         };
-        let old_rank = self.rank(slot);
-        self.groups[slot].unsettled += 1;
-        self.remove_ready(seq, slot);
-        self.update_ring(slot, old_rank);
+        let old_rank = self.rank_if_eligible(group_slot);
+        self.groups[group_slot].unsettled_count += 1;
+        self.remove_from_group_ready(number, group_slot);
+        self.update_ring(group_slot, old_rank);
     }
 
     /// Removes a message that leaves the queue from the given state, and its message group if that
     /// is empty then. Ignores a message that is in no message group.
-    pub(super) fn remove(&mut self, seq: u64, state: MemberState) {
-        let Some(Member { slot, .. }) = self.members.remove(seq) else {
+    pub(super) fn remove_message(&mut self, number: MessageNumber, state: GroupedMessageState) {
+        let Some(GroupedMessage { group_slot, .. }) = self.grouped_messages.remove(number) else {
             return;
         };
-        let old_rank = self.rank(slot);
+        let old_rank = self.rank_if_eligible(group_slot);
         match state {
-            MemberState::Ready => self.remove_ready(seq, slot),
-            MemberState::Unsettled => self.groups[slot].unsettled -= 1,
+            GroupedMessageState::Ready => self.remove_from_group_ready(number, group_slot),
+            GroupedMessageState::Unsettled => self.groups[group_slot].unsettled_count -= 1,
         }
-        self.update_ring(slot, old_rank);
+        self.update_ring(group_slot, old_rank);
 
-        let group = &self.groups[slot];
-        if group.ready == 0 && group.unsettled == 0 {
-            let key = self.groups.remove(slot).key;
-            let was_indexed = self.by_key.remove(&(hash_key(&key), slot));
+        let group = &self.groups[group_slot];
+        if group.ready_count == 0 && group.unsettled_count == 0 {
+            let key = self.groups.remove(group_slot).key;
+            let was_indexed = self.slots_by_key_hash.remove(&(hash_key(&key), group_slot));
             assert!(was_indexed, "each message group can be found by its key");
             self.key_bytes -= key.len();
         }
     }
 
     /// Returns a copy that has only the messages with these numbers, all of them unsettled.
-    pub(super) fn copy_only(&self, kept: &[u64]) -> Self {
+    pub(super) fn copy_as_unsettled(&self, kept: &[MessageNumber]) -> Self {
         let mut copy = Self {
-            keying: self.keying,
+            key_generation: self.key_generation,
             ..Self::new(self.settings.clone())
         };
-        for &seq in kept {
-            let Some(&member) = self.members.get(seq) else {
+        for &number in kept {
+            let Some(&member) = self.grouped_messages.get(number) else {
                 continue;
             };
-            let group = &self.groups[member.slot];
-            let slot = match copy.find_group(&group.key, group.keying) {
+            let group = &self.groups[member.group_slot];
+            let group_slot = match copy.find_group(&group.key, group.key_generation) {
                 Some(slot) => slot,
-                None => copy.insert_group(group.key.clone(), group.keying),
+                None => copy.insert_group(group.key.clone(), group.key_generation),
             };
-            copy.add_member(seq, Member { slot, ..member }, MemberState::Unsettled);
+            copy.insert_into_group(
+                number,
+                GroupedMessage {
+                    group_slot,
+                    ..member
+                },
+                GroupedMessageState::Unsettled,
+            );
         }
         copy
     }
 
     /// Changes the settings of the message groups. Groups that a higher concurrency unblocks line
     /// up for delivery in the order of their first messages.
-    pub(super) fn configure(&mut self, settings: Grouping) {
+    pub(super) fn change_settings(&mut self, settings: MessageGroupSettings) {
         if settings.by != self.settings.by {
-            self.keying += 1;
+            self.key_generation += 1;
         }
         if settings.concurrency == self.settings.concurrency {
             self.settings = settings;
@@ -278,13 +289,16 @@ impl MessageGroups {
         // Rebuild the rings. The message groups that are eligible now keep their order.
         let mut held_up = BTreeMap::new();
         for (slot, group) in self.groups.iter() {
-            if group.ready > 0 && self.rank(slot).is_none() {
-                held_up.insert(group.first, slot);
+            if group.ready_count > 0 && self.rank_if_eligible(slot).is_none() {
+                held_up.insert(group.first_ready_number, slot);
             }
         }
-        let order: Vec<u32> = self.eligible().chain(held_up.into_values()).collect();
+        let order: Vec<MessageGroupSlot> = self
+            .eligible_group_slots()
+            .chain(held_up.into_values())
+            .collect();
         self.settings = settings;
-        self.rings = BTreeMap::new();
+        self.ring_heads_by_rank = BTreeMap::new();
         for slot in order {
             self.join_ring(slot);
         }
@@ -292,149 +306,171 @@ impl MessageGroups {
 
     /// Whether a message can be delivered without waiting for any settlement: it is in no message
     /// group, or is the first of a message group that has no unsettled message.
-    pub(super) fn is_independent(&self, seq: u64) -> bool {
-        let group = self.group_of(seq);
-        group.is_none_or(|group| group.unsettled == 0 && group.first == seq)
+    pub(super) fn is_independent_of_settlements(&self, number: MessageNumber) -> bool {
+        let group = self.group_of(number);
+        group.is_none_or(|group| group.unsettled_count == 0 && group.first_ready_number == number)
     }
 
     /// The numbers of the first messages of the message groups without an unsettled message, the
     /// best ranked first. Their order changes only if a message is taken from one of them.
-    pub(super) fn independent(&self) -> impl Iterator<Item = u64> {
-        let rings = self.rings.iter().filter(|(rank, _)| rank.unsettled == 0);
+    pub(super) fn independent_message_seqs(&self) -> impl Iterator<Item = MessageNumber> {
+        let rings = self
+            .ring_heads_by_rank
+            .iter()
+            .filter(|(rank, _)| rank.unsettled_count == 0);
         rings
-            .flat_map(|(_, first)| self.ring(*first))
-            .map(|slot| self.groups[slot].first)
+            .flat_map(|(_, first)| self.ring_slots(*first))
+            .map(|slot| self.groups[slot].first_ready_number)
     }
 
     /// The number of the message that the message groups deliver next; `None` if all their ready
     /// messages are blocked. `oldest_ready` returns the number of the oldest ready message in any
     /// message group.
-    fn next_member(&self, oldest_ready: impl FnOnce() -> Option<u64>) -> Option<u64> {
-        let (rank, &slot) = self.rings.first_key_value()?;
+    fn next_deliverable_number(
+        &self,
+        oldest_ready: impl FnOnce() -> Option<MessageNumber>,
+    ) -> Option<MessageNumber> {
+        let (rank, &slot) = self.ring_heads_by_rank.first_key_value()?;
         // A newer generation of keys waits until the older ones have no ready message, not even a
         // blocked one.
-        if rank.keying > 0 {
+        if rank.key_generation > 0 {
             let oldest = self.group_of(oldest_ready()?)?;
-            if oldest.keying != rank.keying {
+            if oldest.key_generation != rank.key_generation {
                 return None;
             }
         }
-        Some(self.groups[slot].first)
+        Some(self.groups[slot].first_ready_number)
     }
 
     /// The message group of the message with this number; `None` if the message is in none.
-    fn group_of(&self, seq: u64) -> Option<&MessageGroup> {
-        let member = self.members.get(seq)?;
-        Some(&self.groups[member.slot])
+    fn group_of(&self, number: MessageNumber) -> Option<&MessageGroup> {
+        let member = self.grouped_messages.get(number)?;
+        Some(&self.groups[member.group_slot])
     }
 
     /// Whether the concurrency limit allows another delivery from this message group.
-    fn is_below_limit(&self, group: &MessageGroup) -> bool {
+    fn is_below_concurrency_limit(&self, group: &MessageGroup) -> bool {
         let is_unlimited = self.settings.concurrency == 0 || group.key.is_empty();
-        is_unlimited || group.unsettled < self.settings.concurrency
+        is_unlimited || group.unsettled_count < self.settings.concurrency
     }
 
     /// The slots of the message groups with this key: at most one for each generation of the
     /// `x-message-group-by` setting.
-    fn slots_with_key(&self, key: &str) -> impl Iterator<Item = u32> {
+    fn slots_with_key(&self, key: &str) -> impl Iterator<Item = MessageGroupSlot> {
         let hash = hash_key(key);
-        self.by_key
-            .range((hash, 0)..=(hash, u32::MAX))
+        self.slots_by_key_hash
+            .range((hash, MessageGroupSlot::MIN)..=(hash, MessageGroupSlot::MAX))
             .map(|(_, slot)| *slot)
             .filter(move |slot| *self.groups[*slot].key == *key)
     }
 
     /// The slot of the message group with this key, in this generation of keys.
-    fn find_group(&self, key: &str, keying: u32) -> Option<u32> {
+    fn find_group(&self, key: &str, key_generation: u32) -> Option<MessageGroupSlot> {
         self.slots_with_key(key)
-            .find(|slot| self.groups[*slot].keying == keying)
+            .find(|slot| self.groups[*slot].key_generation == key_generation)
     }
 
     /// Adds an empty message group, and returns its slot.
-    fn insert_group(&mut self, key: Box<str>, keying: u32) -> u32 {
+    fn insert_group(&mut self, key: Box<str>, key_generation: u32) -> MessageGroupSlot {
         let hash = hash_key(&key);
         self.key_bytes += key.len();
         let slot = self.groups.insert(MessageGroup {
             key,
-            keying,
+            key_generation,
             ..MessageGroup::default()
         });
-        self.by_key.insert((hash, slot));
+        self.slots_by_key_hash.insert((hash, slot));
         slot
     }
 
     /// Adds a message to its message group. Does not update the delivery order of the groups
     /// (`rings`).
-    fn add_member(&mut self, seq: u64, member: Member, state: MemberState) {
-        self.members.insert(seq, member);
+    fn insert_into_group(
+        &mut self,
+        number: MessageNumber,
+        member: GroupedMessage,
+        state: GroupedMessageState,
+    ) {
+        self.grouped_messages.insert(number, member);
         match state {
-            MemberState::Ready => self.add_ready(seq, member),
-            MemberState::Unsettled => self.groups[member.slot].unsettled += 1,
+            GroupedMessageState::Ready => self.add_to_group_ready(number, member),
+            GroupedMessageState::Unsettled => self.groups[member.group_slot].unsettled_count += 1,
         }
     }
 
     /// Adds a message to the ready ones of its message group. Does not update the delivery order of
     /// the groups (`rings`).
-    fn add_ready(&mut self, seq: u64, member: Member) {
-        let group = &mut self.groups[member.slot];
-        // The lower of the two numbers is the first member; the higher one is a later member.
-        if group.ready > 0 {
-            self.later_ready.insert((member.slot, seq.max(group.first)));
+    fn add_to_group_ready(&mut self, number: MessageNumber, member: GroupedMessage) {
+        let group = &mut self.groups[member.group_slot];
+        // The lower of the two numbers becomes the group's first ready message, and the higher one
+        // waits behind it.
+        if group.ready_count > 0 {
+            self.ready_behind_first
+                .insert((member.group_slot, number.max(group.first_ready_number)));
         }
-        if group.ready == 0 || seq < group.first {
-            group.first = seq;
-            group.priority = member.priority;
+        if group.ready_count == 0 || number < group.first_ready_number {
+            group.first_ready_number = number;
+            group.first_ready_priority = member.priority;
         }
-        group.ready += 1;
-        self.ready_len += 1;
+        group.ready_count += 1;
+        self.ready_count += 1;
     }
 
     /// Removes a message from the ready ones of the message group in `slot`. Does not update the
     /// delivery order of the groups (`rings`).
-    fn remove_ready(&mut self, seq: u64, slot: u32) {
+    fn remove_from_group_ready(&mut self, number: MessageNumber, slot: MessageGroupSlot) {
         let group = &mut self.groups[slot];
-        group.ready -= 1;
-        self.ready_len -= 1;
+        group.ready_count -= 1;
+        self.ready_count -= 1;
 
-        if seq != group.first {
-            let was_ready = self.later_ready.remove(&(slot, seq));
-            assert!(was_ready, "message {seq} was not ready");
-        } else if group.ready > 0 {
-            // The lowest of the later members becomes the first.
-            let of_group = (slot, 0)..=(slot, u64::MAX);
-            let lowest = self.later_ready.extract_if(of_group, |_| true).next();
+        if number != group.first_ready_number {
+            let was_ready = self.ready_behind_first.remove(&(slot, number));
+            assert!(was_ready, "message {number} was not ready");
+        } else if group.ready_count > 0 {
+            // The group's next ready message becomes its first.
+            let of_group = (slot, MessageNumber::MIN)..=(slot, MessageNumber::MAX);
+            let lowest = self
+                .ready_behind_first
+                .extract_if(of_group, |_| true)
+                .next();
             let (_, first) = lowest.expect("the message group has counted it");
-            group.first = first;
-            group.priority = self.members.get(first).expect("it is a member").priority;
+            group.first_ready_number = first;
+            group.first_ready_priority = self
+                .grouped_messages
+                .get(first)
+                .expect("it is a member")
+                .priority;
         }
     }
 
     /// The numbers of a message group's ready messages, ascending.
-    fn ready_members(&self, slot: u32) -> impl Iterator<Item = u64> {
+    fn ready_seqs(&self, slot: MessageGroupSlot) -> impl Iterator<Item = MessageNumber> {
         let group = &self.groups[slot];
-        let first = (group.ready > 0).then_some(group.first);
-        let later = self.later_ready.range((slot, 0)..=(slot, u64::MAX));
-        first.into_iter().chain(later.map(|(_, seq)| *seq))
+        let first = (group.ready_count > 0).then_some(group.first_ready_number);
+        let later = self
+            .ready_behind_first
+            .range((slot, MessageNumber::MIN)..=(slot, MessageNumber::MAX));
+        first.into_iter().chain(later.map(|(_, number)| *number))
     }
 
     /// The rank of the message group in `slot`; `None` if it cannot deliver, because it has no
     /// ready message or is at its concurrency limit.
-    fn rank(&self, slot: u32) -> Option<Rank> {
+    fn rank_if_eligible(&self, slot: MessageGroupSlot) -> Option<DeliveryRank> {
         let group = &self.groups[slot];
-        if group.ready == 0 || !self.is_below_limit(group) {
+        if group.ready_count == 0 || !self.is_below_concurrency_limit(group) {
             return None;
         }
-        Some(Rank {
-            keying: group.keying,
-            priority: Reverse(group.priority),
-            unsettled: group.unsettled,
+        Some(DeliveryRank {
+            key_generation: group.key_generation,
+            priority: Reverse(group.first_ready_priority),
+            unsettled_count: group.unsettled_count,
         })
     }
 
     /// Updates a changed message group's place in the delivery order: moves it to the end of the
     /// circular list for its new rank. If it still has `old_rank`, it keeps its position.
-    fn update_ring(&mut self, slot: u32, old_rank: Option<Rank>) {
-        if self.rank(slot) == old_rank {
+    fn update_ring(&mut self, slot: MessageGroupSlot, old_rank: Option<DeliveryRank>) {
+        if self.rank_if_eligible(slot) == old_rank {
             return;
         }
         if let Some(old_rank) = old_rank {
@@ -445,129 +481,148 @@ impl MessageGroups {
 
     /// Puts a message group at the end of the circular list for its rank, if it may deliver a
     /// message now.
-    fn join_ring(&mut self, slot: u32) {
-        let Some(rank) = self.rank(slot) else { return };
-        let first = *self.rings.entry(rank).or_insert(slot);
+    fn join_ring(&mut self, slot: MessageGroupSlot) {
+        let Some(rank) = self.rank_if_eligible(slot) else {
+            return;
+        };
+        let first = *self.ring_heads_by_rank.entry(rank).or_insert(slot);
         let last = if first == slot {
             slot
         } else {
-            self.groups[first].previous
+            self.groups[first].previous_in_ring
         };
-        self.link(last, slot);
-        self.link(slot, first);
+        self.link_ring_neighbours(last, slot);
+        self.link_ring_neighbours(slot, first);
     }
 
     /// Takes a message group out of the circular list for `rank`, and removes the list if it is
     /// empty then.
-    fn leave_ring(&mut self, slot: u32, rank: Rank) {
-        let MessageGroup { previous, next, .. } = self.groups[slot];
-        self.link(previous, next);
+    fn leave_ring(&mut self, slot: MessageGroupSlot, rank: DeliveryRank) {
+        let MessageGroup {
+            previous_in_ring,
+            next_in_ring,
+            ..
+        } = self.groups[slot];
+        self.link_ring_neighbours(previous_in_ring, next_in_ring);
 
-        let first = self.rings.get_mut(&rank);
+        let first = self.ring_heads_by_rank.get_mut(&rank);
         let first = first.expect("an eligible message group is in a ring");
-        if next == slot {
-            self.rings.remove(&rank);
+        if next_in_ring == slot {
+            self.ring_heads_by_rank.remove(&rank);
         } else if *first == slot {
-            *first = next;
+            *first = next_in_ring;
         }
     }
 
     /// Makes the message groups in these two slots neighbours in a circular list.
-    fn link(&mut self, previous: u32, next: u32) {
-        self.groups[previous].next = next;
-        self.groups[next].previous = previous;
+    fn link_ring_neighbours(&mut self, previous: MessageGroupSlot, next: MessageGroupSlot) {
+        self.groups[previous].next_in_ring = next;
+        self.groups[next].previous_in_ring = previous;
     }
 
     /// The slots of the message groups in one circular list, once around from the slot `first`.
-    fn ring(&self, first: u32) -> impl Iterator<Item = u32> {
+    fn ring_slots(&self, first: MessageGroupSlot) -> impl Iterator<Item = MessageGroupSlot> {
         std::iter::successors(Some(first), move |&slot| {
-            let next = self.groups[slot].next;
+            let next = self.groups[slot].next_in_ring;
             (next != first).then_some(next)
         })
     }
 
     /// The slots of the message groups that may deliver a message now, the best ranked first.
-    fn eligible(&self) -> impl Iterator<Item = u32> {
-        self.rings.values().flat_map(|first| self.ring(*first))
+    fn eligible_group_slots(&self) -> impl Iterator<Item = MessageGroupSlot> {
+        self.ring_heads_by_rank
+            .values()
+            .flat_map(|first| self.ring_slots(*first))
     }
 
     /// Writes the message groups to a snapshot: their messages, and then the order in which the
     /// groups deliver.
-    pub(super) fn write(&self, out: &mut Writer) {
-        out.put(self.keying);
+    pub(super) fn write_snapshot(&self, out: &mut Writer) {
+        out.put(self.key_generation);
 
         // The position of each message group in the snapshot, by slot.
-        let mut positions = vec![None; self.groups.end()];
+        let mut positions = vec![None; self.groups.slot_upper_bound()];
         let mut next_position = 0;
-        for (seq, member) in self.members.iter() {
-            let slot = member.slot as usize;
-            let mut new_group = None;
+        for (number, member) in self.grouped_messages.iter() {
+            let slot = member.group_slot.index();
+            let mut key_and_generation = None;
             let position = if let Some(position) = positions[slot] {
                 position
             } else {
-                let group = &self.groups[member.slot];
-                new_group = Some((&*group.key, group.keying));
+                let group = &self.groups[member.group_slot];
+                key_and_generation = Some((&*group.key, group.key_generation));
                 positions[slot] = Some(next_position);
                 next_position += 1;
                 next_position - 1
             };
-            // Together with the `None` below, this is the format of `Writer::list`.
-            out.put(Some(StoredMember {
-                seq,
-                arrived_s: member.arrived_s,
+            // Together with the `None` below, this is the format of `Writer::put_list`.
+            out.put(Some(StoredGroupedMessage {
+                number,
+                arrived_at_s: member.arrived_at_s,
                 priority: member.priority,
-                group: position,
-                new_group,
+                group_position: position,
+                key_and_generation,
             }));
         }
-        out.put(None::<StoredMember<'_>>);
+        out.put(None::<StoredGroupedMessage<'_>>);
 
-        out.list(self.eligible().filter_map(|slot| positions[slot as usize]));
+        out.put_list(
+            self.eligible_group_slots()
+                .filter_map(|slot| positions[slot.index()]),
+        );
     }
 
-    /// Reads what [`MessageGroups::write`] has written. `state_of` returns the state of the message
-    /// with a number, or `None` if no message in a message group can have that number.
-    pub(super) fn read(
-        settings: Grouping,
+    /// Reads what [`MessageGroups::write_snapshot`] has written. `state_of` returns the state of
+    /// the message with a number, or `None` if no message in a message group can have that number.
+    pub(super) fn read_snapshot(
+        settings: MessageGroupSettings,
         input: &mut Reader<'_>,
-        state_of: impl Fn(u64) -> Option<MemberState>,
+        state_of: impl Fn(MessageNumber) -> Option<GroupedMessageState>,
     ) -> Result<Self, Error> {
         let mut groups = Self::new(settings);
-        groups.keying = input.take()?;
-        groups.read_members(input, state_of)?;
+        groups.key_generation = input.take()?;
+        groups.read_grouped_messages(input, state_of)?;
         groups.read_rings(input)?;
         Ok(groups)
     }
 
     /// Reads the message groups and their messages from a snapshot. The message numbers must
     /// ascend, and the generations of their keys must not descend.
-    fn read_members(
+    fn read_grouped_messages(
         &mut self,
         input: &mut Reader<'_>,
-        state_of: impl Fn(u64) -> Option<MemberState>,
+        state_of: impl Fn(MessageNumber) -> Option<GroupedMessageState>,
     ) -> Result<(), Error> {
-        let mut last_seq = 0;
-        let mut last_keying = 0;
-        while let Some(stored) = input.item::<StoredMember<'_>>()? {
-            if let Some((key, keying)) = stored.new_group {
-                ensure(self.find_group(key, keying).is_none(), SNAPSHOT_PART)?;
+        let mut last_number = MessageNumber::MIN;
+        let mut last_key_generation = 0;
+        while let Some(stored) = input.take_list_item::<StoredGroupedMessage<'_>>()? {
+            if let Some((key, keying)) = stored.key_and_generation {
+                ensure_valid(self.find_group(key, keying).is_none(), SNAPSHOT_PART)?;
                 let slot = self.insert_group(key.into(), keying);
-                ensure(slot == stored.group, SNAPSHOT_PART)?;
+                ensure_valid(
+                    slot == MessageGroupSlot::restored(stored.group_position),
+                    SNAPSHOT_PART,
+                )?;
             }
-            let group = self.groups.get(stored.group);
-            let keying = group.ok_or(Error::Invalid(SNAPSHOT_PART))?.keying;
-            ensure(stored.seq > last_seq, SNAPSHOT_PART)?;
-            ensure((last_keying..=self.keying).contains(&keying), SNAPSHOT_PART)?;
-            let state = state_of(stored.seq).ok_or(Error::Invalid(SNAPSHOT_PART))?;
+            let group = self
+                .groups
+                .get(MessageGroupSlot::restored(stored.group_position));
+            let keying = group.ok_or(Error::Invalid(SNAPSHOT_PART))?.key_generation;
+            ensure_valid(stored.number > last_number, SNAPSHOT_PART)?;
+            ensure_valid(
+                (last_key_generation..=self.key_generation).contains(&keying),
+                SNAPSHOT_PART,
+            )?;
+            let state = state_of(stored.number).ok_or(Error::Invalid(SNAPSHOT_PART))?;
 
-            let member = Member {
-                slot: stored.group,
-                arrived_s: stored.arrived_s,
+            let member = GroupedMessage {
+                group_slot: MessageGroupSlot::restored(stored.group_position),
+                arrived_at_s: stored.arrived_at_s,
                 priority: stored.priority,
             };
-            self.add_member(stored.seq, member, state);
-            last_seq = stored.seq;
-            last_keying = keying;
+            self.insert_into_group(stored.number, member, state);
+            last_number = stored.number;
+            last_key_generation = keying;
         }
         Ok(())
     }
@@ -579,14 +634,17 @@ impl MessageGroups {
         let mut is_expected: Vec<bool> = self
             .groups
             .iter()
-            .map(|(slot, _)| self.rank(slot).is_some())
+            .map(|(slot, _)| self.rank_if_eligible(slot).is_some())
             .collect();
-        while let Some(slot) = input.item::<u32>()? {
-            ensure(is_expected.get(slot as usize) == Some(&true), SNAPSHOT_PART)?;
-            is_expected[slot as usize] = false;
+        while let Some(slot) = input
+            .take_list_item::<u32>()?
+            .map(MessageGroupSlot::restored)
+        {
+            ensure_valid(is_expected.get(slot.index()) == Some(&true), SNAPSHOT_PART)?;
+            is_expected[slot.index()] = false;
             self.join_ring(slot);
         }
-        ensure(!is_expected.contains(&true), SNAPSHOT_PART)
+        ensure_valid(!is_expected.contains(&true), SNAPSHOT_PART)
     }
 }
 
@@ -600,34 +658,40 @@ impl QueueMachine {
     /// Whether a message can be delivered now: it is ready, and is not blocked by its message
     /// group.
     #[inline]
-    pub(super) fn has_next(&self) -> bool {
+    pub(super) fn has_deliverable_message(&self) -> bool {
         let Some(groups) = self.message_groups() else {
             return !self.ready.is_empty();
         };
-        let has_ungrouped = self.ready.len() > groups.ready_len;
-        has_ungrouped || groups.next_member(|| self.ready.first_sparse()).is_some()
+        let has_ungrouped = self.ready.len() > groups.ready_count;
+        has_ungrouped
+            || groups
+                .next_deliverable_number(|| self.ready.first_sparse_number())
+                .is_some()
     }
 
     /// Takes the message to deliver next from the ready ones. Returns it with its number.
     #[inline]
-    pub(super) fn take_next(&mut self) -> Option<(u64, Message)> {
-        if let Some(ungrouped) = self.take_ungrouped() {
+    pub(super) fn take_next_deliverable(&mut self) -> Option<(MessageNumber, QueuedMessage)> {
+        if let Some(ungrouped) = self.take_next_ungrouped() {
             return Some(ungrouped);
         }
         let groups = self.message_groups()?;
-        let seq = groups.next_member(|| self.ready.first_sparse())?;
-        let message = self.ready.remove(seq);
-        Some((seq, message.expect("the first of a message group is ready")))
+        let number = groups.next_deliverable_number(|| self.ready.first_sparse_number())?;
+        let message = self.ready.remove(number);
+        Some((
+            number,
+            message.expect("the first of a message group is ready"),
+        ))
     }
 
     /// Takes the next of the ready messages that are in no message group. Returns it with its
     /// number.
     #[inline]
-    pub(super) fn take_ungrouped(&mut self) -> Option<(u64, Message)> {
+    pub(super) fn take_next_ungrouped(&mut self) -> Option<(MessageNumber, QueuedMessage)> {
         let Some(groups) = self.message_groups() else {
             return self.ready.pop();
         };
-        if self.ready.len() == groups.ready_len {
+        if self.ready.len() == groups.ready_count {
             return None;
         }
         // Messages in message groups are numbered with the default priority, after the ungrouped
@@ -635,10 +699,10 @@ impl QueueMachine {
         // priorities have ungrouped messages.
         let is_member_first = self
             .ready
-            .first_sparse()
-            .is_some_and(|seq| groups.contains(seq));
+            .first_sparse_number()
+            .is_some_and(|number| groups.contains_message(number));
         if is_member_first {
-            self.ready.pop_non_default()
+            self.ready.pop_non_default_priority()
         } else {
             self.ready.pop()
         }
@@ -646,8 +710,8 @@ impl QueueMachine {
 
     /// Whether a new message would go to a consumer at once. `key` is the message's key if the
     /// queue has message groups, and the message is known.
-    pub(super) fn would_deliver(&self, key: Option<&str>) -> bool {
-        if !self.base.consumers.any_credit() || self.handover.is_some() {
+    pub(super) fn would_deliver_at_once(&self, key: Option<&str>) -> bool {
+        if !self.base.consumers.any_has_credit() || self.handover.is_some() {
             return false;
         }
         let Some(groups) = self.message_groups() else {
@@ -659,50 +723,57 @@ impl QueueMachine {
 
         let oldest = self
             .ready
-            .first_sparse()
-            .and_then(|seq| groups.group_of(seq));
-        let waits_for_older_keying = oldest.is_some_and(|oldest| oldest.keying != groups.keying);
-        let own_slot = groups.find_group(key, groups.keying);
+            .first_sparse_number()
+            .and_then(|number| groups.group_of(number));
+        let waits_for_older_generation =
+            oldest.is_some_and(|oldest| oldest.key_generation != groups.key_generation);
+        let own_slot = groups.find_group(key, groups.key_generation);
         let is_below_limit =
-            own_slot.is_none_or(|slot| groups.is_below_limit(&groups.groups[slot]));
-        !waits_for_older_keying && is_below_limit
+            own_slot.is_none_or(|slot| groups.is_below_concurrency_limit(&groups.groups[slot]));
+        !waits_for_older_generation && is_below_limit
     }
 
     /// Removes the ready and delayed messages of the message groups with this key, up to the limit
     /// for one log entry. Spares those that the previous leader may have delivered before the
     /// commit.
     pub(super) fn purge_message_group(&mut self, key: &str) {
-        self.expire_all();
-        let leased = self.handover.as_ref().map(|handover| &handover.leased);
-        let purged: Vec<u64> = self
-            .waiting_with(key)
-            .filter(|seq| !leased.is_some_and(|leased| leased.contains_key(seq)))
-            .take(self.base.config.bounds.expired_max)
+        self.expire_all_due_messages();
+        let leased = self
+            .handover
+            .as_ref()
+            .map(|handover| &handover.has_receipt_by_leased_number);
+        let purged: Vec<MessageNumber> = self
+            .waiting_seqs_with_key(key)
+            .filter(|number| !leased.is_some_and(|leased| leased.contains_key(number)))
+            .take(self.base.config.internal_limits.expiries_per_entry_max)
             .collect();
-        for seq in purged {
-            let message = self.remove_waiting(seq);
-            self.base
-                .exits()
-                .remove(Leaving::One(message.log_ref), Exit::Purged);
+        for number in purged {
+            let message = self.take_ready_or_delayed(number);
+            self.base.remover().remove(
+                MessagesToRemove::One(message.log_ref),
+                RemovalReason::Purged,
+            );
         }
     }
 
     /// The numbers of the messages with this message group key that no client holds: the ready
     /// ones, oldest generation of keys first, and then the delayed ones.
-    pub(super) fn waiting_with(&self, key: &str) -> impl Iterator<Item = u64> {
+    pub(super) fn waiting_seqs_with_key(&self, key: &str) -> impl Iterator<Item = MessageNumber> {
         self.message_groups().into_iter().flat_map(move |groups| {
-            let mut slots: Vec<u32> = groups.slots_with_key(key).collect();
-            slots.sort_by_key(|slot| groups.groups[*slot].keying);
-            let ready = slots
-                .into_iter()
-                .flat_map(|slot| groups.ready_members(slot));
+            let mut slots: Vec<MessageGroupSlot> = groups.slots_with_key(key).collect();
+            slots.sort_by_key(|slot| groups.groups[*slot].key_generation);
+            let ready = slots.into_iter().flat_map(|slot| groups.ready_seqs(slot));
 
-            let has_key = move |seq: &u64| {
+            let has_key = move |number: &MessageNumber| {
                 groups
-                    .group_of(*seq)
+                    .group_of(*number)
                     .is_some_and(|group| *group.key == *key)
             };
-            let delayed = self.delayed.iter().map(|(seq, _)| seq).filter(has_key);
+            let delayed = self
+                .delayed
+                .iter()
+                .map(|(number, _)| number)
+                .filter(has_key);
             ready.chain(delayed)
         })
     }

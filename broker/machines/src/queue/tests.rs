@@ -11,21 +11,26 @@ pub(crate) mod table;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use warren_proto::MessageNumber;
+use warren_proto::NodeId;
 use warren_proto::machine::Meta;
-use warren_proto::record::{BatchWriter, Exit, NumberRange, Outcome, Publish, Stored};
+use warren_proto::record::{
+    BatchWriter, NumberRange, Outcome, Publish, RemovalReason, StoredMessage,
+};
 use warren_proto::version;
 
 use self::table::{keyed_properties, meta};
 use super::*;
 use crate::base::consumers::Consumer;
 use crate::base::*;
+use crate::base::{ConsumerSlot, SessionSlot};
 use crate::queue_settings::DeadLetterStrategy;
-use crate::stream::Stream;
+use crate::stream::StreamIndex;
 
 /// What `table.rs` runs.
 type Subject = QueueMachine;
 
-const EXPIRED_MAX: usize = Bounds::DEFAULT.expired_max;
+const EXPIRED_MAX: usize = InternalLimits::DEFAULT.expiries_per_entry_max;
 
 #[test]
 fn the_machine_answers_as_the_scripts_say() {
@@ -65,7 +70,7 @@ fn summary(machine: &QueueMachine) -> String {
     let groups = machine.list_message_groups(9).largest.into_iter();
     let groups =
         groups.map(|group| format!(", '{}' {}+{}", group.key, group.ready, group.unsettled));
-    let keys = Some(machine.base.recent_keys.len())
+    let keys = Some(machine.base.deduplication_caches.key_count())
         .filter(|len| *len > 0)
         .map(|len| format!(", keys {len}"));
     groups.chain(keys).collect()
@@ -75,19 +80,24 @@ fn summary(machine: &QueueMachine) -> String {
 fn a_snapshot_of_a_newer_build_reports_its_version() {
     let mut machine = QueueMachine::new(Config::default());
     let newer = Meta {
-        version: version::NEXT,
+        version: version::NEXT_FOR_UPGRADE_TESTS,
         ..meta(1)
     };
     machine.apply(&newer, &[], &mut Vec::new());
     let mut chunks = machine.snapshot();
     let restored = QueueMachine::restore(Config::default(), &chunks).expect("its own snapshot");
-    assert_eq!(restored.base().stamp().version, version::NEXT);
+    assert_eq!(
+        restored.base().stamp().version,
+        version::NEXT_FOR_UPGRADE_TESTS
+    );
     // A section that this build does not know.
     chunks.push(Bytes::from_static(&[200]));
     let error = QueueMachine::restore(Config::default(), &chunks).err();
     assert!(matches!(
         error,
-        Some(warren_proto::machine::RestoreError::Version(version::NEXT))
+        Some(warren_proto::machine::RestoreError::UnsupportedVersion(
+            version::NEXT_FOR_UPGRADE_TESTS
+        ))
     ));
 }
 
@@ -97,7 +107,7 @@ fn a_snapshot_of_a_newer_build_reports_its_version() {
 fn what_follows_an_unknown_command_is_refused_in_later_answers_too() {
     let mut machine = QueueMachine::new(Config::default());
     let session = SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id: 1,
     };
@@ -139,12 +149,12 @@ fn the_types_in_snapshots_keep_their_layout() {
         read::<Totals>(&[1; 26]),
         read::<Losses>(&[1; 3]),
         read::<Session>(&[1; 7]),
-        read::<Receiver>(&[1; 2]),
-        read::<Unacked>(&[1; 9]),
+        read::<ReceiverState>(&[1; 2]),
+        read::<UnackedMessage>(&[1; 9]),
         read::<Handover>(&[1; 12]),
         read::<ReceivedOrigins>(&[1; 8]),
         read::<DeadLetters>(&[1; 24]),
-        read::<Stream>(&[1; 23]),
+        read::<StreamIndex>(&[1; 23]),
         read::<delayed::DelayedMessage>(&[1; 6]),
         read::<attribute_index::Attributes>(&[1; 3]),
     ];
@@ -153,21 +163,21 @@ fn the_types_in_snapshots_keep_their_layout() {
 
 /// Checks the result of `QueueMachine::details` against a scan of all ready and unacked messages.
 fn check_details(machine: &QueueMachine, cached_from: u64) {
-    let details = machine.details(cached_from);
+    let details = machine.scanned_stats(cached_from);
     let ready: Vec<LogRef> = machine
         .ready
-        .messages()
+        .log_refs()
         .map(|(_, log_ref)| log_ref)
         .collect();
     let unacked: Vec<LogRef> = machine
-        .stored_unacked()
+        .unacked_in_log()
         .map(|(_, unacked)| unacked.log_ref)
         .collect();
     let all = || ready.iter().chain(&unacked);
     let first = all().min_by_key(|log_ref| (log_ref.index, log_ref.offset));
-    assert_eq!(details.head.as_ref(), first);
+    assert_eq!(details.oldest_message.as_ref(), first);
     let is_cached = |log_ref: &&LogRef| log_ref.index >= cached_from;
-    let cached = Cached {
+    let cached = CachedMessageCounts {
         ready: ready.iter().filter(is_cached).count() as u64,
         unacked: unacked.iter().filter(is_cached).count() as u64,
         bytes: all()
@@ -175,7 +185,7 @@ fn check_details(machine: &QueueMachine, cached_from: u64) {
             .map(|log_ref| u64::from(log_ref.len))
             .sum(),
     };
-    assert_eq!(details.cached, Some(cached));
+    assert_eq!(details.cached_counts, Some(cached));
 }
 
 /// Checks the invariants after a command, and compares all counters with a full recount.
@@ -183,15 +193,15 @@ fn check(machine: &QueueMachine) {
     let unacked = machine
         .unacked
         .iter()
-        .map(|(seq, unacked)| (seq, unacked.log_ref));
-    let mut seqs = BTreeSet::new();
+        .map(|(number, unacked)| (number, unacked.log_ref));
+    let mut numbers = BTreeSet::new();
     let mut entries: BTreeMap<u64, u32> = BTreeMap::new();
     let delayed = machine
         .delayed
         .iter()
-        .map(|(seq, delayed)| (seq, delayed.message.log_ref));
-    for (seq, log_ref) in machine.ready.messages().chain(unacked).chain(delayed) {
-        assert!(seqs.insert(seq), "message {seq} is in two states");
+        .map(|(number, delayed)| (number, delayed.message.log_ref));
+    for (number, log_ref) in machine.ready.log_refs().chain(unacked).chain(delayed) {
+        assert!(numbers.insert(number), "message {number} is in two states");
         *entries.entry(log_ref.index).or_default() += 1;
     }
     // Orphans are in no entry.
@@ -203,21 +213,21 @@ fn check(machine: &QueueMachine) {
         machine
             .unacked
             .iter()
-            .all(|(seq, _)| machine.ready.was_delivered(seq)),
+            .all(|(number, _)| machine.ready.may_have_been_delivered(number)),
         "an unacked message is in the dense part"
     );
     assert!(
         machine
             .delayed
             .iter()
-            .all(|(seq, _)| machine.ready.was_delivered(seq))
+            .all(|(number, _)| machine.ready.may_have_been_delivered(number))
     );
     let first_due = machine
         .delayed
         .iter()
-        .map(|(_, delayed)| delayed.until_ms)
+        .map(|(_, delayed)| delayed.ready_at_ms)
         .min();
-    assert_eq!(machine.delayed.first_due(), first_due);
+    assert_eq!(machine.delayed.next_ready_at_ms(), first_due);
     assert!(
         first_due.is_none_or(|due_ms| due_ms > machine.base.now_ms),
         "the delay has passed"
@@ -235,13 +245,13 @@ fn check(machine: &QueueMachine) {
         entries,
         "messages by entry"
     );
-    assert_eq!(machine.ready.len(), machine.ready.messages().count());
+    assert_eq!(machine.ready.len(), machine.ready.log_refs().count());
     let bytes = |places: &mut dyn Iterator<Item = LogRef>| {
         places.map(|log_ref| u64::from(log_ref.len)).sum::<u64>()
     };
     assert_eq!(
-        machine.ready.bytes(),
-        bytes(&mut machine.ready.messages().map(|(_, log_ref)| log_ref))
+        machine.ready.payload_bytes(),
+        bytes(&mut machine.ready.log_refs().map(|(_, log_ref)| log_ref))
     );
     assert_eq!(
         machine.unacked_bytes,
@@ -249,16 +259,16 @@ fn check(machine: &QueueMachine) {
     );
     assert_eq!(machine.unacked.len(), machine.unacked.iter().count());
     check_unacked(machine);
-    check_limits(machine, &seqs);
+    check_limits(machine, &numbers);
     let totals = machine.base.totals;
-    let held = (seqs.len() + machine.base.dead_letters.len()) as u64;
-    let gone: u64 = totals.gone.iter().map(|(_, count)| count).sum();
+    let held = (numbers.len() + machine.base.dead_letters.len()) as u64;
+    let gone: u64 = totals.removed.iter().map(|(_, count)| count).sum();
     assert_eq!(
-        totals.published + totals.diverted,
+        totals.published + totals.dropped_or_dead_on_arrival,
         held + gone,
         "a message was lost or duplicated: {totals:?}"
     );
-    let numbered = |level: &ready::Level| (level.next_seq() & !(0xFF << 56)) - 1;
+    let numbered = |level: &ready::PriorityLevel| (level.next_number().get() & !(0xFF << 56)) - 1;
     let numbers: u64 = machine
         .ready
         .levels()
@@ -266,33 +276,35 @@ fn check(machine: &QueueMachine) {
         .sum();
     let has_all = numbers == totals.published;
     assert!(
-        has_all || numbers >= handover::LEASE_MAX.into(),
+        has_all || numbers >= handover::LEASED_MESSAGES_MAX.into(),
         "only a handover skips numbers"
     );
 }
 
 /// Checks that nothing exceeds the limits, and that sizes, expiry times and keys are counted
 /// correctly.
-fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
+fn check_limits(machine: &QueueMachine, numbers: &BTreeSet<MessageNumber>) {
     let attribute_index = &machine.attribute_index;
     assert!(
-        attribute_index.iter().all(|(seq, _)| seqs.contains(&seq)),
+        attribute_index
+            .iter()
+            .all(|(number, _)| numbers.contains(&number)),
         "attributes without a message"
     );
     let ready = || {
         attribute_index
             .iter()
-            .filter(|(seq, _)| machine.ready.contains(*seq))
+            .filter(|(number, _)| machine.ready.contains(*number))
     };
     assert_eq!(
-        attribute_index.ready_size(),
+        attribute_index.ready_counted_bytes(),
         ready()
-            .map(|(_, attributes)| u64::from(attributes.size))
+            .map(|(_, attributes)| u64::from(attributes.counted_bytes))
             .sum::<u64>()
     );
     let keys: Vec<u128> = attribute_index
         .iter()
-        .map(|(_, attributes)| attributes.key)
+        .map(|(_, attributes)| attributes.deduplication_key)
         .filter(|key| *key > 0)
         .collect();
     assert_eq!(
@@ -300,16 +312,19 @@ fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
         attribute_index.keys_len(),
         "two messages have the same key"
     );
-    assert!(keys.iter().all(|key| attribute_index.has_key(*key)));
-    let due = ready().filter(|(_, attributes)| attributes.expires_ms > 0);
+    assert!(
+        keys.iter()
+            .all(|key| attribute_index.has_deduplication_key(*key))
+    );
+    let due = ready().filter(|(_, attributes)| attributes.expires_at_ms > 0);
     let first_due = due
-        .map(|(seq, attributes)| (attributes.expires_ms, seq))
+        .map(|(number, attributes)| (attributes.expires_at_ms, number))
         .min();
     assert_eq!(attribute_index.next_expiry(), first_due);
     let has_handover = machine.handover.is_some();
     assert!(
         has_handover
-            || machine.has_expired_left()
+            || machine.has_expiry_backlog()
             || first_due.is_none_or(|(due_ms, _)| due_ms > machine.base.now_ms)
     );
     if machine.base.config.settings.overflow == Overflow::DropHead && !has_handover {
@@ -327,54 +342,58 @@ fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
                 .config
                 .settings
                 .bytes_max
-                .is_none_or(|max| attribute_index.ready_size() <= max)
+                .is_none_or(|max| attribute_index.ready_counted_bytes() <= max)
         );
     }
     for (_, unacked) in machine
         .unacked
         .iter()
-        .filter(|(_, unacked)| unacked.delivered_ms > 0)
+        .filter(|(_, unacked)| unacked.delivered_at_ms > 0)
     {
-        let consumer = machine.base.consumers.get(unacked.consumer);
+        let consumer = machine.base.consumers.get(unacked.consumer_slot);
         let timeout_ms = consumer.attach.timeout_ms
-            + if consumer.is_link() {
-                timeouts::GRACE_MS
+            + if consumer.is_amqp10_link() {
+                timeouts::RELEASE_GRACE_PERIOD_MS
             } else {
                 0
             };
         assert!(
-            machine.next_timeout_ms > 0
-                && machine.next_timeout_ms <= unacked.delivered_ms + timeout_ms
+            machine.next_ack_deadline_ms > 0
+                && machine.next_ack_deadline_ms <= unacked.delivered_at_ms + timeout_ms
         );
     }
     if machine.base.config.settings.single_active_consumer {
         let served = machine
             .base()
-            .consumers()
+            .consumer_rows()
             .filter(|consumer| !consumer.is_standby)
             .count();
         assert!(served <= 1);
         assert_eq!(
-            machine.base.consumers.active().is_some(),
-            machine.base.consumers.len() > 0
+            machine.base.consumers.single_active_slot().is_some(),
+            machine.base.consumers.visible_count() > 0
         );
     }
 }
 
 /// Checks that sessions, consumers and unacked messages refer to each other consistently.
 fn check_unacked(machine: &QueueMachine) {
-    let mut by_session: BTreeMap<u32, u64> = BTreeMap::new();
-    let mut by_consumer: BTreeMap<u32, BTreeSet<u64>> = BTreeMap::new();
+    let mut by_session: BTreeMap<SessionSlot, u64> = BTreeMap::new();
+    let mut by_consumer: BTreeMap<ConsumerSlot, BTreeSet<u64>> = BTreeMap::new();
     for (_, unacked) in machine.unacked.iter() {
-        *by_session.entry(unacked.session).or_default() += 1;
-        if unacked.consumer != Unacked::GET {
+        *by_session.entry(unacked.session_slot).or_default() += 1;
+        if unacked.consumer_slot != UnackedMessage::BASIC_GET_SLOT {
             assert_eq!(
-                machine.base.consumers.get(unacked.consumer).session,
-                unacked.session
+                machine
+                    .base
+                    .consumers
+                    .get(unacked.consumer_slot)
+                    .session_slot,
+                unacked.session_slot
             );
-            let deliveries = by_consumer.entry(unacked.consumer).or_default();
+            let deliveries = by_consumer.entry(unacked.consumer_slot).or_default();
             assert!(
-                deliveries.insert(unacked.delivery),
+                deliveries.insert(unacked.delivery_id),
                 "two messages have the same delivery id"
             );
         }
@@ -387,46 +406,49 @@ fn check_unacked(machine: &QueueMachine) {
         let session = &machine.base.sessions[*slot];
         assert_eq!(session.id, *id);
         assert_eq!(
-            machine.receivers[*slot].unacked,
+            machine.receivers[*slot].unacked_count,
             by_session.get(slot).copied().unwrap_or(0)
         );
-        for (number, consumer) in &session.consumers {
+        for (number, consumer) in &session.consumer_slots {
             let consumer = machine.base.consumers.get(*consumer);
             assert_eq!(
-                (consumer.session, consumer.attach.consumer),
+                (consumer.session_slot, consumer.attach.consumer),
                 (*slot, *number)
             );
         }
     }
-    let consumers = machine.base.consumers.in_order();
+    let consumers = machine.base.consumers.in_attach_order();
     assert_eq!(
         consumers.len(),
         machine
             .base
             .sessions
             .iter()
-            .map(|(_, session)| session.consumers.len())
+            .map(|(_, session)| session.consumer_slots.len())
             .sum::<usize>()
     );
     assert_eq!(
-        machine.base.consumers.len(),
+        machine.base.consumers.visible_count(),
         consumers
             .iter()
-            .filter(|(_, consumer)| consumer.is_counted())
+            .filter(|(_, consumer)| consumer.is_visible())
             .count()
     );
-    let rotation: Vec<u32> = machine.base.consumers.rotation().collect();
-    assert_eq!(rotation.len(), machine.base.consumers.rotation_len());
+    let rotation: Vec<ConsumerSlot> = machine.base.consumers.slots_in_delivery_order().collect();
+    assert_eq!(rotation.len(), machine.base.consumers.with_credit_count());
     for (slot, consumer) in &consumers {
         let unacked = by_consumer.get(slot);
-        assert_eq!(consumer.unsettled, unacked.map_or(0, BTreeSet::len) as u64);
+        assert_eq!(
+            consumer.unsettled_count,
+            unacked.map_or(0, BTreeSet::len) as u64
+        );
         assert!(
             unacked
                 .and_then(BTreeSet::last)
-                .is_none_or(|last| *last <= consumer.last_id)
+                .is_none_or(|last| *last <= consumer.last_delivery_id)
         );
         assert!(
-            !consumer.cancelled || consumer.unsettled > 0,
+            !consumer.is_cancelled || consumer.unsettled_count > 0,
             "a cancelled consumer without unsettled deliveries remains"
         );
         check_credit(consumer);
@@ -437,10 +459,14 @@ fn check_unacked(machine: &QueueMachine) {
             "a consumer is in the rotation if and only if it has credit"
         );
     }
-    let attached = || consumers.iter().filter(|(_, consumer)| !consumer.cancelled);
+    let attached = || {
+        consumers
+            .iter()
+            .filter(|(_, consumer)| !consumer.is_cancelled)
+    };
     assert!(
         attached().all(|(_, consumer)| !consumer.attach.exclusive)
-            || machine.base.consumers.len() == 1
+            || machine.base.consumers.visible_count() == 1
     );
     let priorities: Vec<i64> = rotation
         .iter()
@@ -448,9 +474,9 @@ fn check_unacked(machine: &QueueMachine) {
         .collect();
     assert!(priorities.is_sorted_by(|before, after| before >= after));
     assert!(
-        !machine.has_next()
+        !machine.has_deliverable_message()
             || rotation.is_empty()
-            || machine.has_expired_left()
+            || machine.has_expiry_backlog()
             || machine.handover.is_some(),
         "a message is ready although a consumer has credit"
     );
@@ -460,7 +486,7 @@ fn check_unacked(machine: &QueueMachine) {
 fn large_messages_wait_until_earlier_ones_are_written() {
     let mut machine = QueueMachine::new(Config::default());
     let session = SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id: 1,
     };
@@ -489,7 +515,7 @@ fn large_messages_wait_until_earlier_ones_are_written() {
         ttl_ms: None,
         origin: None,
         is_moved: false,
-        is_repeat: false,
+        is_possible_duplicate: false,
         format: warren_proto::record::Format::Amqp091,
         annotations: &[],
         bcc: b"",
@@ -514,7 +540,7 @@ fn large_messages_wait_until_earlier_ones_are_written() {
 fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
     let mut machine = QueueMachine::new(Config::default());
     let session = SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id: 1,
     };
@@ -531,7 +557,7 @@ fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
         ttl_ms: None,
         origin: None,
         is_moved: false,
-        is_repeat: false,
+        is_possible_duplicate: false,
         format: warren_proto::record::Format::Amqp091,
         annotations: &[],
         bcc: b"",
@@ -547,8 +573,8 @@ fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
         ..Default::default()
     }));
     machine.apply(&meta(2), &batch.finish(), &mut Vec::new());
-    let (_, consumer) = machine.base.consumers.in_order()[0];
-    assert!(consumer.cancelled && consumer.unsettled == 1);
+    let (_, consumer) = machine.base.consumers.in_attach_order()[0];
+    assert!(consumer.is_cancelled && consumer.unsettled_count == 1);
     assert!(consumer.attach.arguments.is_empty());
 }
 
@@ -556,7 +582,7 @@ fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
 fn messages_that_expire_together_are_removed_in_steps() {
     const COUNT: usize = 2 * EXPIRED_MAX + 5;
     let session = SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id: 1,
     };
@@ -569,10 +595,10 @@ fn messages_that_expire_together_are_removed_in_steps() {
     };
     let mut machine = QueueMachine::new(config.clone());
     let mut effects = Vec::new();
-    let mut apply = |machine: &mut QueueMachine, index, time_ms, payload: &Bytes| {
+    let mut apply = |machine: &mut QueueMachine, index, timestamp_ms, payload: &Bytes| {
         machine.apply(
             &Meta {
-                time_ms,
+                timestamp_ms,
                 ..meta(index)
             },
             payload,
@@ -595,7 +621,7 @@ fn messages_that_expire_together_are_removed_in_steps() {
     }
     batch.publish(&message(None));
     apply(&mut machine, 1, 1, &batch.finish());
-    assert_eq!(machine.next_deadline(), Some(1_001));
+    assert_eq!(machine.next_deadline_ms(), Some(1_001));
 
     // Expired messages are removed over several entries, and a consumer gets no delivery until all
     // of them are gone.
@@ -605,22 +631,22 @@ fn messages_that_expire_together_are_removed_in_steps() {
         ..Default::default()
     }));
     let mut got = machine.clone();
-    let tick = warren_proto::record::system(&Command::Tick);
+    let tick = warren_proto::record::encode_system_batch(&Command::Tick);
     assert_eq!(apply(&mut machine, 2, 2_000, &attach.finish()), 0);
     assert_eq!(
-        (machine.ready.len(), machine.next_deadline()),
+        (machine.ready.len(), machine.next_deadline_ms()),
         (EXPIRED_MAX + 6, Some(2_001))
     );
     let restored = QueueMachine::restore(config, &machine.snapshot()).expect("its own snapshot");
-    assert_eq!(restored.next_deadline(), machine.next_deadline());
+    assert_eq!(restored.next_deadline_ms(), machine.next_deadline_ms());
     assert_eq!(apply(&mut machine, 3, 2_001, &tick), 0);
     assert_eq!(
-        (machine.ready.len(), machine.next_deadline()),
+        (machine.ready.len(), machine.next_deadline_ms()),
         (6, Some(2_002))
     );
     assert_eq!(apply(&mut machine, 4, 2_002, &tick), 1);
     assert_eq!(
-        (machine.base.dead_letters.len(), machine.next_deadline()),
+        (machine.base.dead_letters.len(), machine.next_deadline_ms()),
         (COUNT, None)
     );
 
@@ -629,7 +655,7 @@ fn messages_that_expire_together_are_removed_in_steps() {
     get.push(&Command::Get(queue::Get::default()));
     assert_eq!(apply(&mut got, 2, 2_000, &get.finish()), 1);
     assert_eq!(
-        (got.base.dead_letters.len(), got.next_deadline()),
+        (got.base.dead_letters.len(), got.next_deadline_ms()),
         (COUNT, None)
     );
 }
@@ -638,7 +664,7 @@ fn messages_that_expire_together_are_removed_in_steps() {
 fn ticks_remove_an_expiry_backlog_in_steps_even_with_a_length_limit() {
     const COUNT: usize = 3 * EXPIRED_MAX + 1;
     let session = SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id: 1,
     };
@@ -662,16 +688,17 @@ fn ticks_remove_an_expiry_backlog_in_steps_even_with_a_length_limit() {
     };
     machine.apply(&meta(1), &publishes(1, COUNT), &mut Vec::new());
     assert!(
-        !machine.needs_ticks_first(1_999, &|| true) && machine.needs_ticks_first(2_000, &|| true)
+        !machine.must_expire_before_commands(1_999, &|| true)
+            && machine.must_expire_before_commands(2_000, &|| true)
     );
     machine.apply(
         &meta(2),
-        &warren_proto::record::system(&Command::Tick),
+        &warren_proto::record::encode_system_batch(&Command::Tick),
         &mut Vec::new(),
     );
     check(&machine);
     assert_eq!(machine.ready.len(), COUNT - EXPIRED_MAX);
-    assert!(!machine.needs_ticks_first(2_000, &|| true));
+    assert!(!machine.must_expire_before_commands(2_000, &|| true));
     machine.apply(&meta(3), &publishes(COUNT + 1, 1), &mut Vec::new());
     assert_eq!(machine.ready.len(), 1);
 }
@@ -688,21 +715,21 @@ fn time_without_a_working_leader_does_not_count_towards_the_expiry() {
     let ends = |entries: &[(u64, u64)]| {
         let mut machine = QueueMachine::new(config.clone());
         let mut effects = Vec::new();
-        for (index, &(term, time_ms)) in (1..).zip(entries) {
+        for (index, &(term, timestamp_ms)) in (1..).zip(entries) {
             let meta = Meta {
                 term,
-                time_ms,
+                timestamp_ms,
                 ..meta(index)
             };
             machine.apply(
                 &meta,
-                &warren_proto::record::system(&Command::Tick),
+                &warren_proto::record::encode_system_batch(&Command::Tick),
                 &mut effects,
             );
             machine = QueueMachine::restore(config.clone(), &machine.snapshot())
                 .expect("its own snapshot");
         }
-        machine.base.ended
+        machine.base.is_deleted
     };
     assert!(
         ends(&[(1, 1_000), (1, 6_000), (1, 11_000)]),
@@ -726,7 +753,7 @@ fn time_without_a_working_leader_does_not_count_towards_the_expiry() {
 #[test]
 fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
     let session = SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id: 1,
     };
@@ -746,7 +773,7 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
         batch.finish()
     };
     let entries = [1, 3].map(|first| NumberRange { first, len: 1 });
-    let lost = warren_proto::record::system(&Command::EntriesLost(entries.to_vec()));
+    let lost = warren_proto::record::encode_system_batch(&Command::EntriesLost(entries.to_vec()));
     // With a retry delay, the consumer's lost message becomes delayed instead of ready.
     let delay = DelayedRetry {
         failed: true,
@@ -756,7 +783,7 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
     };
     for delayed_retry in [None, Some(delay)] {
         let mut machine = QueueMachine::new(Config {
-            bounds: Default::default(),
+            internal_limits: Default::default(),
             kind: Kind::Quorum,
             settings: Arguments {
                 delayed_retry,
@@ -789,10 +816,13 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
             }),
         );
         assert!(
-            matches!(&effects[..], [first, Effect::Deliver { seq: 2, delivery_id: 2, .. }] if *first == gap)
+            matches!(&effects[..], [first, Effect::Deliver { number: MessageNumber(2), delivery_id: 2, .. }] if *first == gap)
         );
         assert_eq!(
-            (machine.live(), machine.base.totals.gone[Exit::Lost]),
+            (
+                machine.live_entry_ranges(),
+                machine.base.totals.removed[RemovalReason::Lost]
+            ),
             (vec![2..3, 4..5], 2)
         );
 
@@ -803,7 +833,7 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
             ..Default::default()
         }];
         let mut again = Vec::new();
-        machine.resync(
+        machine.answer_resync(
             &queue::Resync {
                 node: 1,
                 incarnation: 1,
@@ -826,12 +856,16 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
 }
 
 fn check_credit(consumer: &Consumer) {
-    assert!(consumer.written <= consumer.last_id);
+    assert!(consumer.written_to_socket_count <= consumer.last_delivery_id);
     if consumer.attach.no_ack || consumer.attach.prefetch == 0 {
-        assert!((consumer.last_id - consumer.written).min(consumer.unsettled) <= UNWRITTEN_MAX);
+        assert!(
+            (consumer.last_delivery_id - consumer.written_to_socket_count)
+                .min(consumer.unsettled_count)
+                <= UNWRITTEN_DELIVERIES_MAX
+        );
     } else {
         assert!(
-            consumer.unsettled <= u64::from(consumer.attach.prefetch),
+            consumer.unsettled_count <= u64::from(consumer.attach.prefetch),
             "over its prefetch limit"
         );
     }
@@ -840,7 +874,7 @@ fn check_credit(consumer: &Consumer) {
 #[test]
 fn after_an_entry_that_was_never_applied_no_other_message_is_lost() {
     let session = SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id: 1,
     };
@@ -878,30 +912,35 @@ fn after_an_entry_that_was_never_applied_no_other_message_is_lost() {
             }),
         }
         match index {
-            2 => machine.base_mut().apply_lost(index),
+            2 => machine.base_mut().record_lost_entry_and_salvage(index),
             _ => machine.apply(&meta(index), &batch.finish(), &mut effects),
         }
-        machine = QueueMachine::restore(machine.base().declared.clone(), &machine.snapshot())
-            .expect("its own snapshot");
+        machine =
+            QueueMachine::restore(machine.base().declared_config.clone(), &machine.snapshot())
+                .expect("its own snapshot");
     }
-    assert!(
-        !effects
-            .iter()
-            .any(|effect| matches!(effect, Effect::Applied { upto: 2.., .. }))
-    );
-    let end = warren_proto::record::system(&Command::EntriesLost(vec![NumberRange {
+    assert!(!effects.iter().any(|effect| matches!(
+        effect,
+        Effect::Applied {
+            last_applied_seq: 2..,
+            ..
+        }
+    )));
+    let end = warren_proto::record::encode_system_batch(&Command::EntriesLost(vec![NumberRange {
         first: 2,
         len: 1,
     }]));
     machine.apply(&meta(8), &end, &mut effects);
-    assert_eq!(machine.live(), [3..4, 5..6, 7..8]);
+    assert_eq!(machine.live_entry_ranges(), [3..4, 5..6, 7..8]);
     assert_eq!(
         (
-            machine.base().salvage_since,
+            machine.base().salvage_start_index,
             machine.base().losses.entries,
-            machine.base().sessions().count()
+            machine.base().session_ids().count()
         ),
         (None, 1, 0)
     );
-    assert!(std::iter::from_fn(|| machine.ready.pop()).all(|(_, message)| message.acquired > 0));
+    assert!(
+        std::iter::from_fn(|| machine.ready.pop()).all(|(_, message)| message.acquired_count > 0)
+    );
 }

@@ -5,15 +5,16 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use crate::base::TREE_ENTRY;
-use crate::base::snapshot::{Error, NUMBER_MAX, Reader, Writer, ensure};
+use crate::base::BTREE_ENTRY_OVERHEAD_BYTES;
+use crate::base::snapshot::{COUNTER_VALUE_MAX, Error, Reader, Writer, ensure_valid};
 
 /// The memory that a name takes in addition to its text, in bytes.
-const NAME_BYTES: usize = 72 + 2 * TREE_ENTRY;
-/// The memory limit always leaves room for this many names, which is as many as RabbitMQ keeps.
-const FEW_NAMES: usize = 255;
+const OVERHEAD_BYTES_PER_NAME: usize = 72 + 2 * BTREE_ENTRY_OVERHEAD_BYTES;
+/// The number of names that a map may always keep, whatever its memory limit. RabbitMQ keeps as
+/// many.
+const GUARANTEED_NAME_COUNT: usize = 255;
 
-/// The size limits of a [`Names`] map.
+/// The size limits of a [`NumbersByName`] map.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NameLimits {
     /// The highest number of names.
@@ -22,34 +23,34 @@ pub(super) struct NameLimits {
     pub(super) bytes_max: u64,
 }
 
-/// A bounded map from names to numbers. When it is full, it forgets the name that was written
+/// A bounded map from names to numbers. When it is full, it evicts the name that was written
 /// longest ago.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Names {
-    by_name: BTreeMap<Arc<str>, Record>,
-    /// The names by [`Record::write_order`], so the least recently written one is first.
+pub(super) struct NumbersByName {
+    by_name: BTreeMap<Arc<str>, NameRecord>,
+    /// The names by [`NameRecord::write_order`], so the least recently written one is first.
     by_write_order: BTreeMap<u64, Arc<str>>,
     /// The total length of the names, in bytes.
-    text_bytes: usize,
-    /// How many names were forgotten because of the limits.
-    pub(super) dropped: u64,
+    name_bytes: usize,
+    /// How many names were evicted because of the limits.
+    pub(super) evicted_count: u64,
 }
 
 /// What is stored under one name.
 #[derive(Clone, Copy, Debug)]
-struct Record {
+struct NameRecord {
     /// The highest publishing id, or the stored offset.
     number: u64,
     /// Higher for names that were written later.
     write_order: u64,
 }
 
-impl Names {
+impl NumbersByName {
     pub(super) fn get(&self, name: &str) -> Option<u64> {
         self.by_name.get(name).map(|record| record.number)
     }
 
-    /// Sets a name's number. Forgets the least recently written name if the map then has too many
+    /// Sets a name's number. Evicts the least recently written name if the map then has too many
     /// names, or if the name is new and the map takes too much memory.
     pub(super) fn set(&mut self, name: &str, number: u64, limits: NameLimits) {
         let len_before = self.by_name.len();
@@ -62,13 +63,13 @@ impl Names {
                 .remove(&old.write_order)
                 .expect("both maps hold the same names"),
             None => {
-                self.text_bytes += name.len();
+                self.name_bytes += name.len();
                 name.into()
             }
         };
         self.by_name.insert(
             Arc::clone(&name),
-            Record {
+            NameRecord {
                 number,
                 write_order,
             },
@@ -76,19 +77,19 @@ impl Names {
         self.by_write_order.insert(write_order, name);
 
         let len = self.by_name.len();
-        let is_too_large =
-            len > len_before.max(FEW_NAMES) && self.memory() as u64 > limits.bytes_max;
+        let is_too_large = len > len_before.max(GUARANTEED_NAME_COUNT)
+            && self.memory_bytes() as u64 > limits.bytes_max;
         if len > limits.len_max || is_too_large {
-            self.forget_oldest();
+            self.evict_oldest_name();
         }
     }
 
-    /// Removes the name that was written longest ago, and counts it as dropped.
-    fn forget_oldest(&mut self) {
+    /// Removes the name that was written longest ago, and counts it as evicted.
+    fn evict_oldest_name(&mut self) {
         if let Some((_, oldest)) = self.by_write_order.pop_first() {
             self.by_name.remove(&oldest);
-            self.text_bytes -= oldest.len();
-            self.dropped += 1;
+            self.name_bytes -= oldest.len();
+            self.evicted_count += 1;
         }
     }
 
@@ -100,37 +101,40 @@ impl Names {
 
     /// The names after `name` with their numbers, in alphabetical order. `None` starts at the
     /// first.
-    pub(super) fn after(&self, name: Option<&str>) -> impl Iterator<Item = (String, u64)> {
+    pub(super) fn iter_after_name(
+        &self,
+        name: Option<&str>,
+    ) -> impl Iterator<Item = (String, u64)> {
         let start = name.map_or(Unbounded, Excluded);
         let later = self.by_name.range::<str, _>((start, Unbounded));
         later.map(|(name, record)| (name.to_string(), record.number))
     }
 
     /// Approximate memory use in bytes. The same on every platform, because a limit depends on it.
-    pub(super) fn memory(&self) -> usize {
-        self.by_name.len() * NAME_BYTES + self.text_bytes
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.by_name.len() * OVERHEAD_BYTES_PER_NAME + self.name_bytes
     }
 
     /// Writes the map to a snapshot.
-    pub(super) fn write(&self, out: &mut Writer) {
-        out.put(self.dropped);
-        out.list(self.iter());
+    pub(super) fn write_snapshot(&self, out: &mut Writer) {
+        out.put(self.evicted_count);
+        out.put_list(self.iter());
     }
 
-    /// Reads what [`Names::write`] has written.
-    pub(super) fn read(input: &mut Reader<'_>) -> Result<Self, Error> {
+    /// Reads what [`NumbersByName::write_snapshot`] has written.
+    pub(super) fn read_snapshot(input: &mut Reader<'_>) -> Result<Self, Error> {
         let unlimited = NameLimits {
             len_max: usize::MAX,
             bytes_max: u64::MAX,
         };
         let mut names = Self {
-            dropped: input.take()?,
+            evicted_count: input.take()?,
             ..Self::default()
         };
-        while let Some((name, number)) = input.item()? {
+        while let Some((name, number)) = input.take_list_item()? {
             names.set(name, number, unlimited);
         }
-        ensure(names.dropped <= NUMBER_MAX, "names")?;
+        ensure_valid(names.evicted_count <= COUNTER_VALUE_MAX, "names")?;
         Ok(names)
     }
 }
@@ -143,17 +147,20 @@ mod tests {
     fn a_new_name_replaces_the_oldest_at_either_bound() {
         for ((len_max, bytes_max), len) in [
             ((300, u64::MAX), 300),
-            ((usize::MAX, 400 * (NAME_BYTES as u64 + 5)), 400),
-            ((1_000, 0), FEW_NAMES),
+            (
+                (usize::MAX, 400 * (OVERHEAD_BYTES_PER_NAME as u64 + 5)),
+                400,
+            ),
+            ((1_000, 0), GUARANTEED_NAME_COUNT),
         ] {
             let bounds = NameLimits { len_max, bytes_max };
-            let mut names = Names::default();
+            let mut names = NumbersByName::default();
             for number in 10_000..50_000 {
                 names.set(&number.to_string(), number, bounds);
                 names.set("often", number, bounds);
             }
             assert_eq!(
-                (names.iter().count(), names.dropped as usize),
+                (names.iter().count(), names.evicted_count as usize),
                 (len, 40_001 - len)
             );
             assert_eq!(

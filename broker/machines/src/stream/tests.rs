@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use warren_proto::NodeId;
 use warren_proto::queue::{StreamFrom, stream_from::At};
 use warren_proto::record::{
-    BATCH_HEADER_LEN, BatchWriter, Origin, Publish, SessionId, publishes, system,
+    BATCH_HEADER_LEN, BatchWriter, MessageOrigin, Publish, SessionId, encode_system_batch,
+    publish_offsets_and_lens,
 };
 
 use warren_proto::machine::Meta;
@@ -79,7 +81,7 @@ struct World {
 
 fn session(id: u64) -> SessionId {
     SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id,
     }
@@ -127,10 +129,10 @@ impl World {
                 let mut batch = BatchWriter::new(*id, from as u64 + 1 + gap);
                 for (size, dead_letter) in &batch_of {
                     let body = [Bytes::from(vec![7; usize::from(*size)])];
-                    let origin = dead_letter.map(|id| Origin {
-                        group: 9,
-                        id,
-                        floor: 0,
+                    let origin = dead_letter.map(|message_number| MessageOrigin {
+                        source_group: 9,
+                        message_number,
+                        resend_low_watermark: 0,
                     });
                     batch.publish(&Publish {
                         origin,
@@ -150,7 +152,7 @@ impl World {
                     let known = sent.len();
                     let start = self.entry.len() as u32;
                     for (nth, ((offset, len), (_, dead_letter))) in
-                        publishes(&bytes).zip(&batch_of).enumerate()
+                        publish_offsets_and_lens(&bytes).zip(&batch_of).enumerate()
                     {
                         let is_new = from + nth >= known
                             && dead_letter
@@ -162,10 +164,10 @@ impl World {
                     self.sent[*who].1 = sent.into_iter().take(from).chain(batch_of).collect();
                 } else {
                     self.finish();
-                    let before = self.machine.stream.next();
+                    let before = self.machine.stream_index.next_offset();
                     self.entry = bytes;
                     self.apply_unpredicted(before);
-                    let last_seq = self.machine.base().last_seq(self.sent[*who].0) as usize;
+                    let last_seq = self.machine.base().last_applied_seq(self.sent[*who].0) as usize;
                     let (_, sent) = &mut self.sent[*who];
                     if last_seq > sent.len() {
                         // The machine counts damaged commands as applied, so the session's numbers
@@ -183,7 +185,8 @@ impl World {
             Step::Wait(ms) => {
                 self.finish();
                 self.time_ms += ms;
-                self.entry.extend_from_slice(&system(&Command::Tick));
+                self.entry
+                    .extend_from_slice(&encode_system_batch(&Command::Tick));
                 self.finish();
             }
             Step::Attach(from) => {
@@ -207,22 +210,22 @@ impl World {
                 self.finish();
                 let id = self.sent[*who].0;
                 self.entry
-                    .extend_from_slice(&system(&Command::SessionDown(id)));
+                    .extend_from_slice(&encode_system_batch(&Command::SessionDown(id)));
                 self.replace(*who);
             }
             Step::Configure(config) => {
                 self.finish();
                 self.version += 1;
                 self.config = Config::clone(config);
-                let configure = config.to_proto(self.version);
+                let configure = config.to_configure_command(self.version);
                 self.entry
-                    .extend_from_slice(&system(&Command::Configure(configure)));
+                    .extend_from_slice(&encode_system_batch(&Command::Configure(configure)));
                 self.finish();
             }
             Step::Snapshot => {
                 self.finish();
                 let chunks = self.restored.snapshot();
-                let declared = self.restored.base().declared.clone();
+                let declared = self.restored.base().declared_config.clone();
                 self.restored = StreamMachine::restore(declared, &chunks)
                     .expect("a machine can restore its own snapshot");
             }
@@ -258,13 +261,13 @@ impl World {
     fn apply_unpredicted(&mut self, before: u64) {
         let payload = Bytes::from(std::mem::take(&mut self.entry));
         self.apply(&payload);
-        let stream = &self.machine.stream;
-        let count = stream.next() - before;
+        let stream = &self.machine.stream_index;
+        let count = stream.next_offset() - before;
         if count > 0 {
             let spans = stream.message_spans(self.index, &payload);
             assert_eq!(spans.len() as u64, count);
             for span in spans {
-                self.take(span.start, span.len);
+                self.take(span.start_byte, span.len);
             }
         }
         self.check();
@@ -290,7 +293,7 @@ impl World {
 
     fn apply(&mut self, payload: &[u8]) -> Vec<Effect> {
         let meta = Meta {
-            time_ms: self.time_ms,
+            timestamp_ms: self.time_ms,
             ..meta(self.index)
         };
         let mut effects = Vec::new();
@@ -338,7 +341,11 @@ impl World {
                     At::AgeMs(age_ms) => self.time_ms.saturating_sub(age_ms),
                     _ => unreachable!("one of the two"),
                 };
-                let attached = self.machine.base().attached(reader, 1).expect("attached");
+                let attached = self
+                    .machine
+                    .base()
+                    .attach_command(reader, 1)
+                    .expect("attached");
                 let not_before_ms = attached.from.map_or(0, |from| from.not_before_ms);
                 match since(time_ms) {
                     None => {
@@ -363,9 +370,9 @@ impl World {
 
     /// Checks that exactly the expected messages exist and can be found.
     fn check(&mut self) {
-        let stream = &self.machine.stream;
-        assert_eq!(stream.next(), self.messages.len() as u64);
-        let first = stream.first();
+        let stream = &self.machine.stream_index;
+        assert_eq!(stream.next_offset(), self.messages.len() as u64);
+        let first = stream.first_offset();
         assert!(first >= self.first, "a dropped message has come back");
         let segment = self.segment.0;
         let is_expired = |message: &Message| {
@@ -376,7 +383,7 @@ impl World {
             .iter()
             .map(|message| u64::from(message.len))
             .sum();
-        assert_eq!(stream.bytes(), following_bytes);
+        assert_eq!(stream.payload_bytes(), following_bytes);
         // Only messages beyond a limit may be dropped, and never those of the current segment.
         if first > self.first {
             let last = &self.messages[first as usize - 1];
@@ -420,14 +427,19 @@ impl World {
                 );
             }
         }
-        let live: Vec<u64> = self.machine.live().into_iter().flatten().collect();
+        let live: Vec<u64> = self
+            .machine
+            .live_entry_ranges()
+            .into_iter()
+            .flatten()
+            .collect();
         assert!(live.iter().eq(expected.keys()));
         assert!(
             (0..self.index + 2)
-                .all(|index| self.machine.is_live(index) == expected.contains_key(&index))
+                .all(|index| self.machine.is_entry_live(index) == expected.contains_key(&index))
         );
         // Finds every message in the way in which readers do.
-        let mut at = stream.entry_before(first);
+        let mut at = stream.search_start_for_offset(first);
         let mut offset = first;
         while let Some((index, start)) = at {
             assert_eq!(start, offset);
@@ -435,21 +447,23 @@ impl World {
                 let spans = stream
                     .message_spans(index, payload)
                     .into_iter()
-                    .map(|span| (span.start, span.len));
+                    .map(|span| (span.start_byte, span.len));
                 assert_eq!(spans.collect::<Vec<_>>(), expected[&index], "entry {index}");
             }
             for nth in 0..expected[&index].len() as u64 {
                 let (before, start) = stream
-                    .entry_before(offset + nth)
+                    .search_start_for_offset(offset + nth)
                     .expect("the message exists");
                 assert!(before <= index && start <= offset + nth);
             }
             offset += expected[&index].len() as u64;
-            at = stream.entry_after(index).map(|index| (index, offset));
+            at = stream
+                .next_entry_with_messages(index)
+                .map(|index| (index, offset));
         }
-        assert_eq!(offset, stream.next());
-        assert_eq!(stream.entry_before(stream.next()), None);
-        let due = self.machine.next_deadline();
+        assert_eq!(offset, stream.next_offset());
+        assert_eq!(stream.search_start_for_offset(stream.next_offset()), None);
+        let due = self.machine.next_deadline_ms();
         assert!(due.is_none_or(|due_ms| due_ms > self.time_ms));
         if let Some(age_ms) = self.config.settings.age_max_ms
             && first < segment
@@ -460,8 +474,8 @@ impl World {
         }
         let mut freed = Vec::new();
         let mut again = Vec::new();
-        self.machine.take_freed(&mut freed);
-        self.restored.take_freed(&mut again);
+        self.machine.take_freed_entries(&mut freed);
+        self.restored.take_freed_entries(&mut again);
         assert_eq!(freed, again);
         let is_gone = |index: &u64| !expected.contains_key(index) && *index <= self.index;
         assert!(freed.iter().all(is_gone));
@@ -539,7 +553,7 @@ proptest! {
             world.step(step);
         }
         world.finish();
-        let declared = world.machine.base().declared.clone();
+        let declared = world.machine.base().declared_config.clone();
         let whole = world.machine.snapshot().concat();
         let cut = cut % whole.len();
         prop_assert!(StreamMachine::restore(declared.clone(), &[Bytes::copy_from_slice(&whole[..cut])]).is_err());
@@ -558,7 +572,7 @@ proptest! {
                 world.index += 1;
                 machine.apply(&meta(world.index), &batch.finish(), &mut Vec::new());
             }
-            machine.live();
+            machine.live_entry_ranges();
         }
     }
 }
@@ -571,14 +585,19 @@ fn check_ended(world: &mut World) {
         properties: &[0, 0],
         ..Publish::default()
     });
-    let live: Vec<u64> = world.machine.live().into_iter().flatten().collect();
+    let live: Vec<u64> = world
+        .machine
+        .live_entry_ranges()
+        .into_iter()
+        .flatten()
+        .collect();
     let effects = world.apply(&batch.finish());
-    assert!(effects.contains(&Effect::QueueEnded));
+    assert!(effects.contains(&Effect::QueueDeleted));
     let mut freed = Vec::new();
-    world.machine.take_freed(&mut freed);
+    world.machine.take_freed_entries(&mut freed);
     assert_eq!(freed, live);
-    assert!(world.machine.live().is_empty());
-    assert_eq!(world.machine.stats().ready, 0);
+    assert!(world.machine.live_entry_ranges().is_empty());
+    assert_eq!(world.machine.stats().ready_count, 0);
 }
 
 /// The machine's state and its snapshot are much smaller than one record per message.
@@ -600,14 +619,14 @@ fn a_long_stream_needs_few_records() {
         });
         machine.apply(&meta(index), &batch.finish(), &mut Vec::new());
     }
-    assert_eq!(machine.stats().ready, ENTRIES);
+    assert_eq!(machine.stats().ready_count, ENTRIES);
     let snapshot = machine.snapshot();
     let bytes: usize = snapshot.iter().map(Bytes::len).sum();
     assert!(
         bytes < ENTRIES as usize,
         "{bytes} bytes for {ENTRIES} messages"
     );
-    assert_eq!(machine.live().len(), 1, "one range of entries");
+    assert_eq!(machine.live_entry_ranges().len(), 1, "one range of entries");
     let restored =
         StreamMachine::restore(config, &snapshot).expect("a machine can restore its own snapshot");
     assert_eq!(restored.stats(), machine.stats());
@@ -627,7 +646,7 @@ fn a_snapshot_survives_a_clock_that_was_set_back() {
         ..Config::default()
     };
     let mut machine = StreamMachine::new(config.clone());
-    for (index, time_ms) in (1..).zip([5_000, 90_000, 6_000, 7_000]) {
+    for (index, timestamp_ms) in (1..).zip([5_000, 90_000, 6_000, 7_000]) {
         let first = (index - 1) * 2 + 1;
         let mut batch = BatchWriter::new(session(1), first);
         for _ in 0..2 {
@@ -638,16 +657,16 @@ fn a_snapshot_survives_a_clock_that_was_set_back() {
             });
         }
         let meta = Meta {
-            time_ms,
+            timestamp_ms,
             ..meta(index)
         };
         machine.apply(&meta, &batch.finish(), &mut Vec::new());
     }
     let times: Vec<u64> = machine
-        .stream
+        .stream_index
         .chunks
         .iter()
-        .map(|chunk| chunk.last_ms)
+        .map(|chunk| chunk.last_entry_at_ms)
         .collect();
     assert_eq!(times, [90_000, 90_000, 90_000]);
     let restored = StreamMachine::restore(config, &machine.snapshot())
@@ -676,8 +695,8 @@ fn an_unlimited_age_has_no_deadline() {
         });
         machine.apply(&meta(index), &batch.finish(), &mut Vec::new());
     }
-    assert_eq!(machine.stream.len(), 2);
-    assert_eq!(machine.next_deadline(), None);
+    assert_eq!(machine.stream_index.len(), 2);
+    assert_eq!(machine.next_deadline_ms(), None);
 }
 
 #[test]
@@ -709,8 +728,8 @@ fn a_resumed_restore_does_not_take_a_refused_message_for_stored() {
         let meta = Meta {
             index: id,
             term: 1,
-            time_ms: 1_000,
-            version: version::EXACT_RESTORES,
+            timestamp_ms: 1_000,
+            version: version::PER_MESSAGE_RESTORE_TRACKING,
         };
         let mut effects = Vec::new();
         machine.apply(&meta, &batch.finish(), &mut effects);
@@ -736,7 +755,7 @@ fn retention_leaves_out_the_jump_at_the_end_of_a_lag() {
     let mut index = 0;
     // Applies an entry with a message and this lag. Returns the first offset that the stream has
     // afterwards.
-    let mut publish = |time_ms: u64, lag_ms: Option<u64>| {
+    let mut publish = |timestamp_ms: u64, lag_ms: Option<u64>| {
         index += 1;
         let mut batch = BatchWriter::new(session(1), index);
         batch.publish(&Publish {
@@ -744,7 +763,7 @@ fn retention_leaves_out_the_jump_at_the_end_of_a_lag() {
             ..Publish::default()
         });
         let payload = [
-            system(&Command::ClockLag(queue::ClockLag {
+            encode_system_batch(&Command::ClockLag(queue::ClockLag {
                 lag_ms,
                 follows_correction: false,
             })),
@@ -754,12 +773,12 @@ fn retention_leaves_out_the_jump_at_the_end_of_a_lag() {
         let meta = Meta {
             index,
             term: 1,
-            time_ms,
+            timestamp_ms,
             version: version::CLOCK_LAG,
         };
         machine.apply(&meta, &payload, &mut Vec::new());
         machine = machine_from_snapshot(&machine);
-        machine.stream.first()
+        machine.stream_index.first_offset()
     };
     publish(1_000, Some(0));
     publish(2_000, None);
@@ -772,5 +791,6 @@ fn retention_leaves_out_the_jump_at_the_end_of_a_lag() {
 
 fn machine_from_snapshot(machine: &StreamMachine) -> StreamMachine {
     let chunks = machine.snapshot();
-    StreamMachine::restore(machine.base.declared.clone(), &chunks).expect("the snapshot is valid")
+    StreamMachine::restore(machine.base.declared_config.clone(), &chunks)
+        .expect("the snapshot is valid")
 }

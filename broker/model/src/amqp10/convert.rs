@@ -12,14 +12,14 @@ use super::sections::{
     APPLICATION_PROPERTIES, DATA, HEADER, MESSAGE_ANNOTATIONS, PROPERTIES, Property, Sections,
 };
 use super::value::{DEPTH_MAX, Value, Writer, format_code};
-use crate::types::properties::{RawIds, raw_ids};
+use crate::types::properties::{RawIds, find_raw_ids};
 use crate::types::{Properties, ShortStr, Table, Value as Field};
 
 /// The `type` property of a message whose body consists of encoded sections.
-const ENCODED: &str = "amqp-1.0";
+const ENCODED_SECTIONS_TYPE: &str = "amqp-1.0";
 /// An AMQP 0-9-1 long string with more bytes than this is converted to an AMQP 1.0 binary instead
 /// of a string.
-const TEXT_LEN_MAX: usize = 4_096;
+const CONVERTED_STRING_LEN_MAX: usize = 4_096;
 /// How deep a converted value may be nested, so that it is still accepted inside a section or
 /// performative.
 const NESTING_MAX: usize = DEPTH_MAX - 8;
@@ -27,15 +27,15 @@ const NESTING_MAX: usize = DEPTH_MAX - 8;
 /// Converts a map from a client to a table. Entries without a counterpart are left out, and a
 /// malformed map gives an empty table.
 pub fn to_table(map: Value<'_>) -> Table {
-    match map.check() {
+    match map.validate_and_count_elements() {
         Ok(_) => checked_map_to_table(map),
         Err(_) => Table::new(),
     }
 }
 
-/// Converts a map that has passed [`Value::check`] to a table.
+/// Converts a map that has passed [`Value::validate_and_count_elements`] to a table.
 fn checked_map_to_table(map: Value<'_>) -> Table {
-    map.pairs()
+    map.map_entries()
         .filter_map(|(key, value)| to_named_field(key, value))
         .collect()
 }
@@ -47,7 +47,8 @@ fn to_named_field(key: Value<'_>, value: Value<'_>) -> Option<(ShortStr, Field)>
 }
 
 /// Converts an AMQP 1.0 value to an AMQP 0-9-1 field value; `None` if that protocol has no
-/// counterpart for it. A list, map or array must have passed [`Value::check`].
+/// counterpart for it. A list, map or array must have passed
+/// [`Value::validate_and_count_elements`].
 fn to_field(value: Value<'_>) -> Option<Field> {
     Some(match value {
         Value::Null => Field::Void,
@@ -63,7 +64,7 @@ fn to_field(value: Value<'_>) -> Option<Field> {
         Value::F32(number) if number.is_finite() => Field::F32(number),
         Value::F64(number) if number.is_finite() => Field::F64(number),
         Value::F32(_) | Value::F64(_) => return None,
-        Value::Timestamp(_) => Field::Timestamp(to_seconds(value)?),
+        Value::Timestamp(_) => Field::Timestamp(timestamp_to_seconds(value)?),
         Value::Binary(bytes) => Bytes::copy_from_slice(bytes).into(),
         Value::String(text) | Value::Symbol(text) => text.to_owned().into(),
         Value::List(items) | Value::Array(items) => {
@@ -83,7 +84,7 @@ fn to_short_str(value: Value<'_>) -> Option<ShortStr> {
 }
 
 /// Converts a timestamp to seconds since 1970. Returns `None` for an earlier time or another type.
-fn to_seconds(value: Value<'_>) -> Option<u64> {
+fn timestamp_to_seconds(value: Value<'_>) -> Option<u64> {
     let Value::Timestamp(time_ms) = value else {
         return None;
     };
@@ -91,19 +92,21 @@ fn to_seconds(value: Value<'_>) -> Option<u64> {
 }
 
 /// Reads the encoded `map` of annotations that consumers have added with the outcome `modified`.
-/// Their integers become longs.
-pub(crate) fn modified_annotations(map: &[u8]) -> impl Iterator<Item = (&str, Value<'_>)> {
-    Value::from_trusted(map).pairs().filter_map(|(key, value)| {
-        let long = value.as_integer().and_then(|number| number.try_into().ok());
-        Some((key.as_str()?, long.map_or(value, Value::I64)))
-    })
+/// Converts each integer value that fits to an AMQP `long`.
+pub(crate) fn decode_modified_annotations(map: &[u8]) -> impl Iterator<Item = (&str, Value<'_>)> {
+    Value::from_trusted(map)
+        .map_entries()
+        .filter_map(|(key, value)| {
+            let long = value.as_integer().and_then(|number| number.try_into().ok());
+            Some((key.as_str()?, long.map_or(value, Value::I64)))
+        })
 }
 
-/// Sets a header for each of the [`modified_annotations`] in `map` that has a simple type. Leaves
-/// the headers sorted by name.
-pub(crate) fn add_modified(map: &[u8], headers: &mut Table) {
+/// Sets a header for each of the [`decode_modified_annotations`] in `map` that has a simple type.
+/// Leaves the headers sorted by name.
+pub(crate) fn add_modified_annotations_as_headers(map: &[u8], headers: &mut Table) {
     let mut merged = Table::new();
-    for (name, value) in modified_annotations(map) {
+    for (name, value) in decode_modified_annotations(map) {
         if matches!(value, Value::List(_) | Value::Map(_) | Value::Array(_)) {
             continue;
         }
@@ -130,38 +133,38 @@ fn sort_and_dedup(mut headers: Table) -> Table {
 /// see.
 pub fn to_properties(sections: &Sections<'_>) -> Properties {
     let mut headers = Table::new();
-    let message_id = convert_id(
+    let message_id = convert_id_or_add_header(
         sections.property(Property::MessageId),
         "x-message-id",
         &mut headers,
     );
-    let correlation_id = convert_id(
+    let correlation_id = convert_id_or_add_header(
         sections.property(Property::CorrelationId),
         "x-correlation-id",
         &mut headers,
     );
-    let annotations = sections.annotations.pairs();
+    let annotations = sections.annotations.map_entries();
     headers
         .0
         .extend(annotations.filter_map(annotation_to_header));
-    let application_properties = sections.application_properties.pairs();
+    let application_properties = sections.application_properties.map_entries();
     headers
         .0
         .extend(application_properties.filter_map(application_property_to_header));
 
     let reply_to = match sections.property(Property::ReplyTo) {
         Value::String(to) if to.starts_with("/queues/") => {
-            address::queue(to).map(|name| ShortStr::cut(&name))
+            address::parse_queue_name(to).map(|name| ShortStr::truncated(&name))
         }
         other => to_short_str(other),
     };
-    let kind = if sections.body.kind() == DATA {
+    let kind = if sections.body.section_descriptor() == DATA {
         sections
             .annotations
             .get("x-basic-type")
             .and_then(to_short_str)
     } else {
-        Some(ENCODED.into())
+        Some(ENCODED_SECTIONS_TYPE.into())
     };
 
     let header = sections.header();
@@ -176,9 +179,9 @@ pub fn to_properties(sections: &Sections<'_>) -> Properties {
         reply_to,
         expiration: header
             .ttl_ms
-            .map(|ttl_ms| ShortStr::cut(&ttl_ms.to_string())),
+            .map(|ttl_ms| ShortStr::truncated(&ttl_ms.to_string())),
         message_id,
-        timestamp: to_seconds(sections.property(Property::CreationTime)),
+        timestamp: timestamp_to_seconds(sections.property(Property::CreationTime)),
         kind,
         user_id: string_property(Property::UserId),
         app_id: string_property(Property::GroupId),
@@ -189,7 +192,7 @@ pub fn to_properties(sections: &Sections<'_>) -> Properties {
 /// Converts a message id or a correlation id to a short string. An id that is a binary, or a string
 /// of more than 255 bytes, is put into the header `fallback_header` instead, and the result is
 /// `None`.
-fn convert_id(
+fn convert_id_or_add_header(
     id: Value<'_>,
     fallback_header: &'static str,
     headers: &mut Table,
@@ -220,7 +223,8 @@ fn application_property_to_header(
     (key, value): (Value<'_>, Value<'_>),
 ) -> Option<(ShortStr, Field)> {
     match (key, value) {
-        // Dead-lettering would take these for routing keys, whose permissions nobody has checked.
+        // Leave out a CC list: dead-lettering would use it as routing keys, whose permissions were
+        // never checked.
         (Value::String("CC"), Value::List(_) | Value::Array(_)) => None,
         (Value::String(_), _) => to_named_field(key, value),
         _ => None,
@@ -236,7 +240,7 @@ fn annotation_to_header((key, value): (Value<'_>, Value<'_>)) -> Option<(ShortSt
             Some(("timestamp_in_ms".into(), time_ms.into()))
         }
         ("x-opt-deaths", Value::Array(deaths)) => {
-            let deaths = deaths.iter().map(convert_death).collect();
+            let deaths = deaths.iter().map(to_x_death_element).collect();
             Some(("x-death".into(), Field::Array(deaths)))
         }
         ("x-exchange" | "x-routing-key" | "x-death" | "x-opt-deaths", _) => None,
@@ -247,7 +251,7 @@ fn annotation_to_header((key, value): (Value<'_>, Value<'_>)) -> Option<(ShortSt
 
 /// Converts an element of `x-opt-deaths` to one of `x-death`, for a dead letter that a client has
 /// published again.
-fn convert_death(map: Value<'_>) -> Field {
+fn to_x_death_element(map: Value<'_>) -> Field {
     let mut fields = Vec::new();
     for (name, field) in checked_map_to_table(map).0 {
         match name.as_str() {
@@ -281,30 +285,30 @@ pub(crate) fn uuid_from_urn(text: &str) -> Option<[u8; 16]> {
 
 /// Writes a table as a map whose keys are strings.
 pub fn put_table(out: &mut Writer<'_>, table: &Table) {
-    put_map(out, entries(table), Value::String, NESTING_MAX);
+    put_map(out, named_fields(table), Value::String, NESTING_MAX);
 }
 
 /// Encodes a durable message that has only annotations, a creation time in milliseconds since 1970,
 /// and an empty body.
-pub fn annotated_message(annotations: &Table, created_ms: u64) -> BytesMut {
+pub fn encode_annotations_only_message(annotations: &Table, created_ms: u64) -> BytesMut {
     let mut message = BytesMut::new();
     let out = &mut Writer::new(&mut message);
     // The header's first field is `durable`.
-    out.described(HEADER).list(|header| header.put(true));
+    out.put_descriptor(HEADER).list(|header| header.put(true));
     put_map(
-        out.described(MESSAGE_ANNOTATIONS),
-        entries(annotations),
+        out.put_descriptor(MESSAGE_ANNOTATIONS),
+        named_fields(annotations),
         Value::Symbol,
         NESTING_MAX,
     );
     let created = Value::Timestamp(created_ms.cast_signed());
     put_properties_section(out, &[(Property::CreationTime, Some(created))]);
-    start_data(&mut message, 0);
+    put_data_section_prefix(&mut message, 0);
     message
 }
 
 /// Iterates over a table's fields, with their names as `&str`.
-fn entries(table: &Table) -> impl Iterator<Item = (&str, &Field)> {
+fn named_fields(table: &Table) -> impl Iterator<Item = (&str, &Field)> {
     table.iter().map(|(name, field)| (name.as_str(), field))
 }
 
@@ -347,7 +351,7 @@ fn put_field(out: &mut Writer<'_>, key: Option<Value<'_>>, field: &Field, depth:
                 put_field(list, None, element, depth - 1);
             }
         }),
-        Field::Table(table) => put_map(out, entries(table), symbol_if_ascii, depth - 1),
+        Field::Table(table) => put_map(out, named_fields(table), symbol_if_ascii, depth - 1),
         _ => out.put(simple_value),
     }
 }
@@ -377,8 +381,10 @@ pub(crate) fn to_simple_value(field: &Field) -> Option<Value<'_>> {
         Field::I64(number) => Value::I64(number),
         Field::F32(number) => Value::F32(number),
         Field::F64(number) => Value::F64(number),
-        Field::Timestamp(seconds) => to_timestamp(seconds)?,
-        Field::LongStr(ref bytes) if bytes.len() <= TEXT_LEN_MAX && !bytes.contains(&0) => {
+        Field::Timestamp(seconds) => seconds_to_timestamp(seconds)?,
+        Field::LongStr(ref bytes)
+            if bytes.len() <= CONVERTED_STRING_LEN_MAX && !bytes.contains(&0) =>
+        {
             str::from_utf8(bytes).map_or(Value::Binary(bytes), Value::String)
         }
         Field::LongStr(ref bytes) | Field::ByteArray(ref bytes) => Value::Binary(bytes),
@@ -387,7 +393,7 @@ pub(crate) fn to_simple_value(field: &Field) -> Option<Value<'_>> {
 }
 
 /// Converts seconds since 1970 to a timestamp, unless its milliseconds would overflow.
-fn to_timestamp<'a>(seconds: u64) -> Option<Value<'a>> {
+fn seconds_to_timestamp<'a>(seconds: u64) -> Option<Value<'a>> {
     seconds
         .cast_signed()
         .checked_mul(1_000)
@@ -409,25 +415,25 @@ pub fn to_sections<'a>(encoded: &[u8], body: &'a [u8]) -> (BytesMut, &'a [u8]) {
     // If the body itself consists of AMQP 1.0 sections, those take precedence over the sections
     // that would be converted from the properties.
     match embedded.unwrap_or_default().properties {
-        Value::Null => put_properties(out, &properties, raw_ids(&encoded)),
-        section => out.described(PROPERTIES).put(section),
+        Value::Null => put_properties(out, &properties, find_raw_ids(&encoded)),
+        section => out.put_descriptor(PROPERTIES).put(section),
     }
     match embedded.unwrap_or_default().application_properties {
         Value::Null => put_application_properties(out, &headers),
-        section => out.described(APPLICATION_PROPERTIES).put(section),
+        section => out.put_descriptor(APPLICATION_PROPERTIES).put(section),
     }
 
     if let Some(embedded) = embedded {
         return (head, embedded.body.0);
     }
-    start_data(&mut head, body.len());
+    put_data_section_prefix(&mut head, body.len());
     (head, body)
 }
 
 /// The AMQP 1.0 sections in the body of an AMQP 0-9-1 message, if its `type` says that it has them
 /// and they can be trusted.
 fn embedded_sections<'a>(properties: &Properties, body: &'a [u8]) -> Option<Sections<'a>> {
-    if properties.kind.as_deref() != Some(ENCODED) {
+    if properties.kind.as_deref() != Some(ENCODED_SECTIONS_TYPE) {
         return None;
     }
     let sections = Sections::read(body).ok()?;
@@ -444,13 +450,13 @@ fn embedded_sections<'a>(properties: &Properties, body: &'a [u8]) -> Option<Sect
 fn put_annotations(out: &mut Writer<'_>, kind: Option<ShortStr>, headers: &Table) {
     let kind = kind.map(Field::from);
     let from_kind = kind.iter().map(|kind| ("x-basic-type", kind));
-    let from_headers = entries(headers).filter_map(|(name, field)| match name {
+    let from_headers = named_fields(headers).filter_map(|(name, field)| match name {
         "CC" => Some(("x-cc", field)),
         _ if name.starts_with("x-") => Some((name, field)),
         _ => None,
     });
     put_map(
-        out.described(MESSAGE_ANNOTATIONS),
+        out.put_descriptor(MESSAGE_ANNOTATIONS),
         from_kind.chain(from_headers),
         Value::Symbol,
         NESTING_MAX,
@@ -460,12 +466,12 @@ fn put_annotations(out: &mut Writer<'_>, kind: Option<ShortStr>, headers: &Table
 /// Writes the application-properties section, from the headers of simple types whose names do not
 /// start with `x-`. Writes nothing if there are none.
 fn put_application_properties(out: &mut Writer<'_>, headers: &Table) {
-    let mut fields = entries(headers)
+    let mut fields = named_fields(headers)
         .filter(|(name, field)| !name.starts_with("x-") && to_simple_value(field).is_some())
         .peekable();
     if fields.peek().is_some() {
         put_map(
-            out.described(APPLICATION_PROPERTIES),
+            out.put_descriptor(APPLICATION_PROPERTIES),
             fields,
             Value::String,
             0,
@@ -474,8 +480,8 @@ fn put_application_properties(out: &mut Writer<'_>, headers: &Table) {
 }
 
 /// Appends the start of a data section: its descriptor, and the format code and length of a binary.
-pub(crate) fn start_data(head: &mut BytesMut, len: usize) {
-    Writer::new(head).described(DATA);
+pub(crate) fn put_data_section_prefix(head: &mut BytesMut, len: usize) {
+    Writer::new(head).put_descriptor(DATA);
     head.extend_from_slice(&[format_code::VBIN32]);
     head.extend_from_slice(&(len as u32).to_be_bytes());
 }
@@ -484,14 +490,14 @@ pub(crate) fn start_data(head: &mut BytesMut, len: usize) {
 /// because they need not be UTF-8.
 fn put_properties(out: &mut Writer<'_>, properties: &Properties, ids: RawIds<'_>) {
     let user_id = properties.user_id.as_ref().map(ShortStr::as_bytes);
-    let reply_to = properties.reply_to.as_deref().map(address::of_queue);
+    let reply_to = properties.reply_to.as_deref().map(address::for_queue);
     let content_type = properties.content_type.as_deref();
     let content_encoding = properties.content_encoding.as_deref();
     let fields = [
-        (Property::MessageId, ids.message_id.map(to_id)),
+        (Property::MessageId, ids.message_id.map(to_id_value)),
         (Property::UserId, user_id.map(Value::Binary)),
         (Property::ReplyTo, reply_to.as_deref().map(Value::String)),
-        (Property::CorrelationId, ids.correlation_id.map(to_id)),
+        (Property::CorrelationId, ids.correlation_id.map(to_id_value)),
         (Property::ContentType, content_type.map(Value::Symbol)),
         (
             Property::ContentEncoding,
@@ -499,7 +505,7 @@ fn put_properties(out: &mut Writer<'_>, properties: &Properties, ids: RawIds<'_>
         ),
         (
             Property::CreationTime,
-            properties.timestamp.and_then(to_timestamp),
+            properties.timestamp.and_then(seconds_to_timestamp),
         ),
         (
             Property::GroupId,
@@ -511,7 +517,7 @@ fn put_properties(out: &mut Writer<'_>, properties: &Properties, ids: RawIds<'_>
 
 /// Converts the bytes of a message id or a correlation id to a UUID, a string or a binary: the
 /// first of these that they can be.
-fn to_id(bytes: &[u8]) -> Value<'_> {
+fn to_id_value(bytes: &[u8]) -> Value<'_> {
     match str::from_utf8(bytes) {
         Ok(text) => uuid_from_urn(text).map_or(Value::String(text), Value::Uuid),
         Err(_) => Value::Binary(bytes),
@@ -532,7 +538,7 @@ pub(crate) fn put_properties_section(
     let Some(last) = values.iter().rposition(Option::is_some) else {
         return;
     };
-    out.described(PROPERTIES).list(|list| {
+    out.put_descriptor(PROPERTIES).list(|list| {
         for value in &values[..=last] {
             list.put(*value);
         }

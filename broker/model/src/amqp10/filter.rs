@@ -8,33 +8,33 @@ use std::cell::{Cell, OnceCell};
 
 use super::Value;
 use super::sections::{Property, Sections};
-use crate::condition::{self, Cost, Dialect, Evaluation, Scalar, like};
+use crate::condition::{self, Dialect, Evaluation, EvaluationCost, Scalar, like};
 
 mod sql;
 
 /// A parsed filter takes at most about this much memory for each byte of its encoding.
-pub const MEMORY_PER_BYTE: usize = size_of::<Expression>();
+pub const PARSED_BYTES_PER_ENCODED_BYTE: usize = size_of::<Expression>();
 /// A message counts as not matching if evaluating the filters on it costs more than this. The unit
 /// is the time that a stream's reader takes for one byte, about 2 ns.
-pub const COST_MAX: usize = 16 << 20;
+pub const EVALUATION_COST_MAX: usize = 16 << 20;
 /// The cost of evaluating an operator or an operand, and of looking at one application property
 /// during a search.
-const STEP_COST: usize = 16;
+const EVALUATION_STEP_COST: usize = 16;
 /// Decoding or comparing this many bytes of text costs one unit.
-const TEXT_BYTES_PER_COST: usize = 2;
+const TEXT_BYTES_PER_COST_UNIT: usize = 2;
 /// Maximum number of entries in a property filter, as in RabbitMQ.
-const ENTRIES_MAX: usize = 16;
+const PROPERTY_FILTER_ENTRIES_MAX: usize = 16;
 /// The priority of a message that has none (AMQP 1.0, section 3.2.1).
 const DEFAULT_PRIORITY: u8 = 4;
 
 // The numeric descriptors of the three kinds of filters.
-const SQL_FILTER: u64 = 0x120;
-const PROPERTIES_FILTER: u64 = 0x173;
-const APPLICATION_PROPERTIES_FILTER: u64 = 0x174;
+const SQL_FILTER_DESCRIPTOR: u64 = 0x120;
+const PROPERTIES_FILTER_DESCRIPTOR: u64 = 0x173;
+const APPLICATION_PROPERTIES_FILTER_DESCRIPTOR: u64 = 0x174;
 
 /// A consumer's conditions. A message must fulfil all of them.
 #[derive(Debug)]
-pub struct Expressions(Vec<Expression>);
+pub struct FilterExpressions(Vec<Expression>);
 
 type Expression = condition::Expression<Field>;
 
@@ -51,13 +51,13 @@ enum Field {
 }
 
 /// The comparison of one message with a consumer's conditions.
-struct Comparison<'a> {
+struct FilterEvaluation<'a> {
     sections: &'a Sections<'a>,
     /// The fields of the properties section by position. Each is decoded at most once.
-    properties: [OnceCell<Value<'a>>; Property::ALL.len()],
+    decoded_properties: [OnceCell<Value<'a>>; Property::ALL.len()],
     priority: u8,
     now_ms: u64,
-    /// The work so far, in the unit of [`COST_MAX`].
+    /// The work so far, in the unit of [`EVALUATION_COST_MAX`].
     cost: Cell<usize>,
 }
 
@@ -68,10 +68,10 @@ pub fn is_valid(described: Value<'_>) -> bool {
 
 /// Whether the value has the descriptor of an SQL filter.
 pub fn is_sql(described: Value<'_>) -> bool {
-    matches!(described, Value::Described(filter) if filter.is(SQL_FILTER, "amqp:sql-filter"))
+    matches!(described, Value::Described(filter) if filter.has_descriptor(SQL_FILTER_DESCRIPTOR, "amqp:sql-filter"))
 }
 
-impl Expressions {
+impl FilterExpressions {
     /// Parses filters that are encoded one after the other. `None` if there is no [valid](is_valid)
     /// one.
     pub fn parse(mut encoded: &[u8]) -> Option<Self> {
@@ -83,7 +83,7 @@ impl Expressions {
     }
 
     /// Whether a message fulfils all conditions. Adds the work to `cost`, in the unit of
-    /// [`COST_MAX`].
+    /// [`EVALUATION_COST_MAX`].
     pub fn matches(
         &self,
         sections: &Sections<'_>,
@@ -95,20 +95,20 @@ impl Expressions {
         // headers just for this comparison.
         for section in [sections.annotations, sections.application_properties] {
             if let Value::Map(items) = section {
-                *cost += items.len() * STEP_COST;
+                *cost += items.len() * EVALUATION_STEP_COST;
             }
         }
 
-        let evaluation = Comparison {
+        let evaluation = FilterEvaluation {
             sections,
-            properties: Default::default(),
+            decoded_properties: Default::default(),
             priority: priority.unwrap_or(DEFAULT_PRIORITY),
             now_ms,
             cost: Cell::new(0),
         };
         let is_match = self.0.iter().all(|condition| evaluation.is_true(condition));
         *cost += evaluation.cost.get();
-        is_match && evaluation.cost.get() <= COST_MAX
+        is_match && evaluation.cost.get() <= EVALUATION_COST_MAX
     }
 }
 
@@ -128,22 +128,23 @@ fn parse_filter(described: Value<'_>) -> Option<Vec<Expression>> {
         return None;
     };
     let entry_count = items.len() / 2;
-    if !(1..=ENTRIES_MAX).contains(&entry_count) {
+    if !(1..=PROPERTY_FILTER_ENTRIES_MAX).contains(&entry_count) {
         return None;
     }
 
-    let to_condition = if filter.is(PROPERTIES_FILTER, "amqp:properties-filter") {
-        property_condition
-    } else if filter.is(
-        APPLICATION_PROPERTIES_FILTER,
-        "amqp:application-properties-filter",
-    ) {
-        application_property_condition
-    } else {
-        return None;
-    };
+    let to_condition =
+        if filter.has_descriptor(PROPERTIES_FILTER_DESCRIPTOR, "amqp:properties-filter") {
+            property_condition
+        } else if filter.has_descriptor(
+            APPLICATION_PROPERTIES_FILTER_DESCRIPTOR,
+            "amqp:application-properties-filter",
+        ) {
+            application_property_condition
+        } else {
+            return None;
+        };
     value
-        .pairs()
+        .map_entries()
         .map(|(key, expected)| to_condition(key, expected))
         .collect()
 }
@@ -238,15 +239,15 @@ fn field_condition(field: Field, mut expected: Value<'_>) -> Option<Expression> 
     Some(Expression::Equal(Box::new([field, constant])))
 }
 
-impl<'a> Evaluation<'a, Field> for Comparison<'a> {
+impl<'a> Evaluation<'a, Field> for FilterEvaluation<'a> {
     const DIALECT: Dialect = Dialect::Sql;
 
-    fn field(&self, field: &Field) -> Option<Scalar<'a>> {
+    fn field_value(&self, field: &Field) -> Option<Scalar<'a>> {
         match field {
             Field::Now => Some(Scalar::Integer(self.now_ms.into())),
             Field::Priority => Some(Scalar::Integer(self.priority.into())),
             Field::Property(property) => {
-                let cached = &self.properties[*property as usize];
+                let cached = &self.decoded_properties[*property as usize];
                 to_scalar(*cached.get_or_init(|| self.sections.property(*property)))
             }
             Field::ApplicationProperty(name) => to_scalar(self.application_property(name)?),
@@ -257,25 +258,25 @@ impl<'a> Evaluation<'a, Field> for Comparison<'a> {
         }
     }
 
-    fn charge(&self, cost: Cost) -> Option<()> {
+    fn charge_cost(&self, cost: EvaluationCost) -> Option<()> {
         let units = match cost {
-            Cost::Step => STEP_COST,
-            Cost::Text(len) => len / TEXT_BYTES_PER_COST,
-            Cost::Like => like::STEPS_PER_CHARGE,
+            EvaluationCost::Step => EVALUATION_STEP_COST,
+            EvaluationCost::Text(len) => len / TEXT_BYTES_PER_COST_UNIT,
+            EvaluationCost::Like => like::STEPS_PER_BUDGET_CHECK,
         };
         self.cost.set(self.cost.get() + units);
-        (self.cost.get() <= COST_MAX).then_some(())
+        (self.cost.get() <= EVALUATION_COST_MAX).then_some(())
     }
 }
 
-impl<'a> Comparison<'a> {
+impl<'a> FilterEvaluation<'a> {
     /// Searches the application properties for `name`, and charges for each entry on the way.
     /// Returns `None` if the property is missing, or the cost limit is exceeded.
     fn application_property(&self, name: &str) -> Option<Value<'a>> {
         let text_len = |value: Value<'_>| value.as_str().map_or(0, str::len);
-        for (key, value) in self.sections.application_properties.pairs() {
-            self.charge(Cost::Step)?;
-            self.charge(Cost::Text(text_len(key) + text_len(value)))?;
+        for (key, value) in self.sections.application_properties.map_entries() {
+            self.charge_cost(EvaluationCost::Step)?;
+            self.charge_cost(EvaluationCost::Text(text_len(key) + text_len(value)))?;
             if key.as_str() == Some(name) {
                 return Some(value);
             }
@@ -289,8 +290,8 @@ impl<'a> Comparison<'a> {
 fn to_scalar(value: Value<'_>) -> Option<Scalar<'_>> {
     Some(match value {
         Value::Bool(truth) => Scalar::Bool(truth),
-        Value::F32(number) => Scalar::finite(number.into())?,
-        Value::F64(number) => Scalar::finite(number)?,
+        Value::F32(number) => Scalar::from_finite_float(number.into())?,
+        Value::F64(number) => Scalar::from_finite_float(number)?,
         Value::Char(number) => Scalar::Integer(number.into()),
         Value::Timestamp(time_ms) => Scalar::Integer(time_ms.into()),
         Value::Uuid(bytes) => Scalar::Text(bytes.to_vec().into()),

@@ -18,7 +18,7 @@ use std::borrow::Cow;
 use bytes::BytesMut;
 
 use super::value::{Described, Error, Value, Writer};
-use crate::types::short_str::cut_to;
+use crate::types::short_str::truncate_at_char_boundary;
 
 /// The descriptor of the header section (3.2.1).
 pub const HEADER: u8 = 0x70;
@@ -38,7 +38,7 @@ pub const VALUE: u8 = 0x77;
 pub const FOOTER: u8 = 0x78;
 
 /// The symbolic descriptors, from [`HEADER`] to [`FOOTER`].
-const DESCRIPTORS: [&str; 9] = [
+const SYMBOLIC_DESCRIPTORS: [&str; 9] = [
     "amqp:header:list",
     "amqp:delivery-annotations:map",
     "amqp:message-annotations:map",
@@ -121,7 +121,7 @@ pub struct Sections<'a> {
     /// The map of the application-properties section.
     pub application_properties: Value<'a>,
     /// The offset of the bare message: the first section after the header and the annotations.
-    pub(super) bare_offset: usize,
+    pub(super) bare_message_offset: usize,
     /// The body sections and the footer.
     pub body: Body<'a>,
 }
@@ -167,19 +167,20 @@ impl<'a> Sections<'a> {
                 return Err(Error::Invalid("order of sections"));
             }
 
-            if is_head(code) {
-                let contents = typed_contents(code, section)?;
+            if precedes_body(code) {
+                let contents = type_checked_contents(code, section)?;
                 let end = payload.len() - input.len();
                 if end > HEAD_LEN_MAX {
                     return Err(Error::Invalid("size: more than 1 MiB precedes the body"));
                 }
-                head_values += contents.check()?;
-                sections.set(code, contents, end);
+                head_values += contents.validate_and_count_elements()?;
+                sections.set_section(code, contents, end);
             } else if code != VALUE {
-                typed_contents(code, section)?;
+                type_checked_contents(code, section)?;
             }
 
-            let starts_body = is_head(previous_code) && matches!(code, DATA | SEQUENCE | VALUE);
+            let starts_body =
+                precedes_body(previous_code) && matches!(code, DATA | SEQUENCE | VALUE);
             if starts_body {
                 sections.body = Body(from_section);
             }
@@ -195,7 +196,7 @@ impl<'a> Sections<'a> {
             ));
         }
         let is_extension = |(key, _)| matches!(key, Value::Symbol(key) if key.starts_with("x-"));
-        if !sections.annotations.pairs().all(is_extension) {
+        if !sections.annotations.map_entries().all(is_extension) {
             return Err(Error::Invalid(
                 "annotation key: it must be a symbol that starts with x-",
             ));
@@ -212,14 +213,14 @@ impl<'a> Sections<'a> {
         };
         let mut input = head;
         while let Ok((code, section)) = take_section(&mut input) {
-            sections.set(code, section.value(), head.len() - input.len());
+            sections.set_section(code, section.value(), head.len() - input.len());
         }
         sections
     }
 
     /// Stores the `contents` of a section before the body, given its descriptor `code` and the
     /// offset `end` at which it ends.
-    fn set(&mut self, code: u8, contents: Value<'a>, end: usize) {
+    fn set_section(&mut self, code: u8, contents: Value<'a>, end: usize) {
         match code {
             HEADER => self.header = contents,
             MESSAGE_ANNOTATIONS => self.annotations = contents,
@@ -228,14 +229,14 @@ impl<'a> Sections<'a> {
             _ => {}
         }
         if code < PROPERTIES {
-            self.bare_offset = end;
+            self.bare_message_offset = end;
         }
     }
 
     /// Decodes the first three fields of the header section.
     pub fn header(&self) -> Header {
         let mut header = Header::default();
-        let mut fields = self.header.multiple();
+        let mut fields = self.header.iter_multiple();
         if let Some(Value::Bool(durable)) = fields.next() {
             header.durable = durable;
         }
@@ -251,7 +252,7 @@ impl<'a> Sections<'a> {
     /// A field of the properties section; null if it is absent.
     pub fn property(&self, property: Property) -> Value<'a> {
         self.properties
-            .multiple()
+            .iter_multiple()
             .nth(property as usize)
             .unwrap_or_default()
     }
@@ -259,21 +260,21 @@ impl<'a> Sections<'a> {
 
 impl<'a> Body<'a> {
     /// The descriptor of the body's sections: [`DATA`], [`SEQUENCE`] or [`VALUE`].
-    pub fn kind(mut self) -> u8 {
+    pub fn section_descriptor(mut self) -> u8 {
         take_section(&mut self.0).map_or(VALUE, |(code, _)| code)
     }
 
     /// Iterates over the unchecked contents of the sections with the descriptor `code`.
-    pub fn all(mut self, code: u8) -> impl Iterator<Item = Value<'a>> {
+    pub fn section_contents(mut self, code: u8) -> impl Iterator<Item = Value<'a>> {
         std::iter::from_fn(move || take_section(&mut self.0).ok())
             .filter(move |(section_code, _)| *section_code == code)
-            .filter_map(|(_, section)| section.split().ok())
+            .filter_map(|(_, section)| section.descriptor_and_value().ok())
             .map(|(_, contents)| contents)
     }
 
     /// The body for other protocols: data sections are joined, and any other body stays encoded.
-    pub fn bytes(self) -> Cow<'a, [u8]> {
-        let mut parts = self.all(DATA);
+    pub fn to_plain_bytes(self) -> Cow<'a, [u8]> {
+        let mut parts = self.section_contents(DATA);
         let Some(Value::Binary(first)) = parts.next() else {
             return Cow::Borrowed(self.0);
         };
@@ -287,16 +288,16 @@ impl<'a> Body<'a> {
     /// Shortens the body to the first `len_max` bytes of its data or text. Returns the new body,
     /// and the number of bytes left out. Any other kind of body is cut off as it is encoded.
     pub fn truncate(self, len_max: usize) -> (BytesMut, usize) {
-        if let Some(Value::String(text)) = self.all(VALUE).next() {
-            let kept = cut_to(text, len_max);
-            let body = Writer::collect(|out| out.described(VALUE).put(kept));
+        if let Some(Value::String(text)) = self.section_contents(VALUE).next() {
+            let kept = truncate_at_char_boundary(text, len_max);
+            let body = Writer::write_to_new_buffer(|out| out.put_descriptor(VALUE).put(kept));
             return (body, text.len() - kept.len());
         }
 
-        let bytes = self.bytes();
+        let bytes = self.to_plain_bytes();
         let (kept, cut_off) = bytes.split_at(bytes.len().min(len_max));
-        let body = if self.kind() == DATA {
-            Writer::collect(|out| out.described(DATA).put(kept))
+        let body = if self.section_descriptor() == DATA {
+            Writer::write_to_new_buffer(|out| out.put_descriptor(DATA).put(kept))
         } else {
             kept.into()
         };
@@ -305,7 +306,7 @@ impl<'a> Body<'a> {
 }
 
 /// Whether the section with the descriptor `code` stands before the body.
-fn is_head(code: u8) -> bool {
+fn precedes_body(code: u8) -> bool {
     code < DATA
 }
 
@@ -330,15 +331,15 @@ fn take_section<'a>(input: &mut &'a [u8]) -> Result<(u8, Described<'a>), Error> 
             .ok()
             .filter(|code| (HEADER..=FOOTER).contains(code)),
         name => (HEADER..=FOOTER)
-            .find(|code| name == Value::Symbol(DESCRIPTORS[usize::from(code - HEADER)])),
+            .find(|code| name == Value::Symbol(SYMBOLIC_DESCRIPTORS[usize::from(code - HEADER)])),
     };
     Ok((code.ok_or(Error::Invalid("section"))?, section))
 }
 
 /// Returns the contents of a section, and fails unless they have the type that its descriptor
 /// `code` requires. Not for an amqp-value section, which may have any type.
-fn typed_contents(code: u8, section: Described<'_>) -> Result<Value<'_>, Error> {
-    let (_, contents) = section.split()?;
+fn type_checked_contents(code: u8, section: Described<'_>) -> Result<Value<'_>, Error> {
+    let (_, contents) = section.descriptor_and_value()?;
     let has_required_type = match code {
         HEADER | PROPERTIES | SEQUENCE => matches!(contents, Value::List(_)),
         DATA => matches!(contents, Value::Binary(_)),

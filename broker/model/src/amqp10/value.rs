@@ -1,9 +1,9 @@
 //! The type system (AMQP 1.0, part 1).
 //!
 //! A [`Value`] is a view of encoded bytes. Reading one allocates nothing and does not look into a
-//! list, map, array or described value. [`Value::check`] does look inside, and refuses a value that
-//! would be too expensive to walk through. Without that check, iteration stops silently at the
-//! first malformed element.
+//! list, map, array or described value. [`Value::validate_and_count_elements`] does look inside,
+//! and refuses a value that would be too expensive to walk through. Without that check, iteration
+//! stops silently at the first malformed element.
 
 use bytes::BytesMut;
 use warren_proto::buffer::Append as _;
@@ -12,9 +12,9 @@ use self::format_code as code;
 
 /// Maximum nesting of lists, maps, arrays and descriptors.
 pub const DEPTH_MAX: usize = 64;
-/// The most by which a value's number of elements may exceed its number of bytes. There can be more
-/// elements than bytes because in an array of nulls, for example, an element takes no byte.
-const ZERO_WIDTH_MAX: usize = 1_024;
+/// A value may have at most this many more elements than bytes. Elements can outnumber bytes
+/// because some take no byte at all, such as those of an array of nulls.
+const ZERO_WIDTH_ELEMENTS_MAX: usize = 1_024;
 /// The maximum length in bytes of a value's descriptors. An array encodes its elements' descriptors
 /// only once, but they are read again for each element.
 const DESCRIPTORS_LEN_MAX: usize = 260;
@@ -67,7 +67,7 @@ pub(crate) mod format_code {
     pub(crate) const ARRAY32: u8 = 0xf0;
 
     /// In the code of a type with a size, this bit says that the size has four bytes, not one.
-    pub(crate) const WIDE: u8 = 0x10;
+    pub(crate) const FOUR_BYTE_SIZE_BIT: u8 = 0x10;
 }
 
 /// Why bytes are not a valid AMQP 1.0 value, section or performative.
@@ -81,7 +81,7 @@ pub enum Error {
     UnknownCode(u8),
     /// A compound value has more elements than its size allows.
     #[error("a list, map or array claims more elements than it can hold")]
-    TooMany,
+    TooManyElements,
     /// Values are nested deeper than [`DEPTH_MAX`].
     #[error("values are nested more than {DEPTH_MAX} deep")]
     TooDeep,
@@ -181,7 +181,7 @@ fn take_array<const N: usize>(input: &mut &[u8]) -> Result<[u8; N], Error> {
 /// or four.
 #[inline]
 fn take_size(format_code: u8, input: &mut &[u8]) -> Result<u32, Error> {
-    if format_code & code::WIDE == 0 {
+    if format_code & code::FOUR_BYTE_SIZE_BIT == 0 {
         take_array(input).map(|[size]| size.into())
     } else {
         take_array(input).map(u32::from_be_bytes)
@@ -294,27 +294,29 @@ impl<'a> Value<'a> {
     ///
     /// If an element is malformed or nested deeper than [`DEPTH_MAX`], or if there are far more
     /// elements than bytes, which would make a walk through them too expensive.
-    pub fn check(self) -> Result<usize, Error> {
+    pub fn validate_and_count_elements(self) -> Result<usize, Error> {
         let data_len = match self {
             Self::Described(described) => described.data.len(),
             _ => self.items().map_or(0, |items| items.data.len()),
         };
-        let elements_max = ZERO_WIDTH_MAX + data_len;
+        let elements_max = ZERO_WIDTH_ELEMENTS_MAX + data_len;
 
         let mut elements_left = elements_max;
-        self.check_nested(DEPTH_MAX, &mut elements_left)?;
+        self.validate_nested(DEPTH_MAX, &mut elements_left)?;
         Ok(elements_max - elements_left)
     }
 
     /// Checks the value recursively. It may have `depth_left` levels, and each element counts
     /// against `elements_left`.
-    fn check_nested(self, depth_left: usize, elements_left: &mut usize) -> Result<(), Error> {
+    fn validate_nested(self, depth_left: usize, elements_left: &mut usize) -> Result<(), Error> {
         let depth_left = depth_left.checked_sub(1).ok_or(Error::TooDeep)?;
         if let Self::Described(described) = self {
             let cost = 1 + described.constructor.len() / DESCRIPTOR_BYTES_PER_ELEMENT;
-            *elements_left = elements_left.checked_sub(cost).ok_or(Error::TooMany)?;
-            let (_, inner) = described.split()?;
-            return inner.check_nested(depth_left, elements_left);
+            *elements_left = elements_left
+                .checked_sub(cost)
+                .ok_or(Error::TooManyElements)?;
+            let (_, inner) = described.descriptor_and_value()?;
+            return inner.validate_nested(depth_left, elements_left);
         }
         let Some(mut items) = self.items() else {
             return Ok(());
@@ -322,17 +324,17 @@ impl<'a> Value<'a> {
 
         *elements_left = elements_left
             .checked_sub(items.len())
-            .ok_or(Error::TooMany)?;
+            .ok_or(Error::TooManyElements)?;
         let is_zero_width = items.data.is_empty();
-        while let Some(item) = items.take()? {
+        while let Some(item) = items.take_first()? {
             let left_before = *elements_left;
-            item.check_nested(depth_left, elements_left)?;
+            item.validate_nested(depth_left, elements_left)?;
             // If an array's elements take no bytes, all are like the first, and cost the same.
             if is_zero_width {
                 let cost_of_others = (left_before - *elements_left).saturating_mul(items.len());
                 *elements_left = elements_left
                     .checked_sub(cost_of_others)
-                    .ok_or(Error::TooMany)?;
+                    .ok_or(Error::TooManyElements)?;
                 break;
             }
         }
@@ -383,7 +385,7 @@ impl<'a> Value<'a> {
     }
 
     /// Iterates over the keys and values of a map. A value of another type has none.
-    pub fn pairs(self) -> impl Iterator<Item = (Self, Self)> {
+    pub fn map_entries(self) -> impl Iterator<Item = (Self, Self)> {
         let map = if let Self::Map(items) = self {
             items
         } else {
@@ -396,14 +398,14 @@ impl<'a> Value<'a> {
     /// Looks up the value for `key`, a string or a symbol, in a map.
     pub fn get(self, key: &str) -> Option<Self> {
         let (_, value) = self
-            .pairs()
+            .map_entries()
             .find(|(entry_key, _)| entry_key.as_str() == Some(key))?;
         Some(value)
     }
 
-    /// Iterates over the values of a field that the standard marks as `multiple`. Null has no
+    /// Iterates over the values of a field that the standard marks as `iter_multiple`. Null has no
     /// values, an array or a list has its elements, and anything else is a single value.
-    pub fn multiple(self) -> impl Iterator<Item = Self> {
+    pub fn iter_multiple(self) -> impl Iterator<Item = Self> {
         let (one, many) = match self {
             Self::Null => (None, Items::default()),
             Self::List(items) | Self::Array(items) => (None, items),
@@ -443,9 +445,9 @@ impl<'a> Value<'a> {
             Self::Char(number) => put(code::CHAR, &number.to_be_bytes()),
             Self::Timestamp(time_ms) => put(code::TIMESTAMP, &time_ms.to_be_bytes()),
             Self::Uuid(bytes) => put(code::UUID, &bytes),
-            Self::Binary(bytes) => put_sized(out, code::VBIN8, bytes),
-            Self::String(text) => put_sized(out, code::STR8, text.as_bytes()),
-            Self::Symbol(text) => put_sized(out, code::SYM8, text.as_bytes()),
+            Self::Binary(bytes) => put_variable_width(out, code::VBIN8, bytes),
+            Self::String(text) => put_variable_width(out, code::STR8, text.as_bytes()),
+            Self::Symbol(text) => put_variable_width(out, code::SYM8, text.as_bytes()),
             Self::List(items) => items.encode(code::LIST32, out),
             Self::Map(items) => items.encode(code::MAP32, out),
             Self::Array(items) => items.encode(code::ARRAY32, out),
@@ -460,18 +462,18 @@ impl<'a> Value<'a> {
 /// Appends a binary, a string or a symbol. `short_code` is its format code with a one-byte size;
 /// the wide form is used if `bytes` need it.
 #[inline]
-fn put_sized(out: &mut BytesMut, short_code: u8, bytes: &[u8]) {
+fn put_variable_width(out: &mut BytesMut, short_code: u8, bytes: &[u8]) {
     if let Ok(len) = u8::try_from(bytes.len()) {
         out.put_slice(&[short_code, len]);
     } else {
-        out.put_u8(short_code | code::WIDE);
+        out.put_u8(short_code | code::FOUR_BYTE_SIZE_BIT);
         out.put_u32(bytes.len() as u32);
     }
     out.put_slice(bytes);
 }
 
 /// Implements `From<T> for Value` for each listed type, by wrapping it in the given variant.
-macro_rules! conversions {
+macro_rules! impl_from_for_value {
     ($($kind:ty => $variant:ident,)*) => {$(
         impl<'a> From<$kind> for Value<'a> {
             #[inline]
@@ -482,7 +484,7 @@ macro_rules! conversions {
     )*};
 }
 
-conversions! {
+impl_from_for_value! {
     bool => Bool,
     u8 => U8,
     u16 => U16,
@@ -517,8 +519,8 @@ impl<'a> Items<'a> {
             &[]
         };
 
-        if count as usize > data.len() + ZERO_WIDTH_MAX {
-            return Err(Error::TooMany);
+        if count as usize > data.len() + ZERO_WIDTH_ELEMENTS_MAX {
+            return Err(Error::TooManyElements);
         }
         let is_map = matches!(format_code, code::MAP8 | code::MAP32);
         if is_map && count % 2 == 1 {
@@ -547,7 +549,7 @@ impl<'a> Items<'a> {
     ///
     /// If that element is malformed.
     #[inline]
-    pub fn take(&mut self) -> Result<Option<Value<'a>>, Error> {
+    pub fn take_first(&mut self) -> Result<Option<Value<'a>>, Error> {
         let Some(count) = self.count.checked_sub(1) else {
             return Ok(None);
         };
@@ -561,7 +563,7 @@ impl<'a> Items<'a> {
     /// The elements, up to the first malformed one.
     #[inline]
     pub fn iter(mut self) -> impl Iterator<Item = Value<'a>> {
-        std::iter::from_fn(move || self.take().ok()?).fuse()
+        std::iter::from_fn(move || self.take_first().ok()?).fuse()
     }
 
     /// Appends the elements as a compound value with this format code.
@@ -577,7 +579,7 @@ impl<'a> Described<'a> {
     ///
     /// If either of them is malformed.
     #[inline]
-    pub fn split(mut self) -> Result<(Value<'a>, Value<'a>), Error> {
+    pub fn descriptor_and_value(mut self) -> Result<(Value<'a>, Value<'a>), Error> {
         let mut constructor = &self.constructor[1..];
         let descriptor = Value::read(&mut constructor)?;
         Ok((descriptor, Value::read_data(constructor, &mut self.data)?))
@@ -592,12 +594,13 @@ impl<'a> Described<'a> {
     /// Decodes the inner value; null if it or the descriptor is malformed.
     #[inline]
     pub fn value(self) -> Value<'a> {
-        self.split().map_or(Value::Null, |(_, value)| value)
+        self.descriptor_and_value()
+            .map_or(Value::Null, |(_, value)| value)
     }
 
     /// Whether the descriptor is this `number` or this `symbol`, the two ways to name one type.
     #[inline]
-    pub fn is(self, number: u64, symbol: &str) -> bool {
+    pub fn has_descriptor(self, number: u64, symbol: &str) -> bool {
         match self.constructor {
             // The usual encoding needs no decoding.
             [code::DESCRIPTOR, code::SMALL_ULONG, byte, ..] => u64::from(*byte) == number,
@@ -611,19 +614,22 @@ impl<'a> Described<'a> {
 pub struct Writer<'a> {
     out: &'a mut BytesMut,
     /// The number of values written so far, which an enclosing list, map or array must state.
-    count: u32,
+    value_count: u32,
 }
 
 impl<'a> Writer<'a> {
     /// Creates a writer that appends to `out`.
     #[inline]
     pub fn new(out: &'a mut BytesMut) -> Self {
-        Self { out, count: 0 }
+        Self {
+            out,
+            value_count: 0,
+        }
     }
 
     /// Calls `fill` with a writer for a new buffer, and returns the buffer. [`Value::from_trusted`]
     /// turns it into a value.
-    pub fn collect(fill: impl FnOnce(&mut Writer<'_>)) -> BytesMut {
+    pub fn write_to_new_buffer(fill: impl FnOnce(&mut Writer<'_>)) -> BytesMut {
         let mut out = BytesMut::new();
         fill(&mut Writer::new(&mut out));
         out
@@ -632,27 +638,27 @@ impl<'a> Writer<'a> {
     /// Writes one value. `None` is written as null.
     #[inline]
     pub fn put<'v>(&mut self, value: impl Into<Value<'v>>) {
-        self.count += 1;
+        self.value_count += 1;
         value.into().encode(self.out);
     }
 
     /// Writes a symbol as the key of a map's entry. Its value must follow.
     #[inline]
-    pub fn symbol_key(&mut self, key: &str) -> &mut Self {
-        self.count += 1;
-        put_sized(self.out, code::SYM8, key.as_bytes());
+    pub fn put_symbol_key(&mut self, key: &str) -> &mut Self {
+        self.value_count += 1;
+        put_variable_width(self.out, code::SYM8, key.as_bytes());
         self
     }
 
     /// Writes a string as the key of a map's entry. Its value must follow.
-    pub fn string_key(&mut self, key: &str) -> &mut Self {
+    pub fn put_string_key(&mut self, key: &str) -> &mut Self {
         self.put(key);
         self
     }
 
     /// Writes the numeric `descriptor` of the value that follows.
     #[inline]
-    pub fn described(&mut self, descriptor: u8) -> &mut Self {
+    pub fn put_descriptor(&mut self, descriptor: u8) -> &mut Self {
         self.out
             .put_slice(&[code::DESCRIPTOR, code::SMALL_ULONG, descriptor]);
         self
@@ -661,7 +667,7 @@ impl<'a> Writer<'a> {
     /// Copies the elements of a list or map.
     #[inline]
     pub fn extend(&mut self, items: Items<'_>) {
-        self.count += items.count;
+        self.value_count += items.count;
         self.out.put_slice(items.constructor);
         self.out.put_slice(items.data);
     }
@@ -679,17 +685,17 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes an array of strings.
-    pub fn strings(&mut self, texts: impl IntoIterator<Item = impl AsRef<str>>) {
+    pub fn put_string_array(&mut self, texts: impl IntoIterator<Item = impl AsRef<str>>) {
         self.put_text_array(code::STR32, texts);
     }
 
     /// Writes an array of symbols.
-    pub fn symbols(&mut self, texts: impl IntoIterator<Item = impl AsRef<str>>) {
+    pub fn put_symbol_array(&mut self, texts: impl IntoIterator<Item = impl AsRef<str>>) {
         self.put_text_array(code::SYM32, texts);
     }
 
     /// Writes an array with one map for each item. `fill` writes an item's keys and values.
-    pub fn maps<T>(
+    pub fn put_map_array<T>(
         &mut self,
         items: impl IntoIterator<Item = T>,
         mut fill: impl FnMut(&mut Writer<'_>, T),
@@ -711,7 +717,7 @@ impl<'a> Writer<'a> {
         self.put_compound(code::ARRAY32, |array| {
             array.out.put_u8(element_code);
             for text in texts {
-                array.count += 1;
+                array.value_count += 1;
                 array.out.put_u32(text.as_ref().len() as u32);
                 array.out.put_slice(text.as_ref().as_bytes());
             }
@@ -729,7 +735,7 @@ impl<'a> Writer<'a> {
     /// `fill` writes.
     #[inline]
     fn put_elements(&mut self, fill: impl FnOnce(&mut Writer<'_>)) {
-        self.count += 1;
+        self.value_count += 1;
         let size_offset = self.out.len();
         let count_offset = size_offset + size_of::<u32>();
         // A placeholder for the size and the count, which are known only at the end.
@@ -737,7 +743,7 @@ impl<'a> Writer<'a> {
 
         let mut elements = Writer::new(self.out);
         fill(&mut elements);
-        let count = elements.count;
+        let count = elements.value_count;
 
         // The size includes the count.
         let size = (self.out.len() - count_offset) as u32;

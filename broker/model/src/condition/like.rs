@@ -4,11 +4,11 @@ use super::Dialect;
 
 /// While a pattern is being matched, the caller is asked at intervals of this many steps whether
 /// the matching may continue.
-pub(crate) const STEPS_PER_CHARGE: usize = 16;
+pub(crate) const STEPS_PER_BUDGET_CHECK: usize = 16;
 
 /// A parsed LIKE pattern.
 #[derive(Debug)]
-pub(crate) struct Like {
+pub(crate) struct LikePattern {
     tokens: Box<[Token]>,
     dialect: Dialect,
 }
@@ -25,14 +25,14 @@ enum Token {
 
 /// How far a match has come.
 #[derive(Clone, Copy, Default)]
-struct Position {
+struct MatchPosition {
     /// The index of the next token of the pattern.
-    token: usize,
+    token_index: usize,
     /// The offset of the next byte of the text.
-    offset: usize,
+    text_offset: usize,
 }
 
-impl Like {
+impl LikePattern {
     /// Parses a pattern. The character after `escape` is a literal; an `escape` at the end is
     /// ignored.
     pub(crate) fn new(pattern: &str, escape: Option<char>, dialect: Dialect) -> Self {
@@ -63,38 +63,41 @@ impl Like {
     /// Whether the pattern matches all of `text`. Calls `may_continue` regularly, and gives up with
     /// no match when that returns false.
     pub(crate) fn matches(&self, text: &[u8], may_continue: impl Fn() -> bool) -> bool {
-        let mut position = Position::default();
+        let mut position = MatchPosition::default();
         // The position after the latest `%` and after the bytes that it has matched. Backtracking
         // to an earlier `%` cannot find a match that extending the latest one does not find.
-        let mut after_wildcard: Option<Position> = None;
+        let mut after_wildcard: Option<MatchPosition> = None;
         let mut steps: usize = 0;
         loop {
             steps += 1;
-            if steps.is_multiple_of(STEPS_PER_CHARGE) && !may_continue() {
+            if steps.is_multiple_of(STEPS_PER_BUDGET_CHECK) && !may_continue() {
                 return false;
             }
 
-            let Position { token, offset } = position;
-            let match_end = match self.tokens.get(token) {
-                None if offset == text.len() => return true,
+            let MatchPosition {
+                token_index,
+                text_offset,
+            } = position;
+            let match_end = match self.tokens.get(token_index) {
+                None if text_offset == text.len() => return true,
                 None => None,
                 Some(Token::Literal(byte)) => {
-                    (text.get(offset) == Some(byte)).then_some(offset + 1)
+                    (text.get(text_offset) == Some(byte)).then_some(text_offset + 1)
                 }
-                Some(Token::OneCharacter) => self.skip_character(text, offset),
+                Some(Token::OneCharacter) => self.skip_character(text, text_offset),
                 Some(Token::AnyCharacters) => {
                     // At first, `%` matches nothing.
-                    after_wildcard = Some(Position {
-                        token: token + 1,
-                        offset,
+                    after_wildcard = Some(MatchPosition {
+                        token_index: token_index + 1,
+                        text_offset,
                     });
-                    Some(offset)
+                    Some(text_offset)
                 }
             };
-            if let Some(offset) = match_end {
-                position = Position {
-                    token: token + 1,
-                    offset,
+            if let Some(text_offset) = match_end {
+                position = MatchPosition {
+                    token_index: token_index + 1,
+                    text_offset,
                 };
                 continue;
             }
@@ -103,10 +106,10 @@ impl Like {
             let Some(retry) = &mut after_wildcard else {
                 return false;
             };
-            let Some(next_offset) = self.skip_character(text, retry.offset) else {
+            let Some(next_offset) = self.skip_character(text, retry.text_offset) else {
                 return false;
             };
-            retry.offset = next_offset;
+            retry.text_offset = next_offset;
             position = *retry;
         }
     }

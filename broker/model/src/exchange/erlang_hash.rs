@@ -7,7 +7,7 @@
 /// The constant of `lookup2`: 2^32 divided by the golden ratio.
 const GOLDEN_RATIO: u32 = 0x9e37_79b9;
 /// `phash2/1` keeps these bits.
-const MASK: u32 = (1 << 27) - 1;
+const PHASH2_RESULT_MASK: u32 = (1 << 27) - 1;
 
 // The numbers that Erlang's runtime mixes into a hash for the type of a term.
 const NIL_TAG: u32 = 2;
@@ -15,42 +15,42 @@ const FLOAT_TAG: u32 = 12;
 const BINARY_TAG: u32 = 13;
 
 /// The hash of the atom `undefined`.
-pub(super) const UNDEFINED: u32 = 45_914_356;
+pub(super) const HASH_OF_UNDEFINED: u32 = 45_914_356;
 /// The hash of the atom `false`.
-pub(super) const FALSE: u32 = 7_111_573;
+pub(super) const HASH_OF_FALSE: u32 = 7_111_573;
 /// The hash of the atom `true`.
-pub(super) const TRUE: u32 = 506_293;
+pub(super) const HASH_OF_TRUE: u32 = 506_293;
 
 /// Computes `erlang:phash2/1` of a binary.
 pub(super) fn hash_binary(bytes: &[u8]) -> u32 {
-    add_binary(0, bytes) & MASK
+    mix_in_binary(0, bytes) & PHASH2_RESULT_MASK
 }
 
 /// Computes `erlang:phash2/1` of a list of binaries, which must not be empty.
 pub(super) fn hash_list(texts: &[&str]) -> u32 {
     let hash = texts
         .iter()
-        .fold(0, |hash, text| add_binary(hash, text.as_bytes()));
+        .fold(0, |hash, text| mix_in_binary(hash, text.as_bytes()));
     // An Erlang list ends with nil, the empty list.
-    add_words(hash, NIL_TAG, [2, 0]) & MASK
+    mix_in_words(hash, NIL_TAG, [2, 0]) & PHASH2_RESULT_MASK
 }
 
 /// Computes `erlang:phash2/1` of a float.
 pub(super) fn hash_float(number: f64) -> u32 {
     // Negative zero has the hash of zero.
     let bits = if number == 0.0 { 0 } else { number.to_bits() };
-    add_words(0, FLOAT_TAG, [(bits >> 32) as u32, bits as u32]) & MASK
+    mix_in_words(0, FLOAT_TAG, [(bits >> 32) as u32, bits as u32]) & PHASH2_RESULT_MASK
 }
 
 /// Mixes two words of a term with this `type_tag` into `hash`.
-fn add_words(hash: u32, type_tag: u32, words: [u32; 2]) -> u32 {
+fn mix_in_words(hash: u32, type_tag: u32, words: [u32; 2]) -> u32 {
     let [a, b] = words.map(|word| word.wrapping_add(GOLDEN_RATIO.wrapping_mul(type_tag)));
     let [_, _, c] = mix([a, b, hash]);
     c
 }
 
 /// Mixes the bytes of a binary into `hash`, twelve at a time.
-fn add_binary(hash: u32, bytes: &[u8]) -> u32 {
+fn mix_in_binary(hash: u32, bytes: &[u8]) -> u32 {
     let seed = hash.wrapping_add(GOLDEN_RATIO.wrapping_mul(BINARY_TAG));
     if bytes.is_empty() {
         return seed;
@@ -59,7 +59,7 @@ fn add_binary(hash: u32, bytes: &[u8]) -> u32 {
     let (blocks, remainder) = bytes.as_chunks();
     let [a, b, c] = blocks
         .iter()
-        .fold([GOLDEN_RATIO, GOLDEN_RATIO, seed], add_block);
+        .fold([GOLDEN_RATIO, GOLDEN_RATIO, seed], mix_in_block);
 
     // In the last block, byte 8 (the lowest of the third word) is left for the length.
     let mut last_block = [0; 12];
@@ -67,12 +67,12 @@ fn add_binary(hash: u32, bytes: &[u8]) -> u32 {
         let position = if index < 8 { index } else { index + 1 };
         last_block[position] = *byte;
     }
-    let [_, _, c] = add_block([a, b, c.wrapping_add(bytes.len() as u32)], &last_block);
+    let [_, _, c] = mix_in_block([a, b, c.wrapping_add(bytes.len() as u32)], &last_block);
     c
 }
 
 /// Adds a block of three little-endian words to the state, and mixes it.
-fn add_block(mut state: [u32; 3], block: &[u8; 12]) -> [u32; 3] {
+fn mix_in_block(mut state: [u32; 3], block: &[u8; 12]) -> [u32; 3] {
     let (block_words, _) = block.as_chunks();
     for (word, bytes) in state.iter_mut().zip(block_words) {
         *word = word.wrapping_add(u32::from_le_bytes(*bytes));

@@ -1,13 +1,13 @@
 //! The filter that keeps federated messages from going too far or in a cycle, as in RabbitMQ's
 //! federation plugin.
 
-use super::{InvalidArguments, Work};
+use super::{InvalidArguments, RoutingCost};
 use crate::types::{Table, Value};
 
 /// The header that lists the brokers through which a message has come, the latest first.
-pub const RECEIVED_FROM: &str = "x-received-from";
+pub const RECEIVED_FROM_HEADER: &str = "x-received-from";
 /// The exchange argument with the number of hops after which a message is not forwarded.
-const HOPS_MAX: &str = "x-max-hops";
+const MAX_HOPS_ARGUMENT: &str = "x-max-hops";
 
 /// Decides whether a message may be federated on to a downstream broker, given the brokers through
 /// which it has already come.
@@ -15,26 +15,30 @@ const HOPS_MAX: &str = "x-max-hops";
 pub struct HopFilter {
     hops_max: i64,
     /// The name of the downstream cluster.
-    cluster: Option<String>,
+    downstream_cluster: Option<String>,
     /// The virtual host in the downstream cluster.
-    vhost: Option<String>,
+    downstream_vhost: Option<String>,
 }
 
 impl HopFilter {
     /// Reads the filter from the arguments of an `x-federation-upstream` exchange.
     pub fn from_arguments(arguments: &Table) -> Self {
         Self {
-            hops_max: arguments.get(HOPS_MAX).and_then(Value::as_i64).unwrap_or(0),
-            cluster: get_str(arguments, "x-downstream-name").map(str::to_owned),
-            vhost: get_str(arguments, "x-downstream-vhost").map(str::to_owned),
+            hops_max: arguments
+                .get(MAX_HOPS_ARGUMENT)
+                .and_then(Value::as_i64)
+                .unwrap_or(0),
+            downstream_cluster: get_str(arguments, "x-downstream-name").map(str::to_owned),
+            downstream_vhost: get_str(arguments, "x-downstream-vhost").map(str::to_owned),
         }
     }
 
     /// Whether a message with these headers may go on to the downstream broker. It may not if it
     /// has reached the limit on hops, if it has already been in the downstream's vhost, or if
     /// `work` is over its limit.
-    pub fn admits(&self, headers: Option<&Table>, work: &Work) -> bool {
-        let Some(hops) = headers.and_then(|headers| headers.get(RECEIVED_FROM)?.as_array()) else {
+    pub fn allows_forwarding(&self, headers: Option<&Table>, work: &RoutingCost) -> bool {
+        let Some(hops) = headers.and_then(|headers| headers.get(RECEIVED_FROM_HEADER)?.as_array())
+        else {
             return true;
         };
 
@@ -48,14 +52,15 @@ impl HopFilter {
         !hops
             .iter()
             .filter_map(Value::as_table)
-            .any(|hop| self.is_downstream(hop))
+            .any(|hop| self.is_downstream_hop(hop))
     }
 
-    /// Whether an element of [`RECEIVED_FROM`] names the downstream's cluster and virtual host.
-    fn is_downstream(&self, hop: &Table) -> bool {
-        self.cluster.is_some()
-            && get_str(hop, "cluster-name") == self.cluster.as_deref()
-            && get_str(hop, "vhost") == self.vhost.as_deref()
+    /// Whether an element of [`RECEIVED_FROM_HEADER`] names the downstream's cluster and virtual
+    /// host.
+    fn is_downstream_hop(&self, hop: &Table) -> bool {
+        self.downstream_cluster.is_some()
+            && get_str(hop, "cluster-name") == self.downstream_cluster.as_deref()
+            && get_str(hop, "vhost") == self.downstream_vhost.as_deref()
     }
 }
 
@@ -65,12 +70,14 @@ fn get_str<'a>(table: &'a Table, name: &str) -> Option<&'a str> {
 
 /// Checks that the arguments of an `x-federation-upstream` exchange limit the hops.
 pub(super) fn validate_arguments(arguments: &Table) -> Result<(), InvalidArguments> {
-    let Some(hops_max) = arguments.get(HOPS_MAX) else {
-        return Err(InvalidArguments(format!("Argument {HOPS_MAX} missing")));
+    let Some(hops_max) = arguments.get(MAX_HOPS_ARGUMENT) else {
+        return Err(InvalidArguments(format!(
+            "Argument {MAX_HOPS_ARGUMENT} missing"
+        )));
     };
     if hops_max.as_i64().is_none() {
         return Err(InvalidArguments(format!(
-            "Argument {HOPS_MAX} must be of type long"
+            "Argument {MAX_HOPS_ARGUMENT} must be of type long"
         )));
     }
     Ok(())

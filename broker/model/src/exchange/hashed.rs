@@ -8,7 +8,7 @@
 //! Both exchange types select the same target as RabbitMQ 4.3 does with the same bindings, made in
 //! the same order. The exception is a hashed header that is an array, a table or a decimal.
 
-use super::weighted_targets::{Rank, WeightedTargets};
+use super::weighted_targets::{BindingRank, WeightedTargets};
 use super::{InvalidArguments, InvalidBinding, RoutingInput, Target, erlang_hash};
 use crate::types::term;
 use crate::types::{Properties, Table, Value};
@@ -20,29 +20,29 @@ const WEIGHT_MAX: u64 = u32::MAX as u64;
 /// the hashes. A new queue takes its share evenly from all others; nothing moves between the
 /// others.
 #[derive(Clone, Debug, Default)]
-pub struct ConsistentHash {
-    hash_on: HashOn,
+pub struct ConsistentHashMatcher {
+    hash_source: HashSource,
     weighted_targets: WeightedTargets,
 }
 
 /// The part of a message that is hashed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-enum HashOn {
+enum HashSource {
     #[default]
     RoutingKey,
     Header(String),
-    Property(Property),
+    Property(HashedProperty),
 }
 
 /// The properties that `hash-property` can name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Property {
+enum HashedProperty {
     CorrelationId,
     MessageId,
     Timestamp,
 }
 
-impl Property {
+impl HashedProperty {
     fn from_name(name: &str) -> Option<Self> {
         match name {
             "correlation_id" => Some(Self::CorrelationId),
@@ -78,7 +78,7 @@ pub(super) fn validate_arguments(arguments: &Table) -> Result<(), InvalidArgumen
         (Some(_), Some(_)) => Err(InvalidArguments(
             "hash-header and hash-property are mutually exclusive".to_owned(),
         )),
-        (None, Some(name)) if Property::from_name(name).is_none() => {
+        (None, Some(name)) if HashedProperty::from_name(name).is_none() => {
             Err(InvalidArguments(format!("Unsupported property: {name}")))
         }
         _ => Ok(()),
@@ -89,7 +89,7 @@ pub(super) fn validate_arguments(arguments: &Table) -> Result<(), InvalidArgumen
 pub(super) fn validate_binding(routing_key: &str) -> Result<(), InvalidBinding> {
     let digits = routing_key.strip_prefix(['+', '-']).unwrap_or(routing_key);
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        let key = term::print(&Value::LongStr(routing_key.as_bytes().to_vec().into()));
+        let key = term::format_as_erlang(&Value::LongStr(routing_key.as_bytes().to_vec().into()));
         return Err(InvalidBinding(format!(
             "The binding key must be an integer: {key}"
         )));
@@ -101,7 +101,7 @@ pub(super) fn validate_binding(routing_key: &str) -> Result<(), InvalidBinding> 
         ));
     }
     // A positive integer is only invalid if it is too large.
-    if weight(routing_key) == 0 {
+    if parse_weight(routing_key) == 0 {
         return Err(InvalidBinding(format!(
             "The binding key must not be greater than {WEIGHT_MAX}"
         )));
@@ -110,50 +110,51 @@ pub(super) fn validate_binding(routing_key: &str) -> Result<(), InvalidBinding> 
 }
 
 /// The weight in a binding key; 0 if the key is not a valid weight.
-fn weight(routing_key: &str) -> u64 {
+fn parse_weight(routing_key: &str) -> u64 {
     let weight = routing_key.parse().ok();
     weight.filter(|weight| *weight <= WEIGHT_MAX).unwrap_or(0)
 }
 
-impl ConsistentHash {
+impl ConsistentHashMatcher {
     /// Creates a matcher without bindings, which hashes the part of a message that the exchange's
     /// `arguments` name.
     pub(super) fn new(arguments: &Table) -> Self {
         let text = |name| arguments.get(name).and_then(Value::as_str);
-        let property = text("hash-property").and_then(Property::from_name);
-        let hash_on = match (text("hash-header"), property) {
-            (Some(name), _) => HashOn::Header(name.to_owned()),
-            (None, Some(property)) => HashOn::Property(property),
-            (None, None) => HashOn::RoutingKey,
+        let property = text("hash-property").and_then(HashedProperty::from_name);
+        let hash_source = match (text("hash-header"), property) {
+            (Some(name), _) => HashSource::Header(name.to_owned()),
+            (None, Some(property)) => HashSource::Property(property),
+            (None, None) => HashSource::RoutingKey,
         };
         Self {
-            hash_on,
+            hash_source,
             weighted_targets: WeightedTargets::default(),
         }
     }
 
     /// Whether messages with the same routing key can have different targets.
-    pub(super) fn uses_more_than_the_key(&self) -> bool {
-        self.hash_on != HashOn::RoutingKey
+    pub(super) fn depends_on_more_than_routing_key(&self) -> bool {
+        self.hash_source != HashSource::RoutingKey
     }
 
-    pub(super) fn bind(&mut self, routing_key: &str, target: &Target, rank: Rank) {
-        self.weighted_targets.add(target, rank, weight(routing_key));
-    }
-
-    pub(super) fn unbind(&mut self, routing_key: &str, target: &Target, rank: Rank) {
+    pub(super) fn bind(&mut self, routing_key: &str, target: &Target, rank: BindingRank) {
         self.weighted_targets
-            .remove(target, rank, weight(routing_key));
+            .add(target, rank, parse_weight(routing_key));
+    }
+
+    pub(super) fn unbind(&mut self, routing_key: &str, target: &Target, rank: BindingRank) {
+        self.weighted_targets
+            .remove(target, rank, parse_weight(routing_key));
     }
 
     /// Appends the one target that the message's hash selects, unless there are no bindings.
-    pub(super) fn matches(&self, input: &RoutingInput<'_>, out: &mut Vec<Target>) {
+    pub(super) fn append_matching_target(&self, input: &RoutingInput<'_>, out: &mut Vec<Target>) {
         let total_weight = self.weighted_targets.total_weight();
         if total_weight == 0 {
             return;
         }
-        let bucket = jump(self.hash_on.hash(input), total_weight);
-        if let Some(target) = self.weighted_targets.by_weight(bucket) {
+        let bucket = jump_consistent_hash(self.hash_source.hash(input), total_weight);
+        if let Some(target) = self.weighted_targets.select_by_weight(bucket) {
             out.push(target.clone());
         }
     }
@@ -161,12 +162,15 @@ impl ConsistentHash {
 
 /// Selects the target of an `x-modulus-hash` exchange: by the hash of all routing keys, modulo the
 /// number of targets.
-pub(super) fn by_modulus(targets: &WeightedTargets, input: &RoutingInput<'_>) -> Option<Target> {
+pub(super) fn select_by_modulus_hash(
+    targets: &WeightedTargets,
+    input: &RoutingInput<'_>,
+) -> Option<Target> {
     let hash = erlang_hash::hash_list(input.routing_keys);
-    targets.by_modulus(hash.into()).cloned()
+    targets.select_by_modulus(hash.into()).cloned()
 }
 
-impl HashOn {
+impl HashSource {
     /// Hashes this part of a message as RabbitMQ does.
     fn hash(&self, input: &RoutingInput<'_>) -> u64 {
         match self {
@@ -184,17 +188,17 @@ impl HashOn {
 }
 
 /// Hashes the text of a message's property. An absent one has the hash of `undefined`.
-fn hash_of_property(property: Property, input: &RoutingInput<'_>) -> u32 {
+fn hash_of_property(property: HashedProperty, input: &RoutingInput<'_>) -> u32 {
     // Decoding cannot fail, because the properties were checked when the message was published.
     let properties = Properties::decode(input.properties).unwrap_or_default();
     let text = match property {
-        Property::CorrelationId => properties.correlation_id.map(|id| id.to_string()),
-        Property::MessageId => properties.message_id.map(|id| id.to_string()),
-        Property::Timestamp => properties.timestamp.map(|seconds| seconds.to_string()),
+        HashedProperty::CorrelationId => properties.correlation_id.map(|id| id.to_string()),
+        HashedProperty::MessageId => properties.message_id.map(|id| id.to_string()),
+        HashedProperty::Timestamp => properties.timestamp.map(|seconds| seconds.to_string()),
     };
     match text {
         Some(text) => erlang_hash::hash_binary(text.as_bytes()),
-        None => erlang_hash::UNDEFINED,
+        None => erlang_hash::HASH_OF_UNDEFINED,
     }
 }
 
@@ -205,16 +209,16 @@ fn hash_of_property(property: Property, input: &RoutingInput<'_>) -> u32 {
 )]
 fn hash_of_header(value: &Value) -> u64 {
     let hash = match value {
-        Value::Void => erlang_hash::UNDEFINED,
-        Value::Bool(false) => erlang_hash::FALSE,
-        Value::Bool(true) => erlang_hash::TRUE,
+        Value::Void => erlang_hash::HASH_OF_UNDEFINED,
+        Value::Bool(false) => erlang_hash::HASH_OF_FALSE,
+        Value::Bool(true) => erlang_hash::HASH_OF_TRUE,
         Value::LongStr(bytes) | Value::ByteArray(bytes) => erlang_hash::hash_binary(bytes),
         Value::F32(number) => erlang_hash::hash_float((*number).into()),
         Value::F64(number) => erlang_hash::hash_float(*number),
         Value::Timestamp(seconds) => return seconds.wrapping_mul(1_000),
         other => match other.as_i64() {
             Some(number) => return number.cast_unsigned(),
-            None => erlang_hash::hash_binary(term::text(other).as_bytes()),
+            None => erlang_hash::hash_binary(term::format_unquoted(other).as_bytes()),
         },
     };
     hash.into()
@@ -223,7 +227,7 @@ fn hash_of_header(value: &Value) -> u64 {
 /// Jump consistent hash (Lamping and Veach, 2014): maps a hash evenly to a bucket below
 /// `bucket_count`. If the count grows, only the necessary share of hashes moves, and all of them to
 /// the new buckets.
-fn jump(hash: u64, bucket_count: u64) -> u64 {
+fn jump_consistent_hash(hash: u64, bucket_count: u64) -> u64 {
     let mut random = erlang_hash::Exs1024s::new(hash);
     let mut bucket = 0_u64;
     // Each iteration jumps to the next bucket to which the hash would move. There are about
@@ -241,6 +245,8 @@ fn jump(hash: u64, bucket_count: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use warren_proto::GroupId;
+
     use super::*;
 
     #[test]
@@ -249,8 +255,8 @@ mod tests {
             let mut moved = 0;
             for key in 0..500_u64 {
                 let hash = erlang_hash::hash_binary(&key.to_le_bytes()).into();
-                let before = jump(hash, len);
-                let after = jump(hash, len + 1);
+                let before = jump_consistent_hash(hash, len);
+                let after = jump_consistent_hash(hash, len + 1);
                 assert!(before < len);
                 if before != after {
                     assert_eq!(after, len, "hashes only move to the new number");
@@ -264,7 +270,7 @@ mod tests {
                 "{moved} of 500 moved at {len}"
             );
         }
-        assert!(jump(u64::MAX, u64::MAX) < u64::MAX);
+        assert!(jump_consistent_hash(u64::MAX, u64::MAX) < u64::MAX);
     }
 
     /// The numbers are those of Erlang/OTP 25.
@@ -284,7 +290,7 @@ mod tests {
             (Value::I64((1 << 40) + 5), 606_527),
         ] {
             assert_eq!(
-                jump(hash_of_header(&header), 1_000_000),
+                jump_consistent_hash(hash_of_header(&header), 1_000_000),
                 bucket,
                 "{header:?}"
             );
@@ -297,18 +303,25 @@ mod tests {
 
     #[test]
     fn targets_get_shares_by_weight() {
-        let mut exchange = ConsistentHash::default();
+        let mut exchange = ConsistentHashMatcher::default();
         for (number, weight) in [(1, "1"), (2, "2"), (3, "5")] {
-            exchange.bind(weight, &Target::Queue(number), Rank::default());
+            exchange.bind(
+                weight,
+                &Target::Queue(GroupId(number)),
+                BindingRank::default(),
+            );
         }
         let mut counts = [0; 4];
         for key in 0..8_000 {
             let mut out = Vec::new();
-            exchange.matches(&RoutingInput::by_key(&[&key.to_string()]), &mut out);
+            exchange.append_matching_target(
+                &RoutingInput::from_routing_keys(&[&key.to_string()]),
+                &mut out,
+            );
             let [Target::Queue(number)] = out[..] else {
                 panic!("one queue, not {out:?}")
             };
-            counts[number as usize] += 1;
+            counts[number.get() as usize] += 1;
         }
         for (number, due) in [(1, 1_000_i32), (2, 2_000), (3, 5_000)] {
             assert!((counts[number] - due).abs() < due / 10, "{counts:?}");
@@ -333,11 +346,11 @@ mod tests {
             ),
         ] {
             assert_eq!(validate_binding(key), Err(InvalidBinding(text.to_owned())));
-            assert_eq!(weight(key), 0);
+            assert_eq!(parse_weight(key), 0);
         }
         for (key, due) in [("1", 1), ("+5", 5), ("007", 7), ("4294967295", WEIGHT_MAX)] {
             assert_eq!(validate_binding(key), Ok(()));
-            assert_eq!(weight(key), due);
+            assert_eq!(parse_weight(key), due);
         }
     }
 }

@@ -9,22 +9,22 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::{InvalidBinding, Target, Targets, Work};
+use super::{InvalidBinding, RoutingCost, Target, Targets};
 use crate::types::term;
 use crate::types::{ShortStr, Table, Value};
 
 /// The bindings of a headers exchange: all distinct sets of binding arguments, each with the queues
 /// and exchanges that are bound with it.
 #[derive(Clone, Debug, Default)]
-pub struct Headers {
+pub struct HeadersMatcher {
     /// The rules, keyed by their encoded arguments. The same arguments in a different order make a
     /// separate rule, which matches the same messages.
-    rules: OrdMap<Arc<[u8]>, (Arc<Rule>, Targets)>,
+    rules: OrdMap<Arc<[u8]>, (Arc<BindingRule>, Targets)>,
 }
 
 /// The condition that a binding's arguments put on a message's headers.
 #[derive(Debug)]
-struct Rule {
+struct BindingRule {
     /// Whether one matching argument is enough. Otherwise all must match.
     matches_any: bool,
     /// The arguments to compare with headers, sorted by name. They exclude `x-match`, and the `x-`
@@ -40,30 +40,30 @@ struct MatchMode {
     /// Whether one matching argument is enough.
     matches_any: bool,
     /// Whether arguments whose names start with `x-` are compared.
-    compares_x: bool,
+    compares_x_prefixed_arguments: bool,
 }
 
 /// A message's headers, sorted by name. If a name occurs several times, only the first one counts,
 /// as in [`Table::get`].
-struct Index<'a> {
+struct SortedHeaders<'a> {
     fields: Vec<&'a (ShortStr, Value)>,
     #[cfg(test)]
-    looked_up: std::cell::Cell<usize>,
+    lookup_count: std::cell::Cell<usize>,
 }
 
 /// Checks the `x-match` in the arguments of a binding.
-pub(super) fn validate(arguments: &Table) -> Result<(), InvalidBinding> {
+pub(super) fn validate_binding(arguments: &Table) -> Result<(), InvalidBinding> {
     match arguments.get("x-match") {
         None => Ok(()),
         Some(Value::LongStr(mode)) if MatchMode::parse(mode).is_some() => Ok(()),
         Some(mode @ Value::LongStr(_)) => Err(InvalidBinding(format!(
             "Invalid x-match field value {}; expected all, any, all-with-x, or any-with-x",
-            term::print(mode)
+            term::format_as_erlang(mode)
         ))),
         Some(other) => Err(InvalidBinding(format!(
             "Invalid x-match field type {} (value {}); expected longstr",
             other.type_name(),
-            term::print(other)
+            term::format_as_erlang(other)
         ))),
     }
 }
@@ -74,19 +74,19 @@ impl MatchMode {
         match text {
             b"all" | b"any" | b"all-with-x" | b"any-with-x" => Some(Self {
                 matches_any: text.starts_with(b"any"),
-                compares_x: text.ends_with(b"-with-x"),
+                compares_x_prefixed_arguments: text.ends_with(b"-with-x"),
             }),
             _ => None,
         }
     }
 
     /// Whether the binding argument `name` is compared with the headers.
-    fn compares(self, name: &str) -> bool {
-        name != "x-match" && (self.compares_x || !name.starts_with("x-"))
+    fn should_compare(self, name: &str) -> bool {
+        name != "x-match" && (self.compares_x_prefixed_arguments || !name.starts_with("x-"))
     }
 }
 
-impl Rule {
+impl BindingRule {
     fn new(arguments: &Table) -> Self {
         let mode = match arguments.get("x-match") {
             Some(Value::LongStr(text)) => MatchMode::parse(text).unwrap_or_default(),
@@ -95,7 +95,7 @@ impl Rule {
 
         let mut fields: Vec<_> = arguments
             .iter()
-            .filter(|(name, _)| mode.compares(name))
+            .filter(|(name, _)| mode.should_compare(name))
             .cloned()
             .collect();
         fields.sort_by(|(one, _), (other, _)| one.cmp(other));
@@ -109,7 +109,7 @@ impl Rule {
 
     /// Whether the message's headers satisfy this binding. The number of comparisons is limited by
     /// the number of the message's headers, however many arguments the binding has.
-    fn matches(&self, headers: &Index<'_>) -> bool {
+    fn matches(&self, headers: &SortedHeaders<'_>) -> bool {
         if self.name_count > headers.fields.len() {
             // The binding has more names than the message has headers, so not all arguments can
             // match. If one match is enough, search for it from the shorter side, the headers.
@@ -123,7 +123,7 @@ impl Rule {
         let is_satisfied = |(name, expected): &(ShortStr, Value)| {
             headers
                 .get(name)
-                .is_some_and(|value| satisfies(value, expected))
+                .is_some_and(|value| header_satisfies_argument(value, expected))
         };
         if self.matches_any {
             self.fields.iter().any(is_satisfied)
@@ -140,16 +140,16 @@ impl Rule {
         self.fields[start..]
             .iter()
             .take_while(|(field_name, _)| field_name == name)
-            .any(|(_, expected)| satisfies(value, expected))
+            .any(|(_, expected)| header_satisfies_argument(value, expected))
     }
 }
 
 /// Whether a header's `value` satisfies a binding's argument. A void argument accepts any value.
-fn satisfies(value: &Value, expected: &Value) -> bool {
+fn header_satisfies_argument(value: &Value, expected: &Value) -> bool {
     matches!(expected, Value::Void) || values_match(value, expected)
 }
 
-impl<'a> Index<'a> {
+impl<'a> SortedHeaders<'a> {
     fn new(headers: &'a Table) -> Self {
         let mut fields: Vec<_> = headers.iter().collect();
         fields.sort_by(|(one, _), (other, _)| one.cmp(other));
@@ -157,14 +157,14 @@ impl<'a> Index<'a> {
         Self {
             fields,
             #[cfg(test)]
-            looked_up: std::cell::Cell::new(0),
+            lookup_count: std::cell::Cell::new(0),
         }
     }
 
     /// The value of the header `name`, found by a binary search.
     fn get(&self, name: &ShortStr) -> Option<&'a Value> {
         #[cfg(test)]
-        self.looked_up.set(self.looked_up.get() + 1);
+        self.lookup_count.set(self.lookup_count.get() + 1);
 
         let position = self
             .fields
@@ -175,13 +175,13 @@ impl<'a> Index<'a> {
     }
 }
 
-impl Headers {
+impl HeadersMatcher {
     pub(super) fn bind(&mut self, arguments: &Table, target: &Target) {
         let key: Arc<[u8]> = Arc::from(&*arguments.to_bytes());
         let (_, targets) = self
             .rules
             .entry(key)
-            .or_insert_with(|| (Arc::new(Rule::new(arguments)), Targets::default()));
+            .or_insert_with(|| (Arc::new(BindingRule::new(arguments)), Targets::default()));
         targets.add(target);
     }
 
@@ -197,13 +197,18 @@ impl Headers {
 
     /// Appends the targets of the bindings that `headers` satisfy. Stops when `work` is over its
     /// limit.
-    pub(super) fn matches(&self, headers: Option<&Table>, work: &Work, out: &mut Vec<Target>) {
+    pub(super) fn append_matching_targets(
+        &self,
+        headers: Option<&Table>,
+        work: &RoutingCost,
+        out: &mut Vec<Target>,
+    ) {
         const NO_HEADERS: &Table = &Table::new();
         if self.rules.is_empty() {
             return;
         }
 
-        let headers = Index::new(headers.unwrap_or(NO_HEADERS));
+        let headers = SortedHeaders::new(headers.unwrap_or(NO_HEADERS));
         work.charge_comparisons(headers.fields.len());
         for (rule, targets) in self.rules.values() {
             if !work.charge_comparisons(rule.fields.len().max(1)) {
@@ -253,7 +258,7 @@ fn values_match(one: &Value, other: &Value) -> bool {
 
 /// Whether two elements of arrays or tables match: unlike headers, they must have the same type.
 fn types_and_values_match(one: &Value, other: &Value) -> bool {
-    one.tag() == other.tag() && values_match(one, other)
+    one.type_tag() == other.type_tag() && values_match(one, other)
 }
 
 /// A numeric value, for comparison.
@@ -276,9 +281,9 @@ impl Number {
     /// Converts a float without a fraction to an integer, so that 1.0 matches 1.
     fn from_float(number: f64) -> Self {
         /// Up to 2^53, a float can represent every integer.
-        const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
+        const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
 
-        if number.fract() == 0.0 && number.abs() <= EXACT_MAX {
+        if number.fract() == 0.0 && number.abs() <= EXACT_INTEGER_MAX {
             Self::Integer(number as i128)
         } else {
             Self::Float(number)
@@ -293,7 +298,7 @@ mod tests {
     fn numbered(names: impl IntoIterator<Item = usize>) -> Table {
         names
             .into_iter()
-            .map(|n| (ShortStr::cut(&format!("k{n:06}")), Value::Void))
+            .map(|n| (ShortStr::truncated(&format!("k{n:06}")), Value::Void))
             .collect()
     }
 
@@ -301,13 +306,13 @@ mod tests {
     fn check(mode: &'static str, arguments: usize, headers: usize, expected: (bool, usize)) {
         let mut expected_value = numbered(0..arguments);
         expected_value.insert("x-match", mode);
-        let rule = Rule::new(&expected_value);
+        let rule = BindingRule::new(&expected_value);
         // The headers are in reverse order, which is the worst case for a linear search.
         let headers = numbered((0..headers).rev());
-        let index = Index::new(&headers);
+        let index = SortedHeaders::new(&headers);
         let matches = rule.matches(&index);
         assert_eq!(
-            (matches, index.looked_up.get()),
+            (matches, index.lookup_count.get()),
             expected,
             "{mode} {arguments}"
         );
@@ -329,7 +334,7 @@ mod tests {
     #[test]
     fn only_the_first_header_of_a_name_counts() {
         let headers = Table(vec![("a".into(), 1_i32.into()), ("a".into(), 2_i32.into())]);
-        let index = Index::new(&headers);
+        let index = SortedHeaders::new(&headers);
         let matches = |mode: &'static str, expected_value: &[(&'static str, i32)]| {
             let mut arguments = Table(
                 expected_value
@@ -338,7 +343,7 @@ mod tests {
                     .collect(),
             );
             arguments.insert("x-match", mode);
-            Rule::new(&arguments).matches(&index)
+            BindingRule::new(&arguments).matches(&index)
         };
         assert!(matches("all", &[("a", 1)]));
         assert!(!matches("all", &[("a", 2)]));

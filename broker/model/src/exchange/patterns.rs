@@ -9,11 +9,12 @@ use std::ops::Bound;
 
 use crate::name::RoutingKey;
 
-/// Up to this many patterns are compared one by one.
-const LINEAR_SEARCH_MAX: usize = 8;
+/// With up to this many patterns, a routing key is compared with each in turn instead of searching
+/// by prefix.
+const LINEAR_SEARCH_PATTERNS_MAX: usize = 8;
 
 /// The cost of a search among the patterns, in the steps of [`Work`](crate::exchange::Work).
-pub const SEARCH_STEPS: usize = 4;
+pub const STEPS_PER_MAP_SEARCH: usize = 4;
 /// Comparing this many bytes of a pattern costs one step.
 const BYTES_PER_STEP: usize = 16;
 
@@ -45,7 +46,7 @@ pub fn literal_prefix(pattern: &str) -> &str {
 
 /// Splits a key into its first word and, if there are more, the text after the first dot.
 #[inline]
-pub fn first_word(key: &str) -> (&str, Option<&str>) {
+pub fn split_first_word(key: &str) -> (&str, Option<&str>) {
     match key.split_once('.') {
         Some((word, later_words)) => (word, Some(later_words)),
         None => (key, None),
@@ -55,12 +56,12 @@ pub fn first_word(key: &str) -> (&str, Option<&str>) {
 /// Calls `visit` once for each of the patterns that the routing key matches. Returns the cost in
 /// steps.
 #[inline]
-pub fn matching<'a, T>(
+pub fn for_each_matching_pattern<'a, T>(
     patterns: &'a BTreeMap<RoutingKey, T>,
     key: &str,
     mut visit: impl FnMut(&'a str, &'a T),
 ) -> usize {
-    if patterns.len() <= LINEAR_SEARCH_MAX {
+    if patterns.len() <= LINEAR_SEARCH_PATTERNS_MAX {
         for (pattern, value) in patterns {
             if matches(pattern, key) {
                 visit(pattern, value);
@@ -71,24 +72,24 @@ pub fn matching<'a, T>(
 
     // The budget for the search: enough to follow one path to its end, plus the cost of comparing
     // all patterns one by one.
-    let steps_max = SEARCH_STEPS * 2 * key.len() + patterns.len();
+    let steps_max = STEPS_PER_MAP_SEARCH * 2 * key.len() + patterns.len();
     let mut search = PatternSearch {
         patterns,
         key,
-        visit: &mut visit,
-        steps: 0,
+        on_match: &mut visit,
+        step_count: 0,
         steps_max,
     };
-    search.search_below(&mut String::with_capacity(key.len() + 2), Some(key));
-    search.steps
+    search.search_with_prefix(&mut String::with_capacity(key.len() + 2), Some(key));
+    search.step_count
 }
 
 /// Searches the sorted patterns as if they were a trie: those with a common prefix are adjacent.
 struct PatternSearch<'a, 'b, T> {
     patterns: &'a BTreeMap<RoutingKey, T>,
     key: &'b str,
-    visit: &'b mut dyn FnMut(&'a str, &'a T),
-    steps: usize,
+    on_match: &'b mut dyn FnMut(&'a str, &'a T),
+    step_count: usize,
     /// After this many steps, the patterns with a prefix are compared one by one.
     steps_max: usize,
 }
@@ -96,19 +97,19 @@ struct PatternSearch<'a, 'b, T> {
 impl<T> PatternSearch<'_, '_, T> {
     /// Visits the matching patterns that begin with `prefix`, which is empty or ends with a dot.
     /// `unmatched_words` are the key's words that the prefix has not matched, if any are left.
-    fn search_below(&mut self, prefix: &mut String, unmatched_words: Option<&str>) {
-        self.steps += SEARCH_STEPS;
+    fn search_with_prefix(&mut self, prefix: &mut String, unmatched_words: Option<&str>) {
+        self.step_count += STEPS_PER_MAP_SEARCH;
         let candidates = self
             .patterns
             .range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded))
             .take_while(|(pattern, _)| pattern.starts_with(prefix.as_str()));
 
         // Descending further does not pay for a single candidate, or after too many steps.
-        if self.steps > self.steps_max || candidates.clone().nth(1).is_none() {
+        if self.step_count > self.steps_max || candidates.clone().nth(1).is_none() {
             for (pattern, value) in candidates {
-                self.steps += 1 + pattern.len() / BYTES_PER_STEP;
+                self.step_count += 1 + pattern.len() / BYTES_PER_STEP;
                 if matches(pattern, self.key) {
-                    (self.visit)(pattern, value);
+                    (self.on_match)(pattern, value);
                 }
             }
             return;
@@ -118,18 +119,23 @@ impl<T> PatternSearch<'_, '_, T> {
         self.visit_if_present(prefix);
         prefix.pop();
 
-        let Some((word, later_words)) = unmatched_words.map(first_word) else {
+        let Some((word, later_words)) = unmatched_words.map(split_first_word) else {
             return;
         };
-        self.descend(prefix, "*", later_words);
+        self.search_with_next_word(prefix, "*", later_words);
         if !matches!(word, "*" | "#") {
-            self.descend(prefix, word, later_words);
+            self.search_with_next_word(prefix, word, later_words);
         }
     }
 
     /// Searches the patterns that continue `prefix` with `pattern_word`, which has matched one word
     /// of the key. Leaves `prefix` as it was.
-    fn descend(&mut self, prefix: &mut String, pattern_word: &str, later_words: Option<&str>) {
+    fn search_with_next_word(
+        &mut self,
+        prefix: &mut String,
+        pattern_word: &str,
+        later_words: Option<&str>,
+    ) {
         let prefix_len = prefix.len();
         prefix.push_str(pattern_word);
         if later_words.is_none() {
@@ -137,7 +143,7 @@ impl<T> PatternSearch<'_, '_, T> {
         }
 
         prefix.push('.');
-        self.search_below(prefix, later_words);
+        self.search_with_prefix(prefix, later_words);
         prefix.truncate(prefix_len);
     }
 
@@ -145,7 +151,7 @@ impl<T> PatternSearch<'_, '_, T> {
     /// `pattern` matches the key.
     fn visit_if_present(&mut self, pattern: &str) {
         if let Some((pattern, value)) = self.patterns.get_key_value(pattern) {
-            (self.visit)(pattern, value);
+            (self.on_match)(pattern, value);
         }
     }
 }
@@ -183,9 +189,10 @@ mod tests {
             .map(|bits| (format!("{}{tail}{}", start(bits), bits % 2).into(), ()))
             .collect();
         let mut found = 0;
-        let steps = matching(&patterns, &format!("{}{tail}0", start(0)), |_, ()| {
-            found += 1;
-        });
+        let steps =
+            for_each_matching_pattern(&patterns, &format!("{}{tail}0", start(0)), |_, ()| {
+                found += 1;
+            });
         assert_eq!(found, 512);
         assert!(steps < 20 * 1_024, "{steps} steps");
     }
@@ -199,7 +206,7 @@ mod tests {
             let patterns: BTreeMap<RoutingKey, ()> =
                 patterns.into_iter().map(|pattern| (pattern.into(), ())).collect();
             let mut found = Vec::new();
-            matching(&patterns, &key, |pattern, ()| found.push(pattern));
+            for_each_matching_pattern(&patterns, &key, |pattern, ()| found.push(pattern));
             found.sort_unstable();
             let expected: Vec<_> =
                 patterns.keys().map(RoutingKey::as_str).filter(|it| matches(it, &key)).collect();

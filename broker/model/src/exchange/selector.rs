@@ -5,12 +5,15 @@
 //! `x-jms-topic` exchanges evaluate:
 //! `{'and',{'=',{'ident',<<"colour">>},<<"blue">>},{'>',{'ident',<<"weight">>},2}}.`
 
-use super::Work;
-use crate::condition::{self, Cost, Dialect, Evaluation, ORDERINGS, Operator, Scalar, like::Like};
+use super::RoutingCost;
+use crate::condition::{
+    self, Dialect, Evaluation, EvaluationCost, ORDERING_OPERATORS, Operator, Scalar,
+    like::LikePattern,
+};
 use crate::erlang::{self, Term};
 use crate::types::{Table, Value as Field};
 
-/// Comparing this many bytes of two texts takes as long as one comparison of [`Work`].
+/// Comparing this many bytes of two texts takes as long as one comparison of [`RoutingCost`].
 const BYTES_PER_COMPARISON: usize = 512;
 
 /// A parsed condition.
@@ -21,9 +24,9 @@ pub(super) struct Selector(Expression);
 type Expression = condition::Expression<String>;
 
 /// The comparison of one message with a selector.
-struct Comparison<'a> {
+struct SelectorEvaluation<'a> {
     headers: Option<&'a Table>,
-    work: &'a Work,
+    cost: &'a RoutingCost,
 }
 
 /// Why a text is not a valid selector. Clients receive the message.
@@ -56,10 +59,10 @@ impl Selector {
         parse_expression(&term).map(Self)
     }
 
-    /// Whether the headers fulfil the condition. Adds the cost of scanning their texts to `work`;
-    /// the result is meaningless once [`Work::is_over_limit`].
-    pub(super) fn matches(&self, headers: Option<&Table>, work: &Work) -> bool {
-        Comparison { headers, work }.is_true(&self.0)
+    /// Whether the headers fulfil the condition. Adds the cost of scanning their texts to `cost`;
+    /// the result is meaningless once [`RoutingCost::is_over_limit`].
+    pub(super) fn matches(&self, headers: Option<&Table>, cost: &RoutingCost) -> bool {
+        SelectorEvaluation { headers, cost }.is_true(&self.0)
     }
 }
 
@@ -79,47 +82,47 @@ fn parse_expression(term: &Term) -> Result<Expression, Error> {
         ("ident", [Term::Text(name)]) => {
             Expression::Field(String::from_utf8_lossy(name).into_owned())
         }
-        ("not", [operand]) => not(parse_expression(operand)?),
-        ("is_null", [operand]) => Expression::IsNull(parse_boxed(operand)?),
-        ("not_null", [operand]) => not(Expression::IsNull(parse_boxed(operand)?)),
+        ("not", [operand]) => negate(parse_expression(operand)?),
+        ("is_null", [operand]) => Expression::IsNull(parse_boxed_operand(operand)?),
+        ("not_null", [operand]) => negate(Expression::IsNull(parse_boxed_operand(operand)?)),
         ("+", [operand]) => parse_expression(operand)?,
         ("-", [operand]) => {
             let minus_one = Expression::Constant(Scalar::Float(-1.0));
-            Expression::Calculate(Multiply, Box::new([minus_one, parse_expression(operand)?]))
+            Expression::Arithmetic(Multiply, Box::new([minus_one, parse_expression(operand)?]))
         }
-        ("+", [left, right]) => Expression::Calculate(Add, parse_pair(left, right)?),
-        ("-", [left, right]) => Expression::Calculate(Subtract, parse_pair(left, right)?),
-        ("*", [left, right]) => Expression::Calculate(Multiply, parse_pair(left, right)?),
-        ("/", [left, right]) => Expression::Calculate(Divide, parse_pair(left, right)?),
-        ("=", [left, right]) => Expression::Equal(parse_pair(left, right)?),
-        ("<>", [left, right]) => not(Expression::Equal(parse_pair(left, right)?)),
-        ("and", [left, right]) => Expression::And(parse_pair(left, right)?),
-        ("or", [left, right]) => Expression::Or(parse_pair(left, right)?),
+        ("+", [left, right]) => Expression::Arithmetic(Add, parse_operand_pair(left, right)?),
+        ("-", [left, right]) => Expression::Arithmetic(Subtract, parse_operand_pair(left, right)?),
+        ("*", [left, right]) => Expression::Arithmetic(Multiply, parse_operand_pair(left, right)?),
+        ("/", [left, right]) => Expression::Arithmetic(Divide, parse_operand_pair(left, right)?),
+        ("=", [left, right]) => Expression::Equal(parse_operand_pair(left, right)?),
+        ("<>", [left, right]) => negate(Expression::Equal(parse_operand_pair(left, right)?)),
+        ("and", [left, right]) => Expression::And(parse_operand_pair(left, right)?),
+        ("or", [left, right]) => Expression::Or(parse_operand_pair(left, right)?),
         ("in", [operand, Term::List(values)]) => parse_in(operand, values)?,
-        ("not_in", [operand, Term::List(values)]) => not(parse_in(operand, values)?),
+        ("not_in", [operand, Term::List(values)]) => negate(parse_in(operand, values)?),
         ("like", [operand, pattern @ ..]) => parse_like(operand, pattern)?,
-        ("not_like", [operand, pattern @ ..]) => not(parse_like(operand, pattern)?),
+        ("not_like", [operand, pattern @ ..]) => negate(parse_like(operand, pattern)?),
         ("between", [operand, range @ ..]) => parse_between(operand, range)?,
-        ("not_between", [operand, range @ ..]) => not(parse_between(operand, range)?),
-        (name, [left, right]) => match ORDERINGS.iter().find(|(sign, _)| *sign == name) {
-            Some((_, test)) => Expression::Ordered(*test, parse_pair(left, right)?),
+        ("not_between", [operand, range @ ..]) => negate(parse_between(operand, range)?),
+        (name, [left, right]) => match ORDERING_OPERATORS.iter().find(|(sign, _)| *sign == name) {
+            Some((_, test)) => Expression::Comparison(*test, parse_operand_pair(left, right)?),
             None => return Err(Error::UnknownOperation(name.to_owned())),
         },
         (name, _) => return Err(Error::WrongOperands(name.to_owned())),
     })
 }
 
-fn not(expression: Expression) -> Expression {
+fn negate(expression: Expression) -> Expression {
     Expression::Not(Box::new(expression))
 }
 
 /// Converts the only operand of an operation.
-fn parse_boxed(term: &Term) -> Result<Box<Expression>, Error> {
+fn parse_boxed_operand(term: &Term) -> Result<Box<Expression>, Error> {
     parse_expression(term).map(Box::new)
 }
 
 /// Converts the two operands of an operation.
-fn parse_pair(left: &Term, right: &Term) -> Result<Box<[Expression; 2]>, Error> {
+fn parse_operand_pair(left: &Term, right: &Term) -> Result<Box<[Expression; 2]>, Error> {
     Ok(Box::new([
         parse_expression(left)?,
         parse_expression(right)?,
@@ -143,10 +146,10 @@ fn parse_between(operand: &Term, range: &[Term]) -> Result<Expression, Error> {
     ])))
 }
 
-impl<'a> Evaluation<'a, String> for Comparison<'a> {
+impl<'a> Evaluation<'a, String> for SelectorEvaluation<'a> {
     const DIALECT: Dialect = Dialect::Jms;
 
-    fn field(&self, name: &String) -> Option<Scalar<'a>> {
+    fn field_value(&self, name: &String) -> Option<Scalar<'a>> {
         match self.headers?.get(name)? {
             Field::Bool(value) => Some(Scalar::Bool(*value)),
             Field::LongStr(text) => Some(Scalar::Text(text[..].into())),
@@ -160,12 +163,12 @@ impl<'a> Evaluation<'a, String> for Comparison<'a> {
         }
     }
 
-    fn charge(&self, cost: Cost) -> Option<()> {
+    fn charge_cost(&self, cost: EvaluationCost) -> Option<()> {
         let may_continue = match cost {
             // The exchange has already charged for all of the selector's terms, in advance.
-            Cost::Step => true,
-            Cost::Text(len) => self.work.charge_comparisons(len / BYTES_PER_COMPARISON),
-            Cost::Like => self.work.charge_comparisons(1),
+            EvaluationCost::Step => true,
+            EvaluationCost::Text(len) => self.cost.charge_comparisons(len / BYTES_PER_COMPARISON),
+            EvaluationCost::Like => self.cost.charge_comparisons(1),
         };
         may_continue.then_some(())
     }
@@ -187,7 +190,7 @@ fn parse_constant(term: &Term) -> Result<Expression, Error> {
 
 /// Converts the operands of IN: a value, and the constants that it is compared with.
 fn parse_in(operand: &Term, values: &[Term]) -> Result<Expression, Error> {
-    let operand = parse_boxed(operand)?;
+    let operand = parse_boxed_operand(operand)?;
     let constants = values
         .iter()
         .map(parse_constant)
@@ -198,7 +201,7 @@ fn parse_in(operand: &Term, values: &[Term]) -> Result<Expression, Error> {
 /// Converts the operands of LIKE: a value, and then the pattern and its escape character, or a
 /// tuple of those two.
 fn parse_like(operand: &Term, pattern: &[Term]) -> Result<Expression, Error> {
-    let operand = parse_boxed(operand)?;
+    let operand = parse_boxed_operand(operand)?;
     let pattern_and_escape = match pattern {
         [Term::Tuple(parts)] => parts.as_slice(),
         parts => parts,
@@ -210,7 +213,7 @@ fn parse_like(operand: &Term, pattern: &[Term]) -> Result<Expression, Error> {
         }
         _ => return Err(Error::InvalidLike),
     };
-    let like = Like::new(str::from_utf8(text)?, escape, Dialect::Jms);
+    let like = LikePattern::new(str::from_utf8(text)?, escape, Dialect::Jms);
     Ok(Expression::Like(operand, like))
 }
 

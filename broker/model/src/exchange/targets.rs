@@ -13,18 +13,18 @@ const ARRAY_LEN_MAX: usize = 16;
 /// A set of binding targets. Most sets have one target or a few, and are stored in an array of
 /// exactly that size. Clones share their data.
 #[derive(Clone, Debug, Default)]
-pub struct Targets(Inner);
+pub struct Targets(Representation);
 
 /// The two representations of a set of targets.
 #[derive(Clone, Debug)]
-enum Inner {
+enum Representation {
     /// A small set: each target with its number of bindings, sorted by target.
     Few(Arc<[(Target, u32)]>),
     /// A large set: the number of bindings by target.
     Many(OrdMap<Target, u32>),
 }
 
-impl Default for Inner {
+impl Default for Representation {
     fn default() -> Self {
         Self::Few(Arc::new([]))
     }
@@ -34,15 +34,15 @@ impl Targets {
     /// Whether the set has no targets.
     pub fn is_empty(&self) -> bool {
         match &self.0 {
-            Inner::Few(few) => few.is_empty(),
-            Inner::Many(many) => many.is_empty(),
+            Representation::Few(few) => few.is_empty(),
+            Representation::Many(many) => many.is_empty(),
         }
     }
 
     /// Adds a binding to `target`.
     pub fn add(&mut self, target: &Target) {
         match &mut self.0 {
-            Inner::Few(few) => {
+            Representation::Few(few) => {
                 let mut entries = few.to_vec();
                 match entries.binary_search_by(|(existing, _)| existing.cmp(target)) {
                     Ok(index) => {
@@ -53,19 +53,19 @@ impl Targets {
                 }
 
                 self.0 = if entries.len() > ARRAY_LEN_MAX {
-                    Inner::Many(entries.into_iter().collect())
+                    Representation::Many(entries.into_iter().collect())
                 } else {
-                    Inner::Few(entries.into())
+                    Representation::Few(entries.into())
                 };
             }
-            Inner::Many(many) => *many.entry(target.clone()).or_insert(0) += 1,
+            Representation::Many(many) => *many.entry(target.clone()).or_insert(0) += 1,
         }
     }
 
     /// Removes a binding to `target`. The target is removed with its last binding.
     pub fn remove(&mut self, target: &Target) {
         match &mut self.0 {
-            Inner::Few(few) => {
+            Representation::Few(few) => {
                 let Ok(index) = few.binary_search_by(|(existing, _)| existing.cmp(target)) else {
                     return;
                 };
@@ -76,9 +76,9 @@ impl Targets {
                 } else {
                     entries.remove(index);
                 }
-                self.0 = Inner::Few(entries.into());
+                self.0 = Representation::Few(entries.into());
             }
-            Inner::Many(many) => {
+            Representation::Many(many) => {
                 let Some(bindings) = many.get_mut(target) else {
                     return;
                 };
@@ -94,7 +94,7 @@ impl Targets {
                     let entries = many
                         .iter()
                         .map(|(target, bindings)| (target.clone(), *bindings));
-                    self.0 = Inner::Few(entries.collect());
+                    self.0 = Representation::Few(entries.collect());
                 }
             }
         }
@@ -103,8 +103,8 @@ impl Targets {
     /// Appends every target to `out` once, however many bindings lead to it.
     pub fn append_to(&self, out: &mut Vec<Target>) {
         match &self.0 {
-            Inner::Few(few) => out.extend(few.iter().map(|(target, _)| target.clone())),
-            Inner::Many(many) => out.extend(many.keys().cloned()),
+            Representation::Few(few) => out.extend(few.iter().map(|(target, _)| target.clone())),
+            Representation::Many(many) => out.extend(many.keys().cloned()),
         }
     }
 }

@@ -9,11 +9,12 @@ use crate::types::{ShortStr, Value};
 pub(crate) mod cases;
 
 fn queue(number: u64) -> Target {
-    Target::Queue(number)
+    Target::Queue(GroupId(number))
 }
 
-/// The commands are `new KIND [FIELD]...`, `bind QUEUE KEY [FIELD]...`,
-/// `unbind QUEUE KEY [FIELD]...` and `route KEY [FIELD]...`. The key `-` is the empty key.
+/// The commands are `new KIND [SPECULATION_FIELD_RANGE]...`, `bind QUEUE KEY
+/// [SPECULATION_FIELD_RANGE]...`, `unbind QUEUE KEY [SPECULATION_FIELD_RANGE]...` and `route KEY
+/// [SPECULATION_FIELD_RANGE]...`. The key `-` is the empty key.
 #[test]
 fn matchers_route_as_the_table_says() {
     let mut kind = Kind::Direct;
@@ -34,7 +35,7 @@ fn matchers_route_as_the_table_says() {
                 if let Err(error) = validate_arguments(named, &arguments) {
                     return error.0;
                 }
-                kind = named.matching(&arguments);
+                kind = named.routing_kind(&arguments);
                 matcher = Matcher::new(named, &arguments);
                 String::new()
             }
@@ -48,7 +49,7 @@ fn matchers_route_as_the_table_says() {
                     &key,
                     &arguments,
                     &queue(target.parse().expect("a number")),
-                    Rank::default(),
+                    BindingRank::default(),
                 );
                 String::new()
             }
@@ -58,7 +59,7 @@ fn matchers_route_as_the_table_says() {
                     &key(word),
                     &table(fields.iter().copied()),
                     &target,
-                    Rank::default(),
+                    BindingRank::default(),
                 );
                 String::new()
             }
@@ -83,9 +84,9 @@ fn routed(matcher: &Matcher, key: &str, headers: Option<&Table>) -> BTreeSet<Tar
     let keys = [key];
     let arrival = RoutingInput {
         headers,
-        ..RoutingInput::by_key(&keys)
+        ..RoutingInput::from_routing_keys(&keys)
     };
-    matcher.matches(&arrival, &mut out);
+    matcher.append_matching_targets(&arrival, &mut out);
     out.into_iter().collect()
 }
 
@@ -99,7 +100,7 @@ fn headers_compare_by_value() {
             "",
             &Table(vec![("a".into(), wanted.clone())]),
             &queue(1),
-            Rank::default(),
+            BindingRank::default(),
         );
         let headers = Table(vec![("a".into(), value.clone())]);
         assert_eq!(
@@ -137,12 +138,12 @@ fn headers_compare_by_value() {
 #[test]
 fn a_message_without_headers_has_empty_headers() {
     let mut matcher = Matcher::new(Kind::Headers, &Table::new());
-    matcher.bind("", &Table::new(), &queue(1), Rank::default());
+    matcher.bind("", &Table::new(), &queue(1), BindingRank::default());
     matcher.bind(
         "",
         &table(["x-match=any", "a=1"]),
         &queue(2),
-        Rank::default(),
+        BindingRank::default(),
     );
     assert_eq!(routed(&matcher, "", None), BTreeSet::from([queue(1)]));
 }
@@ -157,13 +158,13 @@ fn long_keys_are_matched_in_reasonable_time() {
             &format!("#.a.#.b{n}"),
             &Table::new(),
             &queue(n),
-            Rank::default(),
+            BindingRank::default(),
         );
         matcher.bind(
             &format!("*.#.a.#.b{n}"),
             &Table::new(),
             &queue(n),
-            Rank::default(),
+            BindingRank::default(),
         );
     }
     let key = "a.".repeat(127);
@@ -257,7 +258,7 @@ fn rule() -> impl Strategy<Value = Rule> {
         Some("any-with-x"),
     ];
     let target = prop_oneof![
-        (0..6u64).prop_map(Target::Queue),
+        (0..6u64).prop_map(GroupId).prop_map(Target::Queue),
         prop::sample::select(vec!["x", "y"]).prop_map(|name| Target::Exchange(name.into()))
     ];
     (
@@ -267,7 +268,7 @@ fn rule() -> impl Strategy<Value = Rule> {
         target,
     )
         .prop_filter("as many # as are allowed", |(key, ..)| {
-            topic::validate(key).is_ok()
+            topic::validate_binding(key).is_ok()
         })
         .prop_map(|(key, mut arguments, mode, target)| {
             if let Some(mode) = mode {
@@ -310,7 +311,7 @@ proptest! {
     ) {
         let mut matcher = Matcher::new(kind, &Table::new());
         for rule in &rules {
-            matcher.bind(&rule.key, &rule.arguments, &rule.target, Rank::default());
+            matcher.bind(&rule.key, &rule.arguments, &rule.target, BindingRank::default());
         }
         let older = matcher.clone();
         let whole = rules.clone();
@@ -320,14 +321,14 @@ proptest! {
                 break;
             }
             let rule = rules.swap_remove(index.index(rules.len()));
-            matcher.unbind(&rule.key, &rule.arguments, &rule.target, Rank::default());
+            matcher.unbind(&rule.key, &rule.arguments, &rule.target, BindingRank::default());
         }
         for (key, headers) in &keys {
             prop_assert_eq!(routed(&matcher, key, Some(headers)), expected(kind, &rules, key, headers));
             prop_assert_eq!(routed(&older, key, Some(headers)), expected(kind, &whole, key, headers));
         }
         for rule in &rules {
-            matcher.unbind(&rule.key, &rule.arguments, &rule.target, Rank::default());
+            matcher.unbind(&rule.key, &rule.arguments, &rule.target, BindingRank::default());
         }
         // A matcher without bindings equals a new one, so nothing was left over.
         prop_assert_eq!(format!("{matcher:?}"), format!("{:?}", Matcher::new(kind, &Table::new())));
@@ -341,24 +342,24 @@ proptest! {
         bound in prop::collection::btree_set((0..8_u64, 1..4_u32), 1..12),
         gone in prop::collection::btree_set((0..8_u64, 1..4_u32), 0..12),
         keys in prop::collection::vec(".{0,4}", 1..10),
-        draw in any::<u64>(),
+        random_number in any::<u64>(),
     ) {
         let nothing = Table::new();
         let mut matcher = Matcher::new(kind, &nothing);
         let mut in_other_order = Matcher::new(kind, &nothing);
         for (number, weight) in bound.union(&gone) {
-            matcher.bind(&weight.to_string(), &nothing, &queue(*number), Rank::default());
+            matcher.bind(&weight.to_string(), &nothing, &queue(*number), BindingRank::default());
         }
         for (number, weight) in gone.difference(&bound) {
-            matcher.unbind(&weight.to_string(), &nothing, &queue(*number), Rank::default());
+            matcher.unbind(&weight.to_string(), &nothing, &queue(*number), BindingRank::default());
         }
         for (number, weight) in bound.iter().rev() {
-            in_other_order.bind(&weight.to_string(), &nothing, &queue(*number), Rank::default());
+            in_other_order.bind(&weight.to_string(), &nothing, &queue(*number), BindingRank::default());
         }
         for key in &keys {
             let found = |matcher: &Matcher| {
                 let mut out = Vec::new();
-                matcher.matches(&RoutingInput { draw, ..RoutingInput::by_key(&[key, "further"]) }, &mut out);
+                matcher.append_matching_targets(&RoutingInput { random_number, ..RoutingInput::from_routing_keys(&[key, "further"]) }, &mut out);
                 out
             };
             let out = found(&matcher);
@@ -368,7 +369,7 @@ proptest! {
             prop_assert_eq!(found(&in_other_order), out);
         }
         for (number, weight) in &bound {
-            matcher.unbind(&weight.to_string(), &nothing, &queue(*number), Rank::default());
+            matcher.unbind(&weight.to_string(), &nothing, &queue(*number), BindingRank::default());
         }
         prop_assert_eq!(format!("{matcher:?}"), format!("{:?}", Matcher::new(kind, &nothing)));
     }
@@ -378,17 +379,18 @@ proptest! {
 fn the_hash_uses_the_declared_header_or_property() {
     let found = |arguments: &Table, properties: &crate::types::Properties| {
         let mut matcher = Matcher::new(Kind::ConsistentHash, arguments);
-        (0..64)
-            .for_each(|number| matcher.bind("1", &Table::new(), &queue(number), Rank::default()));
+        (0..64).for_each(|number| {
+            matcher.bind("1", &Table::new(), &queue(number), BindingRank::default())
+        });
         let mut encoded = bytes::BytesMut::new();
         properties.encode(&mut encoded);
         let arrival = RoutingInput {
             headers: properties.headers.as_ref(),
             properties: &encoded.freeze(),
-            ..RoutingInput::by_key(&["a key"])
+            ..RoutingInput::from_routing_keys(&["a key"])
         };
         let mut out = Vec::new();
-        matcher.matches(&arrival, &mut out);
+        matcher.append_matching_targets(&arrival, &mut out);
         out.remove(0)
     };
     let with = |name: &'static str, value: Value| crate::types::Properties {
@@ -437,17 +439,17 @@ fn an_expensive_search_is_stopped() {
             &words.join("."),
             &Table::new(),
             &queue(at as u64),
-            Rank::default(),
+            BindingRank::default(),
         );
     }
-    matcher.bind("#", &Table::new(), &queue(1_000), Rank::default());
+    matcher.bind("#", &Table::new(), &queue(1_000), BindingRank::default());
     let work = |keys: &[&str]| {
-        let arrival = RoutingInput::by_key(keys);
+        let arrival = RoutingInput::from_routing_keys(keys);
         let mut out = Vec::new();
-        matcher.matches(&arrival, &mut out);
+        matcher.append_matching_targets(&arrival, &mut out);
         (
-            arrival.work.is_over_limit(),
-            arrival.work.steps(),
+            arrival.cost.is_over_limit(),
+            arrival.cost.steps_and_comparisons(),
             out.len(),
         )
     };

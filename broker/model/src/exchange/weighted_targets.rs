@@ -13,7 +13,7 @@ use super::Target;
 /// metadata, so it is the same on every node. Ranks are ordered by a number, and then by an
 /// optional name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rank(pub u64, pub Option<Arc<str>>);
+pub struct BindingRank(pub u64, pub Option<Arc<str>>);
 
 /// Binding targets that are selected in proportion to their weights. Clones share their data.
 #[derive(Clone, Debug, Default)]
@@ -31,26 +31,26 @@ struct WeightedTarget {
     bindings: Arc<[WeightedBinding]>,
     /// The sum of the weights up to and including this target's. The target is selected for numbers
     /// from the previous target's sum up to this one, exclusive.
-    end: u64,
+    cumulative_weight: u64,
 }
 
 /// One binding to a target. Bindings are ordered by their rank first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct WeightedBinding {
-    rank: Rank,
+    rank: BindingRank,
     weight: u64,
 }
 
 impl WeightedTarget {
     /// The key by which targets are sorted: the rank of the first binding, then the target.
-    fn sort_key(&self) -> (&Rank, &Target) {
+    fn sort_key(&self) -> (&BindingRank, &Target) {
         (&self.bindings[0].rank, &self.target)
     }
 }
 
 impl WeightedTargets {
     /// Adds a binding to `target`.
-    pub(super) fn add(&mut self, target: &Target, rank: Rank, weight: u64) {
+    pub(super) fn add(&mut self, target: &Target, rank: BindingRank, weight: u64) {
         let mut bindings = self.bindings_to(target);
         bindings.push(WeightedBinding { rank, weight });
         bindings.sort_unstable();
@@ -58,7 +58,7 @@ impl WeightedTargets {
     }
 
     /// Removes a binding that was added with [`WeightedTargets::add`].
-    pub(super) fn remove(&mut self, target: &Target, rank: Rank, weight: u64) {
+    pub(super) fn remove(&mut self, target: &Target, rank: BindingRank, weight: u64) {
         let mut bindings = self.bindings_to(target);
         if let Ok(index) = bindings.binary_search(&WeightedBinding { rank, weight }) {
             bindings.remove(index);
@@ -92,7 +92,7 @@ impl WeightedTargets {
             let updated = WeightedTarget {
                 target: target.clone(),
                 bindings: bindings.into(),
-                end: 0,
+                cumulative_weight: 0,
             };
             let index = targets.partition_point(|other| other.sort_key() < updated.sort_key());
             targets.insert(index, updated);
@@ -101,27 +101,29 @@ impl WeightedTargets {
         let mut total_weight = 0_u64;
         for weighted in &mut targets {
             total_weight = total_weight.saturating_add(weighted.bindings[0].weight);
-            weighted.end = total_weight;
+            weighted.cumulative_weight = total_weight;
         }
         self.targets = targets.into();
     }
 
     /// The sum of all weights.
     pub(super) fn total_weight(&self) -> u64 {
-        self.targets.last().map_or(0, |weighted| weighted.end)
+        self.targets
+            .last()
+            .map_or(0, |weighted| weighted.cumulative_weight)
     }
 
     /// The target whose range contains this number; `None` if it is not below the sum of the
     /// weights.
-    pub(super) fn by_weight(&self, number: u64) -> Option<&Target> {
+    pub(super) fn select_by_weight(&self, number: u64) -> Option<&Target> {
         let index = self
             .targets
-            .partition_point(|weighted| weighted.end <= number);
+            .partition_point(|weighted| weighted.cumulative_weight <= number);
         self.targets.get(index).map(|weighted| &weighted.target)
     }
 
     /// The target at this position modulo the number of targets, regardless of weights.
-    pub(super) fn by_modulus(&self, number: u64) -> Option<&Target> {
+    pub(super) fn select_by_modulus(&self, number: u64) -> Option<&Target> {
         let index = number.checked_rem(self.targets.len() as u64)?;
         Some(&self.targets[index as usize].target)
     }

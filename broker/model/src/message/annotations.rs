@@ -9,21 +9,21 @@
 use bytes::Bytes;
 use warren_proto::queue::{Annotations, Death};
 
-use super::DELAY;
-use super::interceptors::{ROUTED_BY, TIMESTAMP};
-use crate::amqp10::convert::add_modified;
+use super::DELAY_HEADER;
+use super::interceptors::{ARRIVAL_TIME_HEADER, ROUTED_BY_HEADER};
+use crate::amqp10::convert::add_modified_annotations_as_headers;
 use crate::types::{Table, Value};
 
 /// The header that lists a message's deaths: the times it was dead-lettered.
-const DEATHS: &str = "x-death";
+const X_DEATH_HEADER: &str = "x-death";
 /// The headers with the exchange, the queue and the reason of a message's first death.
-const FIRST_DEATH: [&str; 3] = [
+const FIRST_DEATH_HEADERS: [&str; 3] = [
     "x-first-death-exchange",
     "x-first-death-queue",
     "x-first-death-reason",
 ];
 /// The headers with the exchange, the queue and the reason of a message's latest death.
-const LAST_DEATH: [&str; 3] = [
+const LAST_DEATH_HEADERS: [&str; 3] = [
     "x-last-death-exchange",
     "x-last-death-queue",
     "x-last-death-reason",
@@ -33,28 +33,31 @@ const LAST_DEATH: [&str; 3] = [
 #[derive(Clone, Copy, Debug)]
 pub enum DeliveryAnnotation {
     /// A quorum queue's counts of the message's earlier deliveries.
-    Counts {
+    DeliveryCounts {
         /// How often the queue has delivered the message before.
-        acquired: u32,
+        acquired_count: u32,
         /// How many of the earlier deliveries have failed.
-        failed: u32,
+        failed_count: u32,
     },
     /// The message's offset in a stream.
-    Offset(u64),
+    StreamOffset(u64),
 }
 
 impl DeliveryAnnotation {
     /// Writes the annotation into `headers`, replacing the publisher's values.
     pub(super) fn write_headers(self, headers: &mut Table) {
         match self {
-            Self::Counts { acquired, failed } => {
+            Self::DeliveryCounts {
+                acquired_count,
+                failed_count,
+            } => {
                 headers.remove("x-delivery-count");
-                headers.insert("x-acquired-count", i64::from(acquired));
-                if failed > 0 {
-                    headers.insert("x-delivery-count", i64::from(failed));
+                headers.insert("x-acquired-count", i64::from(acquired_count));
+                if failed_count > 0 {
+                    headers.insert("x-delivery-count", i64::from(failed_count));
                 }
             }
-            Self::Offset(offset) => {
+            Self::StreamOffset(offset) => {
                 let offset = i64::try_from(offset).unwrap_or(i64::MAX);
                 replace_header(headers, "x-stream-offset", offset.into());
             }
@@ -66,25 +69,29 @@ impl DeliveryAnnotation {
 /// header is written as a negative number, so that no exchange delays the message again.
 pub fn write_headers(annotations: &Annotations, headers: &mut Table) {
     if let Some(received_ms) = annotations.received_ms
-        && (annotations.overwrites_timestamp || !headers.contains(TIMESTAMP))
+        && (annotations.overwrites_timestamp || !headers.contains(ARRIVAL_TIME_HEADER))
     {
-        replace_header(headers, TIMESTAMP, received_ms.cast_signed().into());
+        replace_header(
+            headers,
+            ARRIVAL_TIME_HEADER,
+            received_ms.cast_signed().into(),
+        );
     }
     if let Some(node) = &annotations.routed_by
-        && (annotations.overwrites_routed_by || !headers.contains(ROUTED_BY))
+        && (annotations.overwrites_routed_by || !headers.contains(ROUTED_BY_HEADER))
     {
-        replace_header(headers, ROUTED_BY, long_str(node));
+        replace_header(headers, ROUTED_BY_HEADER, long_str(node));
     }
     if !annotations.modified.is_empty() {
-        add_modified(&annotations.modified, headers);
+        add_modified_annotations_as_headers(&annotations.modified, headers);
     }
     if let Some(delayed_ms) = annotations.delayed_ms {
-        headers.insert(DELAY, delayed_ms.saturating_neg());
+        headers.insert(DELAY_HEADER, delayed_ms.saturating_neg());
     }
 
-    if let Some(summary) = first_and_last_death(&annotations.deaths) {
+    if let Some(summary) = first_and_last_death_headers(&annotations.deaths) {
         let deaths = annotations.deaths.iter().map(death_to_table).collect();
-        replace_header(headers, DEATHS, Value::Array(deaths));
+        replace_header(headers, X_DEATH_HEADER, Value::Array(deaths));
         for (name, text) in summary {
             replace_header(headers, name, long_str(text));
         }
@@ -99,7 +106,7 @@ fn replace_header(headers: &mut Table, name: &'static str, value: Value) {
 
 /// The names and values of the `x-first-death-*` and `x-last-death-*` headers; `None` if the
 /// message was never dead-lettered.
-pub(crate) fn first_and_last_death(
+pub(crate) fn first_and_last_death_headers(
     deaths: &[Death],
 ) -> Option<impl Iterator<Item = (&'static str, &str)>> {
     // The latest death stands first in the list.
@@ -108,8 +115,8 @@ pub(crate) fn first_and_last_death(
 
     let first_values = [&*first.exchange, &first.queue, &first.reason];
     let last_values = [&*last.last_exchange, &last.queue, &last.reason];
-    let first_headers = FIRST_DEATH.into_iter().zip(first_values);
-    let last_headers = LAST_DEATH.into_iter().zip(last_values);
+    let first_headers = FIRST_DEATH_HEADERS.into_iter().zip(first_values);
+    let last_headers = LAST_DEATH_HEADERS.into_iter().zip(last_values);
     Some(first_headers.chain(last_headers))
 }
 
@@ -131,11 +138,11 @@ fn death_to_table(death: &Death) -> Value {
 
 /// Reads the dead-lettering history from the `x-death` header of a message that a client has
 /// published again. Skips malformed entries.
-pub fn deaths_in(headers: &Table) -> Vec<Death> {
-    let [_, first_queue, first_reason] = FIRST_DEATH.map(|name| get_str(headers, name));
+pub fn parse_x_death_header(headers: &Table) -> Vec<Death> {
+    let [_, first_queue, first_reason] = FIRST_DEATH_HEADERS.map(|name| get_str(headers, name));
 
     let mut deaths = Vec::new();
-    for element in get_array(headers, DEATHS) {
+    for element in get_array(headers, X_DEATH_HEADER) {
         let Some(mut death) = element.as_table().and_then(death_from_table) else {
             continue;
         };

@@ -22,13 +22,13 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use warren_proto::buffer::Append as _;
-use warren_proto::record::{Publish, Stored};
+use warren_proto::record::{Publish, StoredMessage};
 
-use super::content::Content;
-use super::format::{self, Head};
+use super::content::DeliveryContent;
+use super::format::{self, MessageHead};
 
 /// The most bytes that a sub-entry may have when it is decompressed.
-pub const PLAIN_BYTES_MAX: usize = 64 << 20;
+pub const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
 
 /// The codes of a sub-entry's compression.
 mod compression {
@@ -40,17 +40,17 @@ mod compression {
     pub(super) const ZSTANDARD: u8 = 4;
 }
 
-/// In the count of an unpacker's work, decompressing one byte costs as much as reading this many
-/// bytes.
-const DECOMPRESSION_COST: usize = 4;
+/// When the cost of unpacking a bundle is counted, decompressing one byte costs as much as reading
+/// this many bytes.
+const DECOMPRESSION_COST_PER_BYTE: usize = 4;
 /// This bit of an entry's first byte marks a sub-entry.
-const SUB_ENTRY: u8 = 0x80;
+const SUB_ENTRY_FLAG: u8 = 0x80;
 /// The bytes of a sub-entry that precede its data.
 const SUB_ENTRY_HEAD_LEN: usize = 11;
 /// The bytes of the length that precedes a single message.
-const MESSAGE_HEAD_LEN: usize = 4;
+const MESSAGE_LENGTH_PREFIX_LEN: usize = 4;
 /// The bytes of the length that precedes a filter value.
-const FILTER_HEAD_LEN: usize = 2;
+const FILTER_LENGTH_PREFIX_LEN: usize = 2;
 
 /// An element of a bundle: one message, or a sub-entry with several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub struct Entry<'a> {
     /// The entry's bytes, including its length prefix or its sub-entry head.
     pub encoded: &'a [u8],
     /// The number of messages in the entry. Each takes one offset of the stream.
-    pub messages: u32,
+    pub message_count: u32,
     /// The value by which consumers can filter the entry; empty if it has none.
     pub filter_value: &'a [u8],
 }
@@ -69,7 +69,7 @@ struct SubEntryHead {
     /// One of the codes in [`compression`], unless the publisher has sent an invalid one.
     compression: u8,
     /// The size that the data claim to have when they are decompressed.
-    plain_len: usize,
+    decompressed_len: usize,
 }
 
 /// Why a publisher's sub-entry is refused.
@@ -90,9 +90,9 @@ impl<'a> Entry<'a> {
     /// Takes one entry off the front of `input`; the result has no filter value. Returns `None` if
     /// `input` ends too early.
     #[inline]
-    pub fn take(input: &mut &'a [u8]) -> Option<Self> {
-        let is_sub_entry = input.first()? & SUB_ENTRY != 0;
-        let (messages, len) = if is_sub_entry {
+    pub fn take_from(input: &mut &'a [u8]) -> Option<Self> {
+        let is_sub_entry = input.first()? & SUB_ENTRY_FLAG != 0;
+        let (message_count, len) = if is_sub_entry {
             let [_, count_high, count_low, _, _, _, _, data_len @ ..] =
                 *input.first_chunk::<SUB_ENTRY_HEAD_LEN>()?;
             let count = u16::from_be_bytes([count_high, count_low]);
@@ -102,12 +102,12 @@ impl<'a> Entry<'a> {
             )
         } else {
             let message_len = u32::from_be_bytes(*input.first_chunk()?);
-            (1, MESSAGE_HEAD_LEN + message_len as usize)
+            (1, MESSAGE_LENGTH_PREFIX_LEN + message_len as usize)
         };
 
         Some(Self {
             encoded: input.split_off(..len)?,
-            messages,
+            message_count,
             filter_value: &[],
         })
     }
@@ -116,12 +116,12 @@ impl<'a> Entry<'a> {
     #[inline]
     fn sub_entry_head(&self) -> Option<SubEntryHead> {
         let [first_byte, _, _, plain_len @ ..] = *self.encoded.first_chunk::<7>()?;
-        if first_byte & SUB_ENTRY == 0 {
+        if first_byte & SUB_ENTRY_FLAG == 0 {
             return None;
         }
         Some(SubEntryHead {
             compression: (first_byte >> 4) & 0b111,
-            plain_len: u32::from_be_bytes(plain_len) as usize,
+            decompressed_len: u32::from_be_bytes(plain_len) as usize,
         })
     }
 
@@ -132,15 +132,15 @@ impl<'a> Entry<'a> {
     /// If a sub-entry is empty, has an unknown compression, or claims to have more than
     /// `plain_bytes_max` bytes when it is decompressed.
     #[inline]
-    pub fn check(&self, plain_bytes_max: usize) -> Result<(), SubEntryError> {
+    pub fn validate(&self, plain_bytes_max: usize) -> Result<(), SubEntryError> {
         let Some(head) = self.sub_entry_head() else {
             return Ok(());
         };
-        if self.messages == 0 {
+        if self.message_count == 0 {
             Err(SubEntryError::Empty)
         } else if head.compression > compression::ZSTANDARD {
             Err(SubEntryError::UnknownCompression)
-        } else if head.plain_len > plain_bytes_max {
+        } else if head.decompressed_len > plain_bytes_max {
             Err(SubEntryError::TooLarge)
         } else {
             Ok(())
@@ -149,12 +149,12 @@ impl<'a> Entry<'a> {
 
     /// Decompresses a sub-entry and splits it into its messages. If the data are damaged or do not
     /// match `head`, the raw data are returned as the only message.
-    fn unpack(&self, head: SubEntryHead) -> Vec<Bytes> {
+    fn decompress_messages(&self, head: SubEntryHead) -> Vec<Bytes> {
         let data = &self.encoded[SUB_ENTRY_HEAD_LEN..];
-        let messages = decoder(head.compression, data).and_then(|decoder| {
-            let plain_len = head.plain_len.min(PLAIN_BYTES_MAX);
+        let messages = decompressing_reader(head.compression, data).and_then(|decoder| {
+            let plain_len = head.decompressed_len.min(DECOMPRESSED_BYTES_MAX);
             let mut plain = BufReader::new(decoder.take(plain_len as u64));
-            read_messages(&mut plain, self.messages)
+            read_messages(&mut plain, self.message_count)
         });
         messages.unwrap_or_else(|| vec![Bytes::copy_from_slice(data)])
     }
@@ -162,7 +162,7 @@ impl<'a> Entry<'a> {
 
 /// Creates a reader that decompresses `data` with the compression `code`. Returns `None` if the
 /// beginning of the data is damaged.
-fn decoder(code: u8, data: &[u8]) -> Option<Box<dyn Read + '_>> {
+fn decompressing_reader(code: u8, data: &[u8]) -> Option<Box<dyn Read + '_>> {
     Some(match code {
         compression::NONE => Box::new(data),
         compression::GZIP => Box::new(flate2::bufread::MultiGzDecoder::new(data)),
@@ -177,7 +177,7 @@ fn decoder(code: u8, data: &[u8]) -> Option<Box<dyn Read + '_>> {
 fn read_messages(plain: &mut impl Read, count: u32) -> Option<Vec<Bytes>> {
     let mut messages = Vec::new();
     for _ in 0..count {
-        let mut prefix = [0; MESSAGE_HEAD_LEN];
+        let mut prefix = [0; MESSAGE_LENGTH_PREFIX_LEN];
         plain.read_exact(&mut prefix).ok()?;
         let len = u32::from_be_bytes(prefix);
 
@@ -194,14 +194,14 @@ fn read_messages(plain: &mut impl Read, count: u32) -> Option<Vec<Bytes>> {
 
 /// Iterates over the entries of a bundle, each with its filter value.
 #[inline]
-pub fn entries<'a>(bundle: &Stored<'a>) -> impl Iterator<Item = Entry<'a>> + use<'a> {
+pub fn entries<'a>(bundle: &StoredMessage<'a>) -> impl Iterator<Item = Entry<'a>> + use<'a> {
     let mut body = bundle.body;
     let mut filter_values = bundle.properties;
     std::iter::from_fn(move || {
         let filter_value = take_filter_value(&mut filter_values).unwrap_or_default();
         Some(Entry {
             filter_value,
-            ..Entry::take(&mut body)?
+            ..Entry::take_from(&mut body)?
         })
     })
 }
@@ -209,7 +209,7 @@ pub fn entries<'a>(bundle: &Stored<'a>) -> impl Iterator<Item = Entry<'a>> + use
 /// Takes one filter value with its length off the front of `input`.
 #[inline]
 fn take_filter_value<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let prefix = input.split_off(..FILTER_HEAD_LEN)?;
+    let prefix = input.split_off(..FILTER_LENGTH_PREFIX_LEN)?;
     let len = u16::from_be_bytes([prefix[0], prefix[1]]);
     input.split_off(..usize::from(len))
 }
@@ -220,9 +220,9 @@ pub struct Builder {
     body: BytesMut,
     filter_values: BytesMut,
     /// The number of entries after the last one with a filter value.
-    trailing_unfiltered: usize,
+    trailing_unfiltered_count: usize,
     /// The number of messages in all entries so far.
-    pub messages: u32,
+    pub message_count: u32,
 }
 
 impl Builder {
@@ -234,17 +234,18 @@ impl Builder {
     #[inline]
     pub fn push(&mut self, entry: &Entry<'_>) {
         self.body.put_slice(entry.encoded);
-        self.messages += entry.messages;
+        self.message_count += entry.message_count;
         if entry.filter_value.is_empty() {
-            self.trailing_unfiltered += 1;
+            self.trailing_unfiltered_count += 1;
             return;
         }
 
         // Filter values are matched with entries by position. So first write an empty value, a
         // length of 0, for each of the preceding entries that had none.
-        let padded_len = self.filter_values.len() + FILTER_HEAD_LEN * self.trailing_unfiltered;
+        let padded_len =
+            self.filter_values.len() + FILTER_LENGTH_PREFIX_LEN * self.trailing_unfiltered_count;
         self.filter_values.resize(padded_len, 0);
-        self.trailing_unfiltered = 0;
+        self.trailing_unfiltered_count = 0;
 
         let len =
             u16::try_from(entry.filter_value.len()).expect("the protocol's strings are short");
@@ -254,14 +255,14 @@ impl Builder {
 
     /// The size of the bundle so far, in bytes.
     #[inline]
-    pub fn bytes(&self) -> usize {
+    pub fn encoded_len(&self) -> usize {
         self.body.len() + self.filter_values.len()
     }
 
     /// Completes the bundle, and returns the head and the body to publish.
-    pub fn finish(self) -> (Head, Bytes) {
+    pub fn finish(self) -> (MessageHead, Bytes) {
         (
-            Head::from_bundle(self.filter_values.freeze()),
+            MessageHead::from_bundle(self.filter_values.freeze()),
             self.body.freeze(),
         )
     }
@@ -269,13 +270,13 @@ impl Builder {
 
 /// Removes the first `messages` messages from a bundle's publish payload, and returns the new
 /// payload. Only whole entries are removed.
-pub fn without_first(payload: &[u8], messages: u32) -> Bytes {
-    let bundle = Stored::decode(payload).unwrap_or_default();
+pub fn without_first_messages(payload: &[u8], messages: u32) -> Bytes {
+    let bundle = StoredMessage::decode(payload).unwrap_or_default();
     let mut left_to_skip = messages;
     let mut kept = Builder::default();
     for entry in entries(&bundle) {
-        if kept.messages == 0 && entry.messages <= left_to_skip {
-            left_to_skip -= entry.messages;
+        if kept.message_count == 0 && entry.message_count <= left_to_skip {
+            left_to_skip -= entry.message_count;
         } else {
             kept.push(&entry);
         }
@@ -293,13 +294,13 @@ pub fn without_first(payload: &[u8], messages: u32) -> Bytes {
 
 /// Appends a single message as an entry of the stream protocol, converted to AMQP 1.0. `payload`
 /// must not hold a bundle. If it is malformed, the entry is empty.
-pub fn put_entry(out: &mut BytesMut, payload: &Bytes) {
+pub fn put_message_as_entry(out: &mut BytesMut, payload: &Bytes) {
     let prefix_start = out.len();
-    out.put_slice(&[0; MESSAGE_HEAD_LEN]);
+    out.put_slice(&[0; MESSAGE_LENGTH_PREFIX_LEN]);
 
     let message_start = out.len();
-    if let Ok(content) = Content::read(payload, None) {
-        let tail = content.sections(out);
+    if let Ok(content) = DeliveryContent::read(payload, None) {
+        let tail = content.encode_sections(out);
         out.put_slice(&tail);
     }
 
@@ -312,30 +313,30 @@ pub fn put_entry(out: &mut BytesMut, payload: &Bytes) {
 #[derive(Debug)]
 pub struct Unpacker {
     payload: Bytes,
-    entries: Vec<EntryLocation>,
+    entry_locations: Vec<EntryLocation>,
     /// The sub-entry that is being read, so that it is decompressed only once.
-    unpacked: Option<UnpackedSubEntry>,
+    cached_sub_entry: Option<UnpackedSubEntry>,
     /// The work of unpacking so far, measured as the number of bytes that would take equally long
     /// to read. The caller may reset the count.
-    pub cost: usize,
+    pub cost_bytes: usize,
     /// Sub-entries that are larger than this when decompressed are skipped.
-    plain_bytes_max: usize,
+    decompressed_bytes_max: usize,
 }
 
 /// Where an entry is in a bundle's publish payload.
 #[derive(Clone, Debug)]
 struct EntryLocation {
     /// The number of the entry's first message.
-    first_message: u32,
-    encoded: Range<usize>,
-    filter_value: Range<usize>,
+    first_message_index: u32,
+    encoded_range: Range<usize>,
+    filter_value_range: Range<usize>,
 }
 
 /// The decompressed messages of one sub-entry.
 #[derive(Debug)]
 struct UnpackedSubEntry {
-    /// The sub-entry's index in [`Unpacker::entries`].
-    index: usize,
+    /// The sub-entry's index in [`Unpacker::entry_locations`].
+    entry_index: usize,
     messages: Vec<Bytes>,
 }
 
@@ -343,64 +344,66 @@ impl Unpacker {
     /// Indexes the entries of a bundle's publish payload. A malformed payload has none.
     pub fn new(payload: Bytes) -> Self {
         let mut locations = Vec::new();
-        let mut first_message = 0_u32;
-        for entry in entries(&Stored::decode(&payload).unwrap_or_default()) {
+        let mut first_message_index = 0_u32;
+        for entry in entries(&StoredMessage::decode(&payload).unwrap_or_default()) {
             locations.push(EntryLocation {
-                first_message,
-                encoded: range_within(&payload, entry.encoded),
-                filter_value: range_within(&payload, entry.filter_value),
+                first_message_index,
+                encoded_range: range_within(&payload, entry.encoded),
+                filter_value_range: range_within(&payload, entry.filter_value),
             });
-            first_message = first_message.saturating_add(entry.messages);
+            first_message_index = first_message_index.saturating_add(entry.message_count);
         }
 
         Self {
-            entries: locations,
-            cost: payload.len(),
+            entry_locations: locations,
+            cost_bytes: payload.len(),
             payload,
-            unpacked: None,
-            plain_bytes_max: usize::MAX,
+            cached_sub_entry: None,
+            decompressed_bytes_max: usize::MAX,
         }
     }
 
     /// The index of the last entry that begins at or before message `nth`.
-    fn entry_index(&self, nth: u32) -> Option<usize> {
-        self.entries
-            .partition_point(|entry| entry.first_message <= nth)
+    fn entry_index_of_message(&self, nth: u32) -> Option<usize> {
+        self.entry_locations
+            .partition_point(|entry| entry.first_message_index <= nth)
             .checked_sub(1)
     }
 
     /// The decompressed size that the publisher claims for the sub-entry that holds message `nth`;
     /// 0 if that message is not compressed.
-    pub fn plain_bytes_around(&self, nth: u32) -> usize {
-        let Some(index) = self.entry_index(nth) else {
+    pub fn decompressed_bytes_of_entry_with(&self, nth: u32) -> usize {
+        let Some(index) = self.entry_index_of_message(nth) else {
             return 0;
         };
-        let mut encoded = &self.payload[self.entries[index].encoded.clone()];
-        match Entry::take(&mut encoded).and_then(|entry| entry.sub_entry_head()) {
-            Some(head) if head.compression != compression::NONE => head.plain_len,
+        let mut encoded = &self.payload[self.entry_locations[index].encoded_range.clone()];
+        match Entry::take_from(&mut encoded).and_then(|entry| entry.sub_entry_head()) {
+            Some(head) if head.compression != compression::NONE => head.decompressed_len,
             _ => 0,
         }
     }
 
     /// The claimed size of the decompressed sub-entry that the unpacker currently holds; 0 if it
     /// holds none.
-    pub fn plain_bytes(&self) -> usize {
-        match &self.unpacked {
-            Some(unpacked) => self.plain_bytes_around(self.entries[unpacked.index].first_message),
+    pub fn cached_decompressed_bytes(&self) -> usize {
+        match &self.cached_sub_entry {
+            Some(unpacked) => self.decompressed_bytes_of_entry_with(
+                self.entry_locations[unpacked.entry_index].first_message_index,
+            ),
             None => 0,
         }
     }
 
     /// The approximate memory of the unpacker in bytes, including the payload.
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         let message_list_bytes = self
-            .unpacked
+            .cached_sub_entry
             .as_ref()
             .map_or(0, |unpacked| size_of_val(&unpacked.messages[..]));
         self.payload.len()
-            + size_of_val(&self.entries[..])
+            + size_of_val(&self.entry_locations[..])
             + message_list_bytes
-            + self.plain_bytes()
+            + self.cached_decompressed_bytes()
     }
 
     /// Returns the publish payload and the filter value of message `nth`.
@@ -410,50 +413,57 @@ impl Unpacker {
     /// If the message does not exist or is skipped, returns the message number at which to try
     /// again. That is the number of the next entry's first message, or `u32::MAX` after the last
     /// entry.
-    pub fn message(&mut self, nth: u32) -> Result<(Bytes, &[u8]), u32> {
-        let index = self.entry_index(nth).ok_or(u32::MAX)?;
-        let next_entry = self.entries.get(index + 1);
-        let retry_at = next_entry.map_or(u32::MAX, |entry| entry.first_message);
+    pub fn unpack_message(&mut self, nth: u32) -> Result<(Bytes, &[u8]), u32> {
+        let index = self.entry_index_of_message(nth).ok_or(u32::MAX)?;
+        let next_entry = self.entry_locations.get(index + 1);
+        let retry_at = next_entry.map_or(u32::MAX, |entry| entry.first_message_index);
 
-        let message = self.extract(index, nth).ok_or(retry_at)?;
-        let bundle = Stored::decode(&self.payload).map_err(|_| retry_at)?;
-        let filter_value = &self.payload[self.entries[index].filter_value.clone()];
-        Ok((format::unbundled(&bundle, &message), filter_value))
+        let message = self.extract_message_bytes(index, nth).ok_or(retry_at)?;
+        let bundle = StoredMessage::decode(&self.payload).map_err(|_| retry_at)?;
+        let filter_value = &self.payload[self.entry_locations[index].filter_value_range.clone()];
+        Ok((
+            format::encode_unbundled_message(&bundle, &message),
+            filter_value,
+        ))
     }
 
     /// The bytes of message `nth`, from the entry at `index`. Decompresses the entry if necessary.
     /// Returns `None` if it has no such message, or is too large.
-    fn extract(&mut self, index: usize, nth: u32) -> Option<Bytes> {
-        let location = &self.entries[index];
-        let position = (nth - location.first_message) as usize;
-        let entry = Entry::take(&mut &self.payload[location.encoded.clone()])?;
+    fn extract_message_bytes(&mut self, entry_index: usize, nth: u32) -> Option<Bytes> {
+        let location = &self.entry_locations[entry_index];
+        let position = (nth - location.first_message_index) as usize;
+        let entry = Entry::take_from(&mut &self.payload[location.encoded_range.clone()])?;
         let Some(head) = entry.sub_entry_head() else {
-            let message = &entry.encoded[MESSAGE_HEAD_LEN..];
+            let message = &entry.encoded[MESSAGE_LENGTH_PREFIX_LEN..];
             return (position == 0).then(|| self.payload.slice_ref(message));
         };
-        if head.plain_len > self.plain_bytes_max {
+        if head.decompressed_len > self.decompressed_bytes_max {
             return None;
         }
 
         // Another sub-entry's messages are freed before this one's are decompressed.
         let cached = self
-            .unpacked
+            .cached_sub_entry
             .take()
-            .filter(|unpacked| unpacked.index == index);
+            .filter(|unpacked| unpacked.entry_index == entry_index);
         let messages = if let Some(unpacked) = cached {
             unpacked.messages
         } else {
-            self.cost += entry.encoded.len();
+            self.cost_bytes += entry.encoded.len();
             if head.compression != compression::NONE {
-                self.cost += DECOMPRESSION_COST * head.plain_len.min(PLAIN_BYTES_MAX);
+                self.cost_bytes +=
+                    DECOMPRESSION_COST_PER_BYTE * head.decompressed_len.min(DECOMPRESSED_BYTES_MAX);
             }
-            entry.unpack(head)
+            entry.decompress_messages(head)
         };
 
         let message = messages.get(position).cloned();
         let has_more = position + 1 < messages.len();
         if has_more {
-            self.unpacked = Some(UnpackedSubEntry { index, messages });
+            self.cached_sub_entry = Some(UnpackedSubEntry {
+                entry_index,
+                messages,
+            });
         }
         message
     }
@@ -471,34 +481,34 @@ fn range_within(whole: &[u8], part: &[u8]) -> Range<usize> {
 #[derive(Debug)]
 pub struct UnbundledMessage {
     /// The message's number within its bundle, from 0.
-    pub nth: u32,
+    pub index_in_bundle: u32,
     /// A publish payload with only this message.
     pub payload: Bytes,
-    /// The work of extracting the message, in the unit of [`Unpacker::cost`].
-    pub cost: usize,
+    /// The work of extracting the message, in the unit of [`Unpacker::cost_bytes`].
+    pub cost_bytes: usize,
 }
 
 /// Iterates over the messages of any publish payload, from number `nth` on. A payload that is not
 /// a bundle has one message. Sub-entries with more than `plain_bytes_max` decompressed bytes are
 /// skipped.
-pub fn messages(
+pub fn unbundle_messages(
     payload: Bytes,
-    mut nth: u32,
-    plain_bytes_max: usize,
+    mut index_in_bundle: u32,
+    decompressed_bytes_max: usize,
 ) -> impl Iterator<Item = UnbundledMessage> {
     let mut unpacker = None;
     let mut single_message = None;
     if format::is_bundle(&payload) {
         unpacker = Some(Unpacker {
-            plain_bytes_max,
-            cost: 0,
+            decompressed_bytes_max,
+            cost_bytes: 0,
             ..Unpacker::new(payload)
         });
-    } else if nth == 0 {
+    } else if index_in_bundle == 0 {
         single_message = Some(UnbundledMessage {
-            nth,
+            index_in_bundle,
             payload,
-            cost: 0,
+            cost_bytes: 0,
         });
     }
 
@@ -506,15 +516,19 @@ pub fn messages(
         let Some(unpacker) = &mut unpacker else {
             return single_message.take();
         };
-        while nth < u32::MAX {
-            match unpacker.message(nth) {
+        while index_in_bundle < u32::MAX {
+            match unpacker.unpack_message(index_in_bundle) {
                 Ok((payload, _)) => {
-                    let cost = std::mem::take(&mut unpacker.cost);
-                    let message = UnbundledMessage { nth, payload, cost };
-                    nth += 1;
+                    let cost_bytes = std::mem::take(&mut unpacker.cost_bytes);
+                    let message = UnbundledMessage {
+                        index_in_bundle,
+                        payload,
+                        cost_bytes,
+                    };
+                    index_in_bundle += 1;
                     return Some(message);
                 }
-                Err(retry_at) => nth = retry_at,
+                Err(retry_at) => index_in_bundle = retry_at,
             }
         }
         None

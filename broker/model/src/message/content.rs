@@ -15,11 +15,11 @@ use crate::types::Properties;
 
 /// What a queue reports about one attempt to deliver a message.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Attempt {
+pub struct DeliveryAttempt {
     /// Whether the message may have been delivered before.
     pub is_redelivered: bool,
     /// The number of failed deliveries, in this queue and earlier ones.
-    pub failed: u32,
+    pub failed_delivery_count: u32,
     /// What the queue adds to this delivery: a quorum queue's delivery counts, or the message's
     /// offset in a stream.
     pub annotation: Option<DeliveryAnnotation>,
@@ -28,7 +28,7 @@ pub struct Attempt {
 /// A stored message as a consumer is to get it. It has the message's own annotations, and those
 /// that the queue adds for this delivery: delivery counts for quorum queues, the offset for
 /// streams.
-pub struct Content<'a> {
+pub struct DeliveryContent<'a> {
     /// The name of the exchange to which the message was published.
     pub exchange: &'a [u8],
     /// The routing key with which the message was published.
@@ -37,10 +37,10 @@ pub struct Content<'a> {
     pub(crate) payload: &'a Bytes,
     pub(crate) message: Message<'a>,
     /// The state of this delivery.
-    pub attempt: Attempt,
+    pub attempt: DeliveryAttempt,
 }
 
-impl<'a> Content<'a> {
+impl<'a> DeliveryContent<'a> {
     /// Decodes a stored message record on its own, without the state of a delivery by a queue.
     /// `sent_ms` is the current time, if the consumer gets it as a header.
     ///
@@ -48,9 +48,9 @@ impl<'a> Content<'a> {
     ///
     /// If the payload is malformed.
     #[inline]
-    pub fn read(payload: &'a Bytes, sent_ms: Option<u64>) -> record::Result<Self> {
+    pub fn read(payload: &'a Bytes, sent_at_ms: Option<u64>) -> record::Result<Self> {
         let message = Message {
-            sent_ms,
+            sent_at_ms,
             ..Message::read(payload)?
         };
         Ok(Self {
@@ -58,7 +58,7 @@ impl<'a> Content<'a> {
             routing_key: message.stored.routing_key,
             payload,
             message,
-            attempt: Attempt::default(),
+            attempt: DeliveryAttempt::default(),
         })
     }
 
@@ -75,35 +75,39 @@ impl<'a> Content<'a> {
         sent_ms: Option<u64>,
     ) -> record::Result<Self> {
         let content = Self::read(&delivery.payload, sent_ms)?;
-        let acquired = delivery.acquired;
-        let failed = delivery
-            .failed
+        let acquired_count = delivery.earlier_delivery_count;
+        let failed_count = delivery
+            .failed_delivery_count
             .saturating_add(content.message.annotations.failed);
         let annotation = match kind {
-            Kind::Quorum if acquired > 0 => Some(DeliveryAnnotation::Counts { acquired, failed }),
+            Kind::Quorum if acquired_count > 0 => Some(DeliveryAnnotation::DeliveryCounts {
+                acquired_count,
+                failed_count,
+            }),
             // As in RabbitMQ, a dead letter's first delivery shows its earlier failures in both
             // counts.
-            Kind::Quorum if failed > 0 => Some(DeliveryAnnotation::Counts {
-                acquired: failed,
-                failed,
+            Kind::Quorum if failed_count > 0 => Some(DeliveryAnnotation::DeliveryCounts {
+                acquired_count: failed_count,
+                failed_count,
             }),
-            Kind::Stream => Some(DeliveryAnnotation::Offset(delivery.seq)),
+            Kind::Stream => Some(DeliveryAnnotation::StreamOffset(delivery.number.get())),
             Kind::Quorum | Kind::Classic => None,
         };
 
         Ok(Self {
-            attempt: Attempt {
+            attempt: DeliveryAttempt {
                 is_redelivered: delivery.redelivered,
-                failed,
+                failed_delivery_count: failed_count,
                 annotation,
             },
             ..content
         })
     }
 
-    /// The properties for an AMQP 0-9-1 consumer, encoded as in [`crate::types::properties`].
+    /// The properties for an AMQP 0-9-1 consumer, encoded as in
+    /// [`crate::types::encoded_properties`].
     #[inline]
-    pub fn properties(&self) -> Cow<'a, [u8]> {
+    pub fn encoded_properties(&self) -> Cow<'a, [u8]> {
         self.message.encoded_properties(self.attempt.annotation)
     }
 

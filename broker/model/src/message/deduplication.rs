@@ -12,27 +12,27 @@ use super::{Message, may_have_header};
 use crate::types::{Table, Value, short_str};
 
 /// The argument that turns de-duplication on.
-pub const ENABLED: &str = "x-message-deduplication";
+pub const ENABLE_ARGUMENT: &str = "x-message-deduplication";
 /// The name of the default header with a message's de-duplication key. The argument that selects
 /// another header has the same name.
-pub const HEADER: &str = "x-deduplication-header";
+pub const DEFAULT_KEY_HEADER: &str = "x-deduplication-header";
 /// The name of the argument that says for how many milliseconds a key is remembered. A header of
 /// the same name overrides it for one message.
-pub const TTL: &str = "x-cache-ttl";
+pub const CACHE_TTL_ARGUMENT: &str = "x-cache-ttl";
 /// The name of the argument that limits the number of remembered keys.
-pub const SIZE: &str = "x-cache-size";
+pub const CACHE_SIZE_ARGUMENT: &str = "x-cache-size";
 
 /// The default cache size if keys have a TTL. It is large, so that keys are not evicted early.
-const TIMED_LEN_MAX: u32 = 1_000_000;
+const DEFAULT_CACHE_SIZE_WITH_TTL: u32 = 1_000_000;
 /// The largest cache size. There must be a limit, because consuming messages does not free their
 /// keys.
-const SIZE_MAX: u32 = 10_000_000;
+const CACHE_SIZE_MAX: u32 = 10_000_000;
 /// The default cache size if keys have no TTL, as in LavinMQ.
-const UNTIMED_LEN_MAX: u32 = 128;
+const DEFAULT_CACHE_SIZE_WITHOUT_TTL: u32 = 128;
 
 /// The settings of a queue's or an exchange's cache of de-duplication keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyCache {
+pub struct KeyCacheSettings {
     /// How long a key is remembered, in milliseconds. `None`: until newer keys evict it.
     pub ttl_ms: Option<u64>,
     /// The most keys that are remembered.
@@ -48,27 +48,27 @@ pub enum ArgumentError {
     #[error("expected a positive integer")]
     NotPositive,
     /// The size is above the largest allowed one.
-    #[error("expected at most {SIZE_MAX}")]
+    #[error("expected at most {CACHE_SIZE_MAX}")]
     TooLarge,
     /// The header's name is not a string of 1 to 255 bytes.
     #[error("expected the name of a header")]
     NotHeaderName,
 }
 
-impl KeyCache {
+impl KeyCacheSettings {
     /// Reads the settings from a queue's or an exchange's arguments. Invalid ones are ignored.
-    pub fn read(arguments: &Table) -> Self {
-        let ttl_ms = arguments.get(TTL).and_then(as_positive);
-        let len_max = match arguments.get(SIZE).and_then(as_positive) {
-            Some(size) => size.min(SIZE_MAX.into()) as u32,
-            None if ttl_ms.is_some() => TIMED_LEN_MAX,
-            None => UNTIMED_LEN_MAX,
+    pub fn from_arguments(arguments: &Table) -> Self {
+        let ttl_ms = arguments.get(CACHE_TTL_ARGUMENT).and_then(as_positive);
+        let len_max = match arguments.get(CACHE_SIZE_ARGUMENT).and_then(as_positive) {
+            Some(size) => size.min(CACHE_SIZE_MAX.into()) as u32,
+            None if ttl_ms.is_some() => DEFAULT_CACHE_SIZE_WITH_TTL,
+            None => DEFAULT_CACHE_SIZE_WITHOUT_TTL,
         };
-        let header = arguments.get(HEADER).and_then(as_header_name);
+        let header = arguments.get(DEFAULT_KEY_HEADER).and_then(as_header_name);
         Self {
             ttl_ms,
             len_max,
-            header: header.unwrap_or(HEADER).into(),
+            header: header.unwrap_or(DEFAULT_KEY_HEADER).into(),
         }
     }
 
@@ -76,12 +76,19 @@ impl KeyCache {
     ///
     /// # Errors
     ///
-    /// If the value is not valid for [`TTL`], [`SIZE`] or [`HEADER`].
-    pub fn check(name: &str, value: &Value) -> Result<(), ArgumentError> {
+    /// If the value is not valid for [`CACHE_TTL_ARGUMENT`], [`CACHE_SIZE_ARGUMENT`] or
+    /// [`DEFAULT_KEY_HEADER`].
+    pub fn validate_argument(name: &str, value: &Value) -> Result<(), ArgumentError> {
         match name {
-            TTL | SIZE if as_positive(value).is_none() => Err(ArgumentError::NotPositive),
-            SIZE if as_positive(value) > Some(SIZE_MAX.into()) => Err(ArgumentError::TooLarge),
-            HEADER if as_header_name(value).is_none() => Err(ArgumentError::NotHeaderName),
+            CACHE_TTL_ARGUMENT | CACHE_SIZE_ARGUMENT if as_positive(value).is_none() => {
+                Err(ArgumentError::NotPositive)
+            }
+            CACHE_SIZE_ARGUMENT if as_positive(value) > Some(CACHE_SIZE_MAX.into()) => {
+                Err(ArgumentError::TooLarge)
+            }
+            DEFAULT_KEY_HEADER if as_header_name(value).is_none() => {
+                Err(ArgumentError::NotHeaderName)
+            }
             _ => Ok(()),
         }
     }
@@ -89,7 +96,7 @@ impl KeyCache {
     /// The entry that a message with these headers gets in the cache with the id `cache`. Returns
     /// `None` if the message is not de-duplicated: its key is missing or empty, or it has been
     /// dead-lettered.
-    pub fn key(&self, cache: u64, headers: &Table) -> Option<DeduplicationKey> {
+    pub fn key_from_headers(&self, cache: u64, headers: &Table) -> Option<DeduplicationKey> {
         let key = headers.get(&self.header)?;
         if *key == Value::Void || key.as_str() == Some("") {
             return None;
@@ -99,8 +106,11 @@ impl KeyCache {
             return None;
         }
 
-        let digest = digest(key);
-        let ttl_ms = headers.get(TTL).and_then(as_unsigned).or(self.ttl_ms);
+        let digest = key_digest(key);
+        let ttl_ms = headers
+            .get(CACHE_TTL_ARGUMENT)
+            .and_then(as_unsigned)
+            .or(self.ttl_ms);
         Some(DeduplicationKey {
             cache,
             high: (digest >> 64) as u64,
@@ -134,20 +144,20 @@ fn as_header_name(value: &Value) -> Option<&str> {
 /// Whether the properties might contain a deduplication key. Cheap, but can be true for properties
 /// without one.
 pub fn may_have_deduplication_key(properties: &[u8]) -> bool {
-    may_have_header(properties, HEADER)
+    may_have_header(properties, DEFAULT_KEY_HEADER)
 }
 
 /// A digest of the deduplication key in a publish payload; 0 if it has none.
-pub fn deduplication_key(payload: &[u8]) -> u128 {
+pub fn deduplication_key_digest(payload: &[u8]) -> u128 {
     Message::read(payload)
         .ok()
-        .and_then(|message| message.header(HEADER))
-        .map_or(0, |value| digest(&value))
+        .and_then(|message| message.header(DEFAULT_KEY_HEADER))
+        .map_or(0, |value| key_digest(&value))
 }
 
 /// Hashes a de-duplication key to a number that is never 0. Equal integers have the same digest,
 /// whatever their type.
-fn digest(value: &Value) -> u128 {
+fn key_digest(value: &Value) -> u128 {
     let hasher = match (value.as_i64(), value.as_str()) {
         (Some(number), _) => Sha256::new_with_prefix("number").chain_update(number.to_le_bytes()),
         (None, Some(text)) => Sha256::new_with_prefix("text").chain_update(text),

@@ -12,9 +12,9 @@
 use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
-use warren_proto::record::{Format, Publish, Stored};
+use warren_proto::record::{Format, Publish, StoredMessage};
 
-use super::{Invalid, MessageAttributes};
+use super::{InvalidProperties, MessageAttributes};
 use crate::amqp10::convert::{to_properties, to_sections};
 use crate::amqp10::sections::{Body, Sections};
 use crate::mqtt;
@@ -22,7 +22,7 @@ use crate::types::{Properties, PropertySummary, ShortStr, Table};
 
 /// Everything before the body of a message that is being published.
 #[derive(Clone, Debug)]
-pub struct Head {
+pub struct MessageHead {
     /// The protocol's encoding of the properties and the body.
     pub format: Format,
     /// The properties as the publisher has encoded them.
@@ -32,30 +32,33 @@ pub struct Head {
     /// The user that the publisher claims to be, which the session compares with its login.
     pub user_id: Option<ShortStr>,
     /// The encoded headers, if they need no conversion.
-    headers: Option<Bytes>,
+    encoded_headers: Option<Bytes>,
 }
 
-impl Head {
+impl MessageHead {
     /// Creates the head of a message whose properties have the encoding of [`crate::types`].
     ///
     /// # Errors
     ///
     /// If the expiration is not a valid number, or CC or BCC is not a list of routing keys.
     #[inline]
-    pub fn from_properties(properties: Bytes, summary: PropertySummary) -> Result<Self, Invalid> {
+    pub fn from_properties(
+        properties: Bytes,
+        summary: PropertySummary,
+    ) -> Result<Self, InvalidProperties> {
         let attributes = MessageAttributes::read(&properties, &summary)?;
         Ok(Self {
             format: Format::Amqp091,
             properties,
             attributes,
             user_id: summary.user_id,
-            headers: summary.headers,
+            encoded_headers: summary.headers,
         })
     }
 
     /// Creates the head of an AMQP 1.0 message from the sections before its body. The body must
     /// then be passed in one part.
-    pub(crate) fn from_sections(
+    pub(crate) fn from_amqp10_sections(
         properties: Bytes,
         attributes: MessageAttributes,
         user_id: Option<ShortStr>,
@@ -65,19 +68,19 @@ impl Head {
             properties,
             attributes,
             user_id,
-            headers: None,
+            encoded_headers: None,
         }
     }
 
     /// Creates the head of an MQTT message from its encoded [`mqtt::stored::Envelope`].
     #[inline]
-    pub(crate) fn from_envelope(properties: Bytes, attributes: MessageAttributes) -> Self {
+    pub(crate) fn from_mqtt_envelope(properties: Bytes, attributes: MessageAttributes) -> Self {
         Self {
             format: Format::Mqtt,
             properties,
             attributes,
             user_id: None,
-            headers: None,
+            encoded_headers: None,
         }
     }
 
@@ -93,7 +96,7 @@ impl Head {
             properties,
             attributes,
             user_id: None,
-            headers: None,
+            encoded_headers: None,
         }
     }
 
@@ -102,23 +105,23 @@ impl Head {
     pub fn detach(&self) -> Self {
         let properties = Bytes::copy_from_slice(&self.properties);
         let mut attributes = self.attributes.clone();
-        if let Some(copies) = &mut attributes.copies {
-            copies.properties = Bytes::copy_from_slice(&copies.properties);
+        if let Some(copies) = &mut attributes.carbon_copies {
+            copies.properties_without_bcc = Bytes::copy_from_slice(&copies.properties_without_bcc);
         }
         Self {
             format: self.format,
             properties,
             attributes,
             user_id: None,
-            headers: None,
+            encoded_headers: None,
         }
     }
 
     /// The properties to store: without the BCC header, which consumers must not see.
     #[inline]
     pub fn stored_properties(&self) -> &Bytes {
-        match &self.attributes.copies {
-            Some(copies) => &copies.properties,
+        match &self.attributes.carbon_copies {
+            Some(copies) => &copies.properties_without_bcc,
             None => &self.properties,
         }
     }
@@ -126,25 +129,29 @@ impl Head {
     /// Decodes the properties that consumers see; they are empty if the encoded ones are malformed.
     /// `body` is needed because the conversion of an AMQP 1.0 message depends on the kind of its
     /// body.
-    pub fn decode(&self, body: &[Bytes]) -> Properties {
+    pub fn decode_properties(&self, body: &[Bytes]) -> Properties {
         let first_part = body.first().map_or(&[][..], |part| part);
-        properties(self.format, self.stored_properties(), first_part).unwrap_or_default()
+        decode_properties(self.format, self.stored_properties(), first_part).unwrap_or_default()
     }
 
     /// The message's encoded properties and its decoded headers, as exchanges need them for
     /// routing. If the message has to be converted from another protocol, the cost of that is added
     /// to `work`.
-    pub fn for_routing(&self, body: &[Bytes], work: &mut u32) -> (Bytes, Option<Table>) {
+    pub fn routing_properties_and_headers(
+        &self,
+        body: &[Bytes],
+        work: &mut u32,
+    ) -> (Bytes, Option<Table>) {
         if !needs_conversion(self.format) {
             // Malformed headers were refused when the properties were read.
             let headers = self
-                .headers
+                .encoded_headers
                 .as_ref()
                 .and_then(|headers| Table::decode(headers).ok());
             return (self.properties.clone(), headers);
         }
 
-        let mut properties = self.decode(body);
+        let mut properties = self.decode_properties(body);
         let headers = properties.headers.take();
         *work += headers.as_ref().map_or(0, Table::count_values) as u32;
         (properties.to_bytes(), headers)
@@ -159,7 +166,7 @@ pub(super) fn needs_conversion(format: Format) -> bool {
 
 /// Decodes a publisher's properties, and converts them if necessary. Returns `None` if they are
 /// malformed.
-pub(super) fn properties(format: Format, encoded: &[u8], body: &[u8]) -> Option<Properties> {
+pub(super) fn decode_properties(format: Format, encoded: &[u8], body: &[u8]) -> Option<Properties> {
     match format {
         Format::Amqp091 => Properties::decode(&Bytes::copy_from_slice(encoded)).ok(),
         Format::Amqp10 => Some(to_properties(&Sections::from_trusted(encoded, body))),
@@ -170,10 +177,10 @@ pub(super) fn properties(format: Format, encoded: &[u8], body: &[u8]) -> Option<
 
 /// Extracts the plain bytes from a body as it was published. Only AMQP 1.0 wraps them.
 #[inline]
-pub fn body(format: Format, published: Bytes) -> Bytes {
+pub fn plain_body(format: Format, published: Bytes) -> Bytes {
     match format {
         Format::Amqp091 | Format::Mqtt | Format::Bundle => published,
-        Format::Amqp10 => match Body(&published).bytes() {
+        Format::Amqp10 => match Body(&published).to_plain_bytes() {
             Cow::Borrowed(part) => published.slice_ref(part),
             Cow::Owned(joined) => joined.into(),
         },
@@ -182,7 +189,7 @@ pub fn body(format: Format, published: Bytes) -> Bytes {
 
 /// Shortens a message's body to about `len_max` bytes, so that it stays valid in the message's
 /// format. Returns the new body, and how many bytes were cut off.
-pub fn truncated_body(stored: &Stored<'_>, len_max: usize) -> (BytesMut, usize) {
+pub fn truncated_body(stored: &StoredMessage<'_>, len_max: usize) -> (BytesMut, usize) {
     if stored.format == Format::Amqp10 && stored.body.len() > len_max {
         return Body(stored.body).truncate(len_max);
     }
@@ -192,7 +199,7 @@ pub fn truncated_body(stored: &Stored<'_>, len_max: usize) -> (BytesMut, usize) 
 
 /// The message's sections, if it was published with AMQP 1.0. They hold more information than its
 /// converted properties.
-pub fn native_sections<'a>(stored: &Stored<'a>) -> Option<Sections<'a>> {
+pub fn published_amqp10_sections<'a>(stored: &StoredMessage<'a>) -> Option<Sections<'a>> {
     (stored.format == Format::Amqp10)
         .then(|| Sections::from_trusted(stored.properties, stored.body))
 }
@@ -206,7 +213,7 @@ pub fn is_bundle(payload: &[u8]) -> bool {
 /// Builds a stored message record (a publish payload) for one `message` out of a stream publisher's
 /// bundle. If `message` is not a valid AMQP 1.0 message, its bytes become the body of a message
 /// without properties.
-pub(super) fn unbundled(bundle: &Stored<'_>, message: &Bytes) -> Bytes {
+pub(super) fn encode_unbundled_message(bundle: &StoredMessage<'_>, message: &Bytes) -> Bytes {
     let sections = Sections::read(message).ok();
     let (format, properties, body) = match sections {
         Some(sections) => {
@@ -242,7 +249,9 @@ pub(super) fn unbundled(bundle: &Stored<'_>, message: &Bytes) -> Bytes {
 /// The message's MQTT attributes, such as its QoS and its publisher's client id; `None` unless it
 /// was published with MQTT.
 #[inline]
-pub(crate) fn native_envelope<'a>(stored: &Stored<'a>) -> Option<mqtt::stored::Envelope<'a>> {
+pub(crate) fn published_mqtt_envelope<'a>(
+    stored: &StoredMessage<'a>,
+) -> Option<mqtt::stored::Envelope<'a>> {
     if stored.format != Format::Mqtt {
         return None;
     }
@@ -251,7 +260,7 @@ pub(crate) fn native_envelope<'a>(stored: &Stored<'a>) -> Option<mqtt::stored::E
 
 /// Presents a message of any format as AMQP 1.0. Returns the encoded sections before the body, and
 /// how many bytes at the end of the publish payload must follow them.
-pub(crate) fn sections<'a>(stored: &Stored<'a>) -> (Cow<'a, [u8]>, usize) {
+pub(crate) fn to_amqp10_sections<'a>(stored: &StoredMessage<'a>) -> (Cow<'a, [u8]>, usize) {
     match stored.format {
         Format::Amqp10 => (stored.properties.into(), stored.body.len()),
         Format::Amqp091 | Format::Bundle => {
@@ -259,7 +268,7 @@ pub(crate) fn sections<'a>(stored: &Stored<'a>) -> (Cow<'a, [u8]>, usize) {
             (Vec::from(converted).into(), body.len())
         }
         Format::Mqtt => {
-            let envelope = native_envelope(stored).unwrap_or_default();
+            let envelope = published_mqtt_envelope(stored).unwrap_or_default();
             let converted = mqtt::convert::to_sections(envelope, stored.body.len());
             (Vec::from(converted).into(), stored.body.len())
         }
@@ -269,11 +278,11 @@ pub(crate) fn sections<'a>(stored: &Stored<'a>) -> (Cow<'a, [u8]>, usize) {
 /// Calls `read` with a stored message's AMQP 1.0 sections before the body, and with the message's
 /// priority. A message in another format is converted first. Returns `None` if `payload` is
 /// malformed.
-pub fn with_sections<T>(
+pub fn with_amqp10_sections<T>(
     payload: &[u8],
     read: impl FnOnce(&Sections<'_>, Option<u8>) -> T,
 ) -> Option<T> {
-    let stored = Stored::decode(payload).ok()?;
-    let (head, _) = sections(&stored);
+    let stored = StoredMessage::decode(payload).ok()?;
+    let (head, _) = to_amqp10_sections(&stored);
     Some(read(&Sections::from_trusted(&head, &[]), stored.priority))
 }

@@ -72,7 +72,7 @@ impl fmt::Display for GroupBy {
 impl GroupBy {
     /// The message group key of the stored message in `payload`; empty if the message has none. A
     /// number gives the same key as the text of its digits.
-    pub fn key(&self, payload: &[u8]) -> Box<str> {
+    pub fn group_key_of(&self, payload: &[u8]) -> Box<str> {
         Message::read(payload)
             .ok()
             .and_then(|message| self.find_key(&message))
@@ -82,41 +82,44 @@ impl GroupBy {
     /// The message's group key, or `None` if it lacks the part that `self` names.
     fn find_key(&self, message: &Message<'_>) -> Option<Box<str>> {
         match self {
-            Self::RoutingKey => Some(group_key(message.stored.routing_key)),
-            Self::Header(name) => {
-                application_property_key(message, name).or_else(|| header_key(message, name))
-            }
+            Self::RoutingKey => Some(normalize_group_key(message.stored.routing_key)),
+            Self::Header(name) => key_from_application_property(message, name)
+                .or_else(|| key_from_header(message, name)),
             Self::CorrelationId => match message.properties()?.correlation_id {
-                Some(id) => Some(group_key(id.as_bytes())),
+                Some(id) => Some(normalize_group_key(id.as_bytes())),
                 // An AMQP 1.0 id that does not fit the property is converted to this header.
-                None => header_key(message, "x-correlation-id"),
+                None => key_from_header(message, "x-correlation-id"),
             },
-            Self::UserId => Some(group_key(message.properties()?.user_id?.as_bytes())),
+            Self::UserId => Some(normalize_group_key(
+                message.properties()?.user_id?.as_bytes(),
+            )),
             Self::GroupId => {
-                if let Some(sections) = format::native_sections(&message.stored)
+                if let Some(sections) = format::published_amqp10_sections(&message.stored)
                     && let Some(id) = sections.property(Property::GroupId).as_str()
                 {
-                    return Some(group_key(id.as_bytes()));
+                    return Some(normalize_group_key(id.as_bytes()));
                 }
-                header_key(message, "x-group-id")
+                key_from_header(message, "x-group-id")
             }
         }
     }
 }
 
 /// The group key in the header `name`. Returns `None` if the header is missing or void.
-fn header_key(message: &Message<'_>, name: &str) -> Option<Box<str>> {
+fn key_from_header(message: &Message<'_>, name: &str) -> Option<Box<str>> {
     match message.properties()?.headers?.remove(name)? {
         Value::Void => None,
-        Value::LongStr(bytes) | Value::ByteArray(bytes) => Some(group_key(&bytes)),
-        other => Some(group_key(term::print(&other).as_bytes())),
+        Value::LongStr(bytes) | Value::ByteArray(bytes) => Some(normalize_group_key(&bytes)),
+        other => Some(normalize_group_key(
+            term::format_as_erlang(&other).as_bytes(),
+        )),
     }
 }
 
 /// The group key in an AMQP 1.0 application property that is a UUID or an unsigned long. These two
-/// types have no counterpart among headers; all others are left to [`header_key`].
-fn application_property_key(message: &Message<'_>, name: &str) -> Option<Box<str>> {
-    let sections = format::native_sections(&message.stored)?;
+/// types have no counterpart among headers; all others are left to [`key_from_header`].
+fn key_from_application_property(message: &Message<'_>, name: &str) -> Option<Box<str>> {
+    let sections = format::published_amqp10_sections(&message.stored)?;
     match sections.application_properties.get(name)? {
         amqp10::Value::Uuid(uuid) => {
             let urn = amqp10::convert::uuid_to_urn(uuid);
@@ -129,7 +132,7 @@ fn application_property_key(message: &Message<'_>, name: &str) -> Option<Box<str
 
 /// Turns a value into a group key as operators see it: bytes that are not UTF-8 are escaped, and a
 /// long value is shortened. Applying this to a group key does not change it.
-pub fn group_key(value: &[u8]) -> Box<str> {
+pub fn normalize_group_key(value: &[u8]) -> Box<str> {
     let text = match str::from_utf8(value) {
         Ok(text) => text.to_owned(),
         Err(_) => value.escape_ascii().to_string(),

@@ -8,13 +8,13 @@ use prost::Message as _;
 use warren_proto::queue::Annotations;
 
 /// The header with the time of arrival for AMQP 0-9-1 consumers, in milliseconds.
-pub(super) const TIMESTAMP: &str = "timestamp_in_ms";
+pub(super) const ARRIVAL_TIME_HEADER: &str = "timestamp_in_ms";
 /// The annotation with the time of arrival for AMQP 1.0 consumers.
-pub(crate) const RECEIVED_TIME: &str = "x-opt-rabbitmq-received-time";
+pub(crate) const RECEIVED_TIME_ANNOTATION: &str = "x-opt-rabbitmq-received-time";
 /// The header or annotation with the name of the node at which a message arrived.
-pub(crate) const ROUTED_BY: &str = "x-routed-by";
+pub(crate) const ROUTED_BY_HEADER: &str = "x-routed-by";
 /// The header or annotation with the time of a delivery, in milliseconds.
-pub(crate) const SENT_TIME: &str = "x-opt-rabbitmq-sent-time";
+pub(crate) const SENT_TIME_HEADER: &str = "x-opt-rabbitmq-sent-time";
 
 /// The message interceptors that are enabled on a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub struct Interceptors {
     /// Records at which node a message arrived.
     pub routing_node: Mode,
     /// Whether each delivery carries the time at which it was sent.
-    pub sent_time: bool,
+    pub adds_sent_time: bool,
 }
 
 /// Whether an interceptor sets its value, and whether that replaces the publisher's.
@@ -42,7 +42,7 @@ pub enum Mode {
 impl Interceptors {
     /// The encoded annotations of a message that arrives now at this node; empty if it gets none.
     #[inline]
-    pub fn incoming(self, wall_ms: fn() -> u64, node: &str) -> Vec<u8> {
+    pub fn encode_arrival_annotations(self, wall_ms: fn() -> u64, node: &str) -> Vec<u8> {
         if self.timestamp == Mode::Off && self.routing_node == Mode::Off {
             return Vec::new();
         }

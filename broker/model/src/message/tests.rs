@@ -52,7 +52,11 @@ fn annotations_change_only_headers_and_expiration() {
         delayed_ms: Some(7),
         ..Annotations::default()
     };
-    let encoded = delivered(published, &annotations, Some(DeliveryAnnotation::Offset(9)));
+    let encoded = delivered(
+        published,
+        &annotations,
+        Some(DeliveryAnnotation::StreamOffset(9)),
+    );
     assert!(encoded.ends_with(b"\x02\xff\xfe"));
     let properties = Properties::decode(&encoded).expect("well formed");
     assert_eq!(properties.expiration, None);
@@ -70,7 +74,7 @@ fn different_deduplication_headers_have_different_keys() {
             headers,
             ..Properties::default()
         };
-        deduplication_key(&payload(&properties.to_bytes(), &[]))
+        deduplication_key_digest(&payload(&properties.to_bytes(), &[]))
     };
     let text = |text: &'static str| Some(Value::LongStr(text.into()));
     assert_eq!(key(None), 0);
@@ -89,7 +93,7 @@ fn different_deduplication_headers_have_different_keys() {
     assert_eq!(distinct.len(), different.len());
     assert!(!distinct.contains(&0));
     assert_eq!(
-        deduplication_key(b"x-deduplication-header"),
+        deduplication_key_digest(b"x-deduplication-header"),
         0,
         "the name alone is not a header"
     );
@@ -99,7 +103,7 @@ use crate::types::ShortStr;
 #[test]
 fn expirations_are_decimal_milliseconds() {
     let check = |text: &str, expected: Result<u64, &str>| {
-        let read = expiration_ms(text).map_err(|error| error.text);
+        let read = parse_expiration_ms(text).map_err(|error| error.text);
         assert_eq!(
             read,
             expected.map_err(|term| format!("invalid expiration '{text}': {term}"))
@@ -152,7 +156,7 @@ fn bcc_routes_and_is_not_stored() {
         .expect("well formed")
         .expect("some keys");
     assert_eq!(copies.routing_keys, ["a", "b", "c"]);
-    let stored = Properties::decode(&copies.properties).expect("well formed");
+    let stored = Properties::decode(&copies.properties_without_bcc).expect("well formed");
     let headers = stored.headers.expect("CC is left");
     assert!(headers.contains("CC") && !headers.contains("BCC"));
     assert_eq!(stored.app_id.as_deref(), Some("app"));
@@ -188,8 +192,11 @@ fn redeliveries_have_delivery_counts() {
             .expect("headers");
         headers.get(name).and_then(Value::as_i64)
     };
-    let redelivery = |properties: &Bytes, acquired, failed| {
-        let counts = DeliveryAnnotation::Counts { acquired, failed };
+    let redelivery = |properties: &Bytes, acquired_count, failed_count| {
+        let counts = DeliveryAnnotation::DeliveryCounts {
+            acquired_count,
+            failed_count,
+        };
         delivered(properties, &Annotations::default(), Some(counts))
     };
     let once = redelivery(&whole, 1, 0);
@@ -217,7 +224,7 @@ fn a_message_groups_key_is_a_bounded_text() {
             headers: Some(Table(vec![("k".into(), value)])),
             ..Properties::default()
         };
-        group_key::GroupBy::Header("k".into()).key(&payload(&properties.to_bytes(), &[]))
+        group_key::GroupBy::Header("k".into()).group_key_of(&payload(&properties.to_bytes(), &[]))
     };
     for (value, text) in [
         (Value::I8(7), "7"),
@@ -236,7 +243,7 @@ fn a_message_groups_key_is_a_bounded_text() {
         "{one}"
     );
     assert_eq!(
-        group_key::group_key(one.as_bytes()),
+        group_key::normalize_group_key(one.as_bytes()),
         one,
         "an operator can name it"
     );

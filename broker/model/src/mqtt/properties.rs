@@ -50,17 +50,17 @@ pub struct Properties {
 
 impl Properties {
     /// The User Properties, in their order.
-    pub fn user(&self) -> impl Iterator<Item = (&str, &str)> {
-        Forwarded(&self.forwarded).user()
+    pub fn user_properties(&self) -> impl Iterator<Item = (&str, &str)> {
+        ForwardedProperties(&self.forwarded).user_properties()
     }
 }
 
 /// A view of the encoded properties in [`Properties::forwarded`]. Reading stops without an error at
 /// the first malformed one.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Forwarded<'a>(pub &'a [u8]);
+pub struct ForwardedProperties<'a>(pub &'a [u8]);
 
-/// One property in [`Forwarded`].
+/// One property in [`ForwardedProperties`].
 struct EncodedProperty<'a> {
     id: u8,
     /// The name of a User Property; empty for all other properties.
@@ -68,7 +68,7 @@ struct EncodedProperty<'a> {
     value: &'a [u8],
 }
 
-impl<'a> Forwarded<'a> {
+impl<'a> ForwardedProperties<'a> {
     /// The value of the first property with the identifier `id`.
     pub fn get(self, id: u8) -> Option<&'a [u8]> {
         let property = self.iter().find(|property| property.id == id)?;
@@ -76,12 +76,12 @@ impl<'a> Forwarded<'a> {
     }
 
     /// The value of the first property with the identifier `id`, if it is UTF-8.
-    pub fn text(self, id: u8) -> Option<&'a str> {
+    pub fn get_text(self, id: u8) -> Option<&'a str> {
         str::from_utf8(self.get(id)?).ok()
     }
 
     /// The names and values of the User Properties, in their order.
-    pub fn user(self) -> impl Iterator<Item = (&'a str, &'a str)> {
+    pub fn user_properties(self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let user_properties = self.iter().filter(|property| property.id == USER_PROPERTY);
         user_properties.filter_map(|property| {
             let name = str::from_utf8(property.name).ok()?;
@@ -115,7 +115,7 @@ fn take_property<'a>(input: &mut &'a [u8]) -> Option<EncodedProperty<'a>> {
 
 /// Appends a property that consists of strings or binaries, unless one of them is too long for
 /// MQTT.
-pub fn put(out: &mut Vec<u8>, id: u8, parts: &[&[u8]]) {
+pub fn put_property(out: &mut Vec<u8>, id: u8, parts: &[&[u8]]) {
     if parts.iter().all(|part| u16::try_from(part.len()).is_ok()) {
         out.push(id);
         for part in parts {
@@ -141,10 +141,10 @@ pub fn take_binary<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// Whether an MQTT string may have this character. The standard forbids U+0000, and lets a receiver
-/// refuse control characters and noncharacters (section 1.5.4). Some clients do, so one such
-/// message would disconnect them again and again.
+/// refuse control characters and noncharacters (section 1.5.4). Some clients refuse them by
+/// disconnecting, and would do so on every redelivery of such a message.
 #[inline]
-pub fn is_allowed(character: char) -> bool {
+pub fn is_allowed_in_string(character: char) -> bool {
     // The last two code points of each Unicode plane are noncharacters too.
     let ends_plane = u32::from(character) & 0xfffe == 0xfffe;
     let is_noncharacter = matches!(character, '\u{fdd0}'..='\u{fdef}') || ends_plane;
@@ -153,8 +153,8 @@ pub fn is_allowed(character: char) -> bool {
 
 /// The bytes as a string, if MQTT allows it.
 #[inline]
-pub fn as_text(bytes: &[u8]) -> Option<&str> {
+pub fn as_mqtt_string(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes)
         .ok()
-        .filter(|text| text.chars().all(is_allowed))
+        .filter(|text| text.chars().all(is_allowed_in_string))
 }

@@ -1,23 +1,24 @@
 //! What is stored as the properties of a message from an MQTT publisher. This is a storage format.
 //!
 //! ```text
-//! envelope = flags:u8 client_id:string [interval_s:u32 received_ms:u64 if EXPIRES]
-//!            [exchange:string routing_key:string if HAS_REPLY] forwarded
+//! envelope = flags:u8 client_id:string [interval_s:u32 received_at_ms:u64 if FLAG_HAS_EXPIRY]
+//!            [exchange:string routing_key:string if FLAG_HAS_REPLY] forwarded
 //! ```
 //!
-//! The lowest two bits of the flags are the QoS. `forwarded` are the encoded MQTT properties that
-//! pass from the publisher to subscribers. Numbers and strings are encoded as in MQTT.
+//! The lowest two bits of the flags are the QoS. `forwarded_properties` are the encoded MQTT
+//! properties that pass from the publisher to subscribers. Numbers and strings are encoded as in
+//! MQTT.
 
 use bytes::{Buf as _, Bytes};
 
 use super::Qos;
-use super::properties::{Forwarded, put_binary, take_binary};
+use super::properties::{ForwardedProperties, put_binary, take_binary};
 
 // The bits of the envelope's flags.
 const QOS_MASK: u8 = 3;
-const RETAIN: u8 = 4;
-const EXPIRES: u8 = 8;
-const HAS_REPLY: u8 = 16;
+const FLAG_RETAIN: u8 = 4;
+const FLAG_HAS_EXPIRY: u8 = 8;
+const FLAG_HAS_REPLY: u8 = 16;
 
 /// Ten years, the longest expiration that AMQP 0-9-1 allows.
 const TTL_S_MAX: u32 = 315_360_000;
@@ -31,8 +32,8 @@ pub(crate) struct Envelope<'a> {
     pub expiry: Option<Expiry>,
     /// The exchange and the routing key for the Response Topic. They are stored because queues do
     /// not know the MQTT settings that are needed to derive them.
-    pub reply: Option<(&'a str, &'a str)>,
-    pub forwarded: Forwarded<'a>,
+    pub reply_exchange_and_key: Option<(&'a str, &'a str)>,
+    pub forwarded_properties: ForwardedProperties<'a>,
 }
 
 /// A Message Expiry Interval.
@@ -40,7 +41,7 @@ pub(crate) struct Envelope<'a> {
 pub(crate) struct Expiry {
     pub interval_s: u32,
     /// When the interval began, in milliseconds since 1970; 0 if that is unknown.
-    pub received_ms: u64,
+    pub received_at_ms: u64,
 }
 
 impl Expiry {
@@ -55,16 +56,16 @@ impl<'a> Envelope<'a> {
     #[inline]
     pub(crate) fn encode(&self) -> Bytes {
         let mut flags = self.qos as u8;
-        let mut len = 1 + 2 + self.client_id.len() + self.forwarded.0.len();
+        let mut len = 1 + 2 + self.client_id.len() + self.forwarded_properties.0.len();
         if self.retain {
-            flags |= RETAIN;
+            flags |= FLAG_RETAIN;
         }
         if self.expiry.is_some() {
-            flags |= EXPIRES;
+            flags |= FLAG_HAS_EXPIRY;
             len += size_of::<u32>() + size_of::<u64>();
         }
-        if let Some((exchange, key)) = self.reply {
-            flags |= HAS_REPLY;
+        if let Some((exchange, key)) = self.reply_exchange_and_key {
+            flags |= FLAG_HAS_REPLY;
             len += 2 + exchange.len() + 2 + key.len();
         }
 
@@ -74,17 +75,17 @@ impl<'a> Envelope<'a> {
         put_binary(&mut out, self.client_id);
         if let Some(Expiry {
             interval_s,
-            received_ms,
+            received_at_ms,
         }) = self.expiry
         {
             out.extend_from_slice(&interval_s.to_be_bytes());
-            out.extend_from_slice(&received_ms.to_be_bytes());
+            out.extend_from_slice(&received_at_ms.to_be_bytes());
         }
-        if let Some((exchange, key)) = self.reply {
+        if let Some((exchange, key)) = self.reply_exchange_and_key {
             put_binary(&mut out, exchange.as_bytes());
             put_binary(&mut out, key.as_bytes());
         }
-        out.extend_from_slice(self.forwarded.0);
+        out.extend_from_slice(self.forwarded_properties.0);
         out.into()
     }
 
@@ -96,29 +97,29 @@ impl<'a> Envelope<'a> {
         let client_id = take_binary(&mut input)?;
 
         let mut expiry = None;
-        if flags & EXPIRES != 0 {
+        if flags & FLAG_HAS_EXPIRY != 0 {
             let interval_s = input.try_get_u32().ok()?;
-            let received_ms = input.try_get_u64().ok()?;
+            let received_at_ms = input.try_get_u64().ok()?;
             expiry = Some(Expiry {
                 interval_s,
-                received_ms,
+                received_at_ms,
             });
         }
 
-        let mut reply = None;
-        if flags & HAS_REPLY != 0 {
+        let mut reply_exchange_and_key = None;
+        if flags & FLAG_HAS_REPLY != 0 {
             let exchange = str::from_utf8(take_binary(&mut input)?).ok()?;
             let routing_key = str::from_utf8(take_binary(&mut input)?).ok()?;
-            reply = Some((exchange, routing_key));
+            reply_exchange_and_key = Some((exchange, routing_key));
         }
 
         Some(Self {
             qos,
-            retain: flags & RETAIN != 0,
+            retain: flags & FLAG_RETAIN != 0,
             client_id,
             expiry,
-            reply,
-            forwarded: Forwarded(input),
+            reply_exchange_and_key,
+            forwarded_properties: ForwardedProperties(input),
         })
     }
 }

@@ -101,8 +101,10 @@ fn the_bounds_are_wide_enough_for_the_longest_names() {
 #[test]
 fn steps_cover_the_whole_name_and_cannot_be_raised() {
     let steps = |pattern: &str, name: &str| {
-        let outcome = Pattern::new(pattern).expect(pattern).try_match(name, 4_096);
-        outcome.map(|result| result.steps)
+        let outcome = Pattern::new(pattern)
+            .expect(pattern)
+            .match_within_budget(name, 4_096);
+        outcome.map(|result| result.cost_in_steps)
     };
     let long = "a".repeat(250) + "1b";
     assert_eq!(steps(r"^orders\.", &long), Some(4));

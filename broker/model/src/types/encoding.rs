@@ -14,7 +14,7 @@ pub enum Error {
     Truncated,
     /// The input continues after its last field.
     #[error("bytes are left over after its last field")]
-    Trailing,
+    TrailingBytes,
     /// A short string is not valid UTF-8.
     #[error("Malformed UTF-8 in shortstr")]
     MalformedUtf8,
@@ -52,7 +52,7 @@ pub struct Reader<'a> {
     /// Selects the next bit in `bit_octet`; 0 if the next bit starts a new octet.
     bit_mask: u8,
     /// Whether a table may have at most [`VALUES_MAX`](super::table::VALUES_MAX) values.
-    pub(super) limits_tables: bool,
+    pub(super) limits_table_values: bool,
 }
 
 impl<'a> Reader<'a> {
@@ -65,15 +65,15 @@ impl<'a> Reader<'a> {
             end: source.len(),
             bit_octet: 0,
             bit_mask: 0,
-            limits_tables: false,
+            limits_table_values: false,
         }
     }
 
     /// Creates a reader that refuses a table with more than
     /// [`VALUES_MAX`](super::table::VALUES_MAX) values.
-    pub fn limited(source: &'a Bytes) -> Self {
+    pub fn with_table_value_limit(source: &'a Bytes) -> Self {
         Self {
-            limits_tables: true,
+            limits_table_values: true,
             ..Self::new(source)
         }
     }
@@ -94,13 +94,13 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     ///
-    /// [`Error::Trailing`] if some are left.
+    /// [`Error::TrailingBytes`] if some are left.
     #[inline]
-    pub fn finish(&self) -> Result<(), Error> {
+    pub fn expect_end(&self) -> Result<(), Error> {
         if self.is_at_end() {
             Ok(())
         } else {
-            Err(Error::Trailing)
+            Err(Error::TrailingBytes)
         }
     }
 
@@ -124,7 +124,7 @@ impl<'a> Reader<'a> {
 
     /// Reads the next `N` bytes.
     #[inline]
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
         let start = self.skip(N)?;
         let mut array = [0; N];
         array.copy_from_slice(&self.source[start..start + N]);
@@ -138,7 +138,7 @@ impl<'a> Reader<'a> {
     /// [`Error::Truncated`] if the input ends first.
     #[inline]
     pub fn octet(&mut self) -> Result<u8, Error> {
-        self.array().map(u8::from_be_bytes)
+        self.read_array().map(u8::from_be_bytes)
     }
 
     /// Reads a big-endian 16-bit integer.
@@ -148,7 +148,7 @@ impl<'a> Reader<'a> {
     /// [`Error::Truncated`] if the input ends first.
     #[inline]
     pub fn short(&mut self) -> Result<u16, Error> {
-        self.array().map(u16::from_be_bytes)
+        self.read_array().map(u16::from_be_bytes)
     }
 
     /// Reads a big-endian 32-bit integer.
@@ -158,7 +158,7 @@ impl<'a> Reader<'a> {
     /// [`Error::Truncated`] if the input ends first.
     #[inline]
     pub fn long(&mut self) -> Result<u32, Error> {
-        self.array().map(u32::from_be_bytes)
+        self.read_array().map(u32::from_be_bytes)
     }
 
     /// Reads a big-endian 64-bit integer.
@@ -168,7 +168,7 @@ impl<'a> Reader<'a> {
     /// [`Error::Truncated`] if the input ends first.
     #[inline]
     pub fn long_long(&mut self) -> Result<u64, Error> {
-        self.array().map(u64::from_be_bytes)
+        self.read_array().map(u64::from_be_bytes)
     }
 
     /// Reads one bit. Consecutive bits share an octet, the first in its lowest bit.
@@ -190,7 +190,7 @@ impl<'a> Reader<'a> {
 
     /// Reads the next `len` bytes without copying them.
     #[inline]
-    fn slice(&mut self, len: usize) -> Result<Bytes, Error> {
+    fn read_slice(&mut self, len: usize) -> Result<Bytes, Error> {
         let start = self.skip(len)?;
         Ok(self.source.slice(start..start + len))
     }
@@ -203,7 +203,7 @@ impl<'a> Reader<'a> {
     #[inline]
     pub fn short_bytes(&mut self) -> Result<Bytes, Error> {
         let len = self.octet()?;
-        self.slice(len.into())
+        self.read_slice(len.into())
     }
 
     /// Reads a short string: a one-octet length and that many bytes of UTF-8.
@@ -224,7 +224,7 @@ impl<'a> Reader<'a> {
     #[inline]
     pub fn long_str(&mut self) -> Result<Bytes, Error> {
         let len = self.long()?;
-        self.slice(len as usize)
+        self.read_slice(len as usize)
     }
 
     /// Skips a short string without validating its UTF-8.
@@ -258,7 +258,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     ///
     /// [`Error::Truncated`] if fewer bytes are left than the length says.
-    pub fn nested(&mut self) -> Result<Self, Error> {
+    pub fn length_prefixed_reader(&mut self) -> Result<Self, Error> {
         let len = self.long()? as usize;
         let start = self.skip(len)?;
         Ok(Self {

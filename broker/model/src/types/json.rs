@@ -18,7 +18,7 @@ pub struct FieldNameError {
 /// # Errors
 ///
 /// If a key, at any depth, has more than 255 bytes.
-pub fn from_json(fields: &Map<String, Json>) -> Result<Table, FieldNameError> {
+pub fn table_from_json(fields: &Map<String, Json>) -> Result<Table, FieldNameError> {
     let mut table = Table::new();
     for (name, value) in fields {
         let field_name = ShortStr::try_from(name.clone()).map_err(|reason| FieldNameError {
@@ -43,6 +43,6 @@ fn to_field(value: &Json) -> Result<Field, FieldNameError> {
         },
         Json::String(text) => Field::LongStr(Bytes::copy_from_slice(text.as_bytes())),
         Json::Array(items) => Field::Array(items.iter().map(to_field).collect::<Result<_, _>>()?),
-        Json::Object(fields) => Field::Table(from_json(fields)?),
+        Json::Object(fields) => Field::Table(table_from_json(fields)?),
     })
 }

@@ -22,14 +22,14 @@ mod flag {
     pub(super) const EXPIRATION: u16 = 1 << 8;
     pub(super) const MESSAGE_ID: u16 = 1 << 7;
     pub(super) const TIMESTAMP: u16 = 1 << 6;
-    pub(super) const KIND: u16 = 1 << 5;
+    pub(super) const TYPE: u16 = 1 << 5;
     pub(super) const USER_ID: u16 = 1 << 4;
     pub(super) const APP_ID: u16 = 1 << 3;
     pub(super) const CLUSTER_ID: u16 = 1 << 2;
     /// This flag is not assigned to a property. Like RabbitMQ, we ignore it and pass it on.
     pub(super) const UNUSED: u16 = 1 << 1;
     /// Announces a second word of flags, which no property needs.
-    pub(super) const MORE: u16 = 1;
+    pub(super) const CONTINUATION: u16 = 1;
 }
 
 /// The properties that the broker itself uses.
@@ -65,9 +65,9 @@ pub fn peek_properties(properties: &Bytes) -> Result<PropertySummary, Error> {
             flag::HEADERS => summary.headers = Some(properties.slice(range)),
             flag::DELIVERY_MODE => summary.delivery_mode = properties.get(range.start).copied(),
             flag::PRIORITY => summary.priority = properties.get(range.start).copied(),
-            flag::EXPIRATION => summary.expiration = Some(short_str(properties, range)?),
-            flag::REPLY_TO => summary.reply_to = Some(short_str(properties, range)?),
-            flag::USER_ID => summary.user_id = Some(short_str(properties, range)?),
+            flag::EXPIRATION => summary.expiration = Some(short_str_at(properties, range)?),
+            flag::REPLY_TO => summary.reply_to = Some(short_str_at(properties, range)?),
+            flag::USER_ID => summary.user_id = Some(short_str_at(properties, range)?),
             _ => {}
         }
         Ok(())
@@ -125,7 +125,7 @@ pub fn with_headers(
 /// # Errors
 ///
 /// If `properties` or `replacements` are malformed.
-pub fn with_replaced(
+pub fn with_properties_replaced(
     properties: &Bytes,
     replacements: &Bytes,
     keep_user_id: bool,
@@ -168,7 +168,7 @@ pub fn with_reply_to(properties: &Bytes, reply_to: &str) -> Result<Bytes, Error>
         return Ok(properties.clone());
     };
 
-    let reply_to = ShortStr::cut(reply_to);
+    let reply_to = ShortStr::truncated(reply_to);
     let mut out = BytesMut::with_capacity(properties.len() - old_range.len() + 1 + reply_to.len());
     out.put_slice(&properties[..old_range.start]);
     encoding::put_short_bytes(&mut out, reply_to.as_bytes());
@@ -187,7 +187,7 @@ pub struct RawIds<'a> {
 
 /// Finds the message id and the correlation id in encoded properties. Malformed properties have
 /// neither.
-pub fn raw_ids(properties: &Bytes) -> RawIds<'_> {
+pub fn find_raw_ids(properties: &Bytes) -> RawIds<'_> {
     let mut ids = RawIds::default();
     let result = visit_properties(properties, |flag, range| {
         let after_length = range.start + 1..range.end;
@@ -212,7 +212,7 @@ fn visit_properties(
 ) -> Result<(), Error> {
     let mut reader = Reader::new(properties);
     let mut flags = reader.short()?;
-    if flags & flag::MORE != 0 {
+    if flags & flag::CONTINUATION != 0 {
         return Err(Error::UnknownFlags);
     }
     flags &= !flag::UNUSED;
@@ -224,7 +224,7 @@ fn visit_properties(
 
         let start = reader.position();
         match flag {
-            flag::HEADERS => table::check(&mut reader)?,
+            flag::HEADERS => table::validate_and_skip(&mut reader)?,
             flag::DELIVERY_MODE | flag::PRIORITY => {
                 reader.octet()?;
             }
@@ -235,16 +235,16 @@ fn visit_properties(
         }
         visit(flag, start..reader.position())?;
     }
-    reader.finish()
+    reader.expect_end()
 }
 
 /// The short string that is encoded in `range`. Fails if it is not UTF-8.
-fn short_str(properties: &Bytes, range: Range<usize>) -> Result<ShortStr, Error> {
-    Ok(ShortStr::try_from(short_bytes(properties, range))?)
+fn short_str_at(properties: &Bytes, range: Range<usize>) -> Result<ShortStr, Error> {
+    Ok(ShortStr::try_from(short_bytes_at(properties, range))?)
 }
 
 /// The contents of the short string that is encoded in `range`, without its length octet.
-fn short_bytes(properties: &Bytes, range: Range<usize>) -> Bytes {
+fn short_bytes_at(properties: &Bytes, range: Range<usize>) -> Bytes {
     properties.slice(range.start + 1..range.end)
 }
 
@@ -296,7 +296,7 @@ impl Properties {
     pub fn decode(bytes: &Bytes) -> Result<Self, Error> {
         let mut properties = Self::default();
         visit_properties(bytes, |flag, range| {
-            let lossy = |range| Some(ShortStr::lossy(short_bytes(bytes, range)));
+            let lossy = |range| Some(ShortStr::from_utf8_lossy(short_bytes_at(bytes, range)));
             match flag {
                 flag::CONTENT_TYPE => properties.content_type = lossy(range),
                 flag::CONTENT_ENCODING => properties.content_encoding = lossy(range),
@@ -304,12 +304,12 @@ impl Properties {
                 flag::DELIVERY_MODE => properties.delivery_mode = bytes.get(range.start).copied(),
                 flag::PRIORITY => properties.priority = bytes.get(range.start).copied(),
                 flag::CORRELATION_ID => properties.correlation_id = lossy(range),
-                flag::REPLY_TO => properties.reply_to = Some(short_str(bytes, range)?),
-                flag::EXPIRATION => properties.expiration = Some(short_str(bytes, range)?),
+                flag::REPLY_TO => properties.reply_to = Some(short_str_at(bytes, range)?),
+                flag::EXPIRATION => properties.expiration = Some(short_str_at(bytes, range)?),
                 flag::MESSAGE_ID => properties.message_id = lossy(range),
                 flag::TIMESTAMP => properties.timestamp = (&bytes[range]).try_get_u64().ok(),
-                flag::KIND => properties.kind = lossy(range),
-                flag::USER_ID => properties.user_id = Some(short_str(bytes, range)?),
+                flag::TYPE => properties.kind = lossy(range),
+                flag::USER_ID => properties.user_id = Some(short_str_at(bytes, range)?),
                 flag::APP_ID => properties.app_id = lossy(range),
                 flag::CLUSTER_ID => properties.cluster_id = lossy(range),
                 _ => {}
@@ -320,7 +320,7 @@ impl Properties {
     }
 
     /// Removes the largest headers until the encoded properties have at most `len_max` bytes.
-    pub fn shrink_to(&mut self, len_max: usize) {
+    pub fn drop_headers_to_fit(&mut self, len_max: usize) {
         let mut excess = self.to_bytes().len().saturating_sub(len_max);
         if excess == 0 {
             return;
@@ -351,8 +351,8 @@ impl Properties {
         out.put_u16(0);
 
         let mut flags = 0;
-        flags |= put_string(out, flag::CONTENT_TYPE, &self.content_type);
-        flags |= put_string(out, flag::CONTENT_ENCODING, &self.content_encoding);
+        flags |= put_optional_string(out, flag::CONTENT_TYPE, &self.content_type);
+        flags |= put_optional_string(out, flag::CONTENT_ENCODING, &self.content_encoding);
         if let Some(table) = &self.headers {
             flags |= flag::HEADERS;
             table.encode(out);
@@ -365,18 +365,18 @@ impl Properties {
             flags |= flag::PRIORITY;
             out.put_u8(priority);
         }
-        flags |= put_string(out, flag::CORRELATION_ID, &self.correlation_id);
-        flags |= put_string(out, flag::REPLY_TO, &self.reply_to);
-        flags |= put_string(out, flag::EXPIRATION, &self.expiration);
-        flags |= put_string(out, flag::MESSAGE_ID, &self.message_id);
+        flags |= put_optional_string(out, flag::CORRELATION_ID, &self.correlation_id);
+        flags |= put_optional_string(out, flag::REPLY_TO, &self.reply_to);
+        flags |= put_optional_string(out, flag::EXPIRATION, &self.expiration);
+        flags |= put_optional_string(out, flag::MESSAGE_ID, &self.message_id);
         if let Some(seconds) = self.timestamp {
             flags |= flag::TIMESTAMP;
             out.put_u64(seconds);
         }
-        flags |= put_string(out, flag::KIND, &self.kind);
-        flags |= put_string(out, flag::USER_ID, &self.user_id);
-        flags |= put_string(out, flag::APP_ID, &self.app_id);
-        flags |= put_string(out, flag::CLUSTER_ID, &self.cluster_id);
+        flags |= put_optional_string(out, flag::TYPE, &self.kind);
+        flags |= put_optional_string(out, flag::USER_ID, &self.user_id);
+        flags |= put_optional_string(out, flag::APP_ID, &self.app_id);
+        flags |= put_optional_string(out, flag::CLUSTER_ID, &self.cluster_id);
 
         out[start..start + 2].copy_from_slice(&flags.to_be_bytes());
     }
@@ -391,7 +391,7 @@ impl Properties {
 
 /// Appends a string property if it is present. Returns the flag to set: `flag`, or 0 if the
 /// property is absent.
-fn put_string(out: &mut BytesMut, flag: u16, property: &Option<ShortStr>) -> u16 {
+fn put_optional_string(out: &mut BytesMut, flag: u16, property: &Option<ShortStr>) -> u16 {
     let Some(string) = property else {
         return 0;
     };

@@ -50,15 +50,17 @@ impl ShortStr {
     }
 
     /// Copies as much of `text` as fits, cut at a character boundary.
-    pub fn cut(text: &str) -> Self {
-        Self(Bytes::copy_from_slice(cut_to(text, LEN_MAX).as_bytes()))
+    pub fn truncated(text: &str) -> Self {
+        Self(Bytes::copy_from_slice(
+            truncate_at_char_boundary(text, LEN_MAX).as_bytes(),
+        ))
     }
 
     /// Accepts any bytes: invalid UTF-8 becomes U+FFFD, and the result is truncated to fit.
-    pub(super) fn lossy(bytes: Bytes) -> Self {
+    pub(super) fn from_utf8_lossy(bytes: Bytes) -> Self {
         match Self::try_from(bytes.clone()) {
             Ok(valid) => valid,
-            Err(_) => Self::cut(&String::from_utf8_lossy(&bytes)),
+            Err(_) => Self::truncated(&String::from_utf8_lossy(&bytes)),
         }
     }
 
@@ -101,7 +103,7 @@ impl ShortStr {
 }
 
 /// The longest prefix of `text` that has at most `len_max` bytes and ends between characters.
-pub fn cut_to(text: &str, len_max: usize) -> &str {
+pub fn truncate_at_char_boundary(text: &str, len_max: usize) -> &str {
     &text[..text.floor_char_boundary(len_max)]
 }
 

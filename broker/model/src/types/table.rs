@@ -28,9 +28,9 @@ pub struct Table(pub Vec<(ShortStr, Value)>);
 /// A field table that is kept in its encoded form to save memory. Many small fields take forty
 /// times as much memory when they are decoded.
 #[derive(Clone, Debug, Default)]
-pub struct PackedTable(Bytes);
+pub struct EncodedTable(Bytes);
 
-impl PackedTable {
+impl EncodedTable {
     /// The encoded fields. Equal tables may have them in different orders.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
@@ -42,7 +42,7 @@ impl PackedTable {
     }
 
     /// The decoded table.
-    pub fn unpack(&self) -> Table {
+    pub fn decode(&self) -> Table {
         if self.0.is_empty() {
             return Table::new();
         }
@@ -50,7 +50,7 @@ impl PackedTable {
     }
 }
 
-impl From<&Table> for PackedTable {
+impl From<&Table> for EncodedTable {
     fn from(table: &Table) -> Self {
         if table.is_empty() {
             Self(Bytes::new())
@@ -60,9 +60,9 @@ impl From<&Table> for PackedTable {
     }
 }
 
-impl PartialEq for PackedTable {
+impl PartialEq for EncodedTable {
     fn eq(&self, other: &Self) -> bool {
-        self.0 == other.0 || self.unpack() == other.unpack()
+        self.0 == other.0 || self.decode() == other.decode()
     }
 }
 
@@ -125,7 +125,7 @@ impl Table {
     pub fn decode(bytes: &Bytes) -> Result<Self, Error> {
         let mut reader = Reader::new(bytes);
         let table = Self::read(&mut reader)?;
-        reader.finish()?;
+        reader.expect_end()?;
         Ok(table)
     }
 
@@ -144,14 +144,18 @@ impl Table {
     /// # Errors
     ///
     /// If the table is malformed, nested too deep, or has too many values for a
-    /// [limited](Reader::limited) reader.
+    /// [limited](Reader::with_table_value_limit) reader.
     pub fn read(reader: &mut Reader<'_>) -> Result<Self, Error> {
-        let mut values_left = if reader.limits_tables {
+        let mut values_left = if reader.limits_table_values {
             VALUES_MAX
         } else {
             usize::MAX
         };
-        read_fields(reader.nested()?, DEPTH_MAX, &mut values_left)
+        read_fields(
+            reader.length_prefixed_reader()?,
+            DEPTH_MAX,
+            &mut values_left,
+        )
     }
 
     /// Appends the table, its four-octet length first.
@@ -222,7 +226,7 @@ impl Table {
 
     /// The number of values in the table, including nested ones.
     pub fn count_values(&self) -> usize {
-        self.0.iter().map(|(_, value)| value.count()).sum()
+        self.0.iter().map(|(_, value)| value.count_values()).sum()
     }
 
     /// Whether the table has no fields.
@@ -242,7 +246,7 @@ impl Table {
     }
 
     /// The fields, stably sorted by name.
-    fn sorted(&self) -> Vec<&(ShortStr, Value)> {
+    fn sorted_fields(&self) -> Vec<&(ShortStr, Value)> {
         let mut fields: Vec<_> = self.0.iter().collect();
         fields.sort_by(|(one, _), (other, _)| one.cmp(other));
         fields
@@ -274,7 +278,7 @@ impl Value {
     }
 
     /// The octet that stands for the type in the encoding.
-    pub const fn tag(&self) -> u8 {
+    pub const fn type_tag(&self) -> u8 {
         match self {
             Self::Bool(_) => b't',
             Self::I8(_) => b'b',
@@ -343,9 +347,9 @@ impl Value {
     }
 
     /// Counts this value and those nested in it.
-    fn count(&self) -> usize {
+    fn count_values(&self) -> usize {
         let nested_count = match self {
-            Self::Array(values) => values.iter().map(Self::count).sum(),
+            Self::Array(values) => values.iter().map(Self::count_values).sum(),
             Self::Table(table) => table.count_values(),
             _ => 0,
         };
@@ -365,7 +369,7 @@ impl Value {
 
     /// Appends the type's octet and the value.
     pub fn encode(&self, out: &mut BytesMut) {
-        out.put_u8(self.tag());
+        out.put_u8(self.type_tag());
         match self {
             Self::Bool(value) => out.put_u8(u8::from(*value)),
             Self::I8(value) => out.put_i8(*value),
@@ -418,7 +422,7 @@ impl Value {
             },
             b'S' => Self::LongStr(reader.long_str()?),
             b'A' => {
-                let mut nested = reader.nested()?;
+                let mut nested = reader.length_prefixed_reader()?;
                 let depth_left = depth_left.checked_sub(1).ok_or(Error::TooDeep)?;
                 let mut values = Vec::new();
                 while !nested.is_at_end() {
@@ -427,7 +431,11 @@ impl Value {
                 Self::Array(values)
             }
             b'T' => Self::Timestamp(reader.long_long()?),
-            b'F' => Self::Table(read_fields(reader.nested()?, depth_left, values_left)?),
+            b'F' => Self::Table(read_fields(
+                reader.length_prefixed_reader()?,
+                depth_left,
+                values_left,
+            )?),
             b'x' => Self::ByteArray(reader.long_str()?),
             b'V' => Self::Void,
             other => return Err(Error::UnknownFieldType(other)),
@@ -453,8 +461,8 @@ fn read_fields(
 }
 
 /// Validates a table as [`Table::read`] does and moves `reader` past it, without allocating.
-pub(super) fn check(reader: &mut Reader<'_>) -> Result<(), Error> {
-    check_fields(reader.nested()?, DEPTH_MAX)
+pub(super) fn validate_and_skip(reader: &mut Reader<'_>) -> Result<(), Error> {
+    check_fields(reader.length_prefixed_reader()?, DEPTH_MAX)
 }
 
 /// Validates names and values until `reader` is at its end, as [`read_fields`] would read them.
@@ -468,7 +476,7 @@ fn check_fields(mut reader: Reader<'_>, depth_left: usize) -> Result<(), Error> 
 }
 
 /// Validates a type tag and its value, and moves `reader` past them. The tags are those of
-/// [`Value::tag`].
+/// [`Value::type_tag`].
 fn check_value(reader: &mut Reader<'_>, depth_left: usize) -> Result<(), Error> {
     let len = match reader.octet()? {
         b'V' => 0,
@@ -478,9 +486,9 @@ fn check_value(reader: &mut Reader<'_>, depth_left: usize) -> Result<(), Error> 
         b'D' => 5,
         b'l' | b'L' | b'd' | b'T' => 8,
         b'S' | b'x' => reader.long()? as usize,
-        b'F' => return check_fields(reader.nested()?, depth_left),
+        b'F' => return check_fields(reader.length_prefixed_reader()?, depth_left),
         b'A' => {
-            let mut nested = reader.nested()?;
+            let mut nested = reader.length_prefixed_reader()?;
             let depth_left = depth_left.checked_sub(1).ok_or(Error::TooDeep)?;
             while !nested.is_at_end() {
                 check_value(&mut nested, depth_left)?;
@@ -515,7 +523,7 @@ impl PartialEq for Table {
         if has_same_order {
             self.0 == other.0
         } else {
-            self.sorted() == other.sorted()
+            self.sorted_fields() == other.sorted_fields()
         }
     }
 }
@@ -531,7 +539,7 @@ impl PartialOrd for Table {
 /// An arbitrary total order that is consistent with equality, so that tables can be map keys.
 impl Ord for Table {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.sorted().cmp(&other.sorted())
+        self.sorted_fields().cmp(&other.sorted_fields())
     }
 }
 
@@ -580,7 +588,7 @@ impl Ord for Value {
             (Self::Array(one), Self::Array(other)) => one.cmp(other),
             (Self::Timestamp(one), Self::Timestamp(other)) => one.cmp(other),
             (Self::Table(one), Self::Table(other)) => one.cmp(other),
-            _ => self.tag().cmp(&other.tag()),
+            _ => self.type_tag().cmp(&other.type_tag()),
         }
     }
 }

@@ -4,15 +4,15 @@ use crate::types::{ShortStr, Value};
 
 /// Formats a value for an error text that puts its own quotes around it: strings appear without
 /// Erlang notation.
-pub fn text(value: &Value) -> String {
+pub fn format_unquoted(value: &Value) -> String {
     match value {
         Value::LongStr(text) | Value::ByteArray(text) => String::from_utf8_lossy(text).into_owned(),
-        other => print(other),
+        other => format_as_erlang(other),
     }
 }
 
 /// Formats a value as an Erlang term.
-pub fn print(value: &Value) -> String {
+pub fn format_as_erlang(value: &Value) -> String {
     match value {
         Value::Bool(boolean) => boolean.to_string(),
         Value::F32(number) => format!("{number:?}"),
@@ -27,13 +27,17 @@ pub fn print(value: &Value) -> String {
         Value::Array(values) => {
             let terms: Vec<_> = values
                 .iter()
-                .map(|value| format!("{{{},{}}}", value.type_name(), print(value)))
+                .map(|value| format!("{{{},{}}}", value.type_name(), format_as_erlang(value)))
                 .collect();
             format!("[{}]", terms.join(","))
         }
         Value::Table(table) => {
             let print_field = |(name, value): &(ShortStr, Value)| {
-                format!("{{<<\"{name}\">>,{},{}}}", value.type_name(), print(value))
+                format!(
+                    "{{<<\"{name}\">>,{},{}}}",
+                    value.type_name(),
+                    format_as_erlang(value)
+                )
             };
             let terms: Vec<_> = table.iter().map(print_field).collect();
             format!("[{}]", terms.join(","))

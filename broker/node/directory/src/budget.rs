@@ -5,7 +5,7 @@
 //! the others notice nothing.
 //!
 //! Memory that cannot be reclaimed, such as deliveries in the output, is rationed earlier: see
-//! [`HeldMemory::share`].
+//! [`HeldMemory::fair_share_bytes`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,7 +16,7 @@ use crate::metrics::METRICS;
 
 /// Connections that hold fewer bytes than this are not counted when the node's limit is divided
 /// into shares.
-const COUNTED_MIN: usize = 64 << 10;
+const LARGE_HOLDER_BYTES_MIN: usize = 64 << 10;
 
 /// The kinds of memory that a node limits. Each has a [`NodeMemory`] of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,53 +32,59 @@ pub enum Budget {
     /// Memory that only makes deliveries faster: the copies of their indexes that leaders need to
     /// deliver messages before the commit, and the large sub-entries that streams have
     /// decompressed.
-    Previews,
+    PreviewMachines,
     /// The messages that transient queues have not paged out.
-    Transient,
+    TransientQueues,
 }
 
 impl Budget {
     /// How many bytes of this budget the process uses.
-    pub fn used(self) -> u64 {
-        METRICS.budget_used.with_label_values(&[self.name()]).get() as u64
+    pub fn used_bytes(self) -> u64 {
+        METRICS
+            .budget_used_bytes
+            .with_label_values(&[self.metric_label()])
+            .get() as u64
     }
 
     /// The size of this budget in bytes; 0 until the node has set it.
-    pub fn limit(self) -> u64 {
-        METRICS.budget_limit.with_label_values(&[self.name()]).get() as u64
+    pub fn limit_bytes(self) -> u64 {
+        METRICS
+            .budget_limit_bytes
+            .with_label_values(&[self.metric_label()])
+            .get() as u64
     }
 
     /// The budget's label in metrics.
-    fn name(self) -> &'static str {
+    fn metric_label(self) -> &'static str {
         match self {
             Self::Input => "input",
             Self::InFlight => "in_flight",
             Self::Output => "output",
             Self::Channels => "channels",
-            Self::Previews => "previews",
-            Self::Transient => "transient",
+            Self::PreviewMachines => "previews",
+            Self::TransientQueues => "transient",
         }
     }
 }
 
 /// The memory that all connections of a node hold together. Clones share the same count.
 #[derive(Clone, Debug)]
-pub struct NodeMemory(Arc<Inner>);
+pub struct NodeMemory(Arc<SharedBudget>);
 
 #[derive(Debug)]
-struct Inner {
+struct SharedBudget {
     /// The limit, in bytes.
-    max: usize,
+    limit_bytes: usize,
     /// The bytes that all connections hold together.
-    held: IntGauge,
-    /// The number of connections that hold at least [`COUNTED_MIN`].
-    holders: AtomicUsize,
+    held_bytes: IntGauge,
+    /// The number of connections that hold at least [`LARGE_HOLDER_BYTES_MIN`].
+    large_holder_count: AtomicUsize,
 }
 
 impl NodeMemory {
     /// Creates an empty count with a limit of `max` bytes.
     pub fn new(max: usize) -> Self {
-        Self::counted_in(
+        Self::with_gauge(
             IntGauge::new("held", "bytes").expect("the name is valid"),
             max,
         )
@@ -86,61 +92,75 @@ impl NodeMemory {
 
     /// Creates the counter for one of this process's memory budgets, with a limit of `max` bytes.
     /// Operators see its usage and limit in the metrics.
-    pub fn of(budget: Budget, max: usize) -> Self {
-        let limit = METRICS.budget_limit.with_label_values(&[budget.name()]);
+    pub fn for_budget(budget: Budget, max: usize) -> Self {
+        let limit = METRICS
+            .budget_limit_bytes
+            .with_label_values(&[budget.metric_label()]);
         limit.set(i64::try_from(max).unwrap_or(i64::MAX));
-        Self::counted_in(METRICS.budget_used.with_label_values(&[budget.name()]), max)
+        Self::with_gauge(
+            METRICS
+                .budget_used_bytes
+                .with_label_values(&[budget.metric_label()]),
+            max,
+        )
     }
 
     /// How many bytes are held.
-    pub fn used(&self) -> usize {
-        self.0.held()
+    pub fn used_bytes(&self) -> usize {
+        self.0.held_bytes()
     }
 
     /// The limit, in bytes.
-    pub fn limit(&self) -> usize {
-        self.0.max
+    pub fn limit_bytes(&self) -> usize {
+        self.0.limit_bytes
     }
 
     /// Reserves `bytes` until the result is dropped. Returns `None` if they would exceed the limit.
-    pub fn take(&self, bytes: usize) -> Option<HeldMemory> {
+    pub fn try_reserve(&self, bytes: usize) -> Option<HeldMemory> {
         let mut held = HeldMemory::new(self.clone());
         held.set(bytes);
-        if held.is_node_above(1) {
+        if held.is_node_above_limit_times(1) {
             return None;
         }
         Some(held)
     }
 
     /// Creates a count with a limit of `max` bytes, which keeps its total in the gauge `held`.
-    fn counted_in(held: IntGauge, max: usize) -> Self {
-        let holders = AtomicUsize::new(0);
-        Self(Arc::new(Inner { max, held, holders }))
+    fn with_gauge(held_bytes: IntGauge, limit_bytes: usize) -> Self {
+        let large_holder_count = AtomicUsize::new(0);
+        Self(Arc::new(SharedBudget {
+            limit_bytes,
+            held_bytes,
+            large_holder_count,
+        }))
     }
 }
 
-impl Inner {
-    fn held(&self) -> usize {
-        self.held.get() as usize
+impl SharedBudget {
+    fn held_bytes(&self) -> usize {
+        self.held_bytes.get() as usize
     }
 
     /// The number of connections among which the limit is divided; at least 1.
     fn share_count(&self) -> usize {
-        self.holders.load(Ordering::Relaxed).max(1)
+        self.large_holder_count.load(Ordering::Relaxed).max(1)
     }
 }
 
 /// What one connection holds of a [`NodeMemory`] budget. Dropping it gives everything back.
 #[derive(Debug)]
 pub struct HeldMemory {
-    node: NodeMemory,
+    node_memory: NodeMemory,
     bytes: usize,
 }
 
 impl HeldMemory {
     /// Starts counting one connection's use of the budget `node`, at 0 bytes.
-    pub fn new(node: NodeMemory) -> Self {
-        Self { node, bytes: 0 }
+    pub fn new(node_memory: NodeMemory) -> Self {
+        Self {
+            node_memory,
+            bytes: 0,
+        }
     }
 
     /// Sets the number of bytes that the connection holds, and updates the node's total.
@@ -148,15 +168,15 @@ impl HeldMemory {
         if bytes == self.bytes {
             return;
         }
-        let NodeMemory(node) = &self.node;
-        node.held.add(bytes as i64 - self.bytes as i64);
+        let NodeMemory(node) = &self.node_memory;
+        node.held_bytes.add(bytes as i64 - self.bytes as i64);
 
-        let was_counted = self.bytes >= COUNTED_MIN;
-        let is_counted = bytes >= COUNTED_MIN;
+        let was_counted = self.bytes >= LARGE_HOLDER_BYTES_MIN;
+        let is_counted = bytes >= LARGE_HOLDER_BYTES_MIN;
         if is_counted && !was_counted {
-            node.holders.fetch_add(1, Ordering::Relaxed);
+            node.large_holder_count.fetch_add(1, Ordering::Relaxed);
         } else if was_counted && !is_counted {
-            node.holders.fetch_sub(1, Ordering::Relaxed);
+            node.large_holder_count.fetch_sub(1, Ordering::Relaxed);
         }
         self.bytes = bytes;
     }
@@ -169,36 +189,36 @@ impl HeldMemory {
     /// How many bytes a connection may hold; `None` as long as less than half of the node's limit
     /// is used.
     ///
-    /// A connection keeps the larger share that it got when there were fewer connections. So only
-    /// an eighth of the limit is divided: then the shares of hundreds of connections that arrive
-    /// one after the other still fit into the second half of the limit.
-    pub fn share(&self) -> Option<usize> {
-        let NodeMemory(node) = &self.node;
-        if node.held() <= node.max / 2 {
+    /// Only an eighth of the limit is divided among the connections, because each keeps the larger
+    /// share that it got when there were fewer of them. That way, the shares of hundreds of
+    /// connections that arrive one after the other still fit into the second half of the limit.
+    pub fn fair_share_bytes(&self) -> Option<usize> {
+        let NodeMemory(node) = &self.node_memory;
+        if node.held_bytes() <= node.limit_bytes / 2 {
             return None;
         }
-        let share = node.max / 8 / node.share_count();
-        Some(share.max(COUNTED_MIN))
+        let share = node.limit_bytes / 8 / node.share_count();
+        Some(share.max(LARGE_HOLDER_BYTES_MIN))
     }
 
     /// Whether all connections together hold more than `times` the node's limit.
-    pub fn is_node_above(&self, times: usize) -> bool {
-        let NodeMemory(node) = &self.node;
-        node.held() > node.max.saturating_mul(times)
+    pub fn is_node_above_limit_times(&self, times: usize) -> bool {
+        let NodeMemory(node) = &self.node_memory;
+        node.held_bytes() > node.limit_bytes.saturating_mul(times)
     }
 
     /// Whether all connections together hold more than a quarter of the node's limit.
-    pub fn is_node_above_quarter(&self) -> bool {
-        let NodeMemory(node) = &self.node;
-        node.held() > node.max / 4
+    pub fn is_node_above_quarter_limit(&self) -> bool {
+        let NodeMemory(node) = &self.node_memory;
+        node.held_bytes() > node.limit_bytes / 4
     }
 
     /// The node's limit, if it is exceeded and this connection holds more than an equal part of it.
     pub fn exceeded_limit(&self) -> Option<usize> {
-        let NodeMemory(node) = &self.node;
-        let equal_part = (node.max / node.share_count()).max(COUNTED_MIN);
-        let is_exceeded = node.held() > node.max && self.bytes > equal_part;
-        is_exceeded.then_some(node.max)
+        let NodeMemory(node) = &self.node_memory;
+        let equal_part = (node.limit_bytes / node.share_count()).max(LARGE_HOLDER_BYTES_MIN);
+        let is_exceeded = node.held_bytes() > node.limit_bytes && self.bytes > equal_part;
+        is_exceeded.then_some(node.limit_bytes)
     }
 }
 
@@ -234,7 +254,7 @@ mod tests {
         drop(all.pop());
         assert_eq!(exceeded(&all), [false; 3]);
         all.clear();
-        assert_eq!(node.0.held(), 0);
-        assert_eq!(node.0.holders.load(Ordering::Relaxed), 0);
+        assert_eq!(node.0.held_bytes(), 0);
+        assert_eq!(node.0.large_holder_count.load(Ordering::Relaxed), 0);
     }
 }

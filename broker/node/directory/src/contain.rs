@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::task::Poll;
 
 thread_local! {
-    /// Whether this thread is in a call of [`contain`].
+    /// Whether this thread is in a call of [`catch_panic`].
     static IS_CONTAINED: Cell<bool> = const { Cell::new(false) };
     /// Where the latest contained panic of this thread happened.
     static LOCATION: RefCell<String> = const { RefCell::new(String::new()) };
@@ -56,7 +56,7 @@ impl Panic {
 }
 
 /// Calls `part`. If it panics, the process continues and the panic is returned.
-pub fn contain<T>(part: impl FnOnce() -> T) -> Result<T, Panic> {
+pub fn catch_panic<T>(part: impl FnOnce() -> T) -> Result<T, Panic> {
     let was_contained = IS_CONTAINED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(part));
     IS_CONTAINED.set(was_contained);
@@ -64,18 +64,20 @@ pub fn contain<T>(part: impl FnOnce() -> T) -> Result<T, Panic> {
 }
 
 /// Awaits `part`. If it panics, the process continues and the panic is returned.
-pub async fn contain_future<F: Future>(part: F) -> Result<F::Output, Panic> {
+pub async fn catch_future_panic<F: Future>(part: F) -> Result<F::Output, Panic> {
     let mut part = pin!(part);
-    std::future::poll_fn(|context| match contain(|| part.as_mut().poll(context)) {
-        Ok(poll) => poll.map(Ok),
-        Err(panic) => Poll::Ready(Err(panic)),
-    })
+    std::future::poll_fn(
+        |context| match catch_panic(|| part.as_mut().poll(context)) {
+            Ok(poll) => poll.map(Ok),
+            Err(panic) => Poll::Ready(Err(panic)),
+        },
+    )
     .await
 }
 
 /// Records where a contained panic has happened, and returns whether the panic is contained, so
 /// that the process must not end. The process's panic hook must call this.
-pub(crate) fn on_panic(panic: &PanicHookInfo<'_>) -> bool {
+pub(crate) fn record_if_contained(panic: &PanicHookInfo<'_>) -> bool {
     let is_contained = IS_CONTAINED.get();
     if is_contained {
         let location = panic.location().map(ToString::to_string);
@@ -90,11 +92,11 @@ mod tests {
 
     #[test]
     fn a_contained_panic_is_returned_with_its_reason() {
-        assert_eq!(contain(|| 7), Ok(7));
+        assert_eq!(catch_panic(|| 7), Ok(7));
         let number = 3;
-        let panic = contain(|| panic!("broken by {number}")).expect_err("it panics");
+        let panic = catch_panic(|| panic!("broken by {number}")).expect_err("it panics");
         assert_eq!(panic.reason, "broken by 3");
-        let panic = contain(|| panic!("broken")).expect_err("it panics");
+        let panic = catch_panic(|| panic!("broken")).expect_err("it panics");
         assert_eq!(panic.to_string(), "broken");
         assert!(
             !IS_CONTAINED.get(),
@@ -104,8 +106,8 @@ mod tests {
 
     #[test]
     fn a_nested_call_leaves_the_outer_one_contained() {
-        let outer = contain(|| {
-            drop(contain(|| ()));
+        let outer = catch_panic(|| {
+            drop(catch_panic(|| ()));
             IS_CONTAINED.get()
         });
         assert_eq!(outer, Ok(true));
@@ -113,12 +115,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_future_is_contained_at_each_poll() {
-        let panics = contain_future(async {
+        let panics = catch_future_panic(async {
             tokio::task::yield_now().await;
             panic!("late")
         });
         let panic: Result<(), Panic> = panics.await;
         assert_eq!(panic.expect_err("it panics").reason, "late");
-        assert_eq!(contain_future(async { 1 }).await, Ok(1));
+        assert_eq!(catch_future_panic(async { 1 }).await, Ok(1));
     }
 }

@@ -25,18 +25,19 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use warren_machines::client::ChannelId;
 use warren_model::name::VhostName;
+use warren_proto::NodeId;
 use warren_proto::record::SessionId;
 
 /// The queue name that requesters consume from, and set as `reply_to` in their requests.
-pub const QUEUE: &str = "amq.rabbitmq.reply-to";
+pub const REPLY_TO_QUEUE: &str = "amq.rabbitmq.reply-to";
 /// Prefix of the generated names that repliers publish to. Clients cannot declare a queue with such
 /// a name.
-const PREFIX: &str = "amq.rabbitmq.reply-to.";
+const REPLY_NAME_PREFIX: &str = "amq.rabbitmq.reply-to.";
 /// Maximum number of bytes in replies that were not written to a connection's socket yet. Further
 /// replies are dropped.
-pub const UNREAD_MAX: usize = 64 << 20;
+pub const UNREAD_BYTES_MAX: usize = 64 << 20;
 /// Memory that a reply takes up in addition to its bytes.
-const OVERHEAD: usize = 256;
+const REPLY_OVERHEAD_BYTES: usize = 256;
 /// Length of an encoded token: node, incarnation, session, channel, secret.
 const TOKEN_LEN: usize = 8 + 8 + 8 + 2 + 16;
 
@@ -53,19 +54,25 @@ pub struct Token {
 
 impl Token {
     /// Encodes the token as a reply-to name: 78 characters, safe in URLs.
-    pub fn name(&self) -> String {
+    pub fn to_reply_name(&self) -> String {
         let mut bytes = Vec::with_capacity(TOKEN_LEN);
-        for number in [self.session.node, self.session.incarnation, self.session.id] {
+        for number in [
+            self.session.node.get(),
+            self.session.incarnation,
+            self.session.id,
+        ] {
             bytes.extend_from_slice(&number.to_be_bytes());
         }
         bytes.extend_from_slice(&self.channel.to_be_bytes());
         bytes.extend_from_slice(&self.secret);
-        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+        format!("{REPLY_NAME_PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 
     /// Decodes a generated name; `None` for any other name.
     pub fn parse(name: &str) -> Option<Self> {
-        let bytes = URL_SAFE_NO_PAD.decode(name.strip_prefix(PREFIX)?).ok()?;
+        let bytes = URL_SAFE_NO_PAD
+            .decode(name.strip_prefix(REPLY_NAME_PREFIX)?)
+            .ok()?;
         let bytes: [u8; TOKEN_LEN] = bytes.try_into().ok()?;
         let (node, rest) = bytes.split_first_chunk()?;
         let (incarnation, rest) = rest.split_first_chunk()?;
@@ -73,7 +80,7 @@ impl Token {
         let (channel, rest) = rest.split_first_chunk()?;
         Some(Self {
             session: SessionId {
-                node: u64::from_be_bytes(*node),
+                node: NodeId(u64::from_be_bytes(*node)),
                 incarnation: u64::from_be_bytes(*incarnation),
                 id: u64::from_be_bytes(*id),
             },
@@ -85,7 +92,7 @@ impl Token {
 
 /// Whether a name is reserved for direct replies, even if it is malformed.
 pub fn is_reply_name(name: &str) -> bool {
-    name.starts_with(PREFIX)
+    name.starts_with(REPLY_NAME_PREFIX)
 }
 
 /// A reply on its way to the requester. It owns its bytes: slices of a larger buffer would keep
@@ -100,7 +107,7 @@ pub struct Reply {
     pub payload: Bytes,
     /// Counts the reply towards the replier's bytes in transit; `None` if the replier is on another
     /// node.
-    pub in_transit: Option<CountGuard>,
+    pub in_transit: Option<ByteCountGuard>,
 }
 
 /// A reply that the requester's connection accepts.
@@ -109,24 +116,24 @@ pub struct AcceptedReply {
     /// The requester's channel.
     pub channel: ChannelId,
     pub reply: Reply,
-    /// Counts the reply towards [`UNREAD_MAX`] until it was written to the socket.
-    pub guard: CountGuard,
+    /// Counts the reply towards [`UNREAD_BYTES_MAX`] until it was written to the socket.
+    pub unread_guard: ByteCountGuard,
 }
 
 /// Adds a direct reply's bytes to a counter, and subtracts them when the guard is dropped.
 #[derive(Debug)]
-pub struct CountGuard {
-    count: Arc<AtomicUsize>,
+pub struct ByteCountGuard {
+    counter: Arc<AtomicUsize>,
     bytes: usize,
 }
 
-impl CountGuard {
+impl ByteCountGuard {
     /// Adds a reply of `len` bytes to `count`.
     pub fn new(count: &Arc<AtomicUsize>, len: usize) -> Self {
-        let bytes = OVERHEAD + len;
+        let bytes = REPLY_OVERHEAD_BYTES + len;
         count.fetch_add(bytes, Ordering::Relaxed);
         Self {
-            count: Arc::clone(count),
+            counter: Arc::clone(count),
             bytes,
         }
     }
@@ -137,9 +144,9 @@ impl CountGuard {
     }
 }
 
-impl Drop for CountGuard {
+impl Drop for ByteCountGuard {
     fn drop(&mut self) {
-        self.count.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.counter.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -155,12 +162,12 @@ struct Consumer {
     vhost: VhostName,
     channel: ChannelId,
     /// The bytes of the replies that were not written to the session's socket yet.
-    unread: Arc<AtomicUsize>,
+    unread_bytes: Arc<AtomicUsize>,
 }
 
 impl Registry {
     /// Whether the requester still consumes replies, in this virtual host.
-    pub fn contains(&self, token: &Token, vhost: &str) -> bool {
+    pub fn has_consumer(&self, token: &Token, vhost: &str) -> bool {
         self.consumers
             .lock()
             .get(token)
@@ -169,15 +176,15 @@ impl Registry {
 
     /// Finds the requester's channel. `None` if the reply has to be dropped: the requester is gone
     /// or has too many unread replies.
-    pub fn accept(&self, reply: Reply) -> Option<AcceptedReply> {
+    pub fn accept_reply(&self, reply: Reply) -> Option<AcceptedReply> {
         let consumers = self.consumers.lock();
         let consumer = consumers
             .get(&reply.token)
             .filter(|consumer| consumer.vhost == reply.vhost)?;
-        let unread_bytes = consumer.unread.load(Ordering::Relaxed);
-        let guard = CountGuard::new(&consumer.unread, reply.payload.len());
+        let unread_bytes = consumer.unread_bytes.load(Ordering::Relaxed);
+        let unread_guard = ByteCountGuard::new(&consumer.unread_bytes, reply.payload.len());
         // With nothing unread, a reply of any size is accepted.
-        if unread_bytes > 0 && unread_bytes.saturating_add(guard.bytes) > UNREAD_MAX {
+        if unread_bytes > 0 && unread_bytes.saturating_add(unread_guard.bytes) > UNREAD_BYTES_MAX {
             tracing::debug!(
                 session = ?reply.token.session,
                 "a reply was dropped: the client does not read"
@@ -187,7 +194,7 @@ impl Registry {
         Some(AcceptedReply {
             channel: consumer.channel,
             reply,
-            guard,
+            unread_guard,
         })
     }
 }
@@ -211,7 +218,7 @@ impl Drop for Registration {
 pub struct RegistryHandle {
     registry: Arc<Registry>,
     /// Number of bytes in replies that were not written to the session's socket yet.
-    unread: Arc<AtomicUsize>,
+    unread_bytes: Arc<AtomicUsize>,
 }
 
 impl RegistryHandle {
@@ -223,8 +230,8 @@ impl RegistryHandle {
     }
 
     /// Whether the requester with `token` still consumes replies, in `vhost`.
-    pub fn contains(&self, token: &Token, vhost: &str) -> bool {
-        self.registry.contains(token, vhost)
+    pub fn has_consumer(&self, token: &Token, vhost: &str) -> bool {
+        self.registry.has_consumer(token, vhost)
     }
 
     /// Makes `channel` the consumer of the replies to `token`, until the result is dropped.
@@ -232,7 +239,7 @@ impl RegistryHandle {
         let consumer = Consumer {
             vhost,
             channel,
-            unread: Arc::clone(&self.unread),
+            unread_bytes: Arc::clone(&self.unread_bytes),
         };
         self.registry.consumers.lock().insert(token, consumer);
         Registration {

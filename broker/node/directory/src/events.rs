@@ -11,7 +11,7 @@
 //! room for, and counts that.
 //!
 //! The *backlog* holds the events that wait to be published. A *summary* is an event's line of text
-//! in the console's history. A *gap* means that a connection has started without its
+//! in the console's history. A connection is *missed* if it has started without its
 //! `connection.created` event.
 
 use std::collections::VecDeque;
@@ -23,12 +23,12 @@ use tokio::sync::Notify;
 use warren_machines::metadata::{Catalog, EVENT_EXCHANGE, TrackedConnection, View};
 use warren_model::exchange::RoutingInput;
 use warren_model::name::VhostName;
-use warren_model::types::table::PackedTable;
-use warren_model::types::{Properties, Table, Value, from_json};
+use warren_model::types::table::EncodedTable;
+use warren_model::types::{Properties, Table, Value, table_from_json};
 use warren_proto::record::SessionId;
 
-pub use self::changes::{Author, Changes};
-pub use self::tracker::{Facts, Round, Tracker};
+pub use self::changes::{Author, ChangeCollector};
+pub use self::tracker::{ConnectionTracker, TrackerInput, TrackerPlan};
 use crate::clock;
 use crate::metrics::METRICS;
 
@@ -40,10 +40,10 @@ pub const CONNECTION_CREATED: &str = "connection.created";
 /// The routing key of the event for a connection's end.
 pub const CONNECTION_CLOSED: &str = "connection.closed";
 /// The field that names who has caused an event.
-pub const AUTHOR: &str = "user_who_performed_action";
-/// An event's largest fields are left out until its properties have this size. They then fit into a
-/// frame of 8 KiB, which is the least that RabbitMQ lets a client ask for. Otherwise any client
-/// could make events that subscribers cannot read.
+pub const AUTHOR_FIELD: &str = "user_who_performed_action";
+/// The size limit for an event's properties: its largest fields are left out until they fit. The
+/// properties then fit into a frame of 8 KiB, the smallest frame size that RabbitMQ lets a client
+/// ask for. Otherwise any client could cause events that subscribers cannot read.
 pub const PROPERTIES_LEN_MAX: usize = (8 << 10) - 20;
 /// The number of event summaries that a node keeps for the console's history.
 const HISTORY_LEN_MAX: usize = 500;
@@ -64,17 +64,17 @@ pub struct Settings {
 #[derive(Clone, Debug)]
 pub struct Event {
     /// The routing key.
-    pub key: String,
+    pub routing_key: String,
     /// When the event happened, in milliseconds since 1970.
     pub at_ms: u64,
-    pub fields: PackedTable,
+    pub fields: EncodedTable,
     /// Set if the event reports the start or the end of a connection.
-    pub transition: Option<Transition>,
+    pub connection_transition: Option<ConnectionTransition>,
 }
 
 /// The start or the end of a connection.
 #[derive(Clone, Debug)]
-pub enum Transition {
+pub enum ConnectionTransition {
     Opened(SessionId, Box<TrackedConnection>),
     Closed(SessionId),
 }
@@ -93,10 +93,11 @@ pub struct Events {
     settings: Settings,
     history: Mutex<VecDeque<Summary>>,
     backlogs: Mutex<Backlogs>,
-    /// Whether a connection has started without an event since the last [`Events::take_gap`].
-    has_gap: AtomicBool,
+    /// Whether a connection has started without an event since the last
+    /// [`Events::take_missed_connection_flag`].
+    has_missed_connection: AtomicBool,
     /// Notified when an event is added to those that wait to be published.
-    pub arrived: Notify,
+    pub event_queued: Notify,
 }
 
 /// The events that wait to be published. The memory limit applies to each of the two lists
@@ -120,14 +121,14 @@ struct Backlog {
 impl Backlog {
     /// Empties the backlog, and returns its events.
     fn take(&mut self) -> Vec<Event> {
-        METRICS.event_backlog.sub(self.bytes as i64);
+        METRICS.event_backlog_bytes.sub(self.bytes as i64);
         std::mem::take(self).events
     }
 }
 
 /// Converts a JSON object to an event's fields. Those that are null or cannot be converted are left
 /// out.
-pub fn fields(object: Json) -> Table {
+pub fn fields_from_json(object: Json) -> Table {
     let Json::Object(object) = object else {
         return Table::new();
     };
@@ -135,15 +136,15 @@ pub fn fields(object: Json) -> Table {
     object
         .into_iter()
         .filter(|(_, value)| !value.is_null())
-        .filter_map(|field| from_json(&[field].into_iter().collect()).ok())
+        .filter_map(|field| table_from_json(&[field].into_iter().collect()).ok())
         .flat_map(|Table(fields)| fields)
         .collect()
 }
 
 /// Converts a JSON object to an event's fields, and adds a client's `table` as the field `name`.
 /// That table keeps its types, which JSON would lose.
-pub fn fields_with(object: Json, name: &'static str, table: Table) -> Table {
-    let mut fields = fields(object);
+pub fn fields_with_table(object: Json, name: &'static str, table: Table) -> Table {
+    let mut fields = fields_from_json(object);
     fields.insert(name, Value::Table(table));
     fields
 }
@@ -151,7 +152,7 @@ pub fn fields_with(object: Json, name: &'static str, table: Table) -> Table {
 /// The text that replaces the Erlang pid of a connection (`channel` 0) or a channel in events.
 /// Unlike in listings, it has the incarnation: the end of a connection may be reported after its
 /// node has restarted.
-pub fn pid(node: &str, session: SessionId, channel: u16) -> String {
+pub fn erlang_pid(node: &str, session: SessionId, channel: u16) -> String {
     format!("<{node}.{}.{}.{channel}>", session.incarnation, session.id)
 }
 
@@ -163,12 +164,12 @@ impl Event {
             headers: Some(fields),
             ..Properties::default()
         };
-        properties.shrink_to(PROPERTIES_LEN_MAX);
+        properties.drop_headers_to_fit(PROPERTIES_LEN_MAX);
         Self {
-            key: key.to_owned(),
+            routing_key: key.to_owned(),
             at_ms,
             fields: (&properties.headers.unwrap_or_default()).into(),
-            transition: None,
+            connection_transition: None,
         }
     }
 
@@ -176,12 +177,12 @@ impl Event {
     fn is_urgent(&self) -> bool {
         ["alarm.", "node.", "maintenance.", "warren."]
             .iter()
-            .any(|prefix| self.key.starts_with(prefix))
+            .any(|prefix| self.routing_key.starts_with(prefix))
     }
 
     /// The event's estimated memory, in bytes. Buffers may have twice the room that they use.
-    fn size(&self) -> usize {
-        2 * (size_of::<Self>() + self.key.len() + self.fields.encoded_len())
+    fn memory_bytes(&self) -> usize {
+        2 * (size_of::<Self>() + self.routing_key.len() + self.fields.encoded_len())
     }
 }
 
@@ -192,8 +193,8 @@ impl Events {
             settings,
             history: Mutex::default(),
             backlogs: Mutex::default(),
-            has_gap: AtomicBool::new(false),
-            arrived: Notify::new(),
+            has_missed_connection: AtomicBool::new(false),
+            event_queued: Notify::new(),
         }
     }
 
@@ -202,12 +203,12 @@ impl Events {
     }
 
     /// Whether this node publishes events, and one with this key may reach a queue.
-    pub fn wants(&self, key: &str) -> bool {
-        self.settings.is_enabled && self.is_bound(&self.view.catalog(), key)
+    pub fn should_publish(&self, key: &str) -> bool {
+        self.settings.is_enabled && self.has_matching_binding(&self.view.catalog(), key)
     }
 
     /// Whether an event with this key may reach a queue.
-    pub fn is_bound(&self, catalog: &Catalog, key: &str) -> bool {
+    pub fn has_matching_binding(&self, catalog: &Catalog, key: &str) -> bool {
         let Some(exchange) = catalog.exchange(&self.settings.vhost, EVENT_EXCHANGE) else {
             return false;
         };
@@ -216,22 +217,22 @@ impl Events {
         let mut targets = Vec::new();
         exchange
             .routes()
-            .matches(&RoutingInput::by_key(&[key]), &mut targets);
-        !targets.is_empty() || exchange.alternate.is_some()
+            .append_matching_targets(&RoutingInput::from_routing_keys(&[key]), &mut targets);
+        !targets.is_empty() || exchange.alternate_exchange.is_some()
     }
 
-    /// Queues an event for publishing if it is [wanted](Events::wants). Only then is `fields`
-    /// called.
+    /// Queues an event for publishing if it [may reach a queue](Events::should_publish). Only then
+    /// is `fields` called.
     pub fn publish(&self, key: &str, fields: impl FnOnce() -> Table) {
-        if self.wants(key) {
-            self.push(Event::new(key, clock::wall_ms(), fields()));
+        if self.should_publish(key) {
+            self.enqueue(Event::new(key, clock::wall_clock_ms(), fields()));
         }
     }
 
     /// Queues an event for publishing. If too many events wait already, drops the event and counts
     /// it.
-    pub fn push(&self, event: Event) {
-        let size = event.size();
+    pub fn enqueue(&self, event: Event) {
+        let size = event.memory_bytes();
         let mut backlogs = self.backlogs.lock();
         let backlog = if event.is_urgent() {
             &mut backlogs.urgent
@@ -240,8 +241,8 @@ impl Events {
         };
 
         if backlog.bytes + size > self.settings.backlog_bytes_max {
-            if let Some(Transition::Opened(..)) = event.transition {
-                self.note_gap();
+            if let Some(ConnectionTransition::Opened(..)) = event.connection_transition {
+                self.record_missed_connection();
             }
             if !backlog.has_warned {
                 backlog.has_warned = true;
@@ -250,19 +251,19 @@ impl Events {
                     "events are dropped, because too many wait to be published"
                 );
             }
-            count_dropped("backlog_full", 1);
+            count_dropped_events("backlog_full", 1);
             return;
         }
 
         backlog.bytes += size;
         backlog.events.push(event);
-        METRICS.event_backlog.add(size as i64);
-        self.arrived.notify_one();
+        METRICS.event_backlog_bytes.add(size as i64);
+        self.event_queued.notify_one();
     }
 
     /// Removes and returns the waiting events, the urgent ones first. During an alarm, only the
     /// urgent events are taken.
-    pub fn take(&self, is_alarmed: bool) -> Vec<Event> {
+    pub fn take_backlog(&self, is_alarmed: bool) -> Vec<Event> {
         let mut backlogs = self.backlogs.lock();
         let mut events = backlogs.urgent.take();
         if !is_alarmed {
@@ -272,31 +273,31 @@ impl Events {
     }
 
     /// Whether no event waits to be published.
-    pub fn is_empty(&self) -> bool {
+    pub fn is_backlog_empty(&self) -> bool {
         let backlogs = self.backlogs.lock();
         backlogs.ordinary.events.is_empty() && backlogs.urgent.events.is_empty()
     }
 
     /// Records that a connection has started without its `connection.created` event being
     /// published.
-    pub fn note_gap(&self) {
-        self.has_gap.store(true, Ordering::Relaxed);
+    pub fn record_missed_connection(&self) {
+        self.has_missed_connection.store(true, Ordering::Relaxed);
     }
 
     /// Whether, since the last call, a connection has started without its `connection.created`
     /// event being published.
-    pub fn take_gap(&self) -> bool {
-        self.has_gap.swap(false, Ordering::Relaxed)
+    pub fn take_missed_connection_flag(&self) -> bool {
+        self.has_missed_connection.swap(false, Ordering::Relaxed)
     }
 
     /// Adds an event to the console's history, in place of the oldest one if the history is full.
-    pub fn summarize(&self, kind: &'static str, text: String) {
+    pub fn add_to_history(&self, kind: &'static str, text: String) {
         let mut history = self.history.lock();
         if history.len() == HISTORY_LEN_MAX {
             history.pop_front();
         }
         history.push_back(Summary {
-            at_ms: clock::wall_ms(),
+            at_ms: clock::wall_clock_ms(),
             kind,
             text,
         });
@@ -309,7 +310,7 @@ impl Events {
 }
 
 /// Counts `count` events that were dropped for `reason`, and so may be missing in a queue.
-pub fn count_dropped(reason: &str, count: u64) {
+pub fn count_dropped_events(reason: &str, count: u64) {
     METRICS
         .dropped_events
         .with_label_values(&[reason])

@@ -12,16 +12,16 @@ use std::time::Duration;
 use actix::{Actor, AsyncContext as _, fut};
 use futures_util::task::AtomicWaker;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use warren_host::thread_cpu_ms;
+use warren_host::thread_cpu_time_ms;
 
 use crate::metrics::METRICS;
 
 /// How long an actor may handle messages before it yields to the thread's other tasks. If this were
 /// shorter, a publisher on a transient queue's thread would get ahead of the queue's consumers.
-const TURN_MS: u64 = 3;
-/// The filter expressions of all streams of a thread together get at most one part in this many of
-/// the thread's time.
-const FILTER_PARTS: u32 = 4;
+const TURN_DURATION_MS_MAX: u64 = 3;
+/// The filter expressions of all streams of a thread together get at most the thread's time divided
+/// by this number.
+const FILTER_TIME_DIVISOR: u32 = 4;
 
 thread_local! {
     /// The single permit that lets the streams of a thread evaluate filters one at a time: see
@@ -69,50 +69,50 @@ impl Wake for FairYield {
 /// alone, actix goes on for as long as the mailbox has any messages.
 #[derive(Debug, Default)]
 pub struct ActorTurn {
-    began_ms: u64,
+    began_at_ms: u64,
     /// When the latest handler ended.
-    handled_ms: u64,
-    /// By how many milliseconds the actor may exceed [`TURN_MS`] before it yields.
-    extra_ms: u64,
+    last_handler_ended_at_ms: u64,
+    /// By how many milliseconds the actor may exceed [`TURN_DURATION_MS_MAX`] before it yields.
+    extra_duration_ms: u64,
 }
 
 impl ActorTurn {
-    /// Creates the time tracker for an actor that may work `extra_ms` longer than others before it
-    /// yields.
-    pub fn longer_by(extra_ms: u64) -> Self {
+    /// Creates the time tracker for an actor that may work `extra_duration_ms` longer than others
+    /// before it yields.
+    pub fn with_extra_duration(extra_duration_ms: u64) -> Self {
         Self {
-            extra_ms,
+            extra_duration_ms,
             ..Self::default()
         }
     }
 
     /// Accounts for a handler that ran from `began_ms` to `now_ms`, and must be called at its end.
-    /// After `TURN_MS` without a break, makes the actor yield before its next message.
-    pub fn handled<A>(&mut self, ctx: &mut actix::Context<A>, began_ms: u64, now_ms: u64)
+    /// After `TURN_DURATION_MS_MAX` without a break, makes the actor yield before its next message.
+    pub fn yield_if_overdue<A>(&mut self, ctx: &mut actix::Context<A>, began_ms: u64, now_ms: u64)
     where
         A: Actor<Context = actix::Context<A>>,
     {
-        let had_break = began_ms != self.handled_ms;
+        let had_break = began_ms != self.last_handler_ended_at_ms;
         if had_break {
-            self.began_ms = began_ms;
+            self.began_at_ms = began_ms;
         }
-        self.handled_ms = now_ms;
-        if now_ms >= self.began_ms + TURN_MS + self.extra_ms {
-            self.began_ms = now_ms;
-            METRICS.ended_turns.inc();
+        self.last_handler_ended_at_ms = now_ms;
+        if now_ms >= self.began_at_ms + TURN_DURATION_MS_MAX + self.extra_duration_ms {
+            self.began_at_ms = now_ms;
+            METRICS.actor_yields.inc();
             ctx.wait(fut::wrap_future(yield_fairly()));
         }
     }
 }
 
 /// A stream's exclusive right, on its thread, to evaluate its consumers' filter expressions once.
-/// Clients choose what those cost, and one message can take many times `TURN_MS`, so the stream
-/// pays for the measured time with a pause.
+/// Clients choose what those cost, and one message can take many times `TURN_DURATION_MS_MAX`, so
+/// the stream pays for the measured time with a pause.
 pub struct FilterTurn(OwnedSemaphorePermit);
 
 impl FilterTurn {
     /// Waits until no other stream of this thread has the right to evaluate filters, and takes it.
-    pub async fn wait() -> Self {
+    pub async fn acquire() -> Self {
         let semaphore = FILTERING.with(Arc::clone);
         let permit = semaphore.acquire_owned().await;
         Self(permit.expect("the semaphore is never closed"))
@@ -120,15 +120,15 @@ impl FilterTurn {
 
     /// Calls `work` at once, and measures its processor time. The returned future completes after a
     /// pause in proportion to that time, when the stream may ask to evaluate filters again.
-    pub fn take(self, work: &mut dyn FnMut()) -> impl Future<Output = ()> + use<> {
+    pub fn run_then_pause(self, work: &mut dyn FnMut()) -> impl Future<Output = ()> + use<> {
         // Work of less than a millisecond counts as 0 or 1, which is right on average.
-        let began_ms = thread_cpu_ms();
+        let began_ms = thread_cpu_time_ms();
         work();
-        self.pause_after(Duration::from_millis(thread_cpu_ms() - began_ms))
+        self.pause_after(Duration::from_millis(thread_cpu_time_ms() - began_ms))
     }
 
     /// Pauses a stream whose filters have taken `work_time`, for long enough that the thread's
-    /// filters stay within one part in [`FILTER_PARTS`] of its time.
+    /// filters stay within one part in [`FILTER_TIME_DIVISOR`] of its time.
     async fn pause_after(self, work_time: Duration) {
         if work_time.is_zero() {
             yield_fairly().await;
@@ -141,11 +141,12 @@ impl FilterTurn {
         tokio::time::sleep(work_time).await;
         drop(self);
 
-        // The remainder of the pause delays only this stream. Apart from the thread's own, each
-        // reference to the semaphore is a stream that filters. The work and the sleep above have
-        // taken two of this stream's parts already.
+        // The remainder of the pause delays only this stream. Each stream that filters holds a
+        // reference to the semaphore, and so does the thread. With N such streams, each may work
+        // for one in `FILTER_TIME_DIVISOR * N` parts of the time. The work and the sleep above were
+        // two of those parts.
         let stream_count = Arc::strong_count(&semaphore) as u32 - 1;
-        let remaining_parts = FILTER_PARTS * stream_count - 2;
+        let remaining_parts = FILTER_TIME_DIVISOR * stream_count - 2;
         tokio::time::sleep(work_time * remaining_parts).await;
     }
 }
@@ -181,7 +182,8 @@ mod tests {
 
         fn handle(&mut self, work: Work, ctx: &mut Self::Context) {
             self.turns.borrow_mut().push(self.name);
-            self.turn.handled(ctx, work.began_ms, work.ended_ms);
+            self.turn
+                .yield_if_overdue(ctx, work.began_ms, work.ended_ms);
         }
     }
 
@@ -220,16 +222,16 @@ mod tests {
         use futures_util::FutureExt as _;
 
         let mut rest = Box::pin(
-            FilterTurn::wait()
+            FilterTurn::acquire()
                 .await
                 .pause_after(Duration::from_secs(3_600)),
         );
         assert!(
-            (&mut rest).now_or_never().is_none() && FilterTurn::wait().now_or_never().is_none()
+            (&mut rest).now_or_never().is_none() && FilterTurn::acquire().now_or_never().is_none()
         );
         // The stream is deleted.
         drop(rest);
-        assert!(FilterTurn::wait().now_or_never().is_some());
+        assert!(FilterTurn::acquire().now_or_never().is_some());
     }
 
     #[test]

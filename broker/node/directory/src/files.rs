@@ -16,12 +16,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 const RESERVED: u64 = 672;
 /// Clients get at least this many file descriptors, even if the process's limit is too low for
 /// that.
-const FOR_CLIENTS_MIN: u64 = 128;
+const CLIENT_DESCRIPTORS_MIN: u64 = 128;
 
 /// How many sockets of each kind may be open, so that together they never use the reserved file
 /// descriptors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sockets {
+pub struct SocketLimits {
     /// The maximum number of client connections, over all protocols.
     pub clients: usize,
     /// Client connections beyond a connection limit, which are accepted only to send them an error.
@@ -31,44 +31,44 @@ pub struct Sockets {
     /// HTTP connections that have not authenticated, including those that fetch metrics.
     pub http_anonymous: usize,
     /// HTTP connections that have authenticated.
-    pub http: usize,
+    pub http_authenticated: usize,
     /// Sessions that the HTTP API opens internally. They have no socket.
-    pub internal: usize,
+    pub internal_sessions: usize,
     /// Connections of shovels and federation links to other brokers.
     pub bridges: usize,
 }
 
-impl Sockets {
+impl SocketLimits {
     /// Derives the socket limits from this process's file descriptor limit.
     pub fn of_process() -> Self {
-        Self::within(current_limit())
+        Self::for_descriptor_limit(open_files_limit())
     }
 
     /// Divides what a `limit` of file descriptors leaves for clients among the kinds of sockets.
     /// Each minor kind gets a fraction, up to a cap, and client connections get the remainder.
-    fn within(limit: u64) -> Self {
-        let files = limit.saturating_sub(RESERVED).max(FOR_CLIENTS_MIN);
+    fn for_descriptor_limit(limit: u64) -> Self {
+        let files = limit.saturating_sub(RESERVED).max(CLIENT_DESCRIPTORS_MIN);
         let files = usize::try_from(files).unwrap_or(usize::MAX);
         let refused = (files / 32).min(64);
         let lingering = (files / 16).min(16_384);
         let http_anonymous = (files / 10).min(512);
-        let http = (files / 10).min(1_024);
-        let internal = (files / 24).min(256);
+        let http_authenticated = (files / 10).min(1_024);
+        let internal_sessions = (files / 24).min(256);
         let bridges = 2 * (files / 24).min(4_096);
         Self {
-            clients: files - refused - lingering - http_anonymous - http - bridges,
+            clients: files - refused - lingering - http_anonymous - http_authenticated - bridges,
             refused,
             lingering,
             http_anonymous,
-            http,
-            internal,
+            http_authenticated,
+            internal_sessions,
             bridges,
         }
     }
 }
 
 /// Raises this process's limit for open files as far as the system lets it. Returns the new limit.
-pub fn raise_limit() -> u64 {
+pub fn raise_open_files_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
@@ -77,8 +77,8 @@ pub fn raise_limit() -> u64 {
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
         tracing::warn!(%error, "the limit for open files cannot be raised");
     }
-    let limit = current_limit();
-    if limit < RESERVED + FOR_CLIENTS_MIN {
+    let limit = open_files_limit();
+    if limit < RESERVED + CLIENT_DESCRIPTORS_MIN {
         tracing::warn!(
             limit,
             "the limit for open files is too low: the node needs {RESERVED}, and one for each \
@@ -89,13 +89,13 @@ pub fn raise_limit() -> u64 {
 }
 
 /// This process's limit for open files; `u64::MAX` if it has none.
-fn current_limit() -> u64 {
+fn open_files_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 /// Denies other users access to `directory`, which holds messages and password hashes, and to all
 /// files that this process creates from now on.
-pub fn keep_private(directory: &Path) -> io::Result<()> {
+pub fn restrict_to_owner(directory: &Path) -> io::Result<()> {
     umask(Mode::RWXG | Mode::RWXO);
     let mode = fs::metadata(directory)?.permissions().mode();
     if mode & 0o077 != 0 {
@@ -110,13 +110,17 @@ mod tests {
 
     #[test]
     fn the_store_keeps_its_files_whatever_the_limit_is() {
-        let limit = raise_limit();
+        let limit = raise_open_files_limit();
         assert_eq!(
             Some(limit),
             getrlimit(Resource::Nofile).maximum.or(Some(u64::MAX))
         );
         for (limit, clients) in [(256, 82), (1_024, 221), (65_536, 53_806)] {
-            assert_eq!(Sockets::within(limit).clients, clients, "{limit}");
+            assert_eq!(
+                SocketLimits::for_descriptor_limit(limit).clients,
+                clients,
+                "{limit}"
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Actors' mailboxes, with a way to bypass their capacity for messages whose loss would stall
 //! something forever.
 //!
-//! Everything that a client can trigger uses [`Mailbox::offer`]. Each caller of
+//! Everything that a client can trigger uses [`Mailbox::try_deliver`]. Each caller of
 //! [`Mailbox::force_send`] says what else bounds its messages. Senders do not depend on actors, so
 //! a simulation can substitute its own queues.
 
@@ -37,7 +37,7 @@ impl<M> From<SendError<M>> for Refused {
 /// A FIFO queue of messages for one receiver.
 pub trait Mailbox<M>: Debug + Send + Sync {
     /// Enqueues `message` unless the mailbox is full.
-    fn offer(&self, message: M) -> Result<(), Refused>;
+    fn try_deliver(&self, message: M) -> Result<(), Refused>;
 
     /// Enqueues `message` even if the mailbox is full. It is dropped if the receiver has stopped.
     fn force_send(&self, message: M);
@@ -48,7 +48,7 @@ where
     M: Message + Send,
     M::Result: Send,
 {
-    fn offer(&self, message: M) -> Result<(), Refused> {
+    fn try_deliver(&self, message: M) -> Result<(), Refused> {
         Ok(self.try_send(message)?)
     }
 
@@ -62,7 +62,7 @@ where
 }
 
 impl<M: Send> Mailbox<M> for tokio::sync::mpsc::UnboundedSender<M> {
-    fn offer(&self, message: M) -> Result<(), Refused> {
+    fn try_deliver(&self, message: M) -> Result<(), Refused> {
         self.send(message).map_err(|_| Refused::Closed)
     }
 
@@ -72,8 +72,8 @@ impl<M: Send> Mailbox<M> for tokio::sync::mpsc::UnboundedSender<M> {
 }
 
 impl<M> Mailbox<M> for MailboxRef<M> {
-    fn offer(&self, message: M) -> Result<(), Refused> {
-        self.as_ref().offer(message)
+    fn try_deliver(&self, message: M) -> Result<(), Refused> {
+        self.as_ref().try_deliver(message)
     }
 
     fn force_send(&self, message: M) {

@@ -36,13 +36,13 @@ pub async fn ask_queue(
     group: GroupId,
     command: &Command<'_>,
 ) -> Result<Reply, NoReply> {
-    let (reply, _) = ask_for_message(directory, group, command).await?;
+    let (reply, _) = ask_queue_with_delivery(directory, group, command).await?;
     Ok(reply)
 }
 
 /// Sends a command to the queue's leader on any node. Returns its reply, and the message that came
 /// with the reply, if one did.
-pub async fn ask_for_message(
+pub async fn ask_queue_with_delivery(
     directory: Arc<Directory>,
     group: GroupId,
     command: &Command<'_>,
@@ -62,17 +62,18 @@ pub async fn ask_for_message(
 
 /// Sends batches of commands, numbered from 1, to the queue's leader, and waits until they are
 /// applied. Returns whether the queue has accepted all commands.
-pub async fn apply(
+pub async fn apply_batches(
     directory: Arc<Directory>,
     group: GroupId,
     batches: Vec<BatchWriter>,
     timeout: Duration,
 ) -> Result<bool, NoReply> {
     let last_seq = batches.last().map_or(0, |batch| batch.next_seq() - 1);
-    let is_applied =
-        move |events: &Events| events.applied >= last_seq || !events.refused.is_empty();
+    let is_applied = move |events: &Events| {
+        events.last_applied_seq >= last_seq || !events.refused_publishes.is_empty()
+    };
     let events = run_session(directory, group, batches, is_applied, timeout).await?;
-    Ok(events.refused.is_empty())
+    Ok(events.refused_publishes.is_empty())
 }
 
 /// Opens a session, sends its `batches` to the queue, and ends the session again. Returns the first
@@ -88,7 +89,7 @@ async fn run_session(
     let task = actix::spawn(async move {
         let (events_tx, mut events_rx) = mpsc::unbounded_channel();
         let session = directory.open_session(events_tx);
-        let leader = directory.watch(group, session);
+        let leader = directory.watch_leader(group, session);
         let batches: Vec<Bytes> = batches
             .into_iter()
             .map(|batch| batch.with_session(session).finish())
@@ -104,7 +105,7 @@ async fn run_session(
         );
         let result = timeout(time_limit, answer).await;
 
-        directory.end_session_in(group, session);
+        directory.end_session_in_queue(group, session);
         directory.close_session(session);
         result.unwrap_or(Err(NoReply::Unavailable))
     });
@@ -126,9 +127,9 @@ async fn send_until_answered(
         tokio::select! {
             _ = resend.tick() => resend.reset(),
             event = events_rx.recv() => match event.ok_or(NoReply::Unavailable)? {
-                SessionEvent::Events(events) if is_answer(&events) => return Ok(events),
-                SessionEvent::Leader { leader: new_leader, .. } => leader = new_leader,
-                SessionEvent::QueueGone { .. } => return Err(NoReply::Deleted),
+                SessionEvent::QueueEvents(events) if is_answer(&events) => return Ok(events),
+                SessionEvent::LeaderChanged { leader: new_leader, .. } => leader = new_leader,
+                SessionEvent::QueueDeleted { .. } => return Err(NoReply::Deleted),
                 SessionEvent::QueueCrashed { .. } => return Err(NoReply::Crashed),
                 SessionEvent::Close { .. } | SessionEvent::Shutdown => {
                     return Err(NoReply::Unavailable);
@@ -139,7 +140,7 @@ async fn send_until_answered(
         }
 
         for batch in batches {
-            let result = directory.send(group, &leader, batch.clone());
+            let result = directory.send_batch(group, &leader, batch.clone());
             if result.is_err() {
                 // All batches are sent again after `RESEND_INTERVAL`.
                 break;

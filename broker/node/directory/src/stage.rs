@@ -19,12 +19,12 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
-use warren_host::process::program;
+use warren_host::process::executable_path;
 
 /// The environment variable that holds the stage, for the program that is executed next.
-const VARIABLE: &str = "WARREN_STAGE";
+const STAGE_ENV_VAR: &str = "WARREN_STAGE";
 /// The environment variable with the free disk space, in bytes, at which the process last failed.
-const DISK_FREE: &str = "WARREN_STAGE_DISK_FREE";
+const DISK_FREE_ENV_VAR: &str = "WARREN_STAGE_DISK_FREE";
 
 /// Whether this process has served clients. Later errors are not reported as a failure of the
 /// operator's start command.
@@ -56,7 +56,7 @@ pub enum Stage {
 impl Stage {
     /// The stage of this process.
     pub fn of_process() -> Self {
-        let Ok(json) = std::env::var(VARIABLE) else {
+        let Ok(json) = std::env::var(STAGE_ENV_VAR) else {
             return Self::default();
         };
         serde_json::from_str(&json).unwrap_or_default()
@@ -64,14 +64,14 @@ impl Stage {
 
     /// Whether the process has re-executed itself, as for `start_app`, and has not served clients
     /// since. An operator may then still be waiting for the command's result.
-    pub fn is_awaited() -> bool {
-        std::env::var_os(VARIABLE).is_some() && !HAS_SERVED.load(Ordering::Relaxed)
+    pub fn is_start_command_pending() -> bool {
+        std::env::var_os(STAGE_ENV_VAR).is_some() && !HAS_SERVED.load(Ordering::Relaxed)
     }
 
     /// Restarts this process in the stage `self`. Returns only if that fails.
-    pub fn enter(&self) -> io::Error {
+    pub fn restart_into(&self) -> io::Error {
         match serde_json::to_string(self) {
-            Ok(json) => this_process().env(VARIABLE, json).exec(),
+            Ok(json) => restart_command().env(STAGE_ENV_VAR, json).exec(),
             Err(error) => error.into(),
         }
     }
@@ -79,15 +79,15 @@ impl Stage {
     /// Restarts this process in its current stage, as after a failure of its store. If the disk was
     /// full, `free` is the free space at the time of the failure, in bytes. Returns only if the
     /// restart fails.
-    pub(crate) fn start_again(free: Option<u64>) -> io::Error {
-        let mut process = this_process();
+    pub(crate) fn restart_in_same_stage(free: Option<u64>) -> io::Error {
+        let mut process = restart_command();
         if Self::of_process() == Self::Serves {
             // Without the stage's environment variable, the new process knows that no operator's
             // command waits for its result.
-            process.env_remove(VARIABLE);
+            process.env_remove(STAGE_ENV_VAR);
         }
         if let Some(free) = free {
-            process.env(DISK_FREE, free.to_string());
+            process.env(DISK_FREE_ENV_VAR, free.to_string());
         }
         process.exec()
     }
@@ -96,14 +96,17 @@ impl Stage {
 /// The free disk space, in bytes, at which the process failed, if it restarted because of a full
 /// disk.
 pub fn free_bytes_at_failure() -> Option<u64> {
-    std::env::var(DISK_FREE).ok()?.parse().ok()
+    std::env::var(DISK_FREE_ENV_VAR).ok()?.parse().ok()
 }
 
 /// The program that this process runs, with the same arguments.
-fn this_process() -> Command {
+fn restart_command() -> Command {
     let mut args = std::env::args_os();
     let invoked_as = args.next().unwrap_or_else(|| OsString::from("warren"));
-    let mut command = Command::new(program());
-    command.arg0(invoked_as).args(args).env_remove(DISK_FREE);
+    let mut command = Command::new(executable_path());
+    command
+        .arg0(invoked_as)
+        .args(args)
+        .env_remove(DISK_FREE_ENV_VAR);
     command
 }

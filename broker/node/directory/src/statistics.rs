@@ -1,9 +1,9 @@
 //! This node's statistics, for the HTTP API and for Prometheus.
 //!
 //! ```text
-//! connection's actor: SessionTally ──SessionReport──┐
-//!                                                   ├──▶ Statistics: sums, rates, history ──▶ HTTP API, metrics
-//! queue's actor: QueueMachine ───────QueueReport────┘
+//! connection's actor: SessionCounters ──SessionReport──┐
+//!                                                      ├──▶ Statistics: sums, rates, history ──▶ HTTP API, metrics
+//! queue's actor: QueueMachine ──────────QueueReport────┘
 //! ```
 //!
 //! Each actor counts in its own plain integers. While active, it reports them about once a second,
@@ -23,16 +23,18 @@ use parking_lot::Mutex;
 use warren_machines::metadata::{Catalog, View};
 use warren_proto::record::SessionId;
 
-use self::clients::Clients;
+use self::clients::ClientStatistics;
 pub use self::clients::{LoginSource, ProtocolTotals};
 use self::history::TimeSeries;
-pub use self::history::{Clock, InvalidSpan, Reading, Span, Spans};
-pub use self::items::{Item, Items};
+pub use self::history::{InvalidSampleRange, Reading, SampleRange, SampleRanges, SampleTime};
+pub use self::items::{Item, ItemizedCounts};
 pub use self::metrics::*;
-use self::queues::Queues;
-pub use self::queues::{QueueChanges, QueueReport, Reporter, Turnover};
-pub use self::rows::{ExchangeMetrics, OpenChannel, QueueMetrics, RowKind, Sums};
-pub use self::session::{ChannelTally, RoutingOutcome, SIZES, SessionReport, SessionTally};
+use self::queues::QueueStatistics;
+pub use self::queues::{MessageTurnover, QueueChanges, QueueReport, QueueReporter};
+pub use self::rows::{ExchangeMetrics, OpenChannel, QueueMetrics, RowKind, StatisticsTotals};
+pub use self::session::{
+    ChannelCounters, RoutingOutcome, SIZE_BUCKET_BOUNDS, SessionCounters, SessionReport,
+};
 use crate::alarms::Alarms;
 
 mod clients;
@@ -44,26 +46,26 @@ mod rows;
 mod session;
 
 /// The protocol name under which logins to the HTTP API are counted.
-pub const HTTP: &str = "http";
+pub const HTTP_PROTOCOL_LABEL: &str = "http";
 
 /// This node's client and queue statistics.
 #[derive(Debug, Default)]
 pub struct Statistics {
-    clients: Mutex<Clients>,
-    queues: Mutex<Queues>,
-    host: Mutex<TimeSeries<Host>>,
-    /// The tick of the last sample: the number of sample intervals since 1970. See [`Clock`].
-    tick: AtomicU64,
+    clients: Mutex<ClientStatistics>,
+    queues: Mutex<QueueStatistics>,
+    host_usage: Mutex<TimeSeries<Host>>,
+    /// The tick of the last sample: the number of sample intervals since 1970. See [`SampleTime`].
+    last_sample_tick: AtomicU64,
     /// The length of a sample interval.
-    interval_ms: AtomicU64,
+    sample_interval_ms: AtomicU64,
 }
 
 impl Statistics {
     /// The time of the last sample.
-    fn clock(&self) -> Clock {
-        Clock {
-            tick: self.tick.load(Ordering::Relaxed),
-            interval_ms: self.interval_ms.load(Ordering::Relaxed).max(1),
+    fn last_sample_time(&self) -> SampleTime {
+        SampleTime {
+            tick: self.last_sample_tick.load(Ordering::Relaxed),
+            interval_ms: self.sample_interval_ms.load(Ordering::Relaxed).max(1),
         }
     }
 
@@ -73,7 +75,7 @@ impl Statistics {
     }
 
     /// The label and the totals of each protocol that this node serves.
-    pub fn protocols(&self) -> Vec<(&'static str, ProtocolTotals)> {
+    pub fn protocol_totals(&self) -> Vec<(&'static str, ProtocolTotals)> {
         self.clients.lock().protocols.clone().into_iter().collect()
     }
 
@@ -85,19 +87,19 @@ impl Statistics {
     }
 
     /// Adds the counters that a connection has reported to the node's statistics.
-    pub fn report(&self, session: SessionId, report: SessionReport) {
-        self.clients.lock().report(session.id, report);
+    pub fn add_session_report(&self, session: SessionId, report: SessionReport) {
+        self.clients.lock().add_session_report(session.id, report);
     }
 
     /// Removes a closed connection. Call this after its final report.
     pub fn connection_closed(&self, session: SessionId) {
-        self.clients.lock().close(session.id);
+        self.clients.lock().remove_connection(session.id);
     }
 
     /// Counts a login attempt on the HTTP API.
-    pub fn http_login(&self, address: IpAddr, user: &str, succeeded: bool) {
+    pub fn count_http_login(&self, address: IpAddr, user: &str, succeeded: bool) {
         let source = LoginSource {
-            protocol: HTTP.into(),
+            protocol: HTTP_PROTOCOL_LABEL.into(),
             address: address.to_string(),
             user: user.to_owned(),
         };
@@ -116,18 +118,19 @@ impl Statistics {
     }
 
     /// Adds a sample of the client, queue and host statistics to their histories.
-    pub fn sample(&self, clock: Clock, host: Host, catalog: &Catalog) {
+    pub fn take_sample(&self, clock: SampleTime, host: Host, catalog: &Catalog) {
         let tick = clock.tick;
-        self.clients.lock().sample(tick, catalog);
-        self.queues.lock().sample(tick, catalog);
+        self.clients.lock().sample_and_prune(tick, catalog);
+        self.queues.lock().sample_and_prune(tick, catalog);
 
-        let mut host_series = self.host.lock();
-        host_series.now = host;
+        let mut host_series = self.host_usage.lock();
+        host_series.current = host;
         host_series.sample(tick);
         drop(host_series);
 
-        self.interval_ms.store(clock.interval_ms, Ordering::Relaxed);
-        self.tick.store(tick, Ordering::Relaxed);
+        self.sample_interval_ms
+            .store(clock.interval_ms, Ordering::Relaxed);
+        self.last_sample_tick.store(tick, Ordering::Relaxed);
     }
 }
 
@@ -151,24 +154,24 @@ async fn sample_forever(
 ) {
     let interval_ms = interval.as_millis() as u64;
     loop {
-        let now_ms = crate::clock::wall_ms();
+        let now_ms = crate::clock::wall_clock_ms();
         // Align to the wall clock, so that all nodes sample at the same time.
         tokio::time::sleep(Duration::from_millis(interval_ms - now_ms % interval_ms)).await;
-        let clock = Clock::at(crate::clock::wall_ms(), interval_ms);
-        if clock == statistics.clock() {
+        let clock = SampleTime::at(crate::clock::wall_clock_ms(), interval_ms);
+        if clock == statistics.last_sample_time() {
             continue;
         }
 
-        let (usage, _) = alarms.usage();
-        let (fd_used, _) = warren_host::resources::descriptors();
+        let (usage, _) = alarms.usage_and_disk_limit();
+        let (fd_used, _) = warren_host::resources::descriptor_count_and_limit();
         let host = Host {
-            mem_used: usage.memory.unwrap_or_default(),
-            disk_free: usage.disk_free.unwrap_or_default(),
+            mem_used: usage.memory_used_bytes.unwrap_or_default(),
+            disk_free: usage.disk_free_bytes.unwrap_or_default(),
             fd_used,
             sockets_used: statistics.clients.lock().connections.len() as u64,
-            proc_used: warren_host::resources::load().threads,
+            proc_used: warren_host::resources::read_thread_counts().process_thread_count,
         };
-        statistics.sample(clock, host, &view.catalog());
+        statistics.take_sample(clock, host, &view.catalog());
     }
 }
 

@@ -11,24 +11,24 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use warren_directory::clock;
-use warren_directory::files::Sockets;
-use warren_session::session::host::Shared;
+use warren_directory::files::SocketLimits;
+use warren_session::session::host::NodeServices;
 use warren_session::session::{Endpoints, Reason, Refusal};
 
-use crate::connection::{self, Accepted, LimitGuard, Port, Service};
+use crate::connection::{self, AcceptedSocket, LimitGuard, ListenerConfig, Service};
 use crate::proxy;
 
 /// How long the HTTP API waits for a session while all are in use.
-const INTERNAL_WAIT: Duration = Duration::from_secs(30);
+const INTERNAL_SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shortest and the longest back-off after a failed accept.
-const BACK_OFF_MIN: Duration = Duration::from_millis(50);
-const BACK_OFF_MAX: Duration = Duration::from_secs(1);
+const ACCEPT_BACKOFF_MIN: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Admission control for the sessions that the HTTP API opens, which have no socket. Listings of
 /// connections do not show these sessions, but limits count them.
 #[derive(Clone)]
 pub struct InternalSessions {
-    shared: Arc<Shared>,
+    shared: Arc<NodeServices>,
     /// Limits the number of sessions: each holds one permit.
     permits: Arc<Semaphore>,
 }
@@ -39,20 +39,20 @@ impl InternalSessions {
     pub fn new(service: &Service) -> Self {
         Self {
             shared: Arc::clone(&service.shared),
-            permits: Arc::new(Semaphore::new(Sockets::of_process().internal)),
+            permits: Arc::new(Semaphore::new(SocketLimits::of_process().internal_sessions)),
         }
     }
 
     /// Returns a copy for the same node that has its own pool of session permits, of the same size.
     pub fn with_own_permits(&self) -> Self {
         Self {
-            permits: Arc::new(Semaphore::new(Sockets::of_process().internal)),
+            permits: Arc::new(Semaphore::new(SocketLimits::of_process().internal_sessions)),
             ..self.clone()
         }
     }
 
     /// What all sessions of the node share, such as limits and threads.
-    pub fn shared(&self) -> &Arc<Shared> {
+    pub fn shared(&self) -> &Arc<NodeServices> {
         &self.shared
     }
 
@@ -61,9 +61,9 @@ impl InternalSessions {
     ///
     /// # Errors
     /// Fails if no session becomes free within 30 seconds.
-    pub async fn admit(&self) -> io::Result<OwnedSemaphorePermit> {
+    pub async fn acquire_permit(&self) -> io::Result<OwnedSemaphorePermit> {
         let acquire = Arc::clone(&self.permits).acquire_owned();
-        let Ok(Ok(permit)) = timeout(INTERNAL_WAIT, acquire).await else {
+        let Ok(Ok(permit)) = timeout(INTERNAL_SESSION_TIMEOUT, acquire).await else {
             return Err(io::Error::other(
                 "too many requests are in progress for the node's limit of open files",
             ));
@@ -95,7 +95,7 @@ impl Listener {
     ///
     /// # Errors
     /// Fails if the address cannot be bound.
-    pub fn start(address: SocketAddr, port: Port) -> io::Result<Self> {
+    pub fn start(address: SocketAddr, port: ListenerConfig) -> io::Result<Self> {
         let socket = bind(address)?;
         for offer in port.protocols {
             let statistics = port.service.shared.directory.statistics();
@@ -105,17 +105,17 @@ impl Listener {
         let (desired_state, mut desired_state_rx) = watch::channel(DesiredState::Accept);
         let (is_open_tx, is_open) = watch::channel(true);
         let acceptor = Arc::new(Acceptor {
-            port: Arc::new(port),
-            sockets: Sockets::of_process(),
+            config: Arc::new(port),
+            socket_limits: SocketLimits::of_process(),
             next_thread: AtomicUsize::new(0),
         });
         tokio::spawn(async move {
             let mut next_socket = Some(socket);
             while let Some(socket) = next_socket {
                 is_open_tx.send_replace(true);
-                acceptor.accept(socket, &mut desired_state_rx).await;
+                acceptor.accept_clients(socket, &mut desired_state_rx).await;
                 is_open_tx.send_replace(false);
-                next_socket = open_again(address, &mut desired_state_rx).await;
+                next_socket = rebind_when_resumed(address, &mut desired_state_rx).await;
             }
         });
         Ok(Self {
@@ -124,10 +124,10 @@ impl Listener {
         })
     }
 
-    /// Closes the port if `suspends` is set, or else opens it again, and waits until that is done.
-    /// Open connections continue. Has no effect on a listener that has stopped.
-    pub async fn suspend(&self, suspends: bool) {
-        let new_state = if suspends {
+    /// Closes the port if `is_suspended` is set, or else opens it again, and waits until that is
+    /// done. Open connections continue. Has no effect on a listener that has stopped.
+    pub async fn set_suspended(&self, is_suspended: bool) {
+        let new_state = if is_suspended {
             DesiredState::Suspend
         } else {
             DesiredState::Accept
@@ -142,7 +142,9 @@ impl Listener {
 
         // The wait only fails if the listener has stopped, so the error is ignored.
         let mut is_open_rx = self.is_open.clone();
-        let _ = is_open_rx.wait_for(|is_open| *is_open != suspends).await;
+        let _ = is_open_rx
+            .wait_for(|is_open| *is_open != is_suspended)
+            .await;
     }
 
     /// Closes the port for good, and waits for the listener's task to end. The connections stay.
@@ -154,7 +156,7 @@ impl Listener {
 
 /// Waits until a suspended listener is resumed, then binds its port again. `None` if the listener
 /// must stop instead.
-async fn open_again(
+async fn rebind_when_resumed(
     address: SocketAddr,
     desired_state: &mut watch::Receiver<DesiredState>,
 ) -> Option<TcpListener> {
@@ -170,7 +172,7 @@ async fn open_again(
             Ok(socket) => return Some(socket),
             Err(error) => {
                 tracing::warn!(%address, %error, "cannot listen for clients again yet");
-                sleep(BACK_OFF_MAX).await;
+                sleep(ACCEPT_BACKOFF_MAX).await;
             }
         }
     }
@@ -187,9 +189,9 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Accepts the clients of one listener, and starts their connections.
 struct Acceptor {
-    port: Arc<Port>,
+    config: Arc<ListenerConfig>,
     /// How the process's limit of open files is divided among its kinds of sockets.
-    sockets: Sockets,
+    socket_limits: SocketLimits,
     /// Counts connections, to spread them over the threads round-robin.
     next_thread: AtomicUsize,
 }
@@ -203,12 +205,12 @@ struct LimitUsage {
 
 impl Acceptor {
     /// Accepts clients until the listener is suspended or stopped.
-    async fn accept(
+    async fn accept_clients(
         self: &Arc<Self>,
         socket: TcpListener,
         desired_state: &mut watch::Receiver<DesiredState>,
     ) {
-        let mut back_off = BACK_OFF_MIN;
+        let mut back_off = ACCEPT_BACKOFF_MIN;
         loop {
             let result = tokio::select! {
                 _ = desired_state.wait_for(|state| *state != DesiredState::Accept) => return,
@@ -221,14 +223,14 @@ impl Acceptor {
                 Err(error) => {
                     tracing::warn!(%error, "a connection could not be accepted");
                     sleep(back_off).await;
-                    back_off = (back_off * 2).min(BACK_OFF_MAX);
+                    back_off = (back_off * 2).min(ACCEPT_BACKOFF_MAX);
                     continue;
                 }
             };
 
-            back_off = BACK_OFF_MIN;
+            back_off = ACCEPT_BACKOFF_MIN;
             match stream.local_addr() {
-                Ok(local) if self.port.expects_proxy => {
+                Ok(local) if self.config.expects_proxy_header => {
                     self.start_after_proxy_header(stream, peer, local, desired_state.clone())
                         .await;
                 }
@@ -247,11 +249,16 @@ impl Acceptor {
         local: SocketAddr,
         desired_state: watch::Receiver<DesiredState>,
     ) {
-        let (ticket, eviction) = self.port.service.admission.admit(proxy_address.ip()).await;
+        let (ticket, eviction) = self
+            .config
+            .service
+            .admission
+            .admit(proxy_address.ip())
+            .await;
         let acceptor = Arc::clone(self);
         tokio::spawn(async move {
             let ends = tokio::select! {
-                ends = proxy::accept(&mut stream, (proxy_address, local)) => ends,
+                ends = proxy::read_client_addresses(&mut stream, (proxy_address, local)) => ends,
                 Ok(()) = eviction => None,
             };
             drop(ticket);
@@ -279,37 +286,37 @@ impl Acceptor {
 
         let reached_limit = self.most_exceeded_limit();
         if let Some(LimitUsage { count, max }) = reached_limit
-            && count - max >= self.sockets.refused
+            && count - max >= self.socket_limits.refused
         {
             tracing::warn!(%peer, count, "a connection beyond the limit was dropped");
             return;
         }
 
         // While this client waits for admission, further ones stay in the listener's backlog.
-        let service = &self.port.service;
-        let (ticket, eviction) = service.admission.admit(peer.ip()).await;
+        let service = &self.config.service;
+        let (admission_ticket, eviction) = service.admission.admit(peer.ip()).await;
         let refusal = reached_limit.map(|LimitUsage { max, .. }| {
             let text = format!("connection refused: node connection limit ({max}) is reached");
             Refusal::new(Reason::ClientLimit, text)
         });
-        let accepted = Accepted {
+        let accepted = AcceptedSocket {
             stream,
             endpoints: Endpoints {
                 peer,
                 local,
-                connected_at_ms: clock::wall_ms(),
+                connected_at_ms: clock::wall_clock_ms(),
             },
             refusal,
-            ticket,
+            admission_ticket,
             eviction,
             limit_guard: self.count_connection(),
         };
 
-        let port = Arc::clone(&self.port);
-        let threads = &service.shared.threads;
+        let port = Arc::clone(&self.config);
+        let threads = &service.shared.connection_threads;
         let thread = &threads[self.next_thread.fetch_add(1, Ordering::Relaxed) % threads.len()];
         let is_spawned = thread.spawn_fn(move || {
-            if let Err(error) = connection::start(port, accepted) {
+            if let Err(error) = connection::start_connection_actor(port, accepted) {
                 tracing::warn!(%peer, %error, "an accepted connection was lost");
             }
         });
@@ -321,19 +328,19 @@ impl Acceptor {
     /// Of the connection limits that are reached, the one that is exceeded by the most connections.
     /// `None` if there is room for another connection.
     fn most_exceeded_limit(&self) -> Option<LimitUsage> {
-        let service = &self.port.service;
+        let service = &self.config.service;
         let service_limit = LimitUsage {
-            count: service.connections.own_sockets(),
+            count: service.connections.service_socket_count(),
             max: service.connections_max,
         };
         // All services share the node's open files.
         let node_limit = LimitUsage {
-            count: service.connections.all_sockets(),
-            max: self.sockets.clients,
+            count: service.connections.node_socket_count(),
+            max: self.socket_limits.clients,
         };
-        let quotas = service.quotas.iter().map(|quota| LimitUsage {
-            count: Arc::weak_count(&quota.sockets),
-            max: quota.max,
+        let quotas = service.shared_limits.iter().map(|quota| LimitUsage {
+            count: Arc::weak_count(&quota.connection_counter),
+            max: quota.connections_max,
         });
 
         [service_limit, node_limit]
@@ -345,11 +352,13 @@ impl Acceptor {
 
     /// Counts a new connection towards all limits, until the result is dropped.
     fn count_connection(&self) -> LimitGuard {
-        let service = &self.port.service;
-        let quotas = service.quotas.iter();
+        let service = &self.config.service;
+        let quotas = service.shared_limits.iter();
         LimitGuard {
             _socket: service.connections.count_socket(),
-            _quotas: quotas.map(|quota| Arc::downgrade(&quota.sockets)).collect(),
+            _shared_limits: quotas
+                .map(|quota| Arc::downgrade(&quota.connection_counter))
+                .collect(),
         }
     }
 }

@@ -12,13 +12,13 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::time::timeout;
 
 /// The first bytes of a header of version 1, which is a line of text.
-const LINE_START: &[u8; 6] = b"PROXY ";
-const LINE_LEN_MAX: usize = 107;
+const V1_PREFIX: &[u8; 6] = b"PROXY ";
+const V1_HEADER_LEN_MAX: usize = 107;
 
 /// The first bytes of a header of version 2, which is binary.
-const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
+const V2_SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 /// The size of a binary header's fixed part: signature, command, transport, and length.
-const FIXED_LEN: usize = 16;
+const V2_FIXED_HEADER_LEN: usize = 16;
 /// Version 2 with the command LOCAL: the proxy has connected for itself.
 const COMMAND_LOCAL: u8 = 0x20;
 /// Version 2 with the command PROXY: the proxy has connected for a client.
@@ -27,32 +27,35 @@ const TCP_OVER_IPV4: u8 = 0x11;
 const TCP_OVER_IPV6: u8 = 0x21;
 
 /// How long to wait for the PROXY header. A proxy sends it as soon as it has connected.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client's address, and the address to which it has connected.
-pub type Ends = (SocketAddr, SocketAddr);
+pub type ConnectionAddresses = (SocketAddr, SocketAddr);
 
 /// What a valid header says about the connection.
 enum Header {
     /// The proxy forwards a client with these addresses.
-    Forwarded(Ends),
+    Forwarded(ConnectionAddresses),
     /// The proxy has connected for itself, or does not know its client's addresses.
     WithoutAddresses,
 }
 
 /// Reads the PROXY header from `stream`, and not a byte more. Returns the addresses that the header
-/// announces, or `socket_ends` if it announces none. Returns `None` if there is no valid header. An
-/// invalid header is logged as a warning, but a connection that just ends or times out, such as a
-/// health check, is not.
-pub async fn accept(stream: &mut (impl AsyncRead + Unpin), socket_ends: Ends) -> Option<Ends> {
-    let (peer, _) = socket_ends;
-    let result = match timeout(TIMEOUT, read_header(stream)).await {
+/// announces, or `socket_addresses` if it announces none. Returns `None` if there is no valid
+/// header. An invalid header is logged as a warning, but a connection that just ends or times out,
+/// such as a health check, is not.
+pub async fn read_client_addresses(
+    stream: &mut (impl AsyncRead + Unpin),
+    socket_addresses: ConnectionAddresses,
+) -> Option<ConnectionAddresses> {
+    let (peer, _) = socket_addresses;
+    let result = match timeout(HEADER_TIMEOUT, read_header(stream)).await {
         Ok(result) => result,
         Err(_elapsed) => Err(ErrorKind::TimedOut.into()),
     };
     match result {
         Ok(Header::Forwarded(ends)) => Some(ends),
-        Ok(Header::WithoutAddresses) => Some(socket_ends),
+        Ok(Header::WithoutAddresses) => Some(socket_addresses),
         Err(error) if error.kind() == ErrorKind::InvalidData => {
             tracing::warn!(%peer, %error, "a connection is refused, because proxy_protocol is set");
             None
@@ -67,26 +70,26 @@ pub async fn accept(stream: &mut (impl AsyncRead + Unpin), socket_ends: Ends) ->
 /// Reads a header of either version. Fails with `InvalidData` if the bytes are not one.
 async fn read_header(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Header> {
     // The first six bytes tell the versions apart.
-    let mut fixed = [0; FIXED_LEN];
-    stream.read_exact(&mut fixed[..LINE_START.len()]).await?;
+    let mut fixed = [0; V2_FIXED_HEADER_LEN];
+    stream.read_exact(&mut fixed[..V1_PREFIX.len()]).await?;
 
-    if fixed.starts_with(LINE_START) {
+    if fixed.starts_with(V1_PREFIX) {
         let mut line = Vec::new();
-        while !line.ends_with(b"\r\n") && LINE_START.len() + line.len() < LINE_LEN_MAX {
+        while !line.ends_with(b"\r\n") && V1_PREFIX.len() + line.len() < V1_HEADER_LEN_MAX {
             line.push(stream.read_u8().await?);
         }
-        return parse_line(&line)
+        return parse_v1_header(&line)
             .ok_or_else(|| invalid_data("its PROXY header of version 1 is malformed"));
     }
-    if !fixed.starts_with(&SIGNATURE[..LINE_START.len()]) {
+    if !fixed.starts_with(&V2_SIGNATURE[..V1_PREFIX.len()]) {
         return Err(invalid_data("it does not begin with a PROXY header"));
     }
 
-    stream.read_exact(&mut fixed[LINE_START.len()..]).await?;
+    stream.read_exact(&mut fixed[V1_PREFIX.len()..]).await?;
     let [.., len_high, len_low] = fixed;
     let mut addresses = vec![0; usize::from(u16::from_be_bytes([len_high, len_low]))];
     stream.read_exact(&mut addresses).await?;
-    parse_binary(&fixed, &addresses)
+    parse_v2_header(&fixed, &addresses)
         .ok_or_else(|| invalid_data("its PROXY header of version 2 is malformed"))
 }
 
@@ -95,7 +98,7 @@ fn invalid_data(text: &str) -> io::Error {
 }
 
 /// Parses what follows `PROXY ` in a header of version 1. `None` if it is malformed.
-fn parse_line(line: &[u8]) -> Option<Header> {
+fn parse_v1_header(line: &[u8]) -> Option<Header> {
     let line = std::str::from_utf8(line).ok()?.strip_suffix("\r\n")?;
     let words: Vec<&str> = line.split(' ').collect();
     match words[..] {
@@ -111,8 +114,8 @@ fn parse_line(line: &[u8]) -> Option<Header> {
 
 /// Parses a header of version 2 from its fixed part and the bytes after it. `None` if it is
 /// malformed.
-fn parse_binary(fixed: &[u8; FIXED_LEN], addresses: &[u8]) -> Option<Header> {
-    if !fixed.starts_with(SIGNATURE) {
+fn parse_v2_header(fixed: &[u8; V2_FIXED_HEADER_LEN], addresses: &[u8]) -> Option<Header> {
+    if !fixed.starts_with(V2_SIGNATURE) {
         return None;
     }
     let [.., command, transport, _len_high, _len_low] = *fixed;
@@ -125,7 +128,7 @@ fn parse_binary(fixed: &[u8; FIXED_LEN], addresses: &[u8]) -> Option<Header> {
 }
 
 /// Reads two IP addresses of `N` bytes and two ports. Ignores the optional fields after them.
-fn parse_addresses<const N: usize>(bytes: &[u8]) -> Option<Ends>
+fn parse_addresses<const N: usize>(bytes: &[u8]) -> Option<ConnectionAddresses>
 where
     IpAddr: From<[u8; N]>,
 {
@@ -145,7 +148,7 @@ mod tests {
 
     #[tokio::test]
     async fn headers_are_read_exactly() {
-        let binary = |rest: &[u8]| [SIGNATURE, rest].concat();
+        let binary = |rest: &[u8]| [V2_SIGNATURE, rest].concat();
         let localhost = std::net::Ipv6Addr::LOCALHOST.octets();
         let own: SocketAddr = "10.0.0.1:9".parse().expect("an address");
         for (header, expected) in [
@@ -162,7 +165,7 @@ mod tests {
                 b"PROXY TCP4 192.0.2.1 192.0.2.9 65536 5672\r\n".to_vec(),
                 None,
             ),
-            ([LINE_START, &[b'x'; 200][..]].concat(), None),
+            ([V1_PREFIX, &[b'x'; 200][..]].concat(), None),
             (b"AMQP\0\0\x09\x01".to_vec(), None),
             (
                 binary(b"\x21\x11\0\x0f\xc0\0\x02\x02\xc0\0\x02\x09\0\x04\0\x05\x04\0\0"),
@@ -186,7 +189,7 @@ mod tests {
         ] {
             let bytes = [&header, &b"next"[..]].concat();
             let mut rest = &bytes[..];
-            let peer = accept(&mut rest, (own, own))
+            let peer = read_client_addresses(&mut rest, (own, own))
                 .await
                 .map(|(peer, _)| peer.to_string());
             assert_eq!(peer.as_deref(), expected, "{header:?}");

@@ -8,13 +8,14 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use prost::Message as _;
-use warren_cluster::group::shell::Events;
+use warren_cluster::group::shell::GroupEventSink;
 use warren_cluster::group::staging::SnapshotStager;
-use warren_cluster::group::{Event, proposals};
-use warren_cluster::log::reader::Fetched;
-use warren_cluster::log::writer::Persisted;
+use warren_cluster::group::{Event, proposal_byte_ranges};
+use warren_cluster::log::reader::ReadListener;
+use warren_cluster::log::writer::PersistedListener;
 use warren_cluster::transport::{
-    Envelope, Inbox, Introduction, PeerState, Port, Refused, SnapshotOffer, SnapshotSink,
+    Envelope, Inbox, MailboxKind, PeerIntroduction, PeerState, SnapshotOffer, SnapshotRefused,
+    SnapshotSink,
 };
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::alarms::Alarms;
@@ -25,7 +26,7 @@ use warren_proto::node::{
     AdminForward, AdminRows, ClockReading, NoReplica, NodeMessage, ReplicaCrashed, SessionCheck,
     SessionGone, node_message::Kind,
 };
-use warren_proto::record::{Command, SessionId, system};
+use warren_proto::record::{Command, SessionId, encode_system_batch};
 use warren_proto::{METADATA_GROUP, queue, record};
 
 use crate::disk_watch::DiskWatch;
@@ -42,20 +43,20 @@ pub struct NodeInbox {
     /// replicas with those of the peers.
     pub sweep: MailboxRef<SweepEvent>,
     /// Handles admin requests that other nodes forward, and their replies.
-    pub admin: Arc<dyn Forwarded>,
+    pub admin_handler: Arc<dyn ForwardedAdminHandler>,
     pub alarms: Arc<Alarms>,
     /// Receives the peers' reports about their disks.
     pub disk_watch: Arc<DiskWatch>,
     /// Receives the Raft snapshots that peers send, and writes them to the store.
-    pub stager: SnapshotStager,
+    pub snapshot_stager: SnapshotStager,
 }
 
 /// Receives admin queries and answers from other nodes.
-pub trait Forwarded: Send + Sync {
+pub trait ForwardedAdminHandler: Send + Sync {
     /// Handles an admin query about this node's local state, which the node `from` has forwarded.
-    fn asked(&self, from: NodeId, forward: AdminForward);
+    fn on_query(&self, from: NodeId, forward: AdminForward);
     /// Handles the answer of the node `from` to an admin query that this node has forwarded.
-    fn answered(&self, from: NodeId, rows: AdminRows);
+    fn on_answer(&self, from: NodeId, rows: AdminRows);
 }
 
 impl NodeInbox {
@@ -66,18 +67,22 @@ impl NodeInbox {
             Kind::LeaderAnnouncement(announcement) => {
                 let leader = (announcement.leader != 0).then_some(announcement.leader);
                 let leader_epoch = (announcement.recovery_epoch, announcement.term);
-                directory.leader_is(announcement.group, leader_epoch, leader);
+                directory.record_leader(
+                    GroupId(announcement.group),
+                    leader_epoch,
+                    leader.map(NodeId),
+                );
             }
-            Kind::NoReplica(report) => directory.no_replica(from, report.group),
+            Kind::NoReplica(report) => directory.on_replica_missing(from, GroupId(report.group)),
             Kind::ReplicaQuery(query) => {
-                directory.deliver(query.group, Inbound::ReplicaQuery(from));
+                directory.try_send_to_group(GroupId(query.group), Inbound::ReplicaQuery(from));
             }
             Kind::ReplicaStatus(status) => {
                 let message = Inbound::ReplicaStatus {
                     node: from,
                     placement_epoch: status.placement_epoch,
                 };
-                directory.deliver(status.group, message);
+                directory.try_send_to_group(GroupId(status.group), message);
             }
             Kind::ReplicaCrashed(report) => self.on_replica_crashed(from, report),
             Kind::LeaderQuery(query) => {
@@ -85,15 +90,15 @@ impl NodeInbox {
                     from,
                     can_wait: query.can_wait,
                 };
-                directory.deliver(query.group, message);
+                directory.try_send_to_group(GroupId(query.group), message);
             }
             Kind::Digests(digests) => {
-                let changes_seen = directory.running().changes().count;
+                let seen_peer_change_count = directory.running_actors().peer_changes().count;
                 // If the sweep's mailbox is full, the digests can be dropped: the node that began
                 // the comparison sends its digests again.
-                let _ = self.sweep.offer(SweepEvent::Digests {
+                let _ = self.sweep.try_deliver(SweepEvent::Digests {
                     from,
-                    changes_seen,
+                    seen_peer_change_count,
                     digests,
                 });
             }
@@ -105,33 +110,35 @@ impl NodeInbox {
                     incarnation: acknowledgement.incarnation,
                     id: acknowledgement.id,
                 };
-                directory.end_acknowledged(acknowledgement.group, session);
+                directory.on_session_end_acknowledged(GroupId(acknowledgement.group), session);
             }
             Kind::DirectReply(reply) => directory.on_direct_reply(&reply),
             Kind::DirectReplyQuery(query) => directory.on_direct_reply_query(from, query),
             Kind::DirectReplyStatus(answer) => directory.on_direct_reply_status(answer),
-            Kind::Barrier(barrier) => self.send_peer_event(PeerEvent::BarrierAsked(from, barrier)),
+            Kind::Barrier(barrier) => {
+                self.send_peer_event(PeerEvent::BarrierRequested(from, barrier))
+            }
             Kind::BarrierPassed(passed) => {
                 self.send_peer_event(PeerEvent::BarrierPassed(from, passed));
             }
             Kind::LeaseRequest(request) => {
-                self.send_peer_event(PeerEvent::LeaseAsked(from, request));
+                self.send_peer_event(PeerEvent::LeaseRequested(from, request));
             }
             Kind::LeaseGrant(grant) => self.send_peer_event(PeerEvent::LeaseGranted(from, grant)),
-            Kind::Alarms(alarms) => self.alarms.report(from, alarms),
+            Kind::Alarms(alarms) => self.alarms.record_peer_alarms(from, alarms),
             Kind::ClockQuery(query) => {
-                let opinion = Some(clock::OFFSET.opinion());
+                let opinion = Some(clock::CLUSTER_TIME_OFFSET.report_for_peers());
                 let answer = ClockReading {
                     asked_ms: query.asked_ms,
-                    time_ms: clock::own_ms(),
+                    time_ms: clock::node_time_ms(),
                     opinion,
                 };
-                directory.tell(from, Kind::ClockReading(answer));
+                directory.send_node_message(from, Kind::ClockReading(answer));
             }
             Kind::ClockReading(reading) => self.on_clock_reading(from, reading),
-            Kind::DiskReport(report) => self.disk_watch.receive(from, report),
-            Kind::AdminForward(forward) => self.admin.asked(from, forward),
-            Kind::AdminRows(rows) => self.admin.answered(from, rows),
+            Kind::DiskReport(report) => self.disk_watch.receive_report(from, report),
+            Kind::AdminForward(forward) => self.admin_handler.on_query(from, forward),
+            Kind::AdminRows(rows) => self.admin_handler.on_answer(from, rows),
         }
     }
 
@@ -140,28 +147,30 @@ impl NodeInbox {
     fn on_replica_crashed(&self, from: NodeId, report: ReplicaCrashed) {
         if report.is_over {
             self.directory
-                .deliver(report.group, Inbound::Group(Event::PeerUp(from)));
+                .try_send_to_group(GroupId(report.group), Inbound::Group(Event::PeerUp(from)));
         } else {
             self.directory
-                .deliver(report.group, Inbound::Group(Event::PeerDown(from)));
-            self.directory.replica_crashed(from, report.group);
+                .try_send_to_group(GroupId(report.group), Inbound::Group(Event::PeerDown(from)));
+            self.directory
+                .on_replica_crashed(from, GroupId(report.group));
         }
     }
 
     /// Tells a queue on this node that a session of the node `from` no longer exists.
     fn on_session_gone(&self, from: NodeId, report: SessionGone) {
         // Only the node that a session is on may report that the session has ended.
-        if report.node != from {
+        if NodeId(report.node) != from {
             return;
         }
         let session = SessionId {
-            node: report.node,
+            node: NodeId(report.node),
             incarnation: report.incarnation,
             id: report.id,
         };
-        let command = system(&Command::SessionDown(session));
+        let command = encode_system_batch(&Command::SessionDown(session));
         let batch = Inbound::batch(self.directory.node(), command);
-        self.directory.deliver(report.group, batch);
+        self.directory
+            .try_send_to_group(GroupId(report.group), batch);
     }
 
     /// Answers a queue's leader on the node `from`, which asks whether sessions of this node still
@@ -174,22 +183,24 @@ impl NodeInbox {
                 id,
             };
             if !self.directory.has_session(session) {
-                self.directory.session_gone(check.group, session, from);
+                self.directory
+                    .send_session_gone(GroupId(check.group), session, from);
                 // Send the "session ended" notice again, and keep resending it until the queue
                 // acknowledges it. Earlier notices may have reached only replicas that a forced
                 // recovery has abandoned.
-                self.directory.end_session_in(check.group, session);
+                self.directory
+                    .end_session_in_queue(GroupId(check.group), session);
             }
         }
     }
 
     /// Compares this node's clock with that of the node `from`, unless its answer took too long.
     fn on_clock_reading(&self, from: NodeId, reading: ClockReading) {
-        let now_ms = clock::own_ms();
-        if let Some(offset_ms) = clock::offset_ms(reading.asked_ms, reading.time_ms, now_ms) {
+        let now_ms = clock::node_time_ms();
+        if let Some(offset_ms) = clock::peer_offset_ms(reading.asked_ms, reading.time_ms, now_ms) {
             let opinion = reading.opinion.unwrap_or_default();
             self.directory
-                .compare_clock(from, offset_ms, opinion, now_ms);
+                .record_peer_clock(from, offset_ms, opinion, now_ms);
         }
     }
 
@@ -206,7 +217,7 @@ impl NodeInbox {
     fn on_session_events(&self, from: NodeId, id: u64, mut payload: Bytes) {
         if payload.len() < size_of::<u64>() {
             tracing::warn!(
-                from = self.directory.name_of(from),
+                from = self.directory.node_name(from),
                 "a node sent malformed events"
             );
             return;
@@ -216,7 +227,7 @@ impl NodeInbox {
             Ok(events) => events,
             Err(error) => {
                 tracing::warn!(
-                    from = self.directory.name_of(from),
+                    from = self.directory.node_name(from),
                     %error,
                     "a node sent malformed events"
                 );
@@ -226,7 +237,7 @@ impl NodeInbox {
 
         let group = events.group;
         if incarnation == self.directory.incarnation() {
-            let session_exists = self.directory.session_events(id, events);
+            let session_exists = self.directory.deliver_queue_events(id, events);
             if session_exists {
                 return;
             }
@@ -236,32 +247,37 @@ impl NodeInbox {
             incarnation,
             id,
         };
-        self.directory.session_gone(group, session, from);
+        self.directory.send_session_gone(group, session, from);
     }
 }
 
 /// The byte ranges of the broadcasts in an envelope that carries a batch or a Raft append for a
 /// queue. A broadcast is a large message that goes to several queues. If several envelopes have a
-/// copy of such a [part](warren_cluster::transport::SharedParts), the peer link can send its bytes
-/// just once.
-pub fn broadcasts(envelope: &Envelope) -> Vec<Range<usize>> {
+/// copy of such a [part](warren_cluster::transport::FindSharedParts), the peer link can send its
+/// bytes just once.
+pub fn broadcast_ranges(envelope: &Envelope) -> Vec<Range<usize>> {
     let payload = &envelope.payload;
     match envelope.port {
-        Port::QUEUE => broadcasts_in_batch(payload, 0..payload.len()).collect(),
-        Port::RAFT if envelope.to != METADATA_GROUP => proposals(payload)
-            .flat_map(|batch| broadcasts_in_batch(payload, batch))
-            .collect(),
+        MailboxKind::QUEUE => broadcast_ranges_in_batch(payload, 0..payload.len()).collect(),
+        MailboxKind::RAFT if GroupId(envelope.to) != METADATA_GROUP => {
+            proposal_byte_ranges(payload)
+                .flat_map(|batch| broadcast_ranges_in_batch(payload, batch))
+                .collect()
+        }
         _ => Vec::new(),
     }
 }
 
 /// The byte ranges of the broadcasts (messages that several queues share) in `payload[batch]`,
 /// counted from the start of `payload`.
-fn broadcasts_in_batch(payload: &[u8], batch: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+fn broadcast_ranges_in_batch(
+    payload: &[u8],
+    batch: Range<usize>,
+) -> impl Iterator<Item = Range<usize>> {
     let offset = batch.start;
-    record::parts(&payload[batch])
+    record::coalesced_message_ranges(&payload[batch])
         .into_iter()
-        .filter(|part| part.id.is_some())
+        .filter(|part| part.shared_payload_id.is_some())
         .map(move |part| offset + part.range.start..offset + part.range.end)
 }
 
@@ -270,43 +286,50 @@ impl Inbox for NodeInbox {
         let Envelope { port, to, payload } = envelope;
         match port {
             // Dropping is safe: Raft retransmits, and sessions and requesters retry.
-            Port::RAFT => self.directory.deliver(to, Inbound::raft(payload)),
-            Port::QUEUE | Port::RESYNC if self.directory.mailbox(to).is_none() => {
+            MailboxKind::RAFT => self
+                .directory
+                .try_send_to_group(GroupId(to), Inbound::raft(payload)),
+            MailboxKind::QUEUE | MailboxKind::RESYNC
+                if self.directory.group_mailbox(GroupId(to)).is_none() =>
+            {
                 // Tell the sender that this node has no replica, and so cannot redirect it to the
                 // leader.
                 self.directory
-                    .tell(from, Kind::NoReplica(NoReplica { group: to }));
+                    .send_node_message(from, Kind::NoReplica(NoReplica { group: to }));
             }
-            Port::QUEUE | Port::METADATA => {
-                self.directory.deliver(to, Inbound::batch(from, payload));
+            MailboxKind::QUEUE | MailboxKind::METADATA => {
+                self.directory
+                    .try_send_to_group(GroupId(to), Inbound::batch(from, payload));
             }
-            Port::SESSION => self.on_session_events(from, to, payload),
-            Port::RESYNC => match queue::Resync::decode(payload) {
-                Ok(request) => self.directory.deliver(to, Inbound::Resync(request)),
+            MailboxKind::SESSION => self.on_session_events(from, to, payload),
+            MailboxKind::RESYNC => match queue::Resync::decode(payload) {
+                Ok(request) => self
+                    .directory
+                    .try_send_to_group(GroupId(to), Inbound::Resync(request)),
                 Err(error) => {
                     tracing::warn!(
-                        from = self.directory.name_of(from),
+                        from = self.directory.node_name(from),
                         %error,
                         "a node sent a malformed resync request"
                     );
                 }
             },
-            Port::NODE => match NodeMessage::decode(payload) {
+            MailboxKind::NODE => match NodeMessage::decode(payload) {
                 Ok(NodeMessage { kind: Some(kind) }) => self.on_node_message(from, kind),
                 Ok(NodeMessage { kind: None }) => {
-                    tracing::debug!(from, "a node message of a newer version");
+                    tracing::debug!(from = from.get(), "a node message of a newer version");
                 }
                 Err(error) => {
                     tracing::warn!(
-                        from = self.directory.name_of(from),
+                        from = self.directory.node_name(from),
                         %error,
                         "a node sent a malformed message"
                     );
                 }
             },
-            Port(other) => {
+            MailboxKind(other) => {
                 tracing::warn!(
-                    from = self.directory.name_of(from),
+                    from = self.directory.node_name(from),
                     port = other,
                     "an envelope for an unknown port"
                 );
@@ -317,103 +340,111 @@ impl Inbox for NodeInbox {
     fn peer_changed(&self, node: NodeId, state: PeerState) {
         let ended_incarnation = self.directory.update_peer_state(node, state);
         if ended_incarnation.is_some() || matches!(state, PeerState::Dead { .. }) {
-            self.alarms.forget(node);
+            self.alarms.clear_node_alarms(node);
         }
 
-        let running = self.directory.running();
+        let running = self.directory.running_actors();
         if matches!(state, PeerState::Up { .. }) {
-            running.tell_peer_change(node, || Inbound::Group(Event::PeerUp(node)));
+            running.broadcast_peer_change(node, || Inbound::Group(Event::PeerUp(node)));
         } else {
-            running.tell_peer_change(node, || Inbound::Group(Event::PeerDown(node)));
+            running.broadcast_peer_change(node, || Inbound::Group(Event::PeerDown(node)));
         }
         if let Some(incarnation) = ended_incarnation {
-            running.tell(|| Inbound::IncarnationEnded { node, incarnation });
+            running.broadcast(|| Inbound::IncarnationEnded { node, incarnation });
         }
-        self.send_peer_event(PeerEvent::Peer { node, state });
+        self.send_peer_event(PeerEvent::StateChanged { node, state });
     }
 
     fn peer_link_reset(&self, node: NodeId) {
         self.directory
-            .running()
-            .tell_peer_change(node, || Inbound::PeerLinkReset(node));
-        self.directory.peer_link_reset(node);
+            .running_actors()
+            .broadcast_peer_change(node, || Inbound::PeerLinkReset(node));
+        self.directory.on_peer_link_reset(node);
     }
 
     fn peer_link_writable(&self, node: NodeId) {
         self.directory
-            .running()
-            .tell(|| Inbound::PeerLinkWritable(node));
+            .running_actors()
+            .broadcast(|| Inbound::PeerLinkWritable(node));
     }
 
-    fn forgotten(&self, reason: String) {
-        fatal::forgotten(&reason);
+    fn removed_from_cluster(&self, reason: String) {
+        fatal::stop_for_node_removal(&reason);
     }
 
-    fn introduced(&self, peer: Introduction) {
-        if peer.time_ms > 0 {
-            let now_ms = clock::own_ms();
-            let off_ms = peer
-                .time_ms
+    fn peer_introduced(&self, peer: PeerIntroduction) {
+        if peer.sent_at_ms > 0 {
+            let now_ms = clock::node_time_ms();
+            let offset_ms = peer
+                .sent_at_ms
                 .cast_signed()
                 .saturating_sub(now_ms.cast_signed());
-            self.directory
-                .compare_clock(peer.node, off_ms, peer.clock_opinion, now_ms);
+            self.directory.record_peer_clock(
+                peer.node,
+                offset_ms,
+                peer.clock_offset_report,
+                now_ms,
+            );
         }
         // The mailbox bound can be ignored: one message per stream that a peer opens.
         self.send_peer_event(PeerEvent::Introduced(peer));
     }
 
-    fn snapshot_begin(
+    fn begin_incoming_snapshot(
         &self,
         from: NodeId,
         offer: SnapshotOffer,
-    ) -> Result<Box<dyn SnapshotSink>, Refused> {
+    ) -> Result<Box<dyn SnapshotSink>, SnapshotRefused> {
         let group = offer.group;
-        let Some(replica) = self.directory.mailbox(group) else {
-            return Err(Refused(format!("group {group} has no replica here")));
+        let Some(replica) = self.directory.group_mailbox(group) else {
+            return Err(SnapshotRefused(format!(
+                "group {group} has no replica here"
+            )));
         };
         // The mailbox bound can be ignored: at most one snapshot of a group is received at a time,
         // and it has to wait for the disk between two events.
-        self.stager.begin(from, offer, move |event| {
-            replica.force_send(Inbound::Group(event));
-        })
+        self.snapshot_stager
+            .begin_receiving(from, offer, move |event| {
+                replica.force_send(Inbound::Group(event));
+            })
     }
 }
 
 /// Forwards the completions of log writes, log reads and snapshot transfers to the mailboxes of the
 /// Raft groups that wait for them.
-pub struct Reports {
+pub struct CompletionForwarder {
     directory: Arc<Directory>,
 }
 
-impl Reports {
+impl CompletionForwarder {
     /// Forwards to the mailboxes that are registered in `directory`.
     pub fn new(directory: Arc<Directory>) -> Self {
         Self { directory }
     }
 }
 
-impl Persisted for Reports {
-    fn persisted(&self, group: GroupId, number: u64) {
+impl PersistedListener for CompletionForwarder {
+    fn on_persisted(&self, group: GroupId, number: u64) {
         // The mailbox bound can be ignored: one message per write in flight. Dropping one would
         // stall the group.
         self.directory
-            .deliver_always(group, Inbound::Group(Event::Persisted(number)));
+            .force_send_to_group(group, Inbound::Group(Event::Persisted(number)));
     }
 }
 
-impl Fetched for Reports {
-    fn fetched(&self, group: GroupId) {
+impl ReadListener for CompletionForwarder {
+    fn on_read_finished(&self, group: GroupId) {
         // The mailbox bound can be ignored: a replica has one read at a time.
         self.directory
-            .deliver_always(group, Inbound::Group(Event::Fetched));
+            .force_send_to_group(group, Inbound::Group(Event::EntriesFetched));
     }
 }
 
-impl Events for Reports {
-    fn report(&self, group: GroupId, event: Event) {
+impl GroupEventSink for CompletionForwarder {
+    fn deliver_event(&self, group: GroupId, event: Event) {
         // The mailbox bound can be ignored: at most two messages per snapshot that the group began
         // to send.
-        self.directory.deliver_always(group, Inbound::Group(event));
+        self.directory
+            .force_send_to_group(group, Inbound::Group(event));
     }
 }

@@ -16,10 +16,10 @@ pub mod bodies;
 mod browse;
 mod credit;
 mod dead_letters;
+mod deletion;
 mod demand;
 pub mod dormant;
 mod driver;
-mod ending;
 pub mod environment;
 pub mod handle;
 mod kinds;
@@ -37,10 +37,10 @@ pub mod transient;
 mod unreachable;
 mod utilisation;
 
-pub use affinity::Affinity;
-pub use dead_letters::Revived;
+pub use affinity::LeaderAffinity;
+pub use dead_letters::ReplayedDeadLetter;
 pub use driver::Driver;
-pub use kinds::{Kinds, MachineKind, UnknownMachine};
+pub use kinds::{MachineKind, MachineKinds, UnknownMachine};
 pub use schedule::{Deadline, NextWake, WakeSchedule};
 
 /// The capacity of an ordinary queue's mailbox, in messages.
@@ -63,7 +63,7 @@ enum SendMode {
 /// never change. Policies are applied later, through the log.
 pub fn declared_config(queue: &Queue) -> machine::Config {
     let settings = if queue.is_listed() {
-        Arguments::read(queue.kind, &queue.arguments.unpack())
+        Arguments::from_table(queue.kind, &queue.arguments.decode())
     } else {
         // A queue that clients cannot see has no arguments to read its settings from.
         Arguments {
@@ -89,11 +89,11 @@ fn mailbox_capacity(queue: &Queue) -> usize {
 }
 
 /// How long a queue's actor may handle messages before it yields its thread. A queue that belongs
-/// to a protocol, such as the MQTT store, gets longer, or it would fall behind the connections on
-/// its thread.
-fn actor_turn(queue: &Queue) -> ActorTurn {
+/// to a protocol, such as the MQTT store, gets a longer time slice, because it would otherwise fall
+/// behind the connections that share its thread.
+fn actor_time_slice(queue: &Queue) -> ActorTurn {
     if kinds::belongs_to_protocol(queue) {
-        ActorTurn::longer_by(25)
+        ActorTurn::with_extra_duration(25)
     } else {
         ActorTurn::default()
     }
@@ -104,6 +104,6 @@ fn machine_config(queue: &Queue, settings: Arguments) -> machine::Config {
         kind: queue.kind,
         auto_delete: queue.auto_delete,
         settings,
-        bounds: machine::Bounds::DEFAULT,
+        internal_limits: machine::InternalLimits::DEFAULT,
     }
 }

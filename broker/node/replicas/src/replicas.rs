@@ -38,7 +38,7 @@
 //! changes during a move, which are up to the group's leader (`queue/placement.rs`).
 //!
 //! This file is the pure part: events in, effects out, no actor, no clock, no disk.
-//! `replicas/owner.rs` performs the effects, `replicas/actor.rs` is the actor around it all.
+//! `replicas/manager.rs` performs the effects, `replicas/actor.rs` is the actor around it all.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,9 +48,9 @@ use warren_machines::metadata::{NodeIncarnation, Placement, Queue};
 
 pub mod actor;
 pub mod exchange;
+pub mod manager;
 pub mod metadata;
 pub mod orphans;
-pub mod owner;
 pub mod sweep;
 
 #[cfg(test)]
@@ -65,8 +65,8 @@ pub enum State {
     /// deleted the replica together with its queue. If the replica started again empty, it could
     /// form a majority with another replica that has missed the deletion.
     ///
-    /// It follows that a founder of the cluster has had no replica before it first joins, so none
-    /// of its replicas has to assume that it has lost a log.
+    /// Because of this wait, a node that bootstraps the cluster has no replica until it first
+    /// joins. So its new replicas need not assume that they have lost an earlier log.
     Waiting(Arc<Queue>),
     /// The replica was started. It may be dormant, that is, idle and without an actor.
     Running {
@@ -78,7 +78,7 @@ pub enum State {
     /// the group may start here before that is done.
     Retiring {
         /// What to do once the data is deleted.
-        next: Next,
+        after_retirement: AfterRetirement,
     },
     /// The queue was deleted, and its data is being deleted. When this incarnation joins its
     /// cluster, it deletes leftover groups from the store, and skips the groups in this state. The
@@ -88,7 +88,7 @@ pub enum State {
 
 /// What follows once a removed replica's data is deleted.
 #[derive(Clone, Debug)]
-pub enum Next {
+pub enum AfterRetirement {
     /// The queue is no longer placed on this node: no new replica starts here.
     Nothing,
     /// The queue was placed here again: a new replica starts.
@@ -101,7 +101,7 @@ pub enum Next {
 /// The epochs that this node's store records for a replica that has not been removed from its
 /// group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredEpochs {
     /// The number of the latest placement decision that the replica knew.
     pub placement_epoch: u64,
     /// The latest forced recovery that the replica knew.
@@ -111,18 +111,18 @@ pub struct Stored {
 /// A Raft group that an earlier process of this node has left in the store, and that the current
 /// process has not started.
 #[derive(Clone, Debug)]
-pub struct Leftover {
+pub struct LeftoverGroup {
     /// The group's id.
     pub group: GroupId,
     /// The group's queue according to the metadata; `None` if the metadata have no such queue.
     pub queue: Option<Arc<Queue>>,
     /// What the store has of the group.
-    pub record: Record,
+    pub content: LeftoverContent,
 }
 
-/// What the store has of a [`Leftover`].
+/// What the store has of a [`LeftoverGroup`].
 #[derive(Clone, Copy, Debug)]
-pub enum Record {
+pub enum LeftoverContent {
     /// A replica, which may have messages.
     Replica {
         /// The latest placement epoch that the replica knew.
@@ -138,18 +138,18 @@ pub enum Record {
     Unreadable,
 }
 
-impl Leftover {
+impl LeftoverGroup {
     /// Whether a lost entry of the metadata's log may have declared this leftover's queue, or moved
     /// the queue to this node. The stored replica may then have the only copy of the queue's
     /// messages.
     ///
-    /// If all nodes lose the last entries of the metadata, the log shows no trace of that. So a
-    /// salvaged replica is kept, even though its queue may in fact have been deleted, and the
-    /// damaged store may merely have lost that deletion. An operator can still delete a replica
-    /// that was kept, but nobody could bring back one that was deleted.
+    /// A *salvaged* replica is one that was copied from a damaged store. It is kept even if no
+    /// entry is known to be lost, because a loss of the last entries on all nodes leaves no trace
+    /// in the log. Its queue may in fact have been deleted, but an operator can still delete a kept
+    /// replica, while nobody can bring back a deleted one.
     fn may_stem_from_lost_entry(&self, has_skipped_entries: bool) -> bool {
-        match self.record {
-            Record::Replica {
+        match self.content {
+            LeftoverContent::Replica {
                 placement_epoch,
                 is_salvaged,
             } => {
@@ -159,8 +159,8 @@ impl Leftover {
                     .is_some_and(|queue| placement_epoch <= queue.placement_epoch());
                 !metadata_know_placement && (is_salvaged || has_skipped_entries)
             }
-            Record::Tombstone => false,
-            Record::Unreadable => true,
+            LeftoverContent::Tombstone => false,
+            LeftoverContent::Unreadable => true,
         }
     }
 }
@@ -174,7 +174,7 @@ pub enum Event {
         /// The queue's metadata, including its placement.
         queue: Arc<Queue>,
         /// The state of the queue's replica in this node's store, if there is one.
-        stored: Option<Stored>,
+        stored: Option<StoredEpochs>,
     },
     /// The queue's settings have changed.
     Configured(Arc<Queue>),
@@ -183,7 +183,7 @@ pub enum Event {
     /// This incarnation has joined its cluster and applied all earlier metadata changes.
     Joined {
         /// The groups in the store for which this incarnation has no [`State`].
-        leftovers: Vec<Leftover>,
+        leftovers: Vec<LeftoverGroup>,
         /// Whether entries of the metadata's log are known to have been skipped or lost.
         has_skipped_entries: bool,
     },
@@ -191,8 +191,8 @@ pub enum Event {
     Retired(GroupId),
 }
 
-/// What [`Replicas`] asks its shell (`replicas/owner.rs`) to do for a Raft group. The shell carries
-/// out the effects in the order in which they are returned.
+/// What [`Replicas`] asks its shell (`replicas/manager.rs`) to do for a Raft group. The shell
+/// carries out the effects in the order in which they are returned.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// Start the actor of the queue.
@@ -213,11 +213,11 @@ pub enum Effect {
     DeleteStored(GroupId),
     /// Tell the operator about a stored replica that is kept although the metadata do not know of
     /// it.
-    ReportUndeclared(GroupId),
+    ReportUndeclaredReplica(GroupId),
     /// A forced recovery abandoned this node's replica. Tell the queue's other replicas, so that
     /// their leader checks again which of the queue's sessions still exist: the abandoned replica
     /// may have been the only one to learn that some sessions ended.
-    AnnounceAbandoned(Arc<Queue>),
+    AnnounceAbandonedReplica(Arc<Queue>),
 }
 
 /// The core that decides when this node starts, moves, retires and deletes its queue replicas.
@@ -260,10 +260,15 @@ impl Replicas {
 
     /// Starts, keeps or retires this node's replica of `queue`, according to its placement.
     /// `stored` describes the replica in the store, if there is one.
-    fn on_placed(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
+    fn on_placed(
+        &mut self,
+        queue: Arc<Queue>,
+        stored: Option<StoredEpochs>,
+        out: &mut Vec<Effect>,
+    ) {
         let is_abandoned = self.is_abandoned(&queue, stored);
         if is_abandoned {
-            out.push(Effect::AnnounceAbandoned(queue.clone()));
+            out.push(Effect::AnnounceAbandonedReplica(queue.clone()));
         }
         if !self.is_placed_here(&queue) {
             self.on_placed_elsewhere(&queue, out);
@@ -274,15 +279,16 @@ impl Replicas {
         match self.groups.get_mut(&group) {
             // A later placement must not revive an abandoned replica, so a new one replaces it.
             None if is_abandoned => {
-                let next = Next::Start(queue);
-                self.groups.insert(group, State::Retiring { next });
+                let after_retirement = AfterRetirement::Start(queue);
+                self.groups
+                    .insert(group, State::Retiring { after_retirement });
                 out.push(Effect::RetireStored(group));
             }
-            None => self.start(queue, stored, out),
+            None => self.start_or_await_join(queue, stored, out),
             Some(State::Waiting(waiting_queue)) => *waiting_queue = queue,
             Some(state @ State::Running { .. }) if is_abandoned => {
-                let next = Next::Start(queue);
-                *state = State::Retiring { next };
+                let after_retirement = AfterRetirement::Start(queue);
+                *state = State::Retiring { after_retirement };
                 out.push(Effect::Retire(group));
             }
             Some(State::Running { .. }) => {
@@ -290,7 +296,9 @@ impl Replicas {
                     out.push(Effect::Place(queue));
                 }
             }
-            Some(State::Retiring { next }) => *next = Next::Start(queue),
+            Some(State::Retiring { after_retirement }) => {
+                *after_retirement = AfterRetirement::Start(queue)
+            }
             // Group ids are never reused, so a placement of a deleted queue can be ignored.
             Some(State::Deleting) => {}
         }
@@ -309,11 +317,13 @@ impl Replicas {
             Some(State::Running { placement_epoch })
                 if queue.placement_epoch() < *placement_epoch => {}
             Some(state @ State::Running { .. }) => {
-                let next = Next::Nothing;
-                *state = State::Retiring { next };
+                let after_retirement = AfterRetirement::Nothing;
+                *state = State::Retiring { after_retirement };
                 out.push(Effect::Retire(group));
             }
-            Some(State::Retiring { next }) => *next = Next::Nothing,
+            Some(State::Retiring { after_retirement }) => {
+                *after_retirement = AfterRetirement::Nothing
+            }
             Some(State::Deleting) | None => {}
         }
     }
@@ -325,7 +335,7 @@ impl Replicas {
             Some(State::Running { .. }) => out.push(Effect::Configure(queue)),
             Some(State::Waiting(waiting_queue)) => *waiting_queue = queue,
             Some(State::Retiring {
-                next: Next::Start(next_queue),
+                after_retirement: AfterRetirement::Start(next_queue),
             }) => *next_queue = queue,
             Some(State::Retiring { .. } | State::Deleting) | None => {}
         }
@@ -334,13 +344,13 @@ impl Replicas {
     /// Handles the completed deletion of a removed replica's data: starts a new replica, or deletes
     /// the rest of the group's state, if that had to wait for the deletion.
     fn on_retired(&mut self, group: GroupId, out: &mut Vec<Effect>) {
-        let Some(State::Retiring { next }) = self.groups.remove(&group) else {
+        let Some(State::Retiring { after_retirement }) = self.groups.remove(&group) else {
             return;
         };
-        match next {
-            Next::Nothing => {}
-            Next::Start(queue) => self.start(queue, None, out),
-            Next::Delete => out.push(Effect::DeleteStored(group)),
+        match after_retirement {
+            AfterRetirement::Nothing => {}
+            AfterRetirement::Start(queue) => self.start_or_await_join(queue, None, out),
+            AfterRetirement::Delete => out.push(Effect::DeleteStored(group)),
         }
     }
 
@@ -355,16 +365,22 @@ impl Replicas {
         }
     }
 
-    /// Whether a forced recovery abandoned the replica that is stored here.
-    fn is_abandoned(&self, queue: &Queue, stored: Option<Stored>) -> bool {
-        let has_survived =
-            queue.recovery_epoch() == 0 || queue.founders().contains(&self.node_incarnation.node);
+    /// Whether a forced recovery of `queue` went on without this node, so that the replica in this
+    /// node's store is from an earlier recovery epoch and must not be used.
+    fn is_abandoned(&self, queue: &Queue, stored: Option<StoredEpochs>) -> bool {
+        let has_survived = queue.recovery_epoch() == 0
+            || queue.initial_voters().contains(&self.node_incarnation.node);
         !has_survived && stored.is_some_and(|stored| stored.recovery_epoch < queue.recovery_epoch())
     }
 
     /// Starts this node's replica of `queue`. If the store has no such replica, the start is put
     /// off until this process has joined its cluster.
-    fn start(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
+    fn start_or_await_join(
+        &mut self,
+        queue: Arc<Queue>,
+        stored: Option<StoredEpochs>,
+        out: &mut Vec<Effect>,
+    ) {
         if stored.is_none() && !self.has_joined {
             tracing::debug!("a new replica waits until this node has joined");
             self.groups.insert(queue.group, State::Waiting(queue));
@@ -394,8 +410,9 @@ impl Replicas {
                 }
             }
             Some(State::Retiring { .. }) => {
-                let next = Next::Delete;
-                self.groups.insert(group, State::Retiring { next });
+                let after_retirement = AfterRetirement::Delete;
+                self.groups
+                    .insert(group, State::Retiring { after_retirement });
             }
             Some(State::Waiting(_)) | None => {
                 out.push(Effect::DeleteStored(group));
@@ -410,7 +427,7 @@ impl Replicas {
     /// now that the metadata are up to date.
     fn on_joined(
         &mut self,
-        leftovers: Vec<Leftover>,
+        leftovers: Vec<LeftoverGroup>,
         has_skipped_entries: bool,
         out: &mut Vec<Effect>,
     ) {
@@ -421,7 +438,7 @@ impl Replicas {
                 continue;
             }
             if leftover.may_stem_from_lost_entry(has_skipped_entries) {
-                out.push(Effect::ReportUndeclared(group));
+                out.push(Effect::ReportUndeclaredReplica(group));
                 continue;
             }
             match leftover.queue {
@@ -430,17 +447,19 @@ impl Replicas {
                 Some(queue) if queue.replicas().contains(&self.node_incarnation.node) => {}
                 // The replica was moved to another node while this one was away.
                 Some(_) => {
-                    let next = Next::Nothing;
-                    self.groups.insert(group, State::Retiring { next });
+                    let after_retirement = AfterRetirement::Nothing;
+                    self.groups
+                        .insert(group, State::Retiring { after_retirement });
                     out.push(Effect::RetireStored(group));
                 }
             }
         }
 
-        // Start the replicas that waited for this node to join, and forget the deleted groups.
+        // Start the replicas that waited for this node to join, and drop the states of deleted
+        // groups.
         for (group, state) in std::mem::take(&mut self.groups) {
             match state {
-                State::Waiting(queue) => self.start(queue, None, out),
+                State::Waiting(queue) => self.start_or_await_join(queue, None, out),
                 State::Deleting => {}
                 State::Running { .. } | State::Retiring { .. } => {
                     self.groups.insert(group, state);

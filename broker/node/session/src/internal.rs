@@ -25,15 +25,15 @@ use warren_cluster::GroupId;
 use warren_directory::alarms::Alarms;
 use warren_machines::auth::Principal;
 use warren_machines::metadata::Kind;
-use warren_model::message::content::Content;
+use warren_model::message::content::DeliveryContent;
 use warren_model::types::ShortStr;
 use warren_proto::queue::BridgeNote;
-use warren_proto::record::{Delivery, Origin, Outcome as Settlement, Publish};
+use warren_proto::record::{Delivery, MessageOrigin, Outcome as Settlement, Publish};
 
-pub use self::state::{Reply, State};
-use self::task::Handle;
-use crate::session::host::Shared;
-use crate::session::{Answer, Confirm, Reason, Refusal, Request, Tags};
+pub use self::state::{Response, State};
+use self::task::SessionHandle;
+use crate::session::host::NodeServices;
+use crate::session::{Answer, Confirm, Reason, Refusal, Request, TagSelection};
 
 mod state;
 mod task;
@@ -45,7 +45,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(35);
 /// A client within the broker, such as a shovel: a session with one channel in confirm mode.
 /// Dropping it ends the session.
 pub struct Client {
-    handle: Rc<Handle>,
+    handle: Rc<SessionHandle>,
     /// The cluster's memory and disk alarms; `None` if they do not block this client's publishes.
     alarms: Option<Arc<Alarms>>,
     _permit: Option<OwnedSemaphorePermit>,
@@ -53,73 +53,75 @@ pub struct Client {
 
 /// A message from a get or from a delivery.
 #[derive(Debug)]
-pub struct Received {
+pub struct ReceivedMessage {
     pub delivery_tag: u64,
     /// For a get, the number of ready messages left in the queue.
     pub message_count: u64,
     pub delivery: Delivery,
-    kind: Kind,
+    queue_kind: Kind,
 }
 
-impl Received {
+impl ReceivedMessage {
     /// The message's properties and body.
-    pub fn content(&self) -> Content<'_> {
-        Content::from_delivery(&self.delivery, self.kind, None).expect("the ledger has read it")
+    pub fn content(&self) -> DeliveryContent<'_> {
+        DeliveryContent::from_delivery(&self.delivery, self.queue_kind, None)
+            .expect("the ledger has read it")
     }
 }
 
 /// A message to publish.
 #[derive(Clone, Debug, Default)]
-pub struct Outgoing {
+pub struct OutgoingMessage {
     pub exchange: ShortStr,
     pub routing_key: ShortStr,
-    /// The encoded properties. Without them, `body` is an encoded AMQP 1.0 message.
+    /// The encoded AMQP 0-9-1 properties. If this is `None`, `body` is an encoded AMQP 1.0 message.
     pub properties: Option<Bytes>,
     pub body: Bytes,
     /// Set if a shovel or federation link passes the message on. Its user id is then not checked.
-    pub forwarded: Option<Forwarded>,
+    pub forwarding: Option<ForwardingOptions>,
 }
 
 /// How a message that a shovel or a federation link passes on differs from a client's publish.
 #[derive(Clone, Debug, Default)]
-pub struct Forwarded {
+pub struct ForwardingOptions {
     /// The only queue that gets the message, whatever its exchange and routing keys are.
-    pub queue: Option<ShortStr>,
+    pub target_queue: Option<ShortStr>,
     /// Becomes the message's [`Publish::origin`].
-    pub origin: Option<Origin>,
+    pub origin: Option<MessageOrigin>,
     /// Becomes the message's [`Publish::is_repeat`].
     pub is_repeat: bool,
     /// What the shovel or federation link adds to the message's annotations.
-    pub note: Option<Box<BridgeNote>>,
-    pub queues: Queues,
+    pub bridge_note: Option<Box<BridgeNote>>,
+    pub queue_filter: QueueFilter,
 }
 
 /// Which queues get a forwarded message, by their group ids.
 #[derive(Clone, Debug, Default)]
-pub enum Queues {
+pub enum QueueFilter {
     /// All queues that the message is routed to.
     #[default]
     All,
     /// The queues that the message is routed to, except these. The excepted ones are reported as
     /// full.
     Except(Vec<GroupId>),
-    /// Only this queue, which has not taken the message at an earlier attempt.
+    /// Only this queue. Used to retry a message that the queue has refused before.
     Only(GroupId),
 }
 
 impl Client {
-    /// Opens a session on this thread, for a user whom the caller has authenticated. It ends when
-    /// that login expires. For limits, it counts as one connection with one channel.
+    /// Opens an internal session on this thread, for a user whom the caller has authenticated. The
+    /// session ends when that user's login expires. It counts towards the limits as one connection
+    /// with one channel.
     pub async fn open(
-        shared: &Arc<Shared>,
+        shared: &Arc<NodeServices>,
         login: (Arc<Principal>, IpAddr),
         vhost: &str,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Self, Refusal> {
-        shared.metadata.catch_up().await;
+        shared.metadata.wait_until_caught_up().await;
         let (user, peer) = login;
         let client = Self {
-            handle: Handle::start(shared, user, peer),
+            handle: SessionHandle::start(shared, user, peer),
             alarms: Some(Arc::clone(&shared.alarms)),
             _permit: permit,
         };
@@ -129,10 +131,10 @@ impl Client {
 
     /// Opens the session that publishes the node's events. Alarms do not block it: the caller
     /// decides what may be published during one.
-    pub async fn open_for_events(shared: &Arc<Shared>, vhost: &str) -> Result<Self, Refusal> {
-        let user = Arc::new(Principal::broker());
+    pub async fn open_for_events(shared: &Arc<NodeServices>, vhost: &str) -> Result<Self, Refusal> {
+        let user = Arc::new(Principal::broker_itself());
         let client = Self {
-            handle: Handle::start(shared, user, Ipv4Addr::LOCALHOST.into()),
+            handle: SessionHandle::start(shared, user, Ipv4Addr::LOCALHOST.into()),
             alarms: None,
             _permit: None,
         };
@@ -142,9 +144,9 @@ impl Client {
 
     /// Opens the virtual host, and waits until the session's channel is open too.
     async fn open_vhost(&self, vhost: &str, is_event_source: bool) -> Result<(), Refusal> {
-        self.update(|state| {
+        self.update_state(|state| {
             state.session.is_event_source = is_event_source;
-            state.session.open(vhost);
+            state.session.open_vhost(vhost);
             Ok(())
         })?;
         self.wait_for_reply().await?;
@@ -152,119 +154,136 @@ impl Client {
     }
 
     /// Waits for the result of the request that was started last.
-    async fn wait_for_reply(&self) -> Result<Reply, Refusal> {
-        self.wait(State::take_reply).await?
+    async fn wait_for_reply(&self) -> Result<Response, Refusal> {
+        self.wait_for(State::take_response).await?
     }
 
     /// Makes a request to the session and waits for its answer.
-    pub async fn ask(&mut self, request: Request<'_>) -> Result<Answer, Refusal> {
-        self.update(|state| state.start(request))?;
+    pub async fn request(&mut self, request: Request<'_>) -> Result<Answer, Refusal> {
+        self.update_state(|state| state.start_request(request))?;
         match self.wait_for_reply().await? {
-            Reply::Answer(answer) => Ok(answer),
-            Reply::Message(_) => Err(unavailable("the queue answered with an unexpected message")),
+            Response::Answer(answer) => Ok(answer),
+            Response::Message(_) => {
+                Err(unavailable("the queue answered with an unexpected message"))
+            }
         }
     }
 
     /// Takes the next message from a queue; `None` if the queue is empty.
-    pub async fn get(&mut self, queue: &str, no_ack: bool) -> Result<Option<Received>, Refusal> {
-        self.update(|state| state.start(Request::Get { queue, no_ack }))?;
+    pub async fn get(
+        &mut self,
+        queue: &str,
+        no_ack: bool,
+    ) -> Result<Option<ReceivedMessage>, Refusal> {
+        self.update_state(|state| state.start_request(Request::Get { queue, no_ack }))?;
         match self.wait_for_reply().await? {
-            Reply::Message(received) => Ok(Some(*received)),
-            Reply::Answer(_) => Ok(None),
+            Response::Message(received) => Ok(Some(*received)),
+            Response::Answer(_) => Ok(None),
         }
     }
 
     /// Waits until memory limits and alarms allow it, publishes a message, and returns whether it
-    /// was routed. The message is only safe once [`Client::confirm`] has confirmed it. Sequence
-    /// numbers start at 1.
-    pub async fn publish(&mut self, message: &Outgoing) -> Result<bool, Refusal> {
-        self.update(|state| state.session.check_body_size(message.body.len() as u64))?;
+    /// was routed. The message is only safe once [`Client::next_confirm`] has confirmed it.
+    /// Sequence numbers start at 1.
+    pub async fn publish(&mut self, message: &OutgoingMessage) -> Result<bool, Refusal> {
+        self.update_state(|state| state.session.check_body_size(message.body.len() as u64))?;
         self.wait_for_room(message.body.len()).await?;
-        self.update(|state| state.publish(message))?;
+        self.update_state(|state| state.publish(message))?;
         self.wait_until_sent().await?;
-        let is_unrouted = self.handle.with(State::take_unrouted)?;
+        let is_unrouted = self.handle.with_state(State::take_unrouted)?;
         Ok(!is_unrouted)
     }
 
     /// Waits until memory limits and alarms allow it, and writes a message from another queue
-    /// straight into `queue`. The message is only safe once [`Client::confirm`] has confirmed it.
-    pub async fn put(&mut self, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
+    /// straight into `queue`. The message is only safe once [`Client::next_confirm`] has confirmed
+    /// it.
+    pub async fn write_to_queue(
+        &mut self,
+        queue: &str,
+        message: Publish<'_>,
+    ) -> Result<(), Refusal> {
         self.wait_for_room(message.payload_len()).await?;
-        self.update(|state| state.put(queue, message))?;
+        self.update_state(|state| state.write_to_queue(queue, message))?;
         self.wait_until_sent().await
     }
 
-    /// Waits until the last published message was sent or refused. It may have to wait for the
-    /// user's backend, or for the node's lease on the metadata.
+    /// Waits until the last published message was sent to its queues or refused. The message may be
+    /// waiting for a permission check by the user's backend, or for the node's read lease on the
+    /// metadata.
     async fn wait_until_sent(&self) -> Result<(), Refusal> {
-        self.wait(State::take_send_result).await?
+        self.wait_for(State::take_send_result).await?
     }
 
     /// Tells the session that the next message has `size` bytes, and returns whether memory limits
-    /// and alarms allow publishing it. If not, ask again after the [next turn](Client::next_turn).
-    pub fn has_room(&self, size: usize) -> Result<bool, Refusal> {
-        self.handle.with(|state| {
-            if !state.is_announced() {
-                state.announce(size);
+    /// and alarms allow publishing it. If not, ask again after the [next
+    /// turn](Client::wait_for_next_turn).
+    pub fn try_reserve_room(&self, size: usize) -> Result<bool, Refusal> {
+        self.handle.with_state(|state| {
+            if !state.awaits_admission() {
+                state.announce_message_size(size);
                 self.handle.wake_task.notify_one();
             }
-            state.has_room() && self.alarm().is_none()
+            state.may_publish() && self.active_alarm().is_none()
         })
     }
 
     /// Tells the session that the next message has `size` bytes, and waits until memory limits and
     /// alarms allow publishing it.
     async fn wait_for_room(&self, size: usize) -> Result<(), Refusal> {
-        self.has_room(size)?;
-        self.wait_until(|state| state.has_room() && self.alarm().is_none())
+        self.try_reserve_room(size)?;
+        self.wait_until(|state| state.may_publish() && self.active_alarm().is_none())
             .await
     }
 
-    /// The alarm that blocks publishers, if there is one.
-    pub fn alarm(&self) -> Option<&'static str> {
-        let active = self.alarms.as_ref()?.active();
-        active.is_any().then(|| active.reason())
+    /// The reason of the memory or disk alarm that blocks this client's publishes; `None` if there
+    /// is none.
+    pub fn active_alarm(&self) -> Option<&'static str> {
+        let active = self.alarms.as_ref()?.cluster_alarms();
+        active.is_any_active().then(|| active.blocked_reason())
     }
 
     /// Waits until the session's background task has run again, after which confirms, deliveries,
     /// room to publish or a failure may have arrived.
-    pub async fn next_turn(&self) {
-        self.handle.wake_owner.notified().await;
+    pub async fn wait_for_next_turn(&self) {
+        self.handle.wake_client.notified().await;
     }
 
     /// Fails if the broker has ended the session.
-    pub fn check(&self) -> Result<(), Refusal> {
-        self.handle.with(|state| state.check_failure())?
+    pub fn check_failure(&self) -> Result<(), Refusal> {
+        self.handle.with_state(|state| state.check_failure())?
     }
 
     /// Waits for the next confirm.
-    pub async fn confirm(&mut self) -> Result<Confirm, Refusal> {
-        self.wait(State::take_confirm).await
+    pub async fn next_confirm(&mut self) -> Result<Confirm, Refusal> {
+        self.wait_for(State::take_confirm).await
     }
 
     /// Starts the session's only consumer, to move messages out of `queue`. The caller has to
     /// settle them. The consumer has no prefetch limit, but the queue sends more only as the caller
     /// takes the deliveries.
     pub async fn consume(&mut self, queue: &str, tag: &str) -> Result<(), Refusal> {
-        self.update(|state| state.consume(queue, tag, Default::default(), true, None))?;
+        self.update_state(|state| state.consume(queue, tag, Default::default(), true, None))?;
         self.wait_for_reply().await?;
         Ok(())
     }
 
     /// Waits for the consumer's next delivery; `None` if none arrives in time.
-    pub async fn delivery(&mut self, within: Duration) -> Result<Option<Received>, Refusal> {
-        self.wait_within(within, State::take_delivery).await
+    pub async fn next_delivery(
+        &mut self,
+        within: Duration,
+    ) -> Result<Option<ReceivedMessage>, Refusal> {
+        self.wait_with_timeout(within, State::take_delivery).await
     }
 
     /// Settles deliveries without waiting for their queue.
-    pub fn settle(&mut self, tags: Tags, outcome: Settlement) -> Result<(), Refusal> {
-        self.update(|state| state.settle(tags, outcome))
+    pub fn settle(&mut self, tags: TagSelection, outcome: Settlement) -> Result<(), Refusal> {
+        self.update_state(|state| state.settle(tags, outcome))
     }
 
     /// Ends the consumer, requeues all unsettled messages, and closes the session. Unlike a plain
     /// close, this does not count as a failed delivery of those messages.
     pub async fn requeue_and_close(self) -> Result<(), Refusal> {
-        self.update(State::requeue_all)?;
+        self.update_state(State::requeue_and_close_channel)?;
         self.wait_until(|state| state.session.is_drained()).await?;
         self.close().await
     }
@@ -272,17 +291,17 @@ impl Client {
     /// Ends the session. Waits for a limited time until the queues have applied everything that it
     /// has sent.
     pub async fn close(self) -> Result<(), Refusal> {
-        self.update(|state| {
+        self.update_state(|state| {
             state.close();
             Ok(())
         })?;
-        self.wait_until(|state| state.session.is_over()).await
+        self.wait_until(|state| state.session.is_finished()).await
     }
 
-    /// Lets `take` remove something that has arrived in the session's [`State`], also after a
-    /// failure. If it finds something, the background task is woken.
-    pub fn take<T>(&self, take: impl FnOnce(&mut State) -> Option<T>) -> Option<T> {
-        let Ok(Some(taken)) = self.handle.with(take) else {
+    /// Calls `take` to remove a result, such as a confirm, from the session's [`State`]. This also
+    /// works after the session has failed. If `take` returns a value, the background task is woken.
+    pub fn take_from_state<T>(&self, take: impl FnOnce(&mut State) -> Option<T>) -> Option<T> {
+        let Ok(Some(taken)) = self.handle.with_state(take) else {
             return None;
         };
         self.handle.wake_task.notify_one();
@@ -291,12 +310,12 @@ impl Client {
 
     /// Applies `change` to the session's [`State`] and wakes the background task. Fails if the
     /// session has failed.
-    pub fn update<T>(
+    pub fn update_state<T>(
         &self,
         change: impl FnOnce(&mut State) -> Result<T, Refusal>,
     ) -> Result<T, Refusal> {
         self.handle.wake_task.notify_one();
-        self.handle.with(|state| {
+        self.handle.with_state(|state| {
             state.check_failure()?;
             change(state)
         })?
@@ -304,18 +323,18 @@ impl Client {
 
     /// Waits until `condition` holds. Fails after [`REPLY_TIMEOUT`], or if the session fails.
     async fn wait_until(&self, condition: impl Fn(&State) -> bool) -> Result<(), Refusal> {
-        self.wait(|state| condition(state).then_some(())).await
+        self.wait_for(|state| condition(state).then_some(())).await
     }
 
     /// Waits until `poll` returns `Some`. Fails after [`REPLY_TIMEOUT`], or if the session fails.
-    async fn wait<T>(&self, poll: impl FnMut(&mut State) -> Option<T>) -> Result<T, Refusal> {
-        let found = self.wait_within(REPLY_TIMEOUT, poll).await?;
+    async fn wait_for<T>(&self, poll: impl FnMut(&mut State) -> Option<T>) -> Result<T, Refusal> {
+        let found = self.wait_with_timeout(REPLY_TIMEOUT, poll).await?;
         found.ok_or_else(|| unavailable("the cluster does not answer in time"))
     }
 
     /// Calls `poll` now and each time the session's background task has run, until `poll` returns
     /// `Some` or the session fails. Returns `None` on timeout.
-    async fn wait_within<T>(
+    async fn wait_with_timeout<T>(
         &self,
         within: Duration,
         mut poll: impl FnMut(&mut State) -> Option<T>,
@@ -325,12 +344,12 @@ impl Client {
         tokio::task::coop::consume_budget().await;
         let deadline = Instant::now() + within;
         loop {
-            if let Some(found) = self.handle.with(&mut poll)? {
+            if let Some(found) = self.handle.with_state(&mut poll)? {
                 self.handle.wake_task.notify_one();
                 return Ok(Some(found));
             }
-            self.check()?;
-            let next_turn = timeout_at(deadline, self.next_turn()).await;
+            self.check_failure()?;
+            let next_turn = timeout_at(deadline, self.wait_for_next_turn()).await;
             if next_turn.is_err() {
                 return Ok(None);
             }
@@ -341,7 +360,7 @@ impl Client {
 impl Drop for Client {
     fn drop(&mut self) {
         // Ignore the error: it only occurs after a panic, which has ended the session.
-        drop(self.handle.with(State::close));
+        drop(self.handle.with_state(State::close));
         self.handle.wake_task.notify_one();
     }
 }

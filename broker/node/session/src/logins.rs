@@ -1,9 +1,9 @@
-//! The chain of backends that checks logins, and answers the questions about permissions that need
-//! a server.
+//! The chain of backends that checks logins, and checks those permissions that need an external
+//! server.
 //!
-//! The first backend that accepts a login decides. One that refuses or fails passes the login on to
-//! the next one. One that is slow does not, or a user whom two backends know could get the rights
-//! of either.
+//! The first backend that accepts a login decides. If a backend refuses or fails, the next one is
+//! tried. A slow backend is waited for and not skipped, because otherwise a user whom two backends
+//! know could get the rights of either.
 //!
 //! A *backend* is a source of logins and permissions, such as an LDAP server. The *user table* is
 //! the broker's own backend, in the metadata. Each entry of the *chain* is a pair of backends: one
@@ -18,51 +18,56 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use warren_machines::auth::BackendKind::{Internal, OAuth2};
 use warren_machines::auth::{
-    BackendKind, BackendPair, Credentials, Denial, Principal, Question, Rights, is_token,
+    AuthBackendPair, BackendKind, Credentials, DenialReason, PermissionCheck, PermissionSource,
+    Principal, looks_like_jwt,
 };
 use warren_machines::metadata::{Catalog, View};
 
-pub use self::gate::{Caching, Gate};
-pub use self::names::is_same_in_directory;
-use crate::passwords::Passwords;
+pub use self::gate::{BackendGate, CachePolicy};
+pub use self::names::is_same_ldap_name;
+use crate::passwords::PasswordVerifier;
 
 mod gate;
 mod names;
 #[cfg(test)]
 mod tests;
 
-/// The default for [`Logins::grace_ms`].
-const GRACE_MS: u64 = 3_600_000;
+/// The default for [`LoginBackends::outage_grace_ms`].
+const DEFAULT_OUTAGE_GRACE_MS: u64 = 3_600_000;
 
 /// A source of logins and permissions other than the broker's user table, such as an LDAP server.
-/// Its [`Gate`] limits, caches and counts the calls to it, merges identical ones, and runs them on
-/// a thread that serves no client. A call is dropped when its time is up.
+/// Its [`BackendGate`] limits, caches and counts the calls to it, merges identical ones, and runs
+/// them on a thread that serves no client. A call's future is dropped when it times out.
 pub trait Backend: Send + Sync + 'static {
     /// Checks the credentials. The answer must not depend on the client's address, because it is
     /// cached without that.
     fn authenticate<'a>(
         &'a self,
         credentials: &'a Credentials,
-        trace: &'a Trace,
-    ) -> BoxFuture<'a, Result<Principal, Denial>>;
+        trace: &'a LoginTrace,
+    ) -> BoxFuture<'a, Result<Principal, DenialReason>>;
 
     /// Finds the tags and rights of a user whom another backend has authenticated.
     fn authorize<'a>(
         &'a self,
         credentials: &'a Credentials,
-        trace: &'a Trace,
-    ) -> BoxFuture<'a, Result<Principal, Denial>> {
+        trace: &'a LoginTrace,
+    ) -> BoxFuture<'a, Result<Principal, DenialReason>> {
         self.authenticate(credentials, trace)
     }
 
     /// Answers whether a principal has a permission. Only called for principals to whom this
-    /// backend has given [`Rights::Remote`].
-    fn ask<'a>(
+    /// backend has given [`PermissionSource::Remote`].
+    fn check_permission<'a>(
         &'a self,
-        _inquiry: &'a Inquiry,
-        _trace: &'a Trace,
-    ) -> BoxFuture<'a, Result<(), Denial>> {
-        Box::pin(async { Err(Denial::Failed("the backend takes no questions".into())) })
+        _inquiry: &'a PermissionRequest,
+        _trace: &'a LoginTrace,
+    ) -> BoxFuture<'a, Result<(), DenialReason>> {
+        Box::pin(async {
+            Err(DenialReason::NoUsableAnswer(
+                "the backend takes no questions".into(),
+            ))
+        })
     }
 }
 
@@ -71,7 +76,7 @@ pub trait Backend: Send + Sync + 'static {
 #[error("{}: {denial}", backend.name())]
 pub struct BackendDenial {
     pub backend: BackendKind,
-    pub denial: Denial,
+    pub denial: DenialReason,
 }
 
 /// Why no backend has accepted a login. The text is for the log, and not for the client.
@@ -79,7 +84,7 @@ pub struct BackendDenial {
 pub enum LoginError {
     /// The user table is the only backend, so the text does not name it.
     #[error("{0}")]
-    UserTable(Denial),
+    UserTable(DenialReason),
     /// The reason of each entry of the chain, in the order in which they were tried.
     #[error("{}", join_denials(.0))]
     Chain(Vec<BackendDenial>),
@@ -96,7 +101,7 @@ fn join_denials(denials: &[BackendDenial]) -> String {
     texts.join("; ")
 }
 
-/// What a backend is asked to do for a login.
+/// Which part of a login a backend is asked to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum LoginStep {
     /// Check the credentials, and find the user's tags and rights.
@@ -105,33 +110,33 @@ enum LoginStep {
     Authorize,
 }
 
-/// Who needs the answer to a question about a permission.
+/// The priority of a permission check, which decides how it waits for a busy backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Urgency {
+pub(crate) enum CheckPriority {
     /// A client waits for the answer before it can go on.
-    Client,
+    Interactive,
     /// A session's periodic recheck of its permissions needs the answer. It can wait until the
     /// backend has time.
-    Review,
+    Background,
 }
 
-/// A question to a backend: whether a user has a permission in a virtual host.
+/// A request to a backend to check whether a user has a permission in a virtual host.
 #[derive(Clone, Debug, Hash)]
-pub struct Inquiry {
+pub struct PermissionRequest {
     pub user: String,
     /// The user's tags from all backends.
     pub tags: Vec<String>,
-    pub remote: warren_machines::auth::Remote,
+    pub remote: warren_machines::auth::ExternalAuthorization,
     pub vhost: String,
-    pub question: Question,
+    pub check: PermissionCheck,
 }
 
 /// Collects the steps of a login for `explain_login`. The default collects nothing.
 #[derive(Clone, Debug, Default)]
-pub struct Trace(Option<Arc<Mutex<Vec<String>>>>);
+pub struct LoginTrace(Option<Arc<Mutex<Vec<String>>>>);
 
-impl Trace {
-    /// A trace that keeps the steps of a login that are noted in it.
+impl LoginTrace {
+    /// Creates a trace that records the steps of a login.
     pub fn recording() -> Self {
         Self(Some(Arc::default()))
     }
@@ -141,14 +146,14 @@ impl Trace {
     }
 
     /// Adds a step, if the trace is recording. `step` returns a plain sentence without secrets.
-    pub fn note(&self, step: impl FnOnce() -> String) {
+    pub fn record_step(&self, step: impl FnOnce() -> String) {
         if let Some(steps) = &self.0 {
             steps.lock().push(step());
         }
     }
 
     /// Removes and returns the steps that were recorded so far.
-    pub fn take(&self) -> Vec<String> {
+    pub fn take_steps(&self) -> Vec<String> {
         match &self.0 {
             Some(steps) => std::mem::take(&mut *steps.lock()),
             None => Vec::new(),
@@ -158,19 +163,19 @@ impl Trace {
 
 /// A node's login backends, which all its clients share. The default has only the user table.
 #[derive(Debug)]
-pub struct Logins {
+pub struct LoginBackends {
     /// The backends for the messaging protocols, in the configured order.
-    pub chain: Vec<BackendPair>,
+    pub chain: Vec<AuthBackendPair>,
     /// The backends for the HTTP API.
-    pub http_chain: Vec<BackendPair>,
-    pub gates: BTreeMap<BackendKind, Arc<Gate>>,
-    pub passwords: Arc<Passwords>,
+    pub http_chain: Vec<AuthBackendPair>,
+    pub gates: BTreeMap<BackendKind, Arc<BackendGate>>,
+    pub passwords: Arc<PasswordVerifier>,
     /// For how long sessions keep using the permissions that a backend's server has given, while
     /// that server does not answer.
-    pub grace_ms: u64,
+    pub outage_grace_ms: u64,
 }
 
-impl Default for Logins {
+impl Default for LoginBackends {
     fn default() -> Self {
         let chain = vec![Internal.into()];
         Self {
@@ -178,24 +183,25 @@ impl Default for Logins {
             chain,
             gates: BTreeMap::new(),
             passwords: Arc::default(),
-            grace_ms: GRACE_MS,
+            outage_grace_ms: DEFAULT_OUTAGE_GRACE_MS,
         }
     }
 }
 
-impl Logins {
+impl LoginBackends {
     /// The chain that checks these credentials: the HTTP API has one of its own.
-    pub fn chain_for(&self, credentials: &Credentials) -> &[BackendPair] {
-        if credentials.is_http {
+    pub fn chain_for(&self, credentials: &Credentials) -> &[AuthBackendPair] {
+        if credentials.is_http_api_login {
             &self.http_chain
         } else {
             &self.chain
         }
     }
 
-    /// Returns the principal if the user table is first in the chain and accepts the credentials
-    /// without hashing a password. After `None`, [`Logins::log_in`] has to decide.
-    pub fn accept_at_once(
+    /// The fast path of a login. Returns the principal if the user table is first in the chain, and
+    /// can accept the credentials without computing a slow password hash. If this returns `None`,
+    /// the caller must use [`LoginBackends::log_in`].
+    pub fn try_fast_login(
         &self,
         catalog: &Catalog,
         credentials: &Credentials,
@@ -205,12 +211,13 @@ impl Logins {
             return None;
         }
         if let Some(password) = &credentials.password {
-            let attempt = catalog.login_attempt(credentials.peer, &credentials.user, &password.0);
-            if !self.passwords.is_known(&attempt) {
+            let attempt =
+                catalog.login_attempt(credentials.client_address, &credentials.user, &password.0);
+            if !self.passwords.is_known_correct(&attempt) {
                 return None;
             }
         }
-        Some(Principal::local(user.name.clone()))
+        Some(Principal::internal_user(user.name.clone()))
     }
 
     /// Tries the entries of the chain until one accepts the credentials. The caller checks
@@ -226,9 +233,9 @@ impl Logins {
     ) -> Result<Principal, LoginError> {
         let has_only_user_table = self.chain_for(credentials) == [Internal.into()];
         let mut denials = Vec::new();
-        for pair in self.pairs_to_try(view, credentials) {
+        for pair in self.ordered_backend_pairs(view, credentials) {
             match self
-                .try_pair(view, pair, credentials, &Trace::default())
+                .try_backend_pair(view, pair, credentials, &LoginTrace::default())
                 .await
             {
                 Ok(principal) => return Ok(principal),
@@ -245,7 +252,11 @@ impl Logins {
     ///
     /// The user table delays each refusal. So it is tried last for a user without a local password,
     /// or for a token, and is left out if both apply.
-    fn pairs_to_try(&self, view: &View, credentials: &Credentials) -> Vec<BackendPair> {
+    fn ordered_backend_pairs(
+        &self,
+        view: &View,
+        credentials: &Credentials,
+    ) -> Vec<AuthBackendPair> {
         let mut chain = self.chain_for(credentials).to_vec();
         let Some(password) = &credentials.password else {
             return chain;
@@ -253,7 +264,8 @@ impl Logins {
         let has_local_password = view
             .user(&credentials.user)
             .is_some_and(|user| user.password.is_some());
-        let is_oauth_token = is_token(&password.0) && chain.iter().any(|pair| pair.authn == OAuth2);
+        let is_oauth_token =
+            looks_like_jwt(&password.0) && chain.iter().any(|pair| pair.authn == OAuth2);
 
         if is_oauth_token && !has_local_password {
             chain.retain(|pair| pair.authn != Internal);
@@ -270,14 +282,14 @@ impl Logins {
     /// # Errors
     ///
     /// One of the two backends has refused the credentials, or has failed.
-    pub async fn try_pair(
+    pub async fn try_backend_pair(
         &self,
         view: &View,
-        pair: BackendPair,
+        pair: AuthBackendPair,
         credentials: &Credentials,
-        trace: &Trace,
+        trace: &LoginTrace,
     ) -> Result<Principal, BackendDenial> {
-        let BackendPair { authn, authz } = pair;
+        let AuthBackendPair { authn, authz } = pair;
         let denied_by = |backend| move |denial| BackendDenial { backend, denial };
 
         let mut principal = self
@@ -292,7 +304,7 @@ impl Logins {
             return Ok(principal);
         }
 
-        trace.note(|| format!("{} says that this is '{}'", authn.name(), principal.name));
+        trace.record_step(|| format!("{} says that this is '{}'", authn.name(), principal.name));
         let credentials = Credentials {
             user: principal.name.to_string(),
             ..credentials.clone()
@@ -315,11 +327,16 @@ impl Logins {
         Ok(principal)
     }
 
-    /// Where the user table authorizes LDAP's users, refuses a name that the table spells
-    /// differently. The other spelling would give the user another account, or the rights of a
-    /// later entry of the chain.
-    fn check_ldap_spelling(&self, view: &View, credentials: &Credentials) -> Result<(), Denial> {
-        let ldap_with_user_table = BackendPair {
+    /// Refuses an LDAP login if the user table has a differently spelled name that LDAP treats as
+    /// the same one. Only applies if the chain lets the user table authorize LDAP's users. The
+    /// other spelling would give the user another account, or the rights of a later entry of the
+    /// chain.
+    fn check_ldap_spelling(
+        &self,
+        view: &View,
+        credentials: &Credentials,
+    ) -> Result<(), DenialReason> {
+        let ldap_with_user_table = AuthBackendPair {
             authn: BackendKind::Ldap,
             authz: Internal,
         };
@@ -328,10 +345,10 @@ impl Logins {
         }
         for user in view.catalog().users() {
             let name = user.name.as_str();
-            if name != credentials.user && is_same_in_directory(name, &credentials.user) {
+            if name != credentials.user && is_same_ldap_name(name, &credentials.user) {
                 let reason =
                     format!("the user table has '{name}', which LDAP takes for the same name");
-                return Err(Denial::Refused(reason));
+                return Err(DenialReason::Refused(reason));
             }
         }
         Ok(())
@@ -345,13 +362,13 @@ impl Logins {
         backend: BackendKind,
         credentials: &Credentials,
         step: LoginStep,
-        trace: &Trace,
-    ) -> Result<Principal, Denial> {
+        trace: &LoginTrace,
+    ) -> Result<Principal, DenialReason> {
         if backend != Internal {
             return self.gate(backend)?.log_in(credentials, step, trace).await;
         }
 
-        trace.note(|| match view.user(&credentials.user) {
+        trace.record_step(|| match view.user(&credentials.user) {
             Some(user) if user.password.is_none() => {
                 "the user table has this user, without a password".into()
             }
@@ -361,82 +378,92 @@ impl Logins {
         if step == LoginStep::Authenticate
             && let Some(password) = &credentials.password
         {
-            let attempt =
-                view.catalog()
-                    .login_attempt(credentials.peer, &credentials.user, &password.0);
-            self.passwords.expect_users(view.catalog().users().len());
-            if !self.passwords.check(attempt).await {
-                return Err(Denial::Refused("invalid credentials".into()));
+            let attempt = view.catalog().login_attempt(
+                credentials.client_address,
+                &credentials.user,
+                &password.0,
+            );
+            self.passwords
+                .reserve_for_users(view.catalog().users().len());
+            if !self.passwords.verify(attempt).await {
+                return Err(DenialReason::Refused("invalid credentials".into()));
             }
         }
         match view.user(&credentials.user) {
-            Some(user) => Ok(Principal::local(user.name.clone())),
-            None => Err(Denial::Refused("not found".into())),
+            Some(user) => Ok(Principal::internal_user(user.name.clone())),
+            None => Err(DenialReason::Refused("not found".into())),
         }
     }
 
-    fn gate(&self, backend: BackendKind) -> Result<&Arc<Gate>, Denial> {
-        self.gates
-            .get(&backend)
-            .ok_or_else(|| Denial::Failed("this node does not use the backend".into()))
+    fn gate(&self, backend: BackendKind) -> Result<&Arc<BackendGate>, DenialReason> {
+        self.gates.get(&backend).ok_or_else(|| {
+            DenialReason::NoUsableAnswer("this node does not use the backend".into())
+        })
     }
 
-    /// Checks a permission of any principal, and asks its backend if [`Principal::decide`] cannot
-    /// tell.
+    /// Checks a permission of any principal, and asks its backend if
+    /// [`Principal::decide_permission_locally`] cannot tell.
     ///
     /// # Errors
     ///
     /// The principal lacks the permission, or its backend has failed.
-    pub async fn ask(
+    pub async fn check_permission(
         &self,
         view: &View,
         principal: &Principal,
         vhost: &str,
-        question: Question<&str>,
-        trace: &Trace,
-    ) -> Result<(), Denial> {
-        self.inquire(view, principal, vhost, question, Urgency::Client, trace)
-            .await
+        question: PermissionCheck<&str>,
+        trace: &LoginTrace,
+    ) -> Result<(), DenialReason> {
+        self.check_permission_with_priority(
+            view,
+            principal,
+            vhost,
+            question,
+            CheckPriority::Interactive,
+            trace,
+        )
+        .await
     }
 
-    /// Checks one permission, asking the principal's backend if necessary. `urgency` decides how
-    /// the question waits for a busy backend.
-    pub(crate) async fn inquire(
+    /// Checks one permission, asking the principal's backend if necessary. `urgency` is the
+    /// priority with which the check waits for a busy backend.
+    pub(crate) async fn check_permission_with_priority(
         &self,
         view: &View,
         principal: &Principal,
         vhost: &str,
-        question: Question<&str>,
-        urgency: Urgency,
-        trace: &Trace,
-    ) -> Result<(), Denial> {
-        let is_allowed = principal.decide(&view.catalog(), vhost, question);
+        question: PermissionCheck<&str>,
+        urgency: CheckPriority,
+        trace: &LoginTrace,
+    ) -> Result<(), DenialReason> {
+        let is_allowed = principal.decide_permission_locally(&view.catalog(), vhost, question);
         match (is_allowed, &principal.rights) {
             (Some(true), _) => Ok(()),
-            (None, Rights::Remote(remote)) => {
-                let inquiry = Inquiry {
+            (None, PermissionSource::Remote(remote)) => {
+                let inquiry = PermissionRequest {
                     user: principal.name.to_string(),
                     tags: principal.tags(&view.catalog()).map(str::to_owned).collect(),
                     remote: remote.clone(),
                     vhost: vhost.to_owned(),
-                    question: question.map(ToString::to_string),
+                    check: question.map_names(ToString::to_string),
                 };
                 self.gate(remote.backend)?
-                    .ask(inquiry, urgency, trace)
+                    .check_permission(inquiry, urgency, trace)
                     .await
             }
-            _ => Err(Denial::Refused("no permission matches".into())),
+            _ => Err(DenialReason::Refused("no permission matches".into())),
         }
     }
 
     /// For how long a permission that this backend has given may be used without asking again.
-    pub fn ttl(&self, backend: BackendKind) -> Duration {
+    pub fn permission_cache_ttl(&self, backend: BackendKind) -> Duration {
         self.gates
             .get(&backend)
-            .map_or(Duration::ZERO, |gate| gate.ttl())
+            .map_or(Duration::ZERO, |gate| gate.cache_ttl())
     }
 
-    /// Forgets the cached answers of all backends.
+    /// Clears the cached answers of all backends.
     pub fn clear_cache(&self) {
         for gate in self.gates.values() {
             gate.clear_cache();

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A [`Session`] belongs to one user in one virtual host, and checks that user's permissions. It is
-//! a plain struct without IO. The code around it, its *shell*, [drives](Drive) it, passes in the
-//! time and the cluster's events, and carries out its [`Effect`]s.
+//! a plain struct without IO. The code around it, its *shell*, [drives](DriveSession) it, passes in
+//! the time and the cluster's events, and carries out its [`Effect`]s.
 //!
 //! A *turn* is one pass in which a session handles what is waiting for it, such as the bytes of one
 //! socket read. During a turn the session sees one unchanging snapshot of the metadata, the
@@ -22,13 +22,13 @@
 //! | for | methods |
 //! |---|---|
 //! | facts | `limits` `endpoints` `certificate` `vhost` `catalog` `now_ms` `random_name` |
-//! | the start and the end | `phase` `greeting` `introduce` `connect` `log_in` `tune` `open` `renew` `end` |
-//! | bytes and pace | `output_mut` `output_len` `upgrade` `add_work` `may_work` `requests_max` |
-//! | channels | `open_channel` `request` `check` `review` `is_lapsed` `close_channel` `drop_channel` |
-//! | publishing | `is_alarmed` `block` `announce` `publish` `take_confirms` |
-//! | consuming | `consume` `consume_replies` `grant` `detach` `deliver` `deliver_chunk` `next_tag` `count_untaken` `is_untaken_full` `settle` |
-//! | a protocol's own machines | `inbox` `call` `forward` `is_applied_except` `limited_queues` `count_deliveries` |
-//! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` `expect_tls` `on_tls_established` `on_upgraded` `on_pong` `has_input_left` `is_output_filling` `is_node_busy` `watches_for_hang_up` `password` `on_dialed` `refuse_open` |
+//! | the start and the end | `phase` `greeting` `set_client_properties` `connect` `log_in` `set_heartbeats` `open_vhost` `renew_token` `begin_close` |
+//! | bytes and pace | `output_mut` `output_len` `websocket` `add_work_steps` `may_execute_frames` `requests_in_flight_max` |
+//! | channels | `open_channel` `start_request` `check_permission` `recheck_permission` `have_permissions_lapsed` `close_channel` `remove_channel` |
+//! | publishing | `has_resource_alarm` `block_for_alarm` `announce_message_size` `publish` `take_confirms` |
+//! | consuming | `consume` `consume_direct_replies` `set_link_credit` `detach_consumer` `deliver` `deliver_chunk` `next_delivery_tag` `adjust_queued_delivery_bytes` `is_delivery_queue_full` `settle` |
+//! | a protocol's own machines | `inbox` `call_machine` `publish_via_store` `is_all_applied_except` `route_to_bounded_queues` `count_deliveries` |
+//! | a shell, also a simulated one | `new` `id` `on_event` `on_effect_completed` `on_tick` `on_connection_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `pause_reason` `update_read_pause` `end_turn` `has_logged_in` `is_drained` `is_finished` `turn_work_steps` `unsettled_bytes` `start_tls_handshake_timeout` `on_tls_established` `on_websocket_upgraded` `on_pong` `has_pending_input` `should_write_output_first` `is_node_busy` `must_poll_for_hang_up` `password` `on_old_broker_login` `set_vhost_open_refusal` |
 //!
 //! The loop over a client's frames is the session's too: [`read_frames`].
 //!
@@ -45,8 +45,8 @@ use rand::rngs::StdRng;
 use rustc_hash::FxHashMap;
 use warren_cluster::GroupId;
 use warren_directory::direct_reply::{Registry, RegistryHandle, Reply, Token};
-use warren_directory::statistics::SessionTally;
-use warren_machines::auth::{BackendPair, Credentials, Principal, Rights};
+use warren_directory::statistics::SessionCounters;
+use warren_machines::auth::{AuthBackendPair, Credentials, PermissionSource, Principal};
 pub use warren_machines::client::NackCause;
 use warren_machines::client::{ChannelId, QueueNotice, RequestKind};
 use warren_machines::metadata::{Catalog, Change, Queue, View};
@@ -55,34 +55,34 @@ pub use warren_model::refusal::{Reason, Refusal};
 use warren_proto::queue::Get;
 use warren_proto::record::{Command, SessionId};
 
-pub use self::access::Need;
-pub use self::calls::{Call, Expect};
+pub use self::access::RequiredPermission;
+pub use self::calls::{ExpectedResult, MachineCall};
 pub use self::certificate::Certificate;
 pub use self::confirm::Confirm;
 pub use self::connect::{ClientLogin, ConnectRequest};
 use self::consume::Consumer;
-use self::counts::{ConnectionCounts, CountedConnection};
+use self::counts::{ConnectionCountGuard, ConnectionCounts};
 pub use self::events::{Completion, Event};
-pub use self::grants::{Asking, Purpose};
 use self::history::HistoryReads;
-pub use self::input::{FrameReader, InputLeft, Measured, Performed, read_frames};
-pub use self::io::{Framing, Payload, Upgrade};
-pub use self::leaders::Leaders;
-pub use self::ledger::Parcel;
-pub use self::life::{End, Phase};
+pub use self::input::{FrameOutcome, FrameReader, ParseOutcome, RemainingInput, read_frames};
+pub use self::io::{WebSocketHeaderWriter, WebSocketMessageKind, WebSocketUpgrade};
+pub use self::leaders::LeaderCache;
+pub use self::ledger::Deliverable;
+pub use self::lifecycle::{CloseMode, Phase};
 pub use self::limits::Limits;
-pub use self::memory::Buffered;
-pub use self::opening::{Greeting, HandshakeError};
-use self::operation::{DONE, Operation, Progress, Step};
-pub use self::protocol::{Drive, Name, Offer, Protocol};
-pub use self::queues::{BatchSender, CrashImpact, OutputBacklog, Queues};
+pub use self::memory::ProtocolMemory;
+pub use self::opening::{HandshakeError, ServerGreeting};
+use self::operation::{DONE, PendingOperation, Progress, StepResult};
+pub use self::permission_cache::{BackendCheck, CheckPurpose};
+pub use self::protocol::{DriveSession, ListenerOffer, Protocol, ProtocolName};
+pub use self::queues::{BatchSender, CrashImpact, OutputBacklog, QueueClients};
 pub use self::renewal::RenewalError;
 use self::replies::RepliesInTransit;
 pub use self::request::{Answer, Request};
-use self::routes::Routes;
-pub use self::settle::Modification;
-pub use self::unacked::Tags;
-pub use self::undecided::decided;
+use self::routes::RouteCache;
+pub use self::settle::ModifiedOutcome;
+pub use self::suspended::none_if_pending;
+pub use self::unacked::TagSelection;
 
 mod access;
 mod activity;
@@ -97,7 +97,6 @@ pub mod counts;
 pub mod deferred;
 pub mod describe;
 mod events;
-mod grants;
 mod history;
 pub mod hold;
 pub mod host;
@@ -105,13 +104,14 @@ mod input;
 mod io;
 mod leaders;
 mod ledger;
-pub mod life;
+pub mod lifecycle;
 pub mod limits;
 mod memory;
 mod migration;
 mod opening;
 mod operation;
 pub mod outflow;
+mod permission_cache;
 mod prefetch;
 mod protocol;
 pub mod publish;
@@ -124,15 +124,15 @@ mod routes;
 mod settle;
 mod stream;
 mod super_streams;
+mod suspended;
 pub mod topology;
 pub mod trace;
 mod transaction;
 mod unacked;
-mod undecided;
 
 /// The number of elements for which a session's buffers, such as its list of events, keep capacity
 /// after a turn. Whatever a burst has allocated beyond that is freed.
-const KEPT_SLOTS: usize = 64;
+const RETAINED_BUFFER_CAPACITY: usize = 64;
 
 /// The consumer id of a message that the client has fetched with a get. Consumers count from 1.
 const NO_CONSUMER: u32 = 0;
@@ -157,13 +157,13 @@ impl std::fmt::Display for Endpoints {
 
 /// The state that the sessions of a node share with each other.
 #[derive(Clone, Default)]
-pub struct Neighbours {
+pub struct SharedRegistries {
     /// The connections and channels of each virtual host and user.
-    pub counts: Arc<ConnectionCounts>,
+    pub connection_counts: Arc<ConnectionCounts>,
     /// The channels that consume direct replies.
-    pub replies: Arc<Registry>,
+    pub direct_reply_registry: Arc<Registry>,
     /// Counts the batches of publishes that the node has sent to queues. A basic.get that finds its
-    /// queue empty uses them to decide whether to ask again.
+    /// queue empty uses these counts to decide whether to ask again.
     pub publish_counts: Arc<catch_up::PublishCounts>,
 }
 
@@ -172,32 +172,32 @@ pub struct Neighbours {
 #[derive(Debug)]
 pub enum Effect {
     /// Propose a change to the metadata group, for this channel.
-    Submit(ChannelId, Box<Change>),
-    /// Wait until all nodes have the metadata changes that this node has, and route by them.
-    /// [`Completion::Submit`] follows.
-    PutInForce(ChannelId),
+    ProposeChange(ChannelId, Box<Change>),
+    /// Wait until all nodes have applied the metadata changes that this node has applied, and route
+    /// by them. The result arrives as [`Completion::ProposeChange`].
+    AwaitMetadataPropagation(ChannelId),
     /// Tell these queues (by group id) that the session has ended. Nothing may be sent to those
     /// queues afterwards.
     EndSession(Vec<GroupId>),
     /// Delete the session's exclusive queues.
-    EndExclusive,
+    DeleteExclusiveQueues,
     /// Send a direct reply (RabbitMQ's direct reply-to) to the client that has made the request.
-    Reply(Box<Reply>),
+    SendDirectReply(Box<Reply>),
     /// Ask the other nodes how many connections and channels they count for the session's virtual
     /// host and user, before the connection (`None`) or this channel is opened.
     CountConnections(Option<ChannelId>),
     /// Authenticate the client with the configured chain of login backends.
     LogIn(Box<Credentials>),
     /// Check the new token with which a client renews its login, with these backends only.
-    Renew(BackendPair, Box<Credentials>),
+    RenewToken(AuthBackendPair, Box<Credentials>),
     /// Ask the user's backend for a permission in the session's virtual host.
-    Ask(Box<Asking>),
+    CheckPermission(Box<BackendCheck>),
     /// Wait until all connections of this node have read what their clients had sent. See
     /// [`catch_up`].
-    CatchUp(ChannelId),
+    AwaitSocketReads(ChannelId),
     /// Ask another node whether the channel that this reply-to name stands for still consumes
     /// direct replies.
-    AskReply(ChannelId, Token),
+    FindRemoteRequester(ChannelId, Token),
 }
 
 /// The state of one client, except for what its protocol keeps.
@@ -207,90 +207,93 @@ pub struct Session {
     endpoints: Endpoints,
     now_ms: u64,
     phase: Phase,
-    /// When the socket is closed if the handshake or the close has not finished.
-    deadline_ms: Option<u64>,
-    ending: life::Ending,
-    login: opening::Login,
+    /// The time at which the socket is closed if the handshake or the close has not finished;
+    /// `None` if there is no such deadline.
+    phase_deadline_ms: Option<u64>,
+    shutdown_stage: lifecycle::ShutdownStage,
+    login: opening::LoginState,
     /// Set while the session takes the steps of [`Session::connect`].
     pending_connect: Option<Box<connect::PendingConnect>>,
     /// In [`Phase::Relayed`], where the client's bytes are passed on to another broker: the reason
     /// why the shell has to close the connection, once there is one.
-    pub relay_end: Option<String>,
+    pub relay_close_reason: Option<String>,
     /// The user for whom the session acts. Before the login it has no permissions.
     principal: Arc<Principal>,
     /// The principal's name as logs, errors and listings show it. Nothing is looked up by it.
-    user: UserName,
+    display_user_name: UserName,
     /// The state of a renewal of the client's token, while one is under way.
-    renewal: Option<renewal::Renewal>,
+    token_renewal: Option<renewal::RenewalStage>,
     vhost: VhostName,
-    io: io::Io,
-    memory: memory::Memory,
-    counts: Arc<ConnectionCounts>,
-    /// Includes this session in `counts` while its virtual host is open.
-    counted: Option<CountedConnection>,
+    io: io::SocketState,
+    memory: memory::MemoryUsage,
+    connection_counts: Arc<ConnectionCounts>,
+    /// The guard that includes this session in the node's connection counts while its virtual host
+    /// is open.
+    connection_count_guard: Option<ConnectionCountGuard>,
     /// For each open channel, the record of its unconfirmed publishes and unsettled deliveries.
-    ledgers: ledger::Ledgers,
+    ledgers: ledger::ChannelLedgers,
     /// For a shovel or federation link: the sequence numbers of the publishes that a queue has
     /// refused, each with the cause. Such publishes are reported here, and are acked instead of
     /// nacked.
-    pub(crate) misses: Option<VecDeque<(u64, NackCause)>>,
+    pub(crate) refused_publishes: Option<VecDeque<(u64, NackCause)>>,
     /// For each channel with an unanswered request: what the request waits for.
-    operations: FxHashMap<ChannelId, Operation>,
-    /// When the first [`Operation::FindRequester`] times out.
-    requester_deadline_ms: Option<u64>,
-    /// The events that were not yet passed to the protocol. The deliveries in `arrived` follow
-    /// them.
-    events: VecDeque<Event>,
+    pending_operations: FxHashMap<ChannelId, PendingOperation>,
+    /// The earliest deadline of the pending [`PendingOperation::FindRequester`] lookups; `None` if
+    /// there is none.
+    requester_lookup_deadline_ms: Option<u64>,
+    /// The events that were not yet passed to the protocol. The deliveries in `current_event_batch`
+    /// follow them.
+    pending_events: VecDeque<Event>,
     /// The latest events from a queue, while their deliveries are passed to the protocol one by
     /// one.
-    arrived: Option<events::ArrivedEvents>,
+    current_event_batch: Option<events::QueueEventBatch>,
     /// A reusable buffer for the confirms, replies and timeouts that the session's per-queue
     /// clients report.
-    notices: Vec<QueueNotice>,
-    queues: Queues,
+    queue_notices: Vec<QueueNotice>,
+    queues: QueueClients,
     /// The consumers by their ids, which the session assigns.
     consumers: FxHashMap<u32, Consumer>,
     effects: Vec<Effect>,
     /// Number of changes that were proposed to the metadata group and have no outcome yet.
-    submitted: u32,
+    pending_proposal_count: u32,
     /// The session's access to the node's registry of channels that consume direct replies.
-    replies: RegistryHandle,
+    direct_reply_registry: RegistryHandle,
     replies_in_transit: RepliesInTransit,
     /// The session has declared at least one exclusive queue, which must be deleted when it ends.
-    owns_exclusive: bool,
-    /// An estimate of the processor time that this turn has used, in steps: the routing steps of
-    /// [`Work`](warren_model::exchange::Work), plus one for each queue that a message went to, and
-    /// for each delivery or consumer that a request visited.
-    work: u32,
+    has_exclusive_queues: bool,
+    /// An estimate of the processor time that this turn has used, in *work steps*. The sum has the
+    /// routing steps of [`Work`](warren_model::exchange::Work), one step for each queue that a
+    /// message went to, and one for each delivery or consumer that a request visited.
+    turn_work_steps: u32,
     /// Whether RabbitMQ's firehose tracer is on for the virtual host, see [`trace`]. Read once per
     /// turn.
     is_traced: bool,
-    /// The logins, and the starts and ends of the connection, its channels and its consumers, in
-    /// this turn. Only collected if the node publishes events.
-    activity: Vec<activity::Activity>,
+    /// The logins of this turn, and the starts and ends of the connection, its channels and its
+    /// consumers. They are only recorded if the node publishes events to RabbitMQ's event exchange.
+    activity_log: Vec<activity::Activity>,
     /// Whether this is the internal session that publishes the node's events. It may publish to an
     /// internal exchange, also during alarms, and is left out of the statistics.
     pub(crate) is_event_source: bool,
     /// Counters for the node's statistics.
-    tally: SessionTally,
+    statistics: SessionCounters,
     /// Large messages that were not yet sent to all their queues.
-    deferred: deferred::Deferred,
+    deferred_publishes: deferred::DeferredPublishes,
     history_reads: HistoryReads,
     /// The cache from exchange and routing key to queues.
-    routes: Routes,
+    route_cache: RouteCache,
     /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips
     /// them while the metadata still contain them.
-    ended_queues: Vec<GroupId>,
+    deleted_queues: Vec<GroupId>,
     /// Gives access to this node's latest copy of the metadata.
-    view: View,
+    metadata_view: View,
     /// The snapshot of the metadata for this turn, taken at its first use.
     catalog: Option<Arc<Catalog>>,
     rng: StdRng,
     /// The id that the next consumer gets.
-    next_consumer: u32,
+    next_consumer_id: u32,
     /// The number of queues, exchanges and bindings that the session has created. Large ones count
     /// several times.
-    declarations: usize,
+    declaration_count: usize,
     permissions: access::Permissions,
 }
 
@@ -298,68 +301,70 @@ impl Session {
     /// Creates the session of a client that has just connected.
     pub fn new(
         limits: Arc<Limits>,
-        neighbours: &Neighbours,
+        neighbours: &SharedRegistries,
         id: SessionId,
         endpoints: Endpoints,
-        view: View,
+        metadata_view: View,
         rng: StdRng,
         now_ms: u64,
     ) -> Self {
-        let mut queues = Queues::new(id);
-        queues.speculates = true;
+        let mut queues = QueueClients::new(id);
+        queues.allows_speculation = true;
         queues.publish_counts = Arc::clone(&neighbours.publish_counts);
         let without_permissions = Principal {
-            rights: Rights::Scopes(Default::default()),
-            ..Principal::broker()
+            rights: PermissionSource::Scopes(Default::default()),
+            ..Principal::broker_itself()
         };
 
         Self {
-            deadline_ms: Some(now_ms + limits.handshake_timeout_ms),
-            memory: memory::Memory::new(&limits),
+            phase_deadline_ms: Some(now_ms + limits.handshake_timeout_ms),
+            memory: memory::MemoryUsage::new(&limits),
             limits,
             id,
             endpoints,
             now_ms,
             phase: Phase::Starting,
-            ending: life::Ending::No,
-            login: opening::Login::default(),
+            shutdown_stage: lifecycle::ShutdownStage::NotStarted,
+            login: opening::LoginState::default(),
             pending_connect: None,
-            relay_end: None,
+            relay_close_reason: None,
             principal: Arc::new(without_permissions),
-            user: UserName::default(),
-            renewal: None,
+            display_user_name: UserName::default(),
+            token_renewal: None,
             vhost: VhostName::default(),
-            io: io::Io::default(),
-            counts: Arc::clone(&neighbours.counts),
-            counted: None,
-            ledgers: ledger::Ledgers::default(),
-            misses: None,
-            operations: FxHashMap::default(),
-            requester_deadline_ms: None,
-            events: VecDeque::new(),
-            arrived: None,
-            notices: Vec::new(),
+            io: io::SocketState::default(),
+            connection_counts: Arc::clone(&neighbours.connection_counts),
+            connection_count_guard: None,
+            ledgers: ledger::ChannelLedgers::default(),
+            refused_publishes: None,
+            pending_operations: FxHashMap::default(),
+            requester_lookup_deadline_ms: None,
+            pending_events: VecDeque::new(),
+            current_event_batch: None,
+            queue_notices: Vec::new(),
             queues,
             consumers: FxHashMap::default(),
-            declarations: 0,
+            declaration_count: 0,
             effects: Vec::new(),
-            submitted: 0,
-            replies: RegistryHandle::new(Arc::clone(&neighbours.replies)),
+            pending_proposal_count: 0,
+            direct_reply_registry: RegistryHandle::new(Arc::clone(
+                &neighbours.direct_reply_registry,
+            )),
             replies_in_transit: RepliesInTransit::default(),
-            owns_exclusive: false,
-            work: 0,
+            has_exclusive_queues: false,
+            turn_work_steps: 0,
             is_traced: false,
-            activity: Vec::new(),
+            activity_log: Vec::new(),
             is_event_source: false,
-            tally: SessionTally::default(),
-            deferred: deferred::Deferred::default(),
+            statistics: SessionCounters::default(),
+            deferred_publishes: deferred::DeferredPublishes::default(),
             history_reads: HistoryReads::default(),
-            routes: Routes::default(),
-            ended_queues: Vec::new(),
-            view,
+            route_cache: RouteCache::default(),
+            deleted_queues: Vec::new(),
+            metadata_view,
             catalog: None,
             rng,
-            next_consumer: 1,
+            next_consumer_id: 1,
             permissions: access::Permissions::default(),
         }
     }
@@ -398,34 +403,35 @@ impl Session {
     /// session has cached from the metadata.
     fn begin_turn(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        self.io.has_lease = self.view.lease().is_held();
-        self.io.has_given_up = self.view.has_given_up();
-        self.io.reached = self.view.served();
+        self.io.has_read_lease = self.metadata_view.read_lease().is_held();
+        self.io.has_metadata_wait_expired = self.metadata_view.is_serving_stale_catalog();
+        self.io.served_metadata_index = self.metadata_view.serving_index();
         self.catalog = None;
-        self.permissions.is_current = false;
-        self.is_traced = self.limits.traces.contains(&self.vhost);
-        self.routes.validate(self.view.routing_version());
+        self.permissions.is_loaded_this_turn = false;
+        self.is_traced = self.limits.traced_vhosts.is_traced(&self.vhost);
+        self.route_cache
+            .clear_if_outdated(self.metadata_view.routing_version());
     }
 
     /// Cleans up after the session has handled its input and events. Drops the session's snapshot
     /// of the metadata, because an idle session would otherwise keep outdated metadata in memory.
     pub fn end_turn(&mut self) {
         self.catalog = None;
-        self.work = 0;
+        self.turn_work_steps = 0;
         // No budget counts these buffers, so a burst must not leave them large.
-        self.operations.shrink_to(KEPT_SLOTS);
-        self.events.shrink_to(KEPT_SLOTS);
-        self.notices.shrink_to(KEPT_SLOTS);
+        self.pending_operations.shrink_to(RETAINED_BUFFER_CAPACITY);
+        self.pending_events.shrink_to(RETAINED_BUFFER_CAPACITY);
+        self.queue_notices.shrink_to(RETAINED_BUFFER_CAPACITY);
         self.replies_in_transit.update(&self.effects, self.now_ms);
     }
 
     /// Frees the buffers and caches that only an active client needs.
-    fn shrink(&mut self) {
-        self.operations.shrink_to_fit();
-        self.events.shrink_to_fit();
-        self.notices.shrink_to_fit();
-        self.permissions.granted = VecDeque::new();
-        self.routes.trim(0);
+    fn shrink_buffers(&mut self) {
+        self.pending_operations.shrink_to_fit();
+        self.pending_events.shrink_to_fit();
+        self.queue_notices.shrink_to_fit();
+        self.permissions.recently_allowed = VecDeque::new();
+        self.route_cache.clear_if_larger_than(0);
         self.queues.shrink();
         if self.io.output.is_empty() {
             self.io.output = Default::default();
@@ -435,24 +441,25 @@ impl Session {
     /// Adds `steps` to the estimated processor time of the current turn. Once that reaches its
     /// limit, the session takes no further input in this turn, so that the thread's other clients
     /// are served.
-    pub fn add_work(&mut self, steps: usize) {
+    pub fn add_work_steps(&mut self, steps: usize) {
         let steps = u32::try_from(steps).unwrap_or(u32::MAX);
-        self.work = self.work.saturating_add(steps);
+        self.turn_work_steps = self.turn_work_steps.saturating_add(steps);
     }
 
     /// The estimated processor time that the current turn has used so far, in steps.
-    pub fn work(&self) -> u32 {
-        self.work
+    pub fn turn_work_steps(&self) -> u32 {
+        self.turn_work_steps
     }
 
     /// This node's snapshot of the cluster's metadata. It stays the same until the session has
     /// handled the current input or event.
     pub fn catalog(&mut self) -> Arc<Catalog> {
-        let view = &self.view;
+        let view = &self.metadata_view;
         Arc::clone(self.catalog.get_or_insert_with(|| view.catalog()))
     }
 
-    /// `prefix` followed by 22 random characters of the URL-safe base64 alphabet.
+    /// Generates a name that consists of `prefix` and 22 random characters of the URL-safe base64
+    /// alphabet.
     pub fn random_name(&mut self, prefix: &str) -> String {
         format!("{prefix}{}", URL_SAFE_NO_PAD.encode(self.random_bytes()))
     }
@@ -469,21 +476,23 @@ impl Session {
         bytes
     }
 
-    /// Sends `get` to a queue, or asks for the queue's counts if it is `None`. A durable queue may
-    /// answer without a write.
+    /// Sends a read request to a queue: `get` fetches one message, and `None` asks for the queue's
+    /// message and consumer counts. A durable queue may answer without writing to its log.
     fn read_queue(&mut self, queue: &Queue, channel: ChannelId, get: Option<Get>) {
         let group = queue.group;
         if !queue.is_transient() {
-            self.queues.client(group).read(channel, get, self.now_ms);
+            self.queues
+                .client(group)
+                .request_get_or_counts(channel, get, self.now_ms);
         } else if let Some(get) = get {
-            self.ask_queue(group, channel, RequestKind::Get, &Command::Get(get));
+            self.send_queue_request(group, channel, RequestKind::Get, &Command::Get(get));
         } else {
-            self.ask_queue(group, channel, RequestKind::Stat, &Command::Stat);
+            self.send_queue_request(group, channel, RequestKind::Counts, &Command::Stat);
         }
     }
 
     /// Sends a command that expects a reply to a queue. The reply is passed to `channel`.
-    pub(crate) fn ask_queue(
+    pub(crate) fn send_queue_request(
         &mut self,
         group: GroupId,
         channel: ChannelId,
@@ -492,11 +501,12 @@ impl Session {
     ) {
         self.queues
             .client(group)
-            .ask(channel, kind, command, self.now_ms);
+            .push_request(channel, kind, command, self.now_ms);
     }
 }
 
-/// Refuses a request that is invalid in itself or conflicts with the current state.
-fn precondition<T>(text: impl Into<String>) -> Result<T, Refusal> {
+/// Returns a `PreconditionFailed` refusal with this text, for a request that is invalid in itself
+/// or conflicts with the current state.
+fn precondition_failed<T>(text: impl Into<String>) -> Result<T, Refusal> {
     Err(Refusal::new(Reason::PreconditionFailed, text))
 }

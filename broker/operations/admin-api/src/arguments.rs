@@ -3,8 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
-pub use warren_model::types::from_json;
 use warren_model::types::table::{Table, Value as Field};
+pub use warren_model::types::table_from_json;
 use warren_model::types::{Properties, ShortStr};
 
 pub fn to_json(table: &Table) -> Json {

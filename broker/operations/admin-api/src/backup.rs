@@ -5,7 +5,7 @@
 //! follow. It keeps nothing between items, so the tool can repeat any of them at another node.
 
 use serde::{Deserialize, Serialize};
-use warren_machines::backup::Ask;
+use warren_machines::backup::StepRequest;
 
 /// An item of a backup, as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,7 +13,7 @@ pub enum BackupCall {
     /// The answer is the groups of the durable queues, and a header that lists the same queues.
     List,
     /// The answer is a [`Reply`](warren_machines::backup::Reply), and its part.
-    Ask(Ask),
+    Ask(StepRequest),
 }
 
 /// What to restore. The items are the backup's header, which is answered with a [`PreparedRow`],

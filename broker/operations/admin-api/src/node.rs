@@ -23,13 +23,13 @@ impl ProcessRow {
         Self {
             node: node.to_owned(),
             pid,
-            started: warren_host::process::started(pid).unwrap_or(0),
+            started: warren_host::process::start_time_ticks(pid).unwrap_or(0),
         }
     }
 
     /// Whether the process runs on this machine.
     pub fn is_here(&self) -> bool {
-        warren_host::process::started(self.pid) == Some(self.started)
+        warren_host::process::start_time_ticks(self.pid) == Some(self.started)
     }
 }
 

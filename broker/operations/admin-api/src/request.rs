@@ -5,7 +5,7 @@ use std::ops::Deref;
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use warren_machines::auth::Caller;
+use warren_machines::auth::HttpCaller;
 
 use super::{Cause, Failure, Front, json};
 
@@ -17,7 +17,7 @@ pub struct Request {
     pub fields: Fields,
     pub front: Front,
     /// `None` for an operator with the cluster's secret. It is never sent to another node.
-    pub caller: Option<Caller>,
+    pub caller: Option<HttpCaller>,
 }
 
 impl Request {
@@ -53,7 +53,7 @@ impl Request {
     }
 
     /// A text that the front has put in, such as a name from the path. A client's body is read with
-    /// [`Fields::text`].
+    /// [`Fields::read_short_str`].
     pub fn optional(&self, key: &str) -> Option<&str> {
         self.get(key)?.as_str()
     }

@@ -43,13 +43,13 @@ pub const EXCHANGES: &[Column<ListedExchange>] = &[
     both("auto_delete", |of| of.exchange.auto_delete.into()),
     both("internal", |of| of.exchange.internal.into()),
     tool("arguments", |of| {
-        json!(Arguments::from(&of.exchange.arguments.unpack()))
+        json!(Arguments::from(&of.exchange.arguments.decode()))
     }),
-    http("arguments", |of| to_json(&of.exchange.arguments.unpack())),
+    http("arguments", |of| to_json(&of.exchange.arguments.decode())),
     tool("policy", |of| of.policy().unwrap_or_default().into()),
     http("policy", |of| of.policy().into()),
     tool("effective_policy_definition", |of| {
-        of.exchange.policies.definition().into()
+        of.exchange.policies.merged_definition().into()
     }),
     tool("messages_delayed", |of| of.messages_delayed.into()),
 ];
@@ -113,7 +113,7 @@ impl ListedExchange {
             .policies
             .user
             .as_ref()
-            .map(|policy| policy.set.name.as_str())
+            .map(|policy| policy.submitted.name.as_str())
     }
 }
 
@@ -171,7 +171,7 @@ impl Bound {
 
     pub fn arguments(&self) -> Table {
         if let Self::Declared(binding) = self {
-            binding.arguments.unpack()
+            binding.arguments.decode()
         } else {
             Table::new()
         }

@@ -9,9 +9,9 @@ use warren_admin_api::columns::{Column, both, http, tool};
 use warren_machines::auth::PasswordHash;
 use warren_machines::metadata::{
     Access, AddUser, Catalog, Change, Permission, SetPermissions, SetTopicPermission,
-    TopicPermission, USER_LIMITS, User,
+    TopicPermission, USER_LIMIT_NAMES, User,
 };
-use warren_session::passwords::Passwords;
+use warren_session::passwords::PasswordVerifier;
 
 use super::settings::{limits_of, limits_row};
 use super::{Admin, Failure, Rows, json};
@@ -111,7 +111,7 @@ impl Admin {
             return self.hash_password(request.name("password")).await;
         }
         let text = "the password is no salted hash of sha256, sha512, md5 or argon2id in base64";
-        PasswordHash::of_any_algorithm(request.name("password"))
+        PasswordHash::from_base64_any_algorithm(request.name("password"))
             .ok_or_else(|| Failure::invalid(text))
     }
 
@@ -122,7 +122,11 @@ impl Admin {
             .passwords
             .check(password)
             .map_err(Failure::invalid)?;
-        Ok(Passwords::hash(self.info.password_hashing, password.as_bytes().to_vec()).await)
+        Ok(PasswordVerifier::hash_password(
+            self.info.password_hashing,
+            password.as_bytes().to_vec(),
+        )
+        .await)
     }
 
     pub(super) fn list_permissions(&self, request: &Request) -> Rows {
@@ -136,7 +140,7 @@ impl Admin {
         let pattern = |key| request.text(key).map(str::to_owned);
         let (configure, write, read) = (pattern("configure")?, pattern("write")?, pattern("read")?);
         Permission::new(&configure, &write, &read)
-            .check()
+            .check_patterns_compile()
             .map_err(|refusal| Failure::refused(refusal.to_string()))?;
         let (user, vhost) = (request.name("user").into(), vhost.into());
         self.submit(Change::SetPermissions(SetPermissions {
@@ -185,7 +189,7 @@ impl Admin {
             request.text("write")?.to_owned(),
             request.text("read")?.to_owned(),
         );
-        let checked = TopicPermission::new(user, vhost, &write, &read).check();
+        let checked = TopicPermission::new(user, vhost, &write, &read).check_patterns_compile();
         checked.map_err(|refusal| Failure::invalid(refusal.to_string()))?;
         let (user, vhost) = (user.into(), self.known_vhost(vhost)?);
         Ok(Change::SetTopicPermission(SetTopicPermission {
@@ -227,7 +231,7 @@ impl Admin {
         let mut limits = user.limits.clone();
         limits
             .0
-            .extend(limits_of(request, "definition", USER_LIMITS)?.0);
+            .extend(limits_of(request, "definition", USER_LIMIT_NAMES)?.0);
         Ok(Change::SetUserLimits {
             user: user.name.clone(),
             limits,
@@ -247,7 +251,7 @@ impl Admin {
 
 pub(super) fn permission_rows(catalog: &Catalog, request: &Request) -> impl Iterator<Item = Value> {
     catalog.permissions().filter(|(user, vhost, _)| is_selected(request, user, vhost)).map(|(user, vhost, granted)| {
-        let [configure, write, read] = [Access::Configure, Access::Write, Access::Read].map(|to| granted.text(to));
+        let [configure, write, read] = [Access::Configure, Access::Write, Access::Read].map(|to| granted.pattern_text(to));
         json!({"user": user, "vhost": vhost, "configure": configure, "write": write, "read": read})
     })
 }
@@ -261,7 +265,7 @@ pub(super) fn topic_permission_rows(
         .filter(|(user, vhost, _)| is_selected(request, user, vhost));
     selected.flat_map(|(user, vhost, permissions)| {
         permissions.iter().map(move |(exchange, granted)| {
-            let (write, read) = (granted.text(Access::Write), granted.text(Access::Read));
+            let (write, read) = (granted.pattern_text(Access::Write), granted.pattern_text(Access::Read));
             json!({"user": user, "vhost": vhost, "exchange": exchange, "write": write, "read": read})
         })
     })

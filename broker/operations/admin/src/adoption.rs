@@ -2,7 +2,10 @@
 
 use warren_admin_api::{Request, arguments};
 use warren_cluster::GroupId;
-use warren_machines::metadata::{Change, DeclareQueue, Placement, Wish, check_new_queue};
+use warren_machines::metadata::{
+    Change, DeclareQueue, Placement, PlacementConstraints, check_new_queue,
+};
+use warren_proto::NodeId;
 
 use super::{Admin, Failure, Rows};
 
@@ -25,7 +28,7 @@ impl Admin {
             durable: true,
             auto_delete: false,
             exclusive_owner: None,
-            arguments: arguments::from_json(&fields)
+            arguments: arguments::table_from_json(&fields)
                 .map_err(|error| Failure::invalid(error.to_string()))?,
             placement: self.stored_placement(group, is_forced)?,
         };
@@ -65,24 +68,24 @@ impl Admin {
                 "the replica of queue {group} cannot be read: {error}"
             ))
         };
-        let Some(state) = self.io.stored(group).map_err(unreadable)? else {
+        let Some(state) = self.io.stored_replica_state(group).map_err(unreadable)? else {
             let text =
                 format!("this node stores no queue {group}: ask a node whose log names that id");
             return Err(Failure::invalid(text));
         };
         let replicas = match self.io.stored_voters(group, &state) {
             Ok(voters) => voters,
-            Err(_) if is_forced => state.voters.clone(),
+            Err(_) if is_forced => NodeId::from_numbers(&state.voters),
             Err(error) => return Err(unreadable(error)),
         };
         Ok(Placement::Replicated {
             replicas,
-            leader: 0,
+            leader: NodeId::NONE,
             wanted: Vec::new(),
             placement_epoch: state.placement_epoch,
-            founders: state.voters,
+            founders: NodeId::from_numbers(&state.voters),
             recovery_epoch: state.recovery_epoch,
-            wish: Wish::default(),
+            wish: PlacementConstraints::default(),
         })
     }
 
@@ -101,7 +104,7 @@ impl Admin {
             .kinds
             .for_queue(queue)
             .map_err(|error| Failure::invalid(error.to_string()))?;
-        self.io.check_snapshot(group, kind.new_machine(queue, &self.directory)).map_err(|error| {
+        self.io.check_snapshot_restorable(group, kind.new_machine(queue, &self.directory)).map_err(|error| {
             let type_name = queue.kind.name();
             Failure::invalid(format!(
                 "queue {group} cannot be read as a {type_name} queue: check x-queue-type ({error})"

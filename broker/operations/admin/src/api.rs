@@ -9,10 +9,10 @@ use warren_admin_api::{Listener, MemoryPart};
 use warren_cluster::NodeId;
 use warren_cluster::metrics::METRICS;
 use warren_directory::budget::Budget;
-use warren_directory::files::Sockets;
+use warren_directory::files::SocketLimits;
 use warren_directory::statistics::Statistics;
 use warren_host::resources;
-use warren_machines::metadata::{Catalog, GROUP, View};
+use warren_machines::metadata::{Catalog, GROUP_ID, View};
 
 use super::clients::map_in_turns;
 use super::listeners::Suspension;
@@ -66,14 +66,20 @@ impl Admin {
     /// This node's status.
     pub fn own_facts(&self) -> NodeFacts {
         let own = self.directory.node();
-        let (usage, disk_free_min) = self.alarms.usage();
-        let nodes = self.alarms.nodes();
+        let (usage, disk_free_min) = self.alarms.usage_and_disk_limit();
+        let nodes = self.alarms.nodes_with_alarms();
         let active = nodes.iter().find(|(node, _)| *node == own);
         let active = active.map(|(_, active)| *active).unwrap_or_default();
-        let (load, (descriptors, descriptors_max)) = (resources::load(), resources::descriptors());
+        let (load, (descriptors, descriptors_max)) = (
+            resources::read_thread_counts(),
+            resources::descriptor_count_and_limit(),
+        );
         let catalog = self.view.catalog();
         let connections_max = &self.info.environment["rabbit"]["connection_max"];
-        let memory = usage.memory.or_else(resources::resident_bytes).unwrap_or(0);
+        let memory = usage
+            .memory_used_bytes
+            .or_else(resources::resident_bytes)
+            .unwrap_or(0);
         NodeFacts {
             name: self.info.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -82,27 +88,27 @@ impl Admin {
             has_started: self.started.load(Ordering::Acquire),
             is_draining: catalog.node(own).is_some_and(|node| node.draining),
             processors: std::thread::available_parallelism().map_or(1, usize::from) as u64,
-            run_queue: load.run_queue,
-            threads: load.threads,
-            threads_max: load.threads_max,
+            run_queue: load.run_queue_len,
+            threads: load.process_thread_count,
+            threads_max: load.system_threads_max,
             memory,
             memory_parts: memory_parts(memory),
-            memory_max: usage.memory_max.unwrap_or(0),
+            memory_max: usage.memory_limit_bytes.unwrap_or(0),
             memory_alarm: active.memory,
-            disk_free: usage.disk_free.unwrap_or(0),
+            disk_free: usage.disk_free_bytes.unwrap_or(0),
             disk_free_min,
             disk_alarm: active.disk,
             disk_sickness: self.describe_sickness(own),
-            sync_us: METRICS.sync.recent().as_micros() as u64,
-            commit_us: METRICS.commit.recent().as_micros() as u64,
+            sync_us: METRICS.log_sync_latency.moving_average().as_micros() as u64,
+            commit_us: METRICS.commit_latency.moving_average().as_micros() as u64,
             // `fd_used` includes the descriptor that lists the others.
             descriptors: descriptors + 1,
             descriptors_max,
-            connections: self.registry.own_sockets() as u64,
+            connections: self.registry.service_socket_count() as u64,
             connections_max: connections_max.as_u64().unwrap_or(0),
             all_connections: self.registry.len() as u64,
-            all_connections_max: Sockets::of_process().clients as u64,
-            channels: self.counts.channels(),
+            all_connections_max: SocketLimits::of_process().clients as u64,
+            channels: self.counts.channel_count(),
             data_dir: self.info.data_dir.clone(),
             listeners: self.listeners.rows(),
         }
@@ -120,13 +126,13 @@ impl Admin {
     /// Whether every replica of the metadata and of the queues answers, and has its vote.
     pub async fn can_all_replicas_vote(&self) -> bool {
         let mut found = self.replicas_of(Vec::new()).await;
-        found.extend(self.replicas_of(vec![GROUP]).await);
+        found.extend(self.replicas_of(vec![GROUP_ID]).await);
         let catalog = self.catalog();
         let queues = catalog
             .all_queues()
             .map(|queue| (queue.group, queue.replicas().len()));
         queues
-            .chain([(GROUP, catalog.nodes().count())])
+            .chain([(GROUP_ID, catalog.nodes().count())])
             .all(|(group, count)| {
                 let replicas = found.get(&group).into_iter().flatten();
                 replicas
@@ -138,13 +144,14 @@ impl Admin {
 
     /// Whether the metadata have stopped advancing on this node, or it has let its clients go.
     pub fn is_metadata_stalled(&self) -> bool {
-        self.metadata.is_stalled(warren_directory::clock::own_ms())
+        self.metadata
+            .is_stalled(warren_directory::clock::node_time_ms())
             || self.listeners.is_suspended(Suspension::CutOff)
     }
 
     /// Waits until this node shows the changes that other nodes have answered so far.
     pub async fn catch_up(&self) {
-        self.metadata.catch_up().await;
+        self.metadata.wait_until_caught_up().await;
     }
 
     pub fn view(&self) -> &View {
@@ -180,7 +187,7 @@ impl Admin {
 
     /// Whether this node's clock is far from those of most others.
     pub fn is_clock_skewed(&self) -> bool {
-        self.directory.is_skewed(self.directory.node())
+        self.directory.is_clock_skewed(self.directory.node())
     }
 
     /// Whether this node reaches more than half of the cluster, itself included.
@@ -201,7 +208,7 @@ impl Admin {
 
     /// This node's replica of the metadata.
     pub async fn own_metadata_replica(&self) -> Option<Replica> {
-        self.own_replicas(&[GROUP], false).await.pop()
+        self.own_replicas(&[GROUP_ID], false).await.pop()
     }
 
     /// The status of each node that answers in time.
@@ -227,10 +234,11 @@ pub(super) fn memory_parts(resident: u64) -> Vec<MemoryPart> {
         ("connection_readers", Budget::Input),
         ("connection_writers", Budget::Output),
         ("connection_channels", Budget::Channels),
-        ("msg_index", Budget::Previews),
+        ("msg_index", Budget::PreviewMachines),
     ];
-    let mut parts =
-        Vec::from(budgets.map(|(name, budget)| part(name, budget.used(), Some(budget.limit()))));
+    let mut parts = Vec::from(
+        budgets.map(|(name, budget)| part(name, budget.used_bytes(), Some(budget.limit_bytes()))),
+    );
     let rest = resident.saturating_sub(parts.iter().map(|part| part.bytes).sum());
     parts.push(part("other_system", rest, None));
     parts

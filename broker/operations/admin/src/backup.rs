@@ -12,10 +12,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use warren_admin_api::{BackupCall, Cause};
 use warren_cluster::NodeId;
 use warren_cluster::transport::AdminAnswer;
-use warren_directory::clock::{self, own_ms};
+use warren_directory::clock::{self, node_time_ms};
 use warren_directory::directory::Inbound;
-use warren_machines::backup::{Ask, PATIENCE_MS, Reply, Step};
-use warren_machines::metadata::{Change, Kind, Purpose, Queue};
+use warren_machines::backup::{Reply, STALL_TIMEOUT_MS, Step, StepRequest};
+use warren_machines::metadata::{Change, Kind, Queue, QueuePurpose};
+use warren_proto::GroupId;
 use warren_proto::backup::{self, Header, Record, Role, record};
 use warren_proto::node::{AdminForward, node_message};
 
@@ -26,7 +27,7 @@ use super::{Admin, Failure, NODES_TIMEOUT, Rows, json};
 mod restore;
 
 /// How long a queue may take to read or write a part. It leaves the tool time for another attempt.
-const STEP_TIMEOUT: Duration = Duration::from_millis(PATIENCE_MS / 2);
+const STEP_TIMEOUT: Duration = Duration::from_millis(STALL_TIMEOUT_MS / 2);
 /// The pause before a question is repeated that a full link has refused.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -35,7 +36,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 fn agreed_ms() -> Result<u64, Failure> {
     let text = "most nodes' clocks do not agree on the time: start the nodes that are down, or set the wrong clock and \
                 restart its node";
-    clock::agreed_ms().ok_or_else(|| Failure::new(Cause::Failed, text))
+    clock::cluster_time_ms().ok_or_else(|| Failure::new(Cause::Failed, text))
 }
 
 impl Admin {
@@ -60,10 +61,10 @@ impl Admin {
             .nodes()
             .map(|(_, node)| node.address.clone())
             .collect();
-        tool.row(json(&(catalog.cluster_id(), addresses)))
+        tool.send_row(json(&(catalog.cluster_id(), addresses)))
             .await
             .map_err(|_| tool_is_gone())?;
-        if self.directory.is_up_to_date() {
+        if self.directory.is_metadata_caught_up() {
             Ok(())
         } else {
             Err(Failure::new(
@@ -89,11 +90,11 @@ impl Admin {
         let mut queues: Vec<_> = catalog.all_queues().collect();
         queues.retain(|queue| queue.durable && vhost.is_none_or(|vhost| *queue.vhost == *vhost));
         queues.sort_by_key(|queue| role(queue));
-        let (groups, queues): (Vec<u64>, _) = queues
+        let (groups, queues): (Vec<GroupId>, _) = queues
             .iter()
             .map(|queue| (queue.group, listed(queue)))
             .unzip();
-        let version = self.view.catalog().version().into();
+        let version = self.view.catalog().format_version().into();
         let header = Header {
             version,
             time_ms: agreed_ms()?,
@@ -111,10 +112,14 @@ impl Admin {
         .await
     }
 
-    async fn ask_leaders(&self, ask: Ask, tool: &AdminAnswer) -> Result<(), Failure> {
+    async fn ask_leaders(&self, ask: StepRequest, tool: &AdminAnswer) -> Result<(), Failure> {
         // The backup snapshots keep settled messages on the disks.
         if ask.step != Step::Release
-            && let Some((node, _)) = self.alarms.nodes().iter().find(|(_, alarms)| alarms.disk)
+            && let Some((node, _)) = self
+                .alarms
+                .nodes_with_alarms()
+                .iter()
+                .find(|(_, alarms)| alarms.disk)
         {
             return Err(Failure::new(
                 Cause::Temporary,
@@ -141,8 +146,8 @@ impl Admin {
         .await
     }
 
-    async fn deleted_among(&self, mut groups: Vec<u64>) -> Result<Vec<u64>, Failure> {
-        let is_unknown = |group: &u64| self.view.queue_by_group(*group).is_none();
+    async fn deleted_among(&self, mut groups: Vec<GroupId>) -> Result<Vec<GroupId>, Failure> {
+        let is_unknown = |group: &GroupId| self.view.queue_by_group(*group).is_none();
         groups.retain(is_unknown);
         if !groups.is_empty() {
             // The tool may have learned of them from a node that is ahead of this one.
@@ -154,16 +159,19 @@ impl Admin {
 
     /// Passes a step to the local replicas. Returns a row for each that leads, and the record that
     /// was read.
-    pub(super) async fn back_up_here(&self, ask: &Ask) -> (Vec<String>, Bytes) {
-        self.directory.renew_backup(ask.backup, own_ms());
+    pub(super) async fn back_up_here(&self, ask: &StepRequest) -> (Vec<String>, Bytes) {
+        self.directory
+            .renew_backup_lease(ask.backup, node_time_ms());
         let asked = ask.groups.iter().filter_map(|group| {
             let (answer, answered) = oneshot::channel();
             // The mailbox bound can be ignored: a backup waits for the answer before its next step.
-            self.directory.mailbox(*group)?.force_send(Inbound::Backup {
-                id: ask.backup,
-                step: ask.step,
-                answer,
-            });
+            self.directory
+                .group_mailbox(*group)?
+                .force_send(Inbound::Backup {
+                    id: ask.backup,
+                    step: ask.step,
+                    answer,
+                });
             Some(answered)
         });
         let deadline = Instant::now() + STEP_TIMEOUT;
@@ -187,7 +195,7 @@ impl Admin {
         while Instant::now() < deadline && self.running_ids().contains(&node) {
             let call = json(question);
             let forward = node_message::Kind::AdminForward(AdminForward { request, call });
-            let is_sent = self.directory.tell(node, forward);
+            let is_sent = self.directory.send_node_message(node, forward);
             if let Ok(answer) =
                 timeout(if is_sent { NODES_TIMEOUT } else { PAUSE }, answers.recv()).await
             {
@@ -214,12 +222,12 @@ fn tool_is_gone() -> Failure {
 
 fn role(queue: &Queue) -> Role {
     match queue.purpose {
-        Purpose::Clients if queue.kind == Kind::Stream => Role::Stream,
+        QueuePurpose::Ordinary if queue.kind == Kind::Stream => Role::Stream,
         // A backup waits until an ended queue is gone, and finds its dead letters in their targets.
-        Purpose::Clients | Purpose::Ended => Role::Queue,
-        Purpose::Delays => Role::Delays,
-        Purpose::History => Role::History,
-        Purpose::Store => Role::Store,
+        QueuePurpose::Ordinary | QueuePurpose::Ended => Role::Queue,
+        QueuePurpose::DelayedMessages => Role::Delays,
+        QueuePurpose::RecentHistory => Role::History,
+        QueuePurpose::ProtocolStore => Role::Store,
     }
 }
 

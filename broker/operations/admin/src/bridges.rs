@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use warren_admin_api::{Cause, Front, Request};
-use warren_bridge::definition::{Bridge, DeleteAfter, Job, Kind, Link, SHOVEL, Shovel, bridges};
+use warren_bridge::definition::{
+    Bridge, BridgeKind, DeleteAfter, Link, LinkKind, SHOVEL_COMPONENT, Shovel, defined_bridges,
+};
 use warren_bridge::{Bridges, State, Status};
 use warren_directory::clock;
 use warren_machines::metadata::{Change, Parameter};
@@ -41,7 +43,7 @@ pub struct Listed {
 
 impl Listed {
     pub fn is_shovel(&self) -> bool {
-        matches!(self.bridge.job, Job::Shovel(_))
+        matches!(self.bridge.kind, BridgeKind::Shovel(_))
     }
 
     pub fn is_down(&self) -> bool {
@@ -62,9 +64,9 @@ impl Listed {
     /// The object of the HTTP API. It lacks the fields that do not apply.
     pub fn row(&self) -> Value {
         let status = &self.status;
-        let mut row = match &self.bridge.job {
-            Job::Shovel(shovel) => self.shovel_fields(shovel),
-            Job::Link(link) => self.link_fields(link),
+        let mut row = match &self.bridge.kind {
+            BridgeKind::Shovel(shovel) => self.shovel_fields(shovel),
+            BridgeKind::Link(link) => self.link_fields(link),
         };
         // RabbitMQ writes `2026-12-26 8:52:30`.
         let timestamp = utc(status.changed_at_ms)[..19]
@@ -111,7 +113,7 @@ impl Listed {
             ("src", &shovel.source, &status.source_uri),
             ("dest", &shovel.destination, &status.destination_uri),
         ] {
-            let first = address.uris.first().map(|uri| uri.shown.as_str());
+            let first = address.uris.first().map(|uri| uri.redacted.as_str());
             for (name, value) in [
                 ("uri", non_empty(connected).or(first)),
                 ("protocol", Some(address.protocol)),
@@ -128,21 +130,21 @@ impl Listed {
     fn link_fields(&self, link: &Link) -> Value {
         let (status, name) = (&self.status, &self.bridge.name);
         let kind = match link.kind {
-            Kind::Exchange => "exchange",
-            Kind::Queue => "queue",
+            LinkKind::Exchange => "exchange",
+            LinkKind::Queue => "queue",
         };
-        let first = link.upstream.uris.first().map(|uri| uri.shown.as_str());
+        let first = link.upstream.uris.first().map(|uri| uri.redacted.as_str());
         let mut row = json!({
             "upstream": name,
-            "id": self.bridge.id(),
+            "id": self.bridge.short_id(),
             "type": kind,
             "status": self.state(),
             "uri": non_empty(&status.source_uri).or(first).unwrap_or_default(),
-            "consumer_tag": (link.kind == Kind::Queue).then_some(&*link.upstream.consumer_tag),
+            "consumer_tag": (link.kind == LinkKind::Queue).then_some(&*link.upstream.consumer_tag),
             "error": self.is_down().then_some(&status.reason),
         });
-        row[kind] = json!(&*link.local);
-        row[format!("upstream_{kind}")] = json!(&*link.remote);
+        row[kind] = json!(&*link.local_name);
+        row[format!("upstream_{kind}")] = json!(&*link.upstream_name);
         if self.state() == "running" {
             row["local_connection"] = json!(self.bridge.connection_name());
             // Monitors read a link's metrics from its channel.
@@ -185,13 +187,13 @@ fn join(bridges: Vec<Bridge>, mut reports: Vec<(String, Status)>) -> Vec<Listed>
     let mut reports: BTreeMap<_, _> = by_key.collect();
     let listed = |bridge: Bridge| {
         let (node, mut status) = reports.remove(&bridge.key).unwrap_or_default();
-        if let Some(halt) = &bridge.halt {
+        if let Some(halt) = &bridge.disabled_reason {
             (status.state, status.reason) = (State::Failed, halt.clone());
         } else if node.is_empty() {
             status.reason = "no node runs it yet".to_owned();
         }
         if status.changed_at_ms == 0 {
-            status.changed_at_ms = clock::wall_ms();
+            status.changed_at_ms = clock::wall_clock_ms();
         }
         Listed {
             bridge,
@@ -225,10 +227,12 @@ impl Admin {
     pub(super) fn bridge(&self, request: &Request) -> Result<Bridge, Failure> {
         let shovel = request.optional("shovel");
         let is_named = |bridge: &Bridge| match shovel {
-            Some(name) => bridge.component() == SHOVEL && bridge.name == name,
-            None => bridge.component() != SHOVEL && bridge.id() == request.name("id"),
+            Some(name) => bridge.component() == SHOVEL_COMPONENT && bridge.name == name,
+            None => {
+                bridge.component() != SHOVEL_COMPONENT && bridge.short_id() == request.name("id")
+            }
         };
-        let mut all = bridges(&self.view.catalog()).into_iter();
+        let mut all = defined_bridges(&self.view.catalog()).into_iter();
         let found = all.find(|bridge| request.selects("vhost", &bridge.vhost) && is_named(bridge));
         found.ok_or_else(|| {
             Failure::new(
@@ -246,7 +250,7 @@ impl Admin {
         }
         Ok(Change::ClearParameter {
             vhost,
-            component: SHOVEL.to_owned(),
+            component: SHOVEL_COMPONENT.to_owned(),
             name,
         })
     }
@@ -255,7 +259,7 @@ impl Admin {
     pub(super) fn check_not_internal(&self, vhost: &str, name: &str) -> Result<(), Failure> {
         let catalog = self.view.catalog();
         let value = catalog
-            .parameter(vhost, SHOVEL, name)
+            .parameter(vhost, SHOVEL_COMPONENT, name)
             .map_or("", |set| &set.value);
         if serde_json::from_str::<Value>(value).is_ok_and(|value| value["internal"] == true) {
             let text =
@@ -267,7 +271,7 @@ impl Admin {
 
     /// All bridges of the cluster.
     pub async fn list_bridges(&self) -> Vec<Listed> {
-        let bridges = bridges(&self.view.catalog());
+        let bridges = defined_bridges(&self.view.catalog());
         let mut reports = Vec::new();
         if !bridges.is_empty() {
             for (node, rows) in self.ask_all(Question::Bridges).await {
@@ -311,7 +315,7 @@ impl Admin {
         let reports = statuses
             .into_iter()
             .map(|status| (self.own_name().to_owned(), status));
-        let mut listed = join(bridges(&self.catalog()), reports.collect());
+        let mut listed = join(defined_bridges(&self.catalog()), reports.collect());
         listed.retain(|listed| !listed.node.is_empty());
         listed
     }

@@ -18,14 +18,16 @@ use tokio::sync::{Mutex, oneshot};
 use warren_admin_api::{
     BrowsedRow, Cause, DeadLetterGroup, DeadLettersRow, FirstDeath, MessageRow, Scan,
 };
-use warren_directory::contain::contain;
+use warren_directory::contain::catch_panic;
 use warren_directory::directory::Inbound;
-use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
+use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPage, MessageState};
 use warren_model::message::Message;
-use warren_model::message::format::native_sections;
+use warren_model::message::format::published_amqp10_sections;
 use warren_model::types::{Properties, Table, Value};
-use warren_proto::record::Stored;
-use warren_session::internal::Received;
+use warren_proto::GroupId;
+use warren_proto::MessageNumber;
+use warren_proto::record::StoredMessage;
+use warren_session::internal::ReceivedMessage;
 use warren_session::session::{Reason, Refusal};
 
 use super::definitions::arguments::properties_to_json;
@@ -73,7 +75,7 @@ impl Contents {
     }
 
     /// A message from a get or a delivery, with the headers that its queue adds for a consumer.
-    pub fn of(received: &Received) -> Result<Self, Refusal> {
+    pub fn of(received: &ReceivedMessage) -> Result<Self, Refusal> {
         let contents = Self::with_properties(&received.delivery.payload, |_| {
             received.content().decoded_properties()
         });
@@ -100,8 +102,8 @@ impl Contents {
     /// The encoded sections before an AMQP 1.0 message's body. They have more than `properties`,
     /// such as the subject.
     fn sections(&self) -> &[u8] {
-        match Stored::decode(&self.stored) {
-            Ok(stored) if native_sections(&stored).is_some() => stored.properties,
+        match StoredMessage::decode(&self.stored) {
+            Ok(stored) if published_amqp10_sections(&stored).is_some() => stored.properties,
             _ => &[],
         }
     }
@@ -233,12 +235,12 @@ fn row(message: &BrowsedMessage, contents: &Contents, body_max: usize) -> Messag
         MessageState::Delayed(_) => ("delayed", ""),
     };
     MessageRow {
-        number: message.number,
+        number: message.number.get(),
         digest: contents.digest(),
         state: state.to_owned(),
         consumer: consumer.to_owned(),
-        deliveries: message.deliveries.into(),
-        published_at: message.time_ms,
+        deliveries: message.delivery_count.into(),
+        published_at: message.published_at_ms,
         exchange: contents.exchange.to_owned(),
         routing_key: contents.routing_key.to_owned(),
         properties: properties_to_json(&contents.properties),
@@ -379,13 +381,13 @@ struct Scanner {
 impl Scanner {
     /// Adds the matching messages of `part`. If the result fills up, returns the number of the
     /// first unscanned message.
-    fn read(&mut self, part: &BrowsedPart) -> Option<u64> {
+    fn read(&mut self, part: &BrowsedPage) -> Option<MessageNumber> {
         for message in &part.messages {
             if self.found.is_full() {
                 return Some(message.number);
             }
             self.scanned += 1;
-            if !(1..self.scan.since).contains(&message.time_ms)
+            if !(1..self.scan.since).contains(&message.published_at_ms)
                 && let Some(contents) = Contents::read(&message.payload)
                 && contents.is_meant(&self.scan, &self.words)
             {
@@ -407,7 +409,7 @@ impl Worker {
         let turn = Arc::clone(&self.0).lock_owned().await;
         let running = tokio::task::spawn_blocking(move || {
             let _turn = turn;
-            contain(step)
+            catch_panic(step)
         });
         let done = running.await.ok()?;
         done.inspect_err(|panic| tracing::error!(%panic, "a scan of a queue has crashed"))
@@ -442,9 +444,9 @@ impl Admin {
         Ok(rows)
     }
 
-    async fn part(&self, group: u64, scan: &Scan, from: BrowseFrom) -> Option<BrowsedPart> {
+    async fn part(&self, group: GroupId, scan: &Scan, from: BrowseFrom) -> Option<BrowsedPage> {
         let (answer_tx, answer) = oneshot::channel();
-        let mailbox = self.directory.mailbox(group)?;
+        let mailbox = self.directory.group_mailbox(group)?;
         mailbox.force_send(if scan.tail {
             Inbound::Tail {
                 from: scan.from.unwrap_or(u64::MAX),
@@ -462,15 +464,15 @@ impl Admin {
     /// Scans the queue's local replica. Returns one row if this node leads the queue, else none.
     pub(super) async fn browse_here(
         &self,
-        group: u64,
+        group: GroupId,
         scan: &Scan,
         projection: Projection,
     ) -> Vec<String> {
         let began = Instant::now();
         let mut from = match (scan.from, scan.last) {
-            (Some(number), _) => BrowseFrom::Number(number),
-            (None, Some(count)) => BrowseFrom::End(count),
-            (None, None) => BrowseFrom::Number(0),
+            (Some(number), _) => BrowseFrom::Number(MessageNumber(number)),
+            (None, Some(count)) => BrowseFrom::BeforeEnd(count),
+            (None, None) => BrowseFrom::Number(MessageNumber::MIN),
         };
         let mut scanner = Scanner {
             scan: scan.clone(),
@@ -486,7 +488,7 @@ impl Admin {
                 (None, BrowseFrom::Number(next)) if scanner.scanned > 0 => break Some(next),
                 (None, _) => return Vec::new(),
             };
-            let next = part.next;
+            let next = part.next_page_start;
             let step = move || {
                 let unscanned = scanner.read(&part);
                 (scanner, unscanned)
@@ -505,7 +507,7 @@ impl Admin {
         let Scanner { found, scanned, .. } = scanner;
         let row = self
             .scan_worker
-            .run(move || found.into_row(scanned, next))
+            .run(move || found.into_row(scanned, next.map(MessageNumber::get)))
             .await;
         row.into_iter().collect()
     }
@@ -534,7 +536,7 @@ mod tests {
         let mut headers = Table::new();
         for (name, text) in fields {
             headers.insert(
-                warren_model::types::ShortStr::cut(name),
+                warren_model::types::ShortStr::truncated(name),
                 Value::LongStr((*text).to_owned().into()),
             );
         }
@@ -580,10 +582,10 @@ mod tests {
     #[test]
     fn large_headers_fill_an_answer() {
         let message = BrowsedMessage {
-            number: 0,
+            number: MessageNumber(0),
             state: MessageState::Ready,
-            deliveries: 0,
-            time_ms: 0,
+            delivery_count: 0,
+            published_at_ms: 0,
             payload: bytes::Bytes::new(),
             truncated_bytes: 0,
         };

@@ -5,6 +5,7 @@ use serde_json::json;
 use warren_admin_api::{Cause, Request};
 use warren_directory::one_shot::{NoReply, ask_queue};
 use warren_machines::metadata::{Change, Kind, Outcome, Queue, Refusal};
+use warren_proto::NodeId;
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::Command;
 
@@ -39,7 +40,9 @@ impl Admin {
                 Refusal::NoVhost(vhost) => {
                     Failure::refused(format!("Virtual host {vhost} does not exist"))
                 }
-                Refusal::NodesBehind { .. } => Failure::new(Cause::Temporary, refusal.to_string()),
+                Refusal::NodesBlockVersion { .. } => {
+                    Failure::new(Cause::Temporary, refusal.to_string())
+                }
                 Refusal::NoParameter => Failure::refused(refusal.to_string()),
                 other => Failure::invalid(other.to_string()),
             }),
@@ -57,7 +60,12 @@ impl Admin {
     /// Until a migration's switch is committed, the messages here are copies that the switch relies
     /// on.
     pub fn check_moved(&self, vhost: &str) -> Result<(), Failure> {
-        if self.view.catalog().stage(vhost).has_moved() {
+        if self
+            .view
+            .catalog()
+            .migration_stage(vhost)
+            .is_switch_committed()
+        {
             Ok(())
         } else {
             Err(Failure::invalid(
@@ -96,7 +104,7 @@ impl Admin {
             .await
             .remove(&queue.group);
         let replicas = replicas.unwrap_or_default();
-        let waits = |node: &u64| {
+        let waits = |node: &NodeId| {
             replicas
                 .iter()
                 .any(|replica| replica.node == *node && waits_for_leader(replica))
@@ -122,7 +130,7 @@ impl Admin {
             .hidden_named(vhost, name)
             .map_or_else(|| self.queue(vhost, name, Cause::Usage), Ok)?;
         let catalog = self.view.catalog();
-        let is_left = |node: &u64| !catalog.is_gone(*node);
+        let is_left = |node: &NodeId| !catalog.is_node_removed(*node);
         let has_nobody = || queue.is_lost() || !queue.replicas().iter().any(is_left);
         let uncounted = || {
             Ok(vec![
@@ -201,6 +209,8 @@ fn waits_for_leader(replica: &Replica) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use warren_proto::{GroupId, NodeId};
+
     use super::*;
 
     #[test]
@@ -208,22 +218,28 @@ mod tests {
         let replica = |node, last_index| Replica {
             node,
             last_index,
-            voters: vec![1],
+            voters: vec![NodeId(1)],
             ..Replica::default()
         };
         assert!(waits_for_leader(&Replica {
             may_have_lost_log: true,
-            ..replica(1, Some(0))
+            ..replica(NodeId(1), Some(0))
         }));
-        assert!(waits_for_leader(&replica(2, Some(0))));
+        assert!(waits_for_leader(&replica(NodeId(2), Some(0))));
         assert!(
-            !waits_for_leader(&replica(1, Some(0))),
+            !waits_for_leader(&replica(NodeId(1), Some(0))),
             "a voter of a new group"
         );
-        assert!(!waits_for_leader(&replica(2, Some(7))), "it has entries");
-        assert!(!waits_for_leader(&replica(2, None)), "its log is unknown");
         assert!(
-            !waits_for_leader(&Replica::opening(9, 2)),
+            !waits_for_leader(&replica(NodeId(2), Some(7))),
+            "it has entries"
+        );
+        assert!(
+            !waits_for_leader(&replica(NodeId(2), None)),
+            "its log is unknown"
+        );
+        assert!(
+            !waits_for_leader(&Replica::opening(GroupId(9), NodeId(2))),
             "it may be intact"
         );
     }

@@ -98,5 +98,8 @@ impl Admin {
 
 /// The threads of this process.
 pub(super) fn list_threads() -> Vec<String> {
-    warren_host::process::threads().iter().map(json).collect()
+    warren_host::process::cpu_usage_by_thread()
+        .iter()
+        .map(json)
+        .collect()
 }

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use serde_json::{Map, Value, json};
 use warren_admin_api::Arguments;
 use warren_directory::directory::Consumer;
-use warren_directory::statistics::{Reading, Spans};
+use warren_directory::statistics::{Reading, SampleRanges};
 use warren_machines::metadata::Queue;
 use warren_model::types::Table;
 use warren_proto::record::SessionId;
@@ -144,10 +144,16 @@ impl Admin {
     }
 
     /// The answer to [`Question::Connections`]. AMQP 1.0 sessions are not listed as channels.
-    pub(super) async fn own_connections(&self, with_channels: bool, spans: Spans) -> Vec<String> {
-        let (connections, statistics) =
-            (self.registry.describe().await, self.directory.statistics());
-        let spans = spans.for_rows(
+    pub(super) async fn own_connections(
+        &self,
+        with_channels: bool,
+        spans: SampleRanges,
+    ) -> Vec<String> {
+        let (connections, statistics) = (
+            self.registry.describe_all().await,
+            self.directory.statistics(),
+        );
+        let spans = spans.limited_for_rows(
             connections
                 .iter()
                 .map(|connection| 1 + connection.channels.len())
@@ -157,7 +163,7 @@ impl Admin {
             let (id, now) = (connection.session.id, connection.traffic.now);
             connection.traffic = Reading {
                 now,
-                ..statistics.traffic(id, spans).unwrap_or_default()
+                ..statistics.connection_traffic(id, spans).unwrap_or_default()
             };
             connection
                 .channels
@@ -168,7 +174,7 @@ impl Admin {
                 .for_each(|device| device.subscriptions.clear());
             for channel in &mut connection.channels {
                 (channel.messages, channel.idle_since_ms) = statistics
-                    .channel(id, channel.number, spans)
+                    .channel_metrics(id, channel.number, spans)
                     .unwrap_or_default();
             }
             json(&connection)
@@ -180,7 +186,7 @@ impl Admin {
     pub async fn reachable_connections(&self, with_channels: bool) -> Vec<ConnectionInfo> {
         self.read_all(Question::Connections {
             with_channels,
-            spans: Spans::default(),
+            spans: SampleRanges::default(),
         })
         .await
     }
@@ -273,7 +279,7 @@ impl Admin {
     pub fn connections(
         &self,
         with_channels: bool,
-        spans: Spans,
+        spans: SampleRanges,
     ) -> BoxFuture<'_, Vec<ConnectionInfo>> {
         Box::pin(async move {
             let mut answers = self
@@ -298,7 +304,7 @@ impl Admin {
                 for channel in &mut connection.channels {
                     (channel.messages, channel.idle_since_ms) = Default::default();
                 }
-                let traffic = Reading::of(connection.traffic.now);
+                let traffic = Reading::from_values(connection.traffic.now);
                 all.push(ConnectionInfo {
                     state: DOWN.to_owned(),
                     flow_reason: String::new(),

@@ -64,7 +64,7 @@ impl Admin {
     /// Closes the matching connections of this node, and returns a row for each.
     pub(super) async fn close_here(&self, meant: &ConnectionFilter, reason: &str) -> Vec<String> {
         let mut closed = Vec::new();
-        for connection in self.registry.describe().await {
+        for connection in self.registry.describe_all().await {
             let pid = self.pid(connection.session);
             let is_meant = meant
                 .pid

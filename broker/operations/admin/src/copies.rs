@@ -3,8 +3,8 @@
 
 use tokio::sync::watch;
 use warren_admin_api::{Cause, Request};
-use warren_directory::copies::{self, Verdict};
-use warren_model::name::node_id;
+use warren_directory::copies::{self, StoreCheckResult};
+use warren_model::name::node_id_from_name;
 
 use super::local::Question;
 use super::{Admin, Failure, Rows, json};
@@ -25,7 +25,7 @@ impl Admin {
     }
 
     /// Begins the verification with this id, unless it is the latest. Returns its result so far.
-    pub(super) fn verify_here(&self, id: u64) -> Verdict {
+    pub(super) fn verify_here(&self, id: u64) -> StoreCheckResult {
         self.verification.send_if_modified(|latest| {
             let is_new = latest.id != id;
             if is_new {
@@ -37,18 +37,21 @@ impl Admin {
             is_new
         });
         match self.verification.borrow().is_intact {
-            None => Verdict::Reading,
-            Some(true) => Verdict::Intact,
-            Some(false) => Verdict::Damaged,
+            None => StoreCheckResult::Reading,
+            Some(true) => StoreCheckResult::Intact,
+            Some(false) => StoreCheckResult::Damaged,
         }
     }
 
     /// The rows are `null` and the [`copies::Copies`]. There are none while a verification runs:
     /// the caller then asks again with the same id.
     pub(super) async fn verify_copies(&self, request: &Request) -> Rows {
-        let (asking, id) = (node_id(request.text("node")?), request.parse("id")?);
+        let (asking, id) = (
+            node_id_from_name(request.text("node")?),
+            request.parse("id")?,
+        );
         let refusal = |why: String| Failure::new(Cause::Temporary, why);
-        if !self.directory.is_up_to_date() {
+        if !self.directory.is_metadata_caught_up() {
             return Err(refusal("the other nodes have no majority".to_owned()));
         }
         let (catalog, found) = (self.catalog(), self.replicas_of(Vec::new()).await);
@@ -59,14 +62,14 @@ impl Admin {
                 .find(|replica| replica.node == node)
                 .cloned()
         };
-        let copies =
-            copies::find(&catalog, asking, replica).map_err(|error| refusal(error.to_string()))?;
+        let copies = copies::find_remote_copies(&catalog, asking, replica)
+            .map_err(|error| refusal(error.to_string()))?;
         let answers = self.ask_all(Question::Verify { id }).await;
         let verdict = |node| {
             serde_json::from_str(answers.iter().find(|answer| answer.0 == node)?.1.first()?).ok()
         };
         Ok(
-            if copies::are_verified(&catalog, asking, verdict)
+            if copies::are_peer_stores_verified(&catalog, asking, verdict)
                 .map_err(|error| refusal(error.to_string()))?
             {
                 [json(&())]

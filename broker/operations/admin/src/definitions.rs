@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use sha2::{Digest as _, Sha256};
 pub use warren_admin_api::arguments;
 use warren_admin_api::{Cause, ImportedRow};
-use warren_directory::contain::contain;
+use warren_directory::contain::catch_panic;
 use warren_machines::metadata::{Catalog, Change, NodeIncarnation, Outcome, Parameter, Refusal};
 
 use super::settings::no_vhost;
@@ -140,7 +140,7 @@ impl Admin {
         // What existed already may have been made by a request that still waits for the other
         // nodes.
         self.metadata
-            .put_in_force()
+            .request_routing_barrier()
             .await
             .map_err(|_| Failure::unavailable())?;
         Ok(ImportedRow {
@@ -167,7 +167,7 @@ impl Admin {
         let members: Vec<_> = self.nodes().into_keys().collect();
         let lagging = self.view.lagging_peers();
         let (group_size, default_queue_type) = (
-            self.info.reconciler.group_size,
+            self.info.reconciler.default_group_size,
             self.info.default_queue_type,
         );
         let password_hashing = self.info.password_hashing;
@@ -200,7 +200,7 @@ impl Admin {
         };
         // A large document, or one with plaintext passwords to hash, would block the metadata's
         // thread for too long.
-        let planning = tokio::task::spawn_blocking(move || contain(plan));
+        let planning = tokio::task::spawn_blocking(move || catch_panic(plan));
         planning
             .await
             .map_err(|_| Failure::unavailable())?
@@ -307,14 +307,14 @@ impl PlannedChange {
         let cause = match refusal {
             // A retried request gets `Repeated` instead of the original refusal, so it is unknown
             // whether the original refusal was harmless.
-            Refusal::NotYet { .. } | Refusal::Repeated { .. } | Refusal::MigrationChanged(_) => {
-                Cause::Temporary
-            }
-            Refusal::QueueLimit { .. }
+            Refusal::NeedsNewerFormat { .. }
+            | Refusal::Repeated { .. }
+            | Refusal::MigrationChanged(_) => Cause::Temporary,
+            Refusal::VhostQueueLimit { .. }
             | Refusal::Migrating(_)
             | Refusal::NameTooLong(_)
-            | Refusal::TooLarge { .. }
-            | Refusal::TooMuchMatching { .. } => Cause::Invalid,
+            | Refusal::TextTooLong { .. }
+            | Refusal::PolicyMatchingTooCostly { .. } => Cause::Invalid,
             // The object was created concurrently; keep it.
             _ if self.may_exist => return Ok(()),
             _ => Cause::Invalid,

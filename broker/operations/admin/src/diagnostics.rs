@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 use warren_admin_api::{Request, Rows};
-use warren_directory::statistics::{LoginSource, Logins, MetricGroup as _, RowKind, SIZES, Spans};
+use warren_directory::statistics::{
+    LoginSource, Logins, MetricGroup as _, RowKind, SIZE_BUCKET_BOUNDS, SampleRanges,
+};
 
 use super::{Admin, login_row};
 
@@ -51,7 +53,7 @@ pub async fn resolve(request: &Request) -> Rows {
 impl Admin {
     pub(super) fn login_attempts(&self, by_source: bool) -> Vec<String> {
         let mut sums = BTreeMap::<_, Logins>::new();
-        for (source, logins) in self.directory.statistics().logins() {
+        for (source, logins) in self.directory.statistics().login_counts() {
             let source = if by_source {
                 source
             } else {
@@ -68,9 +70,9 @@ impl Admin {
     }
 
     pub(super) async fn message_sizes(&self) -> Vec<String> {
-        let mut sums = [0_u64; SIZES.len() + 1];
+        let mut sums = [0_u64; SIZE_BUCKET_BOUNDS.len() + 1];
         for (_, counts) in self
-            .statistics::<Vec<u64>>(RowKind::Sizes, Spans::default())
+            .statistics::<Vec<u64>>(RowKind::Sizes, SampleRanges::default())
             .await
         {
             for (sum, count) in sums.iter_mut().zip(counts) {
@@ -79,7 +81,7 @@ impl Admin {
         }
         let total = sums.iter().sum::<u64>().max(1);
         let rows = sums.into_iter().enumerate().map(|(at, count)| {
-            let size = SIZES
+            let size = SIZE_BUCKET_BOUNDS
                 .get(at)
                 .map_or_else(|| "larger".to_owned(), |bound| format!("up to {bound} B"));
             let percentage = format!("{:.2}", 100.0 * count as f64 / total as f64);

@@ -10,8 +10,8 @@ use futures_util::future::{BoxFuture, FutureExt as _};
 use serde_json::Value;
 use warren_admin_api::{Cause, Front, ProcessRow, Request};
 use warren_cluster::transport::{AdminAnswer, AdminHandler};
-use warren_directory::contain::contain_future;
-use warren_machines::metadata::{Change, GROUP};
+use warren_directory::contain::catch_future_panic;
+use warren_machines::metadata::{Change, GROUP_ID};
 
 use super::browse::Projection;
 use super::local::Question;
@@ -48,7 +48,7 @@ impl Admin {
             "check_redundancy" => self.check_redundancy().boxed(),
             "check_synced" => self.check_synced().boxed(),
             "metadata_store_status" => self
-                .replica_rows(GROUP, self.nodes().into_keys().collect(), request)
+                .replica_rows(GROUP_ID, self.nodes().into_keys().collect(), request)
                 .boxed(),
             "stream_status" => self
                 .stream_status(request.name("vhost"), request.name("queue"))
@@ -263,7 +263,7 @@ impl Admin {
             }
             // The HTTP server has caught up before it checked the user's access.
             if request.front == Front::Tool {
-                self.metadata.catch_up().await;
+                self.metadata.wait_until_caught_up().await;
             }
             self.handle(request)?.await
         })
@@ -291,13 +291,13 @@ impl Admin {
 }
 
 impl AdminHandler for Admin {
-    fn call(&self, call: String, mut tool: AdminAnswer) {
+    fn handle_call(&self, call: String, mut tool: AdminAnswer) {
         let admin = self.clone();
         // A call can be large, so it is decoded before it reaches the metadata's thread.
         let request = Request::decode(&call);
         self.arbiter.spawn(async move {
             let answer = async { admin.answer_tool(request?, &mut tool).await };
-            let performed = contain_future(on_behalf_of(TOOL_USER.into(), answer)).await;
+            let performed = catch_future_panic(on_behalf_of(TOOL_USER.into(), answer)).await;
             let rows = performed.unwrap_or_else(|panic| {
                 tracing::error!(%panic, "an operator's request has crashed");
                 Err(Failure::new(
@@ -318,7 +318,7 @@ pub async fn send_rows(rows: Rows, tool: AdminAnswer) {
     };
     for row in rows {
         // The caller may have disconnected.
-        if tool.row(row).await.is_err() {
+        if tool.send_row(row).await.is_err() {
             return;
         }
     }

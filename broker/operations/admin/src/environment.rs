@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 use warren_config::{Address, Config};
-use warren_host::resources::Watermark;
+use warren_host::resources::MemoryWatermark;
 
 /// One object for each application: `rabbit` with RabbitMQ's settings, and `warren` with those that
 /// RabbitMQ does not have. Contains no secrets.
@@ -23,10 +23,12 @@ pub fn of(config: &Config) -> Value {
             json!(max)
         }
     };
-    let cert_login_from = match config.tls.cert_name.from {
-        warren_machines::auth::CertLogin::DistinguishedName => "distinguished_name",
-        warren_machines::auth::CertLogin::CommonName => "common_name",
-        warren_machines::auth::CertLogin::SubjectAlternativeName => "subject_alternative_name",
+    let cert_login_from = match config.tls.cert_name.name_source {
+        warren_machines::auth::CertUserNameSource::DistinguishedName => "distinguished_name",
+        warren_machines::auth::CertUserNameSource::CommonName => "common_name",
+        warren_machines::auth::CertUserNameSource::SubjectAlternativeName => {
+            "subject_alternative_name"
+        }
     };
     let mechanisms = config.amqp.auth_mechanisms.iter();
     let mechanisms: Vec<&str> = mechanisms.map(|mechanism| mechanism.name()).collect();
@@ -61,7 +63,7 @@ pub fn of(config: &Config) -> Value {
                 "amqp_address_v1": config.amqp.address_v1,
                 "global_qos": config.amqp.global_prefetch,
                 "management_metrics_collection": true,
-                "transient_nonexcl_queues": config.queues.transient_nonexclusive,
+                "transient_nonexcl_queues": config.queues.allows_transient_nonexclusive,
             },
             "quorum_cluster_size": config.cluster.group_size,
             "ssl_cert_login_from": cert_login_from,
@@ -69,8 +71,8 @@ pub fn of(config: &Config) -> Value {
             "tcp_listeners": listeners(&config.amqp.listen),
             "vhost_max": none_is_infinity(config.cluster.vhosts_max),
             "vm_memory_high_watermark": match config.limits.memory_high_watermark {
-                Watermark::Part(thousandths) => json!(f64::from(thousandths) / 1_000.0),
-                Watermark::Bytes(bytes) => json!({"absolute": bytes}),
+                MemoryWatermark::Part(thousandths) => json!(f64::from(thousandths) / 1_000.0),
+                MemoryWatermark::Bytes(bytes) => json!({"absolute": bytes}),
             },
         },
         "warren": {

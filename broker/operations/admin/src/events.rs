@@ -10,8 +10,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use warren_admin_api::EventRow;
 use warren_cluster::{GroupId, NodeId};
-use warren_directory::events::{Summary, fields};
-use warren_directory::statistics::Spans;
+use warren_directory::events::{Summary, fields_from_json};
+use warren_directory::statistics::SampleRanges;
 use warren_machines::metadata::Catalog;
 
 use super::local::Question;
@@ -233,7 +233,7 @@ fn merge(histories: Vec<(NodeId, Vec<EventRow>)>) -> Vec<EventRow> {
 impl Admin {
     fn observe(&self, catalog: &Catalog) -> Observation {
         let version = if catalog.is_bootstrapped() {
-            catalog.version()
+            catalog.format_version()
         } else {
             0
         };
@@ -244,13 +244,13 @@ impl Admin {
         };
         for (id, node) in catalog.nodes() {
             seen.members.insert(node.name.clone());
-            if self.directory.is_sick(id) {
+            if self.directory.is_disk_sick(id) {
                 seen.sick_disks.insert(node.name.clone());
             }
             seen.draining
                 .extend(node.draining.then(|| node.name.clone()));
         }
-        for (node, active) in self.alarms.nodes() {
+        for (node, active) in self.alarms.nodes_with_alarms() {
             seen.memory_alarms
                 .extend(active.memory.then(|| self.name_of(node)));
             seen.disk_alarms
@@ -262,9 +262,9 @@ impl Admin {
     /// `speaks`: whether this node publishes it.
     fn report_event(&self, event: Happening, speaks: bool) {
         let events = self.directory.events();
-        events.summarize(event.kind, event.text);
+        events.add_to_history(event.kind, event.text);
         if speaks {
-            events.publish(&event.key, || fields(event.fields));
+            events.publish(&event.key, || fields_from_json(event.fields));
         }
     }
 
@@ -274,7 +274,8 @@ impl Admin {
         let (mut warnings, mut bridges) = (Warnings::default(), BTreeMap::new());
         self.directory.statistics().take_queue_changes();
         // The last group at each of the latest polls, oldest first.
-        let mut last_groups = VecDeque::from([self.view.catalog().last_group(); NEW_QUEUE_POLLS]);
+        let mut last_groups =
+            VecDeque::from([self.view.catalog().highest_group_id(); NEW_QUEUE_POLLS]);
         loop {
             tokio::time::sleep(INTERVAL).await;
             let current = self.view.catalog();
@@ -291,10 +292,10 @@ impl Admin {
             }
             let changes = self.directory.statistics().take_queue_changes();
             // A new queue's first election, which may take some seconds, is not reported.
-            last_groups.push_back(current.last_group());
-            let last_settled = last_groups.pop_front().unwrap_or(0);
+            last_groups.push_back(current.highest_group_id());
+            let last_settled = last_groups.pop_front().unwrap_or(GroupId::NONE);
             let taken = changes
-                .taken_over
+                .newly_led
                 .iter()
                 .filter(|group| **group <= last_settled);
             let taken = taken.filter_map(|group| current.queue_by_group(*group));
@@ -302,7 +303,7 @@ impl Admin {
             if let Some(text) = took_over(&self.info.name, taken) {
                 self.report_event(Happening::own("leader", text), true);
             }
-            self.note_lost_consumers(&changes.abandoned, &current);
+            self.note_lost_consumers(&changes.lost_last_consumer, &current);
             bridges = self.report_bridges(bridges, &current);
             seen = now;
             self.choose_stand_ins().await;
@@ -320,7 +321,7 @@ impl Admin {
         if !BRIDGE_KEYS
             .as_flattened()
             .iter()
-            .any(|key| events.wants(key))
+            .any(|key| events.should_publish(key))
         {
             return now;
         }
@@ -338,13 +339,13 @@ impl Admin {
                 .remove(&listed.bridge.key)
                 .is_none_or(|(_, known)| known != own)
             {
-                events.publish(keys[0], || fields(own.clone()));
+                events.publish(keys[0], || fields_from_json(own.clone()));
             }
             now.insert(listed.bridge.key, (keys, own));
         }
         if !before.is_empty() {
             // Another node runs these now.
-            for bridge in warren_bridge::definition::bridges(catalog).iter() {
+            for bridge in warren_bridge::definition::defined_bridges(catalog).iter() {
                 drop(before.remove(&bridge.key));
             }
         }
@@ -352,7 +353,7 @@ impl Admin {
             for field in ["status", "reason", "error"].iter() {
                 own[field] = Value::Null;
             }
-            events.publish(key, || fields(own));
+            events.publish(key, || fields_from_json(own));
         }
         now
     }
@@ -383,7 +384,7 @@ impl Admin {
         let rows = self
             .directory
             .statistics()
-            .queue_metrics(groups, Spans::default());
+            .queue_metrics(groups, SampleRanges::default());
         let backlogged = rows.iter().filter(|row| row.lengths.now.messages_ready > 0);
         let mut queues = backlogged.filter_map(|row| catalog.queue_by_group(row.group));
         let Some(first) = queues.next() else { return };
@@ -487,7 +488,7 @@ mod tests {
         };
         let merged = merge(vec![
             (
-                1,
+                NodeId(1),
                 vec![
                     event(1_000, "c is down"),
                     event(5_000, "c is up"),
@@ -495,14 +496,14 @@ mod tests {
                 ],
             ),
             (
-                2,
+                NodeId(2),
                 vec![
                     event(1_900, "c is down"),
                     event(5_200, "c is up"),
                     event(9_100, "c is down"),
                 ],
             ),
-            (3, vec![event(90_000, "c is down")]),
+            (NodeId(3), vec![event(90_000, "c is down")]),
         ]);
         let told: Vec<(u64, &str)> = merged
             .iter()

@@ -3,12 +3,13 @@
 
 use serde_json::Value;
 use warren_admin_api::{Cause, FindingRow, OverruledRow, SettingRow, Severity};
-use warren_directory::statistics::{QueueMetrics, RowKind, Spans};
-use warren_machines::base::{Balance, Losses};
+use warren_directory::statistics::{QueueMetrics, RowKind, SampleRanges};
+use warren_machines::base::{Losses, MessageBalance};
 use warren_machines::metadata::arguments::{Arguments, Overflow};
 use warren_machines::metadata::{Kind, Queue};
 use warren_machines::queue::ListedMessageGroup;
-use warren_proto::record::Exit;
+use warren_proto::NodeId;
+use warren_proto::record::RemovalReason;
 
 use super::definitions::arguments::to_json;
 use super::local::Replica;
@@ -64,7 +65,7 @@ struct QueueDiagnostics {
     /// The nodes whose clients the leader cannot serve.
     cut_off: Vec<String>,
     losses: Losses,
-    balance: Option<Balance>,
+    balance: Option<MessageBalance>,
     /// If all ready messages wait behind unsettled ones: the largest message groups that do, as far
     /// as the caller may know.
     held_up: Option<Vec<ListedMessageGroup>>,
@@ -478,13 +479,13 @@ fn holders(held_up: &[ListedMessageGroup]) -> String {
 
 /// The balance in a sentence.
 fn sum_up(
-    &Balance {
+    &MessageBalance {
         taken_in,
         waiting,
         unsettled,
         on_its_way,
         gone,
-    }: &Balance,
+    }: &MessageBalance,
 ) -> String {
     let reasons = gone.iter().filter(|(_, count)| *count > 0);
     let reasons: Vec<String> = reasons
@@ -510,25 +511,25 @@ fn sum_up(
 }
 
 /// Warnings about the messages that were dropped for a reason that their users may not expect.
-fn surprises(balance: Balance) -> impl Iterator<Item = FindingRow> {
+fn surprises(balance: MessageBalance) -> impl Iterator<Item = FindingRow> {
     let reasons = [
         (
-            Exit::DeliveryLimit,
+            RemovalReason::DeliveryLimit,
             "too many deliveries have failed",
             "Set a dead-letter exchange, or raise delivery-limit",
         ),
         (
-            Exit::NoRoute,
+            RemovalReason::NoRoute,
             "the exchange led to no queue",
             "Look whether the exchange exists, and at its bindings",
         ),
         (
-            Exit::Refused,
+            RemovalReason::Refused,
             "a target was full",
             "Raise its limit, or use the dead-letter strategy at-least-once",
         ),
         (
-            Exit::Cycle,
+            RemovalReason::Cycle,
             "dead-lettering went in a cycle",
             "Look at the bindings of the dead-letter exchange",
         ),
@@ -549,7 +550,7 @@ fn sorted(mut findings: Vec<FindingRow>) -> Vec<FindingRow> {
 }
 
 fn settings(queue: &Queue) -> Vec<SettingRow> {
-    let arguments = to_json(&queue.arguments.unpack());
+    let arguments = to_json(&queue.arguments.decode());
     let policies = [
         ("policy", &queue.policies.user),
         ("operator policy", &queue.policies.operator),
@@ -561,8 +562,8 @@ fn settings(queue: &Queue) -> Vec<SettingRow> {
         }
         for (source, policy) in policies {
             let Some(policy) = policy else { continue };
-            if let Some(value) = policy.set.definition.get(name) {
-                said.push((source, policy.set.name.clone(), value.clone()));
+            if let Some(value) = policy.submitted.definition.get(name) {
+                said.push((source, policy.submitted.name.clone(), value.clone()));
             }
         }
         // Find the source (argument or policy) of the effective value. For two keys any string
@@ -592,7 +593,7 @@ fn settings(queue: &Queue) -> Vec<SettingRow> {
     };
     queue
         .settings
-        .effective(queue.kind)
+        .effective_settings(queue.kind)
         .into_iter()
         .map(row)
         .collect()
@@ -605,7 +606,7 @@ impl Admin {
         let catalog = self.catalog();
         let delays = catalog
             .exchange(vhost, name)
-            .and_then(|exchange| catalog.queue_by_group(exchange.delay_group()?));
+            .and_then(|exchange| catalog.queue_by_group(exchange.delay_queue_group()?));
         let ended = catalog
             .ended_queues(vhost)
             .find(|queue| *queue.name == *name);
@@ -669,17 +670,21 @@ impl Admin {
     async fn diagnostics_of(&self, queue: &Queue) -> QueueDiagnostics {
         let (replicas, counted, partitions) = futures_util::future::join3(
             self.replicas_of(vec![queue.group]),
-            self.statistics::<QueueMetrics>(RowKind::Queues(vec![queue.group]), Spans::default()),
+            self.statistics::<QueueMetrics>(
+                RowKind::Queues(vec![queue.group]),
+                SampleRanges::default(),
+            ),
             self.partitions(),
         )
         .await;
         let replicas = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
         let nodes = queue.nodes().to_vec();
-        let answers = |node: &u64| replicas.iter().any(|replica| replica.node == *node);
+        let answers = |node: &NodeId| replicas.iter().any(|replica| replica.node == *node);
         let missing = nodes.iter().filter(|node| !answers(node));
-        let alarms = self.alarms.nodes().into_iter();
-        let alarms = alarms
-            .map(|(node, active)| format!("node {} is {}", self.name_of(node), active.reason()));
+        let alarms = self.alarms.nodes_with_alarms().into_iter();
+        let alarms = alarms.map(|(node, active)| {
+            format!("node {} is {}", self.name_of(node), active.blocked_reason())
+        });
         let delete =
             "delete the queue (delete_queue), and declare it again or restore it from a backup";
         let last_resort = |survivor| match survivor {

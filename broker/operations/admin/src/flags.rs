@@ -140,16 +140,17 @@ impl Admin {
             desc: desc.to_owned(),
             doc_url: String::new(),
         };
-        let agreed = self.view.catalog().version();
-        let own = (version::FIRST + 1..=self.newest_version()).map(|version| FeatureFlag {
-            stability: "stable".to_owned(),
-            ..flag(
-                flag_of(version),
-                version <= agreed,
-                "warren",
-                "New features, whose data older releases cannot read",
-            )
-        });
+        let agreed = self.view.catalog().format_version();
+        let own =
+            (version::OLDEST_SUPPORTED + 1..=self.newest_version()).map(|version| FeatureFlag {
+                stability: "stable".to_owned(),
+                ..flag(
+                    flag_of(version),
+                    version <= agreed,
+                    "warren",
+                    "New features, whose data older releases cannot read",
+                )
+            });
         let known = RABBITMQ.iter();
         let known = known.map(|(name, desc)| flag((*name).to_owned(), true, "rabbit", desc));
         let mut flags: Vec<FeatureFlag> = own.chain(known).collect();
@@ -166,7 +167,7 @@ impl Admin {
 
     /// Switches the cluster to a flag's format version. RabbitMQ's flags are always enabled.
     pub(super) async fn enable_feature_flag(&self, name: &str) -> Rows {
-        let mut versions = version::FIRST + 1..=self.newest_version();
+        let mut versions = version::OLDEST_SUPPORTED + 1..=self.newest_version();
         match versions.rfind(|version| name == "all" || name == flag_of(*version)) {
             Some(version) => self.submit(Change::RaiseVersion { version }).await,
             None if name == "all" || RABBITMQ.iter().any(|(known, _)| *known == name) => {

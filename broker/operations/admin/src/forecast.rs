@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use warren_admin_api::{Cause, Request};
 use warren_cluster::NodeId;
-use warren_machines::metadata::{GROUP, Purpose, Queue, Unroutable};
-use warren_model::exchange::{RoutingInput, Work};
+use warren_machines::metadata::{GROUP_ID, Queue, QueuePurpose, Unroutable};
+use warren_model::exchange::{RoutingCost, RoutingInput};
 use warren_model::types::Properties;
 
-use super::definitions::arguments::from_json;
+use super::definitions::arguments::table_from_json;
 use super::members::{has_quorum_without, leader_of};
 use super::{Admin, Failure, Rows, json};
 
@@ -76,13 +76,13 @@ impl Admin {
         let lost = self.nodes_named(node_or_zone)?;
         let (mut replicas, metadata, connections) = futures_util::future::join3(
             self.replicas_of(Vec::new()),
-            self.replicas_of(vec![GROUP]),
+            self.replicas_of(vec![GROUP_ID]),
             self.reachable_connections(false),
         )
         .await;
         replicas.extend(metadata);
         let leader = |group| leader_of(replicas.get(&group)?);
-        let metadata = match leader(GROUP).filter(|leader| has_quorum_without(leader, &lost)) {
+        let metadata = match leader(GROUP_ID).filter(|leader| has_quorum_without(leader, &lost)) {
             None => "stopping",
             Some(leader) if lost.contains(&leader.node) => "moving",
             Some(_) => "unaffected",
@@ -111,7 +111,7 @@ impl Admin {
                 }
                 _ if !queue.is_listed() => {}
                 _ if queue
-                    .home()
+                    .transient_host()
                     .is_some_and(|process| lost.contains(&process.node)) =>
                 {
                     row.lost += 1;
@@ -143,8 +143,8 @@ impl Admin {
             Failure::invalid,
         );
         let keys = [request.text("routing_key")?];
-        let headers =
-            from_json(&request.object("headers")?).map_err(|error| wrong(error.to_string()))?;
+        let headers = table_from_json(&request.object("headers")?)
+            .map_err(|error| wrong(error.to_string()))?;
         let properties = Properties {
             headers: Some(headers.clone()),
             ..Properties::default()
@@ -153,9 +153,9 @@ impl Admin {
             routing_keys: &keys,
             headers: Some(&headers),
             properties: &properties.to_bytes(),
-            draw: rand::random(),
-            work: Work::default(),
-            node: self.directory.node(),
+            random_number: rand::random(),
+            cost: RoutingCost::default(),
+            routing_node: self.directory.node(),
         };
         let catalog = self.view.catalog();
         let queues = catalog
@@ -168,11 +168,11 @@ impl Admin {
             })?;
         // An exchange may keep the message in its hidden queue, or hand it to a protocol's.
         let through = |queue: &Queue| match queue.purpose {
-            Purpose::Clients if queue.is_inbox() => "subscribers",
-            Purpose::Store => "subscribers",
-            Purpose::Clients | Purpose::Ended => "",
-            Purpose::Delays => "delayed",
-            Purpose::History => "history",
+            QueuePurpose::Ordinary if queue.is_inbox() => "subscribers",
+            QueuePurpose::ProtocolStore => "subscribers",
+            QueuePurpose::Ordinary | QueuePurpose::Ended => "",
+            QueuePurpose::DelayedMessages => "delayed",
+            QueuePurpose::RecentHistory => "history",
         };
         Ok(queues
             .iter()

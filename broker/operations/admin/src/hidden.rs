@@ -61,7 +61,7 @@ impl Admin {
 
     /// The fields that a delayed exchange has beyond those of other exchanges.
     pub async fn delayed_counts(&self, exchange: &Exchange) -> Option<Value> {
-        let queue = self.view.queue_by_group(exchange.delay_group()?)?;
+        let queue = self.view.queue_by_group(exchange.delay_queue_group()?)?;
         let replicas = self.replicas_of(vec![queue.group]).await;
         Some(counts(
             &QueueRow::new(&queue, &replicas, None),

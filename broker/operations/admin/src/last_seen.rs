@@ -43,13 +43,13 @@ mod tests {
     #[test]
     fn rows_stay_until_the_node_answers_or_is_down_or_they_expire() {
         for (answers, is_live, age) in [
-            (vec![(2, Vec::new())], true, Duration::ZERO),
+            (vec![(NodeId(2), Vec::new())], true, Duration::ZERO),
             (Vec::new(), false, Duration::ZERO),
             (Vec::new(), true, AGE_MAX),
         ] {
             let (seen, start) = (LastSeen::default(), Instant::now());
             assert!(
-                seen.update(vec![(2, vec!["row".to_owned()])], |_| true, start)
+                seen.update(vec![(NodeId(2), vec!["row".to_owned()])], |_| true, start)
                     .is_empty()
             );
             assert_eq!(seen.update(Vec::new(), |_| true, start), ["row"]);

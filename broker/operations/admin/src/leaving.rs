@@ -6,7 +6,7 @@ use std::time::Duration;
 use warren_admin_api::Cause;
 use warren_cluster::NodeId;
 use warren_directory::directory::Inbound;
-use warren_machines::metadata::{Catalog, Change, GROUP};
+use warren_machines::metadata::{Catalog, Change, GROUP_ID};
 
 use super::local::Question;
 use super::members::{MOVE_TIMEOUT, POLL_INTERVAL};
@@ -69,7 +69,7 @@ impl Admin {
     /// Tells the local metadata replica that `node` leaves. If it is the leader, it removes `node`
     /// from the group.
     pub(super) fn note_leaving(&self, node: NodeId) {
-        if let Some(metadata) = self.directory.mailbox(GROUP) {
+        if let Some(metadata) = self.directory.group_mailbox(GROUP_ID) {
             // Bypassing the mailbox's limit is safe: each reminder that the node leaves sends one
             // message.
             metadata.force_send(Inbound::NodeLeaving(node));

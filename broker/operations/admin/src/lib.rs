@@ -17,23 +17,23 @@ use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use warren_admin_api::{Failure, Rows};
 use warren_cluster::NodeId;
-use warren_cluster::group::shell::Io;
+use warren_cluster::group::shell::NodeIo;
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::Transport;
 use warren_config::Config;
 use warren_directory::alarms::Alarms;
-use warren_directory::contain::contain_future;
+use warren_directory::contain::catch_future_panic;
 use warren_directory::directory::Directory;
 use warren_directory::metadata::MetadataClient;
-use warren_machines::auth::Algorithm;
+use warren_machines::auth::HashAlgorithm;
 use warren_machines::metadata::View;
 use warren_model::name::{UserName, VhostName};
 use warren_net::connection::registry::Registry;
 use warren_proto::node::{AdminForward, AdminRows, node_message::Kind};
-use warren_replicas::node::Forwarded;
-use warren_session::logins::Logins;
-use warren_session::session::counts::{ConnectionCounts, LimitUsage, OtherNodes};
-use warren_session::session::trace::Traces;
+use warren_replicas::node::ForwardedAdminHandler;
+use warren_session::logins::LoginBackends;
+use warren_session::session::counts::{ConnectionCounts, LimitUsage, RemoteConnectionCounts};
+use warren_session::session::trace::FirehoseSettings;
 
 mod accounts;
 pub mod actions;
@@ -138,11 +138,11 @@ pub struct Parts {
     pub counts: Arc<ConnectionCounts>,
     /// The node's TLS credentials, which the `list_certificates` request reports.
     pub certificates: Vec<Credentials>,
-    pub logins: Arc<Logins>,
+    pub logins: Arc<LoginBackends>,
     pub actions_tx: actions::Sender,
     pub protocols: protocols::Protocols,
     /// For reading stored replicas that do not run.
-    pub io: Io,
+    pub io: NodeIo,
 }
 
 /// This node's identity and settings.
@@ -154,7 +154,7 @@ struct NodeInfo {
     data_dir: String,
     /// All configured nodes by id, this one included.
     names: BTreeMap<NodeId, String>,
-    reconciler: warren_machines::metadata::reconciler::Rules,
+    reconciler: warren_machines::metadata::reconciler::ReconcilerOptions,
     /// The type of queues that are declared without one.
     default_queue_type: warren_machines::metadata::Kind,
     /// Maximum number of virtual hosts; 0: no limit.
@@ -163,13 +163,13 @@ struct NodeInfo {
     topology_bytes_max: usize,
     loopback_users: Vec<String>,
     /// The hash algorithm for new passwords.
-    password_hashing: Algorithm,
+    password_hashing: HashAlgorithm,
     rules: Rules,
     sections: warren_config::protocols::Sections,
     protocols: protocols::Protocols,
     /// The node's configuration, as `environment` reports it.
     environment: serde_json::Value,
-    traces: Traces,
+    traces: FirehoseSettings,
     /// How long a quorum queue's consumer may leave a delivery unsettled, unless it or its queue
     /// sets a timeout; 0: no limit. Shared with
     /// [`Limits::consumer_timeout_ms`](warren_session::session::Limits).
@@ -207,7 +207,7 @@ pub struct State {
     directory: Arc<Directory>,
     metadata: MetadataClient,
     transport: Arc<dyn Transport>,
-    io: Io,
+    io: NodeIo,
     /// The arbiter that runs the calls.
     arbiter: ArbiterHandle,
     view: View,
@@ -215,7 +215,7 @@ pub struct State {
     alarms: Arc<Alarms>,
     certificates: Vec<Credentials>,
     counts: Arc<ConnectionCounts>,
-    logins: Arc<Logins>,
+    logins: Arc<LoginBackends>,
     registry: Registry,
     /// Whether the node has begun to accept clients.
     started: AtomicBool,
@@ -260,7 +260,7 @@ impl Admin {
             .iter()
             .map(|member| {
                 (
-                    warren_model::name::node_id(&member.name),
+                    warren_model::name::node_id_from_name(&member.name),
                     member.name.clone(),
                 )
             })
@@ -282,7 +282,7 @@ impl Admin {
             sections: config.protocols.clone(),
             protocols,
             environment: environment::of(config),
-            traces: Traces::default(),
+            traces: FirehoseSettings::default(),
             consumer_timeout_ms: Arc::new(AtomicU64::new(config.amqp.consumer_timeout_ms)),
             silence_s: config.cluster.silence_ms.div_ceil(1_000).max(1),
             started: Instant::now(),
@@ -321,12 +321,12 @@ impl Admin {
     }
 
     /// The virtual hosts that this node traces.
-    pub fn traces(&self) -> Traces {
+    pub fn traces(&self) -> FirehoseSettings {
         self.info.traces.clone()
     }
 
     /// What checks all logins on this node.
-    pub fn logins(&self) -> Arc<Logins> {
+    pub fn logins(&self) -> Arc<LoginBackends> {
         self.logins.clone()
     }
 
@@ -372,7 +372,7 @@ impl Admin {
             .or_else(|| self.info.names.get(&node).cloned())
             .or_else(|| {
                 catalog
-                    .forgotten()
+                    .removed_nodes()
                     .find(|(id, _)| *id == node)
                     .map(|(_, gone)| gone.name.clone())
             })
@@ -383,7 +383,7 @@ impl Admin {
     pub fn nodes(&self) -> BTreeMap<NodeId, String> {
         let catalog = self.view.catalog();
         let mut names = self.info.names.clone();
-        names.retain(|node, _| !catalog.is_gone(*node));
+        names.retain(|node, _| !catalog.is_node_removed(*node));
         names.extend(
             catalog
                 .nodes()
@@ -395,7 +395,7 @@ impl Admin {
     /// The reachable nodes, including this one.
     fn running_ids(&self) -> Vec<NodeId> {
         let mut running = vec![self.directory.node()];
-        let peers = self.transport.peers().into_iter();
+        let peers = self.transport.peer_states().into_iter();
         running.extend(
             peers
                 .filter(|(_, state)| state.is_up())
@@ -434,7 +434,7 @@ impl Admin {
         let (request, mut answers) = self.begin_round();
         let call = json(&question);
         for node in &others {
-            self.directory.tell(
+            self.directory.send_node_message(
                 *node,
                 Kind::AdminForward(AdminForward {
                     request,
@@ -493,8 +493,8 @@ impl Admin {
     }
 }
 
-impl OtherNodes for Admin {
-    fn count(&self, vhost: VhostName, user: UserName) -> LocalBoxFuture<'static, LimitUsage> {
+impl RemoteConnectionCounts for Admin {
+    fn fetch_usage(&self, vhost: VhostName, user: UserName) -> LocalBoxFuture<'static, LimitUsage> {
         let admin = self.clone();
         let question = local::Question::Count {
             vhost: (&vhost).into(),
@@ -513,8 +513,8 @@ impl OtherNodes for Admin {
     }
 }
 
-impl Forwarded for Admin {
-    fn asked(&self, from: NodeId, forward: AdminForward) {
+impl ForwardedAdminHandler for Admin {
+    fn on_query(&self, from: NodeId, forward: AdminForward) {
         let Ok(question) = serde_json::from_str::<local::Question>(&forward.call) else {
             tracing::warn!(
                 from = self.name_of(from),
@@ -524,17 +524,17 @@ impl Forwarded for Admin {
         };
         let admin = self.clone();
         self.arbiter.spawn(async move {
-            let answer = contain_future(admin.answer_with_data(&question)).await;
+            let answer = catch_future_panic(admin.answer_with_data(&question)).await;
             let (rows, data) = answer.unwrap_or_else(|panic| {
                 tracing::error!(%panic, from = admin.name_of(from), "a request from another node has crashed");
                 Default::default()
             });
             let request = forward.request;
-            admin.directory.tell(from, Kind::AdminRows(AdminRows { request, rows, data }));
+            admin.directory.send_node_message(from, Kind::AdminRows(AdminRows { request, rows, data }));
         });
     }
 
-    fn answered(&self, from: NodeId, rows: AdminRows) {
+    fn on_answer(&self, from: NodeId, rows: AdminRows) {
         if let Some(round) = self.rounds().get(&rows.request) {
             // A send error is ignored: the caller may have stopped waiting.
             let _ = round.send((from, rows));

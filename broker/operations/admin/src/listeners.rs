@@ -103,7 +103,7 @@ impl Listeners {
             .iter()
             .any(|holds| holds.load(Ordering::Acquire));
         for listener in self.for_clients() {
-            listener.suspend(suspends).await;
+            listener.set_suspended(suspends).await;
         }
     }
 

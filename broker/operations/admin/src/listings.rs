@@ -9,8 +9,9 @@ use warren_admin_api::topology::{BINDINGS, Bound, EXCHANGES, ListedExchange, Lis
 use warren_admin_api::{Cause, Front, Request};
 use warren_config::plugins::BUILT_IN;
 use warren_directory::clock;
-use warren_host::resources::{self, Watermark, resident_bytes};
+use warren_host::resources::{self, MemoryWatermark, resident_bytes};
 use warren_machines::metadata::{Kind, Queue, Vhost};
+use warren_proto::{GroupId, NodeId};
 use warren_session::session::Certificate;
 
 use super::api::NodeFacts;
@@ -39,13 +40,20 @@ impl Admin {
 
     /// The replicas that the nodes report for these groups, by group. An empty list means all
     /// queues.
-    pub(super) async fn replicas_of(&self, groups: Vec<u64>) -> BTreeMap<u64, Vec<Replica>> {
+    pub(super) async fn replicas_of(
+        &self,
+        groups: Vec<GroupId>,
+    ) -> BTreeMap<GroupId, Vec<Replica>> {
         self.replicas(groups, false).await
     }
 
     /// Like `replicas_of`. With `in_detail`, includes the statistics that require a scan of the
     /// queue's messages.
-    pub async fn replicas(&self, groups: Vec<u64>, in_detail: bool) -> BTreeMap<u64, Vec<Replica>> {
+    pub async fn replicas(
+        &self,
+        groups: Vec<GroupId>,
+        in_detail: bool,
+    ) -> BTreeMap<GroupId, Vec<Replica>> {
         let groups = if groups.is_empty() {
             self.view
                 .catalog()
@@ -55,7 +63,7 @@ impl Admin {
         } else {
             groups
         };
-        let mut found: BTreeMap<u64, Vec<Replica>> = BTreeMap::new();
+        let mut found: BTreeMap<GroupId, Vec<Replica>> = BTreeMap::new();
         for part in groups.chunks(REPLICAS_PER_QUESTION) {
             let rows = self
                 .rows_of_all(Question::Replicas {
@@ -130,8 +138,8 @@ impl Admin {
     /// has empty strings in their place.
     pub(super) async fn replica_rows(
         &self,
-        group: u64,
-        nodes: Vec<u64>,
+        group: GroupId,
+        nodes: Vec<NodeId>,
         request: &Request,
     ) -> Rows {
         let replicas = self
@@ -155,7 +163,7 @@ impl Admin {
                 _ => "voter",
             }
         };
-        let agreed = self.view.catalog().version();
+        let agreed = self.view.catalog().format_version();
         let rows = nodes.into_iter().map(|node| {
             let found = replicas.iter().find(|replica| replica.node == node);
             let unknown = || {
@@ -192,9 +200,9 @@ impl Admin {
     /// Only the column `messages_delayed` needs a query to other nodes.
     pub(super) async fn list_exchanges(&self, request: &Request) -> Rows {
         let (vhost, catalog) = (request.name("vhost"), self.view.catalog());
-        let delayed: Vec<u64> = catalog
+        let delayed: Vec<GroupId> = catalog
             .exchanges(vhost)
-            .filter_map(|exchange| exchange.delay_group())
+            .filter_map(|exchange| exchange.delay_queue_group())
             .collect();
         let asks = !delayed.is_empty()
             && request
@@ -209,7 +217,7 @@ impl Admin {
         let held = |group| Some(counted_by(replicas.get(&group)?)?.lengths.messages);
         let all = catalog.exchanges(vhost).cloned();
         let listed = all.map(|exchange| ListedExchange {
-            messages_delayed: exchange.delay_group().and_then(held),
+            messages_delayed: exchange.delay_queue_group().and_then(held),
             exchange,
         });
         Ok(listed
@@ -239,7 +247,7 @@ impl Admin {
             default_queue_type: own_type
                 .unwrap_or_else(|| self.info.default_queue_type.name())
                 .to_owned(),
-            is_traced: self.info.traces.contains(&vhost.name),
+            is_traced: self.info.traces.is_traced(&vhost.name),
             nodes: self.nodes().into_values().collect(),
             running: self.running(),
         }
@@ -248,7 +256,7 @@ impl Admin {
     /// The certificates that the node shows clients or other nodes. `expires_in` is in seconds, and
     /// negative afterwards.
     pub(super) fn list_certificates(&self) -> Vec<String> {
-        let now_s = clock::wall_ms().cast_signed() / 1_000;
+        let now_s = clock::wall_clock_ms().cast_signed() / 1_000;
         let rows = self.certificates.iter().filter_map(|credentials| {
             let read = Certificate::parse(&credentials.certificate())?;
             let until = i64::try_from(read.valid_until).unwrap_or(i64::MAX);
@@ -264,7 +272,7 @@ impl Admin {
 
     fn alarm_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for (node, active) in self.alarms.nodes() {
+        for (node, active) in self.alarms.nodes_with_alarms() {
             let name = self.name_of(node);
             if active.memory {
                 lines.push(format!("Memory alarm on node {name}"));
@@ -279,10 +287,10 @@ impl Admin {
     /// Sizes are in bytes, times in seconds.
     pub(super) fn status(&self) -> Value {
         let catalog = self.view.catalog();
-        let (usage, disk_free_limit) = self.alarms.usage();
-        let memory_used = usage.memory.or_else(resident_bytes).unwrap_or(0);
+        let (usage, disk_free_limit) = self.alarms.usage_and_disk_limit();
+        let memory_used = usage.memory_used_bytes.or_else(resident_bytes).unwrap_or(0);
         let own = catalog.node(self.directory.node());
-        let load = resources::load();
+        let load = resources::read_thread_counts();
         let (is_running, (size, target)) =
             (self.started.load(Ordering::Acquire), self.size_and_target());
         json!({
@@ -291,7 +299,7 @@ impl Admin {
             "product_version": env!("CARGO_PKG_VERSION"),
             "rabbitmq_version": warren_model::RABBITMQ_VERSION,
             "pid": std::process::id(),
-            "os": resources::system(),
+            "os": resources::os_name(),
             "uptime": self.info.started.elapsed().as_secs(),
             "is_running": is_running,
             "is_booting": !is_running,
@@ -302,8 +310,8 @@ impl Admin {
             "zone": own.map(|node| &node.zone),
             "missing_nodes": target.saturating_sub(size),
             // In RabbitMQ these are Erlang processes.
-            "processes": {"used": load.threads, "limit": load.threads_max},
-            "run_queue": load.run_queue,
+            "processes": {"used": load.process_thread_count, "limit": load.system_threads_max},
+            "run_queue": load.run_queue_len,
             "active_plugins": BUILT_IN.iter().map(|(name, _)| *name).collect::<Value>(),
             "enabled_plugin_file": "",
             "data_directory": self.info.data_dir,
@@ -315,12 +323,12 @@ impl Admin {
             "memory_used": memory_used,
             "memory_parts": super::api::memory_parts(memory_used),
             "vm_memory_high_watermark_setting": match self.alarms.memory_watermark() {
-                Watermark::Part(thousandths) => json!({"relative": f64::from(thousandths) / 1_000.0}),
-                Watermark::Bytes(bytes) => json!({"absolute": bytes}),
+                MemoryWatermark::Part(thousandths) => json!({"relative": f64::from(thousandths) / 1_000.0}),
+                MemoryWatermark::Bytes(bytes) => json!({"absolute": bytes}),
             },
             "vm_memory_calculation_strategy": "rss",
-            "vm_memory_high_watermark_limit": usage.memory_max.unwrap_or(0),
-            "disk_free": usage.disk_free.unwrap_or(0),
+            "vm_memory_high_watermark_limit": usage.memory_limit_bytes.unwrap_or(0),
+            "disk_free": usage.disk_free_bytes.unwrap_or(0),
             "disk_free_limit": disk_free_limit,
             // Connections of this node; queues and vhosts of the cluster.
             "totals": {

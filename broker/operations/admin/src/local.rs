@@ -6,10 +6,11 @@ use tokio::sync::oneshot;
 use warren_admin_api::{ReplayRow, Request, Scan};
 use warren_directory::directory::Inbound;
 pub use warren_directory::directory::Replica;
-use warren_directory::statistics::{RowKind, Spans};
-use warren_machines::backup::Ask;
+use warren_directory::statistics::{RowKind, SampleRanges};
+use warren_machines::backup::StepRequest;
 use warren_machines::queue::MessageGroupList;
 use warren_proto::record::SessionId;
+use warren_proto::{GroupId, NodeId};
 
 use super::browse::Projection;
 use super::closing::ConnectionFilter;
@@ -25,18 +26,18 @@ pub(super) const REPLICAS_PER_QUESTION: usize = 1_024;
 pub(super) enum Question {
     /// Asks for a [`Replica`] for each of these groups that runs on the node.
     Replicas {
-        groups: Vec<u64>,
+        groups: Vec<GroupId>,
         /// Whether to include the statistics that require a scan of the queue's messages.
         #[serde(default)]
         in_detail: bool,
     },
     /// Announces that `node` is about to leave the cluster. The answer has no rows.
-    Leaves { node: u64 },
+    Leaves { node: NodeId },
     /// Asks whether the node's metadata show `node` in this maintenance state: one row if they do,
     /// otherwise none.
-    Drains { node: u64, draining: bool },
+    Drains { node: NodeId, draining: bool },
     /// Tells the node to restart its crashed replica of `group`. The answer has no rows.
-    Resume { group: u64 },
+    Resume { group: GroupId },
     /// Tells the node to read its whole store, unless it has for this id. One row: null until it is
     /// done, then whether it could.
     Verify { id: u64 },
@@ -46,7 +47,10 @@ pub(super) enum Question {
     Peers,
     /// Asks for the node's client connections, with the samples of their statistics that `spans`
     /// selects.
-    Connections { with_channels: bool, spans: Spans },
+    Connections {
+        with_channels: bool,
+        spans: SampleRanges,
+    },
     /// Asks for the AMQP 1.0 sessions of this connection, or of all the node's connections.
     Sessions { connection: Option<SessionId> },
     /// Asks for the node's AMQP 1.0 links.
@@ -83,22 +87,22 @@ pub(super) enum Question {
     /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the
     /// kind of result.
     Browse {
-        group: u64,
+        group: GroupId,
         scan: Scan,
         projection: Projection,
     },
     /// Asks for the largest message groups of a queue: one row if the node leads it.
-    MessageGroups { group: u64, count: usize },
+    MessageGroups { group: GroupId, count: usize },
     /// Tells the node to perform this encoded request with a protocol's verb. A failure has no
     /// rows.
     Protocol { request: String },
     /// Asks those of these queues that the node leads to perform a step of a backup: one row for
     /// each.
-    Backup(Ask),
+    Backup(StepRequest),
     /// Asks for the part of the node's statistics that [`RowKind`] selects.
-    Statistics(RowKind, Spans),
+    Statistics(RowKind, SampleRanges),
     /// Tells `node` to reset its counters of login attempts. The answer has no rows.
-    ForgetLogins { node: u64 },
+    ForgetLogins { node: NodeId },
     /// Asks what counts towards the limits of this vhost and user on the node: one row of
     /// [`LimitUsage`](warren_session::session::counts::LimitUsage).
     Count { vhost: String, user: String },
@@ -139,7 +143,8 @@ impl Admin {
             }
             Question::Resume { group } => {
                 // The mailbox bound can be ignored: one message per admin call.
-                self.directory.deliver_always(*group, Inbound::Resume);
+                self.directory
+                    .force_send_to_group(*group, Inbound::ResumeAfterCrash);
                 Vec::new()
             }
             Question::Verify { id } => vec![json(&self.verify_here(*id))],
@@ -151,7 +156,7 @@ impl Admin {
             } => self.own_connections(*with_channels, *spans).await,
             Question::Close { meant, reason } => self.close_here(meant, reason).await,
             Question::Trace { vhost, on } => {
-                self.info.traces.set(vhost.as_str().into(), *on);
+                self.info.traces.set_traced(vhost.as_str().into(), *on);
                 Vec::new()
             }
             Question::ClearLoginCache => {
@@ -208,17 +213,19 @@ impl Admin {
                 }
                 Vec::new()
             }
-            Question::Statistics(kind, spans) => self.directory.statistics().rows(kind, *spans),
-            Question::Count { vhost, user } => vec![json(&self.counts.count(vhost, user))],
+            Question::Statistics(kind, spans) => {
+                self.directory.statistics().json_rows(kind, *spans)
+            }
+            Question::Count { vhost, user } => vec![json(&self.counts.limit_usage(vhost, user))],
             Question::Sessions { connection } => {
-                let mut described = self.registry.describe().await;
+                let mut described = self.registry.describe_all().await;
                 described
                     .retain(|one| connection.is_none_or(|connection| connection == one.session));
                 described.iter().flat_map(sessions::sessions).collect()
             }
             Question::Links => self
                 .registry
-                .describe()
+                .describe_all()
                 .await
                 .iter()
                 .flat_map(sessions::links)
@@ -226,7 +233,7 @@ impl Admin {
         }
     }
 
-    pub(super) async fn own_replicas(&self, groups: &[u64], in_detail: bool) -> Vec<Replica> {
+    pub(super) async fn own_replicas(&self, groups: &[GroupId], in_detail: bool) -> Vec<Replica> {
         if groups.len() > REPLICAS_PER_QUESTION {
             let mut replicas = Vec::new();
             for part in groups.chunks(REPLICAS_PER_QUESTION) {
@@ -237,7 +244,7 @@ impl Admin {
         let mailboxes = Vec::from_iter(
             groups
                 .iter()
-                .filter_map(|group| self.directory.mailbox(*group)),
+                .filter_map(|group| self.directory.group_mailbox(*group)),
         );
         let mut waiting = Vec::with_capacity(mailboxes.len());
         for mailbox in mailboxes {

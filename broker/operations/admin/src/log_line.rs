@@ -15,7 +15,7 @@ use tracing_subscriber::fmt::FormatFields as _;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::layer::{Context, Layer};
 use warren_config::LogFormat;
-use warren_directory::clock::wall_ms;
+use warren_directory::clock::wall_clock_ms;
 
 /// The length at which a log line is truncated, in bytes before escaping.
 pub const LINE_MAX: usize = 8 << 10;
@@ -115,7 +115,7 @@ impl<S: Subscriber> Layer<S> for KeepWarnings {
             kept.pop_front();
         }
         kept.push_back(Warning {
-            at: wall_ms(),
+            at: wall_clock_ms(),
             is_error: level == Level::ERROR,
             text,
             place,

@@ -7,11 +7,12 @@ use serde_json::{Value, json};
 use warren_admin_api::Request;
 use warren_directory::clock;
 use warren_machines::auth::{
-    Credentials, Denial, Password, Principal, Question, Rights, may_connect_from,
+    Credentials, DenialReason, Password, PermissionCheck, PermissionSource, Principal,
+    may_connect_from,
 };
 use warren_machines::metadata::Access::{Configure, Read, Write};
 use warren_machines::metadata::Catalog;
-use warren_session::logins::Trace;
+use warren_session::logins::LoginTrace;
 
 use super::{Admin, Failure, Rows};
 
@@ -19,49 +20,54 @@ use super::{Admin, Failure, Rows};
 const VHOSTS_MAX: usize = 50;
 
 fn credentials(request: &Request) -> Result<Credentials, Failure> {
-    let peer = request
+    let client_address = request
         .parse::<Option<IpAddr>>("from")?
         .unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
     let password =
         (!request.is_set("certificate")).then(|| Password(request.name("password").into()));
     Ok(Credentials {
-        peer,
+        client_address,
         user: request.name("user").to_owned(),
         password,
-        is_http: request.is_set("http"),
+        is_http_api_login: request.is_set("http"),
         vhost: None,
         client_id: None,
     })
 }
 
 /// One line of an explanation, with the steps that have led to it.
-fn finding(subject: &str, yes: &str, outcome: Result<(), &Denial>, trace: &Trace) -> Value {
+fn finding(
+    subject: &str,
+    yes: &str,
+    outcome: Result<(), &DenialReason>,
+    trace: &LoginTrace,
+) -> Value {
     let result = match outcome {
         Ok(()) => yes,
-        Err(Denial::Failed(_)) => "failed",
-        Err(Denial::Refused(_) | Denial::Disclosed(_)) => "refused",
+        Err(DenialReason::NoUsableAnswer(_)) => "failed",
+        Err(DenialReason::Refused(_) | DenialReason::RefusedWithPublicReason(_)) => "refused",
     };
-    json!({"subject": subject, "result": result, "reason": outcome.err().map(Denial::to_string), "steps": trace.take()})
+    json!({"subject": subject, "result": result, "reason": outcome.err().map(DenialReason::to_string), "steps": trace.take_steps()})
 }
 
 /// The permissions that are known without asking a server.
 fn permissions(principal: &Principal, catalog: &Catalog) -> Vec<String> {
     let mut lines = Vec::new();
     match &principal.rights {
-        Rights::Scopes(scopes) => lines.extend(scopes.iter().map(ToString::to_string)),
-        Rights::Remote(remote) => {
+        PermissionSource::Scopes(scopes) => lines.extend(scopes.iter().map(ToString::to_string)),
+        PermissionSource::Remote(remote) => {
             lines.push(format!(
                 "{} is asked for each one; try --queue, --exchange and --routing-key",
                 remote.backend.name()
             ));
         }
-        Rights::All | Rights::Local => {
+        PermissionSource::All | PermissionSource::Local => {
             for vhost in catalog.vhosts().map(|vhost| &vhost.name) {
                 let Some(permission) = catalog.permission(&principal.name, vhost) else {
                     continue;
                 };
                 let [configure, write, read] =
-                    [Configure, Write, Read].map(|access| permission.text(access));
+                    [Configure, Write, Read].map(|access| permission.pattern_text(access));
                 lines.push(format!(
                     "vhost '{vhost}': configure '{configure}', write '{write}', read '{read}'"
                 ));
@@ -70,7 +76,7 @@ fn permissions(principal: &Principal, catalog: &Catalog) -> Vec<String> {
                     .iter()
                     .flat_map(|all| all.iter())
                 {
-                    let [write, read] = [Write, Read].map(|access| keys.text(access));
+                    let [write, read] = [Write, Read].map(|access| keys.pattern_text(access));
                     lines.push(format!(
                         "vhost '{vhost}', topics of '{exchange}': write '{write}', read '{read}'"
                     ));
@@ -101,11 +107,11 @@ impl Admin {
     /// comes from the cache.
     pub(super) async fn explain_login(&self, request: &Request) -> Rows {
         let (credentials, trace, mut backends) =
-            (credentials(request)?, Trace::recording(), Vec::new());
+            (credentials(request)?, LoginTrace::recording(), Vec::new());
         for pair in self.logins.chain_for(&credentials) {
             let outcome = self
                 .logins
-                .try_pair(&self.view, *pair, &credentials, &trace)
+                .try_backend_pair(&self.view, *pair, &credentials, &trace)
                 .await
                 .map_err(|error| error.denial);
             backends.push(finding(
@@ -115,8 +121,12 @@ impl Admin {
                 &trace,
             ));
             let Ok(principal) = outcome else { continue };
-            if !may_connect_from(&principal.name, credentials.peer, &self.info.loopback_users) {
-                let denial = Denial::Refused(format!(
+            if !may_connect_from(
+                &principal.name,
+                credentials.client_address,
+                &self.info.loopback_users,
+            ) {
+                let denial = DenialReason::Refused(format!(
                     "user '{}' can only connect via localhost",
                     principal.name
                 ));
@@ -131,7 +141,7 @@ impl Admin {
                 "permissions": permissions(&principal, &catalog),
             });
             let checks = self
-                .check_permissions(request, &principal, credentials.peer)
+                .check_permissions(request, &principal, credentials.client_address)
                 .await?;
             return Ok(vec![
                 json!({"backends": backends, "user": user, "checks": checks}).to_string(),
@@ -150,17 +160,20 @@ impl Admin {
         let exchange = request
             .optional("exchange")
             .map(|name| if name.is_empty() { "amq.default" } else { name });
-        let mut questions = vec![Question::Vhost(peer)];
+        let mut questions = vec![PermissionCheck::Vhost(peer)];
         if let Some(queue) = request.optional("queue") {
-            questions.extend([Configure, Write, Read].map(|access| Question::Queue(access, queue)));
+            questions.extend(
+                [Configure, Write, Read].map(|access| PermissionCheck::Queue(access, queue)),
+            );
         }
         if let Some(exchange) = exchange {
             questions.extend(
-                [Configure, Write, Read].map(|access| Question::Exchange(access, exchange)),
+                [Configure, Write, Read].map(|access| PermissionCheck::Exchange(access, exchange)),
             );
         }
         if let Some((exchange, key)) = exchange.zip(request.optional("routing_key")) {
-            questions.extend([Write, Read].map(|access| Question::Topic(access, exchange, key)));
+            questions
+                .extend([Write, Read].map(|access| PermissionCheck::Topic(access, exchange, key)));
         }
         let catalog = self.view.catalog();
         let mut vhosts: Vec<&str> = catalog.vhosts().map(|vhost| vhost.name.as_str()).collect();
@@ -195,20 +208,20 @@ impl Admin {
         &self,
         who: &Principal,
         vhost: &str,
-        question: Question<&str>,
+        question: PermissionCheck<&str>,
     ) -> Value {
         let subject = match question {
-            Question::Vhost(_) => format!("enter vhost '{vhost}'"),
-            Question::Queue(access, name) => format!("{access} queue '{name}'"),
-            Question::Exchange(access, name) => format!("{access} exchange '{name}'"),
-            Question::Topic(access, exchange, key) => {
+            PermissionCheck::Vhost(_) => format!("enter vhost '{vhost}'"),
+            PermissionCheck::Queue(access, name) => format!("{access} queue '{name}'"),
+            PermissionCheck::Exchange(access, name) => format!("{access} exchange '{name}'"),
+            PermissionCheck::Topic(access, exchange, key) => {
                 format!("{access} topic '{key}' in exchange '{exchange}'")
             }
         };
-        let trace = Trace::recording();
+        let trace = LoginTrace::recording();
         let outcome = self
             .logins
-            .ask(&self.view, who, vhost, question, &trace)
+            .check_permission(&self.view, who, vhost, question, &trace)
             .await;
         finding(&subject, "allowed", outcome.as_ref().copied(), &trace)
     }

@@ -1,6 +1,6 @@
-//! Calls that set the placement and the preferred leader of queues. Each states a [`Wish`], to
-//! which the reconciler keeps from then on, and makes the first move at once. Each queue's leader
-//! performs the membership change or leader transfer.
+//! Calls that set the placement and the preferred leader of queues. Each states a
+//! [`PlacementConstraints`], to which the reconciler keeps from then on, and makes the first move
+//! at once. Each queue's leader performs the membership change or leader transfer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,9 +11,10 @@ use serde_json::json;
 use tokio::time::Instant;
 use warren_admin_api::{Cause, Request};
 use warren_cluster::NodeId;
-use warren_machines::metadata::reconciler::Rules;
-use warren_machines::metadata::{Catalog, Change, Kind, Queue, Wish};
+use warren_machines::metadata::reconciler::ReconcilerOptions;
+use warren_machines::metadata::{Catalog, Change, Kind, PlacementConstraints, Queue};
 use warren_model::pattern::Pattern;
+use warren_proto::GroupId;
 
 use super::local::Replica;
 use super::{Admin, Failure, Rows, json};
@@ -87,7 +88,7 @@ pub(super) struct Move {
     pub(super) queue: Arc<Queue>,
     pub(super) wanted: Vec<NodeId>,
     pub(super) leader: NodeId,
-    pub(super) wish: Wish,
+    pub(super) wish: PlacementConstraints,
 }
 
 impl Move {
@@ -95,14 +96,19 @@ impl Move {
     pub(super) fn to(catalog: &Catalog, queue: &Arc<Queue>, wanted: Vec<NodeId>) -> Self {
         Self {
             queue: queue.clone(),
-            leader: catalog.leader_among(queue, &wanted),
+            leader: catalog.choose_leader_among(queue, &wanted),
             wanted,
-            wish: queue.wish().clone(),
+            wish: queue.placement_constraints().clone(),
         }
     }
 
     /// Adds replicas, which the queue is to keep from now on.
-    fn grow(catalog: &Catalog, queue: &Arc<Queue>, wanted: Vec<NodeId>, rules: &Rules) -> Self {
+    fn grow(
+        catalog: &Catalog,
+        queue: &Arc<Queue>,
+        wanted: Vec<NodeId>,
+        rules: &ReconcilerOptions,
+    ) -> Self {
         let mut change = Self::to(catalog, queue, wanted);
         change
             .wish
@@ -112,7 +118,7 @@ impl Move {
             > change
                 .wish
                 .size
-                .map_or_else(|| rules.declared_size_of(queue), |size| size as usize)
+                .map_or_else(|| rules.declared_replica_count(queue), |size| size as usize)
         {
             change.wish.size = Some(change.wanted.len() as u32);
         }
@@ -125,7 +131,7 @@ impl Move {
             catalog,
             queue,
             queue
-                .wanted()
+                .target_replicas()
                 .iter()
                 .copied()
                 .filter(|other| *other != node)
@@ -137,7 +143,7 @@ impl Move {
 
     fn pinned(self) -> Self {
         Self {
-            wish: Wish {
+            wish: PlacementConstraints {
                 is_pinned: true,
                 ..self.wish
             },
@@ -216,14 +222,14 @@ impl Admin {
                 .ended_queues(vhost)
                 .find(|queue| queue.group.to_string() == id)
                 .cloned(),
-            None => catalog.store(vhost, name).cloned(),
+            None => catalog.protocol_store(vhost, name).cloned(),
         }
     }
 
     pub(super) async fn add_member(&self, vhost: &str, name: &str, node: &str) -> Rows {
         let queue = self.replicated(vhost, name)?;
         let node = self.running_node(node)?;
-        let wanted = with(&queue, node).unwrap_or_else(|| queue.wanted().to_vec());
+        let wanted = with(&queue, node).unwrap_or_else(|| queue.target_replicas().to_vec());
         self.place(
             &Move::grow(&self.view.catalog(), &queue, wanted, &self.info.reconciler).pinned(),
             false,
@@ -237,7 +243,7 @@ impl Admin {
         let node = self
             .node_named(node)
             .ok()
-            .filter(|node| queue.wanted().contains(node));
+            .filter(|node| queue.target_replicas().contains(node));
         let Some(node) = node else {
             return Ok(Vec::new());
         };
@@ -250,11 +256,11 @@ impl Admin {
     pub(super) async fn transfer_leadership(&self, vhost: &str, name: &str, node: &str) -> Rows {
         let queue = self.replicated(vhost, name)?;
         let node = self.running_node(node)?;
-        if !queue.wanted().contains(&node) {
+        if !queue.target_replicas().contains(&node) {
             let text = format!("queue '{name}' in vhost '{vhost}': the node has no replica of it");
             return Err(Failure::invalid(text));
         }
-        if self.directory.is_skewed(node) {
+        if self.directory.is_clock_skewed(node) {
             let text = "the node's clock is far from those of the other nodes: set it, and restart the node";
             return Err(Failure::refused(text));
         }
@@ -265,7 +271,11 @@ impl Admin {
         }
         let (group, stay) = (
             queue.group,
-            Move::to(&self.view.catalog(), &queue, queue.wanted().to_vec()),
+            Move::to(
+                &self.view.catalog(),
+                &queue,
+                queue.target_replicas().to_vec(),
+            ),
         );
         self.place(
             &Move {
@@ -311,7 +321,7 @@ impl Admin {
         let count = request.parse::<Option<usize>>("count")?.unwrap_or(0);
         let (selection, catalog) = (Selection::of(request)?, self.view.catalog());
         let (usable, mut planned) = (self.usable_nodes(&catalog), Catalog::clone(&catalog));
-        let fits = |queue: &Queue| !only_even || queue.wanted().len().is_multiple_of(2);
+        let fits = |queue: &Queue| !only_even || queue.target_replicas().len().is_multiple_of(2);
         let chosen = catalog
             .all_queues()
             .filter(|queue| selection.holds(queue) && fits(queue));
@@ -319,9 +329,11 @@ impl Admin {
             let wanted = match node {
                 Some(node) => with(queue, node)?,
                 // The operator asks for a number now, whichever nodes were excluded before.
-                None => planned.grow_replicas(&[], queue.wanted().to_vec(), count, &usable),
+                None => {
+                    planned.grow_replicas(&[], queue.target_replicas().to_vec(), count, &usable)
+                }
             };
-            let grows = wanted.len() > queue.wanted().len();
+            let grows = wanted.len() > queue.target_replicas().len();
             grows.then(|| {
                 Move::grow(&planned, queue, wanted, &self.info.reconciler).count_in(&mut planned)
             })
@@ -336,7 +348,7 @@ impl Admin {
         let unknown = |failure: Failure| Failure::refused(failure.text);
         let node = self.node_named(node).map_err(unknown)?;
         let catalog = self.view.catalog();
-        let there = |queue: &&Arc<Queue>| queue.wanted().contains(&node);
+        let there = |queue: &&Arc<Queue>| queue.target_replicas().contains(&node);
         let mut rows = Vec::new();
         let (mut moves, mut planned) = (Vec::new(), Catalog::clone(&catalog));
         for queue in catalog.all_queues().filter(there) {
@@ -347,7 +359,7 @@ impl Admin {
                     let size = change
                         .wanted
                         .len()
-                        .max(self.info.reconciler.declared_size_of(queue));
+                        .max(self.info.reconciler.declared_replica_count(queue));
                     change.wish.size = change.wish.size.map(|chosen| chosen.min(size as u32));
                     moves.push(change.count_in(&mut planned));
                 }
@@ -392,7 +404,7 @@ impl Admin {
         }
         balance(&mut led, &nodes);
         let other = |led: &&LeaderAssignment| led.queue.preferred_leader() != led.leader;
-        let stay = |queue: &Arc<Queue>| Move::to(&catalog, queue, queue.wanted().to_vec());
+        let stay = |queue: &Arc<Queue>| Move::to(&catalog, queue, queue.target_replicas().to_vec());
         let moves = led.iter().filter(other).map(|led| Move {
             leader: led.leader,
             ..stay(&led.queue)
@@ -415,7 +427,7 @@ impl Admin {
 
     pub(super) async fn drain(&self, draining: bool) -> Rows {
         let node = self.directory.node();
-        if self.directory.is_sick(node) {
+        if self.directory.is_disk_sick(node) {
             self.drain_without_disk(draining).await?;
         } else {
             self.submit(Change::DrainNode { node, draining }).await?;
@@ -452,10 +464,11 @@ impl Admin {
         self.directory.set_stopping();
         let (catalog, own) = (self.view.catalog(), self.directory.node());
         let here = catalog.all_queues().filter(|queue| {
-            queue.may_have_dead_letters && queue.home().is_some_and(|home| home.node == own)
+            queue.may_have_dead_letters
+                && queue.transient_host().is_some_and(|home| home.node == own)
         });
         // A queue that has not answered yet counts as having many.
-        let mut left: BTreeMap<u64, u64> = here.map(|queue| (queue.group, u64::MAX)).collect();
+        let mut left: BTreeMap<GroupId, u64> = here.map(|queue| (queue.group, u64::MAX)).collect();
         let mut since = Instant::now();
         while !left.is_empty() {
             if since.elapsed() > patience {
@@ -477,7 +490,9 @@ impl Admin {
                     (*least, since) = (queue.gauges.messages_dlx, Instant::now());
                 }
             }
-            left.retain(|group, least| *least > 0 && self.directory.mailbox(*group).is_some());
+            left.retain(|group, least| {
+                *least > 0 && self.directory.group_mailbox(*group).is_some()
+            });
         }
     }
 
@@ -487,7 +502,7 @@ impl Admin {
             .catalog()
             .node(node)
             .is_some_and(|known| known.draining);
-        !is_draining && !self.directory.is_skewed(node) && !self.directory.is_sick(node)
+        !is_draining && !self.directory.is_clock_skewed(node) && !self.directory.is_disk_sick(node)
     }
 
     /// The number of queues led by this node that another node could take over.
@@ -501,7 +516,8 @@ impl Admin {
         let may_lead = |node: &NodeId| *node != own && self.may_lead(*node);
         // A sick node leaves its dormant leaders asleep: each would need a write. They hand over
         // when they wake.
-        let is_left_asleep = |replica: &Replica| replica.is_dormant && self.directory.is_sick(own);
+        let is_left_asleep =
+            |replica: &Replica| replica.is_dormant && self.directory.is_disk_sick(own);
         let goes = |replica: &&Replica| {
             replica.role == "leader"
                 && !is_left_asleep(replica)
@@ -523,7 +539,7 @@ impl Admin {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
             let goes_on = leader_of(found).is_some_and(|leader| has_quorum_without(leader, &[own]));
             // A queue with a single replica is unreplicated on purpose, so it is not reported.
-            if !goes_on && queue.wanted().len() > 1 {
+            if !goes_on && queue.target_replicas().len() > 1 {
                 critical.push(queue.clone());
             }
         }
@@ -592,7 +608,7 @@ fn move_row(queue: &Queue, size: usize, error: Option<&str>) -> String {
 
 /// The queue's replicas with one on `node`; `None` if it has one there.
 fn with(queue: &Queue, node: NodeId) -> Option<Vec<NodeId>> {
-    (!queue.wanted().contains(&node)).then(|| [queue.wanted(), &[node]].concat())
+    (!queue.target_replicas().contains(&node)).then(|| [queue.target_replicas(), &[node]].concat())
 }
 
 /// Whether the group that `leader` leads would still have a quorum without `nodes`.
@@ -612,7 +628,7 @@ pub fn leader_of(replicas: &[Replica]) -> Option<&Replica> {
 
 /// The replica whose counts are shown: the leader, or the one that stands in for it.
 pub(super) fn counted_by(replicas: &[Replica]) -> Option<&Replica> {
-    leader_of(replicas).or_else(|| Replica::stand_in(replicas))
+    leader_of(replicas).or_else(|| Replica::with_latest_counts(replicas))
 }
 
 /// A queue and its leader.
@@ -639,7 +655,7 @@ fn balance(led: &mut [LeaderAssignment], nodes: &[NodeId]) {
         }
         let others = led
             .queue
-            .wanted()
+            .target_replicas()
             .iter()
             .copied()
             .filter(|node| nodes.contains(node));

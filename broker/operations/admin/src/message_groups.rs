@@ -4,7 +4,7 @@ use warren_admin_api::{Cause, MessageGroupRow, Request};
 use warren_directory::clock;
 use warren_machines::metadata::Queue;
 use warren_machines::queue::{ListedMessageGroup, MessageGroupList};
-use warren_model::message::group_key::group_key;
+use warren_model::message::group_key::normalize_group_key;
 
 use super::local::Question;
 use super::{Admin, Failure, Rows, json};
@@ -80,7 +80,7 @@ impl Admin {
     /// The queue removes the messages in steps, between which it does its other work.
     pub(super) async fn purge_message_group(&self, queue: &Queue, key: &str) -> Rows {
         check_grouped(queue)?;
-        let key = group_key(key.as_bytes());
+        let key = normalize_group_key(key.as_bytes());
         while *self.call_machine(queue.group, key.as_bytes()).await? != [0] {}
         Ok(Vec::new())
     }

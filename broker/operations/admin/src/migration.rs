@@ -26,13 +26,16 @@ use warren_bridge::migration::{Relays, shovel_name};
 use warren_config::Config;
 use warren_directory::clock;
 use warren_directory::one_shot::ask_queue;
-use warren_machines::metadata::migration::{Migration, QueueTransfer, Stage, Switch, TransferMode};
+use warren_machines::metadata::migration::{
+    Migration, QueueTransfer, Stage, SwitchAttempt, TransferMode,
+};
 use warren_machines::metadata::{Access, Permission, View};
 use warren_model::name::VhostName;
+use warren_proto::GroupId;
 use warren_proto::record::Command;
 use warren_proto::tls::Settings;
 use warren_session::session::describe::ConnectionInfo;
-use warren_session::session::host::Shared;
+use warren_session::session::host::NodeServices;
 
 use self::seal::Seal;
 use self::source::{Api, items, shown, text};
@@ -114,7 +117,7 @@ impl Admin {
     }
 
     /// Lets migrations go on, on this thread.
-    pub fn start_migrations(&self, thread: &ArbiterHandle, shared: Arc<Shared>) {
+    pub fn start_migrations(&self, thread: &ArbiterHandle, shared: Arc<NodeServices>) {
         let node = self.clone();
         node.migrations
             .thread
@@ -219,8 +222,10 @@ impl Admin {
                 let chosen = select(|stage| stage != Stage::Done, "nothing is left to do")?;
                 for (vhost, _) in &chosen {
                     self.update(vhost, |record| {
-                        let mut next = record.at(Stage::Done);
-                        next.switch.queues.retain(|_, _| record.stage.has_moved());
+                        let mut next = record.with_stage(Stage::Done);
+                        next.switch
+                            .queues
+                            .retain(|_, _| record.stage.is_switch_committed());
                         next.switch
                             .queues
                             .values_mut()
@@ -234,14 +239,16 @@ impl Admin {
             }
             "abort" => {
                 let too_late = "its switch is committed, so it cannot be aborted";
-                let chosen = select(|stage| !stage.has_moved(), too_late)?;
+                let chosen = select(|stage| !stage.is_switch_committed(), too_late)?;
                 for (vhost, _) in &chosen {
                     self.update(vhost, |record| match record.stage {
-                        stage if stage.has_moved() => {
+                        stage if stage.is_switch_committed() => {
                             Err(refused(format!("vhost '{vhost}': {too_late}")))
                         }
-                        stage if stage.is_relayed() => Ok(record.at(Stage::Aborted)),
-                        _ => Ok(record.at(Stage::Unlocking { is_aborted: true })),
+                        stage if stage.is_served_by_source() => {
+                            Ok(record.with_stage(Stage::Aborted))
+                        }
+                        _ => Ok(record.with_stage(Stage::Unlocking { is_aborted: true })),
                     })
                     .await?;
                 }
@@ -332,9 +339,9 @@ impl Admin {
             }
             // In later stages, the command only renews the source's addresses and password.
             record.source = api.source.clone();
-            if record.stage.is_relayed() {
+            if record.stage.is_served_by_source() {
                 (record.stage, record.is_whole, record.switch) =
-                    (Stage::Copying, named.is_none(), Switch::default());
+                    (Stage::Copying, named.is_none(), SwitchAttempt::default());
                 let mut listing = Listing::of(&api, &vhost, &record)
                     .await?
                     .with_bindings(&api, &vhost)
@@ -348,7 +355,7 @@ impl Admin {
                         .await?,
                 );
                 bytes += findings::bytes(&listing);
-                let mut row = row_of(&vhost, &record.at(Stage::Relaying), &clients);
+                let mut row = row_of(&vhost, &record.with_stage(Stage::Relaying), &clients);
                 (row.notes, row.direct, row.queues) = (
                     notes,
                     listing.direct_clients(&record.source, &clients),
@@ -418,7 +425,7 @@ impl Admin {
         self.check_disks(bytes).await?;
         for (vhost, mut record) in prepared {
             (record.switch.began_ms, record.switch.pause_ms_max) = (clock::now_ms(), pause_ms_max);
-            self.store_migration(vhost, record.at(Stage::Locking))
+            self.store_migration(vhost, record.with_stage(Stage::Locking))
                 .await?;
         }
         let has_ended = |stage| !matches!(stage, Stage::Locking | Stage::Moving | Stage::Opening);
@@ -443,7 +450,7 @@ impl Admin {
                 "the migration of vhost '{vhost}' has ended: {ABANDONED}"
             ))),
             None => {
-                self.await_stage(chosen, Stage::is_open, Duration::ZERO)
+                self.await_stage(chosen, Stage::is_served_here, Duration::ZERO)
                     .await
             }
         }
@@ -487,7 +494,7 @@ impl Admin {
             .await?;
         self.copy_definitions((vhost, record), &export, &listing, false)
             .await?;
-        record.switch = Switch {
+        record.switch = SwitchAttempt {
             clients: relayed.iter().map(describe_own).chain(direct).collect(),
             ..switch
         };
@@ -495,7 +502,7 @@ impl Admin {
     }
 
     /// Refuses if one of these queues has messages, or does not say.
-    pub(super) async fn check_empty(&self, groups: Vec<u64>) -> Result<(), Failure> {
+    pub(super) async fn check_empty(&self, groups: Vec<GroupId>) -> Result<(), Failure> {
         if groups.is_empty() {
             return Ok(());
         }
@@ -538,7 +545,8 @@ impl Admin {
     async fn check_disks(&self, bytes: u64) -> Result<(), Failure> {
         let nodes = self.nodes().len();
         // A message is in the write-ahead log and in a table for a while.
-        let needed = 2 * bytes * self.info.reconciler.group_size.min(nodes) as u64 / nodes as u64;
+        let needed =
+            2 * bytes * self.info.reconciler.default_group_size.min(nodes) as u64 / nodes as u64;
         for NodeFacts {
             name,
             disk_free,
@@ -569,8 +577,8 @@ impl Admin {
     }
 
     async fn store_migration(&self, vhost: &VhostName, record: Migration) -> Result<(), Failure> {
-        let (before, stage) = (self.view.catalog().stage(vhost), record.stage);
-        self.submit(record.store(vhost)).await?;
+        let (before, stage) = (self.view.catalog().migration_stage(vhost), record.stage);
+        self.submit(record.into_set_change(vhost)).await?;
         if stage != before {
             tracing::info!(%vhost, ?stage, "a migration has entered a stage");
         }
@@ -602,7 +610,7 @@ impl Admin {
         let began = Instant::now();
         while let Some(late) = chosen
             .iter()
-            .find(|(vhost, _)| !is_reached(self.view.catalog().stage(vhost)))
+            .find(|(vhost, _)| !is_reached(self.view.catalog().migration_stage(vhost)))
         {
             if began.elapsed() >= within
                 && let Some(MigrationRow {
@@ -770,7 +778,7 @@ fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionInfo]) -> Migrat
         let (found, moved, left) = (account.found, account.moved.count, account.left);
         let shovel = format!("the shovel '{}'", shovel_name(name));
         let remark = match account.way {
-            way if way.is_collected() => {
+            way if way.expects_late_messages() => {
                 format!(
                     "{shovel} brings what is at the source or arrives there, until you delete it"
                 )
@@ -781,7 +789,7 @@ fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionInfo]) -> Migrat
             _ if needs_shovel(account) => {
                 format!("what was left follows by {shovel}, and may have repeats")
             }
-            TransferMode::Copied if stage.has_moved() && moved < found => {
+            TransferMode::Copied if stage.is_switch_committed() && moved < found => {
                 "the missing messages have expired at the source".to_owned()
             }
             _ => String::new(),
@@ -827,13 +835,13 @@ fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionInfo]) -> Migrat
         pause_ms: switch.pause_ms,
         relayed: clients
             .iter()
-            .filter(|client| client.state == "relayed" && !stage.is_locked())
+            .filter(|client| client.state == "relayed" && !stage.is_source_locked())
             .count() as u64,
         direct: Vec::new(),
         missing: switch
             .clients
             .difference(&back)
-            .filter(|_| stage.is_open())
+            .filter(|_| stage.is_served_here())
             .cloned()
             .collect(),
         notes: Some(&switch.failure)
@@ -844,7 +852,7 @@ fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionInfo]) -> Migrat
         queues: switch
             .queues
             .iter()
-            .filter(|_| stage == Stage::Moving || stage.has_moved())
+            .filter(|_| stage == Stage::Moving || stage.is_switch_committed())
             .map(queue)
             .collect(),
         next: next.to_owned(),

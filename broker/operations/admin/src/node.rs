@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use serde_json::Value;
 use warren_admin_api::{Cause, ProcessRow, Request};
 use warren_directory::stage::Stage;
-use warren_host::resources::{Watermark, memory_bytes};
+use warren_host::resources::{MemoryWatermark, total_memory_bytes};
 use warren_machines::metadata::{Change, Parameter};
 
 use super::{Admin, Failure, Order, Rows, json};
@@ -46,10 +46,11 @@ impl Admin {
 
     /// The request has `bytes`, or `thousandths` of the machine's memory.
     pub(super) fn set_memory_watermark(&self, request: &Request) -> Rows {
-        self.alarms.set_memory(match request.parse("bytes")? {
-            Some(bytes) => Watermark::Bytes(bytes),
-            None => Watermark::Part(request.parse("thousandths")?),
-        });
+        self.alarms
+            .set_memory_watermark(match request.parse("bytes")? {
+                Some(bytes) => MemoryWatermark::Bytes(bytes),
+                None => MemoryWatermark::Part(request.parse("thousandths")?),
+            });
         Ok(Vec::new())
     }
 
@@ -57,18 +58,19 @@ impl Admin {
     /// possible.
     pub(super) fn set_disk_free_limit(&self, request: &Request) -> Rows {
         let unknown = || Failure::refused("the machine does not say how much memory it has");
-        self.alarms.set_disk_free(match request.parse("bytes")? {
-            Some(bytes) => bytes,
-            None => (memory_bytes().ok_or_else(unknown)? / 1_000)
-                .saturating_mul(request.parse("thousandths")?),
-        });
+        self.alarms
+            .set_disk_free_limit(match request.parse("bytes")? {
+                Some(bytes) => bytes,
+                None => (total_memory_bytes().ok_or_else(unknown)? / 1_000)
+                    .saturating_mul(request.parse("thousandths")?),
+            });
         Ok(Vec::new())
     }
 
     /// Raises the disk or the memory alarm whatever the node measures, or stops doing so.
     pub(super) fn force_alarm(&self, is_disk: bool, on: bool) -> Rows {
         tracing::warn!(is_disk, on, "an operator has set or cleared an alarm");
-        self.alarms.force(is_disk, on);
+        self.alarms.set_forced_alarm(is_disk, on);
         Ok(Vec::new())
     }
 
@@ -85,7 +87,7 @@ impl Admin {
     /// Starts or stops the firehose for the node's clients in this virtual host.
     pub(super) fn trace_here(&self, vhost: &str, on: bool) -> Rows {
         tracing::warn!(vhost, on, "an operator has set whether messages are traced");
-        self.info.traces.set(vhost.into(), on);
+        self.info.traces.set_traced(vhost.into(), on);
         Ok(Vec::new())
     }
 

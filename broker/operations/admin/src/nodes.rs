@@ -7,8 +7,8 @@ use warren_admin_api::{Cause, JoinedRow, MemberRow, Request};
 use warren_cluster::NodeId;
 use warren_config::Address;
 use warren_directory::directory::{Inbound, Replica};
-use warren_machines::metadata::{Catalog, Change, GROUP, Queue, Refusal, recovery_epoch_of};
-use warren_model::name::node_id;
+use warren_machines::metadata::{Catalog, Change, GROUP_ID, Queue, Refusal, recovery_epoch_of};
+use warren_model::name::node_id_from_name;
 
 use super::members::{MOVE_TIMEOUT, Move, Polling, leader_of, move_rows};
 use super::{Admin, Failure, Rows, json, shrink};
@@ -23,13 +23,13 @@ impl Admin {
         let (name, address): (String, String) = (request.parse("name")?, request.parse("address")?);
         let mut data_dir_id = request.parse("data_dir_id")?;
         let refused = |text: String| Err(Failure::invalid(text));
-        let node = node_id(&name);
+        let node = node_id_from_name(&name);
         // Ids come from clocks. If one of them was wrong, a new data directory can have a lower id
         // than a forgotten one.
         if let Some((_, forgotten)) = self
             .view
             .catalog()
-            .forgotten()
+            .removed_nodes()
             .find(|(other, _)| *other == node)
             && data_dir_id < forgotten.until
             && request.is_set("takes_other_id")
@@ -52,7 +52,7 @@ impl Admin {
         // readmitted without a commit. This is safe, because removing it in the meantime would have
         // needed a commit too.
         let is_needed = is_rejoining && group.is_pair && group.voters.contains(&node);
-        if !is_needed && !self.directory.is_up_to_date() {
+        if !is_needed && !self.directory.is_metadata_caught_up() {
             return Err(Failure::new(
                 Cause::Temporary,
                 "the node is waiting for its cluster",
@@ -73,10 +73,10 @@ impl Admin {
             ));
         }
         let catalog = self.view.catalog();
-        let (supported, agreed) = (request.parse("version")?, catalog.version());
+        let (supported, agreed) = (request.parse("version")?, catalog.format_version());
         if supported < agreed {
             return refused(
-                Refusal::TooOld {
+                Refusal::NodeTooOld {
                     node: name,
                     supported,
                     agreed,
@@ -154,7 +154,7 @@ impl Admin {
     pub(super) async fn describe_group(&self) -> Option<Replica> {
         let (answer_tx, answer) = oneshot::channel();
         self.directory
-            .mailbox(GROUP)?
+            .group_mailbox(GROUP_ID)?
             .force_send(Inbound::Describe {
                 in_detail: false,
                 answer: answer_tx,
@@ -359,7 +359,7 @@ impl Admin {
 fn replace_replica(catalog: &Catalog, queue: &Arc<Queue>, node: NodeId, usable: &[NodeId]) -> Move {
     let others = Vec::from_iter(
         queue
-            .wanted()
+            .target_replicas()
             .iter()
             .copied()
             .filter(|other| *other != node),
@@ -368,11 +368,11 @@ fn replace_replica(catalog: &Catalog, queue: &Arc<Queue>, node: NodeId, usable: 
     let excluded = if others.is_empty() {
         vec![node]
     } else {
-        [&queue.wish().excluded[..], &[node]].concat()
+        [&queue.placement_constraints().excluded[..], &[node]].concat()
     };
     Move::to(
         catalog,
         queue,
-        catalog.grow_replicas(&excluded, others, queue.wanted().len(), usable),
+        catalog.grow_replicas(&excluded, others, queue.target_replicas().len(), usable),
     )
 }

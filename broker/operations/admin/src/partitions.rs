@@ -49,11 +49,11 @@ impl Admin {
     pub(super) fn heard_peers(&self) -> String {
         let heard = self
             .transport
-            .peers()
+            .peer_states()
             .into_iter()
             .filter(|(_, state)| state.is_up());
         let accepts = |node, incarnation| {
-            !self.directory.has_ended(SessionId {
+            !self.directory.has_session_ended(SessionId {
                 node,
                 incarnation,
                 id: u64::MAX,

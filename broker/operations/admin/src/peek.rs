@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value, json};
 use warren_admin_api::Cause;
-use warren_directory::one_shot::ask_for_message;
+use warren_directory::one_shot::ask_queue_with_delivery;
 use warren_machines::metadata::Kind;
 use warren_model::message::Message;
 use warren_proto::queue::{self, reply::Kind as Reply};
@@ -33,7 +33,7 @@ impl Admin {
             peek_position: position,
             is_acked_by_session: false,
         });
-        match ask_for_message(self.directory.clone(), queue.group, &get)
+        match ask_queue_with_delivery(self.directory.clone(), queue.group, &get)
             .await
             .map_err(crate::changes::unanswered)?
         {
@@ -68,7 +68,10 @@ fn fields(message: &Message<'_>, delivery: &Delivery) -> Map<String, Value> {
     let body = message.body(&delivery.payload);
     let shown = body.get(..SHOWN).unwrap_or(&body);
     fields.extend([
-        ("header.x-delivery-count".to_owned(), json!(delivery.failed)),
+        (
+            "header.x-delivery-count".to_owned(),
+            json!(delivery.failed_delivery_count),
+        ),
         ("exchange".to_owned(), text(message.stored.exchange)),
         (
             "routing_keys".to_owned(),

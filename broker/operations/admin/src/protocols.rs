@@ -10,7 +10,8 @@ use warren_directory::directory::Inbound;
 use warren_directory::one_shot::ask_queue;
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::Command;
-use warren_replicas::queue::Kinds;
+use warren_proto::{GroupId, NodeId};
+use warren_replicas::queue::MachineKinds;
 
 use super::browse::Projection;
 use super::local::Question;
@@ -20,7 +21,7 @@ use super::{Admin, NODES_TIMEOUT, json};
 #[derive(Default)]
 pub struct Protocols {
     pub verbs: Vec<&'static Verb>,
-    pub kinds: Kinds,
+    pub kinds: MachineKinds,
 }
 
 /// A protocol's verb.
@@ -84,15 +85,17 @@ impl Admin {
     /// Asks a queue's machine. `None` unless this node leads its queue.
     pub async fn query_here<T: DeserializeOwned>(
         &self,
-        group: u64,
+        group: GroupId,
         question: &(impl Serialize + Sync),
     ) -> Option<T> {
         let (answer_tx, answer) = oneshot::channel();
         // The mailbox bound can be ignored: one message per admin call.
-        self.directory.mailbox(group)?.force_send(Inbound::Query {
-            question: json(question),
-            answer: answer_tx,
-        });
+        self.directory
+            .group_mailbox(group)?
+            .force_send(Inbound::Query {
+                question: json(question),
+                answer: answer_tx,
+            });
         serde_json::from_str(
             &tokio::time::timeout(NODES_TIMEOUT / 2, answer)
                 .await
@@ -106,7 +109,7 @@ impl Admin {
     /// unless this node leads the queue.
     pub async fn message_here(
         &self,
-        group: u64,
+        group: GroupId,
         number: u64,
         body_max: u64,
     ) -> Option<Option<MessageRow>> {
@@ -127,7 +130,11 @@ impl Admin {
     }
 
     /// Calls a queue's machine on any node, and returns its answer.
-    pub async fn call_machine(&self, group: u64, request: &[u8]) -> Result<bytes::Bytes, Failure> {
+    pub async fn call_machine(
+        &self,
+        group: GroupId,
+        request: &[u8],
+    ) -> Result<bytes::Bytes, Failure> {
         match ask_queue(
             self.directory.clone(),
             group,
@@ -146,15 +153,15 @@ impl Admin {
     }
 
     /// The nodes that a new queue may be placed on, and its usual number of replicas.
-    pub fn places(&self) -> (Vec<u64>, usize) {
+    pub fn places(&self) -> (Vec<NodeId>, usize) {
         (
             self.nodes().into_keys().collect(),
-            self.info.reconciler.group_size,
+            self.info.reconciler.default_group_size,
         )
     }
 
     /// This node's id.
-    pub fn own_id(&self) -> u64 {
+    pub fn own_id(&self) -> NodeId {
         self.directory.node()
     }
 }

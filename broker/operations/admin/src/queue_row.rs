@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use warren_cluster::{GroupId, NodeId};
-use warren_directory::directory::{Consumer, Details, Replica};
+use warren_directory::directory::{Consumer, Replica, ReplicaDetails};
 use warren_directory::statistics::{QueueGauges, QueueMetrics};
-use warren_machines::base::Balance;
+use warren_machines::base::MessageBalance;
 use warren_machines::metadata::{Kind, Queue};
 
 use super::definitions::arguments::to_json;
@@ -201,10 +201,14 @@ impl<'a> QueueRow<'a> {
         row.put("exclusive", queue.exclusive_owner.is_some());
         row.put("internal", false);
         row.put("internal_owner", false);
-        row.put_with("arguments", || to_json(&queue.arguments.unpack()));
+        row.put_with("arguments", || to_json(&queue.arguments.decode()));
         row.put_name(
             "policy",
-            queue.policies.user.as_ref().map(|policy| &policy.set.name),
+            queue
+                .policies
+                .user
+                .as_ref()
+                .map(|policy| &policy.submitted.name),
         );
         row.put_name(
             "operator_policy",
@@ -212,10 +216,10 @@ impl<'a> QueueRow<'a> {
                 .policies
                 .operator
                 .as_ref()
-                .map(|policy| &policy.set.name),
+                .map(|policy| &policy.submitted.name),
         );
         row.put_with("effective_policy_definition", || {
-            queue.policies.definition()
+            queue.policies.merged_definition()
         });
         match queue.settings.delivery_limit {
             _ if queue.kind != Kind::Quorum => {}
@@ -251,7 +255,7 @@ impl<'a> QueueRow<'a> {
         };
         metrics
             .lengths
-            .fields()
+            .json_fields()
             .for_each(|(name, field)| row.put(name, field));
         if extent == Extent::Totals {
             return row.end();
@@ -270,7 +274,7 @@ impl<'a> QueueRow<'a> {
             };
             metrics
                 .messages
-                .fields()
+                .json_fields()
                 .for_each(|(name, field)| stats.put(name, field));
             row.text.extend_from_slice(stats.end().as_bytes());
         }
@@ -323,11 +327,11 @@ impl<'a> QueueRow<'a> {
 }
 
 /// A balance as operators see it: `gone` has the reasons that have occurred, by their names.
-pub struct ShownBalance(pub Balance);
+pub struct ShownBalance(pub MessageBalance);
 
 impl Serialize for ShownBalance {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Balance {
+        let MessageBalance {
             taken_in,
             waiting,
             unsettled,
@@ -353,7 +357,7 @@ impl Serialize for ShownBalance {
 }
 
 /// A field for which a replica has to scan its messages.
-type DetailField = (&'static str, fn(&Details) -> Option<u64>);
+type DetailField = (&'static str, fn(&ReplicaDetails) -> Option<u64>);
 
 /// These fields replace those of the same name in [`QueueRow::to_json`], which are estimates.
 pub const DETAIL_FIELDS: [DetailField; 7] = [

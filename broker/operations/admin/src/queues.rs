@@ -38,7 +38,7 @@ impl Admin {
         );
         // A node that waits for its cluster may not have applied the declarations that it has
         // stored.
-        if catalog.queue_count(vhost) == 0 && !self.directory.is_up_to_date() {
+        if catalog.queue_count(vhost) == 0 && !self.directory.is_metadata_caught_up() {
             self.check_started()?;
         }
         let [local, online, offline] =
@@ -55,7 +55,7 @@ impl Admin {
         let mut nodes = Nodes::new(self, &partitions);
         nodes.names.extend(
             catalog
-                .forgotten()
+                .removed_nodes()
                 .map(|(node, gone)| (node, gone.name.clone())),
         );
         let rows = catalog
@@ -117,10 +117,10 @@ impl Admin {
             followers.iter().map(|node| format!("<{node}>")).collect()
         };
         Some(match column {
-            "arguments" => json!(Arguments::from(&queue.arguments.unpack())),
+            "arguments" => json!(Arguments::from(&queue.arguments.decode())),
             "pid" => pid(
                 &row.leader.map(|node| nodes.name(node)).unwrap_or_default(),
-                queue.group,
+                queue.group.get(),
             )
             .into(),
             "owner_pid" => self.pid(queue.exclusive_owner?).into(),
@@ -174,8 +174,8 @@ impl Admin {
                 "name": queue.name,
                 "durable": queue.durable,
                 "auto_delete": queue.auto_delete,
-                "arguments": Arguments::from(&queue.arguments.unpack()),
-                "pid": pid("", queue.group),
+                "arguments": Arguments::from(&queue.arguments.decode()),
+                "pid": pid("", queue.group.get()),
             })
         });
         Ok(rows.map(|row| row.to_string()).collect())

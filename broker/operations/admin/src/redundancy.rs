@@ -205,14 +205,17 @@ impl Admin {
         // Nobody expects redundancy of a node that was never meant to have company.
         let is_single = members.len() == 1
             && self.info.target_size <= 1
-            && catalog.forgotten().next().is_none();
+            && catalog.removed_nodes().next().is_none();
         let size_max = if is_single {
             1
         } else {
             members.len().max(SAFE_SIZE)
         };
-        for (queue, count) in catalog.layouts() {
-            let (replicas, size) = (queue.wanted(), rules.size_of(queue).min(size_max));
+        for (queue, count) in catalog.queue_per_layout() {
+            let (replicas, size) = (
+                queue.target_replicas(),
+                rules.target_replica_count(queue).min(size_max),
+            );
             let mut add = |kind, cause| findings.add(kind, cause, Some((queue, count)));
             let up = replicas
                 .iter()
@@ -235,7 +238,7 @@ impl Admin {
                 let free = members.iter().filter(|node| !replicas.contains(node));
                 let why = match free
                     .clone()
-                    .find(|node| !queue.wish().excluded.contains(node))
+                    .find(|node| !queue.placement_constraints().excluded.contains(node))
                 {
                     None if free.count() == 0 => "add a node",
                     None => "an operator has taken them off the other nodes",
@@ -290,9 +293,9 @@ impl Admin {
         let by_name =
             BTreeMap::from_iter(self.nodes().into_iter().map(|(node, name)| (name, node)));
         let nodes = by_name.into_iter().map(|(name, node)| {
-            let (zone, load) = (catalog.zone(node).unwrap_or_default(), catalog.load(node));
+            let (zone, load) = (catalog.zone(node).unwrap_or_default(), catalog.node_load(node));
             let running = running.contains(&node);
-            serde_json::json!({"name": name, "zone": zone, "running": running, "replicas": load.replicas, "leaders": load.leaders})
+            serde_json::json!({"name": name, "zone": zone, "running": running, "replicas": load.replica_count, "leaders": load.leader_count})
         });
         serde_json::json!({"nodes": Vec::from_iter(nodes), "findings": Vec::from_iter(self.redundancy().0.into_values())})
     }

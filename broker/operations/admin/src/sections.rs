@@ -11,9 +11,9 @@ use warren_model::amqp10::sections::{
     SEQUENCE, VALUE,
 };
 use warren_model::amqp10::{Value, Writer};
-use warren_model::message::format::native_sections;
-use warren_model::types::short_str::cut_to;
-use warren_proto::record::Stored;
+use warren_model::message::format::published_amqp10_sections;
+use warren_model::types::short_str::truncate_at_char_boundary;
+use warren_proto::record::StoredMessage;
 
 /// How many bytes, and how many values, of a body are decoded. As JSON, they take many times as
 /// much memory.
@@ -23,24 +23,27 @@ const DECODED_MAX: usize = 64 << 10;
 /// protocol. `value` has a body that is not data. Of one with more than `len_max` bytes, only the
 /// start of a string is shown.
 pub fn to_json(payload: &[u8], len_max: usize) -> Option<Json> {
-    let sections = native_sections(&Stored::decode(payload).ok()?)?;
+    let sections = published_amqp10_sections(&StoredMessage::decode(payload).ok()?)?;
     let (header, body, len_max) = (sections.header(), sections.body, len_max.min(DECODED_MAX));
     let mut left = DECODED_MAX;
     let mut decode = |value: Value<'_>| match value {
-        Value::String(text) => Some(cut_to(text, len_max).into()),
+        Value::String(text) => Some(truncate_at_char_boundary(text, len_max).into()),
         _ if body.0.len() > len_max => None,
         _ => {
-            left = left.checked_sub(value.check().ok()?)?;
+            left = left.checked_sub(value.validate_and_count_elements().ok()?)?;
             Some(show(value))
         }
     };
-    let (kind, value): (_, Option<Json>) = match body.kind() {
+    let (kind, value): (_, Option<Json>) = match body.section_descriptor() {
         DATA => ("data", None),
         SEQUENCE => (
             "amqp-sequence",
-            body.all(SEQUENCE).map(&mut decode).collect(),
+            body.section_contents(SEQUENCE).map(&mut decode).collect(),
         ),
-        _ => ("amqp-value", body.all(VALUE).next().and_then(&mut decode)),
+        _ => (
+            "amqp-value",
+            body.section_contents(VALUE).next().and_then(&mut decode),
+        ),
     };
     let header = [
         ("durable", json!(header.durable)),
@@ -59,7 +62,10 @@ pub fn to_json(payload: &[u8], len_max: usize) -> Option<Json> {
         ),
         ("body", kind.into()),
         ("value", value.into()),
-        ("footer", body.all(FOOTER).next().and_then(decode).into()),
+        (
+            "footer",
+            body.section_contents(FOOTER).next().and_then(decode).into(),
+        ),
     ]))
 }
 
@@ -70,7 +76,7 @@ fn without_nulls<const N: usize>(fields: [(&str, Json); N]) -> Json {
         .collect()
 }
 
-/// The value must have passed [`Value::check`].
+/// The value must have passed [`Value::validate_and_count_elements`].
 pub(super) fn show(value: Value<'_>) -> Json {
     match value {
         Value::Bool(truth) => truth.into(),
@@ -92,7 +98,7 @@ pub(super) fn show(value: Value<'_>) -> Json {
                 Json::Array(_) | Json::Object(_) => None,
                 other => Some((other.to_string(), show(value))),
             };
-            value.pairs().filter_map(entry).collect()
+            value.map_entries().filter_map(entry).collect()
         }
         Value::Described(described) => show(described.value()),
         _ => json!(value.as_integer()),
@@ -116,7 +122,7 @@ pub fn from_json(mut sections: Map<String, Json>, payload: &[u8]) -> Result<Byte
         &take("header")?,
     )?;
     put_map(
-        out.described(MESSAGE_ANNOTATIONS),
+        out.put_descriptor(MESSAGE_ANNOTATIONS),
         &take("message_annotations")?,
         Value::Symbol,
     );
@@ -133,11 +139,15 @@ pub fn from_json(mut sections: Map<String, Json>, payload: &[u8]) -> Result<Byte
     {
         return Err("application_properties must have simple values".to_owned());
     }
-    put_map(out.described(APPLICATION_PROPERTIES), &own, Value::String);
+    put_map(
+        out.put_descriptor(APPLICATION_PROPERTIES),
+        &own,
+        Value::String,
+    );
     match sections.remove("body").as_ref().map(Json::as_str) {
-        None | Some(Some("data")) => out.described(DATA).put(payload),
+        None | Some(Some("data")) => out.put_descriptor(DATA).put(payload),
         Some(Some("amqp-value")) => out
-            .described(VALUE)
+            .put_descriptor(VALUE)
             .put(str::from_utf8(payload).map_err(|_| "an amqp-value must be text")?),
         Some(_) => return Err("body must be data or amqp-value".to_owned()),
     }
@@ -160,7 +170,7 @@ fn put_fields(
         let at = at.ok_or_else(|| format!("there is no field {name}"))?;
         fields[at] = field(name, value).ok_or_else(|| format!("{name} cannot be {value}"))?;
     }
-    out.described(code)
+    out.put_descriptor(code)
         .list(|list| fields.into_iter().for_each(|field| list.put(field)));
     Ok(())
 }
@@ -203,7 +213,7 @@ fn put(out: &mut Writer<'_>, value: &Json) {
 
 #[cfg(test)]
 mod tests {
-    use warren_model::amqp10::message::Incoming;
+    use warren_model::amqp10::message::IncomingMessage;
     use warren_proto::record::Publish;
 
     use super::*;
@@ -225,7 +235,8 @@ mod tests {
             "body": "amqp-value",
         });
         let message = encode(&sections).expect("valid sections");
-        let Incoming { head, body, .. } = Incoming::read(&message).expect("a message");
+        let IncomingMessage { head, body, .. } =
+            IncomingMessage::read(&message).expect("a message");
         let mut payload = BytesMut::new();
         Publish {
             format: head.format,

@@ -72,7 +72,7 @@ fn incoming(link: &LinkInfo) -> Json {
         "max_message_size": link.max_message_size,
         "delivery_count": link.delivery_count,
         "credit": link.credit,
-        "unconfirmed_messages": link.unconfirmed,
+        "unconfirmed_messages": link.unconfirmed_count,
     })
 }
 
@@ -84,7 +84,7 @@ fn outgoing(link: &LinkInfo) -> Json {
         "queue_name": link.queue.as_ref().map_or("", |queue| queue.as_str()),
         "send_settled": link.is_settled == Some(true),
         "max_message_size": link.max_message_size.map_or_else(|| json!("unlimited"), Json::from),
-        "filter": Value::from_trusted(&link.filter).pairs().take(FILTER_VALUES_MAX).filter_map(filter).collect::<Json>(),
+        "filter": Value::from_trusted(&link.filter).map_entries().take(FILTER_VALUES_MAX).filter_map(filter).collect::<Json>(),
         "delivery_count": link.delivery_count,
         "credit": link.credit,
         "consumer_timeout": link.has_timed_out,
@@ -97,8 +97,8 @@ fn filter((name, filter): (Value<'_>, Value<'_>)) -> Option<Json> {
     };
     let entry = |(key, value)| json!({"key": show(key), "value": show(value)});
     let value = match described.value() {
-        _ if filter.check().ok()? > FILTER_VALUES_MAX => "...".into(),
-        map @ Value::Map(_) => map.pairs().map(entry).collect(),
+        _ if filter.validate_and_count_elements().ok()? > FILTER_VALUES_MAX => "...".into(),
+        map @ Value::Map(_) => map.map_entries().map(entry).collect(),
         other => show(other),
     };
     Some(json!({"name": name.as_str(), "descriptor": show(described.descriptor()), "value": value}))

@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 use warren_admin_api::{Cause, Front, Request};
-use warren_bridge::definition::{SHOVEL, faults};
-use warren_bridge::owner::refusals;
-use warren_machines::auth::{Caller, Owner};
+use warren_bridge::definition::{SHOVEL_COMPONENT, validation_errors};
+use warren_bridge::owner::parameter_refusals;
+use warren_machines::auth::{BridgeOwner, HttpCaller};
 use warren_machines::metadata::{
-    ApplyTo, Change, DescribeVhost, Limits, Parameter, Policy, SetPolicy, VHOST_LIMITS,
+    ApplyTo, Change, Limits, Parameter, Policy, SetPolicy, VHOST_LIMIT_NAMES, VhostAttributes,
     VhostDefaults,
 };
 use warren_model::name::VhostName;
@@ -27,9 +27,9 @@ impl Admin {
         let room = self
             .view
             .catalog()
-            .check_vhosts_max(vhost, self.info.vhosts_max);
+            .check_cluster_vhost_limit(vhost, self.info.vhosts_max);
         room.map_err(|refusal| Failure::new(Cause::Usage, refusal.to_string()))?;
-        let describe = DescribeVhost {
+        let describe = VhostAttributes {
             name: vhost.into(),
             description: request.name("description").to_owned(),
             tags: request.names("tags"),
@@ -50,7 +50,7 @@ impl Admin {
             .optional("default_queue_type")
             .unwrap_or(&known.default_queue_type);
         check_queue_type(default_queue_type)?;
-        Ok(Change::SetVhost(DescribeVhost {
+        Ok(Change::SetVhost(VhostAttributes {
             defaults: VhostDefaults::default(),
             name: known.name.clone(),
             description: request
@@ -89,7 +89,7 @@ impl Admin {
         let vhost = self.known_vhost(request.name("vhost"))?;
         Ok(Change::SetVhostLimits {
             vhost,
-            limits: limits_of(request, key, VHOST_LIMITS)?,
+            limits: limits_of(request, key, VHOST_LIMIT_NAMES)?,
         })
     }
 
@@ -99,8 +99,8 @@ impl Admin {
             self.view.catalog(),
         );
         let mut policies: Vec<_> = catalog.policies(&vhost, operator).collect();
-        policies.retain(|policy| request.selects("policy", &policy.set.name));
-        policies.sort_by_key(|policy| policy.set.priority);
+        policies.retain(|policy| request.selects("policy", &policy.submitted.name));
+        policies.sort_by_key(|policy| policy.submitted.priority);
         Ok(policies
             .iter()
             .map(|policy| json(&policy_row(policy, request.front)))
@@ -123,7 +123,7 @@ impl Admin {
             let kind = self.queue(vhost, name, Cause::Invalid)?.kind;
             policies.retain(|policy| policy.matches_queue(kind, name));
         }
-        policies.sort_by_key(|policy| std::cmp::Reverse(policy.set.priority));
+        policies.sort_by_key(|policy| std::cmp::Reverse(policy.submitted.priority));
         Ok(policies
             .iter()
             .map(|policy| json(&policy_row(policy, request.front)))
@@ -147,10 +147,10 @@ impl Admin {
                 other => return Err(invalid(format!("definition must be a dictionary: {other}"))),
             },
             apply_to: ApplyTo::from_name(apply_to)
-                .ok_or_else(|| invalid(ApplyTo::unrecognised(apply_to)))?,
+                .ok_or_else(|| invalid(ApplyTo::unknown_value_error(apply_to)))?,
             vhost: self.known_vhost(request.name("vhost"))?,
         };
-        set.check()
+        set.validate()
             .map_err(|refusal| Failure::refused(refusal.to_string()))?;
         self.check_room_for(&set)?;
         Ok(Change::SetPolicy(set))
@@ -179,7 +179,7 @@ impl Admin {
             let is_visible = request
                 .caller
                 .as_ref()
-                .is_none_or(|caller| caller.may_see(vhost, &catalog));
+                .is_none_or(|caller| caller.may_see_vhost(vhost, &catalog));
             (is_visible && names.iter().all(|(key, name)| request.selects(key, name))).then(|| {
                 json(&json!({"vhost": vhost, "component": component, "name": name, "value": shown(request, value)}))
             })
@@ -246,7 +246,7 @@ impl Admin {
                 limits: Limits::default(),
             });
         }
-        if component == SHOVEL {
+        if component == SHOVEL_COMPONENT {
             self.check_not_internal(&vhost, &name)?;
         }
         Ok(Change::ClearParameter {
@@ -262,14 +262,14 @@ impl Admin {
     async fn check_bridge(
         &self,
         parameter: &mut Parameter,
-        owner: Option<&Caller>,
+        owner: Option<&HttpCaller>,
     ) -> Result<(), Failure> {
         self.known_vhost(&parameter.vhost)?;
         let unknown = || invalid(format!("component {} not found", parameter.component));
-        let mut faults = faults(parameter).ok_or_else(unknown)?;
+        let mut faults = validation_errors(parameter).ok_or_else(unknown)?;
         if let Some(tenant) = owner.filter(|owner| !owner.has_tag("administrator")) {
-            parameter.user = Some(Owner::of(&tenant.principal));
-            faults.extend(refusals(&self.logins(), &self.view, parameter, tenant).await);
+            parameter.user = Some(BridgeOwner::from_principal(&tenant.principal));
+            faults.extend(parameter_refusals(&self.logins(), &self.view, parameter, tenant).await);
         }
         if faults.is_empty() {
             Ok(())
@@ -283,7 +283,7 @@ impl Admin {
     fn check_room_for(&self, set: &SetPolicy) -> Result<(), Failure> {
         let (catalog, max) = (self.view.catalog(), self.info.topology_bytes_max);
         let mut known = catalog.policies(&set.vhost, set.operator);
-        if known.any(|known| known.set.name == set.name)
+        if known.any(|known| known.submitted.name == set.name)
             || catalog.topology_memory(&set.vhost).has_room(max)
         {
             return Ok(());
@@ -303,14 +303,14 @@ impl Admin {
     }
 }
 
-pub fn policy_row(Policy { set, .. }: &Policy, front: Front) -> Value {
+pub fn policy_row(Policy { submitted, .. }: &Policy, front: Front) -> Value {
     json!({
-        "vhost": set.vhost.as_str(),
-        "name": set.name,
-        "pattern": set.pattern,
-        "apply-to": set.apply_to.name(),
-        "definition": front.document(set.definition.clone().into()),
-        "priority": set.priority,
+        "vhost": submitted.vhost.as_str(),
+        "name": submitted.name,
+        "pattern": submitted.pattern,
+        "apply-to": submitted.apply_to.name(),
+        "definition": front.document(submitted.definition.clone().into()),
+        "priority": submitted.priority,
     })
 }
 
@@ -380,7 +380,7 @@ pub(super) fn limits_of(request: &Request, key: &str, known: &[&str]) -> Result<
     };
     let limits: Limits = fields.into_iter().map(number).collect::<Result<_, _>>()?;
     limits
-        .check(known)
+        .check_names(known)
         .map_err(|refusal| Failure::refused(refusal.to_string()))?;
     Ok(limits)
 }

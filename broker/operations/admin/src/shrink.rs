@@ -66,7 +66,7 @@ pub(super) fn check(
     if Votes::count(replicas, running, known).is_majority() {
         return Err(Refusal::MajorityRuns);
     }
-    let is_intact = |replica: &&Replica| replica.may_survive();
+    let is_intact = |replica: &&Replica| replica.can_be_recovery_survivor();
     let here = known.iter().find(|replica| replica.node == own);
     let here = here.filter(is_intact).ok_or(Refusal::LostHere)?;
     // If another survivor has committed entries that this replica lacks, the recovery must start
@@ -80,6 +80,8 @@ pub(super) fn check(
 
 #[cfg(test)]
 mod tests {
+    use warren_proto::GroupId;
+
     use super::*;
 
     fn replica(node: NodeId, last_index: u64, commit: u64) -> Replica {
@@ -93,24 +95,47 @@ mod tests {
 
     #[test]
     fn an_intact_survivor_may_recover() {
-        assert_eq!(check(1, &[1, 2, 3], &[1, 4], &[replica(1, 9, 7)]), Ok(()));
+        assert_eq!(
+            check(
+                NodeId(1),
+                &[1, 2, 3].map(NodeId),
+                &[NodeId(1), NodeId(4)],
+                &[replica(NodeId(1), 9, 7)]
+            ),
+            Ok(())
+        );
         // Two of five replicas survive, and node 1 has every entry that node 2 knows to be
         // committed.
-        let both = [replica(1, 9, 7), replica(2, 12, 9)];
-        assert_eq!(check(1, &[1, 2, 3, 4, 5], &[1, 2], &both), Ok(()));
+        let both = [replica(NodeId(1), 9, 7), replica(NodeId(2), 12, 9)];
+        assert_eq!(
+            check(
+                NodeId(1),
+                &[1, 2, 3, 4, 5].map(NodeId),
+                &[NodeId(1), NodeId(2)],
+                &both
+            ),
+            Ok(())
+        );
     }
 
     #[test]
     fn recovery_is_refused_while_a_majority_runs() {
-        let here = [replica(1, 9, 7)];
-        for running in [&[1, 2][..], &[1, 2, 3], &[2, 3]] {
+        let here = [replica(NodeId(1), 9, 7)];
+        for running in [
+            &[1, 2].map(NodeId)[..],
+            &[1, 2, 3].map(NodeId),
+            &[2, 3].map(NodeId),
+        ] {
             assert_eq!(
-                check(1, &[1, 2, 3], running, &here),
+                check(NodeId(1), &[1, 2, 3].map(NodeId), running, &here),
                 Err(Refusal::MajorityRuns)
             );
         }
         // Half of the replicas are not a majority.
-        assert_eq!(check(1, &[1, 2], &[1], &here), Ok(()));
+        assert_eq!(
+            check(NodeId(1), &[NodeId(1), NodeId(2)], &[NodeId(1)], &here),
+            Ok(())
+        );
     }
 
     #[test]
@@ -119,60 +144,98 @@ mod tests {
             may_have_lost_log: true,
             ..replica(node, 12, 12)
         };
-        let all = [1, 2, 3];
+        let all = [1, 2, 3].map(NodeId);
         assert_eq!(
-            check(1, &all, &all, &[replica(1, 9, 7), lost(2), lost(3)]),
+            check(
+                NodeId(1),
+                &all,
+                &all,
+                &[replica(NodeId(1), 9, 7), lost(NodeId(2)), lost(NodeId(3))]
+            ),
             Ok(())
         );
         assert_eq!(
-            check(1, &all, &[1, 2], &[replica(1, 9, 7), lost(2)]),
+            check(
+                NodeId(1),
+                &all,
+                &[NodeId(1), NodeId(2)],
+                &[replica(NodeId(1), 9, 7), lost(NodeId(2))]
+            ),
             Ok(())
         );
         assert_eq!(
-            check(1, &all, &all, &[replica(1, 9, 7), lost(2)]),
+            check(
+                NodeId(1),
+                &all,
+                &all,
+                &[replica(NodeId(1), 9, 7), lost(NodeId(2))]
+            ),
             Err(Refusal::MajorityRuns)
         );
         // One of two voters restores the other. A learner does not replace it.
         let partner = Replica {
             is_pair: true,
-            voters: vec![1, 2],
-            ..replica(1, 9, 7)
+            voters: vec![NodeId(1), NodeId(2)],
+            ..replica(NodeId(1), 9, 7)
         };
         assert_eq!(
-            check(1, &[1, 2], &all, &[partner.clone(), lost(2)]),
+            check(
+                NodeId(1),
+                &[NodeId(1), NodeId(2)],
+                &all,
+                &[partner.clone(), lost(NodeId(2))]
+            ),
             Err(Refusal::MajorityRuns)
         );
-        assert_eq!(check(1, &all, &[1, 3], &[partner]), Ok(()));
+        assert_eq!(
+            check(NodeId(1), &all, &[NodeId(1), NodeId(3)], &[partner]),
+            Ok(())
+        );
     }
 
     #[test]
     fn recovery_is_refused_after_log_loss() {
         let fresh = Replica {
             may_have_lost_log: true,
-            ..replica(1, 0, 0)
+            ..replica(NodeId(1), 0, 0)
         };
-        assert_eq!(check(1, &[1, 2, 3], &[1], &[fresh]), Err(Refusal::LostHere));
-        assert_eq!(check(1, &[1, 2, 3], &[1], &[]), Err(Refusal::LostHere));
-        assert_eq!(check(4, &[1, 2, 3], &[4], &[]), Err(Refusal::NotHere));
+        assert_eq!(
+            check(NodeId(1), &[1, 2, 3].map(NodeId), &[NodeId(1)], &[fresh]),
+            Err(Refusal::LostHere)
+        );
+        assert_eq!(
+            check(NodeId(1), &[1, 2, 3].map(NodeId), &[NodeId(1)], &[]),
+            Err(Refusal::LostHere)
+        );
+        assert_eq!(
+            check(NodeId(4), &[1, 2, 3].map(NodeId), &[NodeId(4)], &[]),
+            Err(Refusal::NotHere)
+        );
     }
 
     #[test]
     fn only_the_most_up_to_date_survivor_may_recover() {
-        let both = [replica(1, 9, 7), replica(2, 12, 10)];
-        let all = [1, 2, 3, 4, 5];
+        let both = [replica(NodeId(1), 9, 7), replica(NodeId(2), 12, 10)];
+        let all = [1, 2, 3, 4, 5].map(NodeId);
         assert_eq!(
-            check(1, &all, &[1, 2], &both),
-            Err(Refusal::HeldElsewhere(2))
+            check(NodeId(1), &all, &[NodeId(1), NodeId(2)], &both),
+            Err(Refusal::HeldElsewhere(NodeId(2)))
         );
-        assert_eq!(check(2, &all, &[1, 2], &both), Ok(()));
+        assert_eq!(
+            check(NodeId(2), &all, &[NodeId(1), NodeId(2)], &both),
+            Ok(())
+        );
         assert_eq!(
             check(
-                1,
+                NodeId(1),
                 &all,
-                &[1, 2],
-                &[replica(1, 9, 7), Replica::opening(9, 2)]
+                &[NodeId(1), NodeId(2)],
+                &[
+                    replica(NodeId(1), 9, 7),
+                    Replica::opening(GroupId(9), NodeId(2))
+                ]
             ),
-            Err(Refusal::Opening(2))
+            Err(Refusal::Opening(NodeId(2)))
         );
     }
 

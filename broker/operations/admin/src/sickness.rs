@@ -13,7 +13,7 @@ use super::{Admin, Failure};
 impl Admin {
     /// Whether this node's disk hangs, or is far slower than those of a majority.
     pub fn is_disk_sick(&self) -> bool {
-        self.directory.is_sick(self.directory.node())
+        self.directory.is_disk_sick(self.directory.node())
     }
 
     /// The other nodes that new queues should avoid, because their disks are slow or sick.
@@ -24,15 +24,15 @@ impl Admin {
     /// A sentence that names the node and the evidence against its disk. `None` if the disk is
     /// well.
     pub(super) fn describe_sickness(&self, node: NodeId) -> Option<String> {
-        let sickness = self.directory.sickness(node)?;
+        let sickness = self.directory.disk_sickness(node)?;
         let name = self.name_of(node);
         if sickness.is_recovering() {
             return Some(format!(
                 "The disk of node {name} was sick, and has not been quick for long enough"
             ));
         }
-        let write_ms = sickness.write_ms;
-        let majority_ms = sickness.majority_ms.max(1);
+        let write_ms = sickness.slowest_write_ms;
+        let majority_ms = sickness.majority_latency_ms.max(1);
         Some(format!(
             "The disk of node {name} is sick: a write has taken {write_ms} ms, and a majority \
              needs at most {majority_ms} ms"
@@ -49,7 +49,7 @@ impl Admin {
         let node = self.directory.node();
         let polling = Polling::within(MOVE_TIMEOUT);
         self.metadata
-            .submit_later(Change::DrainNode { node, draining });
+            .submit_without_reply(Change::DrainNode { node, draining });
 
         loop {
             let answers = self.ask_all(Question::Drains { node, draining }).await;

@@ -4,7 +4,7 @@ use rustc_hash::FxHashMap;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use warren_cluster::{GroupId, NodeId};
-use warren_directory::statistics::{LoginSource, Logins, QueueMetrics, RowKind, Spans};
+use warren_directory::statistics::{LoginSource, Logins, QueueMetrics, RowKind, SampleRanges};
 
 use super::Admin;
 use super::local::Question;
@@ -14,7 +14,7 @@ pub type Reported = FxHashMap<GroupId, (NodeId, QueueMetrics)>;
 
 impl Admin {
     /// The best statistics that any node has of these queues. An empty `groups` selects all queues.
-    pub async fn queue_metrics(&self, groups: Vec<GroupId>, spans: Spans) -> Reported {
+    pub async fn queue_metrics(&self, groups: Vec<GroupId>, spans: SampleRanges) -> Reported {
         let mut best = Reported::default();
         let rank = |metrics: &QueueMetrics| metrics.stand_in_at.unwrap_or(u64::MAX);
         for (node, metrics) in self
@@ -34,11 +34,11 @@ impl Admin {
     /// Finds out which queues without a leader this node stands in for. Nodes that hear each other
     /// choose alike.
     pub(super) async fn choose_stand_ins(&self) {
-        let groups = self.own_statistics().leaderless();
+        let groups = self.own_statistics().leaderless_queues();
         if !groups.is_empty() {
-            for (group, (node, _)) in self.queue_metrics(groups, Spans::default()).await {
+            for (group, (node, _)) in self.queue_metrics(groups, SampleRanges::default()).await {
                 self.own_statistics()
-                    .choose(group, node == self.directory.node());
+                    .set_stand_in(group, node == self.directory.node());
             }
         }
     }
@@ -65,7 +65,7 @@ impl Admin {
     pub async fn statistics<T: DeserializeOwned>(
         &self,
         kind: RowKind,
-        spans: Spans,
+        spans: SampleRanges,
     ) -> Vec<(NodeId, T)> {
         let mut answers = self.ask_all(Question::Statistics(kind, spans)).await;
         answers.sort_by_key(|(node, _)| *node);

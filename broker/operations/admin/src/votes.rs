@@ -4,7 +4,7 @@
 //! has restored it.
 
 use warren_cluster::NodeId;
-use warren_machines::metadata::GROUP;
+use warren_machines::metadata::GROUP_ID;
 
 use super::Admin;
 use super::local::Replica;
@@ -29,7 +29,7 @@ impl Votes {
     /// `known` are the replicas that have answered. `placed` counts as the voters if no intact
     /// replica knows them.
     pub(super) fn count(placed: &[NodeId], running: &[NodeId], known: &[Replica]) -> Self {
-        let informed = Replica::best_informed(known).filter(|replica| !replica.voters.is_empty());
+        let informed = Replica::most_up_to_date(known).filter(|replica| !replica.voters.is_empty());
         let voters = informed.map_or(placed, |replica| &replica.voters);
         let (mut voteless, absent): (Vec<NodeId>, _) =
             voters.iter().partition(|node| running.contains(node));
@@ -96,7 +96,9 @@ impl Admin {
         };
         let mut reasons: Vec<String> = absent.iter().chain(&voteless).map(why).collect();
         reasons.sort();
-        let intact = known.iter().filter(|replica| replica.may_survive());
+        let intact = known
+            .iter()
+            .filter(|replica| replica.can_be_recovery_survivor());
         let survivor = intact.max_by_key(|replica| (replica.commit, replica.last_index));
         let last_resort = last_resort(survivor.map(|replica| self.name_of(replica.node)));
         let names = absent
@@ -129,7 +131,7 @@ impl Admin {
 
     /// Says why the metadata have no majority of votes, and how to go on; `None` if they have one.
     pub async fn metadata_quorum_loss(&self) -> Option<String> {
-        let known = self.replicas_of(vec![GROUP]).await.remove(&GROUP)?;
+        let known = self.replicas_of(vec![GROUP_ID]).await.remove(&GROUP_ID)?;
         let nodes: Vec<NodeId> = self.nodes().into_keys().collect();
         let last_resort = |survivor| match survivor {
             Some(name) => format!(

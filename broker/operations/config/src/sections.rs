@@ -13,8 +13,11 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use warren_host::resources::{Watermark, memory_bytes};
-use warren_machines::auth::{Algorithm, CertLogin, CertName, Mechanism, PlainCredentials, SanType};
+use warren_host::resources::{MemoryWatermark, total_memory_bytes};
+use warren_machines::auth::{
+    CertUserNameSettings, CertUserNameSource, HashAlgorithm, PlainCredentials, SanType,
+    SaslMechanism,
+};
 use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{self, Kind as QueueType, QueueRules, SetPolicy, reconciler};
 use warren_model::message::interceptors::{Interceptors, Mode};
@@ -52,12 +55,12 @@ const QUEUE_MODULES: &[(&str, &str)] = &[
     ("rabbit_quorum_queue", "quorum"),
     ("rabbit_stream_queue", "stream"),
 ];
-const CERT_LOGINS: &[(&str, CertLogin)] = &[
-    ("distinguished_name", CertLogin::DistinguishedName),
-    ("common_name", CertLogin::CommonName),
+const CERT_LOGINS: &[(&str, CertUserNameSource)] = &[
+    ("distinguished_name", CertUserNameSource::DistinguishedName),
+    ("common_name", CertUserNameSource::CommonName),
     (
         "subject_alternative_name",
-        CertLogin::SubjectAlternativeName,
+        CertUserNameSource::SubjectAlternativeName,
     ),
 ];
 pub const SAN_TYPES: &[(&str, SanType)] = &[
@@ -66,10 +69,10 @@ pub const SAN_TYPES: &[(&str, SanType)] = &[
     ("ip", SanType::Ip),
     ("uri", SanType::Uri),
 ];
-const ALGORITHMS: &[(&str, Algorithm)] = &[
-    ("argon2id", Algorithm::Argon2id),
-    ("sha256", Algorithm::Sha256),
-    ("sha512", Algorithm::Sha512),
+const ALGORITHMS: &[(&str, HashAlgorithm)] = &[
+    ("argon2id", HashAlgorithm::Argon2id),
+    ("sha256", HashAlgorithm::Sha256),
+    ("sha512", HashAlgorithm::Sha512),
 ];
 const MODES: &[(&str, Mode)] = &[
     ("off", Mode::Off),
@@ -171,7 +174,7 @@ sections! {
         /// The same for virtual hosts, through this node
         vhosts_max: u64 => count().rabbitmq("vhost_max", Count),
         /// With a certificate, nodes and `warrenctl` use only TLS, and always verify both ends.
-        tls: TlsSettings = TlsSettings::verifying() =>
+        tls: TlsSettings = TlsSettings::with_peer_verification() =>
             tls::options("tls_", &["server_name", "verify_peer", "fail_if_no_peer_cert"]),
     }
 
@@ -179,7 +182,7 @@ sections! {
         /// Where clients connect
         listen: Vec<Address> = vec![Address::loopback(5672)] => addresses(),
         /// The SASL mechanisms that clients may use
-        auth_mechanisms: Vec<Mechanism> = Mechanism::ALL.to_vec() => list("NAME,...", mechanism),
+        auth_mechanisms: Vec<SaslMechanism> = SaslMechanism::ALL.to_vec() => list("NAME,...", mechanism),
         /// Channels per connection
         channel_max: u16 = 2_047 => number("N", 1..=65_535).rabbitmq("max_channels_per_connection channel_max", Limit),
         /// The largest frame
@@ -231,7 +234,7 @@ sections! {
         listen: Vec<Address> => addresses(),
         /// Time a client has for the TLS handshake
         handshake_timeout_ms: u64 = 10_000 => number("MS", 100..=600_000).rabbitmq("ssl_handshake_timeout", Limit),
-        cert_name: CertName => prefixed("cert_login_", cert_name()),
+        cert_name: CertUserNameSettings => prefixed("cert_login_", cert_name()),
         settings: TlsSettings => tls::options("", &["server_name"]),
     }
 
@@ -312,7 +315,7 @@ sections! {
         default_tags: Vec<String> = vec!["administrator".into()] => texts("TAG,..."),
         password_rules: PasswordRules => prefixed("password_", PasswordRules::options()),
         /// How new passwords are hashed
-        password_hashing: Algorithm = Algorithm::Argon2id => one_of(ALGORITHMS),
+        password_hashing: HashAlgorithm = HashAlgorithm::Argon2id => one_of(ALGORITHMS),
         /// Users who may only connect from this machine
         loopback_users: Vec<String> = vec!["guest".into()] => texts("NAME,..."),
         /// The user for ANONYMOUS logins; empty: disabled
@@ -376,7 +379,7 @@ sections! {
     pub struct Bridge {
         /// For connections to other brokers, unless their URIs say otherwise. Bridges do not
         /// listen.
-        tls: TlsSettings = TlsSettings::verifying() =>
+        tls: TlsSettings = TlsSettings::with_peer_verification() =>
             tls::options("tls_", &["fail_if_no_peer_cert", "honor_cipher_order", "dh_file"]),
     }
 
@@ -393,9 +396,9 @@ sections! {
         /// Limit for each category of memory held for clients: a fraction of RAM (0.15) or a size
         /// (1GiB) The categories are: unread deliveries; channels and consumers; queues, exchanges
         /// and bindings; an MQTT store.
-        client_memory_max: Watermark = Watermark::Part(150) => memory(),
+        client_memory_max: MemoryWatermark = MemoryWatermark::Part(150) => memory(),
         /// Memory use above which publishers are blocked: a fraction of RAM (0.6) or a size (2GiB)
-        memory_high_watermark: Watermark = Watermark::Part(600) => memory(),
+        memory_high_watermark: MemoryWatermark = MemoryWatermark::Part(600) => memory(),
         /// Free disk space below which publishers are blocked
         disk_free_limit: u64 = 50_000_000 => bytes(0..=i64::MAX),
     }
@@ -432,10 +435,10 @@ sections! {
     }
 }
 
-fn cert_name() -> Vec<Opt<CertName>> {
-    fields!(CertName {
+fn cert_name() -> Vec<Opt<CertUserNameSettings>> {
+    fields!(CertUserNameSettings {
         /// The client certificate field that holds the user name for EXTERNAL
-        from => one_of(CERT_LOGINS).rabbitmq("ssl_cert_login_from", Same),
+        name_source => one_of(CERT_LOGINS).rabbitmq("ssl_cert_login_from", Same),
         /// The type of subject alternative name that holds the user name
         san_type => one_of(SAN_TYPES).rabbitmq("ssl_cert_login_san_type", Same),
         /// Which one of that type, from 0
@@ -446,11 +449,11 @@ fn cert_name() -> Vec<Opt<CertName>> {
 fn queue_rules() -> Vec<Opt<QueueRules>> {
     fields!(QueueRules {
         /// The types that new queues may have
-        types => list("TYPE,...", queue_type),
+        allowed_types => list("TYPE,...", queue_type),
         /// Whether queues may be neither durable nor exclusive
-        transient_nonexclusive => switch().rabbitmq("deprecated_features.permit.transient_nonexcl_queues", Switch),
+        allows_transient_nonexclusive => switch().rabbitmq("deprecated_features.permit.transient_nonexcl_queues", Switch),
         /// Whether a quorum queue may be redeclared as classic
-        relaxed_redeclaration => switch().rabbitmq(
+        allows_relaxed_redeclaration => switch().rabbitmq(
             "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration \
              quorum_relaxed_checks_on_redeclaration",
             Switch,
@@ -465,7 +468,7 @@ fn interceptors() -> Vec<Opt<Interceptors>> {
         /// Whether messages get this node's name
         routing_node => one_of(MODES),
         /// Whether deliveries get their time of sending
-        sent_time => switch(),
+        adds_sent_time => switch(),
     })
 }
 
@@ -493,9 +496,9 @@ impl Limits {
     }
 }
 
-fn in_bytes(limit: Watermark) -> usize {
+fn in_bytes(limit: MemoryWatermark) -> usize {
     limit
-        .bytes(memory_bytes)
+        .limit_bytes(total_memory_bytes)
         .and_then(|bytes| usize::try_from(bytes).ok())
         .unwrap_or(usize::MAX)
 }
@@ -521,14 +524,14 @@ impl Users {
 
 impl Cluster {
     /// The options for the reconciler.
-    pub fn reconciler(&self) -> reconciler::Rules {
-        reconciler::Rules {
+    pub fn reconciler(&self) -> reconciler::ReconcilerOptions {
+        reconciler::ReconcilerOptions {
             is_enabled: self.reconcile,
-            group_size: self.group_size,
+            default_group_size: self.group_size,
             group_size_min: self.group_size_min,
-            moves_max: self.reconcile_moves_max,
-            delay_ms: self.reconcile_delay_ms,
-            replace_after_ms: self.replace_after_ms,
+            concurrent_moves_max: self.reconcile_moves_max,
+            node_uptime_ms_min: self.reconcile_delay_ms,
+            replace_after_downtime_ms: self.replace_after_ms,
         }
     }
 

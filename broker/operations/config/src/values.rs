@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use warren_host::resources::Watermark;
+use warren_host::resources::MemoryWatermark;
 
 /// A value as it was written.
 #[derive(Debug, Clone, PartialEq)]
@@ -258,7 +258,7 @@ pub fn log_directives(level: &str) -> Option<&'static str> {
 }
 
 /// A memory limit. A number with a decimal point is a fraction: `0.6`, `1.0`.
-pub(super) fn watermark(text: &str) -> Result<Watermark, String> {
+pub(super) fn watermark(text: &str) -> Result<MemoryWatermark, String> {
     if !text.contains('.') {
         // Refuse tiny sizes: `60` probably means 60 %. 0 is allowed, as a way to block all
         // publishers.
@@ -266,7 +266,7 @@ pub(super) fn watermark(text: &str) -> Result<Watermark, String> {
             1..WATERMARK_BYTES_MIN => {
                 Err("must be a part from 0.0 to 1.0, or a size of 1MB or more".into())
             }
-            bytes => Ok(Watermark::Bytes(bytes)),
+            bytes => Ok(MemoryWatermark::Bytes(bytes)),
         };
     }
     let part = text
@@ -279,7 +279,7 @@ pub(super) fn watermark(text: &str) -> Result<Watermark, String> {
         clippy::cast_sign_loss,
         reason = "at most a thousand"
     )]
-    Ok(Watermark::Part((part * 1_000.0).round() as u16))
+    Ok(MemoryWatermark::Part((part * 1_000.0).round() as u16))
 }
 
 /// Parses a size: bytes, or a number with KiB, MiB, GiB, TiB (powers of 1,024) or kB, MB, GB, TB

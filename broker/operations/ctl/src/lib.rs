@@ -16,7 +16,7 @@ use serde_json::Value;
 use warren_admin_api::naming;
 use warren_admin_api::{Cause, Failure, MemberRow, ProcessRow, Request};
 use warren_config::{self as config, Address, Config};
-use warren_machines::metadata::policy::{Definition, is_without_effect};
+use warren_machines::metadata::policy::{PolicyDefinition, is_ignored_key};
 
 mod checks;
 pub mod command;
@@ -431,12 +431,12 @@ impl Invocation {
     pub fn warning(&self, rows: &[Value]) -> Option<String> {
         let text = match self.plan.name {
             "set_policy" | "set_operator_policy" => {
-                let definition: Definition =
+                let definition: PolicyDefinition =
                     serde_json::from_str(self.request().name("definition")).ok()?;
                 let idle = definition
                     .keys()
                     .map(String::as_str)
-                    .filter(|key| is_without_effect(key));
+                    .filter(|key| is_ignored_key(key));
                 let idle =
                     Some(idle.collect::<Vec<_>>().join(", ")).filter(|idle| !idle.is_empty())?;
                 format!("the policy is kept, but these of its keys have no effect: {idle}")

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use clap::value_parser;
 use serde_json::Value;
 use warren_admin_api::Cause;
-use warren_machines::auth::is_token;
+use warren_machines::auth::looks_like_jwt;
 
 use super::Exit;
 use super::command::{Command, arg, command};
@@ -57,7 +57,7 @@ pub(super) fn commands() -> Vec<Command> {
         } else if plan.asks_password
             && first
                 .split([' ', '"'])
-                .any(|word| is_token(word.as_bytes()))
+                .any(|word| looks_like_jwt(word.as_bytes()))
         {
             plan.request.set("password", first);
             plan.request.set("user", "");

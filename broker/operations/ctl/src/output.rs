@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use warren_admin_api::{Cause, Request};
-use warren_machines::auth::{Algorithm, PasswordHash};
+use warren_machines::auth::{HashAlgorithm, PasswordHash};
 
 use super::checks::CheckResult;
 use super::format::{Columns, Style, entries, items, line, text, texts};
@@ -260,7 +260,7 @@ pub(super) fn expression(shown: &Shown<'_>) -> Printed {
 /// `-q`.
 pub(super) fn hashed(plan: &Plan) -> Exit {
     let hash = PasswordHash::new(
-        Algorithm::Sha256,
+        HashAlgorithm::Sha256,
         rand::random(),
         plan.request.name("password").as_bytes(),
     );

@@ -517,7 +517,8 @@ fn a_password_is_hashed_without_a_node() {
     let check = |exit: &Exit, line: usize| {
         assert_eq!(exit.status, 0);
         let hash = exit.text.lines().nth(line).unwrap_or_default();
-        let hash = warren_machines::auth::PasswordHash::of_any_algorithm(hash).expect("a hash");
+        let hash =
+            warren_machines::auth::PasswordHash::from_base64_any_algorithm(hash).expect("a hash");
         assert!(hash.verify(b"secret"));
     };
     let told = parse(&["hash_password", "secret"], &[]).expect_err("no call is made");

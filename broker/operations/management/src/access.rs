@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use warren_machines::auth::{Caller, Denial, Question, Rights};
+use warren_machines::auth::{DenialReason, HttpCaller, PermissionCheck, PermissionSource};
 use warren_machines::metadata::{self, Catalog};
-use warren_session::logins::Trace;
+use warren_session::logins::LoginTrace;
 
 use super::Api;
 use super::login::backend_failed;
@@ -60,7 +60,7 @@ impl Access {
     }
 
     /// Whether the user's tags suffice.
-    pub(super) fn check_tags(self, user: &Caller) -> Result<(), Response> {
+    pub(super) fn check_tags(self, user: &HttpCaller) -> Result<(), Response> {
         if !is_manager(user) {
             return Err(Response::not_authorised("Not management user"));
         }
@@ -78,7 +78,7 @@ impl Access {
         refused.map_or(Ok(()), |reason| Err(Response::not_authorised(reason)))
     }
 
-    fn needs_vhost(self, user: &Caller) -> bool {
+    fn needs_vhost(self, user: &HttpCaller) -> bool {
         match self {
             Self::Vhost | Self::Policymaker | Self::PolicymakerOrMonitoring => true,
             Self::VhostOrMonitoring => !is_monitor(user),
@@ -90,7 +90,7 @@ impl Access {
 impl Api {
     /// Checks that the user's tags and permissions suffice for the call. A backend that has to be
     /// asked is asked here about every virtual host that the response may show, so that
-    /// [`Caller::may_see`] need not wait.
+    /// [`HttpCaller::may_see_vhost`] need not wait.
     pub(super) async fn authorize(&self, route: &Route, call: &mut Call) -> Result<(), Response> {
         let in_path = call
             .names
@@ -119,7 +119,9 @@ impl Api {
                 .map_err(|_| backend_failed("too slow for the number of virtual hosts"))??;
         }
         if route.access.needs_vhost(user)
-            && !named.iter().all(|vhost| user.may_see(vhost, &catalog))
+            && !named
+                .iter()
+                .all(|vhost| user.may_see_vhost(vhost, &catalog))
         {
             return Err(Response::missing("Not Found"));
         }
@@ -128,12 +130,13 @@ impl Api {
 
     async fn allowed_vhosts(
         &self,
-        user: &Caller,
+        user: &HttpCaller,
         vhosts: Vec<String>,
     ) -> Result<BTreeSet<String>, Response> {
         let ask = |vhost: String| async move {
             (
-                self.check(user, &vhost, Question::Vhost(user.peer)).await,
+                self.check(user, &vhost, PermissionCheck::Vhost(user.client_address))
+                    .await,
                 vhost,
             )
         };
@@ -144,7 +147,7 @@ impl Api {
         while let Some((answer, vhost)) = answers.next().await {
             match answer {
                 Ok(()) => drop(allowed.insert(vhost)),
-                Err(Denial::Failed(reason)) => failure = Some(reason),
+                Err(DenialReason::NoUsableAnswer(reason)) => failure = Some(reason),
                 Err(_) => {}
             }
         }
@@ -157,14 +160,14 @@ impl Api {
     /// Fails unless the user may read the queue.
     pub(super) async fn check_read(
         &self,
-        user: &Caller,
+        user: &HttpCaller,
         vhost: &str,
         queue: &str,
     ) -> Result<(), Response> {
         self.check_all(
             user,
             vhost,
-            &[Question::Queue(metadata::Access::Read, queue)],
+            &[PermissionCheck::Queue(metadata::Access::Read, queue)],
         )
         .await
     }
@@ -172,16 +175,19 @@ impl Api {
     /// Fails unless the user may enter the virtual host, and has all these permissions there.
     pub async fn check_all(
         &self,
-        user: &Caller,
+        user: &HttpCaller,
         vhost: &str,
-        all: &[Question<&str>],
+        all: &[PermissionCheck<&str>],
     ) -> Result<(), Response> {
-        for question in [Question::Vhost(user.peer)].iter().chain(all) {
+        for question in [PermissionCheck::Vhost(user.client_address)]
+            .iter()
+            .chain(all)
+        {
             self.check(user, vhost, *question)
                 .await
                 .map_err(|denial| match denial {
-                    Denial::Failed(reason) => backend_failed(&reason),
-                    Denial::Refused(_) | Denial::Disclosed(_) => {
+                    DenialReason::NoUsableAnswer(reason) => backend_failed(&reason),
+                    DenialReason::Refused(_) | DenialReason::RefusedWithPublicReason(_) => {
                         Response::not_authorised("Access refused.")
                     }
                 })?;
@@ -191,53 +197,53 @@ impl Api {
 
     async fn check(
         &self,
-        user: &Caller,
+        user: &HttpCaller,
         vhost: &str,
-        question: Question<&str>,
-    ) -> Result<(), Denial> {
+        question: PermissionCheck<&str>,
+    ) -> Result<(), DenialReason> {
         self.admin
             .logins()
-            .ask(
+            .check_permission(
                 self.admin.view(),
                 &user.principal,
                 vhost,
                 question,
-                &Trace::default(),
+                &LoginTrace::default(),
             )
             .await
     }
 }
 
 /// Whether the user's requests may have to wait for a backend's server.
-pub(super) fn is_remote(user: &Caller) -> bool {
-    matches!(user.principal.rights, Rights::Remote(_))
+pub(super) fn is_remote(user: &HttpCaller) -> bool {
+    matches!(user.principal.rights, PermissionSource::Remote(_))
 }
 
-fn is_manager(user: &Caller) -> bool {
+fn is_manager(user: &HttpCaller) -> bool {
     let tags = ["management", "policymaker", "monitoring", "administrator"];
     tags.iter().any(|tag| user.has_tag(tag))
 }
 
 /// Whether the user may see other users' objects, such as their connections.
-pub(super) fn is_monitor(user: &Caller) -> bool {
+pub(super) fn is_monitor(user: &HttpCaller) -> bool {
     user.has_tag("monitoring") || is_administrator(user)
 }
 
-fn is_policymaker(user: &Caller) -> bool {
+fn is_policymaker(user: &HttpCaller) -> bool {
     user.has_tag("policymaker") || is_administrator(user)
 }
 
-pub(super) fn is_administrator(user: &Caller) -> bool {
+pub(super) fn is_administrator(user: &HttpCaller) -> bool {
     user.has_tag("administrator")
 }
 
 /// Whether the user may see the virtual host itself and its totals.
-pub(super) fn may_list(user: &Caller, vhost: &str, catalog: &Catalog) -> bool {
-    is_monitor(user) || user.may_see(vhost, catalog)
+pub(super) fn may_list(user: &HttpCaller, vhost: &str, catalog: &Catalog) -> bool {
+    is_monitor(user) || user.may_see_vhost(vhost, catalog)
 }
 
 /// The authenticated user, or 401.
-pub fn user_of(call: &Call) -> Result<&Caller, Response> {
+pub fn user_of(call: &Call) -> Result<&HttpCaller, Response> {
     let login = call.login.as_ref();
     login
         .map(|login| &login.user)

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use serde_json::json;
-use warren_machines::auth::{Algorithm, BackendKind, PasswordHash};
-use warren_machines::metadata::{AddUser, Change, USER_LIMITS};
+use warren_machines::auth::{BackendKind, HashAlgorithm, PasswordHash};
+use warren_machines::metadata::{AddUser, Change, USER_LIMIT_NAMES};
 use warren_model::name::UserName;
 
 use super::access::{is_administrator, is_monitor, user_of};
@@ -34,11 +34,11 @@ async fn password(api: &Api, fields: &Fields) -> Result<Option<PasswordHash>, Re
             let name = fields.text("hashing_algorithm")?;
             let algorithm = match name {
                 "" => None,
-                name => Some(Algorithm::from_name(name).ok_or_else(|| {
+                name => Some(HashAlgorithm::from_name(name).ok_or_else(|| {
                     Response::bad_request(format!("{name} is not a known hashing_algorithm"))
                 })?),
             };
-            let read = PasswordHash::imported(algorithm, hash);
+            let read = PasswordHash::from_definitions(algorithm, hash);
             read.map_err(|_| Response::bad_request("password_hash is not base64"))
         }
     }
@@ -109,7 +109,7 @@ pub(super) async fn limits(api: Rc<Api>, call: Call) -> Handled {
     if named.is_empty() && !is_administrator(asking) {
         return Err(Response::not_authorised("Not administrator user"));
     }
-    if !named.is_empty() && !is_monitor(asking) && !asking.is(BackendKind::Internal, named) {
+    if !named.is_empty() && !is_monitor(asking) && !asking.is_user(BackendKind::Internal, named) {
         return Err(Response::not_authorised(
             "User not authorised to access object",
         ));
@@ -119,7 +119,7 @@ pub(super) async fn limits(api: Rc<Api>, call: Call) -> Handled {
 
 pub(super) async fn set_limit(api: Rc<Api>, call: Call) -> Handled {
     api.check_path(&call)?;
-    let limits = json!({call.name("limit"): limit_value(&call, USER_LIMITS)?});
+    let limits = json!({call.name("limit"): limit_value(&call, USER_LIMIT_NAMES)?});
     api.change(
         &call,
         call.request("set_user_limits").with("definition", limits),

@@ -11,8 +11,8 @@ use futures_util::future::LocalBoxFuture;
 use tokio::sync::oneshot;
 use warren_admin::actions::Receiver;
 use warren_admin_api::{Cause, Failure, Request, Rows};
-use warren_directory::contain::contain_future;
-use warren_machines::auth::{Caller, Principal};
+use warren_directory::contain::catch_future_panic;
+use warren_machines::auth::{HttpCaller, Principal};
 
 use super::body::ChunkSink;
 use super::console::replay;
@@ -26,7 +26,7 @@ pub(super) async fn serve(api: Rc<Api>, mut actions_rx: Receiver) {
     while let Some((call, result_tx)) = actions_rx.recv().await {
         let api = api.clone();
         actix_rt::spawn(async move {
-            match contain_future(perform(api, call)).await {
+            match catch_future_panic(perform(api, call)).await {
                 // Ignore a failed send: the operator may have stopped waiting.
                 Ok(result) => drop(result_tx.send(result)),
                 Err(panic) => tracing::error!(%panic, "an operator's request has crashed"),
@@ -42,8 +42,8 @@ async fn perform(api: Rc<Api>, request: Request) -> Rows {
     let no_user = || Failure::new(Cause::NoUser, format!("User \"{name}\" does not exist"));
     let named = |key| Some((key, request.optional(key)?.to_owned()));
     let (catalog, peer) = (api.admin.catalog(), Ipv4Addr::LOCALHOST.into());
-    let user = Caller::new(
-        Principal::local(catalog.user(name).ok_or_else(no_user)?.name.clone()),
+    let user = HttpCaller::new(
+        Principal::internal_user(catalog.user(name).ok_or_else(no_user)?.name.clone()),
         peer,
         &catalog,
     );

@@ -211,12 +211,12 @@ pub(super) async fn bind(api: Rc<Api>, call: Call) -> Handled {
     let (key, arguments) = (routing_key.as_str(), &arguments);
     api.ask(
         &call,
-        Request::Bind {
+        Request::SetBinding {
             source: &source,
             destination,
             key,
             arguments,
-            is_bound: true,
+            should_exist: true,
         },
     )
     .await?;
@@ -227,16 +227,16 @@ pub(super) async fn unbind(api: Rc<Api>, call: Call) -> Handled {
     let Bound::Declared(binding) = named(&api, &call)? else {
         return Err(Response::not_authorised("Access refused."));
     };
-    let (destination, arguments) = (binding.destination.clone(), binding.arguments.unpack());
+    let (destination, arguments) = (binding.destination.clone(), binding.arguments.decode());
     let (key, arguments) = (binding.routing_key.as_str(), &arguments);
     api.ask(
         &call,
-        Request::Bind {
+        Request::SetBinding {
             source: &binding.source,
             destination,
             key,
             arguments,
-            is_bound: false,
+            should_exist: false,
         },
     )
     .await?;

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use serde_json::json;
-use warren_bridge::definition::{SHOVEL, without_secrets};
+use warren_bridge::definition::{SHOVEL_COMPONENT, without_secrets};
 
 use super::Api;
 use super::request::Call;
@@ -12,10 +12,10 @@ use super::response::{Handled, Response};
 pub(super) async fn shovel(api: Rc<Api>, call: Call) -> Handled {
     let (catalog, vhost, name) = (api.admin.catalog(), call.name("vhost"), call.name("shovel"));
     let parameter = catalog
-        .parameter(vhost, SHOVEL, name)
+        .parameter(vhost, SHOVEL_COMPONENT, name)
         .ok_or_else(Response::not_found)?;
     let value = without_secrets(serde_json::from_str(&parameter.value).unwrap_or_default());
-    let row = json!({"value": value, "vhost": vhost, "component": SHOVEL, "name": name});
+    let row = json!({"value": value, "vhost": vhost, "component": SHOVEL_COMPONENT, "name": name});
     Ok(Response::json(&row))
 }
 
@@ -24,7 +24,7 @@ pub(super) async fn delete_shovel(api: Rc<Api>, call: Call) -> Handled {
     if api
         .admin
         .catalog()
-        .parameter(call.name("vhost"), SHOVEL, call.name("shovel"))
+        .parameter(call.name("vhost"), SHOVEL_COMPONENT, call.name("shovel"))
         .is_some()
     {
         api.admin.perform(call.request("delete_shovel")).await?;

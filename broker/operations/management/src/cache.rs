@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Duration, Instant};
 use warren_admin::NodeFacts;
 use warren_admin::queue_row::Replicas;
-use warren_directory::contain::contain_future;
+use warren_directory::contain::catch_future_panic;
 
 use super::body::{self, ChunkSink};
 use super::response::{Handled, Response};
@@ -131,7 +131,7 @@ impl<T: 'static> CachedQuery<T> {
         if self.querying.try_lock().is_ok() {
             let cached = self.clone();
             actix_rt::spawn(async move {
-                if let Err(panic) = contain_future(cached.get(query)).await {
+                if let Err(panic) = catch_future_panic(cached.get(query)).await {
                     tracing::error!(%panic, "the refresh of the queues' statistics has crashed");
                 }
             });

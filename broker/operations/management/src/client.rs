@@ -1,8 +1,8 @@
 //! The session in which the HTTP API executes a user's requests, and the checks that a protocol's
 //! encoding would make.
 
-use warren_machines::auth::Caller;
-use warren_model::message::Invalid;
+use warren_machines::auth::HttpCaller;
+use warren_model::message::InvalidProperties;
 use warren_model::types::{ShortStr, Table};
 use warren_session::internal::Client;
 use warren_session::session::{Limits, Reason, Refusal};
@@ -13,7 +13,7 @@ use super::Api;
 const PROPERTIES_OFFSET: usize = 12;
 
 /// Opens a session of the requesting user.
-pub(super) async fn open(api: &Api, user: &Caller, vhost: &str) -> Result<Client, Refusal> {
+pub(super) async fn open(api: &Api, user: &HttpCaller, vhost: &str) -> Result<Client, Refusal> {
     let sessions = &api.budget_of(user).sessions;
     let closed = |error| {
         Refusal::new(
@@ -21,10 +21,10 @@ pub(super) async fn open(api: &Api, user: &Caller, vhost: &str) -> Result<Client
             format!("the node does not serve clients: {error}"),
         )
     };
-    let permit = sessions.admit().await.map_err(closed)?;
+    let permit = sessions.acquire_permit().await.map_err(closed)?;
     Client::open(
         sessions.shared(),
-        (user.principal.clone(), user.peer),
+        (user.principal.clone(), user.client_address),
         vhost,
         Some(permit),
     )
@@ -46,7 +46,7 @@ pub(super) fn short(text: &str) -> Result<ShortStr, Refusal> {
 pub(super) fn check_arguments(arguments: &Table, limits: &Limits) -> Result<(), Refusal> {
     let encoded = arguments.to_bytes();
     check_encoded_len("arguments", encoded.len(), limits)?;
-    Table::decode(&encoded).map_err(Invalid::from)?;
+    Table::decode(&encoded).map_err(InvalidProperties::from)?;
     Ok(())
 }
 

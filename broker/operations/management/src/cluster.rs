@@ -9,11 +9,12 @@ use warren_admin::{NodeFacts, login_row};
 use warren_admin_api::{Listener, Request, deprecated};
 use warren_cluster::NodeId;
 use warren_config::plugins::BUILT_IN;
-use warren_directory::contain::contain_future;
+use warren_directory::contain::catch_future_panic;
 use warren_directory::statistics::{
-    HTTP, Host, LoginSource, Logins, Reading, RowKind, Spans, Sums,
+    HTTP_PROTOCOL_LABEL, Host, LoginSource, Logins, Reading, RowKind, SampleRanges,
+    StatisticsTotals,
 };
-use warren_machines::auth::{Algorithm, PasswordHash};
+use warren_machines::auth::{HashAlgorithm, PasswordHash};
 use warren_model::RABBITMQ_VERSION;
 use warren_model::exchange::Kind;
 
@@ -93,16 +94,21 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
         .map(|vhost| catalog.exchange_count(&vhost.name))
         .sum();
     let nodes = api.caches.node_facts.get(api.admin.node_facts());
-    let (nodes, metrics) = join(nodes, api.admin.statistics::<Sums>(RowKind::Node, spans)).await;
-    let mut totals = Sums::default();
+    let (nodes, metrics) = join(
+        nodes,
+        api.admin
+            .statistics::<StatisticsTotals>(RowKind::Node, spans),
+    )
+    .await;
+    let mut totals = StatisticsTotals::default();
     for (_, node) in metrics.iter() {
         totals.add(node);
     }
     if !is_monitor(user) || only.is_some() {
         let vhosts = api.vhost_metrics(spans).await;
-        totals = Sums {
+        totals = StatisticsTotals {
             churn: totals.churn,
-            ..Sums::default()
+            ..StatisticsTotals::default()
         };
         seen.iter()
             .filter_map(|vhost| vhosts.get(vhost.name.as_str()))
@@ -110,9 +116,9 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
     }
     if !is_monitor(user) {
         // Count only the connections that the user may see.
-        let mut own = api.admin.connections(false, Spans::default()).await;
+        let mut own = api.admin.connections(false, SampleRanges::default()).await;
         own.retain(|connection| {
-            is_meant(connection.vhost.as_str()) && user.is(connection.realm, &connection.user)
+            is_meant(connection.vhost.as_str()) && user.is_user(connection.realm, &connection.user)
         });
         totals.clients.connections = own.len() as u64;
         totals.clients.channels = own.iter().map(|connection| connection.channel_count).sum();
@@ -170,13 +176,14 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
 }
 
 /// A node's name and, if it responds, its status and statistics.
-type Node = (String, Option<(NodeFacts, Sums)>);
+type Node = (String, Option<(NodeFacts, StatisticsTotals)>);
 
 async fn all_nodes(api: &Api, call: &Call) -> Result<Vec<Node>, Response> {
     let spans = statistics::spans(call)?;
     let (facts, metrics) = join(
         api.admin.node_facts(),
-        api.admin.statistics::<Sums>(RowKind::Node, spans),
+        api.admin
+            .statistics::<StatisticsTotals>(RowKind::Node, spans),
     )
     .await;
     let by_name: BTreeMap<_, _> = api
@@ -358,7 +365,7 @@ pub(super) async fn relative_memory(api: Rc<Api>, call: Call) -> Handled {
 
 pub(super) async fn whoami(_: Rc<Api>, call: Call) -> Handled {
     let user = user_of(&call)?;
-    let (name, is_internal) = (&user.principal.name, user.principal.is_local());
+    let (name, is_internal) = (&user.principal.name, user.principal.is_internal_user());
     Ok(Response::json(
         &json!({"name": name, "tags": user.tags, "is_internal_user": is_internal}),
     ))
@@ -426,7 +433,7 @@ async fn logins(api: &Api, call: &Call) -> Result<Vec<(LoginSource, Logins)>, Re
     let (node, rows) = (
         node_id(api, call)?,
         api.admin
-            .statistics(RowKind::Logins, Spans::default())
+            .statistics(RowKind::Logins, SampleRanges::default())
             .await,
     );
     Ok(rows
@@ -437,15 +444,18 @@ async fn logins(api: &Api, call: &Call) -> Result<Vec<(LoginSource, Logins)>, Re
 
 pub(super) async fn auth_attempts(api: Rc<Api>, call: Call) -> Handled {
     let sources = logins(&api, &call).await?;
-    let row = |protocol| login_row(protocol, None, Logins::with_protocol(protocol, &sources));
+    let row = |protocol| login_row(protocol, None, Logins::sum_for_protocol(protocol, &sources));
     let served = api
         .admin
         .own_statistics()
-        .protocols()
+        .protocol_totals()
         .into_iter()
         .map(|(label, _)| label);
     Ok(Response::json(
-        &std::iter::once(HTTP).chain(served).map(row).collect(),
+        &std::iter::once(HTTP_PROTOCOL_LABEL)
+            .chain(served)
+            .map(row)
+            .collect(),
     ))
 }
 
@@ -466,7 +476,7 @@ pub(super) async fn reset_auth_attempts(api: Rc<Api>, call: Call) -> Handled {
 
 pub(super) async fn hash_password(_: Rc<Api>, call: Call) -> Handled {
     let hash = PasswordHash::new(
-        Algorithm::Sha256,
+        HashAlgorithm::Sha256,
         rand::random(),
         call.name("password").as_bytes(),
     );
@@ -485,7 +495,7 @@ pub(super) async fn reset(api: Rc<Api>, call: Call) -> Handled {
 pub(super) async fn rebalance(api: Rc<Api>, _: Call) -> Handled {
     need_majority(&api)?;
     actix_rt::spawn(async move {
-        match contain_future(api.admin.perform(Request::new("rebalance"))).await {
+        match catch_future_panic(api.admin.perform(Request::new("rebalance"))).await {
             Ok(Ok(_)) => {}
             Ok(Err(failure)) => tracing::warn!(
                 reason = failure.text,

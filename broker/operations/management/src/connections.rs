@@ -14,9 +14,10 @@ use warren_admin::definitions::arguments::to_json;
 use warren_admin::queue_row::{QueueRow, Replicas};
 use warren_admin_api::Arguments;
 use warren_directory::directory::Consumer;
-use warren_directory::statistics::{Item, Messages, Reading, RowKind, Spans};
-use warren_machines::auth::{BackendKind, Caller};
+use warren_directory::statistics::{Item, Messages, Reading, RowKind, SampleRanges};
+use warren_machines::auth::{BackendKind, HttpCaller};
 use warren_machines::metadata::{Catalog, Queue};
+use warren_proto::GroupId;
 use warren_proto::record::SessionId;
 use warren_session::session::describe::{ChannelInfo, ConnectionInfo};
 
@@ -35,7 +36,7 @@ pub(super) type Clients = BTreeMap<SessionId, ConnectionInfo>;
 
 pub(super) async fn clients(api: &Api) -> Clients {
     api.admin
-        .connections(false, Spans::default())
+        .connections(false, SampleRanges::default())
         .await
         .into_iter()
         .map(|one| (one.session, one))
@@ -47,10 +48,10 @@ fn check_access(
     call: &Call,
     realm: BackendKind,
     owner: &str,
-    is_privileged: fn(&Caller) -> bool,
+    is_privileged: fn(&HttpCaller) -> bool,
 ) -> Result<(), Response> {
     let user = user_of(call)?;
-    if is_privileged(user) || user.is(realm, owner) {
+    if is_privileged(user) || user.is_user(realm, owner) {
         return Ok(());
     }
     Err(Response::not_authorised(
@@ -76,7 +77,7 @@ pub async fn visible(
     // A connection that has not logged in yet has no owner.
     all.retain(|one| {
         (vhost.is_empty() || one.vhost == vhost)
-            && (is_monitor(user) || user.is(one.realm, &one.user))
+            && (is_monitor(user) || user.is_user(one.realm, &one.user))
     });
     all.sort_by(|one, other| (&one.vhost, &one.name).cmp(&(&other.vhost, &other.name)));
     Ok(all)
@@ -86,7 +87,7 @@ async fn named(
     api: &Api,
     call: &Call,
     with_channels: bool,
-    spans: Spans,
+    spans: SampleRanges,
 ) -> Result<ConnectionInfo, Response> {
     let mut all = api
         .admin
@@ -148,7 +149,7 @@ fn reason(call: &Call) -> String {
 }
 
 pub async fn close(api: Rc<Api>, call: Call) -> Handled {
-    let row = named(&api, &call, false, Spans::default()).await?;
+    let row = named(&api, &call, false, SampleRanges::default()).await?;
     check_access(&call, row.realm, &row.user, is_administrator)?;
     if row.state == DOWN {
         return Err(Response::unavailable(format!(
@@ -185,7 +186,11 @@ pub(super) async fn close_of_user(api: Rc<Api>, call: Call) -> Handled {
 pub(super) async fn sessions(api: Rc<Api>, call: Call) -> Handled {
     let rows = api
         .admin
-        .sessions(named(&api, &call, false, Spans::default()).await?.session)
+        .sessions(
+            named(&api, &call, false, SampleRanges::default())
+                .await?
+                .session,
+        )
         .await;
     list::answer(
         &call,
@@ -270,7 +275,7 @@ async fn items(
                 session: session.id,
                 number,
             },
-            Spans::default(),
+            SampleRanges::default(),
         )
         .await;
     let own = rows
@@ -278,7 +283,7 @@ async fn items(
         .filter_map(|(node, row)| (node == session.node).then_some(row));
     let (mut publishes, mut deliveries) = (Vec::new(), Vec::new());
     for (item, counted) in BTreeMap::<Item, Messages>::from_iter(own) {
-        let stats = Reading::of(counted).to_json();
+        let stats = Reading::from_values(counted).to_json();
         if let Item::Exchange(name) = item {
             publishes.push(json!({"exchange": {"name": name, "vhost": vhost}, "stats": stats}));
         } else if let Item::Queue(group) = item
@@ -337,7 +342,7 @@ async fn consumed_replicas(
     queues: &[&Arc<Queue>],
 ) -> Result<Rc<Replicas>, Response> {
     let leaders = api.leaders_of(call, queues).await?;
-    let is_consumed = |group: &u64| {
+    let is_consumed = |group: &GroupId| {
         leaders
             .get(group)
             .is_none_or(|(_, metrics)| metrics.gauges.consumers > 0)
@@ -367,7 +372,9 @@ fn consumers_of<'a>(
 pub(super) async fn consumers(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let (vhosts, user) = (queues::vhosts(&catalog, &call)?, user_of(&call)?);
-    let seen = vhosts.iter().filter(|vhost| user.may_see(vhost, &catalog));
+    let seen = vhosts
+        .iter()
+        .filter(|vhost| user.may_see_vhost(vhost, &catalog));
     let queues: Vec<_> = seen.flat_map(|vhost| catalog.queues(vhost)).collect();
     let (clients, replicas) = (
         clients(&api).await,

@@ -8,7 +8,7 @@ use warren_admin_api::Front;
 use warren_admin_api::topology::{EXCHANGES, ListedExchange};
 use warren_machines::metadata::Exchange;
 use warren_session::session::Request;
-use warren_session::session::topology::NewExchange;
+use warren_session::session::topology::ExchangeDeclaration;
 
 use super::client::short;
 use super::objects::fields;
@@ -83,7 +83,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
         kind => kind,
     };
     let (name, kind, arguments) = (short(name)?, short(kind)?, api.arguments(&fields)?);
-    let new = NewExchange {
+    let new = ExchangeDeclaration {
         name: &name,
         kind: &kind,
         durable: fields.flag("durable")?,

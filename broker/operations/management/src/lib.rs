@@ -17,9 +17,9 @@
 //! nodes.
 
 use warren_admin::Admin;
-use warren_admin::definitions::arguments::from_json;
+use warren_admin::definitions::arguments::table_from_json;
 use warren_config::{Config, HttpRules};
-use warren_machines::auth::Caller;
+use warren_machines::auth::HttpCaller;
 use warren_model::types::Table;
 use warren_net::listener::InternalSessions;
 use warren_session::internal::Client;
@@ -102,7 +102,7 @@ impl Api {
         }
     }
 
-    fn budget_of(&self, user: &Caller) -> &Budget {
+    fn budget_of(&self, user: &HttpCaller) -> &Budget {
         if access::is_remote(user) {
             &self.remote_budget
         } else {
@@ -117,7 +117,7 @@ impl Api {
     /// Converts the `arguments` field of a request to declare or bind into an AMQP table, and
     /// checks its size.
     fn arguments(&self, fields: &Fields) -> Result<Table, Response> {
-        let arguments = from_json(&fields.object("arguments")?)
+        let arguments = table_from_json(&fields.object("arguments")?)
             .map_err(|error| Response::bad_request(error.to_string()))?;
         client::check_arguments(&arguments, self.limits())?;
         Ok(arguments)
@@ -135,7 +135,7 @@ impl Api {
     /// Executes one request as the requesting user, in the virtual host from the path.
     async fn ask(&self, call: &Call, request: Request<'_>) -> Result<(), Refusal> {
         let mut client = self.client(call, call.name("vhost")).await?;
-        client.ask(request).await?;
+        client.request(request).await?;
         client.close().await?;
         self.caches.invalidate();
         Ok(())

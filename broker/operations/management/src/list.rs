@@ -101,7 +101,7 @@ pub(super) async fn search(
 /// Matches a client's expression against one name; `None` if that takes too long.
 pub(super) fn try_match(pattern: &Pattern, name: &str) -> Option<bool> {
     pattern
-        .try_match(name, MATCH_STEPS_MAX)
+        .match_within_budget(name, MATCH_STEPS_MAX)
         .map(|result| result.is_match)
 }
 

@@ -11,10 +11,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use warren_directory::clock;
 use warren_machines::auth::{
-    BackendKind, Caller, Credentials, Denial, Password, Principal, may_connect_from,
+    BackendKind, Credentials, DenialReason, HttpCaller, Password, Principal, may_connect_from,
 };
 use warren_machines::metadata::User;
-use warren_session::logins::Trace;
+use warren_session::logins::LoginTrace;
 
 use super::Api;
 use super::response::Response;
@@ -23,7 +23,7 @@ use super::sign_in::{self, sealed};
 /// The authenticated user of a request.
 #[derive(Clone, Debug)]
 pub(super) struct Login {
-    pub(super) user: Caller,
+    pub(super) user: HttpCaller,
     /// The user's entry, if the user table alone has accepted a password. It is read before the
     /// password is checked. Otherwise, if the password changes meanwhile, the old one could get a
     /// token that is bound to the new one.
@@ -73,10 +73,10 @@ impl Api {
             .map_or(name.as_str(), |principal| principal.name.as_str());
         self.admin
             .own_statistics()
-            .http_login(peer, counted, outcome.is_ok());
+            .count_http_login(peer, counted, outcome.is_ok());
         let principal = outcome.map_err(|error| refused_because(peer, &error.to_string()))?;
         Ok(Login {
-            account: account.filter(|_| principal.is_only_local()),
+            account: account.filter(|_| principal.is_fully_internal_user()),
             user: self.admit(principal, peer)?,
         })
     }
@@ -95,7 +95,7 @@ impl Api {
                 .http_chain
                 .contains(&BackendKind::Internal.into());
             return is_in_chain
-                .then(|| Principal::local(user.name.clone()))
+                .then(|| Principal::internal_user(user.name.clone()))
                 .ok_or_else(refused);
         }
         if let Some(sealed::Token {
@@ -123,7 +123,7 @@ impl Api {
             .map_or("", |principal| principal.name.as_str());
         self.admin
             .own_statistics()
-            .http_login(peer, counted, outcome.is_ok());
+            .count_http_login(peer, counted, outcome.is_ok());
         outcome
     }
 
@@ -137,23 +137,28 @@ impl Api {
         let (logins, mut last) = (self.admin.logins(), None);
         for pair in logins.http_chain.iter().filter(|pair| pair.authn == authn) {
             match logins
-                .try_pair(self.admin.view(), *pair, credentials, &Trace::default())
+                .try_backend_pair(
+                    self.admin.view(),
+                    *pair,
+                    credentials,
+                    &LoginTrace::default(),
+                )
                 .await
             {
                 Ok(principal) => return Ok(principal),
-                Err(_) if matches!(last, Some(Denial::Failed(_))) => {}
+                Err(_) if matches!(last, Some(DenialReason::NoUsableAnswer(_))) => {}
                 Err(error) => last = Some(error.denial),
             }
         }
         Err(match last {
-            Some(Denial::Failed(reason)) => backend_failed(&reason),
-            Some(denial) => refused_because(credentials.peer, &denial.to_string()),
+            Some(DenialReason::NoUsableAnswer(reason)) => backend_failed(&reason),
+            Some(denial) => refused_because(credentials.client_address, &denial.to_string()),
             None => refused(),
         })
     }
 
     /// Checks what the chain leaves to its callers.
-    pub(super) fn admit(&self, principal: Principal, peer: IpAddr) -> Result<Caller, Response> {
+    pub(super) fn admit(&self, principal: Principal, peer: IpAddr) -> Result<HttpCaller, Response> {
         if principal.has_expired(clock::now_ms()) {
             return Err(refused());
         }
@@ -162,21 +167,21 @@ impl Api {
                 "User can only log in via localhost",
             ));
         }
-        Ok(Caller::new(principal, peer, &self.admin.catalog()))
+        Ok(HttpCaller::new(principal, peer, &self.admin.catalog()))
     }
 }
 
 pub(super) fn credentials(
-    peer: IpAddr,
+    client_address: IpAddr,
     vhost: Option<&str>,
     user: &str,
     secret: &str,
 ) -> Credentials {
     Credentials {
-        peer,
+        client_address,
         user: user.to_owned(),
         password: Some(Password(secret.into())),
-        is_http: true,
+        is_http_api_login: true,
         vhost: vhost.map(str::to_owned),
         client_id: None,
     }

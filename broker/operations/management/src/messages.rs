@@ -7,13 +7,13 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use warren_admin::browse::Contents;
-use warren_admin::definitions::arguments::{from_json, properties_to_json};
+use warren_admin::definitions::arguments::{properties_to_json, table_from_json};
 use warren_admin::sections;
 use warren_directory::budget::{HeldMemory, NodeMemory};
 use warren_model::types::Properties;
 use warren_proto::record::Outcome as Settlement;
-use warren_session::internal::Outgoing;
-use warren_session::session::{Confirm, Reason, Refusal, Tags};
+use warren_session::internal::OutgoingMessage;
+use warren_session::session::{Confirm, Reason, Refusal, TagSelection};
 
 use super::Api;
 use super::body::{CHUNK_LEN, ChunkSink};
@@ -77,15 +77,15 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Handled {
     let properties = properties.map(|properties| properties.to_bytes());
     let len = properties.as_ref().map_or(0, |encoded| encoded.len());
     check_encoded_len("properties", len, api.limits()).map_err(in_full)?;
-    let message = Outgoing {
+    let message = OutgoingMessage {
         exchange: short(exchange).map_err(in_full)?,
         routing_key: short(routing_key).map_err(in_full)?,
         properties,
         body,
-        forwarded: None,
+        forwarding: None,
     };
     let routed = client.publish(&message).await.map_err(in_full)?;
-    if let Confirm::Nack { .. } = client.confirm().await.map_err(in_full)? {
+    if let Confirm::Nack { .. } = client.next_confirm().await.map_err(in_full)? {
         return Err(if api.admin.has_majority() {
             in_full(Refusal::new(
                 Reason::PreconditionFailed,
@@ -122,7 +122,7 @@ fn properties(fields: &Fields) -> Result<Properties, Response> {
     let headers = match fields.get("headers") {
         None => None,
         Some(_) => Some(
-            from_json(&fields.object("headers")?)
+            table_from_json(&fields.object("headers")?)
                 .map_err(|error| Response::bad_request(error.to_string()))?,
         ),
     };
@@ -192,7 +192,7 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Handled {
         }
     };
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
-    let mut fetched = Fetched::new(api.limits().unread.clone());
+    let mut fetched = Fetched::new(api.limits().output_budget.clone());
     for _ in 0..count {
         let Some(got) = client
             .get(queue, settlement.is_none())
@@ -212,7 +212,7 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Handled {
         }
     }
     if let Some(outcome) = settlement {
-        client.settle(Tags::All, outcome).map_err(in_full)?;
+        client.settle(TagSelection::All, outcome).map_err(in_full)?;
     }
     client.close().await.map_err(in_full)?;
     api.caches.invalidate();
@@ -289,7 +289,7 @@ impl Fetched {
         self.len > BYTES_MAX
             || self
                 .unread
-                .share()
+                .fair_share_bytes()
                 .is_some_and(|share| self.unread.bytes() > share)
     }
 

@@ -19,16 +19,17 @@ use std::sync::Arc;
 use regex::bytes::{RegexSet, RegexSetBuilder};
 use warren_admin::bridges::Listed;
 use warren_admin::clients::{channel_pid, pid};
-use warren_bridge::definition::Job;
+use warren_bridge::definition::BridgeKind;
 use warren_cluster::GroupId;
 use warren_directory::statistics::{
-    HTTP, Item, Items, LoginSource, Logins, Messages, QueueReport, SIZES, Spans, Statistics,
+    HTTP_PROTOCOL_LABEL, Item, ItemizedCounts, LoginSource, Logins, Messages, QueueReport,
+    SIZE_BUCKET_BOUNDS, SampleRanges, Statistics,
 };
-use warren_machines::base::Balance;
-use warren_machines::metadata::{Catalog, Exchange, Purpose, Queue};
+use warren_machines::base::MessageBalance;
+use warren_machines::metadata::{Catalog, Exchange, Queue, QueuePurpose};
 use warren_model::RABBITMQ_VERSION;
-use warren_model::name::node_id;
-use warren_proto::record::Exit;
+use warren_model::name::node_id_from_name;
+use warren_proto::record::RemovalReason;
 
 use self::families::*;
 use self::text::{Number, Text, labels};
@@ -41,8 +42,9 @@ use super::{Api, list};
 mod families;
 mod text;
 
-/// The `le` labels for the buckets of [`SIZES`], and `+Inf`. Dashboards compare them as text.
-const SIZE_TEXTS: [&str; SIZES.len() + 1] = [
+/// The `le` labels for the buckets of [`SIZE_BUCKET_BOUNDS`], and `+Inf`. Dashboards compare them
+/// as text.
+const SIZE_TEXTS: [&str; SIZE_BUCKET_BOUNDS.len() + 1] = [
     "100.0", "1000.0", "10000.0", "100000.0", "1e+06", "1e+07", "5e+07", "1e+08", "+Inf",
 ];
 /// RabbitMQ's names for queue types and dead-letter strategies, indexed like the arrays in the
@@ -205,7 +207,7 @@ fn enables_unicode(text: &str) -> bool {
 /// Renders the selected metrics. Per-object scrapes of many queues are cached and rendered one at a
 /// time.
 pub(super) async fn write(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) -> Handled {
-    let queues = api.admin.own_statistics().queue_sum().gauges.queues;
+    let queues = api.admin.own_statistics().queue_totals().gauges.queues;
     if !wanted.per_object || queues <= UNCACHED_QUEUES_MAX as u64 {
         return render(api, wanted, outlet).await;
     }
@@ -221,7 +223,10 @@ async fn render(api: Rc<Api>, mut wanted: Selection, outlet: ChunkSink) -> Handl
     let (admin, catalog, statistics) =
         (&api.admin, api.admin.catalog(), api.admin.own_statistics());
     wanted.find_queues(&catalog).await?;
-    let (sums, queues) = (statistics.node(Spans::default()), statistics.queue_sum());
+    let (sums, queues) = (
+        statistics.node_totals(SampleRanges::default()),
+        statistics.queue_totals(),
+    );
     let node = Node {
         admin: admin.clone(),
         facts: admin.own_facts(),
@@ -414,7 +419,8 @@ impl Scrape<'_> {
     /// Writes the metrics of no family: waits, peers, and the message counters by protocol, queue
     /// type and size.
     async fn ungrouped(&mut self) {
-        self.text.append(&warren_directory::metrics::text());
+        self.text
+            .append(&warren_directory::metrics::prometheus_text());
         self.text.metric(
             "erlang_vm_dist_node_state",
             "3 for each node that this one hears",
@@ -432,22 +438,25 @@ impl Scrape<'_> {
             (Vec::new(), Vec::new(), Vec::new());
         self.text
             .metric("message_size_bytes", "Payload of messages from publishers");
-        for (protocol, totals) in self.statistics.protocols() {
+        for (protocol, totals) in self.statistics.protocol_totals() {
             let (protocol, mut count) = (("protocol", protocol), 0);
-            for (bound, within) in SIZE_TEXTS.iter().zip(totals.tally.sizes) {
+            for (bound, within) in SIZE_TEXTS.iter().zip(totals.counters.size_histogram) {
                 count += within;
                 self.text
                     .series_of("_bucket", &labels(&[protocol, ("le", bound)]), count.into());
             }
             self.text
                 .series_of("_count", &labels(&[protocol]), count.into());
-            self.text
-                .series_of("_sum", &labels(&[protocol]), totals.tally.bytes.into());
+            self.text.series_of(
+                "_sum",
+                &labels(&[protocol]),
+                totals.counters.body_bytes.into(),
+            );
             protocols.push((labels(&[protocol]), totals));
             let kinds = QUEUE_TYPES
                 .iter()
                 .map(|kind| labels(&[protocol, ("queue_type", kind)]));
-            delivered.extend(kinds.zip(totals.tally.by_kind));
+            delivered.extend(kinds.zip(totals.counters.by_queue_kind));
         }
         for (kind, by_strategy) in QUEUE_TYPES.iter().zip(self.statistics.dead_lettered()) {
             let labels =
@@ -484,13 +493,13 @@ impl Scrape<'_> {
         listed.retain(|one| !self.wanted.per_object || self.wanted.has_vhost(&one.bridge.vhost));
         let labelled = |Listed { bridge, status, .. }| {
             let (vhost, name) = (("vhost", bridge.vhost.as_str()), &bridge.name);
-            let labels = match &bridge.job {
-                Job::Shovel(_) => labels(&[vhost, ("shovel", name)]),
-                Job::Link(link) => labels(&[
+            let labels = match &bridge.kind {
+                BridgeKind::Shovel(_) => labels(&[vhost, ("shovel", name)]),
+                BridgeKind::Link(link) => labels(&[
                     vhost,
                     ("upstream", name),
-                    ("federated", &link.local),
-                    ("id", &bridge.id()),
+                    ("federated", &link.local_name),
+                    ("id", &bridge.short_id()),
                 ]),
             };
             (labels, status)
@@ -519,7 +528,7 @@ impl Scrape<'_> {
             self.queue_info(
                 reports
                     .iter()
-                    .filter(|(_, report)| report.leads())
+                    .filter(|(_, report)| report.is_from_leader())
                     .map(|(queue, _)| queue.group)
                     .collect(),
             )
@@ -551,7 +560,7 @@ impl Scrape<'_> {
             groups.extend(
                 queues
                     .into_iter()
-                    .filter_map(|(labels, report)| Some((labels, report.raft?))),
+                    .filter_map(|(labels, report)| Some((labels, report.raft_status?))),
             );
         }
         self.put(RAFT, &groups).await;
@@ -567,8 +576,8 @@ impl Scrape<'_> {
             let (vhost, name) = (("vhost", queue.vhost.as_str()), queue.name.as_str());
             match queue.purpose {
                 _ if !per_object => String::new(),
-                Purpose::Delays => labels(&[vhost, ("exchange", name)]),
-                Purpose::Ended => {
+                QueuePurpose::DelayedMessages => labels(&[vhost, ("exchange", name)]),
+                QueuePurpose::Ended => {
                     labels(&[vhost, ("queue", name), ("ended", &queue.group.to_string())])
                 }
                 _ => labels(&[vhost, ("queue", name)]),
@@ -578,15 +587,15 @@ impl Scrape<'_> {
             .iter()
             .map(|(queue, report)| (labels_of(queue), report.balance))
             .collect();
-        let turnover = self.statistics.turnover();
+        let turnover = self.statistics.message_turnover();
         self.put_or_combine(BALANCES, &balances, u64::saturating_add)
             .await;
         self.put_or_sum(
             TAKEN_IN,
             &balances,
-            Balance {
-                taken_in: turnover.taken_in,
-                ..Balance::default()
+            MessageBalance {
+                taken_in: turnover.accepted_count,
+                ..MessageBalance::default()
             },
         )
         .await;
@@ -594,7 +603,10 @@ impl Scrape<'_> {
             "warren_queue_messages_gone_total",
             "Messages that have left the queue, by reason",
         );
-        for (exit, sum) in Exit::ALL.into_iter().zip(turnover.gone) {
+        for (exit, sum) in RemovalReason::ALL
+            .into_iter()
+            .zip(turnover.removed_by_reason)
+        {
             let reason = labels(&[("reason", exit.name())]);
             if !per_object {
                 self.text.series(&reason, sum);
@@ -615,7 +627,7 @@ impl Scrape<'_> {
     async fn queue_info(&mut self, led: BTreeSet<GroupId>) {
         self.text
             .metric("queue_info", "The queue's type and this node's part in it");
-        let own = node_id(&self.node.facts.name);
+        let own = node_id_from_name(&self.node.facts.name);
         for queue in self
             .catalog
             .all_queues()
@@ -643,7 +655,9 @@ impl Scrape<'_> {
     async fn exchanges(&mut self) {
         let mut exchanges = Vec::new();
         if self.wanted.has_each(EXCHANGES) {
-            let counted = self.statistics.exchanges(None, None, Spans::default());
+            let counted = self
+                .statistics
+                .exchange_metrics(None, None, SampleRanges::default());
             let vhosts = self
                 .catalog
                 .vhosts()
@@ -663,7 +677,7 @@ impl Scrape<'_> {
             .await;
         let mut routes = Vec::new();
         if self.wanted.has_each(QUEUE_EXCHANGES) {
-            for (vhost, items) in self.statistics.routes() {
+            for (vhost, items) in self.statistics.route_counts() {
                 routes.extend(self.named(&vhost, &items).filter_map(
                     |(exchange, queue, counted)| {
                         Some((labels(&[("vhost", &vhost), queue?, exchange?]), counted))
@@ -683,15 +697,20 @@ impl Scrape<'_> {
         if wanted.has_each(CONNECTIONS) {
             let labelled =
                 |(session, metrics)| (labels(&[("channel", &pid(node, session))]), metrics);
-            connections.extend(self.statistics.connections().into_iter().map(labelled));
+            connections.extend(
+                self.statistics
+                    .connection_metrics()
+                    .into_iter()
+                    .map(labelled),
+            );
         }
         self.put_or_sum(CONNECTIONS, &connections, (sums.traffic.now, sums.clients))
             .await;
         let with_items = [CHANNEL_EXCHANGES, CHANNEL_QUEUES, PUBLISHED]
             .iter()
             .any(|table| wanted.has_each(table));
-        let open =
-            (with_items || wanted.has_each(CHANNELS)).then(|| self.statistics.channels(with_items));
+        let open = (with_items || wanted.has_each(CHANNELS))
+            .then(|| self.statistics.open_channels(with_items));
         let (mut channels, mut exchanges, mut queues, mut routes) =
             (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for row in open.unwrap_or_default() {
@@ -736,7 +755,7 @@ impl Scrape<'_> {
     fn named<'a>(
         &'a self,
         vhost: &'a str,
-        items: &'a Items,
+        items: &'a ItemizedCounts,
     ) -> impl Iterator<Item = NamedItem<'a>> {
         let queue = |group: &GroupId| {
             let queue = self
@@ -761,17 +780,17 @@ impl Scrape<'_> {
     }
 
     async fn logins(&mut self) {
-        let sources = self.statistics.logins();
+        let sources = self.statistics.login_counts();
         let protocols = self
             .statistics
-            .protocols()
+            .protocol_totals()
             .into_iter()
             .map(|(label, _)| label)
-            .chain([HTTP]);
+            .chain([HTTP_PROTOCOL_LABEL]);
         let sum = |protocol| {
             (
                 labels(&[("protocol", protocol)]),
-                Logins::with_protocol(protocol, &sources),
+                Logins::sum_for_protocol(protocol, &sources),
             )
         };
         self.put(LOGINS, &Vec::from_iter(protocols.map(sum))).await;

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use warren_directory::contain::contain_future;
-use warren_directory::files::Sockets;
+use warren_directory::contain::catch_future_panic;
+use warren_directory::files::SocketLimits;
 use warren_machines::auth::UserKey;
 use warren_net::listener::InternalSessions;
 
@@ -39,7 +39,7 @@ impl Budget {
             sessions,
             large_bodies: Permits::new(LARGE_BODIES * body_size_max, body_size_max),
             heavy: Permits::new(HEAVY_MAX, HEAVY_PER_USER_MAX),
-            replays: replay::permits(Sockets::of_process().internal),
+            replays: replay::permits(SocketLimits::of_process().internal_sessions),
         }
     }
 }
@@ -98,7 +98,7 @@ pub(super) async fn run(
         return respond.await;
     }
     let task = tokio::task::spawn_local(async move {
-        let mut answered = contain_future(respond).await.unwrap_or_else(|panic| {
+        let mut answered = catch_future_panic(respond).await.unwrap_or_else(|panic| {
             tracing::error!(%panic, "a request to the HTTP API has crashed");
             Err(Response::error(
                 500,

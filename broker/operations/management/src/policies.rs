@@ -23,7 +23,7 @@ pub(super) async fn list(api: Rc<Api>, call: Call, operator: bool) -> Handled {
     list::answer(
         &call,
         policies,
-        |policy| policy.set.name.as_str(),
+        |policy| policy.submitted.name.as_str(),
         |policy| policy_row(policy, Front::Http),
     )
     .await

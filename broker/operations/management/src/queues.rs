@@ -14,7 +14,7 @@ use warren_machines::metadata::{Arguments, Catalog, Queue};
 use warren_model::types::Table;
 use warren_proto::queue::Delete;
 use warren_session::session;
-use warren_session::session::topology::{NewQueue, without_line_breaks};
+use warren_session::session::topology::{QueueDeclaration, without_line_breaks};
 
 use super::cache::UNCACHED_QUEUES_MAX;
 use super::client::short;
@@ -59,7 +59,7 @@ pub(super) fn vhosts(catalog: &Catalog, call: &Call) -> Result<Vec<String>, Resp
     let user = access::user_of(call)?;
     let seen = catalog
         .vhosts()
-        .filter(|vhost| user.may_see(&vhost.name, catalog));
+        .filter(|vhost| user.may_see_vhost(&vhost.name, catalog));
     Ok(seen.map(|vhost| vhost.name.to_string()).collect())
 }
 
@@ -164,9 +164,9 @@ fn key(row: &QueueRow<'_>, path: &[String]) -> Option<Key> {
     Some(match (first.as_str(), rest) {
         ("name", []) => Key::Text(row.queue.name.to_string()),
         ("vhost", []) => Key::Text(row.queue.vhost.to_string()),
-        ("message_stats", rest) => Key::Number(metrics.messages.metric(rest)?),
+        ("message_stats", rest) => Key::Number(metrics.messages.value_at_path(rest)?),
         ("consumers", []) => Key::Number(metrics.gauges.consumers as f64),
-        _ => Key::Number(metrics.lengths.metric(path)?),
+        _ => Key::Number(metrics.lengths.value_at_path(path)?),
     })
 }
 
@@ -174,8 +174,8 @@ fn key(row: &QueueRow<'_>, path: &[String]) -> Option<Key> {
 /// are not the defaults. A default that is lifted, such as the delivery limit, is null.
 pub(super) fn features(queue: &Queue) -> Value {
     let (own, plain) = (
-        queue.settings.effective(queue.kind),
-        Arguments::read(queue.kind, &Table::new()).effective(queue.kind),
+        queue.settings.effective_settings(queue.kind),
+        Arguments::from_table(queue.kind, &Table::new()).effective_settings(queue.kind),
     );
     let mut features = json!({});
     for (name, _) in plain.iter().filter(|setting| !own.contains(setting)) {
@@ -265,7 +265,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
     let is_new = catalog.queue(vhost, name).is_none();
     short(name)?;
     let (new_name, arguments) = (without_line_breaks(name), api.arguments(&fields)?);
-    let new = NewQueue {
+    let new = QueueDeclaration {
         name: &new_name,
         durable: fields.flag("durable")?,
         exclusive: false,
@@ -274,9 +274,9 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
     };
     let mut client = api.client(&call, vhost).await?;
     client
-        .ask(session::Request::DeclareQueue {
+        .request(session::Request::DeclareQueue {
             new,
-            is_counted: true,
+            wants_counts: true,
         })
         .await?;
     client.close().await?;

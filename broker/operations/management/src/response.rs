@@ -5,7 +5,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use warren_admin_api::{Cause, Failure};
-use warren_codec::amqp091::Fault;
+use warren_codec::amqp091::Exception;
 use warren_session::session::{Reason, Refusal};
 
 use super::body::Rest;
@@ -141,9 +141,9 @@ impl Response {
             | Reason::Exhausted
             | Reason::Forced
             | Reason::Shutdown
-            | Reason::Undecided => Self::unavailable(refusal.text),
+            | Reason::AuthorizationPending => Self::unavailable(refusal.text),
             _ if in_full => {
-                let fault = Fault::from(refusal);
+                let fault = Exception::from(refusal);
                 Self::bad_request(format!("{} {fault}", fault.code.code()))
             }
             Reason::NotFound => Self::missing(refusal.text),

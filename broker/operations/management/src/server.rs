@@ -25,14 +25,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use warren_admin::Admin;
-use warren_cluster::admission::{Admission, Ticket, source_of};
+use warren_cluster::admission::{AdmissionControl, AdmissionTicket, source_address_of};
 use warren_cluster::tls::Credentials;
 use warren_config::listeners::{self, Serves};
 use warren_config::{Config, Prometheus};
 use warren_directory::clock;
-use warren_directory::contain::contain_future;
-use warren_directory::files::Sockets;
-use warren_machines::auth::Caller;
+use warren_directory::contain::catch_future_panic;
+use warren_directory::files::SocketLimits;
+use warren_machines::auth::HttpCaller;
 use warren_net::listener::InternalSessions;
 use warren_net::proxy;
 
@@ -118,19 +118,19 @@ pub fn start(
         .management
         .oauth
         .enabled
-        .then(|| warren_login::oauth2::client(&config.oauth2))
+        .then(|| warren_login::oauth2::provider_http_client(&config.oauth2))
         .transpose()?;
     let (config, admin) = (config.clone(), admin.clone());
     arbiter.spawn_fn(move || {
         actix_rt::spawn(admin.clone().watch_events());
         let (sockets, provider) = (
-            Sockets::of_process(),
+            SocketLimits::of_process(),
             client.map(|client| Provider::new(&config, client)),
         );
         let server = Rc::new(Server {
             api: Rc::new(Api::new(&config, admin, internal_sessions, provider)),
-            anonymous: Admission::new(sockets.http_anonymous),
-            authenticated: Arc::new(Semaphore::new(sockets.http)),
+            anonymous: AdmissionControl::new(sockets.http_anonymous),
+            authenticated: Arc::new(Semaphore::new(sockets.http_authenticated)),
             scrapes: Permits::new(SCRAPES_MAX, SCRAPES_PER_ADDRESS_MAX),
             prometheus: config.prometheus,
         });
@@ -150,7 +150,7 @@ fn body_timed_out() -> Response {
 struct Connection {
     peer: IpAddr,
     /// The connection's place among the unauthenticated ones, which can be evicted.
-    anonymous: Cell<Option<Ticket>>,
+    anonymous: Cell<Option<AdmissionTicket>>,
     /// Its place among the authenticated ones. A connection counts against one of the two limits.
     authenticated: OnceCell<OwnedSemaphorePermit>,
     repair: Rc<Repair>,
@@ -169,7 +169,7 @@ impl Connection {
 
 struct Server {
     api: Rc<Api>,
-    anonymous: Admission,
+    anonymous: AdmissionControl,
     authenticated: Arc<Semaphore>,
     /// Permits for per-object scrapes. Separate from those of users, which unauthenticated clients
     /// must not use up.
@@ -192,7 +192,7 @@ impl Server {
                     actix_rt::spawn(async move {
                         if listener.expects_proxy {
                             let ends = tokio::select! {
-                                ends = proxy::accept(&mut stream, (address, address)) => ends,
+                                ends = proxy::read_client_addresses(&mut stream, (address, address)) => ends,
                                 Ok(()) = eviction => None,
                             };
                             let Some((client, _)) = ends else { return };
@@ -208,7 +208,7 @@ impl Server {
                             repair: Rc::default(),
                         };
                         let served = tokio::select! {
-                            served = contain_future(server.serve(listener.site, stream, &connection, tls)) => served,
+                            served = catch_future_panic(server.serve(listener.site, stream, &connection, tls)) => served,
                             Ok(()) = eviction => return,
                         };
                         match served {
@@ -349,7 +349,9 @@ impl Server {
             metrics::Selection::read(path, &parameters, self.prometheus.return_per_object_metrics)?;
         let permit = if wanted.per_object {
             Some(Rc::new(
-                self.scrapes.acquire(source_of(connection.peer), 1).await,
+                self.scrapes
+                    .acquire(source_address_of(connection.peer), 1)
+                    .await,
             ))
         } else {
             None
@@ -559,7 +561,7 @@ impl Server {
         &self,
         mut body: Incoming,
         route: &Route,
-        user: Option<&Caller>,
+        user: Option<&HttpCaller>,
     ) -> Result<(Bytes, Option<Permit>), Response> {
         let max = self
             .api

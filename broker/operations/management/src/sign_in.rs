@@ -1,8 +1,8 @@
 //! Signing in to the console, which exchanges the user's password for a bearer token.
 //!
-//! A local user's token is `ID.EXPIRY.USER.SIGNATURE`, signed with a key in the metadata. So every
-//! node accepts it, also after a restart, and signing in needs no majority. Signing out adds the id
-//! to the user's revoked tokens in the metadata.
+//! A local user's token is `ID.EXPIRY.USER.V2_SIGNATURE`, signed with a key in the metadata. So
+//! every node accepts it, also after a restart, and signing in needs no majority. Signing out adds
+//! the id to the user's revoked tokens in the metadata.
 //!
 //! The users of other backends get a [`sealed`] token, for their password or through an OAuth 2
 //! [`provider`].
@@ -32,13 +32,14 @@ const RANDOM_BITS: u32 = 20;
 
 fn new_id(revoked: &RevokedTokens, now_ms: u64) -> u64 {
     // The floor can be ahead of this node's clock if another node's clock is.
-    (now_ms << RANDOM_BITS).max(revoked.floor()) + rand::random_range(1..1_u64 << RANDOM_BITS)
+    (now_ms << RANDOM_BITS).max(revoked.revoked_below())
+        + rand::random_range(1..1_u64 << RANDOM_BITS)
 }
 
 /// A MAC with the cluster's key; `None` if the cluster has none. It covers the cluster's id,
 /// because a forced recovery, which changes the id, may lose revocations.
 fn mac(catalog: &Catalog, text: &str) -> Option<Hmac<Sha256>> {
-    let key = Some(catalog.token_key()).filter(|key| !key.is_empty())?;
+    let key = Some(catalog.token_signing_key()).filter(|key| !key.is_empty())?;
     Some(
         Hmac::new_from_slice(key.as_bytes())
             .ok()?
@@ -148,7 +149,7 @@ pub(super) async fn end(api: Rc<Api>, call: Call) -> Handled {
 
 #[cfg(test)]
 mod tests {
-    use warren_machines::auth::{Algorithm, PasswordHash};
+    use warren_machines::auth::{HashAlgorithm, PasswordHash};
     use warren_machines::metadata::{AddUser, Bootstrap};
 
     use super::*;
@@ -158,7 +159,7 @@ mod tests {
     fn account(name: &str) -> AddUser {
         AddUser {
             name: name.into(),
-            password: Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"old")),
+            password: Some(PasswordHash::new(HashAlgorithm::Sha256, [1; 16], b"old")),
             tags: Vec::new(),
         }
     }

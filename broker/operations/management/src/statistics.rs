@@ -11,7 +11,7 @@ pub(super) use warren_admin::Reported;
 use warren_admin::queue_row::Replicas;
 use warren_cluster::GroupId;
 pub(super) use warren_directory::statistics::ExchangeMetrics as Exchanges;
-use warren_directory::statistics::{RowKind, Spans, Sums};
+use warren_directory::statistics::{RowKind, SampleRanges, StatisticsTotals};
 use warren_machines::metadata::Queue;
 
 use super::Api;
@@ -31,7 +31,11 @@ const QUEUES_WITH_SAMPLES_MAX: usize = 500;
 
 /// The lengths of this many `queues`, with the numbers of those that have a stand-in and of those
 /// that are left out.
-pub(super) fn queue_totals(api: &Api, sums: &Sums, queues: usize) -> Map<String, Value> {
+pub(super) fn queue_totals(
+    api: &Api,
+    sums: &StatisticsTotals,
+    queues: usize,
+) -> Map<String, Value> {
     let unknown = (queues as u64).saturating_sub(sums.queues.queues);
     // A sum of 0 would say that these queues are empty. While all nodes run, they are usually new,
     // and about to report.
@@ -52,8 +56,8 @@ pub(super) fn queue_totals(api: &Api, sums: &Sums, queues: usize) -> Map<String,
 }
 
 /// The sample ranges requested in the query string.
-pub(super) fn spans(call: &Call) -> Result<Spans, Response> {
-    Spans::read(|name| call.query(name)).map_err(|invalid| {
+pub(super) fn spans(call: &Call) -> Result<SampleRanges, Response> {
+    SampleRanges::from_parameters(|name| call.query(name)).map_err(|invalid| {
         let name = invalid.prefix;
         let given = |what| call.query(&format!("{name}_{what}")).unwrap_or_default();
         let (age, incr) = (given("age"), given("incr"));
@@ -63,11 +67,14 @@ pub(super) fn spans(call: &Call) -> Result<Spans, Response> {
 }
 
 impl Api {
-    pub(super) async fn vhost_metrics(&self, spans: Spans) -> BTreeMap<String, Sums> {
-        let mut vhosts = BTreeMap::<_, Sums>::new();
+    pub(super) async fn vhost_metrics(
+        &self,
+        spans: SampleRanges,
+    ) -> BTreeMap<String, StatisticsTotals> {
+        let mut vhosts = BTreeMap::<_, StatisticsTotals>::new();
         for (_, (vhost, sums)) in self
             .admin
-            .statistics::<(String, Sums)>(RowKind::Vhosts, spans)
+            .statistics::<(String, StatisticsTotals)>(RowKind::Vhosts, spans)
             .await
         {
             vhosts.entry(vhost).or_default().add(&sums);
@@ -81,7 +88,7 @@ impl Api {
         &self,
         vhost: Option<&str>,
         name: Option<&str>,
-        spans: Spans,
+        spans: SampleRanges,
     ) -> Exchanges {
         let kind = RowKind::Exchanges {
             vhost: vhost.map(str::to_owned),
@@ -101,7 +108,8 @@ impl Api {
         queues: &[&Arc<Queue>],
     ) -> Result<Rc<Reported>, Response> {
         let spans = spans(call)?;
-        if spans != Spans::default() && (1..=QUEUES_WITH_SAMPLES_MAX).contains(&queues.len()) {
+        if spans != SampleRanges::default() && (1..=QUEUES_WITH_SAMPLES_MAX).contains(&queues.len())
+        {
             return Ok(Rc::new(
                 self.admin
                     .queue_metrics(queues.iter().map(|queue| queue.group).collect(), spans)
@@ -109,7 +117,11 @@ impl Api {
             ));
         }
         let api = self.clone();
-        let query = async move { api.admin.queue_metrics(Vec::new(), Spans::default()).await };
+        let query = async move {
+            api.admin
+                .queue_metrics(Vec::new(), SampleRanges::default())
+                .await
+        };
         // With many queues a refresh is slow, so serve the previous result and refresh it for the
         // next request.
         Ok(self

@@ -139,7 +139,7 @@ pub(super) async fn list_only(
     rows.retain(|row| {
         row["vhost"]
             .as_str()
-            .is_none_or(|vhost| user.may_see(vhost, &catalog))
+            .is_none_or(|vhost| user.may_see_vhost(vhost, &catalog))
     });
     listed(&call, rows, name).await
 }

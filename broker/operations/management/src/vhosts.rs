@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use warren_admin_api::{Front, topology::VHOSTS};
-use warren_directory::statistics::Sums;
-use warren_machines::metadata::{Catalog, VHOST_LIMITS, Vhost};
+use warren_directory::statistics::StatisticsTotals;
+use warren_machines::metadata::{Catalog, VHOST_LIMIT_NAMES, Vhost};
 
 use super::access::{may_list, user_of};
 use super::request::Call;
@@ -20,7 +20,7 @@ fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Vhost>, Response> {
         .ok_or_else(Response::not_found)
 }
 
-fn row(api: &Api, vhost: &Arc<Vhost>, metrics: Option<&Sums>) -> Value {
+fn row(api: &Api, vhost: &Arc<Vhost>, metrics: Option<&StatisticsTotals>) -> Value {
     let mut row = Front::Http.row(VHOSTS, &api.admin.listed_vhost(vhost));
     let metrics = metrics.cloned().unwrap_or_default();
     row.extend(statistics::queue_totals(
@@ -99,7 +99,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
         api.admin.perform(request).await?;
     }
     let creator = &user_of(&call)?.principal;
-    if is_new && creator.is_local() {
+    if is_new && creator.is_internal_user() {
         // The creator of a virtual host gets full permissions in it.
         let request = call
             .request("set_permissions")
@@ -204,7 +204,7 @@ pub(super) fn limit_value(call: &Call, known: &[&str]) -> Result<i64, Response> 
 }
 
 pub(super) async fn set_limit(api: Rc<Api>, call: Call) -> Handled {
-    let value = limit_value(&call, VHOST_LIMITS)?;
+    let value = limit_value(&call, VHOST_LIMIT_NAMES)?;
     change_limit(&api, &call, Some(value)).await
 }
 

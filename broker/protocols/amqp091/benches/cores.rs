@@ -16,9 +16,11 @@ use warren_codec::amqp091::{Header, Method, output};
 use warren_machines::base::{Arguments, Config, MessageMachine as _};
 use warren_machines::queue::QueueMachine;
 use warren_model::output::Output;
+use warren_proto::NodeId;
 use warren_proto::queue::Attach;
 use warren_proto::record::{
-    BatchWriter, Command, NumberRange, Outcome, Publish, SessionId, batches, system,
+    BatchWriter, Command, NumberRange, Outcome, Publish, SessionId, decode_batches,
+    encode_system_batch,
 };
 // The included harness refers to this as `crate::Connection`.
 use warren_amqp091::Connection;
@@ -34,7 +36,7 @@ const COUNT: usize = 100;
 const SIZES: [usize; 2] = [16, 1024];
 
 const SESSION: SessionId = SessionId {
-    node: 1,
+    node: NodeId(1),
     incarnation: 1,
     id: 1,
 };
@@ -112,7 +114,7 @@ fn records(criterion: &mut Criterion) {
         let batch = publish_batch(1, size);
         group.bench_function(format!("read a batch of {size} B"), |bencher| {
             bencher.iter(|| {
-                for batch in batches(&batch) {
+                for batch in decode_batches(&batch) {
                     let batch = batch.expect("well formed");
                     assert_eq!(batch.commands().count(), COUNT);
                 }
@@ -138,11 +140,11 @@ fn queues(criterion: &mut Criterion) {
             let meta = Meta {
                 index,
                 term: 1,
-                time_ms: 1,
+                timestamp_ms: 1,
                 version: 1,
             };
             machine.apply(&meta, batch, &mut effects);
-            machine.take_freed(&mut freed);
+            machine.take_freed_entries(&mut freed);
             black_box((effects.drain(..).count(), freed.drain(..).count()));
         };
         let mut attach = BatchWriter::new(SESSION, seq);
@@ -167,7 +169,10 @@ fn queues(criterion: &mut Criterion) {
             seq += 1;
             apply(&mut machine, &settle.finish());
         });
-        assert_eq!((machine.stats().ready, machine.stats().unacked), (0, 0));
+        assert_eq!(
+            (machine.stats().ready_count, machine.stats().unacked_count),
+            (0, 0)
+        );
     });
     group.finish();
 }
@@ -176,17 +181,17 @@ fn queues(criterion: &mut Criterion) {
 /// busy.
 fn long_entries(criterion: &mut Criterion) {
     const ENTRIES: u64 = 10_000;
-    let apply = |machine: &mut QueueMachine, index, time_ms, batch: &Bytes| {
+    let apply = |machine: &mut QueueMachine, index, timestamp_ms, batch: &Bytes| {
         let meta = Meta {
             index,
             term: 1,
-            time_ms,
+            timestamp_ms,
             version: LATEST,
         };
         let mut effects = Vec::new();
         machine.apply(&meta, batch, &mut effects);
         let mut freed = Vec::new();
-        machine.take_freed(&mut freed);
+        machine.take_freed_entries(&mut freed);
         black_box((effects, freed));
     };
     let filled = |config| {
@@ -204,7 +209,7 @@ fn long_entries(criterion: &mut Criterion) {
     let mut purge = BatchWriter::new(SESSION, ENTRIES * COUNT as u64 + 1);
     purge.push(&Command::Purge);
     let purge = purge.finish();
-    let tick = system(&Command::Tick);
+    let tick = encode_system_batch(&Command::Tick);
     let with_ttl = Config {
         settings: Arguments {
             message_ttl_ms: Some(1_000),
@@ -256,7 +261,7 @@ fn connections(criterion: &mut Criterion) {
         let consumer = broker.channel();
         broker.send(publisher, 1, &declare("queue"));
         broker.send(consumer, 1, &consume("queue", "tag", true));
-        assert_eq!(broker.stats("queue").consumers, 1);
+        assert_eq!(broker.stats("queue").consumer_count, 1);
         broker.clients[consumer].discards = true;
         let bytes = publishes(COUNT, "queue", size);
         group.bench_function(

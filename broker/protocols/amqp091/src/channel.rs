@@ -7,32 +7,32 @@
 //!                 '--> message --> its queues, with a sequence number if confirms are on
 //! ```
 //!
-//! A channel sees neither the socket nor other channels. A method that fails returns a [`Fault`];
-//! `connection.rs` decides whether that closes the channel or the connection.
+//! A channel sees neither the socket nor other channels. A method that fails returns a
+//! [`Exception`]; `connection.rs` decides whether that closes the channel or the connection.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use warren_codec::amqp091::content::BASIC_CLASS;
+use warren_codec::amqp091::content::BASIC_CLASS_ID;
 use warren_codec::amqp091::frame::{Frame, Kind};
-use warren_codec::amqp091::method::peek_id;
-use warren_codec::amqp091::{Fault, Header, Method, ReplyCode, ShortStr, output, put_method};
+use warren_codec::amqp091::method::peek_method_id;
+use warren_codec::amqp091::{Exception, Header, Method, ReplyCode, ShortStr, output, put_method};
 use warren_directory::statistics::ClientGauges;
 use warren_machines::client::ChannelId;
-use warren_model::message::format::Head;
+use warren_model::message::format::MessageHead;
 use warren_model::name::QueueName;
 use warren_model::output::Sink as _;
 use warren_model::types::{peek_properties, with_reply_to};
 use warren_proto::record::Outcome as Settlement;
-use warren_session::session::consume::Consume;
+use warren_session::session::consume::ConsumeOptions;
 use warren_session::session::describe::ChannelInfo;
 use warren_session::session::publish::Message;
-use warren_session::session::replies::{no_reply_consumer, wants_reply};
-use warren_session::session::{Confirm, Event, Refusal, Request, decided};
+use warren_session::session::replies::{missing_reply_consumer_refusal, wants_direct_reply};
+use warren_session::session::{Confirm, Event, Refusal, Request, none_if_pending};
 
-use self::client::Client;
-use self::consume::ReplyConsumer;
-use self::waiting::Reply;
+use self::client::ConnectionContext;
+use self::consume::DirectReplyConsumer;
+use self::waiting::PendingReply;
 
 pub(crate) mod client;
 mod consume;
@@ -43,27 +43,27 @@ mod waiting;
 /// allows.
 const BODY_SIZE_HARD_MAX: u64 = 512 << 20;
 /// Memory that a body frame's payload takes up in addition to its bytes.
-const PART_COST: usize = 64;
-/// A slice of a read buffer that is shorter than this is copied if it has to be kept, because a
-/// slice keeps the whole buffer in memory.
-const KEPT_SLICE_MIN: usize = 64 << 10;
+const BODY_PART_OVERHEAD_BYTES: usize = 64;
+/// A slice of a read buffer that has to be kept is only shared if it has at least this many bytes.
+/// A shorter one is copied, because a slice keeps the whole buffer in memory.
+const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 
 /// What the connection has to do after a frame was handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum ChannelAction {
     Continue,
     /// Both sides sent channel.close at the same time. Send channel.close-ok, and keep the channel
     /// until the client's channel.close-ok arrives.
-    AnswerClose,
+    SendCloseOk,
     /// The client has sent channel.close. Send channel.close-ok, and remove the channel.
-    AnswerAndRemove,
+    SendCloseOkAndRemove,
     /// The client has answered the broker's channel.close. Remove the channel.
     Remove,
 }
 
 /// The arguments of basic.publish.
 #[derive(Debug)]
-struct Address {
+struct PublishArguments {
     exchange: ShortStr,
     routing_key: ShortStr,
     mandatory: bool,
@@ -72,24 +72,24 @@ struct Address {
 /// A message whose content header has arrived, and whose body is being received.
 #[derive(Debug)]
 struct PartialMessage {
-    address: Address,
+    publish: PublishArguments,
     properties: Bytes,
     /// The payloads of the body frames that have arrived.
-    parts: Vec<Bytes>,
+    body_parts: Vec<Bytes>,
     /// The number of body bytes that are still to come.
-    missing_len: u64,
+    missing_body_bytes: u64,
     /// The memory in bytes that the message takes up so far. While the message waits for its next
-    /// frame, this amount is included in [`Client::unfinished_bytes`].
-    cost: usize,
+    /// frame, this amount is included in [`ConnectionContext::partial_message_bytes`].
+    memory_bytes: usize,
 }
 
 /// The frame that a partly received message needs next.
 #[derive(Debug)]
-enum Assembly {
+enum MessageAssembly {
     /// basic.publish was received, the content header is next.
-    Header(Address),
+    AwaitingHeader(PublishArguments),
     /// A body frame is next.
-    Body(PartialMessage),
+    AwaitingBody(PartialMessage),
 }
 
 /// The state of one AMQP channel.
@@ -99,37 +99,37 @@ pub(crate) struct Channel {
     /// The broker has sent channel.close and waits for channel.close-ok.
     is_closing: bool,
     /// The message that is being received, if there is one.
-    assembly: Option<Assembly>,
+    assembly: Option<MessageAssembly>,
     /// Whether the exchange name, routing key and properties of the partly received message were
     /// copied out of the read buffer.
-    has_released_buffer: bool,
+    has_released_read_buffer: bool,
     /// How to answer the request that the channel waits for.
-    waiting: Option<Reply>,
+    pending_reply: Option<PendingReply>,
     /// Frames that were received while the channel was waiting.
-    pub(crate) held: VecDeque<Frame>,
+    pub(crate) buffered_frames: VecDeque<Frame>,
     /// The class id and method id of the method that is being handled or waited for. If that method
     /// fails, channel.close or connection.close reports them.
-    method_id: (u16, u16),
+    current_method_id: (u16, u16),
     /// The prefetch limit of each consumer that starts later, set by basic.qos without `global`.
-    prefetch: u16,
+    consumer_prefetch: u16,
     /// Consumer ids by consumer tag.
-    consumers: BTreeMap<ShortStr, u32>,
+    consumer_ids_by_tag: BTreeMap<ShortStr, u32>,
     /// The channel's consumer of direct replies.
-    reply_consumer: Option<ReplyConsumer>,
+    reply_consumer: Option<DirectReplyConsumer>,
     /// The queue that was declared last: an empty queue name stands for it.
-    last_queue: Option<QueueName>,
+    last_declared_queue: Option<QueueName>,
 }
 
 impl Channel {
     /// Handles channel.open.
-    pub(crate) fn open(client: &mut Client, number: u16) -> Result<Self, Fault> {
+    pub(crate) fn open(client: &mut ConnectionContext, number: u16) -> Result<Self, Exception> {
         let uses_confirms = false;
         let id = client.session.open_channel(number, uses_confirms)?;
-        let prefetch = client.session.limits().default_prefetch;
+        let consumer_prefetch = client.session.limits().default_prefetch;
         Ok(Self {
             id,
-            prefetch,
-            waiting: Some(Reply::Method(Method::ChannelOpenOk {})),
+            consumer_prefetch,
+            pending_reply: Some(PendingReply::Method(Method::ChannelOpenOk {})),
             ..Self::default()
         })
     }
@@ -145,39 +145,39 @@ impl Channel {
 
     /// Whether a new frame must be buffered for later, because the channel waits for an answer or
     /// has buffered earlier frames.
-    pub(crate) fn must_hold_frames(&self) -> bool {
-        self.is_waiting() || !self.held.is_empty()
+    pub(crate) fn must_buffer_frames(&self) -> bool {
+        self.awaits_answer() || !self.buffered_frames.is_empty()
     }
 
     /// Whether the channel has buffered frames, and waits no longer.
     pub(crate) fn can_resume(&self) -> bool {
-        !self.held.is_empty() && !self.is_waiting()
+        !self.buffered_frames.is_empty() && !self.awaits_answer()
     }
 
     /// Whether the channel waits for an answer before it handles more frames.
-    pub(crate) fn is_waiting(&self) -> bool {
-        self.waiting.is_some()
+    pub(crate) fn awaits_answer(&self) -> bool {
+        self.pending_reply.is_some()
     }
 
     /// Buffers a frame until the channel can handle it.
-    pub(crate) fn hold(&mut self, mut frame: Frame) {
+    pub(crate) fn buffer_frame(&mut self, mut frame: Frame) {
         frame.payload = copy_if_small(frame.payload);
-        self.held.push_back(frame);
+        self.buffered_frames.push_back(frame);
     }
 
     /// The next buffered frame; `None` while the channel still waits for an answer.
-    pub(crate) fn next_held(&self) -> Option<Frame> {
-        if self.is_waiting() {
+    pub(crate) fn peek_buffered_frame(&self) -> Option<Frame> {
+        if self.awaits_answer() {
             return None;
         }
-        self.held.front().cloned()
+        self.buffered_frames.front().cloned()
     }
 
-    /// Removes the frame that [`Channel::next_held`] has returned.
-    pub(crate) fn remove_held(&mut self) {
-        self.held.pop_front();
-        if self.held.is_empty() {
-            self.held = VecDeque::new();
+    /// Removes the frame that [`Channel::peek_buffered_frame`] has returned.
+    pub(crate) fn pop_buffered_frame(&mut self) {
+        self.buffered_frames.pop_front();
+        if self.buffered_frames.is_empty() {
+            self.buffered_frames = VecDeque::new();
         }
     }
 
@@ -186,12 +186,12 @@ impl Channel {
     pub(crate) fn release_read_buffer(&mut self) {
         let address = match &mut self.assembly {
             None => return,
-            Some(Assembly::Header(address)) => address,
-            Some(Assembly::Body(_)) if self.has_released_buffer => return,
-            Some(Assembly::Body(message)) => {
-                self.has_released_buffer = true;
+            Some(MessageAssembly::AwaitingHeader(address)) => address,
+            Some(MessageAssembly::AwaitingBody(_)) if self.has_released_read_buffer => return,
+            Some(MessageAssembly::AwaitingBody(message)) => {
+                self.has_released_read_buffer = true;
                 message.properties = copy_if_small(std::mem::take(&mut message.properties));
-                &mut message.address
+                &mut message.publish
             }
         };
         address.exchange = address.exchange.detach();
@@ -200,68 +200,78 @@ impl Channel {
 
     /// Handles a frame after the broker has sent channel.close. All frames but channel.close and
     /// channel.close-ok are ignored.
-    pub(crate) fn on_frame_while_closing(&mut self, frame: &Frame) -> Step {
+    pub(crate) fn on_frame_while_closing(&mut self, frame: &Frame) -> ChannelAction {
         if frame.kind != Kind::Method {
-            return Step::Continue;
+            return ChannelAction::Continue;
         }
         match Method::decode(&frame.payload) {
-            Ok(Method::ChannelCloseOk {}) => Step::Remove,
-            Ok(Method::ChannelClose { .. }) => Step::AnswerClose,
-            _ => Step::Continue,
+            Ok(Method::ChannelCloseOk {}) => ChannelAction::Remove,
+            Ok(Method::ChannelClose { .. }) => ChannelAction::SendCloseOk,
+            _ => ChannelAction::Continue,
         }
     }
 
     /// Handles a frame on an open channel: a method, or the next part of a message.
-    pub(crate) fn on_frame(&mut self, client: &mut Client, frame: Frame) -> Result<Step, Fault> {
+    pub(crate) fn on_frame(
+        &mut self,
+        client: &mut ConnectionContext,
+        frame: Frame,
+    ) -> Result<ChannelAction, Exception> {
         let Some(assembly) = self.assembly.take() else {
             return self.on_method_frame(client, &frame);
         };
 
         let result = match (assembly, frame.kind) {
-            (Assembly::Header(address), Kind::Header) => {
-                self.on_header(client, address, &frame.payload)
+            (MessageAssembly::AwaitingHeader(address), Kind::Header) => {
+                self.on_content_header(client, address, &frame.payload)
             }
-            (Assembly::Header(_), _) => Err(unexpected_frame(
+            (MessageAssembly::AwaitingHeader(_), _) => Err(unexpected_frame(
                 "expected content header for class 60, got non content header frame instead",
             )),
-            (Assembly::Body(message), Kind::Body) => self.on_body(client, message, frame.payload),
-            (Assembly::Body(_), _) => Err(unexpected_frame(
+            (MessageAssembly::AwaitingBody(message), Kind::Body) => {
+                self.on_body_frame(client, message, frame.payload)
+            }
+            (MessageAssembly::AwaitingBody(_), _) => Err(unexpected_frame(
                 "expected content body, got non content body frame instead",
             )),
         };
-        result.map_err(|fault| fault.of(self.method_id))?;
-        Ok(Step::Continue)
+        result.map_err(|fault| fault.caused_by_method(self.current_method_id))?;
+        Ok(ChannelAction::Continue)
     }
 
     /// Decodes and handles a frame between messages, which must be a method.
-    fn on_method_frame(&mut self, client: &mut Client, frame: &Frame) -> Result<Step, Fault> {
+    fn on_method_frame(
+        &mut self,
+        client: &mut ConnectionContext,
+        frame: &Frame,
+    ) -> Result<ChannelAction, Exception> {
         if frame.kind != Kind::Method {
             return Err(unexpected_frame(
                 "expected method frame, got non method frame instead",
             ));
         }
         let method = Method::decode(&frame.payload).map_err(|error| {
-            let method_id = peek_id(&frame.payload).unwrap_or_default();
-            Fault::from(error).of(method_id)
+            let method_id = peek_method_id(&frame.payload).unwrap_or_default();
+            Exception::from(error).caused_by_method(method_id)
         })?;
 
-        self.method_id = method.id();
+        self.current_method_id = method.id();
         self.on_method(client, method)
-            .map_err(|fault| fault.of(self.method_id))
+            .map_err(|fault| fault.caused_by_method(self.current_method_id))
     }
 
     /// Handles the content header that follows basic.publish.
-    fn on_header(
+    fn on_content_header(
         &mut self,
-        client: &mut Client,
-        address: Address,
+        client: &mut ConnectionContext,
+        publish: PublishArguments,
         payload: &Bytes,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), Exception> {
         let header = Header::decode(payload)?;
-        if header.class != BASIC_CLASS {
+        if header.class_id != BASIC_CLASS_ID {
             let text = format!(
                 "expected content header for class 60, got one for class {} instead",
-                header.class
+                header.class_id
             );
             return Err(unexpected_frame(text));
         }
@@ -269,46 +279,48 @@ impl Channel {
         if size > BODY_SIZE_HARD_MAX {
             let text =
                 format!("content of {size} bytes exceeds the maximum of {BODY_SIZE_HARD_MAX}");
-            return Err(Fault::new(ReplyCode::FrameError, text));
+            return Err(Exception::new(ReplyCode::FrameError, text));
         }
-        client.session.announce(size)?;
+        client.session.announce_message_size(size)?;
 
-        self.has_released_buffer = false;
+        self.has_released_read_buffer = false;
         let message = PartialMessage {
-            address,
+            publish,
             properties: header.properties,
-            parts: std::mem::take(&mut client.parts),
-            missing_len: size,
-            cost: payload.len(),
+            body_parts: std::mem::take(&mut client.body_parts_buffer),
+            missing_body_bytes: size,
+            memory_bytes: payload.len(),
         };
         self.publish_if_complete(client, message)
     }
 
     /// Adds the payload of a body frame to the message.
-    fn on_body(
+    fn on_body_frame(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         mut message: PartialMessage,
         part: Bytes,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), Exception> {
         // The message is counted again, with its new cost, if it stays incomplete.
-        client.unfinished_bytes = client.unfinished_bytes.saturating_sub(message.cost);
+        client.partial_message_bytes = client
+            .partial_message_bytes
+            .saturating_sub(message.memory_bytes);
 
         let part_len = part.len() as u64;
-        if part_len > message.missing_len {
-            let excess = part_len - message.missing_len;
+        if part_len > message.missing_body_bytes {
+            let excess = part_len - message.missing_body_bytes;
             let text = format!("content body exceeds the announced size by {excess} bytes");
-            return Err(Fault::new(ReplyCode::FrameError, text));
+            return Err(Exception::new(ReplyCode::FrameError, text));
         }
-        message.missing_len -= part_len;
-        message.cost += part.len() + PART_COST;
+        message.missing_body_bytes -= part_len;
+        message.memory_bytes += part.len() + BODY_PART_OVERHEAD_BYTES;
 
         if !part.is_empty() {
             // The message is published as soon as its last part arrives, so that part need not be
             // copied out of the read buffer.
-            let is_last = message.missing_len == 0;
+            let is_last = message.missing_body_bytes == 0;
             let part = if is_last { part } else { copy_if_small(part) };
-            message.parts.push(part);
+            message.body_parts.push(part);
         }
         self.publish_if_complete(client, message)
     }
@@ -316,31 +328,40 @@ impl Channel {
     /// Publishes the message if its body is complete, otherwise waits for the next body frame.
     fn publish_if_complete(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         mut message: PartialMessage,
-    ) -> Result<(), Fault> {
-        if message.missing_len > 0 {
-            client.unfinished_bytes += message.cost;
-            self.assembly = Some(Assembly::Body(message));
+    ) -> Result<(), Exception> {
+        if message.missing_body_bytes > 0 {
+            client.partial_message_bytes += message.memory_bytes;
+            self.assembly = Some(MessageAssembly::AwaitingBody(message));
 
-            let max = client.session.limits().unfinished_bytes_max;
-            if client.unfinished_bytes > max {
+            let max = client.session.limits().partial_message_bytes_max;
+            if client.partial_message_bytes > max {
                 let text = format!("unfinished messages hold more than {max} bytes");
-                return Err(Fault::new(ReplyCode::ResourceError, text));
+                return Err(Exception::new(ReplyCode::ResourceError, text));
             }
             return Ok(());
         }
 
-        let result = self.on_message(client, &message.address, message.properties, &message.parts);
+        let result = self.on_message_complete(
+            client,
+            &message.publish,
+            message.properties,
+            &message.body_parts,
+        );
         // The next message reuses the vector.
-        message.parts.clear();
-        client.parts = message.parts;
+        message.body_parts.clear();
+        client.body_parts_buffer = message.body_parts;
         result
     }
 
     /// Handles one method from the client. It is either executed at once, or becomes a request to
     /// the session, for whose answer the channel then waits.
-    fn on_method(&mut self, client: &mut Client, method: Method) -> Result<Step, Fault> {
+    fn on_method(
+        &mut self,
+        client: &mut ConnectionContext,
+        method: Method,
+    ) -> Result<ChannelAction, Exception> {
         match method {
             Method::BasicPublish {
                 exchange,
@@ -351,7 +372,7 @@ impl Channel {
                 if immediate {
                     return Err(not_implemented("immediate=true"));
                 }
-                self.assembly = Some(Assembly::Header(Address {
+                self.assembly = Some(MessageAssembly::AwaitingHeader(PublishArguments {
                     exchange,
                     routing_key,
                     mandatory,
@@ -392,10 +413,12 @@ impl Channel {
                 return Err(not_implemented("requeue=false"));
             }
             Method::BasicRecover { .. } => {
-                let reply = Reply::Method(Method::BasicRecoverOk {});
-                self.ask(client, Request::Recover, reply);
+                let reply = PendingReply::Method(Method::BasicRecoverOk {});
+                self.start_request(client, Request::Recover, reply);
             }
-            Method::BasicRecoverAsync { .. } => self.ask(client, Request::Recover, Reply::None),
+            Method::BasicRecoverAsync { .. } => {
+                self.start_request(client, Request::Recover, PendingReply::None)
+            }
             Method::BasicQos {
                 prefetch_size,
                 prefetch_count,
@@ -405,12 +428,12 @@ impl Channel {
                     let text = format!("prefetch_size!=0 ({prefetch_size})");
                     return Err(not_implemented(text));
                 }
-                if global && client.session.limits().global_prefetch {
-                    let reply = Reply::Method(Method::BasicQosOk {});
-                    self.ask(client, Request::SharePrefetch(prefetch_count), reply);
+                if global && client.session.limits().allows_global_prefetch {
+                    let reply = PendingReply::Method(Method::BasicQosOk {});
+                    self.start_request(client, Request::SetChannelPrefetch(prefetch_count), reply);
                 } else {
-                    self.prefetch = prefetch_count;
-                    client.reply(self.id.number, &Method::BasicQosOk {});
+                    self.consumer_prefetch = prefetch_count;
+                    client.send_method(self.id.number, &Method::BasicQosOk {});
                 }
             }
             Method::BasicConsume {
@@ -422,77 +445,86 @@ impl Channel {
                 arguments,
                 ..
             } => {
-                let consume = Consume {
+                let consume = ConsumeOptions {
                     no_ack,
                     exclusive,
-                    prefetch: self.prefetch,
+                    prefetch: self.consumer_prefetch,
                     arguments,
-                    ..Consume::default()
+                    ..ConsumeOptions::default()
                 };
-                self.consume(client, &queue, &consumer_tag, consume, no_wait)?;
+                self.start_consumer(client, &queue, &consumer_tag, consume, no_wait)?;
             }
             Method::BasicCancel {
                 consumer_tag,
                 no_wait,
-            } => self.cancel(client, &consumer_tag, no_wait),
+            } => self.cancel_consumer(client, &consumer_tag, no_wait),
             Method::BasicGet { queue, no_ack } => {
-                let queue = &self.queue_name(&queue)?;
-                self.ask(client, Request::Get { queue, no_ack }, Reply::ByAnswer);
+                let queue = &self.resolve_queue_name(&queue)?;
+                self.start_request(
+                    client,
+                    Request::Get { queue, no_ack },
+                    PendingReply::FromAnswer,
+                );
             }
             Method::ConfirmSelect { no_wait } => {
-                let reply = Reply::method_unless(no_wait, Method::ConfirmSelectOk {});
-                self.ask(client, Request::UseConfirms, reply);
+                let reply =
+                    PendingReply::method_unless_no_wait(no_wait, Method::ConfirmSelectOk {});
+                self.start_request(client, Request::EnableConfirms, reply);
             }
             Method::ChannelFlow { active: true } => {
-                client.reply(self.id.number, &Method::ChannelFlowOk { active: true });
+                client.send_method(self.id.number, &Method::ChannelFlowOk { active: true });
             }
             Method::ChannelFlow { active: false } => return Err(not_implemented("active=false")),
-            Method::ChannelClose { .. } => return Ok(Step::AnswerAndRemove),
+            Method::ChannelClose { .. } => return Ok(ChannelAction::SendCloseOkAndRemove),
             Method::ChannelOpen {} => {
                 let text = "second 'channel.open' seen";
-                return Err(Fault::new(ReplyCode::ChannelError, text));
+                return Err(Exception::new(ReplyCode::ChannelError, text));
             }
             Method::AccessRequest { .. } => {
-                client.reply(self.id.number, &Method::AccessRequestOk { ticket: 1 });
+                client.send_method(self.id.number, &Method::AccessRequestOk { ticket: 1 });
             }
             Method::TxSelect {} => {
-                let reply = Reply::Method(Method::TxSelectOk {});
-                self.ask(client, Request::UseTransactions, reply);
+                let reply = PendingReply::Method(Method::TxSelectOk {});
+                self.start_request(client, Request::EnableTransactions, reply);
             }
             Method::TxCommit {} => {
-                let reply = Reply::Method(Method::TxCommitOk {});
-                self.ask(client, Request::Commit, reply);
+                let reply = PendingReply::Method(Method::TxCommitOk {});
+                self.start_request(client, Request::Commit, reply);
             }
             Method::TxRollback {} => {
-                let reply = Reply::Method(Method::TxRollbackOk {});
-                self.ask(client, Request::RollBack, reply);
+                let reply = PendingReply::Method(Method::TxRollbackOk {});
+                self.start_request(client, Request::RollBack, reply);
             }
             // The client's replies to the broker's basic.cancel and channel.flow need no action.
             Method::BasicCancelOk { .. } | Method::ChannelFlowOk { .. } => {}
-            _ => self.on_topology(client, &method)?,
+            _ => self.on_topology_method(client, &method)?,
         }
-        Ok(Step::Continue)
+        Ok(ChannelAction::Continue)
     }
 
     /// Resolves the queue name in a method: an empty name stands for the queue last declared on
     /// this channel.
-    fn queue_name(&self, name: &str) -> Result<QueueName, Fault> {
+    fn resolve_queue_name(&self, name: &str) -> Result<QueueName, Exception> {
         if !name.is_empty() {
             return Ok(QueueName::from(name));
         }
-        self.last_queue
+        self.last_declared_queue
             .clone()
-            .ok_or_else(|| Fault::new(ReplyCode::NotFound, "no previously declared queue"))
+            .ok_or_else(|| Exception::new(ReplyCode::NotFound, "no previously declared queue"))
     }
 
     /// Translates an event from the session, such as a delivery or a confirm, into frames for the
     /// client.
     #[inline]
-    pub(crate) fn on_event(&mut self, client: &mut Client, event: Event) -> Result<(), Fault> {
+    pub(crate) fn on_event(
+        &mut self,
+        client: &mut ConnectionContext,
+        event: Event,
+    ) -> Result<(), Exception> {
         match event {
             Event::Deliver(_, parcel) => self.deliver(client, parcel),
             Event::ConfirmsDue(_) => self.write_confirms(client),
-            Event::Answered(_, result) => self.on_answer(client, result)?,
+            Event::RequestAnswered(_, result) => self.on_answer(client, result)?,
             Event::Returned(_, message) => self.return_to_publisher(client, &message),
             Event::ConsumerEnded(_, _, tag, error) => {
                 self.on_consumer_ended(client, &tag, error)?;
@@ -504,9 +536,11 @@ impl Channel {
     }
 
     /// Writes the confirms that have become due to the output.
-    fn write_confirms(&self, client: &mut Client) {
-        client.session.take_confirms(self.id, &mut client.confirms);
-        for confirm in client.confirms.drain(..) {
+    fn write_confirms(&self, client: &mut ConnectionContext) {
+        client
+            .session
+            .take_confirms(self.id, &mut client.confirms_buffer);
+        for confirm in client.confirms_buffer.drain(..) {
             let method = match confirm {
                 Confirm::Ack { tag, multiple } => Method::BasicAck {
                     delivery_tag: tag,
@@ -528,14 +562,16 @@ impl Channel {
 
     /// Releases everything that the channel has when it closes: its consumers end, its unsettled
     /// messages return to their queues, and an open transaction is rolled back.
-    pub(crate) fn release(&mut self, client: &mut Client) {
+    pub(crate) fn release_resources(&mut self, client: &mut ConnectionContext) {
         self.is_closing = true;
-        self.waiting = None;
-        if let Some(Assembly::Body(message)) = self.assembly.take() {
-            client.unfinished_bytes = client.unfinished_bytes.saturating_sub(message.cost);
+        self.pending_reply = None;
+        if let Some(MessageAssembly::AwaitingBody(message)) = self.assembly.take() {
+            client.partial_message_bytes = client
+                .partial_message_bytes
+                .saturating_sub(message.memory_bytes);
         }
         self.reply_consumer = None;
-        self.consumers.clear();
+        self.consumer_ids_by_tag.clear();
         // Messages that the client has received return to their queues with a higher delivery
         // count, as when a RabbitMQ channel process ends.
         client.session.close_channel(self.id, Settlement::Reject);
@@ -543,13 +579,13 @@ impl Channel {
 
     /// The channel's state, for listings.
     pub(crate) fn describe(&self) -> ChannelInfo {
-        let mut consumers = self.consumers.len() as u64;
+        let mut consumers = self.consumer_ids_by_tag.len() as u64;
         if self.reply_consumer.is_some() {
             consumers += 1;
         }
         let gauges = ClientGauges {
             consumers,
-            prefetch_count: self.prefetch.into(),
+            prefetch_count: self.consumer_prefetch.into(),
             ..ClientGauges::default()
         };
         ChannelInfo {
@@ -560,18 +596,18 @@ impl Channel {
     }
 }
 
-fn unexpected_frame(text: impl Into<String>) -> Fault {
-    Fault::new(ReplyCode::UnexpectedFrame, text)
+fn unexpected_frame(text: impl Into<String>) -> Exception {
+    Exception::new(ReplyCode::UnexpectedFrame, text)
 }
 
-fn not_implemented(text: impl Into<String>) -> Fault {
-    Fault::new(ReplyCode::NotImplemented, text)
+fn not_implemented(text: impl Into<String>) -> Exception {
+    Exception::new(ReplyCode::NotImplemented, text)
 }
 
-/// Copies `bytes` if they are shorter than [`KEPT_SLICE_MIN`], so that they do not keep a whole
-/// read buffer in memory.
+/// Copies `bytes` if they are shorter than [`ZERO_COPY_BYTES_MIN`], so that they do not keep a
+/// whole read buffer in memory.
 fn copy_if_small(bytes: Bytes) -> Bytes {
-    if bytes.len() < KEPT_SLICE_MIN {
+    if bytes.len() < ZERO_COPY_BYTES_MIN {
         Bytes::copy_from_slice(&bytes)
     } else {
         bytes
@@ -581,38 +617,46 @@ fn copy_if_small(bytes: Bytes) -> Bytes {
 impl Channel {
     /// Publishes a completely received message. If its reply-to is `amq.rabbitmq.reply-to`, that is
     /// replaced with the name that routes direct replies to this channel.
-    fn on_message(
+    fn on_message_complete(
         &self,
-        client: &mut Client,
-        address: &Address,
+        client: &mut ConnectionContext,
+        address: &PublishArguments,
         mut properties: Bytes,
         body: &[Bytes],
-    ) -> Result<(), Fault> {
+    ) -> Result<(), Exception> {
         let summary = peek_properties(&properties)?;
-        if wants_reply(&summary) {
-            let replies = self.reply_consumer.as_ref().ok_or_else(no_reply_consumer)?;
-            properties = with_reply_to(&properties, &replies.name)?;
+        if wants_direct_reply(&summary) {
+            let replies = self
+                .reply_consumer
+                .as_ref()
+                .ok_or_else(missing_reply_consumer_refusal)?;
+            properties = with_reply_to(&properties, &replies.reply_to_name)?;
         }
         let message = Message {
             exchange: address.exchange.as_str().into(),
             routing_key: address.routing_key.as_str().into(),
-            head: Head::from_properties(properties, summary).map_err(Refusal::from)?,
+            head: MessageHead::from_properties(properties, summary).map_err(Refusal::from)?,
             body: body.into(),
             is_mandatory: address.mandatory,
-            is_settled: false,
+            is_presettled: false,
         };
         self.publish(client, &message)
     }
 
     /// Hands a message to the session, and returns it to the client if it is mandatory and has no
     /// route. If the user's authorization backend must first decide on a permission, the message
-    /// waits in [`Client::undecided`].
+    /// waits in [`ConnectionContext::suspended_publish`].
     #[inline]
-    pub(crate) fn publish(&self, client: &mut Client, message: &Message<'_>) -> Result<(), Fault> {
-        let result = decided(client.session.publish(self.id, message, None));
-        let outcome = result.map_err(|refusal| Fault::from(refusal).of(self.method_id))?;
+    pub(crate) fn publish(
+        &self,
+        client: &mut ConnectionContext,
+        message: &Message<'_>,
+    ) -> Result<(), Exception> {
+        let result = none_if_pending(client.session.publish(self.id, message, None));
+        let outcome = result
+            .map_err(|refusal| Exception::from(refusal).caused_by_method(self.current_method_id))?;
         let Some(is_routed) = outcome else {
-            client.undecided = Some((self.id.number, Box::new(message.to_static())));
+            client.suspended_publish = Some((self.id.number, Box::new(message.to_owned_message())));
             return Ok(());
         };
 
@@ -623,7 +667,7 @@ impl Channel {
     }
 
     /// Sends basic.return for a mandatory message that was not routed to any queue.
-    fn return_to_publisher(&self, client: &mut Client, message: &Message<'_>) {
+    fn return_to_publisher(&self, client: &mut ConnectionContext, message: &Message<'_>) {
         let body = if let [whole] = &*message.body {
             whole.clone()
         } else {

@@ -1,28 +1,28 @@
 //! One connection: decodes frames, and keeps the table of channels.
 //!
 //! This file handles frames, and `channel.rs` handles the methods in them. A channel that waits for
-//! an answer from the session *holds* (buffers) its further frames, while the other channels
+//! an answer from the session buffers its further frames, while the other channels
 //! continue. The *session* is the broker's protocol-independent state for the client. It limits the
 //! work for one event, such as a socket read, so that other clients on the thread are served too.
 
 use bytes::{Buf as _, BytesMut};
 use rustc_hash::FxHashMap;
 use warren_codec::amqp091::frame::{self, Frame, Kind};
-use warren_codec::amqp091::method::peek_id;
-use warren_codec::amqp091::{Fault, Method, ReplyCode, ShortStr};
+use warren_codec::amqp091::method::peek_method_id;
+use warren_codec::amqp091::{Exception, Method, ReplyCode, ShortStr};
 use warren_directory::statistics::ClientGauges;
 use warren_machines::client::ChannelId;
 use warren_model::output::Sink as _;
-use warren_session::session::describe::Details;
-use warren_session::session::life::TICK_MS;
+use warren_session::session::describe::ProtocolDetails;
+use warren_session::session::lifecycle::TICK_INTERVAL_MS;
 use warren_session::session::{
-    Buffered, End, Event, FrameReader, Measured, Name, Performed, Phase, Protocol, Session,
-    read_frames,
+    CloseMode, Event, FrameOutcome, FrameReader, ParseOutcome, Phase, Protocol, ProtocolMemory,
+    ProtocolName, Session, read_frames,
 };
 
-use crate::OFFER;
-use crate::channel::client::Client;
-use crate::channel::{Channel, Step};
+use crate::LISTENER_OFFER;
+use crate::channel::client::ConnectionContext;
+use crate::channel::{Channel, ChannelAction};
 
 mod control;
 mod handshake;
@@ -41,24 +41,24 @@ struct PendingClose {
 
 /// The protocol state of one client connection.
 pub struct Connection {
-    client: Client,
+    client: ConnectionContext,
     /// The client has sent the protocol header.
-    has_header: bool,
+    has_protocol_header: bool,
     channel_max: u16,
     channels: FxHashMap<u16, Channel>,
     /// Total size of the frames that channels buffer while they wait for an answer.
-    held_bytes: usize,
-    requests: requests::Requests,
+    buffered_frame_bytes: usize,
+    request_limiter: requests::RequestLimiter,
     /// The channel of the last frame.
-    last_channel: u16,
-    /// The channels that have stopped waiting. `finish_work` handles their buffered frames.
-    resumable: Vec<u16>,
+    last_frame_channel: u16,
+    /// The channels that have stopped waiting. `run_deferred_work` handles their buffered frames.
+    resumable_channels: Vec<u16>,
     pending_close: Option<PendingClose>,
 }
 
 impl Protocol for Connection {
-    fn name(&self) -> &'static Name {
-        OFFER.name
+    fn name(&self) -> &'static ProtocolName {
+        LISTENER_OFFER.name
     }
 
     fn session(&self) -> &Session {
@@ -84,34 +84,36 @@ impl Protocol for Connection {
                 frame_max,
             } => self.on_logged_in(channel_max, frame_max),
             Event::LoginRefused(refusal) => self.on_login_refused(refusal),
-            Event::Opened(result) => self.on_opened(result),
-            Event::Renewed(result) => self.on_renewed(result.map_err(Into::into)),
-            Event::Decided => self.publish_undecided(),
+            Event::VhostOpened(result) => self.on_vhost_opened(result),
+            Event::TokenRenewed(result) => self.on_token_renewed(result.map_err(Into::into)),
+            Event::RetryChecks => self.retry_suspended_publish(),
             Event::Unblocked if self.client.capabilities.connection_blocked => {
                 self.client
-                    .reply(CONTROL_CHANNEL, &Method::ConnectionUnblocked {});
+                    .send_method(CONTROL_CHANNEL, &Method::ConnectionUnblocked {});
             }
-            Event::Silent => self.client.session.end(End::HangUp),
+            Event::HeartbeatTimeout => self.client.session.begin_close(CloseMode::HangUp),
             Event::HeartbeatDue => frame::put_heartbeat(self.client.session.output_mut().buffer()),
-            Event::Close(refusal) => self.close_with_fault(CONTROL_CHANNEL, refusal.into()),
+            Event::CloseWithError(refusal) => {
+                self.close_with_exception(CONTROL_CHANNEL, refusal.into())
+            }
             Event::Ended => self.drop_channels(),
             Event::CloseAnswerDue => self
                 .client
-                .reply(CONTROL_CHANNEL, &Method::ConnectionCloseOk {}),
+                .send_method(CONTROL_CHANNEL, &Method::ConnectionCloseOk {}),
             _ => {}
         }
     }
 
     /// Handles the buffered frames of the channels that no longer wait, and then completes the
     /// client's connection.close if it is due.
-    fn finish_work(&mut self) {
-        while self.client.session.may_work() {
+    fn run_deferred_work(&mut self) {
+        while self.client.session.may_execute_frames() {
             let Some(number) = self.next_channel_to_resume() else {
                 break;
             };
             self.resume_channel(number);
         }
-        self.continue_close();
+        self.finish_close_if_due();
 
         // Shrink the table, because the memory accounting does not count the slots of closed
         // channels.
@@ -120,40 +122,41 @@ impl Protocol for Connection {
         }
     }
 
-    fn has_work(&self) -> bool {
-        !self.resumable.is_empty() || self.can_start_waiting_request()
+    fn has_deferred_work(&self) -> bool {
+        !self.resumable_channels.is_empty() || self.can_start_waiting_request()
     }
 
     fn has_channels(&self) -> bool {
         true
     }
 
-    fn poll_ms(&self) -> Option<u64> {
-        (self.requests.has_waiting() || self.pending_close.is_some()).then_some(TICK_MS)
+    fn poll_interval_ms(&self) -> Option<u64> {
+        (self.request_limiter.has_waiting_channels() || self.pending_close.is_some())
+            .then_some(TICK_INTERVAL_MS)
     }
 
-    fn buffered(&self) -> Buffered {
-        let undecided = match &self.client.undecided {
+    fn memory_usage(&self) -> ProtocolMemory {
+        let undecided = match &self.client.suspended_publish {
             Some((_channel, message)) => message.size(),
             None => 0,
         };
-        Buffered {
-            unfinished: self.client.unfinished_bytes,
-            held: self.held_bytes + undecided,
-            declared: 0,
+        ProtocolMemory {
+            partial_message_bytes: self.client.partial_message_bytes,
+            buffered_frame_bytes: self.buffered_frame_bytes + undecided,
+            link_state_bytes: 0,
         }
     }
 
-    fn details(&self) -> Details {
-        Details {
+    fn listing_details(&self) -> ProtocolDetails {
+        ProtocolDetails {
             frame_max: self.client.frame_max,
             channel_max: self.channel_max,
             channels: self.channels.values().map(Channel::describe).collect(),
-            ..Details::default()
+            ..ProtocolDetails::default()
         }
     }
 
-    fn gauges(&self, channel: u16) -> ClientGauges {
+    fn channel_gauges(&self, channel: u16) -> ClientGauges {
         self.channels
             .get(&channel)
             .map(|channel| channel.describe().gauges)
@@ -165,37 +168,37 @@ impl FrameReader for Connection {
     type Frame = Frame;
 
     fn needs_metadata(input: &[u8]) -> bool {
-        frame::is_request(input)
+        frame::needs_metadata(input)
     }
 
     #[inline]
-    fn measure(&mut self, input: &mut BytesMut) -> Measured<Frame> {
-        if !self.has_header {
+    fn parse_frame(&mut self, input: &mut BytesMut) -> ParseOutcome<Frame> {
+        if !self.has_protocol_header {
             let Some(&header) = input.first_chunk() else {
-                return Measured::INCOMPLETE;
+                return ParseOutcome::INCOMPLETE;
             };
             input.advance(header.len());
-            self.on_header(header);
-            return Measured::NoFrame;
+            self.on_protocol_header(header);
+            return ParseOutcome::NoFrame;
         }
 
         match frame::decode(input, self.client.frame_max) {
-            Ok(Some(frame)) => Measured::complete(frame),
-            Ok(None) => Measured::INCOMPLETE,
+            Ok(Some(frame)) => ParseOutcome::complete(frame),
+            Ok(None) => ParseOutcome::INCOMPLETE,
             Err(error) => {
-                self.close_with_fault(CONTROL_CHANNEL, Fault::from(error));
+                self.close_with_exception(CONTROL_CHANNEL, Exception::from(error));
                 // Close without waiting for connection.close-ok: the start of the next frame
                 // cannot be found.
-                self.client.session.end(End::Refuse);
-                Measured::NoFrame
+                self.client.session.begin_close(CloseMode::Refuse);
+                ParseOutcome::NoFrame
             }
         }
     }
 
     #[inline]
-    fn perform(&mut self, frame: Frame, _: &mut BytesMut) -> Performed {
+    fn execute_frame(&mut self, frame: Frame, _: &mut BytesMut) -> FrameOutcome {
         self.on_frame(frame);
-        Performed::Done
+        FrameOutcome::Done
     }
 }
 
@@ -203,14 +206,14 @@ impl Connection {
     /// Creates the state for a connection that was just accepted.
     pub fn new(session: Session) -> Self {
         Self {
-            has_header: false,
+            has_protocol_header: false,
             channel_max: session.limits().channel_max,
-            client: Client::new(session),
+            client: ConnectionContext::new(session),
             channels: FxHashMap::default(),
-            held_bytes: 0,
-            requests: requests::Requests::default(),
-            last_channel: 0,
-            resumable: Vec::new(),
+            buffered_frame_bytes: 0,
+            request_limiter: requests::RequestLimiter::default(),
+            last_frame_channel: 0,
+            resumable_channels: Vec::new(),
             pending_close: None,
         }
     }
@@ -225,18 +228,18 @@ impl Connection {
             return;
         }
 
-        let was_waiting = channel.is_waiting();
+        let was_waiting = channel.awaits_answer();
         if let Err(fault) = channel.on_event(&mut self.client, event) {
-            self.close_with_fault(id.number, fault);
+            self.close_with_exception(id.number, fault);
         } else if was_waiting && channel.can_resume() {
-            self.resumable.push(id.number);
+            self.resumable_channels.push(id.number);
         }
     }
 
     /// Publishes the message that has waited for the authorization backend's decision, if its
     /// channel is still open.
-    fn publish_undecided(&mut self) {
-        let Some((number, message)) = self.client.undecided.take() else {
+    fn retry_suspended_publish(&mut self) {
+        let Some((number, message)) = self.client.suspended_publish.take() else {
             return;
         };
         let Some(channel) = self.channels.get(&number) else {
@@ -246,7 +249,7 @@ impl Connection {
             return;
         }
         if let Err(fault) = channel.publish(&mut self.client, &message) {
-            self.close_with_fault(number, fault);
+            self.close_with_exception(number, fault);
         }
     }
 
@@ -254,48 +257,56 @@ impl Connection {
     /// answer from the session comes first, and then one whose request was held back by the limit
     /// on requests in flight.
     fn next_channel_to_resume(&mut self) -> Option<u16> {
-        self.resumable.pop().or_else(|| self.next_waiting_request())
+        self.resumable_channels
+            .pop()
+            .or_else(|| self.take_next_waiting_channel())
     }
 
     /// Handles a channel's buffered frames until none is left, the channel must wait again, or the
     /// session's work budget for this event is used up.
     fn resume_channel(&mut self, number: u16) {
-        while let Some(frame) = self.channels.get(&number).and_then(Channel::next_held) {
-            if !self.try_admit(&frame) {
+        while let Some(frame) = self
+            .channels
+            .get(&number)
+            .and_then(Channel::peek_buffered_frame)
+        {
+            if !self.try_admit_frame(&frame) {
                 return;
             }
             let Some(channel) = self.channels.get_mut(&number) else {
                 return;
             };
-            channel.remove_held();
-            self.held_bytes = self.held_bytes.saturating_sub(held_len(&frame));
-            self.run_channel(number, frame);
+            channel.pop_buffered_frame();
+            self.buffered_frame_bytes = self
+                .buffered_frame_bytes
+                .saturating_sub(buffered_frame_size(&frame));
+            self.dispatch_to_channel(number, frame);
 
-            if !self.client.session.may_work() {
+            if !self.client.session.may_execute_frames() {
                 // The budget is used up, so continue later. A channel that waits is added to
-                // `resumable` when it gets its answer.
+                // `resumable_channels` when it gets its answer.
                 if self.channels.get(&number).is_some_and(Channel::can_resume) {
-                    self.resumable.push(number);
+                    self.resumable_channels.push(number);
                 }
                 return;
             }
         }
     }
 
-    /// Forgets all channels, when the connection ends. The queues release the channels' messages
-    /// and consumers when they are told that the session has ended.
+    /// Drops all channels, when the connection ends. The queues release the channels' messages and
+    /// consumers when they are told that the session has ended.
     fn drop_channels(&mut self) {
         self.channels.clear();
         self.pending_close = None;
-        self.held_bytes = 0;
-        self.client.unfinished_bytes = 0;
-        self.client.undecided = None;
+        self.buffered_frame_bytes = 0;
+        self.client.partial_message_bytes = 0;
+        self.client.suspended_publish = None;
     }
 
     fn on_frame(&mut self, frame: Frame) {
         let number = frame.channel;
         if frame.kind == Kind::Heartbeat {
-            return self.check_heartbeat(&frame);
+            return self.check_heartbeat_frame(&frame);
         }
         if number == CONTROL_CHANNEL {
             return self.on_control_frame(&frame);
@@ -306,29 +317,32 @@ impl Connection {
             Phase::Running if self.pending_close.is_some() => {}
             Phase::Closing => {}
             Phase::Running => {
-                if self.client.session.is_alarmed() {
+                if self.client.session.has_resource_alarm() {
                     self.block_if_publishing(&frame);
                 }
                 self.on_channel_frame(frame);
             }
             _ => {
                 let text = "frame on a channel before connection.open";
-                self.close_with_fault(CONTROL_CHANNEL, Fault::new(ReplyCode::ChannelError, text));
+                self.close_with_exception(
+                    CONTROL_CHANNEL,
+                    Exception::new(ReplyCode::ChannelError, text),
+                );
             }
         }
     }
 
     /// Closes the connection unless the heartbeat frame is empty and on channel 0.
-    fn check_heartbeat(&mut self, frame: &Frame) {
+    fn check_heartbeat_frame(&mut self, frame: &Frame) {
         if frame.channel != CONTROL_CHANNEL {
             let text = "type 8, all octets = <<>>";
-            self.close_with_fault(
+            self.close_with_exception(
                 CONTROL_CHANNEL,
-                Fault::new(ReplyCode::UnexpectedFrame, text),
+                Exception::new(ReplyCode::UnexpectedFrame, text),
             );
         } else if !frame.payload.is_empty() {
             let text = format!("type 8, {} octets: unknown_frame", frame.payload.len());
-            self.close_with_fault(CONTROL_CHANNEL, Fault::new(ReplyCode::FrameError, text));
+            self.close_with_exception(CONTROL_CHANNEL, Exception::new(ReplyCode::FrameError, text));
         }
     }
 
@@ -346,10 +360,10 @@ impl Connection {
             Kind::Header | Kind::Heartbeat => false,
         };
         if is_part_of_publish {
-            let reason = ShortStr::cut(self.client.session.block());
+            let reason = ShortStr::truncated(self.client.session.block_for_alarm());
             if self.client.capabilities.connection_blocked {
                 self.client
-                    .reply(CONTROL_CHANNEL, &Method::ConnectionBlocked { reason });
+                    .send_method(CONTROL_CHANNEL, &Method::ConnectionBlocked { reason });
             }
         }
     }
@@ -360,7 +374,7 @@ impl Connection {
         let number = frame.channel;
         // The previous channel may be in the middle of a message for a long time, and must not keep
         // the read buffer in memory meanwhile.
-        let previous = std::mem::replace(&mut self.last_channel, number);
+        let previous = std::mem::replace(&mut self.last_frame_channel, number);
         if previous != number
             && let Some(channel) = self.channels.get_mut(&previous)
         {
@@ -370,17 +384,17 @@ impl Connection {
         let Some(channel) = self.channels.get(&number) else {
             return self.open_channel(&frame);
         };
-        if !channel.must_hold_frames() && self.try_admit(&frame) {
-            self.run_channel(number, frame);
+        if !channel.must_buffer_frames() && self.try_admit_frame(&frame) {
+            self.dispatch_to_channel(number, frame);
         } else if let Some(channel) = self.channels.get_mut(&number) {
-            self.held_bytes += held_len(&frame);
-            channel.hold(frame);
+            self.buffered_frame_bytes += buffered_frame_size(&frame);
+            channel.buffer_frame(frame);
         }
     }
 
     /// Lets a channel handle a frame now, and acts on the result: answers a channel.close, removes
-    /// the closed channel, or reports a fault.
-    fn run_channel(&mut self, number: u16, frame: Frame) {
+    /// the closed channel, or reports an exception.
+    fn dispatch_to_channel(&mut self, number: u16, frame: Frame) {
         let Some(channel) = self.channels.get_mut(&number) else {
             return;
         };
@@ -390,14 +404,16 @@ impl Connection {
             channel.on_frame(&mut self.client, frame)
         };
         match step {
-            Ok(Step::Continue) => {}
-            Ok(Step::AnswerClose) => self.client.reply(number, &Method::ChannelCloseOk {}),
-            Ok(Step::AnswerAndRemove) => {
-                self.client.reply(number, &Method::ChannelCloseOk {});
+            Ok(ChannelAction::Continue) => {}
+            Ok(ChannelAction::SendCloseOk) => {
+                self.client.send_method(number, &Method::ChannelCloseOk {})
+            }
+            Ok(ChannelAction::SendCloseOkAndRemove) => {
+                self.client.send_method(number, &Method::ChannelCloseOk {});
                 self.remove_channel(number);
             }
-            Ok(Step::Remove) => self.remove_channel(number),
-            Err(fault) => self.close_with_fault(number, fault),
+            Ok(ChannelAction::Remove) => self.remove_channel(number),
+            Err(fault) => self.close_with_exception(number, fault),
         }
     }
 
@@ -406,17 +422,19 @@ impl Connection {
         let Some(mut channel) = self.channels.remove(&number) else {
             return;
         };
-        channel.release(&mut self.client);
-        self.client.session.drop_channel(channel.id());
+        channel.release_resources(&mut self.client);
+        self.client.session.remove_channel(channel.id());
 
         // Frames that followed channel.close belong to a new channel that reuses this number.
-        let Some(first_frame) = channel.held.pop_front() else {
+        let Some(first_frame) = channel.buffered_frames.pop_front() else {
             return;
         };
-        self.held_bytes = self.held_bytes.saturating_sub(held_len(&first_frame));
+        self.buffered_frame_bytes = self
+            .buffered_frame_bytes
+            .saturating_sub(buffered_frame_size(&first_frame));
         self.open_channel(&first_frame);
         if let Some(successor) = self.channels.get_mut(&number) {
-            successor.held = channel.held;
+            successor.buffered_frames = channel.buffered_frames;
         }
     }
 
@@ -427,11 +445,11 @@ impl Connection {
         let is_channel_open =
             is_method && matches!(Method::decode(&frame.payload), Ok(Method::ChannelOpen {}));
         if !is_channel_open {
-            let mut fault = Fault::new(ReplyCode::ChannelError, "expected 'channel.open'");
-            if is_method && let Some(method_id) = peek_id(&frame.payload) {
-                fault = fault.of(method_id);
+            let mut fault = Exception::new(ReplyCode::ChannelError, "expected 'channel.open'");
+            if is_method && let Some(method_id) = peek_method_id(&frame.payload) {
+                fault = fault.caused_by_method(method_id);
             }
-            return self.close_with_fault(CONTROL_CHANNEL, fault);
+            return self.close_with_exception(CONTROL_CHANNEL, fault);
         }
 
         if self.channels.len() >= usize::from(self.channel_max) {
@@ -440,7 +458,10 @@ impl Connection {
                 self.channels.len(),
                 self.channel_max
             );
-            return self.close_with_fault(CONTROL_CHANNEL, Fault::new(ReplyCode::NotAllowed, text));
+            return self.close_with_exception(
+                CONTROL_CHANNEL,
+                Exception::new(ReplyCode::NotAllowed, text),
+            );
         }
 
         match Channel::open(&mut self.client, number) {
@@ -448,13 +469,13 @@ impl Connection {
                 let replaced = self.channels.insert(number, channel);
                 assert!(replaced.is_none(), "only an unused number is opened");
             }
-            Err(fault) => self.close_with_fault(CONTROL_CHANNEL, fault),
+            Err(fault) => self.close_with_exception(CONTROL_CHANNEL, fault),
         }
     }
 }
 
 /// The size with which a buffered frame counts towards the connection's limit on buffered frames.
-fn held_len(frame: &Frame) -> usize {
+fn buffered_frame_size(frame: &Frame) -> usize {
     frame.payload.len() + size_of::<Frame>()
 }
 

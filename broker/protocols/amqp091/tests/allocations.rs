@@ -6,7 +6,7 @@ use allocation_counter::measure;
 use bytes::BytesMut;
 // The included harness refers to this as `crate::Connection`.
 use warren_amqp091::Connection;
-use warren_session::session::Drive as _;
+use warren_session::session::DriveSession as _;
 
 #[path = "../src/connection/tests/harness.rs"]
 #[allow(dead_code, reason = "the unit tests use the rest")]
@@ -38,8 +38,8 @@ fn of_a_turn(body_len: usize, queues: usize) -> u64 {
     for _ in 0..20 {
         input.extend_from_slice(&bytes);
         let counted = measure(|| {
-            connection.begin(broker.now_ms);
-            connection.receive(&mut input, bytes.len());
+            connection.begin_turn(broker.now_ms);
+            connection.process_input(&mut input, bytes.len());
             connection.end_turn(&mut broker.wire);
         });
         assert!(input.is_empty(), "whole frames are consumed");

@@ -9,10 +9,10 @@
 //! Decoding neither copies nor allocates. The types of values and the sections of a message are in
 //! [`warren_model::amqp10`].
 
-pub mod fault;
+pub mod error;
 pub mod frame;
 pub mod performative;
 
-pub use self::fault::Fault;
+pub use self::error::AmqpError;
 pub use self::frame::Frame;
 pub use self::performative::Performative;

@@ -13,7 +13,7 @@
 //!
 //! Nothing here uses an actor, a socket or a clock.
 
-use warren_session::session::{Name, Offer};
+use warren_session::session::{ListenerOffer, ProtocolName};
 
 pub use self::connection::Connection;
 
@@ -24,12 +24,12 @@ mod management;
 
 /// Tells a listener how to recognize and start AMQP 1.0 connections. The empty prefix matches any
 /// first bytes, so this protocol must be the last one that a port tries.
-pub const OFFER: Offer = Offer {
-    name: &Name {
+pub const LISTENER_OFFER: ListenerOffer = ListenerOffer {
+    name: &ProtocolName {
         label: "amqp10",
         title: "AMQP 1-0",
         version: "{1, 0}",
     },
-    prefixes: &[b""],
-    start: |session| Box::new(Connection::new(session)),
+    header_prefixes: &[b""],
+    create: |session| Box::new(Connection::new(session)),
 };

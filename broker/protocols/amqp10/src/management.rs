@@ -16,33 +16,35 @@ use warren_model::amqp10::sections::{
     APPLICATION_PROPERTIES, PROPERTIES, Property, Sections, VALUE,
 };
 use warren_model::amqp10::{Value, Writer, address, convert};
-use warren_model::name::fnv;
+use warren_model::name::fnv1a_hash;
 use warren_model::name::percent_decode;
 use warren_model::types::short_str::LEN_MAX;
 use warren_model::types::{self, Table};
 use warren_proto::NodeId;
 use warren_proto::queue::Delete;
-use warren_session::session::topology::{NewExchange, NewQueue, TEMPORARY_PREFIX};
-use warren_session::session::{Answer, Need, Reason, Refusal, Request, Session};
+use warren_session::session::topology::{
+    ExchangeDeclaration, QueueDeclaration, TEMPORARY_QUEUE_PREFIX,
+};
+use warren_session::session::{Answer, Reason, Refusal, Request, RequiredPermission, Session};
 
 use crate::channel::Progress;
 
 /// The address of the management node.
-pub(crate) const ADDRESS: &str = "/management";
+pub(crate) const NODE_ADDRESS: &str = "/management";
 
 /// An amqp-value section with null.
 const NULL_BODY: &[u8] = b"\x00\x53\x77\x40";
 
 /// A request to the management node that has not been answered yet.
 #[derive(Default)]
-pub(crate) struct Call {
+pub(crate) struct PendingRequest {
     /// The request's encoded message-id, which becomes the answer's correlation-id.
-    id: BytesMut,
+    message_id: BytesMut,
     operation: Operation,
 }
 
-/// What a request has asked for. Only those operations have a variant whose answer cannot be built
-/// from the session's result alone.
+/// What a management request has asked for. An operation only has its own variant if its response
+/// cannot be built from the session's result alone. All others are `Other`.
 #[derive(Default)]
 enum Operation {
     #[default]
@@ -63,14 +65,14 @@ enum Operation {
     UnknownMethod,
 }
 
-/// The refusal that is answered with the status 400.
+/// Makes a refusal for which the client gets the HTTP status 400.
 fn bad_request(text: impl Into<String>) -> Refusal {
     Refusal::new(Reason::PreconditionFailed, text)
 }
 
-impl Call {
-    /// Decodes the request in `message`, and starts it. [`Call::answer`] builds the answer, also
-    /// for a request that is refused here.
+impl PendingRequest {
+    /// Decodes the request in `message`, and starts it. [`PendingRequest::build_response`] builds
+    /// the answer, also for a request that is refused here.
     pub(crate) fn start(
         &mut self,
         session: &mut Session,
@@ -84,11 +86,17 @@ impl Call {
             .map(|head| [head, NULL_BODY].concat());
         let message = reordered.as_deref().unwrap_or(message);
         let sections = Sections::read(message).map_err(malformed)?;
-        sections.property(Property::MessageId).encode(&mut self.id);
+        sections
+            .property(Property::MessageId)
+            .encode(&mut self.message_id);
 
-        let body = sections.body.all(VALUE).next().unwrap_or_default();
-        let steps = body.check().map_err(malformed)?;
-        session.add_work(steps);
+        let body = sections
+            .body
+            .section_contents(VALUE)
+            .next()
+            .unwrap_or_default();
+        let steps = body.validate_and_count_elements().map_err(malformed)?;
+        session.add_work_steps(steps);
 
         let method = sections.property(Property::Subject).as_str();
         let target = sections.property(Property::To).as_str();
@@ -123,7 +131,7 @@ impl Call {
             ("GET", ["queues", encoded]) => {
                 let name = decode_name(encoded)?;
                 self.operation = Operation::GetQueue(name.clone());
-                session.request(channel, Request::ObserveQueue(&name));
+                session.start_request(channel, Request::GetQueueCounts(&name));
             }
             ("PUT", ["queues", encoded]) => {
                 self.declare_queue(session, channel, &decode_name(encoded)?, body)?;
@@ -131,25 +139,25 @@ impl Call {
             ("DELETE", ["queues", encoded]) => {
                 let name = decode_name(encoded)?;
                 check_no_line_breaks(&name)?;
-                session.request(channel, Request::DeleteQueue(&name, Delete::default()));
+                session.start_request(channel, Request::DeleteQueue(&name, Delete::default()));
             }
             ("DELETE", ["queues", encoded, "messages"]) => {
                 let name = decode_name(encoded)?;
                 self.operation = Operation::Purge(name.clone());
-                session.request(channel, Request::Purge(&name));
+                session.start_request(channel, Request::Purge(&name));
             }
             ("PUT", ["exchanges", encoded]) => {
                 self.declare_exchange(session, channel, &decode_name(encoded)?, body)?;
             }
             ("DELETE", ["exchanges", encoded]) => {
                 let name = decode_name(encoded)?;
-                check_prefix(&name, Resource::exchange(session.vhost(), &name))?;
+                check_no_reserved_prefix(&name, Resource::exchange(session.vhost(), &name))?;
                 check_no_line_breaks(&name)?;
                 let request = Request::DeleteExchange {
                     name: &name,
                     if_unused: false,
                 };
-                session.request(channel, request);
+                session.start_request(channel, request);
             }
             ("POST", ["bindings"]) => self.bind(session, channel, body)?,
             ("GET", ["bindings"]) => {
@@ -167,7 +175,7 @@ impl Call {
                 };
                 // As in RabbitMQ, the request succeeds, and a bad token then closes the connection.
                 let checks_password = false;
-                session.renew(token, checks_password);
+                session.renew_token(token, checks_password);
                 return Ok(Progress::Done);
             }
             (
@@ -195,28 +203,28 @@ impl Call {
         body: Value<'_>,
     ) -> Result<(), Refusal> {
         let flags = ["durable", "exclusive", "auto_delete"];
-        let fields = Fields::parse(body, "queue property", &flags, &[])?;
+        let fields = RequestFields::parse(body, "queue property", &flags, &[])?;
         check_no_line_breaks(name)?;
         if name.is_empty() {
             return Err(bad_request("declare queue with empty name not allowed"));
         }
-        check_prefix(name, Resource::queue(session.vhost(), name))?;
+        check_no_reserved_prefix(name, Resource::queue(session.vhost(), name))?;
         if session.catalog().queue(session.vhost(), name).is_none() {
             self.operation = Operation::CreateQueue;
         }
 
         let arguments = fields.arguments();
         let request = Request::DeclareQueue {
-            new: NewQueue {
+            new: QueueDeclaration {
                 name,
                 durable: fields.flag("durable").unwrap_or(true),
                 exclusive: fields.flag("exclusive").unwrap_or(false),
                 auto_delete: fields.flag("auto_delete").unwrap_or(false),
                 arguments: &arguments,
             },
-            is_counted: true,
+            wants_counts: true,
         };
-        session.request(channel, request);
+        session.start_request(channel, request);
         Ok(())
     }
 
@@ -229,12 +237,12 @@ impl Call {
         body: Value<'_>,
     ) -> Result<(), Refusal> {
         let flags = ["durable", "auto_delete", "internal"];
-        let fields = Fields::parse(body, "exchange property", &flags, &["type"])?;
+        let fields = RequestFields::parse(body, "exchange property", &flags, &["type"])?;
         self.operation = Operation::DeclareExchange(name.to_owned());
         check_no_line_breaks(name)?;
 
         let arguments = fields.arguments();
-        let request = Request::DeclareExchange(NewExchange {
+        let request = Request::DeclareExchange(ExchangeDeclaration {
             name,
             kind: fields.text("type").unwrap_or("direct"),
             durable: fields.flag("durable").unwrap_or(true),
@@ -242,7 +250,7 @@ impl Call {
             internal: fields.flag("internal").unwrap_or(false),
             arguments: &arguments,
         });
-        session.request(channel, request);
+        session.start_request(channel, request);
         Ok(())
     }
 
@@ -259,8 +267,8 @@ impl Call {
             "destination_exchange",
             "binding_key",
         ];
-        let fields = Fields::parse(body, "binding field", &[], &texts)?;
-        let route = Route::new(
+        let fields = RequestFields::parse(body, "binding field", &[], &texts)?;
+        let route = BindingEndpoints::new(
             fields.text("source"),
             fields.text("destination_queue"),
             fields.text("destination_exchange"),
@@ -269,14 +277,14 @@ impl Call {
         self.operation = Operation::ChangeBinding;
 
         let arguments = fields.arguments();
-        let request = Request::Bind {
+        let request = Request::SetBinding {
             source: route.source,
             destination: route.destination,
             key: route.key,
             arguments: &arguments,
-            is_bound: true,
+            should_exist: true,
         };
-        session.request(channel, request);
+        session.start_request(channel, request);
         Ok(())
     }
 
@@ -290,19 +298,19 @@ impl Call {
         parameters: &str,
     ) -> Result<Progress, Refusal> {
         self.operation = Operation::ChangeBinding;
-        let wanted_digest = parameter(parameters, ';', "args").unwrap_or_default();
+        let wanted_digest = find_parameter(parameters, ';', "args").unwrap_or_default();
 
         for binding in find_bindings(session, parameters, ';')? {
-            let arguments = binding.arguments.unpack();
-            if digest(&arguments) == wanted_digest {
-                let request = Request::Bind {
+            let arguments = binding.arguments.decode();
+            if arguments_digest(&arguments) == wanted_digest {
+                let request = Request::SetBinding {
                     source: &binding.source,
                     destination: binding.destination.clone(),
                     key: &binding.routing_key,
                     arguments: &arguments,
-                    is_bound: false,
+                    should_exist: false,
                 };
-                session.request(channel, request);
+                session.start_request(channel, request);
                 return Ok(Progress::AwaitsAnswer);
             }
         }
@@ -312,7 +320,7 @@ impl Call {
     /// Builds the message that answers the request, from the session's `result`. If the user lacks
     /// a permission, there is no answer: the refusal is returned as an error, which ends the AMQP
     /// 1.0 session.
-    pub(crate) fn answer(
+    pub(crate) fn build_response(
         self,
         session: &mut Session,
         result: Result<Answer, Refusal>,
@@ -320,7 +328,7 @@ impl Call {
         let mut body = BytesMut::new();
         let mut body_writer = Writer::new(&mut body);
         let status = match result {
-            Ok(answer) => self.put_success(&mut body_writer, session, answer),
+            Ok(answer) => self.put_success_body(&mut body_writer, session, answer),
             Err(refusal) => {
                 let Some(status) = self.refusal_status(&refusal) else {
                     return Err(refusal);
@@ -330,24 +338,24 @@ impl Call {
             }
         };
 
-        let message = Writer::collect(|out| {
-            out.described(PROPERTIES).list(|list| {
+        let message = Writer::write_to_new_buffer(|out| {
+            out.put_descriptor(PROPERTIES).list(|list| {
                 list.put(Value::Null); // message-id
                 list.put(Value::Null); // user-id
                 list.put(Value::Null); // to
                 list.put(status); // subject
                 list.put(Value::Null); // reply-to
-                list.put(Value::from_trusted(&self.id)); // correlation-id
+                list.put(Value::from_trusted(&self.message_id)); // correlation-id
             });
-            out.described(APPLICATION_PROPERTIES)
-                .map(|map| map.string_key("http:response").put("1.1"));
-            out.described(VALUE).put(Value::from_trusted(&body));
+            out.put_descriptor(APPLICATION_PROPERTIES)
+                .map(|map| map.put_string_key("http:response").put("1.1"));
+            out.put_descriptor(VALUE).put(Value::from_trusted(&body));
         });
         Ok(message.freeze())
     }
 
     /// Writes the body that answers a successful request, and returns the HTTP status.
-    fn put_success(
+    fn put_success_body(
         &self,
         out: &mut Writer<'_>,
         session: &mut Session,
@@ -357,17 +365,17 @@ impl Call {
             (
                 Answer::Queue {
                     name,
-                    ready,
-                    consumers,
+                    ready_count,
+                    consumer_count,
                     leader,
                 },
                 operation,
             ) => {
-                let consumers = u32::try_from(consumers).unwrap_or(u32::MAX);
+                let consumers = u32::try_from(consumer_count).unwrap_or(u32::MAX);
                 out.map(|map| {
-                    map.string_key("message_count").put(ready);
-                    map.string_key("consumer_count").put(consumers);
-                    put_queue(map, session, &name, leader);
+                    map.put_string_key("message_count").put(ready_count);
+                    map.put_string_key("consumer_count").put(consumers);
+                    put_queue_info(map, session, &name, leader);
                 });
                 if matches!(operation, Operation::CreateQueue) {
                     "201"
@@ -376,7 +384,7 @@ impl Call {
                 }
             }
             (Answer::Purged(count) | Answer::Deleted(count), _) => {
-                out.map(|map| map.string_key("message_count").put(count));
+                out.map(|map| map.put_string_key("message_count").put(count));
                 "200"
             }
             (_, Operation::ListBindings(bindings)) => {
@@ -395,7 +403,9 @@ impl Call {
     /// instead.
     fn refusal_status(&self, refusal: &Refusal) -> Option<&'static str> {
         let status = match (refusal.reason, &self.operation) {
-            (Reason::AccessRefused | Reason::Expired | Reason::Undecided, _) => return None,
+            (Reason::AccessRefused | Reason::Expired | Reason::AuthorizationPending, _) => {
+                return None;
+            }
             (_, Operation::UnknownMethod) => "405",
             (Reason::NotFound, Operation::ChangeBinding)
             | (Reason::Locked | Reason::PreconditionFailed | Reason::NotSupported, _) => "400",
@@ -428,7 +438,7 @@ impl Call {
             // The built-in exchanges may be declared again, so the prefix is only checked once the
             // session has refused.
             (Reason::Forbidden, Operation::DeclareExchange(name)) => {
-                match check_prefix(name, Resource::exchange(vhost, name)) {
+                match check_no_reserved_prefix(name, Resource::exchange(vhost, name)) {
                     Err(reserved_prefix) => reserved_prefix.text,
                     Ok(()) => refusal.text,
                 }
@@ -439,11 +449,11 @@ impl Call {
 }
 
 /// The map in a request's body.
-struct Fields<'a> {
+struct RequestFields<'a> {
     map: Value<'a>,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> RequestFields<'a> {
     /// Checks that `body` is a map with only the allowed keys: those in `flags` with a boolean,
     /// those in `texts` with a short string, and `arguments` with a map. `field_noun` is the word
     /// for a key in error texts, such as "queue property".
@@ -456,7 +466,7 @@ impl<'a> Fields<'a> {
         if !matches!(body, Value::Map(_)) {
             return Err(bad_request("the request's body is not a map"));
         }
-        for (key, value) in body.pairs() {
+        for (key, value) in body.map_entries() {
             match (key.as_str().unwrap_or_default(), value) {
                 ("arguments", Value::Map(_) | Value::Null) => {}
                 (key, Value::Bool(_)) if flags.contains(&key) => {}
@@ -491,7 +501,7 @@ fn decode_name(segment: &str) -> Result<String, Refusal> {
 }
 
 /// Refuses a queue or exchange whose name has the reserved prefix `amq.`.
-fn check_prefix(name: &str, resource: Resource) -> Result<(), Refusal> {
+fn check_no_reserved_prefix(name: &str, resource: Resource) -> Result<(), Refusal> {
     if name.starts_with("amq.") {
         let text = format!("{resource} starts with reserved prefix 'amq.'");
         return Err(Refusal::new(Reason::Forbidden, text));
@@ -510,7 +520,7 @@ fn check_no_line_breaks(name: &str) -> Result<(), Refusal> {
 
 /// Writes a queue's settings and nodes. `known_leader` takes precedence over the leader in the
 /// metadata. A name for direct replies is described as an exclusive queue on this node.
-fn put_queue(
+fn put_queue_info(
     map: &mut Writer<'_>,
     session: &mut Session,
     name: &str,
@@ -541,32 +551,32 @@ fn put_queue(
     let durable = queue.is_some_and(|queue| queue.declared_durable);
     let auto_delete = queue.is_none_or(|queue| queue.auto_delete);
     let exclusive = queue.is_none_or(|queue| queue.exclusive_owner.is_some());
-    let mut arguments = queue.map_or_else(Table::new, |queue| queue.arguments.unpack());
+    let mut arguments = queue.map_or_else(Table::new, |queue| queue.arguments.decode());
     // RabbitMQ adds the type to a client's declaration, but the queue of a dynamic terminus has no
     // arguments.
-    let is_declared_by_client = queue.is_some() && !name.starts_with(TEMPORARY_PREFIX);
+    let is_declared_by_client = queue.is_some() && !name.starts_with(TEMPORARY_QUEUE_PREFIX);
     if is_declared_by_client && !arguments.contains("x-queue-type") {
         arguments.insert("x-queue-type", types::Value::LongStr(kind.name().into()));
     }
-    map.string_key("name").put(name);
-    map.string_key("vhost").put(session.vhost());
-    map.string_key("durable").put(durable);
-    map.string_key("auto_delete").put(auto_delete);
-    map.string_key("exclusive").put(exclusive);
-    map.string_key("type").put(kind.name());
-    convert::put_table(map.string_key("arguments"), &arguments);
-    map.string_key("leader").put(leader.unwrap_or_default());
-    map.string_key("replicas").strings(replicas);
+    map.put_string_key("name").put(name);
+    map.put_string_key("vhost").put(session.vhost());
+    map.put_string_key("durable").put(durable);
+    map.put_string_key("auto_delete").put(auto_delete);
+    map.put_string_key("exclusive").put(exclusive);
+    map.put_string_key("type").put(kind.name());
+    convert::put_table(map.put_string_key("arguments"), &arguments);
+    map.put_string_key("leader").put(leader.unwrap_or_default());
+    map.put_string_key("replicas").put_string_array(replicas);
 }
 
 /// What identifies a binding, apart from its arguments.
-struct Route<'a> {
+struct BindingEndpoints<'a> {
     source: &'a str,
     destination: Destination,
     key: &'a str,
 }
 
-impl<'a> Route<'a> {
+impl<'a> BindingEndpoints<'a> {
     /// Collects a binding's source, destination and key from a request's fields, and fails if one
     /// is missing. A destination queue takes precedence over a destination exchange.
     fn new(
@@ -590,7 +600,7 @@ impl<'a> Route<'a> {
 }
 
 /// The value of `name` in `parameters`, which are `name=value` pairs with `separator` between them.
-fn parameter<'a>(parameters: &'a str, separator: char, name: &str) -> Option<&'a str> {
+fn find_parameter<'a>(parameters: &'a str, separator: char, name: &str) -> Option<&'a str> {
     let mut pairs = parameters.split(separator);
     pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
 }
@@ -604,7 +614,7 @@ fn find_bindings(
     separator: char,
 ) -> Result<Vec<Arc<Binding>>, Refusal> {
     let decode_parameter = |name| {
-        parameter(parameters, separator, name)
+        find_parameter(parameters, separator, name)
             .map(decode_name)
             .transpose()
     };
@@ -612,14 +622,18 @@ fn find_bindings(
     let queue = decode_parameter("dstq")?;
     let exchange = decode_parameter("dste")?;
     let key = decode_parameter("key")?;
-    let route = Route::new(
+    let route = BindingEndpoints::new(
         source.as_deref(),
         queue.as_deref(),
         exchange.as_deref(),
         key.as_deref(),
     )?;
     check_exchange_name(route.source)?;
-    session.check(Need::Binding(route.source, &route.destination, route.key))?;
+    session.check_permission(RequiredPermission::Binding(
+        route.source,
+        &route.destination,
+        route.key,
+    ))?;
 
     let catalog = session.catalog();
     let mut found = Vec::new();
@@ -630,7 +644,7 @@ fn find_bindings(
             found.push(Arc::clone(binding));
         }
     }
-    session.add_work(steps);
+    session.add_work_steps(steps);
 
     // The bindings are all decoded in one step and go into one answer, so their size is limited.
     let bytes: usize = found
@@ -645,17 +659,17 @@ fn find_bindings(
         );
         return Err(Refusal::new(Reason::Exhausted, text));
     }
-    session.add_work(bytes);
+    session.add_work_steps(bytes);
     Ok(found)
 }
 
 /// A hash of a binding's arguments, which identifies them in the path for deleting the binding.
 /// Empty if there are no arguments.
-fn digest(arguments: &Table) -> String {
+fn arguments_digest(arguments: &Table) -> String {
     if arguments.is_empty() {
         return String::new();
     }
-    format!("{:x}", fnv(&arguments.to_bytes()))
+    format!("{:x}", fnv1a_hash(&arguments.to_bytes()))
 }
 
 /// Writes a binding's fields, and its location: the path with which a client can delete it.
@@ -664,13 +678,13 @@ fn put_binding(map: &mut Writer<'_>, binding: &Binding) {
     let destination = binding.destination.name();
     let key = &*binding.routing_key;
     let kind = binding.destination.kind();
-    let arguments = binding.arguments.unpack();
+    let arguments = binding.arguments.decode();
 
-    map.string_key("source").put(source);
-    map.string_key(&format!("destination_{kind}"))
+    map.put_string_key("source").put(source);
+    map.put_string_key(&format!("destination_{kind}"))
         .put(destination);
-    map.string_key("binding_key").put(key);
-    convert::put_table(map.string_key("arguments"), &arguments);
+    map.put_string_key("binding_key").put(key);
+    convert::put_table(map.put_string_key("arguments"), &arguments);
 
     // `dstq` names a queue, and `dste` an exchange.
     let kind_initial = &kind[..1];
@@ -679,7 +693,7 @@ fn put_binding(map: &mut Writer<'_>, binding: &Binding) {
         address::encode(source),
         address::encode(destination),
         address::encode(key),
-        digest(&arguments),
+        arguments_digest(&arguments),
     );
-    map.string_key("location").put(&*location);
+    map.put_string_key("location").put(&*location);
 }

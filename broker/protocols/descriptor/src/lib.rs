@@ -1,5 +1,5 @@
 //! The interface through which a client protocol plugs into the broker. Each protocol's crate
-//! exports one [`Descriptor`], and `broker/src/protocols.rs` lists the descriptors.
+//! exports one [`ProtocolDescriptor`], and `broker/src/protocols.rs` lists the descriptors.
 
 use warren_admin::protocols::Verb;
 use warren_config::Config;
@@ -7,51 +7,51 @@ use warren_config::protocols::Section;
 use warren_ctl::command::Command;
 use warren_management::protocols::Extension;
 use warren_replicas::queue::MachineKind;
-use warren_session::session::{Limits, Name, Offer};
+use warren_session::session::{Limits, ListenerOffer, ProtocolName};
 
 /// Everything that one client protocol adds to the broker.
-pub struct Descriptor {
+pub struct ProtocolDescriptor {
     /// Tells a listener how to recognize the protocol's clients, and how to start their
     /// connections.
-    pub offer: Offer,
+    pub listener_offer: ListenerOffer,
     /// The protocol's own ports. `None` if it shares AMQP's ports, and so has no section in the
     /// configuration.
-    pub ports: Option<Ports>,
+    pub dedicated_ports: Option<DedicatedPorts>,
     /// The replicated state machines that the protocol needs beside queues and streams.
-    pub machines: &'static [MachineKind],
+    pub machine_kinds: &'static [MachineKind],
     /// Builds the commands that the protocol adds to the command line.
-    pub commands: fn() -> Vec<Command>,
+    pub cli_commands: fn() -> Vec<Command>,
     /// The admin operations (verbs) that a node executes for the protocol's commands and HTTP
     /// routes.
-    pub verbs: &'static [Verb],
+    pub admin_verbs: &'static [Verb],
     /// The routes and the metrics that the protocol adds to the HTTP API.
-    pub http: Option<Extension>,
+    pub http_extension: Option<Extension>,
 }
 
 /// The configuration of a protocol that listens on ports of its own. The connections of such a
 /// protocol have their own threads, admission control and limit.
-pub struct Ports {
+pub struct DedicatedPorts {
     /// The name of the protocol's section in the configuration, and a function that builds the
     /// section with its defaults. The section defines the listeners.
-    pub section: (&'static str, fn() -> Box<dyn Section>),
+    pub config_section: (&'static str, fn() -> Box<dyn Section>),
     /// The names under which the protocol's versions appear in metrics.
-    pub names: &'static [Name],
+    pub version_names: &'static [ProtocolName],
     /// Adapts AMQP's session limits to the protocol. Returns the maximum number of connections; 0
     /// means as many as there are sockets left.
-    pub limits: fn(&Config, &mut Limits) -> usize,
+    pub configure_limits: fn(&Config, &mut Limits) -> usize,
 }
 
-impl Descriptor {
+impl ProtocolDescriptor {
     /// Describes a protocol that is served on AMQP's ports and adds nothing else: no options,
     /// machines, commands or routes.
-    pub const fn of(offer: Offer) -> Self {
+    pub const fn on_amqp_ports(listener_offer: ListenerOffer) -> Self {
         Self {
-            offer,
-            ports: None,
-            machines: &[],
-            commands: Vec::new,
-            verbs: &[],
-            http: None,
+            listener_offer,
+            dedicated_ports: None,
+            machine_kinds: &[],
+            cli_commands: Vec::new,
+            admin_verbs: &[],
+            http_extension: None,
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The packets of MQTT 3.1, 3.1.1 and 5, for both directions.
 //!
-//! Decoding is strict. What the standard calls a malformed packet fails with [`Code::MALFORMED`],
-//! and any other broken rule with [`Code::PROTOCOL_ERROR`], unless it has a code of its own.
-//! Neither decoding nor encoding panics.
+//! Decoding is strict. What the standard calls a malformed packet fails with
+//! [`ReasonCode::MALFORMED`], and any other broken rule with [`ReasonCode::PROTOCOL_ERROR`], unless
+//! it has a code of its own. Neither decoding nor encoding panics.
 
 use bytes::{Bytes, BytesMut};
 pub use warren_model::mqtt::{Properties, Qos};
@@ -27,7 +27,7 @@ pub enum Version {
 
 impl Version {
     /// The protocol name in CONNECT.
-    fn name(self) -> &'static str {
+    fn protocol_name(self) -> &'static str {
         if self == Self::V31 { "MQIsdp" } else { "MQTT" }
     }
 }
@@ -35,9 +35,9 @@ impl Version {
 /// A reason code of MQTT 5 (section 2.4). Before version 5, CONNACK and SUBACK have their own
 /// return codes. Encoding chooses the nearest return code, and decoding the nearest reason code.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Code(pub u8);
+pub struct ReasonCode(pub u8);
 
-impl Code {
+impl ReasonCode {
     pub const SUCCESS: Self = Self(0x00);
     pub const DISCONNECT_WITH_WILL: Self = Self(0x04);
     pub const NO_SUBSCRIBERS: Self = Self(0x10);
@@ -71,17 +71,18 @@ impl Code {
     }
 }
 
-/// Why a connection has to end.
+/// An error with its MQTT reason code. It ends the connection, or refuses one filter of a SUBSCRIBE
+/// or an UNSUBSCRIBE.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
-pub struct Fault {
-    pub code: Code,
+pub struct MqttError {
+    pub code: ReasonCode,
     /// Names what is wrong, for the log and for the Reason String.
     pub text: String,
 }
 
-impl Fault {
-    pub fn new(code: Code, text: impl Into<String>) -> Self {
+impl MqttError {
+    pub fn new(code: ReasonCode, text: impl Into<String>) -> Self {
         Self {
             code,
             text: text.into(),
@@ -95,26 +96,26 @@ impl Fault {
 pub enum Packet {
     Connect(Box<Connect>),
     ConnAck {
-        is_present: bool,
-        code: Code,
+        is_session_present: bool,
+        code: ReasonCode,
         properties: Properties,
     },
     Publish(Publish),
-    PubAck(u16, Code),
-    PubRec(u16, Code),
-    PubRel(u16, Code),
-    PubComp(u16, Code),
+    PubAck(u16, ReasonCode),
+    PubRec(u16, ReasonCode),
+    PubRel(u16, ReasonCode),
+    PubComp(u16, ReasonCode),
     Subscribe {
-        id: u16,
+        packet_id: u16,
         subscription_id: Option<u32>,
-        filters: Vec<(String, Options)>,
+        filters: Vec<(String, SubscriptionOptions)>,
     },
-    SubAck(u16, Vec<Code>),
+    SubAck(u16, Vec<ReasonCode>),
     Unsubscribe(u16, Vec<String>),
-    UnsubAck(u16, Vec<Code>),
+    UnsubAck(u16, Vec<ReasonCode>),
     PingReq,
     PingResp,
-    Disconnect(Code, Properties),
+    Disconnect(ReasonCode, Properties),
     Auth,
 }
 
@@ -122,8 +123,8 @@ pub enum Packet {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Connect {
     pub version: Version,
-    /// The client is a bridge of mosquitto, which says so in the protocol level.
-    pub is_bridge: bool,
+    /// Whether the client is a mosquitto bridge, which says so by a flag in the protocol level.
+    pub is_mosquitto_bridge: bool,
     pub clean_start: bool,
     pub keep_alive_s: u16,
     /// Request Problem Information and Request Response Information are checked and dropped.
@@ -144,7 +145,7 @@ pub struct Publish {
     pub retain: bool,
     pub dup: bool,
     /// The packet id; 0 with QoS 0.
-    pub id: u16,
+    pub packet_id: u16,
     pub properties: Properties,
     pub payload: Bytes,
 }
@@ -155,14 +156,14 @@ impl Publish {
         encode::publish_len(self, version)
     }
 
-    /// Appends the packet. The payload is [shared](Sink::share).
+    /// Appends the packet. The payload is [shared](Sink::append_shared).
     pub fn encode(&self, version: Version, out: &mut impl Sink) {
-        encode::publish(self, version, out);
+        encode::write_publish(self, version, out);
     }
 }
 
 /// The bit of CONNECT's protocol level by which a bridge of mosquitto identifies itself.
-const BRIDGE_FLAG: u8 = 0x80;
+const MOSQUITTO_BRIDGE_FLAG: u8 = 0x80;
 
 /// The Connect Flags (MQTT 5, section 3.1.2.3).
 mod connect_flag {
@@ -178,7 +179,7 @@ mod connect_flag {
 
 /// The low four bits of a packet's first byte, with the meanings that they have in PUBLISH.
 mod header_flag {
-    pub(super) const ALL: u8 = 0x0f;
+    pub(super) const MASK: u8 = 0x0f;
     pub(super) const RETAIN: u8 = 0x01;
     pub(super) const QOS: u8 = 0x06;
     pub(super) const QOS_SHIFT: u32 = 1;
@@ -187,7 +188,7 @@ mod header_flag {
 
 /// The options of a subscription, as the byte in SUBSCRIBE.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Options {
+pub struct SubscriptionOptions {
     pub qos: Qos,
     pub no_local: bool,
     pub retain_as_published: bool,
@@ -195,7 +196,7 @@ pub struct Options {
     pub retain_handling: u8,
 }
 
-impl Options {
+impl SubscriptionOptions {
     /// The Retain Handling with which a subscription gets the retained messages.
     pub const SEND_RETAINED_ALWAYS: u8 = 0;
     /// The Retain Handling with which a subscription gets the retained messages unless it replaces
@@ -285,7 +286,7 @@ mod property {
     pub(super) const REQUEST_RESPONSE_INFORMATION: u8 = 0x19;
     pub(super) const RESPONSE_INFORMATION: u8 = 0x1a;
     pub(super) const SERVER_REFERENCE: u8 = 0x1c;
-    pub(super) const REASON: u8 = 0x1f;
+    pub(super) const REASON_STRING: u8 = 0x1f;
     pub(super) const RECEIVE_MAX: u8 = 0x21;
     pub(super) const TOPIC_ALIAS_MAX: u8 = 0x22;
     pub(super) const TOPIC_ALIAS: u8 = 0x23;
@@ -293,21 +294,21 @@ mod property {
     pub(super) const RETAIN_AVAILABLE: u8 = 0x25;
     pub(super) const PACKET_SIZE_MAX: u8 = 0x27;
     pub(super) const WILDCARDS_AVAILABLE: u8 = 0x28;
-    pub(super) const SHARED_AVAILABLE: u8 = 0x2a;
+    pub(super) const SHARED_SUBSCRIPTIONS_AVAILABLE: u8 = 0x2a;
 }
 
 /// The return codes of CONNACK before version 5, as reason codes.
-const RETURN_CODES: [Code; 6] = [
-    Code::SUCCESS,
-    Code::UNSUPPORTED_VERSION,
-    Code::INVALID_CLIENT_ID,
-    Code::UNAVAILABLE,
-    Code::BAD_CREDENTIALS,
-    Code::NOT_AUTHORIZED,
+const V3_CONNACK_RETURN_CODES: [ReasonCode; 6] = [
+    ReasonCode::SUCCESS,
+    ReasonCode::UNSUPPORTED_VERSION,
+    ReasonCode::INVALID_CLIENT_ID,
+    ReasonCode::UNAVAILABLE,
+    ReasonCode::BAD_CREDENTIALS,
+    ReasonCode::NOT_AUTHORIZED,
 ];
 
 /// The flags that the fixed header of this packet type must have, unless it is PUBLISH.
-fn fixed_flags(kind: u8) -> u8 {
+fn required_header_flags(kind: u8) -> u8 {
     if matches!(kind, kind::PUBREL | kind::SUBSCRIBE | kind::UNSUBSCRIBE) {
         0b0010
     } else {
@@ -317,21 +318,21 @@ fn fixed_flags(kind: u8) -> u8 {
 
 /// The size of the whole packet with which `input` begins; `None` until its fixed header is
 /// complete. Fails as early as the fixed header shows that the packet is malformed.
-pub fn peek_len(input: &[u8]) -> Result<Option<usize>, Fault> {
-    let header = decode::fixed_header(input)?;
+pub fn peek_packet_len(input: &[u8]) -> Result<Option<usize>, MqttError> {
+    let header = decode::peek_fixed_header(input)?;
     Ok(header.map(|header| header.packet_len()))
 }
 
 /// The version that a complete CONNECT names, even if the rest is malformed; `None` if it names no
 /// known one.
 pub fn peek_version(packet: &[u8]) -> Option<Version> {
-    let header = decode::fixed_header(packet).ok()??;
-    decode::version(packet.get(header.len..)?)
+    let header = decode::peek_fixed_header(packet).ok()??;
+    decode::peek_connect_version(packet.get(header.len..)?)
 }
 
 /// Splits the valid filter `$share/NAME/FILTER` into its name and its filter; `None` for a filter
 /// that is not shared.
-pub fn split_shared(filter: &str) -> Option<(&str, &str)> {
+pub fn split_shared_filter(filter: &str) -> Option<(&str, &str)> {
     filter.strip_prefix("$share/")?.split_once('/')
 }
 
@@ -340,15 +341,15 @@ impl Packet {
     /// own version. Checks all rules that need no knowledge of the connection or of the direction,
     /// including those for topics, filters and shared subscriptions. Reserves no memory for what
     /// has not arrived.
-    pub fn decode(input: &mut BytesMut, version: Version) -> Result<Option<Self>, Fault> {
-        let Some(header) = decode::fixed_header(input)? else {
+    pub fn decode(input: &mut BytesMut, version: Version) -> Result<Option<Self>, MqttError> {
+        let Some(header) = decode::peek_fixed_header(input)? else {
             return Ok(None);
         };
         if input.len() < header.packet_len() {
             return Ok(None);
         }
         let packet = input.split_to(header.packet_len());
-        decode::packet(packet, header.len, version).map(Some)
+        decode::decode_packet(packet, header.len, version).map(Some)
     }
 
     /// The size of the whole packet.
@@ -361,7 +362,7 @@ impl Packet {
 
     /// Appends the packet. What the version lacks is left out.
     pub fn encode(&self, version: Version, out: &mut impl Sink) {
-        encode::packet(self, version, out);
+        encode::write_packet(self, version, out);
     }
 }
 

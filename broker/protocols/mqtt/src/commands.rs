@@ -6,7 +6,7 @@ use warren_ctl::command::{Command, command};
 use warren_ctl::output;
 
 /// The columns that MQTT connections have in addition to [`listed::CONNECTIONS`].
-const MQTT_CONNECTIONS: &[&str] = &[
+const CONNECTION_COLUMNS: &[&str] = &[
     "client_id",
     "conn_name",
     "connection_state",
@@ -22,7 +22,7 @@ const MQTT_CONNECTIONS: &[&str] = &[
 ];
 
 /// The columns of `list_mqtt_sessions`.
-const MQTT_SESSIONS: &[&str] = &[
+const SESSION_COLUMNS: &[&str] = &[
     "client_id",
     "connected",
     "node",
@@ -42,13 +42,13 @@ const MQTT_SESSIONS: &[&str] = &[
 ];
 
 /// The columns of `list_retained_messages`.
-const RETAINED_MESSAGES: &[&str] = &["topic", "routing_key", "bytes", "expires_at"];
+const RETAINED_MESSAGE_COLUMNS: &[&str] = &["topic", "routing_key", "bytes", "expires_at"];
 
 /// The commands that MQTT adds to the command-line tool.
 pub(super) fn commands() -> Vec<Command> {
     let connections = |name, about| {
         let all = || {
-            let mut columns = to_strings(MQTT_CONNECTIONS);
+            let mut columns = to_strings(CONNECTION_COLUMNS);
             columns.extend(names(listed::CONNECTIONS));
             columns
         };
@@ -67,13 +67,13 @@ pub(super) fn commands() -> Vec<Command> {
             "MQTT connections over WebSocket of all nodes",
         )
         .banner("Listing Web MQTT connections ..."),
-        paged(
+        with_paging(
             command(
                 "list_mqtt_sessions",
                 "MQTT sessions [default columns: client_id connected subscriptions]",
             )
             .columns("client_id connected subscriptions", || {
-                to_strings(MQTT_SESSIONS)
+                to_strings(SESSION_COLUMNS)
             })
             .arg("--prefix=PREFIX", "Only client ids that begin with this"),
         ),
@@ -82,12 +82,12 @@ pub(super) fn commands() -> Vec<Command> {
             "Ends an MQTT session, with its connection and its messages",
         )
         .banner("Ending the session of \"{client_id}\" in vhost \"{vhost}\" ..."),
-        paged(
+        with_paging(
             command(
                 "list_retained_messages",
                 "MQTT's retained messages [default columns: topic bytes]",
             )
-            .columns("topic bytes", || to_strings(RETAINED_MESSAGES))
+            .columns("topic bytes", || to_strings(RETAINED_MESSAGE_COLUMNS))
             .arg("--prefix=PREFIX", "Only topics that begin with this"),
         ),
         command(
@@ -105,7 +105,7 @@ pub(super) fn commands() -> Vec<Command> {
 
 /// Gives a command that lists things the options that select a page, and the output format for a
 /// page.
-fn paged(command: Command) -> Command {
+fn with_paging(command: Command) -> Command {
     command
         .arg("--from=FROM", "Begins at this client id or routing key")
         .typed(

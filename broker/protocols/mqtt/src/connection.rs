@@ -2,8 +2,8 @@
 //! failures with the standard's reason codes.
 //!
 //! CONNECT, SUBSCRIBE, UNSUBSCRIBE and some publishes have to wait for the cluster. Such a packet
-//! in progress is a *job*: see [jobs](job). Acknowledgements and pings overtake a job, and all
-//! other packets stay in the input until it is done.
+//! is the connection's [pending packet](job). Acknowledgements and pings overtake it, and all other
+//! packets stay in the input until it is done.
 //!
 //! The *store* is the hidden queue with the virtual host's MQTT sessions and retained messages. The
 //! *inbox* is the queue through which this node's clean sessions get their messages.
@@ -15,19 +15,21 @@ use warren_cluster::GroupId;
 use warren_directory::statistics::ClientGauges;
 use warren_machines::client::ChannelId;
 use warren_model::name::{ClientId, RoutingKey};
-use warren_session::session::describe::{Details, DeviceInfo};
+use warren_session::session::describe::{DeviceInfo, ProtocolDetails};
 use warren_session::session::{
-    Buffered, End, Event, FrameReader, Measured, Name, Parcel, Performed, Protocol, Reason,
-    Refusal, Session, read_frames,
+    CloseMode, Deliverable, Event, FrameOutcome, FrameReader, ParseOutcome, Protocol,
+    ProtocolMemory, ProtocolName, Reason, Refusal, Session, read_frames,
 };
 
 use self::deliver::Deliveries;
-use self::job::{Awaits, Job};
+use self::pending_packet::{PendingPacket, WaitReason};
 use self::publish::Publishes;
-use self::retained::Retained;
+use self::retained::RetainedLookups;
 use self::subscribe::Subscriptions;
-use crate::NAMES;
-use crate::codec::{Code, Fault, Packet, Properties, Version, kind, peek_len, peek_version};
+use crate::PROTOCOL_NAMES;
+use crate::codec::{
+    MqttError, Packet, Properties, ReasonCode, Version, kind, peek_packet_len, peek_version,
+};
 use crate::settings::Settings;
 use crate::wire::{Status, answer::Kind as Answer};
 
@@ -35,22 +37,22 @@ mod call;
 mod connect;
 mod deliver;
 mod imported;
-mod job;
+mod pending_packet;
 mod publish;
 mod retained;
 mod subscribe;
 
 /// The size limit for all packets after CONNECT but PUBLISH.
-const CONTROL_SIZE_MAX: u32 = 1 << 20;
+const NON_PUBLISH_PACKET_BYTES_MAX: u32 = 1 << 20;
 
-/// The number that marks a queue's reply to a request for the packet in progress.
-const JOB: u8 = 0;
+/// The tag that identifies a queue's reply to a request made for the pending packet.
+const PENDING_PACKET_REPLY_TAG: u8 = 0;
 
-/// The number that marks the reply to a lookup of retained messages.
-const LOOKUP: u8 = 1;
+/// The tag that identifies the store's reply to a lookup of retained messages.
+const LOOKUP_REPLY_TAG: u8 = 1;
 
-/// The number that marks the store's reply to a report of acknowledged deliveries (`Settle`).
-const SETTLE: u8 = 2;
+/// The tag that identifies the store's reply to a report of acknowledged deliveries (`Settle`).
+const SETTLE_REPLY_TAG: u8 = 2;
 
 /// The most bytes that CONNACK or DISCONNECT needs beside the text of its Reason String.
 const REASON_OVERHEAD_BYTES: usize = 16;
@@ -60,64 +62,65 @@ pub struct Connection {
     session: Session,
     settings: Arc<Settings>,
     state: State,
-    client: Client,
+    client: ClientParameters,
     /// The session's only channel, which has confirms.
     channel: ChannelId,
     /// The group id of the virtual host's MQTT store; 0 until the connection has sent its Connect
     /// request there.
-    store: GroupId,
-    /// The bytes that have arrived of the incomplete packet in the input.
-    unfinished: usize,
+    store_group: GroupId,
+    /// How many bytes of an incomplete packet are in the input.
+    partial_packet_bytes: usize,
     /// The packet in progress, which waits for the cluster or for the user's backend.
-    job: Option<Box<Job>>,
-    /// Set from CONNACK until the client's first packet is done: when to stop waiting for that
-    /// packet.
-    first_packet_ms: Option<u64>,
+    pending_packet: Option<Box<PendingPacket>>,
+    /// Until when the connection still counts as connecting after CONNACK. The listener admits only
+    /// a limited number of connecting clients at a time, and so also paces their first packets.
+    /// `None` once the first packet is done or overdue.
+    first_packet_deadline_ms: Option<u64>,
     publishes: Publishes,
     subscriptions: Subscriptions,
     deliveries: Deliveries,
-    retained: Retained,
+    retained: RetainedLookups,
 }
 
 /// How far a connection has come between CONNECT and its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     /// Waits for CONNECT.
-    New,
+    AwaitingConnect,
     /// The client waits for CONNACK.
     Connecting,
     /// The login was refused. The client gets a CONNACK with this code after a delay.
-    Refused(Code),
+    LoginRefused(ReasonCode),
     Connected,
     Ended,
 }
 
-/// What the client and the broker have agreed on.
+/// The client's id and flags from CONNECT, and the limits that were negotiated with it.
 #[derive(Default)]
-struct Client {
+struct ClientParameters {
     version: Version,
     id: ClientId,
     /// Whether the client is a bridge of mosquitto, which must not get its own messages back.
-    is_bridge: bool,
+    is_mosquitto_bridge: bool,
     clean_start: bool,
     keep_alive_s: u16,
-    expiry_s: u32,
+    session_expiry_s: u32,
     /// The routing key of the client's will, if it has one.
-    will: Option<RoutingKey>,
+    will_routing_key: Option<RoutingKey>,
     /// Whether the user may only connect through the loopback interface, and has not done so.
     violates_loopback_rule: bool,
     /// Whether the client's session can outlive a connection, or has done so. Then the store has
     /// its subscriptions and its messages.
     is_persistent: bool,
     /// The most deliveries that the client may have unacknowledged.
-    window: u16,
+    in_flight_max: u16,
     packet_size_max: u32,
     topic_alias_max: u16,
 }
 
 impl Protocol for Connection {
-    fn name(&self) -> &'static Name {
-        &NAMES[self.client.version as usize - Version::V31 as usize]
+    fn name(&self) -> &'static ProtocolName {
+        &PROTOCOL_NAMES[self.client.version as usize - Version::V31 as usize]
     }
 
     fn session(&self) -> &Session {
@@ -130,94 +133,107 @@ impl Protocol for Connection {
 
     fn on_input(&mut self, input: &mut BytesMut) {
         let left = read_frames(self, input);
-        self.unfinished = if left.is_announced { left.bytes } else { 0 };
+        self.partial_packet_bytes = if left.is_size_announced {
+            left.bytes
+        } else {
+            0
+        };
     }
 
     fn on_event(&mut self, event: Event) {
-        if let Err(fault) = self.handle(event) {
-            self.fail(&fault);
+        if let Err(error) = self.handle_event(event) {
+            self.close_with_error(&error);
         }
     }
 
-    fn finish_work(&mut self) {
-        if let Err(fault) = self.continue_due_job() {
-            self.fail(&fault);
+    fn run_deferred_work(&mut self) {
+        if let Err(error) = self.retry_packet_if_due() {
+            self.close_with_error(&error);
         }
         // A new client stops counting as connecting once its first packet is done or overdue, or
         // has many filters.
-        if let Some(due_ms) = self.first_packet_ms
+        if let Some(due_ms) = self.first_packet_deadline_ms
             && due_ms <= self.session.now_ms()
-            && self.job.as_deref().is_none_or(Job::has_many_filters)
+            && self
+                .pending_packet
+                .as_deref()
+                .is_none_or(PendingPacket::has_many_filters)
         {
-            self.first_packet_ms = None;
+            self.first_packet_deadline_ms = None;
         }
         if self.state == State::Connected {
             self.send_deliveries();
         }
     }
 
-    fn has_work(&self) -> bool {
-        self.is_job_due() || self.can_deliver()
+    fn has_deferred_work(&self) -> bool {
+        self.is_packet_retry_due() || self.can_deliver()
     }
 
     fn is_busy(&self) -> bool {
-        self.job.is_some()
+        self.pending_packet.is_some()
     }
 
     /// Whether a SUBSCRIBE or a PUBLISH is in progress, which has to be finished even if the client
     /// hangs up. A persistent session keeps a subscription whose client has not waited for the
     /// SUBACK.
-    fn holds_input(&self) -> bool {
-        self.job
+    fn has_input_to_finish(&self) -> bool {
+        self.pending_packet
             .as_ref()
             .is_some_and(|job| job.is_subscribe() || job.is_publish())
     }
 
     fn is_connecting(&self) -> bool {
-        self.state == State::Connecting || self.first_packet_ms.is_some()
+        self.state == State::Connecting || self.first_packet_deadline_ms.is_some()
     }
 
-    fn poll_ms(&self) -> Option<u64> {
-        let due_ms = if self.job.is_some() {
-            self.job_due_ms()?
+    fn poll_interval_ms(&self) -> Option<u64> {
+        let due_ms = if self.pending_packet.is_some() {
+            self.packet_retry_at_ms()?
         } else {
-            self.first_packet_ms?
+            self.first_packet_deadline_ms?
         };
         Some(due_ms.saturating_sub(self.session.now_ms()))
     }
 
-    fn buffered(&self) -> Buffered {
-        Buffered {
-            unfinished: self.unfinished,
-            held: self.job.as_ref().map_or(0, |job| job.bytes),
-            declared: self.publishes.memory()
-                + self.subscriptions.memory()
-                + self.deliveries.memory()
-                + self.retained.memory(),
+    fn memory_usage(&self) -> ProtocolMemory {
+        ProtocolMemory {
+            partial_message_bytes: self.partial_packet_bytes,
+            buffered_frame_bytes: self
+                .pending_packet
+                .as_ref()
+                .map_or(0, |job| job.memory_bytes),
+            link_state_bytes: self.publishes.memory_bytes()
+                + self.subscriptions.memory_bytes()
+                + self.deliveries.memory_bytes()
+                + self.retained.memory_bytes(),
         }
     }
 
-    fn details(&self) -> Details {
-        let Client {
+    fn listing_details(&self) -> ProtocolDetails {
+        let ClientParameters {
             id,
             clean_start,
             keep_alive_s,
-            expiry_s,
-            will,
-            window,
+            session_expiry_s,
+            will_routing_key,
+            in_flight_max,
             ..
         } = &self.client;
         let columns = [
             ("client_id", String::from(id).into()),
             ("clean_sess", (*clean_start).into()),
-            ("session_expiry_interval", (*expiry_s).into()),
-            ("will_msg", will.is_some().into()),
+            ("session_expiry_interval", (*session_expiry_s).into()),
+            ("will_msg", will_routing_key.is_some().into()),
             ("exchange", self.settings.exchange.clone().into()),
-            ("prefetch", (*window).into()),
-            ("messages_unconfirmed", self.publishes.unconfirmed().into()),
+            ("prefetch", (*in_flight_max).into()),
+            (
+                "messages_unconfirmed",
+                self.publishes.pending_ack_count().into(),
+            ),
             (
                 "messages_unacknowledged",
-                self.deliveries.unacknowledged().into(),
+                self.deliveries.unacknowledged_count().into(),
             ),
         ];
         let device = DeviceInfo {
@@ -226,15 +242,15 @@ impl Protocol for Connection {
                 .into_iter()
                 .map(|(name, value)| (name.to_owned(), value))
                 .collect(),
-            subscriptions: self.subscriptions.describe(self.settings.topics),
+            subscriptions: self.subscriptions.list_filters(self.settings.topics),
         };
-        Details {
+        ProtocolDetails {
             device: Some(Box::new(device)),
-            ..Details::default()
+            ..ProtocolDetails::default()
         }
     }
 
-    fn gauges(&self, _: u16) -> ClientGauges {
+    fn channel_gauges(&self, _: u16) -> ClientGauges {
         ClientGauges {
             consumers: if self.subscriptions.is_empty() { 0 } else { 1 },
             ..ClientGauges::default()
@@ -253,11 +269,11 @@ impl FrameReader for Connection {
     fn before_frame(&mut self, input: &mut BytesMut) {
         // A PUBLISH that waits must not hold up the DISCONNECT behind it. Otherwise the client's
         // next connection could take over first, and set off the will.
-        if packet_kind(input) != Some(kind::DISCONNECT) || !self.session.may_work() {
+        if packet_kind(input) != Some(kind::DISCONNECT) || !self.session.may_execute_frames() {
             return;
         }
-        if let Err(fault) = self.hurry_publish() {
-            self.fail(&fault);
+        if let Err(error) = self.flush_publish_before_disconnect() {
+            self.close_with_error(&error);
         }
     }
 
@@ -267,31 +283,31 @@ impl FrameReader for Connection {
 
     /// Whether the input begins with a PUBLISH that has to wait for the end of a resource alarm.
     /// One that is too large does not wait, and is refused at once.
-    fn must_await_alarm(&self, input: &[u8]) -> bool {
+    fn is_blocked_by_alarm(&self, input: &[u8]) -> bool {
         packet_kind(input) == Some(kind::PUBLISH) && matches!(self.packet_size(input), Ok(Some(_)))
     }
 
-    fn measure(&mut self, input: &mut BytesMut) -> Measured<usize> {
+    fn parse_frame(&mut self, input: &mut BytesMut) -> ParseOutcome<usize> {
         match self.packet_size(input) {
-            Ok(Some(size)) if size <= input.len() => Measured::complete(size),
+            Ok(Some(size)) if size <= input.len() => ParseOutcome::complete(size),
             Ok(Some(size)) => {
                 // Only the payload counts towards the broker's limit for messages, which is checked
                 // once it is known.
                 let size_max = self.session.limits().message_size_max;
-                Measured::Incomplete {
+                ParseOutcome::Incomplete {
                     message_size: Some(size_max.min(size as u64)),
                 }
             }
-            Ok(None) => Measured::INCOMPLETE,
-            Err(fault) => {
-                self.fail(&fault);
-                Measured::NoFrame
+            Ok(None) => ParseOutcome::INCOMPLETE,
+            Err(error) => {
+                self.close_with_error(&error);
+                ParseOutcome::NoFrame
             }
         }
     }
 
-    fn perform(&mut self, size: usize, input: &mut BytesMut) -> Performed {
-        if self.state == State::New {
+    fn execute_frame(&mut self, size: usize, input: &mut BytesMut) -> FrameOutcome {
+        if self.state == State::AwaitingConnect {
             // The version is read first, because the answer to a malformed CONNECT depends on it:
             // only a client of version 5 is told why. Any client is told that its version is
             // unknown.
@@ -302,13 +318,13 @@ impl FrameReader for Connection {
         let result = match Packet::decode(input, self.client.version) {
             Ok(Some(packet)) => self.on_packet(packet),
             // Cannot happen, because the packet is complete.
-            Ok(None) => return Performed::Postponed,
-            Err(fault) => Err(fault),
+            Ok(None) => return FrameOutcome::Postponed,
+            Err(error) => Err(error),
         };
-        if let Err(fault) = result {
-            self.fail(&fault);
+        if let Err(error) = result {
+            self.close_with_error(&error);
         }
-        Performed::Done
+        FrameOutcome::Done
     }
 }
 
@@ -331,17 +347,17 @@ impl Connection {
         Self {
             settings: session.limits().protocol_settings(),
             session,
-            state: State::New,
-            client: Client::default(),
+            state: State::AwaitingConnect,
+            client: ClientParameters::default(),
             channel: ChannelId::default(),
-            store: 0,
-            unfinished: 0,
-            job: None,
-            first_packet_ms: None,
+            store_group: GroupId::NONE,
+            partial_packet_bytes: 0,
+            pending_packet: None,
+            first_packet_deadline_ms: None,
             publishes: Publishes::default(),
             subscriptions: Subscriptions::default(),
             deliveries: Deliveries::default(),
-            retained: Retained::default(),
+            retained: RetainedLookups::default(),
         }
     }
 
@@ -351,28 +367,30 @@ impl Connection {
 
     /// The size of the packet at the start of the input; `None` until its fixed header is complete.
     /// Fails if the packet is too large, or is the first one and no CONNECT.
-    fn packet_size(&self, input: &[u8]) -> Result<Option<usize>, Fault> {
+    fn packet_size(&self, input: &[u8]) -> Result<Option<usize>, MqttError> {
         let settings = self.settings();
         let size_max = match (self.state, packet_kind(input)) {
-            (State::New, Some(kind::CONNECT)) => settings.connect_size_max,
-            (State::New, _) => return Err(protocol_error("the first packet is not CONNECT")),
+            (State::AwaitingConnect, Some(kind::CONNECT)) => settings.connect_size_max,
+            (State::AwaitingConnect, _) => {
+                return Err(protocol_error("the first packet is not CONNECT"));
+            }
             (_, Some(kind::PUBLISH)) => settings.packet_size_max,
-            _ => settings.packet_size_max.min(CONTROL_SIZE_MAX),
+            _ => settings.packet_size_max.min(NON_PUBLISH_PACKET_BYTES_MAX),
         };
-        let Some(size) = peek_len(input)? else {
+        let Some(size) = peek_packet_len(input)? else {
             return Ok(None);
         };
         if size > size_max as usize {
-            return Err(Fault::new(
-                Code::PACKET_TOO_LARGE,
+            return Err(MqttError::new(
+                ReasonCode::PACKET_TOO_LARGE,
                 format!("a packet has {size} bytes, more than {size_max}"),
             ));
         }
         Ok(Some(size))
     }
 
-    fn on_packet(&mut self, packet: Packet) -> Result<(), Fault> {
-        if let Some(due_ms) = &mut self.first_packet_ms {
+    fn on_packet(&mut self, packet: Packet) -> Result<(), MqttError> {
+        if let Some(due_ms) = &mut self.first_packet_deadline_ms {
             // The first packet has come. The client now only counts as connecting while that packet
             // is in progress.
             *due_ms = 0;
@@ -388,10 +406,10 @@ impl Connection {
             Packet::PubRec(id, code) => self.on_pubrec(id, code),
             Packet::PubComp(id, _) => self.on_pubcomp(id),
             Packet::Subscribe {
-                id,
+                packet_id,
                 subscription_id,
                 filters,
-            } => self.on_subscribe(id, subscription_id, filters),
+            } => self.on_subscribe(packet_id, subscription_id, filters),
             Packet::Unsubscribe(id, filters) => self.on_unsubscribe(id, filters),
             Packet::PingReq => {
                 self.send(&Packet::PingResp);
@@ -409,72 +427,77 @@ impl Connection {
         }
     }
 
-    /// Handles an event of the session. A fault ends the connection.
-    fn handle(&mut self, event: Event) -> Result<(), Fault> {
+    /// Handles an event of the session. The caller ends the connection if this returns an error.
+    fn handle_event(&mut self, event: Event) -> Result<(), MqttError> {
         match (event, self.state) {
             (Event::Ended, _) => self.on_session_ended(),
-            (Event::CloseAnswerDue, State::Refused(code)) => {
-                self.refuse(&Fault::new(code, "the login was refused"));
+            (Event::CloseAnswerDue, State::LoginRefused(code)) => {
+                self.refuse_connect(&MqttError::new(code, "the login was refused"));
             }
             // This event comes after the session's end has begun.
             (Event::LoginRefused(_), _) => self.on_login_refused(),
-            (_, State::Refused(_) | State::Ended) => {}
+            (_, State::LoginRefused(_) | State::Ended) => {}
             (Event::Connected(result), _) => {
-                self.channel = result.map_err(refusal_fault)?;
-                self.on_answered(Ok(()))?;
+                self.channel = result.map_err(error_from_refusal)?;
+                self.on_session_answer(Ok(()))?;
             }
-            (Event::Answered(_, result), _) => self.on_answered(result.map(drop))?,
-            (Event::Review, _) => {
-                self.review_will();
-                self.review_subscriptions().map_err(refusal_fault)?;
+            (Event::RequestAnswered(_, result), _) => self.on_session_answer(result.map(drop))?,
+            (Event::RecheckPermissions, _) => {
+                self.cancel_will_if_forbidden();
+                self.recheck_subscription_permissions()
+                    .map_err(error_from_refusal)?;
             }
-            (Event::Decided, _) => self.continue_job_awaiting(Awaits::Decision)?,
-            (Event::Replied(_, number, result), _) => {
-                let reply = (*result).map_err(refusal_fault)?;
-                self.on_reply(number, call::read_reply(reply)?)?;
+            (Event::RetryChecks, _) => {
+                self.resume_packet_awaiting(WaitReason::PermissionDecision)?
+            }
+            (Event::CallReplied(_, number, result), _) => {
+                let reply = (*result).map_err(error_from_refusal)?;
+                self.on_reply(number, call::decode_reply(reply)?)?;
             }
             (Event::ConfirmsDue(_), _) => self.on_confirms()?,
-            (Event::Deliver(_, Parcel::Delivery(delivery)), _) => self.on_delivery(delivery),
-            (Event::Round(round, picks), _) => self.on_round(&round, &picks)?,
-            (Event::Copies(deliveries), _) => {
+            (Event::Deliver(_, Deliverable::Delivery(delivery)), _) => {
+                self.on_queue_delivery(delivery)
+            }
+            (Event::InboxBatch(round, picks), _) => self.on_inbox_batch(&round, &picks)?,
+            (Event::MachineDeliveries(deliveries), _) => {
                 for delivery in deliveries {
-                    self.on_stored(delivery);
+                    self.on_store_delivery(delivery);
                 }
             }
             (Event::MachineNotice(notice), _) => match Answer::from_bytes(&notice) {
-                Some(Answer::Forwarded(forwarded)) => self.on_forwarded(forwarded)?,
-                Some(answer) if answer == Status::Ousted.into() => return Err(taken_over()),
+                Some(Answer::Forwarded(forwarded)) => self.on_forward_progress(forwarded)?,
+                Some(answer) if answer == Status::Ousted.into() => return Err(taken_over_error()),
                 _ => {}
             },
             (Event::ConsumerEnded(.., Some(refusal)), _)
                 if refusal.reason == Reason::AccessRefused =>
             {
-                return Err(refusal_fault(refusal));
+                return Err(error_from_refusal(refusal));
             }
             (Event::ConsumerEnded(..), _) => {
-                return Err(Fault::new(
-                    Code::ADMINISTRATIVE_ACTION,
+                return Err(MqttError::new(
+                    ReasonCode::ADMINISTRATIVE_ACTION,
                     "a queue of the session was deleted, or has ended its consumer",
                 ));
             }
-            (Event::QueueGone(group), _) if group == self.store => {
-                return Err(Fault::new(
-                    Code::UNAVAILABLE,
+            (Event::QueueDeleted(group), _) if group == self.store_group => {
+                return Err(MqttError::new(
+                    ReasonCode::UNAVAILABLE,
                     "the store of sessions was deleted",
                 ));
             }
-            (Event::QueueGone(group), _) if group == self.subscriptions.inbox => {
+            (Event::QueueDeleted(group), _) if group == self.subscriptions.inbox_group => {
                 let text = "the node's inbox is gone, as after the node was unreachable: messages \
                             may be missing";
-                return Err(Fault::new(Code::UNAVAILABLE, text));
+                return Err(MqttError::new(ReasonCode::UNAVAILABLE, text));
             }
-            (Event::Silent, _) => {
-                return Err(Fault::new(
-                    Code::KEEP_ALIVE_TIMEOUT,
+            (Event::HeartbeatTimeout, _) => {
+                return Err(MqttError::new(
+                    ReasonCode::KEEP_ALIVE_TIMEOUT,
                     "the keep alive has passed",
                 ));
             }
-            (Event::Close(refusal), _) => return Err(refusal_fault(refusal)),
+            (Event::CloseWithError(refusal), _) => return Err(error_from_refusal(refusal)),
             _ => {}
         }
         Ok(())
@@ -482,28 +505,28 @@ impl Connection {
 
     /// Makes the last requests to the store, and frees what the connection has kept.
     fn on_session_ended(&mut self) {
-        if !matches!(self.state, State::Refused(_)) {
+        if !matches!(self.state, State::LoginRefused(_)) {
             self.state = State::Ended;
         }
-        self.review_will();
+        self.cancel_will_if_forbidden();
         self.end_deliveries();
 
-        self.job = None;
+        self.pending_packet = None;
         self.publishes = Publishes::default();
         self.subscriptions = Subscriptions::default();
-        self.unfinished = 0;
+        self.partial_packet_bytes = 0;
     }
 
-    /// Passes a queue's answer to the part of the connection that has asked. `number` is [`JOB`],
-    /// [`LOOKUP`] or [`SETTLE`].
-    fn on_reply(&mut self, number: u8, answer: Answer) -> Result<(), Fault> {
-        match (number, answer) {
-            (LOOKUP, Answer::Found(found)) => {
-                self.on_found(found);
-                self.continue_job_awaiting(Awaits::Page)
+    /// Passes a queue's answer to the part of the connection that has asked, as the reply's tag
+    /// says: the lookup of retained messages, the settlement of deliveries, or the pending packet.
+    fn on_reply(&mut self, reply_tag: u8, answer: Answer) -> Result<(), MqttError> {
+        match (reply_tag, answer) {
+            (LOOKUP_REPLY_TAG, Answer::Found(found)) => {
+                self.on_retained_page(found);
+                self.resume_packet_awaiting(WaitReason::RetainedPage)
             }
-            (SETTLE, answer) => self.on_settled(&answer),
-            (_, answer) => self.on_replied(answer),
+            (SETTLE_REPLY_TAG, answer) => self.on_settle_answer(&answer),
+            (_, answer) => self.on_queue_answer(answer),
         }
     }
 
@@ -512,17 +535,17 @@ impl Connection {
     }
 
     /// Ends the connection, and tells the client why as far as its version can.
-    fn fail(&mut self, fault: &Fault) {
+    fn close_with_error(&mut self, error: &MqttError) {
         let peer = self.session.endpoints().peer;
         let client_id = &self.client.id;
-        let code = fault.code.0;
-        let reason = &fault.text;
+        let code = error.code.0;
+        let reason = &error.text;
         let is_routine = matches!(
-            fault.code,
-            Code::TAKEN_OVER
-                | Code::SHUTTING_DOWN
-                | Code::ADMINISTRATIVE_ACTION
-                | Code::KEEP_ALIVE_TIMEOUT
+            error.code,
+            ReasonCode::TAKEN_OVER
+                | ReasonCode::SHUTTING_DOWN
+                | ReasonCode::ADMINISTRATIVE_ACTION
+                | ReasonCode::KEEP_ALIVE_TIMEOUT
         );
         if is_routine {
             tracing::info!(%peer, ?client_id, code, ?reason, "an MQTT connection is closed");
@@ -531,27 +554,27 @@ impl Connection {
         }
 
         match self.state {
-            State::Connecting => self.refuse(fault),
+            State::Connecting => self.refuse_connect(error),
             State::Connected if self.client.version == Version::V5 => {
                 // DISCONNECT has no code "Server unavailable".
-                let code = if fault.code == Code::UNAVAILABLE {
-                    Code::IMPLEMENTATION_ERROR
+                let code = if error.code == ReasonCode::UNAVAILABLE {
+                    ReasonCode::IMPLEMENTATION_ERROR
                 } else {
-                    fault.code
+                    error.code
                 };
-                self.send(&Packet::Disconnect(code, self.reason_properties(fault)));
+                self.send(&Packet::Disconnect(code, self.reason_properties(error)));
             }
             _ => {}
         }
         self.close();
     }
 
-    /// The properties with a fault's Reason String, which is left out if the client's Maximum
-    /// Packet Size has no room for it.
-    fn reason_properties(&self, fault: &Fault) -> Properties {
-        let fits = fault.text.len() + REASON_OVERHEAD_BYTES <= self.client.packet_size_max as usize;
+    /// Builds the properties with an error's Reason String, which is left out if the client's
+    /// Maximum Packet Size has no room for it.
+    fn reason_properties(&self, error: &MqttError) -> Properties {
+        let fits = error.text.len() + REASON_OVERHEAD_BYTES <= self.client.packet_size_max as usize;
         Properties {
-            reason: fits.then(|| fault.text.replace(char::is_control, " ")),
+            reason: fits.then(|| error.text.replace(char::is_control, " ")),
             ..Properties::default()
         }
     }
@@ -559,37 +582,41 @@ impl Connection {
     /// Ends the connection once its output is written.
     fn close(&mut self) {
         self.state = State::Ended;
-        self.job = None;
-        self.session.end(End::AfterOutput);
+        self.pending_packet = None;
+        self.session.begin_close(CloseMode::AfterOutput);
     }
 }
 
-fn protocol_error(text: impl Into<String>) -> Fault {
-    Fault::new(Code::PROTOCOL_ERROR, text)
+fn protocol_error(text: impl Into<String>) -> MqttError {
+    MqttError::new(ReasonCode::PROTOCOL_ERROR, text)
 }
 
-fn taken_over() -> Fault {
-    Fault::new(
-        Code::TAKEN_OVER,
+fn taken_over_error() -> MqttError {
+    MqttError::new(
+        ReasonCode::TAKEN_OVER,
         "another connection has taken the session over, or an operator has ended it",
     )
 }
 
 /// Translates a refusal of the session into MQTT's reason code.
-fn refusal_fault(refusal: Refusal) -> Fault {
+fn error_from_refusal(refusal: Refusal) -> MqttError {
     let code = match refusal.reason {
-        Reason::AccessRefused | Reason::NoVhostAccess | Reason::Forbidden => Code::NOT_AUTHORIZED,
-        Reason::NoVhost => Code::BAD_CREDENTIALS,
-        Reason::LimitReached | Reason::ClientLimit | Reason::Exhausted => Code::QUOTA_EXCEEDED,
-        Reason::Expired => Code::CONNECT_TIME_EXCEEDED,
-        Reason::Shutdown => Code::SHUTTING_DOWN,
-        Reason::Forced => Code::ADMINISTRATIVE_ACTION,
-        Reason::InternalError | Reason::Undecided => Code::UNAVAILABLE,
+        Reason::AccessRefused | Reason::NoVhostAccess | Reason::Forbidden => {
+            ReasonCode::NOT_AUTHORIZED
+        }
+        Reason::NoVhost => ReasonCode::BAD_CREDENTIALS,
+        Reason::LimitReached | Reason::ClientLimit | Reason::Exhausted => {
+            ReasonCode::QUOTA_EXCEEDED
+        }
+        Reason::Expired => ReasonCode::CONNECT_TIME_EXCEEDED,
+        Reason::Shutdown => ReasonCode::SHUTTING_DOWN,
+        Reason::Forced => ReasonCode::ADMINISTRATIVE_ACTION,
+        Reason::InternalError | Reason::AuthorizationPending => ReasonCode::UNAVAILABLE,
         Reason::NotFound
         | Reason::Locked
         | Reason::PreconditionFailed
         | Reason::Conflict
-        | Reason::NotSupported => Code::UNSPECIFIED,
+        | Reason::NotSupported => ReasonCode::UNSPECIFIED,
     };
-    Fault::new(code, refusal.text)
+    MqttError::new(code, refusal.text)
 }

@@ -16,11 +16,11 @@
 use std::sync::{Arc, LazyLock};
 
 use warren_config::Config;
-use warren_machines::auth::Mechanism;
+use warren_machines::auth::SaslMechanism;
 use warren_management::protocols::Extension;
-use warren_protocol::{Descriptor, Ports};
+use warren_protocol::{DedicatedPorts, ProtocolDescriptor};
 use warren_replicas::queue::MachineKind;
-use warren_session::session::{Limits, Name, Offer};
+use warren_session::session::{Limits, ListenerOffer, ProtocolName};
 
 pub use self::connection::Connection;
 
@@ -37,50 +37,52 @@ pub mod store;
 mod verbs;
 pub mod wire;
 
-/// All that MQTT adds to Warren.
-pub const DESCRIPTOR: Descriptor = Descriptor {
-    offer: OFFER,
-    ports: Some(Ports {
-        section: (options::SECTION, || Box::<options::Mqtt>::default()),
-        names: &NAMES,
-        limits: configure_limits,
+/// Registers MQTT with the broker: its listeners, configuration section, state machines, commands
+/// and HTTP routes.
+pub const DESCRIPTOR: ProtocolDescriptor = ProtocolDescriptor {
+    listener_offer: LISTENER_OFFER,
+    dedicated_ports: Some(DedicatedPorts {
+        config_section: (options::SECTION, || Box::<options::Mqtt>::default()),
+        version_names: &PROTOCOL_NAMES,
+        configure_limits,
     }),
-    machines: MACHINES,
-    commands: commands::commands,
-    verbs: verbs::VERBS,
-    http: Some(Extension {
+    machine_kinds: MACHINE_KINDS,
+    cli_commands: commands::commands,
+    admin_verbs: verbs::VERBS,
+    http_extension: Some(Extension {
         routes: routes::ROUTES,
         metrics: |admin| Box::pin(metrics::store_metrics(admin)),
     }),
 };
 
 /// The kinds of state machines that MQTT adds: the store and the inbox.
-pub const MACHINES: &[MachineKind] = &[store::KIND, inbox::KIND];
+pub const MACHINE_KINDS: &[MachineKind] = &[store::MACHINE_KIND, inbox::MACHINE_KIND];
 
 /// The protocol's names by version, the oldest first.
-pub const NAMES: [Name; 3] = [
-    Name {
+pub const PROTOCOL_NAMES: [ProtocolName; 3] = [
+    ProtocolName {
         label: "mqtt310",
         title: "MQTT 3-1",
         version: "{'MQTT',{3,1,0}}",
     },
-    Name {
+    ProtocolName {
         label: "mqtt311",
         title: "MQTT 3-1-1",
         version: "{'MQTT',{3,1,1}}",
     },
-    Name {
+    ProtocolName {
         label: "mqtt50",
         title: "MQTT 5-0",
         version: "{'MQTT',{5,0}}",
     },
 ];
 
-/// How a listener serves this protocol.
-pub const OFFER: Offer = Offer {
-    name: &NAMES[1],
-    prefixes: &[],
-    start: |session| Box::new(Connection::new(session)),
+/// Tells a listener the protocol's name, and how to start an MQTT connection for an accepted
+/// client.
+pub const LISTENER_OFFER: ListenerOffer = ListenerOffer {
+    name: &PROTOCOL_NAMES[1],
+    header_prefixes: &[],
+    create: |session| Box::new(Connection::new(session)),
 };
 
 /// Sets the session limits that follow from MQTT's options. Returns the most MQTT connections that
@@ -89,10 +91,10 @@ fn configure_limits(config: &Config, limits: &mut Limits) -> usize {
     let options: &options::Mqtt = config.protocols.get();
     // Registers the counters, so that they are exported before they first count.
     LazyLock::force(&metrics::METRICS);
-    limits.protocol = Some(Arc::new(options.settings(&config.limits)));
+    limits.protocol_config = Some(Arc::new(options.settings(&config.limits)));
     limits.handshake_timeout_ms = options.login_timeout_ms;
-    limits.mechanisms = Mechanism::ALL.to_vec();
-    limits.anonymous = if options.allow_anonymous {
+    limits.sasl_mechanisms = SaslMechanism::ALL.to_vec();
+    limits.anonymous_login = if options.allow_anonymous {
         config.users.anonymous()
     } else {
         None

@@ -8,8 +8,8 @@ use warren_admin::Admin;
 use warren_cluster::metrics::register;
 use warren_management::protocols::VhostMetric;
 
-use crate::names::STORE;
-use crate::store::{Account, StorePage, StoreQuery};
+use crate::names::STORE_QUEUE_NAME;
+use crate::store::{StorePage, StoreQuery, UsageKind};
 
 /// MQTT's counters, which count for the whole process.
 pub(crate) struct Metrics {
@@ -44,7 +44,7 @@ pub(crate) async fn store_metrics(admin: &Admin) -> Vec<VhostMetric> {
     let query = StoreQuery::default();
     let asked = catalog
         .vhosts()
-        .filter_map(|vhost| catalog.store(&vhost.name, STORE))
+        .filter_map(|vhost| catalog.protocol_store(&vhost.name, STORE_QUEUE_NAME))
         .map(|store| async {
             Some((
                 store.vhost.clone(),
@@ -80,17 +80,20 @@ pub(crate) async fn store_metrics(admin: &Admin) -> Vec<VhostMetric> {
         max(
             "warren_mqtt_retained_memory_bytes",
             "Memory for the index of retained messages",
-            |page| page.usage[Account::Retained],
+            |page| page.usage[UsageKind::RetainedMemory],
         ),
         max(
             "warren_mqtt_sessions_memory_bytes",
             "Memory for sessions that outlive their connections",
-            |page| page.usage[Account::Sessions],
+            |page| page.usage[UsageKind::SessionMemory],
         ),
         max(
             "warren_mqtt_backlog_memory_bytes",
             "Memory for the messages that wait for sessions",
-            |page| page.usage[Account::Backlog] + page.usage[Account::KeptBacklog],
+            |page| {
+                page.usage[UsageKind::DroppableBacklogMemory]
+                    + page.usage[UsageKind::UndroppableBacklogMemory]
+            },
         ),
         sum(
             "warren_mqtt_backlog_dropped_messages",
@@ -100,12 +103,12 @@ pub(crate) async fn store_metrics(admin: &Admin) -> Vec<VhostMetric> {
         max(
             "warren_mqtt_forwards_memory_bytes",
             "Memory for publishes that the store has yet to send on",
-            |page| page.usage[Account::Forwards],
+            |page| page.usage[UsageKind::ForwardMemory],
         ),
         max(
             "warren_mqtt_wills_memory_bytes",
             "Memory for wills that wait for their queues",
-            |page| page.usage[Account::Wills],
+            |page| page.usage[UsageKind::WillMemory],
         ),
         max(
             "warren_mqtt_memory_limit_bytes",

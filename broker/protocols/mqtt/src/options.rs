@@ -9,7 +9,7 @@ use warren_config::options::{Opt, fields, sections};
 use warren_config::protocols::{Section, WebSocket, section_options};
 use warren_config::rabbitmq::{self, Entry, Translation};
 use warren_config::{Address, Config, Conflict, Error, Limits, SAN_TYPES, plugins, require};
-use warren_machines::auth::{CertLogin, CertName, SanType};
+use warren_machines::auth::{CertUserNameSettings, CertUserNameSource, SanType};
 use warren_model::mqtt::topic::Mapping;
 
 use super::settings::Settings;
@@ -17,13 +17,16 @@ use super::settings::Settings;
 pub(crate) const SECTION: &str = "mqtt";
 
 /// The values of `mqtt.cert_client_id_from`.
-const CLIENT_IDS: &[(&str, Option<CertLogin>)] = &[
+const CLIENT_IDS: &[(&str, Option<CertUserNameSource>)] = &[
     ("none", None),
-    ("distinguished_name", Some(CertLogin::DistinguishedName)),
-    ("common_name", Some(CertLogin::CommonName)),
+    (
+        "distinguished_name",
+        Some(CertUserNameSource::DistinguishedName),
+    ),
+    ("common_name", Some(CertUserNameSource::CommonName)),
     (
         "subject_alternative_name",
-        Some(CertLogin::SubjectAlternativeName),
+        Some(CertUserNameSource::SubjectAlternativeName),
     ),
 ];
 /// The values of `mqtt.topics`.
@@ -59,7 +62,7 @@ sections! {
         /// Time a client has to log in
         login_timeout_ms: u64 = 10_000 => number("MS", 100..=600_000).rabbitmq("mqtt.login_timeout", Limit),
         /// The client certificate field that the client id must equal
-        cert_client_id_from: Option<CertLogin> => one_of(CLIENT_IDS).rabbitmq("mqtt.ssl_cert_client_id_from", Same),
+        cert_client_id_from: Option<CertUserNameSource> => one_of(CLIENT_IDS).rabbitmq("mqtt.ssl_cert_client_id_from", Same),
         /// The type of subject alternative name that holds the client id
         cert_client_id_san_type: SanType => one_of(SAN_TYPES).rabbitmq("mqtt.ssl_cert_login_san_type", Same),
         /// Which one of that type, from 0
@@ -124,11 +127,13 @@ impl Mqtt {
     pub(crate) fn settings(&self, limits: &Limits) -> Settings {
         let san_type = self.cert_client_id_san_type;
         let san_index = self.cert_client_id_san_index;
-        let cert_client_id = self.cert_client_id_from.map(|from| CertName {
-            from,
-            san_type,
-            san_index,
-        });
+        let cert_client_id = self
+            .cert_client_id_from
+            .map(|name_source| CertUserNameSettings {
+                name_source,
+                san_type,
+                san_index,
+            });
         Settings {
             cert_client_id,
             store_memory_max: limits.client_bytes_max() as u64 / 4,

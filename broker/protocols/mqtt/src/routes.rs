@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use warren_machines::auth::Question;
+use warren_machines::auth::PermissionCheck;
 use warren_machines::metadata::Access;
 use warren_management::access::user_of;
 use warren_management::console::messages::{COUNT, ask, number};
@@ -13,20 +13,20 @@ use warren_management::routes::Route;
 use warren_management::{Api, routes, verbs};
 use warren_model::mqtt::Qos;
 
-use crate::names::{client_id, session_queue};
-use crate::verbs::{routing_key, settings};
+use crate::names::{normalize_client_id, session_queue_name};
+use crate::verbs::{mqtt_settings, routing_key};
 
 #[rustfmt::skip]
 pub(crate) const ROUTES: &[Route] = routes! {
-    heavy GET "/warren/mqtt/{vhost}/sessions" Vhost self::list("list_mqtt_sessions") "One page of the MQTT sessions, with their subscriptions";
+    heavy GET "/warren/mqtt/{vhost}/sessions" Vhost self::list_page("list_mqtt_sessions") "One page of the MQTT sessions, with their subscriptions";
     small DELETE "/warren/mqtt/{vhost}/sessions/{client_id}" Vhost self::delete_session "End an MQTT session";
-    heavy GET "/warren/mqtt/{vhost}/retained" Vhost self::list("list_retained_messages") "One page of the retained messages, without payloads";
-    heavy GET "/warren/mqtt/{vhost}/retained/{topic}" Vhost self::retained "A topic's retained message";
+    heavy GET "/warren/mqtt/{vhost}/retained" Vhost self::list_page("list_retained_messages") "One page of the retained messages, without payloads";
+    heavy GET "/warren/mqtt/{vhost}/retained/{topic}" Vhost self::get_retained "A topic's retained message";
     small DELETE "/warren/mqtt/{vhost}/retained/{topic}" Vhost self::delete_retained "Delete it";
 };
 
 /// One page of a listing, which the query's `prefix`, `from` and `count` select.
-async fn list(api: Rc<Api>, call: Call, verb: &str) -> Handled {
+async fn list_page(api: Rc<Api>, call: Call, verb: &str) -> Handled {
     api.check_path(&call)?;
     let request = call
         .request(verb)
@@ -38,35 +38,38 @@ async fn list(api: Rc<Api>, call: Call, verb: &str) -> Handled {
 
 /// Ends a session, if the user may configure the queue that RabbitMQ would have for it.
 async fn delete_session(api: Rc<Api>, call: Call) -> Handled {
-    let queue = session_queue(&client_id(call.name("client_id")), Qos::AtLeastOnce);
+    let queue = session_queue_name(
+        &normalize_client_id(call.name("client_id")),
+        Qos::AtLeastOnce,
+    );
     api.check_all(
         user_of(&call)?,
         call.name("vhost"),
-        &[Question::Queue(Access::Configure, &queue)],
+        &[PermissionCheck::Queue(Access::Configure, &queue)],
     )
     .await?;
     verbs::run(api, call, "delete_mqtt_session", "").await
 }
 
 /// Returns a topic's retained message, if the user may read the topic.
-async fn retained(api: Rc<Api>, call: Call) -> Handled {
-    check_topic(&api, &call, Access::Read).await?;
+async fn get_retained(api: Rc<Api>, call: Call) -> Handled {
+    check_topic_permissions(&api, &call, Access::Read).await?;
     verbs::one(api, call, "get_retained_message").await
 }
 
 /// Deletes a topic's retained message, if the user may publish to the topic.
 async fn delete_retained(api: Rc<Api>, call: Call) -> Handled {
-    check_topic(&api, &call, Access::Write).await?;
+    check_topic_permissions(&api, &call, Access::Write).await?;
     verbs::run(api, call, "delete_retained_message", "").await
 }
 
 /// Checks that the user has this access to MQTT's exchange, and to the topic in the path.
-async fn check_topic(api: &Api, call: &Call, access: Access) -> Result<(), Response> {
-    let exchange = settings(&api.admin).exchange.as_str();
+async fn check_topic_permissions(api: &Api, call: &Call, access: Access) -> Result<(), Response> {
+    let exchange = mqtt_settings(&api.admin).exchange.as_str();
     let key = routing_key(&api.admin, call.name("topic"))?;
     let questions = [
-        Question::Exchange(access, exchange),
-        Question::Topic(access, exchange, &key),
+        PermissionCheck::Exchange(access, exchange),
+        PermissionCheck::Topic(access, exchange, &key),
     ];
     api.check_all(user_of(call)?, call.name("vhost"), &questions)
         .await

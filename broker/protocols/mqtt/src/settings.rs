@@ -1,6 +1,6 @@
 //! What the configuration says about MQTT clients.
 
-use warren_machines::auth::CertName;
+use warren_machines::auth::CertUserNameSettings;
 use warren_model::mqtt::topic::Mapping;
 
 /// A node's settings for MQTT clients.
@@ -14,7 +14,7 @@ pub struct Settings {
     pub cert_login: bool,
     /// The part of a client's certificate that its client id must equal; `None`: any client id is
     /// allowed.
-    pub cert_client_id: Option<CertName>,
+    pub cert_client_id: Option<CertUserNameSettings>,
     /// The most deliveries with QoS 1 or 2 that a client may have unacknowledged; at least 1.
     pub prefetch: u16,
     /// The longest time for which a session outlives its connection; `u32::MAX`: for ever.

@@ -9,10 +9,11 @@ use warren_admin::clients::map_in_turns;
 use warren_admin::protocols::Verb;
 use warren_admin::verb;
 use warren_admin_api::{Arguments, Cause, Failure, Request, Rows};
+use warren_proto::GroupId;
 use warren_proto::record::SessionId;
 use warren_session::session::describe::ConnectionInfo;
 
-use crate::names::{STORE, client_id};
+use crate::names::{STORE_QUEUE_NAME, normalize_client_id};
 use crate::options::Mqtt;
 use crate::settings::Settings;
 use crate::store::{SessionRow, StorePage, StoreQuery};
@@ -40,28 +41,29 @@ pub(crate) const VERBS: &[Verb] = &[
         delete_retained_message,
         Some("vhost topic")
     ),
-    verb!("mqtt_page_here", page_here),
-    verb!("mqtt_retained_here", retained_here),
-    verb!("mqtt_subscriptions_here", subscriptions_here),
+    verb!("mqtt_page_here", read_local_page),
+    verb!("mqtt_retained_here", read_local_retained_message),
+    verb!("mqtt_subscriptions_here", list_local_subscriptions),
 ];
 
 /// A retained payload is truncated to this size.
 const PAYLOAD_BYTES_MAX: u64 = 1 << 20;
-/// How often a retained message is looked up, if it is replaced each time before it is read.
-const ATTEMPTS_MAX: usize = 5;
+/// The most attempts to read a retained message. An attempt fails if the message is replaced
+/// between its lookup and its read.
+const RETAINED_READ_ATTEMPTS_MAX: usize = 5;
 
 /// How many subscriptions a session has, and the first few of them: each filter with its highest
 /// QoS.
-type Subscriptions = (usize, Vec<(String, u8)>);
+type SubscriptionSummary = (usize, Vec<(String, u8)>);
 
-fn no_leader() -> Failure {
+fn no_leader_failure() -> Failure {
     Failure::new(
         Cause::Temporary,
         "the leader of the virtual host's MQTT store did not answer in time",
     )
 }
 
-fn no_retained(topic: &str) -> Failure {
+fn no_retained_message_failure(topic: &str) -> Failure {
     Failure::new(
         Cause::NotFound,
         format!("topic '{topic}' has no retained message"),
@@ -70,7 +72,7 @@ fn no_retained(topic: &str) -> Failure {
 
 /// MQTT's settings as the options give them, for the exchange and the mapping of topics. Only
 /// [`Mqtt::settings`] fills in those that depend on other options.
-pub(crate) fn settings(admin: &Admin) -> &Settings {
+pub(crate) fn mqtt_settings(admin: &Admin) -> &Settings {
     &admin.section::<Mqtt>().protocol
 }
 
@@ -104,37 +106,40 @@ async fn list_connections(admin: &Admin, title: &str) -> Rows {
     Ok(map_in_turns(connections, row).await)
 }
 
-/// The group id of the MQTT store of the request's virtual host; `None` if that has had no MQTT
-/// client.
-fn store_of(admin: &Admin, request: &Request) -> Result<Option<u64>, Failure> {
+/// The group id of the MQTT store of the request's virtual host; `None` if the virtual host has no
+/// store, because no MQTT client has connected to it yet.
+fn store_group_of(admin: &Admin, request: &Request) -> Result<Option<u64>, Failure> {
     let catalog = admin.catalog();
     let vhost = request.name("vhost");
     catalog
         .vhost(vhost)
         .ok_or_else(|| Failure::invalid(format!("Virtual host '{vhost}' does not exist")))?;
-    Ok(catalog.store(vhost, STORE).map(|store| store.group))
+    Ok(catalog
+        .protocol_store(vhost, STORE_QUEUE_NAME)
+        .map(|store| store.group)
+        .map(GroupId::get))
 }
 
 /// What a page of a store lists.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Listing {
+enum PageKind {
     Sessions,
     Retained,
 }
 
 /// Asks the leader of the virtual host's MQTT store for one page of the sessions or retained
 /// messages whose names begin with `prefix`. The request's `from` and `count` select the page.
-async fn store_page(
+async fn fetch_store_page(
     admin: &Admin,
     request: &Request,
-    listing: Listing,
+    listing: PageKind,
     prefix: &str,
 ) -> Result<StorePage, Failure> {
-    let Some(group) = store_of(admin, request)? else {
+    let Some(group) = store_group_of(admin, request)? else {
         return Ok(StorePage::default());
     };
     let query = StoreQuery {
-        is_for_retained: listing == Listing::Retained,
+        is_for_retained: listing == PageKind::Retained,
         prefix: prefix.into(),
         from: request.name("from").into(),
         count: request.parse("count")?,
@@ -145,14 +150,14 @@ async fn store_page(
         .with("group", group)
         .with("query", json!(query));
     let mut pages = admin.perform_everywhere(&question).await;
-    pages.pop().ok_or_else(no_leader)
+    pages.pop().ok_or_else(no_leader_failure)
 }
 
 /// Lists a virtual host's sessions. The only row is a page: `items`, the `from` of the `next` page,
 /// and the `total` in the virtual host.
 async fn list_mqtt_sessions(admin: &Admin, request: &Request) -> Rows {
-    let page = store_page(admin, request, Listing::Sessions, request.name("prefix")).await?;
-    let each_max = StorePage::subscriptions_max(page.sessions.len());
+    let page = fetch_store_page(admin, request, PageKind::Sessions, request.name("prefix")).await?;
+    let each_max = StorePage::subscriptions_per_row_max(page.sessions.len());
     // Only its connection knows the subscriptions of a clean session.
     let sessions: Vec<_> = page
         .sessions
@@ -163,20 +168,25 @@ async fn list_mqtt_sessions(admin: &Admin, request: &Request) -> Rows {
         .with("sessions", json!(sessions))
         .with("each_max", each_max);
     let answers = admin.perform_everywhere(&question).await;
-    let mut of_connections: BTreeMap<SessionId, Subscriptions> = answers.into_iter().collect();
+    let mut of_connections: BTreeMap<SessionId, SubscriptionSummary> =
+        answers.into_iter().collect();
 
     let mut items = Vec::new();
     for client in &page.sessions {
         let of_connection = client.owner.and_then(|owner| of_connections.remove(&owner));
         let subscriptions = of_connection.unwrap_or_else(|| stored_subscriptions(admin, client));
-        items.push(session_item(admin, client, subscriptions));
+        items.push(session_to_json(admin, client, subscriptions));
     }
     let row = json!({"items": items, "next": page.next, "total": page.sessions_len});
     Ok(vec![row.to_string()])
 }
 
 /// Describes one session for `list_mqtt_sessions`.
-fn session_item(admin: &Admin, client: &SessionRow, subscriptions: Subscriptions) -> Value {
+fn session_to_json(
+    admin: &Admin,
+    client: &SessionRow,
+    subscriptions: SubscriptionSummary,
+) -> Value {
     let (count, shown) = subscriptions;
     let shown: Vec<Value> = shown
         .iter()
@@ -205,12 +215,12 @@ fn session_item(admin: &Admin, client: &SessionRow, subscriptions: Subscriptions
 }
 
 /// The subscriptions of a session that the store has: those that outlive a connection.
-fn stored_subscriptions(admin: &Admin, client: &SessionRow) -> Subscriptions {
+fn stored_subscriptions(admin: &Admin, client: &SessionRow) -> SubscriptionSummary {
     let (mut count, ref keys) = client.subscriptions;
-    let topics = settings(admin).topics;
+    let topics = mqtt_settings(admin).topics;
     let mut shown: Vec<_> = keys
         .iter()
-        .map(|(key, qos)| (topics.filter(key), *qos))
+        .map(|(key, qos)| (topics.to_topic_filter(key), *qos))
         .collect();
 
     // A hold with a filter is a shared subscription. The low two bits of its options are the QoS.
@@ -225,12 +235,14 @@ fn stored_subscriptions(admin: &Admin, client: &SessionRow) -> Subscriptions {
 /// `items`, the `from` of the `next` page, and the `total` in the virtual host.
 async fn list_retained_messages(admin: &Admin, request: &Request) -> Rows {
     let prefix = routing_key(admin, request.name("prefix"))?;
-    let page = store_page(admin, request, Listing::Retained, &prefix).await?;
+    let page = fetch_store_page(admin, request, PageKind::Retained, &prefix).await?;
 
     let mut items = Vec::new();
     for retained in &page.retained {
         let mut topic = String::new();
-        settings(admin).topics.topic(&retained.key, &mut topic);
+        mqtt_settings(admin)
+            .topics
+            .write_topic(&retained.key, &mut topic);
         items.push(json!({
             "topic": topic,
             "routing_key": retained.key,
@@ -244,9 +256,9 @@ async fn list_retained_messages(admin: &Admin, request: &Request) -> Rows {
 
 /// The routing key of an MQTT topic.
 pub(crate) fn routing_key(admin: &Admin, topic: &str) -> Result<String, Failure> {
-    settings(admin)
+    mqtt_settings(admin)
         .topics
-        .routing_key(topic)
+        .to_routing_key(topic)
         .ok_or_else(|| Failure::invalid("the topic is too long"))
 }
 
@@ -254,37 +266,47 @@ pub(crate) fn routing_key(admin: &Admin, topic: &str) -> Result<String, Failure>
 /// [`MessageRow`](warren_admin_api::MessageRow).
 async fn get_retained_message(admin: &Admin, request: &Request) -> Rows {
     let topic = request.name("topic");
-    let group = store_of(admin, request)?.ok_or_else(|| no_retained(topic))?;
+    let group =
+        store_group_of(admin, request)?.ok_or_else(|| no_retained_message_failure(topic))?;
     let key = routing_key(admin, topic)?;
     let question = Request::new("mqtt_retained_here")
         .with("group", group)
         .with("key", key);
     let mut answers = admin.perform_everywhere(&question).await;
-    let found: Option<Value> = answers.pop().ok_or_else(no_leader)?;
-    let message = found.ok_or_else(|| no_retained(topic))?;
+    let found: Option<Value> = answers.pop().ok_or_else(no_leader_failure)?;
+    let message = found.ok_or_else(|| no_retained_message_failure(topic))?;
     Ok(vec![message.to_string()])
 }
 
 async fn delete_retained_message(admin: &Admin, request: &Request) -> Rows {
     let topic = request.name("topic");
     let change = Kind::DeleteRetained(routing_key(admin, topic)?);
-    change_store(admin, request, change, no_retained(topic)).await
+    delete_from_store(admin, request, change, no_retained_message_failure(topic)).await
 }
 
 /// Closes the session's connection, publishes its will, and drops its messages.
 async fn delete_mqtt_session(admin: &Admin, request: &Request) -> Rows {
-    let id = client_id(request.name("client_id"));
+    let id = normalize_client_id(request.name("client_id"));
     let missing = Failure::new(Cause::NotFound, format!("client id '{id}' has no session"));
-    change_store(admin, request, Kind::EndSession((&id).into()), missing).await
+    delete_from_store(admin, request, Kind::EndSession((&id).into()), missing).await
 }
 
 /// Asks the virtual host's MQTT store to delete a session or a retained message. Fails with
 /// `missing` if there is no store, or nothing to delete.
-async fn change_store(admin: &Admin, request: &Request, change: Kind, missing: Failure) -> Rows {
-    let Some(group) = store_of(admin, request)? else {
+async fn delete_from_store(
+    admin: &Admin,
+    request: &Request,
+    change: Kind,
+    missing: Failure,
+) -> Rows {
+    let Some(group) = store_group_of(admin, request)? else {
         return Err(missing);
     };
-    let answer = Answer::from_bytes(&admin.call_machine(group, &change.to_bytes()).await?);
+    let answer = Answer::from_bytes(
+        &admin
+            .call_machine(GroupId(group), &change.to_bytes())
+            .await?,
+    );
     if answer == Some(Status::NotFound.into()) {
         Err(missing)
     } else {
@@ -294,18 +316,19 @@ async fn change_store(admin: &Admin, request: &Request, change: Kind, missing: F
 
 /// Answers a query for sessions or retained messages with one row, a [`StorePage`], if this node
 /// leads the MQTT store, and else with none.
-async fn page_here(admin: &Admin, request: &Request) -> Rows {
+async fn read_local_page(admin: &Admin, request: &Request) -> Rows {
     let group = request.parse("group")?;
     let query: StoreQuery = request.parse("query")?;
     let page = admin.query_here::<Value>(group, &query).await;
     Ok(page.iter().map(Value::to_string).collect())
 }
 
-/// The retained message with a routing key, or null, if this node leads the store.
-async fn retained_here(admin: &Admin, request: &Request) -> Rows {
+/// Answers with one row: the retained message with the request's routing key, or null if there is
+/// none. Fails unless this node leads the store.
+async fn read_local_retained_message(admin: &Admin, request: &Request) -> Rows {
     let group = request.parse("group")?;
     let key = request.name("key");
-    for _ in 0..ATTEMPTS_MAX {
+    for _ in 0..RETAINED_READ_ATTEMPTS_MAX {
         let query = StoreQuery {
             is_for_retained: true,
             from: key.into(),
@@ -313,29 +336,29 @@ async fn retained_here(admin: &Admin, request: &Request) -> Rows {
             ..StoreQuery::default()
         };
         let page = admin.query_here::<StorePage>(group, &query).await;
-        let mut page = page.ok_or_else(no_leader)?;
+        let mut page = page.ok_or_else(no_leader_failure)?;
         let number = match page.retained.pop() {
             Some(found) if *found.key == *key => found.number,
             _ => return Ok(vec![Value::Null.to_string()]),
         };
 
         let message = admin
-            .message_here(group, number, PAYLOAD_BYTES_MAX)
+            .message_here(group, number.get(), PAYLOAD_BYTES_MAX)
             .await
-            .ok_or_else(no_leader)?;
+            .ok_or_else(no_leader_failure)?;
         // Otherwise the message was replaced since the query.
         if let Some(message) = message
-            && message.number == number
+            && message.number == number.get()
         {
             return Ok(vec![json!(message).to_string()]);
         }
     }
-    Err(no_leader())
+    Err(no_leader_failure())
 }
 
 /// Returns a row for each of the request's `sessions` that is connected to this node: its id, the
 /// number of its subscriptions, and the first `each_max` of them.
-async fn subscriptions_here(admin: &Admin, request: &Request) -> Rows {
+async fn list_local_subscriptions(admin: &Admin, request: &Request) -> Rows {
     let sessions: Vec<SessionId> = request.parse("sessions")?;
     let each_max: usize = request.parse("each_max")?;
     let local_ids = sessions
@@ -345,7 +368,7 @@ async fn subscriptions_here(admin: &Admin, request: &Request) -> Rows {
         .collect();
 
     let mut rows = Vec::new();
-    for connection in admin.registry().describe_some(local_ids).await {
+    for connection in admin.registry().describe_sessions(local_ids).await {
         let Some(device) = connection.device else {
             continue;
         };

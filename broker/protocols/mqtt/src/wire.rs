@@ -10,56 +10,58 @@
 )]
 
 use prost::Message as _;
-use warren_machines::base::{COPIES, Effect, LogRef};
+use warren_machines::base::{Effect, LogRef, PROTOCOL_DELIVERY_CONSUMER};
+use warren_proto::MessageNumber;
 use warren_proto::queue::{self, reply::Kind as Reply};
-use warren_proto::record::{Command, Delivery, SessionId, system};
+use warren_proto::record::{Command, Delivery, SessionId, encode_system_batch};
 
-use crate::codec::{Options, Qos};
+use crate::codec::{Qos, SubscriptionOptions};
 
 include!(concat!(env!("OUT_DIR"), "/warren.mqtt.rs"));
 
 /// A subscription without its filter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Subscription {
-    pub options: Options,
+    pub options: SubscriptionOptions,
     /// The Subscription Identifier; 0: none.
     pub id: u32,
 }
 
 /// The details of a delivery from the store to the connection of a persistent session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Handout {
+pub struct DeliveryDetails {
     /// The delivery's number in its backlog. It ascends, and gives the packet id.
     pub number: u64,
     /// The number of the last earlier delivery that is not settled, or 0. If the connection has not
     /// got that delivery, it was lost between two nodes.
-    pub previous: u64,
+    pub previous_number: u64,
     pub qos: Qos,
     /// Set for a retained message of a new subscription: its Subscription Identifier, or 0.
-    pub retained_for: Option<u32>,
+    pub retained_subscription_id: Option<u32>,
     /// Whether an earlier connection may have sent the message to the client.
-    pub is_repeat: bool,
-    /// The session is from a backup, and the client may hold this packet id for another message.
-    pub is_id_doubtful: bool,
+    pub is_redelivery: bool,
+    /// Whether the client may still hold this packet id for another message, because the session
+    /// was restored from a backup.
+    pub may_reuse_packet_id: bool,
 }
 
 /// The details of a delivery that carries one retained message of the page that answers a
 /// [`Lookup`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PagePart {
+pub struct RetainedPagePart {
     /// The log index at which the page was read, which identifies the page.
-    pub index: u64,
+    pub log_index: u64,
     /// The delivery's position in the page.
     pub position: u32,
     /// The position of the matching key in the request.
-    pub filter: u32,
+    pub filter_position: u32,
 }
 
 impl Subscription {
     /// Reads the options and the identifier of a filter. Invalid options become the defaults.
     pub fn from_filter(filter: &Filter) -> Self {
         Self {
-            options: Options::from_byte(filter.options as u8).unwrap_or_default(),
+            options: SubscriptionOptions::from_byte(filter.options as u8).unwrap_or_default(),
             id: filter.id,
         }
     }
@@ -74,24 +76,25 @@ impl Subscription {
     }
 }
 
-impl Handout {
+impl DeliveryDetails {
     /// The layout of a delivery's flags, from the lowest bit on: two bits for the QoS, one for
-    /// `is_repeat`, one for `is_id_doubtful`, and then `retained_for` plus one, or 0 for `None`.
+    /// `is_redelivery`, one for `may_reuse_packet_id`, and then `retained_subscription_id` plus
+    /// one, or 0 for `None`.
     const QOS_MASK: u64 = 0b11;
-    const REPEAT_BIT: u64 = 1 << 2;
-    const DOUBTFUL_BIT: u64 = 1 << 3;
-    const RETAINED_SHIFT: u32 = 4;
+    const REDELIVERY_BIT: u64 = 1 << 2;
+    const REUSED_PACKET_ID_BIT: u64 = 1 << 3;
+    const RETAINED_SUBSCRIPTION_ID_SHIFT: u32 = 4;
 
-    /// Reads what [`Handout::to_effect`] has put into a delivery.
+    /// Reads what [`DeliveryDetails::to_effect`] has put into a delivery.
     pub fn from_delivery(delivery: &Delivery) -> Self {
-        let flags = delivery.get_seq;
+        let flags = delivery.get_seq_or_previous_offset;
         Self {
-            number: delivery.seq,
-            previous: delivery.delivery_id,
+            number: delivery.number.get(),
+            previous_number: delivery.delivery_id,
             qos: Qos::from_level((flags & Self::QOS_MASK) as u8).unwrap_or_default(),
-            is_repeat: flags & Self::REPEAT_BIT != 0,
-            is_id_doubtful: flags & Self::DOUBTFUL_BIT != 0,
-            retained_for: (flags >> Self::RETAINED_SHIFT)
+            is_redelivery: flags & Self::REDELIVERY_BIT != 0,
+            may_reuse_packet_id: flags & Self::REUSED_PACKET_ID_BIT != 0,
+            retained_subscription_id: (flags >> Self::RETAINED_SUBSCRIPTION_ID_SHIFT)
                 .checked_sub(1)
                 .map(|id| id as u32),
         }
@@ -100,40 +103,40 @@ impl Handout {
     /// The effect that delivers the message at `log_ref` to a connection, with these details.
     pub fn to_effect(self, session: SessionId, log_ref: LogRef) -> Effect {
         let mut flags = self.qos as u64;
-        if self.is_repeat {
-            flags |= Self::REPEAT_BIT;
+        if self.is_redelivery {
+            flags |= Self::REDELIVERY_BIT;
         }
-        if self.is_id_doubtful {
-            flags |= Self::DOUBTFUL_BIT;
+        if self.may_reuse_packet_id {
+            flags |= Self::REUSED_PACKET_ID_BIT;
         }
-        if let Some(id) = self.retained_for {
-            flags |= (u64::from(id) + 1) << Self::RETAINED_SHIFT;
+        if let Some(id) = self.retained_subscription_id {
+            flags |= (u64::from(id) + 1) << Self::RETAINED_SUBSCRIPTION_ID_SHIFT;
         }
         let numbers = DeliveryNumbers {
-            seq: self.number,
-            delivery_id: self.previous,
+            number: self.number,
+            delivery_id: self.previous_number,
             get_seq: flags,
         };
         delivery_effect(session, numbers, log_ref)
     }
 }
 
-impl PagePart {
-    /// Reads what [`PagePart::to_effect`] has put into a delivery.
+impl RetainedPagePart {
+    /// Reads what [`RetainedPagePart::to_effect`] has put into a delivery.
     pub fn from_delivery(delivery: &Delivery) -> Self {
         Self {
-            index: delivery.seq,
+            log_index: delivery.number.get(),
             position: delivery.delivery_id as u32,
-            filter: delivery.get_seq as u32,
+            filter_position: delivery.get_seq_or_previous_offset as u32,
         }
     }
 
     /// The effect that delivers the message at `log_ref` to a connection, as this part of a page.
     pub fn to_effect(self, session: SessionId, log_ref: LogRef) -> Effect {
         let numbers = DeliveryNumbers {
-            seq: self.index,
+            number: self.log_index,
             delivery_id: self.position.into(),
-            get_seq: self.filter.into(),
+            get_seq: self.filter_position.into(),
         };
         delivery_effect(session, numbers, log_ref)
     }
@@ -142,7 +145,7 @@ impl PagePart {
 /// The fields of a delivery that a session passes on unread, so that the store can give them its
 /// own meanings.
 struct DeliveryNumbers {
-    seq: u64,
+    number: u64,
     delivery_id: u64,
     get_seq: u64,
 }
@@ -151,15 +154,15 @@ struct DeliveryNumbers {
 fn delivery_effect(session: SessionId, numbers: DeliveryNumbers, log_ref: LogRef) -> Effect {
     Effect::Deliver {
         session,
-        consumer: COPIES,
+        consumer: PROTOCOL_DELIVERY_CONSUMER,
         delivery_id: numbers.delivery_id,
         get_seq: numbers.get_seq,
-        seq: numbers.seq,
-        redelivered: false,
+        number: MessageNumber(numbers.number),
+        is_redelivered: false,
         is_early: false,
-        acquired: 0,
-        failed: 0,
-        modified: None,
+        acquired_count: 0,
+        failed_count: 0,
+        consumer_annotations: None,
         log_ref,
     }
 }
@@ -181,7 +184,7 @@ impl request::Kind {
     }
 
     /// Whether this is a request that the store's leader makes, and not a connection.
-    pub fn is_system(&self) -> bool {
+    pub fn is_from_leader(&self) -> bool {
         matches!(
             self,
             Self::QueuesDeleted(_)
@@ -202,7 +205,7 @@ impl request::Kind {
 
     /// Encodes the request as a batch of the leader's own, which belongs to no session.
     pub fn to_system_batch(&self) -> bytes::Bytes {
-        system(&Command::Call {
+        encode_system_batch(&Command::Call {
             offset: 0,
             payload: &[],
             request: &self.to_bytes(),

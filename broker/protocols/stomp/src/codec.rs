@@ -18,7 +18,7 @@ use warren_model::output::Sink;
 pub const HEADERS_MAX: usize = 100;
 /// The size limit for a frame's command and headers, in bytes. With it, the headers fit into the
 /// one frame that AMQP 0-9-1 has for a message's properties.
-pub const HEAD_LEN_MAX: usize = 64 << 10;
+pub const FRAME_HEAD_BYTES_MAX: usize = 64 << 10;
 /// The bytes that follow a frame's body. The line end is only for people who read the raw traffic.
 const FRAME_END: &[u8] = b"\0\n";
 
@@ -42,7 +42,7 @@ struct HeaderSpan {
 
 /// How a backslash in a header is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Backslash {
+enum BackslashMode {
     BeginsEscape,
     Literal,
 }
@@ -53,7 +53,7 @@ enum Backslash {
 pub enum Error {
     #[error("a frame has more than {0} bytes")]
     TooLarge(usize),
-    #[error("the command and the headers of a frame have more than {HEAD_LEN_MAX} bytes")]
+    #[error("the command and the headers of a frame have more than {FRAME_HEAD_BYTES_MAX} bytes")]
     HeadTooLong,
     #[error("a frame has more than {HEADERS_MAX} headers")]
     TooManyHeaders,
@@ -94,7 +94,7 @@ impl Frame {
     }
 
     /// Drops the spaces before each header's value, which STOMP 1.0 allows.
-    pub fn trim_values(&mut self) {
+    pub fn trim_header_values(&mut self) {
         for HeaderSpan { value, .. } in &mut self.headers {
             let trimmed = self.text[value.clone()].trim_start_matches(' ');
             value.start = value.end - trimmed.len();
@@ -104,16 +104,16 @@ impl Frame {
     /// Parses the command and the headers. `head` lacks the empty line that ends them.
     fn parse(head: &str) -> Result<Self, Error> {
         match head.lines().next() {
-            Some("CONNECT" | "CONNECTED") => Self::parse_with(head, Backslash::Literal),
+            Some("CONNECT" | "CONNECTED") => Self::parse_with(head, BackslashMode::Literal),
             // The standard leaves open whether this frame has escapes, and clients differ.
-            Some("STOMP") => Self::parse_with(head, Backslash::BeginsEscape)
-                .or_else(|_| Self::parse_with(head, Backslash::Literal)),
-            _ => Self::parse_with(head, Backslash::BeginsEscape),
+            Some("STOMP") => Self::parse_with(head, BackslashMode::BeginsEscape)
+                .or_else(|_| Self::parse_with(head, BackslashMode::Literal)),
+            _ => Self::parse_with(head, BackslashMode::BeginsEscape),
         }
     }
 
     /// Parses the command and the headers, reading backslashes in the given way.
-    fn parse_with(head: &str, backslash: Backslash) -> Result<Self, Error> {
+    fn parse_with(head: &str, backslash: BackslashMode) -> Result<Self, Error> {
         let mut lines = head.lines();
         let mut text = String::with_capacity(head.len());
         text.push_str(lines.next().unwrap_or_default());
@@ -147,10 +147,10 @@ impl Frame {
 fn append_unescaped(
     text: &mut String,
     mut part: &str,
-    backslash: Backslash,
+    backslash: BackslashMode,
 ) -> Option<Range<usize>> {
     let start = text.len();
-    while backslash == Backslash::BeginsEscape
+    while backslash == BackslashMode::BeginsEscape
         && let Some((before, after)) = part.split_once('\\')
     {
         text.push_str(before);
@@ -173,7 +173,7 @@ pub struct Decoder {
     /// How many bytes of the input were searched for the end of the head, or of the body.
     searched_len: usize,
     /// The first frame of the input, once its head is complete.
-    partial: Option<PartialFrame>,
+    partial_frame: Option<PartialFrame>,
 }
 
 /// A frame whose head is parsed, and whose body may be incomplete.
@@ -187,7 +187,7 @@ struct PartialFrame {
 }
 
 /// Removes what may stand between frames: heart-beats, which are line ends, and NULs.
-pub fn skip_filler(input: &mut BytesMut) {
+pub fn skip_heartbeats_and_nuls(input: &mut BytesMut) {
     let filler = input
         .iter()
         .take_while(|byte| matches!(byte, b'\n' | b'\r' | 0));
@@ -212,13 +212,13 @@ impl Decoder {
         input: &mut BytesMut,
         size_max: usize,
     ) -> Result<Option<Frame>, Error> {
-        skip_filler(input);
-        if self.partial.is_none() {
-            self.partial = self.read_head(input, size_max)?;
+        skip_heartbeats_and_nuls(input);
+        if self.partial_frame.is_none() {
+            self.partial_frame = self.read_head(input, size_max)?;
         }
         let Some(PartialFrame {
             head_len, body_len, ..
-        }) = self.partial
+        }) = self.partial_frame
         else {
             return Ok(None);
         };
@@ -240,7 +240,10 @@ impl Decoder {
             return Err(Error::Unterminated(body_end - head_len));
         }
 
-        let partial = self.partial.take().expect("the frame's head is parsed");
+        let partial = self
+            .partial_frame
+            .take()
+            .expect("the frame's head is parsed");
         self.searched_len = 0;
         let body = input
             .split_to(body_end + 1)
@@ -253,14 +256,14 @@ impl Decoder {
     }
 
     /// The `content-length` of the incomplete frame, if its head has arrived and has one.
-    pub fn announced_len(&self) -> Option<usize> {
-        self.partial.as_ref()?.body_len
+    pub fn pending_content_length(&self) -> Option<usize> {
+        self.partial_frame.as_ref()?.body_len
     }
 
     /// Searches the input for the empty line that ends the head, and parses the head. Returns
     /// `None` if that line has not arrived yet.
     fn read_head(&mut self, input: &[u8], size_max: usize) -> Result<Option<PartialFrame>, Error> {
-        let len_max = size_max.min(HEAD_LEN_MAX);
+        let len_max = size_max.min(FRAME_HEAD_BYTES_MAX);
         let allowed = &input[..input.len().min(len_max)];
         while let Some(found) = allowed[self.searched_len..]
             .iter()
@@ -289,7 +292,7 @@ impl Decoder {
         self.searched_len = allowed.len();
         if input.len() < len_max {
             Ok(None)
-        } else if size_max <= HEAD_LEN_MAX {
+        } else if size_max <= FRAME_HEAD_BYTES_MAX {
             Err(Error::TooLarge(size_max))
         } else {
             Err(Error::HeadTooLong)
@@ -299,9 +302,9 @@ impl Decoder {
 
 /// The head of a frame that is being written.
 #[derive(Clone, Debug)]
-pub struct Head(String);
+pub struct FrameHead(String);
 
-impl Head {
+impl FrameHead {
     pub fn new(command: &str) -> Self {
         let mut text = String::with_capacity(256);
         text.extend([command, "\n"]);
@@ -309,43 +312,43 @@ impl Head {
     }
 
     /// Returns the head with one more header.
-    pub fn with(mut self, name: &str, value: impl Display) -> Self {
-        self.add(name, value);
+    pub fn with_header(mut self, name: &str, value: impl Display) -> Self {
+        self.add_header(name, value);
         self
     }
 
     /// Adds a header. A NUL has no escape and would end the frame, so it becomes U+FFFD.
-    pub fn add(&mut self, name: &str, value: impl Display) {
+    pub fn add_header(&mut self, name: &str, value: impl Display) {
         // Writing to a String cannot fail.
-        let _ = Escaping(&mut self.0).write_str(name);
+        let _ = HeaderEscaper(&mut self.0).write_str(name);
         self.0.push(':');
-        let _ = write!(Escaping(&mut self.0), "{value}");
+        let _ = write!(HeaderEscaper(&mut self.0), "{value}");
         self.0.push('\n');
     }
 
     /// Appends the whole frame to `out`: this head and `body`. `before` is called first, with the
     /// buffer and the frame's length, so that it can write a WebSocket header.
-    pub fn put(
+    pub fn write_frame(
         mut self,
         body: Bytes,
         out: &mut impl Sink,
-        before: impl FnOnce(&mut BytesMut, usize),
+        write_prefix: impl FnOnce(&mut BytesMut, usize),
     ) {
         if !body.is_empty() {
-            self.add("content-length", body.len());
+            self.add_header("content-length", body.len());
         }
         self.0.push('\n');
-        before(out.buffer(), self.0.len() + body.len() + FRAME_END.len());
+        write_prefix(out.buffer(), self.0.len() + body.len() + FRAME_END.len());
         out.buffer().extend_from_slice(self.0.as_bytes());
-        out.share(body);
+        out.append_shared(body);
         out.buffer().extend_from_slice(FRAME_END);
     }
 }
 
 /// Appends text to a string, and escapes it for use in a header.
-struct Escaping<'a>(&'a mut String);
+struct HeaderEscaper<'a>(&'a mut String);
 
-impl std::fmt::Write for Escaping<'_> {
+impl std::fmt::Write for HeaderEscaper<'_> {
     fn write_str(&mut self, mut text: &str) -> std::fmt::Result {
         while let Some(at) = text
             .bytes()

@@ -9,7 +9,7 @@
 //! Later frames stay in the input meanwhile, while deliveries and receipts are still sent.
 //!
 //! The *session* is the broker's protocol-independent state for this client. It has a *work
-//! budget*, counted in steps, which limits how long one client occupies a thread that others share.
+//! budget*, which limits how long one client occupies a thread that others share.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,21 +19,21 @@ use warren_directory::statistics::ClientGauges;
 use warren_machines::client::ChannelId;
 use warren_model::name::QueueName;
 use warren_model::output::{Output, Sink as _};
-use warren_session::session::describe::{ChannelInfo, Details};
+use warren_session::session::describe::{ChannelInfo, ProtocolDetails};
 use warren_session::session::{
-    Answer, Buffered, End, Event, FrameReader, Framing, Measured, Name, Payload, Performed,
-    Protocol, Session, read_frames,
+    Answer, CloseMode, Event, FrameOutcome, FrameReader, ParseOutcome, Protocol, ProtocolMemory,
+    ProtocolName, Session, WebSocketHeaderWriter, WebSocketMessageKind, read_frames,
 };
 
 pub(crate) use self::connect::session_name;
-use self::connect::{Connecting, VERSIONS, Version};
-use self::send::{SendRequest, Sends};
-use self::subscribe::{Settlement, Subscribe, Subscriptions, Unsubscribe};
+use self::connect::{PendingConnect, SUPPORTED_VERSIONS, Version};
+use self::send::{PublishTracker, SendRequest};
+use self::subscribe::{Settlement, SubscribeRequest, Subscriptions, UnsubscribeRequest};
 use self::transaction::Transactions;
-use crate::NAMES;
-use crate::codec::{Decoder, Frame, Head, skip_filler};
+use crate::PROTOCOL_NAMES;
+use crate::codec::{Decoder, Frame, FrameHead, skip_heartbeats_and_nuls};
 use crate::destination::Destination;
-use crate::fault::{Fault, Severity};
+use crate::error::{Severity, StompError};
 use crate::settings::Settings;
 
 mod connect;
@@ -42,17 +42,17 @@ mod subscribe;
 mod transaction;
 
 /// The estimated memory of a task, without its frame's headers and body.
-const TASK_BYTES: usize = 1 << 10;
+const TASK_OVERHEAD_BYTES: usize = 1 << 10;
 /// The estimated memory of one header, without its name and value.
-const HEADER_BYTES: usize = 128;
+const HEADER_OVERHEAD_BYTES: usize = 128;
 /// The capacity to which an empty task queue shrinks.
-const IDLE_TASK_SLOTS: usize = 4;
-/// How many steps of the session's work budget an ERROR costs. The cost is high because an ERROR
-/// is many times as long as the shortest frame that causes one.
-const ERROR_STEPS: usize = 100;
+const IDLE_TASK_QUEUE_CAPACITY: usize = 4;
+/// How many units of the session's work budget an ERROR costs. The cost is high because an ERROR is
+/// many times as long as the shortest frame that causes one.
+const WORK_UNITS_PER_ERROR: usize = 100;
 /// How long before the session's handshake timeout a client with an incomplete CONNECT gets an
 /// ERROR. The timeout itself closes the socket without any explanation.
-const LOGIN_MARGIN_MS: u64 = 50;
+const LOGIN_TIMEOUT_MARGIN_MS: u64 = 50;
 
 /// The protocol state of one client connection.
 pub struct Connection {
@@ -66,80 +66,81 @@ pub struct Connection {
     channel: ChannelId,
     decoder: Decoder,
     /// How many bytes of the input are not consumed yet.
-    input_len: usize,
+    unconsumed_input_bytes: usize,
     /// Whether there is unconsumed input that cannot be read until the login or a task is finished.
     is_input_waiting: bool,
     /// The tasks that are not finished, in the order in which they must be executed.
-    tasks: VecDeque<Task>,
+    tasks: VecDeque<FrameTask>,
     /// The estimated memory of `tasks`.
-    tasks_bytes: usize,
+    task_memory_bytes: usize,
     /// What the first task waits for.
-    wait: Option<Wait>,
+    wait_reason: Option<WaitReason>,
     /// The name of the queue in the session's last answer, if that request was a declaration. A
     /// subscription learns a generated queue name from it.
-    declared_queue: Option<QueueName>,
+    last_declared_queue: Option<QueueName>,
     /// Until when the connection still counts as connecting after CONNECTED. The listener admits
     /// only a limited number of connecting clients at a time, and so also paces their first frames.
     /// `None` once those frames are executed, or none has come in time.
     first_frames_deadline_ms: Option<u64>,
-    sends: Sends,
+    publishes: PublishTracker,
     subscriptions: Subscriptions,
     transactions: Transactions,
 }
 
 enum State {
     /// Waits for CONNECT.
-    New,
+    AwaitingConnect,
     /// Waits for the login and the virtual host.
-    Connecting(Box<Connecting>),
+    Connecting(Box<PendingConnect>),
     Connected,
     /// The session is ending. Holds the `receipt` of a DISCONNECT until its RECEIPT is sent.
     Ended(Option<String>),
 }
 
 /// The work that a validated frame asks for.
-struct Task {
+struct FrameTask {
     action: Action,
     /// The frame's header `receipt`, which asks for a RECEIPT once the work is done.
     receipt: Option<String>,
     /// The task's estimated memory.
-    bytes: usize,
+    memory_bytes: usize,
 }
 
+/// What a validated frame asks the broker to do.
 enum Action {
     Send(Box<SendRequest>),
-    Subscribe(Box<Subscribe>),
-    Unsubscribe(Box<Unsubscribe>),
+    Subscribe(Box<SubscribeRequest>),
+    Unsubscribe(Box<UnsubscribeRequest>),
     Settle(Settlement),
     /// Waits until all published messages with this sequence number or a later one are confirmed.
     AwaitConfirms(u64),
     Disconnect,
     /// There is nothing to do but to send the RECEIPT, if the frame has asked for one.
-    Done,
+    ReceiptOnly,
 }
 
 /// What the first queued task waits for, before it can continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wait {
+enum WaitReason {
     /// The session's answer to a request.
-    Answer,
+    SessionAnswer,
     /// A login backend's decision whether the user has a permission.
-    Decision,
+    PermissionDecision,
     /// The confirms of published messages.
     Confirms,
 }
 
 /// Whether a task is finished after one of its steps, or has to wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Progress {
+enum TaskProgress {
     Done,
     /// The task's next step runs when this wait is over.
-    Waiting(Wait),
+    Waiting(WaitReason),
 }
 
 impl Protocol for Connection {
-    fn name(&self) -> &'static Name {
-        &NAMES[self.version as usize]
+    fn name(&self) -> &'static ProtocolName {
+        &PROTOCOL_NAMES[self.version as usize]
     }
 
     fn session(&self) -> &Session {
@@ -151,17 +152,17 @@ impl Protocol for Connection {
     }
 
     fn on_input(&mut self, input: &mut BytesMut) {
-        self.input_len = read_frames(self, input).bytes;
-        self.is_input_waiting = self.is_busy() && self.input_len > 0;
+        self.unconsumed_input_bytes = read_frames(self, input).bytes;
+        self.is_input_waiting = self.is_busy() && self.unconsumed_input_bytes > 0;
     }
 
     fn on_event(&mut self, event: Event) {
-        if let Err(fault) = self.handle(event) {
-            self.send_error(&fault, None);
+        if let Err(error) = self.handle_event(event) {
+            self.send_error(&error, None);
         }
     }
 
-    fn finish_work(&mut self) {
+    fn run_deferred_work(&mut self) {
         self.perform_tasks();
 
         // Stop counting as a connecting client once the first frames are done, or none came in
@@ -180,13 +181,14 @@ impl Protocol for Connection {
             .login_deadline_ms()
             .is_some_and(|deadline_ms| deadline_ms <= now_ms)
         {
-            let fault = Fault::closing("Bad CONNECT", "the first frame was not complete in time");
-            self.send_error(&fault, None);
+            let error =
+                StompError::closing("Bad CONNECT", "the first frame was not complete in time");
+            self.send_error(&error, None);
         }
     }
 
-    fn has_work(&self) -> bool {
-        !self.tasks.is_empty() && self.wait.is_none()
+    fn has_deferred_work(&self) -> bool {
+        !self.tasks.is_empty() && self.wait_reason.is_none()
     }
 
     fn is_busy(&self) -> bool {
@@ -201,9 +203,9 @@ impl Protocol for Connection {
     /// the close must still reach its queue, and a client that has closed only its sending half
     /// still gets its receipts. A subscriber's connection is not kept for receipts, because it
     /// would go on taking messages.
-    fn holds_input(&self) -> bool {
+    fn has_input_to_finish(&self) -> bool {
         let owes_receipt =
-            self.sends.has_unconfirmed() || matches!(self.state, State::Ended(Some(_)));
+            self.publishes.has_unconfirmed() || matches!(self.state, State::Ended(Some(_)));
         let is_subscriber = self.subscriptions.gauges().consumers > 0;
         !self.tasks.is_empty() || (owes_receipt && !is_subscriber)
     }
@@ -212,7 +214,7 @@ impl Protocol for Connection {
         true
     }
 
-    fn poll_ms(&self) -> Option<u64> {
+    fn poll_interval_ms(&self) -> Option<u64> {
         let deadline_ms = self
             .first_frames_deadline_ms
             .or_else(|| self.login_deadline_ms())?;
@@ -220,17 +222,21 @@ impl Protocol for Connection {
         (left_ms > 0).then_some(left_ms)
     }
 
-    fn buffered(&self) -> Buffered {
+    fn memory_usage(&self) -> ProtocolMemory {
         // While the connection is busy, the input waits for the broker and not for the client.
-        let incomplete_frame_len = if self.is_busy() { 0 } else { self.input_len };
-        Buffered {
-            unfinished: incomplete_frame_len + self.transactions.bytes(),
-            held: self.tasks_bytes + self.sends.bytes(),
-            declared: self.subscriptions.bytes(),
+        let incomplete_frame_len = if self.is_busy() {
+            0
+        } else {
+            self.unconsumed_input_bytes
+        };
+        ProtocolMemory {
+            partial_message_bytes: incomplete_frame_len + self.transactions.memory_bytes(),
+            buffered_frame_bytes: self.task_memory_bytes + self.publishes.memory_bytes(),
+            link_state_bytes: self.subscriptions.memory_bytes(),
         }
     }
 
-    fn details(&self) -> Details {
+    fn listing_details(&self) -> ProtocolDetails {
         let mut channels = Vec::new();
         if matches!(self.state, State::Connected) {
             channels.push(ChannelInfo {
@@ -239,14 +245,14 @@ impl Protocol for Connection {
                 ..ChannelInfo::default()
             });
         }
-        Details {
+        ProtocolDetails {
             channel_max: 1,
             channels,
-            ..Details::default()
+            ..ProtocolDetails::default()
         }
     }
 
-    fn gauges(&self, _: u16) -> ClientGauges {
+    fn channel_gauges(&self, _: u16) -> ClientGauges {
         self.subscriptions.gauges()
     }
 }
@@ -261,22 +267,22 @@ impl FrameReader for Connection {
 
     fn before_frame(&mut self, input: &mut BytesMut) {
         self.perform_tasks();
-        skip_filler(input);
+        skip_heartbeats_and_nuls(input);
     }
 
-    fn must_await_alarm(&self, input: &[u8]) -> bool {
+    fn is_blocked_by_alarm(&self, input: &[u8]) -> bool {
         let publishes = input.starts_with(b"SEND") || input.starts_with(b"COMMIT");
-        publishes && !matches!(self.state, State::New)
+        publishes && !matches!(self.state, State::AwaitingConnect)
     }
 
-    fn measure(&mut self, input: &mut BytesMut) -> Measured<Frame> {
-        let is_new = matches!(self.state, State::New);
-        if is_new && self.settings.implicit_connect && connect::is_implicit(input) {
+    fn parse_frame(&mut self, input: &mut BytesMut) -> ParseOutcome<Frame> {
+        let is_new = matches!(self.state, State::AwaitingConnect);
+        if is_new && self.settings.implicit_connect && connect::allows_implicit_connect(input) {
             // The frame stays in the input until the login is done.
-            if let Err(fault) = self.connect(None) {
-                self.send_error(&fault, None);
+            if let Err(error) = self.begin_login(None) {
+                self.send_error(&error, None);
             }
-            return Measured::NoFrame;
+            return ParseOutcome::NoFrame;
         }
 
         let size_max = if is_new {
@@ -285,27 +291,27 @@ impl FrameReader for Connection {
             self.settings.frame_size_max
         };
         match self.decoder.decode(input, size_max) {
-            Ok(Some(frame)) => Measured::Complete {
+            Ok(Some(frame)) => ParseOutcome::Complete {
                 message_size: Some(frame.body.len() as u64),
                 frame,
             },
-            Ok(None) => Measured::Incomplete {
-                message_size: self.decoder.announced_len().map(|len| len as u64),
+            Ok(None) => ParseOutcome::Incomplete {
+                message_size: self.decoder.pending_content_length().map(|len| len as u64),
             },
             Err(error) => {
-                let fault = Fault {
+                let frame_error = StompError {
                     severity: Severity::Undecodable,
-                    ..Fault::closing("Bad frame", error.to_string())
+                    ..StompError::closing("Bad frame", error.to_string())
                 };
-                self.send_error(&fault, None);
-                Measured::NoFrame
+                self.send_error(&frame_error, None);
+                ParseOutcome::NoFrame
             }
         }
     }
 
-    fn perform(&mut self, frame: Frame, _: &mut BytesMut) -> Performed {
+    fn execute_frame(&mut self, frame: Frame, _: &mut BytesMut) -> FrameOutcome {
         self.on_frame(frame);
-        Performed::Done
+        FrameOutcome::Done
     }
 }
 
@@ -316,18 +322,18 @@ impl Connection {
             settings: session.limits().protocol_settings(),
             session_name: session_name(session.endpoints()),
             session,
-            state: State::New,
+            state: State::AwaitingConnect,
             version: Version::V10,
             channel: ChannelId::default(),
             decoder: Decoder::default(),
-            input_len: 0,
+            unconsumed_input_bytes: 0,
             is_input_waiting: false,
             tasks: VecDeque::new(),
-            tasks_bytes: 0,
-            wait: None,
-            declared_queue: None,
+            task_memory_bytes: 0,
+            wait_reason: None,
+            last_declared_queue: None,
             first_frames_deadline_ms: None,
-            sends: Sends::default(),
+            publishes: PublishTracker::default(),
             subscriptions: Subscriptions::default(),
             transactions: Transactions::default(),
         }
@@ -336,16 +342,17 @@ impl Connection {
     /// When a client whose first frame is incomplete gets an ERROR. `None` until bytes have
     /// arrived, because TLS or WebSocket may not be ready to carry an ERROR before that.
     fn login_deadline_ms(&self) -> Option<u64> {
-        let has_begun = matches!(self.state, State::New) && self.input_len > 0;
-        has_begun.then(|| self.session.limits().handshake_timeout_ms - LOGIN_MARGIN_MS)
+        let has_begun =
+            matches!(self.state, State::AwaitingConnect) && self.unconsumed_input_bytes > 0;
+        has_begun.then(|| self.session.limits().handshake_timeout_ms - LOGIN_TIMEOUT_MARGIN_MS)
     }
 
     /// Handles a decoded frame: starts the login for a CONNECT, or creates the task for any later
     /// frame. A refused frame aborts its transaction, and is answered with an ERROR.
     fn on_frame(&mut self, mut frame: Frame) {
         let result = match (&self.state, frame.command()) {
-            (State::New, "CONNECT" | "STOMP") => self.connect(Some(&mut frame)),
-            (State::New, _) => Err(Fault::closing(
+            (State::AwaitingConnect, "CONNECT" | "STOMP") => self.begin_login(Some(&mut frame)),
+            (State::AwaitingConnect, _) => Err(StompError::closing(
                 "Illegal command",
                 "You must log in using CONNECT first",
             )),
@@ -355,19 +362,19 @@ impl Connection {
                     *deadline_ms = 0;
                 }
                 if self.version == Version::V10 {
-                    frame.trim_values();
+                    frame.trim_header_values();
                 }
                 self.add_task(&frame)
             }
         };
-        if let Err(fault) = result {
-            self.abort_transaction_of(&frame);
-            self.send_error(&fault, frame.header("receipt"));
+        if let Err(error) = result {
+            self.abort_transaction_if_open(&frame);
+            self.send_error(&error, frame.header("receipt"));
         }
     }
 
     /// Validates a frame, and queues its task or adds the task to the frame's transaction.
-    fn add_task(&mut self, frame: &Frame) -> Result<(), Fault> {
+    fn add_task(&mut self, frame: &Frame) -> Result<(), StompError> {
         let action = match frame.command() {
             "SEND" => {
                 let destination = self.parse_destination(frame)?;
@@ -376,28 +383,28 @@ impl Connection {
             "ACK" | "NACK" => Action::Settle(self.parse_settlement(frame)?),
             "SUBSCRIBE" => Action::Subscribe(self.parse_subscribe(frame)?),
             "UNSUBSCRIBE" => Action::Unsubscribe(self.parse_unsubscribe(frame)?),
-            "BEGIN" => self.begin(frame)?,
-            "COMMIT" => self.commit(frame)?,
-            "ABORT" => self.abort(frame)?,
+            "BEGIN" => self.begin_transaction(frame)?,
+            "COMMIT" => self.commit_transaction(frame)?,
+            "ABORT" => self.abort_transaction(frame)?,
             "DISCONNECT" => Action::Disconnect,
             "CONNECT" | "STOMP" => {
-                return Err(Fault::closing(
+                return Err(StompError::closing(
                     "Illegal command",
                     "the client is connected already",
                 ));
             }
             other => {
-                return Err(Fault::non_closing(
+                return Err(StompError::non_closing(
                     "Bad command",
                     format!("there is no command '{other:.100}'"),
                 ));
             }
         };
 
-        let task = Task {
+        let task = FrameTask {
             action,
             receipt: frame.header("receipt").map(str::to_owned),
-            bytes: estimate_task_bytes(frame),
+            memory_bytes: estimate_task_bytes(frame),
         };
         let is_transactional = matches!(task.action, Action::Send(_) | Action::Settle(_));
         if is_transactional && let Some(transaction) = frame.header("transaction") {
@@ -408,9 +415,9 @@ impl Connection {
     }
 
     /// Parses the frame's header `destination`, which must be present.
-    fn parse_destination(&self, frame: &Frame) -> Result<Destination, Fault> {
+    fn parse_destination(&self, frame: &Frame) -> Result<Destination, StompError> {
         let Some(destination) = frame.header("destination") else {
-            return Err(Fault::missing_header(
+            return Err(StompError::missing_header(
                 "Missing destination",
                 frame.command(),
                 "destination",
@@ -419,84 +426,84 @@ impl Connection {
         Destination::parse(destination, &self.settings)
     }
 
-    fn push_task(&mut self, task: Task) {
-        self.tasks_bytes += task.bytes;
+    fn push_task(&mut self, task: FrameTask) {
+        self.task_memory_bytes += task.memory_bytes;
         self.tasks.push_back(task);
     }
 
     /// Executes the queued tasks in order, until one has to wait or the session's work budget is
     /// used up.
     fn perform_tasks(&mut self) {
-        while self.wait.is_none() && self.session.may_work() {
+        while self.wait_reason.is_none() && self.session.may_execute_frames() {
             let Some(mut task) = self.tasks.pop_front() else {
                 break;
             };
-            self.session.add_work(1);
-            self.tasks_bytes -= task.bytes;
+            self.session.add_work_steps(1);
+            self.task_memory_bytes -= task.memory_bytes;
 
             match self.perform_task(&mut task) {
-                Ok(Progress::Done) => {
+                Ok(TaskProgress::Done) => {
                     if let Some(receipt) = &task.receipt {
                         self.send_receipt(receipt);
                     }
                 }
-                Ok(Progress::Waiting(wait)) => {
-                    self.wait = Some(wait);
-                    self.tasks_bytes += task.bytes;
+                Ok(TaskProgress::Waiting(wait)) => {
+                    self.wait_reason = Some(wait);
+                    self.task_memory_bytes += task.memory_bytes;
                     self.tasks.push_front(task);
                 }
-                Err(fault) => self.send_error(&fault, task.receipt.as_deref()),
+                Err(error) => self.send_error(&error, task.receipt.as_deref()),
             }
         }
 
         // Release the capacity that the tasks of a large transaction have needed.
         if self.tasks.is_empty() {
-            assert_eq!(self.tasks_bytes, 0, "only queued tasks are counted");
-            self.tasks.shrink_to(IDLE_TASK_SLOTS);
+            assert_eq!(self.task_memory_bytes, 0, "only queued tasks are counted");
+            self.tasks.shrink_to(IDLE_TASK_QUEUE_CAPACITY);
         }
     }
 
     /// Executes the task's next step. If the RECEIPT is due only after the task has ended, as for a
     /// SEND, the step takes the receipt out of the task so that the caller does not send it.
-    fn perform_task(&mut self, task: &mut Task) -> Result<Progress, Fault> {
+    fn perform_task(&mut self, task: &mut FrameTask) -> Result<TaskProgress, StompError> {
         match &mut task.action {
-            Action::Send(send) => self.publish(send, &mut task.receipt),
-            Action::Subscribe(subscribe) => self.subscribe(subscribe),
-            Action::Unsubscribe(unsubscribe) => Ok(self.unsubscribe(unsubscribe)),
+            Action::Send(send) => self.continue_send(send, &mut task.receipt),
+            Action::Subscribe(subscribe) => self.continue_subscribe(subscribe),
+            Action::Unsubscribe(unsubscribe) => Ok(self.continue_unsubscribe(unsubscribe)),
             Action::Settle(settlement) => {
                 self.settle(settlement)?;
-                Ok(Progress::Done)
+                Ok(TaskProgress::Done)
             }
             Action::AwaitConfirms(first) => {
-                if self.sends.has_unconfirmed_from(*first) {
-                    Ok(Progress::Waiting(Wait::Confirms))
+                if self.publishes.has_unconfirmed_from(*first) {
+                    Ok(TaskProgress::Waiting(WaitReason::Confirms))
                 } else {
-                    Ok(Progress::Done)
+                    Ok(TaskProgress::Done)
                 }
             }
             Action::Disconnect => self.disconnect(&mut task.receipt),
-            Action::Done => Ok(Progress::Done),
+            Action::ReceiptOnly => Ok(TaskProgress::Done),
         }
     }
 
     /// Ends the session for a DISCONNECT. The RECEIPT for a DISCONNECT promises that the broker has
     /// accepted all messages of the connection. So if there is a `receipt`, their confirms are
     /// awaited first.
-    fn disconnect(&mut self, receipt: &mut Option<String>) -> Result<Progress, Fault> {
+    fn disconnect(&mut self, receipt: &mut Option<String>) -> Result<TaskProgress, StompError> {
         if receipt.is_some() {
-            if self.sends.has_unconfirmed() {
-                return Ok(Progress::Waiting(Wait::Confirms));
+            if self.publishes.has_unconfirmed() {
+                return Ok(TaskProgress::Waiting(WaitReason::Confirms));
             }
-            self.sends.check_none_dropped()?;
+            self.publishes.check_none_dropped()?;
         }
 
         self.state = State::Ended(receipt.take());
-        self.session.end(End::ByClient("DISCONNECT"));
-        Ok(Progress::Done)
+        self.session.begin_close(CloseMode::ByClient("DISCONNECT"));
+        Ok(TaskProgress::Done)
     }
 
-    /// Handles an event of the session. The caller reports a fault to the client.
-    fn handle(&mut self, event: Event) -> Result<(), Fault> {
+    /// Handles an event of the session. The caller sends an ERROR if this fails.
+    fn handle_event(&mut self, event: Event) -> Result<(), StompError> {
         match (event, &mut self.state) {
             (Event::Ended, _) => self.on_session_ended(),
             (Event::CloseAnswerDue, State::Ended(receipt)) => {
@@ -504,29 +511,29 @@ impl Connection {
                     self.send_receipt(&receipt);
                 }
                 // Unlike AMQP clients, STOMP clients may wait for the broker to close the socket.
-                self.session.end(End::AfterOutput);
+                self.session.begin_close(CloseMode::AfterOutput);
             }
             (_, State::Ended(_)) => {}
-            (Event::Close(refusal), _) => return Err(refusal.into()),
-            (event, State::Connecting(_)) => self.on_connecting(event)?,
-            (Event::Deliver(_, parcel), _) => self.deliver(parcel),
+            (Event::CloseWithError(refusal), _) => return Err(refusal.into()),
+            (event, State::Connecting(_)) => self.on_login_event(event)?,
+            (Event::Deliver(_, parcel), _) => self.send_message_frame(parcel),
             (Event::ConfirmsDue(_), _) => self.on_confirms(),
-            (Event::Answered(_, Ok(answer)), _) => {
-                self.declared_queue = match answer {
+            (Event::RequestAnswered(_, Ok(answer)), _) => {
+                self.last_declared_queue = match answer {
                     Answer::Queue { name, .. } => Some(name),
                     _ => None,
                 };
-                self.end_wait(Wait::Answer);
+                self.resume_if_waiting_for(WaitReason::SessionAnswer);
             }
-            (Event::Answered(_, Err(refusal)), _) => return Err(refusal.into()),
-            (Event::Decided, _) => self.end_wait(Wait::Decision),
-            (Event::Review, _) => self.review_bindings()?,
+            (Event::RequestAnswered(_, Err(refusal)), _) => return Err(refusal.into()),
+            (Event::RetryChecks, _) => self.resume_if_waiting_for(WaitReason::PermissionDecision),
+            (Event::RecheckPermissions, _) => self.recheck_binding_permissions()?,
             (Event::ConsumerEnded(_, _, tag, refusal), _) => {
                 self.on_consumer_ended(&tag, refusal)?;
             }
             (Event::HeartbeatDue, _) => self.send_heartbeat(),
-            (Event::Silent, _) => {
-                return Err(Fault::closing(
+            (Event::HeartbeatTimeout, _) => {
+                return Err(StompError::closing(
                     "Missed heart-beats",
                     "the client has sent nothing for too long",
                 ));
@@ -539,37 +546,37 @@ impl Connection {
     /// Releases everything that the connection holds for the client.
     fn on_session_ended(&mut self) {
         // `State::Connecting` stays, because the refusal of a login arrives after this event.
-        if matches!(self.state, State::New | State::Connected) {
+        if matches!(self.state, State::AwaitingConnect | State::Connected) {
             self.state = State::Ended(None);
         }
 
         self.tasks = VecDeque::new();
-        self.tasks_bytes = 0;
+        self.task_memory_bytes = 0;
         self.first_frames_deadline_ms = None;
         self.decoder = Decoder::default();
-        self.sends = Sends::default();
+        self.publishes = PublishTracker::default();
         self.subscriptions = Subscriptions::default();
         self.transactions = Transactions::default();
-        self.input_len = 0;
+        self.unconsumed_input_bytes = 0;
     }
 
     /// Lets the first queued task continue, if `wait` is what that task waits for.
-    fn end_wait(&mut self, wait: Wait) {
-        if self.wait == Some(wait) {
-            self.wait = None;
+    fn resume_if_waiting_for(&mut self, wait: WaitReason) {
+        if self.wait_reason == Some(wait) {
+            self.wait_reason = None;
         }
     }
 
     fn frame_writer(&self) -> FrameWriter {
         FrameWriter {
-            websocket_framing: self.session.upgrade().map(|upgrade| upgrade.framing),
+            websocket_framing: self.session.websocket().map(|upgrade| upgrade.write_header),
             is_always_binary: self.settings.websocket_binary,
         }
     }
 
-    fn send(&mut self, head: Head, body: Bytes) {
+    fn send_frame(&mut self, head: FrameHead, body: Bytes) {
         self.frame_writer()
-            .put(self.session.output_mut(), head, body);
+            .write_frame(self.session.output_mut(), head, body);
     }
 
     fn send_heartbeat(&mut self) {
@@ -581,57 +588,58 @@ impl Connection {
     }
 
     fn send_receipt(&mut self, receipt: &str) {
-        self.send(
-            Head::new("RECEIPT").with("receipt-id", receipt),
+        self.send_frame(
+            FrameHead::new("RECEIPT").with_header("receipt-id", receipt),
             Bytes::new(),
         );
     }
 
-    /// Sends an ERROR, and closes the connection if the fault calls for that. The ERROR names the
-    /// given `receipt`, or else that of the last queued task.
-    fn send_error(&mut self, fault: &Fault, receipt: Option<&str>) {
-        self.session.add_work(ERROR_STEPS);
+    /// Sends an ERROR, and closes the connection if the error's severity calls for that. The ERROR
+    /// names the given `receipt`, or else that of the last queued task.
+    fn send_error(&mut self, error: &StompError, receipt: Option<&str>) {
+        self.session.add_work_steps(WORK_UNITS_PER_ERROR);
 
-        let mut head = Head::new("ERROR").with("message", &fault.message);
+        let mut head = FrameHead::new("ERROR").with_header("message", &error.message);
         if let Some(receipt) = receipt.or_else(|| self.tasks.back()?.receipt.as_deref()) {
-            head.add("receipt-id", receipt);
+            head.add_header("receipt-id", receipt);
         }
-        if let Some(id) = &fault.subscription {
-            head.add("subscription", id);
+        if let Some(id) = &error.subscription_id {
+            head.add_header("subscription", id);
         }
-        head.add("content-type", "text/plain");
-        head.add("version", VERSIONS.join(","));
-        self.send(head, fault.text.replace('\0', "\u{fffd}").into());
+        head.add_header("content-type", "text/plain");
+        head.add_header("version", SUPPORTED_VERSIONS.join(","));
+        self.send_frame(head, error.details.replace('\0', "\u{fffd}").into());
 
-        // A client that does not read is disconnected for any fault, or its errors would pile up.
+        // A client that does not read is disconnected for any error, or its ERROR frames would pile
+        // up.
         let stays_open =
-            fault.severity == Severity::FrameRefused && self.session.requests_max() > 0;
+            error.severity == Severity::FrameRefused && self.session.requests_in_flight_max() > 0;
         if !stays_open {
-            self.close_after_error(fault);
+            self.close_after_error(error);
         }
     }
 
-    /// Logs the fault whose ERROR was just sent, and ends the session.
-    fn close_after_error(&mut self, fault: &Fault) {
+    /// Logs the error that was just sent to the client, and ends the session.
+    fn close_after_error(&mut self, stomp_error: &StompError) {
         let peer = self.session.endpoints().peer;
-        let error = &*fault.message;
-        let reason = &fault.text;
-        if fault.severity == Severity::ClosedByBroker {
+        let error = &*stomp_error.message;
+        let reason = &stomp_error.details;
+        if stomp_error.severity == Severity::ClosedByBroker {
             tracing::info!(%peer, ?reason, "a STOMP connection is closed");
         } else {
             tracing::warn!(%peer, error, ?reason, "a STOMP connection has failed");
         }
 
         // Closing a socket with unread input resets it, and the client may then miss the ERROR.
-        let may_have_unread_input =
-            matches!(self.state, State::New) && fault.severity == Severity::Undecodable;
+        let may_have_unread_input = matches!(self.state, State::AwaitingConnect)
+            && stomp_error.severity == Severity::Undecodable;
         let end = if may_have_unread_input {
-            End::Refuse
+            CloseMode::Refuse
         } else {
-            End::AfterOutput
+            CloseMode::AfterOutput
         };
         self.state = State::Ended(None);
-        self.session.end(end);
+        self.session.begin_close(end);
     }
 }
 
@@ -639,23 +647,23 @@ impl Connection {
 fn estimate_task_bytes(frame: &Frame) -> usize {
     let headers_bytes: usize = frame
         .headers()
-        .map(|(name, value)| HEADER_BYTES + name.len() + 2 * value.len())
+        .map(|(name, value)| HEADER_OVERHEAD_BYTES + name.len() + 2 * value.len())
         .sum();
-    TASK_BYTES + headers_bytes + frame.body.len()
+    TASK_OVERHEAD_BYTES + headers_bytes + frame.body.len()
 }
 
 /// Puts frames into the output, each as one WebSocket message if the client uses a WebSocket.
 #[derive(Clone, Copy)]
 struct FrameWriter {
     /// Writes the header of a WebSocket message. `None` on a plain socket.
-    websocket_framing: Option<Framing>,
+    websocket_framing: Option<WebSocketHeaderWriter>,
     /// Whether frames that are UTF-8 are sent as binary WebSocket messages too.
     is_always_binary: bool,
 }
 
 impl FrameWriter {
-    fn put(self, out: &mut Output, head: Head, body: Bytes) {
-        head.put(body.clone(), out, |buffer, frame_len| {
+    fn write_frame(self, out: &mut Output, head: FrameHead, body: Bytes) {
+        head.write_frame(body.clone(), out, |buffer, frame_len| {
             self.put_websocket_header(buffer, &body, frame_len);
         });
     }
@@ -668,9 +676,9 @@ impl FrameWriter {
         // A browser closes a WebSocket whose text is not UTF-8.
         let is_text = !self.is_always_binary && str::from_utf8(body).is_ok();
         let payload = if is_text {
-            Payload::Text
+            WebSocketMessageKind::Text
         } else {
-            Payload::Binary
+            WebSocketMessageKind::Binary
         };
         framing(buffer, payload, frame_len);
     }

@@ -5,26 +5,26 @@ use std::fmt;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use warren_model::types::ShortStr;
 
-use crate::fault::Fault;
+use crate::error::StompError;
 use crate::settings::Settings;
 
-pub(crate) const TEMP_QUEUE: &str = "/temp-queue/";
-pub(crate) const REPLY_QUEUE: &str = "/reply-queue/";
+pub(crate) const TEMP_QUEUE_PREFIX: &str = "/temp-queue/";
+pub(crate) const REPLY_QUEUE_PREFIX: &str = "/reply-queue/";
 /// The prefixes with which a destination may begin.
-const PREFIXES: [&str; 6] = [
+const DESTINATION_PREFIXES: [&str; 6] = [
     "/temp-queue",
     "/exchange",
     "/topic",
     "/queue",
     "/amq/queue",
-    REPLY_QUEUE,
+    REPLY_QUEUE_PREFIX,
 ];
 
 /// The ASCII characters that are percent-encoded in a routing key if the setting `keep_slashes` is
 /// on. Characters that are not ASCII are always encoded.
-const ENCODED_BUT_SLASH: &AsciiSet = &CONTROLS.add(b'%');
+const PERCENT_ENCODED_EXCEPT_SLASH: &AsciiSet = &CONTROLS.add(b'%');
 /// The ASCII characters that are percent-encoded in the names in a MESSAGE's destination.
-const ENCODED: &AsciiSet = &ENCODED_BUT_SLASH.add(b'/');
+const PERCENT_ENCODED_CHARACTERS: &AsciiSet = &PERCENT_ENCODED_EXCEPT_SLASH.add(b'/');
 
 /// A parsed `destination` header: where a SEND publishes, or what a SUBSCRIBE consumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +36,7 @@ pub(crate) struct Destination {
     pub(crate) key: ShortStr,
 }
 
+/// The kind of a destination, as its prefix says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// `/queue/NAME`: a queue that is declared when it is used.
@@ -50,61 +51,71 @@ pub(crate) enum Kind {
 
 impl Destination {
     /// Parses a `destination` header. A text without any slash is the name of a queue.
-    pub(crate) fn parse(text: &str, settings: &Settings) -> Result<Self, Fault> {
-        let destination = Self::split(text, settings)?;
+    pub(crate) fn parse(text: &str, settings: &Settings) -> Result<Self, StompError> {
+        let destination = Self::parse_unchecked(text, settings)?;
         let Self {
             kind,
             exchange,
             key,
         } = &destination;
         match kind {
-            Kind::Exchange if exchange.is_empty() => Err(invalid(text, "names no exchange")),
+            Kind::Exchange if exchange.is_empty() => {
+                Err(invalid_destination_error(text, "names no exchange"))
+            }
             Kind::Queue | Kind::ExistingQueue | Kind::Topic if key.is_empty() => {
-                Err(invalid(text, "lacks a name"))
+                Err(invalid_destination_error(text, "lacks a name"))
             }
             // A declaration would drop the line break from the name.
-            Kind::Queue if key.contains(['\r', '\n']) => Err(invalid(text, "has a line break")),
+            Kind::Queue if key.contains(['\r', '\n']) => {
+                Err(invalid_destination_error(text, "has a line break"))
+            }
             _ => Ok(destination),
         }
     }
 
     /// Splits a destination into its kind and its names, which may still be empty.
-    fn split(text: &str, settings: &Settings) -> Result<Self, Fault> {
+    fn parse_unchecked(text: &str, settings: &Settings) -> Result<Self, StompError> {
         let decode = |name| decode_name(name, text, settings);
 
-        if let Some(name) = path_below(text, "/queue") {
-            Ok(Self::queue(Kind::Queue, decode(name)?))
-        } else if let Some(key) = path_below(text, "/topic") {
+        if let Some(name) = strip_path_prefix(text, "/queue") {
+            Ok(Self::for_queue(Kind::Queue, decode(name)?))
+        } else if let Some(key) = strip_path_prefix(text, "/topic") {
             Ok(Self {
                 kind: Kind::Topic,
-                exchange: short_name(&settings.topic_exchange, text)?,
+                exchange: to_short_str(&settings.topic_exchange, text)?,
                 key: decode(key)?,
             })
-        } else if let Some(path) = path_below(text, "/exchange") {
+        } else if let Some(path) = strip_path_prefix(text, "/exchange") {
             let (exchange, key) = path.split_once('/').unwrap_or((path, ""));
             Ok(Self {
                 kind: Kind::Exchange,
                 exchange: decode(exchange)?,
                 key: decode(key)?,
             })
-        } else if let Some(name) = path_below(text, "/amq/queue") {
-            Ok(Self::queue(Kind::ExistingQueue, decode(name)?))
-        } else if let Some(name) = text.strip_prefix(REPLY_QUEUE) {
-            Ok(Self::queue(Kind::ExistingQueue, short_name(name, text)?))
-        } else if path_below(text, "/temp-queue").is_some() {
-            Err(invalid(text, "can only be named in reply-to"))
+        } else if let Some(name) = strip_path_prefix(text, "/amq/queue") {
+            Ok(Self::for_queue(Kind::ExistingQueue, decode(name)?))
+        } else if let Some(name) = text.strip_prefix(REPLY_QUEUE_PREFIX) {
+            Ok(Self::for_queue(
+                Kind::ExistingQueue,
+                to_short_str(name, text)?,
+            ))
+        } else if strip_path_prefix(text, "/temp-queue").is_some() {
+            Err(invalid_destination_error(
+                text,
+                "can only be named in reply-to",
+            ))
         } else if !text.contains('/') {
-            Ok(Self::queue(Kind::Queue, decode(text)?))
+            Ok(Self::for_queue(Kind::Queue, decode(text)?))
         } else {
             let details = format!(
                 "'{text:.300}' is not a valid destination. It must begin with {}",
-                PREFIXES.join(", ")
+                DESTINATION_PREFIXES.join(", ")
             );
-            Err(Fault::non_closing("Unknown destination", details))
+            Err(StompError::non_closing("Unknown destination", details))
         }
     }
 
-    fn queue(kind: Kind, name: ShortStr) -> Self {
+    fn for_queue(kind: Kind, name: ShortStr) -> Self {
         Self {
             kind,
             exchange: ShortStr::empty(),
@@ -114,7 +125,7 @@ impl Destination {
 }
 
 /// What follows `prefix` and a slash in `destination`; empty if the destination is just the prefix.
-fn path_below<'a>(destination: &'a str, prefix: &str) -> Option<&'a str> {
+fn strip_path_prefix<'a>(destination: &'a str, prefix: &str) -> Option<&'a str> {
     match destination.strip_prefix(prefix)? {
         "" => Some(""),
         path => path.strip_prefix('/'),
@@ -122,42 +133,47 @@ fn path_below<'a>(destination: &'a str, prefix: &str) -> Option<&'a str> {
 }
 
 /// Decodes a name or key that is part of `destination`. The only escape is `%2F`, for a slash.
-fn decode_name(name: &str, destination: &str, settings: &Settings) -> Result<ShortStr, Fault> {
+fn decode_name(name: &str, destination: &str, settings: &Settings) -> Result<ShortStr, StompError> {
     if name.contains('/') && !settings.keep_slashes {
-        return Err(invalid(
+        return Err(invalid_destination_error(
             destination,
             "has a slash in a name: write it as %2F",
         ));
     }
     if name.contains('%') {
-        short_name(&name.replace("%2F", "/"), destination)
+        to_short_str(&name.replace("%2F", "/"), destination)
     } else {
-        short_name(name, destination)
+        to_short_str(name, destination)
     }
 }
 
 /// Checks that a name which is part of `destination` fits into an AMQP short string.
-fn short_name(name: &str, destination: &str) -> Result<ShortStr, Fault> {
-    ShortStr::new(name).map_err(|_| invalid(destination, "has a name of more than 255 bytes"))
+fn to_short_str(name: &str, destination: &str) -> Result<ShortStr, StompError> {
+    ShortStr::new(name)
+        .map_err(|_| invalid_destination_error(destination, "has a name of more than 255 bytes"))
 }
 
-fn invalid(destination: &str, reason: &str) -> Fault {
-    Fault::non_closing(
+fn invalid_destination_error(destination: &str, reason: &str) -> StompError {
+    StompError::non_closing(
         "Invalid destination",
         format!("'{destination:.300}' {reason}"),
     )
 }
 
 /// The `destination` header for a message that was published to this exchange with this key.
-pub(crate) fn of_message(exchange: &[u8], key: &[u8], settings: &Settings) -> impl fmt::Display {
+pub(crate) fn header_for_message(
+    exchange: &[u8],
+    key: &[u8],
+    settings: &Settings,
+) -> impl fmt::Display {
     fmt::from_fn(move |out| {
         let encoded_in_key = if settings.keep_slashes {
-            ENCODED_BUT_SLASH
+            PERCENT_ENCODED_EXCEPT_SLASH
         } else {
-            ENCODED
+            PERCENT_ENCODED_CHARACTERS
         };
         let encoded_key = percent_encode(key, encoded_in_key);
-        let encoded_exchange = percent_encode(exchange, ENCODED);
+        let encoded_exchange = percent_encode(exchange, PERCENT_ENCODED_CHARACTERS);
 
         if exchange.is_empty() {
             write!(out, "/queue/{encoded_key}")
@@ -173,10 +189,13 @@ pub(crate) fn of_message(exchange: &[u8], key: &[u8], settings: &Settings) -> im
 
 /// The prefix that turns a message's reply-to property into a destination. It is empty if the
 /// property is a destination already.
-pub(crate) fn reply_prefix(reply_to: &str) -> &'static str {
-    if PREFIXES.iter().any(|prefix| reply_to.starts_with(prefix)) {
+pub(crate) fn reply_to_prefix(reply_to: &str) -> &'static str {
+    if DESTINATION_PREFIXES
+        .iter()
+        .any(|prefix| reply_to.starts_with(prefix))
+    {
         ""
     } else {
-        REPLY_QUEUE
+        REPLY_QUEUE_PREFIX
     }
 }

@@ -9,16 +9,16 @@
 use std::sync::Arc;
 
 use warren_config::Config;
-use warren_machines::auth::Mechanism;
-use warren_protocol::{Descriptor, Ports};
-use warren_session::session::{Limits, Name, Offer};
+use warren_machines::auth::SaslMechanism;
+use warren_protocol::{DedicatedPorts, ProtocolDescriptor};
+use warren_session::session::{Limits, ListenerOffer, ProtocolName};
 
 pub use self::connection::Connection;
 
 pub mod codec;
 mod connection;
 mod destination;
-mod fault;
+mod error;
 mod listing;
 mod message;
 mod options;
@@ -26,30 +26,30 @@ mod queue;
 pub mod settings;
 
 /// Registers STOMP with the broker: its listeners, its configuration section and its command.
-pub const DESCRIPTOR: Descriptor = Descriptor {
-    ports: Some(Ports {
-        section: (options::SECTION, || Box::<options::Stomp>::default()),
-        names: &NAMES,
-        limits: adapt_limits,
+pub const DESCRIPTOR: ProtocolDescriptor = ProtocolDescriptor {
+    dedicated_ports: Some(DedicatedPorts {
+        config_section: (options::SECTION, || Box::<options::Stomp>::default()),
+        version_names: &PROTOCOL_NAMES,
+        configure_limits,
     }),
-    commands: listing::commands,
-    verbs: listing::VERBS,
-    ..Descriptor::of(OFFER)
+    cli_commands: listing::commands,
+    admin_verbs: listing::VERBS,
+    ..ProtocolDescriptor::on_amqp_ports(LISTENER_OFFER)
 };
 
 /// The protocol's names by version, the oldest first.
-const NAMES: [Name; 3] = [
-    Name {
+const PROTOCOL_NAMES: [ProtocolName; 3] = [
+    ProtocolName {
         label: "stomp10",
         title: "STOMP 1.0",
         version: "{'STOMP',{1,0}}",
     },
-    Name {
+    ProtocolName {
         label: "stomp11",
         title: "STOMP 1.1",
         version: "{'STOMP',{1,1}}",
     },
-    Name {
+    ProtocolName {
         label: "stomp12",
         title: "STOMP 1.2",
         version: "{'STOMP',{1,2}}",
@@ -58,18 +58,18 @@ const NAMES: [Name; 3] = [
 
 /// Tells a listener the protocol's name, and how to start a STOMP connection for an accepted
 /// client.
-pub const OFFER: Offer = Offer {
-    name: &NAMES[2],
-    prefixes: &[],
-    start: |session| Box::new(Connection::new(session)),
+pub const LISTENER_OFFER: ListenerOffer = ListenerOffer {
+    name: &PROTOCOL_NAMES[2],
+    header_prefixes: &[],
+    create: |session| Box::new(Connection::new(session)),
 };
 
 /// Adapts AMQP's session limits to STOMP, and returns the maximum number of STOMP connections.
-fn adapt_limits(config: &Config, limits: &mut Limits) -> usize {
+fn configure_limits(config: &Config, limits: &mut Limits) -> usize {
     let options: &options::Stomp = config.protocols.get();
-    limits.protocol = Some(Arc::new(options.protocol.clone()));
+    limits.protocol_config = Some(Arc::new(options.protocol.clone()));
     limits.handshake_timeout_ms = options.login_timeout_ms;
-    limits.mechanisms = Mechanism::ALL.to_vec();
-    limits.anonymous = options.anonymous_credentials(config);
+    limits.sasl_mechanisms = SaslMechanism::ALL.to_vec();
+    limits.anonymous_login = options.anonymous_credentials(config);
     options.connections_max
 }

@@ -11,12 +11,13 @@ use warren_session::session::describe::ConnectionInfo;
 
 use crate::connection::session_name;
 
-const NAME: &str = "list_stomp_connections";
+const COMMAND_NAME: &str = "list_stomp_connections";
 /// The columns that STOMP connections have in addition to [`listed::CONNECTIONS`].
-const COLUMNS: &str = "session_id conn_name connection_state version auth_login ssl_login_name";
+const EXTRA_COLUMNS: &str =
+    "session_id conn_name connection_state version auth_login ssl_login_name";
 
 pub(crate) const VERBS: &[Verb] = &[Verb {
-    name: NAME,
+    name: COMMAND_NAME,
     signature: None,
     handle: |admin, _| Box::pin(list_connections(admin)),
 }];
@@ -24,7 +25,7 @@ pub(crate) const VERBS: &[Verb] = &[Verb {
 /// The commands that STOMP adds to the command line.
 pub(crate) fn commands() -> Vec<Command> {
     let about = "STOMP connections of all nodes [default columns: session_id conn_name]";
-    let list = command(NAME, about)
+    let list = command(COMMAND_NAME, about)
         .columns("session_id conn_name", all_columns)
         .global()
         .banner("Listing STOMP connections ...");
@@ -32,7 +33,7 @@ pub(crate) fn commands() -> Vec<Command> {
 }
 
 fn all_columns() -> Vec<String> {
-    [names(COLUMNS), names(listed::CONNECTIONS)].concat()
+    [names(EXTRA_COLUMNS), names(listed::CONNECTIONS)].concat()
 }
 
 /// Lists the STOMP connections of all reachable nodes.

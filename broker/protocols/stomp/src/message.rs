@@ -2,19 +2,19 @@
 
 use warren_model::types::{Properties, ShortStr, Table, Value};
 
-use crate::codec::{Frame, Head};
-use crate::destination::reply_prefix;
-use crate::fault::{Fault, parse_flag, parse_header};
+use crate::codec::{Frame, FrameHead};
+use crate::destination::reply_to_prefix;
+use crate::error::{StompError, parse_bool_header, parse_header};
 
 /// The `delivery_mode` of a transient message.
-const TRANSIENT: u8 = 1;
+const DELIVERY_MODE_TRANSIENT: u8 = 1;
 /// The `delivery_mode` of a persistent message.
-const PERSISTENT: u8 = 2;
+const DELIVERY_MODE_PERSISTENT: u8 = 2;
 
 /// The headers of a MESSAGE frame that are never copied from the message's own headers, so that a
 /// publisher cannot forge them. `user-id` is among them because the broker verifies only the
 /// property of that name, and not a header.
-const RESERVED: [&str; 7] = [
+const RESERVED_HEADERS: [&str; 7] = [
     "subscription",
     "destination",
     "message-id",
@@ -26,19 +26,19 @@ const RESERVED: [&str; 7] = [
 
 /// Converts the headers of a SEND to AMQP message properties. Headers that correspond to no
 /// property become entries of the property `headers`.
-pub(crate) fn properties(frame: &Frame) -> Result<Properties, Fault> {
+pub(crate) fn properties_from_headers(frame: &Frame) -> Result<Properties, StompError> {
     let mut properties = Properties::default();
     let mut headers = Vec::new();
     for (name, value) in frame.headers() {
         let short_value = || {
             ShortStr::new(value)
                 .map(Some)
-                .map_err(|_| Fault::invalid_header(name, "at most 255 bytes long"))
+                .map_err(|_| StompError::invalid_header(name, "at most 255 bytes long"))
         };
         match name {
             "destination" => {}
             "message-id" => {
-                return Err(Fault::non_closing(
+                return Err(StompError::non_closing(
                     "Invalid header",
                     "'message-id' is not allowed on 'SEND'",
                 ));
@@ -60,15 +60,17 @@ pub(crate) fn properties(frame: &Frame) -> Result<Properties, Fault> {
             }
             // A MESSAGE frame has `persistent:1` for a transient message, and clients may copy its
             // headers into a SEND.
-            "persistent" if value == "1" => properties.delivery_mode = Some(TRANSIENT),
+            "persistent" if value == "1" => {
+                properties.delivery_mode = Some(DELIVERY_MODE_TRANSIENT)
+            }
             "persistent" => {
-                if parse_flag(name, Some(value))? == Some(true) {
-                    properties.delivery_mode = Some(PERSISTENT);
+                if parse_bool_header(name, Some(value))? == Some(true) {
+                    properties.delivery_mode = Some(DELIVERY_MODE_PERSISTENT);
                 }
             }
             _ => {
                 let key = ShortStr::new(name)
-                    .map_err(|_| Fault::invalid_header(name, "named in at most 255 bytes"))?;
+                    .map_err(|_| StompError::invalid_header(name, "named in at most 255 bytes"))?;
                 headers.push((key, Value::from(value.to_owned())));
             }
         }
@@ -81,7 +83,7 @@ pub(crate) fn properties(frame: &Frame) -> Result<Properties, Fault> {
 
 /// Adds a message's properties to the head of its MESSAGE frame. Of the message's own headers, it
 /// adds those that are strings, integers or booleans.
-pub(crate) fn add_properties(head: &mut Head, properties: &Properties) {
+pub(crate) fn add_properties(head: &mut FrameHead, properties: &Properties) {
     let texts = [
         ("content-type", &properties.content_type),
         ("content-encoding", &properties.content_encoding),
@@ -94,7 +96,7 @@ pub(crate) fn add_properties(head: &mut Head, properties: &Properties) {
     ];
     let mut written_names = Vec::new();
     let mut add = |name, value: &dyn std::fmt::Display| {
-        head.add(name, value);
+        head.add_header(name, value);
         written_names.push(name);
     };
 
@@ -106,7 +108,7 @@ pub(crate) fn add_properties(head: &mut Head, properties: &Properties) {
     if let Some(reply_to) = &properties.reply_to {
         add(
             "reply-to",
-            &format_args!("{}{reply_to}", reply_prefix(reply_to)),
+            &format_args!("{}{reply_to}", reply_to_prefix(reply_to)),
         );
     }
     if let Some(priority) = &properties.priority {
@@ -116,7 +118,7 @@ pub(crate) fn add_properties(head: &mut Head, properties: &Properties) {
         add("timestamp", timestamp);
     }
     match properties.delivery_mode {
-        Some(PERSISTENT) => add("persistent", &true),
+        Some(DELIVERY_MODE_PERSISTENT) => add("persistent", &true),
         Some(mode) => add("persistent", &mode),
         None => {}
     }
@@ -128,18 +130,18 @@ pub(crate) fn add_properties(head: &mut Head, properties: &Properties) {
 
 /// Adds a message's headers that are strings, integers or booleans to its MESSAGE. Skips reserved
 /// names, and the `written_names` that its properties have used.
-fn add_headers(head: &mut Head, headers: &Table, written_names: &[&str]) {
+fn add_headers(head: &mut FrameHead, headers: &Table, written_names: &[&str]) {
     for (name, value) in headers.iter() {
         let name = name.as_str();
-        if RESERVED.contains(&name) || written_names.contains(&name) {
+        if RESERVED_HEADERS.contains(&name) || written_names.contains(&name) {
             continue;
         }
         match value {
-            Value::LongStr(text) => head.add(name, String::from_utf8_lossy(text)),
-            Value::Bool(value) => head.add(name, value),
+            Value::LongStr(text) => head.add_header(name, String::from_utf8_lossy(text)),
+            Value::Bool(value) => head.add_header(name, value),
             other => {
                 if let Some(number) = other.as_i64() {
-                    head.add(name, number);
+                    head.add_header(name, number);
                 }
             }
         }

@@ -43,12 +43,12 @@ pub mod key {
     pub const PARTITIONS: u16 = 0x19;
     pub const CONSUMER_UPDATE: u16 = 0x1a;
     pub const COMMAND_VERSIONS: u16 = 0x1b;
-    pub const STATS: u16 = 0x1c;
+    pub const STREAM_STATS: u16 = 0x1c;
     pub const CREATE_SUPER_STREAM: u16 = 0x1d;
     pub const DELETE_SUPER_STREAM: u16 = 0x1e;
     pub const RESOLVE_OFFSET: u16 = 0x1f;
     /// The bit that is set in a request's key to form the key of its response.
-    pub const RESPONSE: u16 = 0x8000;
+    pub const RESPONSE_BIT: u16 = 0x8000;
 }
 
 /// The types of an offset specification, which says where a subscription starts.
@@ -75,13 +75,13 @@ pub(crate) const ENTRY_SIZE_FIELD_LEN: usize = 4;
 /// The response codes that the broker sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
-pub enum Code {
+pub enum ResponseCode {
     Ok = 0x01,
-    NoStream = 0x02,
+    StreamDoesNotExist = 0x02,
     SubscriptionInUse = 0x03,
-    NoSubscription = 0x04,
+    SubscriptionDoesNotExist = 0x04,
     StreamExists = 0x05,
-    NotAvailable = 0x06,
+    StreamNotAvailable = 0x06,
     UnknownMechanism = 0x07,
     LoginFailed = 0x08,
     SaslError = 0x09,
@@ -91,43 +91,43 @@ pub enum Code {
     InternalError = 0x0f,
     AccessRefused = 0x10,
     PreconditionFailed = 0x11,
-    NoPublisher = 0x12,
+    PublisherDoesNotExist = 0x12,
     NoOffset = 0x13,
     MechanismChanged = 0x14,
     UserChanged = 0x15,
 }
 
 /// The maximum number of items in a list or a map. It does not apply to the entries of Publish.
-pub const ITEMS_MAX: usize = 10_000;
+pub const LIST_ITEMS_MAX: usize = 10_000;
 
 /// Why a client's frame cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("no client sends a frame with key {0:#06x} and version {1}")]
-    Unknown(u16, u16),
+    UnknownCommand(u16, u16),
     #[error("the frame with key {0:#06x} {1}")]
-    Malformed(u16, Flaw),
+    Malformed(u16, FieldError),
 }
 
 /// What is wrong with a frame's fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Flaw {
+pub enum FieldError {
     #[error("ends within a field")]
     Truncated,
     #[error("goes on after its last field")]
     TrailingBytes,
     #[error("has a string that is not UTF-8")]
     NotUtf8,
-    #[error("has a list of more than {ITEMS_MAX} items")]
+    #[error("has a list of more than {LIST_ITEMS_MAX} items")]
     TooManyItems,
     #[error("has the unknown offset type {0}")]
     UnknownOffsetType(u16),
     #[error("has a chunk that does not match its checksum")]
-    Checksum,
+    ChecksumMismatch,
 }
 
 /// Pairs of keys and values.
-pub type Map<'a> = Vec<(&'a str, &'a str)>;
+pub type StringMap<'a> = Vec<(&'a str, &'a str)>;
 
 /// The value of a key in a map. If the key occurs several times, its last value counts.
 pub fn map_value<'a>(map: &[(&str, &'a str)], key: &str) -> Option<&'a str> {
@@ -136,11 +136,12 @@ pub fn map_value<'a>(map: &[(&str, &'a str)], key: &str) -> Option<&'a str> {
         .map(|(_, value)| *value)
 }
 
-/// What a response repeats of its request, so that the client can match the two.
+/// The key and the correlation id of a request. The response repeats them, so that the client can
+/// match the two.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RequestId {
     pub key: u16,
-    pub correlation: u32,
+    pub correlation_id: u32,
 }
 
 /// A frame from a client.
@@ -148,11 +149,11 @@ pub struct RequestId {
 pub enum Frame<'a> {
     Request(RequestId, Request<'a>),
     Publish {
-        publisher: u8,
-        entries: Entries<'a>,
+        publisher_id: u8,
+        entries: PublishEntries<'a>,
     },
     Credit {
-        subscription: u8,
+        subscription_id: u8,
         credit: u16,
     },
     StoreOffset {
@@ -168,7 +169,7 @@ pub enum Frame<'a> {
     /// The response to ConsumerUpdate. If `start` is `None`, the start that Subscribe has given
     /// applies.
     ConsumerUpdateResponse {
-        correlation: u32,
+        correlation_id: u32,
         start: Option<At>,
     },
     /// The response to Close.
@@ -178,7 +179,7 @@ pub enum Frame<'a> {
 /// A frame that gets a response.
 #[derive(Debug, PartialEq)]
 pub enum Request<'a> {
-    PeerProperties(Map<'a>),
+    PeerProperties(StringMap<'a>),
     SaslHandshake,
     SaslAuthenticate {
         mechanism: &'a str,
@@ -189,14 +190,14 @@ pub enum Request<'a> {
     /// The exchange of command versions. Only the highest version of Deliver that the client
     /// supports is kept.
     CommandVersions(u16),
-    Create(&'a str, Map<'a>),
+    Create(&'a str, StringMap<'a>),
     Delete(&'a str),
     Metadata(Vec<&'a str>),
     CreateSuperStream {
         name: &'a str,
         partitions: Vec<&'a str>,
-        keys: Vec<&'a str>,
-        settings: Map<'a>,
+        binding_keys: Vec<&'a str>,
+        settings: StringMap<'a>,
     },
     DeleteSuperStream(&'a str),
     Route {
@@ -221,7 +222,7 @@ pub enum Request<'a> {
         stream: &'a str,
     },
     /// Asks for the first and last offsets of the stream with this name.
-    Stats(&'a str),
+    StreamStats(&'a str),
     /// Asks at which offset a subscription to this stream with this start would begin.
     ResolveOffset(&'a str, At),
 }
@@ -235,7 +236,7 @@ pub struct Subscribe<'a> {
     pub start: At,
     /// The initial credit: how many chunks the broker may deliver before the client grants more.
     pub credit: u16,
-    pub properties: Map<'a>,
+    pub properties: StringMap<'a>,
 }
 
 impl<'a> Frame<'a> {
@@ -245,68 +246,83 @@ impl<'a> Frame<'a> {
     ///
     /// Fails if the key or the version is unknown, or if the fields do not fill the frame exactly.
     pub fn decode(frame: &'a [u8]) -> Result<Self, Error> {
-        let mut fields = Reader(frame);
-        let key = fields.u16().map_err(|flaw| Error::Malformed(0, flaw))?;
+        let mut fields = FieldReader(frame);
+        let key = fields
+            .read_u16()
+            .map_err(|flaw| Error::Malformed(0, flaw))?;
         let malformed = |flaw| Error::Malformed(key, flaw);
-        let version = fields.u16().map_err(malformed)?;
+        let version = fields.read_u16().map_err(malformed)?;
 
         let is_known_version = version == 1 || (key == key::PUBLISH && version == 2);
         if !is_known_version {
-            return Err(Error::Unknown(key, version));
+            return Err(Error::UnknownCommand(key, version));
         }
         let Some(frame) = Self::read(key, version, &mut fields).map_err(malformed)? else {
-            return Err(Error::Unknown(key, version));
+            return Err(Error::UnknownCommand(key, version));
         };
         if !fields.is_empty() {
-            return Err(malformed(Flaw::TrailingBytes));
+            return Err(malformed(FieldError::TrailingBytes));
         }
         Ok(frame)
     }
 
     /// Reads a frame's fields that follow its version. Returns `None` if `key` is not one that
     /// clients send.
-    fn read(key: u16, version: u16, fields: &mut Reader<'a>) -> Result<Option<Self>, Flaw> {
-        const TUNE_RESPONSE: u16 = key::TUNE | key::RESPONSE;
-        const CONSUMER_UPDATE_RESPONSE: u16 = key::CONSUMER_UPDATE | key::RESPONSE;
-        const CLOSE_RESPONSE: u16 = key::CLOSE | key::RESPONSE;
+    fn read(
+        key: u16,
+        version: u16,
+        fields: &mut FieldReader<'a>,
+    ) -> Result<Option<Self>, FieldError> {
+        const TUNE_RESPONSE: u16 = key::TUNE | key::RESPONSE_BIT;
+        const CONSUMER_UPDATE_RESPONSE: u16 = key::CONSUMER_UPDATE | key::RESPONSE_BIT;
+        const CLOSE_RESPONSE: u16 = key::CLOSE | key::RESPONSE_BIT;
 
         let frame = match key {
             key::PUBLISH => Self::Publish {
-                publisher: fields.u8()?,
-                entries: Entries::read(version, fields)?,
+                publisher_id: fields.read_u8()?,
+                entries: PublishEntries::read(version, fields)?,
             },
             key::CREDIT => Self::Credit {
-                subscription: fields.u8()?,
-                credit: fields.u16()?,
+                subscription_id: fields.read_u8()?,
+                credit: fields.read_u16()?,
             },
             key::STORE_OFFSET => Self::StoreOffset {
-                name: fields.str()?,
-                stream: fields.str()?,
-                offset: fields.u64()?,
+                name: fields.read_string()?,
+                stream: fields.read_string()?,
+                offset: fields.read_u64()?,
             },
             key::TUNE | TUNE_RESPONSE => Self::Tune {
-                frame_max: fields.u32()?,
-                heartbeat_s: fields.u32()?,
+                frame_max: fields.read_u32()?,
+                heartbeat_s: fields.read_u32()?,
             },
             key::HEARTBEAT => Self::Heartbeat,
             CONSUMER_UPDATE_RESPONSE => {
-                let correlation = fields.u32()?;
-                let _code = fields.u16()?;
-                let start = fields.optional_start()?;
+                let correlation_id = fields.read_u32()?;
+                let _code = fields.read_u16()?;
+                let start = fields.read_optional_offset_specification()?;
                 // Some clients append an offset even to an offset type that has none.
                 fields.take_all();
-                Self::ConsumerUpdateResponse { correlation, start }
+                Self::ConsumerUpdateResponse {
+                    correlation_id,
+                    start,
+                }
             }
             CLOSE_RESPONSE => {
                 fields.take_all();
                 Self::CloseResponse
             }
             key::DECLARE_PUBLISHER..=key::RESOLVE_OFFSET => {
-                let correlation = fields.u32()?;
+                let correlation_id = fields.read_u32()?;
                 let Some(request) = Request::read(key, fields)? else {
                     return Ok(None);
                 };
-                Self::Request(RequestId { key, correlation }, request)
+                Self::Request(
+                    RequestId {
+                        key,
+                        correlation_id,
+                    },
+                    request,
+                )
             }
             _ => return Ok(None),
         };
@@ -316,62 +332,62 @@ impl<'a> Frame<'a> {
 
 impl<'a> Request<'a> {
     /// Reads the fields that follow the correlation id. Returns `None` if no request has this key.
-    fn read(key: u16, fields: &mut Reader<'a>) -> Result<Option<Self>, Flaw> {
+    fn read(key: u16, fields: &mut FieldReader<'a>) -> Result<Option<Self>, FieldError> {
         let request = match key {
-            key::PEER_PROPERTIES => Self::PeerProperties(fields.map()?),
+            key::PEER_PROPERTIES => Self::PeerProperties(fields.read_map()?),
             key::SASL_HANDSHAKE => Self::SaslHandshake,
             key::SASL_AUTHENTICATE => Self::SaslAuthenticate {
-                mechanism: fields.str()?,
-                response: fields.bytes()?,
+                mechanism: fields.read_string()?,
+                response: fields.read_bytes()?,
             },
-            key::OPEN => Self::Open(fields.str()?),
+            key::OPEN => Self::Open(fields.read_string()?),
             key::CLOSE => {
-                let _code = fields.u16()?;
-                Self::Close(fields.str()?)
+                let _code = fields.read_u16()?;
+                Self::Close(fields.read_string()?)
             }
             key::COMMAND_VERSIONS => Self::CommandVersions(read_deliver_version_max(fields)?),
-            key::CREATE => Self::Create(fields.str()?, fields.map()?),
-            key::DELETE => Self::Delete(fields.str()?),
-            key::METADATA => Self::Metadata(fields.list(Reader::str)?),
+            key::CREATE => Self::Create(fields.read_string()?, fields.read_map()?),
+            key::DELETE => Self::Delete(fields.read_string()?),
+            key::METADATA => Self::Metadata(fields.read_list(FieldReader::read_string)?),
             key::CREATE_SUPER_STREAM => Self::CreateSuperStream {
-                name: fields.str()?,
-                partitions: fields.list(Reader::str)?,
-                keys: fields.list(Reader::str)?,
-                settings: fields.map()?,
+                name: fields.read_string()?,
+                partitions: fields.read_list(FieldReader::read_string)?,
+                binding_keys: fields.read_list(FieldReader::read_string)?,
+                settings: fields.read_map()?,
             },
-            key::DELETE_SUPER_STREAM => Self::DeleteSuperStream(fields.str()?),
+            key::DELETE_SUPER_STREAM => Self::DeleteSuperStream(fields.read_string()?),
             key::ROUTE => Self::Route {
-                key: fields.str()?,
-                super_stream: fields.str()?,
+                key: fields.read_string()?,
+                super_stream: fields.read_string()?,
             },
-            key::PARTITIONS => Self::Partitions(fields.str()?),
+            key::PARTITIONS => Self::Partitions(fields.read_string()?),
             key::DECLARE_PUBLISHER => Self::DeclarePublisher {
-                id: fields.u8()?,
-                name: fields.str()?,
-                stream: fields.str()?,
+                id: fields.read_u8()?,
+                name: fields.read_string()?,
+                stream: fields.read_string()?,
             },
-            key::DELETE_PUBLISHER => Self::DeletePublisher(fields.u8()?),
+            key::DELETE_PUBLISHER => Self::DeletePublisher(fields.read_u8()?),
             key::SUBSCRIBE => Self::Subscribe(Subscribe {
-                id: fields.u8()?,
-                stream: fields.str()?,
-                start: fields.start()?,
-                credit: fields.u16()?,
-                properties: fields.optional_map()?,
+                id: fields.read_u8()?,
+                stream: fields.read_string()?,
+                start: fields.read_offset_specification()?,
+                credit: fields.read_u16()?,
+                properties: fields.read_optional_map()?,
             }),
-            key::UNSUBSCRIBE => Self::Unsubscribe(fields.u8()?),
+            key::UNSUBSCRIBE => Self::Unsubscribe(fields.read_u8()?),
             key::QUERY_SEQUENCE => Self::QuerySequence {
-                name: fields.str()?,
-                stream: fields.str()?,
+                name: fields.read_string()?,
+                stream: fields.read_string()?,
             },
             key::QUERY_OFFSET => Self::QueryOffset {
-                name: fields.str()?,
-                stream: fields.str()?,
+                name: fields.read_string()?,
+                stream: fields.read_string()?,
             },
-            key::STATS => Self::Stats(fields.str()?),
+            key::STREAM_STATS => Self::StreamStats(fields.read_string()?),
             key::RESOLVE_OFFSET => {
-                let stream = fields.str()?;
-                let start = fields.start()?;
-                let _properties = fields.optional_map()?;
+                let stream = fields.read_string()?;
+                let start = fields.read_offset_specification()?;
+                let _properties = fields.read_optional_map()?;
                 Self::ResolveOffset(stream, start)
             }
             _ => return Ok(None),
@@ -382,11 +398,11 @@ impl<'a> Request<'a> {
 
 /// Reads a client's list of commands with their versions, and returns its highest version of
 /// Deliver. That is 1 if the list does not name Deliver.
-fn read_deliver_version_max(fields: &mut Reader<'_>) -> Result<u16, Flaw> {
-    let commands = fields.list(|fields| {
-        let key = fields.u16()?;
-        let _version_min = fields.u16()?;
-        let version_max = fields.u16()?;
+fn read_deliver_version_max(fields: &mut FieldReader<'_>) -> Result<u16, FieldError> {
+    let commands = fields.read_list(|fields| {
+        let key = fields.read_u16()?;
+        let _version_min = fields.read_u16()?;
+        let version_max = fields.read_u16()?;
         Ok((key, version_max))
     })?;
     let deliver = commands.iter().find(|(key, _)| *key == key::DELIVER);
@@ -396,45 +412,45 @@ fn read_deliver_version_max(fields: &mut Reader<'_>) -> Result<u16, Flaw> {
 /// Iterates over the entries of a Publish frame, each with its publishing id. Decoding the frame
 /// has verified that all are complete.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Entries<'a> {
-    unread: Reader<'a>,
+pub struct PublishEntries<'a> {
+    unread: FieldReader<'a>,
     /// Whether a filter value precedes each entry, as in version 2 of Publish.
     has_filter_values: bool,
 }
 
-impl<'a> Entries<'a> {
+impl<'a> PublishEntries<'a> {
     /// Takes the rest of a Publish frame, and checks that it has exactly as many entries as it
     /// announces.
-    fn read(version: u16, fields: &mut Reader<'a>) -> Result<Self, Flaw> {
-        let count = fields.u32()?;
+    fn read(version: u16, fields: &mut FieldReader<'a>) -> Result<Self, FieldError> {
+        let count = fields.read_u32()?;
         let entries = Self {
-            unread: Reader(fields.take_all()),
+            unread: FieldReader(fields.take_all()),
             has_filter_values: version == 2,
         };
 
         let mut unchecked = entries.clone();
         for _ in 0..count {
-            unchecked.next().ok_or(Flaw::Truncated)?;
+            unchecked.next().ok_or(FieldError::Truncated)?;
         }
         if !unchecked.unread.is_empty() {
-            return Err(Flaw::TrailingBytes);
+            return Err(FieldError::TrailingBytes);
         }
         Ok(entries)
     }
 }
 
-impl<'a> Iterator for Entries<'a> {
+impl<'a> Iterator for PublishEntries<'a> {
     type Item = (u64, Entry<'a>);
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        let publishing_id = self.unread.u64().ok()?;
+        let publishing_id = self.unread.read_u64().ok()?;
         let filter_value = if self.has_filter_values {
-            self.unread.short_bytes().ok()?
+            self.unread.read_short_bytes().ok()?
         } else {
             &[]
         };
-        let entry = Entry::take(&mut self.unread.0)?;
+        let entry = Entry::take_from(&mut self.unread.0)?;
         Some((
             publishing_id,
             Entry {
@@ -446,12 +462,12 @@ impl<'a> Iterator for Entries<'a> {
 }
 
 /// Reads the fields of a frame in order, and holds the bytes that are not read yet. Each method
-/// fails with [`Flaw::Truncated`] if the bytes end within the field. A string, byte array or list
-/// with a negative length is read as an empty one.
+/// fails with [`FieldError::Truncated`] if the bytes end within the field. A string, byte array or
+/// list with a negative length is read as an empty one.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Reader<'a>(pub &'a [u8]);
+pub struct FieldReader<'a>(pub &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> FieldReader<'a> {
     fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -462,93 +478,93 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    fn take(&mut self, len: usize) -> Result<&'a [u8], Flaw> {
-        self.0.split_off(..len).ok_or(Flaw::Truncated)
+    fn take(&mut self, len: usize) -> Result<&'a [u8], FieldError> {
+        self.0.split_off(..len).ok_or(FieldError::Truncated)
     }
 
     #[inline]
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Flaw> {
-        self.take(N)?.try_into().map_err(|_| Flaw::Truncated)
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], FieldError> {
+        self.take(N)?.try_into().map_err(|_| FieldError::Truncated)
     }
 
-    pub fn u8(&mut self) -> Result<u8, Flaw> {
-        self.array().map(u8::from_be_bytes)
+    pub fn read_u8(&mut self) -> Result<u8, FieldError> {
+        self.read_array().map(u8::from_be_bytes)
     }
 
-    pub fn u16(&mut self) -> Result<u16, Flaw> {
-        self.array().map(u16::from_be_bytes)
+    pub fn read_u16(&mut self) -> Result<u16, FieldError> {
+        self.read_array().map(u16::from_be_bytes)
     }
 
-    pub fn u32(&mut self) -> Result<u32, Flaw> {
-        self.array().map(u32::from_be_bytes)
+    pub fn read_u32(&mut self) -> Result<u32, FieldError> {
+        self.read_array().map(u32::from_be_bytes)
     }
 
     #[inline]
-    pub fn u64(&mut self) -> Result<u64, Flaw> {
-        self.array().map(u64::from_be_bytes)
+    pub fn read_u64(&mut self) -> Result<u64, FieldError> {
+        self.read_array().map(u64::from_be_bytes)
     }
 
-    fn short_bytes(&mut self) -> Result<&'a [u8], Flaw> {
-        let len = self.u16()?.cast_signed();
+    fn read_short_bytes(&mut self) -> Result<&'a [u8], FieldError> {
+        let len = self.read_u16()?.cast_signed();
         self.take(len.try_into().unwrap_or(0))
     }
 
-    pub fn str(&mut self) -> Result<&'a str, Flaw> {
-        str::from_utf8(self.short_bytes()?).map_err(|_| Flaw::NotUtf8)
+    pub fn read_string(&mut self) -> Result<&'a str, FieldError> {
+        str::from_utf8(self.read_short_bytes()?).map_err(|_| FieldError::NotUtf8)
     }
 
     /// Reads bytes with a 32-bit length.
-    fn bytes(&mut self) -> Result<&'a [u8], Flaw> {
-        let len = self.u32()?.cast_signed();
+    fn read_bytes(&mut self) -> Result<&'a [u8], FieldError> {
+        let len = self.read_u32()?.cast_signed();
         self.take(len.try_into().unwrap_or(0))
     }
 
     /// Reads a list of at most [`ITEMS_MAX`] items, each with `read_item`.
-    pub fn list<T>(
+    pub fn read_list<T>(
         &mut self,
-        mut read_item: impl FnMut(&mut Self) -> Result<T, Flaw>,
-    ) -> Result<Vec<T>, Flaw> {
-        let len = usize::try_from(self.u32()?.cast_signed()).unwrap_or(0);
-        if len > ITEMS_MAX {
-            return Err(Flaw::TooManyItems);
+        mut read_item: impl FnMut(&mut Self) -> Result<T, FieldError>,
+    ) -> Result<Vec<T>, FieldError> {
+        let len = usize::try_from(self.read_u32()?.cast_signed()).unwrap_or(0);
+        if len > LIST_ITEMS_MAX {
+            return Err(FieldError::TooManyItems);
         }
         (0..len).map(|_| read_item(self)).collect()
     }
 
     /// Reads a list of pairs of strings.
-    pub fn map(&mut self) -> Result<Map<'a>, Flaw> {
-        self.list(|fields| Ok((fields.str()?, fields.str()?)))
+    pub fn read_map(&mut self) -> Result<StringMap<'a>, FieldError> {
+        self.read_list(|fields| Ok((fields.read_string()?, fields.read_string()?)))
     }
 
     /// Reads a map that a client may omit at the end of a frame.
-    fn optional_map(&mut self) -> Result<Map<'a>, Flaw> {
+    fn read_optional_map(&mut self) -> Result<StringMap<'a>, FieldError> {
         if self.is_empty() {
-            Ok(Map::new())
+            Ok(StringMap::new())
         } else {
-            self.map()
+            self.read_map()
         }
     }
 
     /// Reads an offset specification, which says where to begin reading a stream.
-    fn start(&mut self) -> Result<At, Flaw> {
-        self.optional_start()?
-            .ok_or(Flaw::UnknownOffsetType(offset_type::NONE))
+    fn read_offset_specification(&mut self) -> Result<At, FieldError> {
+        self.read_optional_offset_specification()?
+            .ok_or(FieldError::UnknownOffsetType(offset_type::NONE))
     }
 
     /// Reads an offset specification that may have the type [`offset_type::NONE`].
-    fn optional_start(&mut self) -> Result<Option<At>, Flaw> {
-        let start = match self.u16()? {
+    fn read_optional_offset_specification(&mut self) -> Result<Option<At>, FieldError> {
+        let start = match self.read_u16()? {
             offset_type::NONE => return Ok(None),
             offset_type::FIRST => At::First(true),
             offset_type::LAST => At::Last(true),
             offset_type::NEXT => At::Next(true),
-            offset_type::OFFSET => At::Offset(self.u64()?),
+            offset_type::OFFSET => At::Offset(self.read_u64()?),
             offset_type::TIMESTAMP => {
                 // The field is signed. A time before 1970 is treated as 1970.
-                let time_ms = self.u64()?.cast_signed();
+                let time_ms = self.read_u64()?.cast_signed();
                 At::TimeMs(time_ms.max(0).cast_unsigned())
             }
-            other => return Err(Flaw::UnknownOffsetType(other)),
+            other => return Err(FieldError::UnknownOffsetType(other)),
         };
         Ok(Some(start))
     }
@@ -556,65 +572,66 @@ impl<'a> Reader<'a> {
 
 /// Appends one frame to a buffer. Dropping the writer completes the frame, by filling in its size
 /// field.
-pub struct Writer<'a> {
+pub struct FrameWriter<'a> {
     out: &'a mut BytesMut,
     /// Where the frame begins in `out`.
-    start: usize,
+    frame_start: usize,
     /// How many more bytes of the frame the caller appends after dropping the writer.
-    pub following: usize,
+    pub trailing_payload_bytes: usize,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> FrameWriter<'a> {
     /// Begins a frame with this key and version at the end of `out`.
     pub fn new(out: &'a mut BytesMut, key: u16, version: u16) -> Self {
         let mut frame = Self {
-            start: out.len(),
+            frame_start: out.len(),
             out,
-            following: 0,
+            trailing_payload_bytes: 0,
         };
-        frame.u32(0).u16(key).u16(version);
+        frame.put_u32(0).put_u16(key).put_u16(version);
         frame
     }
 
     /// Appends bytes without a length.
     #[inline]
-    pub fn raw(&mut self, bytes: &[u8]) -> &mut Self {
+    pub fn put_raw(&mut self, bytes: &[u8]) -> &mut Self {
         self.out.extend_from_slice(bytes);
         self
     }
 
-    pub fn u8(&mut self, value: u8) -> &mut Self {
-        self.raw(&[value])
+    pub fn put_u8(&mut self, value: u8) -> &mut Self {
+        self.put_raw(&[value])
     }
 
-    pub fn u16(&mut self, value: u16) -> &mut Self {
-        self.raw(&value.to_be_bytes())
+    pub fn put_u16(&mut self, value: u16) -> &mut Self {
+        self.put_raw(&value.to_be_bytes())
     }
 
-    pub fn u32(&mut self, value: u32) -> &mut Self {
-        self.raw(&value.to_be_bytes())
+    pub fn put_u32(&mut self, value: u32) -> &mut Self {
+        self.put_raw(&value.to_be_bytes())
     }
 
     #[inline]
-    pub fn u64(&mut self, value: u64) -> &mut Self {
-        self.raw(&value.to_be_bytes())
+    pub fn put_u64(&mut self, value: u64) -> &mut Self {
+        self.put_raw(&value.to_be_bytes())
     }
 
     /// Appends a string with its 16-bit length. A string that is too long for that is cut off.
-    pub fn str(&mut self, text: &str) -> &mut Self {
-        let text = warren_model::types::short_str::cut_to(text, i16::MAX as usize);
-        self.u16(text.len() as u16).raw(text.as_bytes())
+    pub fn put_string(&mut self, text: &str) -> &mut Self {
+        let text =
+            warren_model::types::short_str::truncate_at_char_boundary(text, i16::MAX as usize);
+        self.put_u16(text.len() as u16).put_raw(text.as_bytes())
     }
 
     /// Appends a list: the number of items, and then each item as `put` writes it.
-    pub fn list<T>(
+    pub fn put_list<T>(
         &mut self,
         items: impl IntoIterator<Item = T>,
         mut put: impl FnMut(&mut Self, T) -> &mut Self,
     ) -> &mut Self {
         let at = self.out.len();
         let mut len = 0;
-        self.u32(0);
+        self.put_u32(0);
         for item in items {
             put(self, item);
             len += 1;
@@ -623,15 +640,20 @@ impl<'a> Writer<'a> {
         self
     }
 
-    pub fn map<'b>(&mut self, pairs: impl IntoIterator<Item = (&'b str, &'b str)>) -> &mut Self {
-        self.list(pairs, |frame, (key, value)| frame.str(key).str(value))
+    pub fn put_map<'b>(
+        &mut self,
+        pairs: impl IntoIterator<Item = (&'b str, &'b str)>,
+    ) -> &mut Self {
+        self.put_list(pairs, |frame, (key, value)| {
+            frame.put_string(key).put_string(value)
+        })
     }
 }
 
-impl Drop for Writer<'_> {
+impl Drop for FrameWriter<'_> {
     fn drop(&mut self) {
-        let len = self.out.len() - self.start - SIZE_FIELD_LEN + self.following;
-        (&mut self.out[self.start..]).put_u32(len as u32);
+        let len = self.out.len() - self.frame_start - SIZE_FIELD_LEN + self.trailing_payload_bytes;
+        (&mut self.out[self.frame_start..]).put_u32(len as u32);
     }
 }
 

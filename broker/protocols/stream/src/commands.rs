@@ -6,11 +6,11 @@ use warren_admin_api::listed::{self, names};
 use warren_ctl::command::{Command, command};
 
 /// The columns that stream connections have in addition to [`listed::CONNECTIONS`].
-const CONNECTIONS: &str = "conn_name connection_state heartbeat subscriptions";
-const PUBLISHERS: &str = "connection_pid publisher_id stream reference messages_published messages_confirmed messages_errored node";
-const CONSUMERS: &str = "connection_pid subscription_id stream messages_consumed offset offset_lag credits active activity_status properties node";
-const GROUPS: &str = "stream reference partition_index consumers";
-const MEMBERS: &str = "subscription_id connection_name state";
+const CONNECTION_COLUMNS: &str = "conn_name connection_state heartbeat subscriptions";
+const PUBLISHER_COLUMNS: &str = "connection_pid publisher_id stream reference messages_published messages_confirmed messages_errored node";
+const CONSUMER_COLUMNS: &str = "connection_pid subscription_id stream messages_consumed offset offset_lag credits active activity_status properties node";
+const CONSUMER_GROUP_COLUMNS: &str = "stream reference partition_index consumers";
+const GROUP_MEMBER_COLUMNS: &str = "subscription_id connection_name state";
 
 /// The commands that the stream protocol adds to the command line.
 pub(super) fn commands() -> Vec<Command> {
@@ -20,7 +20,7 @@ pub(super) fn commands() -> Vec<Command> {
             .arg("--reference=REFERENCE", reference_help)
     };
     let connection_columns = || {
-        [CONNECTIONS, listed::CONNECTIONS]
+        [CONNECTION_COLUMNS, listed::CONNECTIONS]
             .into_iter()
             .flat_map(names)
             .collect()
@@ -37,25 +37,29 @@ pub(super) fn commands() -> Vec<Command> {
             "list_stream_publishers",
             "Publishers of the stream protocol",
         )
-        .columns(PUBLISHERS.trim_end_matches(" node"), || names(PUBLISHERS))
+        .columns(PUBLISHER_COLUMNS.trim_end_matches(" node"), || {
+            names(PUBLISHER_COLUMNS)
+        })
         .banner("Listing stream publishers ..."),
         command(
             "list_stream_consumers",
             "Subscriptions of the stream protocol",
         )
-        .columns(CONSUMERS.trim_end_matches(" node"), || names(CONSUMERS))
+        .columns(CONSUMER_COLUMNS.trim_end_matches(" node"), || {
+            names(CONSUMER_COLUMNS)
+        })
         .banner("Listing stream consumers ..."),
         command(
             "list_stream_consumer_groups",
             "Groups with a single active consumer",
         )
-        .columns(GROUPS, || names(GROUPS))
+        .columns(CONSUMER_GROUP_COLUMNS, || names(CONSUMER_GROUP_COLUMNS))
         .banner("Listing stream consumer groups ..."),
         with_stream_and_reference(
             command("list_stream_group_consumers", "The members of such a group"),
             "The group's name",
         )
-        .columns(MEMBERS, || names(MEMBERS))
+        .columns(GROUP_MEMBER_COLUMNS, || names(GROUP_MEMBER_COLUMNS))
         .banner("Listing group consumers ..."),
         with_stream_and_reference(
             command(

@@ -3,12 +3,10 @@
 //!
 //! A frame stays in the input until it can be executed. It may have to wait for a login backend's
 //! decision on a permission, for the end of a memory or disk alarm, or for the answer to an earlier
-//! [request](Session::request). Deliveries and confirms go on meanwhile. Queries to a stream hold
-//! up nothing, so their responses may come out of order.
+//! [request](Session::start_request). Deliveries and confirms go on meanwhile. Queries to a stream
+//! hold up nothing, so their responses may come out of order.
 //!
-//! The session's *work budget*, counted in steps, limits how long one client occupies a shared
-//! thread. To *leave* a stream is to end all of the connection's publishers and subscriptions on
-//! it.
+//! The session's *work budget* limits how long one client occupies a shared thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,19 +17,21 @@ use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Access, Kind, Queue};
 use warren_model::output::Sink as _;
 use warren_proto::GroupId;
-use warren_session::session::describe::Details;
+use warren_session::session::describe::ProtocolDetails;
 use warren_session::session::{
-    Buffered, End, Event, FrameReader, Measured, Name, Need, Performed, Phase, Protocol, Reason,
-    Refusal, Session, read_frames,
+    CloseMode, Event, FrameOutcome, FrameReader, ParseOutcome, Phase, Protocol, ProtocolMemory,
+    ProtocolName, Reason, Refusal, RequiredPermission, Session, read_frames,
 };
 
-pub(crate) use self::listed::Listing;
+pub(crate) use self::listed::ConnectionListing;
 use self::opening::Login;
 use self::publish::Publishers;
 use self::query::{ProbeOutcome, Queries};
 use self::subscribe::Subscription;
-use crate::NAME;
-use crate::codec::{Code, Frame, Request, RequestId, SIZE_FIELD_LEN, Writer, key, offset_type};
+use crate::PROTOCOL_NAME;
+use crate::codec::{
+    Frame, FrameWriter, Request, RequestId, ResponseCode, SIZE_FIELD_LEN, key, offset_type,
+};
 use crate::settings::Settings;
 
 pub(crate) mod listed;
@@ -42,20 +42,20 @@ mod subscribe;
 mod topology;
 
 /// The longest name of a producer, a stored offset or a consumer group, as in RabbitMQ.
-const NAME_LEN_MAX: usize = 255;
+const REFERENCE_LEN_MAX: usize = 255;
 /// By how many bytes a frame may exceed the size limit for a message, if frames have no size limit
 /// of their own.
-const FRAME_OVERHEAD_MAX: u64 = 64 << 10;
+const FRAME_OVERHEAD_BYTES_MAX: u64 = 64 << 10;
 /// The maximum number of frames that a client may send before its virtual host is open. Clients
 /// need five.
-const OPENING_FRAMES_MAX: u8 = 16;
+const HANDSHAKE_FRAMES_MAX: u8 = 16;
 /// How often a connection that has postponed a request checks whether it has room for the response
 /// now.
-const STALL_POLL_MS: u64 = 10;
-/// How many steps of the session's work budget a request costs, without its response.
-const REQUEST_STEPS: usize = 20;
-/// How many bytes of a response cost one step of the session's work budget.
-const BYTES_PER_STEP: usize = 16;
+const STALL_POLL_INTERVAL_MS: u64 = 10;
+/// How many units of the session's work budget a request costs, without its response.
+const WORK_UNITS_PER_REQUEST: usize = 20;
+/// How many bytes of a response cost one unit of the session's work budget.
+const RESPONSE_BYTES_PER_WORK_UNIT: usize = 16;
 
 /// The protocol state of one client connection.
 pub struct Connection {
@@ -64,45 +64,45 @@ pub struct Connection {
     channel: ChannelId,
     login: Login,
     /// How many frames other than heartbeats the client has sent before its virtual host was open.
-    opening_frame_count: u8,
-    /// The size limit for frames that Tune has agreed on; 0: none.
+    handshake_frame_count: u8,
+    /// The size limit for frames that was negotiated with Tune; 0: none.
     frame_max: u32,
     /// The version of Deliver that the client gets.
     deliver_version: u16,
     /// How many bytes of the input are not consumed yet.
-    input_len: usize,
+    unconsumed_input_bytes: usize,
     /// Whether the first frame in the input is a request that waits for room for its response.
-    is_stalled: bool,
+    is_waiting_for_response_room: bool,
     /// The answer from the session that the connection waits for. No frame is executed until it
     /// arrives.
-    wait: Option<Wait>,
+    awaited_answer: Option<AwaitedAnswer>,
     /// The response to Close or to a refused login, which is sent just before the socket closes.
-    last_response: Option<(RequestId, Code)>,
+    closing_response: Option<(RequestId, ResponseCode)>,
     publishers: Publishers,
     /// The subscriptions, by the ids that the client has chosen.
     subscriptions: BTreeMap<u8, Subscription>,
     /// The correlation id of the latest request to the client.
-    last_correlation: u32,
+    last_correlation_id: u32,
     queries: Queries,
     /// Whether a refused StoreOffset was logged already. Only a connection's first one is logged.
-    has_logged_lost_offset: bool,
+    has_logged_refused_offset: bool,
 }
 
 /// Which answer from the session a connection waits for. The `RequestId` identifies the client's
 /// request that is then responded to.
-enum Wait {
+enum AwaitedAnswer {
     /// The outcome of a login, of opening the virtual host, or of renewing a token.
     Login(RequestId),
     /// A change of the metadata, whose success is answered with this code.
-    Change(RequestId, Code),
+    MetadataChange(RequestId, ResponseCode),
     /// The stream's answer for the publisher with this id, which is being declared.
-    Publisher(RequestId, u8),
+    PublisherDeclaration(RequestId, u8),
     /// The start of a consumer for the subscription with this id. The `RequestId` is that of the
     /// Subscribe. It is `None` if the consumer starts because the subscription has become the
     /// active one in its consumer group.
-    Consumer(Option<RequestId>, u8),
+    ConsumerStart(Option<RequestId>, u8),
     /// The start of a probe: a consumer that finds the offset for a time.
-    Probe,
+    ProbeStart,
 }
 
 /// Why a frame was not executed.
@@ -111,18 +111,18 @@ enum NotPerformed {
     /// The frame has changed nothing. It stays in the input, and is tried again later.
     Postponed,
     /// The frame is refused with this code.
-    Refused(Code),
+    Refused(ResponseCode),
 }
 
-impl From<Code> for NotPerformed {
-    fn from(code: Code) -> Self {
+impl From<ResponseCode> for NotPerformed {
+    fn from(code: ResponseCode) -> Self {
         Self::Refused(code)
     }
 }
 
 impl From<Refusal> for NotPerformed {
     fn from(refusal: Refusal) -> Self {
-        if refusal.reason == Reason::Undecided {
+        if refusal.reason == Reason::AuthorizationPending {
             Self::Postponed
         } else {
             Self::Refused(refusal_code(&refusal))
@@ -131,22 +131,23 @@ impl From<Refusal> for NotPerformed {
 }
 
 /// The response code for the session's answer to a request.
-fn answer_code(answer: &Result<(), Refusal>) -> Code {
+fn answer_code(answer: &Result<(), Refusal>) -> ResponseCode {
     match answer {
-        Ok(()) => Code::Ok,
+        Ok(()) => ResponseCode::Ok,
         Err(refusal) => refusal_code(refusal),
     }
 }
 
 /// The response code for a refusal by the session.
-fn refusal_code(refusal: &Refusal) -> Code {
+fn refusal_code(refusal: &Refusal) -> ResponseCode {
     match refusal.reason {
-        Reason::AccessRefused | Reason::Expired => Code::AccessRefused,
-        Reason::NotFound => Code::NoStream,
-        Reason::NoVhost | Reason::NoVhostAccess => Code::VhostRefused,
-        Reason::InternalError | Reason::Forced | Reason::Shutdown | Reason::Undecided => {
-            Code::NotAvailable
-        }
+        Reason::AccessRefused | Reason::Expired => ResponseCode::AccessRefused,
+        Reason::NotFound => ResponseCode::StreamDoesNotExist,
+        Reason::NoVhost | Reason::NoVhostAccess => ResponseCode::VhostRefused,
+        Reason::InternalError
+        | Reason::Forced
+        | Reason::Shutdown
+        | Reason::AuthorizationPending => ResponseCode::StreamNotAvailable,
         Reason::Forbidden
         | Reason::Locked
         | Reason::PreconditionFailed
@@ -154,13 +155,13 @@ fn refusal_code(refusal: &Refusal) -> Code {
         | Reason::LimitReached
         | Reason::ClientLimit
         | Reason::NotSupported
-        | Reason::Exhausted => Code::PreconditionFailed,
+        | Reason::Exhausted => ResponseCode::PreconditionFailed,
     }
 }
 
 impl Protocol for Connection {
-    fn name(&self) -> &'static Name {
-        &NAME
+    fn name(&self) -> &'static ProtocolName {
+        &PROTOCOL_NAME
     }
 
     fn session(&self) -> &Session {
@@ -172,88 +173,98 @@ impl Protocol for Connection {
     }
 
     fn on_input(&mut self, input: &mut BytesMut) {
-        self.is_stalled = false;
-        self.input_len = read_frames(self, input).bytes;
+        self.is_waiting_for_response_room = false;
+        self.unconsumed_input_bytes = read_frames(self, input).bytes;
         self.flush_to_streams();
     }
 
     fn on_event(&mut self, event: Event) {
         match event {
-            Event::Deliver(_, parcel) => self.deliver(parcel),
+            Event::Deliver(_, parcel) => self.deliver_chunk(parcel),
             Event::ConfirmsDue(_) => self.send_confirms(),
-            Event::Answered(_, result) => self.on_answer(result.map(drop)),
-            Event::Replied(_, number, reply) => self.on_reply(number, *reply),
-            Event::MachineNotice(turn) => self.on_turn(&turn),
-            Event::Granted(_, consumer, _) => self.end_probe(consumer, ProbeOutcome::NoMessage),
-            Event::QueueGone(group) => self.leave_stream(group),
+            Event::RequestAnswered(_, result) => self.on_session_answer(result.map(drop)),
+            Event::CallReplied(_, number, reply) => self.on_query_reply(number, *reply),
+            Event::MachineNotice(turn) => self.on_active_consumer_notice(&turn),
+            Event::CreditApplied(_, consumer, _) => {
+                self.end_probe(consumer, ProbeOutcome::NoMessage)
+            }
+            Event::QueueDeleted(group) => self.end_publishers_and_subscriptions(group),
             Event::ConsumerEnded(_, consumer, ..) => self.on_consumer_ended(consumer),
             Event::LoggedIn { .. }
             | Event::LoginRefused(_)
             | Event::Connected(_)
-            | Event::Renewed(_) => self.on_login(event),
-            Event::Review => self.review_permissions(),
+            | Event::TokenRenewed(_) => self.on_login_event(event),
+            Event::RecheckPermissions => self.recheck_permissions(),
             Event::HeartbeatDue => {
                 self.begin_frame(key::HEARTBEAT);
             }
-            Event::Silent => self.session.end(End::HangUp),
-            Event::Close(refusal) => self.hang_up(&refusal),
+            Event::HeartbeatTimeout => self.session.begin_close(CloseMode::HangUp),
+            Event::CloseWithError(refusal) => self.close_without_close_frame(&refusal),
             Event::Ended => self.on_session_ended(),
             Event::CloseAnswerDue => {
-                if let Some((request_id, code)) = self.last_response.take() {
-                    self.respond(request_id, code);
+                if let Some((request_id, code)) = self.closing_response.take() {
+                    self.respond_with_code(request_id, code);
                 }
-                self.session.end(End::AfterOutput);
+                self.session.begin_close(CloseMode::AfterOutput);
             }
             _ => {}
         }
     }
 
-    fn finish_work(&mut self) {
+    fn run_deferred_work(&mut self) {
         if self.has_room_for_response() {
-            self.is_stalled = false;
+            self.is_waiting_for_response_room = false;
         }
-        self.start_probe();
-        self.check_update_deadlines();
+        self.start_next_probe();
+        self.disconnect_if_update_overdue();
     }
 
-    fn has_work(&self) -> bool {
-        self.wait.is_none() && self.queries.has_new_probe()
+    fn has_deferred_work(&self) -> bool {
+        self.awaited_answer.is_none() && self.queries.can_start_probe()
     }
 
     fn is_busy(&self) -> bool {
-        self.wait.is_some() || self.is_stalled
+        self.awaited_answer.is_some() || self.is_waiting_for_response_room
     }
 
     fn is_connecting(&self) -> bool {
         self.session.phase() == Phase::CheckingLimits
     }
 
-    fn poll_ms(&self) -> Option<u64> {
-        if self.is_stalled {
-            return Some(STALL_POLL_MS);
+    fn poll_interval_ms(&self) -> Option<u64> {
+        if self.is_waiting_for_response_room {
+            return Some(STALL_POLL_INTERVAL_MS);
         }
-        let deadline_ms = self.next_update_deadline_ms()?;
+        let deadline_ms = self.next_consumer_update_deadline_ms()?;
         Some(deadline_ms.saturating_sub(self.session.now_ms()).max(1))
     }
 
-    fn buffered(&self) -> Buffered {
-        let subscriptions_bytes: usize = self.subscriptions.values().map(Subscription::bytes).sum();
-        Buffered {
-            unfinished: if self.is_busy() { 0 } else { self.input_len },
-            held: self.publishers.unconfirmed_bytes,
-            declared: self.publishers.bytes() + subscriptions_bytes,
+    fn memory_usage(&self) -> ProtocolMemory {
+        let subscriptions_bytes: usize = self
+            .subscriptions
+            .values()
+            .map(Subscription::memory_bytes)
+            .sum();
+        ProtocolMemory {
+            partial_message_bytes: if self.is_busy() {
+                0
+            } else {
+                self.unconsumed_input_bytes
+            },
+            buffered_frame_bytes: self.publishers.unconfirmed_bytes,
+            link_state_bytes: self.publishers.memory_bytes() + subscriptions_bytes,
         }
     }
 
-    fn details(&self) -> Details {
-        Details {
+    fn listing_details(&self) -> ProtocolDetails {
+        ProtocolDetails {
             frame_max: self.frame_max,
-            own: serde_json::json!(self.listing()),
-            ..Details::default()
+            protocol_specific: serde_json::json!(self.describe_for_operators()),
+            ..ProtocolDetails::default()
         }
     }
 
-    fn gauges(&self, _: u16) -> ClientGauges {
+    fn channel_gauges(&self, _: u16) -> ClientGauges {
         ClientGauges {
             consumers: self.subscriptions.len() as u64,
             ..ClientGauges::default()
@@ -278,7 +289,7 @@ impl FrameReader for Connection {
     /// Whether the next frame must wait for the end of a memory or disk alarm. Only a complete and
     /// well-formed Publish waits. A malformed or oversized one is refused at once, as it would be
     /// without an alarm.
-    fn must_await_alarm(&self, input: &[u8]) -> bool {
+    fn is_blocked_by_alarm(&self, input: &[u8]) -> bool {
         let Some(len) = peek_frame_len(input) else {
             return false;
         };
@@ -289,53 +300,53 @@ impl FrameReader for Connection {
         matches!(frame.map(Frame::decode), Some(Ok(Frame::Publish { .. })))
     }
 
-    fn measure(&mut self, input: &mut BytesMut) -> Measured<usize> {
+    fn parse_frame(&mut self, input: &mut BytesMut) -> ParseOutcome<usize> {
         if self.session.phase() == Phase::Closing {
             // After a bad frame the start of the next one is unknown. So all input is discarded,
             // and only checked for the response to Close.
-            if peek_key(input) == Some(key::CLOSE | key::RESPONSE) {
-                self.session.end(End::AfterOutput);
+            if peek_key(input) == Some(key::CLOSE | key::RESPONSE_BIT) {
+                self.session.begin_close(CloseMode::AfterOutput);
             }
             input.clear();
-            return Measured::NoFrame;
+            return ParseOutcome::NoFrame;
         }
 
         let Some(len) = peek_frame_len(input) else {
-            return Measured::INCOMPLETE;
+            return ParseOutcome::INCOMPLETE;
         };
         let max = self.frame_len_max();
         if len > max {
             self.close_with_error(
-                Code::FrameTooLarge,
+                ResponseCode::FrameTooLarge,
                 &format!("frame too large: it has {len} bytes, and {max} are allowed"),
             );
             input.clear();
-            return Measured::NoFrame;
+            return ParseOutcome::NoFrame;
         }
 
         if (input.len() - SIZE_FIELD_LEN) as u64 >= len {
-            return Measured::complete(len as usize);
+            return ParseOutcome::complete(len as usize);
         }
         // A frame may have many messages, whose sizes are checked one by one.
         let message_max = self.session.limits().message_size_max;
-        Measured::Incomplete {
+        ParseOutcome::Incomplete {
             message_size: Some(len.min(message_max)),
         }
     }
 
-    fn perform(&mut self, len: usize, input: &mut BytesMut) -> Performed {
+    fn execute_frame(&mut self, len: usize, input: &mut BytesMut) -> FrameOutcome {
         let end = SIZE_FIELD_LEN + len;
         match Frame::decode(&input[SIZE_FIELD_LEN..end]) {
             Ok(frame) => {
                 let result = self.on_frame(frame);
                 if result == Err(NotPerformed::Postponed) {
-                    return Performed::Postponed;
+                    return FrameOutcome::Postponed;
                 }
             }
-            Err(error) => self.close_with_error(Code::UnknownFrame, &error.to_string()),
+            Err(error) => self.close_with_error(ResponseCode::UnknownFrame, &error.to_string()),
         }
         input.advance(end);
-        Performed::Done
+        FrameOutcome::Done
     }
 }
 
@@ -357,31 +368,33 @@ impl Connection {
             session,
             channel: ChannelId::default(),
             login: Login::default(),
-            opening_frame_count: 0,
+            handshake_frame_count: 0,
             frame_max: 0,
             deliver_version: 1,
-            input_len: 0,
-            is_stalled: false,
-            wait: None,
-            last_response: None,
+            unconsumed_input_bytes: 0,
+            is_waiting_for_response_room: false,
+            awaited_answer: None,
+            closing_response: None,
             publishers: Publishers::default(),
             subscriptions: BTreeMap::new(),
-            last_correlation: 0,
+            last_correlation_id: 0,
             queries: Queries::default(),
-            has_logged_lost_offset: false,
+            has_logged_refused_offset: false,
         }
     }
 
     /// Whether a request may be executed now: the client is reading its output, and not too many of
     /// its queries are pending.
     fn has_room_for_response(&self) -> bool {
-        self.session.requests_max() > 0 && !self.queries.is_full()
+        self.session.requests_in_flight_max() > 0 && !self.queries.is_full()
     }
 
     /// The greatest length that the client's next frame may have, without its size field.
     fn frame_len_max(&self) -> u64 {
         match (self.session.phase(), self.frame_max) {
-            (Phase::Running, 0) => self.session.limits().message_size_max + FRAME_OVERHEAD_MAX,
+            (Phase::Running, 0) => {
+                self.session.limits().message_size_max + FRAME_OVERHEAD_BYTES_MAX
+            }
             (Phase::Running, frame_max) => frame_max.into(),
             _ => self.settings.initial_frame_max.into(),
         }
@@ -392,20 +405,26 @@ impl Connection {
         let is_open = self.session.phase() == Phase::Running;
         match frame {
             Frame::Heartbeat => {}
-            frame if !is_open => self.on_opening_frame(frame),
-            Frame::Publish { publisher, entries } => self.publish(publisher, entries)?,
+            frame if !is_open => self.on_handshake_frame(frame),
+            Frame::Publish {
+                publisher_id,
+                entries,
+            } => self.publish(publisher_id, entries)?,
             Frame::Credit {
-                subscription,
+                subscription_id,
                 credit,
-            } => self.add_credit(subscription, credit),
+            } => self.add_credit(subscription_id, credit),
             Frame::StoreOffset {
                 name,
                 stream,
                 offset,
             } => self.store_offset(name, stream, offset)?,
-            Frame::ConsumerUpdateResponse { correlation, start } => {
+            Frame::ConsumerUpdateResponse {
+                correlation_id,
+                start,
+            } => {
                 self.flush_to_streams();
-                self.on_consumer_update_response(correlation, start);
+                self.on_consumer_update_response(correlation_id, start);
             }
             Frame::Request(request_id, request) => self.on_request(request_id, request)?,
             frame @ (Frame::Tune { .. } | Frame::CloseResponse) => self.on_connection_frame(frame),
@@ -415,13 +434,13 @@ impl Connection {
 
     /// Handles a frame that arrives before the virtual host is open. Closes the connection if the
     /// client has sent too many such frames.
-    fn on_opening_frame(&mut self, frame: Frame<'_>) {
-        if self.opening_frame_count == OPENING_FRAMES_MAX {
-            let reason = format!("the connection is not open after {OPENING_FRAMES_MAX} frames");
-            self.close_with_error(Code::UnknownFrame, &reason);
+    fn on_handshake_frame(&mut self, frame: Frame<'_>) {
+        if self.handshake_frame_count == HANDSHAKE_FRAMES_MAX {
+            let reason = format!("the connection is not open after {HANDSHAKE_FRAMES_MAX} frames");
+            self.close_with_error(ResponseCode::UnknownFrame, &reason);
             return;
         }
-        self.opening_frame_count += 1;
+        self.handshake_frame_count += 1;
         self.on_connection_frame(frame);
     }
 
@@ -433,22 +452,22 @@ impl Connection {
         request: Request<'_>,
     ) -> Result<(), NotPerformed> {
         self.flush_to_streams();
-        self.is_stalled = !self.has_room_for_response();
-        if self.is_stalled {
+        self.is_waiting_for_response_room = !self.has_room_for_response();
+        if self.is_waiting_for_response_room {
             return Err(NotPerformed::Postponed);
         }
 
         let output_len_before = self.session.output_len();
         match self.perform_request(request_id, request) {
             Ok(()) => {}
-            Err(NotPerformed::Refused(code)) => self.respond(request_id, code),
+            Err(NotPerformed::Refused(code)) => self.respond_with_code(request_id, code),
             Err(NotPerformed::Postponed) => return Err(NotPerformed::Postponed),
         }
 
         // Charge the request and the size of its response to the session's work budget.
         let response_len = self.session.output_len().saturating_sub(output_len_before);
         self.session
-            .add_work(REQUEST_STEPS + response_len / BYTES_PER_STEP);
+            .add_work_steps(WORK_UNITS_PER_REQUEST + response_len / RESPONSE_BYTES_PER_WORK_UNIT);
         Ok(())
     }
 
@@ -465,10 +484,10 @@ impl Connection {
             Request::CreateSuperStream {
                 name,
                 partitions,
-                keys,
+                binding_keys,
                 settings,
             } => {
-                self.create_super_stream(request_id, name, &partitions, &keys, &settings)?;
+                self.create_super_stream(request_id, name, &partitions, &binding_keys, &settings)?;
             }
             Request::DeleteSuperStream(name) => self.delete_super_stream(request_id, name),
             Request::Route { key, super_stream } => {
@@ -482,11 +501,13 @@ impl Connection {
             Request::Subscribe(subscribe) => self.subscribe(request_id, &subscribe)?,
             Request::Unsubscribe(id) => self.unsubscribe(request_id, id)?,
             Request::QuerySequence { name, stream } | Request::QueryOffset { name, stream } => {
-                self.query_by_name(request_id, name, stream)?;
+                self.query_offset_or_sequence(request_id, name, stream)?;
             }
-            Request::Stats(stream) => self.query_offsets(request_id, stream, None)?,
+            Request::StreamStats(stream) => {
+                self.resolve_offset_or_query_stats(request_id, stream, None)?
+            }
             Request::ResolveOffset(stream, start) => {
-                self.query_offsets(request_id, stream, Some(start))?;
+                self.resolve_offset_or_query_stats(request_id, stream, Some(start))?;
             }
             other => self.on_connection_frame(Frame::Request(request_id, other)),
         }
@@ -494,20 +515,20 @@ impl Connection {
     }
 
     /// Passes the session's answer to the operation that has waited for it, as recorded in
-    /// `self.wait`.
-    fn on_answer(&mut self, result: Result<(), Refusal>) {
-        match self.wait.take() {
-            Some(Wait::Change(request_id, code)) => {
-                self.on_changed(request_id, result.map(|()| code));
+    /// `self.awaited_answer`.
+    fn on_session_answer(&mut self, result: Result<(), Refusal>) {
+        match self.awaited_answer.take() {
+            Some(AwaitedAnswer::MetadataChange(request_id, code)) => {
+                self.on_metadata_change_outcome(request_id, result.map(|()| code));
             }
-            Some(Wait::Publisher(request_id, id)) => {
+            Some(AwaitedAnswer::PublisherDeclaration(request_id, id)) => {
                 self.on_publisher_declared(request_id, id, answer_code(&result));
             }
-            Some(Wait::Consumer(request_id, id)) => {
+            Some(AwaitedAnswer::ConsumerStart(request_id, id)) => {
                 self.on_consumer_started(request_id, id, answer_code(&result));
             }
-            Some(Wait::Probe) => self.on_probe_started(result),
-            Some(Wait::Login(_)) | None => {}
+            Some(AwaitedAnswer::ProbeStart) => self.on_probe_started(result),
+            Some(AwaitedAnswer::Login(_)) | None => {}
         }
     }
 
@@ -516,12 +537,13 @@ impl Connection {
         self.publishers = Publishers::default();
         self.subscriptions = BTreeMap::new();
         self.queries = Queries::default();
-        self.input_len = 0;
-        self.is_stalled = false;
+        self.unconsumed_input_bytes = 0;
+        self.is_waiting_for_response_room = false;
 
-        // `Wait::Login` stays, because the refusal of a login arrives after the session has ended.
-        if !matches!(self.wait, Some(Wait::Login(_))) {
-            self.wait = None;
+        // `AwaitedAnswer::Login` stays, because the refusal of a login arrives after the session
+        // has ended.
+        if !matches!(self.awaited_answer, Some(AwaitedAnswer::Login(_))) {
+            self.awaited_answer = None;
         }
     }
 
@@ -529,23 +551,24 @@ impl Connection {
     /// Call it before any other operation on a stream, which would otherwise overtake those
     /// messages and offsets.
     fn flush_to_streams(&mut self) {
-        self.send_bundle();
-        self.send_offsets();
+        self.send_open_bundle();
+        self.send_collected_offsets();
     }
 
     /// Looks up the stream with this name, after checking that the user has this access to it.
     fn find_stream(&mut self, access: Access, name: &str) -> Result<Arc<Queue>, NotPerformed> {
-        self.session.check(Need::Queue(access, name))?;
+        self.session
+            .check_permission(RequiredPermission::Queue(access, name))?;
         let catalog = self.session.catalog();
         match catalog.queue(self.session.vhost(), name) {
             Some(queue) if queue.kind == Kind::Stream => Ok(Arc::clone(queue)),
-            _ => Err(Code::NoStream.into()),
+            _ => Err(ResponseCode::StreamDoesNotExist.into()),
         }
     }
 
     /// Ends all of this connection's publishers and subscriptions on the stream with this group id.
     /// If there were any, the client gets a MetadataUpdate, which makes it create them again.
-    fn leave_stream(&mut self, group: GroupId) {
+    fn end_publishers_and_subscriptions(&mut self, group: GroupId) {
         self.flush_to_streams();
         self.send_confirms();
 
@@ -553,14 +576,14 @@ impl Connection {
         let stream_of_subscriptions = self.end_subscriptions(group);
         if let Some(stream) = stream_of_publishers.or(stream_of_subscriptions) {
             self.begin_frame(key::METADATA_UPDATE)
-                .u16(Code::NotAvailable as u16)
-                .str(&stream.name);
+                .put_u16(ResponseCode::StreamNotAvailable as u16)
+                .put_string(&stream.name);
         }
     }
 
     /// Checks the permissions of all publishers and subscriptions again. If the user has lost a
     /// permission for a stream, all publishers and subscriptions on that stream are ended.
-    fn review_permissions(&mut self) {
+    fn recheck_permissions(&mut self) {
         let mut accesses = Vec::new();
         for stream in self.publishers.streams() {
             accesses.push((Access::Write, Arc::clone(stream)));
@@ -570,60 +593,65 @@ impl Connection {
         }
 
         for (access, stream) in accesses {
-            let verdict = self.session.review(Need::Queue(access, &stream.name));
+            let verdict = self
+                .session
+                .recheck_permission(RequiredPermission::Queue(access, &stream.name));
             if verdict.is_err() {
-                self.leave_stream(stream.group);
+                self.end_publishers_and_subscriptions(stream.group);
             }
         }
     }
 
     /// Begins a frame of version 1 in the output. It is complete when the writer is dropped.
-    fn begin_frame(&mut self, key: u16) -> Writer<'_> {
-        Writer::new(self.session.output_mut().buffer(), key, 1)
+    fn begin_frame(&mut self, key: u16) -> FrameWriter<'_> {
+        FrameWriter::new(self.session.output_mut().buffer(), key, 1)
     }
 
     /// Begins a response. The caller adds the fields after the code.
-    fn begin_response(&mut self, request_id: RequestId, code: Code) -> Writer<'_> {
-        let mut response = self.begin_frame(request_id.key | key::RESPONSE);
-        response.u32(request_id.correlation).u16(code as u16);
+    fn begin_response(&mut self, request_id: RequestId, code: ResponseCode) -> FrameWriter<'_> {
+        let mut response = self.begin_frame(request_id.key | key::RESPONSE_BIT);
+        response
+            .put_u32(request_id.correlation_id)
+            .put_u16(code as u16);
         response
     }
 
     /// Sends a response that says nothing but its code. If its format has further fields, they are
     /// zero or empty.
-    fn respond(&mut self, request_id: RequestId, code: Code) {
+    fn respond_with_code(&mut self, request_id: RequestId, code: ResponseCode) {
         let mut response = self.begin_response(request_id, code);
         match request_id.key {
             key::QUERY_SEQUENCE | key::QUERY_OFFSET => {
-                response.u64(0);
+                response.put_u64(0);
             }
             key::RESOLVE_OFFSET => {
-                response.u16(offset_type::OFFSET).u64(0);
+                response.put_u16(offset_type::OFFSET).put_u64(0);
             }
-            key::ROUTE | key::PARTITIONS | key::STATS => {
-                response.u32(0);
+            key::ROUTE | key::PARTITIONS | key::STREAM_STATS => {
+                response.put_u32(0);
             }
             _ => {}
         }
     }
 
-    /// Closes the connection because of the client's fault, and tells it why in a Close frame.
-    fn close_with_error(&mut self, code: Code, reason: &str) {
-        const CORRELATION: u32 = 1;
+    /// Closes the connection because of a client's error, and tells the client why in a Close
+    /// frame.
+    fn close_with_error(&mut self, code: ResponseCode, reason: &str) {
+        const CORRELATION_ID: u32 = 1;
 
         self.flush_to_streams();
         let peer = self.session.endpoints().peer;
         tracing::warn!(%peer, ?reason, "a stream connection has failed");
         self.begin_frame(key::CLOSE)
-            .u32(CORRELATION)
-            .u16(code as u16)
-            .str(reason);
-        self.session.end(End::Fault);
+            .put_u32(CORRELATION_ID)
+            .put_u16(code as u16)
+            .put_string(reason);
+        self.session.begin_close(CloseMode::WithError);
     }
 
     /// Closes the socket without sending a Close frame, as RabbitMQ does. Clients take a Close
     /// frame as final, and would not reconnect.
-    fn hang_up(&mut self, refusal: &Refusal) {
+    fn close_without_close_frame(&mut self, refusal: &Refusal) {
         let peer = self.session.endpoints().peer;
         let reason = &refusal.text;
         match refusal.reason {
@@ -633,6 +661,6 @@ impl Connection {
             _ => tracing::warn!(%peer, ?reason, "a stream connection has failed"),
         }
         self.send_confirms();
-        self.session.end(End::AfterOutput);
+        self.session.begin_close(CloseMode::AfterOutput);
     }
 }

@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use warren_config::Config;
 use warren_management::protocols::Extension;
-use warren_protocol::{Descriptor, Ports};
-use warren_session::session::{Limits, Name, Offer};
+use warren_protocol::{DedicatedPorts, ProtocolDescriptor};
+use warren_session::session::{Limits, ListenerOffer, ProtocolName};
 
 pub use self::connection::Connection;
 
@@ -34,22 +34,22 @@ mod verbs;
 
 /// Registers the stream protocol with the broker: its listeners, configuration section, commands
 /// and HTTP routes.
-pub const DESCRIPTOR: Descriptor = Descriptor {
-    ports: Some(Ports {
-        section: (options::SECTION, || Box::<options::Stream>::default()),
-        names: &[NAME],
-        limits: adapt_limits,
+pub const DESCRIPTOR: ProtocolDescriptor = ProtocolDescriptor {
+    dedicated_ports: Some(DedicatedPorts {
+        config_section: (options::SECTION, || Box::<options::Stream>::default()),
+        version_names: &[PROTOCOL_NAME],
+        configure_limits,
     }),
-    commands: commands::commands,
-    verbs: verbs::VERBS,
-    http: Some(Extension {
+    cli_commands: commands::commands,
+    admin_verbs: verbs::VERBS,
+    http_extension: Some(Extension {
         routes: routes::ROUTES,
         metrics: |_| Box::pin(async { Vec::new() }),
     }),
-    ..Descriptor::of(OFFER)
+    ..ProtocolDescriptor::on_amqp_ports(LISTENER_OFFER)
 };
 
-const NAME: Name = Name {
+const PROTOCOL_NAME: ProtocolName = ProtocolName {
     label: "stream",
     title: "stream",
     version: "stream",
@@ -57,16 +57,16 @@ const NAME: Name = Name {
 
 /// Tells a listener the protocol's name, and how to start a stream connection for an accepted
 /// client.
-pub const OFFER: Offer = Offer {
-    name: &NAME,
-    prefixes: &[],
-    start: |session| Box::new(Connection::new(session)),
+pub const LISTENER_OFFER: ListenerOffer = ListenerOffer {
+    name: &PROTOCOL_NAME,
+    header_prefixes: &[],
+    create: |session| Box::new(Connection::new(session)),
 };
 
 /// Adds the protocol's settings to the session limits, and returns the maximum number of stream
 /// connections.
-fn adapt_limits(config: &Config, limits: &mut Limits) -> usize {
+fn configure_limits(config: &Config, limits: &mut Limits) -> usize {
     let options: &options::Stream = config.protocols.get();
-    limits.protocol = Some(Arc::new(options.settings(config)));
+    limits.protocol_config = Some(Arc::new(options.settings(config)));
     options.connections_max
 }

@@ -9,9 +9,9 @@ use warren_config::options::{Opt, fields, sections};
 use warren_config::protocols::{Section, section_options};
 use warren_config::rabbitmq::{self, Entry, Translation};
 use warren_config::{Address, Config, Conflict, Error, require};
-use warren_model::message::bundle::PLAIN_BYTES_MAX;
+use warren_model::message::bundle::DECOMPRESSED_BYTES_MAX;
 
-use super::settings::{PLAIN_LISTENER, Settings, TLS_LISTENER};
+use super::settings::{PLAIN_LISTENER_NAME, Settings, TLS_LISTENER_NAME};
 
 pub(crate) const SECTION: &str = "stream";
 
@@ -51,7 +51,7 @@ fn protocol() -> Vec<Opt<Settings>> {
         partitions_max => number("N", 1..=10_000).rabbitmq("stream.max_super_stream_partitions", Limit),
         /// The largest sub-entry, without its compression; amqp.message_size_max applies too
         sub_entry_bytes_max =>
-            bytes(1..=PLAIN_BYTES_MAX as i64).rabbitmq("stream.max_uncompressed_sub_entry_batch_size", Limit),
+            bytes(1..=DECOMPRESSED_BYTES_MAX as i64).rabbitmq("stream.max_uncompressed_sub_entry_batch_size", Limit),
     })
 }
 
@@ -75,11 +75,11 @@ impl Stream {
             &self.advertised_tls_host
         };
         [
-            Listener::new(serves, &[PLAIN_LISTENER], "stream", &self.listen)
+            Listener::new(serves, &[PLAIN_LISTENER_NAME], "stream", &self.listen)
                 .advertise(&self.advertised_host, self.advertised_port),
             Listener::new(
                 serves,
-                &[TLS_LISTENER, "streams", "stream/tls"],
+                &[TLS_LISTENER_NAME, "streams", "stream/tls"],
                 "stream over TLS",
                 &self.tls_listen,
             )

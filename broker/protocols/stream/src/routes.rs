@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use serde_json::{Value, json};
 use warren_admin_api::Fields;
-use warren_machines::auth::Question;
+use warren_machines::auth::PermissionCheck;
 use warren_machines::metadata::Access;
 use warren_management::access::user_of;
 use warren_management::connections::{self, connection_row, visible};
@@ -14,14 +14,16 @@ use warren_management::response::{Handled, Response};
 use warren_management::routes::Route;
 use warren_management::{Api, routes, verbs};
 
-use crate::verbs::{Client, clients, consumers, partition_keys, publishers};
+use crate::verbs::{
+    StreamClient, consumer_rows, partition_binding_keys, publisher_rows, select_stream_clients,
+};
 
 #[rustfmt::skip]
 pub(crate) const ROUTES: &[Route] = routes! {
     heavy GET "/stream/connections" Management self::list_connections "Connections of the stream protocol";
     heavy GET "/stream/connections/{vhost}" Vhost self::list_connections "The same in a virtual host";
-    heavy GET "/stream/connections/{vhost}/{connection}" Vhost self::one_connection "One of them";
-    heavy DELETE "/stream/connections/{vhost}/{connection}" Vhost self::close "Close it";
+    heavy GET "/stream/connections/{vhost}/{connection}" Vhost self::get_connection "One of them";
+    heavy DELETE "/stream/connections/{vhost}/{connection}" Vhost self::close_connection "Close it";
     heavy GET "/stream/connections/{vhost}/{connection}/publishers" Vhost self::list_publishers "Its publishers";
     heavy GET "/stream/connections/{vhost}/{connection}/consumers" Vhost self::list_consumers "Its subscriptions";
     heavy GET "/stream/publishers" Management self::list_publishers "Publishers of the stream protocol";
@@ -29,15 +31,15 @@ pub(crate) const ROUTES: &[Route] = routes! {
     heavy GET "/stream/publishers/{vhost}/{queue}" Vhost self::list_publishers "The same for one stream";
     heavy GET "/stream/consumers" Management self::list_consumers "Subscriptions of the stream protocol";
     heavy GET "/stream/consumers/{vhost}" Vhost self::list_consumers "The same in a virtual host";
-    heavy GET "/stream/{vhost}/{queue}/tracking" Vhost self::tracking "A stream's stored offsets and its producers' sequences";
+    heavy GET "/stream/{vhost}/{queue}/tracking" Vhost self::get_offsets_and_sequences "A stream's stored offsets and its producers' sequences";
     heavy PUT "/stream/super-streams/{vhost}/{name}" Vhost self::add_super_stream "Declare a super stream";
 };
 
 /// The stream clients that the user may see. If the path names a connection, only that one, which
 /// must exist.
-async fn selected_clients(api: &Api, call: &Call) -> Result<Vec<Client>, Response> {
+async fn selected_clients(api: &Api, call: &Call) -> Result<Vec<StreamClient>, Response> {
     api.check_path(call)?;
-    let mut all = clients(visible(api, call, false).await?);
+    let mut all = select_stream_clients(visible(api, call, false).await?);
     let name = call.name("connection");
     all.retain(|(connection, _)| name.is_empty() || connection.name == name);
     if all.is_empty() && !name.is_empty() {
@@ -56,34 +58,34 @@ async fn list_connections(api: Rc<Api>, call: Call) -> Handled {
     verbs::listed(&call, rows, "name").await
 }
 
-async fn one_connection(api: Rc<Api>, call: Call) -> Handled {
+async fn get_connection(api: Rc<Api>, call: Call) -> Handled {
     let clients = selected_clients(&api, &call).await?;
     let (connection, _) = clients.first().ok_or_else(Response::not_found)?;
     Ok(Response::json(&connection_row(connection)))
 }
 
-async fn close(api: Rc<Api>, call: Call) -> Handled {
+async fn close_connection(api: Rc<Api>, call: Call) -> Handled {
     selected_clients(&api, &call).await?;
     connections::close(api, call).await
 }
 
 async fn list_publishers(api: Rc<Api>, call: Call) -> Handled {
     let clients = selected_clients(&api, &call).await?;
-    let rows = complete_rows(&call, &clients, publishers(&clients));
+    let rows = to_http_rows(&call, &clients, publisher_rows(&clients));
     verbs::listed(&call, rows, "stream").await
 }
 
 async fn list_consumers(api: Rc<Api>, call: Call) -> Handled {
     let clients = selected_clients(&api, &call).await?;
-    let rows = consumers(&api.admin, &clients).await;
-    let rows = complete_rows(&call, &clients, rows);
+    let rows = consumer_rows(&api.admin, &clients).await;
+    let rows = to_http_rows(&call, &clients, rows);
     verbs::listed(&call, rows, "stream").await
 }
 
 /// Adds the fields `queue` and `connection_details` to rows of publishers or subscriptions. Each
 /// row comes with the index of its connection in `clients`. If the URL's path names a stream, only
 /// that stream's rows are kept.
-fn complete_rows(call: &Call, clients: &[Client], rows: Vec<(usize, Value)>) -> Vec<Value> {
+fn to_http_rows(call: &Call, clients: &[StreamClient], rows: Vec<(usize, Value)>) -> Vec<Value> {
     let stream = call.name("queue");
     let mut complete = Vec::new();
     for (index, mut row) in rows {
@@ -106,12 +108,12 @@ fn complete_rows(call: &Call, clients: &[Client], rows: Vec<(usize, Value)>) -> 
 
 /// Returns a stream's stored offsets and its producers' sequences. The query parameter `type` may
 /// select only `offset` or only `writer`.
-async fn tracking(api: Rc<Api>, call: Call) -> Handled {
+async fn get_offsets_and_sequences(api: Rc<Api>, call: Call) -> Handled {
     api.check_path(&call)?;
     api.check_all(
         user_of(&call)?,
         call.name("vhost"),
-        &[Question::Queue(Access::Read, call.name("queue"))],
+        &[PermissionCheck::Queue(Access::Read, call.name("queue"))],
     )
     .await?;
 
@@ -160,22 +162,22 @@ async fn add_super_stream(api: Rc<Api>, call: Call) -> Handled {
         let (key, _) =
             known.ok_or_else(|| Response::bad_request(format!("unknown argument '{key}'")))?;
         request.set(
-            &crate::verbs::field(key),
+            &crate::verbs::request_field_name(key),
             value
                 .as_str()
                 .map_or_else(|| value.to_string(), str::to_owned),
         );
     }
 
-    let keys = partition_keys(&api.admin, &request)?;
+    let keys = partition_binding_keys(&api.admin, &request)?;
     let streams: Vec<String> = keys.iter().map(|key| format!("{name}-{key}")).collect();
     let mut questions = vec![
-        Question::Exchange(Access::Configure, name),
-        Question::Exchange(Access::Read, name),
+        PermissionCheck::Exchange(Access::Configure, name),
+        PermissionCheck::Exchange(Access::Read, name),
     ];
     for stream in &streams {
-        questions.push(Question::Queue(Access::Configure, stream.as_str()));
-        questions.push(Question::Queue(Access::Write, stream.as_str()));
+        questions.push(PermissionCheck::Queue(Access::Configure, stream.as_str()));
+        questions.push(PermissionCheck::Queue(Access::Write, stream.as_str()));
     }
     api.check_all(user_of(&call)?, call.name("vhost"), &questions)
         .await?;

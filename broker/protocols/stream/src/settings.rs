@@ -1,11 +1,11 @@
 //! What the configuration says about the stream protocol's clients.
 
-use warren_model::message::bundle::PLAIN_BYTES_MAX;
+use warren_model::message::bundle::DECOMPRESSED_BYTES_MAX;
 
 /// The name of the listener without TLS.
-pub(crate) const PLAIN_LISTENER: &str = "stream";
+pub(crate) const PLAIN_LISTENER_NAME: &str = "stream";
 /// The name of the listener with TLS.
-pub(crate) const TLS_LISTENER: &str = "stream/ssl";
+pub(crate) const TLS_LISTENER_NAME: &str = "stream/ssl";
 
 /// A host and a port at which clients can reach a node.
 pub type HostAndPort = (String, u16);
@@ -32,7 +32,7 @@ pub struct Settings {
 
 impl Settings {
     /// The address that this node advertises to a client, depending on whether the client uses TLS.
-    pub(crate) fn advertised(&self, is_encrypted: bool) -> &HostAndPort {
+    pub(crate) fn advertised_address(&self, is_encrypted: bool) -> &HostAndPort {
         if is_encrypted {
             &self.advertised_tls
         } else {
@@ -48,7 +48,7 @@ impl Default for Settings {
             initial_frame_max: 8 << 10,
             heartbeat_s: 60,
             partitions_max: 1_000,
-            sub_entry_bytes_max: PLAIN_BYTES_MAX,
+            sub_entry_bytes_max: DECOMPRESSED_BYTES_MAX,
             advertised_plain: HostAndPort::default(),
             advertised_tls: HostAndPort::default(),
         }

@@ -16,16 +16,17 @@ use warren_admin::protocols::Verb;
 use warren_admin::verb;
 use warren_admin_api::{Cause, Failure, Request, Rows};
 use warren_config::rabbitmq_size;
-use warren_machines::metadata::{Kind, PartitionPlacing, Queue, SuperStream};
-use warren_machines::stream::{Groups, Page, Query};
+use warren_machines::metadata::{Kind, PartitionPlacementInput, Queue, SuperStream};
+use warren_machines::stream::{ConsumerGroupsByName, NamesPage, Query};
+use warren_proto::GroupId;
 use warren_proto::queue::{StreamAnswer, StreamRequest, stream_request};
 use warren_proto::version;
 use warren_session::session::describe::ConnectionInfo;
 
-use crate::NAME;
+use crate::PROTOCOL_NAME;
 use crate::arguments::{ArgumentType, STREAM_ARGUMENTS, stream_arguments};
-use crate::connection::Listing;
-use crate::connection::listed::ListedSubscription;
+use crate::connection::ConnectionListing;
+use crate::connection::listed::SubscriptionInfo;
 use crate::options::Stream;
 
 /// The admin operations that the stream protocol adds. `stream_query_here` is internal: nodes send
@@ -36,14 +37,14 @@ pub(crate) const VERBS: &[Verb] = &[
     )),
     verb!("list_stream_publishers", list_publishers),
     verb!("list_stream_consumers", list_consumers),
-    verb!("list_stream_consumer_groups", list_groups),
-    verb!("list_stream_group_consumers", list_members),
-    verb!("activate_stream_consumer", activate),
-    verb!("list_stream_tracking", list_tracking),
+    verb!("list_stream_consumer_groups", list_consumer_groups),
+    verb!("list_stream_group_consumers", list_group_members),
+    verb!("activate_stream_consumer", activate_consumer),
+    verb!("list_stream_tracking", list_offsets_and_sequences),
     verb!("reset_offset", reset_offset, Some("vhost stream reference")),
     verb!(
         "truncate_stream",
-        truncate,
+        truncate_stream,
         Some("vhost stream before:number")
     ),
     verb!("add_super_stream", add_super_stream),
@@ -52,18 +53,18 @@ pub(crate) const VERBS: &[Verb] = &[
         delete_super_stream,
         Some("vhost name")
     ),
-    verb!("stream_query_here", query_here),
+    verb!("stream_query_here", query_local_leaders),
 ];
 
 /// A connection of the stream protocol, with its publishers and subscriptions.
-pub(crate) type Client = (ConnectionInfo, Listing);
+pub(crate) type StreamClient = (ConnectionInfo, ConnectionListing);
 
 /// Selects the connections that speak the stream protocol, and decodes each one's list of
 /// publishers and subscriptions.
-pub(crate) fn clients(connections: Vec<ConnectionInfo>) -> Vec<Client> {
+pub(crate) fn select_stream_clients(connections: Vec<ConnectionInfo>) -> Vec<StreamClient> {
     let mut clients = Vec::new();
     for mut connection in connections {
-        if connection.protocol_label == NAME.label {
+        if connection.protocol_label == PROTOCOL_NAME.label {
             let listing = serde_json::from_value(connection.own.take()).unwrap_or_default();
             clients.push((connection, listing));
         }
@@ -73,14 +74,17 @@ pub(crate) fn clients(connections: Vec<ConnectionInfo>) -> Vec<Client> {
 
 /// The stream connections in the request's virtual host. For a node that does not answer, its last
 /// known connections are included.
-async fn clients_in(admin: &Admin, request: &Request) -> Result<Vec<Client>, Failure> {
-    let vhost = known_vhost(admin, request)?;
+async fn stream_clients_in_vhost(
+    admin: &Admin,
+    request: &Request,
+) -> Result<Vec<StreamClient>, Failure> {
+    let vhost = require_existing_vhost(admin, request)?;
     let mut all = admin.connections(false, Default::default()).await;
     all.retain(|connection| connection.vhost == vhost);
-    Ok(clients(all))
+    Ok(select_stream_clients(all))
 }
 
-fn known_vhost<'a>(admin: &Admin, request: &'a Request) -> Result<&'a str, Failure> {
+fn require_existing_vhost<'a>(admin: &Admin, request: &'a Request) -> Result<&'a str, Failure> {
     let vhost = request.name("vhost");
     admin
         .catalog()
@@ -89,15 +93,15 @@ fn known_vhost<'a>(admin: &Admin, request: &'a Request) -> Result<&'a str, Failu
         .ok_or_else(|| Failure::invalid(format!("Virtual host '{vhost}' does not exist")))
 }
 
-fn required<'a>(request: &'a Request, key: &str) -> Result<&'a str, Failure> {
+fn required_argument<'a>(request: &'a Request, key: &str) -> Result<&'a str, Failure> {
     request
         .optional(key)
         .ok_or_else(|| Failure::invalid(format!("--{key} must be given")))
 }
 
 fn requested_stream(admin: &Admin, request: &Request) -> Result<Arc<Queue>, Failure> {
-    let vhost = known_vhost(admin, request)?;
-    let name = required(request, "stream")?;
+    let vhost = require_existing_vhost(admin, request)?;
+    let name = required_argument(request, "stream")?;
     let stream = admin
         .catalog()
         .queue(vhost, name)
@@ -112,7 +116,7 @@ fn requested_stream(admin: &Admin, request: &Request) -> Result<Arc<Queue>, Fail
 }
 
 async fn list_connections(admin: &Admin) -> Rows {
-    let row = |(connection, listed): Client| {
+    let row = |(connection, listed): StreamClient| {
         let mut row = admin.connection_row(connection);
         row["conn_name"] = row["name"].clone();
         row["connection_state"] = row["state"].clone();
@@ -120,11 +124,15 @@ async fn list_connections(admin: &Admin) -> Rows {
         row["subscriptions"] = listed.subscriptions.len().into();
         row.to_string()
     };
-    Ok(map_in_turns(clients(admin.reachable_connections(false).await), row).await)
+    Ok(map_in_turns(
+        select_stream_clients(admin.reachable_connections(false).await),
+        row,
+    )
+    .await)
 }
 
 /// Builds a JSON row for each publisher, paired with the index of its connection in `clients`.
-pub(crate) fn publishers(clients: &[Client]) -> Vec<(usize, Value)> {
+pub(crate) fn publisher_rows(clients: &[StreamClient]) -> Vec<(usize, Value)> {
     let mut rows = Vec::new();
     for (index, (_, listing)) in clients.iter().enumerate() {
         for publisher in &listing.publishers {
@@ -136,20 +144,20 @@ pub(crate) fn publishers(clients: &[Client]) -> Vec<(usize, Value)> {
 
 /// Builds a JSON row for each subscription, paired with the index of its connection in `clients`.
 /// Asks the streams for their next offsets, to compute each subscription's lag.
-pub(crate) async fn consumers(admin: &Admin, clients: &[Client]) -> Vec<(usize, Value)> {
+pub(crate) async fn consumer_rows(admin: &Admin, clients: &[StreamClient]) -> Vec<(usize, Value)> {
     let catalog = admin.catalog();
     let mut subscriptions = Vec::new();
     let mut streams = BTreeSet::new();
     for (index, (connection, listing)) in clients.iter().enumerate() {
         for subscription in &listing.subscriptions {
             let stream = catalog.queue(&connection.vhost, &subscription.stream);
-            let group = stream.map_or(0, |stream| stream.group);
+            let group = stream.map_or(GroupId::NONE, |stream| stream.group);
             streams.insert(group);
             subscriptions.push((index, subscription, group));
         }
     }
 
-    let next_offsets: BTreeMap<_, u64> = query(admin, streams, &Query::Next).await;
+    let next_offsets: BTreeMap<_, u64> = query_stream_leaders(admin, streams, &Query::Next).await;
     let mut rows = Vec::new();
     for (index, subscription, group) in subscriptions {
         let next_offset = next_offsets.get(&group).copied();
@@ -160,7 +168,7 @@ pub(crate) async fn consumers(admin: &Admin, clients: &[Client]) -> Vec<(usize, 
 
 /// Builds the JSON row for one subscription. `next_offset` is the end of its stream. It is `None`
 /// while the stream has no leader, and the lag is then null.
-fn consumer_row(subscription: &ListedSubscription, next_offset: Option<u64>) -> Value {
+fn consumer_row(subscription: &SubscriptionInfo, next_offset: Option<u64>) -> Value {
     let lag = match next_offset {
         None => None,
         Some(_) if subscription.consumed == 0 => Some(0),
@@ -189,9 +197,9 @@ fn consumer_row(subscription: &ListedSubscription, next_offset: Option<u64>) -> 
 /// Adapts rows of publishers or subscriptions to the columns of the command line. Adds the
 /// connection's pid and node to each row, and puts `messages_` before each field name that is in
 /// `counts`.
-fn with_columns(
+fn to_cli_rows(
     admin: &Admin,
-    clients: &[Client],
+    clients: &[StreamClient],
     rows: Vec<(usize, Value)>,
     counts: &[&str],
 ) -> Rows {
@@ -209,44 +217,44 @@ fn with_columns(
 }
 
 async fn list_publishers(admin: &Admin, request: &Request) -> Rows {
-    let clients = clients_in(admin, request).await?;
-    with_columns(
+    let clients = stream_clients_in_vhost(admin, request).await?;
+    to_cli_rows(
         admin,
         &clients,
-        publishers(&clients),
+        publisher_rows(&clients),
         &["published", "confirmed", "errored"],
     )
 }
 
 async fn list_consumers(admin: &Admin, request: &Request) -> Rows {
-    let clients = clients_in(admin, request).await?;
-    with_columns(
+    let clients = stream_clients_in_vhost(admin, request).await?;
+    to_cli_rows(
         admin,
         &clients,
-        consumers(admin, &clients).await,
+        consumer_rows(admin, &clients).await,
         &["consumed"],
     )
 }
 
 /// Sends `query` to the leaders of the streams with these group ids, and returns the answers by
 /// group id. A stream without a reachable leader is missing from the result.
-async fn query<T: DeserializeOwned + Send + 'static>(
+async fn query_stream_leaders<T: DeserializeOwned + Send + 'static>(
     admin: &Admin,
-    streams: BTreeSet<u64>,
+    streams: BTreeSet<GroupId>,
     query: &Query,
-) -> BTreeMap<u64, T> {
+) -> BTreeMap<GroupId, T> {
     let request = Request::new("stream_query_here")
         .with("streams", json!(streams))
         .with("query", json!(query));
     admin
-        .perform_everywhere::<(u64, T)>(&request)
+        .perform_everywhere::<(GroupId, T)>(&request)
         .await
         .into_iter()
         .collect()
 }
 
 /// Asks one stream's leader a question. Fails if it does not answer in time.
-async fn query_one<T: DeserializeOwned + Send + 'static>(
+async fn query_stream_leader<T: DeserializeOwned + Send + 'static>(
     admin: &Admin,
     stream: &Queue,
     question: &Query,
@@ -257,7 +265,7 @@ async fn query_one<T: DeserializeOwned + Send + 'static>(
             format!("the leader of {} did not answer in time", stream.resource()),
         )
     };
-    query(admin, [stream.group].into(), question)
+    query_stream_leaders(admin, [stream.group].into(), question)
         .await
         .remove(&stream.group)
         .ok_or_else(silent)
@@ -265,10 +273,10 @@ async fn query_one<T: DeserializeOwned + Send + 'static>(
 
 /// Answers the request's `query` for those of its `streams` that this node leads. Each row is a
 /// group id with its answer.
-async fn query_here(admin: &Admin, request: &Request) -> Rows {
+async fn query_local_leaders(admin: &Admin, request: &Request) -> Rows {
     let query = request.parse::<Query>("query")?;
     let mut rows = Vec::new();
-    for stream in request.parse::<Vec<u64>>("streams")? {
+    for stream in request.parse::<Vec<GroupId>>("streams")? {
         if let Some(answer) = admin.query_here::<Value>(stream, &query).await {
             rows.push(json!((stream, answer)).to_string());
         }
@@ -276,8 +284,8 @@ async fn query_here(admin: &Admin, request: &Request) -> Rows {
     Ok(rows)
 }
 
-async fn list_groups(admin: &Admin, request: &Request) -> Rows {
-    let clients = clients_in(admin, request).await?;
+async fn list_consumer_groups(admin: &Admin, request: &Request) -> Rows {
+    let clients = stream_clients_in_vhost(admin, request).await?;
     let catalog = admin.catalog();
     let members = clients
         .iter()
@@ -286,7 +294,9 @@ async fn list_groups(admin: &Admin, request: &Request) -> Rows {
     let streams = members
         .filter_map(|member| Some(catalog.queue(request.name("vhost"), &member.stream)?.group));
     let mut rows = Vec::new();
-    for (stream, groups) in query::<Groups>(admin, streams.collect(), &Query::Groups).await {
+    for (stream, groups) in
+        query_stream_leaders::<ConsumerGroupsByName>(admin, streams.collect(), &Query::Groups).await
+    {
         let stream = catalog.queue_by_group(stream).map(|queue| &queue.name);
         for (name, group) in groups {
             let row = json!({
@@ -301,7 +311,7 @@ async fn list_groups(admin: &Admin, request: &Request) -> Rows {
     Ok(rows)
 }
 
-fn no_group(request: &Request) -> Failure {
+fn no_consumer_group_failure(request: &Request) -> Failure {
     let stream = request.name("stream");
     let name = request.name("reference");
     Failure::new(
@@ -310,15 +320,15 @@ fn no_group(request: &Request) -> Failure {
     )
 }
 
-async fn list_members(admin: &Admin, request: &Request) -> Rows {
+async fn list_group_members(admin: &Admin, request: &Request) -> Rows {
     let stream = requested_stream(admin, request)?;
-    let name = required(request, "reference")?;
-    let group = query_one::<Groups>(admin, &stream, &Query::Groups)
+    let name = required_argument(request, "reference")?;
+    let group = query_stream_leader::<ConsumerGroupsByName>(admin, &stream, &Query::Groups)
         .await?
         .remove(name)
-        .ok_or_else(|| no_group(request))?;
+        .ok_or_else(|| no_consumer_group_failure(request))?;
     let mut clients_by_session = BTreeMap::new();
-    for (connection, listing) in clients_in(admin, request).await? {
+    for (connection, listing) in stream_clients_in_vhost(admin, request).await? {
         clients_by_session.insert(connection.session, (connection, listing));
     }
 
@@ -357,7 +367,7 @@ async fn list_members(admin: &Admin, request: &Request) -> Rows {
 
 /// Lists a stream's stored offsets (type `offset`) and its producers' sequences (type `writer`).
 /// Without either flag in the request it lists both.
-async fn list_tracking(admin: &Admin, request: &Request) -> Rows {
+async fn list_offsets_and_sequences(admin: &Admin, request: &Request) -> Rows {
     let stream = requested_stream(admin, request)?;
     let wants_offsets = request.is_set("offset");
     let wants_sequences = request.is_set("writer");
@@ -374,7 +384,7 @@ async fn list_tracking(admin: &Admin, request: &Request) -> Rows {
 
 /// Lists a stream's stored offsets or its producers' sequences, as rows of the type `kind`. The
 /// stream returns them in pages: `page_after` builds the query for the page after a given name. If
-/// the stream has had to forget names, a last row of the type `dropped` says how many.
+/// the stream has had to drop names, a last row of the type `dropped` says how many.
 async fn tracking_rows(
     admin: &Admin,
     stream: &Queue,
@@ -388,7 +398,8 @@ async fn tracking_rows(
     let mut rows = Vec::new();
     let mut last_name = None;
     loop {
-        let Page { mut names, dropped } = query_one(admin, stream, &page_after(last_name)).await?;
+        let NamesPage { mut names, dropped } =
+            query_stream_leader(admin, stream, &page_after(last_name)).await?;
         rows.extend(names.iter().map(|(name, value)| row(kind, name, *value)));
 
         last_name = names.pop().map(|(name, _)| name);
@@ -402,8 +413,8 @@ async fn tracking_rows(
 }
 
 /// Fails unless the cluster's format version supports the stream protocol.
-fn check_version(admin: &Admin) -> Result<(), Failure> {
-    if admin.catalog().version() < version::STREAM_PROTOCOL {
+fn check_format_version(admin: &Admin) -> Result<(), Failure> {
+    if admin.catalog().format_version() < version::STREAM_PROTOCOL {
         return Err(Failure::invalid(
             "this needs the cluster's newer formats: run 'warrenctl enable_feature_flag all'",
         ));
@@ -413,12 +424,12 @@ fn check_version(admin: &Admin) -> Result<(), Failure> {
 
 /// Proposes the command `kind` to the Raft log of the stream that `request` names, and returns the
 /// stream's answer.
-async fn call(
+async fn propose_to_stream(
     admin: &Admin,
     request: &Request,
     kind: stream_request::Kind,
 ) -> Result<StreamAnswer, Failure> {
-    check_version(admin)?;
+    check_format_version(admin)?;
     let stream = requested_stream(admin, request)?;
     admin.check_moved(&stream.vhost)?;
     let answer = admin
@@ -436,21 +447,21 @@ async fn call(
 
 /// Executes `activate_stream_consumer`: has the stream notify a consumer group's active member
 /// again that it is active.
-async fn activate(admin: &Admin, request: &Request) -> Rows {
-    let answer = call(
+async fn activate_consumer(admin: &Admin, request: &Request) -> Rows {
+    let answer = propose_to_stream(
         admin,
         request,
-        stream_request::Kind::Activate(required(request, "reference")?.into()),
+        stream_request::Kind::Activate(required_argument(request, "reference")?.into()),
     )
     .await?;
     answer
         .value
         .map(|_| Vec::new())
-        .ok_or_else(|| no_group(request))
+        .ok_or_else(|| no_consumer_group_failure(request))
 }
 
 async fn reset_offset(admin: &Admin, request: &Request) -> Rows {
-    let name = required(request, "reference")?;
+    let name = required_argument(request, "reference")?;
     let missing = || {
         Failure::new(
             Cause::NotFound,
@@ -460,7 +471,7 @@ async fn reset_offset(admin: &Admin, request: &Request) -> Rows {
             ),
         )
     };
-    call(
+    propose_to_stream(
         admin,
         request,
         stream_request::Kind::ResetOffset(name.into()),
@@ -471,12 +482,12 @@ async fn reset_offset(admin: &Admin, request: &Request) -> Rows {
     .ok_or_else(missing)
 }
 
-async fn truncate(admin: &Admin, request: &Request) -> Rows {
+async fn truncate_stream(admin: &Admin, request: &Request) -> Rows {
     let before = request
         .parse::<Option<u64>>("before")?
         .ok_or_else(|| Failure::invalid("--before must be given"))?;
     let StreamAnswer { first, next, .. } =
-        call(admin, request, stream_request::Kind::Truncate(before)).await?;
+        propose_to_stream(admin, request, stream_request::Kind::Truncate(before)).await?;
     Ok(vec![
         json!({"first_offset": first, "next_offset": next}).to_string(),
     ])
@@ -484,7 +495,10 @@ async fn truncate(admin: &Admin, request: &Request) -> Rows {
 
 /// The binding keys for the partitions of a new super stream: those that the request lists, or else
 /// the numbers from 0, as many as the request asks for (3 by default).
-pub(crate) fn partition_keys(admin: &Admin, request: &Request) -> Result<Vec<String>, Failure> {
+pub(crate) fn partition_binding_keys(
+    admin: &Admin,
+    request: &Request,
+) -> Result<Vec<String>, Failure> {
     let max = admin.section::<Stream>().protocol.partitions_max;
     let keys: Vec<String> = match (
         request.parse::<Option<String>>("binding_keys")?,
@@ -510,27 +524,27 @@ pub(crate) fn partition_keys(admin: &Admin, request: &Request) -> Result<Vec<Str
 
 /// Converts a key of [`STREAM_ARGUMENTS`] to its field name in an `add_super_stream` request:
 /// `x-max-age` becomes `max_age`.
-pub(crate) fn field(key: &str) -> String {
+pub(crate) fn request_field_name(key: &str) -> String {
     key.trim_start_matches("x-")
         .trim_start_matches("queue-")
         .replace('-', "_")
 }
 
 async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
-    check_version(admin)?;
-    let vhost = known_vhost(admin, request)?;
+    check_format_version(admin)?;
+    let vhost = require_existing_vhost(admin, request)?;
     let name = request.name("name");
-    let keys = partition_keys(admin, request)?;
+    let keys = partition_binding_keys(admin, request)?;
 
     // Operators may write sizes with a unit, and ages as durations of ISO 8601.
     let mut given = BTreeMap::new();
     for (key, argument_type) in STREAM_ARGUMENTS {
-        let Some(text) = request.optional(&field(key)) else {
+        let Some(text) = request.optional(&request_field_name(key)) else {
             continue;
         };
         let converted = match argument_type {
             ArgumentType::Number => rabbitmq_size(text).map(|size| size.to_string()),
-            ArgumentType::Text => iso_duration(text),
+            ArgumentType::Text => iso_duration_to_age(text),
         };
         given.insert(key, converted.unwrap_or_else(|| text.to_owned()));
     }
@@ -542,10 +556,10 @@ async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
         .collect();
     let (members, group_size) = admin.places();
     let lagging = admin.lagging_peers();
-    let placing = PartitionPlacing {
-        local: admin.own_id(),
+    let placing = PartitionPlacementInput {
+        local_node: admin.own_id(),
         members: &members,
-        lagging: &lagging,
+        lagging_nodes: &lagging,
         group_size,
     };
     let super_stream = SuperStream {
@@ -553,7 +567,7 @@ async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
         partitions,
         arguments,
     };
-    let change = super_stream.declaration(&admin.catalog(), &vhost.into(), placing, 0);
+    let change = super_stream.declaration_change(&admin.catalog(), &vhost.into(), placing, 0);
     admin
         .submit(change.map_err(|refusal| Failure::invalid(refusal.text))?)
         .await
@@ -561,7 +575,7 @@ async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
 
 /// Converts a duration of ISO 8601 with days, hours, minutes and seconds, such as `P1DT30M`, to an
 /// age such as `88200s`.
-fn iso_duration(text: &str) -> Option<String> {
+fn iso_duration_to_age(text: &str) -> Option<String> {
     let mut unparsed = text.strip_prefix('P')?;
     let mut seconds = 0_u64;
     if let Some((days, after_days)) = unparsed.split_once('D') {
@@ -584,10 +598,11 @@ fn iso_duration(text: &str) -> Option<String> {
 }
 
 async fn delete_super_stream(admin: &Admin, request: &Request) -> Rows {
-    check_version(admin)?;
-    let change = admin
-        .catalog()
-        .super_stream_deletion(&known_vhost(admin, request)?.into(), request.name("name"));
+    check_format_version(admin)?;
+    let change = admin.catalog().super_stream_deletion(
+        &require_existing_vhost(admin, request)?.into(),
+        request.name("name"),
+    );
     admin
         .submit(change.map_err(|refusal| Failure::new(Cause::NotFound, refusal.text))?)
         .await
@@ -605,7 +620,7 @@ mod tests {
             ("PTxS", None),
         ];
         for (text, age) in cases {
-            assert_eq!(super::iso_duration(text).as_deref(), age, "{text}");
+            assert_eq!(super::iso_duration_to_age(text).as_deref(), age, "{text}");
         }
     }
 }

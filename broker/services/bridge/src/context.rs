@@ -6,45 +6,49 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use tokio::sync::{Notify, watch};
-use warren_directory::contain::contain_future;
-use warren_directory::files::Sockets;
+use warren_directory::contain::catch_future_panic;
+use warren_directory::files::SocketLimits;
 use warren_machines::metadata::Catalog;
 use warren_proto::tls::Settings;
-use warren_session::session::host::Shared;
+use warren_session::session::host::NodeServices;
 
 use crate::port::{Error, Result};
 use crate::remote::SocketPermit;
 
 /// What all bridges of a node share. Only the supervisor's thread uses it.
 pub(crate) struct Context {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<NodeServices>,
     /// A shared token for each vhost. Each connection to another broker holds a clone, so the
     /// strong count is the number of the vhost's connections.
-    sockets: RefCell<BTreeMap<String, Weak<()>>>,
+    socket_permits: RefCell<BTreeMap<String, Weak<()>>>,
     /// The limit for the connections of all bridges together.
     sockets_max: usize,
     /// Wakes the supervisor before its next tick, so that it decides again which bridges run here.
-    pub(crate) wake: Notify,
+    pub(crate) wake_supervisor: Notify,
     /// Is notified each time the supervisor has decided which bridges run here.
-    pub(crate) decided: Notify,
-    /// Changes when bindings may have changed.
+    pub(crate) supervisor_decided: Notify,
+    /// The catalog's routing version. Bridges watch it to learn that bindings may have changed.
     pub(crate) routing_version: watch::Sender<u64>,
     /// Whether shovels by default wait for a missing queue instead of declaring it.
-    pub(crate) is_predeclared: bool,
+    pub(crate) expects_predeclared_queues: bool,
     /// The TLS settings for connections to other brokers, unless their URIs say otherwise.
     pub(crate) tls: Settings,
 }
 
 impl Context {
-    pub(crate) fn new(shared: Arc<Shared>, is_predeclared: bool, tls: Settings) -> Self {
+    pub(crate) fn new(
+        shared: Arc<NodeServices>,
+        expects_predeclared_queues: bool,
+        tls: Settings,
+    ) -> Self {
         Self {
             shared,
-            sockets: RefCell::default(),
-            sockets_max: Sockets::of_process().bridges,
-            wake: Notify::new(),
-            decided: Notify::new(),
+            socket_permits: RefCell::default(),
+            sockets_max: SocketLimits::of_process().bridges,
+            wake_supervisor: Notify::new(),
+            supervisor_decided: Notify::new(),
             routing_version: watch::Sender::new(0),
-            is_predeclared,
+            expects_predeclared_queues,
             tls,
         }
     }
@@ -64,8 +68,8 @@ impl Context {
     /// # Errors
     /// If the bridges have used up their sockets. So that one vhost cannot take them all, it must
     /// leave one socket free for every eight that it holds.
-    pub(crate) fn socket_permit(&self, vhost: &str) -> Result<SocketPermit> {
-        let mut sockets = self.sockets.borrow_mut();
+    pub(crate) fn reserve_socket(&self, vhost: &str) -> Result<SocketPermit> {
+        let mut sockets = self.socket_permits.borrow_mut();
         sockets.retain(|_, permit| permit.strong_count() > 0);
         let in_use: usize = sockets.values().map(Weak::strong_count).sum();
 
@@ -82,26 +86,26 @@ impl Context {
         Ok(permit)
     }
 
-    /// Waits until the supervisor has decided which bridges run here, by the present metadata.
-    pub(crate) async fn next_decision(&self) {
-        self.wake.notify_one();
-        self.decided.notified().await;
+    /// Wakes the supervisor, and waits until it has decided anew which bridges run on this node.
+    pub(crate) async fn wait_for_lease_decision(&self) {
+        self.wake_supervisor.notify_one();
+        self.supervisor_decided.notified().await;
     }
 
-    /// Spawns a task. When the task has ended or panicked, calls `after` and wakes the supervisor.
+    /// Spawns a task. When the task has ended or panicked, calls `on_end` and wakes the supervisor.
     pub(crate) fn spawn(
         self: &Rc<Self>,
         task: impl Future + 'static,
-        after: impl FnOnce() + 'static,
+        on_end: impl FnOnce() + 'static,
     ) {
         let context = Rc::clone(self);
         let task = Box::pin(task);
         actix_rt::spawn(async move {
-            if let Err(panic) = contain_future(task).await {
+            if let Err(panic) = catch_future_panic(task).await {
                 tracing::error!(%panic, "a bridge's task has crashed");
             }
-            after();
-            context.wake.notify_one();
+            on_end();
+            context.wake_supervisor.notify_one();
         });
     }
 }

@@ -1,29 +1,29 @@
-//! Which bridges exist, by the runtime parameters and policies in the metadata. Keys, defaults and
-//! error texts are those of RabbitMQ's shovel and federation plugins.
+//! Derives the cluster's bridges from the runtime parameters and policies in the metadata. Keys,
+//! defaults and error texts are those of RabbitMQ's shovel and federation plugins.
 
 use std::fmt::Write as _;
 
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use warren_codec::uri::Uri;
-use warren_machines::auth::{Owner, Question};
+use warren_machines::auth::{BridgeOwner, PermissionCheck};
 use warren_machines::metadata::{Access, Catalog, Parameter};
 use warren_model::name::VhostName;
 
-use self::fields::Fields;
-pub use self::link::{Kind, Link, Upstream};
-pub use self::shovel::{Address, DeleteAfter, Shovel};
+use self::fields::FieldReader;
+pub use self::link::{Link, LinkKind, Upstream};
+pub use self::shovel::{DeleteAfter, Shovel, ShovelEndpoint};
 
 mod fields;
 mod link;
 mod shovel;
 
 /// The component of the runtime parameters that define shovels.
-pub const SHOVEL: &str = "shovel";
+pub const SHOVEL_COMPONENT: &str = "shovel";
 /// The component of the runtime parameters that define federation upstreams.
-pub const UPSTREAM: &str = "federation-upstream";
+pub const UPSTREAM_COMPONENT: &str = "federation-upstream";
 /// The component of the runtime parameters that define sets of federation upstreams.
-pub const UPSTREAM_SET: &str = "federation-upstream-set";
+pub const UPSTREAM_SET_COMPONENT: &str = "federation-upstream-set";
 
 /// A shovel, or a federation link between one local exchange or queue and one upstream.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,25 +34,26 @@ pub struct Bridge {
     /// The name of the shovel's or the upstream's parameter.
     pub name: String,
     /// The user whose permissions limit the bridge; `None` for an administrator's bridge.
-    pub user: Option<Owner>,
+    pub owner: Option<BridgeOwner>,
     /// Why the bridge does not run at all; `None` if it may run.
-    pub halt: Option<String>,
-    /// For a shovel from an exchange that may not declare its own queue by name: that name, and the
-    /// server-named queue that it uses instead. A copy of [`Parameter::substitute`].
-    pub(crate) substitute: Option<Box<(String, String)>>,
-    pub job: Job,
+    pub disabled_reason: Option<String>,
+    /// Set if a shovel from an exchange was not permitted to declare its own queue under the usual
+    /// name. It holds that name, and the name of the server-named queue that the shovel uses
+    /// instead. A copy of [`Parameter::substitute`].
+    pub(crate) substitute_queue: Option<Box<(String, String)>>,
+    pub kind: BridgeKind,
 }
 
 /// The kind of a bridge, with the settings of that kind.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Job {
+pub enum BridgeKind {
     Shovel(Box<Shovel>),
     Link(Box<Link>),
 }
 
 /// The settings that shovels and upstreams have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Flow {
+pub struct FlowSettings {
     /// Whether `ack-mode` is `no-ack`. That only matters for validation: every `ack-mode` works as
     /// `on-confirm`.
     pub is_no_ack: bool,
@@ -63,22 +64,22 @@ pub struct Flow {
 }
 
 impl Bridge {
-    fn new(parameter: &Parameter, faults: &[String], job: Job) -> Self {
+    fn new(parameter: &Parameter, errors: &[String], kind: BridgeKind) -> Self {
         let mut key = format!(
             "{} {:?} {:?}",
             parameter.component, &*parameter.vhost, parameter.name
         );
-        if let Job::Link(link) = &job {
+        if let BridgeKind::Link(link) = &kind {
             // Writing to a String cannot fail.
             let _ = write!(
                 key,
                 " {:?} {:?} {:?}",
-                link.kind, &*link.local, &*link.remote
+                link.kind, &*link.local_name, &*link.upstream_name
             );
         }
 
-        let halt = if !faults.is_empty() {
-            Some(format!("its definition is invalid: {}", faults.join("; ")))
+        let disabled_reason = if !errors.is_empty() {
+            Some(format!("its definition is invalid: {}", errors.join("; ")))
         } else if parameter.is_stopped {
             Some("it was restored from a backup, and waits to be restarted".to_owned())
         } else {
@@ -88,43 +89,44 @@ impl Bridge {
             key,
             vhost: parameter.vhost.clone(),
             name: parameter.name.clone(),
-            user: parameter.user.clone(),
-            halt,
-            substitute: parameter.substitute.clone(),
-            job,
+            owner: parameter.user.clone(),
+            disabled_reason,
+            substitute_queue: parameter.substitute.clone(),
+            kind,
         }
     }
 
     /// The component of the parameter that [`Bridge::name`] names.
     pub fn component(&self) -> &'static str {
-        match self.job {
-            Job::Shovel(_) => SHOVEL,
-            Job::Link(_) => UPSTREAM,
+        match self.kind {
+            BridgeKind::Shovel(_) => SHOVEL_COMPONENT,
+            BridgeKind::Link(_) => UPSTREAM_COMPONENT,
         }
     }
 
     /// Whether the bridge may take its messages from another broker.
     pub(crate) fn has_remote_source(&self) -> bool {
-        let uris = match &self.job {
-            Job::Shovel(shovel) => &shovel.source.uris,
-            Job::Link(link) => &link.upstream.uris,
+        let uris = match &self.kind {
+            BridgeKind::Shovel(shovel) => &shovel.source.uris,
+            BridgeKind::Link(link) => &link.upstream.uris,
         };
         uris.iter().any(|uri| !uri.host.is_empty())
     }
 
     /// The name under which other brokers list the bridge's connections.
     pub fn connection_name(&self) -> String {
-        match &self.job {
-            Job::Shovel(_) => format!("Shovel {}", self.name),
-            Job::Link(link) => format!(
+        match &self.kind {
+            BridgeKind::Shovel(_) => format!("Shovel {}", self.name),
+            BridgeKind::Link(link) => format!(
                 "Federation link (upstream: {}, policy: {})",
-                self.name, link.policy
+                self.name, link.policy_name
             ),
         }
     }
 
-    /// A short form of the key: eight hexadecimal digits.
-    pub fn id(&self) -> String {
+    /// A short id for operators: the first eight hexadecimal digits of the hash of the bridge's
+    /// key.
+    pub fn short_id(&self) -> String {
         let digest = Sha256::digest(&self.key);
         format!(
             "{:08x}",
@@ -132,79 +134,79 @@ impl Bridge {
         )
     }
 
-    pub(crate) fn flow(&self) -> Flow {
-        match &self.job {
-            Job::Shovel(shovel) => shovel.flow,
-            Job::Link(link) => link.upstream.flow,
+    pub(crate) fn flow_settings(&self) -> FlowSettings {
+        match &self.kind {
+            BridgeKind::Shovel(shovel) => shovel.flow,
+            BridgeKind::Link(link) => link.upstream.flow,
         }
     }
 }
 
 /// All bridges of the cluster, by vhost, shovels first.
-pub fn bridges(catalog: &Catalog) -> Vec<Bridge> {
+pub fn defined_bridges(catalog: &Catalog) -> Vec<Bridge> {
     let mut bridges = Vec::new();
     // Until a vhost's migration to this cluster is committed, its bridges run on the broker that it
     // comes from.
     for vhost in catalog.vhosts() {
-        if !catalog.stage(&vhost.name).has_moved() {
+        if !catalog.migration_stage(&vhost.name).is_switch_committed() {
             continue;
         }
-        for parameter in catalog.parameters_of(&vhost.name, SHOVEL) {
-            let mut fields = Fields::from_parameter(parameter);
-            let job = Job::Shovel(Box::new(Shovel::read(&mut fields)));
-            bridges.push(Bridge::new(parameter, &fields.finish(), job));
+        for parameter in catalog.component_parameters(&vhost.name, SHOVEL_COMPONENT) {
+            let mut fields = FieldReader::from_parameter(parameter);
+            let job = BridgeKind::Shovel(Box::new(Shovel::read(&mut fields)));
+            bridges.push(Bridge::new(parameter, &fields.into_errors(), job));
         }
-        link::add_links(catalog, &vhost.name, &mut bridges);
+        link::add_vhost_links(catalog, &vhost.name, &mut bridges);
     }
     bridges
 }
 
 /// Validates the parameter of a shovel, an upstream or an upstream set, and returns a line for each
-/// fault. `None` for a parameter of any other component.
-pub fn faults(parameter: &Parameter) -> Option<Vec<String>> {
-    let mut fields = Fields::from_parameter(parameter);
+/// error. `None` for a parameter of any other component.
+pub fn validation_errors(parameter: &Parameter) -> Option<Vec<String>> {
+    let mut fields = FieldReader::from_parameter(parameter);
     match parameter.component.as_str() {
-        SHOVEL => {
+        SHOVEL_COMPONENT => {
             Shovel::read(&mut fields);
         }
-        UPSTREAM => {
+        UPSTREAM_COMPONENT => {
             Upstream::read(&mut fields, &parameter.vhost);
         }
-        UPSTREAM_SET => return Some(link::set_faults(parameter)),
+        UPSTREAM_SET_COMPONENT => return Some(link::upstream_set_errors(parameter)),
         _ => return None,
     }
-    Some(fields.finish())
+    Some(fields.into_errors())
 }
 
 /// The URIs of a bridge's source, destination or upstream, and the permission that the bridge needs
 /// there.
-pub(crate) struct EndAccess {
+pub(crate) struct EndpointAccess {
     pub(crate) uris: Vec<Uri>,
-    /// The permission that the end needs, if that is known in advance.
-    pub(crate) permission: Option<Question>,
+    /// The permission that the endpoint needs, if that is known in advance.
+    pub(crate) required_permission: Option<PermissionCheck>,
 }
 
-/// The ends that a parameter names: a shovel's source and destination, or an upstream.
-pub(crate) fn ends(parameter: &Parameter) -> Vec<EndAccess> {
-    let mut fields = Fields::from_parameter(parameter);
+/// The endpoints that a parameter names: a shovel's source and destination, or an upstream.
+pub(crate) fn endpoints_of(parameter: &Parameter) -> Vec<EndpointAccess> {
+    let mut fields = FieldReader::from_parameter(parameter);
     match parameter.component.as_str() {
-        SHOVEL => {
+        SHOVEL_COMPONENT => {
             let shovel = Shovel::read(&mut fields);
-            let source = EndAccess {
-                permission: read_permission(&shovel.source),
+            let source = EndpointAccess {
+                required_permission: read_permission(&shovel.source),
                 uris: shovel.source.uris,
             };
-            let destination = EndAccess {
-                permission: write_permission(&shovel.destination),
+            let destination = EndpointAccess {
+                required_permission: write_permission(&shovel.destination),
                 uris: shovel.destination.uris,
             };
             vec![source, destination]
         }
-        UPSTREAM => {
+        UPSTREAM_COMPONENT => {
             let uris = Upstream::read(&mut fields, &parameter.vhost).uris;
-            vec![EndAccess {
+            vec![EndpointAccess {
                 uris,
-                permission: None,
+                required_permission: None,
             }]
         }
         _ => Vec::new(),
@@ -212,17 +214,17 @@ pub(crate) fn ends(parameter: &Parameter) -> Vec<EndAccess> {
 }
 
 /// The permission that a shovel needs for its source queue or exchange.
-fn read_permission(source: &Address) -> Option<Question> {
+fn read_permission(source: &ShovelEndpoint) -> Option<PermissionCheck> {
     if let Some(queue) = source.queue.as_deref() {
-        return Some(Question::Queue(Access::Read, queue.to_owned()));
+        return Some(PermissionCheck::Queue(Access::Read, queue.to_owned()));
     }
     let exchange = source.exchange.as_deref()?;
-    Some(Question::Exchange(Access::Read, exchange.to_owned()))
+    Some(PermissionCheck::Exchange(Access::Read, exchange.to_owned()))
 }
 
 /// The permission that a shovel needs for its destination. `None` if the destination names no queue
 /// or exchange: each message then has its own exchange, which is checked when it is published.
-fn write_permission(destination: &Address) -> Option<Question> {
+fn write_permission(destination: &ShovelEndpoint) -> Option<PermissionCheck> {
     if destination.queue.is_none() && destination.exchange.is_none() {
         return None;
     }
@@ -230,7 +232,10 @@ fn write_permission(destination: &Address) -> Option<Question> {
         None | Some("") => "amq.default",
         Some(name) => name,
     };
-    Some(Question::Exchange(Access::Write, exchange.to_owned()))
+    Some(PermissionCheck::Exchange(
+        Access::Write,
+        exchange.to_owned(),
+    ))
 }
 
 /// A parameter's value without the secrets in its URIs.

@@ -1,5 +1,5 @@
-//! An *end* is a bridge's source or destination: a session of this node, or a connection to another
-//! broker. Both kinds take AMQP 0-9-1's methods.
+//! An *endpoint* is a bridge's source or destination: a session of this node, or a connection to
+//! another broker. Both kinds take AMQP 0-9-1's methods.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -7,20 +7,20 @@ use std::time::Duration;
 use rand::seq::SliceRandom as _;
 use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Value};
 use warren_codec::uri::Uri;
-use warren_machines::auth::{Credentials, Owner, Password, Principal};
+use warren_machines::auth::{BridgeOwner, Credentials, Password, Principal};
 use warren_machines::metadata::{Destination, View};
-use warren_session::internal::{Client, Queues};
-use warren_session::session::topology::{NewExchange, NewQueue};
+use warren_session::internal::{Client, QueueFilter};
+use warren_session::session::topology::{ExchangeDeclaration, QueueDeclaration};
 use warren_session::session::{Answer, Refusal, Request};
 
 use crate::context::Context;
 use crate::definition::Bridge;
-use crate::owner::{LOOPBACK, acts_as};
-use crate::port::{Command, Error, Event, Local, Message, Port, Result, Role};
-use crate::remote::{Remote, Tenant, dial};
+use crate::owner::{LOOPBACK, uri_means_owner};
+use crate::port::{Command, Error, Event, Message, Port, Result, Role, SessionAdapter};
+use crate::remote::{RemoteEndpoint, Tenant, dial};
 
 /// An open source or destination of a bridge.
-pub(crate) struct End {
+pub(crate) struct Endpoint {
     backend: Backend,
     role: Role,
     pub(crate) uri: Uri,
@@ -29,29 +29,36 @@ pub(crate) struct End {
 
 /// What a bridge's source or destination talks to: a session of this node, or another broker.
 enum Backend {
-    Local { client: Client, local: Local },
-    Remote(Remote),
+    Local {
+        client: Client,
+        local: SessionAdapter,
+    },
+    Remote(RemoteEndpoint),
 }
 
 /// What is needed to open a bridge's source or destination.
 #[derive(Clone, Copy)]
-pub(crate) struct Dial<'a> {
+pub(crate) struct Connector<'a> {
     pub(crate) context: &'a Rc<Context>,
     /// The bridge's vhost.
     pub(crate) vhost: &'a str,
     /// The user who owns the bridge; `None` if that is an administrator.
-    pub(crate) user: Option<&'a Owner>,
+    pub(crate) owner: Option<&'a BridgeOwner>,
     /// The name under which other brokers list the bridge's connections.
-    pub(crate) name: &'a str,
+    pub(crate) connection_name: &'a str,
 }
 
-impl<'a> Dial<'a> {
-    pub(crate) fn new(context: &'a Rc<Context>, bridge: &'a Bridge, name: &'a str) -> Self {
+impl<'a> Connector<'a> {
+    pub(crate) fn new(
+        context: &'a Rc<Context>,
+        bridge: &'a Bridge,
+        connection_name: &'a str,
+    ) -> Self {
         Self {
             context,
             vhost: &bridge.vhost,
-            user: bridge.user.as_ref(),
-            name,
+            owner: bridge.owner.as_ref(),
+            connection_name,
         }
     }
 
@@ -60,7 +67,7 @@ impl<'a> Dial<'a> {
     ///
     /// # Errors
     /// If no URI works: the error of the last one.
-    pub(crate) async fn open(self, role: Role, uris: &[Uri]) -> Result<End> {
+    pub(crate) async fn open_endpoint(self, role: Role, uris: &[Uri]) -> Result<Endpoint> {
         let mut uris: Vec<&Uri> = uris.iter().collect();
         uris.shuffle(&mut rand::rng());
         let mut failure = Error::new("there is no URI");
@@ -69,14 +76,14 @@ impl<'a> Dial<'a> {
                 Ok(backend) => {
                     let uri = uri.clone();
                     let context = Rc::clone(self.context);
-                    return Ok(End {
+                    return Ok(Endpoint {
                         backend,
                         role,
                         uri,
                         context,
                     });
                 }
-                Err(error) => failure = error.at_end(role, uri),
+                Err(error) => failure = error.at_endpoint(role, uri),
             }
         }
         Err(failure)
@@ -85,15 +92,16 @@ impl<'a> Dial<'a> {
     /// Connects to the URI's broker or, if it has no host, opens a session on this node.
     async fn open_backend(self, uri: &Uri) -> Result<Backend> {
         let shared = &self.context.shared;
-        let owner = self.user.map(Owner::principal);
+        let owner = self.owner.map(BridgeOwner::principal);
         let tenant = owner.as_ref().map(|principal| Tenant {
             principal,
             loopback_users: &shared.limits.loopback_users,
         });
         if !uri.host.is_empty() {
-            let permit = self.context.socket_permit(self.vhost)?;
-            let connection = Box::pin(dial(uri, &self.context.tls, self.name, tenant)).await?;
-            return Ok(Backend::Remote(Remote::start(
+            let permit = self.context.reserve_socket(self.vhost)?;
+            let connection =
+                Box::pin(dial(uri, &self.context.tls, self.connection_name, tenant)).await?;
+            return Ok(Backend::Remote(RemoteEndpoint::start(
                 connection,
                 shared.limits.message_size_max,
                 permit,
@@ -101,16 +109,16 @@ impl<'a> Dial<'a> {
         }
 
         let principal = match tenant {
-            Some(tenant) if acts_as(tenant.principal, uri) => tenant.principal.clone(),
-            None if !uri.has_user => Principal::broker(),
+            Some(tenant) if uri_means_owner(tenant.principal, uri) => tenant.principal.clone(),
+            None if !uri.has_user => Principal::broker_itself(),
             // An administrator may act as any local user without a password.
-            None if !uri.has_password => Principal::local(uri.user.as_str().into()),
+            None if !uri.has_password => Principal::internal_user(uri.user.as_str().into()),
             _ => Box::pin(self.log_in(uri, tenant)).await?,
         };
         let client = Client::open(shared, (principal.into(), LOOPBACK), &uri.vhost, None).await;
         Ok(Backend::Local {
             client: client.map_err(Error::from_refusal)?,
-            local: Local::default(),
+            local: SessionAdapter::default(),
         })
     }
 
@@ -125,18 +133,18 @@ impl<'a> Dial<'a> {
         let shared = &self.context.shared;
         let password = Some(Password(uri.password.clone().into_bytes()));
         let credentials = Credentials {
-            peer: LOOPBACK,
+            client_address: LOOPBACK,
             user: uri.user.clone(),
             password,
-            is_http: false,
+            is_http_api_login: false,
             vhost: None,
             client_id: None,
         };
-        let logins = &shared.limits.logins;
+        let logins = &shared.limits.login_backends;
         let principal = match logins.log_in(shared.metadata.view(), &credentials).await {
             Ok(principal) => principal,
             Err(reason) => {
-                tracing::info!(bridge = self.name, %reason, "the login of a bridge was refused");
+                tracing::info!(bridge = self.connection_name, %reason, "the login of a bridge was refused");
                 let code = ReplyCode::AccessRefused.code();
                 return Err(Error::from_reply(
                     code,
@@ -152,12 +160,12 @@ impl<'a> Dial<'a> {
     }
 }
 
-impl End {
+impl Endpoint {
     pub(crate) fn is_local(&self) -> bool {
         matches!(self.backend, Backend::Local { .. })
     }
 
-    /// The name of the cluster at this end; empty if another broker does not tell it.
+    /// The name of the cluster at this endpoint; empty if another broker does not tell it.
     pub(crate) fn cluster_name(&self) -> String {
         match &self.backend {
             Backend::Local { .. } => self.context.cluster_name(),
@@ -169,7 +177,8 @@ impl End {
         }
     }
 
-    /// Whether the broker at this end announces a capability. This cluster counts as having all.
+    /// Whether the broker at this endpoint announces a capability. This cluster counts as having
+    /// all.
     pub(crate) fn has_capability(&self, name: &str) -> bool {
         let Backend::Remote(remote) = &self.backend else {
             return true;
@@ -194,21 +203,21 @@ impl End {
                 _ => ShortStr::default(),
             }),
         };
-        answer.map_err(|error| error.at_end(self.role, &self.uri))
+        answer.map_err(|error| error.at_endpoint(self.role, &self.uri))
     }
 
     /// Makes a passive declaration, and returns whether its queue or exchange exists.
-    pub(crate) async fn exists(&mut self, declaration: Method) -> Result<bool> {
+    pub(crate) async fn check_exists(&mut self, declaration: Method) -> Result<bool> {
         match self.call(declaration).await {
             Ok(_) => Ok(true),
-            Err(error) if error.is(ReplyCode::NotFound) => Ok(false),
+            Err(error) if error.has_code(ReplyCode::NotFound) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
     /// Sends one AMQP method for each item, in order, with one round trip to another broker for
     /// all. `method` builds the method from an item and the value for its `no_wait` flag.
-    pub(crate) async fn call_all<T>(
+    pub(crate) async fn call_pipelined<T>(
         &mut self,
         items: &[T],
         method: impl Fn(&T, bool) -> Method,
@@ -227,16 +236,16 @@ impl End {
         Ok(())
     }
 
-    /// Makes a remote end take messages with `basic.get` instead of a consumer. A local end ignores
-    /// this.
+    /// Makes a remote endpoint take messages with `basic.get` instead of a consumer. A local
+    /// endpoint ignores this.
     pub(crate) fn use_polling(&self) {
         if let Backend::Remote(remote) = &self.backend {
             remote.use_polling();
         }
     }
 
-    /// Makes a remote end send a method that has no answer once in each `period`. A local end
-    /// ignores this.
+    /// Makes a remote endpoint send a method that has no answer once in each `period`. A local
+    /// endpoint ignores this.
     pub(crate) fn send_periodically(&self, method: Method, period: Duration) {
         if let Backend::Remote(remote) = &self.backend {
             remote.send_periodically(method, period);
@@ -245,18 +254,18 @@ impl End {
 
     /// Waits until this source or destination may have new events, room for publishes, or a
     /// failure.
-    pub(crate) async fn changed(&self) {
+    pub(crate) async fn wait_for_change(&self) {
         match &self.backend {
-            Backend::Local { client, .. } => client.next_turn().await,
-            Backend::Remote(remote) => remote.changed().await,
+            Backend::Local { client, .. } => client.wait_for_next_turn().await,
+            Backend::Remote(remote) => remote.wait_for_change().await,
         }
     }
 
     /// Why the broker blocks publishers, if it does.
     pub(crate) fn blocked_reason(&self) -> Option<String> {
         match &self.backend {
-            Backend::Local { client, .. } => client.alarm().map(str::to_owned),
-            Backend::Remote(remote) => remote.connection().blocked.clone().map(String::from),
+            Backend::Local { client, .. } => client.active_alarm().map(str::to_owned),
+            Backend::Remote(remote) => remote.connection().blocked_reason.clone().map(String::from),
         }
     }
 
@@ -270,33 +279,35 @@ impl End {
                 .map_err(Error::from_refusal),
             Backend::Remote(remote) => remote.close().await,
         };
-        result.map_err(|error| error.at_end(self.role, &self.uri))
+        result.map_err(|error| error.at_endpoint(self.role, &self.uri))
     }
 }
 
-impl Port for End {
+impl Port for Endpoint {
     fn next_event(&mut self) -> Option<Event> {
         match &mut self.backend {
-            Backend::Local { client, local } => client.take(|state| local.next_event(state)),
+            Backend::Local { client, local } => {
+                client.take_from_state(|state| local.next_event(state))
+            }
             Backend::Remote(remote) => remote.next_event(),
         }
     }
 
-    fn check(&self) -> Result<()> {
+    fn check_alive(&self) -> Result<()> {
         let result = match &self.backend {
             Backend::Local { client, local } => match &local.failure {
                 Some(refusal) => Err(Error::from_refusal(refusal.clone())),
-                None => client.check().map_err(Error::from_refusal),
+                None => client.check_failure().map_err(Error::from_refusal),
             },
-            Backend::Remote(remote) => remote.check(),
+            Backend::Remote(remote) => remote.check_alive(),
         };
-        result.map_err(|error| error.at_end(self.role, &self.uri))
+        result.map_err(|error| error.at_endpoint(self.role, &self.uri))
     }
 
     fn send(&mut self, command: Command) {
         match &mut self.backend {
             Backend::Local { client, local } => {
-                if let Err(refusal) = client.update(|state| local.send(state, command)) {
+                if let Err(refusal) = client.update_state(|state| local.send(state, command)) {
                     local.failure.get_or_insert(refusal);
                 }
             }
@@ -310,32 +321,33 @@ impl Port for End {
 
     fn has_room(&self, message: &Message) -> bool {
         match &self.backend {
-            Backend::Local { client, .. } => client.has_room(message.len()) == Ok(true),
+            Backend::Local { client, .. } => client.try_reserve_room(message.len()) == Ok(true),
             Backend::Remote(remote) => remote.has_room(),
         }
     }
 
-    fn publish(&mut self, message: &mut Message, queues: Queues) -> Result<()> {
+    fn publish(&mut self, message: &mut Message, queues: QueueFilter) -> Result<()> {
         match &mut self.backend {
             Backend::Local { client, local } => {
                 // Consumers get the properties in one frame. Headers grow with each hop.
                 let len = message.properties.len();
                 let max = self.context.shared.limits.frame_max;
-                if message.sections.is_none() && len > max as usize {
+                if message.amqp10_sections.is_none() && len > max as usize {
                     let text = format!(
                         "a message's properties have {len} bytes, more than frame_max ({max})"
                     );
-                    return Err(Error::new(text).at_end(self.role, &self.uri));
+                    return Err(Error::new(text).at_endpoint(self.role, &self.uri));
                 }
-                let published = client.update(|state| local.publish(state, message, queues));
-                published
-                    .map_err(|refusal| Error::from_refusal(refusal).at_end(self.role, &self.uri))
+                let published = client.update_state(|state| local.publish(state, message, queues));
+                published.map_err(|refusal| {
+                    Error::from_refusal(refusal).at_endpoint(self.role, &self.uri)
+                })
             }
             Backend::Remote(remote) => remote.publish(message),
         }
     }
 
-    fn view(&self) -> Option<&View> {
+    fn local_metadata(&self) -> Option<&View> {
         self.is_local().then(|| self.context.shared.metadata.view())
     }
 }
@@ -343,8 +355,8 @@ impl Port for End {
 /// Performs an AMQP method in a session of this node. Returns the name of a declared queue; for
 /// other methods, an empty name.
 async fn call_session(client: &mut Client, method: &Method) -> Result<ShortStr, Refusal> {
-    match client.ask(session_request(method)).await? {
-        Answer::Queue { name, .. } => Ok(ShortStr::cut(&name)),
+    match client.request(to_session_request(method)).await? {
+        Answer::Queue { name, .. } => Ok(ShortStr::truncated(&name)),
         _ => Ok(ShortStr::default()),
     }
 }
@@ -353,7 +365,7 @@ async fn call_session(client: &mut Client, method: &Method) -> Result<ShortStr, 
 ///
 /// # Panics
 /// If the method is not one that bridges use.
-fn session_request(method: &Method) -> Request<'_> {
+fn to_session_request(method: &Method) -> Request<'_> {
     match method {
         Method::QueueDeclare {
             queue,
@@ -361,7 +373,7 @@ fn session_request(method: &Method) -> Request<'_> {
             ..
         } => Request::InspectQueue {
             name: queue,
-            is_counted: true,
+            wants_counts: true,
         },
         &Method::QueueDeclare {
             ref queue,
@@ -371,7 +383,7 @@ fn session_request(method: &Method) -> Request<'_> {
             ref arguments,
             ..
         } => {
-            let new = NewQueue {
+            let new = QueueDeclaration {
                 name: queue,
                 durable,
                 exclusive,
@@ -380,7 +392,7 @@ fn session_request(method: &Method) -> Request<'_> {
             };
             Request::DeclareQueue {
                 new,
-                is_counted: true,
+                wants_counts: true,
             }
         }
         Method::QueueBind {
@@ -396,14 +408,14 @@ fn session_request(method: &Method) -> Request<'_> {
             routing_key,
             arguments,
         } => {
-            let is_bound = matches!(method, Method::QueueBind { .. });
+            let should_exist = matches!(method, Method::QueueBind { .. });
             let destination = Destination::Queue(queue.as_str().into());
-            Request::Bind {
+            Request::SetBinding {
                 source: exchange,
                 destination,
                 key: routing_key,
                 arguments,
-                is_bound,
+                should_exist,
             }
         }
         &Method::QueueDelete {
@@ -433,7 +445,7 @@ fn session_request(method: &Method) -> Request<'_> {
             ref arguments,
             ..
         } => {
-            let new = NewExchange {
+            let new = ExchangeDeclaration {
                 name: exchange,
                 kind,
                 durable,
@@ -458,13 +470,13 @@ fn session_request(method: &Method) -> Request<'_> {
             ..
         } => {
             let destination = Destination::Exchange(destination.as_str().into());
-            let is_bound = matches!(method, Method::ExchangeBind { .. });
-            Request::Bind {
+            let should_exist = matches!(method, Method::ExchangeBind { .. });
+            Request::SetBinding {
                 source,
                 destination,
                 key: routing_key,
                 arguments,
-                is_bound,
+                should_exist,
             }
         }
         &Method::ExchangeDelete {
@@ -475,7 +487,7 @@ fn session_request(method: &Method) -> Request<'_> {
             name: exchange,
             if_unused,
         },
-        Method::ConfirmSelect { .. } => Request::UseConfirms,
+        Method::ConfirmSelect { .. } => Request::EnableConfirms,
         other => unreachable!("no bridge calls {}", other.name()),
     }
 }

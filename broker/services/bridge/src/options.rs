@@ -8,11 +8,11 @@ use warren_proto::tls::Settings;
 pub(crate) const FRAME_MAX: u32 = 8 << 20;
 
 /// The values in a URI's query, or RabbitMQ's defaults.
-pub(crate) struct Options {
+pub(crate) struct UriOptions {
     pub(crate) tuning: Tuning,
-    pub(crate) timeout_ms: u64,
+    pub(crate) connection_timeout_ms: u64,
     /// SASL mechanisms, the preferred one first.
-    pub(crate) mechanisms: Vec<&'static str>,
+    pub(crate) sasl_mechanisms: Vec<&'static str>,
 }
 
 /// Why the query of a URI is invalid.
@@ -27,21 +27,21 @@ pub(crate) enum InvalidOption {
     Tls(String),
 }
 
-impl Options {
+impl UriOptions {
     /// Reads the options from a URI's query. Unknown keys are ignored.
     ///
     /// # Errors
     /// If a known key has an invalid value.
     pub(crate) fn from_uri(uri: &Uri) -> Result<Self, InvalidOption> {
-        let mechanisms = read_mechanisms(uri)?;
+        let sasl_mechanisms = read_mechanisms(uri)?;
         if uri.is_tls
-            && let Err(error) = Settings::default().with_query(&uri.query)
+            && let Err(error) = Settings::default().with_uri_query(&uri.query)
         {
             return Err(InvalidOption::Tls(error.to_string()));
         }
 
         let heartbeat_s = read_number(uri, "heartbeat", 10)?;
-        let timeout_ms = read_number(uri, "connection_timeout", 60_000)?;
+        let connection_timeout_ms = read_number(uri, "connection_timeout", 60_000)?;
         let channel_max = read_number(uri, "channel_max", 0)?;
         let frame_max = match u32::try_from(read_number(uri, "frame_max", 0)?) {
             Ok(frame_max @ 1..FRAME_MAX) => frame_max,
@@ -54,15 +54,15 @@ impl Options {
         };
         Ok(Self {
             tuning,
-            timeout_ms,
-            mechanisms,
+            connection_timeout_ms,
+            sasl_mechanisms,
         })
     }
 }
 
 /// Reads a numeric option from a URI's query. A negative number counts as 0.
 fn read_number(uri: &Uri, key: &'static str, default: u64) -> Result<u64, InvalidOption> {
-    let Some(text) = uri.option(key) else {
+    let Some(text) = uri.query_value(key) else {
         return Ok(default);
     };
     let number: i64 = text.parse().map_err(|_| InvalidOption::Number(key))?;

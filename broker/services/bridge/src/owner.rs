@@ -1,6 +1,6 @@
-//! What a *tenant*, a user who is no administrator, may put into a shovel or an upstream, and for
-//! how long its bridge runs. The tenant is then the bridge's *owner*, whose permissions limit the
-//! bridge.
+//! Permission checks for the bridges of a *tenant*, a user who is no administrator. They limit what
+//! the tenant may put into a shovel or an upstream, and stop its bridge when it loses access to the
+//! vhost. The tenant is the bridge's *owner*.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -8,12 +8,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use warren_codec::amqp091::ReplyCode;
 use warren_codec::uri::Uri;
-use warren_machines::auth::{BackendKind, Caller, Denial, Owner, Principal, Question};
+use warren_machines::auth::{
+    BackendKind, BridgeOwner, DenialReason, HttpCaller, PermissionCheck, Principal,
+};
 use warren_machines::metadata::{Access, Parameter, View};
-use warren_session::logins::{Logins, Trace};
-use warren_session::session::host::Shared;
+use warren_session::logins::{LoginBackends, LoginTrace};
+use warren_session::session::host::NodeServices;
 
-use crate::definition::{Bridge, UPSTREAM, ends};
+use crate::definition::{Bridge, UPSTREAM_COMPONENT, endpoints_of};
 use crate::port::Error;
 
 /// The client address with which bridges log in to this cluster, and under which their sessions are
@@ -25,15 +27,15 @@ const FILE_OPTIONS: [&str; 3] = ["cacertfile", "certfile", "keyfile"];
 
 /// The timeout for all permission checks of one parameter: a little more than a login backend has
 /// for one check by default.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const PERMISSION_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often the access of a bridge's user to the bridge's vhost is checked again. The node's cache
 /// spares the login backend most of these checks.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Whether a local URI stands for the user who owns the bridge, so that no login is needed. It does
 /// if it names no user, or the owner without a password.
-pub(crate) fn acts_as(owner: &Principal, uri: &Uri) -> bool {
+pub(crate) fn uri_means_owner(owner: &Principal, uri: &Uri) -> bool {
     !uri.has_user || (!uri.has_password && owner.name.as_str() == uri.user)
 }
 
@@ -57,22 +59,22 @@ enum Refusal {
 
 /// Checks whether a user who is no administrator may set a bridge's parameter. Returns a line for
 /// each reason against it.
-pub async fn refusals(
-    logins: &Logins,
+pub async fn parameter_refusals(
+    logins: &LoginBackends,
     view: &View,
     parameter: &Parameter,
-    tenant: &Caller,
+    tenant: &HttpCaller,
 ) -> Vec<String> {
     // The permissions are checked as they will be for the running bridge, without the user's
     // password.
-    let owner = Owner::of(&tenant.principal).principal();
-    let check = PermissionCheck {
+    let owner = BridgeOwner::from_principal(&tenant.principal).principal();
+    let check = ParameterAuthorizer {
         logins,
         view,
         owner,
-        vhost_question: Question::Vhost(tenant.peer),
+        vhost_check: PermissionCheck::Vhost(tenant.client_address),
     };
-    match tokio::time::timeout(TIMEOUT, check.check_parameter(parameter)).await {
+    match tokio::time::timeout(PERMISSION_CHECK_TIMEOUT, check.check_parameter(parameter)).await {
         Ok(refusals) => refusals.iter().map(Refusal::to_string).collect(),
         Err(_) => vec!["the login backend has not answered in time".to_owned()],
     }
@@ -80,30 +82,30 @@ pub async fn refusals(
 
 /// Asks the login backends whether a user who is no administrator has the permissions that its
 /// bridge will need.
-struct PermissionCheck<'a> {
-    logins: &'a Logins,
+struct ParameterAuthorizer<'a> {
+    logins: &'a LoginBackends,
     view: &'a View,
     owner: Principal,
     /// The check for access to a virtual host, with the address from which the user sets the
     /// parameter.
-    vhost_question: Question,
+    vhost_check: PermissionCheck,
 }
 
-impl PermissionCheck<'_> {
+impl ParameterAuthorizer<'_> {
     /// Checks all URIs of a parameter and, for an upstream, the access to its own vhost.
     async fn check_parameter(&self, parameter: &Parameter) -> Vec<Refusal> {
         let mut refusals = Vec::new();
-        if parameter.component == UPSTREAM {
+        if parameter.component == UPSTREAM_COMPONENT {
             let answer = self
-                .ask(&self.owner, &parameter.vhost, &self.vhost_question)
+                .check_permission(&self.owner, &parameter.vhost, &self.vhost_check)
                 .await;
             if let Err(refusal) = answer {
                 refusals.push(refusal);
             }
         }
-        for end in ends(parameter) {
+        for end in endpoints_of(parameter) {
             for uri in &end.uris {
-                if let Err(refusal) = self.check_uri(uri, end.permission.as_ref()).await {
+                if let Err(refusal) = self.check_uri(uri, end.required_permission.as_ref()).await {
                     refusals.push(refusal);
                 }
             }
@@ -113,10 +115,14 @@ impl PermissionCheck<'_> {
 
     /// Checks that the user who sets the parameter may use a URI, and that the user of a local URI
     /// has the `permission`.
-    async fn check_uri(&self, uri: &Uri, permission: Option<&Question>) -> Result<(), Refusal> {
+    async fn check_uri(
+        &self,
+        uri: &Uri,
+        permission: Option<&PermissionCheck>,
+    ) -> Result<(), Refusal> {
         for key in FILE_OPTIONS {
-            if uri.option(key).is_some() {
-                let uri = uri.shown.clone();
+            if uri.query_value(key).is_some() {
+                let uri = uri.redacted.clone();
                 return Err(Refusal::FileOption { key, uri });
             }
         }
@@ -125,49 +131,51 @@ impl PermissionCheck<'_> {
             return Ok(());
         }
 
-        if acts_as(&self.owner, uri) {
-            self.ask(&self.owner, &uri.vhost, &self.vhost_question)
+        if uri_means_owner(&self.owner, uri) {
+            self.check_permission(&self.owner, &uri.vhost, &self.vhost_check)
                 .await?;
             if let Some(permission) = permission {
-                self.ask(&self.owner, &uri.vhost, permission).await?;
+                self.check_permission(&self.owner, &uri.vhost, permission)
+                    .await?;
             }
         } else if self.logins.chain == [BackendKind::Internal.into()] {
             // With other backends, only the login tells who the URI's user is. That user's further
             // permissions are not disclosed to somebody who may not know the password.
-            let user = Principal::local(uri.user.as_str().into());
-            self.ask(&user, &uri.vhost, &self.vhost_question).await?;
+            let user = Principal::internal_user(uri.user.as_str().into());
+            self.check_permission(&user, &uri.vhost, &self.vhost_check)
+                .await?;
         }
         Ok(())
     }
 
     /// Asks the login backends for one permission.
-    async fn ask(
+    async fn check_permission(
         &self,
         principal: &Principal,
         vhost: &str,
-        question: &Question,
+        check: &PermissionCheck,
     ) -> Result<(), Refusal> {
-        let trace = Trace::default();
-        let borrowed = question.map(String::as_str);
+        let trace = LoginTrace::default();
+        let borrowed = check.map_names(String::as_str);
         let answer = self
             .logins
-            .ask(self.view, principal, vhost, borrowed, &trace)
+            .check_permission(self.view, principal, vhost, borrowed, &trace)
             .await;
         let Err(denial) = answer else {
             return Ok(());
         };
 
         let user = principal.name.to_string();
-        if let Denial::Failed(reason) = denial {
+        if let DenialReason::NoUsableAnswer(reason) = denial {
             tracing::warn!(%user, %reason, "the permissions for a bridge cannot be checked");
             return Err(Refusal::BackendFailed { user });
         }
         let vhost = vhost.to_owned();
-        Err(match question {
-            Question::Vhost(_) => Refusal::NoVhostAccess { user, vhost },
-            Question::Queue(access, name)
-            | Question::Exchange(access, name)
-            | Question::Topic(access, name, _) => Refusal::NoPermission {
+        Err(match check {
+            PermissionCheck::Vhost(_) => Refusal::NoVhostAccess { user, vhost },
+            PermissionCheck::Queue(access, name)
+            | PermissionCheck::Exchange(access, name)
+            | PermissionCheck::Topic(access, name, _) => Refusal::NoPermission {
                 access: *access,
                 name: name.clone(),
                 vhost,
@@ -177,23 +185,24 @@ impl PermissionCheck<'_> {
     }
 }
 
-/// Keeps checking that the user who owns a bridge may enter the bridge's vhost. Unless that is an
-/// administrator, the bridge runs only while that is so, whichever users its URIs name.
-pub(crate) struct OwnerAccess<'a> {
-    shared: &'a Shared,
+/// Checks periodically that the user who owns a bridge still has access to the bridge's vhost. The
+/// bridge fails without that access, even if its URIs name other users. An administrator's bridge
+/// is not checked.
+pub(crate) struct OwnerAccessMonitor<'a> {
+    shared: &'a NodeServices,
     vhost: &'a str,
     /// `None` for an administrator's bridge, which needs no check.
     owner: Option<Principal>,
-    renewed_at: Instant,
+    last_granted_at: Instant,
 }
 
-impl<'a> OwnerAccess<'a> {
-    pub(crate) fn new(shared: &'a Shared, bridge: &'a Bridge) -> Self {
+impl<'a> OwnerAccessMonitor<'a> {
+    pub(crate) fn new(shared: &'a NodeServices, bridge: &'a Bridge) -> Self {
         Self {
             shared,
             vhost: &bridge.vhost,
-            owner: bridge.user.as_ref().map(Owner::principal),
-            renewed_at: Instant::now(),
+            owner: bridge.owner.as_ref().map(BridgeOwner::principal),
+            last_granted_at: Instant::now(),
         }
     }
 
@@ -202,28 +211,29 @@ impl<'a> OwnerAccess<'a> {
     /// # Errors
     /// If the owner has lost the permission, its credential has expired, or its login backend has
     /// not answered for longer than the grace period.
-    pub(crate) async fn renew(&mut self) -> Result<(), Error> {
+    pub(crate) async fn check_access(&mut self) -> Result<(), Error> {
         let Some(owner) = &self.owner else {
             return Ok(());
         };
         let limits = &self.shared.limits;
         let view = self.shared.metadata.view();
-        let question = Question::Vhost(LOOPBACK);
-        let trace = Trace::default();
+        let question = PermissionCheck::Vhost(LOOPBACK);
+        let trace = LoginTrace::default();
         let answer = limits
-            .logins
-            .ask(view, owner, self.vhost, question, &trace)
+            .login_backends
+            .check_permission(view, owner, self.vhost, question, &trace)
             .await;
 
-        let is_in_grace = self.renewed_at.elapsed().as_millis() < limits.logins.grace_ms.into();
+        let is_in_grace = self.last_granted_at.elapsed().as_millis()
+            < limits.login_backends.outage_grace_ms.into();
         let reason = match answer {
-            _ if owner.has_expired((limits.wall_ms)()) => "credential expired",
+            _ if owner.has_expired((limits.wall_clock_ms)()) => "credential expired",
             Ok(()) => {
-                self.renewed_at = Instant::now();
+                self.last_granted_at = Instant::now();
                 return Ok(());
             }
-            Err(Denial::Failed(_)) if is_in_grace => return Ok(()),
-            Err(Denial::Failed(_)) => "its backend gives no answer",
+            Err(DenialReason::NoUsableAnswer(_)) if is_in_grace => return Ok(()),
+            Err(DenialReason::NoUsableAnswer(_)) => "its backend gives no answer",
             Err(_) => "it has no permission",
         };
         let text = format!(
@@ -238,10 +248,10 @@ impl<'a> OwnerAccess<'a> {
 
     /// Checks periodically that the user who owns the bridge may enter its vhost, and returns the
     /// first error. Never returns for an administrator's bridge.
-    pub(crate) async fn wait_until_lost(&mut self) -> Error {
+    pub(crate) async fn wait_until_access_lost(&mut self) -> Error {
         while self.owner.is_some() {
-            tokio::time::sleep(RENEWAL_INTERVAL).await;
-            if let Err(error) = self.renew().await {
+            tokio::time::sleep(ACCESS_RECHECK_INTERVAL).await;
+            if let Err(error) = self.check_access().await {
                 return error;
             }
         }

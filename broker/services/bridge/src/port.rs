@@ -1,27 +1,27 @@
-//! The commands, events and messages between a *pump*, which moves a bridge's messages, and its two
-//! *ends*, the source and the destination.
+//! The commands, events and messages between a *forwarder*, which moves a bridge's messages, and
+//! its two *endpoints*, the source and the destination.
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use warren_client::Error as ClientError;
-use warren_codec::amqp091::{Fault, ReplyCode, ShortStr, Table, Value};
+use warren_codec::amqp091::{Exception, ReplyCode, ShortStr, Table, Value};
 use warren_codec::uri::Uri;
 use warren_machines::metadata::View;
-use warren_model::types::properties::{raw_ids, with_replaced};
+use warren_model::types::properties::{find_raw_ids, with_properties_replaced};
 use warren_model::types::{Properties, peek_properties, with_headers};
 use warren_proto::queue::{BridgeNote, LeaseHolder};
-use warren_proto::record::Origin;
-use warren_session::internal::Queues;
+use warren_proto::record::MessageOrigin;
+use warren_session::internal::QueueFilter;
 use warren_session::session::{NackCause, Refusal};
 
-pub use self::local::Local;
+pub use self::local::SessionAdapter;
 
 mod local;
 
-/// The reply code of an error that comes from no broker.
-const NO_CODE: u16 = 0;
+/// The reply code of an error that was not reported by a broker.
+const NO_REPLY_CODE: u16 = 0;
 /// Stands in place of a reply code if a delivery cannot be decoded.
-const UNREADABLE: u16 = 1;
+const UNDECODABLE_DELIVERY_CODE: u16 = 1;
 
 /// The non-blocking interface to a bridge's source or destination. No method waits, and the broker
 /// there gets commands and publishes in their order.
@@ -30,9 +30,9 @@ pub trait Port {
     fn next_event(&mut self) -> Option<Event>;
 
     /// Returns the error with which this source or destination has failed, if it has.
-    fn check(&self) -> Result<()>;
+    fn check_alive(&self) -> Result<()>;
 
-    /// Sends a command to the source. A failure shows in [`Port::check`].
+    /// Sends a command to the source. A failure shows in [`Port::check_alive`].
     fn send(&mut self, command: Command);
 
     /// Whether [`Command::Consume`] with a new tag also ends the present consumer, once the new one
@@ -46,32 +46,34 @@ pub trait Port {
     fn has_room(&self, message: &Message) -> bool;
 
     /// Publishes a message to those of its queues that `queues` allows. `queues` only names queues
-    /// that this end has named in [`Event::Missed`]. The publishes' sequence numbers start at 1.
-    fn publish(&mut self, message: &mut Message, queues: Queues) -> Result<()>;
+    /// that this endpoint has named in [`Event::NotEnqueued`]. The publishes' sequence numbers
+    /// start at 1.
+    fn publish(&mut self, message: &mut Message, queues: QueueFilter) -> Result<()>;
 
-    /// The metadata that a local end routes with; `None` for an end in another broker.
-    fn view(&self) -> Option<&View>;
+    /// This node's view of the metadata, with which a local endpoint routes; `None` for an endpoint
+    /// in another broker.
+    fn local_metadata(&self) -> Option<&View>;
 }
 
-/// What a bridge tells its source. `Consume`, `Cancel` and `Count` get an [`Event::Answered`], and
-/// only one of them may be unanswered at a time.
+/// What a bridge tells its source. `Consume`, `Cancel` and `QueryQueueCounts` get an
+/// [`Event::RequestAnswered`], and only one of them may be unanswered at a time.
 #[derive(Debug)]
 pub enum Command {
-    Consume(Consumer),
+    Consume(ConsumerSettings),
     /// Ends the consumer with this tag. The deliveries that are on their way still arrive.
     Cancel(ShortStr),
     /// Asks for a queue's counts. The answer also shows that the earlier acknowledgements have
     /// arrived.
-    Count(ShortStr),
+    QueryQueueCounts(ShortStr),
     /// Acknowledges a delivery tag and, if the flag is set, all earlier ones.
     Ack(u64, bool),
     /// Requeues this delivery and all earlier ones, without using up their delivery limits.
-    GiveBack(u64),
+    RequeueThrough(u64),
 }
 
 /// The settings of a consumer that a source is to start.
 #[derive(Clone, Debug, Default)]
-pub struct Consumer {
+pub struct ConsumerSettings {
     pub queue: ShortStr,
     pub tag: ShortStr,
     pub arguments: Table,
@@ -79,7 +81,7 @@ pub struct Consumer {
     pub prefetch: u16,
     /// The bridge's lease, by which a local source queue shuts out the nodes that ran the bridge
     /// before.
-    pub holder: Option<LeaseHolder>,
+    pub lease_holder: Option<LeaseHolder>,
 }
 
 /// What a bridge's source or destination reports to the bridge.
@@ -92,7 +94,8 @@ pub enum Event {
     Delivered(Message),
     /// A delivery with a body of this size, which is more than this node accepts.
     Oversized(u64),
-    /// The source has answered a command. The counts are 0 unless it was [`Command::Count`].
+    /// The source has answered a command. The counts are 0 unless it was
+    /// [`Command::QueryQueueCounts`].
     Answered {
         ready: u64,
         consumers: u64,
@@ -105,12 +108,12 @@ pub enum Event {
     /// No queue has taken one of the unconfirmed messages. Precedes that message's confirm.
     Returned,
     /// A local queue has not taken the publish with this sequence number. Precedes its confirm.
-    Missed(u64, NackCause),
+    NotEnqueued(u64, NackCause),
 }
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Which end of a bridge is meant. A federation link's ends have names of their own.
+/// Which endpoint of a bridge is meant. A federation link's endpoints have names of their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     Source,
@@ -122,11 +125,11 @@ pub(crate) enum Role {
 /// Why a bridge's source or destination has failed.
 #[derive(Clone, Debug)]
 pub struct Error {
-    /// The broker's reply code, or [`NO_CODE`], or [`UNREADABLE`].
-    code: u16,
+    /// The broker's reply code, or [`NO_REPLY_CODE`], or [`UNDECODABLE_DELIVERY_CODE`].
+    reply_code: u16,
     /// Whether the broker has cancelled the consumer.
-    is_cancelled: bool,
-    /// The end that has failed, if that is known.
+    is_consumer_cancelled: bool,
+    /// The endpoint that has failed, if that is known.
     role: Option<Role>,
     pub text: String,
 }
@@ -134,8 +137,8 @@ pub struct Error {
 impl Error {
     pub(crate) fn new(text: impl Into<String>) -> Self {
         Self {
-            code: NO_CODE,
-            is_cancelled: false,
+            reply_code: NO_REPLY_CODE,
+            is_consumer_cancelled: false,
             role: None,
             text: text.into(),
         }
@@ -144,22 +147,22 @@ impl Error {
     /// Marks the error as that of a delivery which cannot be decoded.
     pub(crate) fn mark_undecodable(self) -> Self {
         Self {
-            code: UNREADABLE,
+            reply_code: UNDECODABLE_DELIVERY_CODE,
             ..self
         }
     }
 
     /// The error for a broker's reply code and reply text.
-    pub(crate) fn from_reply(code: u16, text: &str) -> Self {
+    pub(crate) fn from_reply(reply_code: u16, text: &str) -> Self {
         Self {
-            code,
-            ..Self::new(format!("{code} {text}"))
+            reply_code,
+            ..Self::new(format!("{reply_code} {text}"))
         }
     }
 
     /// The error for a refusal by a session of this node, worded as an AMQP client would get it.
     pub fn from_refusal(refusal: Refusal) -> Self {
-        let fault = Fault::from(refusal);
+        let fault = Exception::from(refusal);
         Self::from_reply(fault.code.code(), &fault.reply_text())
     }
 
@@ -169,13 +172,13 @@ impl Error {
             ClientError::ConnectionClosed(code, text) | ClientError::ChannelClosed(code, text) => {
                 Self::from_reply(code, &text)
             }
-            ClientError::Cancelled(_) => Self {
-                is_cancelled: true,
+            ClientError::ConsumerCancelled(_) => Self {
+                is_consumer_cancelled: true,
                 ..Self::new("the consumer was cancelled: its queue may be deleted")
             },
-            ClientError::Delivery(..) => Self::new(error.to_string()).mark_undecodable(),
-            ClientError::Closed => Self::new("the connection was closed"),
-            ClientError::Silent { .. } => Self::new("missed heartbeats"),
+            ClientError::MalformedDelivery(..) => Self::new(error.to_string()).mark_undecodable(),
+            ClientError::ClosedWithoutReason => Self::new("the connection was closed"),
+            ClientError::TimedOut { .. } => Self::new("missed heartbeats"),
             other => std::error::Error::source(&other).unwrap_or(&other).into(),
         }
     }
@@ -183,8 +186,10 @@ impl Error {
     /// The error for a failure during the handshake, when the peer may be no broker at all.
     pub(crate) fn from_handshake(error: ClientError) -> Self {
         match error {
-            ClientError::Frame(_) => Self::new("the peer does not speak AMQP 0-9-1 on this port"),
-            ClientError::Closed => {
+            ClientError::MalformedFrame(_) => {
+                Self::new("the peer does not speak AMQP 0-9-1 on this port")
+            }
+            ClientError::ClosedWithoutReason => {
                 Self::new("the peer has closed the connection during the handshake")
             }
             other => Self::from_client(other),
@@ -192,25 +197,27 @@ impl Error {
     }
 
     /// Whether a broker has answered with this reply code.
-    pub(crate) fn is(&self, code: ReplyCode) -> bool {
-        self.code == code.code()
+    pub(crate) fn has_code(&self, code: ReplyCode) -> bool {
+        self.reply_code == code.code()
     }
 
     /// Whether a queue seems to be deleted. RabbitMQ has the same code if the queue's node is down,
     /// so only its reply text tells.
     pub(crate) fn is_queue_gone(&self) -> bool {
-        self.is_cancelled || (self.is(ReplyCode::NotFound) && self.text.contains("no queue"))
+        self.is_consumer_cancelled
+            || (self.has_code(ReplyCode::NotFound) && self.text.contains("no queue"))
     }
 
     /// Whether a broker has refused a declaration because the queue exists with other settings.
     /// Only its reply text tells that from other failed preconditions.
     pub(crate) fn is_inequivalent_declaration(&self) -> bool {
-        self.is(ReplyCode::PreconditionFailed) && self.text.contains("inequivalent")
+        self.has_code(ReplyCode::PreconditionFailed) && self.text.contains("inequivalent")
     }
 
-    /// Whether a message of the source will make each further attempt fail too.
+    /// Whether the error is caused by a message of the source that is undecodable or too large.
+    /// Each further connection attempt would then fail on the same message.
     pub(crate) fn is_caused_by_message(&self) -> bool {
-        self.code == UNREADABLE || self.is(ReplyCode::ContentTooLarge)
+        self.reply_code == UNDECODABLE_DELIVERY_CODE || self.has_code(ReplyCode::ContentTooLarge)
     }
 
     /// Whether the error comes from a shovel's source.
@@ -218,8 +225,8 @@ impl Error {
         self.role == Some(Role::Source)
     }
 
-    /// Attributes the error to the end with this role and URI, and begins its text with both.
-    pub(crate) fn at_end(mut self, role: Role, uri: &Uri) -> Self {
+    /// Attributes the error to the endpoint with this role and URI, and begins its text with both.
+    pub(crate) fn at_endpoint(mut self, role: Role, uri: &Uri) -> Self {
         let name = match role {
             Role::Source => "source",
             Role::Destination => "destination",
@@ -227,7 +234,7 @@ impl Error {
             Role::Downstream => "downstream",
         };
         self.role = Some(role);
-        self.with_label(&format!("{name} {}", uri.shown))
+        self.with_label(&format!("{name} {}", uri.redacted))
     }
 
     /// Puts a label in front of the text that says where the error has occurred.
@@ -243,7 +250,7 @@ impl<E: std::error::Error> From<E> for Error {
     }
 }
 
-/// A message on its way through a bridge.
+/// A message that a bridge has taken from its source.
 #[derive(Clone, Debug, Default)]
 pub struct Message {
     /// Its delivery tag at the source. Later deliveries have greater tags.
@@ -257,13 +264,13 @@ pub struct Message {
     pub properties: Bytes,
     pub body: Bytes,
     /// The unedited message in AMQP 1.0's encoding, if it was published so in this cluster.
-    pub(crate) sections: Option<Bytes>,
+    pub(crate) amqp10_sections: Option<Bytes>,
     /// Whether the destination may already have the message.
-    pub is_repeat: bool,
+    pub may_be_duplicate: bool,
     /// Identifies a message of this cluster, so that its queues here take it only once.
-    pub origin: Option<Origin>,
+    pub origin: Option<MessageOrigin>,
     /// Hints for the message's queues. Only a local destination gets them.
-    pub(crate) note: Option<Box<BridgeNote>>,
+    pub(crate) queue_hints: Option<Box<BridgeNote>>,
 }
 
 impl Message {
@@ -305,7 +312,7 @@ impl Message {
         };
 
         let mut hasher = Sha256::new_with_prefix(stable.to_bytes());
-        let ids = raw_ids(&self.properties);
+        let ids = find_raw_ids(&self.properties);
         for id in [ids.message_id, ids.correlation_id] {
             let id = id.unwrap_or_default();
             hasher.update((id.len() as u64).to_le_bytes());
@@ -318,8 +325,9 @@ impl Message {
         ))
     }
 
-    /// Whether the message may have this header. Decodes nothing.
-    pub(crate) fn may_have(&self, header: &str) -> bool {
+    /// A cheap test for a header, which searches the encoded properties for its name. False means
+    /// that the message certainly lacks the header.
+    pub(crate) fn may_have_header(&self, header: &str) -> bool {
         self.properties
             .windows(header.len())
             .any(|window| window == header.as_bytes())
@@ -328,24 +336,24 @@ impl Message {
     /// Addresses a message from the queue `source` to `queue`, through the default exchange. A
     /// local queue still dead-letters it by its original exchange and routing keys, unless those
     /// only named the queue `source`.
-    pub(crate) fn readdress(&mut self, source: &str, queue: &ShortStr) -> Result<()> {
+    pub(crate) fn redirect_to_queue(&mut self, source: &str, queue: &ShortStr) -> Result<()> {
         let exchange = std::mem::take(&mut self.exchange);
         let routing_key = std::mem::replace(&mut self.routing_key, queue.clone());
-        let copies = if self.may_have("CC") {
+        let copies = if self.may_have_header("CC") {
             self.headers()?.remove("CC")
         } else {
             None
         };
         let only_named_source = exchange.is_empty() && *routing_key == *source && copies.is_none();
         if !only_named_source {
-            self.note_address(&exchange, &routing_key, copies.as_ref());
+            self.record_original_address(&exchange, &routing_key, copies.as_ref());
         }
         Ok(())
     }
 
     /// Records the exchange and the routing keys by which a local queue is to dead-letter the
     /// message. `copies` is the value of its `CC` header, with further routing keys.
-    pub(crate) fn note_address(
+    pub(crate) fn record_original_address(
         &mut self,
         exchange: &str,
         routing_key: &str,
@@ -356,12 +364,12 @@ impl Message {
             .unwrap_or_default()
             .iter()
             .filter_map(Value::as_str);
-        let note = self.note.get_or_insert_default();
-        note.exchange = ShortStr::cut(exchange).into();
+        let note = self.queue_hints.get_or_insert_default();
+        note.exchange = ShortStr::truncated(exchange).into();
         note.routing_keys = [routing_key]
             .into_iter()
             .chain(copies)
-            .map(|key| ShortStr::cut(key).into())
+            .map(|key| ShortStr::truncated(key).into())
             .collect();
     }
 
@@ -371,7 +379,7 @@ impl Message {
         let mut headers = self.headers()?;
         let result = edit(&mut headers);
         self.properties = with_headers(&self.properties, Some(&headers), true)?;
-        self.sections = None;
+        self.amqp10_sections = None;
         Ok(result)
     }
 
@@ -382,15 +390,15 @@ impl Message {
         replacements: &Bytes,
         keep_user_id: bool,
     ) -> Result<()> {
-        self.properties = with_replaced(&self.properties, replacements, keep_user_id)?;
-        self.sections = None;
+        self.properties = with_properties_replaced(&self.properties, replacements, keep_user_id)?;
+        self.amqp10_sections = None;
         Ok(())
     }
 }
 
 /// Puts `entry` first in the array that the header or argument `name` has in `table`. Creates the
 /// array if it is missing.
-pub(crate) fn prepend(table: &mut Table, name: &'static str, entry: Table) {
+pub(crate) fn prepend_to_array(table: &mut Table, name: &'static str, entry: Table) {
     let earlier = table
         .get(name)
         .and_then(Value::as_array)

@@ -1,7 +1,7 @@
-//! A bridge's source or destination (an *end*) that is in another broker.
+//! A bridge's source or destination (an *endpoint*) that is in another broker.
 //!
 //! The bridge appends frames to the connection's output and takes events from a list. A task does
-//! the IO, so that heartbeats go on while the bridge waits for the bridge's other end.
+//! the IO, so that heartbeats go on while the bridge waits for the bridge's other endpoint.
 
 use std::cell::{Ref, RefCell};
 use std::collections::VecDeque;
@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::{sleep, sleep_until, timeout};
-use warren_client::{self as client, CHANNEL, Connection, methods};
+use warren_client::{self as client, CHANNEL_NUMBER, Connection, methods};
 use warren_codec::amqp091::{Method, ShortStr, put_content};
 
-pub use self::dial::connect;
-pub(crate) use self::dial::{Tenant, client_properties, dial, dial_as};
-use self::polling::Polling;
-use crate::port::{Command, Consumer, Error, Event, Message, Result};
+pub use self::dial::{ConnectError, open_socket};
+pub(crate) use self::dial::{Tenant, client_properties, dial, dial_with_properties};
+use self::polling::QueuePoller;
+use crate::port::{Command, ConsumerSettings, Error, Event, Message, Result};
 
 mod dial;
 mod polling;
@@ -27,23 +27,23 @@ const EVENT_BYTES_MAX: usize = 4 << 20;
 /// The bridge must not publish while this many bytes wait for the socket.
 const OUTPUT_BYTES_MAX: usize = 256 << 10;
 /// The size of the socket's input buffer.
-const INPUT_BYTES: usize = 64 << 10;
+const INPUT_BUFFER_BYTES: usize = 64 << 10;
 /// How long the other broker has to answer a method, such as a declaration.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the IO task waits for the answer to `connection.close`.
-const LINGER: Duration = Duration::from_secs(2);
+const CLOSE_OK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The header that marks a message for another broker as a possible repeat. `basic.publish` has no
 /// flag for that.
-const REPEAT_HEADER: &str = "x-shovel-redelivered";
+const REDELIVERED_HEADER: &str = "x-shovel-redelivered";
 
 /// A token that each connection to another broker holds, so that a vhost's sockets can be counted.
 pub(crate) type SocketPermit = Rc<()>;
 
 /// A bridge's handle to its connection to another broker. Dropping it closes the connection.
-pub(crate) struct Remote {
+pub(crate) struct RemoteEndpoint {
     shared: Rc<Shared>,
     /// The consumer's tag, while there is one.
-    consumer: Option<ShortStr>,
+    consumer_tag: Option<ShortStr>,
 }
 
 /// What the bridge and the connection's IO task share.
@@ -51,9 +51,9 @@ struct Shared {
     connection: RefCell<Connection>,
     inbox: RefCell<Inbox>,
     wake_bridge: Notify,
-    wake_task: Notify,
-    /// Tells the task that the [`Remote`] was dropped.
-    dropped: Notify,
+    wake_io_task: Notify,
+    /// Tells the task that the [`RemoteEndpoint`] was dropped.
+    handle_dropped: Notify,
 }
 
 /// The events and the answer that have arrived from the other broker, until the bridge takes them.
@@ -61,17 +61,17 @@ struct Shared {
 struct Inbox {
     events: VecDeque<Event>,
     event_bytes: usize,
-    /// The id of the method that answers the call in progress.
-    awaited: Option<(u16, u16)>,
+    /// The class and method id of the reply that the call in progress waits for.
+    awaited_reply_id: Option<(u16, u16)>,
     /// The answer to the call in progress, once it has arrived.
     reply: Option<Result<Method>>,
     /// Whether the connection is being closed, so that the bridge takes no more events.
     is_closing: bool,
     failure: Option<Error>,
-    polling: Option<Polling>,
+    polling: Option<QueuePoller>,
 }
 
-impl Remote {
+impl RemoteEndpoint {
     /// Takes over an open connection, and spawns its IO task. A delivery whose body is larger than
     /// `body_bytes_max` becomes an [`Event::Oversized`].
     pub(crate) fn start(
@@ -79,21 +79,21 @@ impl Remote {
         body_bytes_max: u64,
         permit: SocketPermit,
     ) -> Self {
-        connection.kept_bytes_max = Some(body_bytes_max);
-        connection.socket.set_input_bytes(INPUT_BYTES);
+        connection.kept_body_bytes_max = Some(body_bytes_max);
+        connection.socket.reserve_input_buffer(INPUT_BUFFER_BYTES);
         connection.start_heartbeats();
 
         let shared = Rc::new(Shared {
             connection: RefCell::new(connection),
             inbox: RefCell::default(),
             wake_bridge: Notify::new(),
-            wake_task: Notify::new(),
-            dropped: Notify::new(),
+            wake_io_task: Notify::new(),
+            handle_dropped: Notify::new(),
         });
         actix_rt::spawn(Rc::clone(&shared).run(permit));
         Self {
             shared,
-            consumer: None,
+            consumer_tag: None,
         }
     }
 
@@ -105,23 +105,23 @@ impl Remote {
     /// opens it again. So calls must precede deliveries and publishes.
     pub(crate) async fn call(&self, method: &Method) -> Result<Method> {
         if !self.connection().is_channel_open {
-            self.request(&Method::ChannelOpen {}).await?;
+            self.send_and_await_reply(&Method::ChannelOpen {}).await?;
         }
-        self.request(method).await
+        self.send_and_await_reply(method).await
     }
 
     /// Sends a method without reopening a closed channel, and waits up to [`CALL_TIMEOUT`] for its
     /// answer.
-    async fn request(&self, method: &Method) -> Result<Method> {
-        self.shared.inbox.borrow_mut().awaited = Some(methods::reply_id(method));
+    async fn send_and_await_reply(&self, method: &Method) -> Result<Method> {
+        self.shared.inbox.borrow_mut().awaited_reply_id = Some(methods::reply_method_id(method));
         self.send(method);
         let answer = async {
             loop {
                 if let Some(reply) = self.shared.inbox.borrow_mut().reply.take() {
                     return reply;
                 }
-                self.check()?;
-                self.changed().await;
+                self.check_alive()?;
+                self.wait_for_change().await;
             }
         };
         match timeout(CALL_TIMEOUT, answer).await {
@@ -133,16 +133,17 @@ impl Remote {
     /// Sends a method without waiting. If the peer refuses it, the connection has failed.
     pub(crate) fn send(&self, method: &Method) {
         self.shared.connection.borrow_mut().send(method);
-        self.shared.wake_task.notify_one();
+        self.shared.wake_io_task.notify_one();
     }
 
     /// From now on, [`Command::Consume`] polls the queue with `basic.get` instead of starting a
     /// consumer.
     pub(crate) fn use_polling(&self) {
-        self.shared.inbox.borrow_mut().polling = Some(Polling::default());
+        self.shared.inbox.borrow_mut().polling = Some(QueuePoller::default());
     }
 
-    /// Sends a method that has no answer once in each `period`, for as long as the end is in use.
+    /// Sends a method that has no answer once in each `period`, for as long as the endpoint is in
+    /// use.
     pub(crate) fn send_periodically(&self, method: Method, period: Duration) {
         let shared = Rc::downgrade(&self.shared);
         actix_rt::spawn(async move {
@@ -151,11 +152,11 @@ impl Remote {
                 let Some(shared) = shared.upgrade() else {
                     return;
                 };
-                if !shared.inbox.borrow().is_in_use() {
+                if !shared.inbox.borrow().is_open() {
                     return;
                 }
                 shared.connection.borrow_mut().send(&method);
-                shared.wake_task.notify_one();
+                shared.wake_io_task.notify_one();
             }
         });
     }
@@ -171,24 +172,29 @@ impl Remote {
                     ready: 0,
                     consumers: 0,
                 });
-                self.shared.wake_task.notify_one();
+                self.shared.wake_io_task.notify_one();
                 return;
             }
         }
         drop(inbox);
 
         let method = match command {
-            Command::Consume(Consumer {
+            Command::Consume(ConsumerSettings {
                 queue,
                 tag,
                 arguments,
                 prefetch,
                 ..
             }) => {
-                self.send(&methods::qos(prefetch));
-                self.send(&methods::consume(queue, tag.clone(), false, arguments));
+                self.send(&methods::basic_qos(prefetch));
+                self.send(&methods::basic_consume(
+                    queue,
+                    tag.clone(),
+                    false,
+                    arguments,
+                ));
                 // The former consumer, if there is one, ends only after the new one has started.
-                let Some(consumer_tag) = self.consumer.replace(tag) else {
+                let Some(consumer_tag) = self.consumer_tag.replace(tag) else {
                     return;
                 };
                 Method::BasicCancel {
@@ -197,18 +203,18 @@ impl Remote {
                 }
             }
             Command::Cancel(consumer_tag) => {
-                self.consumer = None;
+                self.consumer_tag = None;
                 Method::BasicCancel {
                     consumer_tag,
                     no_wait: false,
                 }
             }
-            Command::Count(queue) => methods::declaration(&queue, None),
+            Command::QueryQueueCounts(queue) => methods::durable_queue_declare(&queue, None),
             Command::Ack(delivery_tag, multiple) => Method::BasicAck {
                 delivery_tag,
                 multiple,
             },
-            Command::GiveBack(delivery_tag) => Method::BasicNack {
+            Command::RequeueThrough(delivery_tag) => Method::BasicNack {
                 delivery_tag,
                 multiple: true,
                 requeue: true,
@@ -219,8 +225,8 @@ impl Remote {
 
     /// Publishes a message as mandatory.
     pub(crate) fn publish(&self, message: &mut Message) -> Result<()> {
-        if message.is_repeat {
-            message.edit_headers(|headers| headers.insert(REPEAT_HEADER, true))?;
+        if message.may_be_duplicate {
+            message.edit_headers(|headers| headers.insert(REDELIVERED_HEADER, true))?;
         }
         let (exchange, routing_key) = match &message.queue {
             Some(queue) => (ShortStr::empty(), queue.clone()),
@@ -235,7 +241,7 @@ impl Remote {
         let Connection { socket, tuning, .. } = &mut *self.shared.connection.borrow_mut();
         put_content(
             &mut socket.output,
-            CHANNEL,
+            CHANNEL_NUMBER,
             &message.properties,
             &message.body,
             tuning.frame_max,
@@ -246,22 +252,22 @@ impl Remote {
     /// Whether a message may be published: the output is not full, and the peer does not block.
     pub(crate) fn has_room(&self) -> bool {
         self.connection().socket.output.len() < OUTPUT_BYTES_MAX
-            && self.connection().blocked.is_none()
+            && self.connection().blocked_reason.is_none()
     }
 
     pub(crate) fn next_event(&self) -> Option<Event> {
         let mut inbox = self.shared.inbox.borrow_mut();
         if !inbox.has_room() {
             // The task has stopped reading, and may be able to go on now.
-            self.shared.wake_task.notify_one();
+            self.shared.wake_io_task.notify_one();
         }
         let event = inbox.events.pop_front()?;
-        inbox.event_bytes -= bytes_of(&event);
+        inbox.event_bytes -= event_memory_bytes(&event);
         Some(event)
     }
 
     /// Fails if the connection or its channel has failed.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn check_alive(&self) -> Result<()> {
         match &self.shared.inbox.borrow().failure {
             Some(error) => Err(error.clone()),
             None => Ok(()),
@@ -269,21 +275,21 @@ impl Remote {
     }
 
     /// Waits until the connection may have new events, room for publishes, or a failure.
-    pub(crate) async fn changed(&self) {
+    pub(crate) async fn wait_for_change(&self) {
         self.shared.wake_bridge.notified().await;
     }
 
     /// Gives back all deliveries, and closes the channel. Returns once the peer has handled
     /// everything that was sent.
     pub(crate) async fn close(mut self) -> Result<()> {
-        if let Some(consumer_tag) = self.consumer.take() {
+        if let Some(consumer_tag) = self.consumer_tag.take() {
             self.send(&Method::BasicCancel {
                 consumer_tag,
                 no_wait: true,
             });
         }
         // The delivery tag 0 stands for all deliveries.
-        self.send_command(Command::GiveBack(0));
+        self.send_command(Command::RequeueThrough(0));
         self.shared.inbox.borrow_mut().close();
         let close = Method::ChannelClose {
             reply_code: 200,
@@ -291,49 +297,50 @@ impl Remote {
             class_id: 0,
             method_id: 0,
         };
-        self.request(&close).await?;
+        self.send_and_await_reply(&close).await?;
         Ok(())
     }
 }
 
-impl Drop for Remote {
+impl Drop for RemoteEndpoint {
     fn drop(&mut self) {
         self.shared.inbox.borrow_mut().close();
-        self.send(&methods::close("OK"));
-        self.shared.dropped.notify_one();
+        self.send(&methods::connection_close("OK"));
+        self.shared.handle_dropped.notify_one();
     }
 }
 
 impl Shared {
-    /// The IO task. Ends when the connection fails, or [`LINGER`] after the [`Remote`] is dropped.
+    /// The IO task. Ends when the connection fails, or [`CLOSE_OK_TIMEOUT`] after the
+    /// [`RemoteEndpoint`] is dropped.
     async fn run(self: Rc<Self>, _permit: SocketPermit) {
         let lingered = async {
-            self.dropped.notified().await;
-            sleep(LINGER).await;
+            self.handle_dropped.notified().await;
+            sleep(CLOSE_OK_TIMEOUT).await;
         };
         let error = tokio::select! {
-            Err(error) = self.serve() => error,
-            () = lingered => client::Error::Closed,
+            Err(error) = self.run_io_loop() => error,
+            () = lingered => client::Error::ClosedWithoutReason,
         };
 
         // Replacing the stream closes the socket, although the bridge may keep the connection.
         self.connection.borrow_mut().socket.stream = Box::new(tokio::io::empty());
-        self.inbox.borrow_mut().fail(error);
+        self.inbox.borrow_mut().record_failure(error);
         self.wake_bridge.notify_one();
     }
 
     /// Reads and writes the socket, and fills the inbox, until the connection fails.
-    async fn serve(&self) -> client::Result<()> {
+    async fn run_io_loop(&self) -> client::Result<()> {
         loop {
             self.inbox
                 .borrow_mut()
-                .fill(&mut self.connection.borrow_mut())?;
+                .collect_events(&mut self.connection.borrow_mut())?;
             self.wake_bridge.notify_one();
             let turn = poll_fn(|cx| {
                 self.connection
                     .borrow_mut()
                     .socket
-                    .poll_turn(cx, self.inbox.borrow().has_room())
+                    .poll_write_and_read(cx, self.inbox.borrow().has_room())
             });
             let resumes_at = self
                 .inbox
@@ -351,7 +358,7 @@ impl Shared {
                 biased;
                 result = turn => result?,
                 () = polling_resumes => {}
-                () = self.wake_task.notified() => {}
+                () = self.wake_io_task.notified() => {}
             }
         }
     }
@@ -360,8 +367,8 @@ impl Shared {
 impl Inbox {
     /// Turns the frames that the socket has read into events for the bridge, and sends the
     /// `basic.get` requests that are due. Fails if the socket is of no further use.
-    fn fill(&mut self, connection: &mut Connection) -> client::Result<()> {
-        use client::Error::{Cancelled, ChannelClosed, ConnectionClosed};
+    fn collect_events(&mut self, connection: &mut Connection) -> client::Result<()> {
+        use client::Error::{ChannelClosed, ConnectionClosed, ConsumerCancelled};
         while let Some(event) = connection.next_event().transpose() {
             match event {
                 Ok(client::Event::Confirm {
@@ -378,25 +385,25 @@ impl Inbox {
                 Ok(client::Event::BodyStart(_)) => {}
                 Ok(client::Event::Message) => {
                     if let Some(polling) = &mut self.polling {
-                        polling.on_message(connection.message.tag);
+                        polling.on_message(connection.message.delivery_tag);
                     }
-                    self.push(event_of(std::mem::take(&mut connection.message)));
+                    self.push(event_from_message(std::mem::take(&mut connection.message)));
                 }
                 Ok(client::Event::Reply(reply)) => self.on_reply(*reply)?,
                 Err(error @ ChannelClosed(..))
-                    if self.awaited.is_some() && self.failure.is_none() =>
+                    if self.awaited_reply_id.is_some() && self.failure.is_none() =>
                 {
-                    self.awaited = None;
+                    self.awaited_reply_id = None;
                     self.reply = Some(Err(Error::from_client(error)));
                 }
-                Err(error @ (Cancelled(_) | ChannelClosed(..) | ConnectionClosed(..))) => {
-                    self.fail(error);
+                Err(error @ (ConsumerCancelled(_) | ChannelClosed(..) | ConnectionClosed(..))) => {
+                    self.record_failure(error);
                 }
                 Err(error) => return Err(error),
             }
         }
 
-        if !self.is_in_use() {
+        if !self.is_open() {
             self.polling = None;
         }
         if let Some(polling) = &mut self.polling {
@@ -409,9 +416,9 @@ impl Inbox {
     /// the answer is `connection.close-ok`.
     fn on_reply(&mut self, reply: Method) -> client::Result<()> {
         match reply {
-            Method::ConnectionCloseOk {} => return Err(client::Error::Closed),
-            reply if self.awaited == Some(reply.id()) => {
-                self.awaited = None;
+            Method::ConnectionCloseOk {} => return Err(client::Error::ClosedWithoutReason),
+            reply if self.awaited_reply_id == Some(reply.id()) => {
+                self.awaited_reply_id = None;
                 self.reply = Some(Ok(reply));
             }
             Method::QueueDeclareOk {
@@ -419,8 +426,9 @@ impl Inbox {
                 mut consumer_count,
                 ..
             } => {
-                // The pump expects the count to include its own consumer, so polling counts as one.
-                if self.polling.as_ref().is_some_and(Polling::is_active) {
+                // The forwarder expects the count to include its own consumer, so polling counts as
+                // one.
+                if self.polling.as_ref().is_some_and(QueuePoller::is_active) {
                     consumer_count += 1;
                 }
                 self.push(Event::Answered {
@@ -430,7 +438,7 @@ impl Inbox {
             }
             Method::BasicGetEmpty { .. } => {
                 if let Some(polling) = &mut self.polling {
-                    polling.on_empty();
+                    polling.on_get_empty();
                 }
             }
             Method::BasicConsumeOk { .. } | Method::BasicCancelOk { .. } => {
@@ -444,7 +452,7 @@ impl Inbox {
         Ok(())
     }
 
-    fn is_in_use(&self) -> bool {
+    fn is_open(&self) -> bool {
         !self.is_closing && self.failure.is_none()
     }
 
@@ -454,13 +462,13 @@ impl Inbox {
 
     fn push(&mut self, event: Event) {
         if !self.is_closing {
-            self.event_bytes += bytes_of(&event);
+            self.event_bytes += event_memory_bytes(&event);
             self.events.push_back(event);
         }
     }
 
     /// Records a failure, unless there is an earlier one.
-    fn fail(&mut self, error: client::Error) {
+    fn record_failure(&mut self, error: client::Error) {
         self.failure
             .get_or_insert_with(|| Error::from_client(error));
     }
@@ -475,11 +483,11 @@ impl Inbox {
 
 /// Converts a message from another broker, which is a delivery or a return, into an event for the
 /// bridge.
-pub(crate) fn event_of(message: client::Message) -> Event {
+pub(crate) fn event_from_message(message: client::Message) -> Event {
     let client::Message {
-        tag,
-        redelivered: is_repeat,
-        size,
+        delivery_tag,
+        redelivered: may_be_duplicate,
+        body_bytes,
         method,
         properties,
         body,
@@ -499,23 +507,23 @@ pub(crate) fn event_of(message: client::Message) -> Event {
     else {
         return Event::Returned;
     };
-    if (body.len() as u64) < size {
-        return Event::Oversized(size);
+    if (body.len() as u64) < body_bytes {
+        return Event::Oversized(body_bytes);
     }
     let body = body.into();
     Event::Delivered(Message {
-        tag,
+        tag: delivery_tag,
         exchange,
         routing_key,
         properties,
         body,
-        is_repeat,
+        may_be_duplicate,
         ..Message::default()
     })
 }
 
 /// The memory that an event takes in the inbox.
-fn bytes_of(event: &Event) -> usize {
+fn event_memory_bytes(event: &Event) -> usize {
     match event {
         Event::Delivered(message) => size_of::<Event>() + message.len(),
         _ => size_of::<Event>(),

@@ -1,41 +1,45 @@
 //! What a shovel declares, and how it changes its messages.
 //!
 //! A shovel from an exchange binds a queue of its *own* to that exchange, and consumes from it. The
-//! *pump* is the part that moves the messages. A *checkpoint* is the shovel's stored progress.
+//! *forwarder* is the part that moves the messages. A *checkpoint* is the shovel's stored progress.
 
 use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
 use prost::Message as _;
-use warren_client::methods::{declaration, flagged_declaration, queue_binding, queue_deletion};
+use warren_client::methods::{durable_queue_declare, queue_bind, queue_declare, queue_delete};
 use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Table, Value};
 use warren_directory::clock;
 use warren_directory::one_shot::ask_queue;
-use warren_machines::metadata::arguments::age_ms;
-use warren_machines::metadata::{Checkpoint, Destination, Kind, Landmarks, StreamStart};
+use warren_machines::metadata::arguments::parse_age_ms;
+use warren_machines::metadata::{Destination, Kind, Landmarks, ShovelCheckpoint, StreamStart};
 use warren_proto::queue::{StreamAnswer, StreamFrom, StreamRequest, reply, stream_request};
 use warren_proto::record::Command;
 use warren_proto::{GroupId, version};
 
-use crate::definition::{Address, Bridge, Job, Shovel};
-use crate::end::{Dial, End};
-use crate::leases::number_of;
-use crate::port::{Consumer, Error, Message, Port as _, Result, Role, prepend};
-use crate::pump::{Disposition, Plan, STREAM_OFFSET, SourceKind};
-use crate::run::{Connected, Run};
+use crate::definition::{Bridge, BridgeKind, Shovel, ShovelEndpoint};
+use crate::end::{Connector, Endpoint};
+use crate::forwarder::{ConsumePlan, Disposition, STREAM_OFFSET, SourceKind};
+use crate::leases::hash_key;
+use crate::port::{ConsumerSettings, Error, Message, Port as _, Result, Role, prepend_to_array};
+use crate::run::{ConnectedBridge, RunningBridge};
 
-/// The `x-expires` of the queue that a shovel binds to its source exchange. The queue has to go by
-/// itself if the source is down when the shovel is removed.
-const QUEUE_EXPIRES_MS: i64 = 24 * 3_600_000;
+/// The `x-expires` of the queue that a shovel binds to its source exchange. The queue must expire,
+/// because it cannot be deleted if the source is down when the shovel is removed.
+const OWN_QUEUE_EXPIRES_MS: i64 = 24 * 3_600_000;
 /// How often a shovel binds its queue to another broker's exchange again. That broker does not tell
 /// when the binding is deleted with its exchange.
-const REBIND_PERIOD: Duration = Duration::from_secs(5);
+const REBIND_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Connects a shovel, and moves its messages until it is stopped, fails or has moved them all.
-pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<()> {
-    let connected = run.unless_stopped(connect(run, dial, shovel)).await?;
-    let cluster = dial.context.cluster_name();
+pub(crate) async fn connect_and_forward(
+    run: &RunningBridge,
+    connector: Connector<'_>,
+    shovel: &Shovel,
+) -> Result<()> {
+    let connected = run.unless_stopped(connect(run, connector, shovel)).await?;
+    let cluster = connector.context.cluster_name();
     let trace = forward_headers(&cluster, &run.assignment.bridge, shovel, &connected);
     let edit = |message: &mut Message| edit_message(shovel, &trace, message);
 
@@ -43,58 +47,62 @@ pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Resul
     let queue = connected.plan.consumer.queue.clone();
     let is_source_local = connected.source.is_local();
     let background = async {
-        let stay_bound = keep_local_binding(dial, shovel, &vhost, &queue);
+        let stay_bound = keep_local_binding(connector, shovel, &vhost, &queue);
         tokio::select! {
-            failure = keep_destination_declared(run, dial, shovel) => failure,
+            failure = keep_destination_declared(run, connector, shovel) => failure,
             failure = stay_bound, if is_source_local => failure,
         }
     };
 
-    let result = run.pump(connected, edit, Box::pin(background)).await;
+    let result = run
+        .run_forwarder(connected, edit, Box::pin(background))
+        .await;
     if let Err(error) = &result {
-        rewind_if_gone(run, shovel, error);
+        rewind_if_stream_deleted(run, shovel, error);
     }
     result
 }
 
 /// Declares the destination queue again whenever a returned message shows that it is missing.
 async fn keep_destination_declared(
-    run: &Run,
-    dial: Dial<'_>,
+    run: &RunningBridge,
+    connector: Connector<'_>,
     shovel: &Shovel,
 ) -> Result<Infallible> {
     loop {
-        run.missing_queue.notified().await;
+        run.destination_queue_missing.notified().await;
         // This opens a new connection or session: a passive declaration that finds nothing would
         // close the channel that publishes.
-        open_destination(dial, &shovel.destination).await?;
+        open_destination(connector, &shovel.destination).await?;
     }
 }
 
 /// Binds a shovel's own `queue` to its source exchange in this cluster again whenever the binding
 /// has gone. Does nothing for a shovel from a queue.
 async fn keep_local_binding(
-    dial: Dial<'_>,
+    connector: Connector<'_>,
     shovel: &Shovel,
     vhost: &str,
     queue: &ShortStr,
 ) -> Result<Infallible> {
-    let Some(subscription) = shovel.subscription() else {
+    let Some(subscription) = shovel.exchange_subscription() else {
         return pending().await;
     };
     let exchange = subscription.exchange;
     let destination = Destination::Queue(queue.as_str().into());
-    let mut routing_version = dial.context.routing_version.subscribe();
+    let mut routing_version = connector.context.routing_version.subscribe();
     loop {
-        let catalog = dial.context.catalog();
+        let catalog = connector.context.catalog();
         let is_bound = catalog
             .bindings_to(vhost, &destination)
             .any(|binding| *binding.source == *exchange);
         if !is_bound {
-            let mut source = dial.open(Role::Source, &shovel.source.uris).await?;
+            let mut source = connector
+                .open_endpoint(Role::Source, &shovel.source.uris)
+                .await?;
             let routing_key = subscription.routing_key.clone();
             source
-                .call(queue_binding(queue, &exchange, routing_key))
+                .call(queue_bind(queue, &exchange, routing_key))
                 .await?;
         }
         routing_version.changed().await?;
@@ -103,8 +111,8 @@ async fn keep_local_binding(
 
 /// Deletes the queue that a shovel's former definition has bound to its source exchange. If the new
 /// definition (`successor`) goes on with the queue, only replaces the binding.
-pub(crate) async fn clean_up<'a>(
-    mut dial: Dial<'a>,
+pub(crate) async fn clean_up_source<'a>(
+    mut connector: Connector<'a>,
     bridge: &Bridge,
     shovel: &Shovel,
     successor: Option<&'a Bridge>,
@@ -113,26 +121,26 @@ pub(crate) async fn clean_up<'a>(
     let mut uris = &shovel.source.uris;
     let mut next_subscription = None;
     if let Some(successor) = successor
-        && let Job::Shovel(next) = &successor.job
-        && next.queue_place() == shovel.queue_place()
+        && let BridgeKind::Shovel(next) = &successor.kind
+        && next.own_queue_location() == shovel.own_queue_location()
     {
         uris = &next.source.uris;
-        next_subscription = next.subscription();
-        dial.user = successor.user.as_ref();
+        next_subscription = next.exchange_subscription();
+        connector.owner = successor.owner.as_ref();
     }
 
-    let mut source = dial.open(Role::Source, uris).await?;
-    let name = own_queue_name(dial, bridge, shovel, &source);
+    let mut source = connector.open_endpoint(Role::Source, uris).await?;
+    let name = own_queue_name(connector, bridge, shovel, &source);
     let queue = substitute_queue(bridge, &name).unwrap_or(name);
-    let (Some(old), Some(new)) = (shovel.subscription(), next_subscription) else {
-        source.call(queue_deletion(queue)).await?;
+    let (Some(old), Some(new)) = (shovel.exchange_subscription(), next_subscription) else {
+        source.call(queue_delete(queue)).await?;
         return Ok(());
     };
 
     // The new binding is made first, so that no message is missed that both bindings match. A
     // failure is ignored here: the restarted shovel binds again, and reports it.
     let _ = source
-        .call(queue_binding(&queue, &new.exchange, new.routing_key))
+        .call(queue_bind(&queue, &new.exchange, new.routing_key))
         .await;
     let unbind = Method::QueueUnbind {
         queue,
@@ -141,23 +149,29 @@ pub(crate) async fn clean_up<'a>(
         arguments: Table::new(),
     };
     match source.call(unbind).await {
-        Err(error) if !error.is(ReplyCode::NotFound) => Err(error),
+        Err(error) if !error.has_code(ReplyCode::NotFound) => Err(error),
         _ => Ok(()),
     }
 }
 
 /// Opens a shovel's source and destination, declares what it needs there, and prepares the settings
 /// of its consumer.
-async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected> {
+async fn connect(
+    run: &RunningBridge,
+    connector: Connector<'_>,
+    shovel: &Shovel,
+) -> Result<ConnectedBridge> {
     // The source comes first, so that the shovel's own queue does not expire while the destination
     // is down.
-    let mut source = dial.open(Role::Source, &shovel.source.uris).await?;
+    let mut source = connector
+        .open_endpoint(Role::Source, &shovel.source.uris)
+        .await?;
     let queue = match &shovel.source.queue {
         Some(queue) => {
-            check_known_stream(run, shovel, &mut source, queue).await?;
-            declare_if_missing(dial, &mut source, queue, &shovel.source).await?
+            check_stream_still_exists(run, shovel, &mut source, queue).await?;
+            declare_if_missing(connector, &mut source, queue, &shovel.source).await?
         }
-        None => subscribe(run, dial, shovel, &mut source).await?,
+        None => declare_and_bind_own_queue(run, connector, shovel, &mut source).await?,
     };
 
     let mut remote_kind = RemoteQueueKind::Other;
@@ -165,44 +179,44 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
         let arguments = shovel.source.queue_arguments.clone();
         remote_kind = probe_queue_kind(&mut source, &queue, arguments).await?;
         // A refusal has closed the channel, which a call opens again.
-        source.call(declaration(&queue, None)).await?;
+        source.call(durable_queue_declare(&queue, None)).await?;
     }
     if remote_kind == RemoteQueueKind::AutoDelete {
         source.use_polling();
-        run.report.status().warning =
+        run.status.lock().warning =
             "its source queue is auto-delete, and would go with a consumer: the shovel polls \
             it, and does not keep it from going with other consumers"
                 .to_owned();
     }
 
-    let destination = open_destination(dial, &shovel.destination).await?;
+    let destination = open_destination(connector, &shovel.destination).await?;
     let source_kind = source_kind(shovel, &source, &queue, remote_kind);
     let mut arguments = shovel.consumer_arguments.clone();
     if source_kind == SourceKind::Queue {
-        run.memory
-            .send_modify(|memory| forget_stream(&mut memory.checkpoint));
+        run.resume_state
+            .send_modify(|memory| clear_stream_position(&mut memory.checkpoint));
     } else {
-        position_in_stream(run, dial, shovel, &source, &queue, &mut arguments).await?;
+        set_stream_start(run, connector, shovel, &source, &queue, &mut arguments).await?;
     }
 
-    let default_tag = || ShortStr::cut(&format!("shovel-{}", run.assignment.bridge.name));
-    let consumer = Consumer {
+    let default_tag = || ShortStr::truncated(&format!("shovel-{}", run.assignment.bridge.name));
+    let consumer = ConsumerSettings {
         queue,
         tag: shovel.consumer_tag.clone().unwrap_or_else(default_tag),
         arguments,
         prefetch: shovel.flow.prefetch,
-        holder: None,
+        lease_holder: None,
     };
-    let plan = Plan {
+    let plan = ConsumePlan {
         consumer,
         delete_after: shovel.delete_after,
-        source: source_kind,
+        source_kind,
     };
-    Ok(Connected {
+    Ok(ConnectedBridge {
         source,
         destination,
         plan,
-        demand: None,
+        consumer_demand: None,
     })
 }
 
@@ -210,21 +224,21 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
 ///
 /// # Errors
 /// If the stream is not found, and the shovel would not declare it as a stream.
-async fn check_known_stream(
-    run: &Run,
+async fn check_stream_still_exists(
+    run: &RunningBridge,
     shovel: &Shovel,
-    source: &mut End,
+    source: &mut Endpoint,
     queue: &ShortStr,
 ) -> Result<()> {
-    let start = run.memory.borrow().checkpoint.stream;
-    if start.is_none_or(|start| start.source != source_number(shovel)) {
+    let start = run.resume_state.borrow().checkpoint.stream;
+    if start.is_none_or(|start| start.source != source_hash(shovel)) {
         return Ok(());
     }
-    let Err(error) = source.call(declaration(queue, None)).await else {
+    let Err(error) = source.call(durable_queue_declare(queue, None)).await else {
         return Ok(());
     };
 
-    rewind_if_gone(run, shovel, &error);
+    rewind_if_stream_deleted(run, shovel, &error);
     // A queue of another type would keep the stream from being declared again or restored.
     if Kind::from_arguments(&shovel.source.queue_arguments) != Kind::Stream {
         return Err(error);
@@ -236,11 +250,11 @@ async fn check_known_stream(
 /// otherwise by `remote_kind` and the shovel's settings.
 fn source_kind(
     shovel: &Shovel,
-    source: &End,
+    source: &Endpoint,
     queue: &ShortStr,
     remote_kind: RemoteQueueKind,
 ) -> SourceKind {
-    if let Some(view) = source.view() {
+    if let Some(view) = source.local_metadata() {
         return match view.queue(&source.uri.vhost, queue) {
             Some(queue) if queue.kind == Kind::Stream => SourceKind::LocalStream,
             _ => SourceKind::Queue,
@@ -258,26 +272,26 @@ fn source_kind(
 
 /// Sets where a shovel starts in its source `stream`, in the checkpoint and in the consumer's
 /// `arguments`.
-async fn position_in_stream(
-    run: &Run,
-    dial: Dial<'_>,
+async fn set_stream_start(
+    run: &RunningBridge,
+    connector: Connector<'_>,
     shovel: &Shovel,
-    source: &End,
+    source: &Endpoint,
     stream: &ShortStr,
     arguments: &mut Table,
 ) -> Result<()> {
     // A shovel that is about to move to another node must not fix its start position, so the
     // supervisor decides first.
-    dial.context.next_decision().await;
+    connector.context.wait_for_lease_decision().await;
     let group = source
-        .view()
+        .local_metadata()
         .and_then(|view| Some(view.queue(&source.uri.vhost, stream)?.group));
 
-    let mut checkpoint = run.memory.borrow().checkpoint;
+    let mut checkpoint = run.resume_state.borrow().checkpoint;
     let is_first_start = checkpoint
         .stream
-        .is_none_or(|start| start.source != source_number(shovel));
-    resume(shovel, group, &mut checkpoint, arguments);
+        .is_none_or(|start| start.source != source_hash(shovel));
+    pin_stream_start(shovel, group, &mut checkpoint, arguments);
 
     let starts_at_end = arguments
         .get(STREAM_OFFSET)
@@ -286,9 +300,9 @@ async fn position_in_stream(
         && starts_at_end
         && let Some(group) = group
     {
-        checkpoint.offset = next_offset(dial, group).await?;
+        checkpoint.offset = query_next_offset(connector, group).await?;
     }
-    run.memory
+    run.resume_state
         .send_modify(|memory| memory.checkpoint = checkpoint);
     Ok(())
 }
@@ -306,23 +320,23 @@ enum RemoteQueueKind {
 /// but the refusal of a real one names the first setting that differs. So the queue is declared
 /// repeatedly, each time with that setting corrected, until a refusal gives its kind away.
 async fn probe_queue_kind(
-    source: &mut End,
+    source: &mut Endpoint,
     queue: &ShortStr,
     mut arguments: Table,
 ) -> Result<RemoteQueueKind> {
     /// The arguments that streams have in common with other queues. They may be compared before the
     /// type.
-    const COMMON: [&str; 3] = [
+    const COMMON_ARGUMENTS: [&str; 3] = [
         "x-max-length-bytes",
         "x-initial-cluster-size",
         "x-queue-leader-locator",
     ];
     let mut is_durable = true;
-    for _ in 0..COMMON.len() + 2 {
-        let declare = flagged_declaration(queue, Some(&arguments), (is_durable, false));
+    for _ in 0..COMMON_ARGUMENTS.len() + 2 {
+        let declare = queue_declare(queue, Some(&arguments), (is_durable, false));
         let refusal = match source.call(declare).await {
-            Err(error) if error.is(ReplyCode::PreconditionFailed) => error.text,
-            Err(error) if !error.is(ReplyCode::AccessRefused) => return Err(error),
+            Err(error) if error.has_code(ReplyCode::PreconditionFailed) => error.text,
+            Err(error) if !error.has_code(ReplyCode::AccessRefused) => return Err(error),
             _ => break,
         };
 
@@ -336,11 +350,11 @@ async fn probe_queue_kind(
                 return Ok(RemoteQueueKind::Stream);
             }
             _ if name.starts_with("x-stream-") => return Ok(RemoteQueueKind::Stream),
-            (_, Some(current)) if COMMON.contains(&name) => {
+            (_, Some(current)) if COMMON_ARGUMENTS.contains(&name) => {
                 let value = current
                     .parse()
                     .map_or_else(|_| current.to_owned().into(), Value::I64);
-                arguments.insert(ShortStr::cut(name), value);
+                arguments.insert(ShortStr::truncated(name), value);
             }
             _ => break,
         }
@@ -350,25 +364,25 @@ async fn probe_queue_kind(
 
 /// A hash of a shovel's source URIs, queue and consumer arguments. The checkpoint stores it as
 /// [`StreamStart::source`], so that an edited shovel does not resume at another stream's offset.
-fn source_number(shovel: &Shovel) -> u64 {
-    let uris: Vec<_> = shovel.source.uris.iter().map(|uri| &uri.shown).collect();
+fn source_hash(shovel: &Shovel) -> u64 {
+    let uris: Vec<_> = shovel.source.uris.iter().map(|uri| &uri.redacted).collect();
     let stream = shovel.source.queue.as_deref();
     let identity = serde_json::json!([uris, stream, *shovel.consumer_arguments.to_bytes()]);
-    number_of(&identity.to_string())
+    hash_key(&identity.to_string())
 }
 
 /// Removes all that a checkpoint says about a former source stream.
-fn forget_stream(checkpoint: &mut Checkpoint) {
-    *checkpoint = Checkpoint {
+fn clear_stream_position(checkpoint: &mut ShovelCheckpoint) {
+    *checkpoint = ShovelCheckpoint {
         remaining: checkpoint.remaining,
-        ..Checkpoint::default()
+        ..ShovelCheckpoint::default()
     };
 }
 
-/// Gives up the position in a remote stream that seems deleted, because a new one of that name
-/// counts from 0 again.
-fn rewind_if_gone(run: &Run, shovel: &Shovel, error: &Error) {
-    let start = run.memory.borrow().checkpoint.stream;
+/// Resets the shovel's position in a remote stream if `error` suggests that the stream was deleted,
+/// because a new stream of that name counts its offsets from 0 again.
+fn rewind_if_stream_deleted(run: &RunningBridge, shovel: &Shovel, error: &Error) {
+    let start = run.resume_state.borrow().checkpoint.stream;
     let is_remote = start.is_some_and(|start| start.group.is_none());
     if !is_remote || !error.is_queue_gone() || !error.is_from_source() {
         return;
@@ -378,23 +392,23 @@ fn rewind_if_gone(run: &Run, shovel: &Shovel, error: &Error) {
     // reasons. The shovel then goes back to the time of its first start, which covers a new stream
     // and leaves out the history of the old one. A shovel that has started at a numeric offset goes
     // to offset 0, because its start offset would not cover a new stream.
-    let is_certain = error.is(ReplyCode::NotFound);
+    let is_certain = error.has_code(ReplyCode::NotFound);
     let starts_at_offset = shovel
         .consumer_arguments
         .get(STREAM_OFFSET)
         .and_then(Value::as_i64)
         .is_some();
-    run.memory.send_modify(|memory| {
+    run.resume_state.send_modify(|memory| {
         memory.checkpoint.offset = (is_certain || starts_at_offset).then_some(0);
         memory.checkpoint.landmarks.latest = None;
     });
 }
 
-/// The offset that the next message of a local stream will have. Unlike the time of the shovel's
-/// start, it marks the same place whatever the clocks say. `None` while the cluster's formats are
-/// too old to ask for it.
-async fn next_offset(dial: Dial<'_>, group: GroupId) -> Result<Option<u64>> {
-    if dial.context.catalog().version() < version::STREAM_PROTOCOL {
+/// Asks a local stream for the offset that its next message will have. Unlike a start time, an
+/// offset does not depend on any clock. `None` if the cluster's format version is too old for this
+/// request.
+async fn query_next_offset(connector: Connector<'_>, group: GroupId) -> Result<Option<u64>> {
+    if connector.context.catalog().format_version() < version::STREAM_PROTOCOL {
         return Ok(None);
     }
     let kind = stream_request::Kind::Resolve(StreamFrom::default());
@@ -408,7 +422,7 @@ async fn next_offset(dial: Dial<'_>, group: GroupId) -> Result<Option<u64>> {
         payload: &[],
         request: &request,
     };
-    let answer = match ask_queue(dial.context.shared.directory.clone(), group, &call).await {
+    let answer = match ask_queue(connector.context.shared.directory.clone(), group, &call).await {
         Ok(reply::Kind::Answer(answer)) => StreamAnswer::decode(answer).ok(),
         Ok(_) | Err(_) => None,
     };
@@ -419,19 +433,19 @@ async fn next_offset(dial: Dial<'_>, group: GroupId) -> Result<Option<u64>> {
 /// Sets the consumer's `arguments` so that it starts where the shovel's first consumer of the
 /// stream did, or records that start in the checkpoint if this is the first one. If the checkpoint
 /// has an offset, that overrides the arguments later.
-fn resume(
+fn pin_stream_start(
     shovel: &Shovel,
     group: Option<GroupId>,
-    checkpoint: &mut Checkpoint,
+    checkpoint: &mut ShovelCheckpoint,
     arguments: &mut Table,
 ) {
-    let source = source_number(shovel);
+    let source = source_hash(shovel);
     let Some(start) = checkpoint
         .stream
         .as_mut()
         .filter(|start| start.source == source)
     else {
-        forget_stream(checkpoint);
+        clear_stream_position(checkpoint);
         checkpoint.stream = Some(StreamStart {
             source,
             group,
@@ -455,7 +469,7 @@ fn resume(
         // With "last", the arguments only count if the checkpoint has no offset. The first consumer
         // has then found no last message.
         Some("next" | "last") => Some(0),
-        other => other.and_then(age_ms),
+        other => other.and_then(parse_age_ms),
     };
     if let Some(back_ms) = back_ms {
         arguments.insert(
@@ -469,38 +483,43 @@ fn resume(
 /// `name`, if there is one.
 fn substitute_queue(bridge: &Bridge, name: &str) -> Option<ShortStr> {
     bridge
-        .substitute
+        .substitute_queue
         .as_deref()
         .filter(|(replaced, _)| replaced == name)
-        .map(|(_, queue)| ShortStr::cut(queue))
+        .map(|(_, queue)| ShortStr::truncated(queue))
 }
 
 /// The name of the queue in which a shovel collects an exchange's messages. It is the same on every
 /// node that runs the shovel.
-fn own_queue_name(dial: Dial<'_>, bridge: &Bridge, shovel: &Shovel, source: &End) -> ShortStr {
+fn own_queue_name(
+    connector: Connector<'_>,
+    bridge: &Bridge,
+    shovel: &Shovel,
+    source: &Endpoint,
+) -> ShortStr {
     // Other clusters may have the same shovel, so the name depends on the cluster's id. Only its
     // first part is used, because a forced recovery appends to the id.
-    let catalog = dial.context.catalog();
+    let catalog = connector.context.catalog();
     let cluster = if source.is_local() {
         ""
     } else {
         catalog.cluster_id().split('.').next().unwrap_or_default()
     };
-    let number = number_of(&format!(
+    let number = hash_key(&format!(
         "{cluster} {} {}",
         bridge.key,
-        shovel.queue_place().unwrap_or_default()
+        shovel.own_queue_location().unwrap_or_default()
     ));
-    ShortStr::cut(&format!("shovel: {:.50} {number:016x}", bridge.name))
+    ShortStr::truncated(&format!("shovel: {:.50} {number:016x}", bridge.name))
 }
 
 /// Declares the queue in which a shovel collects its source exchange's messages, binds it to that
 /// exchange, and returns its name.
-async fn subscribe(
-    run: &Run,
-    dial: Dial<'_>,
+async fn declare_and_bind_own_queue(
+    run: &RunningBridge,
+    connector: Connector<'_>,
     shovel: &Shovel,
-    source: &mut End,
+    source: &mut Endpoint,
 ) -> Result<ShortStr> {
     let mut address = shovel.source.clone();
     address.is_predeclared = Some(false);
@@ -510,24 +529,24 @@ async fn subscribe(
     if !address.queue_arguments.contains("x-expires") {
         address
             .queue_arguments
-            .insert("x-expires", QUEUE_EXPIRES_MS);
+            .insert("x-expires", OWN_QUEUE_EXPIRES_MS);
     }
 
-    let name = own_queue_name(dial, &run.assignment.bridge, shovel, source);
+    let name = own_queue_name(connector, &run.assignment.bridge, shovel, source);
     let usable_queue = match substitute_queue(&run.assignment.bridge, &name) {
-        Some(queue) => match source.call(declaration(&queue, None)).await {
+        Some(queue) => match source.call(durable_queue_declare(&queue, None)).await {
             Err(error) if error.is_queue_gone() => None,
             result => Some(result?),
         },
-        None => match declare_if_missing(dial, source, &name, &address).await {
+        None => match declare_if_missing(connector, source, &name, &address).await {
             // RabbitMQ's shovel only needs permissions for server-named queues, so its user may
             // lack any for this name.
-            Err(error) if error.is(ReplyCode::AccessRefused) => None,
+            Err(error) if error.has_code(ReplyCode::AccessRefused) => None,
             result => Some(result?),
         },
     };
     let Some(queue) = usable_queue else {
-        declare_substitute(run, source, &name, address.queue_arguments).await?;
+        declare_substitute_queue(run, source, &name, address.queue_arguments).await?;
         // The stored name changes the bridge's definition, which restarts it.
         return pending().await;
     };
@@ -535,11 +554,11 @@ async fn subscribe(
     let exchange = address.exchange.unwrap_or_default();
     let routing_key = address.routing_key.unwrap_or_default();
     source
-        .call(queue_binding(&queue, &exchange, routing_key.clone()))
+        .call(queue_bind(&queue, &exchange, routing_key.clone()))
         .await?;
     if !source.is_local() {
-        let seconds = REBIND_PERIOD.as_secs();
-        run.report.status().warning = format!(
+        let seconds = REBIND_INTERVAL.as_secs();
+        run.status.lock().warning = format!(
             "if exchange '{exchange}' is deleted and declared again, the shovel misses up to \
              {seconds} s of its messages"
         );
@@ -550,26 +569,26 @@ async fn subscribe(
             no_wait: true,
             arguments: Table::new(),
         };
-        source.send_periodically(bind, REBIND_PERIOD);
+        source.send_periodically(bind, REBIND_INTERVAL);
     }
     Ok(queue)
 }
 
 /// Declares a server-named queue in place of the shovel's own queue `name`, and stores both names
 /// in the shovel's parameter.
-async fn declare_substitute(
-    run: &Run,
-    source: &mut End,
+async fn declare_substitute_queue(
+    run: &RunningBridge,
+    source: &mut Endpoint,
     name: &ShortStr,
     mut arguments: Table,
 ) -> Result<()> {
     arguments.insert("x-queue-type", "classic");
     let queue = source
-        .call(declaration(&ShortStr::empty(), Some(&arguments)))
+        .call(durable_queue_declare(&ShortStr::empty(), Some(&arguments)))
         .await?;
 
     let names = Box::new((name.to_string(), queue.to_string()));
-    if let Some(change) = run.assignment.store(None, Some(names)) {
+    if let Some(change) = run.assignment.parameter_change(None, Some(names)) {
         let result = run.context.shared.metadata.submit(change).await;
         result.map_err(|_| Error::new("its queue's name cannot be stored"))?;
     }
@@ -586,10 +605,10 @@ fn edit_message(shovel: &Shovel, trace: &Table, message: &mut Message) -> Result
     message.queue.clone_from(&to.queue);
     if let Some(queue) = &to.queue {
         if !is_local {
-            message.readdress(from.queue.as_deref().unwrap_or_default(), queue)?;
+            message.redirect_to_queue(from.queue.as_deref().unwrap_or_default(), queue)?;
         }
-        if from.queue == to.queue && message.may_have("x-death") {
-            message.note.get_or_insert_default().keeps_deaths = true;
+        if from.queue == to.queue && message.may_have_header("x-death") {
+            message.queue_hints.get_or_insert_default().keeps_deaths = true;
         }
     } else {
         if let Some(exchange) = &to.exchange {
@@ -600,7 +619,7 @@ fn edit_message(shovel: &Shovel, trace: &Table, message: &mut Message) -> Result
         }
     }
 
-    if let Some(properties) = &shovel.properties {
+    if let Some(properties) = &shovel.publish_properties {
         message.replace_properties(properties, true)?;
     }
     if shovel.adds_forward_headers {
@@ -610,12 +629,12 @@ fn edit_message(shovel: &Shovel, trace: &Table, message: &mut Message) -> Result
                     headers.insert(name.clone(), value.clone());
                 }
             } else {
-                prepend(headers, "x-shovelled", trace.clone());
+                prepend_to_array(headers, "x-shovelled", trace.clone());
             }
         })?;
     }
     if shovel.adds_timestamp {
-        let now_ms = clock::wall_ms().cast_signed();
+        let now_ms = clock::wall_clock_ms().cast_signed();
         let (name, timestamp) = if is_local {
             ("x-opt-shovelled-timestamp", now_ms)
         } else {
@@ -627,20 +646,23 @@ fn edit_message(shovel: &Shovel, trace: &Table, message: &mut Message) -> Result
 }
 
 /// Opens a shovel's destination, and declares its queue if it has one that is missing.
-async fn open_destination(dial: Dial<'_>, address: &Address) -> Result<End> {
-    let mut end = dial.open(Role::Destination, &address.uris).await?;
+async fn open_destination(connector: Connector<'_>, address: &ShovelEndpoint) -> Result<Endpoint> {
+    let mut end = connector
+        .open_endpoint(Role::Destination, &address.uris)
+        .await?;
     let Some(queue) = &address.queue else {
         return Ok(end);
     };
-    match end.call(declaration(queue, None)).await {
+    match end.call(durable_queue_declare(queue, None)).await {
         Ok(_) => {}
-        Err(error) if error.is(ReplyCode::NotFound) => {
-            declare_if_missing(dial, &mut end, queue, address).await?;
+        Err(error) if error.has_code(ReplyCode::NotFound) => {
+            declare_if_missing(connector, &mut end, queue, address).await?;
         }
         // A user may publish to a queue that is exclusive to another, or without any permission
         // for the queue itself.
-        Err(error) if error.is(ReplyCode::ResourceLocked) || error.is(ReplyCode::AccessRefused) => {
-        }
+        Err(error)
+            if error.has_code(ReplyCode::ResourceLocked)
+                || error.has_code(ReplyCode::AccessRefused) => {}
         Err(error) => return Err(error),
     }
     Ok(end)
@@ -651,17 +673,17 @@ async fn open_destination(dial: Dial<'_>, address: &Address) -> Result<End> {
 /// # Errors
 /// If the broker refuses, or if the queue is missing although `address` counts as predeclared.
 async fn declare_if_missing(
-    dial: Dial<'_>,
-    end: &mut End,
+    connector: Connector<'_>,
+    end: &mut Endpoint,
     queue: &ShortStr,
-    address: &Address,
+    address: &ShovelEndpoint,
 ) -> Result<ShortStr> {
     let is_predeclared = address
         .is_predeclared
-        .unwrap_or(dial.context.is_predeclared);
-    match end.call(declaration(queue, None)).await {
-        Err(error) if error.is(ReplyCode::NotFound) && !is_predeclared => {
-            end.call(declaration(queue, Some(&address.queue_arguments)))
+        .unwrap_or(connector.context.expects_predeclared_queues);
+    match end.call(durable_queue_declare(queue, None)).await {
+        Err(error) if error.has_code(ReplyCode::NotFound) && !is_predeclared => {
+            end.call(durable_queue_declare(queue, Some(&address.queue_arguments)))
                 .await
         }
         result => result,
@@ -670,12 +692,17 @@ async fn declare_if_missing(
 
 /// The fields that tell which shovel has moved a message. For the destination protocol `local` they
 /// become headers, and otherwise one entry of the header `x-shovelled`.
-fn forward_headers(cluster: &str, bridge: &Bridge, shovel: &Shovel, ends: &Connected) -> Table {
+fn forward_headers(
+    cluster: &str,
+    bridge: &Bridge,
+    shovel: &Shovel,
+    ends: &ConnectedBridge,
+) -> Table {
     let is_local = shovel.destination.protocol == "local";
     let prefix = if is_local { "x-opt-" } else { "" };
     let mut table = Table::new();
     let mut insert =
-        |name: String, value: &str| table.insert(ShortStr::cut(&name), value.to_owned());
+        |name: String, value: &str| table.insert(ShortStr::truncated(&name), value.to_owned());
 
     insert(format!("{prefix}shovelled-by"), cluster);
     insert(format!("{prefix}shovel-type"), "dynamic");
@@ -689,7 +716,7 @@ fn forward_headers(cluster: &str, bridge: &Bridge, shovel: &Shovel, ends: &Conne
         ("src", &shovel.source, &ends.source),
         ("dest", &shovel.destination, &ends.destination),
     ] {
-        insert(format!("{side}-uri"), &end.uri.shown);
+        insert(format!("{side}-uri"), &end.uri.redacted);
         for (key, value) in [
             ("queue", &address.queue),
             ("exchange", &address.exchange),

@@ -1,4 +1,4 @@
-//! What a bridge tells operators.
+//! The status that each bridge shows to operators.
 
 use std::sync::Arc;
 
@@ -39,6 +39,7 @@ pub struct Status {
     pub unroutable: u64,
     /// Messages that were taken from the source and are not confirmed yet.
     pub unconfirmed: u64,
+    /// The age of the oldest unconfirmed message; 0 if there is none.
     pub oldest_unconfirmed_ms: u64,
     /// The number of ready messages in the source queue. It is at most five seconds old, or a
     /// minute while nothing changes.
@@ -50,23 +51,23 @@ pub struct Status {
 
 /// A status that its bridge writes and other threads read.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Report(Arc<Mutex<Status>>);
+pub(crate) struct SharedStatus(Arc<Mutex<Status>>);
 
-impl Report {
-    pub(crate) fn status(&self) -> MutexGuard<'_, Status> {
+impl SharedStatus {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Status> {
         self.0.lock()
     }
 
     /// Sets the state and its reason. Returns whether either has changed.
-    pub(crate) fn enter(&self, state: State, reason: &str) -> bool {
-        let mut status = self.status();
+    pub(crate) fn set_state(&self, state: State, reason: &str) -> bool {
+        let mut status = self.lock();
         let is_new_state = status.state != state || status.changed_at_ms == 0;
         if !is_new_state && status.reason == reason {
             return false;
         }
 
         if is_new_state {
-            status.changed_at_ms = clock::wall_ms();
+            status.changed_at_ms = clock::wall_clock_ms();
         }
         status.state = state;
         status.reason = reason.to_owned();

@@ -7,22 +7,23 @@ use futures_util::future::BoxFuture;
 use warren_config::Secret;
 use warren_config::auth::{HttpService, Method};
 use warren_machines::auth::{
-    BackendKind, Credentials, Denial, Principal, Question, Remote, Rights,
+    BackendKind, Credentials, DenialReason, ExternalAuthorization, PermissionCheck,
+    PermissionSource, Principal,
 };
-use warren_session::logins::{Backend, Inquiry, Trace};
+use warren_session::logins::{Backend, LoginTrace, PermissionRequest};
 
 use crate::web::{self, Client};
 
 /// The maximum size of the service's answer. It also bounds the user tags in that answer, which
 /// each connection of the user keeps in memory.
-const ANSWER_BYTES_MAX: usize = 4 << 10;
+const RESPONSE_BYTES_MAX: usize = 4 << 10;
 
 /// The longest user name, with room for the subject of a certificate.
-const NAME_BYTES_MAX: usize = 1 << 10;
+const USER_NAME_BYTES_MAX: usize = 1 << 10;
 
 /// The reason that is reported for a `deny` if the service gives none, or if the service's reason
 /// contains the password.
-const DENIED: &str = "the service denies it";
+const GENERIC_DENIAL_REASON: &str = "the service denies it";
 
 /// The login backend that asks an HTTP service about each login and permission.
 pub(crate) struct HttpBackend {
@@ -41,55 +42,62 @@ impl HttpBackend {
     }
 
     /// Sends `fields` to the service at `url`, and returns the text that follows `allow` in its
-    /// answer. A `deny` with a reason becomes [`Denial::Disclosed`].
-    async fn request(
+    /// answer. A `deny` with a reason becomes [`DenialReason::RefusedWithPublicReason`].
+    async fn ask_service(
         &self,
         url: &Secret,
         fields: &[(&str, &str)],
-        trace: &Trace,
-    ) -> Result<String, Denial> {
+        trace: &LoginTrace,
+    ) -> Result<String, DenialReason> {
         let url = url.reveal();
         let response = match self.options.method {
             Method::Get => self.client.get(url, fields).await,
             Method::Post => self.client.post(url, None, fields).await,
         };
-        let (status, body) = response.map_err(|error| Denial::Failed(error.to_string()))?;
+        let (status, body) =
+            response.map_err(|error| DenialReason::NoUsableAnswer(error.to_string()))?;
 
         // An error page may repeat the request with its password, so no error quotes the body.
         let safe_url = web::redact_url(&url.parse().unwrap_or_default());
         if !matches!(status, 200 | 201) {
             let reason = format!("{safe_url} answers with status {status}");
             return Err(match status {
-                401 | 403 => Denial::Refused(reason),
-                _ => Denial::Failed(reason),
+                401 | 403 => DenialReason::Refused(reason),
+                _ => DenialReason::NoUsableAnswer(reason),
             });
         }
 
         let text = match str::from_utf8(&body) {
-            Ok(text) if text.len() <= ANSWER_BYTES_MAX => text.trim(),
+            Ok(text) if text.len() <= RESPONSE_BYTES_MAX => text.trim(),
             _ => "",
         };
         let (verdict, details) = text.split_once(' ').unwrap_or((text, ""));
         let verdict = verdict.to_ascii_lowercase();
         let answer = match verdict.as_str() {
             "allow" => Ok(details.to_owned()),
-            "deny" if details.is_empty() => Err(Denial::Refused(DENIED.into())),
-            "deny" => Err(Denial::Disclosed(details.to_owned())),
+            "deny" if details.is_empty() => {
+                Err(DenialReason::Refused(GENERIC_DENIAL_REASON.into()))
+            }
+            "deny" => Err(DenialReason::RefusedWithPublicReason(details.to_owned())),
             _ => {
-                return Err(Denial::Failed(format!(
+                return Err(DenialReason::NoUsableAnswer(format!(
                     "{safe_url} answers with {} bytes that are neither allow nor deny",
                     body.len()
                 )));
             }
         };
-        trace.note(|| format!("{safe_url} answers {verdict}"));
+        trace.record_step(|| format!("{safe_url} answers {verdict}"));
         answer
     }
 
     /// Asks the service whether the user may log in. The words after `allow` are the user's tags.
-    async fn log_in(&self, credentials: &Credentials, trace: &Trace) -> Result<Principal, Denial> {
-        check_name(&credentials.user)?;
-        let password = checked_password(credentials)?;
+    async fn log_in(
+        &self,
+        credentials: &Credentials,
+        trace: &LoginTrace,
+    ) -> Result<Principal, DenialReason> {
+        validate_user_name(&credentials.user)?;
+        let password = validated_password(credentials)?;
 
         let mut fields = vec![("username", credentials.user.as_str())];
         if let Some(password) = password {
@@ -103,14 +111,17 @@ impl HttpBackend {
             fields.push(("client_id", client_id));
         }
 
-        let tags = match self.request(&self.options.user_url, &fields, trace).await {
+        let tags = match self
+            .ask_service(&self.options.user_url, &fields, trace)
+            .await
+        {
             Ok(tags) => tags,
             // A client is never told why its login failed, and the log must not get the password.
-            Err(Denial::Disclosed(reason)) => {
+            Err(DenialReason::RefusedWithPublicReason(reason)) => {
                 if password.is_some_and(|password| contains_password(&reason, password)) {
-                    return Err(Denial::Refused(DENIED.into()));
+                    return Err(DenialReason::Refused(GENERIC_DENIAL_REASON.into()));
                 }
-                return Err(Denial::Refused(reason));
+                return Err(DenialReason::Refused(reason));
             }
             Err(denial) => return Err(denial),
         };
@@ -120,7 +131,7 @@ impl HttpBackend {
             authn: BackendKind::Http,
             external_tags: tags.split_whitespace().map(str::to_lowercase).collect(),
             expires_ms: None,
-            rights: Rights::Remote(Remote {
+            rights: PermissionSource::Remote(ExternalAuthorization {
                 backend: BackendKind::Http,
                 subject: client_id.unwrap_or_default().to_owned(),
                 password: None,
@@ -132,7 +143,11 @@ impl HttpBackend {
 
     /// Asks the service whether a user who has logged in may use a virtual host, a queue, an
     /// exchange or a topic.
-    async fn check_permission(&self, inquiry: &Inquiry, trace: &Trace) -> Result<(), Denial> {
+    async fn check_permission(
+        &self,
+        inquiry: &PermissionRequest,
+        trace: &LoginTrace,
+    ) -> Result<(), DenialReason> {
         let user = inquiry.user.as_str();
         let vhost = inquiry.vhost.as_str();
         let tags = inquiry.tags.join(" ");
@@ -141,23 +156,23 @@ impl HttpBackend {
         let ip;
         let permission;
         let mut client_id_field = "client_id";
-        let url = match &inquiry.question {
-            Question::Vhost(peer) => {
+        let url = match &inquiry.check {
+            PermissionCheck::Vhost(peer) => {
                 ip = peer.to_canonical().to_string();
                 fields.push(("ip", &ip));
                 &self.options.vhost_url
             }
-            Question::Queue(access, name) => {
+            PermissionCheck::Queue(access, name) => {
                 permission = access.to_string();
                 fields.extend(resource_fields("queue", name, &permission));
                 &self.options.resource_url
             }
-            Question::Exchange(access, name) => {
+            PermissionCheck::Exchange(access, name) => {
                 permission = access.to_string();
                 fields.extend(resource_fields("exchange", name, &permission));
                 &self.options.resource_url
             }
-            Question::Topic(access, exchange, routing_key) => {
+            PermissionCheck::Topic(access, exchange, routing_key) => {
                 permission = access.to_string();
                 fields.extend(resource_fields("topic", exchange, &permission));
                 fields.push(("routing_key", routing_key));
@@ -174,13 +189,15 @@ impl HttpBackend {
             fields.push((client_id_field, client_id));
         }
 
-        match self.request(url, &fields, trace).await {
+        match self.ask_service(url, &fields, trace).await {
             Ok(details) if details.is_empty() => Ok(()),
-            Ok(_) => Err(Denial::Failed(
+            Ok(_) => Err(DenialReason::NoUsableAnswer(
                 "the service answers with words after allow".into(),
             )),
-            Err(Denial::Disclosed(reason)) if !self.options.disclose_reasons => {
-                Err(Denial::Refused(reason))
+            Err(DenialReason::RefusedWithPublicReason(reason))
+                if !self.options.disclose_reasons =>
+            {
+                Err(DenialReason::Refused(reason))
             }
             Err(denial) => Err(denial),
         }
@@ -188,10 +205,10 @@ impl HttpBackend {
 }
 
 /// Refuses a user name that is empty, too long, or has a control character.
-fn check_name(name: &str) -> Result<(), Denial> {
-    let has_valid_length = (1..=NAME_BYTES_MAX).contains(&name.len());
+fn validate_user_name(name: &str) -> Result<(), DenialReason> {
+    let has_valid_length = (1..=USER_NAME_BYTES_MAX).contains(&name.len());
     if !has_valid_length || name.contains(char::is_control) {
-        return Err(Denial::Refused(
+        return Err(DenialReason::Refused(
             "the name is empty, too long, or has a control character".into(),
         ));
     }
@@ -200,19 +217,19 @@ fn check_name(name: &str) -> Result<(), Denial> {
 
 /// Returns the password as text, or `None` for a login without one. Refuses a password that is not
 /// UTF-8, or is blank.
-fn checked_password(credentials: &Credentials) -> Result<Option<&str>, Denial> {
+fn validated_password(credentials: &Credentials) -> Result<Option<&str>, DenialReason> {
     let Some(password) = &credentials.password else {
         return Ok(None);
     };
     let Ok(password) = str::from_utf8(&password.0) else {
-        return Err(Denial::Refused("the password is not UTF-8".into()));
+        return Err(DenialReason::Refused("the password is not UTF-8".into()));
     };
 
     // Refuse a blank password. Many web frameworks drop empty parameters, and the service takes a
     // missing password to mean that the broker has verified a certificate.
     let is_blank = password.chars().all(|c| c <= ' ');
     if is_blank {
-        return Err(Denial::Refused("the password is empty".into()));
+        return Err(DenialReason::Refused("the password is empty".into()));
     }
     Ok(Some(password))
 }
@@ -240,8 +257,8 @@ impl Backend for HttpBackend {
     fn authenticate<'a>(
         &'a self,
         credentials: &'a Credentials,
-        trace: &'a Trace,
-    ) -> BoxFuture<'a, Result<Principal, Denial>> {
+        trace: &'a LoginTrace,
+    ) -> BoxFuture<'a, Result<Principal, DenialReason>> {
         Box::pin(self.log_in(credentials, trace))
     }
 
@@ -250,8 +267,8 @@ impl Backend for HttpBackend {
     fn authorize<'a>(
         &'a self,
         credentials: &'a Credentials,
-        trace: &'a Trace,
-    ) -> BoxFuture<'a, Result<Principal, Denial>> {
+        trace: &'a LoginTrace,
+    ) -> BoxFuture<'a, Result<Principal, DenialReason>> {
         Box::pin(async move {
             let mut principal = self.log_in(credentials, trace).await?;
             principal.external_tags = Vec::new();
@@ -259,11 +276,11 @@ impl Backend for HttpBackend {
         })
     }
 
-    fn ask<'a>(
+    fn check_permission<'a>(
         &'a self,
-        inquiry: &'a Inquiry,
-        trace: &'a Trace,
-    ) -> BoxFuture<'a, Result<(), Denial>> {
+        inquiry: &'a PermissionRequest,
+        trace: &'a LoginTrace,
+    ) -> BoxFuture<'a, Result<(), DenialReason>> {
         Box::pin(self.check_permission(inquiry, trace))
     }
 }

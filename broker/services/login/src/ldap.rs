@@ -1,12 +1,11 @@
 //! The LDAP backend: a bind checks the password, and queries decide about tags and permissions.
 //!
 //! ```text
-//! logins and questions (here) ─▶ query ─▶ Directory: pool ─▶ connection ─▶ server
+//! logins and checks (here) ─▶ query ─▶ Directory: pool ─▶ connection ─▶ server
 //! ```
 //!
 //! A *bind* is LDAP's login, and a *DN* (distinguished name) identifies an entry of the directory.
-//! A *query* is a configured condition, such as `vhost_access_query`. An *account* is the name and
-//! password for an LDAP bind.
+//! A *query* is a configured condition, such as `vhost_access_query`.
 //!
 //! As in RabbitMQ, a user who has logged in keeps the name as the client has spelled it, even if
 //! the directory spells it differently.
@@ -18,16 +17,17 @@ use futures_util::future::BoxFuture;
 use ldap3::Scope;
 use warren_config::auth::ldap::{ANONYMOUS, AS_USER, Ldap as Options, Parsed, Query};
 use warren_config::{Config, Secret};
-use warren_machines::auth::Denial::{Failed, Refused};
+use warren_machines::auth::DenialReason::{NoUsableAnswer, Refused};
 use warren_machines::auth::{
-    BackendKind, Credentials, Denial, Password, Principal, Question, Remote, Rights,
+    BackendKind, Credentials, DenialReason, ExternalAuthorization, Password, PermissionCheck,
+    PermissionSource, Principal,
 };
-use warren_session::logins::{Backend, Inquiry, Trace, is_same_in_directory};
+use warren_session::logins::{Backend, LoginTrace, PermissionRequest, is_same_ldap_name};
 
-use self::directory::{Account, Directory, Search};
-use self::names::{Variables, dn_parts, without_domain};
+use self::directory::{BindCredentials, Directory, Search};
+use self::names::{Variables, split_dn, without_domain};
 use self::pool::Pool;
-use self::query::Evaluation;
+use self::query::QueryEvaluator;
 
 mod connection;
 mod directory;
@@ -38,27 +38,27 @@ mod query;
 mod tests;
 
 /// The maximum length of a user name. It is Active Directory's limit for a user principal name.
-const NAME_BYTES_MAX: usize = 1_024;
+const USER_NAME_BYTES_MAX: usize = 1_024;
 
 /// The login backend that asks an LDAP directory.
-pub(crate) struct Ldap {
+pub(crate) struct LdapBackend {
     options: Options,
     /// The servers, templates and queries of `options`, in parsed form.
-    parsed: Parsed,
+    parsed_options: Parsed,
     /// The users who may only connect from this machine.
     loopback_users: Vec<String>,
     pool: Arc<Pool>,
 }
 
-impl Backend for Ldap {
+impl Backend for LdapBackend {
     fn authenticate<'a>(
         &'a self,
         credentials: &'a Credentials,
-        trace: &'a Trace,
-    ) -> BoxFuture<'a, Result<Principal, Denial>> {
+        trace: &'a LoginTrace,
+    ) -> BoxFuture<'a, Result<Principal, DenialReason>> {
         let password = credentials.password.as_ref();
         Box::pin(async move {
-            let mut directory = self.pool.directory(trace);
+            let mut directory = self.pool.open_directory(trace);
             self.log_in(&mut directory, &credentials.user, password, trace)
                 .await
         })
@@ -67,8 +67,8 @@ impl Backend for Ldap {
     fn authorize<'a>(
         &'a self,
         credentials: &'a Credentials,
-        trace: &'a Trace,
-    ) -> BoxFuture<'a, Result<Principal, Denial>> {
+        trace: &'a LoginTrace,
+    ) -> BoxFuture<'a, Result<Principal, DenialReason>> {
         // Another backend has checked the password. It is sent to the directory only if the queries
         // must bind as the user.
         let password = if self.options.other_bind == AS_USER {
@@ -77,45 +77,45 @@ impl Backend for Ldap {
             None
         };
         Box::pin(async move {
-            let mut directory = self.pool.directory(trace);
+            let mut directory = self.pool.open_directory(trace);
             self.log_in(&mut directory, &credentials.user, password, trace)
                 .await
         })
     }
 
-    fn ask<'a>(
+    fn check_permission<'a>(
         &'a self,
-        inquiry: &'a Inquiry,
-        trace: &'a Trace,
-    ) -> BoxFuture<'a, Result<(), Denial>> {
+        inquiry: &'a PermissionRequest,
+        trace: &'a LoginTrace,
+    ) -> BoxFuture<'a, Result<(), DenialReason>> {
         Box::pin(async {
-            let mut directory = self.pool.directory(trace);
+            let mut directory = self.pool.open_directory(trace);
             self.check_permission(&mut directory, inquiry, trace).await
         })
     }
 }
 
-impl Ldap {
+impl LdapBackend {
     /// Parses the options and reads the files for TLS. No server is contacted yet.
     pub(crate) fn new(config: &Config) -> anyhow::Result<Self> {
         let options = config.ldap.clone();
-        let parsed = options
+        let parsed_options = options
             .parse()
             .map_err(|(key, reason)| anyhow::anyhow!("{key}: {reason}"))?;
-        warn_of_unsafe_options(config, &parsed);
+        warn_of_unsafe_options(config, &parsed_options);
 
-        let check_timeout = Duration::from_millis(Self::check_ms_max(&options));
-        let pool = Pool::new(&options, &parsed.servers, check_timeout)?;
+        let check_timeout = Duration::from_millis(Self::total_timeout_ms(&options));
+        let pool = Pool::new(&options, &parsed_options.servers, check_timeout)?;
         Ok(Self {
             options,
-            parsed,
+            parsed_options,
             loopback_users: config.users.loopback_users.clone(),
             pool,
         })
     }
 
     /// The time limit for a whole login or permission check, which may need many requests.
-    pub(crate) fn check_ms_max(options: &Options) -> u64 {
+    pub(crate) fn total_timeout_ms(options: &Options) -> u64 {
         options.timeout_ms.max(Options::default().timeout_ms)
     }
 
@@ -126,9 +126,9 @@ impl Ldap {
         directory: &mut impl Directory,
         name: &str,
         password: Option<&Password>,
-        trace: &Trace,
-    ) -> Result<Principal, Denial> {
-        if !is_valid_name(name) {
+        trace: &LoginTrace,
+    ) -> Result<Principal, DenialReason> {
+        if !is_valid_user_name(name) {
             return Err(Refused(
                 "the name is empty or too long, or has control characters or outer spaces".into(),
             ));
@@ -145,7 +145,7 @@ impl Ldap {
                     .await?
             }
         };
-        trace.note(|| format!("the user's DN is '{dn}'"));
+        trace.record_step(|| format!("the user's DN is '{dn}'"));
         self.refuse_alias_of_loopback_user(name, &dn)?;
 
         variables.add("user_dn", &dn);
@@ -156,12 +156,12 @@ impl Ldap {
         } else {
             None
         };
-        let rights = Rights::Remote(Remote {
+        let rights = PermissionSource::Remote(ExternalAuthorization {
             backend: BackendKind::Ldap,
             subject: dn,
             password: kept_password,
-            allows_resources: self.parsed.resource_access == Query::Constant(true),
-            allows_topics: self.parsed.topic_access == Query::Constant(true),
+            allows_resources: self.parsed_options.resource_access == Query::Constant(true),
+            allows_topics: self.parsed_options.topic_access == Query::Constant(true),
         });
         Ok(Principal {
             name: name.into(),
@@ -178,24 +178,24 @@ impl Ldap {
         &self,
         directory: &mut impl Directory,
         variables: Variables<'_>,
-        trace: &Trace,
-    ) -> Result<Vec<String>, Denial> {
-        if let Some(account) = self.query_account() {
-            directory.act_as(account);
+        trace: &LoginTrace,
+    ) -> Result<Vec<String>, DenialReason> {
+        if let Some(account) = self.query_credentials() {
+            directory.set_bind_credentials(account);
         }
-        let mut evaluation = Evaluation {
+        let mut evaluation = QueryEvaluator {
             directory,
             variables,
-            groups_base: self.options.groups_base(),
+            group_search_base: self.options.groups_base(),
             trace,
         };
 
         let mut tags = Vec::new();
-        for (tag, query) in &self.parsed.tags {
+        for (tag, query) in &self.parsed_options.tags {
             let title = format!("the query for the tag {tag}");
             match evaluation.require_true(&title, query).await {
                 Ok(()) if !tags.contains(tag) => tags.push(tag.clone()),
-                Err(failure @ Failed(_)) => return Err(failure),
+                Err(failure @ NoUsableAnswer(_)) => return Err(failure),
                 _ => {}
             }
         }
@@ -204,7 +204,7 @@ impl Ldap {
 
     /// Whether later permission checks bind as the user, and therefore need the user's password.
     fn permission_checks_bind_as_user(&self) -> bool {
-        let mut access_queries = self.parsed.access_queries().into_iter();
+        let mut access_queries = self.parsed_options.access_queries().into_iter();
         self.options.other_bind == AS_USER && access_queries.any(Query::reads_directory)
     }
 
@@ -214,28 +214,34 @@ impl Ldap {
         directory: &mut impl Directory,
         variables: &Variables<'_>,
         password: &Password,
-        trace: &Trace,
-    ) -> Result<String, Denial> {
-        let lookup_account = self.lookup_account();
-        let binds_before_lookup = lookup_account.is_none();
-        if let Some(account) = lookup_account {
-            directory.act_as(account);
+        trace: &LoginTrace,
+    ) -> Result<String, DenialReason> {
+        let lookup_credentials = self.dn_lookup_credentials();
+        let binds_before_lookup = lookup_credentials.is_none();
+        if let Some(account) = lookup_credentials {
+            directory.set_bind_credentials(account);
         } else {
-            let bind_name = variables.fill_bind_name(&self.parsed.user_bind)?;
-            directory.bind(Account::user(&bind_name, password)?).await?;
+            let bind_name = variables.fill_bind_name(&self.parsed_options.user_bind)?;
+            directory
+                .bind(BindCredentials::for_user(&bind_name, password)?)
+                .await?;
         }
 
         // A DN that the search has found always needs its own bind. Even after a successful bind
         // above, the search may find another user with the same name, such as one from another
         // domain.
         if let Some(dn) = self.look_up_dn(directory, variables, trace).await? {
-            directory.bind(Account::user(&dn, password)?).await?;
+            directory
+                .bind(BindCredentials::for_user(&dn, password)?)
+                .await?;
             return Ok(dn);
         }
 
-        let dn = variables.fill_bind_name(&self.parsed.user_dn)?;
+        let dn = variables.fill_bind_name(&self.parsed_options.user_dn)?;
         if !binds_before_lookup {
-            directory.bind(Account::user(&dn, password)?).await?;
+            directory
+                .bind(BindCredentials::for_user(&dn, password)?)
+                .await?;
         }
         Ok(dn)
     }
@@ -245,20 +251,20 @@ impl Ldap {
         &self,
         directory: &mut impl Directory,
         variables: &Variables<'_>,
-        trace: &Trace,
-    ) -> Result<String, Denial> {
-        let Some(query_account) = self.query_account() else {
+        trace: &LoginTrace,
+    ) -> Result<String, DenialReason> {
+        let Some(query_credentials) = self.query_credentials() else {
             return Err(Refused(
                 "a login without a password needs other_bind".into(),
             ));
         };
-        directory.act_as(self.lookup_account().unwrap_or(query_account));
+        directory.set_bind_credentials(self.dn_lookup_credentials().unwrap_or(query_credentials));
 
         if let Some(dn) = self.look_up_dn(directory, variables, trace).await? {
             return Ok(dn);
         }
-        let dn = variables.fill_bind_name(&self.parsed.user_dn)?;
-        directory.read(&dn, None).await?;
+        let dn = variables.fill_bind_name(&self.parsed_options.user_dn)?;
+        directory.read_entry(&dn, None).await?;
         Ok(dn)
     }
 
@@ -268,8 +274,8 @@ impl Ldap {
         &self,
         directory: &mut impl Directory,
         variables: &Variables<'_>,
-        trace: &Trace,
-    ) -> Result<Option<String>, Denial> {
+        trace: &LoginTrace,
+    ) -> Result<Option<String>, DenialReason> {
         let Options {
             dn_lookup_attribute: Some(attribute),
             dn_lookup_base: Some(base),
@@ -279,27 +285,27 @@ impl Ldap {
             return Ok(None);
         };
 
-        let value = variables.fill_text(&self.parsed.user_dn)?;
+        let value = variables.fill_text(&self.parsed_options.user_dn)?;
         let search = Search {
             base,
             scope: Scope::Subtree,
-            condition: Some((attribute, &value)),
-            attribute: None,
+            attribute_filter: Some((attribute, &value)),
+            returned_attribute: None,
         };
         let entries = directory
             .search(search)
             .await
-            .map_err(|denial| Failed(denial.to_string()))?;
+            .map_err(|denial| NoUsableAnswer(denial.to_string()))?;
         let summary = format!(
             "entries below '{base}' with {attribute} '{value}': {}",
             entries.len()
         );
-        trace.note(|| summary.clone());
+        trace.record_step(|| summary.clone());
 
         // If the search finds nothing, `user_dn_pattern` is used, because configurations for
         // RabbitMQ rely on that. The exception is a pattern that is just one variable, which would
         // let the client name any entry.
-        let pattern_pieces = &self.parsed.user_dn.0;
+        let pattern_pieces = &self.parsed_options.user_dn.0;
         let may_use_pattern = pattern_pieces.len() > 1;
         match &entries[..] {
             [entry] => Ok(Some(entry.dn.clone())),
@@ -311,20 +317,20 @@ impl Ldap {
     /// Refuses a name that the directory may treat as equal to one of `loopback_users`, unless it
     /// is spelled exactly as in that list. The broker compares names with that list exactly, so
     /// `Guest` would otherwise evade the rule that `guest` may only connect from this machine.
-    fn refuse_alias_of_loopback_user(&self, name: &str, dn: &str) -> Result<(), Denial> {
+    fn refuse_alias_of_loopback_user(&self, name: &str, dn: &str) -> Result<(), DenialReason> {
         if self.loopback_users.iter().any(|user| user == name) {
             return Ok(());
         }
 
-        let parts = dn_parts(dn);
+        let parts = split_dn(dn);
         // This is `guest` in `cn=guest,o=x`.
         let first_value = parts.get(1);
         for user in &self.loopback_users {
             let short_name = without_domain(user);
-            let matches_name = is_same_in_directory(short_name, without_domain(name));
+            let matches_name = is_same_ldap_name(short_name, without_domain(name));
             let matches_first_value =
-                first_value.is_some_and(|value| is_same_in_directory(short_name, &value.text));
-            let matches_dn = dn_parts(user) == parts;
+                first_value.is_some_and(|value| is_same_ldap_name(short_name, &value.text));
+            let matches_dn = split_dn(user) == parts;
             if matches_name || matches_first_value || matches_dn {
                 return Err(Refused(format!(
                     "the name may be another spelling of '{user}', who is one of loopback_users"
@@ -339,71 +345,77 @@ impl Ldap {
     async fn check_permission(
         &self,
         directory: &mut impl Directory,
-        inquiry: &Inquiry,
-        trace: &Trace,
-    ) -> Result<(), Denial> {
+        inquiry: &PermissionRequest,
+        trace: &LoginTrace,
+    ) -> Result<(), DenialReason> {
         let remote = &inquiry.remote;
         let mut variables = Variables::for_user(&inquiry.user);
         variables.add("user_dn", &remote.subject);
         variables.add("vhost", &inquiry.vhost);
 
         let permission;
-        let (title, query) = match &inquiry.question {
-            Question::Vhost(_) => ("vhost_access_query", &self.parsed.vhost_access),
-            Question::Queue(access, name) => {
+        let (title, query) = match &inquiry.check {
+            PermissionCheck::Vhost(_) => ("vhost_access_query", &self.parsed_options.vhost_access),
+            PermissionCheck::Queue(access, name) => {
                 permission = access.to_string();
                 variables.add_resource("queue", name, &permission);
-                ("resource_access_query", &self.parsed.resource_access)
+                (
+                    "resource_access_query",
+                    &self.parsed_options.resource_access,
+                )
             }
-            Question::Exchange(access, name) => {
+            PermissionCheck::Exchange(access, name) => {
                 permission = access.to_string();
                 variables.add_resource("exchange", name, &permission);
-                ("resource_access_query", &self.parsed.resource_access)
+                (
+                    "resource_access_query",
+                    &self.parsed_options.resource_access,
+                )
             }
-            Question::Topic(access, exchange, routing_key) => {
+            PermissionCheck::Topic(access, exchange, routing_key) => {
                 permission = access.to_string();
                 variables.add("routing_key", routing_key);
                 variables.add("variable_map.username", &inquiry.user);
                 variables.add("variable_map.vhost", &inquiry.vhost);
                 variables.add_resource("topic", exchange, &permission);
-                ("topic_access_query", &self.parsed.topic_access)
+                ("topic_access_query", &self.parsed_options.topic_access)
             }
         };
 
-        if let Some(account) = self.query_account() {
-            directory.act_as(account);
+        if let Some(account) = self.query_credentials() {
+            directory.set_bind_credentials(account);
         } else if let Some(password) = &remote.password
             && query.reads_directory()
         {
             // If this bind is refused, the user was removed or has a new password, and the
             // permission is denied.
-            let account = Account::user(&remote.subject, password)?;
+            let account = BindCredentials::for_user(&remote.subject, password)?;
             directory.bind(account).await?;
         }
 
-        let mut evaluation = Evaluation {
+        let mut evaluation = QueryEvaluator {
             directory,
             variables,
-            groups_base: self.options.groups_base(),
+            group_search_base: self.options.groups_base(),
             trace,
         };
         evaluation.require_true(title, query).await
     }
 
-    /// The LDAP account that searches for the user's DN before the user's own bind. `None` if no
-    /// such search is configured, or if the user binds first and the search runs as the user.
-    fn lookup_account(&self) -> Option<Account> {
+    /// The credentials with which the user's DN is searched for before the user's own bind. `None`
+    /// if no such search is configured, or if the user binds first and the search runs as the user.
+    fn dn_lookup_credentials(&self) -> Option<BindCredentials> {
         let options = &self.options;
         if options.dn_lookup_attribute.is_some() {
-            configured_account(&options.dn_lookup_bind, &options.dn_lookup_bind_password)
+            configured_credentials(&options.dn_lookup_bind, &options.dn_lookup_bind_password)
         } else {
             None
         }
     }
 
-    /// The account that runs the tag and access queries. `None` if they run as the user.
-    fn query_account(&self) -> Option<Account> {
-        configured_account(&self.options.other_bind, &self.options.other_bind_password)
+    /// The credentials with which the tag and access queries run. `None` if they run as the user.
+    fn query_credentials(&self) -> Option<BindCredentials> {
+        configured_credentials(&self.options.other_bind, &self.options.other_bind_password)
     }
 }
 
@@ -436,18 +448,18 @@ fn warn_of_unsafe_options(config: &Config, parsed: &Parsed) {
 }
 
 /// Whether a user name has an allowed length, no outer spaces and no control characters.
-fn is_valid_name(name: &str) -> bool {
-    let has_valid_length = (1..=NAME_BYTES_MAX).contains(&name.len());
+fn is_valid_user_name(name: &str) -> bool {
+    let has_valid_length = (1..=USER_NAME_BYTES_MAX).contains(&name.len());
     has_valid_length && name.trim() == name && !name.contains(char::is_control)
 }
 
-/// The account that an option such as `other_bind` names. `None` if the option says to act as the
-/// user who logs in.
-fn configured_account(name: &str, password: &Secret) -> Option<Account> {
+/// The credentials that an option such as `other_bind` names. `None` if the option says to act as
+/// the user who logs in.
+fn configured_credentials(name: &str, password: &Secret) -> Option<BindCredentials> {
     match name {
         AS_USER => None,
-        ANONYMOUS => Some(Account::default()),
-        _ => Some(Account {
+        ANONYMOUS => Some(BindCredentials::default()),
+        _ => Some(BindCredentials {
             name: name.to_owned(),
             password: password.clone(),
         }),

@@ -13,7 +13,7 @@ use tokio::runtime::{Builder, Runtime};
 use warren_cluster::tls::Credentials;
 use warren_config::Config;
 use warren_machines::auth::BackendKind;
-use warren_session::logins::{Backend, Caching, Gate, Logins};
+use warren_session::logins::{Backend, BackendGate, CachePolicy, LoginBackends};
 
 mod http;
 mod ldap;
@@ -22,7 +22,7 @@ pub mod web;
 
 /// The runtime of all login backends. It has its own thread, so that signature checks and TLS
 /// handshakes delay no message.
-static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+static LOGIN_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("logins")
@@ -36,18 +36,18 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
 /// # Errors
 ///
 /// Fails if a backend's options are invalid, or a key or certificate file cannot be read.
-pub fn start(config: &Config) -> anyhow::Result<Logins> {
+pub fn set_up_backends(config: &Config) -> anyhow::Result<LoginBackends> {
     let auth = &config.auth;
     let http_chain = if auth.management_backends.is_empty() {
         &auth.backends
     } else {
         &auth.management_backends
     };
-    let mut logins = Logins {
+    let mut logins = LoginBackends {
         chain: auth.backends.clone(),
         http_chain: http_chain.clone(),
-        grace_ms: auth.outage_grace_ms,
-        ..Logins::default()
+        outage_grace_ms: auth.outage_grace_ms,
+        ..LoginBackends::default()
     };
 
     let kinds: BTreeSet<_> = auth.kinds().collect();
@@ -61,21 +61,21 @@ pub fn start(config: &Config) -> anyhow::Result<Logins> {
     Ok(logins)
 }
 
-/// A backend, with the limits and the caching that its [`Gate`] applies to it.
+/// A backend, with the limits and the caching that its [`BackendGate`] applies to it.
 struct BackendSetup {
     backend: Arc<dyn Backend>,
     timeout_ms: u64,
     in_flight_max: usize,
-    caching: Caching,
+    caching: CachePolicy,
 }
 
-/// Creates the backend of this kind behind a [`Gate`], which limits and caches the requests to it.
-/// Returns `None` for the internal user table, which needs no gate.
-fn create_gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<Gate>>> {
-    let configured_caching = Caching {
+/// Creates the backend of this kind behind a [`BackendGate`], which limits and caches the requests
+/// to it. Returns `None` for the internal user table, which needs no gate.
+fn create_gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<BackendGate>>> {
+    let configured_caching = CachePolicy {
         ttl: Duration::from_millis(config.auth.cache_ttl_ms),
-        refusals: config.auth.cache_refusals,
-        logins: config.auth.cache_logins,
+        caches_refusals: config.auth.cache_refusals,
+        caches_logins: config.auth.cache_logins,
     };
     let setup = match kind {
         BackendKind::Internal => return Ok(None),
@@ -84,7 +84,7 @@ fn create_gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<
             timeout_ms: config.oauth2.timeout_ms,
             // With a limit, logins that wait for a key would hold up those whose key is known.
             in_flight_max: usize::MAX,
-            caching: Caching::default(),
+            caching: CachePolicy::default(),
         },
         BackendKind::Http => BackendSetup {
             backend: Arc::new(http::HttpBackend::new(&config.auth_http)?),
@@ -93,17 +93,17 @@ fn create_gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<
             caching: configured_caching,
         },
         BackendKind::Ldap => BackendSetup {
-            backend: Arc::new(ldap::Ldap::new(config)?),
-            timeout_ms: ldap::Ldap::check_ms_max(&config.ldap),
+            backend: Arc::new(ldap::LdapBackend::new(config)?),
+            timeout_ms: ldap::LdapBackend::total_timeout_ms(&config.ldap),
             in_flight_max: (config.ldap.pool_size / 2).max(1),
             caching: configured_caching,
         },
     };
 
-    Ok(Some(Gate::new(
+    Ok(Some(BackendGate::new(
         kind,
         setup.backend,
-        RUNTIME.handle().clone(),
+        LOGIN_RUNTIME.handle().clone(),
         Duration::from_millis(setup.timeout_ms),
         setup.in_flight_max,
         setup.caching,
@@ -114,7 +114,7 @@ fn create_gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<
 /// If reading fails, the previous certificates stay in use.
 async fn reload_certificates(tls: &Credentials) {
     let tls = tls.clone();
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || tls.reload()).await {
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || tls.reload_if_changed()).await {
         tracing::warn!(%error, "a login backend keeps its previous certificates");
     }
 }

@@ -42,7 +42,7 @@ pub enum Error {
 #[derive(Clone)]
 pub struct Client {
     pool: hyper_util::client::legacy::Client<Connector, Full<Bytes>>,
-    timeout: Duration,
+    request_timeout: Duration,
 }
 
 impl Client {
@@ -54,7 +54,7 @@ impl Client {
     /// Fails if the certificate or key files that `tls` names cannot be read.
     pub fn new(
         tls: &Settings,
-        timeout: Duration,
+        tls_handshake_timeout: Duration,
         connect_timeout: Duration,
     ) -> anyhow::Result<Self> {
         let mut tcp = HttpConnector::new();
@@ -63,20 +63,20 @@ impl Client {
         tcp.set_connect_timeout(Some(connect_timeout));
         let connector = Connector {
             tcp,
-            tls: Credentials::read_for_client(tls.clone())?,
-            timeout,
+            tls: Credentials::load_for_client(tls.clone())?,
+            tls_handshake_timeout,
         };
         let mut builder = hyper_util::client::legacy::Client::builder(TokioExecutor::new());
         Ok(Self {
             pool: builder.pool_timer(TokioTimer::new()).build(connector),
-            timeout,
+            request_timeout: tls_handshake_timeout,
         })
     }
 
     /// Sends a GET request to `url`, with `query` added to the URL's own parameters. Returns the
     /// response's status and body.
     pub async fn get(&self, url: &str, query: &[(&str, &str)]) -> Result<(u16, Bytes), Error> {
-        let head = Request::get(with_query(url, query));
+        let head = Request::get(append_query(url, query));
         self.send(head, String::new()).await
     }
 
@@ -109,7 +109,7 @@ impl Client {
         }
         let request = head.body(Full::from(body)).map_err(Error::InvalidRequest)?;
 
-        match tokio::time::timeout(self.timeout, self.send_with_retries(&request)).await {
+        match tokio::time::timeout(self.request_timeout, self.send_with_retries(&request)).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(Error::Transport {
                 url: redact_url(request.uri()),
@@ -117,7 +117,7 @@ impl Client {
             }),
             Err(_) => Err(Error::Timeout {
                 url: redact_url(request.uri()),
-                timeout: self.timeout,
+                timeout: self.request_timeout,
             }),
         }
     }
@@ -157,7 +157,7 @@ fn url_encode(pairs: &[(&str, &str)]) -> String {
 }
 
 /// Appends the parameters in `query` to a URL, which may have parameters already.
-pub fn with_query(url: &str, query: &[(&str, &str)]) -> String {
+pub fn append_query(url: &str, query: &[(&str, &str)]) -> String {
     if query.is_empty() {
         return url.to_owned();
     }
@@ -184,7 +184,7 @@ struct Connector {
     tcp: HttpConnector,
     tls: Credentials,
     /// The limit for a TLS handshake, which the pool may continue after its request has ended.
-    timeout: Duration,
+    tls_handshake_timeout: Duration,
 }
 
 impl tower::Service<Uri> for Connector {
@@ -200,7 +200,7 @@ impl tower::Service<Uri> for Connector {
         let Self {
             mut tcp,
             tls,
-            timeout,
+            tls_handshake_timeout,
         } = self.clone();
         Box::pin(async move {
             let socket = tcp.call(uri.clone()).await.map_err(io::Error::other)?;
@@ -212,7 +212,7 @@ impl tower::Service<Uri> for Connector {
             // A URL writes an IPv6 address in brackets, which are no part of the TLS server name.
             let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
             let handshake = tls.connect(host, socket.into_inner());
-            let stream = tokio::time::timeout(timeout, handshake).await??;
+            let stream = tokio::time::timeout(tls_handshake_timeout, handshake).await??;
             Ok(Socket(Box::pin(TokioIo::new(stream))))
         })
     }

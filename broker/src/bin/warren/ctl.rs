@@ -23,7 +23,7 @@ mod backup;
 mod order;
 
 /// The pause between retries of a command that waits for something.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for connecting to a listener's port.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -34,7 +34,7 @@ pub(super) fn main(args: Vec<OsString>) -> ExitCode {
     let Exit { status, text } = run(args).unwrap_or_else(|exit| exit);
     // A write error is ignored: the reader has closed the pipe.
     let _closed = if status == 0 {
-        show(&text)
+        print_to_stdout(&text)
     } else {
         io::stderr().write_all(text.as_bytes())
     };
@@ -46,7 +46,10 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
     let mut invocation = parse_command_line(&args)?;
     if invocation.wants_password() {
         let mut line = String::new();
-        io::stdin().lock().read_line(&mut line).map_err(io_exit)?;
+        io::stdin()
+            .lock()
+            .read_line(&mut line)
+            .map_err(exit_for_io_error)?;
         invocation.set_password(&line)?;
     }
     if let Some(file) = invocation.plugins_file().map(Path::to_path_buf) {
@@ -62,7 +65,7 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
 
     // A forced recovery works on the stopped local node's data, and calls no node.
     let offline_exit = invocation.ends_offline(|config, survivors, accept_loss| {
-        recovery::run(config, survivors, accept_loss, boot::open_replicas)
+        recovery::run(config, survivors, accept_loss, boot::open_offline_store)
             .map_err(|error| format!("{error:#}"))
     });
     if let Some(exit) = offline_exit {
@@ -77,12 +80,12 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
         tokio::runtime::Builder::new_current_thread()
     };
     builder.worker_threads(1).enable_all();
-    let runtime = builder.build().map_err(io_exit)?;
+    let runtime = builder.build().map_err(exit_for_io_error)?;
 
     // Parsing reads the cookie file, which a starting node may not have written yet.
     let started_at = Instant::now();
     while invocation.awaits_cookie && started_at.elapsed() < invocation.timeout {
-        runtime.block_on(async { sleep(PAUSE).await });
+        runtime.block_on(async { sleep(RETRY_INTERVAL).await });
         invocation = parse_command_line(&args)?;
     }
     let time_waited = Duration::from_secs(started_at.elapsed().as_secs());
@@ -108,12 +111,12 @@ fn parse_command_line(args: &[OsString]) -> Result<Invocation, Exit> {
 }
 
 /// The exit after an IO error of the tool itself.
-fn io_exit(error: io::Error) -> Exit {
+fn exit_for_io_error(error: io::Error) -> Exit {
     Exit::error(Cause::Failed, &error.to_string())
 }
 
 /// The exit after the operator has named a file or directory that cannot be used.
-fn invalid_exit(text: &str) -> Exit {
+fn exit_for_invalid_input(text: &str) -> Exit {
     Exit::error(Cause::Invalid, text)
 }
 
@@ -121,12 +124,15 @@ fn invalid_exit(text: &str) -> Exit {
 fn read_definitions(file: Option<&Path>) -> Result<String, Exit> {
     let file_name = file.unwrap_or_else(|| Path::new("-")).display();
     let text = match file {
-        Some(file) => std::fs::read_to_string(file)
-            .map_err(|error| invalid_exit(&format!("{file_name} cannot be read: {error}")))?,
-        None => io::read_to_string(io::stdin().lock()).map_err(io_exit)?,
+        Some(file) => std::fs::read_to_string(file).map_err(|error| {
+            exit_for_invalid_input(&format!("{file_name} cannot be read: {error}"))
+        })?,
+        None => io::read_to_string(io::stdin().lock()).map_err(exit_for_io_error)?,
     };
     if text.is_empty() {
-        return Err(invalid_exit(&format!("File {file_name} is zero-sized")));
+        return Err(exit_for_invalid_input(&format!(
+            "File {file_name} is zero-sized"
+        )));
     }
     Ok(text)
 }
@@ -139,7 +145,7 @@ fn call_node(mut invocation: Invocation, runtime: &Runtime) -> Result<Exit, Exit
         match runtime.block_on(search) {
             Ok(node) => {
                 invocation.set_node(&node.address);
-                return Ok(runtime.block_on(order::carry_out(&invocation, &node)));
+                return Ok(runtime.block_on(order::run_restarting_command(&invocation, &node)));
             }
             Err(failure) => {
                 // If the local node is not running, the tool joins on its behalf below.
@@ -156,7 +162,7 @@ fn call_node(mut invocation: Invocation, runtime: &Runtime) -> Result<Exit, Exit
     let has_exported = invocation.is("export_definitions") && exit.status == 0;
     if has_exported && let Some(file) = invocation.file() {
         std::fs::write(file, &exit.text).map_err(|error| {
-            invalid_exit(&format!("{} cannot be written: {error}", file.display()))
+            exit_for_invalid_input(&format!("{} cannot be written: {error}", file.display()))
         })?;
         return Ok(Exit::success(""));
     }
@@ -171,16 +177,19 @@ fn prepare_join(invocation: &mut Invocation) -> Result<(), Exit> {
     };
     let data_dir = &config.node.data_dir;
     let data_dir_id = joining::assign_data_dir_id(data_dir)
-        .map_err(|error| invalid_exit(&format!("{error:#}")))?;
-    if let Ok(Some(_)) = joining::read(data_dir) {
-        return Err(invalid_exit(
+        .map_err(|error| exit_for_invalid_input(&format!("{error:#}")))?;
+    if let Ok(Some(_)) = joining::read_join_record(data_dir) {
+        return Err(exit_for_invalid_input(
             "the node has joined a cluster already: start it",
         ));
     }
 
     invocation
-        .set_data_dir_id(data_dir_id, cluster_port::versions().supported())
-        .map_err(|error| invalid_exit(&error.to_string()))?;
+        .set_data_dir_id(
+            data_dir_id,
+            cluster_port::supported_versions().newest_supported(),
+        )
+        .map_err(|error| exit_for_invalid_input(&error.to_string()))?;
     Ok(())
 }
 
@@ -200,15 +209,16 @@ fn save_plugins(file: &Path, change: PluginChange) -> Exit {
     change.exit
 }
 
-/// Prints the line that announces a command, and clears `banner`, so that it is printed only once.
-fn show_banner(banner: &mut Option<String>) {
+/// Prints the line that announces a command, and clears `banner`, so that the line is printed only
+/// once.
+fn print_banner_once(banner: &mut Option<String>) {
     if let Some(text) = banner.take() {
-        let _closed = show(&text);
+        let _closed = print_to_stdout(&text);
     }
 }
 
 /// Writes `text` to standard output, and flushes it.
-fn show(text: &str) -> io::Result<()> {
+fn print_to_stdout(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
     out.flush()
@@ -222,14 +232,17 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
     // tool has connected. Commands that wait for a state are the exception: they print it at once.
     let mut banner = invocation.banner();
     if invocation.waits() {
-        show_banner(&mut banner);
+        print_banner_once(&mut banner);
     }
     let mut node = None;
     loop {
-        let outcome = timeout_at(deadline, ask(invocation, &mut node, &mut banner))
-            .await
-            .unwrap_or_else(|_| Err(Failure::timed_out()))
-            .and_then(|rows| save_join_answer(invocation, rows));
+        let outcome = timeout_at(
+            deadline,
+            call_named_node(invocation, &mut node, &mut banner),
+        )
+        .await
+        .unwrap_or_else(|_| Err(Failure::timed_out()))
+        .and_then(|rows| save_join_answer(invocation, rows));
         // A connectivity check also tries to connect to the ports that the node has listed.
         if let (Ok(rows), Some(node)) = (&outcome, &node) {
             let failed = unreachable_addresses(&invocation.ports_to_connect(rows, node)).await;
@@ -244,7 +257,7 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
             .as_ref()
             .is_err_and(|failure| matches!(failure.kind, Cause::Temporary | Cause::TimedOut));
         if is_stuck && invocation.is("forget_cluster_node") {
-            let leave_result = Box::pin(order::ask_to_leave(invocation)).await;
+            let leave_result = Box::pin(order::ask_node_to_leave(invocation)).await;
             if leave_result.is_ok() {
                 return Exit::success("");
             }
@@ -257,14 +270,14 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
         match invocation.judge(outcome) {
             Next::Exit(exit) => {
                 if exit.status == 0 {
-                    show_banner(&mut banner);
+                    print_banner_once(&mut banner);
                     // If standard error is closed, nobody reads the warning.
                     let _closed = io::stderr().write_all(warning.unwrap_or_default().as_bytes());
                 }
                 return exit;
             }
-            Next::Again(exit) if Instant::now() + PAUSE >= deadline => return exit,
-            Next::Again(_) => sleep(PAUSE).await,
+            Next::Again(exit) if Instant::now() + RETRY_INTERVAL >= deadline => return exit,
+            Next::Again(_) => sleep(RETRY_INTERVAL).await,
             Next::AwaitEnd(process, exit) => {
                 let node = node.as_deref().unwrap_or(&invocation.node);
                 return await_process_end(invocation, node, &process, deadline, exit).await;
@@ -282,7 +295,11 @@ async fn follow_log(invocation: &Invocation) -> Result<(), Failure> {
     let started_at = Instant::now();
     let mut node = None;
     let mut banner = invocation.banner();
-    let mut answer = timeout(invocation.timeout, ask(invocation, &mut node, &mut banner)).await;
+    let mut answer = timeout(
+        invocation.timeout,
+        call_named_node(invocation, &mut node, &mut banner),
+    )
+    .await;
     let node = node.as_deref().unwrap_or(&invocation.node);
 
     // The number of the next line to print. Before the first answer, no line counts as skipped.
@@ -299,7 +316,7 @@ async fn follow_log(invocation: &Invocation) -> Result<(), Failure> {
             lines.insert(0, format!("({skipped} lines skipped)"));
         }
         for line in lines {
-            let Ok(()) = show(&(line + "\n")) else {
+            let Ok(()) = print_to_stdout(&(line + "\n")) else {
                 return Ok(());
             };
         }
@@ -308,11 +325,11 @@ async fn follow_log(invocation: &Invocation) -> Result<(), Failure> {
         }
 
         position = next_position;
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
         let request = invocation.request().clone().with("position", position);
         answer = timeout(
             invocation.timeout,
-            call(invocation, node, &request, &mut None),
+            call_and_collect_rows(invocation, node, &request, &mut None),
         )
         .await;
     }
@@ -330,7 +347,11 @@ async fn await_process_end(
     let question = Request::new("process");
     loop {
         if !process.is_here() {
-            let answer = timeout_at(deadline, call(invocation, node, &question, &mut None)).await;
+            let answer = timeout_at(
+                deadline,
+                call_and_collect_rows(invocation, node, &question, &mut None),
+            )
+            .await;
             let Ok(Ok(rows)) = answer else {
                 return exit;
             };
@@ -344,18 +365,18 @@ async fn await_process_end(
             }
         }
 
-        if Instant::now() + PAUSE >= deadline {
+        if Instant::now() + RETRY_INTERVAL >= deadline {
             return Exit::error(
                 Cause::Temporary,
                 &format!("the node's process {} has not ended yet", process.pid),
             );
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Sends the request to the node that the command line names. `address` caches that node's address.
-async fn ask(
+async fn call_named_node(
     invocation: &Invocation,
     address: &mut Option<String>,
     banner: &mut Option<String>,
@@ -365,18 +386,18 @@ async fn ask(
     }
     let node = match address.take() {
         Some(node) => node,
-        None => find_node(invocation).await?,
+        None => resolve_node_address(invocation).await?,
     };
     let node = address.insert(node);
-    call(invocation, node, invocation.request(), banner).await
+    call_and_collect_rows(invocation, node, invocation.request(), banner).await
 }
 
 /// The address of the node that the command line names.
-async fn find_node(invocation: &Invocation) -> Result<String, Failure> {
+async fn resolve_node_address(invocation: &Invocation) -> Result<String, Failure> {
     let Some(lookup) = invocation.node_lookup() else {
         return Ok(invocation.node.clone());
     };
-    let rows = call(invocation, &invocation.node, &lookup, &mut None).await?;
+    let rows = call_and_collect_rows(invocation, &invocation.node, &lookup, &mut None).await?;
     invocation.resolved_address(&rows)
 }
 
@@ -404,22 +425,27 @@ fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Ca
     };
 
     let requested_id = invocation.request().parse("data_dir_id")?;
-    joining::store_answer(&config.node.data_dir, requested_id, answer)
+    joining::store_join_answer(&config.node.data_dir, requested_id, answer)
         .map_err(|error| Failure::new(Cause::Failed, format!("{error:#}")))?;
     Ok(rows)
 }
 
 /// Sends one request, and returns the rows of the answer. Prints `banner`, the line that announces
 /// the command, once the node has accepted the connection.
-async fn call(
+async fn call_and_collect_rows(
     invocation: &Invocation,
     node: &str,
     request: &Request,
     banner: &mut Option<String>,
 ) -> CallResult {
-    let rows = connect(invocation, node, request).await?;
-    show_banner(banner);
-    parse_rows(&rows.collect().await.map_err(cluster_port::failure)?)
+    let rows = start_call(invocation, node, request).await?;
+    print_banner_once(banner);
+    parse_rows(
+        &rows
+            .collect()
+            .await
+            .map_err(cluster_port::failure_from_admin_error)?,
+    )
 }
 
 fn parse_rows(rows: &[String]) -> CallResult {
@@ -429,15 +455,15 @@ fn parse_rows(rows: &[String]) -> CallResult {
 }
 
 /// Sends one request. Returns once the node has accepted it.
-async fn connect(
+async fn start_call(
     invocation: &Invocation,
     node: &str,
     request: &Request,
 ) -> Result<AdminRows, Failure> {
     let cluster = &invocation.cluster;
-    let tls = cluster_port::credentials(cluster).map_err(|error| Failure {
+    let tls = cluster_port::read_tls_credentials(cluster).map_err(|error| Failure {
         kind: Cause::Config,
         text: error.to_string(),
     })?;
-    cluster_port::call(cluster, node, tls, request).await
+    cluster_port::start_admin_call(cluster, node, tls, request).await
 }

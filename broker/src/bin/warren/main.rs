@@ -26,7 +26,7 @@ static ALLOCATOR_OPTIONS: &[u8; 23] = b"background_thread:true\0";
 
 /// Program names under which the operator's command line runs: `warrenctl`, and RabbitMQ's tools
 /// for existing scripts.
-const TOOLS: [&str; 7] = [
+const CTL_PROGRAM_NAMES: [&str; 7] = [
     "warrenctl",
     "rabbitmqctl",
     "rabbitmq-diagnostics",
@@ -42,7 +42,7 @@ fn main() -> ExitCode {
     if let [_, flag, dir] = args.as_slice()
         && flag == "--write-manuals"
     {
-        if let Err(error) = warren_broker::manuals::write(Path::new(dir)) {
+        if let Err(error) = warren_broker::manuals::write_manuals_and_completions(Path::new(dir)) {
             eprintln!("{}: {error}", dir.display());
             return ExitCode::FAILURE;
         }
@@ -62,7 +62,7 @@ fn main() -> ExitCode {
 
     let program_name = args.first().map(Path::new).and_then(Path::file_name);
     match program_name.and_then(|name| name.to_str()) {
-        Some(name) if TOOLS.contains(&name) => ctl::main(args),
+        Some(name) if CTL_PROGRAM_NAMES.contains(&name) => ctl::main(args),
         #[cfg(feature = "perf")]
         Some("warren-perf") => perf::main(args),
         _ => server::main(),

@@ -12,15 +12,15 @@ use clap::Parser;
 use warren_perf::{Error, Options};
 
 /// The exit status that clap uses for an invalid command line.
-const USAGE: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 
 pub(super) fn main(args: Vec<OsString>) -> ExitCode {
-    match measure(args) {
+    match run_load_generator(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("warren-perf: {error}");
             ExitCode::from(if matches!(error, Error::Usage(_)) {
-                USAGE
+                EXIT_USAGE
             } else {
                 1
             })
@@ -30,27 +30,27 @@ pub(super) fn main(args: Vec<OsString>) -> ExitCode {
 
 /// Runs what the command line asks for: a check, a fleet of clients, or a measurement, whose report
 /// it prints.
-fn measure(args: Vec<OsString>) -> Result<(), Error> {
-    let options = Options::parse_from(args).checked()?;
+fn run_load_generator(args: Vec<OsString>) -> Result<(), Error> {
+    let options = Options::parse_from(args).validate()?;
     if options.check {
         return warren_perf::check::run(options, &mut io::stdout());
     }
     if let Some(size) = options.fleet {
-        warren_directory::files::raise_limit();
+        warren_directory::files::raise_open_files_limit();
         return warren_perf::fleet::run(options, size, &mut io::stdout());
     }
     let report = warren_perf::measure(&options)?;
     let mut json = serde_json::to_vec_pretty(&report).map_err(io::Error::from)?;
     json.push(b'\n');
     match &options.json {
-        Some(path) if path == Path::new("-") => return show(&json),
+        Some(path) if path == Path::new("-") => return print_to_stdout(&json),
         Some(path) => fs::write(path, &json)?,
         None => {}
     }
-    show(report.to_string().as_bytes())
+    print_to_stdout(report.to_string().as_bytes())
 }
 
-fn show(bytes: &[u8]) -> Result<(), Error> {
+fn print_to_stdout(bytes: &[u8]) -> Result<(), Error> {
     let mut out = io::stdout().lock();
     out.write_all(bytes)?;
     out.flush()?;

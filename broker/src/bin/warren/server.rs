@@ -6,39 +6,41 @@ use std::process::ExitCode;
 use warren_admin::log_level;
 use warren_broker::{boot, startup};
 use warren_config::{Config, EXIT_CONFIG};
-use warren_directory::fatal::{EXIT_BROKEN, EXIT_STORE, EXIT_VERSION};
+use warren_directory::fatal::{EXIT_INTERNAL_ERROR, EXIT_STORE_FAILED, EXIT_VERSION_TOO_OLD};
 use warren_directory::stage::Stage;
 
 pub(super) fn main() -> ExitCode {
     let config = match Config::of_process() {
         Ok(config) => config,
-        Err(error) => return exit_with(&error.to_string(), error.exit_code()),
+        Err(error) => return print_and_exit_code(&error.to_string(), error.exit_code()),
     };
     if let Some(report) = &config.rabbitmq.found.report {
-        return match boot::check(&config) {
-            Ok(()) => exit_with(&format!("{report}The node accepts this configuration."), 0),
-            Err(error) => exit_with(&format!("{report}{error:#}"), EXIT_CONFIG),
+        return match boot::check_configured_files(&config) {
+            Ok(()) => {
+                print_and_exit_code(&format!("{report}The node accepts this configuration."), 0)
+            }
+            Err(error) => print_and_exit_code(&format!("{report}{error:#}"), EXIT_CONFIG),
         };
     }
 
     log_level::start(&config.log);
-    startup::begin(&config);
+    startup::record_start_and_log_config_notes(&config);
     let stage = Stage::of_process();
     let is_stopped = matches!(stage, Stage::Stopped { .. });
-    // `enter` replaces the process with one that runs in the given stage, and only returns if that
-    // fails.
+    // `restart_into` replaces the process with one that runs in the given stage, and only returns
+    // if that fails.
     let error = match boot::run(config, stage) {
         Ok(None) => return ExitCode::SUCCESS,
-        Ok(Some(next)) => next.enter().into(),
+        Ok(Some(next)) => next.restart_into().into(),
         // Keep the process alive, so that the operator who started the node gets the error and can
         // react.
-        Err(error) if Stage::is_awaited() && !is_stopped => {
+        Err(error) if Stage::is_start_command_pending() && !is_stopped => {
             let failed = Some(format!("the node cannot start: {error:#}"));
             tracing::error!(
                 reason = format!("{error:#}"),
                 "the node cannot start, and stays stopped"
             );
-            Stage::Stopped { failed }.enter().into()
+            Stage::Stopped { failed }.restart_into().into()
         }
         Err(error) => error,
     };
@@ -54,16 +56,16 @@ fn exit_status(error: &anyhow::Error) -> u8 {
     if is_config_error {
         EXIT_CONFIG
     } else if error.is::<warren_cluster::log::Error>() {
-        EXIT_STORE
-    } else if error.is::<boot::NewerFormat>() {
-        EXIT_VERSION
+        EXIT_STORE_FAILED
+    } else if error.is::<boot::NewerFormatError>() {
+        EXIT_VERSION_TOO_OLD
     } else {
-        EXIT_BROKEN
+        EXIT_INTERNAL_ERROR
     }
 }
 
 /// Prints `text`, to standard error unless `status` is 0, and returns `status` as the exit code.
-fn exit_with(text: &str, status: u8) -> ExitCode {
+fn print_and_exit_code(text: &str, status: u8) -> ExitCode {
     // A write error is ignored, because there is nowhere left to report it.
     let _ = if status == 0 {
         writeln!(stdout(), "{text}")

@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use warren_admin_api::Request;
-use warren_cluster::group::salvage::{Copied, Keeps};
+use warren_cluster::group::salvage::{CopyOutcome, EntryFilter};
 use warren_cluster::log;
-use warren_cluster::log::bodies::{BODY_LEN_MIN, Stripped};
+use warren_cluster::log::bodies::{SHARED_BODY_BYTES_MIN, StrippedEntry};
 use warren_cluster::tls::Credentials;
 use warren_config::Config;
 use warren_directory::clock;
-use warren_directory::copies::{self, Copies};
-use warren_host::data_dir::{RESERVE, remove};
-use warren_host::resources::free_bytes;
-use warren_store::{RocksStore, WORKING_BYTES};
+use warren_directory::copies::{self, RemoteCopies};
+use warren_host::data_dir::{DISK_RESERVE_FILE, remove_durably};
+use warren_host::resources::free_disk_bytes;
+use warren_store::{COMPACTION_HEADROOM_BYTES, RocksStore};
 
 use crate::joining;
 
@@ -29,26 +29,26 @@ use crate::joining;
 const HEADROOM_BYTES: u64 = 16 << 20;
 /// How often the node checks the free space, and asks for the result of a verification.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// After the other nodes have refused a verification, the node asks again after this many polls.
-/// Each request can make them read their whole stores.
-const POLLS_PER_REQUEST: u64 = 20;
+/// After the other nodes have refused a verification, the node asks again only after this many
+/// polls, because each request can make them read their whole stores.
+const POLLS_PER_VERIFICATION_REQUEST: u64 = 20;
 /// Time limit for one call to another node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A function that copies the old store into a new one, leaving out the entries that the given
 /// filter rejects.
-type CopyStore<'a> = &'a dyn Fn(Keeps<'_>) -> Result<NewStore, log::Error>;
+type CopyStoreFn<'a> = &'a dyn Fn(EntryFilter<'_>) -> Result<NewStore, log::Error>;
 
 /// The open copy of an old store.
 pub(super) struct NewStore {
     pub(super) store: RocksStore,
     /// How much of the old store could be read.
-    pub(super) copied: Copied,
+    pub(super) copy_result: CopyOutcome,
 }
 
 /// A new store that fits on the disk.
-pub(super) struct Rebuilt {
-    pub(super) new: NewStore,
+pub(super) struct RebuiltStore {
+    pub(super) new_store: NewStore,
     /// Whether entries were left out to make the copy fit. There is then no room to keep the old
     /// store.
     pub(super) has_omitted_entries: bool,
@@ -56,7 +56,7 @@ pub(super) struct Rebuilt {
 
 /// Why the node cannot make a smaller copy by leaving out entries.
 #[derive(Debug, thiserror::Error)]
-enum Obstacle {
+enum PartialCopyObstacle {
     #[error("it is to be put back as a whole")]
     MustBeWhole,
     #[error("it knows no other node: name one in cluster.seeds, if there is one")]
@@ -74,9 +74,9 @@ enum Obstacle {
 }
 
 /// The result of trying to copy the store without some of its entries.
-enum PartialCopy {
-    Fits(Box<Rebuilt>),
-    Impossible(Obstacle),
+enum PartialCopyOutcome {
+    Fits(Box<RebuiltStore>),
+    Impossible(PartialCopyObstacle),
 }
 
 /// Which entries a partial copy of a damaged store keeps although other nodes have them.
@@ -91,33 +91,33 @@ enum KeptEntries {
     Nothing,
 }
 
-/// Calls `copy`, which makes a store in `new_log`, until that store fits on the disk. Waits for
-/// free space for as long as it takes. With `may_omit_entries`, also tries copies without entries
-/// that other nodes have.
+/// Calls `copy`, which makes a store in `new_store_dir`, until that store fits on the disk. Waits
+/// for free space for as long as it takes. With `may_omit_entries`, also tries copies without
+/// entries that other nodes have.
 pub(super) async fn copy_to_fit(
     config: &Config,
     tls: Option<&Credentials>,
-    new_log: &Path,
+    new_store_dir: &Path,
     may_omit_entries: bool,
-    copy: CopyStore<'_>,
-) -> anyhow::Result<Rebuilt> {
-    let copier = Copier {
+    copy: CopyStoreFn<'_>,
+) -> anyhow::Result<RebuiltStore> {
+    let copier = StoreCopier {
         config,
         tls,
-        new_log,
+        new_store_dir,
         may_omit_entries,
         copy,
     };
-    remove(new_log)?;
+    remove_durably(new_store_dir)?;
     // Free the disk space that the reserve file holds. The node creates that file again when there
     // is room.
-    remove(&config.node.data_dir.join(RESERVE))?;
+    remove_durably(&config.node.data_dir.join(DISK_RESERVE_FILE))?;
 
     loop {
         let free_before_copy = copier.free_bytes();
-        if let Some(new) = copier.try_copy(&|_, _| true, HEADROOM_BYTES)? {
-            return Ok(Rebuilt {
-                new,
+        if let Some(new_store) = copier.try_copy(&|_, _| true, HEADROOM_BYTES)? {
+            return Ok(RebuiltStore {
+                new_store,
                 has_omitted_entries: false,
             });
         }
@@ -128,23 +128,27 @@ pub(super) async fn copy_to_fit(
 }
 
 /// The arguments of [`copy_to_fit`], which all its attempts share.
-struct Copier<'a> {
+struct StoreCopier<'a> {
     config: &'a Config,
     tls: Option<&'a Credentials>,
-    new_log: &'a Path,
+    new_store_dir: &'a Path,
     may_omit_entries: bool,
-    copy: CopyStore<'a>,
+    copy: CopyStoreFn<'a>,
 }
 
-impl Copier<'_> {
+impl StoreCopier<'_> {
     /// The free space on the data directory's disk. If it is unknown, it counts as unlimited.
     fn free_bytes(&self) -> u64 {
-        free_bytes(&self.config.node.data_dir).unwrap_or(u64::MAX)
+        free_disk_bytes(&self.config.node.data_dir).unwrap_or(u64::MAX)
     }
 
     /// Copies the entries that `keeps` accepts. If the copy does not fit, or leaves less than
     /// `free_bytes_min`, deletes it and returns `None`.
-    fn try_copy(&self, keeps: Keeps<'_>, free_bytes_min: u64) -> anyhow::Result<Option<NewStore>> {
+    fn try_copy(
+        &self,
+        keeps: EntryFilter<'_>,
+        free_bytes_min: u64,
+    ) -> anyhow::Result<Option<NewStore>> {
         match (self.copy)(keeps) {
             Ok(new) => {
                 if self.free_bytes() >= free_bytes_min {
@@ -156,29 +160,32 @@ impl Copier<'_> {
             Err(log::Error::NoSpace { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        remove(self.new_log)?;
+        remove_durably(self.new_store_dir)?;
         Ok(None)
     }
 
     /// Tries to make a partial copy, after a full one did not fit into `free_before_copy` bytes.
     /// Returns `None` once the free space has grown enough to try a full copy again.
-    async fn copy_partly_or_wait(&self, free_before_copy: u64) -> anyhow::Result<Option<Rebuilt>> {
+    async fn copy_partly_or_wait(
+        &self,
+        free_before_copy: u64,
+    ) -> anyhow::Result<Option<RebuiltStore>> {
         let free_for_retry = free_before_copy.saturating_add(HEADROOM_BYTES);
         let mut should_ask_peers = self.may_omit_entries;
-        let mut obstacle = Obstacle::MustBeWhole;
+        let mut obstacle = PartialCopyObstacle::MustBeWhole;
         let mut polls: u64 = 0;
 
         while self.free_bytes() < free_for_retry {
-            let is_request_due = polls.is_multiple_of(POLLS_PER_REQUEST);
+            let is_request_due = polls.is_multiple_of(POLLS_PER_VERIFICATION_REQUEST);
             if is_request_due && should_ask_peers {
-                match verified_copies(self.config, self.tls).await {
+                match request_verified_copies(self.config, self.tls).await {
                     Ok(copies) => {
                         should_ask_peers = false;
                         match self.copy_partly(&copies, free_before_copy)? {
-                            PartialCopy::Fits(rebuilt) => return Ok(Some(*rebuilt)),
-                            PartialCopy::Impossible(reason) => obstacle = reason,
+                            PartialCopyOutcome::Fits(rebuilt) => return Ok(Some(*rebuilt)),
+                            PartialCopyOutcome::Impossible(reason) => obstacle = reason,
                         }
-                        remove(self.new_log)?;
+                        remove_durably(self.new_store_dir)?;
                     }
                     Err(reason) => obstacle = reason,
                 }
@@ -198,7 +205,11 @@ impl Copier<'_> {
 
     /// Copies the store with ever fewer of the entries that other nodes have, according to
     /// `copies`, until the copy fits into `free_before_copy` bytes.
-    fn copy_partly(&self, copies: &[Copies], free_before_copy: u64) -> anyhow::Result<PartialCopy> {
+    fn copy_partly(
+        &self,
+        copies: &[RemoteCopies],
+        free_before_copy: u64,
+    ) -> anyhow::Result<PartialCopyOutcome> {
         let attempts = [
             KeptEntries::LongAndSomeShort,
             KeptEntries::Long,
@@ -206,35 +217,48 @@ impl Copier<'_> {
         ];
         for kept_entries in attempts {
             let omitted_bytes = Cell::new(0);
-            let keeps = |group, entry: &Stripped| {
-                let is_on_other_nodes = copies::include(copies, group, entry.entry.index);
-                if !is_on_other_nodes || self.keeps_anyway(kept_entries, entry, free_before_copy) {
+            let keeps = |group, entry: &StrippedEntry| {
+                let is_on_other_nodes = copies::is_entry_copied(copies, group, entry.entry.index);
+                if !is_on_other_nodes
+                    || self.keeps_refetchable_entry(kept_entries, entry, free_before_copy)
+                {
                     return true;
                 }
                 omitted_bytes.set(omitted_bytes.get() + entry.len() as u64);
                 false
             };
-            let Some(new) = self.try_copy(&keeps, 0)? else {
+            let Some(new_store) = self.try_copy(&keeps, 0)? else {
                 continue;
             };
 
-            if !new.copied.is_complete && !copies::exist_for_all(copies) {
-                return Ok(PartialCopy::Impossible(Obstacle::UnreadableMayBeOnlyCopy));
+            if !new_store.copy_result.is_complete && !copies::is_every_queue_replicated(copies) {
+                return Ok(PartialCopyOutcome::Impossible(
+                    PartialCopyObstacle::UnreadableMayBeOnlyCopy,
+                ));
             }
-            if free_before_copy < omitted_bytes.get().min(WORKING_BYTES) {
-                return Ok(PartialCopy::Impossible(Obstacle::NoRoomToFetch));
+            if free_before_copy < omitted_bytes.get().min(COMPACTION_HEADROOM_BYTES) {
+                return Ok(PartialCopyOutcome::Impossible(
+                    PartialCopyObstacle::NoRoomToFetch,
+                ));
             }
-            return Ok(PartialCopy::Fits(Box::new(Rebuilt {
-                new,
+            return Ok(PartialCopyOutcome::Fits(Box::new(RebuiltStore {
+                new_store,
                 has_omitted_entries: true,
             })));
         }
-        Ok(PartialCopy::Impossible(Obstacle::StillTooLarge))
+        Ok(PartialCopyOutcome::Impossible(
+            PartialCopyObstacle::StillTooLarge,
+        ))
     }
 
     /// Whether a partial copy keeps `entry`, which it could also fetch from other nodes later.
-    fn keeps_anyway(&self, kept: KeptEntries, entry: &Stripped, free_before_copy: u64) -> bool {
-        let is_long = entry.whole_len() >= BODY_LEN_MIN;
+    fn keeps_refetchable_entry(
+        &self,
+        kept: KeptEntries,
+        entry: &StrippedEntry,
+        free_before_copy: u64,
+    ) -> bool {
+        let is_long = entry.len_with_bodies() >= SHARED_BODY_BYTES_MIN;
         match kept {
             KeptEntries::LongAndSomeShort => {
                 is_long || self.free_bytes() > HEADROOM_BYTES + free_before_copy / 2
@@ -247,22 +271,30 @@ impl Copier<'_> {
 
 /// Asks the cluster to verify its stores, and returns which of this node's entries have intact
 /// copies there. Tries one known node after the other, until one does not refuse.
-async fn verified_copies(
+async fn request_verified_copies(
     config: &Config,
     tls: Option<&Credentials>,
-) -> Result<Vec<Copies>, Obstacle> {
+) -> Result<Vec<RemoteCopies>, PartialCopyObstacle> {
     let addresses = other_nodes_addresses(config);
     if addresses.is_empty() {
-        return Err(Obstacle::NoOtherNode);
+        return Err(PartialCopyObstacle::NoOtherNode);
     }
     let request = Request::new("verify_copies")
         .with("node", config.node.name.as_str())
-        .with("id", clock::wall_ms());
+        .with("id", clock::wall_clock_ms());
 
     let mut refusals = Vec::new();
     for address in addresses {
         loop {
-            match joining::call(config, &address, tls.cloned(), &request, CALL_TIMEOUT).await {
+            match joining::admin_call_with_timeout(
+                config,
+                &address,
+                tls.cloned(),
+                &request,
+                CALL_TIMEOUT,
+            )
+            .await
+            {
                 // The verification is still running.
                 Ok(rows) if rows.is_empty() => sleep(POLL_INTERVAL).await,
                 // The first row only says that the verification has ended.
@@ -274,7 +306,7 @@ async fn verified_copies(
             }
         }
     }
-    Err(Obstacle::NotVerified(refusals))
+    Err(PartialCopyObstacle::NotVerified(refusals))
 }
 
 /// The addresses of the other nodes: first the seeds, then the members at the time of joining.
@@ -286,14 +318,14 @@ fn other_nodes_addresses(config: &Config) -> Vec<String> {
             addresses.push(seed.address.to_string());
         }
     }
-    if let Ok(Some(joined)) = joining::read(&config.node.data_dir) {
+    if let Ok(Some(joined)) = joining::read_join_record(&config.node.data_dir) {
         addresses.extend(joined.peers(own_name).into_iter().map(|peer| peer.address));
     }
     addresses
 }
 
-fn parse_copies(rows: &[String]) -> Result<Vec<Copies>, Obstacle> {
+fn parse_copies(rows: &[String]) -> Result<Vec<RemoteCopies>, PartialCopyObstacle> {
     rows.iter()
-        .map(|row| serde_json::from_str(row).map_err(Obstacle::InvalidAnswer))
+        .map(|row| serde_json::from_str(row).map_err(PartialCopyObstacle::InvalidAnswer))
         .collect()
 }

@@ -2,9 +2,9 @@
 //! generator use it to talk to brokers.
 //!
 //! The client has no task of its own. The code that uses it appends to the output, calls
-//! [`Socket::turn`] to write and read the socket once, and then takes the [`Event`]s. Per-message
-//! frames are parsed in place, without copying or reference counting. No server can make the client
-//! panic, or make it buffer more than one frame and one message.
+//! [`Socket::write_and_read`] to write and read the socket once, and then takes the [`Event`]s.
+//! Per-message frames are parsed in place, without copying or reference counting. No server can
+//! make the client panic, or make it buffer more than one frame and one message.
 
 use std::io;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes};
 use tokio::time::timeout;
 use warren_codec::amqp091::frame::{
-    self, FRAME_MIN_SIZE, FRAME_OVERHEAD, HEARTBEAT, Kind, PROTOCOL_HEADER,
+    self, FRAME_MIN_SIZE, FRAME_OVERHEAD, HEARTBEAT_FRAME, Kind, PROTOCOL_HEADER,
 };
 use warren_codec::amqp091::{Method, ShortStr, Table, Value, method, put_method};
 use warren_codec::uri::Uri;
 
-pub use self::socket::{Socket, Stream};
+pub use self::socket::{ByteStream, Socket};
 
 pub mod methods;
 mod socket;
@@ -25,7 +25,7 @@ mod socket;
 mod tests;
 
 /// The number of the only channel that a connection opens.
-pub const CHANNEL: u16 = 1;
+pub const CHANNEL_NUMBER: u16 = 1;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -33,23 +33,23 @@ pub type Result<T> = std::result::Result<T, Error>;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{address} does not answer within {seconds} s")]
-    Silent { address: String, seconds: u64 },
+    TimedOut { address: String, seconds: u64 },
     #[error("connection lost: {0}")]
     Io(#[from] io::Error),
     #[error("the server closed the connection without giving a reason")]
-    Closed,
+    ClosedWithoutReason,
     #[error("the server sent a frame that cannot be read: {0}")]
-    Frame(#[from] frame::Error),
+    MalformedFrame(#[from] frame::Error),
     #[error("the server sent a method that cannot be read: {0}")]
-    Method(#[from] method::Error),
+    MalformedMethod(#[from] method::Error),
     /// A delivery's method cannot be decoded. The first field is the consumer's tag, which is empty
     /// for a `basic.get-ok`.
     #[error("a message cannot be read: {1}")]
-    Delivery(String, method::Error),
+    MalformedDelivery(String, method::Error),
     #[error("the server sent {0} out of turn")]
-    Unexpected(&'static str),
+    UnexpectedFrame(&'static str),
     #[error("the peer only offers the mechanisms {0:.255}")]
-    Mechanisms(String),
+    NoCommonMechanism(String),
     #[error("the server closed the connection: {0} {1}")]
     ConnectionClosed(u16, ShortStr),
     /// The server has closed the channel, with this reply code and text. The connection is still
@@ -57,7 +57,7 @@ pub enum Error {
     #[error("the server closed the channel: {0} {1}")]
     ChannelClosed(u16, ShortStr),
     #[error("the server cancelled consumer {0}")]
-    Cancelled(ShortStr),
+    ConsumerCancelled(ShortStr),
 }
 
 /// The connection's limits and heartbeat interval: either as the client requests them in the
@@ -80,7 +80,7 @@ pub enum Event {
         multiple: bool,
         is_ack: bool,
     },
-    /// The first 16 bytes of a message's body. Only occurs if `Connection::kept_bytes_max` is
+    /// The first 16 bytes of a message's body. Only occurs if `Connection::kept_body_bytes_max` is
     /// `None`, and the body's first frame has at least 16 bytes.
     BodyStart([u8; 16]),
     /// A whole message has arrived. It is in [`Connection::message`].
@@ -92,25 +92,25 @@ pub enum Event {
 /// A message that the server has sent with `basic.deliver`, `basic.get-ok` or `basic.return`.
 #[derive(Default)]
 pub struct Message {
-    pub tag: u64,
+    pub delivery_tag: u64,
     pub redelivered: bool,
     /// The size of the body.
-    pub size: u64,
+    pub body_bytes: u64,
     /// The method that has announced the message. A delivery's method is only decoded if
-    /// [`Connection::kept_bytes_max`] is set.
+    /// [`Connection::kept_body_bytes_max`] is set.
     pub method: Option<Method>,
-    /// The encoded properties; empty unless [`Connection::kept_bytes_max`] is set.
+    /// The encoded properties; empty unless [`Connection::kept_body_bytes_max`] is set.
     pub properties: Bytes,
-    /// The body; empty unless [`Connection::kept_bytes_max`] is set and allows its size.
+    /// The body; empty unless [`Connection::kept_body_bytes_max`] is set and allows its size.
     pub body: Vec<u8>,
 }
 
 /// Which frame of a message the connection expects next.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Expected {
+enum ExpectedFrame {
     Method,
     Header,
-    Body { missing: u64 },
+    Body { missing_bytes: u64 },
 }
 
 /// A client's connection to an AMQP 0-9-1 server, with its one channel.
@@ -121,30 +121,31 @@ pub struct Connection {
     offered_mechanisms: String,
     pub tuning: Tuning,
     /// The time limit for the server's reply to a request.
-    pub call_timeout: Duration,
+    pub reply_timeout: Duration,
     /// Whether `channel.open` was sent, and the server has not closed the channel since.
     pub is_channel_open: bool,
-    is_closed: bool,
-    /// The reason in the server's `connection.blocked`, until it sends `connection.unblocked`.
-    pub blocked: Option<ShortStr>,
+    is_closed_by_server: bool,
+    /// The reason in the server's `connection.blocked_reason`, until it sends
+    /// `connection.unblocked`.
+    pub blocked_reason: Option<ShortStr>,
     /// False while the server's `channel.flow` stops publishes.
-    pub is_flowing: bool,
-    /// Is called after each `connection.blocked`, `connection.unblocked` and `channel.flow` from
-    /// the server.
-    pub on_notice: fn(&mut Self, &Method),
+    pub is_flow_active: bool,
+    /// Is called after each `connection.blocked_reason`, `connection.unblocked` and `channel.flow`
+    /// from the server.
+    pub on_flow_control: fn(&mut Self, &Method),
     /// Whether to keep the content of received messages, and up to which body size. If set,
     /// `message` gets each message's method and properties, and also its body if that has at most
     /// this many bytes. If `None`, they are skipped.
-    pub kept_bytes_max: Option<u64>,
+    pub kept_body_bytes_max: Option<u64>,
     /// The message that is arriving, or the last one.
     pub message: Message,
-    expected: Expected,
+    expected_frame: ExpectedFrame,
 }
 
 impl Connection {
     /// Creates a connection that has sent nothing yet. `frame_max` is the limit for frames until
     /// the server names one.
-    pub fn new(socket: Socket, frame_max: u32, call_timeout: Duration) -> Self {
+    pub fn new(socket: Socket, frame_max: u32, reply_timeout: Duration) -> Self {
         Self {
             socket,
             server_properties: Table::new(),
@@ -153,30 +154,30 @@ impl Connection {
                 frame_max,
                 ..Tuning::default()
             },
-            call_timeout,
+            reply_timeout,
             is_channel_open: false,
-            is_closed: false,
-            blocked: None,
-            is_flowing: true,
-            on_notice: |_, _| {},
-            kept_bytes_max: None,
+            is_closed_by_server: false,
+            blocked_reason: None,
+            is_flow_active: true,
+            on_flow_control: |_, _| {},
+            kept_body_bytes_max: None,
             message: Message::default(),
-            expected: Expected::Method,
+            expected_frame: ExpectedFrame::Method,
         }
     }
 
     /// Begins the handshake: sends the protocol header, waits for `connection.start`, and records
     /// the server's properties and SASL mechanisms.
-    pub async fn greet(&mut self) -> Result<()> {
+    pub async fn begin_handshake(&mut self) -> Result<()> {
         self.socket.output.extend_from_slice(&PROTOCOL_HEADER);
-        let reply = self.reply().await?;
+        let reply = self.await_reply().await?;
         let Method::ConnectionStart {
             server_properties,
             mechanisms,
             ..
         } = reply
         else {
-            return Err(Error::Unexpected(reply.name()));
+            return Err(Error::UnexpectedFrame(reply.name()));
         };
         self.server_properties = server_properties;
         self.offered_mechanisms = String::from_utf8_lossy(&mechanisms).into();
@@ -198,18 +199,18 @@ impl Connection {
             .iter()
             .find(|wanted| offered.split(' ').any(|name| name == **wanted));
         let Some(mechanism) = mechanism else {
-            return Err(Error::Mechanisms(offered));
+            return Err(Error::NoCommonMechanism(offered));
         };
-        self.send(&methods::login(uri, mechanism, properties));
+        self.send(&methods::connection_start_ok(uri, mechanism, properties));
 
-        let reply = self.reply().await?;
+        let reply = self.await_reply().await?;
         let Method::ConnectionTune {
             channel_max,
             frame_max,
             ..
         } = reply
         else {
-            return Err(Error::Unexpected(reply.name()));
+            return Err(Error::UnexpectedFrame(reply.name()));
         };
 
         // In both limits, 0 stands for no limit.
@@ -239,13 +240,13 @@ impl Connection {
         Ok(())
     }
 
-    /// Makes [`Socket::turn`] send the agreed heartbeats, and fail if the server is silent for two
-    /// heartbeat intervals.
+    /// Makes the socket send the negotiated heartbeats, and fail if the server sends nothing for
+    /// two heartbeat intervals.
     pub fn start_heartbeats(&mut self) {
         let time = Duration::from_secs(self.tuning.heartbeat_s.into());
         if !time.is_zero() {
             self.socket
-                .start_heartbeats(&HEARTBEAT, time / 2, Some(2 * time));
+                .start_heartbeats(&HEARTBEAT_FRAME, time / 2, Some(2 * time));
         }
     }
 
@@ -266,7 +267,7 @@ impl Connection {
         let channel = if class == connection_class {
             0
         } else {
-            CHANNEL
+            CHANNEL_NUMBER
         };
         put_method(&mut self.socket.output, channel, method);
     }
@@ -274,55 +275,55 @@ impl Connection {
     /// Sends a request and waits for its reply.
     pub async fn call(&mut self, request: &Method) -> Result<Method> {
         self.send(request);
-        self.reply_to(request).await
+        self.await_reply_to(request).await
     }
 
     /// Waits for the reply to `request`, which must be the oldest unanswered one.
-    pub async fn reply_to(&mut self, request: &Method) -> Result<Method> {
-        let reply = self.reply().await?;
-        if reply.id() == methods::reply_id(request) {
+    pub async fn await_reply_to(&mut self, request: &Method) -> Result<Method> {
+        let reply = self.await_reply().await?;
+        if reply.id() == methods::reply_method_id(request) {
             Ok(reply)
         } else {
-            Err(Error::Unexpected(reply.name()))
+            Err(Error::UnexpectedFrame(reply.name()))
         }
     }
 
     /// Waits for `queue.declare-ok`, and returns the queue's number of ready messages and its
     /// number of consumers.
-    pub async fn queue_counts(&mut self) -> Result<(u64, u64)> {
-        match self.reply().await? {
+    pub async fn await_queue_counts(&mut self) -> Result<(u64, u64)> {
+        match self.await_reply().await? {
             Method::QueueDeclareOk {
                 message_count,
                 consumer_count,
                 ..
             } => Ok((message_count.into(), consumer_count.into())),
-            other => Err(Error::Unexpected(other.name())),
+            other => Err(Error::UnexpectedFrame(other.name())),
         }
     }
 
     /// Writes pending output and returns the next reply. Skips messages and confirms.
-    async fn reply(&mut self) -> Result<Method> {
-        let within = self.call_timeout;
+    async fn await_reply(&mut self) -> Result<Method> {
+        let within = self.reply_timeout;
         let reply = async {
             loop {
                 match self.next_event()? {
                     Some(Event::Reply(method)) => return Ok(*method),
                     Some(_) => {}
-                    None => self.socket.turn().await?,
+                    None => self.socket.write_and_read().await?,
                 }
             }
         };
         timeout(within, reply)
             .await
-            .map_err(|_| self.socket.silent(within))?
+            .map_err(|_| self.socket.timeout_error(within))?
     }
 
     /// Closes gracefully: when this returns, the server has seen everything that was sent before.
     pub async fn close(&mut self, reason: &'static str) -> Result<()> {
-        self.send(&methods::close(reason));
+        self.send(&methods::connection_close(reason));
         // Skip replies to earlier methods.
         loop {
-            let reply = self.reply().await?;
+            let reply = self.await_reply().await?;
             if matches!(reply, Method::ConnectionCloseOk {}) {
                 return Ok(());
             }
@@ -332,72 +333,75 @@ impl Connection {
     /// Parses the socket's input up to the next event; `None` if more input is needed.
     #[inline]
     pub fn next_event(&mut self) -> Result<Option<Event>> {
-        while self.expected != (Expected::Body { missing: 0 }) {
-            let unparsed = &self.socket.input[self.socket.parsed..];
+        while self.expected_frame != (ExpectedFrame::Body { missing_bytes: 0 }) {
+            let unparsed = &self.socket.input[self.socket.parsed_bytes..];
             let Some((kind, _, payload)) = frame::peek(unparsed, self.tuning.frame_max)? else {
                 return Ok(None);
             };
-            self.socket.parsed += FRAME_OVERHEAD + payload.len();
+            self.socket.parsed_bytes += FRAME_OVERHEAD + payload.len();
             let message = &mut self.message;
-            match (kind, self.expected) {
-                (Kind::Method, _) => match peek_tagged_method(payload) {
-                    Some(method) if matches!(method.id, ACK | NACK) => {
+            match (kind, self.expected_frame) {
+                (Kind::Method, _) => match peek_delivery_or_confirm(payload) {
+                    Some(method) if matches!(method.method_id, ACK_METHOD_ID | NACK_METHOD_ID) => {
                         return Ok(Some(Event::Confirm {
-                            tag: method.tag,
-                            multiple: method.flag,
-                            is_ack: method.id == ACK,
+                            tag: method.delivery_tag,
+                            multiple: method.is_redelivered_or_multiple,
+                            is_ack: method.method_id == ACK_METHOD_ID,
                         }));
                     }
-                    Some(delivery) if self.expected == Expected::Method => {
-                        message.tag = delivery.tag;
-                        message.redelivered = delivery.flag;
-                        self.expected = Expected::Header;
-                        if self.kept_bytes_max.is_some() {
-                            let unreadable = |error| Error::Delivery(consumer_tag(payload), error);
+                    Some(delivery) if self.expected_frame == ExpectedFrame::Method => {
+                        message.delivery_tag = delivery.delivery_tag;
+                        message.redelivered = delivery.is_redelivered_or_multiple;
+                        self.expected_frame = ExpectedFrame::Header;
+                        if self.kept_body_bytes_max.is_some() {
+                            let unreadable =
+                                |error| Error::MalformedDelivery(peek_consumer_tag(payload), error);
                             let bytes = Bytes::copy_from_slice(payload);
                             message.method = Some(Method::decode(&bytes).map_err(unreadable)?);
                         }
                     }
                     _ => {
-                        if let Some(reply) = self.on_method(decode(payload)?)? {
+                        if let Some(reply) = self.on_method(decode_method(payload)?)? {
                             return Ok(Some(Event::Reply(reply)));
                         }
                     }
                 },
-                (Kind::Header, Expected::Header) => {
+                (Kind::Header, ExpectedFrame::Header) => {
                     // Skip the class and the weight. The body's size and the properties follow.
                     let mut rest = payload.get(4..).unwrap_or_default();
-                    message.size = rest
+                    message.body_bytes = rest
                         .try_get_u64()
-                        .map_err(|_| Error::Unexpected("a short content header"))?;
-                    self.expected = Expected::Body {
-                        missing: message.size,
+                        .map_err(|_| Error::UnexpectedFrame("a short content header"))?;
+                    self.expected_frame = ExpectedFrame::Body {
+                        missing_bytes: message.body_bytes,
                     };
-                    if self.kept_bytes_max.is_some() {
+                    if self.kept_body_bytes_max.is_some() {
                         message.properties = Bytes::copy_from_slice(rest);
                         message.body = Vec::new();
                     }
                 }
-                (Kind::Body, Expected::Body { missing }) if payload.len() as u64 <= missing => {
-                    self.expected = Expected::Body {
-                        missing: missing - payload.len() as u64,
+                (Kind::Body, ExpectedFrame::Body { missing_bytes })
+                    if payload.len() as u64 <= missing_bytes =>
+                {
+                    self.expected_frame = ExpectedFrame::Body {
+                        missing_bytes: missing_bytes - payload.len() as u64,
                     };
-                    match (self.kept_bytes_max, payload.first_chunk()) {
-                        (Some(max), _) if message.size <= max => {
+                    match (self.kept_body_bytes_max, payload.first_chunk()) {
+                        (Some(max), _) if message.body_bytes <= max => {
                             message.body.extend_from_slice(payload);
                         }
-                        (None, Some(start)) if missing == message.size => {
+                        (None, Some(start)) if missing_bytes == message.body_bytes => {
                             return Ok(Some(Event::BodyStart(*start)));
                         }
                         _ => {}
                     }
                 }
                 (Kind::Heartbeat, _) => {}
-                (Kind::Header, _) => return Err(Error::Unexpected("a content header")),
-                (Kind::Body, _) => return Err(Error::Unexpected("a body")),
+                (Kind::Header, _) => return Err(Error::UnexpectedFrame("a content header")),
+                (Kind::Body, _) => return Err(Error::UnexpectedFrame("a body")),
             }
         }
-        self.expected = Expected::Method;
+        self.expected_frame = ExpectedFrame::Method;
         Ok(Some(Event::Message))
     }
 
@@ -412,8 +416,8 @@ impl Connection {
                 reply_text,
                 ..
             } => {
-                if !self.is_closed {
-                    self.is_closed = true;
+                if !self.is_closed_by_server {
+                    self.is_closed_by_server = true;
                     self.send(&Method::ConnectionCloseOk {});
                 }
                 return Err(Error::ConnectionClosed(reply_code, reply_text));
@@ -429,64 +433,74 @@ impl Connection {
                 }
                 return Err(Error::ChannelClosed(reply_code, reply_text));
             }
-            Method::BasicCancel { consumer_tag, .. } => return Err(Error::Cancelled(consumer_tag)),
-            Method::BasicReturn { .. } if self.expected == Expected::Method => {
+            Method::BasicCancel { consumer_tag, .. } => {
+                return Err(Error::ConsumerCancelled(consumer_tag));
+            }
+            Method::BasicReturn { .. } if self.expected_frame == ExpectedFrame::Method => {
                 self.message.method = Some(method);
-                self.expected = Expected::Header;
+                self.expected_frame = ExpectedFrame::Header;
                 return Ok(None);
             }
-            Method::ConnectionBlocked { ref reason } => self.blocked = Some(reason.clone()),
-            Method::ConnectionUnblocked {} => self.blocked = None,
-            Method::ChannelFlow { active } => self.is_flowing = active,
-            _ if method.has_content() => return Err(Error::Unexpected(method.name())),
+            Method::ConnectionBlocked { ref reason } => self.blocked_reason = Some(reason.clone()),
+            Method::ConnectionUnblocked {} => self.blocked_reason = None,
+            Method::ChannelFlow { active } => self.is_flow_active = active,
+            _ if method.has_content() => return Err(Error::UnexpectedFrame(method.name())),
             _ => return Ok(Some(method.into())),
         }
-        (self.on_notice)(self, &method);
+        (self.on_flow_control)(self, &method);
         Ok(None)
     }
 }
 
 /// The ids of the `basic` methods that a server sends for every message.
-const DELIVER: u8 = 60;
-const GET_OK: u8 = 71;
-const ACK: u8 = 80;
-const NACK: u8 = 120;
+const DELIVER_METHOD_ID: u8 = 60;
+const GET_OK_METHOD_ID: u8 = 71;
+const ACK_METHOD_ID: u8 = 80;
+const NACK_METHOD_ID: u8 = 120;
 
 /// The fields that `basic.deliver`, `basic.get-ok`, `basic.ack` and `basic.nack` have in common.
-struct TaggedMethod {
+struct DeliveryOrConfirm {
     /// The method's id within the class `basic`.
-    id: u8,
+    method_id: u8,
     /// The delivery tag.
-    tag: u64,
+    delivery_tag: u64,
     /// The bit after the tag: `redelivered` in a delivery, `multiple` in a confirm.
-    flag: bool,
+    is_redelivered_or_multiple: bool,
 }
 
-/// Reads a [`TaggedMethod`] from a method frame's payload without decoding the rest; `None` for any
-/// other method.
+/// Reads a [`DeliveryOrConfirm`] from a method frame's payload without decoding the rest; `None`
+/// for any other method.
 #[inline]
-fn peek_tagged_method(payload: &[u8]) -> Option<TaggedMethod> {
+fn peek_delivery_or_confirm(payload: &[u8]) -> Option<DeliveryOrConfirm> {
     // The prefix is the class `basic` (60) and the high byte of the method's id.
-    let (id, mut rest) = match payload.strip_prefix(&[0, 60, 0])? {
-        [DELIVER, consumer_tag_len, rest @ ..] => {
-            (DELIVER, rest.get(usize::from(*consumer_tag_len)..)?)
-        }
-        [id @ (GET_OK | ACK | NACK), rest @ ..] => (*id, rest),
+    let (method_id, mut rest) = match payload.strip_prefix(&[0, 60, 0])? {
+        [DELIVER_METHOD_ID, consumer_tag_len, rest @ ..] => (
+            DELIVER_METHOD_ID,
+            rest.get(usize::from(*consumer_tag_len)..)?,
+        ),
+        [
+            id @ (GET_OK_METHOD_ID | ACK_METHOD_ID | NACK_METHOD_ID),
+            rest @ ..,
+        ] => (*id, rest),
         _ => return None,
     };
-    let tag = rest.try_get_u64().ok()?;
-    let flag = rest.first()? & 1 != 0;
-    Some(TaggedMethod { id, tag, flag })
+    let delivery_tag = rest.try_get_u64().ok()?;
+    let is_redelivered_or_multiple = rest.first()? & 1 != 0;
+    Some(DeliveryOrConfirm {
+        method_id,
+        delivery_tag,
+        is_redelivered_or_multiple,
+    })
 }
 
 /// Reads the consumer tag from the payload of a `basic.deliver`; empty for any other method.
-fn consumer_tag(payload: &[u8]) -> String {
+fn peek_consumer_tag(payload: &[u8]) -> String {
     let tag = payload
-        .strip_prefix(&[0, 60, 0, DELIVER])
+        .strip_prefix(&[0, 60, 0, DELIVER_METHOD_ID])
         .and_then(|rest| rest.get(1..=usize::from(*rest.first()?)));
     String::from_utf8_lossy(tag.unwrap_or_default()).into()
 }
 
-fn decode(payload: &[u8]) -> Result<Method> {
+fn decode_method(payload: &[u8]) -> Result<Method> {
     Ok(Method::decode(&Bytes::copy_from_slice(payload))?)
 }

@@ -7,7 +7,7 @@ use warren_codec::uri::Uri;
 
 /// The class id and method id of the reply to `request`. The method id is one higher than the
 /// request's, except for `exchange.unbind`.
-pub fn reply_id(request: &Method) -> (u16, u16) {
+pub fn reply_method_id(request: &Method) -> (u16, u16) {
     match (request, request.id()) {
         (Method::ExchangeUnbind { .. }, _) => Method::ExchangeUnbindOk {}.id(),
         (_, (class, id)) => (class, id + 1),
@@ -37,7 +37,7 @@ pub fn client_properties(
 }
 
 /// The `connection.start-ok` that logs in as the URI's user with a SASL mechanism.
-pub(crate) fn login(uri: &Uri, mechanism: &str, client_properties: Table) -> Method {
+pub(crate) fn connection_start_ok(uri: &Uri, mechanism: &str, client_properties: Table) -> Method {
     let response = match mechanism {
         "PLAIN" => format!("\0{}\0{}", uri.user, uri.password).into(),
         "AMQPLAIN" => {
@@ -49,7 +49,7 @@ pub(crate) fn login(uri: &Uri, mechanism: &str, client_properties: Table) -> Met
         }
         _ => Bytes::new(),
     };
-    let mechanism = ShortStr::cut(mechanism);
+    let mechanism = ShortStr::truncated(mechanism);
     Method::ConnectionStartOk {
         client_properties,
         mechanism,
@@ -58,8 +58,8 @@ pub(crate) fn login(uri: &Uri, mechanism: &str, client_properties: Table) -> Met
     }
 }
 
-/// The `connection.close` of a client that ends without an error.
-pub fn close(reason: &'static str) -> Method {
+/// The `connection.connection_close` of a client that ends without an error.
+pub fn connection_close(reason: &'static str) -> Method {
     Method::ConnectionClose {
         reply_code: 200,
         reply_text: reason.into(),
@@ -69,13 +69,13 @@ pub fn close(reason: &'static str) -> Method {
 }
 
 /// Builds the `queue.declare` for a durable queue. Without `arguments` the declaration is passive.
-pub fn declaration(queue: &ShortStr, arguments: Option<&Table>) -> Method {
-    flagged_declaration(queue, arguments, (true, false))
+pub fn durable_queue_declare(queue: &ShortStr, arguments: Option<&Table>) -> Method {
+    queue_declare(queue, arguments, (true, false))
 }
 
 /// Builds the `queue.declare` for a queue with the given `durable` and `auto_delete` flags. Without
 /// `arguments` the declaration is passive.
-pub fn flagged_declaration(
+pub fn queue_declare(
     queue: &ShortStr,
     arguments: Option<&Table>,
     (durable, auto_delete): (bool, bool),
@@ -94,7 +94,7 @@ pub fn flagged_declaration(
     }
 }
 
-pub fn queue_binding(queue: &ShortStr, exchange: &ShortStr, routing_key: ShortStr) -> Method {
+pub fn queue_bind(queue: &ShortStr, exchange: &ShortStr, routing_key: ShortStr) -> Method {
     let queue = queue.clone();
     let exchange = exchange.clone();
     Method::QueueBind {
@@ -106,7 +106,7 @@ pub fn queue_binding(queue: &ShortStr, exchange: &ShortStr, routing_key: ShortSt
     }
 }
 
-pub fn queue_deletion(queue: ShortStr) -> Method {
+pub fn queue_delete(queue: ShortStr) -> Method {
     Method::QueueDelete {
         queue,
         if_unused: false,
@@ -117,15 +117,15 @@ pub fn queue_deletion(queue: ShortStr) -> Method {
 
 /// The settings for declaring an exchange: its type, its flags `(durable, auto_delete, internal)`,
 /// and its arguments.
-pub type Declared = (&'static str, (bool, bool, bool), Table);
+pub type ExchangeSettings = (&'static str, (bool, bool, bool), Table);
 
-/// Builds the `exchange.declare` with the settings in `declared`. Without them, the declaration is
+/// Builds the `exchange.declare` with the settings in `settings`. Without them, the declaration is
 /// passive.
-pub fn exchange_declaration(exchange: &ShortStr, declared: Option<Declared>) -> Method {
+pub fn exchange_declare(exchange: &ShortStr, settings: Option<ExchangeSettings>) -> Method {
     let exchange = exchange.clone();
-    let passive = declared.is_none();
+    let passive = settings.is_none();
     let no_wait = false;
-    let (kind, (durable, auto_delete, internal), arguments) = declared.unwrap_or_default();
+    let (kind, (durable, auto_delete, internal), arguments) = settings.unwrap_or_default();
     Method::ExchangeDeclare {
         exchange,
         kind: kind.into(),
@@ -138,7 +138,7 @@ pub fn exchange_declaration(exchange: &ShortStr, declared: Option<Declared>) -> 
     }
 }
 
-pub fn exchange_deletion(exchange: ShortStr) -> Method {
+pub fn exchange_delete(exchange: ShortStr) -> Method {
     Method::ExchangeDelete {
         exchange,
         if_unused: false,
@@ -146,7 +146,7 @@ pub fn exchange_deletion(exchange: ShortStr) -> Method {
     }
 }
 
-pub fn qos(prefetch_count: u16) -> Method {
+pub fn basic_qos(prefetch_count: u16) -> Method {
     Method::BasicQos {
         prefetch_size: 0,
         prefetch_count,
@@ -154,7 +154,12 @@ pub fn qos(prefetch_count: u16) -> Method {
     }
 }
 
-pub fn consume(queue: ShortStr, consumer_tag: ShortStr, no_ack: bool, arguments: Table) -> Method {
+pub fn basic_consume(
+    queue: ShortStr,
+    consumer_tag: ShortStr,
+    no_ack: bool,
+    arguments: Table,
+) -> Method {
     Method::BasicConsume {
         queue,
         consumer_tag,

@@ -17,11 +17,11 @@ fn connection() -> Connection {
 
 fn frames(method: &Method) -> BytesMut {
     let mut frames = BytesMut::new();
-    put_method(&mut frames, CHANNEL, method);
+    put_method(&mut frames, CHANNEL_NUMBER, method);
     if method.has_content() {
         put_content(
             &mut frames,
-            CHANNEL,
+            CHANNEL_NUMBER,
             &[0, 0],
             &Bytes::from_static(&BODY),
             FRAME_MIN_SIZE,
@@ -96,9 +96,9 @@ fn confirms_and_replies_are_told_apart() {
 
 #[test]
 fn a_body_is_kept_only_within_the_limit() {
-    for (kept_bytes_max, kept) in [(None, &[][..]), (Some(4_999), &[]), (Some(5_000), &BODY)] {
+    for (kept_body_bytes_max, kept) in [(None, &[][..]), (Some(4_999), &[]), (Some(5_000), &BODY)] {
         let mut connection = Connection {
-            kept_bytes_max,
+            kept_body_bytes_max,
             ..connection()
         };
         let mut events = events(&mut connection, &frames(&delivery())).expect("valid frames");
@@ -106,32 +106,35 @@ fn a_body_is_kept_only_within_the_limit() {
         assert_eq!(
             events,
             Vec::from_iter(
-                kept_bytes_max
+                kept_body_bytes_max
                     .is_none()
                     .then_some(Event::BodyStart([7; 16]))
             )
         );
         let Message {
-            tag,
+            delivery_tag,
             redelivered,
-            size,
+            body_bytes,
             method,
             body,
             ..
         } = connection.message;
-        assert_eq!((tag, redelivered, size, &body[..]), (5, true, 5_000, kept));
-        assert_eq!(method, kept_bytes_max.map(|_| delivery()));
+        assert_eq!(
+            (delivery_tag, redelivered, body_bytes, &body[..]),
+            (5, true, 5_000, kept)
+        );
+        assert_eq!(method, kept_body_bytes_max.map(|_| delivery()));
     }
 }
 
 #[test]
 fn an_unfinished_message_is_not_skipped() {
     let mut input = BytesMut::new();
-    put_method(&mut input, CHANNEL, &delivery());
+    put_method(&mut input, CHANNEL_NUMBER, &delivery());
     input.extend(frames(&delivery()));
     assert!(matches!(
         events(&mut connection(), &input),
-        Err(Error::Unexpected("basic.deliver"))
+        Err(Error::UnexpectedFrame("basic.deliver"))
     ));
 }
 
@@ -143,7 +146,7 @@ fn a_close_is_answered_once() {
         class_id: 0,
         method_id: 0,
     };
-    for close in [methods::close(""), channel_close] {
+    for close in [methods::connection_close(""), channel_close] {
         let mut connection = Connection {
             is_channel_open: true,
             ..connection()
@@ -162,7 +165,7 @@ async fn a_server_is_only_silent_while_its_client_reads() {
     let mut socket = Socket::new(Box::new(own), "h:1".to_owned());
     socket.start_heartbeats(b"beat", period, Some(2 * period));
     for expected in [b"be", b"at"].repeat(5) {
-        std::future::poll_fn(|cx| socket.poll_turn(cx, false))
+        std::future::poll_fn(|cx| socket.poll_write_and_read(cx, false))
             .await
             .expect("a write");
         assert_eq!(
@@ -170,20 +173,23 @@ async fn a_server_is_only_silent_while_its_client_reads() {
             expected
         );
     }
-    while socket.turn().await.is_ok() {}
-    assert!(matches!(socket.turn().await, Err(Error::Silent { .. })));
+    while socket.write_and_read().await.is_ok() {}
+    assert!(matches!(
+        socket.write_and_read().await,
+        Err(Error::TimedOut { .. })
+    ));
 }
 
 proptest! {
     #[test]
-    fn per_message_methods_never_panic(rest in prop::collection::vec(any::<u8>(), 0..30), id in prop::sample::select(&[DELIVER, GET_OK, ACK, NACK][..])) {
-        let _any = peek_tagged_method(&[&[0, 60, 0, id][..], &rest].concat());
+    fn per_message_methods_never_panic(rest in prop::collection::vec(any::<u8>(), 0..30), id in prop::sample::select(&[DELIVER_METHOD_ID, GET_OK_METHOD_ID, ACK_METHOD_ID, NACK_METHOD_ID][..])) {
+        let _any = peek_delivery_or_confirm(&[&[0, 60, 0, id][..], &rest].concat());
     }
 
     #[test]
-    fn damaged_frames_never_panic(at in 0..80usize, byte: u8, kept_bytes_max: Option<u64>) {
+    fn damaged_frames_never_panic(at in 0..80usize, byte: u8, kept_body_bytes_max: Option<u64>) {
         let mut input = frames(&delivery());
         input[at] = byte;
-        let _any = events(&mut Connection { kept_bytes_max, ..connection() }, &input);
+        let _any = events(&mut Connection { kept_body_bytes_max, ..connection() }, &input);
     }
 }

@@ -8,7 +8,7 @@
 
 use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
-use warren_model::amqp10::filter::Expressions;
+use warren_model::amqp10::filter::FilterExpressions;
 use warren_model::amqp10::message::{Attempt, Incoming, Sections, merge_annotations, put_head};
 use warren_model::amqp10::{Value, Writer, address, convert};
 use warren_model::message::Message;
@@ -113,7 +113,7 @@ fn deliver(format: Format, properties: &[u8], body: Bytes) -> BytesMut {
 }
 
 fn filters(encoded: &[u8]) {
-    if let Some(filters) = Expressions::parse(encoded) {
+    if let Some(filters) = FilterExpressions::parse(encoded) {
         filters.matches(&Sections::from_trusted(FILTERED, &[]), Some(4), 1, &mut 0);
     }
 }

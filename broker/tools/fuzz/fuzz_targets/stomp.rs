@@ -15,7 +15,7 @@ mod protocol {
     pub mod codec;
 }
 
-const SIZE_MAX: usize = 2_000;
+const CACHE_SIZE_MAX: usize = 2_000;
 
 fuzz_target!(|data: &[u8]| {
     let (frames, error) = decode(data, usize::MAX);
@@ -37,7 +37,7 @@ fuzz_target!(|data: &[u8]| {
                 contents(&frame)
             ),
         }
-        frame.trim_values();
+        frame.trim_header_values();
         assert!(frame.headers().all(|(_, value)| !value.starts_with(' ')));
     }
 });
@@ -58,13 +58,13 @@ fn decode(data: &[u8], step: usize) -> (Vec<Frame>, Option<Error>) {
     let mut frames = Vec::new();
     for part in data.chunks(step) {
         input.extend_from_slice(part);
-        while let Some(frame) = decoder.decode(&mut input, SIZE_MAX).transpose() {
+        while let Some(frame) = decoder.decode(&mut input, CACHE_SIZE_MAX).transpose() {
             match frame {
                 Ok(frame) => frames.push(frame),
                 Err(error) => return (frames, Some(error)),
             }
         }
-        assert!(input.len() < SIZE_MAX);
+        assert!(input.len() < CACHE_SIZE_MAX);
     }
     (frames, None)
 }

@@ -20,7 +20,7 @@ mod protocol {
 }
 
 /// Keeps the runs quick.
-const PLAIN_BYTES_MAX: usize = 1 << 16;
+const DECOMPRESSED_BYTES_MAX: usize = 1 << 16;
 
 fuzz_target!(|data: &[u8]| {
     let Ok(Frame::Publish { entries, .. }) = Frame::decode(data) else {
@@ -29,7 +29,7 @@ fuzz_target!(|data: &[u8]| {
     let entries = Vec::from_iter(
         entries
             .map(|(_, entry)| entry)
-            .filter(|entry| entry.check(PLAIN_BYTES_MAX).is_ok()),
+            .filter(|entry| entry.check(DECOMPRESSED_BYTES_MAX).is_ok()),
     );
     let mut builder = Builder::default();
     let mut payload = BytesMut::new();

@@ -27,7 +27,7 @@ fuzz_target!(|data: &[u8]| {
                 result,
                 input,
                 reader.ping,
-                reader.has_pong,
+                reader.has_received_pong,
                 reader.is_closed,
             )
         };

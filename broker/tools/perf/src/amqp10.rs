@@ -13,8 +13,8 @@ use warren_amqp10::codec::performative::{
 };
 use warren_client::{Connection, Socket};
 
-use crate::check::{CALL_TIMEOUT, SILENCE_MAX};
-use crate::connection::{FRAME_MAX, connect};
+use crate::check::{CALL_TIMEOUT, SILENCE_TIMEOUT};
+use crate::connection::{DEFAULT_FRAME_MAX, open_socket};
 use crate::{Error, Options, uri::Uri};
 
 pub(super) mod receiver;
@@ -22,73 +22,56 @@ pub(super) mod sender;
 
 /// The size of this client's session windows, in frames. It is so large that only link credit
 /// limits deliveries.
-const WINDOW: u32 = i32::MAX as u32;
+const SESSION_WINDOW_FRAMES: u32 = i32::MAX as u32;
 
 /// The length of a protocol header, and of a frame's header.
-const HEAD_LEN: usize = 8;
+const HEADER_BYTES: usize = 8;
 
 /// Connects, logs in with PLAIN and begins the session. Also returns the server's `begin`.
-async fn open(uri: &Uri, options: &Options) -> Result<(Connection, Begin), Error> {
+async fn open_session(uri: &Uri, options: &Options) -> Result<(Connection, Begin), Error> {
     // With `--check`, a client disconnects from a node that stays silent, so that it can fail over.
-    let silence_max = options.check.then_some(SILENCE_MAX);
-    let mut connection = connect(
-        uri,
-        if options.check {
-            CALL_TIMEOUT
-        } else {
-            options.stall()
-        },
-    )
-    .await?;
-    connection.socket.output.extend_from_slice(SASL_HEADER);
-    wait(&mut connection, |answer| {
-        matches!(answer, Performative::SaslMechanisms(_)).then_some(())
-    })
-    .await?;
-    let response = format!("\0{}\0{}", uri.user, uri.password);
-    let init = SaslInit {
-        mechanism: Symbol("PLAIN"),
-        initial_response: Some(response.as_bytes()),
+    let silence_max = options.check.then_some(SILENCE_TIMEOUT);
+    let reply_timeout = if options.check {
+        CALL_TIMEOUT
+    } else {
+        options.stall_timeout()
     };
-    put(&mut connection.socket, &init);
-    wait(&mut connection, |answer| {
-        matches!(answer, Performative::SaslOutcome(_)).then_some(())
-    })
-    .await?;
+    let mut connection = open_socket(uri, reply_timeout).await?;
+    log_in_with_plain(&mut connection, uri).await?;
 
     connection.socket.output.extend_from_slice(AMQP_HEADER);
     let hostname = format!("vhost:{}", uri.vhost);
     let open = Open {
         container_id: Some("warren-perf"),
         hostname: Some(&hostname),
-        max_frame_size: Some(FRAME_MAX),
+        max_frame_size: Some(DEFAULT_FRAME_MAX),
         idle_time_out: silence_max.map(|max| max.as_millis() as u32 / 2),
         ..Open::default()
     };
-    put(&mut connection.socket, &open);
-    let (frame_max, idle_ms) = wait(&mut connection, |answer| match answer {
+    queue_performative(&mut connection.socket, &open);
+    let (frame_max, idle_ms) = wait_for_performative(&mut connection, |answer| match answer {
         Performative::Open(open) => Some((open.max_frame_size, open.idle_time_out)),
         _ => None,
     })
     .await?;
     connection.tuning.frame_max = frame_max
         .unwrap_or(u32::MAX)
-        .clamp(frame::SIZE_MIN, FRAME_MAX);
+        .clamp(frame::MIN_MAX_FRAME_SIZE, DEFAULT_FRAME_MAX);
     if let Some(idle_ms @ 1..) = idle_ms {
         connection.socket.start_heartbeats(
-            frame::HEARTBEAT,
+            frame::HEARTBEAT_FRAME,
             Duration::from_millis(idle_ms.into()) / 2,
             silence_max,
         );
     }
 
     let begin = Begin {
-        incoming_window: WINDOW,
-        outgoing_window: WINDOW,
+        incoming_window: SESSION_WINDOW_FRAMES,
+        outgoing_window: SESSION_WINDOW_FRAMES,
         ..Begin::default()
     };
-    put(&mut connection.socket, &begin);
-    let begin = wait(&mut connection, |answer| match answer {
+    queue_performative(&mut connection.socket, &begin);
+    let begin = wait_for_performative(&mut connection, |answer| match answer {
         Performative::Begin(begin) => Some(begin),
         _ => None,
     })
@@ -96,70 +79,97 @@ async fn open(uri: &Uri, options: &Options) -> Result<(Connection, Begin), Error
     Ok((connection, begin))
 }
 
+/// Performs the SASL exchange with the mechanism PLAIN and the URI's credentials.
+async fn log_in_with_plain(connection: &mut Connection, uri: &Uri) -> Result<(), Error> {
+    connection.socket.output.extend_from_slice(SASL_HEADER);
+    wait_for_performative(connection, |answer| {
+        matches!(answer, Performative::SaslMechanisms(_)).then_some(())
+    })
+    .await?;
+
+    let response = format!("\0{}\0{}", uri.user, uri.password);
+    let init = SaslInit {
+        mechanism: Symbol("PLAIN"),
+        initial_response: Some(response.as_bytes()),
+    };
+    queue_performative(&mut connection.socket, &init);
+    wait_for_performative(connection, |answer| {
+        matches!(answer, Performative::SaslOutcome(_)).then_some(())
+    })
+    .await
+}
+
 /// Closes gracefully: when this returns, the server has seen everything that was sent before.
 pub(super) async fn close(connection: &mut Connection) -> Result<(), Error> {
-    put(&mut connection.socket, &End::default());
-    wait(connection, |answer| {
+    queue_performative(&mut connection.socket, &End::default());
+    wait_for_performative(connection, |answer| {
         matches!(answer, Performative::End(_)).then_some(())
     })
     .await?;
-    put(&mut connection.socket, &Close::default());
-    wait(connection, |answer| {
+    queue_performative(&mut connection.socket, &Close::default());
+    wait_for_performative(connection, |answer| {
         matches!(answer, Performative::Close(_)).then_some(())
     })
     .await
 }
 
-fn put<'a>(socket: &mut Socket, performative: &impl Composite<'a>) {
-    frame::put(&mut socket.output, 0, performative);
+fn queue_performative<'a>(socket: &mut Socket, performative: &impl Composite<'a>) {
+    frame::put_performative(&mut socket.output, 0, performative);
 }
 
 /// Writes pending output, and reads frames until `pick` returns a value for one. Skips the other
-/// frames. Fails after the connection's `call_timeout`.
-async fn wait<T>(
+/// frames. Fails after the connection's `reply_timeout`.
+async fn wait_for_performative<T>(
     connection: &mut Connection,
     pick: fn(Performative<'_>) -> Option<T>,
 ) -> Result<T, Error> {
     let Connection {
         socket,
-        call_timeout,
+        reply_timeout,
         ..
     } = connection;
     let answer = async {
         loop {
-            while let Some(body) = next_body(socket)? {
-                if let Some(answer) = pick(decode(body)?) {
+            while let Some(body) = next_frame_body(socket)? {
+                if let Some(answer) = pick(decode_performative(body)?) {
                     return Ok(answer);
                 }
             }
-            socket.turn().await?;
+            socket.write_and_read().await?;
         }
     };
-    timeout(*call_timeout, answer)
+    timeout(*reply_timeout, answer)
         .await
-        .map_err(|_| socket.silent(*call_timeout))?
+        .map_err(|_| socket.timeout_error(*reply_timeout))?
 }
 
 /// The body of the next frame, if all of it has been read. Skips protocol headers and heartbeats.
-fn next_body(socket: &mut Socket) -> Result<Option<&[u8]>, Error> {
+fn next_frame_body(socket: &mut Socket) -> Result<Option<&[u8]>, Error> {
     while let Some(&head @ [s0, s1, s2, s3, offset, ..]) =
-        socket.unparsed().first_chunk::<HEAD_LEN>()
+        socket.unparsed_input().first_chunk::<HEADER_BYTES>()
     {
+        // A frame's header has the frame's size, and the offset of its body in units of four bytes.
         let size = u32::from_be_bytes([s0, s1, s2, s3]);
         let offset = usize::from(offset) * 4;
-        if size <= FRAME_MAX && (HEAD_LEN..size as usize).contains(&offset) {
-            return Ok(socket.take(size as usize).map(|frame| &frame[offset..]));
+        let has_body = size <= DEFAULT_FRAME_MAX && (HEADER_BYTES..size as usize).contains(&offset);
+        if has_body {
+            return Ok(socket
+                .take_input(size as usize)
+                .map(|frame| &frame[offset..]));
         }
-        if size as usize != HEAD_LEN && ![SASL_HEADER, AMQP_HEADER].contains(&&head) {
+
+        let is_heartbeat = size as usize == HEADER_BYTES;
+        let is_protocol_header = [SASL_HEADER, AMQP_HEADER].contains(&&head);
+        if !is_heartbeat && !is_protocol_header {
             return Err(Error::OtherProtocol(head.to_vec()));
         }
-        socket.take(HEAD_LEN);
+        socket.take_input(HEADER_BYTES);
     }
     Ok(None)
 }
 
 /// Decodes a performative, and fails if it reports an error.
-fn decode(mut body: &[u8]) -> Result<Performative<'_>, Error> {
+fn decode_performative(mut body: &[u8]) -> Result<Performative<'_>, Error> {
     let (what, error) = match Performative::decode(&mut body)? {
         Performative::Detach(Detach {
             error: Some(error), ..

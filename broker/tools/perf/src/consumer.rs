@@ -1,55 +1,57 @@
 //! One connection that consumes over AMQP, STOMP or the stream protocol.
 
 use tokio::sync::oneshot;
-use warren_client::{Connection, Event, Socket, methods::qos};
+use warren_client::{Connection, Event, Socket, methods::basic_qos};
 use warren_codec::amqp091::Method;
 
-use crate::connection::{self, GOODBYE, Stop};
-use crate::meter::{Meter, MetricGroup, now_ns};
+use crate::connection::{self, CLOSE_REASON, StopSignal};
+use crate::meter::{ConnectionMetrics, Meter, now_ns};
 use crate::options::{Options, Protocol};
-use crate::template::{Template, stamp_of};
-use crate::{Error, amqp10, stomp, stream, topology::consume, unexpected, uri::Uri};
+use crate::template::{PublishTemplate, read_timestamp};
+use crate::{
+    Error, amqp10, stomp, stream, topology::consume_method, unexpected_from_server, uri::Uri,
+};
 
 /// A connection that consumes, acknowledges, and measures the latency of each delivery.
 pub(super) struct Consumer {
     connection: Connection,
     /// The state for AMQP 1.0, STOMP or the stream protocol. `None` with AMQP 0-9-1.
-    receiver: Option<Receiver>,
-    /// The number of `basic.consume` requests that still await their reply.
+    receiver: Option<ProtocolReceiver>,
+    /// The number of `basic.consume_method` requests that still await their reply.
     pending_consumes: usize,
     role: Role,
     /// How many messages each acknowledgement covers.
     ack_every: u32,
     no_ack: bool,
     /// The tag of the latest delivery.
-    tag: u64,
+    last_delivery_tag: u64,
     /// The publish timestamp of the latest delivery.
-    stamp: u64,
+    last_timestamp_ns: u64,
     /// The number of deliveries since the last acknowledgement.
-    unacked: u32,
+    unacked_count: u32,
 }
 
 /// What a consumer sends after each delivery.
 enum Role {
     /// Nothing but acknowledgements.
-    Worker,
+    AckOnly,
     /// The next `basic.get`.
-    Getter(Method),
+    BasicGet(Method),
     /// With `--calls`, the consumer that answers requests: it sends a reply with the request's
     /// timestamp.
-    Service(Template),
+    RpcServer(PublishTemplate),
     /// With `--calls`, the consumer that receives the replies: it sends the next request.
-    Caller(Template),
+    RpcClient(PublishTemplate),
 }
 
 /// A consumer's protocol state, for protocols other than AMQP 0-9-1.
-pub(super) enum Receiver {
+pub(super) enum ProtocolReceiver {
     Amqp10(amqp10::receiver::Receiver),
     Stomp(Box<stomp::Client>),
     Stream(Box<stream::Client>),
 }
 
-impl Receiver {
+impl ProtocolReceiver {
     /// Connects, and consumes from the queues with these indexes.
     pub(super) async fn open(
         uri: &Uri,
@@ -57,11 +59,12 @@ impl Receiver {
         queues: &[u32],
     ) -> Result<(Connection, Option<Self>), Error> {
         if options.protocol == Protocol::Stream {
-            let (connection, client) = stream::Client::receiver(uri, options, queues[0]).await?;
+            let (connection, client) =
+                stream::Client::open_consumer(uri, options, queues[0]).await?;
             return Ok((connection, Some(Self::Stream(Box::new(client)))));
         }
         if options.protocol == Protocol::Stomp {
-            let (connection, client) = stomp::Client::receiver(uri, options, queues).await?;
+            let (connection, client) = stomp::Client::open_consumer(uri, options, queues).await?;
             return Ok((connection, Some(Self::Stomp(Box::new(client)))));
         }
         let (connection, receiver) = amqp10::receiver::Receiver::open(uri, options, queues).await?;
@@ -90,16 +93,16 @@ impl Receiver {
     /// Acknowledges the latest `count` deliveries, of which the last one has this tag.
     pub(super) fn acknowledge(&mut self, socket: &mut Socket, tag: u64, count: u32) {
         match self {
-            Self::Amqp10(_) => amqp10::receiver::accept(socket, tag as u32, count),
+            Self::Amqp10(_) => amqp10::receiver::accept_deliveries(socket, tag as u32, count),
             Self::Stomp(client) => client.acknowledge(socket),
             Self::Stream(_) => {}
         }
     }
 
     /// Renews the link credit with AMQP 1.0. Does nothing with the other protocols.
-    pub(super) fn grant(&mut self, socket: &mut Socket) {
+    pub(super) fn renew_credit(&mut self, socket: &mut Socket) {
         if let Self::Amqp10(receiver) = self {
-            receiver.grant(socket);
+            receiver.renew_credit(socket);
         }
     }
 
@@ -113,18 +116,21 @@ impl Receiver {
 }
 
 impl Consumer {
-    /// Connects consumer number `index`. With AMQP 0-9-1, its `basic.consume` or `basic.get` is
-    /// only sent once [`Consumer::run`] is called.
+    /// Connects consumer number `index`. With AMQP 0-9-1, its `basic.consume_method` or `basic.get`
+    /// is only sent once [`Consumer::run`] is called.
     pub(super) async fn open(options: &Options, index: u32) -> Result<Self, Error> {
-        let uri = options.uri_of(options.publishers + index);
-        let queues = options.queues_of(index, options.consumers);
+        let uri = options.uri_for_connection(options.publishers + index);
+        let queues = options.queues_for_connection(index, options.consumers);
         let (mut connection, receiver) = if options.protocol != Protocol::Amqp091 {
-            Receiver::open(uri, options, &queues).await?
+            ProtocolReceiver::open(uri, options, &queues).await?
         } else {
-            (connection::open(uri, options.stall(), 0).await?, None)
+            (
+                connection::open_amqp091(uri, options.stall_timeout(), 0).await?,
+                None,
+            )
         };
         if receiver.is_none() && options.prefetch > 0 {
-            connection.call(&qos(options.prefetch)).await?;
+            connection.call(&basic_qos(options.prefetch)).await?;
         }
         // The `basic.consume-ok` replies are interleaved with the first deliveries, so they are
         // awaited in `run` and not here.
@@ -134,25 +140,26 @@ impl Consumer {
             queues.len()
         };
         for queue in &queues[..pending_consumes] {
-            connection.send(&consume(options, *queue));
+            connection.send(&consume_method(options, *queue));
         }
 
         let role = if options.calls {
             // Each of the two consumers publishes to the other's queue.
             let other_queue = options.queue_name(1 - index);
-            let message = Template::new(options, other_queue, connection.tuning.frame_max);
+            let message =
+                PublishTemplate::for_amqp091(options, other_queue, connection.tuning.frame_max);
             if index == 0 {
-                Role::Service(message)
+                Role::RpcServer(message)
             } else {
-                Role::Caller(message)
+                Role::RpcClient(message)
             }
         } else if options.get {
-            Role::Getter(Method::BasicGet {
+            Role::BasicGet(Method::BasicGet {
                 queue: options.queue_name(0),
                 no_ack: false,
             })
         } else {
-            Role::Worker
+            Role::AckOnly
         };
         let Options {
             ack_every, no_ack, ..
@@ -164,46 +171,46 @@ impl Consumer {
             role,
             ack_every,
             no_ack,
-            tag: 0,
-            stamp: 0,
-            unacked: 0,
+            last_delivery_tag: 0,
+            last_timestamp_ns: 0,
+            unacked_count: 0,
         })
     }
 
     /// Consumes until told to stop, then acknowledges the remaining deliveries. Drops `ready` when
-    /// the server has accepted every `basic.consume`.
+    /// the server has accepted every `basic.consume_method`.
     pub(super) async fn run(
         mut self,
         meter: Meter,
         ready: oneshot::Sender<()>,
-        mut stop: Stop,
+        mut stop: StopSignal,
     ) -> Result<(), Error> {
         let mut ready = Some(ready);
         match &self.role {
-            Role::Caller(request) => {
-                request.put(&mut self.connection.socket.output, now_ns(), 0);
+            Role::RpcClient(request) => {
+                request.append_copy(&mut self.connection.socket.output, now_ns(), 0);
             }
-            Role::Getter(get) => self.connection.send(get),
-            Role::Service(_) | Role::Worker => {}
+            Role::BasicGet(get) => self.connection.send(get),
+            Role::RpcServer(_) | Role::AckOnly => {}
         }
         while !stop.is_terminated() {
             if self.pending_consumes == 0 {
                 drop(ready.take());
             }
-            connection::turn(&mut self.connection.socket, &mut stop).await?;
-            self.read(&mut meter.lock())?;
+            connection::do_io_unless_stopped(&mut self.connection.socket, &mut stop).await?;
+            self.handle_deliveries(&mut meter.lock())?;
         }
         self.acknowledge();
         match &mut self.receiver {
             Some(receiver) => receiver.close(&mut self.connection).await,
-            None => Ok(self.connection.close(GOODBYE).await?),
+            None => Ok(self.connection.close(CLOSE_REASON).await?),
         }
     }
 
     /// Counts the deliveries that the socket has read, and records their latencies. Sends the
     /// replies, requests or gets that the consumer's role calls for, and an acknowledgement after
     /// every `--ack-every` deliveries.
-    fn read(&mut self, metrics: &mut MetricGroup) -> Result<(), Error> {
+    fn handle_deliveries(&mut self, metrics: &mut ConnectionMetrics) -> Result<(), Error> {
         let totals = &mut metrics.totals;
         let deliver_latencies = &mut metrics.deliver_latencies;
         let now = now_ns();
@@ -214,22 +221,26 @@ impl Consumer {
             if redelivered {
                 totals.redelivered.add(1, now);
             }
-            self.tag = tag;
-            self.unacked += 1;
+            self.last_delivery_tag = tag;
+            self.unacked_count += 1;
             match &self.role {
-                Role::Service(reply) => {
-                    reply.put(&mut self.connection.socket.output, self.stamp, tag);
+                Role::RpcServer(reply) => {
+                    reply.append_copy(
+                        &mut self.connection.socket.output,
+                        self.last_timestamp_ns,
+                        tag,
+                    );
                 }
-                Role::Caller(request) => {
-                    request.put(&mut self.connection.socket.output, now_ns(), tag);
+                Role::RpcClient(request) => {
+                    request.append_copy(&mut self.connection.socket.output, now_ns(), tag);
                 }
-                Role::Getter(_) | Role::Worker => {}
+                Role::BasicGet(_) | Role::AckOnly => {}
             }
-            if self.unacked >= self.ack_every {
+            if self.unacked_count >= self.ack_every {
                 self.acknowledge();
                 if let Some(receiver) = &mut self.receiver {
-                    receiver.grant(&mut self.connection.socket);
-                } else if let Role::Getter(get) = &self.role {
+                    receiver.renew_credit(&mut self.connection.socket);
+                } else if let Role::BasicGet(get) = &self.role {
                     self.connection.send(get);
                 }
             }
@@ -246,7 +257,7 @@ impl Consumer {
     ) -> Result<Option<(u64, bool)>, Error> {
         if let Some(receiver) = &mut self.receiver {
             return receiver.next_delivery(&mut self.connection.socket, |body| {
-                if let Some(stamp) = stamp_of(body) {
+                if let Some(stamp) = read_timestamp(body) {
                     on_stamp(stamp);
                 }
             });
@@ -254,15 +265,15 @@ impl Consumer {
         while let Some(event) = self.connection.next_event()? {
             match event {
                 Event::BodyStart(start) => {
-                    let stamp = stamp_of(&start);
+                    let stamp = read_timestamp(&start);
                     if let Some(stamp) = stamp {
                         on_stamp(stamp);
                     }
-                    self.stamp = stamp.unwrap_or(0);
+                    self.last_timestamp_ns = stamp.unwrap_or(0);
                 }
                 Event::Message => {
                     return Ok(Some((
-                        self.connection.message.tag,
+                        self.connection.message.delivery_tag,
                         self.connection.message.redelivered,
                     )));
                 }
@@ -271,9 +282,9 @@ impl Consumer {
                         self.pending_consumes = self.pending_consumes.saturating_sub(1);
                     }
                     Method::BasicGetEmpty {} => {}
-                    other => return Err(unexpected(other.name())),
+                    other => return Err(unexpected_from_server(other.name())),
                 },
-                Event::Confirm { .. } => return Err(unexpected("a confirm")),
+                Event::Confirm { .. } => return Err(unexpected_from_server("a confirm")),
             }
         }
         Ok(None)
@@ -281,14 +292,16 @@ impl Consumer {
 
     /// Acknowledges all deliveries since the last acknowledgement, unless `--no-ack` is set.
     fn acknowledge(&mut self) {
-        let count = std::mem::take(&mut self.unacked);
+        let count = std::mem::take(&mut self.unacked_count);
         if count == 0 || self.no_ack {
             return;
         }
         match &mut self.receiver {
-            Some(receiver) => receiver.acknowledge(&mut self.connection.socket, self.tag, count),
+            Some(receiver) => {
+                receiver.acknowledge(&mut self.connection.socket, self.last_delivery_tag, count)
+            }
             None => self.connection.send(&Method::BasicAck {
-                delivery_tag: self.tag,
+                delivery_tag: self.last_delivery_tag,
                 multiple: self.ack_every > 1,
             }),
         }

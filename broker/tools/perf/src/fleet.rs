@@ -14,9 +14,10 @@
 
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::net::{TcpSocket, lookup_host};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
@@ -24,154 +25,123 @@ use warren_client::Socket;
 use warren_mqtt::codec::{Packet, Publish, Qos};
 
 use crate::mqtt::Client;
-use crate::{Error, Options, connection::at_any_node, report::grouped};
+use crate::{Error, Options, connection::try_each_node, report::format_thousands};
 
 /// The keep alive that most client libraries have by default.
 const KEEP_ALIVE_S: u16 = 60;
 
 /// The bounds of a device's back-off after a failed attempt to connect. The longest wait starts at
-/// `RETRY_MIN`, and doubles with each failure up to `RETRY_MAX`.
-const RETRY_MIN: Duration = Duration::from_millis(250);
-const RETRY_MAX: Duration = Duration::from_secs(4);
+/// `RETRY_DELAY_MIN`, and doubles with each failure up to `RETRY_DELAY_MAX`.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(4);
 
 /// How many devices share one local source address when they connect to a loopback address. An
 /// address has fewer than 30,000 ephemeral ports, and Linux is slow to find a free one when most
 /// are taken.
-const DEVICES_PER_ADDRESS: u32 = 1000;
+const DEVICES_PER_SOURCE_ADDRESS: u32 = 1000;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The simulated devices of this process, and what their tasks share.
 struct Fleet {
     options: Options,
-    size: u32,
+    device_count: u32,
     /// The address of each `--uri`.
-    addresses: Vec<SocketAddr>,
+    broker_addresses: Vec<SocketAddr>,
     state: Mutex<State>,
 }
 
+/// The devices' progress in connecting and in receiving the latest broadcast.
 #[derive(Default)]
 struct State {
-    subscribed: u32,
+    subscribed_count: u32,
     /// When the current wave of connecting began: at the start of the run, or when a device lost
     /// its connection. `None` between waves.
-    began: Option<Instant>,
+    wave_started_at: Option<Instant>,
     /// How many devices have subscribed during the current wave of connecting.
-    arrivals: u64,
+    wave_subscribe_count: u64,
     /// How many attempts to connect and subscribe have failed during the current wave.
-    failures: u64,
-    error: Option<String>,
+    wave_failure_count: u64,
+    last_error: Option<String>,
     /// The payload of the latest broadcast, and how many devices it has reached.
-    broadcast: String,
-    reached: u32,
+    broadcast_payload: String,
+    broadcast_receiver_count: u32,
 }
 
-/// Runs a fleet of `size` devices. It ends `--seconds` after all have first connected, or at SIGINT
-/// or SIGTERM. Writes to `out` how long each wave of connecting took, and how long a broadcast then
-/// took to reach all devices. Fails if a wave or its broadcast stalls, or is not complete at the
-/// end.
-pub fn run(options: Options, size: u32, out: &mut impl Write) -> Result<(), Error> {
-    super::runtime(options.threads)?.block_on(async {
-        let mut addresses = Vec::new();
-        for uri in &options.uri {
-            let found = lookup_host(uri.address())
-                .await?
-                .min_by_key(SocketAddr::is_ipv6);
-            addresses.push(found.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?);
-        }
-        let state = Mutex::new(State {
-            began: Some(Instant::now()),
-            ..State::default()
-        });
-        let fleet = Arc::new(Fleet {
-            options,
-            size,
-            addresses,
-            state,
-        });
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut terminate = signal(SignalKind::terminate())?;
-        (0..size).for_each(|number| drop(tokio::spawn(fleet.clone().device(number))));
-        tokio::select! {
-            watched = fleet.watch(out) => return watched,
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-        let state = fleet.state();
-        if state.subscribed.min(state.reached) < size {
-            Err(Error::Incomplete(fleet.describe(&state)))
-        } else {
-            Ok(())
-        }
-    })
+/// Runs a fleet of `device_count` devices. It ends `--seconds` after all have first connected, or
+/// at SIGINT or SIGTERM. Writes to `out` how long each wave of connecting took, and how long a
+/// broadcast then took to reach all devices. Fails if a wave or its broadcast stalls, or is not
+/// complete at the end.
+pub fn run(options: Options, device_count: u32, out: &mut impl Write) -> Result<(), Error> {
+    let runtime = super::build_runtime(options.threads)?;
+    runtime.block_on(run_fleet(options, device_count, out))
+}
+
+/// Spawns a task for each device, and supervises them until the time is over or a signal arrives.
+async fn run_fleet(options: Options, device_count: u32, out: &mut impl Write) -> Result<(), Error> {
+    let broker_addresses = resolve_broker_addresses(&options).await?;
+    let state = Mutex::new(State {
+        wave_started_at: Some(Instant::now()),
+        ..State::default()
+    });
+    let fleet = Arc::new(Fleet {
+        options,
+        device_count,
+        broker_addresses,
+        state,
+    });
+
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    for number in 0..device_count {
+        tokio::spawn(Arc::clone(&fleet).run_device(number));
+    }
+    tokio::select! {
+        result = fleet.supervise_waves(out) => return result,
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+
+    let state = fleet.state.lock();
+    if state.subscribed_count < device_count || state.broadcast_receiver_count < device_count {
+        return Err(Error::Incomplete(fleet.describe_progress(&state)));
+    }
+    Ok(())
+}
+
+/// Resolves the host of each `--uri` to one address, preferably of IPv4.
+async fn resolve_broker_addresses(options: &Options) -> io::Result<Vec<SocketAddr>> {
+    let mut addresses = Vec::new();
+    for uri in &options.uri {
+        let candidates = lookup_host(uri.address()).await?;
+        let Some(address) = candidates.min_by_key(SocketAddr::is_ipv6) else {
+            return Err(io::ErrorKind::NotFound.into());
+        };
+        addresses.push(address);
+    }
+    Ok(addresses)
 }
 
 impl Fleet {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Supervises the devices until `--seconds` are over. For each wave, waits until all devices
     /// are subscribed, sends a broadcast, waits until it has reached them all, and prints both
     /// durations.
-    async fn watch(&self, out: &mut impl Write) -> Result<(), Error> {
-        let mut end = None;
+    async fn supervise_waves(&self, out: &mut impl Write) -> Result<(), Error> {
+        let mut run_deadline = None;
         for wave in 1.. {
-            self.until_all(|state| state.subscribed).await?;
-            let (began, arrivals, failures, error) = {
-                let State {
-                    began,
-                    arrivals,
-                    failures,
-                    error,
-                    broadcast,
-                    reached,
-                    ..
-                } = &mut *self.state();
-                *broadcast = format!("{} {wave}", std::process::id());
-                *reached = 0;
-                (
-                    began.take(),
-                    std::mem::take(arrivals),
-                    std::mem::take(failures),
-                    error.take(),
-                )
-            };
-            let seconds = began.map_or(0.0, |began| began.elapsed().as_secs_f64());
-            write!(
-                out,
-                "wave {wave}: {} devices subscribed in {seconds:.2} s",
-                grouped(arrivals)
-            )?;
-            let error = error
-                .map(|error| format!(" (the last error: {error})"))
-                .unwrap_or_default();
-            writeln!(out, ", after {} failed attempts{error}", grouped(failures))?;
+            self.wait_for_all_devices(|state| state.subscribed_count)
+                .await?;
+            let summary = self.end_wave(wave);
+            writeln!(out, "wave {wave}: {summary}")?;
+            // The publisher's connection stays open until the next wave.
+            let _publisher = self.publish_broadcast().await?;
+            self.time_broadcast(wave, out).await?;
 
-            let _publisher = self.broadcast().await?;
-            let sent = Instant::now();
-            // A device that loses its connection may miss the broadcast. So stop waiting if a new
-            // wave begins, which will have its own broadcast.
-            self.until_all(|state| {
-                if state.began.is_some() {
-                    self.size
-                } else {
-                    state.reached
-                }
-            })
-            .await?;
-            if self.state().reached >= self.size {
-                let all = grouped(self.size.into());
-                let seconds = sent.elapsed().as_secs_f64();
-                writeln!(
-                    out,
-                    "wave {wave}: a broadcast reached all {all} devices in {seconds:.2} s"
-                )?;
-            }
-            let end = *end.get_or_insert_with(|| {
-                Instant::now() + Duration::from_secs_f64(self.options.seconds)
-            });
-            while self.state().began.is_none() {
-                if Instant::now() >= end {
+            // `--seconds` count from the end of the first wave.
+            let duration = Duration::from_secs_f64(self.options.seconds);
+            let deadline = *run_deadline.get_or_insert_with(|| Instant::now() + duration);
+            while self.state.lock().wave_started_at.is_none() {
+                if Instant::now() >= deadline {
                     return Ok(());
                 }
                 sleep(POLL_INTERVAL).await;
@@ -180,94 +150,145 @@ impl Fleet {
         Ok(())
     }
 
-    /// Waits until `count` equals the number of devices. Fails if the count makes no progress for
-    /// `--stall` seconds.
-    async fn until_all(&self, count: impl Fn(&State) -> u32) -> Result<(), Error> {
+    /// Resets the counters of the wave with this number, and sets the payload of its broadcast.
+    /// Returns a text that says how long the wave took, and how many attempts have failed.
+    fn end_wave(&self, wave: u32) -> String {
+        let mut state = self.state.lock();
+        state.broadcast_payload = format!("{} {wave}", std::process::id());
+        state.broadcast_receiver_count = 0;
+
+        let started_at = state.wave_started_at.take();
+        let seconds = started_at.map_or(0.0, |started_at| started_at.elapsed().as_secs_f64());
+        let subscribed = format_thousands(std::mem::take(&mut state.wave_subscribe_count));
+        let failures = format_thousands(std::mem::take(&mut state.wave_failure_count));
+        let mut summary = format!(
+            "{subscribed} devices subscribed in {seconds:.2} s, after {failures} failed attempts"
+        );
+        if let Some(error) = state.last_error.take() {
+            summary.push_str(&format!(" (the last error: {error})"));
+        }
+        summary
+    }
+
+    /// Waits until the broadcast that was just published has reached all devices, and prints how
+    /// long that took.
+    async fn time_broadcast(&self, wave: u32, out: &mut impl Write) -> Result<(), Error> {
+        let sent_at = Instant::now();
+        // A device that loses its connection may miss the broadcast. So stop waiting if a new wave
+        // begins, which will have its own broadcast.
+        self.wait_for_all_devices(|state| {
+            if state.wave_started_at.is_some() {
+                self.device_count
+            } else {
+                state.broadcast_receiver_count
+            }
+        })
+        .await?;
+
+        let receiver_count = self.state.lock().broadcast_receiver_count;
+        if receiver_count >= self.device_count {
+            let all = format_thousands(self.device_count.into());
+            let seconds = sent_at.elapsed().as_secs_f64();
+            writeln!(
+                out,
+                "wave {wave}: a broadcast reached all {all} devices in {seconds:.2} s"
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the counter that `read_count` selects equals the number of devices. Fails if the
+    /// counter makes no progress for `--stall` seconds.
+    async fn wait_for_all_devices(&self, read_count: impl Fn(&State) -> u32) -> Result<(), Error> {
         let mut lowest = u32::MAX;
         let mut highest = 0;
-        let mut moved = Instant::now();
+        let mut last_progress_at = Instant::now();
         loop {
-            let count = count(&self.state());
-            if count >= self.size {
+            let count = read_count(&self.state.lock());
+            if count >= self.device_count {
                 return Ok(());
-            } else if count < lowest || count > highest {
+            }
+
+            // The count falls while devices lose their connections, and then rises again. Only a
+            // new low, or a new high since that low, is progress, so that devices which keep
+            // connecting and failing do not prevent the timeout.
+            if count < lowest || count > highest {
                 lowest = lowest.min(count);
                 highest = count;
-                moved = Instant::now();
-            } else if moved.elapsed() > self.options.stall() {
+                last_progress_at = Instant::now();
+            } else if last_progress_at.elapsed() > self.options.stall_timeout() {
                 return Err(Error::Stalled {
                     seconds: self.options.stall,
-                    waiting: self.describe(&self.state()),
+                    waiting: self.describe_progress(&self.state.lock()),
                 });
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn describe(
-        &self,
-        State {
-            subscribed,
-            reached,
-            error,
-            ..
-        }: &State,
-    ) -> String {
-        let error = error
-            .as_ref()
-            .map(|error| format!("; the last error of one: {error}"))
-            .unwrap_or_default();
-        format!(
-            "of {} devices, {subscribed} are subscribed and {reached} have the last \
-             broadcast{error}",
-            self.size
-        )
+    /// Says for an error text how many devices are subscribed, and how many have the broadcast.
+    fn describe_progress(&self, state: &State) -> String {
+        let mut text = format!(
+            "of {} devices, {} are subscribed and {} have the last broadcast",
+            self.device_count, state.subscribed_count, state.broadcast_receiver_count
+        );
+        if let Some(last_error) = &state.last_error {
+            text.push_str(&format!("; the last error of one: {last_error}"));
+        }
+        text
     }
 
-    fn common_topic(&self) -> String {
+    fn broadcast_topic(&self) -> String {
         format!("{}/all", self.options.queue_prefix)
     }
 
     /// Publishes the current broadcast to the topic that all devices subscribe to, through the
     /// first node that accepts a connection. Returns that connection's socket, so that the caller
     /// can keep it open.
-    async fn broadcast(&self) -> Result<Socket, Error> {
-        let mut client = self.client(self.size);
-        let connection = at_any_node(&self.options, async |uri| client.open(uri).await).await?;
+    async fn publish_broadcast(&self) -> Result<Socket, Error> {
+        let mut client = self.device_client(self.device_count);
+        let connection = try_each_node(&self.options, async |uri| client.open(uri).await).await?;
         let mut socket = connection.socket;
-        let payload = self.state().broadcast.clone().into();
+        let payload = self.state.lock().broadcast_payload.clone().into();
         let publish = Publish {
-            topic: self.common_topic(),
+            topic: self.broadcast_topic(),
             qos: Qos::AtLeastOnce,
-            id: 1,
+            packet_id: 1,
             payload,
             ..Publish::default()
         };
-        Packet::Publish(publish).encode(client.connect.version, &mut socket.output);
+        Packet::Publish(publish).encode(client.connect_packet.version, &mut socket.output);
         while !socket.is_flushed() {
-            socket.turn().await?;
+            socket.write_and_read().await?;
         }
         Ok(socket)
     }
 
-    fn client(&self, number: u32) -> Client {
+    /// Creates the MQTT client of the device with this number.
+    fn device_client(&self, number: u32) -> Client {
         let mut client = Client::new(&self.options, number);
-        client.connect.client_id += &format!("-{}", std::process::id());
-        client.connect.keep_alive_s = KEEP_ALIVE_S;
+        client.connect_packet.client_id += &format!("-{}", std::process::id());
+        client.connect_packet.keep_alive_s = KEEP_ALIVE_S;
         client
     }
 
-    async fn open(&self, client: &mut Client, number: u32, node: usize) -> Result<Socket, Error> {
-        let address = self.addresses[node];
+    /// Connects the device with this `number` to the broker with the index `node`, and logs in.
+    async fn connect_device(
+        &self,
+        client: &mut Client,
+        number: u32,
+        node: usize,
+    ) -> Result<Socket, Error> {
+        let address = self.broker_addresses[node];
         let uri = &self.options.uri[node];
         let socket = if address.is_ipv4() {
-            TcpSocket::new_v4()
+            TcpSocket::new_v4()?
         } else {
-            TcpSocket::new_v6()
-        }?;
+            TcpSocket::new_v6()?
+        };
         if matches!(address.ip(), IpAddr::V4(ip) if ip.is_loopback()) {
             let source = Ipv4Addr::from_bits(
-                Ipv4Addr::new(127, 1, 0, 1).to_bits() + number / DEVICES_PER_ADDRESS,
+                Ipv4Addr::new(127, 1, 0, 1).to_bits() + number / DEVICES_PER_SOURCE_ADDRESS,
             );
             socket.bind((source, 0).into())?;
         }
@@ -287,74 +308,87 @@ impl Fleet {
 
     /// Runs the device with this number forever. Whenever its connection fails, it records that and
     /// connects again, to another node if there is one.
-    async fn device(self: Arc<Self>, number: u32) {
-        let mut client = self.client(number);
-        let nodes = self.addresses.len();
-        let mut node = number as usize % nodes;
-        let mut retry = RETRY_MIN;
-        // Devices that fail together try again at different times, and at different nodes.
+    async fn run_device(self: Arc<Self>, number: u32) {
+        let mut client = self.device_client(number);
+        let node_count = self.broker_addresses.len();
+        let mut node = number as usize % node_count;
+        let mut retry_delay = RETRY_DELAY_MIN;
+        // Devices that fail together try again at different times, and at different nodes. The
+        // multiples of an irrational number spread their fractional parts evenly over 0 to 1.
         let jitter = (f64::from(number) * std::f64::consts::LN_2).fract();
-        for step in number as usize / nodes.. {
+        let first_step = number as usize / node_count;
+        for step in first_step.. {
             let mut has_subscribed = false;
             let Err(error) = self
-                .serve(&mut client, number, node, &mut has_subscribed)
+                .run_device_connection(&mut client, number, node, &mut has_subscribed)
                 .await;
-            {
-                let mut state = self.state();
-                state.began.get_or_insert_with(Instant::now);
-                state.subscribed -= u32::from(has_subscribed);
-                state.failures += u64::from(!has_subscribed);
-                state.error = Some(error.to_string());
-            }
+            self.record_failure(&error, has_subscribed);
+
             if has_subscribed {
-                retry = RETRY_MIN;
+                retry_delay = RETRY_DELAY_MIN;
             } else {
-                sleep(retry.mul_f64(jitter.max(0.1))).await;
-                retry = RETRY_MAX.min(2 * retry);
+                sleep(retry_delay.mul_f64(jitter.max(0.1))).await;
+                retry_delay = RETRY_DELAY_MAX.min(2 * retry_delay);
             }
-            node = (node + 1 + step % (nodes - 1).max(1)) % nodes;
+            let other_node_count = (node_count - 1).max(1);
+            node = (node + 1 + step % other_node_count) % node_count;
         }
+    }
+
+    /// Records that a device has lost its connection, or has failed to connect and subscribe. That
+    /// begins a wave, unless one is in progress.
+    fn record_failure(&self, error: &Error, was_subscribed: bool) {
+        let mut state = self.state.lock();
+        state.wave_started_at.get_or_insert_with(Instant::now);
+        if was_subscribed {
+            state.subscribed_count -= 1;
+        } else {
+            state.wave_failure_count += 1;
+        }
+        state.last_error = Some(error.to_string());
     }
 
     /// Connects a device to `node`, subscribes, and counts the broadcasts that it receives, until
     /// the connection fails. Sets `has_subscribed` once the subscription is in place.
-    async fn serve(
+    async fn run_device_connection(
         &self,
         client: &mut Client,
         number: u32,
         node: usize,
         has_subscribed: &mut bool,
     ) -> Result<std::convert::Infallible, Error> {
-        let mut socket = self.open(client, number, node).await?;
+        let mut socket = self.connect_device(client, number, node).await?;
         let own = format!(
             "{}/device/{}",
-            self.options.queue_prefix, client.connect.client_id
+            self.options.queue_prefix, client.connect_packet.client_id
         );
         client
             .subscribe(
                 &mut socket,
-                [own, self.common_topic()],
+                [own, self.broadcast_topic()],
                 self.options.qos(),
                 |_, _| {},
             )
             .await?;
+        *has_subscribed = true;
         {
-            let state = &mut *self.state();
-            (state.subscribed, state.arrivals, *has_subscribed) =
-                (state.subscribed + 1, state.arrivals + 1, true);
+            let mut state = self.state.lock();
+            state.subscribed_count += 1;
+            state.wave_subscribe_count += 1;
         }
-        let mut last = Vec::new();
+
+        let mut last_broadcast = Vec::new();
         loop {
-            client.receive(&mut socket, |payload, _| {
-                let state = &mut *self.state();
+            client.receive_deliveries(&mut socket, |payload, _| {
+                let mut state = self.state.lock();
                 // Count each broadcast only once for this device, so that a duplicate cannot hide
                 // that another device has missed it.
-                if payload == state.broadcast.as_bytes() && payload != last {
-                    state.reached += 1;
-                    last = payload.to_vec();
+                if payload == state.broadcast_payload.as_bytes() && payload != last_broadcast {
+                    state.broadcast_receiver_count += 1;
+                    last_broadcast = payload.to_vec();
                 }
             })?;
-            socket.turn().await?;
+            socket.write_and_read().await?;
         }
     }
 }

@@ -6,49 +6,53 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 /// The highest latency that is recorded. Longer ones are clamped to it.
-const MAX: Duration = Duration::from_secs(24 * 3600);
+const LATENCY_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A histogram of latencies in microseconds, with three significant digits. It grows on demand, so
 /// that many connections need little memory.
-pub(super) struct Latencies {
+pub(super) struct LatencyHistogram {
     histogram: Histogram<u32>,
     /// The latencies of messages published before this time are not recorded.
-    pub(super) from_ns: u64,
+    pub(super) record_since_ns: u64,
 }
 
-impl Default for Latencies {
+impl Default for LatencyHistogram {
     fn default() -> Self {
         Self {
             histogram: Histogram::new(3).expect("three digits are among those that it offers"),
-            from_ns: u64::MAX,
+            record_since_ns: u64::MAX,
         }
     }
 }
 
-impl Latencies {
-    /// Records the latency of a message that was published at `stamp` and has arrived at `now`,
-    /// both in nanoseconds. Ignores a `stamp` from before the measurement or from the future, as it
-    /// occurs in messages that other programs have published.
-    pub(super) fn record(&mut self, stamp: u64, now: u64) {
-        if (self.from_ns..=now).contains(&stamp) {
-            let us = (now - stamp)
+impl LatencyHistogram {
+    /// Records the latency of a message that has arrived at `now_ns`. Ignores a message whose
+    /// publish time is before the measurement or in the future, as happens with messages that other
+    /// programs have published.
+    pub(super) fn record(&mut self, published_at_ns: u64, now_ns: u64) {
+        if (self.record_since_ns..=now_ns).contains(&published_at_ns) {
+            let us = (now_ns - published_at_ns)
                 .div_ceil(1000)
-                .clamp(1, MAX.as_micros() as u64);
+                .clamp(1, LATENCY_MAX.as_micros() as u64);
             self.histogram
                 .record(us)
                 .expect("it grows as far as needed");
         }
     }
 
-    pub(super) fn add(&mut self, other: &Self) {
+    pub(super) fn merge(&mut self, other: &Self) {
         self.histogram
             .add(&other.histogram)
             .expect("it grows as far as needed");
     }
 
+    /// The percentiles of the recorded latencies; `None` if there are none.
     pub(super) fn summary(&self) -> Option<Summary> {
+        if self.histogram.is_empty() {
+            return None;
+        }
         let at = |percent| self.histogram.value_at_percentile(percent);
-        (!self.histogram.is_empty()).then(|| Summary {
+        Some(Summary {
             count: self.histogram.len(),
             mean: self.histogram.mean().round() as u64,
             min: self.histogram.min(),

@@ -31,9 +31,9 @@ mod latency;
 mod meter;
 mod mqtt;
 pub mod options;
-mod pace;
 mod process;
 mod publisher;
+mod rate_limiter;
 pub mod report;
 pub mod run;
 pub use warren_codec::uri;
@@ -65,11 +65,11 @@ pub enum Error {
     #[error("the server sent a performative that cannot be read: {0}")]
     Performative(#[from] warren_model::amqp10::value::Error),
     #[error("the server sent a packet that cannot be read: {0}")]
-    Packet(#[from] warren_mqtt::codec::Fault),
+    Packet(#[from] warren_mqtt::codec::MqttError),
     #[error("the server sent something that is not STOMP: {0}")]
     Frame(#[from] warren_stomp::codec::Error),
     #[error("the server sent a frame that {0}")]
-    StreamFrame(#[from] warren_stream::codec::Flaw),
+    StreamFrame(#[from] warren_stream::codec::FieldError),
     #[error("the server answered {packet} with the code {code:02X}")]
     Answered { packet: &'static str, code: u8 },
     #[error("the server refused the login")]
@@ -97,18 +97,18 @@ pub enum Error {
 }
 
 /// Builds the error for something that the server has sent at the wrong time. `what` names it.
-fn unexpected(what: &'static str) -> Error {
-    warren_client::Error::Unexpected(what).into()
+fn unexpected_from_server(what: &'static str) -> Error {
+    warren_client::Error::UnexpectedFrame(what).into()
 }
 
-/// Runs the load test to its end. `options` must have passed [`Options::checked`].
+/// Runs the load test to its end. `options` must have passed [`Options::validate`].
 pub fn measure(options: &Options) -> Result<Report, Error> {
-    runtime(options.threads)?.block_on(run::run(options))
+    build_runtime(options.threads)?.block_on(run::run(options))
 }
 
 /// Builds the tokio runtime. A single thread gets the current-thread runtime, which saves
 /// cross-thread wake-ups.
-fn runtime(threads: u32) -> io::Result<Runtime> {
+fn build_runtime(threads: u32) -> io::Result<Runtime> {
     if threads == 1 {
         Builder::new_current_thread().enable_all().build()
     } else {

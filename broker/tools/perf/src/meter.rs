@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::latency::Latencies;
+use super::latency::LatencyHistogram;
 
 /// Nanoseconds since 1970. Uses the wall clock, because timestamps are compared between processes.
 pub(super) fn now_ns() -> u64 {
@@ -19,31 +19,31 @@ pub(super) fn now_ns() -> u64 {
 
 /// A handle to one connection's counters and latencies. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Meter(Arc<Mutex<MetricGroup>>);
+pub(super) struct Meter(Arc<Mutex<ConnectionMetrics>>);
 
 impl Meter {
-    pub(super) fn lock(&self) -> MutexGuard<'_, MetricGroup> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, ConnectionMetrics> {
         self.0.lock()
     }
 }
 
 /// Everything that is measured on one connection.
 #[derive(Default)]
-pub(super) struct MetricGroup {
+pub(super) struct ConnectionMetrics {
     pub(super) totals: Totals,
-    pub(super) confirm_latencies: Latencies,
-    pub(super) deliver_latencies: Latencies,
+    pub(super) confirm_latencies: LatencyHistogram,
+    pub(super) deliver_latencies: LatencyHistogram,
 }
 
 /// The message counters of one connection, or their sums over all connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Totals {
-    pub(super) published: Total,
-    pub(super) confirmed: Total,
+    pub(super) published: Counter,
+    pub(super) confirmed: Counter,
     /// Publishes that the server refused.
-    pub(super) nacked: Total,
-    pub(super) consumed: Total,
-    pub(super) redelivered: Total,
+    pub(super) nacked: Counter,
+    pub(super) consumed: Counter,
+    pub(super) redelivered: Counter,
     /// Messages sent and not confirmed.
     pub(super) unconfirmed: usize,
     /// How often an MQTT subscriber lost its connection.
@@ -52,17 +52,17 @@ pub(super) struct Totals {
 
 /// A counter of messages, with the time at which it last rose.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Total {
+pub(super) struct Counter {
     pub(super) count: u64,
     /// The time of the last increment, or 0 if there was none.
-    pub(super) last_ns: u64,
+    pub(super) last_increment_at_ns: u64,
 }
 
-impl Total {
+impl Counter {
     pub(super) fn add(&mut self, count: u64, now: u64) {
         if count > 0 {
             self.count += count;
-            self.last_ns = self.last_ns.max(now);
+            self.last_increment_at_ns = self.last_increment_at_ns.max(now);
         }
     }
 }
@@ -80,7 +80,7 @@ impl Totals {
                 (&mut sum.consumed, totals.consumed),
                 (&mut sum.redelivered, totals.redelivered),
             ] {
-                counter.add(addend.count, addend.last_ns);
+                counter.add(addend.count, addend.last_increment_at_ns);
             }
             sum.unconfirmed += totals.unconfirmed;
             sum.disconnects += totals.disconnects;

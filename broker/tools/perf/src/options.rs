@@ -10,7 +10,7 @@ use super::{Error, uri::Uri};
 
 /// The bytes that the timestamp and sequence number take in a body. Shorter bodies carry no
 /// timestamp, so their publish-to-delivery latency is not measured.
-pub const STAMP_LEN: usize = 16;
+pub const BODY_PREFIX_BYTES: usize = 16;
 
 /// Generates load on an AMQP, MQTT or STOMP broker and reports throughput and latency.
 #[derive(Debug, Clone, Parser)]
@@ -209,9 +209,9 @@ impl Protocol {
 
 const MQTT_SCHEME: &str = "mqtt://";
 
-fn parse_uri(text: &str) -> Result<Uri, String> {
+fn parse_uri(text: &str) -> Result<Uri, crate::uri::ParseError> {
     if text.starts_with(MQTT_SCHEME) {
-        Uri::parse_any(text, "/", false, 1883)
+        Uri::parse_any_scheme(text, "/", false, 1883)
     } else {
         text.parse()
     }
@@ -237,11 +237,52 @@ impl QueueType {
 /// The limit for `--seconds` and `--warmup`. Longer runs use `--messages`.
 const SECONDS_MAX: f64 = 7.0 * 24.0 * 3600.0;
 
+/// Fails with an explanation of what is wrong with the command line.
+fn usage_error<T>(text: &str) -> Result<T, Error> {
+    Err(Error::Usage(text.to_owned()))
+}
+
 impl Options {
     /// Validates the constraints that clap does not check, and adjusts the counts to the chosen
     /// mode.
-    pub fn checked(mut self) -> Result<Self, Error> {
-        let usage = |text: &str| Err(Error::Usage(text.to_owned()));
+    pub fn validate(mut self) -> Result<Self, Error> {
+        self.adjust_counts_to_mode();
+        self.check_ranges()?;
+        self.choose_protocol()?;
+        if self.is_mqtt() {
+            self.check_mqtt_options()?;
+            if self.qos == 0 {
+                self.confirm = 0;
+            }
+            if self.check {
+                self.persistent = true;
+            }
+        } else if self.ahead.is_some() || self.fleet.is_some() {
+            return usage_error("--ahead and --fleet need an mqtt:// URI");
+        }
+        if self.protocol == Protocol::Amqp10 {
+            self.check_amqp10_options()?;
+        }
+        if self.check {
+            self.check_guarantees_are_verifiable()?;
+        }
+        // The prefix and the queue's number together must fit in a short string.
+        if self.queue_prefix.len() > 200 {
+            return usage_error("--queue-prefix has at most 200 bytes");
+        }
+
+        // Acknowledging less often than the prefetch limit would deadlock: the broker would wait
+        // for acknowledgements and the consumer for messages.
+        if self.get {
+            self.ack_every = 1;
+        } else if self.prefetch > 0 {
+            self.ack_every = self.ack_every.min(self.prefetch.into());
+        }
+        Ok(self)
+    }
+
+    /// Sets the counts that `--drain`, `--calls` and `--publish-only` imply.
+    fn adjust_counts_to_mode(&mut self) {
         if self.drain {
             self.publishers = 0;
         }
@@ -256,151 +297,157 @@ impl Options {
         if self.publish_only {
             self.consumers = 0;
         }
+    }
+
+    /// Checks the counts, durations and sizes whose limits are the same for all protocols.
+    fn check_ranges(&self) -> Result<(), Error> {
         if self.publishers == 0 && self.consumers == 0 {
-            return usage("there is nothing to do without publishers and consumers");
+            return usage_error("there is nothing to do without publishers and consumers");
         }
         if self.queues == 0 || self.threads == 0 || self.ack_every == 0 || self.stall == 0 {
-            return usage("--queues, --threads, --ack-every and --stall are at least 1");
+            return usage_error("--queues, --threads, --ack-every and --stall are at least 1");
         }
         if self.publishers == 0 && self.messages.is_some() {
-            return usage("--messages counts what publishers send, and there are none");
+            return usage_error("--messages counts what publishers send, and there are none");
         }
         if self.topic_bindings == Some(0) {
-            return usage("--topic-bindings is at least 1");
+            return usage_error("--topic-bindings is at least 1");
         }
-        if !(self.seconds > 0.0
-            && self.seconds <= SECONDS_MAX
-            && self.warmup >= 0.0
-            && self.warmup <= SECONDS_MAX)
-        {
-            return usage("--seconds and --warmup are positive and at most a week");
+
+        let is_duration_valid = self.seconds > 0.0 && self.seconds <= SECONDS_MAX;
+        let is_warmup_valid = (0.0..=SECONDS_MAX).contains(&self.warmup);
+        if !is_duration_valid || !is_warmup_valid {
+            return usage_error("--seconds and --warmup are positive and at most a week");
         }
-        if self
-            .rate
-            .is_some_and(|rate| !(rate > 0.0 && rate.is_finite()))
-        {
-            return usage("--rate is positive");
+        let is_rate_valid = self.rate.is_none_or(|rate| rate > 0.0 && rate.is_finite());
+        if !is_rate_valid {
+            return usage_error("--rate is positive");
         }
         if self.size > 128 << 20 {
-            return usage("--size is at most 128 MiB");
+            return usage_error("--size is at most 128 MiB");
         }
-        self.control_uri = self.uri.clone();
+        Ok(())
+    }
+
+    /// Sets the protocol that `--stomp-port`, `--stream-port` or an `mqtt://` URI implies. Those
+    /// ports replace the ones in `uri`, while `control_uri` keeps the AMQP ports.
+    fn choose_protocol(&mut self) -> Result<(), Error> {
         if !self.stomp_port.is_empty() {
-            if self.stomp_port.len() != self.uri.len() || self.queue_type == Some(QueueType::Stream)
-            {
-                return usage("--stomp-port is given once for each --uri, and not for streams");
-            }
+            self.check_stomp_options()?;
             self.protocol = Protocol::Stomp;
         }
         if !self.stream_port.is_empty() {
-            if self.stream_port.len() != self.uri.len()
-                || self.queue_type != Some(QueueType::Stream)
-            {
-                return usage(
-                    "--stream-port is given once for each --uri, and needs --queue-type stream",
-                );
-            }
-            let are_few = |connections| (1..self.queues).contains(&connections);
-            if are_few(self.publishers)
-                || are_few(self.consumers)
-                || self.exchange_type().is_some()
-                || self.size > 900 << 10
-            {
-                return usage(
-                    "the stream protocol needs a connection for each stream, no exchange, and a \
-                     --size of at most 900 KiB",
-                );
-            }
+            self.check_stream_options()?;
             self.protocol = Protocol::Stream;
         }
-        self.uri
-            .iter_mut()
-            .zip(self.stomp_port.iter().chain(&self.stream_port))
-            .for_each(|(uri, port)| uri.port = *port);
-        if self.protocol == Protocol::Amqp091 && self.uri[0].shown.starts_with(MQTT_SCHEME) {
+
+        self.control_uri = self.uri.clone();
+        let ports = self.stomp_port.iter().chain(&self.stream_port);
+        for (uri, port) in self.uri.iter_mut().zip(ports) {
+            uri.port = *port;
+        }
+
+        let has_mqtt_scheme = |uri: &Uri| uri.redacted.starts_with(MQTT_SCHEME);
+        if self.protocol == Protocol::Amqp091 && has_mqtt_scheme(&self.uri[0]) {
             self.protocol = Protocol::Mqtt5;
         }
-        if self
-            .uri
-            .iter()
-            .any(|uri| uri.shown.starts_with(MQTT_SCHEME) != self.is_mqtt())
+        let is_mqtt = self.is_mqtt();
+        if self.uri.iter().any(|uri| has_mqtt_scheme(uri) != is_mqtt) {
+            return usage_error(
+                "each --uri begins with mqtt:// for MQTT, and with amqp:// for AMQP",
+            );
+        }
+        Ok(())
+    }
+
+    fn check_stomp_options(&self) -> Result<(), Error> {
+        if self.stomp_port.len() != self.uri.len() || self.queue_type == Some(QueueType::Stream) {
+            return usage_error("--stomp-port is given once for each --uri, and not for streams");
+        }
+        Ok(())
+    }
+
+    fn check_stream_options(&self) -> Result<(), Error> {
+        if self.stream_port.len() != self.uri.len() || self.queue_type != Some(QueueType::Stream) {
+            return usage_error(
+                "--stream-port is given once for each --uri, and needs --queue-type stream",
+            );
+        }
+
+        let is_fewer_than_streams = |connections| (1..self.queues).contains(&connections);
+        if is_fewer_than_streams(self.publishers)
+            || is_fewer_than_streams(self.consumers)
+            || self.exchange_type().is_some()
+            || self.size > 900 << 10
         {
-            return usage("each --uri begins with mqtt:// for MQTT, and with amqp:// for AMQP");
+            return usage_error(
+                "the stream protocol needs a connection for each stream, no exchange, and a \
+                 --size of at most 900 KiB",
+            );
         }
-        if self.is_mqtt() {
-            let is_for_queues = self.queue_type.is_some()
-                || self.transient
-                || self.drain
-                || self.no_ack
-                || self.calls;
-            if is_for_queues || self.keys.is_some() || self.exchange_type().is_some() {
-                return usage(
-                    "MQTT has no queue types, exchanges, --keys, --drain, --no-ack or --calls",
-                );
-            }
-            if self.consumers > self.queues
-                && (self.check || !self.consumers.is_multiple_of(self.queues))
-            {
-                return usage(
-                    "with MQTT all --queues have the same number of --consumers, which is 1 for \
-                     --check",
-                );
-            }
-            if self.qos > 0 && self.confirm == 0 {
-                return usage("--confirm is at least 1 with a --qos of 1 or 2");
-            }
-            if self
-                .ahead
-                .is_some_and(|ahead| ahead == 0 || self.consumers == 0 || !self.is_stamped())
-            {
-                return usage(
-                    "--ahead is at least 1, and needs consumers and a --size of at least 16",
-                );
-            }
-            self.confirm = if self.qos == 0 { 0 } else { self.confirm };
-            self.persistent |= self.check;
-        } else if self.ahead.or(self.fleet).is_some() {
-            return usage("--ahead and --fleet need an mqtt:// URI");
+        Ok(())
+    }
+
+    fn check_mqtt_options(&self) -> Result<(), Error> {
+        let has_queue_option =
+            self.queue_type.is_some() || self.transient || self.drain || self.no_ack || self.calls;
+        if has_queue_option || self.keys.is_some() || self.exchange_type().is_some() {
+            return usage_error(
+                "MQTT has no queue types, exchanges, --keys, --drain, --no-ack or --calls",
+            );
         }
-        if self.protocol == Protocol::Amqp10 {
-            if self.get {
-                return usage("AMQP 1.0 has no basic.get: use --prefetch 1 instead of --get");
-            }
-            if self.check && self.size > 64 << 10 {
-                return usage("--check needs a --size of at most 64 KiB with AMQP 1.0");
-            }
-            // A publisher waits until the session's window has room for all frames of a message.
-            if self.size > 16 << 20 {
-                return usage("--size is at most 16 MiB with AMQP 1.0");
-            }
+
+        let consumers_share_topics = self.consumers > self.queues;
+        if consumers_share_topics && (self.check || !self.consumers.is_multiple_of(self.queues)) {
+            return usage_error(
+                "with MQTT all --queues have the same number of --consumers, which is 1 for \
+                 --check",
+            );
         }
-        if self.check {
-            if self.confirm == 0 || !self.is_stamped() {
-                return usage(
-                    "--check needs confirms or a --qos above 0, and a --size of at least 16",
-                );
-            }
-            if self.publishers.min(self.consumers) < self.queues {
-                return usage("--check needs a publisher and a consumer for each queue");
-            }
-            if self.queue_type == Some(QueueType::Stream) {
-                return usage(
-                    "--check is for queues: a stream gives each message to every consumer",
-                );
-            }
+        if self.qos > 0 && self.confirm == 0 {
+            return usage_error("--confirm is at least 1 with a --qos of 1 or 2");
         }
-        // The prefix and the queue's number together must fit in a short string.
-        if self.queue_prefix.len() > 200 {
-            return usage("--queue-prefix has at most 200 bytes");
+        if let Some(ahead) = self.ahead
+            && (ahead == 0 || self.consumers == 0 || !self.has_timestamps())
+        {
+            return usage_error(
+                "--ahead is at least 1, and needs consumers and a --size of at least 16",
+            );
         }
-        // Acknowledging less often than the prefetch limit would deadlock: the broker would wait
-        // for acknowledgements and the consumer for messages.
+        Ok(())
+    }
+
+    fn check_amqp10_options(&self) -> Result<(), Error> {
         if self.get {
-            self.ack_every = 1;
-        } else if self.prefetch > 0 {
-            self.ack_every = self.ack_every.min(self.prefetch.into());
+            return usage_error("AMQP 1.0 has no basic.get: use --prefetch 1 instead of --get");
         }
-        Ok(self)
+        if self.check && self.size > 64 << 10 {
+            return usage_error("--check needs a --size of at most 64 KiB with AMQP 1.0");
+        }
+        // A publisher waits until the session's window has room for all frames of a message.
+        if self.size > 16 << 20 {
+            return usage_error("--size is at most 16 MiB with AMQP 1.0");
+        }
+        Ok(())
+    }
+
+    /// Checks that the other options allow `--check` to follow each message from its publisher to
+    /// one consumer.
+    fn check_guarantees_are_verifiable(&self) -> Result<(), Error> {
+        if self.confirm == 0 || !self.has_timestamps() {
+            return usage_error(
+                "--check needs confirms or a --qos above 0, and a --size of at least 16",
+            );
+        }
+        if self.publishers.min(self.consumers) < self.queues {
+            return usage_error("--check needs a publisher and a consumer for each queue");
+        }
+        if self.queue_type == Some(QueueType::Stream) {
+            return usage_error(
+                "--check is for queues: a stream gives each message to every consumer",
+            );
+        }
+        Ok(())
     }
 
     pub fn is_mqtt(&self) -> bool {
@@ -411,71 +458,73 @@ impl Options {
         Qos::from_level(self.qos).unwrap_or_default()
     }
 
-    pub fn is_stamped(&self) -> bool {
-        self.size >= STAMP_LEN
+    /// Whether the bodies are long enough for a timestamp and a sequence number.
+    pub fn has_timestamps(&self) -> bool {
+        self.size >= BODY_PREFIX_BYTES
     }
 
     pub fn queue_name(&self, index: u32) -> ShortStr {
-        ShortStr::cut(&format!("{}-{}", self.queue_prefix, index + 1))
+        ShortStr::truncated(&format!("{}-{}", self.queue_prefix, index + 1))
     }
 
     /// The queue that publishers use for the queue with this index.
-    pub fn source_name(&self, index: u32) -> ShortStr {
-        ShortStr::cut(&format!(
-            "{}{}",
-            self.queue_name(index),
-            if self.dead_letters { "-source" } else { "" }
-        ))
+    pub fn publish_queue_name(&self, index: u32) -> ShortStr {
+        let suffix = if self.dead_letters { "-source" } else { "" };
+        ShortStr::truncated(&format!("{}{suffix}", self.queue_name(index)))
     }
 
     /// The type of the exchange that publishers use; `None` for the default exchange.
     pub fn exchange_type(&self) -> Option<&'static str> {
-        let kinds = [
-            (self.fanout, "fanout"),
-            (self.topic_bindings.is_some(), "topic"),
-            (self.hashed, "x-consistent-hash"),
-        ];
-        kinds
-            .into_iter()
-            .find_map(|(is_used, kind)| is_used.then_some(kind))
+        if self.fanout {
+            Some("fanout")
+        } else if self.topic_bindings.is_some() {
+            Some("topic")
+        } else if self.hashed {
+            Some("x-consistent-hash")
+        } else {
+            None
+        }
     }
 
     pub fn exchange_name(&self) -> ShortStr {
         self.exchange_type()
-            .map(|kind| ShortStr::cut(&format!("{}-{kind}", self.queue_prefix)))
+            .map(|kind| ShortStr::truncated(&format!("{}-{kind}", self.queue_prefix)))
             .unwrap_or_default()
     }
 
     /// The broker of the connection with this number.
-    pub fn uri_of(&self, connection: u32) -> &Uri {
+    pub fn uri_for_connection(&self, connection: u32) -> &Uri {
         &self.uri[connection as usize % self.uri.len()]
     }
 
     /// How many queues, or MQTT subscribers, take each message.
-    pub fn copies(&self) -> u64 {
+    pub fn copies_per_message(&self) -> u64 {
         if self.is_mqtt() {
             return self.consumers.div_ceil(self.queues).into();
         }
         if self.fanout { self.queues.into() } else { 1 }
     }
 
-    /// The queues for connection number `connection` out of `of`. All queues are used, with as
-    /// little sharing as possible.
-    pub fn queues_of(&self, connection: u32, of: u32) -> Vec<u32> {
-        if of >= self.queues {
+    /// The queues for connection number `connection` out of `connection_count`. All queues are
+    /// used, with as little sharing as possible.
+    pub fn queues_for_connection(&self, connection: u32, connection_count: u32) -> Vec<u32> {
+        if connection_count >= self.queues {
             vec![connection % self.queues]
         } else {
-            (connection..self.queues).step_by(of as usize).collect()
+            (connection..self.queues)
+                .step_by(connection_count as usize)
+                .collect()
         }
     }
 
     /// The part of `messages` that publisher `index` sends.
-    pub fn share_of(&self, messages: u64, index: u32) -> u64 {
+    pub fn publisher_share(&self, messages: u64, index: u32) -> u64 {
         let publishers = u64::from(self.publishers);
-        messages / publishers + u64::from(u64::from(index) < messages % publishers)
+        let gets_one_more = u64::from(index) < messages % publishers;
+        messages / publishers + u64::from(gets_one_more)
     }
 
-    pub fn stall(&self) -> Duration {
+    pub fn stall_timeout(&self) -> Duration {
         Duration::from_secs(self.stall)
     }
 }

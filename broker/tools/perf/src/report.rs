@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{
     latency::Summary,
-    meter::{Total, Totals},
+    meter::{Counter, Totals},
     options::{Options, Protocol},
 };
 
@@ -68,7 +68,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    pub(super) fn of(options: &Options) -> Self {
+    pub(super) fn from_options(options: &Options) -> Self {
         Self {
             protocol: options.protocol,
             publishers: options.publishers,
@@ -112,67 +112,79 @@ impl Rate {
 }
 
 /// The measurement interval, with the totals at its start and end.
-pub(super) struct Span {
-    pub(super) from_ns: u64,
-    pub(super) to_ns: u64,
-    pub(super) from: Totals,
-    pub(super) to: Totals,
-    /// If set, each rate is computed up to its counter's last increment instead of `to_ns`.
-    pub(super) is_open_ended: bool,
+pub(super) struct MeasuredInterval {
+    pub(super) start_ns: u64,
+    pub(super) end_ns: u64,
+    pub(super) start_totals: Totals,
+    pub(super) end_totals: Totals,
+    /// If set, each rate is computed up to its counter's last increment instead of `end_ns`.
+    pub(super) ends_at_last_message: bool,
 }
 
-impl Span {
-    /// The rate during this interval of the counter that `total` selects.
-    pub(super) fn rate(&self, total: impl Fn(&Totals) -> Total) -> Rate {
-        let to = total(&self.to);
-        let end = if self.is_open_ended {
-            to.last_ns
+impl MeasuredInterval {
+    /// Computes the rate of one counter during this interval. `total` selects the counter.
+    pub(super) fn rate(&self, total: impl Fn(&Totals) -> Counter) -> Rate {
+        let to = total(&self.end_totals);
+        let end = if self.ends_at_last_message {
+            to.last_increment_at_ns
         } else {
-            self.to_ns
+            self.end_ns
         };
-        let count = to.count - total(&self.from).count;
-        Rate::new(count, end.saturating_sub(self.from_ns))
+        let count = to.count - total(&self.start_totals).count;
+        Rate::new(count, end.saturating_sub(self.start_ns))
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}, {:.1} s", self.server, self.seconds)?;
+        self.write_rates(f)?;
+        self.write_latencies(f)?;
+        self.write_problem_counts(f)?;
+        self.write_cpu_times(f)
+    }
+}
+
+impl Report {
+    /// Writes the rates of publishes, confirms and deliveries, except those without a message.
+    fn write_rates(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, rate) in [
             ("published", &self.published),
             ("confirmed", &self.confirmed),
             ("consumed", &self.consumed),
         ] {
             if rate.count > 0 {
-                let per_s = grouped(rate.per_s.round() as u64);
-                let count = grouped(rate.count);
-                writeln!(
-                    f,
-                    "{name:<12} {per_s:>12}/s   {count} in {:.2} s",
-                    rate.seconds
-                )?;
+                let per_s = format_thousands(rate.per_s.round() as u64);
+                let count = format_thousands(rate.count);
+                let seconds = rate.seconds;
+                writeln!(f, "{name:<12} {per_s:>12}/s   {count} in {seconds:.2} s")?;
             }
         }
+        Ok(())
+    }
+
+    /// Writes the percentiles of the confirm and delivery latencies, as far as they were measured.
+    fn write_latencies(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, summary) in [
             ("confirm", &self.confirm_latency),
             ("deliver", &self.deliver_latency),
         ] {
-            if let Some(Summary {
-                p50,
-                p90,
-                p99,
-                p999,
-                max,
-                ..
-            }) = summary
-            {
-                let [p50, p90, p99, p999, max] = [p50, p90, p99, p999, max].map(|us| ms(*us));
-                writeln!(
-                    f,
-                    "{name:<12} p50 {p50}  p90 {p90}  p99 {p99}  p99.9 {p999}  max {max} ms"
-                )?;
-            }
+            let Some(summary) = summary else { continue };
+            writeln!(
+                f,
+                "{name:<12} p50 {}  p90 {}  p99 {}  p99.9 {}  max {} ms",
+                format_us_as_ms(summary.p50),
+                format_us_as_ms(summary.p90),
+                format_us_as_ms(summary.p99),
+                format_us_as_ms(summary.p999),
+                format_us_as_ms(summary.max)
+            )?;
         }
+        Ok(())
+    }
+
+    /// Writes the counts of refused messages and other problems, except those that are 0.
+    fn write_problem_counts(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, count) in [
             ("refused", self.nacked),
             ("unconfirmed", self.unconfirmed),
@@ -181,9 +193,14 @@ impl fmt::Display for Report {
             ("disconnects", self.disconnects),
         ] {
             if count > 0 {
-                writeln!(f, "{name:<12} {:>12}", grouped(count))?;
+                writeln!(f, "{name:<12} {:>12}", format_thousands(count))?;
             }
         }
+        Ok(())
+    }
+
+    /// Writes the CPU times of the load generator and of the watched processes, if they are known.
+    fn write_cpu_times(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(cpu) = self.cpu_s {
             write!(f, "own CPU      {cpu:.2} s")?;
             if let Some(us) = self.cpu_us_per_message {
@@ -191,7 +208,9 @@ impl fmt::Display for Report {
             }
             writeln!(f)?;
         }
-        if let Some((cpu, us)) = self.watched_cpu_s.zip(self.watched_cpu_us_per_message) {
+        if let Some(cpu) = self.watched_cpu_s
+            && let Some(us) = self.watched_cpu_us_per_message
+        {
             writeln!(f, "watched CPU  {cpu:.2} s, {us:.2} us for each message")?;
         }
         Ok(())
@@ -199,7 +218,7 @@ impl fmt::Display for Report {
 }
 
 /// Formats a number with thousands separators: `1,234,567`.
-pub(super) fn grouped(number: u64) -> String {
+pub(super) fn format_thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
     for (at, digit) in digits.chars().enumerate() {
@@ -212,7 +231,7 @@ pub(super) fn grouped(number: u64) -> String {
 }
 
 /// Formats a time in microseconds as milliseconds, with about three significant digits.
-pub(super) fn ms(us: u64) -> String {
+pub(super) fn format_us_as_ms(us: u64) -> String {
     let ms = us as f64 / 1000.0;
     let digits = match us {
         0..10_000 => 2,

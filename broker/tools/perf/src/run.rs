@@ -10,51 +10,54 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, timeou
 use tokio::{signal::ctrl_c, sync::oneshot, task::JoinSet};
 use warren_client::Connection;
 
-use crate::connection::{self, GOODBYE};
-use crate::latency::{Latencies, Summary};
+use crate::connection::{self, CLOSE_REASON};
+use crate::latency::{LatencyHistogram, Summary};
 use crate::meter::{Meter, Totals, now_ns};
-use crate::mqtt::{self, sender::Arrivals};
-use crate::report::{Report, Setup, Span, grouped, ms};
-use crate::{Error, Options, consumer::Consumer, process::Cpu, publisher::Publisher, topology};
+use crate::mqtt::{self, sender::DeliveryCounters};
+use crate::report::{MeasuredInterval, Report, Setup, format_thousands, format_us_as_ms};
+use crate::{
+    Error, Options, consumer::Consumer, process::CpuTimes, publisher::Publisher, topology,
+};
 
 /// How often a run checks whether it is finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A run with `--drain` ends when nothing has been delivered for this long and the queues report no
 /// ready messages.
-const DRAINED_AFTER_NS: u64 = 1_000_000_000;
+const DRAINED_AFTER_IDLE_NS: u64 = 1_000_000_000;
 
 /// When nothing has been delivered for this long, the messages that MQTT subscribers have not
 /// received yet count as lost.
-const LOST_AFTER_NS: u64 = 3_000_000_000;
+const LOST_AFTER_IDLE_NS: u64 = 3_000_000_000;
 
 /// Runs one load test: prepares the queues, or with MQTT the sessions, measures, and cleans up if
 /// `--delete` is set.
 pub(crate) async fn run(options: &Options) -> Result<Report, Error> {
     if options.is_mqtt() {
         mqtt::delete_sessions(options, &options.uri[0]).await?;
-        let report = Benchmark::new(options, 0).perform(None).await?;
+        let report = Benchmark::new(options, 0).measure(None).await?;
         if options.delete {
             mqtt::delete_sessions(options, &options.uri[0]).await?;
         }
         return Ok(report);
     }
-    let mut control = connection::open(&options.control_uri[0], options.stall(), 0).await?;
-    let waiting = topology::declare(&mut control, options).await?;
-    if options.calls && waiting > 0 {
+    let mut control =
+        connection::open_amqp091(&options.control_uri[0], options.stall_timeout(), 0).await?;
+    let initial_backlog = topology::declare(&mut control, options).await?;
+    if options.calls && initial_backlog > 0 {
         return Err(Error::QueueInUse(format!(
             "{} or {}",
             options.queue_name(0),
             options.queue_name(1)
         )));
     }
-    let report = Benchmark::new(options, waiting)
-        .perform(Some(&mut control))
+    let report = Benchmark::new(options, initial_backlog)
+        .measure(Some(&mut control))
         .await?;
     if options.delete {
         topology::delete(&mut control, options).await?;
     }
-    control.close(GOODBYE).await?;
+    control.close(CLOSE_REASON).await?;
     Ok(report)
 }
 
@@ -62,122 +65,156 @@ pub(crate) async fn run(options: &Options) -> Result<Report, Error> {
 struct Benchmark<'a> {
     options: &'a Options,
     /// The number of messages in the queues before the run.
-    waiting: u64,
+    initial_backlog: u64,
     meters: Vec<Meter>,
-    arrivals: Arrivals,
+    delivery_counters: DeliveryCounters,
     tasks: JoinSet<Result<(), Error>>,
-    progress: Progress,
+    progress: ProgressPrinter,
+}
+
+/// The latency statistics of all connections together. Each is `None` if nothing was recorded.
+#[derive(Clone, Copy)]
+struct LatencySummaries {
+    confirm: Option<Summary>,
+    deliver: Option<Summary>,
+}
+
+/// Why a wait has ended.
+#[derive(PartialEq, Eq)]
+enum WaitEnd {
+    Finished,
+    /// The user has pressed Ctrl-C.
+    Interrupted,
 }
 
 /// A snapshot of the time, the message counters and the CPU time, taken at the start or the end of
 /// the measurement.
-struct Reading {
-    ns: u64,
+struct CounterSnapshot {
+    taken_at_ns: u64,
     totals: Totals,
-    cpu: Cpu,
+    cpu: CpuTimes,
 }
 
 impl<'a> Benchmark<'a> {
-    fn new(options: &'a Options, waiting: u64) -> Self {
-        let arrivals = (0..options.publishers)
+    fn new(options: &'a Options, initial_backlog: u64) -> Self {
+        let delivery_counters = (0..options.publishers)
             .map(|_| Default::default())
             .collect();
         Self {
             options,
-            waiting,
+            initial_backlog,
             meters: Vec::new(),
-            arrivals,
+            delivery_counters,
             tasks: JoinSet::new(),
-            progress: Progress::new(),
+            progress: ProgressPrinter::new(),
         }
     }
 
     /// Starts the publishers and consumers, measures, stops them, and returns the report. `control`
     /// is the connection that has declared the queues; it is `None` with MQTT, which needs no
     /// queues.
-    async fn perform(&mut self, mut control: Option<&mut Connection>) -> Result<Report, Error> {
+    async fn measure(&mut self, mut control: Option<&mut Connection>) -> Result<Report, Error> {
         let options = self.options;
-        let mut from = self.begin();
-        let mut to = None;
+        let mut start = self.start_measurement();
         let mut publishers = Vec::new();
-        let mut stop_publishers = Vec::new();
         for index in 0..options.publishers {
-            publishers.push(Publisher::open(options, index, self.meter(), &self.arrivals).await?);
+            let meter = self.add_meter();
+            publishers.push(Publisher::open(options, index, meter, &self.delivery_counters).await?);
         }
-        let stop_consumers = self.start_consumers().await?;
+        let consumer_stops = self.start_consumers().await?;
+        // The time for connecting is not measured, except with `--drain`, where the first consumers
+        // get messages while the others still connect.
         if !options.drain {
-            from = self.begin();
+            start = self.start_measurement();
         }
-        for publisher in publishers {
-            let (stop_tx, stop) = oneshot::channel();
-            stop_publishers.push(stop_tx);
-            self.tasks.spawn(publisher.run(stop));
-        }
+        let publisher_stops = self.start_publishers(publishers);
 
-        self.progress = Progress::new();
+        self.progress = ProgressPrinter::new();
+        let mut end = None;
         if options.drain || options.messages.is_some() {
-            self.until_done(control.as_deref_mut()).await?;
+            self.run_until_done(control.as_deref_mut()).await?;
         } else {
             if options.warmup > 0.0 {
-                until_interrupted(self.watch(Duration::from_secs_f64(options.warmup), None, None))
-                    .await?;
-                from = self.begin();
+                let warmup = Duration::from_secs_f64(options.warmup);
+                until_interrupted(self.run_tasks_for(warmup, None, None)).await?;
+                start = self.start_measurement();
             }
-            until_interrupted(self.watch(Duration::from_secs_f64(options.seconds), None, None))
-                .await?;
-            to = Some(self.reading());
+            let duration = Duration::from_secs_f64(options.seconds);
+            until_interrupted(self.run_tasks_for(duration, None, None)).await?;
+            end = Some(self.snapshot_counters());
         }
-        // Dropping the senders of the stop signals stops the publisher and consumer tasks.
-        drop(stop_publishers);
-        self.watch(
+        self.stop_tasks(publisher_stops, consumer_stops).await?;
+
+        let server = match control {
+            Some(control) => connection::server_product_name(control),
+            None => options.uri[0].redacted.clone(),
+        };
+        Ok(self.build_report(&start, end, server))
+    }
+
+    /// Spawns a task for each connected publisher. Returns the senders of their stop signals.
+    fn start_publishers(&mut self, publishers: Vec<Publisher>) -> Vec<oneshot::Sender<()>> {
+        let mut stops = Vec::new();
+        for publisher in publishers {
+            let (stop_tx, stop_rx) = oneshot::channel();
+            stops.push(stop_tx);
+            self.tasks.spawn(publisher.run(stop_rx));
+        }
+        stops
+    }
+
+    /// Stops first the publishers and then the consumers, by dropping the senders of their stop
+    /// signals. Waits until all have closed their connections.
+    async fn stop_tasks(
+        &mut self,
+        publisher_stops: Vec<oneshot::Sender<()>>,
+        consumer_stops: Vec<oneshot::Sender<()>>,
+    ) -> Result<(), Error> {
+        drop(publisher_stops);
+        let consumer_count = consumer_stops.len();
+        self.run_tasks_for(
             Duration::MAX,
-            Some(stop_consumers.len()),
+            Some(consumer_count),
             Some("the last confirms"),
         )
         .await?;
+
         // Give MQTT subscribers time to receive the messages that are still missing.
-        let stopped_ns = now_ns();
-        while self.missing() > 0
-            && now_ns() < Totals::sum(&self.meters).consumed.last_ns.max(stopped_ns) + LOST_AFTER_NS
-        {
-            self.watch(POLL_INTERVAL, None, None).await?;
+        let stopped_at_ns = now_ns();
+        while self.missing_delivery_count() > 0 {
+            let last_delivery_at_ns = Totals::sum(&self.meters).consumed.last_increment_at_ns;
+            if now_ns() >= last_delivery_at_ns.max(stopped_at_ns) + LOST_AFTER_IDLE_NS {
+                break;
+            }
+            self.run_tasks_for(POLL_INTERVAL, None, None).await?;
         }
-        drop(stop_consumers);
-        self.watch(Duration::MAX, Some(0), Some("the closing of connections"))
-            .await?;
-        let server = control.map_or_else(
-            || options.uri[0].shown.clone(),
-            |control| connection::product(control),
-        );
-        Ok(self.report(&from, to, server))
+
+        drop(consumer_stops);
+        self.run_tasks_for(Duration::MAX, Some(0), Some("the closing of connections"))
+            .await
     }
 
     /// The number of deliveries that MQTT subscribers should get but have not received yet. Always
     /// 0 with other protocols, where unconsumed messages stay in the queues.
-    fn missing(&self) -> u64 {
-        let Totals {
-            published,
-            nacked,
-            consumed,
-            redelivered,
-            ..
-        } = Totals::sum(&self.meters);
-        let due = if self.options.is_mqtt() {
-            (published.count - nacked.count) * self.options.copies()
-        } else {
-            0
-        };
-        due.saturating_sub(consumed.count - redelivered.count)
+    fn missing_delivery_count(&self) -> u64 {
+        if !self.options.is_mqtt() {
+            return 0;
+        }
+        let totals = Totals::sum(&self.meters);
+        let accepted = totals.published.count - totals.nacked.count;
+        let expected = accepted * self.options.copies_per_message();
+        let first_deliveries = totals.consumed.count - totals.redelivered.count;
+        expected.saturating_sub(first_deliveries)
     }
 
     /// Starts the measurement, or restarts it after the warm-up: from now on, the latencies of new
     /// messages are recorded. Returns the counters at this moment.
-    fn begin(&self) -> Reading {
-        let from = self.reading();
+    fn start_measurement(&self) -> CounterSnapshot {
+        let from = self.snapshot_counters();
         for mut metrics in self.meters.iter().map(Meter::lock) {
-            metrics.confirm_latencies.from_ns = from.ns;
-            metrics.deliver_latencies.from_ns = if self.options.is_stamped() {
-                from.ns
+            metrics.confirm_latencies.record_since_ns = from.taken_at_ns;
+            metrics.deliver_latencies.record_since_ns = if self.options.has_timestamps() {
+                from.taken_at_ns
             } else {
                 u64::MAX
             };
@@ -185,16 +222,16 @@ impl<'a> Benchmark<'a> {
         from
     }
 
-    fn reading(&self) -> Reading {
-        Reading {
-            ns: now_ns(),
+    fn snapshot_counters(&self) -> CounterSnapshot {
+        CounterSnapshot {
+            taken_at_ns: now_ns(),
             totals: Totals::sum(&self.meters),
-            cpu: Cpu::now(&self.options.watch),
+            cpu: CpuTimes::now(&self.options.watch),
         }
     }
 
     /// Creates the counters for one more connection, and includes them in the run's totals.
-    fn meter(&mut self) -> Meter {
+    fn add_meter(&mut self) -> Meter {
         let meter = Meter::default();
         self.meters.push(meter.clone());
         meter
@@ -214,14 +251,14 @@ impl<'a> Benchmark<'a> {
             let meter = if options.calls && index == 0 {
                 Meter::default()
             } else {
-                self.meter()
+                self.add_meter()
             };
             if options.is_mqtt() {
                 self.tasks.spawn(mqtt::subscriber::run(
                     options.clone(),
                     index,
                     meter,
-                    self.arrivals.clone(),
+                    self.delivery_counters.clone(),
                     ready_tx,
                     stop,
                 ));
@@ -236,8 +273,8 @@ impl<'a> Benchmark<'a> {
             ready.push(ready_rx);
         }
         for ready in ready {
-            if timeout(options.stall(), ready).await.is_err() {
-                return Err(self.stalled("the server has not accepted a consumer"));
+            if timeout(options.stall_timeout(), ready).await.is_err() {
+                return Err(self.stall_error("the server has not accepted a consumer"));
             }
             // A failed consumer task drops the sender of its ready signal, which also ends the wait
             // above. Return that task's error.
@@ -248,20 +285,21 @@ impl<'a> Benchmark<'a> {
         Ok(stops)
     }
 
-    /// Lets the publisher and consumer tasks run for `time`, or until at most `left` tasks are
-    /// still running. Prints the progress each second, and fails if a task fails. `waiting` enables
-    /// stall detection: see [`Benchmark::tick`].
-    async fn watch(
+    /// Lets the publisher and consumer tasks run for `duration`, or until no more than
+    /// `remaining_tasks_max` of them are still running. Prints the progress each second, and fails
+    /// if a task fails. If `waiting_for` is given, it also fails when the run stalls, with that
+    /// text in the error.
+    async fn run_tasks_for(
         &mut self,
-        time: Duration,
-        left: Option<usize>,
-        waiting: Option<&str>,
+        duration: Duration,
+        remaining_tasks_max: Option<usize>,
+        waiting_for: Option<&str>,
     ) -> Result<(), Error> {
-        let mut end = std::pin::pin!(sleep(time));
-        while left.is_none_or(|left| self.tasks.len() > left) {
+        let mut end = std::pin::pin!(sleep(duration));
+        while remaining_tasks_max.is_none_or(|left| self.tasks.len() > left) {
             tokio::select! {
                 () = &mut end => break,
-                _ = self.progress.ticks.tick() => self.tick(waiting)?,
+                _ = self.progress.ticks.tick() => self.on_progress_tick(waiting_for)?,
                 Some(ended) = self.tasks.join_next() => ended??,
             }
         }
@@ -270,67 +308,72 @@ impl<'a> Benchmark<'a> {
 
     /// Lets the tasks run until all requested messages are published and consumed, or the queues
     /// are empty.
-    async fn until_done(&mut self, mut control: Option<&mut Connection>) -> Result<(), Error> {
+    async fn run_until_done(&mut self, mut control: Option<&mut Connection>) -> Result<(), Error> {
         let options = self.options;
-        let consumers = self.options.consumers as usize;
-        let began = Instant::now();
-        let due = options.messages.unwrap_or(0) * options.copies() + self.waiting;
+        let consumer_count = options.consumers as usize;
+        let started_at = Instant::now();
+        let expected_deliveries =
+            options.messages.unwrap_or(0) * options.copies_per_message() + self.initial_backlog;
         loop {
-            let totals = Totals::sum(&self.meters);
-            let is_consumed = consumers == 0 || options.is_mqtt() || totals.consumed.count >= due;
-            let is_over = |seconds| began.elapsed().as_secs() >= u64::from(seconds);
-            if (is_consumed && self.tasks.len() <= consumers)
-                || options.stop_after.is_some_and(is_over)
-            {
+            let consumed = Totals::sum(&self.meters).consumed;
+            let is_all_consumed =
+                consumer_count == 0 || options.is_mqtt() || consumed.count >= expected_deliveries;
+            let have_publishers_ended = self.tasks.len() <= consumer_count;
+            let is_time_over = options
+                .stop_after
+                .is_some_and(|seconds| started_at.elapsed().as_secs() >= u64::from(seconds));
+            if (is_all_consumed && have_publishers_ended) || is_time_over {
                 return Ok(());
             }
+
+            let idle_since_ns = self
+                .progress
+                .last_change_at_ns
+                .max(consumed.last_increment_at_ns);
             if options.drain
-                && self.progress.moved_ns.max(totals.consumed.last_ns) + DRAINED_AFTER_NS < now_ns()
+                && idle_since_ns + DRAINED_AFTER_IDLE_NS < now_ns()
                 && let Some(control) = &mut control
                 && topology::declare_queues(control, options, true).await? == 0
             {
                 // The queues are empty, so another client has consumed the remaining messages.
                 return Ok(());
             }
-            let one_fewer = self.tasks.len().checked_sub(1);
-            let waiting = Some("messages to be consumed or confirmed");
-            if until_interrupted(self.watch(POLL_INTERVAL, one_fewer, waiting))
-                .await?
-                .is_none()
-            {
+
+            // Check again after the poll interval, or as soon as a task ends.
+            let one_task_fewer = self.tasks.len().checked_sub(1);
+            let waiting_for = Some("messages to be consumed or confirmed");
+            let wait = self.run_tasks_for(POLL_INTERVAL, one_task_fewer, waiting_for);
+            if until_interrupted(wait).await? == WaitEnd::Interrupted {
                 return Ok(());
             }
         }
     }
 
-    /// Called once a second: prints a progress line and fails if the run has stalled. `waiting`
+    /// Called once a second: prints a progress line and fails if the run has stalled. `waiting_for`
     /// describes what the run is waiting for; `None` disables stall detection.
-    fn tick(&mut self, waiting: Option<&str>) -> Result<(), Error> {
+    fn on_progress_tick(&mut self, waiting_for: Option<&str>) -> Result<(), Error> {
         let totals = Totals::sum(&self.meters);
-        if totals != self.progress.totals || waiting.is_none() {
-            self.progress.moved_ns = now_ns();
+        if totals != self.progress.last_totals || waiting_for.is_none() {
+            self.progress.last_change_at_ns = now_ns();
         }
-        if let Some(waiting) = waiting
-            && now_ns().saturating_sub(self.progress.moved_ns)
-                > self.options.stall().as_nanos() as u64
+        let idle_ns = now_ns().saturating_sub(self.progress.last_change_at_ns);
+        if let Some(waiting_for) = waiting_for
+            && Duration::from_nanos(idle_ns) > self.options.stall_timeout()
         {
-            return Err(self.stalled(waiting));
+            return Err(self.stall_error(waiting_for));
         }
-        self.progress.line(&totals, self.options, self.latencies());
+        self.progress
+            .print_line(&totals, self.options, self.latency_summaries());
         Ok(())
     }
 
     /// Builds the error for a stalled run, from what it is `waiting` for and the message counts so
     /// far.
-    fn stalled(&self, waiting: &str) -> Error {
-        let Totals {
-            published,
-            confirmed,
-            consumed,
-            ..
-        } = Totals::sum(&self.meters);
-        let [published, confirmed, consumed] =
-            [published, confirmed, consumed].map(|total| total.count);
+    fn stall_error(&self, waiting: &str) -> Error {
+        let totals = Totals::sum(&self.meters);
+        let published = totals.published.count;
+        let confirmed = totals.confirmed.count;
+        let consumed = totals.consumed.count;
         let waiting =
             format!("{waiting}; {published} published, {confirmed} confirmed, {consumed} consumed");
         Error::Stalled {
@@ -339,87 +382,94 @@ impl<'a> Benchmark<'a> {
         }
     }
 
-    /// Merges the latencies of all connections. Returns the summary for confirms, and then that for
-    /// deliveries.
-    fn latencies(&self) -> [Option<Summary>; 2] {
-        let mut confirm = Latencies::default();
-        let mut deliver = Latencies::default();
+    /// Merges the latency histograms of all connections, and computes their percentiles.
+    fn latency_summaries(&self) -> LatencySummaries {
+        let mut confirm = LatencyHistogram::default();
+        let mut deliver = LatencyHistogram::default();
         for metrics in self.meters.iter().map(Meter::lock) {
-            confirm.add(&metrics.confirm_latencies);
-            deliver.add(&metrics.deliver_latencies);
+            confirm.merge(&metrics.confirm_latencies);
+            deliver.merge(&metrics.deliver_latencies);
         }
-        [confirm.summary(), deliver.summary()]
+        LatencySummaries {
+            confirm: confirm.summary(),
+            deliver: deliver.summary(),
+        }
     }
 
-    /// Builds the report for the measurement between the readings `from` and `to`. If `to` is
+    /// Builds the report for the measurement between the snapshots `from` and `to`. If `to` is
     /// `None`, the run had no fixed duration: it ends now, and each rate is computed up to its last
     /// message.
-    fn report(&self, from: &Reading, to: Option<Reading>, server: String) -> Report {
-        let is_open_ended = to.is_none();
-        let to = to.unwrap_or_else(|| self.reading());
-        let span = Span {
-            from_ns: from.ns,
-            to_ns: to.ns,
-            from: from.totals,
-            to: to.totals,
-            is_open_ended,
+    fn build_report(
+        &self,
+        from: &CounterSnapshot,
+        to: Option<CounterSnapshot>,
+        server: String,
+    ) -> Report {
+        let ends_at_last_message = to.is_none();
+        let to = to.unwrap_or_else(|| self.snapshot_counters());
+        let span = MeasuredInterval {
+            start_ns: from.taken_at_ns,
+            end_ns: to.taken_at_ns,
+            start_totals: from.totals,
+            end_totals: to.totals,
+            ends_at_last_message,
         };
-        let [confirm_latency, deliver_latency] = self.latencies();
+        let latencies = self.latency_summaries();
         let published = span.rate(|totals| totals.published);
         let consumed = span.rate(|totals| totals.consumed);
         let per_message = |cpu_s: Option<f64>, messages: u64| {
             let us = cpu_s? * 1e6 / messages as f64;
             us.is_finite().then_some(us)
         };
-        let Cpu { own, watched } = to.cpu.since(from.cpu);
-        let passed = if published.count > 0 {
+        let CpuTimes { own_s, watched_s } = to.cpu.since(from.cpu);
+        let message_count = if published.count > 0 {
             published.count
         } else {
             consumed.count
         };
         Report {
             server,
-            setup: Setup::of(self.options),
-            seconds: (span.to_ns - span.from_ns) as f64 / 1e9,
+            setup: Setup::from_options(self.options),
+            seconds: (span.end_ns - span.start_ns) as f64 / 1e9,
             published,
             confirmed: span.rate(|totals| totals.confirmed),
             consumed,
             nacked: span.rate(|totals| totals.nacked).count,
             unconfirmed: Totals::sum(&self.meters).unconfirmed as u64,
             redelivered: span.rate(|totals| totals.redelivered).count,
-            lost: self.missing(),
+            lost: self.missing_delivery_count(),
             disconnects: Totals::sum(&self.meters).disconnects,
-            confirm_latency,
-            deliver_latency,
-            cpu_s: own,
-            cpu_us_per_message: per_message(own, published.count + consumed.count),
-            watched_cpu_s: watched,
-            watched_cpu_us_per_message: per_message(watched, passed),
+            confirm_latency: latencies.confirm,
+            deliver_latency: latencies.deliver,
+            cpu_s: own_s,
+            cpu_us_per_message: per_message(own_s, published.count + consumed.count),
+            watched_cpu_s: watched_s,
+            watched_cpu_us_per_message: per_message(watched_s, message_count),
         }
     }
 }
 
-/// Awaits `work`, unless Ctrl-C is pressed first. Returns `None` in that case.
+/// Awaits `work`, unless Ctrl-C is pressed first.
 async fn until_interrupted(
     work: impl Future<Output = Result<(), Error>>,
-) -> Result<Option<()>, Error> {
+) -> Result<WaitEnd, Error> {
     tokio::select! {
-        result = work => result.map(Some),
-        _ = ctrl_c() => Ok(None),
+        result = work => result.map(|()| WaitEnd::Finished),
+        _ = ctrl_c() => Ok(WaitEnd::Interrupted),
     }
 }
 
 /// The state behind the progress line that is printed each second.
-struct Progress {
+struct ProgressPrinter {
     ticks: Interval,
-    begin: Instant,
-    at: Instant,
-    totals: Totals,
+    started_at: Instant,
+    last_line_at: Instant,
+    last_totals: Totals,
     /// When the totals last changed.
-    moved_ns: u64,
+    last_change_at_ns: u64,
 }
 
-impl Progress {
+impl ProgressPrinter {
     fn new() -> Self {
         let mut ticks = interval(Duration::from_secs(1));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -427,51 +477,55 @@ impl Progress {
         let now = Instant::now();
         Self {
             ticks,
-            begin: now,
-            at: now,
-            totals: Totals::default(),
-            moved_ns: now_ns(),
+            started_at: now,
+            last_line_at: now,
+            last_totals: Totals::default(),
+            last_change_at_ns: now_ns(),
         }
     }
 
     /// Prints the progress line, unless `--quiet` is set: the rates since the last line, and the
     /// median latencies.
-    fn line(&mut self, totals: &Totals, options: &Options, latencies: [Option<Summary>; 2]) {
+    fn print_line(&mut self, totals: &Totals, options: &Options, latencies: LatencySummaries) {
         let now = Instant::now();
-        let seconds = (now - self.at).as_secs_f64();
-        let per_s = |to: u64, from: u64| grouped(((to - from) as f64 / seconds).round() as u64);
-        if !options.quiet && seconds > 0.0 {
-            let mut line = format!("{:>4.0} s", (now - self.begin).as_secs_f64());
-            for (name, is_shown, to, from) in [
-                (
-                    "published",
-                    options.publishers > 0,
-                    totals.published,
-                    self.totals.published,
-                ),
-                (
-                    "confirmed",
-                    options.publishers > 0 && options.confirm > 0,
-                    totals.confirmed,
-                    self.totals.confirmed,
-                ),
-                (
-                    "consumed",
-                    options.consumers > 0,
-                    totals.consumed,
-                    self.totals.consumed,
-                ),
-            ] {
-                if is_shown {
-                    line.push_str(&format!("  {name} {}/s", per_s(to.count, from.count)));
-                }
-            }
-            for (name, summary) in ["confirm", "deliver"].into_iter().zip(latencies) {
-                line.extend(summary.map(|summary| format!("  {name} p50 {} ms", ms(summary.p50))));
-            }
-            eprintln!("{line}");
+        let seconds = (now - self.last_line_at).as_secs_f64();
+        let previous = self.last_totals;
+        self.last_line_at = now;
+        self.last_totals = *totals;
+        if options.quiet || seconds <= 0.0 {
+            return;
         }
-        self.at = now;
-        self.totals = *totals;
+
+        let mut line = format!("{:>4.0} s", (now - self.started_at).as_secs_f64());
+        let mut add_rate = |name: &str, count: u64| {
+            let per_s = format_thousands((count as f64 / seconds).round() as u64);
+            line.push_str(&format!("  {name} {per_s}/s"));
+        };
+        if options.publishers > 0 {
+            add_rate(
+                "published",
+                totals.published.count - previous.published.count,
+            );
+        }
+        if options.publishers > 0 && options.confirm > 0 {
+            add_rate(
+                "confirmed",
+                totals.confirmed.count - previous.confirmed.count,
+            );
+        }
+        if options.consumers > 0 {
+            add_rate("consumed", totals.consumed.count - previous.consumed.count);
+        }
+
+        for (name, summary) in [
+            ("confirm", latencies.confirm),
+            ("deliver", latencies.deliver),
+        ] {
+            if let Some(summary) = summary {
+                let median = format_us_as_ms(summary.p50);
+                line.push_str(&format!("  {name} p50 {median} ms"));
+            }
+        }
+        eprintln!("{line}");
     }
 }

@@ -6,78 +6,81 @@ use bytes::BytesMut;
 use tokio::time::timeout;
 use warren_client::{Connection, Socket};
 use warren_proto::queue::stream_from::At;
-use warren_stream::client::{self, Chunk, Incoming};
-use warren_stream::codec::{Code, Reader, Writer, key};
+use warren_stream::client::{self, BrokerFrame, Chunk};
+use warren_stream::codec::{FieldReader, FrameWriter, ResponseCode, key};
 
-use crate::template::{Template, filler};
-use crate::{Error, Options, connection::connect, unexpected, uri::Uri};
+use crate::template::{PublishTemplate, body_filler};
+use crate::{Error, Options, connection::open_socket, unexpected_from_server, uri::Uri};
 
 /// The frame size limit that most clients use.
 const FRAME_MAX: u32 = 1 << 20;
 /// The initial credit in chunks that most clients use.
-const CREDIT: u16 = 10;
+const INITIAL_CHUNK_CREDIT: u16 = 10;
 /// The length of a Publish frame without its entries.
-pub(super) const HEAD_LEN: usize = 13;
+pub(super) const PUBLISH_HEADER_BYTES: usize = 13;
 
+/// The protocol state of a publisher or consumer of the stream protocol.
 #[derive(Default)]
 pub(super) struct Client {
     input: BytesMut,
     /// The number of messages sent so far, which is also the last publishing id.
-    sent: u64,
+    last_publishing_id: u64,
     /// Whether the publisher tracks confirms. Otherwise they are read and ignored.
-    has_window: bool,
+    tracks_confirms: bool,
     /// The messages of the latest Deliver frame that are not consumed yet.
-    chunk: Chunk,
+    current_chunk: Chunk,
 }
 
 impl Client {
+    /// Connects, logs in, and opens the URI's vhost.
     async fn open(uri: &Uri, options: &Options) -> Result<(Connection, Self), Error> {
-        let mut connection = connect(uri, options.stall()).await?;
+        let mut connection = open_socket(uri, options.stall_timeout()).await?;
         let mut client = Self::default();
         let mut frames = BytesMut::new();
-        client::log_in(&mut frames, &uri.user, &uri.password);
+        client::put_login_requests(&mut frames, &uri.user, &uri.password);
         // RabbitMQ accepts the login frames only one by one, so each answer is awaited.
         for answer in [key::PEER_PROPERTIES, key::SASL_HANDSHAKE, key::TUNE] {
-            let len = 4 + Reader(&frames).u32()? as usize;
+            let len = 4 + FieldReader(&frames).read_u32()? as usize;
             connection
                 .socket
                 .output
                 .extend_from_slice(&frames.split_to(len));
-            client.wait(&mut connection, answer).await?;
+            client.wait_for_response(&mut connection, answer).await?;
         }
-        client::open(&mut connection.socket.output, FRAME_MAX, &uri.vhost);
-        client.wait(&mut connection, key::OPEN).await?;
+        client::put_tune_and_open(&mut connection.socket.output, FRAME_MAX, &uri.vhost);
+        client.wait_for_response(&mut connection, key::OPEN).await?;
         Ok((connection, client))
     }
 
     /// Connects, and declares a publisher on `stream`. Also returns the template for its messages:
     /// one encoded entry, preceded by room for its publishing id.
-    pub(super) async fn sender(
+    pub(super) async fn open_publisher(
         uri: &Uri,
         options: &Options,
         stream: &str,
-    ) -> Result<(Connection, Template, Self), Error> {
+    ) -> Result<(Connection, PublishTemplate, Self), Error> {
         let (mut connection, mut client) = Self::open(uri, options).await?;
-        client::request(&mut connection.socket.output, key::DECLARE_PUBLISHER)
-            .u8(0)
-            .str("")
-            .str(stream);
-        client.wait(&mut connection, key::DECLARE_PUBLISHER).await?;
-        let entry = [&[0; 8][..], &client::entry(&filler(options.size))].concat();
-        let template = Template::of(&entry, entry.len() - options.size, options.size);
-        Ok((
-            connection,
-            template,
-            Self {
-                has_window: options.confirm > 0,
-                ..client
-            },
-        ))
+        client::begin_request(&mut connection.socket.output, key::DECLARE_PUBLISHER)
+            .put_u8(0)
+            .put_string("")
+            .put_string(stream);
+        client
+            .wait_for_response(&mut connection, key::DECLARE_PUBLISHER)
+            .await?;
+        let entry = [
+            &[0; 8][..],
+            &client::encode_entry(&body_filler(options.size)),
+        ]
+        .concat();
+        let template =
+            PublishTemplate::from_frames(&entry, entry.len() - options.size, options.size);
+        client.tracks_confirms = options.confirm > 0;
+        Ok((connection, template, client))
     }
 
     /// Connects, and subscribes to the stream with this index: from its start with `--drain`, and
     /// else from its end.
-    pub(super) async fn receiver(
+    pub(super) async fn open_consumer(
         uri: &Uri,
         options: &Options,
         stream: u32,
@@ -88,48 +91,53 @@ impl Client {
         } else {
             At::Next(true)
         };
-        client::subscribe(
+        client::put_subscribe(
             &mut connection.socket.output,
             0,
             &options.queue_name(stream),
             (start, 0),
             &[],
         );
-        client.wait(&mut connection, key::SUBSCRIBE).await?;
-        client::credit(&mut connection.socket.output, 0, CREDIT);
+        client
+            .wait_for_response(&mut connection, key::SUBSCRIBE)
+            .await?;
+        client::put_credit(&mut connection.socket.output, 0, INITIAL_CHUNK_CREDIT);
         Ok((connection, client))
     }
 
     /// Writes the next publishing id into `entry`, which was just copied from the template.
-    pub(super) fn number(&mut self, entry: &mut [u8]) {
-        self.sent += 1;
-        entry[..8].copy_from_slice(&self.sent.to_be_bytes());
+    pub(super) fn assign_id(&mut self, entry: &mut [u8]) {
+        self.last_publishing_id += 1;
+        entry[..8].copy_from_slice(&self.last_publishing_id.to_be_bytes());
     }
 
-    /// Completes a Publish frame by writing its head into the first [`HEAD_LEN`] bytes of `frame`.
-    /// The rest of `frame` holds `count` entries.
-    pub(super) fn enclose(frame: &mut [u8], count: u64) {
+    /// Completes a Publish frame by writing its head into the first [`PUBLISH_HEADER_BYTES`] bytes
+    /// of `frame`. The rest of `frame` holds `count` entries.
+    pub(super) fn write_publish_header(frame: &mut [u8], count: u64) {
         let mut head = BytesMut::new();
-        Writer::new(&mut head, key::PUBLISH, 1)
-            .u8(0)
-            .u32(count as u32)
-            .following = frame.len() - HEAD_LEN;
-        frame[..HEAD_LEN].copy_from_slice(&head);
+        FrameWriter::new(&mut head, key::PUBLISH, 1)
+            .put_u8(0)
+            .put_u32(count as u32)
+            .trailing_payload_bytes = frame.len() - PUBLISH_HEADER_BYTES;
+        frame[..PUBLISH_HEADER_BYTES].copy_from_slice(&head);
     }
 
     /// Calls `confirm` with the publishing id of each message that the socket has read a confirm or
     /// an error for, and with whether the message was accepted.
-    pub(super) fn read(
+    pub(super) fn read_confirms(
         &mut self,
         socket: &mut Socket,
         mut confirm: impl FnMut(u64, bool) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        while let Some(frame) = self.next(socket)? {
-            let Incoming::Outcomes(_, outcomes) = frame else {
-                return Err(unexpected("a frame that is no confirm"));
+        while let Some(frame) = self.next_frame(socket)? {
+            let BrokerFrame::PublishOutcomes(_, outcomes) = frame else {
+                return Err(unexpected_from_server("a frame that is no confirm"));
             };
-            let mut wanted = outcomes.into_iter().filter(|_| self.has_window);
-            wanted.try_for_each(|(id, code)| confirm(id, code == Code::Ok as u16))?;
+            if self.tracks_confirms {
+                for (id, code) in outcomes {
+                    confirm(id, code == ResponseCode::Ok as u16)?;
+                }
+            }
         }
         Ok(())
     }
@@ -140,69 +148,75 @@ impl Client {
         socket: &mut Socket,
         mut on_body: impl FnMut(&[u8]),
     ) -> Result<bool, Error> {
-        while !self
-            .chunk
-            .next(|_, message| on_body(client::body(message).unwrap_or_default()))
-        {
-            let Some(frame) = self.next(socket)? else {
+        while !self.current_chunk.take_next_message(|_, message| {
+            on_body(client::message_body(message).unwrap_or_default())
+        }) {
+            let Some(frame) = self.next_frame(socket)? else {
                 return Ok(false);
             };
-            let Incoming::Chunk(chunk) = frame else {
-                return Err(unexpected("a frame that is no chunk"));
+            let BrokerFrame::Chunk(chunk) = frame else {
+                return Err(unexpected_from_server("a frame that is no chunk"));
             };
-            client::credit(&mut socket.output, 0, 1);
-            self.chunk = chunk;
+            client::put_credit(&mut socket.output, 0, 1);
+            self.current_chunk = chunk;
         }
         Ok(true)
     }
 
     pub(super) async fn close(&mut self, connection: &mut Connection) -> Result<(), Error> {
-        client::request(&mut connection.socket.output, key::CLOSE)
-            .u16(Code::Ok as u16)
-            .str("OK");
-        self.wait(connection, key::CLOSE).await
+        client::begin_request(&mut connection.socket.output, key::CLOSE)
+            .put_u16(ResponseCode::Ok as u16)
+            .put_string("OK");
+        self.wait_for_response(connection, key::CLOSE).await
     }
 
-    /// Writes pending output, and skips frames until the response with the key `wanted` arrives, or
-    /// Tune if `wanted` is its key.
-    async fn wait(&mut self, connection: &mut Connection, wanted: u16) -> Result<(), Error> {
+    /// Writes pending output, and skips frames until the response with `expected_key` arrives. If
+    /// that is the key of Tune, which is no response, it waits for the server's Tune.
+    async fn wait_for_response(
+        &mut self,
+        connection: &mut Connection,
+        expected_key: u16,
+    ) -> Result<(), Error> {
         let Connection {
             socket,
-            call_timeout,
+            reply_timeout,
             ..
         } = connection;
         let answer = async {
             loop {
-                match self.next(socket)? {
-                    Some(Incoming::Tune) if wanted == key::TUNE => return Ok(()),
-                    Some(Incoming::Response(key, ..)) if key == wanted => return Ok(()),
+                match self.next_frame(socket)? {
+                    Some(BrokerFrame::Tune) if expected_key == key::TUNE => return Ok(()),
+                    Some(BrokerFrame::Response(key, ..)) if key == expected_key => return Ok(()),
                     Some(_) => {}
-                    None => socket.turn().await?,
+                    None => socket.write_and_read().await?,
                 }
             }
         };
-        timeout(*call_timeout, answer)
+        timeout(*reply_timeout, answer)
             .await
-            .map_err(|_| socket.silent(*call_timeout))?
+            .map_err(|_| socket.timeout_error(*reply_timeout))?
     }
 
     /// The next frame, if all of it has been read. Fails if the frame is an error response, a
     /// Close, or the notice that the stream is no longer available.
-    fn next(&mut self, socket: &mut Socket) -> Result<Option<Incoming>, Error> {
-        self.input
-            .extend_from_slice(socket.take(socket.unparsed().len()).unwrap_or_default());
-        match Incoming::take(&mut self.input)? {
-            Some(Incoming::Response(_, code, _)) if code != Code::Ok as u16 => {
+    fn next_frame(&mut self, socket: &mut Socket) -> Result<Option<BrokerFrame>, Error> {
+        self.input.extend_from_slice(
+            socket
+                .take_input(socket.unparsed_input().len())
+                .unwrap_or_default(),
+        );
+        match BrokerFrame::take_from_input(&mut self.input)? {
+            Some(BrokerFrame::Response(_, code, _)) if code != ResponseCode::Ok as u16 => {
                 Err(Error::Answered {
                     packet: "a request",
                     code: code as u8,
                 })
             }
-            Some(Incoming::Close(_, reason)) => Err(Error::Ended {
+            Some(BrokerFrame::Close(_, reason)) => Err(Error::Ended {
                 what: "connection",
                 reason,
             }),
-            Some(Incoming::MetadataUpdate(name)) => Err(Error::Ended {
+            Some(BrokerFrame::MetadataUpdate(name)) => Err(Error::Ended {
                 what: "use of a stream",
                 reason: name,
             }),

@@ -5,14 +5,14 @@ use warren_codec::amqp091::frame::{self, FRAME_MIN_SIZE};
 use warren_codec::amqp091::{Method, Properties, content};
 
 use super::{
-    latency::Latencies,
-    meter::{Total, Totals},
+    latency::LatencyHistogram,
+    meter::{Counter, Totals},
     options::Options,
-    pace::Pace,
-    report::{Rate, Span, grouped, ms},
-    template::{Template, filler, numbers_of, stamp_of},
+    rate_limiter::RateLimiter,
+    report::{MeasuredInterval, Rate, format_thousands, format_us_as_ms},
+    template::{PublishTemplate, body_filler, read_prefix_if_intact, read_timestamp},
     uri::Uri,
-    window::{UnknownTag, Window},
+    window::{ConfirmWindow, UnknownTag},
 };
 
 fn options(line: &str) -> Options {
@@ -22,7 +22,7 @@ fn options(line: &str) -> Options {
 fn try_options(line: &str) -> Result<Options, String> {
     let words = std::iter::once("warren-perf").chain(line.split_ascii_whitespace());
     let options = Options::try_parse_from(words).map_err(|error| error.to_string())?;
-    options.checked().map_err(|error| error.to_string())
+    options.validate().map_err(|error| error.to_string())
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn modes_and_counts_agree() {
             mqtt.is_mqtt(),
             mqtt.uri[0].port,
             mqtt.confirm,
-            mqtt.copies()
+            mqtt.copies_per_message()
         ),
         (true, 1883, 0, 3)
     );
@@ -130,14 +130,14 @@ fn every_queue_and_every_message_has_a_publisher() {
         for queues in 1..7 {
             let options = options(&format!("--publishers {publishers} --queues {queues}"));
             let mut used: Vec<u32> = (0..publishers)
-                .flat_map(|index| options.queues_of(index, publishers))
+                .flat_map(|index| options.queues_for_connection(index, publishers))
                 .collect();
             assert_eq!(used.len() as u32, publishers.max(queues));
             used.sort_unstable();
             used.dedup();
             assert_eq!(used.len() as u32, queues);
             let sum: u64 = (0..publishers)
-                .map(|index| options.share_of(100, index))
+                .map(|index| options.publisher_share(100, index))
                 .sum();
             assert_eq!(sum, 100);
         }
@@ -146,54 +146,54 @@ fn every_queue_and_every_message_has_a_publisher() {
 
 #[test]
 fn window_counts_singles_and_multiples() {
-    let mut window = Window::new(5);
+    let mut window = ConfirmWindow::new(5);
     let mut stamps = Vec::new();
-    let mut settle = |window: &mut Window, tag, multiple| {
+    let mut settle = |window: &mut ConfirmWindow, tag, multiple| {
         window.settle(tag, multiple, |stamp| stamps.push(stamp))
     };
-    assert_eq!(window.room(), 5);
+    assert_eq!(window.free_capacity(), 5);
     assert_eq!(settle(&mut window, 1, false), Err(UnknownTag));
     window.on_sent(2, 10);
     window.on_sent(3, 20);
-    assert_eq!((window.room(), window.unconfirmed()), (0, 5));
+    assert_eq!((window.free_capacity(), window.unconfirmed_count()), (0, 5));
     assert_eq!(settle(&mut window, 4, false), Ok(1));
     assert_eq!(settle(&mut window, 4, false), Ok(0));
-    assert_eq!(window.room(), 1);
+    assert_eq!(window.free_capacity(), 1);
     assert_eq!(settle(&mut window, 2, true), Ok(2));
     assert_eq!(settle(&mut window, 1, true), Ok(0));
     assert_eq!(settle(&mut window, 6, true), Err(UnknownTag));
     assert_eq!(settle(&mut window, 0, false), Err(UnknownTag));
     assert_eq!(settle(&mut window, 0, true), Ok(2));
-    assert_eq!((window.room(), window.unconfirmed()), (5, 0));
+    assert_eq!((window.free_capacity(), window.unconfirmed_count()), (5, 0));
     assert_eq!(settle(&mut window, 0, true), Ok(0));
     assert_eq!(stamps, [20, 10, 10, 20, 20]);
 }
 
 #[test]
 fn window_stops_at_a_message_that_is_never_confirmed() {
-    let mut window_of_two = Window::new(2);
+    let mut window_of_two = ConfirmWindow::new(2);
     window_of_two.on_sent(1, 1);
     let mut tag = 1;
-    while window_of_two.room() > 0 {
+    while window_of_two.free_capacity() > 0 {
         window_of_two.on_sent(1, 1);
         tag += 1;
         assert_eq!(window_of_two.settle(tag, false, |_| ()), Ok(1));
         assert!(tag < 10_000);
     }
     assert_eq!(window_of_two.settle(1, false, |_| ()), Ok(1));
-    assert_eq!(window_of_two.room(), 2);
+    assert_eq!(window_of_two.free_capacity(), 2);
 }
 
 proptest! {
     /// Checks the window of unconfirmed messages against a simple model: a set of their tags.
     #[test]
     fn window_agrees_with_a_set(steps in prop::collection::vec((0..3u8, 0..40u64), 1..200)) {
-        let mut window = Window::new(20);
+        let mut window = ConfirmWindow::new(20);
         let mut open = std::collections::BTreeSet::new();
         let mut sent = 0;
         for (kind, number) in steps {
             if kind == 0 {
-                let count = (number as usize % 5).min(window.room());
+                let count = (number as usize % 5).min(window.free_capacity());
                 window.on_sent(count, 7);
                 open.extend(sent + 1..=sent + count as u64);
                 sent += count as u64;
@@ -209,13 +209,13 @@ proptest! {
                     prop_assert_eq!(settled, Ok((before - open.len()) as u64));
                 }
             }
-            prop_assert_eq!(window.unconfirmed(), open.len());
+            prop_assert_eq!(window.unconfirmed_count(), open.len());
         }
     }
 
     #[test]
     fn pace_keeps_its_rate(rate in 1.0..100_000.0f64, steps in prop::collection::vec(1..50_000_000u64, 1..100)) {
-        let mut pace = Pace::new(rate, 0);
+        let mut pace = RateLimiter::new(rate, 0);
         let mut now = 0;
         let mut sent = 0;
         for step in steps {
@@ -232,7 +232,7 @@ proptest! {
 
 #[test]
 fn pace_does_not_make_up_for_a_long_pause() {
-    let mut pace = Pace::new(1000.0, 0);
+    let mut pace = RateLimiter::new(1000.0, 0);
     let due = pace.due_count(3600 * 1_000_000_000);
     assert!((1000..=1002).contains(&due), "{due}");
 }
@@ -242,8 +242,8 @@ fn templates_are_publishes() {
     for size in [0, 1, 15, 16, 17, 1024, 3 * 4096] {
         let options = options(&format!("--persistent --fanout --size {size}"));
         let mut bytes = BytesMut::from("before");
-        let len = Template::new(&options, "a.key".into(), FRAME_MIN_SIZE)
-            .put(&mut bytes, 77, 3)
+        let len = PublishTemplate::for_amqp091(&options, "a.key".into(), FRAME_MIN_SIZE)
+            .append_copy(&mut bytes, 77, 3)
             .len();
         assert_eq!(bytes.split_to(bytes.len() - len), "before");
         let frames: Vec<_> =
@@ -270,27 +270,30 @@ fn templates_are_publishes() {
             .collect();
         assert_eq!(body.len(), size);
         if size >= 16 {
-            assert_eq!(stamp_of(&body), Some(77));
-            assert_eq!(numbers_of(&body, &filler(size)), Some((77, 3)));
-            assert_eq!(numbers_of(&body, &filler(size + 1)), None);
+            assert_eq!(read_timestamp(&body), Some(77));
+            assert_eq!(
+                read_prefix_if_intact(&body, &body_filler(size)),
+                Some((77, 3))
+            );
+            assert_eq!(read_prefix_if_intact(&body, &body_filler(size + 1)), None);
         } else {
-            assert_eq!(stamp_of(&body), None);
+            assert_eq!(read_timestamp(&body), None);
         }
     }
 }
 
 #[test]
 fn latencies_are_microseconds() {
-    let mut latencies = Latencies::default();
-    latencies.from_ns = 0;
+    let mut latencies = LatencyHistogram::default();
+    latencies.record_since_ns = 0;
     assert_eq!(latencies.summary(), None);
     for ns in 1..=1000 {
         latencies.record(0, ns * 1000);
     }
     latencies.record(0, 0);
     latencies.record(0, u64::MAX);
-    let mut sum = Latencies::default();
-    sum.add(&latencies);
+    let mut sum = LatencyHistogram::default();
+    sum.merge(&latencies);
     let summary = sum.summary().expect("there are some");
     assert_eq!((summary.count, summary.min, summary.p50), (1002, 1, 500));
     assert!(summary.max >= 24 * 3600 * 999_000);
@@ -298,18 +301,21 @@ fn latencies_are_microseconds() {
 
 #[test]
 fn rates_are_over_the_span_or_up_to_the_last() {
-    let at = |count, last_ns| Totals {
-        consumed: Total { count, last_ns },
+    let at = |count, last_increment_at_ns| Totals {
+        consumed: Counter {
+            count,
+            last_increment_at_ns,
+        },
         ..Totals::default()
     };
-    let mut span = Span {
-        from_ns: 1_000_000_000,
-        to_ns: 5_000_000_000,
-        from: at(10, 1),
-        to: at(110, 3_000_000_000),
-        is_open_ended: false,
+    let mut span = MeasuredInterval {
+        start_ns: 1_000_000_000,
+        end_ns: 5_000_000_000,
+        start_totals: at(10, 1),
+        end_totals: at(110, 3_000_000_000),
+        ends_at_last_message: false,
     };
-    let rate = |span: &Span| span.rate(|totals| totals.consumed);
+    let rate = |span: &MeasuredInterval| span.rate(|totals| totals.consumed);
     let count = 100;
     let seconds = 4.0;
     assert_eq!(
@@ -320,22 +326,22 @@ fn rates_are_over_the_span_or_up_to_the_last() {
             per_s: 25.0
         }
     );
-    span.is_open_ended = true;
+    span.ends_at_last_message = true;
     assert_eq!(rate(&span).per_s, 50.0);
     // An interval without messages has a rate of zero.
-    span.from = at(0, 0);
-    span.to = at(0, 0);
+    span.start_totals = at(0, 0);
+    span.end_totals = at(0, 0);
     assert_eq!(rate(&span), Rate::default());
 }
 
 #[test]
 fn numbers_for_people() {
     assert_eq!(
-        [0, 999, 1000, 1_234_567].map(grouped),
+        [0, 999, 1000, 1_234_567].map(format_thousands),
         ["0", "999", "1,000", "1,234,567"]
     );
     assert_eq!(
-        [5, 1234, 12_345, 123_456].map(ms),
+        [5, 1234, 12_345, 123_456].map(format_us_as_ms),
         ["0.01", "1.23", "12.3", "123"]
     );
 }

@@ -14,30 +14,30 @@ use std::ops::Range;
 
 use bytes::{Buf as _, BufMut as _};
 
-use crate::group::entry::{INTERNAL_VERSION, decode_entry, machine_payload};
+use crate::group::entry::{INTERNAL_ENTRY_VERSION, decode_entry, machine_payload};
 use crate::log::LogEntry;
-use crate::log::remains::Remains;
+use crate::log::remains::DamagedEntry;
 
 /// The first byte of the payload of a partial entry.
-const PARTIAL_TAG: u8 = 3;
+const PARTIAL_ENTRY_TAG: u8 = 3;
 
 /// The decoded data of a normal log entry, as the state machine gets it. For a partial entry, which
 /// replaces a damaged one, these are the version and the payload of the damaged entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::group) struct Content<'a> {
+pub(in crate::group) struct EntryContent<'a> {
     pub(in crate::group) version: u16,
     pub(in crate::group) time_ms: u64,
     pub(in crate::group) payload: &'a [u8],
     /// The byte ranges of `payload` in which message bodies are lost. Empty for an intact entry.
-    pub(in crate::group) holes: Vec<Range<usize>>,
+    pub(in crate::group) lost_ranges: Vec<Range<usize>>,
 }
 
-impl<'a> Content<'a> {
+impl<'a> EntryContent<'a> {
     /// Decodes the data of a normal entry, whole or partial. Returns `None` for an empty entry.
     pub(in crate::group) fn decode(data: &'a [u8]) -> Option<Self> {
         let entry = decode_entry(data)?;
-        if entry.version == INTERNAL_VERSION
-            && let Some(fields) = entry.payload.strip_prefix(&[PARTIAL_TAG])
+        if entry.version == INTERNAL_ENTRY_VERSION
+            && let Some(fields) = entry.payload.strip_prefix(&[PARTIAL_ENTRY_TAG])
             && let Some(content) = Self::decode_partial(entry.time_ms, fields)
         {
             return Some(content);
@@ -46,7 +46,7 @@ impl<'a> Content<'a> {
             version: entry.version,
             time_ms: entry.time_ms,
             payload: entry.payload,
-            holes: Vec::new(),
+            lost_ranges: Vec::new(),
         })
     }
 
@@ -54,49 +54,49 @@ impl<'a> Content<'a> {
     fn decode_partial(time_ms: u64, mut fields: &'a [u8]) -> Option<Self> {
         let version = fields.try_get_u16_le().ok()?;
         let hole_count = fields.try_get_u32_le().ok()?;
-        let mut holes = Vec::new();
+        let mut lost_ranges = Vec::new();
         for _ in 0..hole_count {
             let start = fields.try_get_u32_le().ok()? as usize;
             let end = fields.try_get_u32_le().ok()? as usize;
-            holes.push(start..end);
+            lost_ranges.push(start..end);
         }
         Some(Self {
             version,
             time_ms,
             payload: fields,
-            holes,
+            lost_ranges,
         })
     }
 }
 
 /// Whether `entry` is a partial entry, which lists lost ranges of its payload.
 pub(super) fn is_partial(entry: &LogEntry) -> bool {
-    Content::decode(&entry.data).is_some_and(|content| !content.holes.is_empty())
+    EntryContent::decode(&entry.data).is_some_and(|content| !content.lost_ranges.is_empty())
 }
 
 /// Builds the entry that replaces a damaged one: it has the intact parts (`remains`), and lists the
 /// lost byte ranges. The damaged entry may be such a partial entry itself.
 ///
 /// Returns `None` if the entry is not for the machine, or if the damage is not all in its payload.
-pub(super) fn from_remains(remains: &Remains) -> Option<LogEntry> {
+pub(super) fn build_partial_entry(remains: &DamagedEntry) -> Option<LogEntry> {
     let entry = &remains.entry;
     machine_payload(entry)?;
-    let content = Content::decode(&entry.data)?;
+    let content = EntryContent::decode(&entry.data)?;
 
     // The holes of the remains count from the start of the data, and those of a partial entry from
     // the start of the payload.
     let payload_offset = entry.data.len() - content.payload.len();
-    let mut holes = content.holes;
-    for hole in &remains.holes {
+    let mut holes = content.lost_ranges;
+    for hole in &remains.damaged_ranges {
         let start = hole.start.checked_sub(payload_offset)?;
         let end = hole.end.checked_sub(payload_offset)?;
         holes.push(start..end);
     }
 
     let mut data = Vec::new();
-    data.put_u16_le(INTERNAL_VERSION);
+    data.put_u16_le(INTERNAL_ENTRY_VERSION);
     data.put_u64_le(content.time_ms);
-    data.put_u8(PARTIAL_TAG);
+    data.put_u8(PARTIAL_ENTRY_TAG);
     data.put_u16_le(content.version);
     data.put_u32_le(holes.len() as u32);
     for hole in holes {

@@ -1,7 +1,6 @@
 //! The requests that replicas send each other outside of Raft, and the answers. A request asks for
-//! copies of entries or for a snapshot chunk, and every answer has a summary of the peer's log. A
-//! *survey* is a request for only those summaries. The *remains* of a damaged entry are its intact
-//! parts.
+//! copies of entries or for a snapshot chunk, and every answer has a summary of the peer's log. An
+//! empty request asks for only that summary. The *remains* of a damaged entry are its intact parts.
 //!
 //! The requests serve a repair, a replica that would [discard](crate::group::discard) its log, and
 //! a group in which a majority has a [salvaged](crate::group::salvage) log. Salvaged replicas have
@@ -18,11 +17,11 @@ use warren_proto::transport::{
     self as wire, LogPosition, LogSummary, RepairAnswer, RepairChunk, RepairMessage, RepairRequest,
 };
 
-use super::{RETRY_TICKS, STEP_BYTES};
+use super::{REPAIR_RETRY_INTERVAL_TICKS, REPAIR_STEP_BYTES};
 use crate::NodeId;
 use crate::group::terms::LogEnd;
 use crate::group::{Effect, Error, GroupCore, codec, is_majority};
-use crate::log::remains::Remains;
+use crate::log::remains::DamagedEntry;
 use crate::log::{self, LogEntry};
 use crate::machine::Machine;
 
@@ -33,19 +32,19 @@ const NONCE_COUNTER_BITS: u32 = 20;
 /// The repair requests that peers have sent this replica, and the peers' answers to its own
 /// requests.
 #[derive(Debug, Default)]
-pub(in crate::group) struct PeerQueries {
+pub(in crate::group) struct RepairExchange {
     /// Nodes that are asked besides the known members, which may be old.
-    other_nodes: Vec<NodeId>,
+    extra_nodes_to_ask: Vec<NodeId>,
     /// The nonce in this replica's current requests. An answer with another nonce is stale.
-    pub(in crate::group) nonce: u64,
+    pub(in crate::group) request_nonce: u64,
     /// Each peer's latest answer.
     pub(super) answers: BTreeMap<NodeId, RepairAnswer>,
     /// Each peer's latest repair request, until a poll answers it.
-    requests: BTreeMap<NodeId, RepairRequest>,
+    incoming_requests: BTreeMap<NodeId, RepairRequest>,
     /// The snapshot that peers are fetching from this replica.
     served_snapshot: Option<Box<ServedSnapshot>>,
     /// The next poll must ask all peers for the summaries of their logs.
-    is_survey_due: bool,
+    is_summary_request_due: bool,
 }
 
 /// A snapshot of this replica's machine, which peers fetch chunk by chunk for their repairs.
@@ -53,16 +52,16 @@ pub(in crate::group) struct PeerQueries {
 struct ServedSnapshot {
     chunks: Vec<Bytes>,
     /// This replica's log at the time when the snapshot was taken.
-    log: LogSummary,
+    log_summary: LogSummary,
 }
 
 /// The first nonce for repair requests in the run of the node with this `incarnation`. Each run has
 /// its own range, so a late answer to an earlier run is never accepted.
-pub(in crate::group) fn first_nonce(incarnation: u64) -> u64 {
+pub(in crate::group) fn first_repair_nonce(incarnation: u64) -> u64 {
     incarnation << NONCE_COUNTER_BITS
 }
 
-impl PeerQueries {
+impl RepairExchange {
     /// Returns the best available copy of the entry with this index and term: the whole entry if a
     /// peer has sent it, or else all that is intact in the peers' damaged copies and in
     /// `local_remains`.
@@ -70,11 +69,11 @@ impl PeerQueries {
         &self,
         index: u64,
         term: u64,
-        local_remains: Option<Remains>,
-    ) -> Option<Remains> {
+        local_remains: Option<DamagedEntry>,
+    ) -> Option<DamagedEntry> {
         let wanted = LogPosition { index, term };
         let mut whole_entries = self.answers.values().flat_map(|answer| &answer.entries);
-        if let Some(whole) = whole_entries.find_map(|entry| decode_copy(entry, &[], wanted)) {
+        if let Some(whole) = whole_entries.find_map(|entry| decode_entry_copy(entry, &[], wanted)) {
             return Some(whole);
         }
 
@@ -82,10 +81,14 @@ impl PeerQueries {
             .answers
             .values()
             .flat_map(|answer| &answer.remains)
-            .filter_map(|remains| decode_copy(remains.entry.as_ref()?, &remains.holes, wanted));
+            .filter_map(|remains| {
+                decode_entry_copy(remains.entry.as_ref()?, &remains.holes, wanted)
+            });
         let local_remains = local_remains.filter(|remains| remains.entry.term == term);
-        let merged = peer_remains.chain(local_remains).reduce(Remains::merge)?;
-        if merged.holes.is_empty() {
+        let merged = peer_remains
+            .chain(local_remains)
+            .reduce(DamagedEntry::merge)?;
+        if merged.damaged_ranges.is_empty() {
             tracing::info!(index, "an entry is put together from damaged copies");
         }
         Some(merged)
@@ -93,14 +96,14 @@ impl PeerQueries {
 
     /// The lowest id among the peers that have sent a damaged copy of the entry with this index and
     /// term.
-    pub(super) fn first_with_remains(&self, index: u64, term: u64) -> Option<NodeId> {
+    pub(super) fn first_peer_with_damaged_copy(&self, index: u64, term: u64) -> Option<NodeId> {
         for answer in self.answers.values() {
             let mut entries = answer
                 .remains
                 .iter()
                 .filter_map(|remains| remains.entry.as_ref());
             if entries.any(|entry| entry.index == index && entry.term == term) {
-                return Some(answer.from);
+                return Some(NodeId(answer.from));
             }
         }
         None
@@ -115,24 +118,24 @@ impl PeerQueries {
             if let Some(log) = &answer.log
                 && test(answer, log)
             {
-                return Some(answer.from);
+                return Some(NodeId(answer.from));
             }
         }
         None
     }
 
     /// Makes the next poll ask all peers for the summaries of their logs.
-    pub(in crate::group) fn request_survey(&mut self) {
-        self.is_survey_due = true;
+    pub(in crate::group) fn request_log_summaries(&mut self) {
+        self.is_summary_request_due = true;
     }
 
     /// Whether the next poll will ask all peers for the summaries of their logs.
-    pub(in crate::group) fn is_survey_due(&self) -> bool {
-        self.is_survey_due
+    pub(in crate::group) fn is_summary_request_due(&self) -> bool {
+        self.is_summary_request_due
     }
 
     /// The summary of a peer's log in its latest answer.
-    pub(in crate::group) fn log_of(&self, peer: NodeId) -> Option<&LogSummary> {
+    pub(in crate::group) fn log_summary_of(&self, peer: NodeId) -> Option<&LogSummary> {
         self.answers.get(&peer)?.log.as_ref()
     }
 
@@ -144,11 +147,11 @@ impl PeerQueries {
 
 /// Decodes the copy of an entry that a peer has sent for a repair. `holes` are its damaged byte
 /// ranges. Returns `None` if it is not the `wanted` entry, or is of an unknown kind.
-fn decode_copy(
+fn decode_entry_copy(
     entry: &wire::LogEntry,
     holes: &[wire::BodyPosition],
     wanted: LogPosition,
-) -> Option<Remains> {
+) -> Option<DamagedEntry> {
     if entry.index != wanted.index || entry.term != wanted.term {
         return None;
     }
@@ -158,17 +161,20 @@ fn decode_copy(
         kind: entry.kind.try_into().ok()?,
         data: entry.data.clone(),
     };
-    let holes = holes
+    let damaged_ranges = holes
         .iter()
         .map(|hole| hole.offset as usize..hole.offset as usize + hole.len as usize)
         .collect();
-    Some(Remains { entry, holes })
+    Some(DamagedEntry {
+        entry,
+        damaged_ranges,
+    })
 }
 
 /// Encodes the intact parts of the damaged entry at `index` as the protobuf message that answers a
 /// peer's repair request.
-fn encode_remains(index: u64, remains: Remains) -> wire::EntryRemains {
-    let holes = remains.holes.into_iter();
+fn encode_remains(index: u64, remains: DamagedEntry) -> wire::EntryRemains {
+    let holes = remains.damaged_ranges.into_iter();
     wire::EntryRemains {
         entry: Some(remains.entry.into()),
         holes: holes.map(|hole| log::body_position(index, hole)).collect(),
@@ -178,30 +184,37 @@ fn encode_remains(index: u64, remains: Remains) -> wire::EntryRemains {
 impl<M: Machine> GroupCore<M> {
     /// Names the cluster's other nodes, so that a repair also finds replicas that were added after
     /// the damaged entry.
-    pub(in crate::group) fn set_other_nodes(&mut self, nodes: Vec<NodeId>) {
-        self.peer_queries.other_nodes = nodes;
+    pub(in crate::group) fn set_extra_nodes_to_ask(&mut self, nodes: Vec<NodeId>) {
+        self.repair_exchange.extra_nodes_to_ask = nodes;
     }
 
     /// Drops the peers' answers to this replica's repair requests. Changes the nonce, so that
-    /// answers that are still on their way are ignored too.
-    pub(in crate::group) fn forget_answers(&mut self) {
-        let queries = &mut self.peer_queries;
+    /// answers that are still in flight are ignored too.
+    pub(in crate::group) fn discard_repair_answers(&mut self) {
+        let queries = &mut self.repair_exchange;
         queries.answers.clear();
-        queries.nonce = queries.nonce.max(first_nonce(self.options.incarnation)) + 1;
+        queries.request_nonce = queries
+            .request_nonce
+            .max(first_repair_nonce(self.options.incarnation))
+            + 1;
     }
 
     /// Sends `request` to every other node that may have a replica of the group.
-    pub(super) fn ask_peers(&self, request: RepairRequest, out: &mut Vec<Effect<M::Effect>>) {
+    pub(super) fn broadcast_repair_request(
+        &self,
+        request: RepairRequest,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) {
         let message = self.encode_repair_message(Kind::Request(RepairRequest {
-            from: self.node,
-            nonce: self.peer_queries.nonce,
+            from: self.node.get(),
+            nonce: self.repair_exchange.request_nonce,
             ..request
         }));
 
         let mut nodes = [
-            &self.members[..],
+            &self.voters[..],
             &self.learners,
-            &self.peer_queries.other_nodes,
+            &self.repair_exchange.extra_nodes_to_ask,
         ]
         .concat();
         nodes.sort_unstable();
@@ -216,7 +229,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Encodes a repair request or its answer, with this replica's recovery epoch.
     fn encode_repair_message(&self, kind: Kind) -> Bytes {
-        codec::encode_repair(&RepairMessage {
+        codec::encode_repair_message(&RepairMessage {
             recovery_epoch: self.recovery_epoch(),
             kind: Some(kind),
         })
@@ -224,7 +237,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Queues a peer's repair request for the next poll to answer, or records a peer's answer to
     /// this replica's request.
-    pub(in crate::group) fn receive_repair(&mut self, message: RepairMessage) {
+    pub(in crate::group) fn receive_repair_message(&mut self, message: RepairMessage) {
         // A forced recovery can give an index and a term to a second entry, so copies from another
         // epoch are of no use.
         if message.recovery_epoch != self.recovery_epoch() {
@@ -234,14 +247,18 @@ impl<M: Machine> GroupCore<M> {
         match message.kind {
             Some(Kind::Request(request)) => {
                 // A replica that sends repair requests is not the leader.
-                if self.leader() == Some(request.from) && request.from != self.node {
-                    self.forget_leader();
+                if self.leader() == Some(NodeId(request.from)) && request.from != self.node.get() {
+                    self.expire_leader();
                 }
-                self.peer_queries.requests.insert(request.from, request);
+                self.repair_exchange
+                    .incoming_requests
+                    .insert(NodeId(request.from), request);
             }
-            Some(Kind::Answer(answer)) if answer.nonce == self.peer_queries.nonce => {
-                self.peer_queries.answers.insert(answer.from, answer);
-                self.take_vote_back_if_needed();
+            Some(Kind::Answer(answer)) if answer.nonce == self.repair_exchange.request_nonce => {
+                self.repair_exchange
+                    .answers
+                    .insert(NodeId(answer.from), answer);
+                self.regain_vote_if_needed();
             }
             Some(Kind::Answer(_)) | None => {}
         }
@@ -249,43 +266,43 @@ impl<M: Machine> GroupCore<M> {
 
     /// Asks all peers for the summaries of their logs if that is due, and answers the peers' repair
     /// requests.
-    pub(super) fn poll_peer_queries(
+    pub(super) fn poll_repair_exchange(
         &mut self,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
-        if self.peer_queries.is_survey_due {
-            self.peer_queries.is_survey_due = false;
-            // Every answer has a summary, so a survey is a request for nothing.
-            self.ask_peers(RepairRequest::default(), out);
+        if self.repair_exchange.is_summary_request_due {
+            self.repair_exchange.is_summary_request_due = false;
+            // Every answer has a log summary, so an empty request is enough.
+            self.broadcast_repair_request(RepairRequest::default(), out);
         }
 
-        while let Some((to, request)) = self.peer_queries.requests.pop_first() {
-            let answer = self.answer_request(&request)?;
+        while let Some((to, request)) = self.repair_exchange.incoming_requests.pop_first() {
+            let answer = self.answer_repair_request(&request)?;
             let message = self.encode_repair_message(Kind::Answer(answer));
             out.push(Effect::Send { to, message });
         }
         Ok(())
     }
 
-    /// Builds the answer to `request`: about [`STEP_BYTES`] of the wanted entries, the summary of
-    /// this log, and a snapshot chunk if this replica is asked for one.
-    fn answer_request(&mut self, request: &RepairRequest) -> Result<RepairAnswer, Error> {
+    /// Builds the answer to `request`: about [`REPAIR_STEP_BYTES`] of the wanted entries, the
+    /// summary of this log, and a snapshot chunk if this replica is asked for one.
+    fn answer_repair_request(&mut self, request: &RepairRequest) -> Result<RepairAnswer, Error> {
         let mut answer = RepairAnswer {
-            from: self.node,
+            from: self.node.get(),
             nonce: request.nonce,
             ..RepairAnswer::default()
         };
 
         let mut bytes = 0;
         for wanted in &request.entries {
-            if bytes >= STEP_BYTES {
+            if bytes >= REPAIR_STEP_BYTES {
                 break;
             }
             bytes += self.add_entry_to_answer(*wanted, &mut answer)?;
         }
 
         let log = self.log_summary();
-        if request.snapshot_from == self.node && !log.lacks_machine {
+        if request.snapshot_from == self.node.get() && !log.lacks_machine {
             answer.chunk = Some(self.serve_snapshot_chunk(request, &log));
         }
         answer.log = Some(log);
@@ -312,9 +329,9 @@ impl<M: Machine> GroupCore<M> {
             }
             // The log has no entry at this index, or one of another term.
             Ok(_) => {}
-            Err(error @ log::Error::Corrupt { .. }) => {
-                self.damage = Some(error.into());
-                match self.read_remains(index) {
+            Err(error @ log::Error::CorruptEntry { .. }) => {
+                self.pending_read_error = Some(error.into());
+                match self.read_intact_parts(index) {
                     Ok(Some(remains)) => {
                         bytes = remains.entry.data.len();
                         answer.remains.push(encode_remains(index, remains));
@@ -323,37 +340,37 @@ impl<M: Machine> GroupCore<M> {
                     Err(_) => return Ok(0),
                 }
             }
-            Err(log::Error::Unreadable { .. }) => return Ok(0),
+            Err(log::Error::UnreadableEntry { .. }) => return Ok(0),
             Err(error) => return Err(error.into()),
         }
 
         answer.absent.push(index);
-        if index <= self.applied && !self.machine.is_live(index) {
+        if index <= self.applied_index && !self.machine.is_live(index) {
             answer.freed.push(index);
         }
         Ok(bytes)
     }
 
     /// Reads what is intact of this replica's damaged entry at `index`.
-    pub(super) fn read_remains(&self, index: u64) -> Result<Option<Remains>, log::Error> {
-        let store = self.raw_node.store().store();
-        store.remains(self.group, self.state().generation, index)
+    pub(super) fn read_intact_parts(&self, index: u64) -> Result<Option<DamagedEntry>, log::Error> {
+        let store = self.raw_node.store().log_store();
+        store.read_damaged_entry(self.group, self.replica_state().generation, index)
     }
 
     /// Returns the requested chunk of the snapshot that this replica serves, or its first chunk if
     /// the request is for another snapshot. Takes a snapshot if none is being served; `log`
     /// describes this replica's log now.
     fn serve_snapshot_chunk(&mut self, request: &RepairRequest, log: &LogSummary) -> RepairChunk {
-        let snapshot = self.peer_queries.served_snapshot.get_or_insert_with(|| {
+        let snapshot = self.repair_exchange.served_snapshot.get_or_insert_with(|| {
             Box::new(ServedSnapshot {
                 chunks: self.machine.snapshot(),
-                log: log.clone(),
+                log_summary: log.clone(),
             })
         });
 
         // The applied index identifies a snapshot: machines that have applied the same entries have
         // the same one.
-        let offer = snapshot.log.applied;
+        let offer = snapshot.log_summary.applied;
         let number = if request.offer == offer {
             request.chunk
         } else {
@@ -372,8 +389,8 @@ impl<M: Machine> GroupCore<M> {
 
         let is_last = number as usize + 1 >= snapshot.chunks.len();
         if is_last {
-            chunk.log = Some(snapshot.log.clone());
-            self.peer_queries.served_snapshot = None;
+            chunk.log = Some(snapshot.log_summary.clone());
+            self.repair_exchange.served_snapshot = None;
         }
         chunk
     }
@@ -383,15 +400,17 @@ impl<M: Machine> GroupCore<M> {
         let lacks_machine = self
             .repair
             .as_ref()
-            .is_some_and(|repair| repair.lacks_machine);
+            .is_some_and(|repair| repair.is_snapshot_damaged);
         LogSummary {
-            terms: self.state().terms.clone(),
-            last_index: self.raw_node.store().stored_last(),
-            applied: self.applied,
-            voters: self.members.clone(),
-            learners: self.learners.clone(),
+            terms: self.replica_state().terms.clone(),
+            last_index: self.raw_node.store().last_appended_index(),
+            applied: self.applied_index,
+            voters: NodeId::to_numbers(&self.voters),
+            learners: NodeId::to_numbers(&self.learners),
             may_have_lost_log: self.may_have_lost_log(),
-            is_whole: !self.may_have_lost_log() && !self.lacks_promised_entries() && !lacks_machine,
+            is_whole: !self.may_have_lost_log()
+                && !self.lacks_previously_acked_entries()
+                && !lacks_machine,
             lacks_machine,
             is_repairing: self.is_repairing(),
             lost: Vec::new(),
@@ -399,21 +418,21 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Makes a replica whose log was salvaged from an old or damaged store ask its peers for
-    /// summaries of their logs, every [`RETRY_TICKS`]. `ticks` is the number of ticks that it has
-    /// spent in the log-loss state.
-    pub(in crate::group) fn tick_survey(&mut self, ticks: u64) {
-        if self.state().is_salvaged && ticks.is_multiple_of(RETRY_TICKS) {
-            self.forget_answers();
-            self.peer_queries.request_survey();
+    /// summaries of their logs, every [`REPAIR_RETRY_INTERVAL_TICKS`]. `ticks` is the number of
+    /// ticks that it has spent in the log-loss state.
+    pub(in crate::group) fn request_log_summaries_if_due(&mut self, ticks: u64) {
+        if self.replica_state().is_salvaged && ticks.is_multiple_of(REPAIR_RETRY_INTERVAL_TICKS) {
+            self.discard_repair_answers();
+            self.repair_exchange.request_log_summaries();
         }
     }
 
     /// Lets this replica, whose log was salvaged from an old or damaged store, vote again if the
     /// group has no majority otherwise and its log is the best of those without a vote. The
     /// module's documentation says why that is safe.
-    fn take_vote_back_if_needed(&mut self) {
-        let is_voter = self.members.contains(&self.node);
-        if !self.state().is_salvaged || self.is_repairing() || !is_voter {
+    fn regain_vote_if_needed(&mut self) {
+        let is_voter = self.voters.contains(&self.node);
+        if !self.replica_state().is_salvaged || self.is_repairing() || !is_voter {
             return;
         }
         let Some(peer_logs) = self.logs_of_all_other_voters() else {
@@ -424,7 +443,7 @@ impl<M: Machine> GroupCore<M> {
             .values()
             .filter(|log| !log.may_have_lost_log)
             .count();
-        let lacks_majority = !is_majority(voting_count, self.members.len());
+        let lacks_majority = !is_majority(voting_count, self.voters.len());
         // A sole voter does not get its vote back this way. A group of two voters needs none of
         // this while one of the two has its vote.
         let is_alone = peer_logs.is_empty();
@@ -432,12 +451,14 @@ impl<M: Machine> GroupCore<M> {
         let is_vote_needed = lacks_majority && !is_alone && !has_intact_partner;
 
         // While a leader extends the logs, their order is not stable.
-        let is_order_stable =
-            self.leader().is_none() || peer_logs.values().all(|log| log.applied <= self.applied);
+        let is_order_stable = self.leader().is_none()
+            || peer_logs
+                .values()
+                .all(|log| log.applied <= self.applied_index);
 
         if is_vote_needed && is_order_stable && self.has_best_log_without_vote(&peer_logs) {
             tracing::error!(
-                group = self.group,
+                group = self.group.get(),
                 "most replicas have an old or damaged log: the group goes on with the most \
                  complete one, and what none of them has is lost"
             );
@@ -448,9 +469,9 @@ impl<M: Machine> GroupCore<M> {
     /// The summaries of the other voters' logs. `None` until all of these voters have answered.
     fn logs_of_all_other_voters(&self) -> Option<BTreeMap<NodeId, &LogSummary>> {
         let mut logs = BTreeMap::new();
-        for &voter in &self.members {
+        for &voter in &self.voters {
             if voter != self.node {
-                logs.insert(voter, self.peer_queries.log_of(voter)?);
+                logs.insert(voter, self.repair_exchange.log_summary_of(voter)?);
             }
         }
         Some(logs)
@@ -471,7 +492,7 @@ impl<M: Machine> GroupCore<M> {
             let is_worse = (peer_end, *peer) < (local_end, self.node);
             // A peer that has applied its own removal never takes its vote back. It is not needed
             // if a voter has all that it has.
-            let is_dispensable = !log.voters.contains(peer) && peer_end <= best_voting_end;
+            let is_dispensable = !log.voters.contains(&peer.get()) && peer_end <= best_voting_end;
             is_worse || is_dispensable
         })
     }

@@ -10,19 +10,19 @@ use std::collections::BTreeSet;
 
 use warren_proto::transport::{LogSummary, RepairAnswer};
 
-use super::{Fault, Repair, partial};
+use super::{Repair, UnreadableCause, partial};
 use crate::NodeId;
 use crate::group::GroupCore;
 use crate::group::terms::{self, LogEnd};
 use crate::log::LogEntry;
-use crate::log::remains::Remains;
+use crate::log::remains::DamagedEntry;
 use crate::machine::Machine;
 
 /// What a repair does about an entry that it cannot read.
 pub(super) enum Remedy {
     /// Store this entry in the place of the unreadable one: a whole copy, or the intact parts with
     /// a list of the lost ones.
-    Store(LogEntry),
+    StoreCopy(LogEntry),
     /// Remove the entry, which is applied, and which the machine here or on a peer no longer needs.
     RemoveFreed,
     /// Remove the entry, which is applied, because no replica has a copy.
@@ -48,7 +48,7 @@ impl Remedy {
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Chooses the remedy for the entry at `index`, whose read has failed with `fault`.
+    /// Chooses how to repair the unreadable entry at `index`. `cause` says why its read has failed.
     ///
     /// `is_blocked` says that an earlier entry still waits for its remedy. Only a copy can then
     /// repair this one.
@@ -56,11 +56,13 @@ impl<M: Machine> GroupCore<M> {
         &self,
         repair: &Repair,
         index: u64,
-        fault: Fault,
+        cause: UnreadableCause,
         is_blocked: bool,
     ) -> Remedy {
         let term = self.term_at(index);
-        let first_peer_with_remains = self.peer_queries.first_with_remains(index, term);
+        let first_peer_with_remains = self
+            .repair_exchange
+            .first_peer_with_damaged_copy(index, term);
         let remedy_without_copy = |fault| {
             if is_blocked {
                 Remedy::Wait
@@ -68,15 +70,15 @@ impl<M: Machine> GroupCore<M> {
                 self.choose_remedy_without_copy(repair, index, fault)
             }
         };
-        let mut fallback = remedy_without_copy(fault);
+        let mut fallback = remedy_without_copy(cause);
 
         // Reading the local remains is only worth it if they can complete a peer's, or are all that
         // is left.
         let mut local_remains = None;
         if first_peer_with_remains.is_some() || fallback.loses_entry() {
-            match self.read_remains(index) {
+            match self.read_intact_parts(index) {
                 Ok(remains) => local_remains = remains.filter(|local| local.entry.term == term),
-                Err(_) => fallback = remedy_without_copy(Fault::Device),
+                Err(_) => fallback = remedy_without_copy(UnreadableCause::IoError),
             }
         }
 
@@ -87,16 +89,16 @@ impl<M: Machine> GroupCore<M> {
             Some(peer) => local_remains.is_some() && self.node < peer,
             None => local_remains.is_some(),
         };
-        let may_build_partial = index <= self.applied || is_first_with_remains;
+        let may_build_partial = index <= self.applied_index || is_first_with_remains;
 
-        let Some(copy) = self.peer_queries.best_copy(index, term, local_remains) else {
+        let Some(copy) = self.repair_exchange.best_copy(index, term, local_remains) else {
             return fallback;
         };
-        let is_needed = index > self.applied || self.machine.is_live(index);
+        let is_needed = index > self.applied_index || self.machine.is_live(index);
         if !is_needed && is_incomplete(&copy) {
             return fallback;
         }
-        if copy.holes.is_empty() {
+        if copy.damaged_ranges.is_empty() {
             return self.choose_remedy_with_copy(copy.entry, is_blocked);
         }
         if !fallback.loses_entry() {
@@ -104,8 +106,8 @@ impl<M: Machine> GroupCore<M> {
         }
 
         // No replica has the whole entry, so its intact parts are saved.
-        match partial::from_remains(&copy) {
-            Some(entry) if may_build_partial => Remedy::Store(entry),
+        match partial::build_partial_entry(&copy) {
+            Some(entry) if may_build_partial => Remedy::StoreCopy(entry),
             Some(_) => Remedy::Wait,
             None => fallback,
         }
@@ -114,29 +116,35 @@ impl<M: Machine> GroupCore<M> {
     /// Chooses the remedy for an entry of which the undamaged `copy` is available. That copy may be
     /// a partial entry.
     fn choose_remedy_with_copy(&self, copy: LogEntry, is_blocked: bool) -> Remedy {
-        if copy.index <= self.applied || !partial::is_partial(&copy) {
-            return Remedy::Store(copy);
+        if copy.index <= self.applied_index || !partial::is_partial(&copy) {
+            return Remedy::StoreCopy(copy);
         }
 
         // A peer that is ahead may have applied the whole entry, which this replica no longer can.
         match self
-            .peer_queries
+            .repair_exchange
             .find_peer(|_, log| log.applied >= copy.index)
         {
             Some(_) if is_blocked => Remedy::Wait,
             Some(peer) => Remedy::DownloadSnapshot(peer),
-            None => Remedy::Store(copy),
+            None => Remedy::StoreCopy(copy),
         }
     }
 
     /// Chooses the remedy for the entry at `index`, supposing that no peer has sent a copy of it.
-    fn choose_remedy_without_copy(&self, repair: &Repair, index: u64, fault: Fault) -> Remedy {
+    fn choose_remedy_without_copy(
+        &self,
+        repair: &Repair,
+        index: u64,
+        cause: UnreadableCause,
+    ) -> Remedy {
         let lacks_entry = |answer: &RepairAnswer| answer.absent.contains(&index);
         // A read that has failed with an error of the device may succeed later.
-        let is_lost = fault != Fault::Device && self.have_all_holders_answered(repair, lacks_entry);
+        let is_lost = cause != UnreadableCause::IoError
+            && self.have_all_possible_replicas_answered(repair, lacks_entry);
 
-        if index <= self.applied {
-            let mut answers = self.peer_queries.answers.values();
+        if index <= self.applied_index {
+            let mut answers = self.repair_exchange.answers.values();
             if answers.any(|answer| answer.freed.contains(&index)) {
                 return Remedy::RemoveFreed;
             }
@@ -149,9 +157,10 @@ impl<M: Machine> GroupCore<M> {
 
             // Before a restart, the replica may have applied more of its log, and removed the entry
             // itself.
-            let may_be_freed =
-                fault == Fault::Missing && !repair.needs_all_live_entries && self.in_flight() > 0;
-            let reachable_voters = self.members.iter().filter(|voter| !self.is_down(**voter));
+            let may_be_freed = cause == UnreadableCause::Missing
+                && !repair.needs_all_live_entries
+                && self.unapplied_entry_count() > 0;
+            let reachable_voters = self.voters.iter().filter(|voter| !self.is_down(**voter));
             if may_be_freed && self.have_all_answered(reachable_voters, lacks_entry) {
                 return Remedy::Defer;
             }
@@ -159,13 +168,13 @@ impl<M: Machine> GroupCore<M> {
         }
 
         let peer_ahead = self
-            .peer_queries
+            .repair_exchange
             .find_peer(|answer, log| log.applied >= index && lacks_entry(answer));
         if let Some(peer) = peer_ahead {
             Remedy::DownloadSnapshot(peer)
-        } else if fault != Fault::Device && self.is_proven_uncommitted(index) {
+        } else if cause != UnreadableCause::IoError && self.is_proven_uncommitted(index) {
             Remedy::Truncate
-        } else if is_lost || self.options.skipped_entries.contains(&index) {
+        } else if is_lost || self.options.skipped_entry_indexes.contains(&index) {
             Remedy::MarkLost
         } else {
             Remedy::Wait
@@ -179,17 +188,17 @@ impl<M: Machine> GroupCore<M> {
         test: impl Fn(&RepairAnswer) -> bool,
     ) -> bool {
         let mut peers = nodes.filter(|node| **node != self.node);
-        peers.all(|peer| self.peer_queries.answers.get(peer).is_some_and(&test))
+        peers.all(|peer| self.repair_exchange.answers.get(peer).is_some_and(&test))
     }
 
     /// Whether each other node that can have a replica has given an answer that passes `test`.
-    /// False while the owner has not [named those nodes](GroupCore::set_holders).
-    pub(super) fn have_all_holders_answered(
+    /// False while the owner has not [named those nodes](GroupCore::set_possible_replica_nodes).
+    pub(super) fn have_all_possible_replicas_answered(
         &self,
         repair: &Repair,
         test: impl Fn(&RepairAnswer) -> bool,
     ) -> bool {
-        match &repair.holders {
+        match &repair.possible_replica_nodes {
             Some(holders) => self.have_all_answered(holders.iter(), test),
             None => false,
         }
@@ -198,7 +207,7 @@ impl<M: Machine> GroupCore<M> {
     /// Whether the answers prove that this log's entry at `index` is not committed: a later leader
     /// has replaced it, or nobody can read it and too few voters ever had it.
     fn is_proven_uncommitted(&self, index: u64) -> bool {
-        if index <= self.state().commit {
+        if index <= self.replica_state().commit {
             return false;
         }
         self.is_replaced_by_later_leader(index) || self.has_never_reached_majority(index)
@@ -208,7 +217,7 @@ impl<M: Machine> GroupCore<M> {
     /// `index`. The leader of that term would have had the entry if it were committed.
     fn is_replaced_by_later_leader(&self, index: u64) -> bool {
         let last_term = self.stored_log_end().term;
-        let later_peer = self.peer_queries.find_peer(|_, log| {
+        let later_peer = self.repair_exchange.find_peer(|_, log| {
             let is_later = LogEnd::of_summary(log).term > last_term && !log.lacks_machine;
             is_later && self.is_entry_absent_from(log, index)
         });
@@ -218,35 +227,41 @@ impl<M: Machine> GroupCore<M> {
     /// Whether no voter can supply this log's entry at `index`, and at least half of the voters
     /// have never had it.
     fn has_never_reached_majority(&self, index: u64) -> bool {
-        let voters: BTreeSet<&NodeId> = self.members.iter().collect();
+        let voters: BTreeSet<NodeId> = self.voters.iter().copied().collect();
         let mut never_had_count = 0;
-        for voter in &self.members {
+        for voter in &self.voters {
             // Only a whole log shows what its node has acknowledged, and only under the same voters
             // does the count mean anything.
-            if let Some(log) = self.peer_queries.log_of(*voter)
+            if let Some(log) = self.repair_exchange.log_summary_of(*voter)
                 && log.is_whole
-                && log.voters.iter().collect::<BTreeSet<_>>() == voters
+                && log
+                    .voters
+                    .iter()
+                    .copied()
+                    .map(NodeId)
+                    .collect::<BTreeSet<_>>()
+                    == voters
                 && self.is_entry_absent_from(log, index)
             {
                 never_had_count += 1;
             }
         }
 
-        let rules_out_majority = never_had_count > 0 && 2 * never_had_count >= self.members.len();
+        let rules_out_majority = never_had_count > 0 && 2 * never_had_count >= self.voters.len();
         let lacks_entry = |answer: &RepairAnswer| answer.absent.contains(&index);
-        rules_out_majority && self.have_all_answered(self.members.iter(), lacks_entry)
+        rules_out_majority && self.have_all_answered(self.voters.iter(), lacks_entry)
     }
 
     /// Whether the peer's `log` does not have this log's entry at `index`, and the peer has not
     /// applied that index either.
     fn is_entry_absent_from(&self, log: &LogSummary, index: u64) -> bool {
         let has_entry =
-            log.last_index >= index && terms::at(&log.terms, index) == self.term_at(index);
+            log.last_index >= index && terms::term_at(&log.terms, index) == self.term_at(index);
         log.applied < index && !has_entry
     }
 }
 
 /// Whether parts of `copy` are damaged, or were given up by an earlier repair.
-fn is_incomplete(copy: &Remains) -> bool {
-    !copy.holes.is_empty() || partial::is_partial(&copy.entry)
+fn is_incomplete(copy: &DamagedEntry) -> bool {
+    !copy.damaged_ranges.is_empty() || partial::is_partial(&copy.entry)
 }

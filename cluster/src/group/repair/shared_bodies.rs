@@ -13,28 +13,28 @@ use crate::log::bodies::BodyKey;
 
 /// A node remembers at most this many message bodies as verified, which takes about 1 MiB. Then it
 /// forgets them all and starts again.
-const VERIFIED_MAX: usize = 1 << 14;
+const VERIFIED_BODIES_MAX: usize = 1 << 14;
 
 /// The shared bodies that a node's repairs have asked for or verified. With it, the groups that
 /// hold a body do not each read it and fetch it again.
 #[derive(Debug, Default)]
-pub struct RepairedBodies {
+pub struct SharedBodyRepairTracker {
     /// The bodies for which some repair has asked its peers.
-    requested: Mutex<BTreeSet<BodyKey>>,
+    requested_keys: Mutex<BTreeSet<BodyKey>>,
     /// The bodies that some repair has recently read without an error.
-    verified: Mutex<BTreeSet<BodyKey>>,
+    verified_keys: Mutex<BTreeSet<BodyKey>>,
 }
 
-impl RepairedBodies {
+impl SharedBodyRepairTracker {
     /// Whether a repair has recently read this body without an error.
     pub(super) fn is_verified(&self, key: &BodyKey) -> bool {
-        self.verified.lock().contains(key)
+        self.verified_keys.lock().contains(key)
     }
 
     /// Records that these bodies were read without an error.
     pub(super) fn mark_verified(&self, keys: impl Iterator<Item = BodyKey>) {
-        let mut verified = self.verified.lock();
-        if verified.len() >= VERIFIED_MAX {
+        let mut verified = self.verified_keys.lock();
+        if verified.len() >= VERIFIED_BODIES_MAX {
             verified.clear();
         }
         verified.extend(keys);
@@ -45,35 +45,38 @@ impl RepairedBodies {
 /// lets other repairs ask for them.
 #[derive(Debug, Default)]
 pub(super) struct BodyReservation {
-    bodies: Arc<RepairedBodies>,
-    keys: Vec<BodyKey>,
+    tracker: Arc<SharedBodyRepairTracker>,
+    reserved_keys: Vec<BodyKey>,
 }
 
 impl BodyReservation {
     /// Creates a reservation that holds no body yet.
-    pub(super) fn new(bodies: Arc<RepairedBodies>) -> Self {
-        let keys = Vec::new();
-        Self { bodies, keys }
+    pub(super) fn new(tracker: Arc<SharedBodyRepairTracker>) -> Self {
+        let reserved_keys = Vec::new();
+        Self {
+            tracker,
+            reserved_keys,
+        }
     }
 
     /// Reserves those of `keys` that are not reserved yet, and returns their number.
     pub(super) fn reserve(&mut self, keys: &[BodyKey]) -> usize {
-        let mut requested = self.bodies.requested.lock();
-        let old_count = self.keys.len();
+        let mut requested = self.tracker.requested_keys.lock();
+        let old_count = self.reserved_keys.len();
         for key in keys {
             let is_new = requested.insert(*key);
             if is_new {
-                self.keys.push(*key);
+                self.reserved_keys.push(*key);
             }
         }
-        self.keys.len() - old_count
+        self.reserved_keys.len() - old_count
     }
 }
 
 impl Drop for BodyReservation {
     fn drop(&mut self) {
-        let mut requested = self.bodies.requested.lock();
-        for key in &self.keys {
+        let mut requested = self.tracker.requested_keys.lock();
+        for key in &self.reserved_keys {
             requested.remove(key);
         }
     }

@@ -4,9 +4,9 @@
 use bytes::Bytes;
 use warren_proto::transport::LogSummary;
 
-use super::{Repair, StepResult};
+use super::{Repair, RepairStepResult};
 use crate::NodeId;
-use crate::group::compaction::{gaps, restore_from_chunks};
+use crate::group::compaction::{restore_from_chunks, uncovered_ranges};
 use crate::group::forced_recovery::replay_entry;
 use crate::group::terms::{self, LogEnd};
 use crate::group::{Effect, Error, GroupCore};
@@ -15,11 +15,11 @@ use crate::machine::Machine;
 
 /// A peer's snapshot that is being fetched.
 #[derive(Debug)]
-pub(super) struct Download {
+pub(super) struct SnapshotDownload {
     /// The peer that serves the snapshot.
     pub(super) from: NodeId,
     /// The index of the snapshot that `chunks` belong to; 0 before the first chunk.
-    pub(super) offer: u64,
+    pub(super) snapshot_index: u64,
     /// The chunks that have arrived, in their order.
     pub(super) chunks: Vec<Bytes>,
 }
@@ -27,13 +27,13 @@ pub(super) struct Download {
 impl Repair {
     /// Begins to fetch the snapshot of the peer `from`, unless a download is in progress.
     pub(super) fn start_download(&mut self, from: NodeId) {
-        if self.download.is_none() {
-            self.download = Some(Download {
+        if self.snapshot_download.is_none() {
+            self.snapshot_download = Some(SnapshotDownload {
                 from,
-                offer: 0,
+                snapshot_index: 0,
                 chunks: Vec::new(),
             });
-            self.has_asked = false;
+            self.has_asked_peers = false;
         }
     }
 }
@@ -42,14 +42,14 @@ impl<M: Machine> GroupCore<M> {
     /// Whether this replica can take over the state machine of the peer whose log is summarized in
     /// `log`. That machine must be able to stand for the compacted part of this replica's log.
     fn can_adopt_machine(&self, log: &LogSummary) -> bool {
-        if log.lacks_machine || log.applied < self.applied {
+        if log.lacks_machine || log.applied < self.applied_index {
             return false;
         }
 
         // A peer that has applied less than is compacted here must have the entries in between.
-        let state = self.state();
+        let state = self.replica_state();
         let has_compacted_entries = log.last_index >= state.compacted_index
-            && terms::at(&log.terms, state.compacted_index) == state.compacted_term;
+            && terms::term_at(&log.terms, state.compacted_index) == state.compacted_term;
         log.applied >= state.compacted_index || has_compacted_entries
     }
 
@@ -61,25 +61,25 @@ impl<M: Machine> GroupCore<M> {
         repair: &mut Repair,
         writes: &mut Vec<Write>,
         out: &mut Vec<Effect<M::Effect>>,
-    ) -> Result<StepResult, Error> {
+    ) -> Result<RepairStepResult, Error> {
         if let Some(peer) = self
-            .peer_queries
+            .repair_exchange
             .find_peer(|_, log| self.can_adopt_machine(log))
         {
             repair.start_download(peer);
-            return Ok(StepResult::Waiting);
+            return Ok(RepairStepResult::WaitingForPeers);
         }
         if !self.must_rebuild_machine(repair) {
-            return Ok(StepResult::Waiting);
+            return Ok(RepairStepResult::WaitingForPeers);
         }
 
         tracing::error!(
-            group = self.group,
+            group = self.group.get(),
             "no replica has the snapshot: it is rebuilt from the stored entries"
         );
         self.replay_stored_entries()?;
 
-        let state = self.state();
+        let state = self.replica_state();
         let log = LogSummary {
             applied: state.snapshot_index,
             terms: state.terms.clone(),
@@ -88,7 +88,7 @@ impl<M: Machine> GroupCore<M> {
             ..LogSummary::default()
         };
         self.adopt_machine(log, repair, writes, out)?;
-        Ok(StepResult::Advanced)
+        Ok(RepairStepResult::Advanced)
     }
 
     /// Whether this replica must rebuild its state machine from its stored entries. That is so if
@@ -96,20 +96,20 @@ impl<M: Machine> GroupCore<M> {
     /// those whose snapshots are damaged. The higher node id breaks a tie.
     fn must_rebuild_machine(&self, repair: &Repair) -> bool {
         let local_rank = (self.stored_log_end(), self.node);
-        self.have_all_holders_answered(repair, |answer| {
+        self.have_all_possible_replicas_answered(repair, |answer| {
             let Some(log) = &answer.log else {
                 return false;
             };
-            !log.lacks_machine || (LogEnd::of_summary(log), answer.from) < local_rank
+            !log.lacks_machine || (LogEnd::of_summary(log), NodeId(answer.from)) < local_rank
         })
     }
 
     /// Applies the stored entries that the damaged snapshot had covered to the empty machine, and
     /// tells the machine wherever entries are missing or corrupt.
     fn replay_stored_entries(&mut self) -> Result<(), Error> {
-        let store = self.raw_node.store().store().clone();
-        let generation = self.state().generation;
-        let snapshot_index = self.state().snapshot_index;
+        let store = self.raw_node.store().log_store().clone();
+        let generation = self.replica_state().generation;
+        let snapshot_index = self.replica_state().snapshot_index;
 
         let mut next_index = 1;
         while next_index <= snapshot_index {
@@ -117,8 +117,8 @@ impl<M: Machine> GroupCore<M> {
             let indexes = next_index..snapshot_index + 1;
             let next_entry = match store.entries(self.group, generation, indexes, 0) {
                 Ok(mut entries) => entries.pop(),
-                Err(log::Error::Corrupt { index, .. }) => {
-                    self.machine.apply_lost(snapshot_index);
+                Err(log::Error::CorruptEntry { index, .. }) => {
+                    self.machine.apply_lost_entry(snapshot_index);
                     next_index = index + 1;
                     continue;
                 }
@@ -126,12 +126,12 @@ impl<M: Machine> GroupCore<M> {
                 Err(error) => return Err(Error::Log(log::Error::Io(error.to_string()))),
             };
             let Some(entry) = next_entry else {
-                self.machine.apply_lost(snapshot_index);
+                self.machine.apply_lost_entry(snapshot_index);
                 break;
             };
 
             if entry.index > next_index {
-                self.machine.apply_lost(snapshot_index);
+                self.machine.apply_lost_entry(snapshot_index);
             }
             replay_entry(
                 self.group,
@@ -151,41 +151,42 @@ impl<M: Machine> GroupCore<M> {
         repair: &mut Repair,
         writes: &mut Vec<Write>,
         out: &mut Vec<Effect<M::Effect>>,
-    ) -> Result<StepResult, Error> {
-        let Some(download) = &mut repair.download else {
-            return Ok(StepResult::Waiting);
+    ) -> Result<RepairStepResult, Error> {
+        let Some(download) = &mut repair.snapshot_download else {
+            return Ok(RepairStepResult::WaitingForPeers);
         };
         if self.is_down(download.from) {
             // Forget the answer too, so that the next download is from another peer.
-            self.peer_queries.answers.remove(&download.from);
-            repair.download = None;
-            return Ok(StepResult::Waiting);
+            self.repair_exchange.answers.remove(&download.from);
+            repair.snapshot_download = None;
+            return Ok(RepairStepResult::WaitingForPeers);
         }
 
-        let answer = self.peer_queries.answers.get_mut(&download.from);
+        let answer = self.repair_exchange.answers.get_mut(&download.from);
         let Some(chunk) = answer.and_then(|answer| answer.chunk.take()) else {
-            return Ok(StepResult::Waiting);
+            return Ok(RepairStepResult::WaitingForPeers);
         };
-        if chunk.number == 0 && chunk.offer != download.offer {
+        if chunk.number == 0 && chunk.offer != download.snapshot_index {
             // The peer has begun to serve another snapshot.
-            download.offer = chunk.offer;
+            download.snapshot_index = chunk.offer;
             download.chunks = Vec::new();
         }
-        if chunk.offer != download.offer || chunk.number as usize != download.chunks.len() {
-            return Ok(StepResult::Waiting);
+        if chunk.offer != download.snapshot_index || chunk.number as usize != download.chunks.len()
+        {
+            return Ok(RepairStepResult::WaitingForPeers);
         }
         download.chunks.push(chunk.data);
-        repair.has_asked = false;
+        repair.has_asked_peers = false;
 
         // Only the last chunk comes with the summary of the peer's log.
         let Some(log) = chunk.log else {
             repair.ticks_without_progress = 0;
-            return Ok(StepResult::Waiting);
+            return Ok(RepairStepResult::WaitingForPeers);
         };
         let chunks = std::mem::take(&mut download.chunks);
-        repair.download = None;
+        repair.snapshot_download = None;
         if !self.can_adopt_machine(&log) {
-            return Ok(StepResult::Waiting);
+            return Ok(RepairStepResult::WaitingForPeers);
         }
 
         if log.applied > 0 {
@@ -199,7 +200,7 @@ impl<M: Machine> GroupCore<M> {
             )?;
         }
         self.adopt_machine(log, repair, writes, out)?;
-        Ok(StepResult::Advanced)
+        Ok(RepairStepResult::Advanced)
     }
 
     /// Stores the state machine, which was just restored or rebuilt, as this replica's snapshot.
@@ -214,45 +215,48 @@ impl<M: Machine> GroupCore<M> {
     ) -> Result<(), Error> {
         let applied = log.applied;
         assert!(
-            applied >= self.applied,
+            applied >= self.applied_index,
             "a repair never undoes applied entries"
         );
-        let old_snapshot_index = self.state().snapshot_index;
-        let old_last_index = self.raw_node.store().stored_last();
+        let old_snapshot_index = self.replica_state().snapshot_index;
+        let old_last_index = self.raw_node.store().last_appended_index();
 
         // Up to `splice_index`, the log becomes that of the machine's source. This replica's later
         // entries stay only if both logs have the same entry at that index.
-        let splice_index = applied.max(self.state().compacted_index);
+        let splice_index = applied.max(self.replica_state().compacted_index);
         let keeps_tail = splice_index <= old_last_index
-            && self.term_at(splice_index) == terms::at(&log.terms, splice_index);
+            && self.term_at(splice_index) == terms::term_at(&log.terms, splice_index);
         let last_index = if keeps_tail { old_last_index } else { applied };
 
-        let unneeded_ranges = gaps(1..applied.min(old_last_index) + 1, &self.machine.live());
-        writes.push(self.remove_write(unneeded_ranges));
-        self.splice_state(&log, splice_index);
+        let unneeded_ranges = uncovered_ranges(
+            1..applied.min(old_last_index) + 1,
+            &self.machine.live_index_ranges(),
+        );
+        writes.push(self.entry_removal_write(unneeded_ranges));
+        self.update_state_for_adopted_machine(&log, splice_index);
 
-        let stamp = self.machine.stamp();
-        self.last_time_ms = self.last_time_ms.max(stamp.time_ms);
-        self.version = self.version.max(stamp.version);
-        self.applied = applied;
-        self.members = log.voters;
-        self.learners = log.learners;
-        self.freed.clear();
+        let stamp = self.machine.version_and_time();
+        self.last_entry_time_ms = self.last_entry_time_ms.max(stamp.timestamp_ms);
+        self.format_version = self.format_version.max(stamp.version);
+        self.applied_index = applied;
+        self.voters = NodeId::from_numbers(&log.voters);
+        self.learners = NodeId::from_numbers(&log.learners);
+        self.freed_indexes.clear();
 
         self.store_snapshot(writes);
         self.truncate_after(last_index, writes)?;
         self.mark_unverified(old_snapshot_index.min(applied) + 1..splice_index + 1);
-        repair.lacks_machine = false;
-        out.push(Effect::Members);
-        out.push(Effect::Restored);
+        repair.is_snapshot_damaged = false;
+        out.push(Effect::MembersChanged);
+        out.push(Effect::SnapshotRestored);
         Ok(())
     }
 
     /// Updates the replica state after the state machine was replaced. `log` describes the log of
     /// the machine's source: this log now counts as compacted up to its applied index, and takes
     /// its terms up to `splice_index`.
-    fn splice_state(&mut self, log: &LogSummary, splice_index: u64) {
-        let state = self.state_mut();
+    fn update_state_for_adopted_machine(&mut self, log: &LogSummary, splice_index: u64) {
+        let state = self.replica_state_mut();
         let adopted_terms = log.terms.iter().filter(|start| start.index <= splice_index);
         let later_terms = state
             .terms
@@ -260,7 +264,7 @@ impl<M: Machine> GroupCore<M> {
             .filter(|start| start.index > splice_index);
         state.terms = adopted_terms.chain(later_terms).copied().collect();
 
-        let applied_term = terms::at(&log.terms, log.applied);
+        let applied_term = terms::term_at(&log.terms, log.applied);
         state.compacted_index = log.applied;
         state.compacted_term = applied_term;
         state.retained_bytes = 0;

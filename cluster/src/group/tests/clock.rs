@@ -1,9 +1,9 @@
 //! Tests with leader clocks that are skewed, jump, or were wrong in the past.
 
-use super::super::clock::{Clock, ClockOffset};
+use super::super::clock::{ClockOffset, GroupClock};
 use super::single::Single;
 use super::*;
-use crate::version::Versions;
+use crate::version::FormatVersions;
 
 const HOUR: u64 = 3_600_000;
 /// The node's clock shows the agreed time.
@@ -13,7 +13,7 @@ proptest! {
     /// However the node's clock jumps, the group's time advances with it and never goes back.
     #[test]
     fn time_advances(start in 0..1_u64 << 42, stamp in 0..1_u64 << 42, steps in prop::collection::vec((any::<bool>(), 0..HOUR), 1..50)) {
-        let mut clock = Clock::start(start, SAME, stamp, Some(0));
+        let mut clock = GroupClock::start(start, SAME, stamp, Some(0));
         prop_assert_eq!(clock.time_ms(), start.max(stamp));
         let mut now = start;
         for (is_back, by) in steps {
@@ -37,7 +37,7 @@ proptest! {
     /// A deadline expires at the predicted local time, and not earlier.
     #[test]
     fn a_deadline_is_reached_at_the_predicted_time(now in 0..1_u64 << 42, ahead in 0..HOUR, wait in 0..100 * HOUR) {
-        let clock = Clock::start(now, SAME, now + ahead, Some(0));
+        let clock = GroupClock::start(now, SAME, now + ahead, Some(0));
         let due = clock.time_ms() + wait;
         let comes = clock.local_time_ms(due);
         prop_assert!(clock.advanced_to(comes, SAME).time_ms() >= due);
@@ -50,7 +50,7 @@ proptest! {
 
 #[test]
 fn a_group_clock_that_is_ahead_converges_to_the_nodes_clock() {
-    let mut clock = Clock::start(0, SAME, HOUR, Some(0));
+    let mut clock = GroupClock::start(0, SAME, HOUR, Some(0));
     for minute in 1..=100 * 60 {
         assert!(clock.ahead_ms() > 0, "after {minute} minutes");
         clock = clock.advanced_to(minute * 60_000, SAME);
@@ -60,26 +60,29 @@ fn a_group_clock_that_is_ahead_converges_to_the_nodes_clock() {
 
 #[test]
 fn a_leader_continues_from_the_last_timestamp() {
-    let mut alone = Single::open(&Arc::new(MemoryStore::new()), &Versions::default());
+    let mut alone = Single::open(&Arc::new(MemoryStore::new()), &FormatVersions::default());
     alone.lead();
     alone.propose_at(4, 10 * HOUR);
-    assert_eq!(alone.core.last_time_ms, 10 * HOUR);
+    assert_eq!(alone.core.last_entry_time_ms, 10 * HOUR);
     // The clock is set back by an hour. The group's time still advances by almost ten minutes in
     // the next ten.
     alone.propose_at(4, 9 * HOUR);
     alone.propose_at(4, 9 * HOUR + HOUR / 6);
-    assert_eq!(alone.core.last_time_ms, 10 * HOUR + HOUR / 6 - HOUR / 600);
+    assert_eq!(
+        alone.core.last_entry_time_ms,
+        10 * HOUR + HOUR / 6 - HOUR / 600
+    );
 }
 
 #[test]
 fn a_deadline_approaches_while_the_leader_is_idle() {
     let store = Arc::new(MemoryStore::new());
-    let mut alone = Single::open(&store, &Versions::default());
+    let mut alone = Single::open(&store, &FormatVersions::default());
     alone.lead();
     alone.propose_at(4, 10 * HOUR);
     // The next leader's clock is an hour behind. The test converts the deadline to its local time
     // every ten seconds.
-    let mut alone = Single::open(&store, &Versions::default());
+    let mut alone = Single::open(&store, &FormatVersions::default());
     alone.lead();
     let due = 10 * HOUR + 60_000;
     for passed in (0..60_000).step_by(10_000) {
@@ -98,8 +101,11 @@ fn a_dispute_and_its_end_advance_the_time_by_no_more_than_has_elapsed() {
     // or in 1970.
     let stamp = REAL - HOUR / 2;
     for own in [REAL, REAL + 2 * HOUR, REAL - 2 * HOUR, 0] {
-        let disputed = ClockOffset::Disputed { earliest_ms: 0 };
-        let clock = Clock::start(own, disputed, stamp, Some(0)).advanced_to(own + 1_000, disputed);
+        let disputed = ClockOffset::Disputed {
+            slowest_clock_offset_ms: 0,
+        };
+        let clock =
+            GroupClock::start(own, disputed, stamp, Some(0)).advanced_to(own + 1_000, disputed);
         assert_eq!(
             (clock.time_ms(), clock.lag_ms(disputed)),
             (stamp + 1_000, None)
@@ -112,15 +118,15 @@ fn a_dispute_and_its_end_advance_the_time_by_no_more_than_has_elapsed() {
             (stamp + 2_000, Some(HOUR / 2))
         );
         assert_eq!(clock.local_time_ms(stamp + 9_000), own + 9_000);
-        assert_eq!(clock.end_lag(agreed).time_ms(), REAL + 2_000);
+        assert_eq!(clock.without_lag(agreed).time_ms(), REAL + 2_000);
     }
     // The next leader counts the time without a leader only if the log has the lag.
     assert_eq!(
-        Clock::start(REAL + 5_000, SAME, stamp, Some(HOUR / 2)).time_ms(),
+        GroupClock::start(REAL + 5_000, SAME, stamp, Some(HOUR / 2)).time_ms(),
         stamp + 5_000
     );
     assert_eq!(
-        Clock::start(REAL + 5_000, SAME, stamp, None).time_ms(),
+        GroupClock::start(REAL + 5_000, SAME, stamp, None).time_ms(),
         stamp
     );
 }

@@ -3,7 +3,7 @@
 
 use super::single::Single;
 use super::*;
-use crate::version::Versions;
+use crate::version::FormatVersions;
 
 /// The indexes of the entries that are stored in generation 0.
 fn stored(alone: &Single) -> Vec<u64> {
@@ -20,10 +20,10 @@ fn stored(alone: &Single) -> Vec<u64> {
 fn useless(alone: &Single) -> Vec<u64> {
     let state = alone
         .store
-        .state(GROUP)
+        .replica_state(GROUP)
         .expect("a healthy store")
         .expect("it is there");
-    let live = alone.core.machine().live();
+    let live = alone.core.machine().live_index_ranges();
     let mut found = stored(alone);
     found.retain(|index| {
         *index <= state.compacted_index && !live.iter().any(|range| range.contains(index))
@@ -37,7 +37,7 @@ impl Single {
     fn propose_until_stored(&mut self, value: u64) -> bool {
         let stored_at = |store: &MemoryStore| {
             store
-                .state(GROUP)
+                .replica_state(GROUP)
                 .ok()
                 .flatten()
                 .map_or(0, |state| state.snapshot_index)
@@ -56,7 +56,7 @@ fn entries_freed_by_a_snapshot_are_removed_after_a_restart_too() {
     let mut left = 0;
     for gap in 5..25 {
         let store = Arc::new(MemoryStore::new());
-        let mut alone = Single::open(&store, &Versions::default());
+        let mut alone = Single::open(&store, &FormatVersions::default());
         alone.lead();
         for number in 0..200 {
             // Add a live entry, and free an old one in the compacted part of the log.
@@ -65,7 +65,7 @@ fn entries_freed_by_a_snapshot_are_removed_after_a_restart_too() {
                     // Crash right after the snapshot is stored.
                     ends += 1;
                     left += useless(&alone).len();
-                    alone = Single::open(&store, &Versions::default());
+                    alone = Single::open(&store, &FormatVersions::default());
                     alone.lead();
                 }
             }
@@ -81,7 +81,7 @@ fn entries_freed_by_a_snapshot_are_removed_after_a_restart_too() {
 #[test]
 fn an_entry_outlives_the_poll_that_frees_it_even_with_several_readys() {
     let store = Arc::new(MemoryStore::new());
-    let mut alone = Single::open(&store, &Versions::default());
+    let mut alone = Single::open(&store, &FormatVersions::default());
     alone.lead();
     alone.propose(2);
     let old = alone.core.status().last_index;
@@ -89,7 +89,7 @@ fn an_entry_outlives_the_poll_that_frees_it_even_with_several_readys() {
         alone.propose(1);
     }
     let state = store
-        .state(GROUP)
+        .replica_state(GROUP)
         .expect("a healthy store")
         .expect("it is there");
     assert!(old <= state.compacted_index);
@@ -106,7 +106,7 @@ fn an_entry_outlives_the_poll_that_frees_it_even_with_several_readys() {
             .expect("it leads");
     }
     let last = alone.core.status().last_index;
-    while alone.core.status().applied < last {
+    while alone.core.status().applied_index < last {
         assert!(alone.round().expect("a healthy store"));
     }
     assert!(!alone.core.machine().is_live(old));
@@ -130,7 +130,7 @@ fn followers_cache_less_than_the_leader() {
         assert!(world.propose(value));
         world.settle();
     }
-    let mut cached: Vec<u64> = world.cores().map(|core| core.cache().bytes).collect();
+    let mut cached: Vec<u64> = world.cores().map(|core| core.cache_stats().bytes).collect();
     cached.sort_unstable();
     // A follower keeps its last entry, of 18 bytes, if it applied that entry before it was
     // persisted.
@@ -143,9 +143,9 @@ fn followers_cache_less_than_the_leader() {
 #[test]
 fn opening_a_replica_drops_only_what_earlier_incarnations_have_staged() {
     let store = Arc::new(MemoryStore::new());
-    let staged = |generation| Write::SnapshotChunk {
+    let staged = |log_generation| Write::SnapshotChunk {
         group: GROUP,
-        generation,
+        log_generation,
         snapshot_index: 7,
         number: 0,
         data: Bytes::from_static(b"state"),
@@ -158,5 +158,5 @@ fn opening_a_replica_drops_only_what_earlier_incarnations_have_staged() {
         ..options()
     };
     Single::open_with(&store, options).expect("it opens");
-    assert_eq!(store.generations(GROUP).expect("a healthy store"), [50]);
+    assert_eq!(store.log_generations(GROUP).expect("a healthy store"), [50]);
 }

@@ -29,7 +29,7 @@ impl World {
 
     fn is_whole(&self) -> bool {
         self.replicas.values().all(|replica| {
-            let state = replica.store.state(GROUP).expect("a healthy store");
+            let state = replica.store.replica_state(GROUP).expect("a healthy store");
             let waits = replica
                 .core
                 .as_ref()
@@ -67,12 +67,12 @@ impl World {
 #[test]
 fn a_new_group_begins_once_all_replicas_are_there() {
     let mut world = new_group(1);
-    world.crash(3);
-    world.event(1, Event::Campaign);
+    world.crash(NodeId(3));
+    world.event(NodeId(1), Event::Campaign);
     world.pass(50);
-    assert!(world.core(1).may_have_lost_log() && world.core(2).may_have_lost_log());
+    assert!(world.core(NodeId(1)).may_have_lost_log() && world.core(NodeId(2)).may_have_lost_log());
     assert_eq!(world.leaders(), 0);
-    world.open(3);
+    world.open(NodeId(3));
     world.pass(10);
     assert_eq!(world.leaders(), 1);
     assert!(world.is_whole());
@@ -90,9 +90,9 @@ fn a_sole_replica_bootstraps_without_waiting() {
     };
     let store = Arc::new(MemoryStore::new());
     let core = GroupCore::open(
-        1,
+        NodeId(1),
         GROUP,
-        &[1],
+        &[NodeId(1)],
         store,
         Tape::default(),
         options,
@@ -104,14 +104,14 @@ fn a_sole_replica_bootstraps_without_waiting() {
 
 #[test]
 fn of_two_replicas_one_that_lost_its_log_is_filled_by_the_other() {
-    const TWO: [NodeId; 2] = [1, 2];
+    const TWO: [NodeId; 2] = [NodeId(1), NodeId(2)];
     let options = |incarnation| Options {
         incarnation,
         may_have_lost_log: true,
         ..options()
     };
     let mut world = new_group(7);
-    world.replicas.remove(&3);
+    world.replicas.remove(&NodeId(3));
     let open = |world: &mut World, node: NodeId, incarnation: u64| {
         let store: Arc<dyn LogStore> = world.replicas[&node].store.clone();
         let mut effects = Vec::new();
@@ -133,41 +133,41 @@ fn of_two_replicas_one_that_lost_its_log_is_filled_by_the_other() {
         world.lose_disk(node);
     }
     world.packets.clear();
-    open(&mut world, 1, 1);
-    open(&mut world, 2, 2);
+    open(&mut world, NodeId(1), 1);
+    open(&mut world, NodeId(2), 2);
     let pass = |world: &mut World| {
         for _ in 0..40 {
             for node in TWO {
                 world.event(node, Event::Tick);
             }
-            world.settle_between(1, 2);
+            world.settle_between(NodeId(1), NodeId(2));
         }
     };
     pass(&mut world);
     world.propose_there(4);
     pass(&mut world);
-    world.lose_disk(2);
-    open(&mut world, 2, 3);
-    world.event(1, Event::PeerDown(2));
-    world.event(1, Event::PeerUp(2));
+    world.lose_disk(NodeId(2));
+    open(&mut world, NodeId(2), 3);
+    world.event(NodeId(1), Event::PeerDown(NodeId(2)));
+    world.event(NodeId(1), Event::PeerUp(NodeId(2)));
     pass(&mut world);
     world.propose_there(8);
     pass(&mut world);
     assert!(world.confirmed.contains(&8) && world.is_whole());
-    assert_eq!(world.core(2).machine().payloads, [4, 8]);
+    assert_eq!(world.core(NodeId(2)).machine().payloads, [4, 8]);
 }
 
 #[test]
 fn two_replicas_recover_though_one_was_configured_for_three() {
     let mut world = new_group(8);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     assert!(world.propose(4));
     world.settle();
-    world.become_of(&[1, 2]);
+    world.become_of(&[NodeId(1), NodeId(2)]);
     // The leader loses its disk, and restarts with the initial members from its configuration.
     let lost = world.leader();
-    let other = 3 - lost;
+    let other = NodeId(3 - lost.get());
     world.lose_disk(lost);
     world.event(other, Event::PeerDown(lost));
     world.open(lost);
@@ -177,38 +177,44 @@ fn two_replicas_recover_though_one_was_configured_for_three() {
         for node in [lost, other] {
             world.event(node, Event::Tick);
         }
-        world.settle_between(1, 2);
+        world.settle_between(NodeId(1), NodeId(2));
     }
     for node in [lost, other] {
-        assert_eq!(world.members_of(node), [1, 2], "as node {node} knows it");
+        assert_eq!(
+            world.members_of(node),
+            [1, 2].map(NodeId),
+            "as node {node} knows it"
+        );
         assert!(!world.core(node).may_have_lost_log());
         assert_eq!(world.core(node).machine().payloads, [4]);
     }
     world.propose_there(8);
-    world.settle_between(1, 2);
+    world.settle_between(NodeId(1), NodeId(2));
     assert!(world.confirmed.contains(&8));
 }
 
 #[test]
 fn a_pair_promotes_no_third_voter_while_one_of_the_two_is_missing() {
     let mut world = new_group(8);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
-    world.become_of(&[1, 2]);
+    world.become_of(&[NodeId(1), NodeId(2)]);
     let leader = world.leader();
-    let lost = 3 - leader;
-    world.join(3);
+    let lost = NodeId(3 - leader.get());
+    world.join(NodeId(3));
     world.reconfigure(leader, &NODES);
     for _ in 0..5 {
         world.settle();
         world.event(leader, Event::Tick);
     }
-    assert!(world.core(leader).learners() == [3] && world.core(leader).has_caught_up(3));
+    assert!(
+        world.core(leader).learners() == [NodeId(3)] && world.core(leader).has_caught_up(NodeId(3))
+    );
     world.lose_disk(lost);
     world.event(leader, Event::PeerDown(lost));
     world.reconfigure(leader, &NODES);
     assert!(
-        world.core(leader).is_pair(),
+        world.core(leader).is_intact_in_two_voter_group(),
         "the other voter could never vote again"
     );
     world.open(lost);
@@ -218,11 +224,11 @@ fn a_pair_promotes_no_third_voter_while_one_of_the_two_is_missing() {
 #[test]
 fn a_new_leader_of_a_pair_does_not_rely_on_a_partner_whose_log_report_it_has_missed() {
     let mut world = new_group(8);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
-    world.become_of(&[1, 2]);
+    world.become_of(&[NodeId(1), NodeId(2)]);
     let intact = world.leader();
-    let lost = 3 - intact;
+    let lost = NodeId(3 - intact.get());
     world.event(intact, Event::Tick);
     world.settle();
     assert!(world.core(intact).has_caught_up(lost));
@@ -237,7 +243,7 @@ fn a_new_leader_of_a_pair_does_not_rely_on_a_partner_whose_log_report_it_has_mis
     assert_eq!(world.leader(), lost);
     world.lose_disk(lost);
     world.open(lost);
-    let is_report = |packet: &Packet| matches!(packet, Packet::Raft(bytes) if codec::decode_report(bytes).is_some());
+    let is_report = |packet: &Packet| matches!(packet, Packet::Raft(bytes) if codec::decode_log_report(bytes).is_some());
     for _ in 0..50 {
         for node in [lost, intact] {
             world.event(node, Event::Tick);
@@ -299,14 +305,14 @@ fn a_sole_replica_also_waits_and_does_not_bootstrap_if_the_group_exists() {
         let mut effects = Vec::new();
         let options = Options {
             may_have_lost_log: true,
-            bootstrap_after_ticks: 10,
+            bootstrap_delay_ticks: 10,
             ..options()
         };
         let store = Arc::new(MemoryStore::new());
         let core = GroupCore::open(
-            1,
+            NodeId(1),
             GROUP,
-            &[1],
+            &[NodeId(1)],
             store,
             Tape::default(),
             options,
@@ -341,7 +347,7 @@ fn a_sole_replica_also_waits_and_does_not_bootstrap_if_the_group_exists() {
 /// A new group that has committed the values 4 and 8.
 fn begun_group() -> World {
     let mut world = new_group(9);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     for value in [4, 8] {
         assert!(world.propose(value));
@@ -353,30 +359,30 @@ fn begun_group() -> World {
 #[test]
 fn a_waiting_replica_that_restarted_catches_up_from_the_leader() {
     let mut world = begun_group();
-    world.lose_disk(3);
+    world.lose_disk(NodeId(3));
     // Nodes 1 and 2 restart while node 3 is down, so the new leader has no log report from node 3.
     for node in [1, 2] {
-        world.crash(node);
-        world.open(node);
-        world.event(node, Event::PeerDown(3));
+        world.crash(NodeId(node));
+        world.open(NodeId(node));
+        world.event(NodeId(node), Event::PeerDown(NodeId(3)));
     }
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.settle();
-    world.open(3);
+    world.open(NodeId(3));
     let replica = world
         .replicas
-        .get_mut(&3)
+        .get_mut(&NodeId(3))
         .and_then(|replica| replica.core.as_mut());
     assert!(replica.expect("it runs").await_existing_group(0));
-    world.poll(3);
-    while !world.replicas[&3].writes.is_empty() {
-        world.write(3);
+    world.poll(NodeId(3));
+    while !world.replicas[&NodeId(3)].writes.is_empty() {
+        world.write(NodeId(3));
     }
-    world.crash(3);
+    world.crash(NodeId(3));
     // Node 3's log reports are lost.
     world.packets.clear();
-    world.open(3);
-    assert!(world.members_of(3).is_empty());
+    world.open(NodeId(3));
+    assert!(world.members_of(NodeId(3)).is_empty());
     world.heal();
     for _ in 0..60 {
         for node in NODES {
@@ -398,13 +404,13 @@ fn a_waiting_replica_that_restarted_catches_up_from_the_leader() {
 #[test]
 fn a_founder_that_lost_its_log_catches_up_from_later_members() {
     let mut world = begun_group();
-    world.become_of(&[1, 2, 3, 4, 5, 6, 7]);
+    world.become_of(&[1, 2, 3, 4, 5, 6, 7].map(NodeId));
     // All initial voters lose their disks; the other members are a majority.
     world.bootstrap_after_ticks = 10;
     for node in NODES {
         world.lose_disk(node);
         for other in [4, 5, 6, 7] {
-            world.event(other, Event::PeerDown(node));
+            world.event(NodeId(other), Event::PeerDown(node));
         }
     }
     for node in NODES {
@@ -414,10 +420,10 @@ fn a_founder_that_lost_its_log_catches_up_from_later_members() {
     // initial voters.
     let replica = world
         .replicas
-        .get_mut(&1)
+        .get_mut(&NodeId(1))
         .and_then(|replica| replica.core.as_mut());
     assert!(replica.expect("it runs").await_existing_group(0));
-    world.poll(1);
+    world.poll(NodeId(1));
     for _ in 0..30 {
         for node in NODES {
             world.event(node, Event::Tick);
@@ -438,34 +444,34 @@ fn a_founder_that_lost_its_log_catches_up_from_later_members() {
     for node in [2, 3] {
         let replica = world
             .replicas
-            .get_mut(&node)
+            .get_mut(&NodeId(node))
             .and_then(|replica| replica.core.as_mut());
         assert!(replica.expect("it runs").await_existing_group(0));
-        world.poll(node);
+        world.poll(NodeId(node));
     }
     // Even after a restart, node 3 keeps waiting for the existing group instead of bootstrapping a
     // new one.
-    world.crash(3);
-    world.open(3);
+    world.crash(NodeId(3));
+    world.open(NodeId(3));
     world.heal();
     for _ in 0..60 {
         for node in 1..=7 {
-            world.event(node, Event::Tick);
+            world.event(NodeId(node), Event::Tick);
         }
         world.settle();
     }
     for node in 1..=7 {
         assert_eq!(
-            world.members_of(node),
-            [1, 2, 3, 4, 5, 6, 7],
+            world.members_of(NodeId(node)),
+            [1, 2, 3, 4, 5, 6, 7].map(NodeId),
             "as node {node} knows it"
         );
         assert_eq!(
-            world.core(node).machine().payloads,
+            world.core(NodeId(node)).machine().payloads,
             [4, 8],
             "on node {node}"
         );
-        assert!(!world.core(node).may_have_lost_log(), "node {node}");
+        assert!(!world.core(NodeId(node)).may_have_lost_log(), "node {node}");
     }
     assert!(world.propose(12));
     world.heal();
@@ -475,36 +481,36 @@ fn a_founder_that_lost_its_log_catches_up_from_later_members() {
 fn the_addition_of_its_predecessor_does_not_readmit_a_replica() {
     for (added_since_epoch, is_whole) in [(1, true), (2, false)] {
         let mut world = World::new(5);
-        world.event(1, Event::Campaign);
+        world.event(NodeId(1), Event::Campaign);
         world.heal();
         assert!(world.propose(4));
         // Node 4 is added with placement epoch 1.
-        world.become_of(&[1, 2, 3, 4]);
+        world.become_of(&[1, 2, 3, 4].map(NodeId));
         world.may_have_lost_log = true;
         world.added_since_epoch = added_since_epoch;
-        world.lose_disk(4);
-        world.open(4);
+        world.lose_disk(NodeId(4));
+        world.open(NodeId(4));
         let leader = world.leader();
         // Only the leader and node 4 communicate, so node 4's readmission entry is not committed.
         for _ in 0..4 {
-            for node in [leader, 4] {
+            for node in [leader, NodeId(4)] {
                 world.event(node, Event::Tick);
             }
-            world.settle_between(leader, 4);
+            world.settle_between(leader, NodeId(4));
         }
         assert_eq!(
-            world.members_of(4),
-            [1, 2, 3, 4],
+            world.members_of(NodeId(4)),
+            [1, 2, 3, 4].map(NodeId),
             "it has applied its addition"
         );
         assert_eq!(
-            world.core(4).may_have_lost_log(),
+            world.core(NodeId(4)).may_have_lost_log(),
             !is_whole,
             "added since {added_since_epoch}"
         );
         world.heal();
         world.pass(2);
-        assert!(!world.core(4).may_have_lost_log());
+        assert!(!world.core(NodeId(4)).may_have_lost_log());
         assert!(world.propose(8));
         world.heal();
         world.check();
@@ -517,14 +523,17 @@ fn a_replica_with_stored_state_does_not_await_its_group() {
     world.heal();
     let core = world
         .replicas
-        .get_mut(&1)
+        .get_mut(&NodeId(1))
         .and_then(|replica| replica.core.as_mut());
     assert!(
         !core.expect("it runs").await_existing_group(7),
         "it has lost nothing"
     );
     assert_eq!(
-        (world.core(1).recovery_epoch(), world.members_of(1)),
+        (
+            world.core(NodeId(1)).recovery_epoch(),
+            world.members_of(NodeId(1))
+        ),
         (0, &NODES[..])
     );
 }
@@ -540,23 +549,26 @@ fn log_loss_does_not_elect_a_candidate_that_lacks_confirmed_entries() {
         .expect("a leader")
         .status()
         .leader;
-    if leader != Some(1) {
-        world.event(leader.expect("it leads itself"), Event::TransferLeader(1));
+    if leader != Some(NodeId(1)) {
+        world.event(
+            leader.expect("it leads itself"),
+            Event::TransferLeader(NodeId(1)),
+        );
         world.pass(5);
     }
-    world.crash(2);
+    world.crash(NodeId(2));
     for value in 0..20 {
         assert!(world.propose(4 * value));
         world.settle();
     }
     assert!(world.confirmed.contains(&76));
-    world.lose_disk(3);
-    world.crash(1);
-    world.open(2);
-    world.open(3);
-    world.event(2, Event::PeerDown(1));
-    world.event(3, Event::PeerDown(1));
-    world.event(2, Event::Campaign);
+    world.lose_disk(NodeId(3));
+    world.crash(NodeId(1));
+    world.open(NodeId(2));
+    world.open(NodeId(3));
+    world.event(NodeId(2), Event::PeerDown(NodeId(1)));
+    world.event(NodeId(3), Event::PeerDown(NodeId(1)));
+    world.event(NodeId(2), Event::Campaign);
     world.pass(100);
     assert_eq!(
         world.leaders(),
@@ -564,7 +576,7 @@ fn log_loss_does_not_elect_a_candidate_that_lacks_confirmed_entries() {
         "a majority of those that are left lost its memory"
     );
     // The group recovers all its entries once node 1 is back.
-    world.open(1);
+    world.open(NodeId(1));
     world.heal();
     world.pass(20);
     world.heal();
@@ -575,7 +587,7 @@ fn log_loss_does_not_elect_a_candidate_that_lacks_confirmed_entries() {
 #[test]
 fn a_replica_without_its_log_confirms_nothing_until_it_has_caught_up() {
     let mut world = new_group(3);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     let [follower, lost] = world.followers();
     assert!(world.propose(4));
@@ -601,7 +613,7 @@ fn a_replica_without_its_log_confirms_nothing_until_it_has_caught_up() {
 #[test]
 fn after_log_loss_a_replica_assumes_it_voted_for_the_leader() {
     let mut world = new_group(4);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     let leader = world.core(world.leader()).status();
     let lost = world.followers()[0];
@@ -611,16 +623,19 @@ fn after_log_loss_a_replica_assumes_it_voted_for_the_leader() {
     assert!(world.is_whole());
     let state = world.replicas[&lost]
         .store
-        .state(GROUP)
+        .replica_state(GROUP)
         .expect("a healthy store")
         .expect("a state");
-    assert_eq!((state.term, Some(state.vote)), (leader.term, leader.leader));
+    assert_eq!(
+        (state.term, Some(NodeId(state.vote))),
+        (leader.term, leader.leader)
+    );
 }
 
 #[test]
 fn a_snapshot_that_goes_past_the_readmission_is_followed_by_another() {
     let mut world = new_group(5);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     let lost = world.followers()[0];
     world.lose_disk(lost);
@@ -648,43 +663,47 @@ fn a_snapshot_that_goes_past_the_readmission_is_followed_by_another() {
 #[test]
 fn a_heartbeat_for_a_replicas_lost_log_commits_nothing() {
     let mut world = new_group(6);
-    world.lead(1);
-    world.propose_on(1, 4);
+    world.lead(NodeId(1));
+    world.propose_on(NodeId(1), 4);
     world.settle();
     // Node 1 appends an entry that is not replicated, and stalls. Node 2 is elected, and commits on
     // nodes 2 and 3.
-    world.propose_on(1, 8);
+    world.propose_on(NodeId(1), 8);
     world.packets.clear();
-    world.event(2, Event::PeerDown(1));
-    world.event(3, Event::PeerDown(1));
-    world.event(2, Event::Campaign);
-    world.settle_between(2, 3);
-    world.propose_on(2, 12);
-    world.settle_between(2, 3);
+    world.event(NodeId(2), Event::PeerDown(NodeId(1)));
+    world.event(NodeId(3), Event::PeerDown(NodeId(1)));
+    world.event(NodeId(2), Event::Campaign);
+    world.settle_between(NodeId(2), NodeId(3));
+    world.propose_on(NodeId(2), 12);
+    world.settle_between(NodeId(2), NodeId(3));
     assert!(world.confirmed.contains(&12));
     // Node 3 restarts without its log, and first hears from node 1, which still thinks that it is
     // the leader.
-    world.lose_disk(3);
-    world.open(3);
-    world.event(3, Event::PeerDown(2));
+    world.lose_disk(NodeId(3));
+    world.open(NodeId(3));
+    world.event(NodeId(3), Event::PeerDown(NodeId(2)));
     for _ in 0..3 {
-        world.event(3, Event::Tick);
-        world.settle_between(1, 3);
+        world.event(NodeId(3), Event::Tick);
+        world.settle_between(NodeId(1), NodeId(3));
     }
-    assert!(world.core(3).status().last_index >= world.core(2).status().commit);
+    assert!(
+        world.core(NodeId(3)).status().last_index >= world.core(NodeId(2)).status().commit_index
+    );
     // Then node 3 hears from node 2, which assumes that node 3 still has its log.
-    world.event(2, Event::PeerLinkReset(3));
-    world.packets.retain(|(from, to, _)| (*from, *to) == (2, 3));
+    world.event(NodeId(2), Event::PeerLinkReset(NodeId(3)));
+    world
+        .packets
+        .retain(|(from, to, _)| (*from, *to) == (NodeId(2), NodeId(3)));
     while !world.packets.is_empty() {
         world.receive(0);
     }
-    world.crash(2);
-    world.event(1, Event::PeerDown(2));
-    world.settle_between(1, 3);
-    world.event(3, Event::Campaign);
-    world.event(1, Event::Campaign);
-    world.settle_between(1, 3);
-    world.open(2);
+    world.crash(NodeId(2));
+    world.event(NodeId(1), Event::PeerDown(NodeId(2)));
+    world.settle_between(NodeId(1), NodeId(3));
+    world.event(NodeId(3), Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
+    world.settle_between(NodeId(1), NodeId(3));
+    world.open(NodeId(2));
     world.heal();
     world.pass(40);
     world.heal();

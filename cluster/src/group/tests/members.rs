@@ -1,8 +1,8 @@
 //! Groups whose members change.
 
 use super::*;
-use crate::group::members::retire;
-use crate::group::{Reconfiguration, TargetMembers};
+use crate::group::members::stored_replica_retirement_writes;
+use crate::group::{ReconfigurationStatus, TargetMembers};
 
 /// The current placement decision, and the latest one that each node has learnt of.
 struct Told {
@@ -32,8 +32,10 @@ impl World {
     fn remove(&mut self, node: NodeId) {
         let replica = self.replicas.get_mut(&node).expect("a known node");
         let writes = match replica.core.take() {
-            Some(core) => core.retire(),
-            None => retire(&*replica.store, GROUP).expect("a healthy store"),
+            Some(core) => core.retirement_writes(),
+            None => {
+                stored_replica_retirement_writes(&*replica.store, GROUP).expect("a healthy store")
+            }
         };
         for Waiting {
             writes: before,
@@ -44,7 +46,7 @@ impl World {
             replica.store.write(&before, sync).expect("a healthy store");
         }
         replica.store.write(&writes, true).expect("a healthy store");
-        let left = replica.store.state(GROUP).expect("a healthy store");
+        let left = replica.store.replica_state(GROUP).expect("a healthy store");
         assert!(
             left.is_none_or(|state| state.removed),
             "more is left of it than its promises"
@@ -67,7 +69,7 @@ impl World {
                     .replicas
                     .get(&node)
                     .and_then(|replica| replica.core.as_ref());
-                if core.is_some_and(GroupCore::is_active) {
+                if core.is_some_and(GroupCore::needs_ticks) {
                     self.event(node, Event::Tick);
                 }
             }
@@ -86,12 +88,12 @@ impl World {
         };
         let goal = TargetMembers {
             voters: wanted,
-            preferred_leader: 0,
+            preferred_leader: NodeId::NONE,
             placement_epoch: 1,
         };
         let course = core.reconfigure(&goal, &|node| up.contains(&node));
         let is_reconfiguration_durable =
-            course == Reconfiguration::Done && core.is_reconfiguration_durable();
+            course == ReconfigurationStatus::Done && core.is_reconfiguration_durable();
         self.poll(node);
         is_reconfiguration_durable
     }
@@ -122,7 +124,7 @@ impl World {
         }
         let states: Vec<_> = self
             .cores()
-            .map(|core| (core.members(), core.learners(), core.status()))
+            .map(|core| (core.voters(), core.learners(), core.status()))
             .collect();
         panic!("the group did not become {wanted:?}: {states:?}");
     }
@@ -133,13 +135,13 @@ impl World {
 
     fn members(&self, node: NodeId) -> (&[NodeId], &[NodeId]) {
         let core = self.replicas[&node].core.as_ref().expect("it is open");
-        (core.members(), core.learners())
+        (core.voters(), core.learners())
     }
 }
 
 fn led_by_the_first() -> World {
     let mut world = World::new(1);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     world
 }
@@ -155,6 +157,7 @@ fn a_group_grows_and_shrinks() {
         (9, &[2]),
         (11, &[1, 2, 3]),
     ] {
+        let wanted = &NodeId::from_numbers(wanted)[..];
         world.become_of(wanted);
         assert_eq!(world.nodes, wanted);
         assert!(world.propose(value));
@@ -170,14 +173,17 @@ fn a_group_grows_and_shrinks() {
 #[test]
 fn the_members_are_known_after_a_restart_of_all() {
     let mut world = led_by_the_first();
-    world.become_of(&[2, 3, 4]);
+    world.become_of(&[2, 3, 4].map(NodeId));
     world.heal();
     for node in [2, 3, 4] {
-        world.crash(node);
+        world.crash(NodeId(node));
     }
     world.heal();
     for node in [2, 3, 4] {
-        assert_eq!(world.members(node), (&[2, 3, 4][..], &[][..]));
+        assert_eq!(
+            world.members(NodeId(node)),
+            (&[2, 3, 4].map(NodeId)[..], &[][..])
+        );
     }
     assert!(world.propose(3));
     world.heal();
@@ -187,8 +193,8 @@ fn the_members_are_known_after_a_restart_of_all() {
 #[test]
 fn a_leader_transfers_leadership_before_its_removal() {
     let mut world = led_by_the_first();
-    world.become_of(&[2, 3]);
-    assert_ne!(world.leader(), 1);
+    world.become_of(&[NodeId(2), NodeId(3)]);
+    assert_ne!(world.leader(), NodeId(1));
     assert!(world.propose(2));
     world.heal();
     world.check();
@@ -202,13 +208,13 @@ fn a_new_member_gets_a_snapshot_that_names_it_and_the_live_entries() {
         assert!(world.propose(value));
         world.settle();
     }
-    let stored = world.replicas[&1]
+    let stored = world.replicas[&NodeId(1)]
         .store
-        .state(GROUP)
+        .replica_state(GROUP)
         .expect("healthy")
         .expect("a state");
     assert!(stored.compacted_index > 0, "the log was not compacted");
-    world.become_of(&[1, 2, 3, 4]);
+    world.become_of(&[1, 2, 3, 4].map(NodeId));
     world.heal();
     assert!(world.snapshots > 0);
     world.check();
@@ -217,20 +223,20 @@ fn a_new_member_gets_a_snapshot_that_names_it_and_the_live_entries() {
 #[test]
 fn no_voter_is_removed_if_that_would_lose_the_quorum() {
     let mut world = led_by_the_first();
-    world.crash(2);
-    world.event(1, Event::PeerDown(2));
-    world.event(3, Event::PeerDown(2));
+    world.crash(NodeId(2));
+    world.event(NodeId(1), Event::PeerDown(NodeId(2)));
+    world.event(NodeId(3), Event::PeerDown(NodeId(2)));
     for _ in 0..30 {
-        world.reconfigure(1, &[1, 2]);
+        world.reconfigure(NodeId(1), &[NodeId(1), NodeId(2)]);
         world.settle();
-        world.event(1, Event::Tick);
+        world.event(NodeId(1), Event::Tick);
     }
-    assert_eq!(world.members(1).0, [1, 2, 3]);
+    assert_eq!(world.members(NodeId(1)).0, [1, 2, 3].map(NodeId));
     assert!(world.propose(2), "it goes on");
     world.settle();
     assert_eq!(world.confirmed, [2]);
-    world.open(2);
-    world.become_of(&[1, 2]);
+    world.open(NodeId(2));
+    world.become_of(&[NodeId(1), NodeId(2)]);
     world.heal();
     world.check();
 }
@@ -238,15 +244,15 @@ fn no_voter_is_removed_if_that_would_lose_the_quorum() {
 #[test]
 fn a_member_that_is_gone_for_good_is_replaced() {
     let mut world = led_by_the_first();
-    world.crash(3);
-    world.event(1, Event::PeerDown(3));
-    world.event(2, Event::PeerDown(3));
+    world.crash(NodeId(3));
+    world.event(NodeId(1), Event::PeerDown(NodeId(3)));
+    world.event(NodeId(2), Event::PeerDown(NodeId(3)));
     assert!(world.propose(2));
-    world.nodes.retain(|node| *node != 3);
-    world.become_of(&[1, 2, 4]);
-    world.crash(1);
+    world.nodes.retain(|node| *node != NodeId(3));
+    world.become_of(&[1, 2, 4].map(NodeId));
+    world.crash(NodeId(1));
     for node in [2, 4] {
-        world.event(node, Event::PeerDown(1));
+        world.event(NodeId(node), Event::PeerDown(NodeId(1)));
     }
     world.settle();
     assert!(
@@ -260,17 +266,23 @@ fn a_member_that_is_gone_for_good_is_replaced() {
 #[test]
 fn an_addition_that_is_called_off_is_undone() {
     let mut world = led_by_the_first();
-    world.join(4);
-    world.reconfigure(1, &[1, 2, 3, 4]);
-    world.packets.retain(|(_, to, _)| *to != 4);
+    world.join(NodeId(4));
+    world.reconfigure(NodeId(1), &[1, 2, 3, 4].map(NodeId));
+    world.packets.retain(|(_, to, _)| *to != NodeId(4));
     for node in NODES {
-        world.event(node, Event::PeerDown(4));
+        world.event(node, Event::PeerDown(NodeId(4)));
     }
-    world.nodes.retain(|node| *node != 4);
+    world.nodes.retain(|node| *node != NodeId(4));
     world.settle();
-    assert_eq!(world.members(1), (&[1, 2, 3][..], &[4][..]));
-    world.become_of(&[1, 2, 3]);
-    assert_eq!(world.members(1), (&[1, 2, 3][..], &[][..]));
+    assert_eq!(
+        world.members(NodeId(1)),
+        (&[1, 2, 3].map(NodeId)[..], &[NodeId(4)][..])
+    );
+    world.become_of(&[1, 2, 3].map(NodeId));
+    assert_eq!(
+        world.members(NodeId(1)),
+        (&[1, 2, 3].map(NodeId)[..], &[][..])
+    );
 }
 
 #[test]
@@ -280,26 +292,30 @@ fn a_replica_that_was_removed_and_returns_keeps_its_promises() {
     // Node 2 misses the entries that nodes 1 and 3 commit, and the removal of node 3.
     assert!(world.propose(2));
     for _ in 0..20 {
-        world.reconfigure(1, &[1, 2]);
-        world.settle_but(2);
+        world.reconfigure(NodeId(1), &[NodeId(1), NodeId(2)]);
+        world.settle_but(NodeId(2));
     }
-    assert_eq!(world.members(1).0, [1, 2], "it was not removed");
+    assert_eq!(
+        world.members(NodeId(1)).0,
+        [1, 2].map(NodeId),
+        "it was not removed"
+    );
     assert_eq!(world.confirmed, [2]);
     world.packets.clear();
-    world.remove(3);
-    world.join(3);
-    world.crash(1);
+    world.remove(NodeId(3));
+    world.join(NodeId(3));
+    world.crash(NodeId(1));
     for _ in 0..30 {
         for node in [2, 3] {
-            world.event(node, Event::PeerDown(1));
-            world.event(node, Event::Tick);
+            world.event(NodeId(node), Event::PeerDown(NodeId(1)));
+            world.event(NodeId(node), Event::Tick);
         }
         world.settle();
     }
     let leads = world.cores().any(|core| core.role() == Role::Leader);
     assert!(!leads, "elected by one that had acknowledged more");
-    world.open(1);
-    world.become_of(&[1, 2, 3]);
+    world.open(NodeId(1));
+    world.become_of(&[1, 2, 3].map(NodeId));
     world.heal();
     world.check();
 }
@@ -310,17 +326,17 @@ fn a_replica_removed_and_placed_again_before_its_group_knew_catches_up() {
     assert!(world.propose(2));
     world.settle();
     world.tick_those_that_ask();
-    world.remove(3);
+    world.remove(NodeId(3));
     // The new replica is given the initial voters. It is the only one that ticks.
     world.joined.clear();
-    world.nodes.push(3);
-    world.open(3);
+    world.nodes.push(NodeId(3));
+    world.open(NodeId(3));
     world.tick_those_that_ask();
     assert!(
         world.agreed(),
         "the leader takes it for the one that was here before"
     );
-    assert_eq!(world.members(3).0, [1, 2, 3]);
+    assert_eq!(world.members(NodeId(3)).0, [1, 2, 3].map(NodeId));
     world.check();
 }
 
@@ -328,24 +344,24 @@ fn a_replica_removed_and_placed_again_before_its_group_knew_catches_up() {
 fn a_voter_that_does_not_know_its_leader_follows_it() {
     let mut world = led_by_the_first();
     // Node 3 does not learn of node 4 until node 4 is the leader.
-    world.join(4);
+    world.join(NodeId(4));
     for _ in 0..30 {
-        world.reconfigure(1, &[1, 2, 3, 4]);
-        world.settle_but(3);
-        world.event(1, Event::Tick);
+        world.reconfigure(NodeId(1), &[1, 2, 3, 4].map(NodeId));
+        world.settle_but(NodeId(3));
+        world.event(NodeId(1), Event::Tick);
     }
-    assert_eq!(world.members(4).0, [1, 2, 3, 4]);
-    assert_eq!(world.members(3).0, [1, 2, 3]);
-    world.event(1, Event::TransferLeader(4));
+    assert_eq!(world.members(NodeId(4)).0, [1, 2, 3, 4].map(NodeId));
+    assert_eq!(world.members(NodeId(3)).0, [1, 2, 3].map(NodeId));
+    world.event(NodeId(1), Event::TransferLeader(NodeId(4)));
     world.heal();
-    assert_eq!(world.leader(), 4);
-    assert_eq!(world.members(3).0, [1, 2, 3, 4]);
+    assert_eq!(world.leader(), NodeId(4));
+    assert_eq!(world.members(NodeId(3)).0, [1, 2, 3, 4].map(NodeId));
     world.check();
 }
 
 impl World {
     fn place(&mut self, told: &mut Told) {
-        let all = [1, 2, 3, 4, 5];
+        let all = [1, 2, 3, 4, 5].map(NodeId);
         let mut wanted: Vec<NodeId> = all.into_iter().filter(|_| self.pick(2) == 0).collect();
         if wanted.is_empty() {
             wanted.push(all[self.pick(5)]);
@@ -376,7 +392,7 @@ impl World {
 #[test]
 fn a_candidate_with_possible_log_loss_gets_no_vote() {
     let mut world = World::new(11);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     assert!(world.propose(4));
     world.heal();
@@ -384,18 +400,21 @@ fn a_candidate_with_possible_log_loss_gets_no_vote() {
     world.may_have_lost_log = true;
     world.added_since_epoch = 2;
     for node in [4, 5] {
-        world.join(node);
+        world.join(NodeId(node));
     }
     // The new replicas get no ticks, so they send no log reports either.
     for _ in 0..20 {
         world.settle();
         for node in NODES {
-            world.reconfigure(node, &[1, 4, 5]);
+            world.reconfigure(node, &[1, 4, 5].map(NodeId));
             world.event(node, Event::Tick);
         }
     }
-    assert_eq!(world.members(world.leader()), (&NODES[..], &[4, 5][..]));
-    world.become_of(&[1, 4, 5]);
+    assert_eq!(
+        world.members(world.leader()),
+        (&NODES[..], &[4, 5].map(NodeId)[..])
+    );
+    world.become_of(&[1, 4, 5].map(NodeId));
     world.heal();
     assert!(world.propose(8));
     world.heal();

@@ -1,12 +1,12 @@
 //! Replicas repair what they cannot read, and give up only what nobody has.
 
 use super::*;
-use crate::log::memory::Record;
+use crate::log::memory::RecordId;
 
 /// A group that node 1 leads, with the live entries `2..2 + count`.
 fn filled(count: u64) -> World {
     let mut world = World::new(1);
-    world.event(1, Event::Campaign);
+    world.event(NodeId(1), Event::Campaign);
     world.heal();
     for number in 0..count {
         assert!(world.propose(2 * number));
@@ -25,17 +25,17 @@ fn core(world: &mut World, node: NodeId) -> &mut GroupCore<Tape> {
 }
 
 /// Corrupts a record while its node is down. A scrub then finds it.
-fn rot(world: &mut World, node: NodeId, record: Record) {
+fn rot(world: &mut World, node: NodeId, record: RecordId) {
     let store = world.replicas[&node].store.clone();
     store.write(&[], true).expect("a healthy store");
     world.crash(node);
-    store.corrupt(record);
+    store.corrupt_record(record);
     assert!(store.is_corrupt());
     world.open(node);
-    if let Record::Entry(group, _, index) = record {
+    if let RecordId::Entry(group, _, index) = record {
         world.event(
             node,
-            Event::Damaged(log::Error::Corrupt { group, index }.into()),
+            Event::ReadFailed(log::Error::CorruptEntry { group, index }.into()),
         );
     }
 }
@@ -44,7 +44,7 @@ fn run(world: &mut World) {
     for _ in 0..100 {
         for node in NODES {
             if world.replicas[&node].core.is_some() {
-                core(world, node).set_holders(NODES.to_vec());
+                core(world, node).set_possible_replica_nodes(NODES.to_vec());
             }
             world.event(node, Event::Tick);
         }
@@ -52,8 +52,8 @@ fn run(world: &mut World) {
     }
 }
 
-fn snapshot_of(world: &mut World, node: NodeId) -> Record {
-    Record::Chunk(GROUP, 0, core(world, node).status().snapshot_index, 0)
+fn snapshot_of(world: &mut World, node: NodeId) -> RecordId {
+    RecordId::Chunk(GROUP, 0, core(world, node).status().snapshot_index, 0)
 }
 
 #[test]
@@ -62,14 +62,14 @@ fn any_two_records_are_repaired_while_the_third_node_is_down() {
     for (one, other) in (1..COUNT + 2).flat_map(|one| [2, 20, COUNT + 1].map(|other| (one, other)))
     {
         let mut world = filled(COUNT);
-        world.crash(3);
+        world.crash(NodeId(3));
         let record = if one == 1 || one == other {
-            snapshot_of(&mut world, 1)
+            snapshot_of(&mut world, NodeId(1))
         } else {
-            Record::Entry(GROUP, 0, one)
+            RecordId::Entry(GROUP, 0, one)
         };
-        rot(&mut world, 1, record);
-        rot(&mut world, 2, Record::Entry(GROUP, 0, other));
+        rot(&mut world, NodeId(1), record);
+        rot(&mut world, NodeId(2), RecordId::Entry(GROUP, 0, other));
         run(&mut world);
         assert!(world.propose(1_000), "{record:?} and entry {other}");
         assert!(
@@ -88,9 +88,9 @@ fn any_two_records_are_repaired_while_the_third_node_is_down() {
 fn an_entry_is_not_given_up_while_a_node_that_may_have_it_is_down() {
     for index in [2, 30] {
         let mut world = filled(30);
-        world.crash(3);
-        rot(&mut world, 1, Record::Entry(GROUP, 0, index));
-        rot(&mut world, 2, Record::Entry(GROUP, 0, index));
+        world.crash(NodeId(3));
+        rot(&mut world, NodeId(1), RecordId::Entry(GROUP, 0, index));
+        rot(&mut world, NodeId(2), RecordId::Entry(GROUP, 0, index));
         run(&mut world);
         assert!(world.cores().all(GroupCore::is_repairing));
         world.heal();
@@ -103,12 +103,17 @@ fn what_no_replica_has_costs_only_itself() {
     for (index, values, lost) in [(2, 30, vec![2]), (30, 29, Vec::new())] {
         let mut world = filled(30);
         for node in NODES.into_iter() {
-            rot(&mut world, node, Record::Entry(GROUP, 0, index));
+            rot(&mut world, node, RecordId::Entry(GROUP, 0, index));
         }
         run(&mut world);
         assert!(world.agreed());
-        assert_eq!(core(&mut world, 1).machine().payloads.len(), values);
-        assert_eq!(core(&mut world, 1).lost_entries().collect::<Vec<_>>(), lost);
+        assert_eq!(core(&mut world, NodeId(1)).machine().payloads.len(), values);
+        assert_eq!(
+            core(&mut world, NodeId(1))
+                .lost_entry_indexes()
+                .collect::<Vec<_>>(),
+            lost
+        );
     }
     let mut world = filled(30);
     for node in NODES {
@@ -125,10 +130,10 @@ fn a_damaged_entry_that_was_not_committed_is_dropped() {
     let mut world = filled(3);
     assert!(world.propose(100));
     world.packets.clear();
-    world.write(1);
-    rot(&mut world, 1, Record::Entry(GROUP, 0, 5));
+    world.write(NodeId(1));
+    rot(&mut world, NodeId(1), RecordId::Entry(GROUP, 0, 5));
     world.settle();
-    assert_eq!(core(&mut world, 1).status().last_index, 4);
+    assert_eq!(core(&mut world, NodeId(1)).status().last_index, 4);
     world.heal();
     world.check();
 }

@@ -47,7 +47,7 @@ fn pass(world: &mut World, hung: Option<NodeId>, ticks: u32) {
             if world.replicas[&node]
                 .core
                 .as_ref()
-                .is_some_and(GroupCore::is_active)
+                .is_some_and(GroupCore::needs_ticks)
             {
                 world.event(node, Event::Tick);
             }
@@ -87,7 +87,7 @@ fn a_sick_leader_stays_if_the_others_could_not_elect_a_healthy_one() {
     tell_sick(&mut world, &NODES);
     pass(&mut world, None, 100);
 
-    let absent = sick % 3 + 1;
+    let absent = NodeId(sick.get() % 3 + 1);
     world.crash(absent);
     for node in NODES {
         world.event(node, Event::PeerDown(absent));
@@ -103,8 +103,8 @@ fn a_sick_leader_stays_if_the_others_could_not_elect_a_healthy_one() {
 #[test]
 fn a_sick_replica_is_elected_if_no_other_can_be() {
     let (mut world, leader) = at_rest(1);
-    let sick = leader % 3 + 1;
-    let behind = sick % 3 + 1;
+    let sick = NodeId(leader.get() % 3 + 1);
+    let behind = NodeId(sick.get() % 3 + 1);
     assert!(world.propose(4));
     world.settle_but(behind);
     tell_sick(&mut world, &[sick]);
@@ -119,7 +119,7 @@ fn a_sick_replica_is_elected_if_no_other_can_be() {
 #[test]
 fn a_hung_follower_keeps_no_leader_busy_and_its_waiting_answers_are_bounded() {
     let (mut world, leader) = at_rest(1);
-    let sick = leader % 3 + 1;
+    let sick = NodeId(leader.get() % 3 + 1);
     tell_sick(&mut world, &[sick]);
     for value in 2..1_000 {
         assert!(world.propose(4 * value));
@@ -127,8 +127,8 @@ fn a_hung_follower_keeps_no_leader_busy_and_its_waiting_answers_are_bounded() {
     }
 
     pass(&mut world, Some(sick), 5);
-    assert!(!core(&world, leader).is_active());
-    let waiting = core(&world, sick).messages_after_write.len();
+    assert!(!core(&world, leader).needs_ticks());
+    let waiting = core(&world, sick).messages_awaiting_write.len();
     assert!(waiting <= options().appends_in_flight_max + 1, "{waiting}");
 
     tell_sick(&mut world, &[]);

@@ -3,7 +3,7 @@
 use bytes::Buf;
 
 use super::*;
-use crate::version::Versions;
+use crate::version::FormatVersions;
 
 /// The only replica of a group, on a store that outlives it.
 pub(super) struct Single {
@@ -12,7 +12,7 @@ pub(super) struct Single {
 }
 
 impl Single {
-    pub(super) fn open(store: &Arc<MemoryStore>, versions: &Versions) -> Self {
+    pub(super) fn open(store: &Arc<MemoryStore>, versions: &FormatVersions) -> Self {
         let options = Options {
             versions: versions.clone(),
             ..options()
@@ -23,7 +23,15 @@ impl Single {
     pub(super) fn open_with(store: &Arc<MemoryStore>, options: Options) -> Result<Self, Error> {
         let mut effects = Vec::new();
         let log: Arc<dyn LogStore> = store.clone();
-        let core = GroupCore::open(1, GROUP, &[1], log, Tape::default(), options, &mut effects)?;
+        let core = GroupCore::open(
+            NodeId(1),
+            GROUP,
+            &[NodeId(1)],
+            log,
+            Tape::default(),
+            options,
+            &mut effects,
+        )?;
         let mut alone = Self {
             core,
             store: store.clone(),
@@ -105,7 +113,10 @@ fn the_caches_of_many_groups_have_a_common_limit() {
         }
         groups.push(alone);
     }
-    let cached: u64 = groups.iter().map(|alone| alone.core.cache().bytes).sum();
+    let cached: u64 = groups
+        .iter()
+        .map(|alone| alone.core.cache_stats().bytes)
+        .sum();
     assert!(
         (5_000..8_000).contains(&cached),
         "{cached} bytes: 32 full caches, and little of the others"
@@ -117,17 +128,17 @@ fn the_caches_of_many_groups_have_a_common_limit() {
         next.propose(value);
     }
     assert!(
-        next.core.cache().bytes > 100,
+        next.core.cache_stats().bytes > 100,
         "what is gone no longer counts"
     );
 }
 
 #[test]
 fn many_small_caches_are_bounded_too() {
-    let caches_size = Arc::new(crate::group::CachesSize::with_limit(500));
+    let cache_budget = Arc::new(crate::group::SharedCacheBudget::with_limit(500));
     let shared = Options {
         cache_bytes_max: 16_000,
-        caches_size,
+        cache_budget,
         ..options()
     };
     let mut groups = Vec::new();
@@ -140,6 +151,9 @@ fn many_small_caches_are_bounded_too() {
         }
         groups.push(alone);
     }
-    let cached: u64 = groups.iter().map(|alone| alone.core.cache().bytes).sum();
+    let cached: u64 = groups
+        .iter()
+        .map(|alone| alone.core.cache_stats().bytes)
+        .sum();
     assert!((500..=1_000).contains(&cached), "{cached} bytes");
 }

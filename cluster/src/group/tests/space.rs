@@ -4,8 +4,8 @@
 use std::sync::mpsc;
 
 use super::*;
-use crate::group::staging::{SnapshotStager, drop_staged};
-use crate::log::writer::{Request, Stopped, Submit};
+use crate::group::staging::{SnapshotStager, delete_staged_snapshots};
+use crate::log::writer::{Request, SubmitWrite, WriterStopped};
 use crate::transport::{self, SnapshotOffer};
 
 /// The generation that a discarded log is replaced with. No snapshot of a test reaches it.
@@ -19,7 +19,7 @@ impl World {
     fn stored_state(&self, node: NodeId) -> crate::log::ReplicaState {
         self.replicas[&node]
             .store
-            .state(GROUP)
+            .replica_state(GROUP)
             .expect("a healthy store")
             .expect("a state")
     }
@@ -27,7 +27,7 @@ impl World {
     /// Node 1 leads, and all nodes have a live entry.
     fn with_backlog() -> Self {
         let mut world = Self::new(1);
-        world.event(1, Event::Campaign);
+        world.event(NodeId(1), Event::Campaign);
         world.heal();
         assert!(world.propose(2));
         world.heal();
@@ -38,15 +38,15 @@ impl World {
     /// way to it.
     fn with_held_snapshot() -> (Self, (NodeId, NodeId, Packet)) {
         let mut world = Self::with_backlog();
-        world.crash(3);
-        world.event(1, Event::PeerDown(3));
+        world.crash(NodeId(3));
+        world.event(NodeId(1), Event::PeerDown(NodeId(3)));
         assert!(world.propose(4));
         world.settle();
-        world.event(1, Event::Tick);
-        world.event(1, Event::RemoveSpareEntries);
+        world.event(NodeId(1), Event::Tick);
+        world.event(NodeId(1), Event::RemoveSpareEntries);
         world.settle();
-        world.open(3);
-        world.event(1, Event::PeerUp(3));
+        world.open(NodeId(3));
+        world.event(NodeId(1), Event::PeerUp(NodeId(3)));
         let snapshot = world
             .settle_without_snapshots()
             .pop()
@@ -75,9 +75,15 @@ impl World {
     fn refuse_snapshots_for(&mut self, ticks: usize) -> usize {
         let mut refused = 0;
         for _ in 0..ticks {
-            self.event(1, Event::Tick);
+            self.event(NodeId(1), Event::Tick);
             for _ in self.settle_without_snapshots() {
-                self.event(1, Event::SnapshotSent { to: 3, ok: false });
+                self.event(
+                    NodeId(1),
+                    Event::SnapshotSent {
+                        to: NodeId(3),
+                        has_succeeded: false,
+                    },
+                );
                 refused += 1;
             }
         }
@@ -89,14 +95,14 @@ impl World {
         let Packet::Snapshot { message, .. } = snapshot else {
             panic!("the packet is no snapshot")
         };
-        let shortage = Shortage {
-            message: message.clone(),
-            generation: EMPTY_GENERATION,
-            is_refused: true,
+        let shortage = SnapshotSpaceShortage {
+            announcement: message.clone(),
+            empty_log_generation: EMPTY_GENERATION,
+            is_transfer_refused: true,
         };
-        self.event(3, Event::SnapshotLacksRoom(Box::new(shortage)));
+        self.event(NodeId(3), Event::SnapshotLacksRoom(Box::new(shortage)));
         assert!(
-            !self.core_of(3).must_discard_log(),
+            !self.core_of(NodeId(3)).must_discard_log(),
             "no peer has answered yet"
         );
         self.settle_without_snapshots();
@@ -104,20 +110,26 @@ impl World {
 
     /// Does what the owner of node 3's replica does.
     fn discard_and_reopen(&mut self) {
-        let writes = self.core_of(3).discard_log();
-        self.replicas[&3]
+        let writes = self.core_of(NodeId(3)).discard_log_writes();
+        self.replicas[&NodeId(3)]
             .store
             .write(&writes, true)
             .expect("a healthy store");
-        self.crash(3);
-        self.open(3);
+        self.crash(NodeId(3));
+        self.open(NodeId(3));
     }
 }
 
 #[test]
 fn refused_snapshots_are_offered_less_often_until_the_member_returns() {
     let (mut world, _) = World::with_held_snapshot();
-    world.event(1, Event::SnapshotSent { to: 3, ok: false });
+    world.event(
+        NodeId(1),
+        Event::SnapshotSent {
+            to: NodeId(3),
+            has_succeeded: false,
+        },
+    );
     assert_eq!(
         world.refuse_snapshots_for(5),
         5,
@@ -131,7 +143,7 @@ fn refused_snapshots_are_offered_less_often_until_the_member_returns() {
         "the longest pause has 50 ticks"
     );
 
-    world.event(1, Event::PeerUp(3));
+    world.event(NodeId(1), Event::PeerUp(NodeId(3)));
     assert_eq!(world.refuse_snapshots_for(5), 5);
     world.heal();
     world.check();
@@ -140,21 +152,21 @@ fn refused_snapshots_are_offered_less_often_until_the_member_returns() {
 #[test]
 fn giving_way_spares_a_close_follower_until_it_has_stalled() {
     let mut world = World::with_backlog();
-    let held = world.core_of(3).status().last_index;
+    let held = world.core_of(NodeId(3)).status().last_index;
     assert!(world.propose(1));
-    world.settle_but(3);
+    world.settle_but(NodeId(3));
     let mut requests = 0;
-    while world.stored_state(1).compacted_index <= held {
+    while world.stored_state(NodeId(1)).compacted_index <= held {
         assert!(
-            requests < 2 * ELECTION_TICKS,
+            requests < 2 * ELECTION_TIMEOUT_TICKS,
             "a member that never advances keeps the log"
         );
-        world.event(1, Event::RemoveSpareEntries);
-        world.settle_but(3);
+        world.event(NodeId(1), Event::RemoveSpareEntries);
+        world.settle_but(NodeId(3));
         requests += 1;
     }
     assert!(
-        requests > ELECTION_TICKS,
+        requests > ELECTION_TIMEOUT_TICKS,
         "the follower had only {requests} requests to advance"
     );
     world.heal();
@@ -166,20 +178,20 @@ fn a_follower_gives_way_without_a_leader_and_keeps_its_live_entries() {
     let mut world = World::with_backlog();
     assert!(world.propose(1));
     world.heal();
-    world.crash(1);
-    world.crash(3);
-    world.event(2, Event::RemoveSpareEntries);
+    world.crash(NodeId(1));
+    world.crash(NodeId(3));
+    world.event(NodeId(2), Event::RemoveSpareEntries);
     world.settle();
-    let stored = world.replicas[&2]
+    let stored = world.replicas[&NodeId(2)]
         .store
         .entries(GROUP, 0, 0..u64::MAX, usize::MAX)
         .expect("a healthy store");
     let indexes: Vec<u64> = stored.iter().map(|entry| entry.index).collect();
     assert_eq!(
         indexes,
-        Vec::from_iter(world.core_of(2).machine().live.keys().copied())
+        Vec::from_iter(world.core_of(NodeId(2)).machine().live.keys().copied())
     );
-    world.crash(2);
+    world.crash(NodeId(2));
     world.heal();
     world.check();
 }
@@ -188,32 +200,35 @@ fn a_follower_gives_way_without_a_leader_and_keeps_its_live_entries() {
 fn a_log_is_discarded_during_a_transfer_that_is_not_repeated() {
     let (mut world, snapshot) = World::with_held_snapshot();
     world.report_shortage(&snapshot.2);
-    assert!(world.core_of(3).must_discard_log());
+    assert!(world.core_of(NodeId(3)).must_discard_log());
     world.discard_and_reopen();
-    assert_eq!(world.replicas[&3].store.generations(GROUP), Ok(Vec::new()));
-    for _ in 0..ELECTION_TICKS {
-        world.event(1, Event::Tick);
-        world.event(3, Event::Tick);
+    assert_eq!(
+        world.replicas[&NodeId(3)].store.log_generations(GROUP),
+        Ok(Vec::new())
+    );
+    for _ in 0..ELECTION_TIMEOUT_TICKS {
+        world.event(NodeId(1), Event::Tick);
+        world.event(NodeId(3), Event::Tick);
         assert!(
             world.settle_without_snapshots().is_empty(),
             "a second snapshot is sent beside the first"
         );
     }
-    assert!(world.core_of(1).is_readmitting(3));
+    assert!(world.core_of(NodeId(1)).is_awaiting_readmission(NodeId(3)));
     world.packets.push(snapshot);
     world.heal();
     world.check();
-    assert!(!world.core_of(3).may_have_lost_log());
+    assert!(!world.core_of(NodeId(3)).may_have_lost_log());
 }
 
 #[test]
 fn a_log_stays_unless_the_leader_and_a_majority_without_it_answer() {
     for silent in [1, 2] {
         let (mut world, snapshot) = World::with_held_snapshot();
-        world.crash(silent);
+        world.crash(NodeId(silent));
         world.report_shortage(&snapshot.2);
         assert!(
-            !world.core_of(3).must_discard_log(),
+            !world.core_of(NodeId(3)).must_discard_log(),
             "without node {silent}"
         );
     }
@@ -222,43 +237,46 @@ fn a_log_stays_unless_the_leader_and_a_majority_without_it_answer() {
 #[test]
 fn a_peer_that_has_lost_its_log_confirms_nothing() {
     let (mut world, snapshot) = World::with_held_snapshot();
-    world.crash(2);
+    world.crash(NodeId(2));
     let state = crate::log::ReplicaState {
         may_have_lost_log: true,
-        ..world.stored_state(2)
+        ..world.stored_state(NodeId(2))
     };
-    world.replicas[&2]
+    world.replicas[&NodeId(2)]
         .store
         .write(
-            &[Write::State {
+            &[Write::ReplicaState {
                 group: GROUP,
                 state,
             }],
             true,
         )
         .expect("a healthy store");
-    world.open(2);
-    world.event(2, Event::Tick);
+    world.open(NodeId(2));
+    world.event(NodeId(2), Event::Tick);
     world.settle_without_snapshots();
-    world.event(1, Event::Tick);
+    world.event(NodeId(1), Event::Tick);
     world.settle_without_snapshots();
     world.report_shortage(&snapshot.2);
-    assert!(world.core_of(2).status().applied >= world.stored_state(1).snapshot_index);
-    assert!(!world.core_of(3).must_discard_log());
+    assert!(
+        world.core_of(NodeId(2)).status().applied_index
+            >= world.stored_state(NodeId(1)).snapshot_index
+    );
+    assert!(!world.core_of(NodeId(3)).must_discard_log());
 }
 
 #[test]
 fn the_answers_end_with_their_leader_and_with_the_snapshots_installation() {
     let (mut world, snapshot) = World::with_held_snapshot();
     world.report_shortage(&snapshot.2);
-    world.event(3, Event::PeerDown(1));
-    assert!(!world.core_of(3).must_discard_log());
+    world.event(NodeId(3), Event::PeerDown(NodeId(1)));
+    assert!(!world.core_of(NodeId(3)).must_discard_log());
 
     let (mut world, snapshot) = World::with_held_snapshot();
     world.report_shortage(&snapshot.2);
     world.packets.push(snapshot);
     world.settle();
-    assert!(!world.core_of(3).must_discard_log());
+    assert!(!world.core_of(NodeId(3)).must_discard_log());
 }
 
 #[test]
@@ -266,11 +284,11 @@ fn a_replica_that_has_discarded_its_log_elects_nobody() {
     let (mut world, snapshot) = World::with_held_snapshot();
     world.report_shortage(&snapshot.2);
     world.discard_and_reopen();
-    world.crash(1);
-    for _ in 0..10 * ELECTION_TICKS {
+    world.crash(NodeId(1));
+    for _ in 0..10 * ELECTION_TIMEOUT_TICKS {
         for node in [2, 3] {
-            world.event(node, Event::PeerDown(1));
-            world.event(node, Event::Tick);
+            world.event(NodeId(node), Event::PeerDown(NodeId(1)));
+            world.event(NodeId(node), Event::Tick);
         }
         world.settle();
         assert!(world.cores().all(|core| core.role() == Role::Follower));
@@ -282,13 +300,13 @@ fn a_replica_that_has_discarded_its_log_elects_nobody() {
 /// A log writer that writes at once.
 struct Direct(Arc<MemoryStore>);
 
-impl Submit for Direct {
-    fn submit(&self, request: Request) -> Result<(), Stopped> {
+impl SubmitWrite for Direct {
+    fn submit(&self, request: Request) -> Result<(), WriterStopped> {
         self.0
-            .write(&request.writes, request.sync)
+            .write(&request.writes, request.needs_sync)
             .expect("a healthy store");
-        if let Some(done) = request.done {
-            done.listener.persisted(done.group, done.number);
+        if let Some(done) = request.on_persisted {
+            done.listener.on_persisted(done.group, done.write_number);
         }
         Ok(())
     }
@@ -307,10 +325,10 @@ fn a_snapshot_that_has_not_fitted_is_refused_until_there_is_room_or_it_is_smalle
     let (events_tx, events_rx) = mpsc::channel();
     // Offers a snapshot of 4,000 bytes. Returns how many of its four entries were taken, unless it
     // was refused at once.
-    let offer = |announced_bytes: u64, usable: u64| {
+    let offer = |announced_bytes: u64, usable_bytes: u64| {
         disk_space.record_measurement(FreeSpace {
-            above_alarm: 0,
-            usable,
+            until_alarm_bytes: 0,
+            usable_bytes,
         });
         let message = Message {
             reject_hint: announced_bytes,
@@ -320,8 +338,8 @@ fn a_snapshot_that_has_not_fitted_is_refused_until_there_is_room_or_it_is_smalle
         let events_tx = events_tx.clone();
         let deliver = move |event| events_tx.send(event).expect("the test listens");
         let mut sink = stager
-            .begin(
-                1,
+            .begin_receiving(
+                NodeId(1),
                 SnapshotOffer {
                     group: GROUP,
                     message,
@@ -336,7 +354,7 @@ fn a_snapshot_that_has_not_fitted_is_refused_until_there_is_room_or_it_is_smalle
         };
         Some(
             (1..=4)
-                .take_while(|index| sink.entries(vec![entry(*index)]).is_ok())
+                .take_while(|index| sink.receive_entries(vec![entry(*index)]).is_ok())
                 .count(),
         )
     };
@@ -347,9 +365,9 @@ fn a_snapshot_that_has_not_fitted_is_refused_until_there_is_room_or_it_is_smalle
         "the announced size is only an estimate"
     );
     assert!(
-        matches!(events_rx.try_iter().last(), Some(Event::SnapshotLacksRoom(shortage)) if shortage.is_refused)
+        matches!(events_rx.try_iter().last(), Some(Event::SnapshotLacksRoom(shortage)) if shortage.is_transfer_refused)
     );
-    assert_eq!(store.disk_usage(), Ok(0));
+    assert_eq!(store.disk_usage_bytes(), Ok(0));
     assert_eq!(offer(9_000, 2_500), None);
     assert_eq!(offer(2_000, 2_500), Some(2));
     assert_eq!(offer(9_000, 4_000), Some(4));
@@ -358,16 +376,16 @@ fn a_snapshot_that_has_not_fitted_is_refused_until_there_is_room_or_it_is_smalle
 #[test]
 fn a_start_drops_what_was_staged_and_nothing_else() {
     let mut world = World::with_backlog();
-    world.crash(3);
-    let store = world.replicas[&3].store.clone();
+    world.crash(NodeId(3));
+    let store = world.replicas[&NodeId(3)].store.clone();
     let staged = Write::SnapshotChunk {
         group: GROUP,
-        generation: 7,
+        log_generation: 7,
         snapshot_index: 9,
         number: 0,
         data: "x".into(),
     };
     store.write(&[staged], true).expect("a healthy store");
-    drop_staged(&*store).expect("a healthy store");
-    assert_eq!(store.generations(GROUP), Ok(vec![0]));
+    delete_staged_snapshots(&*store).expect("a healthy store");
+    assert_eq!(store.log_generations(GROUP), Ok(vec![0]));
 }

@@ -75,11 +75,11 @@ impl Machine for Tape {
         self.live.contains_key(&index)
     }
 
-    fn live(&self) -> Vec<Range<u64>> {
+    fn live_index_ranges(&self) -> Vec<Range<u64>> {
         self.live.keys().map(|index| *index..index + 1).collect()
     }
 
-    fn take_freed(&mut self, out: &mut Vec<u64>) {
+    fn take_freed_indexes(&mut self, out: &mut Vec<u64>) {
         out.append(&mut self.freed);
     }
 }
@@ -151,7 +151,7 @@ pub(super) struct World {
 
 pub(super) fn options() -> Options {
     Options {
-        snapshot_log_bytes: 600,
+        snapshot_threshold_bytes: 600,
         cache_bytes_max: 200,
         ..Options::default()
     }
@@ -213,8 +213,8 @@ impl World {
             incarnation: self.runs,
             may_have_lost_log: self.may_have_lost_log,
             recovery_epoch: self.recovery_epoch,
-            added_since_epoch: self.added_since_epoch,
-            bootstrap_after_ticks: self.bootstrap_after_ticks,
+            addition_epoch_min: self.added_since_epoch,
+            bootstrap_delay_ticks: self.bootstrap_after_ticks,
             ..options()
         };
         let core = GroupCore::open(
@@ -244,7 +244,13 @@ impl World {
     pub(super) fn lose(&mut self, index: usize) {
         let (from, to, packet) = self.packets.remove(index);
         if matches!(packet, Packet::Snapshot { .. }) {
-            self.event(from, Event::SnapshotSent { to, ok: false });
+            self.event(
+                from,
+                Event::SnapshotSent {
+                    to,
+                    has_succeeded: false,
+                },
+            );
         }
     }
 
@@ -295,7 +301,7 @@ impl World {
                 Effect::Send { to, message } => {
                     self.packets.push((node, to, Packet::Raft(message)))
                 }
-                Effect::SendStored { to, message } => {
+                Effect::SendAfterWrite { to, message } => {
                     let replica = self.replicas.get_mut(&node).expect("a known node");
                     replica.once_stored.push((to, message));
                 }
@@ -317,8 +323,8 @@ impl World {
                     self.confirmed.push(value);
                     let replica = self.replicas.get_mut(&node).expect("a known node");
                     let core = replica.core.as_mut().expect("it has just been polled");
-                    let Payload { data: payload, .. } = core
-                        .payload(index)
+                    let EntryPayload { data: payload, .. } = core
+                        .read_payload(index)
                         .expect("a healthy store")
                         .expect("an applied entry is readable");
                     assert!(payload.chunks(8).any(|chunk| chunk == value.to_le_bytes()));
@@ -327,7 +333,7 @@ impl World {
                     to,
                     message,
                     state,
-                    live,
+                    live_indexes,
                 } => {
                     self.snapshots += 1;
                     let store = self.replicas[&node].store.clone();
@@ -339,10 +345,16 @@ impl World {
                         .expect("a healthy store");
                     // If the snapshot is not written yet, the transfer fails and is tried again.
                     let Some(chunks) = chunks else {
-                        self.event(node, Event::SnapshotSent { to, ok: false });
+                        self.event(
+                            node,
+                            Event::SnapshotSent {
+                                to,
+                                has_succeeded: false,
+                            },
+                        );
                         continue;
                     };
-                    let entries = live
+                    let entries = live_indexes
                         .into_iter()
                         .flatten()
                         .filter_map(|index| {
@@ -361,7 +373,7 @@ impl World {
                         },
                     ));
                 }
-                Effect::Role { .. } | Effect::Restored | Effect::Members => {}
+                Effect::RoleChanged { .. } | Effect::SnapshotRestored | Effect::MembersChanged => {}
             }
         }
     }
@@ -400,7 +412,7 @@ impl World {
                 chunks,
                 entries,
             } => {
-                let generation = self.generation;
+                let log_generation = self.generation;
                 self.generation += 1;
                 let snapshot_index =
                     codec::announced_snapshot_index(&message).expect("it announces a snapshot");
@@ -408,16 +420,16 @@ impl World {
                     .into_iter()
                     .map(|entry| Write::Append {
                         group: GROUP,
-                        generation,
+                        log_generation,
                         entries: vec![entry],
-                        stored_last: 0,
+                        previous_last_index: 0,
                     })
                     .collect();
                 let count = chunks.len() as u32;
                 for (number, data) in (0..).zip(chunks) {
                     writes.push(Write::SnapshotChunk {
                         group: GROUP,
-                        generation,
+                        log_generation,
                         snapshot_index,
                         number,
                         data,
@@ -429,11 +441,17 @@ impl World {
                     to,
                     Event::SnapshotStaged {
                         message,
-                        generation,
-                        chunks: count,
+                        log_generation,
+                        chunk_count: count,
                     },
                 );
-                self.event(from, Event::SnapshotSent { to, ok: true });
+                self.event(
+                    from,
+                    Event::SnapshotSent {
+                        to,
+                        has_succeeded: true,
+                    },
+                );
             }
         }
     }
@@ -536,10 +554,10 @@ impl World {
             })
             && self
                 .cores()
-                .all(|core| core.status().applied == core.status().commit)
+                .all(|core| core.status().applied_index == core.status().commit_index)
             && self
                 .cores()
-                .map(|core| core.status().commit)
+                .map(|core| core.status().commit_index)
                 .collect::<std::collections::BTreeSet<_>>()
                 .len()
                 == 1
@@ -557,11 +575,11 @@ impl World {
             let core = replica.core.as_ref().expect("all are open");
             let generation = replica
                 .store
-                .state(GROUP)
+                .replica_state(GROUP)
                 .expect("a healthy store")
                 .expect("a state")
                 .generation;
-            for index in core.machine().live().into_iter().flatten() {
+            for index in core.machine().live_index_ranges().into_iter().flatten() {
                 let entry = replica
                     .store
                     .entry(GROUP, generation, index)

@@ -13,13 +13,13 @@ use crate::GroupId;
 
 /// A Raft group with no more than this many bytes waiting is never delayed, even while the store is
 /// congested.
-const LIGHT_BYTES_MAX: usize = 32 << 10;
+const NEVER_DELAYED_GROUP_BYTES_MAX: usize = 32 << 10;
 
 /// The requests that wait for the disk, in the order of their submission.
 #[derive(Default)]
 pub struct Backlog {
     /// Each request, with its size in bytes.
-    waiting: VecDeque<(Request, usize)>,
+    waiting_requests: VecDeque<(Request, usize)>,
     /// The sum of the sizes in `waiting`.
     bytes: usize,
 }
@@ -29,12 +29,12 @@ impl Backlog {
     pub fn push(&mut self, request: Request) {
         let bytes = request.writes.iter().map(Write::len).sum();
         self.bytes += bytes;
-        self.waiting.push_back((request, bytes));
+        self.waiting_requests.push_back((request, bytes));
     }
 
     /// Whether no request waits.
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.waiting_requests.is_empty()
     }
 
     /// The size of all waiting requests.
@@ -44,14 +44,14 @@ impl Backlog {
 
     /// Whether so many bytes wait that some request might have to be delayed if the store is
     /// congested.
-    pub(super) fn may_be_held_back(&self) -> bool {
-        self.bytes > LIGHT_BYTES_MAX
+    pub(super) fn may_be_delayed_by_congestion(&self) -> bool {
+        self.bytes > NEVER_DELAYED_GROUP_BYTES_MAX
     }
 
     /// Removes and returns the requests of the next batch: about `bytes_max` bytes at most. If the
     /// store `is_congested`, busy groups are held back, so the batch can be empty although requests
     /// wait.
-    pub fn take(&mut self, bytes_max: usize, is_congested: bool) -> Vec<Request> {
+    pub fn take_batch(&mut self, bytes_max: usize, is_congested: bool) -> Vec<Request> {
         let mut batch = Vec::new();
         let all_fit = self.bytes <= bytes_max;
         let mut add_to_batch = |request, bytes| {
@@ -59,16 +59,16 @@ impl Backlog {
             batch.push(request);
         };
         if is_congested {
-            take_light_groups(&mut self.waiting, add_to_batch);
+            take_low_traffic_groups(&mut self.waiting_requests, add_to_batch);
         } else if all_fit {
-            for (request, bytes) in self.waiting.drain(..) {
+            for (request, bytes) in self.waiting_requests.drain(..) {
                 add_to_batch(request, bytes);
             }
         } else {
-            take_fair_shares(&mut self.waiting, bytes_max, add_to_batch);
+            take_fair_shares(&mut self.waiting_requests, bytes_max, add_to_batch);
         }
 
-        if self.waiting.is_empty() {
+        if self.waiting_requests.is_empty() {
             assert_eq!(self.bytes, 0, "an empty backlog has no bytes");
         } else {
             assert!(
@@ -121,15 +121,15 @@ fn take_fair_shares(
     *waiting = postponed;
 }
 
-/// Removes from `waiting` the requests of the groups that have at most [`LIGHT_BYTES_MAX`] queued,
-/// and passes each to `add_to_batch`.
-fn take_light_groups(
+/// Removes from `waiting` the requests of the groups that have at most
+/// [`NEVER_DELAYED_GROUP_BYTES_MAX`] queued, and passes each to `add_to_batch`.
+fn take_low_traffic_groups(
     waiting: &mut VecDeque<(Request, usize)>,
     mut add_to_batch: impl FnMut(Request, usize),
 ) {
     let loads = load_by_group(waiting);
     for (request, bytes) in std::mem::take(waiting) {
-        if loads[&request.group()].waiting_bytes <= LIGHT_BYTES_MAX {
+        if loads[&request.group()].waiting_bytes <= NEVER_DELAYED_GROUP_BYTES_MAX {
             add_to_batch(request, bytes);
         } else {
             waiting.push_back((request, bytes));
@@ -176,35 +176,39 @@ mod tests {
         };
         let append = Write::Append {
             group,
-            generation: 0,
+            log_generation: 0,
             entries: vec![entry],
-            stored_last: 0,
+            previous_last_index: 0,
         };
         let bytes = append.len();
         let request = Request {
             writes: vec![append],
-            sync: true,
-            done: None,
+            needs_sync: true,
+            on_persisted: None,
         };
         (request, bytes)
     }
 
-    fn index(request: &Request) -> (Option<GroupId>, u64) {
+    fn index(request: &Request) -> (Option<u64>, u64) {
         let Some(Write::Append { entries, .. }) = request.writes.first() else {
             panic!("only appends are made here");
         };
-        (request.group(), entries[0].index)
+        (request.group().map(GroupId::get), entries[0].index)
     }
 
     #[test]
     fn a_congested_store_gets_nothing_of_busy_groups() {
         let mut backlog = Backlog::default();
-        for (request, _) in [request(1, 1, 100_000), request(1, 2, 10), request(2, 1, 10)] {
+        for (request, _) in [
+            request(GroupId(1), 1, 100_000),
+            request(GroupId(1), 2, 10),
+            request(GroupId(2), 1, 10),
+        ] {
             backlog.push(request);
         }
         let mut next = |is_congested| -> Vec<_> {
             backlog
-                .take(usize::MAX, is_congested)
+                .take_batch(usize::MAX, is_congested)
                 .iter()
                 .map(index)
                 .collect()
@@ -234,8 +238,10 @@ mod tests {
 
     #[test]
     fn a_small_request_does_not_wait_behind_requests_that_are_larger_than_a_batch() {
-        let mut waiting: VecDeque<_> = (1..=5).map(|index| request(1, index, 100_000)).collect();
-        waiting.push_back(request(2, 1, 10));
+        let mut waiting: VecDeque<_> = (1..=5)
+            .map(|index| request(GroupId(1), index, 100_000))
+            .collect();
+        waiting.push_back(request(GroupId(2), 1, 10));
         let mut taken = Vec::new();
         take_fair_shares(&mut waiting, 10_000, |request, _| {
             taken.push(index(&request));
@@ -246,7 +252,9 @@ mod tests {
 
     #[test]
     fn a_batch_does_not_grow_with_the_number_of_groups() {
-        let mut waiting: VecDeque<_> = (1..=100).map(|group| request(group, 1, 1_000)).collect();
+        let mut waiting: VecDeque<_> = (1..=100)
+            .map(|group| request(GroupId(group), 1, 1_000))
+            .collect();
         let mut count = 0;
         take_fair_shares(&mut waiting, 10_000, |_, _| count += 1);
         assert_eq!((count, waiting.len()), (10, 90));
@@ -255,9 +263,11 @@ mod tests {
 
     #[test]
     fn a_small_request_does_not_wait_behind_a_large_backlog() {
-        let mut waiting: VecDeque<_> = (1..=100).map(|index| request(1, index, 1_000)).collect();
-        waiting.push_back(request(2, 1, 10));
-        waiting.extend((101..=200).map(|index| request(3, index, 1_000)));
+        let mut waiting: VecDeque<_> = (1..=100)
+            .map(|index| request(GroupId(1), index, 1_000))
+            .collect();
+        waiting.push_back(request(GroupId(2), 1, 10));
+        waiting.extend((101..=200).map(|index| request(GroupId(3), index, 1_000)));
         let mut taken = Vec::new();
         take_fair_shares(&mut waiting, 10_000, |request, _| {
             taken.push(index(&request));

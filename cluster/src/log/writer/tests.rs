@@ -12,8 +12,8 @@ type Report = (GroupId, u64);
 
 struct Listener(Mutex<mpsc::Sender<Report>>);
 
-impl Persisted for Listener {
-    fn persisted(&self, group: GroupId, number: u64) {
+impl PersistedListener for Listener {
+    fn on_persisted(&self, group: GroupId, number: u64) {
         // The test may have dropped the receiver already.
         let _ = self
             .0
@@ -28,16 +28,26 @@ fn listener() -> (Arc<Listener>, mpsc::Receiver<Report>) {
     (Arc::new(Listener(Mutex::new(report_tx))), report_rx)
 }
 
-fn request(listener: &Arc<Listener>, group: GroupId, number: u64, sync: bool) -> Request {
-    let done = Done {
+fn request(
+    listener: &Arc<Listener>,
+    group: GroupId,
+    write_number: u64,
+    needs_sync: bool,
+) -> Request {
+    let done = PersistedCallback {
         listener: listener.clone(),
         group,
-        number,
+        write_number,
     };
     Request {
-        writes: vec![append(group, number..number + 1, 1, number - 1)],
-        sync,
-        done: Some(done),
+        writes: vec![append(
+            group,
+            write_number..write_number + 1,
+            1,
+            write_number - 1,
+        )],
+        needs_sync,
+        on_persisted: Some(done),
     }
 }
 
@@ -57,11 +67,11 @@ impl LogStore for Gate {
     fn groups(&self) -> Result<Vec<GroupId>, Error> {
         self.store.groups()
     }
-    fn state(&self, group: GroupId) -> Result<Option<crate::log::ReplicaState>, Error> {
-        self.store.state(group)
+    fn replica_state(&self, group: GroupId) -> Result<Option<crate::log::ReplicaState>, Error> {
+        self.store.replica_state(group)
     }
-    fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
-        self.store.generations(group)
+    fn log_generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
+        self.store.log_generations(group)
     }
     fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error> {
         self.store.last_index(group, generation)
@@ -106,8 +116,8 @@ impl LogStore for Gate {
     fn is_congested(&self) -> bool {
         self.is_congested.load(Ordering::Relaxed)
     }
-    fn disk_usage(&self) -> Result<u64, Error> {
-        self.store.disk_usage()
+    fn disk_usage_bytes(&self) -> Result<u64, Error> {
+        self.store.disk_usage_bytes()
     }
 }
 
@@ -131,7 +141,7 @@ fn gate() -> (Arc<Gate>, mpsc::Receiver<(usize, bool)>, mpsc::Sender<()>) {
 fn large_request(listener: &Arc<Listener>, group: GroupId) -> Request {
     let writes = vec![Write::SnapshotChunk {
         group,
-        generation: 0,
+        log_generation: 0,
         snapshot_index: 1,
         number: 0,
         data: vec![0; 100 << 10].into(),
@@ -151,10 +161,10 @@ fn a_store_that_stays_congested_gets_the_large_request_late() {
     let writer = Writer::start(gate, unexpected).expect("a thread");
     let (listener, report_rx) = listener();
     writer
-        .submit(large_request(&listener, 1))
+        .submit(large_request(&listener, GroupId(1)))
         .expect("a running writer");
-    assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((1, 1)));
-    assert!(started.elapsed() >= HOLD_BACK_MAX);
+    assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((GroupId(1), 1)));
+    assert!(started.elapsed() >= CONGESTION_DELAY_MAX);
 }
 
 #[test]
@@ -163,13 +173,13 @@ fn requests_queued_during_a_write_form_the_next_batch() {
     let writer = Writer::start(gate.clone(), unexpected).expect("a thread");
     let (listener, report_rx) = listener();
     writer
-        .submit(request(&listener, 1, 1, true))
+        .submit(request(&listener, GroupId(1), 1, true))
         .expect("a running writer");
     assert_eq!(entered_rx.recv_timeout(PATIENCE), Ok((1, true)));
     for number in 1..=5 {
         for group in 2..=5 {
             writer
-                .submit(request(&listener, group, number, group == 5))
+                .submit(request(&listener, GroupId(group), number, group == 5))
                 .expect("a running writer");
         }
     }
@@ -184,14 +194,14 @@ fn requests_queued_during_a_write_form_the_next_batch() {
         "four groups, one batch, one sync"
     );
     pass_tx.send(()).expect("the writer is waiting");
-    let mut expected = vec![(1, 1)];
-    expected.extend((1..=5).flat_map(|number| (2..=5).map(move |group| (group, number))));
+    let mut expected = vec![(GroupId(1), 1)];
+    expected.extend((1..=5).flat_map(|number| (2..=5).map(move |group| (GroupId(group), number))));
     let reports: Vec<_> = (0..21)
         .map(|_| report_rx.recv_timeout(PATIENCE).expect("a report"))
         .collect();
     assert_eq!(reports, expected);
     writer.stop();
-    assert_eq!(gate.store.syncs(), 2);
+    assert_eq!(gate.store.sync_count(), 2);
 }
 
 #[test]
@@ -200,25 +210,25 @@ fn syncs_only_where_asked() {
     let writer = Writer::start(store.clone(), unexpected).expect("a thread");
     let (listener, report_rx) = listener();
     writer
-        .submit(request(&listener, 1, 1, false))
+        .submit(request(&listener, GroupId(1), 1, false))
         .expect("a running writer");
-    assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((1, 1)));
-    assert_eq!((store.unsynced(), store.syncs()), (1, 0));
-    let done = Done {
+    assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((GroupId(1), 1)));
+    assert_eq!((store.unsynced_batch_count(), store.sync_count()), (1, 0));
+    let done = PersistedCallback {
         listener,
-        group: 1,
-        number: 2,
+        group: GroupId(1),
+        write_number: 2,
     };
     writer
         .submit(Request {
             writes: vec![],
-            sync: true,
-            done: Some(done),
+            needs_sync: true,
+            on_persisted: Some(done),
         })
         .expect("a running writer");
-    assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((1, 2)));
+    assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((GroupId(1), 2)));
     assert_eq!(
-        (store.unsynced(), store.syncs()),
+        (store.unsynced_batch_count(), store.sync_count()),
         (0, 1),
         "an empty request syncs what was written before"
     );
@@ -230,27 +240,27 @@ fn batches_are_bounded() {
     let writer = Writer::start(gate, unexpected).expect("a thread");
     let (listener, report_rx) = listener();
     writer
-        .submit(request(&listener, 1, 1, true))
+        .submit(request(&listener, GroupId(1), 1, true))
         .expect("a running writer");
     entered_rx.recv_timeout(PATIENCE).expect("a write");
     let chunk = |number: u32| Write::SnapshotChunk {
-        group: 2,
-        generation: 1,
+        group: GroupId(2),
+        log_generation: 1,
         snapshot_index: 1,
         number,
         data: vec![0; 1 << 20].into(),
     };
     for number in 0..20 {
-        let done = Done {
+        let done = PersistedCallback {
             listener: listener.clone(),
-            group: 2,
-            number: number.into(),
+            group: GroupId(2),
+            write_number: number.into(),
         };
         writer
             .submit(Request {
                 writes: vec![chunk(number)],
-                sync: true,
-                done: Some(done),
+                needs_sync: true,
+                on_persisted: Some(done),
             })
             .expect("a running writer");
     }
@@ -278,18 +288,21 @@ fn a_failure_is_final() {
     .expect("a thread");
     let (listener, report_rx) = listener();
     writer
-        .submit(request(&listener, 1, 1, true))
+        .submit(request(&listener, GroupId(1), 1, true))
         .expect("a running writer");
-    assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((1, 1)));
+    assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((GroupId(1), 1)));
     store.fail_next_write(Error::Io("the disk is gone".into()));
     writer
-        .submit(request(&listener, 1, 2, true))
+        .submit(request(&listener, GroupId(1), 2, true))
         .expect("a running writer");
     assert_eq!(
         fatal_rx.recv_timeout(PATIENCE),
         Ok(Error::Io("the disk is gone".into()))
     );
-    assert_eq!(writer.submit(request(&listener, 1, 3, true)), Err(Stopped));
+    assert_eq!(
+        writer.submit(request(&listener, GroupId(1), 3, true)),
+        Err(WriterStopped)
+    );
     writer.stop();
     drop(listener);
     assert_eq!(
@@ -298,14 +311,14 @@ fn a_failure_is_final() {
         "what failed is never reported"
     );
     store.crash();
-    assert_eq!(store.last_index(1, 1), Ok(Some(1)));
+    assert_eq!(store.last_index(GroupId(1), 1), Ok(Some(1)));
 }
 
 #[test]
 fn a_panic_is_final_too() {
     struct Panics;
-    impl Persisted for Panics {
-        fn persisted(&self, _: GroupId, _: u64) {
+    impl PersistedListener for Panics {
+        fn on_persisted(&self, _: GroupId, _: u64) {
             panic!("a listener's fault");
         }
     }
@@ -315,16 +328,16 @@ fn a_panic_is_final_too() {
         fatal_tx.send(error).expect("the test is waiting");
     })
     .expect("a thread");
-    let done = Done {
+    let done = PersistedCallback {
         listener: Arc::new(Panics),
-        group: 1,
-        number: 1,
+        group: GroupId(1),
+        write_number: 1,
     };
     writer
         .submit(Request {
             writes: vec![],
-            sync: false,
-            done: Some(done),
+            needs_sync: false,
+            on_persisted: Some(done),
         })
         .expect("a running writer");
     assert_eq!(
@@ -340,16 +353,16 @@ fn stopping_persists_what_is_waiting() {
     let (listener, report_rx) = listener();
     for number in 1..=1000 {
         writer
-            .submit(request(&listener, 1, number, true))
+            .submit(request(&listener, GroupId(1), number, true))
             .expect("a running writer");
     }
     writer.stop();
     assert_eq!(
-        writer.submit(request(&listener, 1, 1001, true)),
-        Err(Stopped)
+        writer.submit(request(&listener, GroupId(1), 1001, true)),
+        Err(WriterStopped)
     );
     drop((writer, listener));
     assert_eq!(report_rx.iter().count(), 1000);
     store.crash();
-    assert_eq!(store.last_index(1, 1), Ok(Some(1000)));
+    assert_eq!(store.last_index(GroupId(1), 1), Ok(Some(1000)));
 }

@@ -20,14 +20,15 @@ use warren_proto::transport as wire;
 use wire::{CalleeHandshake, CallerHandshake, callee_handshake, caller_handshake};
 
 use super::{
-    Authenticated, Callee, Caller, Purpose, Refusal, TOOL_NODE_ID, Violation, check_relation,
+    ADMIN_TOOL_NODE_ID, AuthenticatedPeer, Callee, Caller, ProtocolViolation, Refusal,
+    StreamPurpose, check_same_cluster_and_epoch,
 };
 use crate::transport::failure::RpcFailure;
-use crate::transport::grpc::Shared;
+use crate::transport::grpc::TransportState;
 use crate::transport::listener::ConnectionState;
 
 /// The other end's reason for a refusal is truncated to this many characters in the log.
-const REASON_LEN_MAX: usize = 300;
+const LOGGED_REASON_CHARS_MAX: usize = 300;
 
 /// A request type that can carry the caller's handshake messages.
 pub(in crate::transport) trait CallerMessage: Send + 'static {
@@ -108,13 +109,13 @@ pub(in crate::transport) enum HandshakeError {
     Failed(RpcFailure),
     /// A node of the cluster reports that this node was permanently removed, or left out of a
     /// forced recovery.
-    Forgotten(String),
+    RemovedFromCluster(String),
     /// The called node is stopped, and this was its last incarnation.
-    Stopped { incarnation: u64 },
+    CalleeStopped { incarnation: u64 },
 }
 
 impl HandshakeError {
-    fn malformed(callee_name: &str, violation: Violation) -> Self {
+    fn malformed(callee_name: &str, violation: ProtocolViolation) -> Self {
         Self::Refused(Refusal::malformed(callee_name, violation))
     }
 }
@@ -145,7 +146,7 @@ impl AcceptError {
     fn unexpected_message(caller_name: &str) -> Self {
         Self::Refused(Refusal::malformed(
             caller_name,
-            Violation::UnexpectedMessage,
+            ProtocolViolation::UnexpectedMessage,
         ))
     }
 }
@@ -158,13 +159,13 @@ impl From<Refusal> for AcceptError {
 
 /// Runs the callee's side of the handshake. Returns the caller if it has authenticated and is
 /// accepted. A refusal is logged and sent to the caller.
-pub(in crate::transport) async fn accept<Request: CallerMessage, Response: CalleeMessage>(
-    shared: &Shared,
-    purpose: Purpose,
+pub(in crate::transport) async fn run_as_callee<Request: CallerMessage, Response: CalleeMessage>(
+    shared: &TransportState,
+    purpose: StreamPurpose,
     connection: &ConnectionState,
     requests: &mut Streaming<Request>,
     responses: &mpsc::Sender<Result<Response, Status>>,
-) -> Option<Authenticated> {
+) -> Option<AuthenticatedPeer> {
     let handshake = authenticate_caller(shared, purpose, connection, requests, responses);
     let outcome = tokio::time::timeout(shared.handshake_timeout(), handshake).await;
 
@@ -188,37 +189,40 @@ pub(in crate::transport) async fn accept<Request: CallerMessage, Response: Calle
 
 /// Logs why this node refuses a caller, and returns the status that tells the caller. The caller
 /// interprets the status code in [`classify_refusal`].
-fn report_refusal(shared: &Shared, refusal: &Refusal) -> Status {
+fn report_refusal(shared: &TransportState, refusal: &Refusal) -> Status {
     let text = format!("node {:?} refuses a peer: {refusal}", shared.identity.name);
     // It is normal that peers keep calling a stopped node, so that is not logged.
-    if matches!(refusal, Refusal::Stopped(_)) {
+    if matches!(refusal, Refusal::CalleeStopped(_)) {
         return Status::not_found(text);
     }
 
-    shared.log_refusal(text.clone());
-    if matches!(refusal, Refusal::Forgotten(_) | Refusal::OlderEpoch(_)) {
+    shared.log_handshake_refusal(text.clone());
+    if matches!(
+        refusal,
+        Refusal::RemovedFromCluster(_) | Refusal::OlderRecoveryEpoch(_)
+    ) {
         Status::failed_precondition(text)
     } else {
         Status::permission_denied(text)
     }
 }
 
-fn log_refusal_by_caller(shared: &Shared, caller_name: &str, reason: &str) {
-    let reason: String = reason.chars().take(REASON_LEN_MAX).collect();
+fn log_refusal_by_caller(shared: &TransportState, caller_name: &str, reason: &str) {
+    let reason: String = reason.chars().take(LOGGED_REASON_CHARS_MAX).collect();
     let our_name = &shared.identity.name;
-    shared.log_refusal(format!(
+    shared.log_handshake_refusal(format!(
         "{caller_name:?} refuses node {our_name:?}: {reason:?}"
     ));
 }
 
 /// Exchanges hellos, proofs and acceptances with the caller, and returns who the caller is.
 async fn authenticate_caller<Request: CallerMessage, Response: CalleeMessage>(
-    shared: &Shared,
-    purpose: Purpose,
+    shared: &TransportState,
+    purpose: StreamPurpose,
     connection: &ConnectionState,
     requests: &mut Streaming<Request>,
     responses: &mpsc::Sender<Result<Response, Status>>,
-) -> Result<Authenticated, AcceptError> {
+) -> Result<AuthenticatedPeer, AcceptError> {
     let Some(caller_handshake::Kind::Hello(hello)) = receive_from_caller(requests).await? else {
         return Err(AcceptError::unexpected_message("the caller"));
     };
@@ -241,8 +245,8 @@ async fn authenticate_caller<Request: CallerMessage, Response: CalleeMessage>(
     send_to_caller(responses, callee_handshake::Kind::Proof(decision.proof)).await?;
 
     let caller = decision.caller;
-    if purpose == Purpose::PeerLink {
-        shared.inbox().introduced(caller.introduction.clone());
+    if purpose == StreamPurpose::PeerLink {
+        shared.inbox().peer_introduced(caller.introduction.clone());
     }
     admit_caller(shared, &caller, decision.deferred_refusal)?;
     // Lift the limits for unauthenticated connections first, because the caller may send a lot as
@@ -263,23 +267,27 @@ async fn authenticate_caller<Request: CallerMessage, Response: CalleeMessage>(
 /// Decides whether to accept a caller that has authenticated. `deferred_refusal` is what the check
 /// of its hello has found.
 fn admit_caller(
-    shared: &Shared,
-    caller: &Authenticated,
+    shared: &TransportState,
+    caller: &AuthenticatedPeer,
     deferred_refusal: Option<Refusal>,
 ) -> Result<(), Refusal> {
-    let is_node = caller.node != TOOL_NODE_ID;
-    if is_node && shared.options.is_stopped {
-        return Err(Refusal::Stopped(caller.name.clone()));
+    let is_node = caller.node != ADMIN_TOOL_NODE_ID;
+    if is_node && shared.options.is_node_stopped {
+        return Err(Refusal::CalleeStopped(caller.name.clone()));
     }
     // This comes first, because a node of another cluster must not be told that it was removed.
-    if shared.identity.membership.is_foreign(&caller.introduction) {
-        return Err(Refusal::ForeignData(caller.name.clone()));
+    if shared
+        .identity
+        .membership
+        .is_from_other_cluster(&caller.introduction)
+    {
+        return Err(Refusal::OtherClusterData(caller.name.clone()));
     }
     if let Some(refusal) = deferred_refusal {
         return Err(refusal);
     }
     if is_node {
-        check_relation(&shared.identity, caller)?;
+        check_same_cluster_and_epoch(&shared.identity, caller)?;
     }
     Ok(())
 }
@@ -305,24 +313,24 @@ async fn receive_from_caller<Request: CallerMessage>(
 }
 
 /// Builds the message with the caller's hello, which opens the stream.
-pub(in crate::transport) fn first_message<Request: CallerMessage>(caller: &Caller) -> Request {
+pub(in crate::transport) fn hello_request<Request: CallerMessage>(caller: &Caller) -> Request {
     Request::from_handshake(CallerHandshake {
         kind: Some(caller_handshake::Kind::Hello(caller.hello())),
     })
 }
 
-/// Runs the caller's side of the handshake, after [`first_message`] was sent, and returns who the
+/// Runs the caller's side of the handshake, after [`hello_request`] was sent, and returns who the
 /// callee is. `admit` decides whether to accept the authenticated callee.
-pub(in crate::transport) async fn call<Request: CallerMessage, Response: CalleeMessage>(
+pub(in crate::transport) async fn run_as_caller<Request: CallerMessage, Response: CalleeMessage>(
     caller: Caller,
     requests: &mpsc::Sender<Request>,
     responses: &mut Streaming<Response>,
-    admit: impl Fn(&Authenticated) -> Result<(), Refusal>,
-) -> Result<Authenticated, HandshakeError> {
+    admit: impl Fn(&AuthenticatedPeer) -> Result<(), Refusal>,
+) -> Result<AuthenticatedPeer, HandshakeError> {
     let Some(callee_handshake::Kind::Hello(hello)) = receive_from_callee(responses).await? else {
         return Err(HandshakeError::malformed(
             "the node",
-            Violation::MissingHello,
+            ProtocolViolation::MissingHello,
         ));
     };
     let (caller, our_proof) = match caller.answer_hello(hello) {
@@ -334,7 +342,7 @@ pub(in crate::transport) async fn call<Request: CallerMessage, Response: CalleeM
     let Some(callee_handshake::Kind::Proof(proof)) = receive_from_callee(responses).await? else {
         return Err(HandshakeError::malformed(
             "the node",
-            Violation::MissingProof,
+            ProtocolViolation::MissingProof,
         ));
     };
     let callee = match caller.verify_proof(&proof) {
@@ -350,7 +358,7 @@ pub(in crate::transport) async fn call<Request: CallerMessage, Response: CalleeM
         Ok(_) => {
             return Err(HandshakeError::malformed(
                 &callee.name,
-                Violation::MissingAcceptance,
+                ProtocolViolation::MissingAcceptance,
             ));
         }
         Err(failure) => return Err(classify_refusal(&callee, failure)),
@@ -361,10 +369,10 @@ pub(in crate::transport) async fn call<Request: CallerMessage, Response: CalleeM
 
 /// Interprets the status with which a callee has ended the stream. The callee must have
 /// authenticated, because only then can its status be trusted.
-fn classify_refusal(callee: &Authenticated, failure: RpcFailure) -> HandshakeError {
+fn classify_refusal(callee: &AuthenticatedPeer, failure: RpcFailure) -> HandshakeError {
     match failure.code {
-        Some(Code::FailedPrecondition) => HandshakeError::Forgotten(failure.text),
-        Some(Code::NotFound) => HandshakeError::Stopped {
+        Some(Code::FailedPrecondition) => HandshakeError::RemovedFromCluster(failure.text),
+        Some(Code::NotFound) => HandshakeError::CalleeStopped {
             incarnation: callee.incarnation,
         },
         _ => HandshakeError::Failed(failure),
@@ -399,7 +407,9 @@ async fn receive_from_callee<Response: CalleeMessage>(
     responses: &mut Streaming<Response>,
 ) -> Result<Option<callee_handshake::Kind>, RpcFailure> {
     let Some(response) = responses.message().await? else {
-        return Err(RpcFailure::local("the stream ended within the handshake"));
+        return Err(RpcFailure::detected_locally(
+            "the stream ended within the handshake",
+        ));
     };
     let handshake = response.into_handshake();
     Ok(handshake.and_then(|handshake| handshake.kind))

@@ -9,12 +9,12 @@ use tonic::{Status, Streaming};
 use warren_proto::transport as wire;
 use wire::peer_link_request;
 
-use super::{Continuity, IncomingStream, PeerLink, yield_if_shared};
+use super::{IncomingStream, PeerLink, StreamContinuity, yield_if_deduplicated};
 use crate::liveness::Event;
-use crate::transport::Introduction;
+use crate::transport::PeerIntroduction;
 use crate::transport::dictionary::{Dictionary, ExpandError};
-use crate::transport::grpc::Shared;
-use crate::transport::handshake::{self, PeerRegistry as _, Purpose};
+use crate::transport::grpc::TransportState;
+use crate::transport::handshake::{self, PeerRegistry as _, StreamPurpose};
 use crate::transport::listener::ConnectionState;
 use crate::transport::reassembly::{InvalidFragment, Reassembler};
 
@@ -37,13 +37,14 @@ enum EndReason {
 
 /// Serves an incoming stream: authenticates the peer, then delivers its envelopes.
 pub(in crate::transport) async fn serve(
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     connection: Arc<ConnectionState>,
     mut requests: Streaming<wire::PeerLinkRequest>,
     responses: mpsc::Sender<Result<wire::PeerLinkResponse, Status>>,
 ) {
-    let purpose = Purpose::PeerLink;
-    let handshake = handshake::accept(&shared, purpose, &connection, &mut requests, &responses);
+    let purpose = StreamPurpose::PeerLink;
+    let handshake =
+        handshake::run_as_callee(&shared, purpose, &connection, &mut requests, &responses);
     let Some(caller) = handshake.await else {
         return;
     };
@@ -52,17 +53,17 @@ pub(in crate::transport) async fn serve(
     let Some(link) = shared.peer_link(node) else {
         return;
     };
-    if let Err(stale) = shared.admit(node, incarnation) {
+    if let Err(stale) = shared.check_incarnation_current(node, incarnation) {
         // A newer incarnation connected during this handshake.
         let status = Status::permission_denied(stale.to_string());
         let _ = responses.send(Err(status)).await;
         return;
     }
 
-    shared.update_liveness(Event::Opened { node, incarnation });
+    shared.update_liveness(Event::StreamOpened { node, incarnation });
     let stream = IncomingStream::new(incarnation, connection);
     let continuity = link.register_incoming(stream.clone());
-    if continuity == Continuity::PossibleLoss {
+    if continuity == StreamContinuity::PossibleLoss {
         shared.inbox().peer_link_reset(node);
     }
     // The peer is reachable, so the outgoing stream need not wait for its backoff.
@@ -73,7 +74,7 @@ pub(in crate::transport) async fn serve(
         .to_string();
 
     tracing::info!(peer = %link.peer.name, reason = reason.as_str(), "a peer's stream ended");
-    shared.update_liveness(Event::Closed { node, incarnation });
+    shared.update_liveness(Event::StreamClosed { node, incarnation });
     let was_current = link.remove_incoming(&stream).is_some();
     if was_current {
         shared.inbox().peer_link_reset(node);
@@ -86,10 +87,10 @@ pub(in crate::transport) async fn serve(
 
 /// Reads batches and delivers their envelopes until the stream must end. Returns why it must.
 async fn receive_batches(
-    shared: &Shared,
+    shared: &TransportState,
     link: &PeerLink,
     stream: &IncomingStream,
-    caller: &Introduction,
+    caller: &PeerIntroduction,
     requests: &mut Streaming<wire::PeerLinkRequest>,
 ) -> EndReason {
     let mut dictionary = Dictionary::default();
@@ -97,11 +98,11 @@ async fn receive_batches(
     loop {
         let request = tokio::select! {
             biased;
-            () = stream.superseded.notified() => return EndReason::Superseded,
+            () = stream.superseded_signal.notified() => return EndReason::Superseded,
             request = requests.message() => request,
         };
         // This node may have learned which cluster it belongs to only after the handshake.
-        if shared.identity.membership.is_foreign(caller) {
+        if shared.identity.membership.is_from_other_cluster(caller) {
             return EndReason::ForeignCluster;
         }
         let Ok(Some(request)) = request else {
@@ -111,7 +112,7 @@ async fn receive_batches(
             return EndReason::UnexpectedMessage;
         };
 
-        yield_if_shared(&batch.envelopes).await;
+        yield_if_deduplicated(&batch.envelopes).await;
         if let Err(error) = dictionary.expand(&mut batch.envelopes) {
             return error.into();
         }
@@ -126,7 +127,7 @@ async fn receive_batches(
 
 /// Passes the batch's fragments to the reassembler, and each complete envelope to the inbox.
 fn deliver_batch(
-    shared: &Shared,
+    shared: &TransportState,
     link: &PeerLink,
     reassembler: &mut Reassembler,
     batch: wire::Envelopes,

@@ -13,39 +13,43 @@ use warren_proto::transport as wire;
 use wire::peer_link_request;
 use wire::transport_client::TransportClient;
 
-use super::{PeerLink, yield_if_shared};
+use super::{PeerLink, yield_if_deduplicated};
 use crate::liveness::Event;
-use crate::transport::Introduction;
+use crate::transport::PeerIntroduction;
 use crate::transport::dictionary::Dictionary;
 use crate::transport::executor::InlineExecutor;
 use crate::transport::failure::RpcFailure;
-use crate::transport::grpc::{STREAM_BUFFER_LEN, Shared};
+use crate::transport::grpc::{STREAM_BUFFER_LEN, TransportState};
 use crate::transport::handshake::{
-    self, Authenticated, Caller, HandshakeError, PeerRegistry as _, Purpose, Refusal,
+    self, AuthenticatedPeer, Caller, HandshakeError, PeerRegistry as _, Refusal, StreamPurpose,
 };
 use crate::transport::send_queue::StreamToken;
 
 /// A stream that was open for at least this long reconnects without backoff when it breaks.
-const STABLE_AFTER_MS: u64 = 500;
+const STREAM_STABLE_AFTER_MS: u64 = 500;
 /// The reconnect backoff doubles at most this often, so that computing it cannot overflow.
 const BACKOFF_DOUBLINGS_MAX: u32 = 16;
 
 /// An outgoing stream that has completed its handshake, and sends no envelopes yet.
 struct AuthenticatedStream {
-    callee: Authenticated,
+    callee: AuthenticatedPeer,
     responses: Streaming<wire::PeerLinkResponse>,
     /// Tells the stream's [`RequestSource`] to begin draining the send queue.
-    start_tx: oneshot::Sender<DrainStart>,
+    start_tx: oneshot::Sender<SendQueueAccess>,
 }
 
-/// What a [`RequestSource`] needs to drain the send queue, and gets after the handshake.
-struct DrainStart {
+/// What a stream's [`RequestSource`] gets after the handshake: the token that lets it drain the
+/// send queue, and the peer's view of the cluster.
+struct SendQueueAccess {
     token: StreamToken,
-    callee: Introduction,
+    callee: PeerIntroduction,
 }
 
 /// Keeps an outgoing stream open until the peer link is closed.
-pub(in crate::transport) async fn run(shared: Arc<Shared>, link: Arc<PeerLink>) {
+pub(in crate::transport) async fn keep_stream_open(
+    shared: Arc<TransportState>,
+    link: Arc<PeerLink>,
+) {
     let mut is_closed_rx = link.is_closed.subscribe();
     tokio::select! {
         () = reconnect_forever(&shared, &link) => {}
@@ -55,7 +59,7 @@ pub(in crate::transport) async fn run(shared: Arc<Shared>, link: Arc<PeerLink>) 
 }
 
 /// Opens a stream, sends on it until it breaks, and begins again after a backoff.
-async fn reconnect_forever(shared: &Arc<Shared>, link: &Arc<PeerLink>) {
+async fn reconnect_forever(shared: &Arc<TransportState>, link: &Arc<PeerLink>) {
     let mut backoff = Backoff::default();
     loop {
         let outcome = timeout(shared.handshake_timeout(), open_stream(shared, link))
@@ -66,7 +70,7 @@ async fn reconnect_forever(shared: &Arc<Shared>, link: &Arc<PeerLink>) {
                 let opened_ms = shared.clock.now_ms();
                 send_until_broken(shared, link, stream).await;
                 let lifetime_ms = shared.clock.now_ms().saturating_sub(opened_ms);
-                if lifetime_ms >= STABLE_AFTER_MS {
+                if lifetime_ms >= STREAM_STABLE_AFTER_MS {
                     backoff = Backoff::default();
                     continue;
                 }
@@ -75,8 +79,8 @@ async fn reconnect_forever(shared: &Arc<Shared>, link: &Arc<PeerLink>) {
         }
 
         let delay = backoff.next_delay(
-            shared.options.backoff_min_ms,
-            shared.options.backoff_max_ms,
+            shared.options.reconnect_delay_min_ms,
+            shared.options.reconnect_delay_max_ms,
             rand::random(),
         );
         tokio::select! {
@@ -88,29 +92,29 @@ async fn reconnect_forever(shared: &Arc<Shared>, link: &Arc<PeerLink>) {
 
 /// Logs why a stream could not be opened, and tells the inbox or the failure detector if the
 /// reason concerns them.
-fn report_failed_handshake(shared: &Shared, link: &PeerLink, error: HandshakeError) {
+fn report_failed_handshake(shared: &TransportState, link: &PeerLink, error: HandshakeError) {
     let node = link.peer.node;
     let peer_name = &link.peer.name;
     let our_name = &shared.identity.name;
     match error {
         HandshakeError::Refused(refusal) => {
-            shared.log_refusal(format!("node {our_name:?} refuses a peer: {refusal}"));
+            shared.log_handshake_refusal(format!("node {our_name:?} refuses a peer: {refusal}"));
         }
-        HandshakeError::Forgotten(reason) => {
-            shared.log_refusal(reason.clone());
-            shared.inbox().forgotten(reason);
+        HandshakeError::RemovedFromCluster(reason) => {
+            shared.log_handshake_refusal(reason.clone());
+            shared.inbox().removed_from_cluster(reason);
         }
-        HandshakeError::Stopped { incarnation } => {
-            shared.update_liveness(Event::Ended { node, incarnation });
+        HandshakeError::CalleeStopped { incarnation } => {
+            shared.update_liveness(Event::IncarnationEnded { node, incarnation });
         }
         HandshakeError::Failed(failure) if failure.is_refusal() => {
-            shared.log_refusal(format!(
+            shared.log_handshake_refusal(format!(
                 "node {our_name:?} was refused by {peer_name:?}: {}",
                 failure.text
             ));
         }
         HandshakeError::Failed(failure) if failure.is_tls_error() => {
-            shared.log_refusal(format!(
+            shared.log_handshake_refusal(format!(
                 "node {our_name:?} has no TLS connection to {peer_name:?}: {}",
                 failure.text
             ));
@@ -118,7 +122,7 @@ fn report_failed_handshake(shared: &Shared, link: &PeerLink, error: HandshakeErr
         HandshakeError::Failed(failure) => {
             tracing::debug!(peer = %peer_name, reason = %failure.text, "no peer link");
             if failure.is_connection_refused() {
-                shared.update_liveness(Event::Refused { node });
+                shared.update_liveness(Event::ConnectionRefused { node });
             }
         }
     }
@@ -126,18 +130,23 @@ fn report_failed_handshake(shared: &Shared, link: &PeerLink, error: HandshakeErr
 
 /// Connects to the peer, opens a stream and performs the handshake on it.
 async fn open_stream(
-    shared: &Arc<Shared>,
+    shared: &Arc<TransportState>,
     link: &Arc<PeerLink>,
 ) -> Result<AuthenticatedStream, HandshakeError> {
     let mut client = connect_on_send_runtime(shared, link).await?;
 
     let peer = &link.peer;
-    let caller = Caller::for_node(&shared.identity, Purpose::PeerLink, &peer.name, peer.node)
-        .with_callee_incarnation(shared.latest_incarnation(peer.node));
+    let caller = Caller::for_node(
+        &shared.identity,
+        StreamPurpose::PeerLink,
+        &peer.name,
+        peer.node,
+    )
+    .with_callee_incarnation(shared.latest_incarnation(peer.node));
     let (handshake_tx, handshake_rx) = mpsc::channel(STREAM_BUFFER_LEN);
     let (start_tx, start_rx) = oneshot::channel();
     // Cannot fail or wait, because the channel is new.
-    let _ = handshake_tx.send(handshake::first_message(&caller)).await;
+    let _ = handshake_tx.send(handshake::hello_request(&caller)).await;
 
     let source = RequestSource {
         shared: Arc::clone(shared),
@@ -145,13 +154,13 @@ async fn open_stream(
         handshake_rx,
         start_rx: Some(start_rx),
         token: StreamToken::default(),
-        callee: Introduction::default(),
+        callee: PeerIntroduction::default(),
         dictionary: Dictionary::default(),
     };
     let mut responses = client.peer_link(source.into_stream()).await?.into_inner();
 
-    let admit = |callee: &Authenticated| admit_callee(shared, callee);
-    let callee = handshake::call(caller, &handshake_tx, &mut responses, admit).await?;
+    let admit = |callee: &AuthenticatedPeer| admit_callee(shared, callee);
+    let callee = handshake::run_as_caller(caller, &handshake_tx, &mut responses, admit).await?;
     Ok(AuthenticatedStream {
         callee,
         responses,
@@ -162,7 +171,7 @@ async fn open_stream(
 /// Connects to the peer from a task of the runtime for outgoing streams, because a socket belongs
 /// to the runtime that opens it.
 async fn connect_on_send_runtime(
-    shared: &Arc<Shared>,
+    shared: &Arc<TransportState>,
     link: &PeerLink,
 ) -> Result<TransportClient<Channel>, HandshakeError> {
     let executor = InlineExecutor::new(shared.send_runtime.clone());
@@ -182,27 +191,31 @@ async fn connect_on_send_runtime(
 
 /// Passes the cluster view of the authenticated peer (`callee`) to the inbox, and decides whether
 /// to accept that peer. Recovery epochs are not compared here, because the peer does that.
-fn admit_callee(shared: &Shared, callee: &Authenticated) -> Result<(), Refusal> {
-    shared.inbox().introduced(callee.introduction.clone());
-    shared.check_callee(callee)?;
+fn admit_callee(shared: &TransportState, callee: &AuthenticatedPeer) -> Result<(), Refusal> {
+    shared.inbox().peer_introduced(callee.introduction.clone());
+    shared.check_callee_in_cluster(callee)?;
     shared
-        .admit(callee.node, callee.incarnation)
-        .map_err(|stale| Refusal::Stale(callee.name.clone(), stale))
+        .check_incarnation_current(callee.node, callee.incarnation)
+        .map_err(|stale| Refusal::StaleIncarnation(callee.name.clone(), stale))
 }
 
 fn handshake_timed_out() -> HandshakeError {
-    HandshakeError::Failed(RpcFailure::local("the handshake took too long"))
+    HandshakeError::Failed(RpcFailure::detected_locally("the handshake took too long"))
 }
 
 /// Lets the stream drain the send queue, and waits until the stream breaks or the queue is reset.
-async fn send_until_broken(shared: &Shared, link: &PeerLink, mut stream: AuthenticatedStream) {
+async fn send_until_broken(
+    shared: &TransportState,
+    link: &PeerLink,
+    mut stream: AuthenticatedStream,
+) {
     let node = stream.callee.node;
     let incarnation = stream.callee.incarnation;
-    shared.update_liveness(Event::Opened { node, incarnation });
+    shared.update_liveness(Event::StreamOpened { node, incarnation });
 
     let token = link.queue.open();
     // Fails only if the stream has broken already, which the wait below detects.
-    let _ = stream.start_tx.send(DrainStart {
+    let _ = stream.start_tx.send(SendQueueAccess {
         token: token.clone(),
         callee: stream.callee.introduction,
     });
@@ -220,9 +233,9 @@ async fn send_until_broken(shared: &Shared, link: &PeerLink, mut stream: Authent
         }
     }
 
-    shared.update_liveness(Event::Closed { node, incarnation });
+    shared.update_liveness(Event::StreamClosed { node, incarnation });
     // If the token is stale, whoever has reset the queue has also told the inbox.
-    if link.queue.is_current(&token) {
+    if link.queue.is_token_valid(&token) {
         link.queue.reset();
         shared.inbox().peer_link_reset(node);
     }
@@ -231,14 +244,14 @@ async fn send_until_broken(shared: &Shared, link: &PeerLink, mut stream: Authent
 /// Produces the requests of one outgoing stream: first the caller's handshake messages, then
 /// batches from the send queue.
 struct RequestSource {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     link: Arc<PeerLink>,
     /// The handshake messages. The channel closes when the handshake has ended.
     handshake_rx: mpsc::Receiver<wire::PeerLinkRequest>,
     /// `None` once the handshake has ended. Until then, `token` and `callee` are placeholders.
-    start_rx: Option<oneshot::Receiver<DrainStart>>,
+    start_rx: Option<oneshot::Receiver<SendQueueAccess>>,
     token: StreamToken,
-    callee: Introduction,
+    callee: PeerIntroduction,
     dictionary: Dictionary,
 }
 
@@ -271,9 +284,14 @@ impl RequestSource {
         }
 
         let mut envelopes = batch.envelopes;
-        yield_if_shared(&envelopes).await;
+        yield_if_deduplicated(&envelopes).await;
         self.dictionary.compress(&mut envelopes);
-        if self.shared.identity.membership.is_foreign(&self.callee) {
+        if self
+            .shared
+            .identity
+            .membership
+            .is_from_other_cluster(&self.callee)
+        {
             return None;
         }
         let kind = peer_link_request::Kind::Envelopes(wire::Envelopes { envelopes });
@@ -284,16 +302,16 @@ impl RequestSource {
 /// Exponential backoff with jitter.
 #[derive(Debug, Default)]
 struct Backoff {
-    tries: u32,
+    failed_attempt_count: u32,
 }
 
 impl Backoff {
     /// Counts a failed try, and returns the delay before the next one: a random time between half
     /// of the current backoff and all of it. The backoff doubles from `min_ms` up to `max_ms`.
     fn next_delay(&mut self, min_ms: u64, max_ms: u64, random: u32) -> Duration {
-        let doublings = self.tries.min(BACKOFF_DOUBLINGS_MAX);
+        let doublings = self.failed_attempt_count.min(BACKOFF_DOUBLINGS_MAX);
         let backoff_ms = min_ms.saturating_mul(1 << doublings).min(max_ms);
-        self.tries = self.tries.saturating_add(1);
+        self.failed_attempt_count = self.failed_attempt_count.saturating_add(1);
 
         let half_ms = backoff_ms / 2;
         let jitter_ms = u64::from(random) % (half_ms + 1);
@@ -312,7 +330,9 @@ mod tests {
             .map(|_| backoff.next_delay(20, 500, 0).as_millis())
             .collect();
         assert_eq!(longest, [10, 20, 40, 80, 160, 250, 250]);
-        let mut backoff = Backoff { tries: 40 };
+        let mut backoff = Backoff {
+            failed_attempt_count: 40,
+        };
         for random in [0, 1, 250, 251, u32::MAX] {
             let pause = backoff.next_delay(20, 500, random).as_millis();
             assert!((250..=500).contains(&pause), "{pause}");

@@ -13,7 +13,7 @@ fn new_queue(bytes_max: usize, len_max: usize) -> SendQueue {
 
 fn envelope(to: u64, len: usize) -> Envelope {
     Envelope {
-        port: Port::RAFT,
+        port: MailboxKind::RAFT,
         to,
         payload: Bytes::from(vec![u8::try_from(to % 251).unwrap_or(0); len]),
     }
@@ -46,7 +46,7 @@ fn a_queue_that_is_full_by_count_or_bytes_returns_the_envelope() {
         queue.push(envelope(3, 100)),
         Err(SendError::Full(_))
     ));
-    assert_eq!(queue.counters().refused, 1);
+    assert_eq!(queue.counters().refused_envelopes, 1);
     assert_eq!(queue.counters().queued_bytes, 9_800);
 }
 
@@ -67,7 +67,7 @@ fn limits_are_lower_while_the_peer_link_is_down() {
     let taken = (0..)
         .take_while(|to| queue.push(envelope(*to, 10)).is_ok())
         .count();
-    assert_eq!(taken, CLOSED_LEN_MAX);
+    assert_eq!(taken, LINK_DOWN_QUEUE_LEN_MAX);
     queue.open();
     queue.push(envelope(0, 10)).expect("the peer link is open");
 }
@@ -77,18 +77,20 @@ fn long_deliveries_leave_room_for_replication_and_for_short_events() {
     let queue = new_queue(4 << 20, 100_000);
     let token = queue.open();
     let event = |len| Envelope {
-        port: Port::SESSION,
+        port: MailboxKind::SESSION,
         ..envelope(1, len)
     };
     let fill = || {
         (0..)
-            .take_while(|_| queue.push(event(BATCH_LEN)).is_ok())
+            .take_while(|_| queue.push(event(BULK_BATCH_BYTES_MAX)).is_ok())
             .count()
     };
     assert_eq!(fill(), 4);
-    queue.push(event(EXPRESS_LEN_MAX)).expect("it is short");
     queue
-        .push(envelope(1, BATCH_LEN))
+        .push(event(EXPRESS_PAYLOAD_BYTES_MAX))
+        .expect("it is short");
+    queue
+        .push(envelope(1, BULK_BATCH_BYTES_MAX))
         .expect("it is no delivery");
     let writable = [(); 3].map(|()| take(&queue, &token).expect("a batch").is_writable_again);
     assert_eq!(writable, [false, false, true]);
@@ -124,7 +126,7 @@ fn a_reset_empties_the_queue_and_invalidates_the_token() {
         Poll::Ready(None)
     ));
     queue.push(envelope(2, 10)).expect("room");
-    assert!(!queue.is_current(&token), "it has ended already");
+    assert!(!queue.is_token_valid(&token), "it has ended already");
     let token = queue.open();
     let batch = take(&queue, &token).expect("what came after the reset");
     assert_eq!(
@@ -135,9 +137,9 @@ fn a_reset_empties_the_queue_and_invalidates_the_token() {
             .collect::<Vec<_>>(),
         [2]
     );
-    assert!(queue.is_current(&token));
+    assert!(queue.is_token_valid(&token));
     queue.reset();
-    assert_eq!(queue.counters().resets, 2);
+    assert_eq!(queue.counters().reset_count, 2);
 }
 
 async fn waits<T>(future: &mut (impl Future<Output = T> + Unpin)) -> bool {
@@ -170,13 +172,13 @@ fn payloads_of_any_length_arrive_whole_in_batches_that_are_bounded() {
         0,
         1,
         100,
-        BATCH_LEN - 1,
-        BATCH_LEN,
-        BATCH_LEN + 1,
+        BULK_BATCH_BYTES_MAX - 1,
+        BULK_BATCH_BYTES_MAX,
+        BULK_BATCH_BYTES_MAX + 1,
         3,
-        3 * BATCH_LEN + 17,
+        3 * BULK_BATCH_BYTES_MAX + 17,
         0,
-        BATCH_LEN / 2,
+        BULK_BATCH_BYTES_MAX / 2,
         7,
     ];
     let queue = new_queue(64 << 20, 65_536);
@@ -192,7 +194,10 @@ fn payloads_of_any_length_arrive_whole_in_batches_that_are_bounded() {
             .iter()
             .map(|piece| piece.payload.len())
             .sum();
-        assert!(bytes <= BATCH_LEN + EXPRESS_BYTES_MAX, "{bytes}");
+        assert!(
+            bytes <= BULK_BATCH_BYTES_MAX + EXPRESS_LANE_BYTES_MAX,
+            "{bytes}"
+        );
         for piece in batch.envelopes {
             arrived.extend(reassembler.push(piece).expect("pieces in order"));
         }
@@ -200,7 +205,7 @@ fn payloads_of_any_length_arrive_whole_in_batches_that_are_bounded() {
     let sent: Vec<Envelope> = lens.iter().map(|len| envelope(1, *len)).collect();
     assert!(arrived == sent, "something was changed on the way");
     assert_eq!(queue.counters().queued_bytes, 0);
-    assert_eq!(queue.counters().sent, lens.len() as u64);
+    assert_eq!(queue.counters().sent_envelopes, lens.len() as u64);
 }
 
 #[test]
@@ -208,7 +213,7 @@ fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
     let queue = new_queue(64 << 20, 65_536);
     let token = queue.open();
     let mut reassembler = Reassembler::default();
-    let mut arriving = || -> Vec<(Port, u64, usize)> {
+    let mut arriving = || -> Vec<(MailboxKind, u64, usize)> {
         let pieces = take(&queue, &token).expect("a batch").envelopes.into_iter();
         let whole = pieces.filter_map(|piece| reassembler.push(piece).expect("pieces in order"));
         whole.map(|it| (it.port, it.to, it.payload.len())).collect()
@@ -217,12 +222,12 @@ fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
         let sent = envelope(to, len);
         queue.push(Envelope { port, ..sent }).expect("room");
     };
-    let long_append = (Port::RAFT, 4, 2 * BATCH_LEN + 1);
-    let heartbeat = (Port::RAFT, 4, 10);
-    let short_append = (Port::RAFT, 2, 10);
-    let confirm = (Port::SESSION, 1, 10);
-    let long_batch = (Port::QUEUE, 3, EXPRESS_LEN_MAX + 1);
-    let deletion = (Port::RAFT, warren_proto::METADATA_GROUP, 10);
+    let long_append = (MailboxKind::RAFT, 4, 2 * BULK_BATCH_BYTES_MAX + 1);
+    let heartbeat = (MailboxKind::RAFT, 4, 10);
+    let short_append = (MailboxKind::RAFT, 2, 10);
+    let confirm = (MailboxKind::SESSION, 1, 10);
+    let long_batch = (MailboxKind::QUEUE, 3, EXPRESS_PAYLOAD_BYTES_MAX + 1);
+    let deletion = (MailboxKind::RAFT, warren_proto::METADATA_GROUP.get(), 10);
     push(long_append);
     assert_eq!(arriving(), []);
     for envelope in [heartbeat, confirm, long_batch, deletion, short_append] {
@@ -230,7 +235,7 @@ fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
     }
     assert_eq!(arriving(), [confirm, short_append]);
     assert_eq!(arriving(), [long_append, heartbeat, long_batch, deletion]);
-    for envelope in [(Port::RAFT, 2, 2 * BATCH_LEN), heartbeat] {
+    for envelope in [(MailboxKind::RAFT, 2, 2 * BULK_BATCH_BYTES_MAX), heartbeat] {
         push(envelope);
     }
     assert_eq!(arriving(), [heartbeat], "its flow has left the bulk lane");
@@ -239,11 +244,11 @@ fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
 #[test]
 fn the_express_lane_takes_exactly_the_flows_that_may_overtake() {
     let ports = [
-        Port::RAFT,
-        Port::QUEUE,
-        Port::RESYNC,
-        Port::SESSION,
-        Port::NODE,
+        MailboxKind::RAFT,
+        MailboxKind::QUEUE,
+        MailboxKind::RESYNC,
+        MailboxKind::SESSION,
+        MailboxKind::NODE,
     ];
     let mailboxes = || {
         ports
@@ -255,7 +260,7 @@ fn the_express_lane_takes_exactly_the_flows_that_may_overtake() {
         for later in mailboxes() {
             let queue = new_queue(64 << 20, 65_536);
             let token = queue.open();
-            for ((port, to), len) in [(earlier, EXPRESS_LEN_MAX + 1), (later, 1)] {
+            for ((port, to), len) in [(earlier, EXPRESS_PAYLOAD_BYTES_MAX + 1), (later, 1)] {
                 let sent = envelope(to, len);
                 queue.push(Envelope { port, ..sent }).expect("room");
             }
@@ -263,22 +268,23 @@ fn the_express_lane_takes_exactly_the_flows_that_may_overtake() {
                 .payload
                 .len()
                 == 1;
-            let may = Flow::of(later.0, later.1).may_overtake(Flow::of(earlier.0, earlier.1));
+            let may = OrderedFlow::of(later.0, later.1)
+                .may_overtake(OrderedFlow::of(earlier.0, earlier.1));
             assert_eq!(overtakes, may, "{later:?} after {earlier:?}");
             overtaking.extend(overtakes.then_some((later, earlier)));
         }
     }
-    assert!(overtaking.contains(&((Port::QUEUE, 2), (Port::QUEUE, 3))));
-    assert!(overtaking.contains(&((Port::SESSION, 2), (Port::SESSION, 3))));
-    assert!(!overtaking.contains(&((Port::RESYNC, 2), (Port::QUEUE, 2))));
-    assert!(!overtaking.contains(&((Port::NODE, 1), (Port::SESSION, 2))));
+    assert!(overtaking.contains(&((MailboxKind::QUEUE, 2), (MailboxKind::QUEUE, 3))));
+    assert!(overtaking.contains(&((MailboxKind::SESSION, 2), (MailboxKind::SESSION, 3))));
+    assert!(!overtaking.contains(&((MailboxKind::RESYNC, 2), (MailboxKind::QUEUE, 2))));
+    assert!(!overtaking.contains(&((MailboxKind::NODE, 1), (MailboxKind::SESSION, 2))));
 }
 
 #[test]
 fn a_flood_of_short_envelopes_stays_in_order_and_does_not_starve_long_ones() {
     let queue = new_queue(64 << 20, 65_536);
     let token = queue.open();
-    queue.push(envelope(1, BATCH_LEN)).expect("room");
+    queue.push(envelope(1, BULK_BATCH_BYTES_MAX)).expect("room");
     for len in 0..2_000 {
         queue.push(envelope(2, len)).expect("room");
     }
@@ -319,7 +325,7 @@ fn inconsistent_fragments_are_refused() {
 
 #[test]
 fn a_received_payload_does_not_keep_the_receive_buffer() {
-    let buffer = Bytes::from(vec![7; BATCH_LEN]);
+    let buffer = Bytes::from(vec![7; BULK_BATCH_BYTES_MAX]);
     let piece = wire::Envelope {
         port: 1,
         to: 1,
@@ -339,8 +345,8 @@ proptest! {
 
     #[test]
     fn a_shared_part_is_sent_once_wherever_it_lies(
-        len in EXPRESS_LEN_MAX + 1..3 * BATCH_LEN,
-        margins in prop::collection::vec(prop_oneof![0..3_usize, 0..2 * BATCH_LEN], 1..5),
+        len in EXPRESS_PAYLOAD_BYTES_MAX + 1..3 * BULK_BATCH_BYTES_MAX,
+        margins in prop::collection::vec(prop_oneof![0..3_usize, 0..2 * BULK_BATCH_BYTES_MAX], 1..5),
     ) {
         // A payload is a margin of `to` bytes and the body, twice.
         let queue = SendQueue::new(64 << 20, 65_536, |envelope| {
@@ -356,11 +362,11 @@ proptest! {
         let mut carried = 0;
         for &margin in &margins {
             let payload = [&vec![0; margin], body].concat().repeat(2).into();
-            let sent = Envelope { port: Port::QUEUE, to: margin as u64, payload };
+            let sent = Envelope { port: MailboxKind::QUEUE, to: margin as u64, payload };
             queue.push(sent.clone()).expect("room");
             let mut arrived = None;
             while arrived.as_ref() != Some(&sent) {
-                prop_assert!(queue.counters().queued > 0, "the payload was changed");
+                prop_assert!(queue.counters().queued_envelopes > 0, "the payload was changed");
                 // This one overtakes, between two fragments.
                 queue.push(envelope(2, 0)).expect("room");
                 let mut batch = take(&queue, &token).expect("a batch").envelopes;

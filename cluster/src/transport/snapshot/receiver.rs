@@ -9,18 +9,19 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
+use warren_proto::GroupId;
 use warren_proto::transport as wire;
 use wire::{SnapshotEnd, snapshot_part, snapshot_request, snapshot_response};
 
 use crate::NodeId;
-use crate::transport::grpc::{STREAM_BUFFER_LEN, Shared};
-use crate::transport::handshake::{self, Purpose};
+use crate::transport::grpc::{STREAM_BUFFER_LEN, TransportState};
+use crate::transport::handshake::{self, StreamPurpose};
 use crate::transport::listener::ConnectionState;
 use crate::transport::reassembly::{InvalidFragment, PartialPayload};
 use crate::transport::{BoxError, Inbox, SnapshotOffer};
 
 /// The receiver's end of a snapshot's response stream.
-type Responses = mpsc::Sender<Result<wire::SnapshotResponse, Status>>;
+type SnapshotResponseSender = mpsc::Sender<Result<wire::SnapshotResponse, Status>>;
 
 /// What the task that reads a snapshot's stream passes to the thread that stores the snapshot.
 enum SinkInput {
@@ -40,13 +41,14 @@ enum SinkOutcome {
 
 /// Serves an incoming snapshot: authenticates the peer, then passes the parts to the inbox's sink.
 pub(in crate::transport) async fn serve(
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     connection: Arc<ConnectionState>,
     mut requests: Streaming<wire::SnapshotRequest>,
-    responses: Responses,
+    responses: SnapshotResponseSender,
 ) {
-    let purpose = Purpose::Snapshot;
-    let handshake = handshake::accept(&shared, purpose, &connection, &mut requests, &responses);
+    let purpose = StreamPurpose::Snapshot;
+    let handshake =
+        handshake::run_as_callee(&shared, purpose, &connection, &mut requests, &responses);
     let Some(caller) = handshake.await else {
         return;
     };
@@ -69,10 +71,10 @@ pub(in crate::transport) async fn serve(
 /// Receives a snapshot from an authenticated peer. Returns `Ok` once it is installed, and
 /// otherwise the status that tells the peer why it is not.
 async fn receive_snapshot(
-    shared: &Shared,
+    shared: &TransportState,
     from: NodeId,
     requests: &mut Streaming<wire::SnapshotRequest>,
-    responses: Responses,
+    responses: SnapshotResponseSender,
 ) -> Result<(), Status> {
     let Ok(_permit) = shared.incoming_snapshot_permits.try_acquire() else {
         return Err(Status::resource_exhausted(
@@ -80,7 +82,7 @@ async fn receive_snapshot(
         ));
     };
 
-    let stall_timeout = Duration::from_millis(shared.options.snapshot_stall_ms);
+    let stall_timeout = Duration::from_millis(shared.options.snapshot_stall_timeout_ms);
     let first_request = next_request(requests, stall_timeout).await?;
     let Some(snapshot_request::Kind::Header(header)) = first_request else {
         return Err(Status::invalid_argument(
@@ -88,7 +90,7 @@ async fn receive_snapshot(
         ));
     };
     let offer = SnapshotOffer {
-        group: header.group,
+        group: GroupId(header.group),
         message: header.message,
     };
 
@@ -156,7 +158,10 @@ fn add_fragment(
         if fragment.rest == 0 {
             return Ok(Some(fragment.data));
         }
-        *partial = Some(PartialPayload::begin(&fragment.data, fragment.rest)?);
+        *partial = Some(PartialPayload::from_first_fragment(
+            &fragment.data,
+            fragment.rest,
+        )?);
         return Ok(None);
     };
 
@@ -188,9 +193,9 @@ fn run_sink(
     from: NodeId,
     offer: SnapshotOffer,
     mut input_rx: mpsc::Receiver<SinkInput>,
-    responses: &Responses,
+    responses: &SnapshotResponseSender,
 ) -> Result<SinkOutcome, BoxError> {
-    let mut sink = inbox.snapshot_begin(from, offer)?;
+    let mut sink = inbox.begin_incoming_snapshot(from, offer)?;
     let mut totals = SnapshotEnd::default();
     // State and entries come before the end marker, and bodies after it.
     let mut has_end_marker = false;
@@ -200,14 +205,14 @@ fn run_sink(
             SinkInput::Part(encoded) => match wire::SnapshotPart::decode(encoded)?.kind {
                 Some(snapshot_part::Kind::State(chunk)) if !has_end_marker => {
                     totals.state_len += chunk.len() as u64;
-                    sink.state(chunk)?;
+                    sink.receive_state_chunk(chunk)?;
                 }
                 Some(snapshot_part::Kind::Entries(batch)) if !has_end_marker => {
                     totals.entry_count += batch.entries.len() as u64;
-                    sink.entries(batch.entries)?;
+                    sink.receive_entries(batch.entries)?;
                 }
                 Some(snapshot_part::Kind::Bodies(batch)) if has_end_marker => {
-                    sink.bodies(batch.bodies)?;
+                    sink.receive_bodies(batch.bodies)?;
                 }
                 _ => return Err("a part of an unexpected kind".into()),
             },
@@ -222,7 +227,7 @@ fn run_sink(
             continue;
         }
 
-        let bodies = sink.wanted();
+        let bodies = sink.next_missing_bodies();
         if bodies.is_empty() {
             sink.finish(totals)?;
             return Ok(SinkOutcome::Installed);

@@ -15,8 +15,8 @@ use wire::{SnapshotEnd, snapshot_part, snapshot_request, snapshot_response};
 
 use crate::NodeId;
 use crate::transport::failure::RpcFailure;
-use crate::transport::grpc::{STREAM_BUFFER_LEN, Shared};
-use crate::transport::handshake::{self, Authenticated, Caller, HandshakeError, Purpose};
+use crate::transport::grpc::{STREAM_BUFFER_LEN, TransportState};
+use crate::transport::handshake::{self, AuthenticatedPeer, Caller, HandshakeError, StreamPurpose};
 use crate::transport::peer_link::PeerLink;
 use crate::transport::{
     BoxError, OutgoingSnapshot, PAYLOAD_LEN_MAX, ReadBodies, SnapshotError, SnapshotPart,
@@ -28,7 +28,7 @@ const FRAGMENT_LEN_MAX: usize = 1 << 20;
 type DoneCallback = Box<dyn FnOnce(Result<(), SnapshotError>) + Send>;
 
 /// Everything that is sent in one transfer.
-struct Source {
+struct SnapshotContent {
     header: wire::SnapshotHeader,
     parts: Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>,
     read_bodies: ReadBodies,
@@ -63,48 +63,62 @@ struct SnapshotStream {
 }
 
 /// Spawns a task that waits for a transfer permit and then sends the snapshot. The outcome goes to
-/// [`OutgoingSnapshot::done`], at once if the peer is unknown or too many snapshots are pending.
-pub(in crate::transport) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot) {
+/// [`OutgoingSnapshot::on_finished`], at once if the peer is unknown or too many snapshots are
+/// pending.
+pub(in crate::transport) fn send(
+    shared: &Arc<TransportState>,
+    to: NodeId,
+    snapshot: OutgoingSnapshot,
+) {
     let group = snapshot.group;
-    let source = Source {
+    let source = SnapshotContent {
         header: wire::SnapshotHeader {
-            group,
+            group: group.get(),
             message: snapshot.message,
         },
-        parts: snapshot.chunks,
-        read_bodies: snapshot.bodies,
+        parts: snapshot.parts,
+        read_bodies: snapshot.read_bodies,
     };
     let reporter = OutcomeReporter {
-        callback: Some(snapshot.done),
+        callback: Some(snapshot.on_finished),
     };
     if shared.peer_link(to).is_none() {
         reporter.report(Err(SnapshotError::NoPeer));
         return;
     }
 
-    let pending_max = shared.options.snapshots_max + shared.options.snapshots_waiting_max;
-    let pending_before = shared.pending_snapshots.fetch_add(1, Ordering::Relaxed);
+    let pending_max =
+        shared.options.concurrent_snapshots_max + shared.options.snapshots_waiting_max;
+    let pending_before = shared
+        .outgoing_snapshot_count
+        .fetch_add(1, Ordering::Relaxed);
     if pending_before >= pending_max {
-        shared.pending_snapshots.fetch_sub(1, Ordering::Relaxed);
+        shared
+            .outgoing_snapshot_count
+            .fetch_sub(1, Ordering::Relaxed);
         reporter.report(Err(SnapshotError::Busy));
         return;
     }
 
     let task_shared = Arc::clone(shared);
     shared.runtime.spawn(async move {
-        let outcome = transfer(&task_shared, to, source).await;
+        let outcome = transfer_snapshot(&task_shared, to, source).await;
         task_shared
-            .pending_snapshots
+            .outgoing_snapshot_count
             .fetch_sub(1, Ordering::Relaxed);
         if let Err(error) = &outcome {
-            tracing::info!(group, %error, "a snapshot was not installed");
+            tracing::info!(group = group.get(), %error, "a snapshot was not installed");
         }
         reporter.report(outcome);
     });
 }
 
 /// Waits for a transfer permit, opens a stream to the peer, and sends the snapshot on it.
-async fn transfer(shared: &Shared, to: NodeId, source: Source) -> Result<(), SnapshotError> {
+async fn transfer_snapshot(
+    shared: &TransportState,
+    to: NodeId,
+    source: SnapshotContent,
+) -> Result<(), SnapshotError> {
     let Ok(_permit) = shared.outgoing_snapshot_permits.acquire().await else {
         return Err(SnapshotError::ShutDown);
     };
@@ -119,27 +133,40 @@ async fn transfer(shared: &Shared, to: NodeId, source: Source) -> Result<(), Sna
     let stream = match outcome {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return Err(explain_handshake_error(peer_name, error)),
-        Err(_elapsed) => return Err(broken_stream(peer_name, "the handshake took too long")),
+        Err(_elapsed) => {
+            return Err(broken_stream_error(
+                peer_name,
+                "the handshake took too long",
+            ));
+        }
     };
 
-    let stall_timeout = Duration::from_millis(shared.options.snapshot_stall_ms);
+    let stall_timeout = Duration::from_millis(shared.options.snapshot_stall_timeout_ms);
     send_until_installed(stream, source, peer_name, stall_timeout).await
 }
 
 /// Connects to the peer, opens a snapshot stream and performs the handshake on it.
-async fn open_stream(shared: &Shared, link: &PeerLink) -> Result<SnapshotStream, HandshakeError> {
+async fn open_stream(
+    shared: &TransportState,
+    link: &PeerLink,
+) -> Result<SnapshotStream, HandshakeError> {
     let mut client = shared.connect(link.endpoint()?).await?;
 
     let peer = &link.peer;
-    let caller = Caller::for_node(&shared.identity, Purpose::Snapshot, &peer.name, peer.node);
+    let caller = Caller::for_node(
+        &shared.identity,
+        StreamPurpose::Snapshot,
+        &peer.name,
+        peer.node,
+    );
     let (requests_tx, requests_rx) = mpsc::channel::<wire::SnapshotRequest>(STREAM_BUFFER_LEN);
     // Cannot fail or wait, because the channel is new.
-    let _ = requests_tx.send(handshake::first_message(&caller)).await;
+    let _ = requests_tx.send(handshake::hello_request(&caller)).await;
     let requests = ReceiverStream::new(requests_rx);
     let mut responses = client.snapshot(requests).await?.into_inner();
 
-    let admit = |callee: &Authenticated| shared.check_callee(callee);
-    handshake::call(caller, &requests_tx, &mut responses, admit).await?;
+    let admit = |callee: &AuthenticatedPeer| shared.check_callee_in_cluster(callee);
+    handshake::run_as_caller(caller, &requests_tx, &mut responses, admit).await?;
     Ok(SnapshotStream {
         requests_tx,
         responses,
@@ -150,7 +177,7 @@ async fn open_stream(shared: &Shared, link: &PeerLink) -> Result<SnapshotStream,
 /// waits until the peer has installed the snapshot or the transfer fails.
 async fn send_until_installed(
     stream: SnapshotStream,
-    source: Source,
+    source: SnapshotContent,
     peer_name: &str,
     stall_timeout: Duration,
 ) -> Result<(), SnapshotError> {
@@ -176,10 +203,10 @@ async fn send_until_installed(
                 Err(_) => return Err(SnapshotError::Source("it panicked".into())),
             },
             response = responses.message() => match parse_response(peer_name, response)? {
-                Reply::Installed => return Ok(()),
-                Reply::Wanted(wanted) => {
+                ReceiverReply::Installed => return Ok(()),
+                ReceiverReply::BodiesRequested(wanted) => {
                     if wanted_tx.try_send(wanted).is_err() {
-                        return Err(broken_stream(peer_name, "it asked for bodies out of turn"));
+                        return Err(broken_stream_error(peer_name, "it asked for bodies out of turn"));
                     }
                 }
             },
@@ -194,24 +221,26 @@ async fn send_until_installed(
 }
 
 /// What the receiver of a snapshot may say after the handshake.
-enum Reply {
+enum ReceiverReply {
     /// The receiver has installed the snapshot.
     Installed,
     /// The receiver asks for these message bodies, which the snapshot's entries refer to and which
     /// it lacks.
-    Wanted(wire::WantedBodies),
+    BodiesRequested(wire::WantedBodies),
 }
 
-/// Interprets what was read from the response stream. Anything but a [`Reply`] fails the transfer.
+/// Interprets what was read from the response stream. Anything but a [`ReceiverReply`] fails the
+/// transfer.
 fn parse_response(
     peer_name: &str,
     response: Result<Option<wire::SnapshotResponse>, Status>,
-) -> Result<Reply, SnapshotError> {
-    let response = response.map_err(|status| explain_failure(peer_name, status.into()))?;
+) -> Result<ReceiverReply, SnapshotError> {
+    let response =
+        response.map_err(|status| rpc_failure_to_snapshot_error(peer_name, status.into()))?;
     match response.and_then(|response| response.kind) {
-        Some(snapshot_response::Kind::Installed(true)) => Ok(Reply::Installed),
-        Some(snapshot_response::Kind::Wanted(wanted)) => Ok(Reply::Wanted(wanted)),
-        _ => Err(broken_stream(
+        Some(snapshot_response::Kind::Installed(true)) => Ok(ReceiverReply::Installed),
+        Some(snapshot_response::Kind::Wanted(wanted)) => Ok(ReceiverReply::BodiesRequested(wanted)),
+        _ => Err(broken_stream_error(
             peer_name,
             "it ended before the snapshot was installed",
         )),
@@ -221,16 +250,18 @@ fn parse_response(
 /// Turns a failed handshake with the named peer into the transfer's error.
 fn explain_handshake_error(peer_name: &str, error: HandshakeError) -> SnapshotError {
     let reason = match error {
-        HandshakeError::Failed(failure) => return explain_failure(peer_name, failure),
+        HandshakeError::Failed(failure) => {
+            return rpc_failure_to_snapshot_error(peer_name, failure);
+        }
         HandshakeError::Refused(refusal) => format!("it was refused itself: {refusal}"),
-        HandshakeError::Forgotten(reason) => reason,
-        HandshakeError::Stopped { .. } => "it is stopped".to_owned(),
+        HandshakeError::RemovedFromCluster(reason) => reason,
+        HandshakeError::CalleeStopped { .. } => "it is stopped".to_owned(),
     };
     SnapshotError::Refused(peer_name.to_owned(), reason)
 }
 
 /// Turns a failed gRPC call to the named peer into the transfer's error, by its status code.
-fn explain_failure(peer_name: &str, failure: RpcFailure) -> SnapshotError {
+fn rpc_failure_to_snapshot_error(peer_name: &str, failure: RpcFailure) -> SnapshotError {
     match failure.code {
         Some(Code::ResourceExhausted) => SnapshotError::Busy,
         Some(Code::PermissionDenied | Code::FailedPrecondition | Code::InvalidArgument) => {
@@ -240,7 +271,7 @@ fn explain_failure(peer_name: &str, failure: RpcFailure) -> SnapshotError {
     }
 }
 
-fn broken_stream(peer_name: &str, reason: &str) -> SnapshotError {
+fn broken_stream_error(peer_name: &str, reason: &str) -> SnapshotError {
     SnapshotError::Broken(peer_name.to_owned(), reason.to_owned())
 }
 
@@ -264,7 +295,7 @@ impl StreamWriter {
     /// error.
     fn write_snapshot(
         &self,
-        source: Source,
+        source: SnapshotContent,
         mut wanted_rx: mpsc::Receiver<wire::WantedBodies>,
     ) -> Result<(), SnapshotError> {
         if source.header.message.len() > FRAGMENT_LEN_MAX {

@@ -66,23 +66,28 @@ fn a_broken_peer_link_reports_losses_and_preserves_order() {
     let at2 = free();
     let proxy = Proxy::start(at2);
     let (h1, r1) = start(
-        identity(1, 1, "s"),
+        identity(NodeId(1), 1, "s"),
         at1,
-        vec![peer(2, proxy.address)],
+        vec![peer(NodeId(2), proxy.address)],
         patient(),
     );
-    let (_h2, r2) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], patient());
-    r1.wait_for(&Seen::Writable(2));
+    let (_h2, r2) = start(
+        identity(NodeId(2), 1, "s"),
+        at2,
+        vec![peer(NodeId(1), at1)],
+        patient(),
+    );
+    r1.wait_for(&Seen::Writable(NodeId(2)));
     let mut to = 0;
     for _ in 0..10 {
         for _ in 0..500 {
             let next = Envelope {
-                port: Port::QUEUE,
+                port: MailboxKind::QUEUE,
                 to,
                 payload: Bytes::from(vec![0; 20_000]),
             };
             h1.transport()
-                .send(2, next)
+                .send(NodeId(2), next)
                 .expect("the peer link is open and has room");
             to += 1;
         }
@@ -96,23 +101,23 @@ fn a_broken_peer_link_reports_losses_and_preserves_order() {
             let since = &seen[before..];
             let reset = since
                 .iter()
-                .position(|seen| *seen == Seen::Reset(2))
+                .position(|seen| *seen == Seen::Reset(NodeId(2)))
                 .unwrap_or(since.len());
-            since[reset..].contains(&Seen::Writable(2))
+            since[reset..].contains(&Seen::Writable(NodeId(2)))
         });
     }
     // An envelope that `send` accepts after the last peer link reset must be delivered.
     let last = Envelope {
-        port: Port::QUEUE,
+        port: MailboxKind::QUEUE,
         to,
         payload: Bytes::new(),
     };
-    h1.transport().send(2, last.clone()).expect("room");
-    let seen = r2.wait_for(&Seen::Envelope(1, last));
+    h1.transport().send(NodeId(2), last.clone()).expect("room");
+    let seen = r2.wait_for(&Seen::Envelope(NodeId(1), last));
     let arrived: Vec<u64> = seen
         .iter()
         .filter_map(|seen| {
-            if let Seen::Envelope(1, envelope) = seen {
+            if let Seen::Envelope(NodeId(1), envelope) = seen {
                 Some(envelope.to)
             } else {
                 None
@@ -132,15 +137,18 @@ fn a_broken_peer_link_reports_losses_and_preserves_order() {
             .filter(|seen| **seen == Seen::Reset(node))
             .count()
     };
-    let told = resets(&r1.seen.lock().expect("no panic"), 2);
+    let told = resets(&r1.seen.lock().expect("no panic"), NodeId(2));
     assert!(gaps > 0 && gaps <= told, "{gaps} gaps, {told} resets");
-    assert!(told >= 10 && resets(&seen, 1) >= 10, "{told} resets");
+    assert!(
+        told >= 10 && resets(&seen, NodeId(1)) >= 10,
+        "{told} resets"
+    );
     eprintln!(
         "{} of {to} lost in {gaps} gaps",
         to + 1 - arrived.len() as u64
     );
     assert_eq!(
-        h1.transport().peers(),
-        [(2, PeerState::Up { incarnation: 1 })]
+        h1.transport().peer_states(),
+        [(NodeId(2), PeerState::Up { incarnation: 1 })]
     );
 }

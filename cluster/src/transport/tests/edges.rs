@@ -16,8 +16,8 @@ fn runtime() -> tokio::runtime::Runtime {
 /// Checks two nodes of which at least one refuses the other: both report the reason, and nothing is
 /// delivered.
 fn check_refused(
-    first: Identity,
-    second: Identity,
+    first: NodeIdentity,
+    second: NodeIdentity,
     known: (Peer, Peer),
     at: (SocketAddr, SocketAddr),
     text: [&str; 2],
@@ -35,7 +35,7 @@ fn check_refused(
     wait_refusal(&h1, text[0]);
     wait_refusal(&h2, text[1]);
     for (handle, recorder) in [(h1, r1), (h2, r2)] {
-        assert_eq!(handle.transport().peers(), []);
+        assert_eq!(handle.transport().peer_states(), []);
         handle.shutdown();
         assert_eq!(*recorder.seen.lock().expect("no panic"), []);
     }
@@ -46,9 +46,9 @@ fn a_wrong_secret_is_refused_at_both_ends() {
     let at1 = free();
     let at2 = free();
     check_refused(
-        identity(1, 1, "s"),
-        identity(2, 1, "other"),
-        (peer(2, at2), peer(1, at1)),
+        identity(NodeId(1), 1, "s"),
+        identity(NodeId(2), 1, "other"),
+        (peer(NodeId(2), at2), peer(NodeId(1), at1)),
         (at1, at2),
         [
             "node \"n1\" refuses a peer: \"n2\" has another",
@@ -58,9 +58,9 @@ fn a_wrong_secret_is_refused_at_both_ends() {
     let at1 = free();
     let at2 = free();
     check_refused(
-        identity(1, 1, "s"),
-        identity(2, 1, "other"),
-        (peer(2, at2), peer(1, at1)),
+        identity(NodeId(1), 1, "s"),
+        identity(NodeId(2), 1, "other"),
+        (peer(NodeId(2), at2), peer(NodeId(1), at1)),
         (at1, at2),
         [
             "node \"n1\" was refused by \"n2\"",
@@ -73,14 +73,14 @@ fn a_wrong_secret_is_refused_at_both_ends() {
 fn a_foreign_cluster_is_refused() {
     let at1 = free();
     let at2 = free();
-    let foreign = Identity {
+    let foreign = NodeIdentity {
         cluster: "warren".to_owned(),
-        ..identity(2, 1, "s")
+        ..identity(NodeId(2), 1, "s")
     };
     check_refused(
-        identity(1, 1, "s"),
+        identity(NodeId(1), 1, "s"),
         foreign,
-        (peer(2, at2), peer(1, at1)),
+        (peer(NodeId(2), at2), peer(NodeId(1), at1)),
         (at1, at2),
         [
             "belongs to the cluster \"warren\", not \"burrow\"",
@@ -94,9 +94,9 @@ fn an_unknown_node_is_refused() {
     let at1 = free();
     let at2 = free();
     check_refused(
-        identity(1, 1, "s"),
-        identity(3, 1, "s"),
-        (peer(2, at2), peer(1, at1)),
+        identity(NodeId(1), 1, "s"),
+        identity(NodeId(3), 1, "s"),
+        (peer(NodeId(2), at2), peer(NodeId(1), at1)),
         (at1, at2),
         [
             "\"n3\" (id 3) is not part of the cluster: a new node has to join it",
@@ -109,16 +109,21 @@ fn an_unknown_node_is_refused() {
 fn another_node_with_this_nodes_id_is_refused() {
     let at1 = free();
     let at2 = free();
-    let double = Identity {
+    let double = NodeIdentity {
         name: "n7".to_owned(),
-        ..identity(1, 1, "s")
+        ..identity(NodeId(1), 1, "s")
     };
-    let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
+    let (h1, r1) = start(
+        identity(NodeId(1), 1, "s"),
+        at1,
+        vec![peer(NodeId(2), at2)],
+        patient(),
+    );
     let (h2, r2) = start(
         double,
         at2,
         vec![Peer {
-            node: 9,
+            node: NodeId(9),
             name: "n1".to_owned(),
             address: at1.to_string(),
         }],
@@ -137,7 +142,7 @@ fn another_node_with_this_nodes_id_is_refused() {
 
 #[test]
 fn configurations_that_cannot_work_are_refused() {
-    let check = |identity: Identity, listen: SocketAddr, peers: Vec<Peer>, text: &str| {
+    let check = |identity: NodeIdentity, listen: SocketAddr, peers: Vec<Peer>, text: &str| {
         let inbox = Arc::new(RecorderInbox(Arc::default()));
         let error = GrpcTransport::start(
             identity,
@@ -155,66 +160,66 @@ fn configurations_that_cannot_work_are_refused() {
     let at = free();
     let any = || SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     check(
-        identity(1, 1, ""),
+        identity(NodeId(1), 1, ""),
         any(),
         Vec::new(),
         "the cluster secret is empty",
     );
     check(
-        identity(0, 1, "s"),
+        identity(NodeId::NONE, 1, "s"),
         any(),
         Vec::new(),
         "node \"n0\" has the id 0",
     );
     check(
-        identity(1, 1, "s"),
+        identity(NodeId(1), 1, "s"),
         any(),
-        vec![peer(1, at)],
+        vec![peer(NodeId(1), at)],
         "nodes \"n1\" and \"n1\" share an id or a name",
     );
     let same_id = Peer {
         name: "n3".to_owned(),
-        ..peer(2, at)
+        ..peer(NodeId(2), at)
     };
     check(
-        identity(1, 1, "s"),
+        identity(NodeId(1), 1, "s"),
         any(),
-        vec![peer(2, at), same_id],
+        vec![peer(NodeId(2), at), same_id],
         "nodes \"n2\" and \"n3\" share an id or a name",
     );
     for address in ["nowhere", ":5", "host:", "host:99999", "a b:5"] {
         let bad = Peer {
             address: address.to_owned(),
-            ..peer(2, at)
+            ..peer(NodeId(2), at)
         };
         let text = format!("the address of node \"n2\" is not host:port: {address:?}");
-        check(identity(1, 1, "s"), any(), vec![bad], &text);
+        check(identity(NodeId(1), 1, "s"), any(), vec![bad], &text);
     }
     let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
     let at = taken.local_addr().expect("bound");
     let text =
         format!("cannot listen for other nodes on {at}: Address already in use (os error 98)");
-    check(identity(1, 1, "s"), at, Vec::new(), &text);
+    check(identity(NodeId(1), 1, "s"), at, Vec::new(), &text);
 }
 
 #[test]
 fn the_secret_is_not_shown() {
-    assert!(!format!("{:?}", identity(1, 1, "hunter2")).contains("hunter2"));
+    assert!(!format!("{:?}", identity(NodeId(1), 1, "hunter2")).contains("hunter2"));
     assert_eq!(format!("{:?}", Secret::new("hunter2")), "Secret");
 }
 
 #[test]
 fn envelopes_without_a_handshake_are_not_delivered() {
     let (h1, r1) = start(
-        identity(1, 1, "s"),
+        identity(NodeId(1), 1, "s"),
         free(),
-        vec![peer(2, free())],
+        vec![peer(NodeId(2), free())],
         patient(),
     );
     let address = h1.address().to_string();
     let status = runtime().block_on(async {
-        let endpoint = grpc::endpoint(&address).expect("an address");
-        let mut client = grpc::client(endpoint.connect().await.expect("connected"));
+        let endpoint = grpc::build_endpoint(&address).expect("an address");
+        let mut client = grpc::build_client(endpoint.connect().await.expect("connected"));
         let batch = wire::Envelopes {
             envelopes: vec![wire::Envelope {
                 port: 1,
@@ -240,10 +245,10 @@ fn envelopes_without_a_handshake_are_not_delivered() {
 #[test]
 fn a_stranger_is_cut_off_when_it_sends_much_or_waits_long() {
     let options = Options {
-        handshake_ms: 300,
+        handshake_timeout_ms: 300,
         ..patient()
     };
-    let (h1, _) = start(identity(1, 1, "s"), free(), Vec::new(), options);
+    let (h1, _) = start(identity(NodeId(1), 1, "s"), free(), Vec::new(), options);
     // A client that sends nothing.
     let mut idle = TcpStream::connect(h1.address()).expect("connected");
     idle.set_read_timeout(Some(DEADLINE)).expect("set");
@@ -269,17 +274,27 @@ fn a_stopped_nodes_process_tells_peers_and_answers_operators() {
     let at2 = free();
     let at3 = free();
     let stopped = Options {
-        is_stopped: true,
+        is_node_stopped: true,
         ..patient()
     };
     // A stopped node's process listens at the address that n1 has for n2, so connections are not
     // refused. Only that process's answer in the handshake tells n1 that n2's incarnation has
     // ended.
-    let (h3, _) = start(identity(2, 1, "s"), at3, Vec::new(), stopped);
-    let (_h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at3)], patient());
-    let (_h2, _) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], patient());
-    r1.wait_for(&up(2, 1));
-    r1.wait_for(&dead(2, 1));
+    let (h3, _) = start(identity(NodeId(2), 1, "s"), at3, Vec::new(), stopped);
+    let (_h1, r1) = start(
+        identity(NodeId(1), 1, "s"),
+        at1,
+        vec![peer(NodeId(2), at3)],
+        patient(),
+    );
+    let (_h2, _) = start(
+        identity(NodeId(2), 1, "s"),
+        at2,
+        vec![peer(NodeId(1), at1)],
+        patient(),
+    );
+    r1.wait_for(&up(NodeId(2), 1));
+    r1.wait_for(&dead(NodeId(2), 1));
     let address = h3.address().to_string();
     let rows = runtime().block_on(async {
         let rows = admin_call(
@@ -297,7 +312,7 @@ fn a_stopped_nodes_process_tells_peers_and_answers_operators() {
 
 #[test]
 fn an_operators_call_is_answered() {
-    let (h1, _) = start(identity(1, 1, "s"), free(), Vec::new(), patient());
+    let (h1, _) = start(identity(NodeId(1), 1, "s"), free(), Vec::new(), patient());
     let address = h1.address().to_string();
     let call = |secret: &'static str, call: &str| {
         let call = call.to_owned();
@@ -341,17 +356,21 @@ fn a_node_that_learns_its_cluster_ends_its_peer_link_to_another_cluster() {
     };
     let at1 = free();
     let at2 = free();
-    let empty = identity(1, 1, "s");
-    let foreign = identity(2, 1, "s");
+    let empty = identity(NodeId(1), 1, "s");
+    let foreign = identity(NodeId(2), 1, "s");
     let membership = empty.membership.clone();
     foreign.membership.set(view("theirs"));
-    let (h1, r1) = start(empty, at1, vec![peer(2, at2)], patient());
-    let (h2, r2) = start(foreign, at2, vec![peer(1, at1)], patient());
-    r1.wait_for(&Seen::Writable(2));
-    r2.wait_for(&Seen::Writable(1));
+    let (h1, r1) = start(empty, at1, vec![peer(NodeId(2), at2)], patient());
+    let (h2, r2) = start(foreign, at2, vec![peer(NodeId(1), at1)], patient());
+    r1.wait_for(&Seen::Writable(NodeId(2)));
+    r2.wait_for(&Seen::Writable(NodeId(1)));
     membership.set(view("ours"));
-    h1.transport().send(2, envelope(1, 10)).expect("room");
-    h2.transport().send(1, envelope(2, 10)).expect("room");
+    h1.transport()
+        .send(NodeId(2), envelope(1, 10))
+        .expect("room");
+    h2.transport()
+        .send(NodeId(1), envelope(2, 10))
+        .expect("room");
     for recorder in [r1, r2] {
         recorder.wait("the end of both streams", |seen| {
             seen.iter()

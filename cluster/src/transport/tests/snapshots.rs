@@ -21,7 +21,7 @@ impl RecorderSink {
 }
 
 impl SnapshotSink for RecorderSink {
-    fn state(&mut self, chunk: Bytes) -> Result<(), BoxError> {
+    fn receive_state_chunk(&mut self, chunk: Bytes) -> Result<(), BoxError> {
         if chunk.len() == self.recorder.poison_len {
             return Err("the disk is full".into());
         }
@@ -30,7 +30,7 @@ impl SnapshotSink for RecorderSink {
         Ok(())
     }
 
-    fn entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError> {
+    fn receive_entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError> {
         self.recorder.note(Seen::SinkEvent(SinkEvent::Entries(
             entries.iter().map(|entry| entry.index).collect(),
         )));
@@ -38,7 +38,7 @@ impl SnapshotSink for RecorderSink {
         Ok(())
     }
 
-    fn wanted(&mut self) -> Vec<BodyPosition> {
+    fn next_missing_bodies(&mut self) -> Vec<BodyPosition> {
         Vec::from_iter(self.lacking.last().map(|&index| BodyPosition {
             index,
             offset: 0,
@@ -46,8 +46,8 @@ impl SnapshotSink for RecorderSink {
         }))
     }
 
-    fn bodies(&mut self, bodies: Vec<Bytes>) -> Result<(), BoxError> {
-        assert!(bodies == read_bodies(&self.wanted())?);
+    fn receive_bodies(&mut self, bodies: Vec<Bytes>) -> Result<(), BoxError> {
+        assert!(bodies == read_bodies(&self.next_missing_bodies())?);
         self.lacking.pop();
         Ok(())
     }
@@ -91,7 +91,7 @@ fn read_bodies(wanted: &[BodyPosition]) -> Result<Vec<Bytes>, BoxError> {
 }
 
 fn send(
-    handle: &Handle,
+    handle: &TransportHandle,
     to: NodeId,
     message: &'static str,
     parts: Parts,
@@ -100,18 +100,18 @@ fn send(
 }
 
 fn send_lazily(
-    handle: &Handle,
+    handle: &TransportHandle,
     to: NodeId,
     message: &'static str,
     parts: impl Iterator<Item = Result<SnapshotPart, BoxError>> + Send + 'static,
 ) -> Result<(), SnapshotError> {
     let (done_tx, done_rx) = mpsc::channel();
     let snapshot = OutgoingSnapshot {
-        group: 42,
+        group: GroupId(42),
         message: Bytes::from_static(message.as_bytes()),
-        chunks: Box::new(parts),
-        bodies: Box::new(read_bodies),
-        done: Box::new(move |outcome| done_tx.send(outcome).expect("the test waits")),
+        parts: Box::new(parts),
+        read_bodies: Box::new(read_bodies),
+        on_finished: Box::new(move |outcome| done_tx.send(outcome).expect("the test waits")),
     };
     handle.transport().send_snapshot(to, snapshot);
     done_rx.recv_timeout(DEADLINE).expect("an outcome")
@@ -139,9 +139,9 @@ fn a_snapshot_arrives_part_by_part() {
         entries(&[4, 8]),
         entries(&[15]),
     ];
-    send(&h1, 2, "news", parts).expect("installed");
+    send(&h1, NodeId(2), "news", parts).expect("installed");
     let due = [
-        SinkEvent::Begun(1, 42),
+        SinkEvent::Begun(NodeId(1), GroupId(42)),
         SinkEvent::State(100),
         SinkEvent::State(0),
         SinkEvent::State((5 << 20) + 3),
@@ -163,13 +163,13 @@ fn a_source_that_fails_aborts() {
         Err("lost an entry".into())
     });
     let parts = [state(100)].into_iter().chain(failure).chain([state(1)]);
-    let error = send_lazily(&h1, 2, "news", parts).expect_err("aborted");
+    let error = send_lazily(&h1, NodeId(2), "news", parts).expect_err("aborted");
     assert_eq!(error.to_string(), "its source failed: lost an entry");
     r2.wait_for(&Seen::SinkEvent(SinkEvent::Aborted));
     assert_eq!(
         sunk(&r2),
         [
-            SinkEvent::Begun(1, 42),
+            SinkEvent::Begun(NodeId(1), GroupId(42)),
             SinkEvent::State(100),
             SinkEvent::Aborted
         ]
@@ -182,7 +182,7 @@ fn a_sink_that_fails_aborts_and_says_why() {
     let parts = std::iter::once(state(13))
         .chain((0..100).map(|_| state(1 << 20)))
         .collect();
-    let error = send(&h1, 2, "news", parts).expect_err("aborted");
+    let error = send(&h1, NodeId(2), "news", parts).expect_err("aborted");
     assert_eq!(error.to_string(), "node n2 refused it: the disk is full");
     r2.wait_for(&Seen::SinkEvent(SinkEvent::Aborted));
 }
@@ -190,7 +190,7 @@ fn a_sink_that_fails_aborts_and_says_why() {
 #[test]
 fn an_unwanted_snapshot_is_refused() {
     let [(h1, ..), (_h2, r2, _)] = pair(patient());
-    let error = send(&h1, 2, "unwanted", vec![state(100)]).expect_err("refused");
+    let error = send(&h1, NodeId(2), "unwanted", vec![state(100)]).expect_err("refused");
     assert_eq!(error.to_string(), "node n2 refused it: not wanted here");
     assert_eq!(sunk(&r2), []);
 }
@@ -198,17 +198,17 @@ fn an_unwanted_snapshot_is_refused() {
 #[test]
 fn a_snapshot_to_an_unknown_or_absent_peer_fails() {
     let (h1, _) = start(
-        identity(1, 1, "s"),
+        identity(NodeId(1), 1, "s"),
         free(),
-        vec![peer(2, free())],
+        vec![peer(NodeId(2), free())],
         patient(),
     );
     assert!(matches!(
-        send(&h1, 3, "news", Vec::new()),
+        send(&h1, NodeId(3), "news", Vec::new()),
         Err(SnapshotError::NoPeer)
     ));
     assert!(matches!(
-        send(&h1, 2, "news", Vec::new()),
+        send(&h1, NodeId(2), "news", Vec::new()),
         Err(SnapshotError::Broken(..))
     ));
 }
@@ -217,10 +217,20 @@ fn a_snapshot_to_an_unknown_or_absent_peer_fails() {
 fn a_snapshot_without_the_secret_is_refused() {
     let at1 = free();
     let at2 = free();
-    let (h1, _) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
-    let (_h2, r2) = start(identity(2, 1, "other"), at2, vec![peer(1, at1)], patient());
+    let (h1, _) = start(
+        identity(NodeId(1), 1, "s"),
+        at1,
+        vec![peer(NodeId(2), at2)],
+        patient(),
+    );
+    let (_h2, r2) = start(
+        identity(NodeId(2), 1, "other"),
+        at2,
+        vec![peer(NodeId(1), at1)],
+        patient(),
+    );
     assert!(matches!(
-        send(&h1, 2, "news", vec![state(1)]),
+        send(&h1, NodeId(2), "news", vec![state(1)]),
         Err(SnapshotError::Refused(..))
     ));
     assert_eq!(sunk(&r2), []);
@@ -231,13 +241,13 @@ fn a_receiver_that_goes_away_breaks_the_snapshot() {
     let [(h1, ..), (h2, r2, _)] = pair(patient());
     let (done_tx, done_rx) = mpsc::channel();
     let snapshot = OutgoingSnapshot {
-        group: 42,
+        group: GroupId(42),
         message: Bytes::new(),
-        chunks: Box::new(std::iter::repeat_with(|| state(1 << 20))),
-        bodies: Box::new(read_bodies),
-        done: Box::new(move |outcome| done_tx.send(outcome).expect("the test waits")),
+        parts: Box::new(std::iter::repeat_with(|| state(1 << 20))),
+        read_bodies: Box::new(read_bodies),
+        on_finished: Box::new(move |outcome| done_tx.send(outcome).expect("the test waits")),
     };
-    h1.transport().send_snapshot(2, snapshot);
+    h1.transport().send_snapshot(NodeId(2), snapshot);
     r2.wait_for(&Seen::SinkEvent(SinkEvent::State(1 << 20)));
     h2.shutdown();
     assert!(matches!(
@@ -250,7 +260,7 @@ fn a_receiver_that_goes_away_breaks_the_snapshot() {
 #[test]
 fn a_shutdown_aborts_running_and_queued_transfers() {
     let options = Options {
-        snapshots_max: 1,
+        concurrent_snapshots_max: 1,
         snapshots_waiting_max: 1,
         ..patient()
     };
@@ -261,17 +271,20 @@ fn a_shutdown_aborts_running_and_queued_transfers() {
         OutgoingSnapshot {
             group,
             message: Bytes::new(),
-            chunks: Box::new(std::iter::repeat_with(|| state(1 << 20))),
-            bodies: Box::new(read_bodies),
-            done: Box::new(move |outcome| done_tx.send((group, outcome)).expect("the test waits")),
+            parts: Box::new(std::iter::repeat_with(|| state(1 << 20))),
+            read_bodies: Box::new(read_bodies),
+            on_finished: Box::new(move |outcome| {
+                done_tx.send((group, outcome)).expect("the test waits")
+            }),
         }
     };
     for group in 1..=3 {
-        h1.transport().send_snapshot(2, endless(group));
+        h1.transport()
+            .send_snapshot(NodeId(2), endless(GroupId(group)));
     }
     let outcome = done_rx.recv_timeout(DEADLINE).expect("an outcome");
     assert!(
-        matches!(outcome, (3, Err(SnapshotError::Busy))),
+        matches!(outcome, (GroupId(3), Err(SnapshotError::Busy))),
         "{outcome:?}"
     );
     r2.wait_for(&Seen::SinkEvent(SinkEvent::State(1 << 20)));

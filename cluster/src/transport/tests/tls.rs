@@ -5,7 +5,7 @@ use crate::tls::tests::Authority;
 use crate::tls::{Credentials, Settings};
 
 fn secured(files: Settings) -> Options {
-    let credentials = Credentials::read(files).expect("they fit");
+    let credentials = Credentials::load_for_listener(files).expect("they fit");
     Options {
         tls: Some(credentials),
         ..patient()
@@ -25,7 +25,9 @@ fn envelopes_pass_between_nodes_of_one_authority() {
     let [(h1, _, at1), (_h2, r2, _)] = pair(secured(authority.issue("n")));
     let sent: Vec<Envelope> = (0..20).map(|to| envelope(to, 100_000)).collect();
     for envelope in &sent {
-        h1.transport().send(2, envelope.clone()).expect("room");
+        h1.transport()
+            .send(NodeId(2), envelope.clone())
+            .expect("room");
     }
     let seen = r2.wait("all envelopes", |seen| {
         seen.iter()
@@ -36,7 +38,7 @@ fn envelopes_pass_between_nodes_of_one_authority() {
     let arrived: Vec<Envelope> = seen
         .into_iter()
         .filter_map(|seen| match seen {
-            Seen::Envelope(1, envelope) => Some(envelope),
+            Seen::Envelope(NodeId(1), envelope) => Some(envelope),
             _ => None,
         })
         .collect();
@@ -53,10 +55,10 @@ fn envelopes_pass_between_nodes_of_one_authority() {
                 .await
         })
     };
-    let tls = Credentials::read(authority.issue("tool")).expect("they fit");
+    let tls = Credentials::load_for_listener(authority.issue("tool")).expect("they fit");
     assert_eq!(call(Some(tls)).expect("an answer").len(), 1_000);
     let stranger = Authority::new("links-stranger");
-    let tls = Credentials::read(stranger.issue("tool")).expect("they fit");
+    let tls = Credentials::load_for_listener(stranger.issue("tool")).expect("they fit");
     assert_eq!(
         call(Some(tls))
             .expect_err("no authority that it knows")
@@ -70,11 +72,21 @@ fn envelopes_pass_between_nodes_of_one_authority() {
 fn check_apart(first: Options, second: Options, text: &str) {
     let at1 = free();
     let at2 = free();
-    let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], first);
-    let (h2, r2) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], second);
+    let (h1, r1) = start(
+        identity(NodeId(1), 1, "s"),
+        at1,
+        vec![peer(NodeId(2), at2)],
+        first,
+    );
+    let (h2, r2) = start(
+        identity(NodeId(2), 1, "s"),
+        at2,
+        vec![peer(NodeId(1), at1)],
+        second,
+    );
     wait_refusal(&h1, text);
     for (handle, recorder) in [(h1, r1), (h2, r2)] {
-        assert_eq!(handle.transport().peers(), []);
+        assert_eq!(handle.transport().peer_states(), []);
         handle.shutdown();
         assert_eq!(*recorder.seen.lock().expect("no panic"), []);
     }
@@ -132,19 +144,26 @@ fn certificates_are_rotated_by_restart_or_reload() {
     let credentials = options.tls.clone().expect("given");
     let at1 = free();
     let at2 = free();
-    let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], options);
+    let (h1, r1) = start(
+        identity(NodeId(1), 1, "s"),
+        at1,
+        vec![peer(NodeId(2), at2)],
+        options,
+    );
     let (h2, r2) = start(
-        identity(2, 1, "s"),
+        identity(NodeId(2), 1, "s"),
         at2,
-        vec![peer(1, at1)],
+        vec![peer(NodeId(1), at1)],
         secured(authority.issue("n2")),
     );
-    r2.wait_for(&up(1, 1));
-    r1.wait_for(&Seen::Writable(2));
+    r2.wait_for(&up(NodeId(1), 1));
+    r1.wait_for(&Seen::Writable(NodeId(2)));
     authority.issue("n1");
-    assert!(credentials.reload().expect("they fit"));
-    h1.transport().send(2, envelope(7, 10)).expect("room");
-    r2.wait_for(&Seen::Envelope(1, envelope(7, 10)));
+    assert!(credentials.reload_if_changed().expect("they fit"));
+    h1.transport()
+        .send(NodeId(2), envelope(7, 10))
+        .expect("room");
+    r2.wait_for(&Seen::Envelope(NodeId(1), envelope(7, 10)));
     let resets = |recorder: &Recorder| {
         let seen = recorder.seen.lock().expect("no panic");
         seen.iter()
@@ -155,11 +174,11 @@ fn certificates_are_rotated_by_restart_or_reload() {
 
     h2.shutdown();
     let (_h2, r2) = start(
-        identity(2, 2, "s"),
+        identity(NodeId(2), 2, "s"),
         at2,
-        vec![peer(1, at1)],
+        vec![peer(NodeId(1), at1)],
         secured(authority.issue("n2")),
     );
-    r2.wait_for(&up(1, 1));
-    r1.wait_for(&up(2, 2));
+    r2.wait_for(&up(NodeId(1), 1));
+    r1.wait_for(&up(NodeId(2), 2));
 }

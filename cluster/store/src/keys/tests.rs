@@ -14,11 +14,11 @@ fn entry_keys_sort_as_their_numbers_do() {
     ];
     let keys: Vec<EntryKey> = numbers
         .iter()
-        .map(|&(group, generation, index)| entry(group, generation, index))
+        .map(|&(group, generation, index)| entry_key(GroupId(group), generation, index))
         .collect();
     assert!(keys.is_sorted());
     for (key, (_, _, index)) in keys.iter().zip(numbers) {
-        assert_eq!(entry_index(key), Some(index));
+        assert_eq!(index_in_entry_key(key), Some(index));
     }
 }
 
@@ -34,45 +34,57 @@ fn key_ranges_contain_exactly_their_group_or_generation() {
     for (group, generation) in cases {
         let within =
             |bounds: &Range<Vec<u8>>, key: &[u8]| *bounds.start <= *key && *key < *bounds.end;
-        let entries = generation_entries(group, generation);
-        let whole = group_entries(group);
+        let entries = generation_entry_keys(GroupId(group), generation);
+        let whole = group_entry_keys(GroupId(group));
         for index in [0, 1, u64::MAX] {
-            let key = entry(group, generation, index);
+            let key = entry_key(GroupId(group), generation, index);
             assert!(
                 within(&entries, &key) && within(&whole, &key),
                 "{group} {generation} {index}"
             );
         }
         if let Some(next) = generation.checked_add(1) {
-            assert!(!within(&entries, &entry(group, next, 0)));
-            assert!(within(&whole, &entry(group, next, 0)));
+            assert!(!within(&entries, &entry_key(GroupId(group), next, 0)));
+            assert!(within(&whole, &entry_key(GroupId(group), next, 0)));
         }
         if let Some(next) = group.checked_add(1) {
-            assert!(!within(&whole, &entry(next, 0, 0)));
-            assert!(!within(&group_chunks(group), &chunk(next, 0, 0, 0)));
+            assert!(!within(&whole, &entry_key(GroupId(next), 0, 0)));
+            assert!(!within(
+                &group_chunk_keys(GroupId(group)),
+                &chunk_key(GroupId(next), 0, 0, 0)
+            ));
         }
-        let chunks = snapshot_chunks(group, generation, 9);
+        let chunks = snapshot_chunk_keys(GroupId(group), generation, 9);
         assert!(
-            within(&chunks, &chunk(group, generation, 9, 0))
-                && within(&chunks, &chunk(group, generation, 9, u32::MAX))
+            within(&chunks, &chunk_key(GroupId(group), generation, 9, 0))
+                && within(&chunks, &chunk_key(GroupId(group), generation, 9, u32::MAX))
         );
         assert!(
-            !within(&chunks, &chunk(group, generation, 10, 0))
-                && !within(&chunks, &chunk(group, generation, 8, 0))
+            !within(&chunks, &chunk_key(GroupId(group), generation, 10, 0))
+                && !within(&chunks, &chunk_key(GroupId(group), generation, 8, 0))
         );
         assert!(within(
-            &generation_chunks(group, generation),
-            &chunk(group, generation, u64::MAX, 0)
+            &generation_chunk_keys(GroupId(group), generation),
+            &chunk_key(GroupId(group), generation, u64::MAX, 0)
         ));
-        assert!(!within(&states(), &chunk(group, generation, 9, 0)));
-        assert!(within(&states(), &state(group)) && !within(&states(), &IDENTITY));
-        assert_eq!(state_group(&state(group)), Some(group));
+        assert!(!within(
+            &all_state_keys(),
+            &chunk_key(GroupId(group), generation, 9, 0)
+        ));
+        assert!(
+            within(&all_state_keys(), &state_key(GroupId(group)))
+                && !within(&all_state_keys(), &IDENTITY_KEY)
+        );
+        assert_eq!(
+            group_in_state_key(&state_key(GroupId(group))),
+            Some(GroupId(group))
+        );
     }
 }
 
 #[test]
 fn every_flipped_bit_is_noticed_and_corrected() {
-    let key = entry(1, 2, 3);
+    let key = entry_key(GroupId(1), 2, 3);
     let entry_at = |index| LogEntry {
         index,
         term: 4,
@@ -81,12 +93,17 @@ fn every_flipped_bit_is_noticed_and_corrected() {
     };
     let written = encode_record(
         &key,
-        &[&entry_header(&entry_at(3), &[]), b"pay", b"", b"load"],
+        &[
+            &encode_entry_header(&entry_at(3), &[]),
+            b"pay",
+            b"",
+            b"load",
+        ],
     );
     let payload = Bytes::copy_from_slice(decode_record(&key, &written).expect("it is intact"));
     assert_eq!(
-        split_entry(3, &payload),
-        Some(Stripped {
+        decode_entry_payload(3, &payload),
+        Some(StrippedEntry {
             entry: entry_at(3),
             references: Vec::new()
         })
@@ -103,7 +120,7 @@ fn every_flipped_bit_is_noticed_and_corrected() {
             "{bit}"
         );
     }
-    let other = entry(1, 2, 4);
+    let other = entry_key(GroupId(1), 2, 4);
     assert_eq!(
         (
             decode_record(&other, &written),

@@ -8,9 +8,9 @@ use std::borrow::Cow;
 use bytes::Buf as _;
 
 use super::logged::LoggedWrite;
-use crate::files::{self, HEADER_LEN};
+use crate::blob_files::{self, RECORD_HEADER_LEN};
 use crate::keys;
-use crate::mark::{Mark, StoreId};
+use crate::write_stamp::{StoreId, WriteStamp};
 
 /// A journal record (a synced copy of consecutive writes) that recovery has found intact, or could
 /// correct.
@@ -19,7 +19,7 @@ pub(super) struct FoundJournal {
     pub(super) writes: Vec<LoggedWrite>,
     /// Whether a blob record of the journal's last write is unreadable, so that the sync of that
     /// write may not have completed. Only meaningful for a journal in a blob file.
-    pub(super) lacks_records: bool,
+    pub(super) has_unreadable_blob_record: bool,
 }
 
 /// A record of a blob file or of the ring, as it was written.
@@ -29,40 +29,47 @@ struct Record<'a> {
 }
 
 impl FoundJournal {
-    /// The mark of the journal's last write, which is the write whose sync wrote the journal.
-    pub(super) fn last(&self) -> Mark {
-        self.writes.last().expect("a journal has a write").mark
+    /// The stamp of the journal's last write, which is the write whose sync wrote the journal.
+    pub(super) fn last_write_stamp(&self) -> WriteStamp {
+        self.writes.last().expect("a journal has a write").stamp
     }
 }
 
 impl Record<'_> {
     fn len(&self) -> usize {
-        HEADER_LEN + self.key.len() + self.value.len()
+        RECORD_HEADER_LEN + self.key.len() + self.value.len()
     }
 }
 
 /// Finds the readable journals in `file` from the offset `start` on, skipping damaged parts.
-pub(super) fn find(file: &[u8], mut start: usize, store_id: &StoreId) -> Vec<FoundJournal> {
+pub(super) fn find_journals(
+    file: &[u8],
+    mut start: usize,
+    store_id: &StoreId,
+) -> Vec<FoundJournal> {
     let mut found = Vec::new();
     let mut has_skipped = false;
     while start < file.len() {
-        let readable = record_at(file, start);
+        let readable = read_record_at(file, start);
         let Some(record) = readable else {
             has_skipped = true;
-            start = next_journal(file, start + 1, store_id);
+            start = next_journal_offset(file, start + 1, store_id);
             continue;
         };
 
         if record.key == store_id
-            && let Some(writes) = decode_writes(files::payload(&record.value))
+            && let Some(writes) =
+                decode_writes(blob_files::payload_of_verified_value(&record.value))
         {
-            // What was skipped may also belong to an earlier write.
+            // The skipped damage may belong to an earlier write, so check the last write's own
+            // records.
             let last_write = writes.last().expect("a journal has a write");
-            let records_start = last_write.mark.offset as usize;
-            let lacks_records = has_skipped && !are_readable(file, records_start, start);
+            let records_start = last_write.stamp.blob_offset as usize;
+            let has_unreadable_blob_record =
+                has_skipped && !are_records_readable(file, records_start, start);
             found.push(FoundJournal {
                 writes,
-                lacks_records,
+                has_unreadable_blob_record,
             });
             has_skipped = false;
         }
@@ -73,7 +80,7 @@ pub(super) fn find(file: &[u8], mut start: usize, store_id: &StoreId) -> Vec<Fou
 
 /// The store's id, if `ring` begins with a readable journal.
 pub(super) fn store_id_in(ring: &[u8]) -> Option<StoreId> {
-    record_at(ring, 0)?.key.try_into().ok()
+    read_record_at(ring, 0)?.key.try_into().ok()
 }
 
 /// Decodes the `payload` of a journal. `None` unless it has one or more writes, with the numbers
@@ -84,7 +91,7 @@ fn decode_writes(mut payload: &[u8]) -> Option<Vec<LoggedWrite>> {
     for number in first_number.. {
         let len = payload.try_get_u32_le().ok()?;
         let write = LoggedWrite::decode(payload.split_off(..len as usize)?)?;
-        if write.mark.number != number {
+        if write.stamp.number != number {
             return None;
         }
         writes.push(write);
@@ -95,19 +102,20 @@ fn decode_writes(mut payload: &[u8]) -> Option<Vec<LoggedWrite>> {
     Some(writes)
 }
 
-/// The offset of the next header of a journal from `start` on, or else the end of `file`.
-/// Other records are not searched for: a client's message could look like one.
-fn next_journal(file: &[u8], start: usize, store_id: &StoreId) -> usize {
-    let mut heads = file[start..].windows(HEADER_LEN + store_id.len());
+/// The offset of the first journal record's header from `start` on, or else the end of `file`. Only
+/// journal records are searched for, by the store's id: a client's message could imitate any other
+/// record.
+fn next_journal_offset(file: &[u8], start: usize, store_id: &StoreId) -> usize {
+    let mut heads = file[start..].windows(RECORD_HEADER_LEN + store_id.len());
     let distance =
         heads.position(|head| usize::from(head[0]) == store_id.len() && head.ends_with(store_id));
     distance.map_or(file.len(), |distance| start + distance)
 }
 
 /// Whether readable records fill `file` from `start` to `end`.
-fn are_readable(file: &[u8], mut start: usize, end: usize) -> bool {
+fn are_records_readable(file: &[u8], mut start: usize, end: usize) -> bool {
     while start < end {
-        let Some(record) = record_at(file, start) else {
+        let Some(record) = read_record_at(file, start) else {
             return false;
         };
         start += record.len();
@@ -117,9 +125,9 @@ fn are_readable(file: &[u8], mut start: usize, end: usize) -> bool {
 
 /// Reads the record at `start`; `None` if it is beyond correction. Small damage to its value is
 /// corrected from the parity, and one flipped bit in its header or key is found with the checksum.
-fn record_at(file: &[u8], start: usize) -> Option<Record<'_>> {
+fn read_record_at(file: &[u8], start: usize) -> Option<Record<'_>> {
     let (&header, after_header) = file.get(start..)?.split_first_chunk()?;
-    if let Some((key, value)) = files::split_record(header, after_header) {
+    if let Some((key, value)) = blob_files::split_record(header, after_header) {
         if keys::decode_record(key, value).is_some() {
             return Some(Record {
                 key: key.to_vec(),
@@ -139,14 +147,14 @@ fn record_at(file: &[u8], start: usize) -> Option<Record<'_>> {
             });
         }
     }
-    with_corrected_header(header, after_header)
+    record_with_corrected_header(header, after_header)
 }
 
 /// The key for which `value` is intact, if it differs from `key` in one bit.
 fn corrected_key(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     for bit in 0..8 * key.len() {
         let mut candidate = key.to_vec();
-        flip(&mut candidate, bit);
+        flip_bit(&mut candidate, bit);
         if keys::decode_record(&candidate, value).is_some() {
             return Some(candidate);
         }
@@ -156,11 +164,14 @@ fn corrected_key(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
 
 /// The intact record at the start of `after_header`, if its header differs from `header` in one
 /// bit.
-fn with_corrected_header(header: [u8; HEADER_LEN], after_header: &[u8]) -> Option<Record<'_>> {
-    for bit in 0..8 * HEADER_LEN {
+fn record_with_corrected_header(
+    header: [u8; RECORD_HEADER_LEN],
+    after_header: &[u8],
+) -> Option<Record<'_>> {
+    for bit in 0..8 * RECORD_HEADER_LEN {
         let mut candidate = header;
-        flip(&mut candidate, bit);
-        if let Some((key, value)) = files::split_record(candidate, after_header)
+        flip_bit(&mut candidate, bit);
+        if let Some((key, value)) = blob_files::split_record(candidate, after_header)
             && keys::decode_record(key, value).is_some()
         {
             return Some(Record {
@@ -172,6 +183,6 @@ fn with_corrected_header(header: [u8; HEADER_LEN], after_header: &[u8]) -> Optio
     None
 }
 
-fn flip(bytes: &mut [u8], bit: usize) {
+fn flip_bit(bytes: &mut [u8], bit: usize) {
     bytes[bit / 8] ^= 1 << (bit % 8);
 }

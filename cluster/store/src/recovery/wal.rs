@@ -1,6 +1,6 @@
-//! Reads RocksDB's write-ahead log without RocksDB, which passes over zeros in silence, drops the
-//! rest of a block for one wrong checksum, and refuses the whole database for a batch that makes no
-//! sense.
+//! Reads RocksDB's write-ahead log without RocksDB. RocksDB's own reader silently skips zeros,
+//! drops the rest of a block after one wrong checksum, and refuses the whole database for one
+//! malformed batch.
 //!
 //! The log consists of numbered files with [records](crate::framing). A batch is one record, or is
 //! cut into fragments at the ends of blocks. A file begins with a record that describes its
@@ -23,49 +23,50 @@ use crate::open::unusable_error;
 pub(crate) const SUFFIX: &str = ".log";
 
 /// The kind of a record that holds a whole batch.
-const WHOLE: u8 = 1;
-/// The kinds of the records that hold the fragments of a batch: this one, `MIDDLE` and `LAST`.
-const FIRST: u8 = 2;
-const MIDDLE: u8 = 3;
-const LAST: u8 = 4;
+const KIND_WHOLE_BATCH: u8 = 1;
+/// The kinds of the records that hold the fragments of a batch: this one, `KIND_MIDDLE_FRAGMENT`
+/// and `KIND_LAST_FRAGMENT`.
+const KIND_FIRST_FRAGMENT: u8 = 2;
+const KIND_MIDDLE_FRAGMENT: u8 = 3;
+const KIND_LAST_FRAGMENT: u8 = 4;
 /// The kind of a record whose data begins with `number:u64 len:u64` of the file before this one.
-const PREDECESSOR: u8 = 130;
+const KIND_PREDECESSOR_INFO: u8 = 130;
 
 /// All that can be read from the live files of the write-ahead log.
 #[derive(Default)]
 pub(super) struct Wal {
     /// The batches, in the order in which they were written.
     pub(super) batches: Vec<WalBatch>,
-    /// The first position at which the log is damaged or lacks something. All before it is whole
-    /// batches.
-    pub(super) first_break: Option<Position>,
+    /// The first position at which the log is damaged or lacks something; `None` if it is intact.
+    /// Only whole, intact batches precede it.
+    pub(super) first_damage: Option<WalPosition>,
     /// The contents of the log file with the first damage or gap, and of all later files.
-    pub(super) broken_files: Vec<Vec<u8>>,
+    pub(super) files_from_first_damage: Vec<Vec<u8>>,
     /// Whether the directory has any file of the log, live or not.
-    pub(super) exists: bool,
+    pub(super) has_files: bool,
 }
 
 /// A position in the write-ahead log. Earlier positions compare as less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Position {
+pub(super) struct WalPosition {
     file: u64,
     offset: usize,
 }
 
 /// A batch of the write-ahead log, put together from its fragments.
 pub(super) struct WalBatch {
-    pub(super) start: Position,
+    pub(super) start: WalPosition,
     pub(super) bytes: Vec<u8>,
-    pub(super) condition: Condition,
+    pub(super) integrity: Integrity,
 }
 
 /// How far a batch or a fragment can be trusted. A batch is as bad as its worst fragment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Condition {
+pub(super) enum Integrity {
     Intact,
-    /// The checksum is right, but a search behind damage has found the record. So it could be a
-    /// part of a client's message, unless it has the store's id.
-    Searched,
+    /// The checksum is right, but the record was found by searching past damage in its block. So it
+    /// could be part of a client's message that imitates a record, unless it has the store's id.
+    FoundAfterDamage,
     /// The checksum is wrong.
     Damaged,
 }
@@ -73,7 +74,7 @@ pub(super) enum Condition {
 /// The number and the length of a file of the write-ahead log, as the first record of the next file
 /// states them.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Predecessor {
+struct PredecessorFile {
     number: u64,
     len: u64,
 }
@@ -82,7 +83,7 @@ struct Predecessor {
 struct Fragment<'a> {
     kind: u8,
     data: &'a [u8],
-    end: usize,
+    end_offset: usize,
     is_intact: bool,
 }
 
@@ -93,9 +94,9 @@ impl Wal {
         first_live: u64,
         unreadable: UnreadablePolicy,
     ) -> Result<Self, Error> {
-        let files = list(directory).map_err(|error| unusable_error(directory, &error))?;
+        let files = list_wal_files(directory).map_err(|error| unusable_error(directory, &error))?;
         let mut wal = Self {
-            exists: !files.is_empty(),
+            has_files: !files.is_empty(),
             ..Self::default()
         };
         let mut previous = None;
@@ -105,26 +106,26 @@ impl Wal {
                 && expected.number >= first_live
                 && previous != Some(expected)
             {
-                wal.note_break(Position {
+                wal.record_damage(WalPosition {
                     file: number,
                     offset: 0,
                 });
             }
-            wal.read_file(number, &file);
+            wal.add_batches_from_file(number, &file);
 
-            previous = Some(Predecessor {
+            previous = Some(PredecessorFile {
                 number,
                 len: file.len() as u64,
             });
-            if wal.first_break.is_some() {
-                wal.broken_files.push(file);
+            if wal.first_damage.is_some() {
+                wal.files_from_first_damage.push(file);
             }
         }
         Ok(wal)
     }
 
     /// Adds the batches of the log file with this number and content, and notes where it is broken.
-    fn read_file(&mut self, number: u64, file: &[u8]) {
+    fn add_batches_from_file(&mut self, number: u64, file: &[u8]) {
         let mut end = 0;
         // The batch whose last fragment is still to come.
         let mut open_batch: Option<WalBatch> = None;
@@ -132,47 +133,47 @@ impl Wal {
         let mut searched_end = 0;
 
         while end < file.len() {
-            let here = Position {
+            let here = WalPosition {
                 file: number,
                 offset: end,
             };
-            let start = framing::start_after(end);
+            let start = framing::next_record_start(end);
             let fragment = fragment_at(file, start);
-            assert!(fragment.end > end, "each step reads something");
-            end = fragment.end;
+            assert!(fragment.end_offset > end, "each step reads something");
+            end = fragment.end_offset;
 
-            let condition = if !fragment.is_intact {
+            let integrity = if !fragment.is_intact {
                 searched_end = framing::block_end(start);
-                Condition::Damaged
+                Integrity::Damaged
             } else if start < searched_end {
-                Condition::Searched
+                Integrity::FoundAfterDamage
             } else {
-                Condition::Intact
+                Integrity::Intact
             };
             let is_expected = match fragment.kind {
-                WHOLE | FIRST => open_batch.is_none(),
-                MIDDLE | LAST => open_batch.is_some(),
-                PREDECESSOR => start == 0,
+                KIND_WHOLE_BATCH | KIND_FIRST_FRAGMENT => open_batch.is_none(),
+                KIND_MIDDLE_FRAGMENT | KIND_LAST_FRAGMENT => open_batch.is_some(),
+                KIND_PREDECESSOR_INFO => start == 0,
                 _ => false,
             };
             if !fragment.is_intact || !is_expected {
-                self.note_break(open_batch.as_ref().map_or(here, |batch| batch.start));
+                self.record_damage(open_batch.as_ref().map_or(here, |batch| batch.start));
             }
 
             open_batch = match fragment.kind {
-                WHOLE | FIRST => Some(WalBatch {
+                KIND_WHOLE_BATCH | KIND_FIRST_FRAGMENT => Some(WalBatch {
                     start: here,
                     bytes: Vec::new(),
-                    condition,
+                    integrity,
                 }),
-                MIDDLE | LAST => open_batch,
+                KIND_MIDDLE_FRAGMENT | KIND_LAST_FRAGMENT => open_batch,
                 _ => None,
             };
             if let Some(batch) = &mut open_batch {
                 batch.bytes.extend_from_slice(fragment.data);
-                batch.condition = batch.condition.max(condition);
+                batch.integrity = batch.integrity.max(integrity);
             }
-            if matches!(fragment.kind, WHOLE | LAST)
+            if matches!(fragment.kind, KIND_WHOLE_BATCH | KIND_LAST_FRAGMENT)
                 && let Some(batch) = open_batch.take()
             {
                 self.batches.push(batch);
@@ -180,7 +181,7 @@ impl Wal {
         }
 
         if let Some(batch) = open_batch {
-            self.note_break(batch.start);
+            self.record_damage(batch.start);
         }
     }
 
@@ -188,26 +189,26 @@ impl Wal {
     pub(super) fn intact_batches(&self) -> impl DoubleEndedIterator<Item = &[u8]> {
         self.batches
             .iter()
-            .filter(|batch| batch.condition == Condition::Intact)
+            .filter(|batch| batch.integrity == Integrity::Intact)
             .map(|batch| batch.bytes.as_slice())
     }
 
     /// Records that something is damaged or missing at `position`. Only the first break is kept.
-    fn note_break(&mut self, position: Position) {
-        self.first_break.get_or_insert(position);
+    fn record_damage(&mut self, position: WalPosition) {
+        self.first_damage.get_or_insert(position);
     }
 
     /// Whether nothing is damaged or missing up to the end of the batch that begins at `start`.
-    pub(super) fn is_whole_through(&self, start: Position) -> bool {
-        self.first_break
+    pub(super) fn is_intact_through_batch(&self, start: WalPosition) -> bool {
+        self.first_damage
             .is_none_or(|first_break| start < first_break)
     }
 }
 
 /// Durably truncates the write-ahead log at `position`. Later files are emptied and not deleted,
 /// because RocksDB opens no database without a log file.
-pub(super) fn cut(directory: &Path, position: Position) -> io::Result<()> {
-    for (&number, path) in list(directory)?.range(position.file..) {
+pub(super) fn truncate(directory: &Path, position: WalPosition) -> io::Result<()> {
+    for (&number, path) in list_wal_files(directory)?.range(position.file..) {
         let len = if number == position.file {
             position.offset as u64
         } else {
@@ -221,7 +222,7 @@ pub(super) fn cut(directory: &Path, position: Position) -> io::Result<()> {
 }
 
 /// The files of the write-ahead log, by their numbers.
-fn list(directory: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
+fn list_wal_files(directory: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let mut files = BTreeMap::new();
     for file in fs::read_dir(directory)? {
         let file = file?;
@@ -236,49 +237,52 @@ fn list(directory: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
 }
 
 /// What a log file's first record says about the file before it; `None` if it has no such record.
-fn predecessor_of(file: &[u8]) -> Option<Predecessor> {
-    let mut record = framing::intact_record(file, 0).filter(|record| record.kind == PREDECESSOR)?;
+fn predecessor_of(file: &[u8]) -> Option<PredecessorFile> {
+    let mut record =
+        framing::intact_record_at(file, 0).filter(|record| record.kind == KIND_PREDECESSOR_INFO)?;
     let number = record.data.try_get_u64_le().ok()?;
     let len = record.data.try_get_u64_le().ok()?;
-    Some(Predecessor { number, len })
+    Some(PredecessorFile { number, len })
 }
 
 /// The record at `start`. If that is damaged, its length is not trusted: it reaches to the next
 /// intact record.
 fn fragment_at(file: &[u8], start: usize) -> Fragment<'_> {
-    if let Some(record) = framing::intact_record(file, start) {
+    if let Some(record) = framing::intact_record_at(file, start) {
         return Fragment {
             kind: record.kind,
             data: record.data,
-            end: record.end,
+            end_offset: record.end_offset,
             is_intact: true,
         };
     }
 
     let block_end = framing::block_end(start).min(file.len());
-    let end = (start + 1..block_end)
-        .find(|at| begins_batch(file, *at))
+    let end_offset = (start + 1..block_end)
+        .find(|at| is_intact_batch_start(file, *at))
         .unwrap_or(block_end);
-    match file.get(start + HEADER_LEN - 1..end) {
+    match file.get(start + HEADER_LEN - 1..end_offset) {
         Some([kind, data @ ..]) => Fragment {
             kind: *kind,
             data,
-            end,
+            end_offset,
             is_intact: false,
         },
         _ => Fragment {
             kind: 0,
             data: &[],
-            end,
+            end_offset,
             is_intact: false,
         },
     }
 }
 
 /// Whether an intact record that begins a batch lies at `start`. Only such a record can follow
-/// another in the same block: a batch's later fragments begin their blocks.
-fn begins_batch(file: &[u8], start: usize) -> bool {
+/// another in the same block, because each later fragment of a batch lies at the start of a block.
+fn is_intact_batch_start(file: &[u8], start: usize) -> bool {
     // The kind is looked at first, because it costs far less than a checksum.
-    matches!(file.get(start + HEADER_LEN - 1), Some(&(WHOLE | FIRST)))
-        && framing::intact_record(file, start).is_some()
+    matches!(
+        file.get(start + HEADER_LEN - 1),
+        Some(&(KIND_WHOLE_BATCH | KIND_FIRST_FRAGMENT))
+    ) && framing::intact_record_at(file, start).is_some()
 }

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::Directory;
-use crate::journal::RING;
+use crate::journal::RING_FILE;
 
 pub(super) const PAGE: usize = 4 << 10;
 const SECTOR: usize = 512;
@@ -146,7 +146,7 @@ impl Device {
             |earlier| earlier.named.clone(),
         );
         let ring = earlier.map_or_else(
-            || fs::read(directory.join(RING)).unwrap_or_default(),
+            || fs::read(directory.join(RING_FILE)).unwrap_or_default(),
             |earlier| earlier.ring.clone(),
         );
         let device = Self {
@@ -215,7 +215,7 @@ impl Device {
                         .for_each(|byte| *byte = 0);
                 }
             }
-            if self.fault == Fault::PowerCut && name == RING {
+            if self.fault == Fault::PowerCut && name == RING_FILE {
                 if !self.named.contains(&name) && self.random.below(2) == 0 {
                     continue;
                 }
@@ -294,13 +294,13 @@ impl Device {
             Bug::Log => {
                 name.ends_with(".log") && std::thread::current().name() == Some("log-writer")
             }
-            Bug::Ring => name == RING,
+            Bug::Ring => name == RING_FILE,
             Bug::LogBeforeDeletion => name.ends_with(".log") && IS_UPKEEP.get(),
         });
         match name {
             _ if is_ignored || self.image.is_some() => {}
             "" => self.named = lens(&self.directory).into_keys().collect(),
-            RING => self.ring = fs::read(self.directory.join(RING)).expect("it is open"),
+            RING_FILE => self.ring = fs::read(self.directory.join(RING_FILE)).expect("it is open"),
             _ => {
                 _ = self
                     .synced

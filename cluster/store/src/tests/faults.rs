@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
 
 use warren_cluster::log::memory::MemoryStore;
-use warren_cluster::log::writer::{Done, Persisted, Request, Writer};
+use warren_cluster::log::writer::{PersistedCallback, PersistedListener, Request, Writer};
 
 use super::device::{Bug, Device, Fault, IS_UPKEEP, Random};
 use super::*;
@@ -19,11 +19,11 @@ const CAUGHT_WITHIN: u64 = 300;
 /// Each round opens the store, and ends with a fault.
 const ROUNDS: usize = 5;
 const REQUESTS: usize = 150;
-const GROUPS: [GroupId; 3] = [1, 2, 3];
+const GROUPS: [GroupId; 3] = [GroupId(1), GroupId(2), GroupId(3)];
 /// So that a short run has many files, flushes and compactions.
-const SIZES: Sizes = Sizes {
-    memtable: 64 << 10,
-    file: 48 << 10,
+const SIZES: StoreSizes = StoreSizes {
+    memtable_bytes: 64 << 10,
+    blob_file_bytes: 48 << 10,
 };
 
 /// Records the lists of writes that the writer makes of the requests, and which requests it reports
@@ -40,16 +40,16 @@ impl Recorder {
     /// Waits until `count` requests are reported, or the store has failed.
     fn await_reports(&self, count: usize) {
         while self.count.load(Ordering::Relaxed) < count
-            && self.store.disk.between_commits(|_| Ok(())).is_ok()
+            && self.store.storage.run_between_commits(|_| Ok(())).is_ok()
         {
             std::thread::park_timeout(std::time::Duration::from_micros(50));
         }
     }
 }
 
-impl Persisted for Wrapped<Recorder> {
+impl PersistedListener for Wrapped<Recorder> {
     /// `number` is 0 unless the request has asked for a sync.
-    fn persisted(&self, group: GroupId, number: u64) {
+    fn on_persisted(&self, group: GroupId, number: u64) {
         if number > 0 && self.0.device.lock().image.is_none() {
             self.0.reported.lock().insert(group, number);
         }
@@ -72,7 +72,7 @@ impl Wrapper for Recorder {
 fn numbers(store: &dyn LogStore) -> Result<Vec<u64>, Error> {
     GROUPS
         .iter()
-        .map(|group| Ok(store.state(*group)?.map_or(0, |state| state.commit)))
+        .map(|group| Ok(store.replica_state(*group)?.map_or(0, |state| state.commit)))
         .collect()
 }
 
@@ -88,16 +88,16 @@ fn contents(store: &dyn LogStore) -> Result<impl PartialEq + use<>, Error> {
 
 fn random_write(random: &mut Random, group: GroupId, number: u64, last: &mut u64) -> Write {
     match random.below(40) {
-        0 => Write::DropGeneration {
+        0 => Write::DropLogGeneration {
             group,
-            generation: 1,
+            log_generation: 1,
         },
         1 => {
             // The long one does not fit into a journal.
             let data = entry(0, number, if random.below(8) == 0 { MIB } else { 3_000 }).data;
             Write::SnapshotChunk {
                 group,
-                generation: 1,
+                log_generation: 1,
                 snapshot_index: 1,
                 number: 0,
                 data,
@@ -108,7 +108,7 @@ fn random_write(random: &mut Random, group: GroupId, number: u64, last: &mut u64
             remove(group, 1, start..start + random.below(12) as u64)
         }
         _ => {
-            let stored_last = *last;
+            let previous_last_index = *last;
             let first = (*last + 1)
                 .saturating_sub(random.below(8) as u64 / 6)
                 .max(1);
@@ -123,9 +123,9 @@ fn random_write(random: &mut Random, group: GroupId, number: u64, last: &mut u64
             });
             Write::Append {
                 group,
-                generation: 1,
+                log_generation: 1,
                 entries: entries.collect(),
-                stored_last,
+                previous_last_index,
             }
         }
     }
@@ -148,21 +148,28 @@ fn exercise(
     let store = &recorder.0.store;
     for number in (first..).take(REQUESTS) {
         let at = random.below(GROUPS.len());
-        let sync = random.below(3) == 0;
+        let needs_sync = random.below(3) == 0;
         let group = GROUPS[at];
         let writes = vec![
             random_write(random, group, number, &mut lasts[at]),
-            Write::State {
+            Write::ReplicaState {
                 group,
                 state: state(number),
             },
         ];
-        let done = Some(Done {
+        let on_persisted = Some(PersistedCallback {
             listener: recorder.clone(),
             group,
-            number: if sync { number } else { 0 },
+            write_number: if needs_sync { number } else { 0 },
         });
-        if writer.submit(Request { writes, sync, done }).is_err() {
+        if writer
+            .submit(Request {
+                writes,
+                needs_sync,
+                on_persisted,
+            })
+            .is_err()
+        {
             break;
         }
         if random.below(3) > 0 {
@@ -171,9 +178,9 @@ fn exercise(
         if random.below(10) == 0 {
             IS_UPKEEP.set(true);
             let _may_fail = if random.below(4) == 0 {
-                store.upkeep.sweep()
+                store.upkeep.reclaim_all_space()
             } else {
-                store.upkeep.collect()
+                store.upkeep.collect_all_garbage()
             };
             IS_UPKEEP.set(false);
         }
@@ -233,7 +240,7 @@ fn compare(
 
 fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     let mut random = Random(seed);
-    let model = MemoryStore::new().sharing(suite::find_bodies);
+    let model = MemoryStore::new().with_body_sharing(suite::find_bodies);
     let mut directory = Directory::new();
     let mut killed_on = None::<Arc<Mutex<Device>>>;
     let mut written = Vec::new();

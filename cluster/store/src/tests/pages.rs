@@ -8,12 +8,12 @@ use super::device::{Device, Fault, Harm, PAGE, Random};
 use super::*;
 use crate::framing::{BLOCK_LEN, HEADER_LEN};
 
-const GROUP: GroupId = 1;
+const GROUP: GroupId = GroupId(1);
 /// The ring is an eighth of a file, so it is longer than a block of the write-ahead log, and is
 /// full within the test.
-const SIZES: Sizes = Sizes {
-    file: 400_000,
-    ..Sizes::MAX
+const SIZES: StoreSizes = StoreSizes {
+    blob_file_bytes: 400_000,
+    ..StoreSizes::MAX
 };
 const SMALL_LEN: usize = 1_000;
 /// An entry of this length goes into a blob file.
@@ -63,7 +63,7 @@ impl History {
         let entry = entry(number, 1, entry_len);
         let mut writes = vec![
             append_one(GROUP, entry.clone()),
-            Write::State {
+            Write::ReplicaState {
                 group: GROUP,
                 state: state(number),
             },
@@ -121,7 +121,7 @@ impl History {
     #[track_caller]
     fn assert_no_silent_loss(&self, store: &dyn LogStore, case: &str) -> usize {
         let mut damaged = 0;
-        let last = match store.state(GROUP) {
+        let last = match store.replica_state(GROUP) {
             Ok(state) => state.map_or(0, |state| state.commit),
             Err(error) => {
                 assert!(error.is_damage(), "{case}: {error}");
@@ -211,7 +211,7 @@ fn recover(
                 .expect("a working disk");
             flush(&store);
             store
-                .disk
+                .storage
                 .db
                 .compact_range_cf(store.entries_family(), None::<&[u8]>, None::<&[u8]>);
             assert_eq!(store.last_index(GROUP, 1), Ok(None), "{case}");
@@ -230,7 +230,7 @@ fn recover(
     if !is_table {
         history.assert_has_all_but(&left, name, bytes, case);
     }
-    if left.has_forgotten() {
+    if left.may_have_lost_writes() {
         return Outcome::Forgotten;
     }
     history.assert_no_silent_loss(&left, case);
@@ -258,7 +258,7 @@ fn no_lost_or_zeroed_page_costs_a_synced_write_unnoticed_or_any_write_beside_it(
             // From here on, one family is ahead, and the write-ahead log has two files.
             24 => history
                 .store
-                .disk
+                .storage
                 .db
                 .flush_cf(history.store.replicas_family())
                 .expect("a flush"),
@@ -334,7 +334,7 @@ fn with_hole_that_rocksdb_passes_over() -> (History, Directory) {
     let data = vec![1; 100_000].into();
     let chunk = Write::SnapshotChunk {
         group: GROUP,
-        generation: 1,
+        log_generation: 1,
         snapshot_index: 1,
         number: 0,
         data,
@@ -353,7 +353,7 @@ fn a_gap_that_rocksdb_passes_over_is_filled_from_the_ring_or_is_damage() {
     let unchecked = DB::open_cf_descriptors_read_only(
         &options::for_writing(false),
         &image.0,
-        options::families(SIZES),
+        options::family_descriptors(SIZES),
         false,
     );
     let unchecked = RocksStore::new(&image.0, unchecked.expect("RocksDB notices nothing"), SIZES);
@@ -364,10 +364,10 @@ fn a_gap_that_rocksdb_passes_over_is_filled_from_the_ring_or_is_damage() {
     let store = with_ring.open_with(SIZES).expect("the ring fills the gap");
     assert_eq!(history.assert_no_silent_loss(&store, "with the ring"), 0);
 
-    image.file(journal::RING, b"");
+    image.file(journal::RING_FILE, b"");
     assert!(refusal(&image).is_damage());
     let left = image.open_damaged();
-    assert!(left.has_forgotten());
+    assert!(left.may_have_lost_writes());
     let (name, hole) = &history.places[lost as usize - 1];
     history.assert_has_all_but(&left, name, hole, "without the ring");
 }
@@ -413,7 +413,7 @@ fn a_write_that_was_dropped_as_a_torn_tail_never_fills_a_later_gap() -> Result<(
         bytes[in_last_entry..][..PAGE].fill(0);
     });
     let store = directory.open()?;
-    assert_eq!(store.last_index(1, 1), Ok(Some(19)));
+    assert_eq!(store.last_index(GroupId(1), 1), Ok(Some(19)));
 
     // The start's own write has the number of the dropped one, and is the last in the log.
     let log = logs(&directory).pop().expect("a store has a log");
@@ -421,8 +421,8 @@ fn a_write_that_was_dropped_as_a_torn_tail_never_fills_a_later_gap() -> Result<(
         .expect("it exists")
         .len() as usize;
     store.write(
-        &[Write::State {
-            group: 1,
+        &[Write::ReplicaState {
+            group: GroupId(1),
             state: state(19),
         }],
         true,
@@ -430,6 +430,6 @@ fn a_write_that_was_dropped_as_a_torn_tail_never_fills_a_later_gap() -> Result<(
     let image = killed(&directory);
     damage(&image, &log, |bytes| bytes[len - 50..len].fill(0));
     assert!(refusal(&image).is_damage());
-    assert_eq!(image.open_damaged().last_index(1, 1), Ok(Some(19)));
+    assert_eq!(image.open_damaged().last_index(GroupId(1), 1), Ok(Some(19)));
     Ok(())
 }

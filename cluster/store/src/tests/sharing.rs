@@ -7,9 +7,9 @@ use crate::suite::{BODY_LEN, holder};
 fn hold(group: GroupId, fillers: &[u8]) -> Write {
     Write::Append {
         group,
-        generation: 1,
+        log_generation: 1,
         entries: vec![holder(1, 1, fillers)],
-        stored_last: 1,
+        previous_last_index: 1,
     }
 }
 
@@ -17,7 +17,7 @@ fn hold(group: GroupId, fillers: &[u8]) -> Write {
 fn records(store: &RocksStore) -> [usize; 2] {
     let rows = || {
         store
-            .disk
+            .storage
             .db
             .iterator_cf(store.entries_family(), rocksdb::IteratorMode::Start)
             .flatten()
@@ -29,13 +29,14 @@ fn records(store: &RocksStore) -> [usize; 2] {
 /// A store in which groups 1 and 2 hold a body that is in a blob file.
 fn flushed() -> Result<Directory, Error> {
     let directory = Directory::new();
-    let states = [1, 2].map(|group| Write::State {
-        group,
+    let states = [1, 2].map(|group| Write::ReplicaState {
+        group: GroupId(group),
         state: state(0),
     });
-    directory
-        .open()?
-        .write(&[states, [hold(1, &[7]), hold(2, &[7])]].concat(), true)?;
+    directory.open()?.write(
+        &[states, [hold(GroupId(1), &[7]), hold(GroupId(2), &[7])]].concat(),
+        true,
+    )?;
     directory.open()?;
     Ok(directory)
 }
@@ -46,22 +47,25 @@ fn a_body_is_written_once_and_goes_with_its_last_holder_after_a_restart() -> Res
         |group| remove(group, 1, 1..2),
         |group| remove(group, 1, 0..u64::MAX),
         |group| append(group, 1..2, 2, 1),
-        |group| Write::DropGeneration {
+        |group| Write::DropLogGeneration {
             group,
-            generation: 1,
+            log_generation: 1,
         },
         |group| Write::DropGroup { group },
     ];
     for removal in removals {
         let directory = Directory::new();
         let store = directory.open()?;
-        store.write(&[hold(1, &[7, 7]), hold(2, &[7, 8])], false)?;
-        store.write(&[hold(3, &[7]), removal(3)], false)?;
+        store.write(
+            &[hold(GroupId(1), &[7, 7]), hold(GroupId(2), &[7, 8])],
+            false,
+        )?;
+        store.write(&[hold(GroupId(3), &[7]), removal(GroupId(3))], false)?;
         assert!(
             store
-                .disk
-                .files
-                .list()
+                .storage
+                .blob_files
+                .list_file_lens()
                 .expect("a directory")
                 .values()
                 .sum::<u64>()
@@ -70,29 +74,34 @@ fn a_body_is_written_once_and_goes_with_its_last_holder_after_a_restart() -> Res
         drop(store);
         let store = directory.open()?;
         assert_eq!(records(&store), [2, 3]);
-        store.write(&[removal(2)], false)?;
+        store.write(&[removal(GroupId(2))], false)?;
         assert_eq!(
-            (records(&store), store.entry(1, 1, 1)?),
+            (records(&store), store.entry(GroupId(1), 1, 1)?),
             ([1, 1], Some(holder(1, 1, &[7, 7])))
         );
         store.write(
-            &[removal(1), hold(3, &[7]), hold(4, &[9]), removal(4)],
+            &[
+                removal(GroupId(1)),
+                hold(GroupId(3), &[7]),
+                hold(GroupId(4), &[9]),
+                removal(GroupId(4)),
+            ],
             false,
         )?;
         assert_eq!(
-            (records(&store), store.entry(3, 1, 1)?),
+            (records(&store), store.entry(GroupId(3), 1, 1)?),
             ([1, 1], Some(holder(1, 1, &[7])))
         );
-        store.write(&[removal(3)], false)?;
+        store.write(&[removal(GroupId(3))], false)?;
         store
-            .disk
+            .storage
             .db
             .compact_range_cf(store.entries_family(), None::<&[u8]>, None::<&[u8]>);
         assert_eq!(
             (
                 records(&store),
                 store
-                    .disk
+                    .storage
                     .blob_index()
                     .records_from(std::ops::Bound::Unbounded)
                     .count()
@@ -109,20 +118,26 @@ fn a_damaged_body_is_damage_of_its_holders_until_any_holder_is_written() -> Resu
         let directory = flushed()?;
         damage(&directory, ".blob", |bytes| bytes[1_000..3_000].fill(0));
         let store = directory.open()?;
-        assert_eq!(store.entry_from_memory(1, 1, 1), Poll::Pending);
+        assert_eq!(store.entry_from_memory(GroupId(1), 1, 1), Poll::Pending);
         assert_eq!(
-            store.entry(1, 1, 1),
-            Err(Error::Corrupt { group: 1, index: 1 })
+            store.entry(GroupId(1), 1, 1),
+            Err(Error::CorruptEntry {
+                group: GroupId(1),
+                index: 1
+            })
         );
         assert_eq!(
-            LogStore::entries(&store, 2, 1, 0..9, 0),
-            Err(Error::Corrupt { group: 2, index: 1 })
+            LogStore::entries(&store, GroupId(2), 1, 0..9, 0),
+            Err(Error::CorruptEntry {
+                group: GroupId(2),
+                index: 1
+            })
         );
-        store.write(&[hold(written, &[7])], true)?;
+        store.write(&[hold(GroupId(written), &[7])], true)?;
         assert!(
             [1, 2, written]
                 .iter()
-                .all(|group| store.entry(*group, 1, 1) == Ok(Some(holder(1, 1, &[7]))))
+                .all(|group| store.entry(GroupId(*group), 1, 1) == Ok(Some(holder(1, 1, &[7]))))
         );
     }
     Ok(())
@@ -134,15 +149,19 @@ fn a_stripped_entry_keeps_the_bodies_that_are_there_and_gets_the_others() -> Res
     let directory = flushed()?;
     let sender = sender.open()?;
     let store = directory.open()?;
-    sender.write(&[hold(3, &[7, 8])], false)?;
-    let stripped = sender.stripped_entry(3, 1, 1)?.expect("it is stored");
+    sender.write(&[hold(GroupId(3), &[7, 8])], false)?;
+    let stripped = sender
+        .stripped_entry(GroupId(3), 1, 1)?
+        .expect("it is stored");
     let [had, lacked] = [0, 1].map(|nth| stripped.references[nth].key);
-    let drops = [1, 2].map(|group| Write::DropGroup { group });
+    let drops = [1, 2].map(|group| Write::DropGroup {
+        group: GroupId(group),
+    });
     store.write(
         &[
             &[Write::AppendStripped {
-                group: 3,
-                generation: 1,
+                group: GroupId(3),
+                log_generation: 1,
                 stripped,
             }],
             &drops[..],
@@ -150,18 +169,25 @@ fn a_stripped_entry_keeps_the_bodies_that_are_there_and_gets_the_others() -> Res
         .concat(),
         false,
     )?;
-    assert!(store.has_body(&had) && !store.has_body(&lacked) && store.entry(3, 1, 1).is_err());
+    assert!(
+        store.has_shared_body(&had)
+            && !store.has_shared_body(&lacked)
+            && store.entry(GroupId(3), 1, 1).is_err()
+    );
     store.write(
-        &[Write::Body {
-            group: 3,
+        &[Write::SharedBody {
+            group: GroupId(3),
             key: lacked,
             data: vec![8; BODY_LEN].into(),
-            holes: Vec::new(),
+            damaged_ranges: Vec::new(),
         }],
         false,
     )?;
     assert_eq!(
-        (store.entry(3, 1, 1)?, store.shared_bytes(3, 1)),
+        (
+            store.entry(GroupId(3), 1, 1)?,
+            store.shared_body_bytes(GroupId(3), 1)
+        ),
         (Some(holder(1, 1, &[7, 8])), 2 * BODY_LEN as u64)
     );
     Ok(())
@@ -171,7 +197,10 @@ fn a_stripped_entry_keeps_the_bodies_that_are_there_and_gets_the_others() -> Res
 fn parity_corrects_a_body() -> Result<(), Error> {
     let directory = flushed()?;
     damage(&directory, ".blob", |bytes| bytes[1_000] ^= 1);
-    assert_eq!(directory.open()?.entry(1, 1, 1)?, Some(holder(1, 1, &[7])));
+    assert_eq!(
+        directory.open()?.entry(GroupId(1), 1, 1)?,
+        Some(holder(1, 1, &[7]))
+    );
     Ok(())
 }
 
@@ -187,9 +216,14 @@ fn a_body_is_salvaged_from_a_file_that_rocksdb_cannot_use_and_stays_shared() -> 
             }
         });
         let new = new.open()?;
-        warren_cluster::group::salvage::copy(&directory.open_damaged(), &new, false, &|_, _| true)?;
+        warren_cluster::group::salvage::copy_store(
+            &directory.open_damaged(),
+            &new,
+            false,
+            &|_, _| true,
+        )?;
         assert_eq!(
-            (records(&new), new.entry(2, 1, 1)?),
+            (records(&new), new.entry(GroupId(2), 1, 1)?),
             ([1, 2], Some(holder(1, 1, &[7]))),
             "{part}"
         );
@@ -202,14 +236,19 @@ fn an_entry_that_is_replaced_during_every_read_is_not_corrupt() -> Result<(), Er
     let directory = flushed()?;
     let store = directory.open()?;
     let filler = AtomicU32::new(1);
-    store.write(&[hold(1, &[0])], false)?;
+    store.write(&[hold(GroupId(1), &[0])], false)?;
     let read = store.read_confirming_damage(|mode| {
-        let stripped = store.read_stripped(1, 1, 1, mode)?.expect("it is stored");
+        let stripped = store
+            .read_stripped_entry(GroupId(1), 1, 1, mode)?
+            .expect("it is stored");
         store.write(
-            &[hold(1, &[filler.fetch_add(1, Ordering::Relaxed) as u8])],
+            &[hold(
+                GroupId(1),
+                &[filler.fetch_add(1, Ordering::Relaxed) as u8],
+            )],
             false,
         )?;
-        join_bodies(1, stripped, |key| store.read_body(key, mode)).map(Some)
+        join_shared_bodies(GroupId(1), stripped, |key| store.read_body(key, mode)).map(Some)
     });
     assert!(read?.is_some());
     Ok(())
@@ -223,20 +262,27 @@ fn bodies_count_for_the_limit_of_a_read_and_upkeep_frees_their_space() -> Result
         .collect();
     directory.open()?.write(
         &[Write::Append {
-            group: 1,
-            generation: 1,
+            group: GroupId(1),
+            log_generation: 1,
             entries,
-            stored_last: 0,
+            previous_last_index: 0,
         }],
         true,
     )?;
     let store = directory.open()?;
     assert_eq!(
-        LogStore::entries(&store, 1, 1, 0..9, 3 * BODY_LEN)?.len(),
+        LogStore::entries(&store, GroupId(1), 1, 0..9, 3 * BODY_LEN)?.len(),
         2
     );
-    store.write(&[Write::DropGroup { group: 1 }], false)?;
-    store.upkeep.sweep().expect("a healthy disk");
-    assert!(store.disk.files.list().expect("a directory").is_empty());
+    store.write(&[Write::DropGroup { group: GroupId(1) }], false)?;
+    store.upkeep.reclaim_all_space().expect("a healthy disk");
+    assert!(
+        store
+            .storage
+            .blob_files
+            .list_file_lens()
+            .expect("a directory")
+            .is_empty()
+    );
     Ok(())
 }

@@ -3,11 +3,11 @@ use bytes::Bytes;
 use super::*;
 use crate::suite::remove;
 use crate::tests::{Directory, append_one};
-use crate::{LogEntry, LogStore, RocksStore, Sizes, Write};
+use crate::{GroupId, LogEntry, LogStore, RocksStore, StoreSizes, Write};
 
-const SIZES: Sizes = Sizes {
-    file: MIB,
-    ..Sizes::MAX
+const SIZES: StoreSizes = StoreSizes {
+    blob_file_bytes: MIB,
+    ..StoreSizes::MAX
 };
 /// The lengths of entries that lie in RocksDB, and in blob files.
 const LENS: [usize; 2] = [500, 16 << 10];
@@ -31,11 +31,11 @@ fn fill(store: &RocksStore, len: usize) -> u64 {
             )
         };
         store
-            .write(&Vec::from_iter((0..GROUPS).map(append)), false)
+            .write(&Vec::from_iter((0..GROUPS).map(GroupId).map(append)), false)
             .expect("a write");
     }
     store
-        .disk
+        .storage
         .db
         .flush_cf(store.entries_family())
         .expect("a flush");
@@ -44,12 +44,12 @@ fn fill(store: &RocksStore, len: usize) -> u64 {
 
 fn stored(store: &RocksStore) -> u64 {
     let files = store
-        .disk
-        .files
-        .list()
+        .storage
+        .blob_files
+        .list_file_lens()
         .unwrap_or_else(|_| [(0, u64::MAX / 2)].into());
     int_property(
-        &store.disk.db,
+        &store.storage.db,
         store.entries_family(),
         "rocksdb.total-sst-files-size",
     ) + files.values().sum::<u64>()
@@ -81,14 +81,18 @@ fn space_comes_back_in_proportion_to_what_has_gone() {
         for (groups, left) in [(0..3, 7), (3..6, 4), (6..9, 1)] {
             store
                 .write(
-                    &Vec::from_iter(groups.map(|group| remove(group, 1, 1..last + 1))),
+                    &Vec::from_iter(groups.map(|group| remove(GroupId(group), 1, 1..last + 1))),
                     false,
                 )
                 .expect("a write");
-            settles_at(&store, full * left / GROUPS + MIB, Upkeep::sweep);
+            settles_at(
+                &store,
+                full * left / GROUPS + MIB,
+                Upkeep::reclaim_all_space,
+            );
         }
-        let kept =
-            LogStore::entries(&store, 9, 1, 0..u64::MAX, usize::MAX).expect("a readable store");
+        let kept = LogStore::entries(&store, GroupId(9), 1, 0..u64::MAX, usize::MAX)
+            .expect("a readable store");
         assert_eq!(kept.len() as u64, last);
     }
 }
@@ -101,7 +105,9 @@ fn the_thread_frees_dropped_groups_after_a_crash() {
         fill(&store, len);
         store
             .write(
-                &Vec::from_iter((1..GROUPS).map(|group| Write::DropGroup { group })),
+                &Vec::from_iter((1..GROUPS).map(|group| Write::DropGroup {
+                    group: GroupId(group),
+                })),
                 true,
             )
             .expect("a write");
@@ -119,29 +125,35 @@ fn a_copy_that_has_failed_is_not_tried_again_until_its_file_changes() -> Result<
     let last = fill(&store, LENS[1]);
     let store = (drop(store), directory.open_with(SIZES)?).1;
     store.write(
-        &Vec::from_iter((2..GROUPS).map(|group| Write::DropGroup { group })),
+        &Vec::from_iter((2..GROUPS).map(|group| Write::DropGroup {
+            group: GroupId(group),
+        })),
         false,
     )?;
     // This file opens, and fails to read.
-    let unreadable = store.disk.files.path(2);
+    let unreadable = store.storage.blob_files.path(2);
     std::fs::remove_file(&unreadable)
         .and_then(|()| std::os::unix::fs::symlink("/proc/self/mem", &unreadable))
         .expect("a link");
-    let mut collector = Collector::default();
-    assert!((0..100).any(
-        |_| collector.step(&store.disk, Activity::Quiet, Pressure::None)
-            == Ok(StepOutcome::NothingToCopy)
-    ));
+    let mut collector = GarbageCollector::default();
+    assert!((0..100).any(|_| collector.collect_step(
+        &store.storage,
+        StoreActivity::Quiet,
+        DiskPressure::None
+    ) == Ok(StepOutcome::NothingToCopy)));
     assert!(stored(&store) < 2 * BYTES / GROUPS + 2 * MIB && unreadable.is_symlink());
-    store.write(&[remove(1, 1, 1..2)], false)?;
+    store.write(&[remove(GroupId(1), 1, 1..2)], false)?;
     assert_eq!(
-        collector.step(&store.disk, Activity::Quiet, Pressure::None),
+        collector.collect_step(&store.storage, StoreActivity::Quiet, DiskPressure::None),
         Ok(StepOutcome::CopyAttempted)
     );
-    store.write(&[0, 1].map(|group| remove(group, 1, 1..last + 1)), false)?;
+    store.write(
+        &[0, 1].map(|group| remove(GroupId(group), 1, 1..last + 1)),
+        false,
+    )?;
     assert!(
         collector
-            .step(&store.disk, Activity::Quiet, Pressure::None)
+            .collect_step(&store.storage, StoreActivity::Quiet, DiskPressure::None)
             .is_ok()
             && !unreadable.is_symlink()
     );
@@ -154,8 +166,8 @@ fn replaced_snapshots_give_their_disk_back() {
     let store = directory.open().expect("a new store");
     for snapshot_index in 1..40 {
         let chunk = |number| Write::SnapshotChunk {
-            group: 1,
-            generation: 1,
+            group: GroupId(1),
+            log_generation: 1,
             snapshot_index,
             number,
             data: Bytes::from(vec![7; MIB as usize]),
@@ -164,15 +176,15 @@ fn replaced_snapshots_give_their_disk_back() {
             chunk(0),
             chunk(1),
             Write::RemoveSnapshot {
-                group: 1,
-                generation: 1,
+                group: GroupId(1),
+                log_generation: 1,
                 snapshot_index: snapshot_index - 1,
             },
         ];
         store.write(&writes, false).expect("a write");
-        store.upkeep.sweep().expect("upkeep");
+        store.upkeep.reclaim_all_space().expect("upkeep");
         let size = int_property(
-            &store.disk.db,
+            &store.storage.db,
             store.replicas_family(),
             "rocksdb.total-sst-files-size",
         );
@@ -181,10 +193,10 @@ fn replaced_snapshots_give_their_disk_back() {
             "{size} bytes after snapshot {snapshot_index}"
         );
     }
-    assert_eq!(store.snapshot_chunk(1, 1, 38, 0), Ok(None));
+    assert_eq!(store.snapshot_chunk(GroupId(1), 1, 38, 0), Ok(None));
     assert!(
         store
-            .snapshot_chunk(1, 1, 39, 1)
+            .snapshot_chunk(GroupId(1), 1, 39, 1)
             .expect("a readable store")
             .is_some()
     );

@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 
-use warren_bridge::port::{Command, Error, Event, Local, Message, Port, Result};
+use warren_bridge::port::{Command, Error, Event, Message, Port, Result, SessionAdapter};
 use warren_cluster::NodeId;
 use warren_machines::auth::Principal;
 use warren_machines::metadata::View;
-use warren_session::internal::{Queues, State};
+use warren_session::internal::{QueueFilter, State};
 use warren_session::session::{Protocol as _, Reason, Refusal};
 
 use super::World;
@@ -17,7 +17,7 @@ use crate::node::Turn;
 pub(super) struct End {
     node: NodeId,
     key: u64,
-    local: Local,
+    local: SessionAdapter,
     /// It stands for another broker, which knows no origins or leases, and does not say which queue
     /// refuses.
     is_remote: bool,
@@ -35,7 +35,7 @@ pub(super) struct End {
 
 enum Sent {
     Command(Command),
-    Publish(Box<Message>, Queues),
+    Publish(Box<Message>, QueueFilter),
     Close,
     Break,
 }
@@ -52,10 +52,12 @@ impl End {
             process.open_session(
                 key,
                 None,
-                |session| Box::new(State::new(session, Principal::broker().into())),
+                |session| Box::new(State::new(session, Principal::broker_itself().into())),
                 world.now_us,
             );
-            process.internal(key, world.now_us, |state| state.session_mut().open("/"));
+            process.internal(key, world.now_us, |state| {
+                state.session_mut().open_vhost("/")
+            });
             world.turn(node, key, Turn::Look);
         }
         Self {
@@ -128,16 +130,16 @@ impl End {
 
     fn exchange(&mut self, state: &mut State) -> Result<(), Refusal> {
         state.check_failure()?;
-        self.is_open = self.is_open || state.take_reply().is_some();
+        self.is_open = self.is_open || state.take_response().is_some();
         self.is_closed = self.is_closing && state.session().is_drained();
         while self.is_open
-            && !state.has_undecided()
+            && !state.has_unsent_message()
             && let Some((_, sent)) = self.sent.pop_front_if(|(at_ms, _)| *at_ms <= self.now_ms)
         {
             match sent {
                 Sent::Command(command) => self.local.send(state, command)?,
                 Sent::Publish(message, queues) => self.local.publish(state, &message, queues)?,
-                Sent::Close => self.is_closing = state.requeue_all().is_ok(),
+                Sent::Close => self.is_closing = state.requeue_and_close_channel().is_ok(),
                 Sent::Break => return Err(Refusal::new(Reason::Forced, "missed heartbeats")),
             }
         }
@@ -145,9 +147,9 @@ impl End {
             match &mut event {
                 Event::Delivered(message) => {
                     message.origin.take_if(|_| self.is_remote);
-                    message.is_repeat &= self.mutation != Some(Mutation::HidesRepeats);
+                    message.may_be_duplicate &= self.mutation != Some(Mutation::HidesRepeats);
                 }
-                Event::Missed(number, _) if self.is_remote => {
+                Event::NotEnqueued(number, _) if self.is_remote => {
                     event = Event::Refused(*number, false)
                 }
                 _ => {}
@@ -165,7 +167,7 @@ impl Port for End {
             .map(|(_, event)| event)
     }
 
-    fn check(&self) -> Result<()> {
+    fn check_alive(&self) -> Result<()> {
         self.local
             .failure
             .clone()
@@ -176,7 +178,7 @@ impl Port for End {
     fn send(&mut self, mut command: Command) {
         if let Command::Consume(consumer) = &mut command {
             consumer
-                .holder
+                .lease_holder
                 .take_if(|_| self.is_remote || self.mutation == Some(Mutation::KeepsOldHolder));
         }
         self.sent
@@ -187,13 +189,13 @@ impl Port for End {
         true
     }
 
-    fn publish(&mut self, message: &mut Message, mut queues: Queues) -> Result<()> {
+    fn publish(&mut self, message: &mut Message, mut queues: QueueFilter) -> Result<()> {
         self.published += 1;
         match self.mutation {
             Some(Mutation::AcksUnconfirmed) => self
                 .events
                 .push_back((0, Event::Confirmed(self.published, false))),
-            Some(Mutation::RetriesAllQueues) => queues = Queues::All,
+            Some(Mutation::RetriesAllQueues) => queues = QueueFilter::All,
             _ => {}
         }
         let mut message = Box::new(message.clone());
@@ -203,7 +205,7 @@ impl Port for End {
         Ok(())
     }
 
-    fn view(&self) -> Option<&View> {
+    fn local_metadata(&self) -> Option<&View> {
         None
     }
 }

@@ -1,14 +1,16 @@
 //! Stands in for the shells of a node's bridges: performs the effects of the real [`Leases`], and
-//! turns the real [`Pump`].
+//! turns the real [`Forwarder`].
 
 use tokio::sync::{oneshot, watch};
-use warren_bridge::definition::{DeleteAfter, Job};
-use warren_bridge::leases::{Assignment, Effect, Facts, Leases, Stop};
-use warren_bridge::port::{Consumer, Message};
-use warren_bridge::pump::{Disposition, Input, Memory, Next, Plan, Pump, SourceKind};
+use warren_bridge::definition::{BridgeKind, DeleteAfter};
+use warren_bridge::forwarder::{
+    ConsumePlan, Disposition, Forwarder, NextStep, ResumeState, SourceKind, TurnInput,
+};
+use warren_bridge::leases::{Assignment, Effect, Leases, PlacementInput, StopMode};
+use warren_bridge::port::{ConsumerSettings, Message};
 use warren_cluster::NodeId;
 use warren_directory::directory::Inbound;
-use warren_machines::metadata::{Checkpoint, NodeIncarnation, Outcome};
+use warren_machines::metadata::{NodeIncarnation, Outcome, ShovelCheckpoint};
 
 use super::end::End;
 use super::{EXCHANGE, Kind, Life, SOURCE, STEADY_NODE, Setup, TARGET, World};
@@ -38,17 +40,17 @@ pub(super) struct Shared {
 
 struct Run {
     assignment: Assignment,
-    stop: Option<Stop>,
-    memory: Memory,
-    recorded: Checkpoint,
-    recording: Option<(Checkpoint, oneshot::Receiver<Outcome>)>,
+    stop: Option<StopMode>,
+    memory: ResumeState,
+    recorded: ShovelCheckpoint,
+    recording: Option<(ShovelCheckpoint, oneshot::Receiver<Outcome>)>,
     attempt: Option<Attempt>,
     /// When the next turn or attempt is due.
     wake_ms: u64,
 }
 
 struct Attempt {
-    pump: Pump,
+    pump: Forwarder,
     source: End,
     destination: End,
     demand: Option<watch::Receiver<u64>>,
@@ -101,41 +103,42 @@ impl Host {
             .run
             .take_if(|run| !run.step(world, node, setup, shared))
         {
-            self.leases.on_ended(run.assignment.holder.bridge);
+            self.leases.on_task_ended(run.assignment.holder.bridge);
         }
     }
 
     fn decide(&mut self, world: &World) {
         let node = self.own.node;
         let process = process(world, self.own.node);
-        let mut reachable = process.directory.reachable();
-        let is_retiring = self.is_retiring || reachable.len() < 2;
-        reachable.retain(|other| *other == node || world.mutation != Some(Mutation::SkipsHandover));
-        let leads = &|group| process.directory.leads(group);
-        let facts = Facts {
+        let mut reachable_nodes = process.directory.reachable_nodes();
+        let must_release_all = self.is_retiring || reachable_nodes.len() < 2;
+        reachable_nodes
+            .retain(|other| *other == node || world.mutation != Some(Mutation::SkipsHandover));
+        let leads_group = &|group| process.directory.is_local_leader(group);
+        let facts = PlacementInput {
             now_ms: world.now_ms(),
             catalog: process.catalog(),
-            reachable,
-            leads,
-            is_retiring,
+            reachable_nodes,
+            leads_group,
+            must_release_all,
         };
         for effect in self.leases.decide(&facts) {
             world.say(|| format!("the bridges of node {node}: {:.150}", format!("{effect:?}")));
             match effect {
                 Effect::Submit(change) => process.ask(*change),
                 Effect::Start(assignment) => {
-                    assert_eq!(assignment.bridge.halt, None);
+                    assert_eq!(assignment.bridge.disabled_reason, None);
                     let mut recorded = assignment.checkpoint();
                     match world.mutation {
-                        Some(Mutation::ForgetsCheckpoint) => recorded = Checkpoint::default(),
+                        Some(Mutation::ForgetsCheckpoint) => recorded = ShovelCheckpoint::default(),
                         Some(Mutation::ForgetsFirstLandmark) => recorded.landmarks.first = None,
                         Some(Mutation::ForgetsLatestLandmark) => recorded.landmarks.latest = None,
                         _ => {}
                     }
                     let assignment = *assignment;
-                    let memory = Memory {
+                    let memory = ResumeState {
                         checkpoint: recorded,
-                        ..Memory::default()
+                        ..ResumeState::default()
                     };
                     self.run = Some(Run {
                         assignment,
@@ -151,7 +154,7 @@ impl Host {
                     .run
                     .iter_mut()
                     .for_each(|run| (run.stop, run.wake_ms) = (Some(stop), 0)),
-                Effect::CleanUp(number, ..) => self.leases.on_ended(number),
+                Effect::CleanUp(number, ..) => self.leases.on_task_ended(number),
             }
         }
     }
@@ -191,9 +194,9 @@ impl Run {
             .is_some_and(|demand| demand.borrow_and_update().has_changed());
         if deadline_ms.is_some_and(|deadline_ms| deadline_ms <= now_ms || source.is_over()) {
             if source.is_closed {
-                pump.on_closed();
+                pump.on_source_closed();
             }
-            self.memory = pump.memory;
+            self.memory = pump.resume_state;
             self.wake_ms = now_ms + RECONNECT_MS;
             shared
                 .orphans
@@ -213,11 +216,11 @@ impl Run {
             let read = demand
                 .as_ref()
                 .map(|demand| move || *demand.borrow() * factor);
-            let demand = read.as_ref().map(|read| read as _);
-            let input = Input {
+            let read_consumer_demand = read.as_ref().map(|read| read as _);
+            let input = TurnInput {
                 now_ms,
-                demand,
-                recorded: self.recorded,
+                read_consumer_demand,
+                stored_checkpoint: self.recorded,
                 is_stopping: self.stop.is_some(),
             };
             let edit = |message: &mut Message| {
@@ -226,12 +229,12 @@ impl Run {
                 Ok(Disposition::Forward)
             };
             let next = match self.stop {
-                Some(Stop::Fenced) => Ok(Next::Close),
-                _ => pump.turn(source, destination, &input, edit),
+                Some(StopMode::Fenced) => Ok(NextStep::Close),
+                _ => pump.run_turn(source, destination, &input, edit),
             };
-            self.memory = pump.memory;
+            self.memory = pump.resume_state;
             match next {
-                Ok(Next::Wake(wake_ms)) => self.wake_ms = wake_ms,
+                Ok(NextStep::WakeAt(wake_ms)) => self.wake_ms = wake_ms,
                 Err(error) if setup.life == Life::Ordinary => world
                     .checker
                     .fail(format!("a bridge has failed: {}", error.text)),
@@ -258,23 +261,23 @@ impl Run {
             }
         }
         if self.recording.is_none() && self.memory.checkpoint != self.recorded {
-            let version = world.catalog_of(node).version();
+            let version = world.catalog_of(node).format_version();
             let change = self
                 .assignment
-                .record(self.memory.checkpoint, version)
+                .checkpoint_change(self.memory.checkpoint, version)
                 .expect("only shovels have checkpoints");
             self.recording = Some((
                 self.memory.checkpoint,
-                process(world, node).client.ask(change),
+                process(world, node).client.submit_with_receiver(change),
             ));
             world.after_step(node, Ok(()));
         }
     }
 
     fn connect(&self, world: &mut World, node: NodeId, setup: &Setup) -> Attempt {
-        let (delete_after, demand) = match &self.assignment.bridge.job {
-            Job::Shovel(shovel) => (shovel.delete_after, None),
-            Job::Link(_) => {
+        let (delete_after, demand) = match &self.assignment.bridge.kind {
+            BridgeKind::Shovel(shovel) => (shovel.delete_after, None),
+            BridgeKind::Link(_) => {
                 let (demand_tx, demand) = watch::channel(0);
                 let group = world
                     .catalog_of(node)
@@ -283,7 +286,7 @@ impl Run {
                     .group;
                 process(world, node)
                     .directory
-                    .deliver_always(group, Inbound::WatchDemand(demand_tx));
+                    .force_send_to_group(group, Inbound::WatchDemand(demand_tx));
                 (DeleteAfter::Never, Some(demand))
             }
         };
@@ -296,12 +299,12 @@ impl Run {
             )
             .with_bug(world.mutation)
         };
-        let holder = Some(self.assignment.holder);
-        let mut consumer = Consumer {
+        let lease_holder = Some(self.assignment.holder);
+        let mut consumer = ConsumerSettings {
             queue: SOURCE.into(),
             prefetch: setup.prefetch,
-            holder,
-            ..Consumer::default()
+            lease_holder,
+            ..ConsumerSettings::default()
         };
         let mut source_kind = SourceKind::Queue;
         if setup.kind == Kind::Stream {
@@ -309,11 +312,11 @@ impl Run {
             consumer.arguments.insert("x-stream-offset", "first");
         }
         Attempt {
-            pump: Pump::new(
-                Plan {
+            pump: Forwarder::new(
+                ConsumePlan {
                     consumer,
                     delete_after,
-                    source: source_kind,
+                    source_kind,
                 },
                 self.memory,
             ),

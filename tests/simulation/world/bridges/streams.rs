@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use warren_machines::metadata::Change;
 use warren_model::types::Table;
+use warren_proto::NodeId;
 
 use super::{Bridging, Kind, Life, SOURCE, Setup, TARGET};
 use crate::checker::Violation;
@@ -77,11 +78,12 @@ impl Bridging<'_> {
 
         let group = self
             .world
-            .catalog_of(1)
+            .catalog_of(NodeId(1))
             .queue("/", SOURCE)
             .expect("the stream exists")
             .group;
-        self.world.change(1, Change::DeleteQueue { group })?;
+        self.world
+            .change(NodeId(1), Change::DeleteQueue { group })?;
         let mut arguments = Table::new();
         arguments.insert("x-queue-type", "stream");
         self.declare(SOURCE, arguments, false)?;

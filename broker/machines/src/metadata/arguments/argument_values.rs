@@ -6,20 +6,20 @@
 
 use std::ops::RangeInclusive;
 
-use warren_model::message::deduplication::{self, KeyCache};
+use warren_model::message::deduplication::{self, KeyCacheSettings};
 use warren_model::message::group_key::{GroupBy, UnknownGroupBy};
 use warren_model::types::short_str::LEN_MAX;
 use warren_model::types::{Table, Value};
 
 use crate::queue_settings::Kind;
 
-pub(super) const GROUP_BY: &str = "x-message-group-by";
+pub(super) const GROUP_BY_ARGUMENT: &str = "x-message-group-by";
 
 /// The largest size of a stream's segment.
 pub(super) const SEGMENT_BYTES_MAX: i128 = 3_000_000_000;
 /// The valid sizes of RabbitMQ's Bloom filter for a chunk. The size has no effect here, where
 /// filtering is exact.
-pub(super) const FILTER_BYTES: RangeInclusive<i128> = 16..=255;
+pub(super) const STREAM_FILTER_BYTES_RANGE: RangeInclusive<i128> = 16..=255;
 /// The maximum TTL or expiry: ten years in milliseconds.
 const EXPIRY_MS_MAX: i128 = 315_360_000_000;
 /// The highest priority that a queue can have.
@@ -73,9 +73,10 @@ pub(super) enum InvalidValue {
     GroupBy,
     #[error("expected a positive integer, or 0 for no limit")]
     GroupConcurrency,
-    #[error("it needs {}: {}", GROUP_BY, UnknownGroupBy)]
+    #[error("it needs {}: {}", GROUP_BY_ARGUMENT, UnknownGroupBy)]
     ConcurrencyWithoutGroups,
-    /// A de-duplication argument is invalid, for the reason that [`KeyCache::check`] gives.
+    /// A de-duplication argument is invalid, for the reason that [`KeyCache::validate_argument`]
+    /// gives.
     #[error("{0}")]
     KeyCache(String),
     /// The argument is only valid together with the named one.
@@ -84,7 +85,7 @@ pub(super) enum InvalidValue {
 }
 
 /// The number in an integer field of any width; `None` for other types.
-pub(super) fn integer(value: &Value) -> Option<i128> {
+pub(super) fn as_integer(value: &Value) -> Option<i128> {
     match *value {
         Value::I8(number) => Some(number.into()),
         Value::U8(number) => Some(number.into()),
@@ -98,7 +99,7 @@ pub(super) fn integer(value: &Value) -> Option<i128> {
 }
 
 /// The text of the argument `name`; `None` unless it is a long string in UTF-8.
-pub(super) fn text<'a>(table: &'a Table, name: &str) -> Option<&'a str> {
+pub(super) fn text_argument<'a>(table: &'a Table, name: &str) -> Option<&'a str> {
     match table.get(name)? {
         Value::LongStr(text) => std::str::from_utf8(text).ok(),
         _ => None,
@@ -107,7 +108,7 @@ pub(super) fn text<'a>(table: &'a Table, name: &str) -> Option<&'a str> {
 
 /// Parses a stream's duration into milliseconds: digits and one of `Y`, `M` (30 days), `D`, `h`,
 /// `m` and `s`. `None` if it is malformed or zero. Saturates on overflow.
-pub fn age_ms(text: &str) -> Option<u64> {
+pub fn parse_age_ms(text: &str) -> Option<u64> {
     const DAY_S: u64 = 24 * 60 * 60;
     let unit_s = match text.bytes().last()? {
         b'Y' => 365 * DAY_S,
@@ -127,8 +128,8 @@ pub fn age_ms(text: &str) -> Option<u64> {
 }
 
 /// The number in a value that must be a non-negative integer.
-fn expect_natural(value: &Value) -> Result<i128, InvalidValue> {
-    let Some(number) = integer(value) else {
+fn require_non_negative(value: &Value) -> Result<i128, InvalidValue> {
+    let Some(number) = as_integer(value) else {
         let type_name = value.type_name();
         return Err(InvalidValue::NotInteger { type_name });
     };
@@ -139,7 +140,7 @@ fn expect_natural(value: &Value) -> Result<i128, InvalidValue> {
 }
 
 /// The bytes of a value that must be a long string.
-fn expect_string(value: &Value) -> Result<&[u8], InvalidValue> {
+fn require_string(value: &Value) -> Result<&[u8], InvalidValue> {
     let Value::LongStr(bytes) = value else {
         let type_name = value.type_name();
         return Err(InvalidValue::WrongType { type_name });
@@ -148,8 +149,8 @@ fn expect_string(value: &Value) -> Result<&[u8], InvalidValue> {
 }
 
 /// Checks that a value is one of the strings in `choices`. Any other string gives `error`.
-fn expect_one_of(value: &Value, choices: &[&str], error: InvalidValue) -> Result<(), InvalidValue> {
-    let bytes = expect_string(value)?;
+fn check_one_of(value: &Value, choices: &[&str], error: InvalidValue) -> Result<(), InvalidValue> {
+    let bytes = require_string(value)?;
     if !choices.iter().any(|choice| choice.as_bytes() == bytes) {
         return Err(error);
     }
@@ -161,7 +162,7 @@ pub(super) fn accept_any(_: &Value, _: &Table) -> Result<(), InvalidValue> {
 }
 
 pub(super) fn check_string(value: &Value, _: &Table) -> Result<(), InvalidValue> {
-    expect_string(value)?;
+    require_string(value)?;
     Ok(())
 }
 
@@ -174,13 +175,13 @@ pub(super) fn check_boolean(value: &Value, _: &Table) -> Result<(), InvalidValue
 }
 
 /// Accepts an integer that is not negative.
-pub(super) fn check_natural(value: &Value, _: &Table) -> Result<(), InvalidValue> {
-    expect_natural(value)?;
+pub(super) fn check_non_negative(value: &Value, _: &Table) -> Result<(), InvalidValue> {
+    require_non_negative(value)?;
     Ok(())
 }
 
 pub(super) fn check_positive(value: &Value, _: &Table) -> Result<(), InvalidValue> {
-    if expect_natural(value)? == 0 {
+    if require_non_negative(value)? == 0 {
         return Err(InvalidValue::Zero);
     }
     Ok(())
@@ -188,7 +189,7 @@ pub(super) fn check_positive(value: &Value, _: &Table) -> Result<(), InvalidValu
 
 /// Accepts a time to live in milliseconds, from 0 to ten years.
 pub(super) fn check_ttl(value: &Value, _: &Table) -> Result<(), InvalidValue> {
-    let ttl_ms = expect_natural(value)?;
+    let ttl_ms = require_non_negative(value)?;
     if ttl_ms > EXPIRY_MS_MAX {
         return Err(InvalidValue::ExpiryTooLong(ttl_ms));
     }
@@ -203,15 +204,15 @@ pub(super) fn check_queue_expiry(value: &Value, table: &Table) -> Result<(), Inv
 
 /// Accepts a stream's retention age: digits and a unit, such as `7D`.
 pub(super) fn check_max_age(value: &Value, _: &Table) -> Result<(), InvalidValue> {
-    let text = std::str::from_utf8(expect_string(value)?).ok();
-    if text.and_then(age_ms).is_none() {
+    let text = std::str::from_utf8(require_string(value)?).ok();
+    if text.and_then(parse_age_ms).is_none() {
         return Err(InvalidValue::MaxAge);
     }
     Ok(())
 }
 
 pub(super) fn check_max_priority(value: &Value, _: &Table) -> Result<(), InvalidValue> {
-    let priority = expect_natural(value)?;
+    let priority = require_non_negative(value)?;
     if priority > PRIORITY_MAX {
         return Err(InvalidValue::PriorityTooHigh(priority));
     }
@@ -220,7 +221,7 @@ pub(super) fn check_max_priority(value: &Value, _: &Table) -> Result<(), Invalid
 
 /// Accepts only version 2 of classic queues.
 pub(super) fn check_queue_version(value: &Value, _: &Table) -> Result<(), InvalidValue> {
-    match expect_natural(value)? {
+    match require_non_negative(value)? {
         2 => Ok(()),
         version => Err(InvalidValue::QueueVersion(version)),
     }
@@ -228,7 +229,7 @@ pub(super) fn check_queue_version(value: &Value, _: &Table) -> Result<(), Invali
 
 /// Accepts the name of a queue type. The empty name counts as an absent argument.
 pub(super) fn check_queue_type(value: &Value, _: &Table) -> Result<(), InvalidValue> {
-    let name = String::from_utf8_lossy(expect_string(value)?);
+    let name = String::from_utf8_lossy(require_string(value)?);
     if !name.is_empty() && Kind::from_name(&name).is_none() {
         return Err(InvalidValue::QueueType(name.into_owned()));
     }
@@ -236,10 +237,13 @@ pub(super) fn check_queue_type(value: &Value, _: &Table) -> Result<(), InvalidVa
 }
 
 /// Accepts a routing key for dead letters, if the queue also has a dead-letter exchange.
-pub(super) fn check_dead_letter_key(value: &Value, table: &Table) -> Result<(), InvalidValue> {
+pub(super) fn check_dead_letter_routing_key(
+    value: &Value,
+    table: &Table,
+) -> Result<(), InvalidValue> {
     // Bytes that are not UTF-8 are replaced with longer characters, when the key is used and when
     // it is exported.
-    let len = String::from_utf8_lossy(expect_string(value)?).len();
+    let len = String::from_utf8_lossy(require_string(value)?).len();
     if len > LEN_MAX {
         return Err(InvalidValue::RoutingKeyTooLong { len });
     }
@@ -250,7 +254,7 @@ pub(super) fn check_dead_letter_key(value: &Value, table: &Table) -> Result<(), 
 }
 
 pub(super) fn check_dead_letter_strategy(value: &Value, _: &Table) -> Result<(), InvalidValue> {
-    expect_one_of(
+    check_one_of(
         value,
         DEAD_LETTER_STRATEGIES,
         InvalidValue::DeadLetterStrategy,
@@ -258,11 +262,11 @@ pub(super) fn check_dead_letter_strategy(value: &Value, _: &Table) -> Result<(),
 }
 
 pub(super) fn check_overflow(value: &Value, _: &Table) -> Result<(), InvalidValue> {
-    expect_one_of(value, OVERFLOW_MODES, InvalidValue::Overflow)
+    check_one_of(value, OVERFLOW_MODES, InvalidValue::Overflow)
 }
 
 pub(super) fn check_leader_locator(value: &Value, _: &Table) -> Result<(), InvalidValue> {
-    expect_one_of(value, LEADER_LOCATORS, InvalidValue::LeaderLocator)
+    check_one_of(value, LEADER_LOCATORS, InvalidValue::LeaderLocator)
 }
 
 /// Accepts the key by which a queue forms message groups, unless the queue is a stream.
@@ -270,7 +274,8 @@ pub(super) fn check_group_by(_: &Value, table: &Table) -> Result<(), InvalidValu
     if Kind::from_arguments(table) == Kind::Stream {
         return Err(InvalidValue::GroupsInStream);
     }
-    let is_valid = text(table, GROUP_BY).is_some_and(|text| text.parse::<GroupBy>().is_ok());
+    let is_valid =
+        text_argument(table, GROUP_BY_ARGUMENT).is_some_and(|text| text.parse::<GroupBy>().is_ok());
     if !is_valid {
         return Err(InvalidValue::GroupBy);
     }
@@ -279,36 +284,39 @@ pub(super) fn check_group_by(_: &Value, table: &Table) -> Result<(), InvalidValu
 
 /// Accepts a limit on the unsettled messages of a message group, if the queue has such groups.
 pub(super) fn check_group_concurrency(value: &Value, table: &Table) -> Result<(), InvalidValue> {
-    if expect_natural(value).is_err() {
+    if require_non_negative(value).is_err() {
         return Err(InvalidValue::GroupConcurrency);
     }
-    if !table.contains(GROUP_BY) {
+    if !table.contains(GROUP_BY_ARGUMENT) {
         return Err(InvalidValue::ConcurrencyWithoutGroups);
     }
     Ok(())
 }
 
 /// Checks the value of `name`, if that is an argument of the cache for de-duplication keys.
-pub(super) fn check_key_cache_value(name: &str, value: &Value) -> Result<(), InvalidValue> {
-    KeyCache::check(name, value).map_err(|reason| InvalidValue::KeyCache(reason.to_string()))
+pub(super) fn check_deduplication_value(name: &str, value: &Value) -> Result<(), InvalidValue> {
+    KeyCacheSettings::validate_argument(name, value)
+        .map_err(|reason| InvalidValue::KeyCache(reason.to_string()))
 }
 
-/// Checks `name`, an argument of a queue's cache for de-duplication keys, and that the queue has
-/// the argument on which it depends. A size needs no TTL: a queue without a TTL just has no cache.
-pub(super) fn check_key_cache(
+/// Checks the queue's de-duplication argument `name`: its value must be valid, and the queue must
+/// also have the argument that it depends on. A cache size is accepted without a TTL, although the
+/// queue then has no cache.
+pub(super) fn check_deduplication_argument(
     name: &str,
     value: &Value,
     table: &Table,
 ) -> Result<(), InvalidValue> {
-    check_key_cache_value(name, value)?;
+    check_deduplication_value(name, value)?;
 
-    // The default header has the same name as this argument. Another header only works with a key
-    // cache, which the queue has only if it has a TTL.
-    let names_other_header = name == deduplication::HEADER && value.as_str() != Some(name);
+    // The default de-duplication header is named like this argument. Any other header only works
+    // with a cache of keys, and the queue has that cache only if it has a TTL.
+    let names_other_header =
+        name == deduplication::DEFAULT_KEY_HEADER && value.as_str() != Some(name);
     let prerequisite = if names_other_header {
-        deduplication::TTL
+        deduplication::CACHE_TTL_ARGUMENT
     } else {
-        deduplication::ENABLED
+        deduplication::ENABLE_ARGUMENT
     };
     if !table.contains(prerequisite) {
         return Err(InvalidValue::Needs(prerequisite));

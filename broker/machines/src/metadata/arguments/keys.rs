@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
-use warren_model::message::deduplication::{self, KeyCache};
+use warren_model::message::deduplication::{self, KeyCacheSettings};
 use warren_model::name::RoutingKey;
 use warren_model::types::short_str::LEN_MAX;
 use warren_model::types::{Table, Value};
@@ -13,392 +13,461 @@ use warren_proto::version;
 use super::argument_values::{self as values, InvalidValue};
 use super::policy_values;
 use crate::queue_settings::{
-    Arguments, DeadLetterStrategy, DelayedRetry, Grouping, Kind, LeaderLocator, Overflow,
+    Arguments, DeadLetterStrategy, DelayedRetry, Kind, LeaderLocator, MessageGroupSettings,
+    Overflow,
 };
 
 /// The keys and values of a policy, as a JSON object.
-pub type Definition = serde_json::Map<String, Json>;
+pub type PolicyDefinition = serde_json::Map<String, Json>;
 
 /// The arguments and policy keys of RabbitMQ 4.3 and its plugins, plus the mirroring keys of older
-/// versions. Arguments are checked in this order. The methods of [`Key`] explain the parts of a
+/// versions. Arguments are checked in this order. The methods of [`KeyRule`] explain the parts of a
 /// row.
-pub(super) static KEYS: &[Key] = &[
-    key("x-expires")
-        .argument(CLASSIC_QUORUM, values::check_queue_expiry)
-        .policy(CLASSIC_QUORUM, policy_values::is_positive, "queue expiry")
-        .operator(i64::min)
-        .read(ALL, |settings, given| {
+pub(super) static KEY_RULES: &[KeyRule] = &[
+    key_rule("x-expires")
+        .allow_argument(CLASSIC_AND_QUORUM, values::check_queue_expiry)
+        .allow_in_policy(
+            CLASSIC_AND_QUORUM,
+            policy_values::is_positive,
+            "queue expiry",
+        )
+        .allow_in_operator_policy(i64::min)
+        .read_with(ALL_KINDS, |settings, given| {
             settings.expires_ms = given.lower_number();
         })
-        .show(2, |settings, _| settings.expires_ms.map(Json::from)),
-    key("x-message-ttl")
-        .argument(CLASSIC_QUORUM, values::check_ttl)
-        .policy(CLASSIC_QUORUM, policy_values::is_natural, "message TTL")
-        .operator(i64::min)
-        .read(ALL, |settings, given| {
+        .show_at(2, |settings, _| settings.expires_ms.map(Json::from)),
+    key_rule("x-message-ttl")
+        .allow_argument(CLASSIC_AND_QUORUM, values::check_ttl)
+        .allow_in_policy(
+            CLASSIC_AND_QUORUM,
+            policy_values::is_non_negative,
+            "message TTL",
+        )
+        .allow_in_operator_policy(i64::min)
+        .read_with(ALL_KINDS, |settings, given| {
             settings.message_ttl_ms = given.lower_number();
         })
-        .show(1, |settings, _| settings.message_ttl_ms.map(Json::from)),
-    key("x-dead-letter-exchange")
-        .argument(CLASSIC_QUORUM, values::check_string)
-        .policy(
-            CLASSIC_QUORUM,
-            policy_values::is_name,
+        .show_at(1, |settings, _| settings.message_ttl_ms.map(Json::from)),
+    key_rule("x-dead-letter-exchange")
+        .allow_argument(CLASSIC_AND_QUORUM, values::check_string)
+        .allow_in_policy(
+            CLASSIC_AND_QUORUM,
+            policy_values::is_short_string,
             "dead letter exchange name",
         )
-        .read(ALL, |settings, given| {
-            settings.dead_letter_exchange = given.text().map(Into::into);
+        .read_with(ALL_KINDS, |settings, given| {
+            settings.dead_letter_exchange = given.argument_or_policy_text().map(Into::into);
         })
-        .show(6, |settings, _| {
+        .show_at(6, |settings, _| {
             settings.dead_letter_exchange.as_deref().map(Json::from)
         }),
-    key("x-dead-letter-routing-key")
-        .argument(CLASSIC_QUORUM, values::check_dead_letter_key)
-        .policy(
-            CLASSIC_QUORUM,
-            policy_values::is_name,
+    key_rule("x-dead-letter-routing-key")
+        .allow_argument(CLASSIC_AND_QUORUM, values::check_dead_letter_routing_key)
+        .allow_in_policy(
+            CLASSIC_AND_QUORUM,
+            policy_values::is_short_string,
             "dead letter routing key",
         )
-        .read(ALL, |settings, given| {
+        .read_with(ALL_KINDS, |settings, given| {
             settings.dead_letter_routing_key = given.routing_key();
         })
-        .show(7, |settings, _| {
+        .show_at(7, |settings, _| {
             settings.dead_letter_routing_key.as_deref().map(Json::from)
         }),
-    key("x-dead-letter-strategy")
-        .argument(QUORUM, values::check_dead_letter_strategy)
-        .policy(
+    key_rule("x-dead-letter-strategy")
+        .allow_argument(QUORUM, values::check_dead_letter_strategy)
+        .allow_in_policy(
             QUORUM,
             policy_values::is_dead_letter_strategy,
             "dead letter strategy",
         )
-        .read(QUORUM, |settings, given| {
+        .read_with(QUORUM, |settings, given| {
             settings.dead_letter_strategy = given.dead_letter_strategy();
         })
-        .show(8, show_dead_letter_strategy),
-    key("x-max-length")
-        .argument(CLASSIC_QUORUM, values::check_natural)
-        .policy(CLASSIC_QUORUM, policy_values::is_natural, "maximum length")
-        .operator(i64::min)
-        .read(ALL, |settings, given| {
+        .show_at(8, show_dead_letter_strategy),
+    key_rule("x-max-length")
+        .allow_argument(CLASSIC_AND_QUORUM, values::check_non_negative)
+        .allow_in_policy(
+            CLASSIC_AND_QUORUM,
+            policy_values::is_non_negative,
+            "maximum length",
+        )
+        .allow_in_operator_policy(i64::min)
+        .read_with(ALL_KINDS, |settings, given| {
             settings.len_max = given.lower_number();
         })
-        .show(3, |settings, _| settings.len_max.map(Json::from)),
-    key("x-max-length-bytes")
-        .argument(ALL, values::check_natural)
-        .policy(ALL, policy_values::is_natural, "maximum length in bytes")
-        .operator(i64::min)
-        .read(ALL, |settings, given| {
+        .show_at(3, |settings, _| settings.len_max.map(Json::from)),
+    key_rule("x-max-length-bytes")
+        .allow_argument(ALL_KINDS, values::check_non_negative)
+        .allow_in_policy(
+            ALL_KINDS,
+            policy_values::is_non_negative,
+            "maximum length in bytes",
+        )
+        .allow_in_operator_policy(i64::min)
+        .read_with(ALL_KINDS, |settings, given| {
             settings.bytes_max = given.bytes_max();
         })
-        .show(4, |settings, _| settings.bytes_max.map(Json::from)),
-    key("x-max-in-memory-length")
-        .argument(QUORUM, values::check_natural)
-        .policy(QUORUM, policy_values::is_natural, "maximum memory in bytes")
-        .operator(i64::min),
-    key("x-max-in-memory-bytes")
-        .argument(QUORUM, values::check_natural)
-        .policy(QUORUM, policy_values::is_natural, "maximum memory in bytes")
-        .operator(i64::min),
+        .show_at(4, |settings, _| settings.bytes_max.map(Json::from)),
+    key_rule("x-max-in-memory-length")
+        .allow_argument(QUORUM, values::check_non_negative)
+        .allow_in_policy(
+            QUORUM,
+            policy_values::is_non_negative,
+            "maximum memory in bytes",
+        )
+        .allow_in_operator_policy(i64::min),
+    key_rule("x-max-in-memory-bytes")
+        .allow_argument(QUORUM, values::check_non_negative)
+        .allow_in_policy(
+            QUORUM,
+            policy_values::is_non_negative,
+            "maximum memory in bytes",
+        )
+        .allow_in_operator_policy(i64::min),
     // This argument has no effect on quorum queues, whose priority levels are fixed.
-    key("x-max-priority")
-        .argument(CLASSIC_QUORUM, values::check_max_priority)
-        .read(ALL, |settings, given| {
-            settings.priority_max = given.argument();
+    key_rule("x-max-priority")
+        .allow_argument(CLASSIC_AND_QUORUM, values::check_max_priority)
+        .read_with(ALL_KINDS, |settings, given| {
+            settings.priority_max = given.argument_number();
         })
-        .show(11, |settings, _| settings.priority_max.map(Json::from)),
-    key("x-overflow")
-        .argument(CLASSIC_QUORUM, values::check_overflow)
-        .policy(CLASSIC_QUORUM, policy_values::is_overflow, "overflow value")
-        .operator(operator_wins)
-        .read(ALL, |settings, given| settings.overflow = given.overflow())
-        .show(5, |settings, _| {
+        .show_at(11, |settings, _| settings.priority_max.map(Json::from)),
+    key_rule("x-overflow")
+        .allow_argument(CLASSIC_AND_QUORUM, values::check_overflow)
+        .allow_in_policy(
+            CLASSIC_AND_QUORUM,
+            policy_values::is_overflow_mode,
+            "overflow value",
+        )
+        .allow_in_operator_policy(operator_wins)
+        .read_with(ALL_KINDS, |settings, given| {
+            settings.overflow = given.overflow()
+        })
+        .show_at(5, |settings, _| {
             Some(overflow_name(settings.overflow).into())
         }),
-    key("x-queue-mode")
-        .argument(CLASSIC, values::accept_any)
-        .policy(CLASSIC, policy_values::is_queue_mode, "queue-mode value"),
-    key("x-queue-version")
-        .argument(CLASSIC, values::check_queue_version)
-        .policy(ALL, policy_values::is_queue_version, "queue-version value")
-        .operator(operator_wins),
-    key("x-single-active-consumer")
-        .argument(CLASSIC_QUORUM, values::check_boolean)
-        .read(ALL, |settings, given| {
-            settings.single_active_consumer = given.is_true();
+    key_rule("x-queue-mode")
+        .allow_argument(CLASSIC, values::accept_any)
+        .allow_in_policy(CLASSIC, policy_values::is_queue_mode, "queue-mode value"),
+    key_rule("x-queue-version")
+        .allow_argument(CLASSIC, values::check_queue_version)
+        .allow_in_policy(
+            ALL_KINDS,
+            policy_values::is_queue_version,
+            "queue-version value",
+        )
+        .allow_in_operator_policy(operator_wins),
+    key_rule("x-single-active-consumer")
+        .allow_argument(CLASSIC_AND_QUORUM, values::check_boolean)
+        .read_with(ALL_KINDS, |settings, given| {
+            settings.single_active_consumer = given.is_argument_true();
         })
-        .show(12, |settings, _| {
+        .show_at(12, |settings, _| {
             settings.single_active_consumer.then_some(Json::Bool(true))
         }),
-    key("x-queue-type").argument(ALL, values::check_queue_type),
-    key("x-quorum-initial-group-size")
-        .argument(QUORUM, values::check_positive)
-        .read(CLASSIC_QUORUM, |settings, given| {
-            settings.group_size = given.argument();
+    key_rule("x-queue-type").allow_argument(ALL_KINDS, values::check_queue_type),
+    key_rule("x-quorum-initial-group-size")
+        .allow_argument(QUORUM, values::check_positive)
+        .read_with(CLASSIC_AND_QUORUM, |settings, given| {
+            settings.group_size = given.argument_number();
         })
-        .show(20, |settings, kind| match kind {
+        .show_at(20, |settings, kind| match kind {
             Kind::Classic | Kind::Quorum => settings.group_size.map(Json::from),
             Kind::Stream => None,
         }),
-    key("x-delivery-limit")
-        .argument(QUORUM, values::accept_any)
-        .policy(QUORUM, policy_values::is_integer, "delivery limit")
-        .operator(stricter_limit)
-        .read(QUORUM, |settings, given| {
+    key_rule("x-delivery-limit")
+        .allow_argument(QUORUM, values::accept_any)
+        .allow_in_policy(QUORUM, policy_values::is_integer, "delivery limit")
+        .allow_in_operator_policy(stricter_limit)
+        .read_with(QUORUM, |settings, given| {
             settings.delivery_limit = given.delivery_limit();
         })
-        .show(9, |settings, _| settings.delivery_limit.map(Json::from)),
-    key("x-consumer-timeout")
-        .argument(QUORUM, values::check_natural)
-        .policy(ALL, policy_values::is_natural, "consumer timeout")
-        .read(ALL, |settings, given| {
-            settings.consumer_timeout_ms = given.argument_or_policy();
+        .show_at(9, |settings, _| settings.delivery_limit.map(Json::from)),
+    key_rule("x-consumer-timeout")
+        .allow_argument(QUORUM, values::check_non_negative)
+        .allow_in_policy(
+            ALL_KINDS,
+            policy_values::is_non_negative,
+            "consumer timeout",
+        )
+        .read_with(ALL_KINDS, |settings, given| {
+            settings.consumer_timeout_ms = given.argument_or_policy_number();
         })
-        .show(10, |settings, _| {
+        .show_at(10, |settings, _| {
             settings.consumer_timeout_ms.map(Json::from)
         }),
-    key("x-consumer-disconnected-timeout")
-        .argument(QUORUM, values::check_natural)
-        .policy(
-            ALL,
-            policy_values::is_natural,
+    key_rule("x-consumer-disconnected-timeout")
+        .allow_argument(QUORUM, values::check_non_negative)
+        .allow_in_policy(
+            ALL_KINDS,
+            policy_values::is_non_negative,
             "consumer disconnected timeout",
         )
-        .read(QUORUM, |settings, given| {
-            settings.disconnected_timeout_ms = given.argument_or_policy();
+        .read_with(QUORUM, |settings, given| {
+            settings.disconnected_timeout_ms = given.argument_or_policy_number();
         })
-        .show(18, |settings, _| {
+        .show_at(18, |settings, _| {
             settings.disconnected_timeout_ms.map(Json::from)
         }),
-    key("x-delayed-retry-type")
-        .argument(QUORUM, values::accept_any)
-        .policy(
-            ALL,
+    key_rule("x-delayed-retry-type")
+        .allow_argument(QUORUM, values::accept_any)
+        .allow_in_policy(
+            ALL_KINDS,
             policy_values::is_retry_type,
             "delayed retry type. Must be one of: all, failed, returned, disabled",
         )
-        .operator(operator_wins)
-        .read(QUORUM, |settings, given| {
+        .allow_in_operator_policy(operator_wins)
+        .read_with(QUORUM, |settings, given| {
             settings.delayed_retry = given.delayed_retry();
         })
-        .show(17, show_delayed_retry_type),
-    key("x-delayed-retry-min")
-        .argument(QUORUM, values::accept_any)
-        .policy(
-            ALL,
+        .show_at(17, show_delayed_retry_type),
+    key_rule("x-delayed-retry-min")
+        .allow_argument(QUORUM, values::accept_any)
+        .allow_in_policy(
+            ALL_KINDS,
             policy_values::is_positive,
             "delayed retry minimum delay. Must be a positive integer",
         )
-        .operator(i64::max)
-        .show(13, |settings, _| {
+        .allow_in_operator_policy(i64::max)
+        .show_at(13, |settings, _| {
             settings.delayed_retry.map(|retry| retry.min_ms.into())
         }),
-    key("x-delayed-retry-max")
-        .argument(QUORUM, values::accept_any)
-        .policy(
-            ALL,
+    key_rule("x-delayed-retry-max")
+        .allow_argument(QUORUM, values::accept_any)
+        .allow_in_policy(
+            ALL_KINDS,
             policy_values::is_positive,
             "delayed retry maximum delay. Must be a positive integer",
         )
-        .operator(i64::min)
-        .show(14, |settings, _| {
+        .allow_in_operator_policy(i64::min)
+        .show_at(14, |settings, _| {
             settings.delayed_retry.map(|retry| retry.max_ms.into())
         }),
-    key("x-max-age")
-        .argument(STREAM, values::check_max_age)
-        .policy(STREAM, policy_values::is_max_age, "max age")
-        .read(STREAM, |settings, given| {
-            settings.age_max_ms = given.age_ms();
+    key_rule("x-max-age")
+        .allow_argument(STREAM, values::check_max_age)
+        .allow_in_policy(STREAM, policy_values::is_max_age, "max age")
+        .read_with(STREAM, |settings, given| {
+            settings.age_max_ms = given.age_max_ms();
         })
-        .show(15, |settings, _| {
+        .show_at(15, |settings, _| {
             settings
                 .age_max_ms
                 .map(|age_ms| format!("{}s", age_ms / 1_000).into())
         }),
-    key("x-stream-max-segment-size-bytes")
-        .argument(STREAM, values::check_natural)
-        .policy(STREAM, policy_values::is_segment_size, "segment size")
-        .read(STREAM, |settings, given| {
-            settings.segment_bytes = given.policy_or_argument();
+    key_rule("x-stream-max-segment-size-bytes")
+        .allow_argument(STREAM, values::check_non_negative)
+        .allow_in_policy(STREAM, policy_values::is_segment_size, "segment size")
+        .read_with(STREAM, |settings, given| {
+            settings.segment_bytes = given.policy_or_argument_number();
         })
-        .show(16, |settings, _| settings.segment_bytes.map(Json::from)),
-    key("x-stream-filter-size-bytes")
-        .argument(STREAM, values::check_natural)
-        .policy(
-            ALL,
+        .show_at(16, |settings, _| settings.segment_bytes.map(Json::from)),
+    key_rule("x-stream-filter-size-bytes")
+        .allow_argument(STREAM, values::check_non_negative)
+        .allow_in_policy(
+            ALL_KINDS,
             policy_values::is_filter_size,
             "filter size. Valid range is 16-255",
         ),
-    key("x-initial-cluster-size")
-        .argument(STREAM, values::check_positive)
-        .policy(STREAM, policy_values::is_natural, "cluster size")
-        .read(STREAM, |settings, given| {
-            settings.group_size = given.policy_or_argument();
+    key_rule("x-initial-cluster-size")
+        .allow_argument(STREAM, values::check_positive)
+        .allow_in_policy(STREAM, policy_values::is_non_negative, "cluster size")
+        .read_with(STREAM, |settings, given| {
+            settings.group_size = given.policy_or_argument_number();
         })
-        .show(21, |settings, kind| match kind {
+        .show_at(21, |settings, kind| match kind {
             Kind::Stream => settings.group_size.map(Json::from),
             Kind::Classic | Kind::Quorum => None,
         }),
-    key("x-message-deduplication")
-        .argument(CLASSIC_QUORUM, values::check_boolean)
-        .read(ALL, |settings, given| {
-            settings.deduplicates = given.is_true();
+    key_rule("x-message-deduplication")
+        .allow_argument(CLASSIC_AND_QUORUM, values::check_boolean)
+        .read_with(ALL_KINDS, |settings, given| {
+            settings.deduplicates = given.is_argument_true();
         })
-        .show(19, |settings, _| {
+        .show_at(19, |settings, _| {
             settings.deduplicates.then_some(Json::Bool(true))
         }),
-    key(deduplication::TTL)
-        .since(version::MESSAGE_GROUPS)
-        .argument(CLASSIC_QUORUM, |value, table| {
-            values::check_key_cache(deduplication::TTL, value, table)
+    key_rule(deduplication::CACHE_TTL_ARGUMENT)
+        .since_version(version::MESSAGE_GROUPS)
+        .allow_argument(CLASSIC_AND_QUORUM, |value, table| {
+            values::check_deduplication_argument(deduplication::CACHE_TTL_ARGUMENT, value, table)
         })
-        .read(CLASSIC_QUORUM, |settings, given| {
+        .read_with(CLASSIC_AND_QUORUM, |settings, given| {
             if settings.deduplicates {
-                settings.key_cache = given.key_cache();
+                settings.key_cache = given.deduplication_cache();
             }
         })
-        .show(24, |settings, _| {
+        .show_at(24, |settings, _| {
             settings.key_cache.as_ref()?.ttl_ms.map(Json::from)
         }),
-    key(deduplication::SIZE)
-        .since(version::MESSAGE_GROUPS)
-        .argument(CLASSIC_QUORUM, |value, table| {
-            values::check_key_cache(deduplication::SIZE, value, table)
+    key_rule(deduplication::CACHE_SIZE_ARGUMENT)
+        .since_version(version::MESSAGE_GROUPS)
+        .allow_argument(CLASSIC_AND_QUORUM, |value, table| {
+            values::check_deduplication_argument(deduplication::CACHE_SIZE_ARGUMENT, value, table)
         })
-        .show(25, |settings, _| {
+        .show_at(25, |settings, _| {
             Some(settings.key_cache.as_ref()?.len_max.into())
         }),
-    key(deduplication::HEADER)
-        .since(version::MESSAGE_GROUPS)
-        .argument(CLASSIC_QUORUM, |value, table| {
-            values::check_key_cache(deduplication::HEADER, value, table)
+    key_rule(deduplication::DEFAULT_KEY_HEADER)
+        .since_version(version::MESSAGE_GROUPS)
+        .allow_argument(CLASSIC_AND_QUORUM, |value, table| {
+            values::check_deduplication_argument(deduplication::DEFAULT_KEY_HEADER, value, table)
         })
-        .show(26, |settings, _| {
+        .show_at(26, |settings, _| {
             Some(Json::from(&*settings.key_cache.as_ref()?.header))
         }),
-    key(values::GROUP_BY)
-        .since(version::MESSAGE_GROUPS)
-        .argument(ALL, values::check_group_by)
-        .policy(
-            CLASSIC_QUORUM,
-            policy_values::is_group_by,
+    key_rule(values::GROUP_BY_ARGUMENT)
+        .since_version(version::MESSAGE_GROUPS)
+        .allow_argument(ALL_KINDS, values::check_group_by)
+        .allow_in_policy(
+            CLASSIC_AND_QUORUM,
+            policy_values::is_message_group_key,
             "message group key. Must be one of: routing-key, header:NAME, correlation-id, user-id, \
              group-id",
         )
-        .read(CLASSIC_QUORUM, |settings, given| {
-            settings.grouping = given.grouping();
+        .read_with(CLASSIC_AND_QUORUM, |settings, given| {
+            settings.grouping = given.message_grouping();
         })
-        .show(27, |settings, _| {
+        .show_at(27, |settings, _| {
             Some(settings.grouping.as_ref()?.by.to_string().into())
         }),
-    key(GROUP_CONCURRENCY)
-        .since(version::MESSAGE_GROUPS)
-        .argument(ALL, values::check_group_concurrency)
-        .policy(
-            CLASSIC_QUORUM,
-            policy_values::is_natural,
+    key_rule(GROUP_CONCURRENCY_ARGUMENT)
+        .since_version(version::MESSAGE_GROUPS)
+        .allow_argument(ALL_KINDS, values::check_group_concurrency)
+        .allow_in_policy(
+            CLASSIC_AND_QUORUM,
+            policy_values::is_non_negative,
             "message group concurrency. Must be a positive integer, or 0 for no limit",
         )
-        .show(28, |settings, _| {
+        .show_at(28, |settings, _| {
             Some(settings.grouping.as_ref()?.concurrency.into())
         }),
-    key("x-queue-leader-locator")
-        .argument(ALL, values::check_leader_locator)
-        .policy(
-            ALL,
+    key_rule("x-queue-leader-locator")
+        .allow_argument(ALL_KINDS, values::check_leader_locator)
+        .allow_in_policy(
+            ALL_KINDS,
             policy_values::is_leader_locator,
             "queue leader locator value",
         )
-        .read(ALL, |settings, given| {
+        .read_with(ALL_KINDS, |settings, given| {
             settings.leader_locator = given.leader_locator();
         })
-        .show(22, show_leader_locator),
-    key("x-queue-master-locator")
-        .argument(CLASSIC, values::accept_any)
-        .policy(
+        .show_at(22, show_leader_locator),
+    key_rule("x-queue-master-locator")
+        .allow_argument(CLASSIC, values::accept_any)
+        .allow_in_policy(
             CLASSIC,
-            policy_values::is_name,
+            policy_values::is_short_string,
             "queue master locator value",
         ),
-    key("alternate-exchange").policy(ALL, policy_values::is_name, "alternate exchange name"),
-    key("federation-upstream").policy(ALL, policy_values::is_name, "federation upstream name"),
-    key("federation-upstream-pattern").policy(
-        ALL,
-        policy_values::is_name,
+    key_rule("alternate-exchange").allow_in_policy(
+        ALL_KINDS,
+        policy_values::is_short_string,
+        "alternate exchange name",
+    ),
+    key_rule("federation-upstream").allow_in_policy(
+        ALL_KINDS,
+        policy_values::is_short_string,
+        "federation upstream name",
+    ),
+    key_rule("federation-upstream-pattern").allow_in_policy(
+        ALL_KINDS,
+        policy_values::is_short_string,
         "federation upstream name pattern",
     ),
-    key("federation-upstream-set").policy(
-        ALL,
-        policy_values::is_name,
+    key_rule("federation-upstream-set").allow_in_policy(
+        ALL_KINDS,
+        policy_values::is_short_string,
         "federation upstream set name",
     ),
-    key("filter-field-names").policy(
-        QUORUM_STREAM,
-        policy_values::is_any,
+    key_rule("filter-field-names").allow_in_policy(
+        QUORUM_AND_STREAM,
+        policy_values::accept_any,
         "list of filter fields",
     ),
-    key("ha-mode")
-        .policy(CLASSIC, policy_values::is_name, "ha-mode")
-        .operator(operator_wins),
-    key("ha-params")
-        .policy(CLASSIC, policy_values::is_any, "ha-params")
-        .operator(operator_wins),
-    key("ha-promote-on-failure").policy(CLASSIC, policy_values::is_name, "ha-promote-on-failure"),
-    key("ha-promote-on-shutdown").policy(CLASSIC, policy_values::is_name, "ha-promote-on-shutdown"),
-    key("ha-sync-batch-size").policy(ALL, policy_values::is_natural, "ha-sync-batch-size"),
-    key("ha-sync-mode")
-        .policy(CLASSIC, policy_values::is_name, "ha-sync-mode")
-        .operator(operator_wins),
-    key("routing-key").policy(ALL, policy_values::is_name, "routing key"),
-    key("shards-per-node").policy(ALL, policy_values::is_positive, "number of shards"),
-    key("target-group-size")
-        .policy(QUORUM, policy_values::is_positive, "qq target count value")
-        .operator(i64::max)
-        .read(QUORUM, |settings, given| {
-            let argument = given.for_key("x-quorum-target-group-size").argument();
-            settings.target_group_size = given.policy().max(argument);
+    key_rule("ha-mode")
+        .allow_in_policy(CLASSIC, policy_values::is_short_string, "ha-mode")
+        .allow_in_operator_policy(operator_wins),
+    key_rule("ha-params")
+        .allow_in_policy(CLASSIC, policy_values::accept_any, "ha-params")
+        .allow_in_operator_policy(operator_wins),
+    key_rule("ha-promote-on-failure").allow_in_policy(
+        CLASSIC,
+        policy_values::is_short_string,
+        "ha-promote-on-failure",
+    ),
+    key_rule("ha-promote-on-shutdown").allow_in_policy(
+        CLASSIC,
+        policy_values::is_short_string,
+        "ha-promote-on-shutdown",
+    ),
+    key_rule("ha-sync-batch-size").allow_in_policy(
+        ALL_KINDS,
+        policy_values::is_non_negative,
+        "ha-sync-batch-size",
+    ),
+    key_rule("ha-sync-mode")
+        .allow_in_policy(CLASSIC, policy_values::is_short_string, "ha-sync-mode")
+        .allow_in_operator_policy(operator_wins),
+    key_rule("routing-key").allow_in_policy(
+        ALL_KINDS,
+        policy_values::is_short_string,
+        "routing key",
+    ),
+    key_rule("shards-per-node").allow_in_policy(
+        ALL_KINDS,
+        policy_values::is_positive,
+        "number of shards",
+    ),
+    key_rule("target-group-size")
+        .allow_in_policy(QUORUM, policy_values::is_positive, "qq target count value")
+        .allow_in_operator_policy(i64::max)
+        .read_with(QUORUM, |settings, given| {
+            let argument = given
+                .for_key("x-quorum-target-group-size")
+                .argument_number();
+            settings.target_group_size = given.policy_number().max(argument);
         })
-        .show(23, |settings, _| settings.target_group_size.map(Json::from)),
+        .show_at(23, |settings, _| settings.target_group_size.map(Json::from)),
 ];
 
-const GROUP_CONCURRENCY: &str = "x-message-group-concurrency";
+const GROUP_CONCURRENCY_ARGUMENT: &str = "x-message-group-concurrency";
 /// The default delivery limit of quorum queues.
 const DELIVERY_LIMIT_DEFAULT: u32 = 20;
 
 /// A set of queue types.
-type Kinds = &'static [Kind];
-const CLASSIC: Kinds = &[Kind::Classic];
-const QUORUM: Kinds = &[Kind::Quorum];
-const STREAM: Kinds = &[Kind::Stream];
-const CLASSIC_QUORUM: Kinds = &[Kind::Classic, Kind::Quorum];
-const QUORUM_STREAM: Kinds = &[Kind::Quorum, Kind::Stream];
-const ALL: Kinds = &[Kind::Classic, Kind::Quorum, Kind::Stream];
+type QueueKinds = &'static [Kind];
+const CLASSIC: QueueKinds = &[Kind::Classic];
+const QUORUM: QueueKinds = &[Kind::Quorum];
+const STREAM: QueueKinds = &[Kind::Stream];
+const CLASSIC_AND_QUORUM: QueueKinds = &[Kind::Classic, Kind::Quorum];
+const QUORUM_AND_STREAM: QueueKinds = &[Kind::Quorum, Kind::Stream];
+const ALL_KINDS: QueueKinds = &[Kind::Classic, Kind::Quorum, Kind::Stream];
 
 /// Checks the value of one queue argument. The second parameter is the table of all the queue's
 /// arguments.
-type Check = fn(&Value, &Table) -> Result<(), InvalidValue>;
+type ArgumentCheck = fn(&Value, &Table) -> Result<(), InvalidValue>;
 /// Merges the numbers that a user policy and an operator policy give for one key.
-type Merge = fn(i64, i64) -> i64;
+type OperatorMerge = fn(i64, i64) -> i64;
 /// Fills in a queue's setting from the values that its arguments and policies give for one key.
-type Read = fn(&mut Arguments, GivenValues<'_>);
+type SettingReader = fn(&mut Arguments, ConfiguredValues<'_>);
 /// Returns a setting's effective value for a queue of the given type; `None` if the setting is not
 /// in effect.
-type Show = fn(&Arguments, Kind) -> Option<Json>;
+type SettingFormatter = fn(&Arguments, Kind) -> Option<Json>;
 
 /// The rules for one queue argument or policy key: where it is allowed, how it is checked, and what
 /// it sets.
 #[derive(Clone, Copy)]
-pub(super) struct Key {
+pub(super) struct KeyRule {
     /// The key's name. An argument's name begins with `x-`, and its policy key is the name without
     /// that prefix.
     pub(super) name: &'static str,
     /// The format version that introduced the key. With an older version the key has no effect.
-    pub(super) since: u16,
-    argument: Option<(Kinds, Check)>,
-    policy: Option<PolicyRule>,
-    operator: Option<Merge>,
-    read: Option<(Kinds, Read)>,
-    show: Option<(u8, Show)>,
+    pub(super) since_version: u16,
+    argument_rule: Option<(QueueKinds, ArgumentCheck)>,
+    policy_rule: Option<PolicyRule>,
+    operator_merge: Option<OperatorMerge>,
+    setting_reader: Option<(QueueKinds, SettingReader)>,
+    setting_formatter: Option<(u8, SettingFormatter)>,
 }
 
 /// Where a policy key is allowed, and which values it may have.
@@ -406,89 +475,90 @@ pub(super) struct Key {
 pub(crate) struct PolicyRule {
     /// The queue types that support the key. Queues of other types ignore the whole policy if it
     /// has this key.
-    pub(crate) kinds: Kinds,
+    pub(crate) kinds: QueueKinds,
     pub(crate) is_valid: fn(&Json) -> bool,
     /// The name of the value in error texts, such as "overflow value".
-    pub(crate) noun: &'static str,
+    pub(crate) name_in_errors: &'static str,
 }
 
-/// Begins the row for the key `name`, which so far is allowed nowhere and has no effect.
-const fn key(name: &'static str) -> Key {
-    Key {
+/// Starts building the rule for the key `name`. Until further methods are called on the rule, the
+/// key is allowed nowhere and has no effect.
+const fn key_rule(name: &'static str) -> KeyRule {
+    KeyRule {
         name,
-        since: version::FIRST,
-        argument: None,
-        policy: None,
-        operator: None,
-        read: None,
-        show: None,
+        since_version: version::OLDEST_SUPPORTED,
+        argument_rule: None,
+        policy_rule: None,
+        operator_merge: None,
+        setting_reader: None,
+        setting_formatter: None,
     }
 }
 
-impl Key {
+impl KeyRule {
     /// Sets the format version that introduced the key. With an older version the key has no
     /// effect.
-    const fn since(mut self, version: u16) -> Self {
-        self.since = version;
+    const fn since_version(mut self, version: u16) -> Self {
+        self.since_version = version;
         self
     }
 
     /// Allows the key as an argument for these queue types, validated by `check`. Other types
     /// refuse it.
-    const fn argument(mut self, kinds: Kinds, check: Check) -> Self {
-        self.argument = Some((kinds, check));
+    const fn allow_argument(mut self, kinds: QueueKinds, check: ArgumentCheck) -> Self {
+        self.argument_rule = Some((kinds, check));
         self
     }
 
     /// Allows the key in user policies for these queue types, with the values that `is_valid`
     /// accepts.
-    const fn policy(
+    const fn allow_in_policy(
         mut self,
-        kinds: Kinds,
+        kinds: QueueKinds,
         is_valid: fn(&Json) -> bool,
-        noun: &'static str,
+        name_in_errors: &'static str,
     ) -> Self {
-        self.policy = Some(PolicyRule {
+        self.policy_rule = Some(PolicyRule {
             kinds,
             is_valid,
-            noun,
+            name_in_errors,
         });
         self
     }
 
     /// Allows the key in operator policies too. `merge` combines the user's and the operator's
     /// value.
-    const fn operator(mut self, merge: Merge) -> Self {
-        self.operator = Some(merge);
+    const fn allow_in_operator_policy(mut self, merge: OperatorMerge) -> Self {
+        self.operator_merge = Some(merge);
         self
     }
 
     /// Registers `read`, which turns the value into a setting for these queue types. It also runs
     /// if no value is given.
-    const fn read(mut self, kinds: Kinds, read: Read) -> Self {
-        self.read = Some((kinds, read));
+    const fn read_with(mut self, kinds: QueueKinds, read: SettingReader) -> Self {
+        self.setting_reader = Some((kinds, read));
         self
     }
 
-    /// Registers `show`, which gives the setting's value for operators, and the setting's
-    /// `position` in their list, the lowest first. Every key that is read needs this. The order of
-    /// the table's rows cannot serve as the position, because it decides which invalid argument is
+    /// Registers `show`, which formats the setting's value for operators. Settings are listed by
+    /// ascending `position`. Every key that is read needs a formatter. The position is separate
+    /// from the order of the table's rows, because that order decides which invalid argument is
     /// reported.
-    const fn show(mut self, position: u8, show: Show) -> Self {
-        self.show = Some((position, show));
+    const fn show_at(mut self, position: u8, show: SettingFormatter) -> Self {
+        self.setting_formatter = Some((position, show));
         self
     }
 
     /// The function that validates this argument; `None` if queues of type `kind` do not accept the
     /// argument.
-    pub(super) fn argument_check(&self, kind: Kind) -> Option<Check> {
-        let (kinds, check) = self.argument?;
+    pub(super) fn argument_check(&self, kind: Kind) -> Option<ArgumentCheck> {
+        let (kinds, check) = self.argument_rule?;
         kinds.contains(&kind).then_some(check)
     }
 
     /// Whether only queues of other types accept the argument.
     pub(super) fn is_only_for_other_kinds(&self, kind: Kind) -> bool {
-        self.argument
+        self.argument_rule
             .is_some_and(|(kinds, _)| !kinds.contains(&kind))
     }
 }
@@ -498,28 +568,28 @@ fn policy_key(name: &str) -> &str {
     name.strip_prefix("x-").unwrap_or(name)
 }
 
-/// The row of [`KEYS`] for a policy key.
-fn find_policy_key(key: &str) -> Option<&'static Key> {
-    KEYS.iter().find(|row| policy_key(row.name) == key)
+/// The row of [`KEY_RULES`] for a policy key.
+fn find_by_policy_key(key: &str) -> Option<&'static KeyRule> {
+    KEY_RULES.iter().find(|row| policy_key(row.name) == key)
 }
 
 /// The validation rule for a policy key; `None` if policies may not have this key.
 pub(crate) fn policy_rule(key: &str) -> Option<PolicyRule> {
-    find_policy_key(key)?.policy
+    find_by_policy_key(key)?.policy_rule
 }
 
 /// The format version that a policy with this key needs.
-pub(crate) fn policy_key_since(key: &str) -> u16 {
-    find_policy_key(key).map_or(version::FIRST, |row| row.since)
+pub(crate) fn policy_key_format_version(key: &str) -> u16 {
+    find_by_policy_key(key).map_or(version::OLDEST_SUPPORTED, |row| row.since_version)
 }
 
 /// The function that merges a user's and an operator's value; `None` if operator policies may not
 /// have this key.
-pub(crate) fn operator_merge(key: &str) -> Option<Merge> {
-    find_policy_key(key)?.operator
+pub(crate) fn operator_merge(key: &str) -> Option<OperatorMerge> {
+    find_by_policy_key(key)?.operator_merge
 }
 
-/// The [`Merge`] for keys whose value in an operator policy always overrides the user's.
+/// The [`OperatorMerge`] for keys whose value in an operator policy always overrides the user's.
 fn operator_wins(_user: i64, operator: i64) -> i64 {
     operator
 }
@@ -544,25 +614,30 @@ impl Arguments {
 
     /// The settings with which a queue's state machine starts: those from its valid arguments,
     /// without policies, as the first format version reads them.
-    pub fn read(kind: Kind, arguments: &Table) -> Self {
-        Self::merged(kind, arguments, &Definition::new(), version::FIRST)
+    pub fn from_table(kind: Kind, arguments: &Table) -> Self {
+        Self::merged_with_policies(
+            kind,
+            arguments,
+            &PolicyDefinition::new(),
+            version::OLDEST_SUPPORTED,
+        )
     }
 
     /// Parses a queue's arguments and merges them with the `definition` of its policies. Ignores
     /// malformed values, and the keys that the format `version` lacks.
-    pub(crate) fn merged(
+    pub(crate) fn merged_with_policies(
         kind: Kind,
         arguments: &Table,
-        definition: &Definition,
+        definition: &PolicyDefinition,
         version: u16,
     ) -> Self {
         let mut settings = Self::default();
-        for row in KEYS {
-            if let Some((kinds, read)) = row.read
+        for row in KEY_RULES {
+            if let Some((kinds, read)) = row.setting_reader
                 && kinds.contains(&kind)
-                && row.since <= version
+                && row.since_version <= version
             {
-                let given = GivenValues {
+                let given = ConfiguredValues {
                     name: row.name,
                     kind,
                     arguments,
@@ -576,10 +651,10 @@ impl Arguments {
 
     /// The settings in effect for a queue of type `kind`, in display order. Each is named like its
     /// argument, without the prefix `x-`.
-    pub fn effective(&self, kind: Kind) -> Vec<(&'static str, Json)> {
+    pub fn effective_settings(&self, kind: Kind) -> Vec<(&'static str, Json)> {
         let mut by_position = BTreeMap::new();
-        for row in KEYS {
-            if let Some((position, show)) = row.show
+        for row in KEY_RULES {
+            if let Some((position, show)) = row.setting_formatter
                 && let Some(value) = show(self, kind)
             {
                 let earlier = by_position.insert(position, (policy_key(row.name), value));
@@ -596,42 +671,42 @@ impl Arguments {
 /// The values that a queue's arguments and its policies give for the argument `name`. The methods
 /// choose between them.
 #[derive(Clone, Copy)]
-struct GivenValues<'a> {
+struct ConfiguredValues<'a> {
     name: &'static str,
     kind: Kind,
     arguments: &'a Table,
-    definition: &'a Definition,
+    definition: &'a PolicyDefinition,
 }
 
-impl<'a> GivenValues<'a> {
+impl<'a> ConfiguredValues<'a> {
     /// The values that the same queue is given for another key.
     fn for_key(self, name: &'static str) -> Self {
         Self { name, ..self }
     }
 
     /// The argument's number; `None` if it is absent, no integer, or does not fit into `T`.
-    fn argument<T: TryFrom<i128>>(self) -> Option<T> {
-        let number = values::integer(self.arguments.get(self.name)?)?;
+    fn argument_number<T: TryFrom<i128>>(self) -> Option<T> {
+        let number = values::as_integer(self.arguments.get(self.name)?)?;
         T::try_from(number).ok()
     }
 
     /// The policies' number; `None` if it is absent, no integer, or does not fit into `T`.
-    fn policy<T: TryFrom<i128>>(self) -> Option<T> {
+    fn policy_number<T: TryFrom<i128>>(self) -> Option<T> {
         let number = self.definition.get(policy_key(self.name))?.as_number()?;
         T::try_from(number.as_i128()?).ok()
     }
 
-    fn argument_or_policy(self) -> Option<u64> {
-        self.argument().or_else(|| self.policy())
+    fn argument_or_policy_number(self) -> Option<u64> {
+        self.argument_number().or_else(|| self.policy_number())
     }
 
-    fn policy_or_argument<T: TryFrom<i128>>(self) -> Option<T> {
-        self.policy().or_else(|| self.argument())
+    fn policy_or_argument_number<T: TryFrom<i128>>(self) -> Option<T> {
+        self.policy_number().or_else(|| self.argument_number())
     }
 
     /// The lower of the argument's and the policies' number, or the only one that is given.
     fn lower_number(self) -> Option<u64> {
-        let numbers: [Option<u64>; 2] = [self.argument(), self.policy()];
+        let numbers: [Option<u64>; 2] = [self.argument_number(), self.policy_number()];
         numbers.into_iter().flatten().min()
     }
 
@@ -640,24 +715,24 @@ impl<'a> GivenValues<'a> {
     }
 
     /// The argument's text, or else the policy's.
-    fn text(self) -> Option<&'a str> {
-        values::text(self.arguments, self.name).or_else(|| self.policy_text())
+    fn argument_or_policy_text(self) -> Option<&'a str> {
+        values::text_argument(self.arguments, self.name).or_else(|| self.policy_text())
     }
 
     /// Whether the argument is the boolean `true`. Policies are not consulted.
-    fn is_true(self) -> bool {
+    fn is_argument_true(self) -> bool {
         matches!(self.arguments.get(self.name), Some(Value::Bool(true)))
     }
 
     /// The configured text as a routing key; `None` if it is absent or too long.
     fn routing_key(self) -> Option<RoutingKey> {
-        self.text()
+        self.argument_or_policy_text()
             .filter(|key| key.len() <= LEN_MAX)
             .map(RoutingKey::from)
     }
 
     fn dead_letter_strategy(self) -> DeadLetterStrategy {
-        match self.text() {
+        match self.argument_or_policy_text() {
             Some("at-least-once") => DeadLetterStrategy::AtLeastOnce,
             _ => DeadLetterStrategy::AtMostOnce,
         }
@@ -668,7 +743,7 @@ impl<'a> GivenValues<'a> {
     fn bytes_max(self) -> Option<u64> {
         match self.kind {
             Kind::Classic | Kind::Quorum => self.lower_number(),
-            Kind::Stream => self.policy_or_argument(),
+            Kind::Stream => self.policy_or_argument_number(),
         }
     }
 
@@ -676,8 +751,10 @@ impl<'a> GivenValues<'a> {
     /// that the queue type does not support gives the default.
     fn overflow(self) -> Overflow {
         let mode = match self.kind {
-            Kind::Quorum => self.policy_text().or_else(|| self.text()),
-            Kind::Classic | Kind::Stream => self.text(),
+            Kind::Quorum => self
+                .policy_text()
+                .or_else(|| self.argument_or_policy_text()),
+            Kind::Classic | Kind::Stream => self.argument_or_policy_text(),
         };
         match (mode, self.kind) {
             (Some("reject-publish"), _) => Overflow::RejectPublish,
@@ -689,7 +766,7 @@ impl<'a> GivenValues<'a> {
     /// The stricter of the argument's and the policies' delivery limit, or the default if neither
     /// is given. `None`: no limit.
     fn delivery_limit(self) -> Option<u32> {
-        let limits: [Option<i64>; 2] = [self.argument(), self.policy()];
+        let limits: [Option<i64>; 2] = [self.argument_number(), self.policy_number()];
         match limits.into_iter().flatten().reduce(stricter_limit) {
             None => Some(DELIVERY_LIMIT_DEFAULT),
             Some(limit) if limit < 0 => None,
@@ -700,14 +777,14 @@ impl<'a> GivenValues<'a> {
     /// The delayed-retry settings; `None` unless both the type and the minimum delay are set. The
     /// maximum defaults to the minimum.
     fn delayed_retry(self) -> Option<DelayedRetry> {
-        let retry_type = self.text()?;
+        let retry_type = self.argument_or_policy_text()?;
         let failed = matches!(retry_type, "all" | "failed");
         let returned = matches!(retry_type, "all" | "returned");
         if !failed && !returned {
             return None;
         }
 
-        let delay_ms = |name: &'static str| self.for_key(name).argument_or_policy();
+        let delay_ms = |name: &'static str| self.for_key(name).argument_or_policy_number();
         let min_ms = delay_ms("x-delayed-retry-min").filter(|min_ms| *min_ms > 0)?;
         Some(DelayedRetry {
             failed,
@@ -718,39 +795,39 @@ impl<'a> GivenValues<'a> {
     }
 
     /// The queue's cache for de-duplication keys; `None` unless its arguments give the keys a TTL.
-    fn key_cache(self) -> Option<Box<KeyCache>> {
-        let cache = KeyCache::read(self.arguments);
+    fn deduplication_cache(self) -> Option<Box<KeyCacheSettings>> {
+        let cache = KeyCacheSettings::from_arguments(self.arguments);
         cache.ttl_ms.is_some().then(|| Box::new(cache))
     }
 
     /// How the queue forms message groups; `None` if it does not. An invalid argument, which an
     /// older release accepted and ignored, does not hide the policy's value.
-    fn grouping(self) -> Option<Box<Grouping>> {
+    fn message_grouping(self) -> Option<Box<MessageGroupSettings>> {
         let parse = |text: &str| text.parse().ok();
         let by = self
-            .text()
+            .argument_or_policy_text()
             .and_then(parse)
             .or_else(|| self.policy_text().and_then(parse))?;
         let concurrency = self
-            .for_key(GROUP_CONCURRENCY)
-            .argument_or_policy()
+            .for_key(GROUP_CONCURRENCY_ARGUMENT)
+            .argument_or_policy_number()
             .unwrap_or(1);
-        Some(Box::new(Grouping {
+        Some(Box::new(MessageGroupSettings {
             by,
             concurrency: concurrency.try_into().unwrap_or(u32::MAX),
         }))
     }
 
     /// A stream's maximum age, for which the policies override the argument.
-    fn age_ms(self) -> Option<u64> {
+    fn age_max_ms(self) -> Option<u64> {
         self.policy_text()
-            .or_else(|| self.text())
-            .and_then(values::age_ms)
+            .or_else(|| self.argument_or_policy_text())
+            .and_then(values::parse_age_ms)
     }
 
     /// The leader locator. All names but `client-local` mean `balanced`.
     fn leader_locator(self) -> Option<LeaderLocator> {
-        Some(match self.text()? {
+        Some(match self.argument_or_policy_text()? {
             "client-local" => LeaderLocator::ClientLocal,
             _ => LeaderLocator::Balanced,
         })
@@ -797,8 +874,12 @@ mod tests {
 
     #[test]
     fn every_key_that_is_read_is_shown() {
-        for row in KEYS.iter().filter(|row| row.read.is_some()) {
-            assert!(row.show.is_some(), "the row of {} needs `show`", row.name);
+        for row in KEY_RULES.iter().filter(|row| row.setting_reader.is_some()) {
+            assert!(
+                row.setting_formatter.is_some(),
+                "the row of {} needs `show`",
+                row.name
+            );
         }
     }
 
@@ -811,7 +892,8 @@ mod tests {
             "x-delayed-retry-type=failed",
             "x-delayed-retry-min=3",
         ]);
-        let effective = Arguments::read(Kind::Quorum, &arguments).effective(Kind::Quorum);
+        let effective =
+            Arguments::from_table(Kind::Quorum, &arguments).effective_settings(Kind::Quorum);
         let listed: Vec<String> = effective
             .iter()
             .map(|(name, value)| format!("{name}={value}"))

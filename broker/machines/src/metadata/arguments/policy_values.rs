@@ -5,16 +5,16 @@ use warren_model::message::group_key::GroupBy;
 use warren_model::types::short_str::LEN_MAX;
 
 use super::argument_values::{
-    DEAD_LETTER_STRATEGIES, FILTER_BYTES, LEADER_LOCATORS, OVERFLOW_MODES, SEGMENT_BYTES_MAX,
-    age_ms,
+    DEAD_LETTER_STRATEGIES, LEADER_LOCATORS, OVERFLOW_MODES, SEGMENT_BYTES_MAX,
+    STREAM_FILTER_BYTES_RANGE, parse_age_ms,
 };
 
-pub(super) fn is_any(_: &Value) -> bool {
+pub(super) fn accept_any(_: &Value) -> bool {
     true
 }
 
 /// Whether the value is a string within the length limit for names and routing keys.
-pub(super) fn is_name(value: &Value) -> bool {
+pub(super) fn is_short_string(value: &Value) -> bool {
     value.as_str().is_some_and(|name| name.len() <= LEN_MAX)
 }
 
@@ -23,7 +23,7 @@ pub(super) fn is_integer(value: &Value) -> bool {
 }
 
 /// Whether the value is an integer that is not negative.
-pub(super) fn is_natural(value: &Value) -> bool {
+pub(super) fn is_non_negative(value: &Value) -> bool {
     value.as_u64().is_some()
 }
 
@@ -34,7 +34,7 @@ pub(super) fn is_positive(value: &Value) -> bool {
 pub(super) fn is_filter_size(value: &Value) -> bool {
     value
         .as_u64()
-        .is_some_and(|bytes| FILTER_BYTES.contains(&i128::from(bytes)))
+        .is_some_and(|bytes| STREAM_FILTER_BYTES_RANGE.contains(&i128::from(bytes)))
 }
 
 pub(super) fn is_segment_size(value: &Value) -> bool {
@@ -47,7 +47,7 @@ pub(super) fn is_dead_letter_strategy(value: &Value) -> bool {
     is_one_of(value, DEAD_LETTER_STRATEGIES)
 }
 
-pub(super) fn is_overflow(value: &Value) -> bool {
+pub(super) fn is_overflow_mode(value: &Value) -> bool {
     is_one_of(value, OVERFLOW_MODES)
 }
 
@@ -59,7 +59,7 @@ pub(super) fn is_leader_locator(value: &Value) -> bool {
     is_one_of(value, LEADER_LOCATORS)
 }
 
-pub(super) fn is_group_by(value: &Value) -> bool {
+pub(super) fn is_message_group_key(value: &Value) -> bool {
     value
         .as_str()
         .is_some_and(|text| text.parse::<GroupBy>().is_ok())
@@ -75,7 +75,7 @@ pub(super) fn is_queue_version(value: &Value) -> bool {
 
 /// Whether the value is a valid stream retention age: digits and a unit, such as `7D`.
 pub(super) fn is_max_age(value: &Value) -> bool {
-    is_name(value) && value.as_str().and_then(age_ms).is_some()
+    is_short_string(value) && value.as_str().and_then(parse_age_ms).is_some()
 }
 
 fn is_one_of(value: &Value, choices: &[&str]) -> bool {

@@ -1,4 +1,5 @@
 use warren_model::types::ShortStr;
+use warren_proto::NodeId;
 
 use super::*;
 use crate::cases::table;
@@ -8,7 +9,7 @@ use crate::metadata::{DeclareQueue, Placement, check_new_queue};
 /// are valid.
 #[track_caller]
 fn check<'a>(kind: Kind, fields: impl IntoIterator<Item = &'a str>, expected: &str) {
-    let refused = validate(kind, "q", "/", &table(fields))
+    let refused = validate_queue_arguments(kind, "q", "/", &table(fields))
         .err()
         .map(|refusal| refusal.to_string());
     assert_eq!(refused.unwrap_or_default(), expected);
@@ -125,11 +126,14 @@ fn stream_argument_values_are_checked_with_rabbitmqs_error_texts() {
     );
     let mut segments = table([]);
     segments.insert("x-stream-max-segment-size-bytes", Value::I64(3_000_000_000));
-    assert_eq!(validate(Kind::Stream, "q", "/", &segments).err(), None);
+    assert_eq!(
+        validate_queue_arguments(Kind::Stream, "q", "/", &segments).err(),
+        None
+    );
     segments.insert("x-stream-max-segment-size-bytes", Value::I64(3_000_000_001));
-    let refused = validate(Kind::Stream, "q", "/", &segments).err();
+    let refused = validate_queue_arguments(Kind::Stream, "q", "/", &segments).err();
     let text = "Exceeded max value for x-stream-max-segment-size-bytes";
-    assert_eq!(refused, Some(Refusal::InvalidSize(text.to_owned())));
+    assert_eq!(refused, Some(Refusal::InvalidStreamSize(text.to_owned())));
     for field in [
         "x-stream-filter-size-bytes=15",
         "x-stream-filter-size-bytes=256",
@@ -160,7 +164,7 @@ fn stream_argument_values_are_checked_with_rabbitmqs_error_texts() {
 fn a_ttl_may_be_at_most_ten_years() {
     let check = |ms, expected: &str| {
         let table = Table(vec![("x-message-ttl".into(), Value::I64(ms))]);
-        let refused = validate(Kind::Classic, "q", "/", &table)
+        let refused = validate_queue_arguments(Kind::Classic, "q", "/", &table)
             .err()
             .map(|refusal| refusal.to_string());
         assert_eq!(refused.unwrap_or_default(), expected);
@@ -218,8 +222,8 @@ fn integers_of_any_width_are_accepted() {
     ] {
         for key in ["x-expires", "x-message-ttl", "x-max-length"] {
             let table = Table(vec![(ShortStr::new(key).expect("short"), value.clone())]);
-            let arguments =
-                validate(Kind::Classic, "q", "/", &table).expect("integers of any width");
+            let arguments = validate_queue_arguments(Kind::Classic, "q", "/", &table)
+                .expect("integers of any width");
             assert_eq!(
                 arguments
                     .message_ttl_ms
@@ -234,7 +238,7 @@ fn integers_of_any_width_are_accepted() {
 #[test]
 fn valid_arguments_are_parsed_into_settings() {
     let read = |kind, fields: &[&str]| {
-        validate(kind, "q", "/", &table(fields.iter().copied())).expect("valid")
+        validate_queue_arguments(kind, "q", "/", &table(fields.iter().copied())).expect("valid")
     };
     assert_eq!(read(Kind::Classic, &[]), Arguments::default());
     let quorum = Arguments {
@@ -276,9 +280,10 @@ fn check_again(kind: Kind, current: &[&str], received: &[&str], expected: &str) 
     let current = table(current.iter().copied());
     let received = table(received.iter().copied());
     let resource = || Resource::queue("/", "q");
-    let refused = check_queue_arguments(kind, version::LATEST, &current, &received, resource)
-        .err()
-        .map(|refusal| refusal.to_string());
+    let refused =
+        check_queue_arguments_equivalent(kind, version::LATEST, &current, &received, resource)
+            .err()
+            .map(|refusal| refusal.to_string());
     let refused = refused.unwrap_or_default();
     assert_eq!(
         refused
@@ -354,7 +359,7 @@ fn redeclaration_compares_numbers_by_value_not_by_width() {
     let check = |one: Value, other: Value, equal: bool| {
         let table = |value| Table(vec![("x-message-ttl".into(), value)]);
         let resource = || Resource::queue("/", "q");
-        let checked = check_queue_arguments(
+        let checked = check_queue_arguments_equivalent(
             Kind::Classic,
             version::LATEST,
             &table(one),
@@ -380,7 +385,7 @@ fn a_quorum_queue_cannot_be_transient_exclusive_or_auto_delete() {
             auto_delete,
             exclusive_owner: exclusive.then(Default::default),
             arguments: table(["x-queue-type=quorum", field]),
-            placement: Placement::on(vec![1], 1),
+            placement: Placement::replicated(vec![NodeId(1)], NodeId(1)),
         };
         let refused = check_new_queue(&declare)
             .err()
@@ -428,7 +433,7 @@ fn the_dead_letter_routing_key_must_be_a_valid_routing_key() {
     let with = |len| [field(len), "x-dead-letter-exchange=x".to_owned()];
     let read = |len| {
         let arguments =
-            Arguments::read(Kind::Classic, &table(with(len).iter().map(String::as_str)));
+            Arguments::from_table(Kind::Classic, &table(with(len).iter().map(String::as_str)));
         arguments.dead_letter_routing_key.map(|key| key.len())
     };
     assert_eq!((read(255), read(256)), (Some(255), None));

@@ -3,12 +3,12 @@
 use serde_json::Value;
 use warren_model::pattern::Pattern;
 
-use crate::metadata::arguments::keys::{Definition, PolicyRule, operator_merge, policy_rule};
+use crate::metadata::arguments::keys::{PolicyDefinition, PolicyRule, operator_merge, policy_rule};
 
-const RETRY_TYPE: &str = "delayed-retry-type";
-const RETRY_MIN: &str = "delayed-retry-min";
-const RETRY_MAX: &str = "delayed-retry-max";
-const UPSTREAM_PATTERN: &str = "federation-upstream-pattern";
+const RETRY_TYPE_KEY: &str = "delayed-retry-type";
+const RETRY_MIN_KEY: &str = "delayed-retry-min";
+const RETRY_MAX_KEY: &str = "delayed-retry-max";
+const UPSTREAM_PATTERN_KEY: &str = "federation-upstream-pattern";
 
 /// Why a policy's definition is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -52,7 +52,7 @@ pub enum InvalidDefinition {
 
 /// Whether a policy key is accepted but has no effect in this broker, so that operators should be
 /// warned. These are the keys for mirroring and sharding.
-pub fn is_without_effect(key: &str) -> bool {
+pub fn is_ignored_key(key: &str) -> bool {
     key.starts_with("ha-")
         || matches!(
             key,
@@ -71,19 +71,19 @@ pub fn is_operator_key(key: &str) -> bool {
 ///
 /// Reports all unknown keys, or else the first invalid value or combination of keys.
 pub fn check_definition(
-    definition: &Definition,
+    definition: &PolicyDefinition,
     is_operator: bool,
 ) -> Result<(), InvalidDefinition> {
     if definition.is_empty() {
         return Err(InvalidDefinition::Empty);
     }
-    check_keys(definition, is_operator)?;
+    check_keys_allowed(definition, is_operator)?;
     check_values(definition)?;
-    check_upstreams(definition)?;
+    check_federation_upstreams(definition)?;
 
     let number = |key: &str| definition.get(key).and_then(Value::as_u64);
-    if let Some(min_ms) = number(RETRY_MIN)
-        && let Some(max_ms) = number(RETRY_MAX)
+    if let Some(min_ms) = number(RETRY_MIN_KEY)
+        && let Some(max_ms) = number(RETRY_MAX_KEY)
         && max_ms < min_ms
     {
         return Err(InvalidDefinition::RetryRange { min_ms, max_ms });
@@ -92,7 +92,10 @@ pub fn check_definition(
 }
 
 /// Checks that all keys are allowed in this kind of policy.
-fn check_keys(definition: &Definition, is_operator: bool) -> Result<(), InvalidDefinition> {
+fn check_keys_allowed(
+    definition: &PolicyDefinition,
+    is_operator: bool,
+) -> Result<(), InvalidDefinition> {
     let mut unknown = Vec::new();
     for (key, value) in definition {
         let is_allowed = policy_rule(key).is_some() && (!is_operator || is_operator_key(key));
@@ -109,17 +112,24 @@ fn check_keys(definition: &Definition, is_operator: bool) -> Result<(), InvalidD
 }
 
 /// Checks each value by the rule for its key.
-fn check_values(definition: &Definition) -> Result<(), InvalidDefinition> {
+fn check_values(definition: &PolicyDefinition) -> Result<(), InvalidDefinition> {
     for (key, value) in definition {
-        if let Some(PolicyRule { is_valid, noun, .. }) = policy_rule(key)
+        if let Some(PolicyRule {
+            is_valid,
+            name_in_errors,
+            ..
+        }) = policy_rule(key)
             && !is_valid(value)
         {
             let term = erlang_term(value);
-            return Err(InvalidDefinition::InvalidValue { term, noun });
+            return Err(InvalidDefinition::InvalidValue {
+                term,
+                noun: name_in_errors,
+            });
         }
 
-        let enables_retries = key == RETRY_TYPE && value != "disabled";
-        if enables_retries && !definition.contains_key(RETRY_MIN) {
+        let enables_retries = key == RETRY_TYPE_KEY && value != "disabled";
+        if enables_retries && !definition.contains_key(RETRY_MIN_KEY) {
             let retry_type = value.as_str().unwrap_or_default().to_owned();
             return Err(InvalidDefinition::RetryWithoutMinimum(retry_type));
         }
@@ -128,7 +138,7 @@ fn check_values(definition: &Definition) -> Result<(), InvalidDefinition> {
 }
 
 /// Checks that at most one key selects federation upstreams, and that a pattern for them compiles.
-fn check_upstreams(definition: &Definition) -> Result<(), InvalidDefinition> {
+fn check_federation_upstreams(definition: &PolicyDefinition) -> Result<(), InvalidDefinition> {
     let upstream_keys = definition
         .keys()
         .filter(|key| key.starts_with("federation-upstream"));
@@ -136,7 +146,7 @@ fn check_upstreams(definition: &Definition) -> Result<(), InvalidDefinition> {
         return Err(InvalidDefinition::SeveralUpstreamKeys);
     }
 
-    if let Some(pattern) = definition.get(UPSTREAM_PATTERN).and_then(Value::as_str)
+    if let Some(pattern) = definition.get(UPSTREAM_PATTERN_KEY).and_then(Value::as_str)
         && let Err(error) = Pattern::new(pattern)
     {
         return Err(InvalidDefinition::UpstreamPattern(error.to_string()));

@@ -4,7 +4,7 @@ use super::*;
 use crate::cases::table;
 use crate::metadata::arguments::{DeadLetterStrategy, DelayedRetry, Overflow};
 
-fn definition(value: Value) -> Definition {
+fn definition(value: Value) -> PolicyDefinition {
     match value {
         Value::Object(definition) => definition,
         other => panic!("{other} is no definition"),
@@ -34,7 +34,7 @@ fn applied(user: Value, operator: Value) -> EffectivePolicies {
 #[track_caller]
 fn merged(user: Value, operator: Value, expected: Value) {
     assert_eq!(
-        Value::Object(applied(user, operator).definition()),
+        Value::Object(applied(user, operator).merged_definition()),
         expected
     );
 }
@@ -81,7 +81,11 @@ fn the_stricter_of_policy_and_operator_policy_applies() {
 }
 
 fn settings(kind: Kind, arguments: &[&'static str], policy: Value) -> Arguments {
-    applied(policy, Value::Null).settings(kind, &table(arguments.iter().copied()), version::LATEST)
+    applied(policy, Value::Null).queue_settings(
+        kind,
+        &table(arguments.iter().copied()),
+        version::LATEST,
+    )
 }
 
 #[test]
@@ -131,7 +135,7 @@ fn the_policy_wins_for_stream_limits() {
     ];
     assert_eq!(of(&own), ((Some(3_600_000), Some(50)), Some(7), Some(5)));
     let alone = applied(json!({"queue-leader-locator": "balanced"}), Value::Null);
-    let alone = alone.settings(
+    let alone = alone.queue_settings(
         Kind::Stream,
         &table(narrow.into_iter().chain(own)),
         version::LATEST,
@@ -285,7 +289,8 @@ fn one_policy_applies_of_each_kind() {
         Arc::new(Policy::new(set))
     })
     .collect();
-    let name = |applied: EffectivePolicies| applied.user.map(|policy| policy.set.name.clone());
+    let name =
+        |applied: EffectivePolicies| applied.user.map(|policy| policy.submitted.name.clone());
     let queue = |kind, of| name(EffectivePolicies::for_queue(policies.iter(), kind, of));
     assert_eq!(
         queue(Kind::Quorum, "q1").as_deref(),
@@ -384,6 +389,6 @@ fn bad_definitions_name_the_key() {
         ..set("p", json!({"max-length": 1}))
     };
     assert!(
-        matches!(pattern.check(), Err(Refusal::InvalidPolicy(reason)) if reason.starts_with("pattern should be regular expression"))
+        matches!(pattern.validate(), Err(Refusal::InvalidPolicy(reason)) if reason.starts_with("pattern should be regular expression"))
     );
 }

@@ -26,9 +26,11 @@ fn run_command(node: &mut Node, command: &str) -> String {
         }
         ["state"] => return state(node.catalog()),
         ["route", exchange, word] => {
-            let queues =
-                node.catalog()
-                    .route("/", &key(exchange), &RoutingInput::by_key(&[&key(word)]));
+            let queues = node.catalog().route(
+                "/",
+                &key(exchange),
+                &RoutingInput::from_routing_keys(&[&key(word)]),
+            );
             let names: Vec<_> = match &queues {
                 Ok(queues) => queues.iter().map(|queue| &*queue.name).collect(),
                 Err(error) => return error.to_string(),
@@ -52,9 +54,9 @@ fn run_command(node: &mut Node, command: &str) -> String {
         ["forget", word] => Change::NodeForgotten {
             node: word.parse().expect("a node"),
         },
-        ["vhost", name] => Change::AddVhost(DescribeVhost {
+        ["vhost", name] => Change::AddVhost(VhostAttributes {
             name: name.into(),
-            ..DescribeVhost::default()
+            ..VhostAttributes::default()
         }),
         ["delete-vhost", name] => Change::DeleteVhost { name: name.into() },
         ["session-ended", word] => Change::SessionEnded {
@@ -110,7 +112,7 @@ fn run_command(node: &mut Node, command: &str) -> String {
             let group = node
                 .catalog()
                 .queue("/", name)
-                .map_or(0, |queue| queue.group);
+                .map_or(GroupId(0), |queue| queue.group);
             Change::DeleteQueue { group }
         }
         [
@@ -158,14 +160,14 @@ fn parse_process(word: &str) -> NodeIncarnation {
 fn parse_session(word: &str) -> SessionId {
     let number: u64 = word.parse().expect("a session");
     SessionId {
-        node: number / 10,
+        node: NodeId(number / 10),
         incarnation: 1,
         id: number % 10,
     }
 }
 
 /// Parses a queue declaration. The flags are `transient`, `auto-delete`, `exclusive:SESSION` and
-/// `home:INCARNATION`.
+/// `home:INCARNATION_FILE`.
 fn parse_queue(name: &str, flags: &[&str]) -> DeclareQueue {
     let owner = flags
         .iter()
@@ -181,7 +183,7 @@ fn parse_queue(name: &str, flags: &[&str]) -> DeclareQueue {
     if queue.is_transient() {
         let home = flags.iter().find_map(|flag| flag.strip_prefix("home:"));
         queue.placement = Placement::Transient {
-            home: home.map_or_else(|| process(1, 1), parse_process),
+            home: home.map_or_else(|| process(NodeId(1), 1), parse_process),
         };
     }
     queue
@@ -193,15 +195,15 @@ fn arguments(flags: &[&str]) -> Table {
 
 fn describe(effect: &Effect) -> Option<String> {
     Some(match effect {
-        Effect::Answer {
+        Effect::Reply {
             outcome: Outcome::Done,
             ..
         } => "done".to_owned(),
-        Effect::Answer {
+        Effect::Reply {
             outcome: Outcome::Queue(queue),
             ..
         } => format!("queue {}", queue.name),
-        Effect::Answer {
+        Effect::Reply {
             outcome: Outcome::Refused(refusal),
             ..
         } => {
@@ -214,7 +216,7 @@ fn describe(effect: &Effect) -> Option<String> {
                 Reason::Exhausted => 506,
                 Reason::NoVhost | Reason::NoVhostAccess | Reason::ClientLimit => 530,
                 Reason::NotSupported => 540,
-                Reason::InternalError | Reason::Undecided => 541,
+                Reason::InternalError | Reason::AuthorizationPending => 541,
             };
             format!("{code} {refusal}")
         }
@@ -227,9 +229,9 @@ fn describe(effect: &Effect) -> Option<String> {
         Effect::Unbound { binding, .. } => format!("- binding {}", describe_binding(binding)),
         Effect::QueueDeclared(queue) => format!("+ {}", queue.resource()),
         Effect::QueueDeleted(queue) => format!("- {}", queue.resource()),
-        Effect::QueuePlaced(queue) => format!("= {}", queue.resource()),
-        Effect::QueueConfigured(queue) => {
-            let definition = serde_json::Value::Object(queue.policies.definition());
+        Effect::QueuePlacementChanged(queue) => format!("= {}", queue.resource()),
+        Effect::QueueReconfigured(queue) => {
+            let definition = serde_json::Value::Object(queue.policies.merged_definition());
             let Arguments {
                 len_max,
                 message_ttl_ms,
@@ -242,8 +244,8 @@ fn describe(effect: &Effect) -> Option<String> {
         }
         Effect::NodeUp(process) => format!("+ run {}.{}", process.node, process.incarnation),
         Effect::NodeDown(process) => format!("- run {}.{}", process.node, process.incarnation),
-        Effect::NodeDrains(node) => format!("= node {node}"),
-        Effect::NodesChanged | Effect::SettingChanged(_) | Effect::BindingsDropped(_) => {
+        Effect::NodeDrainingChanged(node) => format!("= node {node}"),
+        Effect::NodesChanged | Effect::SettingChanged(_) | Effect::BindingsDeletedWithSource(_) => {
             return None;
         }
     })
@@ -257,7 +259,7 @@ fn describe_binding(binding: &Binding) -> String {
         arguments,
         ..
     } = binding;
-    let arguments = if arguments.unpack().is_empty() {
+    let arguments = if arguments.decode().is_empty() {
         ""
     } else {
         " with arguments"

@@ -19,14 +19,14 @@ fn routed_with_delay(node: &Node, exchange: &str, delay: Option<Value>) -> Vec<S
     }
     let arrival = RoutingInput {
         headers: Some(&headers),
-        ..RoutingInput::by_key(&["k"])
+        ..RoutingInput::from_routing_keys(&["k"])
     };
     let queues = node
         .catalog()
         .route("/", exchange, &arrival)
         .expect("an exchange");
     let shown = queues.iter().map(|queue| {
-        if queue.is_delay() {
+        if queue.is_delay_queue() {
             format!("({})", queue.name)
         } else {
             queue.name.to_string()
@@ -94,7 +94,7 @@ fn check_delays(node: &Node, exchanges: &[&str]) {
         assert!(catalog.queue("/", name).is_none());
         let group = catalog
             .exchange("/", name)
-            .and_then(|exchange| exchange.delay_group());
+            .and_then(|exchange| exchange.delay_queue_group());
         assert!(group.is_some_and(|group| catalog.queue_by_group(group).is_some()));
     }
 }
@@ -104,14 +104,18 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
     let mut node = Node::bootstrapped();
     let effects = node.apply(&delayed("later"));
     let declared =
-        |effect: &Effect| matches!(effect, Effect::QueueDeclared(queue) if queue.is_delay());
+        |effect: &Effect| matches!(effect, Effect::QueueDeclared(queue) if queue.is_delay_queue());
     assert!(effects.iter().any(declared));
-    let group = node.catalog().exchange("/", "later").expect("declared").id;
+    let group = GroupId(node.catalog().exchange("/", "later").expect("declared").id);
 
     // The hidden queue cannot be deleted on its own, but moves like any queue.
     node.apply(&Change::DeleteQueue { group });
     check_delays(&node, &["later"]);
-    node.apply(&Change::pin_queue(group, vec![2, 3], 3));
+    node.apply(&Change::pin_queue(
+        group,
+        vec![NodeId(2), NodeId(3)],
+        NodeId(3),
+    ));
     check_delays(&node, &["later"]);
     let restored = node.restored();
     check_delays(&restored, &["later"]);
@@ -121,8 +125,8 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
         .expect("placed")
         .clone();
     assert_eq!(
-        (placed.wanted(), placed.replicas()),
-        (&[2, 3][..], &[1, 2, 3][..])
+        (placed.target_replicas(), placed.replicas()),
+        (&[2, 3].map(NodeId)[..], &[1, 2, 3].map(NodeId)[..])
     );
     let placement_epoch = placed
         .move_epoch()
@@ -140,7 +144,7 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
         .clone();
     assert_eq!(
         (placed.replicas(), placed.preferred_leader()),
-        (&[2, 3][..], 3)
+        (&[2, 3].map(NodeId)[..], NodeId(3))
     );
 
     // A client's queue with the same name is a separate queue.

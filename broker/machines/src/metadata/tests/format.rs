@@ -90,13 +90,15 @@ fn an_unknown_row_is_damage_unless_a_newer_build_wrote_it() {
     let unknown = SNAPSHOT.replace("Binding", "Unknown");
     let newer = unknown.replacen(
         r#""version":1"#,
-        &format!(r#""version":{}"#, version::NEXT),
+        &format!(r#""version":{}"#, version::NEXT_FOR_UPGRADE_TESTS),
         1,
     );
     assert!(matches!(restore(unknown), Err(RestoreError::Damaged(_))));
     assert!(matches!(
         restore(newer),
-        Err(RestoreError::Version(version::NEXT))
+        Err(RestoreError::UnsupportedVersion(
+            version::NEXT_FOR_UPGRADE_TESTS
+        ))
     ));
 }
 

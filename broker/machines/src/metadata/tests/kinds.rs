@@ -5,16 +5,22 @@ use super::*;
 
 /// The names of the queues that a message published at `node` is routed to. History queues are in
 /// brackets.
-fn routed(catalog: &Catalog, exchange: &str, node: u64, draw: u64, headers: &Table) -> Vec<String> {
+fn routed(
+    catalog: &Catalog,
+    exchange: &str,
+    routing_node: NodeId,
+    random_number: u64,
+    headers: &Table,
+) -> Vec<String> {
     let arrival = RoutingInput {
         headers: Some(headers),
-        draw,
-        node,
-        ..RoutingInput::by_key(&["k"])
+        random_number,
+        routing_node,
+        ..RoutingInput::from_routing_keys(&["k"])
     };
     let queues = catalog.route("/", exchange, &arrival).expect("an exchange");
     let shown = queues.iter().map(|queue| {
-        if queue.is_history() {
+        if queue.is_history_queue() {
             format!("({})", queue.name)
         } else {
             queue.name.to_string()
@@ -27,16 +33,16 @@ fn routed(catalog: &Catalog, exchange: &str, node: u64, draw: u64, headers: &Tab
 fn a_local_random_exchange_chooses_among_the_queues_of_that_node() {
     let mut node = Node::bootstrapped();
     node.apply(&Change::DeclareExchange(exchange("near", "x-local-random")));
-    let led_by = |leader| Placement::on(vec![1, 2, 3], leader);
+    let led_by = |leader| Placement::replicated(vec![NodeId(1), NodeId(2), NodeId(3)], leader);
     for (name, leader) in [("a", 1), ("b", 1), ("c", 2)] {
-        let placement = led_by(leader);
+        let placement = led_by(NodeId(leader));
         node.apply(&Change::DeclareQueue(DeclareQueue {
             placement,
             ..declare(name)
         }));
         node.apply(&Change::Bind(bind("near", to_queue(name), "")));
     }
-    let home = process(2, 1);
+    let home = process(NodeId(2), 1);
     node.apply(&Change::DeclareQueue(DeclareQueue {
         durable: false,
         placement: Placement::Transient { home },
@@ -47,7 +53,7 @@ fn a_local_random_exchange_chooses_among_the_queues_of_that_node() {
     let chosen = |at: u64| -> BTreeSet<Vec<String>> {
         let draws = 0..16;
         draws
-            .map(|draw| routed(node.catalog(), "near", at, draw, &none))
+            .map(|draw| routed(node.catalog(), "near", NodeId(at), draw, &none))
             .collect()
     };
     let one = |name: &str| vec![name.to_owned()];
@@ -91,7 +97,10 @@ fn a_recent_history_exchange_stores_the_messages_that_it_routes() {
         let len = len.map(|len| ("x-recent-history-length".into(), len));
         DeclareExchange {
             arguments: len.into_iter().collect(),
-            delays: Some(Placement::on(vec![1, 2, 3], 2)),
+            delays: Some(Placement::replicated(
+                vec![NodeId(1), NodeId(2), NodeId(3)],
+                NodeId(2),
+            )),
             ..exchange("news", "x-recent-history")
         }
     };
@@ -120,17 +129,20 @@ fn a_recent_history_exchange_stores_the_messages_that_it_routes() {
     let not_stored = table(["x-recent-history-no-store=true"]);
     for node in [&node, &node.restored()] {
         let catalog = node.catalog();
-        assert_eq!(routed(catalog, "news", 1, 0, &none), ["(news)", "q"]);
-        assert_eq!(routed(catalog, "news", 1, 0, &not_stored), ["q"]);
+        assert_eq!(
+            routed(catalog, "news", NodeId(1), 0, &none),
+            ["(news)", "q"]
+        );
+        assert_eq!(routed(catalog, "news", NodeId(1), 0, &not_stored), ["q"]);
         let group = catalog
             .exchange("/", "news")
-            .and_then(|exchange| exchange.history_group());
+            .and_then(|exchange| exchange.history_queue_group());
         let history = catalog
             .queue_by_group(group.expect("it keeps one"))
             .expect("placed");
         assert_eq!(
             (history.settings.len_max, history.preferred_leader()),
-            (Some(5), 2)
+            (Some(5), NodeId(2))
         );
         assert!(catalog.queue("/", "news").is_none());
     }

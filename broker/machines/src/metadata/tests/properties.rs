@@ -16,7 +16,7 @@ fn name(names: &'static [&'static str]) -> impl Strategy<Value = &'static str> {
 }
 
 fn any_process() -> impl Strategy<Value = NodeIncarnation> {
-    (1..4u64, 1..4u64).prop_map(|(node, incarnation)| process(node, incarnation))
+    (1..4u64, 1..4u64).prop_map(|(node, incarnation)| process(NodeId(node), incarnation))
 }
 
 fn any_session() -> impl Strategy<Value = SessionId> {
@@ -168,34 +168,34 @@ fn any_change() -> impl Strategy<Value = Change> {
         16 => any_bind().prop_map(Change::Bind),
         8 => any_bind().prop_map(Change::Unbind),
         // An index into the existing queues, which `resolve` turns into a group id.
-        4 => (0..8u64).prop_map(|group| Change::DeleteQueue { group }),
-        2 => (0..8u64).prop_map(|group| Change::DiscardQueue { group }),
+        4 => (0..8u64).prop_map(|group| Change::DeleteQueue { group: GroupId(group) }),
+        2 => (0..8u64).prop_map(|group| Change::DiscardQueue { group: GroupId(group) }),
         2 => (0..8u64, 1..4u64, 0..2u64).prop_map(|(group, node, more)| {
-            Change::pin_queue(group, (node..=node + more).collect(), node)
+            Change::pin_queue(GroupId(group), (node..=node + more).map(NodeId).collect(), NodeId(node))
         }),
         // `resolve` fills in the queue's latest placement epoch.
-        2 => (0..8u64).prop_map(|group| Change::QueueMoved { group, placement_epoch: 0 }),
-        1 => (1..4u64, any::<bool>()).prop_map(|(node, draining)| Change::DrainNode { node, draining }),
-        1 => (0..8u64, 1..4u64).prop_map(|(group, entry)| Change::SkipEntry { group, entry }),
+        2 => (0..8u64).prop_map(|group| Change::QueueMoved { group: GroupId(group), placement_epoch: 0 }),
+        1 => (1..4u64, any::<bool>()).prop_map(|(node, draining)| Change::DrainNode { node: NodeId(node), draining }),
+        1 => (0..8u64, 1..4u64).prop_map(|(group, entry)| Change::SkipEntry { group: GroupId(group), entry }),
         3 => (vhost(), name(EXCHANGES), any::<bool>()).prop_map(|(vhost, name, if_unused)| {
             Change::DeleteExchange(DeleteExchange { vhost, name: name.into(), if_unused })
         }),
         2 => any_process().prop_map(|process| Change::NodeUp { process, name: "n".into(), address: "a".into(), zone: String::new(), data_dir_id: process.incarnation / 2, version: 2, sessions_from: 0 }),
         1 => (1..4_u16).prop_map(|version| Change::RaiseVersion { version }),
         1 => any_process().prop_map(|process| Change::NodeDown { process }),
-        1 => (1..4u64).prop_map(|node| Change::NodeForgotten { node }),
+        1 => (1..4u64).prop_map(|node| Change::NodeForgotten { node: NodeId(node) }),
         1 => (1..5u64, 0..9u64).prop_map(|(node, data_dir_id)| {
-            Change::JoinNode { node, name: format!("n{node}"), address: format!("a{node}"), data_dir_id }
+            Change::JoinNode { node: NodeId(node), name: format!("n{node}"), address: format!("a{node}"), data_dir_id }
         }),
         1 => (1..4u64, 0..2u64, 0..9u64).prop_map(|(node, more, until)| {
-            Change::ForceRecovery { survivors: (node..=node + more).collect(), until, cluster_id: format!("c{until}") }
+            Change::ForceRecovery { survivors: (node..=node + more).map(NodeId).collect(), until, cluster_id: format!("c{until}") }
         }),
-        1 => (0..8u64, 1..4u64).prop_map(|(group, node)| Change::ForceQueueRecovery { group, survivors: vec![node], known_epoch: 0 }),
+        1 => (0..8u64, 1..4u64).prop_map(|(group, node)| Change::ForceQueueRecovery { group: GroupId(group), survivors: vec![NodeId(node)], known_epoch: 0 }),
         2 => any_session().prop_map(|session| Change::SessionEnded { session }),
-        1 => vhost().prop_map(|name| Change::AddVhost(DescribeVhost { name, ..DescribeVhost::default() })),
+        1 => vhost().prop_map(|name| Change::AddVhost(VhostAttributes { name, ..VhostAttributes::default() })),
         1 => vhost().prop_map(|name| {
             let default_queue_type = "quorum".to_owned();
-            Change::SetVhost(DescribeVhost { name, default_queue_type, ..DescribeVhost::default() })
+            Change::SetVhost(VhostAttributes { name, default_queue_type, ..VhostAttributes::default() })
         }),
         1 => vhost().prop_map(|name| Change::DeleteVhost { name }),
         1 => user().prop_map(|name| Change::AddUser(AddUser { name, password: None, tags: vec!["t".into()] })),
@@ -239,15 +239,19 @@ fn resolve(change: &Change, catalog: &Catalog) -> Change {
         groups
             .get(usize::try_from(number).unwrap_or_default())
             .copied()
-            .unwrap_or(number)
+            .unwrap_or(GroupId(number))
     };
     match change.clone() {
-        Change::DeleteQueue { group } => Change::DeleteQueue { group: pick(group) },
-        Change::DiscardQueue { group } => Change::DiscardQueue { group: pick(group) },
+        Change::DeleteQueue { group } => Change::DeleteQueue {
+            group: pick(group.get()),
+        },
+        Change::DiscardQueue { group } => Change::DiscardQueue {
+            group: pick(group.get()),
+        },
         Change::ForceQueueRecovery {
             group, survivors, ..
         } => {
-            let group = pick(group);
+            let group = pick(group.get());
             let known_epoch = catalog
                 .queue_by_group(group)
                 .map_or(0, |queue| queue.recovery_epoch());
@@ -258,7 +262,7 @@ fn resolve(change: &Change, catalog: &Catalog) -> Change {
             }
         }
         Change::QueueMoved { group, .. } => {
-            let group = pick(group);
+            let group = pick(group.get());
             let placement_epoch = catalog
                 .queue_by_group(group)
                 .and_then(|queue| queue.move_epoch());
@@ -268,7 +272,7 @@ fn resolve(change: &Change, catalog: &Catalog) -> Change {
             }
         }
         Change::SkipEntry { group, entry } => Change::SkipEntry {
-            group: pick(group),
+            group: pick(group.get()),
             entry,
         },
         Change::PlaceQueue {
@@ -276,7 +280,7 @@ fn resolve(change: &Change, catalog: &Catalog) -> Change {
             replicas,
             leader,
             ..
-        } => Change::pin_queue(pick(group), replicas, leader),
+        } => Change::pin_queue(pick(group.get()), replicas, leader),
         other => other,
     }
 }
@@ -288,11 +292,11 @@ fn check_invariants(node: &Node) {
         assert_eq!(&space.vhost.name, vhost);
         assert!(
             space
-                .ended
+                .ended_queues
                 .iter()
-                .all(|group| catalog.groups[group].is_ended())
+                .all(|group| catalog.queues_by_group[group].is_ended())
         );
-        queues += space.ended.len();
+        queues += space.ended_queues.len();
         for (name, queue) in &space.queues {
             queues += 1;
             assert_eq!((&queue.vhost, &queue.name), (vhost, name));
@@ -301,26 +305,26 @@ fn check_invariants(node: &Node) {
                 Some(queue.group)
             );
             let routed = catalog
-                .route(vhost, "", &RoutingInput::by_key(&[name]))
+                .route(vhost, "", &RoutingInput::from_routing_keys(&[name]))
                 .expect("the default exchange is always there");
             assert!(matches!(routed.as_slice(), [own] if own.group == queue.group));
             assert_eq!(queue.is_transient(), !queue.durable);
             assert_eq!(queue.is_transient(), queue.replicas().is_empty());
             assert!(
                 queue
-                    .wanted()
+                    .target_replicas()
                     .iter()
                     .all(|node| queue.replicas().contains(node))
             );
             assert_eq!(
                 queue.move_epoch().is_some(),
-                queue.wanted().len() < queue.replicas().len()
+                queue.target_replicas().len() < queue.replicas().len()
             );
-            if let Some(home) = queue.home() {
-                assert!(catalog.transient.contains(&(home, queue.group)));
+            if let Some(home) = queue.transient_host() {
+                assert!(catalog.transient_queues.contains(&(home, queue.group)));
             }
             if let Some(owner) = queue.exclusive_owner {
-                assert!(catalog.exclusive.contains(&(owner, queue.group)));
+                assert!(catalog.exclusive_queues.contains(&(owner, queue.group)));
             }
             check_policies(catalog, queue);
         }
@@ -328,14 +332,14 @@ fn check_invariants(node: &Node) {
             assert!(
                 exchange
                     .policies
-                    .is_same(&space.policies_of_exchange(&exchange.name))
+                    .ptr_eq(&space.policies_of_exchange(&exchange.name))
             );
         }
-        for (key, binding) in &space.bindings {
-            assert_eq!(key, &catalog::BindingKey::of(binding));
+        for (key, binding) in &space.bindings_by_source {
+            assert_eq!(key, &catalog::BindingIdentity::of(binding));
             assert!(
                 space
-                    .incoming
+                    .bindings_by_destination
                     .contains_key(&(binding.destination.clone(), key.clone()))
             );
             assert!(
@@ -360,7 +364,10 @@ fn check_invariants(node: &Node) {
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(space.bindings.len(), space.incoming.len());
+        assert_eq!(
+            space.bindings_by_source.len(),
+            space.bindings_by_destination.len()
+        );
         for exchange in space.exchanges.values() {
             let transient = catalog
                 .transient_exchanges
@@ -371,48 +378,53 @@ fn check_invariants(node: &Node) {
         let all: Vec<_> = space
             .exchanges
             .values()
-            .flat_map(|exchange| space.outgoing(&exchange.name))
+            .flat_map(|exchange| space.bindings_from(&exchange.name))
             .collect();
-        assert_eq!(all.len(), space.bindings.len());
+        assert_eq!(all.len(), space.bindings_by_source.len());
     }
     let delayed = catalog
         .vhosts
         .values()
         .flat_map(|space| space.exchanges.values());
     let delayed: BTreeSet<_> = delayed
-        .filter_map(|exchange| exchange.delay_group())
+        .filter_map(|exchange| exchange.delay_queue_group())
         .collect();
     let hidden = catalog
         .all_queues()
         .filter(|queue| queue.is_hidden() && !queue.is_ended());
     assert_eq!(delayed, hidden.map(|queue| queue.group).collect());
-    assert_eq!(catalog.groups.len(), queues + delayed.len());
-    let mut load = BTreeMap::<u64, Load>::new();
+    assert_eq!(catalog.queues_by_group.len(), queues + delayed.len());
+    let mut load = BTreeMap::<NodeId, NodeLoad>::new();
     for queue in catalog.all_queues() {
         if let Some(layout) = layouts::Layout::of(queue) {
-            for node in queue.wanted() {
-                load.entry(*node).or_default().replicas += 1;
+            for node in queue.target_replicas() {
+                load.entry(*node).or_default().replica_count += 1;
             }
-            load.entry(queue.preferred_leader()).or_default().leaders += 1;
-            assert!(catalog.layouts[&layout].contains(&queue.group));
+            load.entry(queue.preferred_leader())
+                .or_default()
+                .leader_count += 1;
+            assert!(catalog.queues_by_layout[&layout].contains(&queue.group));
         }
     }
-    let leaders = load.values().map(|load| load.leaders);
+    let leaders = load.values().map(|load| load.leader_count);
     assert_eq!(
-        catalog.layouts().map(|(_, count)| count).sum::<usize>(),
+        catalog
+            .queue_per_layout()
+            .map(|(_, count)| count)
+            .sum::<usize>(),
         leaders.sum::<usize>()
     );
-    assert!(catalog.load.iter().eq(load.iter()));
+    assert!(catalog.load_by_node.iter().eq(load.iter()));
     let homes = catalog
         .all_queues()
         .filter(|queue| queue.is_transient())
         .count();
-    assert_eq!(catalog.transient.len(), homes);
+    assert_eq!(catalog.transient_queues.len(), homes);
     let owned = catalog
         .all_queues()
         .filter(|queue| queue.exclusive_owner.is_some() && !queue.is_ended())
         .count();
-    assert_eq!(catalog.exclusive.len(), owned);
+    assert_eq!(catalog.exclusive_queues.len(), owned);
     let exchanges: Vec<_> = catalog
         .vhosts
         .values()
@@ -443,7 +455,7 @@ fn check_invariants(node: &Node) {
         assert!((vhost.is_empty() && component.is_empty()) || catalog.vhost(vhost).is_some());
     }
     for queue in catalog.all_queues() {
-        if let Some(home) = queue.home()
+        if let Some(home) = queue.transient_host()
             && let Some(known) = catalog.nodes.get(&home.node)
         {
             assert!(
@@ -458,33 +470,38 @@ fn check_invariants(node: &Node) {
 /// A queue's settings match the current policies.
 fn check_policies(catalog: &Catalog, queue: &Queue) {
     let policies = catalog.policies_of_queue(&queue.vhost, queue.kind, &queue.name);
-    assert!(policies.is_same(&queue.policies));
+    assert!(policies.ptr_eq(&queue.policies));
     assert_eq!(
         queue.settings,
-        policies.settings(queue.kind, &queue.arguments.unpack(), catalog.version())
+        policies.queue_settings(
+            queue.kind,
+            &queue.arguments.decode(),
+            catalog.format_version()
+        )
     );
-    let is_declared = queue.settings == Arguments::read(queue.kind, &queue.arguments.unpack());
+    let is_declared =
+        queue.settings == Arguments::from_table(queue.kind, &queue.arguments.decode());
     assert!(
-        is_declared || queue.configured > 0,
+        is_declared || queue.settings_epoch > 0,
         "settings that nobody was told of"
     );
     assert_eq!(
         catalog
             .queue_by_group(queue.group)
-            .map(|known| known.configured),
-        Some(queue.configured)
+            .map(|known| known.settings_epoch),
+        Some(queue.settings_epoch)
     );
 }
 
 /// The incrementally updated routes equal those built from the current bindings.
 fn check_routes(catalog: &Catalog, space: &catalog::VhostContents, exchange: &Exchange) {
-    let mut matcher = Matcher::new(exchange.kind, &exchange.arguments.unpack());
-    for binding in space.outgoing(&exchange.name) {
+    let mut matcher = Matcher::new(exchange.kind, &exchange.arguments.decode());
+    for binding in space.bindings_from(&exchange.name) {
         matcher.bind(
             &binding.routing_key,
-            &binding.arguments.unpack(),
+            &binding.arguments.decode(),
             &binding.target,
-            binding.rank(exchange.matching()),
+            binding.sort_key(exchange.routing_kind()),
         );
     }
     let headers = table(["a=1"]);
@@ -492,11 +509,11 @@ fn check_routes(catalog: &Catalog, space: &catalog::VhostContents, exchange: &Ex
         let keys = [key];
         let arrival = RoutingInput {
             headers: Some(&headers),
-            ..RoutingInput::by_key(&keys)
+            ..RoutingInput::from_routing_keys(&keys)
         };
         let targets = |matcher: &Matcher| {
             let mut out = Vec::new();
-            matcher.matches(&arrival, &mut out);
+            matcher.append_matching_targets(&arrival, &mut out);
             out.into_iter().collect::<BTreeSet<_>>()
         };
         let found = targets(&exchange.routes());
@@ -537,15 +554,15 @@ proptest! {
             let bytes = MetadataMachine { catalog: before }.snapshot();
             let effects = node.apply(&change);
             check_invariants(&node);
-            let refused = matches!(effects.last(), Some(Effect::Answer { outcome: Outcome::Refused(_), .. }));
+            let refused = matches!(effects.last(), Some(Effect::Reply { outcome: Outcome::Refused(_), .. }));
             if refused {
                 prop_assert_eq!(effects.len(), 1, "a refused change has no effects");
                 let mut after = node.machine.clone();
                 // A refused change only records its request id.
-                after.catalog.requests = requests::Requests::default();
+                after.catalog.applied_requests = requests::RequestHistory::default();
                 let mut unchanged = MetadataMachine::new();
                 unchanged.restore(&bytes).expect("a snapshot can be restored");
-                unchanged.catalog.requests = requests::Requests::default();
+                unchanged.catalog.applied_requests = requests::RequestHistory::default();
                 prop_assert_eq!(after.snapshot(), unchanged.snapshot());
             }
             let again = twin.apply(&change);
@@ -568,7 +585,7 @@ proptest! {
 
     #[test]
     fn changes_survive_the_log(change in any_change()) {
-        let request = Request { node: 1, incarnation: 2, id: 3 };
+        let request = RequestId { node: NodeId(1), incarnation: 2, id: 3 };
         let bytes = change.encode(request);
         let decoded: Vec<_> = change::decode_commands(&bytes).collect();
         prop_assert_eq!(decoded, vec![(request, Ok(change))]);

@@ -1,15 +1,17 @@
 //! The reconciler, with a metadata machine and queue leaders that complete each move when told to.
 
 use super::*;
-use crate::metadata::reconciler::{Facts, PAUSE_PARAMETER, Reason, Reconciler, Rules};
+use crate::metadata::reconciler::{
+    MoveReason, PAUSE_PARAMETER, Reconciler, ReconcilerOptions, TickInput,
+};
 
-const RULES: Rules = Rules {
+const RULES: ReconcilerOptions = ReconcilerOptions {
     is_enabled: true,
-    group_size: 3,
+    default_group_size: 3,
     group_size_min: 1,
-    moves_max: 4,
-    delay_ms: 5_000,
-    replace_after_ms: 600_000,
+    concurrent_moves_max: 4,
+    node_uptime_ms_min: 5_000,
+    replace_after_downtime_ms: 600_000,
 };
 
 struct Cluster {
@@ -21,7 +23,7 @@ struct Cluster {
 
 impl Cluster {
     /// Node `n` is in the zone that the `n`th letter names, or in none for a dot.
-    fn founded(zones: &str, rules: Rules) -> Self {
+    fn founded(zones: &str, rules: ReconcilerOptions) -> Self {
         let node = Node::bootstrapped();
         let reconciler = Reconciler::new(rules);
         let mut cluster = Self {
@@ -38,7 +40,7 @@ impl Cluster {
 
     fn start(&mut self, id: u64, zone: char) {
         self.node.apply(&Change::NodeUp {
-            process: process(id, self.node.index),
+            process: process(NodeId(id), self.node.index),
             name: format!("n{id}"),
             address: String::new(),
             zone: zone.to_string().replace('.', ""),
@@ -54,14 +56,14 @@ impl Cluster {
                 .node
                 .catalog()
                 .nodes()
-                .map(|(id, _)| id)
+                .map(|(id, _)| id.get())
                 .max()
                 .expect("a founder")
                 + 1;
             let name = format!("n{node}");
             let address = format!("n{node}:1");
             self.node.apply(&Change::JoinNode {
-                node,
+                node: NodeId(node),
                 name,
                 address,
                 data_dir_id: 1,
@@ -71,7 +73,12 @@ impl Cluster {
     }
 
     fn kill(&mut self, id: u64) {
-        let process = self.node.catalog().node(id).expect("a member").process;
+        let process = self
+            .node
+            .catalog()
+            .node(NodeId(id))
+            .expect("a member")
+            .process;
         self.node.apply(&Change::NodeDown { process });
     }
 
@@ -82,19 +89,19 @@ impl Cluster {
             ..declare(name)
         };
         let locator = arguments::LeaderLocator::ClientLocal;
-        queue.placement = place_replicas(
+        queue.placement = place_new_queue(
             self.node.catalog(),
-            1,
+            NodeId(1),
             &[],
             &[],
-            RULES.group_size,
+            RULES.default_group_size,
             locator,
             &queue,
         );
         let Outcome::Queue(queue) = self.node.outcome(&Change::DeclareQueue(queue)) else {
             panic!("not declared")
         };
-        queue.group
+        queue.group.get()
     }
 
     fn declare_many(&mut self, count: usize) {
@@ -104,7 +111,7 @@ impl Cluster {
     }
 
     fn declare_on(&mut self, name: &str, replicas: &[u64]) {
-        let placement = Placement::on(replicas.to_vec(), replicas[0]);
+        let placement = Placement::replicated(NodeId::from_numbers(replicas), NodeId(replicas[0]));
         self.node.apply(&Change::DeclareQueue(DeclareQueue {
             placement,
             ..declare(name)
@@ -112,11 +119,11 @@ impl Cluster {
     }
 
     /// What the reconciler wants after `ms` more milliseconds.
-    fn plan_after(&mut self, ms: u64) -> Vec<(Change, Option<Reason>)> {
-        let has_disk_alarm = |node| self.full_disks.contains(&node);
-        let facts = |now_ms, leads_metadata| Facts {
+    fn plan_after(&mut self, ms: u64) -> Vec<(Change, Option<MoveReason>)> {
+        let has_disk_alarm = |node: NodeId| self.full_disks.contains(&node.get());
+        let facts = |now_ms, is_metadata_leader| TickInput {
             now_ms,
-            leads_metadata,
+            is_metadata_leader,
             is_reachable: &|_| true,
             has_disk_alarm: &has_disk_alarm,
         };
@@ -131,7 +138,7 @@ impl Cluster {
     }
 
     /// Applies what the reconciler wants after `ms`. Returns the reasons of the moves.
-    fn act_after(&mut self, ms: u64) -> Vec<Reason> {
+    fn act_after(&mut self, ms: u64) -> Vec<MoveReason> {
         let planned = self.plan_after(ms);
         for (change, _) in &planned {
             self.node.apply(change);
@@ -147,7 +154,7 @@ impl Cluster {
             let moving = self
                 .node
                 .catalog()
-                .layouts()
+                .queue_per_layout()
                 .find_map(|(queue, _)| Some((queue.group, queue.move_epoch()?)));
             let Some((group, placement_epoch)) = moving else {
                 return;
@@ -162,7 +169,7 @@ impl Cluster {
     /// Returns the number of moves until the reconciler wants no more.
     fn settle(&mut self) -> usize {
         let mut count = 0;
-        let mut wait_ms = RULES.delay_ms;
+        let mut wait_ms = RULES.node_uptime_ms_min;
         loop {
             let moves = self.act_after(std::mem::replace(&mut wait_ms, 1)).len();
             self.finish_moves();
@@ -176,15 +183,20 @@ impl Cluster {
 
     fn wanted(&self, name: &str) -> Vec<u64> {
         let queue = self.node.catalog().queue("/", name).expect("declared");
-        let sorted: BTreeSet<u64> = queue.wanted().iter().copied().collect();
+        let sorted: BTreeSet<u64> = queue
+            .target_replicas()
+            .iter()
+            .copied()
+            .map(NodeId::get)
+            .collect();
         sorted.into_iter().collect()
     }
 
-    fn loads(&self) -> Vec<Load> {
+    fn loads(&self) -> Vec<NodeLoad> {
         self.node
             .catalog()
             .nodes()
-            .map(|(id, _)| self.node.catalog().load(id))
+            .map(|(id, _)| self.node.catalog().node_load(id))
             .collect()
     }
 
@@ -193,11 +205,11 @@ impl Cluster {
         let catalog = self.node.catalog();
         for queue in catalog.all_queues() {
             let in_zones = queue
-                .wanted()
+                .target_replicas()
                 .iter()
-                .map(|node| catalog.count_in_zone_of(*node, queue.wanted()));
+                .map(|node| catalog.count_in_zone_of(*node, queue.target_replicas()));
             assert_eq!(
-                (queue.wanted().len(), in_zones.max()),
+                (queue.target_replicas().len(), in_zones.max()),
                 (size, Some(size.div_ceil(3))),
                 "{queue:?}"
             );
@@ -213,7 +225,7 @@ fn queues_grow_a_few_at_a_time_once_the_new_nodes_have_been_up_for_a_while() {
         .node
         .apply(&Change::DeclareExchange(DeclareExchange {
             arguments: table(["x-delayed-type=direct"]),
-            delays: Some(Placement::on(vec![1], 1)),
+            delays: Some(Placement::replicated(vec![NodeId(1)], NodeId(1))),
             ..exchange("later", "x-delayed-message")
         }));
     assert_eq!(
@@ -222,8 +234,8 @@ fn queues_grow_a_few_at_a_time_once_the_new_nodes_have_been_up_for_a_while() {
         "one is hidden"
     );
     cluster.join("..");
-    assert_eq!(cluster.act_after(RULES.delay_ms - 1), []);
-    assert_eq!(cluster.act_after(1_000), [Reason::Repair { up: 1 }; 4]);
+    assert_eq!(cluster.act_after(RULES.node_uptime_ms_min - 1), []);
+    assert_eq!(cluster.act_after(1_000), [MoveReason::Repair { up: 1 }; 4]);
     assert_eq!(cluster.act_after(1_000), [], "no move has ended");
     cluster.finish_moves();
     cluster.settle();
@@ -232,7 +244,7 @@ fn queues_grow_a_few_at_a_time_once_the_new_nodes_have_been_up_for_a_while() {
         cluster
             .loads()
             .iter()
-            .all(|load| (3..=4).contains(&load.leaders)),
+            .all(|load| (3..=4).contains(&load.leader_count)),
         "{:?}",
         cluster.loads()
     );
@@ -249,16 +261,16 @@ fn queues_grow_a_few_at_a_time_once_the_new_nodes_have_been_up_for_a_while() {
 fn the_queue_with_the_fewest_replicas_comes_first() {
     let mut cluster = Cluster::founded(
         "...",
-        Rules {
-            moves_max: 1,
+        ReconcilerOptions {
+            concurrent_moves_max: 1,
             ..RULES
         },
     );
     cluster.declare_on("two", &[1, 2]);
     cluster.declare_on("one", &[3]);
     assert_eq!(
-        cluster.act_after(RULES.delay_ms),
-        [Reason::Repair { up: 1 }]
+        cluster.act_after(RULES.node_uptime_ms_min),
+        [MoveReason::Repair { up: 1 }]
     );
     assert_eq!(
         (cluster.wanted("one").len(), cluster.wanted("two").len()),
@@ -270,7 +282,7 @@ fn the_queue_with_the_fewest_replicas_comes_first() {
 fn nothing_moves_while_the_reconciler_is_paused_or_off() {
     let mut off = Cluster::founded(
         "...",
-        Rules {
+        ReconcilerOptions {
             is_enabled: false,
             ..RULES
         },
@@ -299,7 +311,11 @@ fn a_chosen_size_is_kept_unless_a_target_is_larger() {
     cluster.declare("target", quorum("x-quorum-target-group-size=4"));
     cluster.join(".....");
     let group = cluster.declare("pinned", Table::new());
-    cluster.node.apply(&Change::pin_queue(group, vec![1, 2], 1));
+    cluster.node.apply(&Change::pin_queue(
+        GroupId(group),
+        vec![NodeId(1), NodeId(2)],
+        NodeId(1),
+    ));
     cluster.finish_moves();
     cluster.settle();
     assert_eq!(
@@ -307,7 +323,7 @@ fn a_chosen_size_is_kept_unless_a_target_is_larger() {
         [1, 5, 4]
     );
     assert_eq!(cluster.wanted("pinned"), [1, 2]);
-    cluster.reconciler = Reconciler::new(Rules {
+    cluster.reconciler = Reconciler::new(ReconcilerOptions {
         group_size_min: 3,
         ..RULES
     });
@@ -328,26 +344,26 @@ fn a_node_that_is_excluded_draining_or_full_gets_no_replica() {
         .queue("/", "q")
         .expect("declared")
         .group;
-    let wish = Wish {
-        excluded: vec![2],
-        ..Wish::default()
+    let wish = PlacementConstraints {
+        excluded: vec![NodeId(2)],
+        ..PlacementConstraints::default()
     };
     cluster.node.apply(&Change::PlaceQueue {
         group,
-        replicas: vec![1],
-        leader: 1,
+        replicas: vec![NodeId(1)],
+        leader: NodeId(1),
         wish,
         expected: None,
     });
     cluster.node.apply(&Change::DrainNode {
-        node: 3,
+        node: NodeId(3),
         draining: true,
     });
     cluster.full_disks.push(4);
     assert_eq!(cluster.settle(), 0);
     cluster.full_disks.clear();
     cluster.node.apply(&Change::DrainNode {
-        node: 3,
+        node: NodeId(3),
         draining: false,
     });
     cluster.settle();
@@ -360,12 +376,12 @@ fn a_node_that_is_down_is_replaced_late_and_only_by_a_spare_node() {
     cluster.declare_on("q", &[1, 2, 3]);
     cluster.declare_on("alone", &[3]);
     cluster.kill(3);
-    assert_eq!(cluster.act_after(2 * RULES.replace_after_ms), []);
+    assert_eq!(cluster.act_after(2 * RULES.replace_after_downtime_ms), []);
     cluster.start(3, '.');
     cluster.act_after(1);
     cluster.kill(3);
     cluster.join(".");
-    assert_eq!(cluster.act_after(RULES.replace_after_ms - 1), []);
+    assert_eq!(cluster.act_after(RULES.replace_after_downtime_ms - 1), []);
     assert_eq!(cluster.settle(), 1);
     assert_eq!(
         (cluster.wanted("q"), cluster.wanted("alone")),
@@ -378,23 +394,23 @@ fn a_node_that_is_down_is_replaced_late_and_only_by_a_spare_node() {
 fn a_node_that_returns_while_its_replicas_are_being_replaced_gets_its_share_back() {
     let mut cluster = Cluster::founded(
         "....",
-        Rules {
-            moves_max: 12,
+        ReconcilerOptions {
+            concurrent_moves_max: 12,
             ..RULES
         },
     );
     cluster.declare_many(12);
     cluster.kill(3);
-    let planned = cluster.plan_after(RULES.replace_after_ms);
+    let planned = cluster.plan_after(RULES.replace_after_downtime_ms);
     cluster.start(3, '.');
     for (change, _) in &planned {
         cluster.node.apply(change);
     }
     cluster.finish_moves();
-    assert_eq!(cluster.loads()[2].replicas, 0);
+    assert_eq!(cluster.loads()[2].replica_count, 0);
     cluster.settle();
     assert!(
-        cluster.loads().iter().all(|load| load.replicas == 9),
+        cluster.loads().iter().all(|load| load.replica_count == 9),
         "{:?}",
         cluster.loads()
     );
@@ -404,22 +420,22 @@ fn a_node_that_returns_while_its_replicas_are_being_replaced_gets_its_share_back
 fn a_move_to_a_node_that_has_died_holds_up_no_other_and_is_planned_anew() {
     let mut cluster = Cluster::founded(
         "...",
-        Rules {
-            moves_max: 1,
+        ReconcilerOptions {
+            concurrent_moves_max: 1,
             ..RULES
         },
     );
     cluster.declare_on("first", &[1, 2]);
-    assert_eq!(cluster.act_after(RULES.delay_ms).len(), 1);
+    assert_eq!(cluster.act_after(RULES.node_uptime_ms_min).len(), 1);
     cluster.kill(3);
     cluster.start(4, '.');
     cluster.declare_on("second", &[1, 2]);
-    assert_eq!(cluster.act_after(RULES.delay_ms).len(), 1);
+    assert_eq!(cluster.act_after(RULES.node_uptime_ms_min).len(), 1);
     assert_eq!(
         (cluster.wanted("first"), cluster.wanted("second")),
         (vec![1, 2, 3], vec![1, 2, 4])
     );
-    cluster.act_after(RULES.replace_after_ms);
+    cluster.act_after(RULES.replace_after_downtime_ms);
     assert_eq!(cluster.wanted("first"), [1, 2, 4]);
 }
 
@@ -427,14 +443,16 @@ fn a_move_to_a_node_that_has_died_holds_up_no_other_and_is_planned_anew() {
 fn an_operators_change_wins_over_a_move_that_was_planned_before_it() {
     let mut cluster = Cluster::founded("...", RULES);
     cluster.declare_on("q", &[1]);
-    let planned = cluster.plan_after(RULES.delay_ms);
+    let planned = cluster.plan_after(RULES.node_uptime_ms_min);
     let group = cluster
         .node
         .catalog()
         .queue("/", "q")
         .expect("declared")
         .group;
-    cluster.node.apply(&Change::pin_queue(group, vec![2], 2));
+    cluster
+        .node
+        .apply(&Change::pin_queue(group, vec![NodeId(2)], NodeId(2)));
     cluster.node.apply(&planned[0].0);
     cluster.finish_moves();
     assert_eq!((cluster.settle(), cluster.wanted("q")), (0, vec![2]));
@@ -453,8 +471,8 @@ fn no_zone_of_three_gets_or_keeps_a_majority() {
     grown.settle();
     grown.assert_spread(3);
     grown.join("bc");
-    grown.reconciler = Reconciler::new(Rules {
-        group_size: 5,
+    grown.reconciler = Reconciler::new(ReconcilerOptions {
+        default_group_size: 5,
         ..RULES
     });
     grown.settle();
@@ -472,16 +490,21 @@ fn the_failure_of_a_zone_gives_no_other_zone_a_majority() {
     cluster.kill(3);
     cluster.kill(6);
     cluster.declare("meanwhile", Table::new());
-    assert_eq!(cluster.act_after(2 * RULES.replace_after_ms), []);
-    cluster.node.apply(&Change::DiscardQueue { group: even });
+    assert_eq!(cluster.act_after(2 * RULES.replace_after_downtime_ms), []);
+    cluster.node.apply(&Change::DiscardQueue {
+        group: GroupId(even),
+    });
     cluster.start(6, 'c');
     assert!(cluster.settle() > 0);
     cluster.assert_spread(3);
-    assert_eq!(cluster.node.catalog().load(3), Load::default());
+    assert_eq!(
+        cluster.node.catalog().node_load(NodeId(3)),
+        NodeLoad::default()
+    );
     cluster.start(3, 'c');
     cluster.settle();
     assert_eq!(
-        cluster.node.catalog().load(3).replicas,
+        cluster.node.catalog().node_load(NodeId(3)).replica_count,
         6,
         "it gets its share again"
     );
@@ -512,11 +535,12 @@ fn new_nodes_get_their_share_of_many_queues_with_few_moves() {
     assert!(
         loads
             .iter()
-            .all(|load| load.replicas.abs_diff(QUEUES / 2) <= 1 && load.leaders <= QUEUES / 5),
+            .all(|load| load.replica_count.abs_diff(QUEUES / 2) <= 1
+                && load.leader_count <= QUEUES / 5),
         "{loads:?}"
     );
     assert!(
-        loads[3..].iter().all(|new| new.leaders >= QUEUES / 6),
+        loads[3..].iter().all(|new| new.leader_count >= QUEUES / 6),
         "{loads:?}"
     );
     assert!(moves <= QUEUES * 5 / 2, "{moves} moves");
@@ -524,7 +548,7 @@ fn new_nodes_get_their_share_of_many_queues_with_few_moves() {
     let restored = cluster.node.restored();
     let count = |node: &Node| {
         node.catalog()
-            .layouts()
+            .queue_per_layout()
             .map(|(queue, count)| (queue.group, count))
             .collect::<Vec<_>>()
     };

@@ -2,9 +2,9 @@
 
 use super::*;
 
-fn request(id: u64) -> Request {
-    Request {
-        node: 2,
+fn request(id: u64) -> RequestId {
+    RequestId {
+        node: NodeId(2),
         incarnation: 1,
         id,
     }
@@ -13,11 +13,11 @@ fn request(id: u64) -> Request {
 /// Applies the change as request `id`. Returns the reply; `None` if the outcome is unknown.
 fn reply(node: &mut Node, id: u64, change: &Change) -> Option<Result<(), (Reason, String)>> {
     match node.apply_payload(&change.encode(request(id))).pop() {
-        Some(Effect::Answer {
+        Some(Effect::Reply {
             outcome: Outcome::Refused(refusal),
             ..
         }) => Some(Err((refusal.reason(), refusal.to_string()))),
-        Some(Effect::Answer { .. }) => Some(Ok(())),
+        Some(Effect::Reply { .. }) => Some(Ok(())),
         Some(Effect::OutcomeUnknown(_)) => None,
         other => panic!("the last effect is {other:?}"),
     }
@@ -62,11 +62,11 @@ fn a_retry_gets_the_first_reply_although_the_state_has_changed() {
 
 #[test]
 fn a_request_that_was_refused_before_an_upgrade_is_not_performed_after_it() {
-    let mut node = Node::bootstrapped_with(version::FIRST);
+    let mut node = Node::bootstrapped_with(version::OLDEST_SUPPORTED);
     node.index += 1;
     let before = Meta {
         index: node.index,
-        version: version::FIRST,
+        version: version::OLDEST_SUPPORTED,
         ..Meta::default()
     };
     let change = Change::All(vec![Change::DeclareQueue(declare("q"))]);
@@ -82,7 +82,7 @@ fn a_request_that_was_refused_before_an_upgrade_is_not_performed_after_it() {
 #[test]
 fn an_evicted_refusal_does_not_turn_into_success() {
     let mut node = Node::bootstrapped();
-    for id in 1..=requests::REFUSED_MAX as u64 + 1 {
+    for id in 1..=requests::REFUSALS_PER_NODE_MAX as u64 + 1 {
         assert!(matches!(reply(&mut node, id, &delete_user()), Some(Err(_))));
     }
     for mut node in [node.restored(), node] {

@@ -1,9 +1,9 @@
 use super::*;
 
-const PLACING: PartitionPlacing<'_> = PartitionPlacing {
-    local: 1,
-    members: &[1],
-    lagging: &[],
+const PLACING: PartitionPlacementInput<'_> = PartitionPlacementInput {
+    local_node: NodeId(1),
+    members: &[NodeId(1)],
+    lagging_nodes: &[],
     group_size: 1,
 };
 
@@ -21,7 +21,7 @@ fn a_super_stream_is_made_and_deleted_as_a_whole_or_not_at_all() {
             partitions,
             arguments: table(["x-queue-type=stream"]),
         };
-        new.declaration(node.catalog(), &vhost, PLACING, 0)
+        new.declaration_change(node.catalog(), &vhost, PLACING, 0)
             .expect("the names are free")
     };
     let (orders, Change::All(mut late)) = (
@@ -33,7 +33,7 @@ fn a_super_stream_is_made_and_deleted_as_a_whole_or_not_at_all() {
     node.apply(&orders);
     let partitions = node
         .catalog()
-        .partitions(&vhost, "orders")
+        .super_stream_partitions(&vhost, "orders")
         .expect("it exists");
     assert_eq!(
         partitions
@@ -49,7 +49,7 @@ fn a_super_stream_is_made_and_deleted_as_a_whole_or_not_at_all() {
     assert!(
         matches!(
             effects[..],
-            [Effect::Answer {
+            [Effect::Reply {
                 outcome: Outcome::Refused(_),
                 ..
             }]

@@ -3,12 +3,12 @@
 use super::*;
 
 fn configured(effects: &[Effect]) -> Vec<&Effect> {
-    let is_configured = |effect: &&Effect| matches!(effect, Effect::QueueConfigured(_));
+    let is_configured = |effect: &&Effect| matches!(effect, Effect::QueueReconfigured(_));
     effects.iter().filter(is_configured).collect()
 }
 
 fn of_the_first_release() -> Node {
-    Node::bootstrapped_with(version::FIRST)
+    Node::bootstrapped_with(version::OLDEST_SUPPORTED)
 }
 
 #[test]
@@ -23,7 +23,7 @@ fn arguments_that_the_first_release_ignores_take_effect_at_the_switch() {
     let valid = with("valid", "x-message-group-by=user-id");
     let invalid = with("invalid", "x-message-group-by=nonsense");
     let refusal = valid
-        .check_version(version::FIRST)
+        .check_format_version(version::OLDEST_SUPPORTED)
         .expect_err("a new node does not propose it");
     assert!(
         refusal
@@ -65,16 +65,16 @@ fn arguments_that_the_first_release_ignores_take_effect_at_the_switch() {
 fn a_version_can_be_raised_once_every_node_supports_it() {
     let mut node = of_the_first_release();
     node.apply(&Change::NodeUp {
-        process: process(1, 1),
+        process: process(NodeId(1), 1),
         name: "one".into(),
         address: String::new(),
         zone: String::new(),
         data_dir_id: 0,
-        version: version::NEXT,
+        version: version::NEXT_FOR_UPGRADE_TESTS,
         sessions_from: 0,
     });
     let up = |incarnation, version| Change::NodeUp {
-        process: process(2, incarnation),
+        process: process(NodeId(2), incarnation),
         name: "two".into(),
         address: String::new(),
         zone: String::new(),
@@ -83,27 +83,27 @@ fn a_version_can_be_raised_once_every_node_supports_it() {
         sessions_from: 0,
     };
     let raise = Change::RaiseVersion {
-        version: version::NEXT,
+        version: version::NEXT_FOR_UPGRADE_TESTS,
     };
-    let behind = Refusal::NodesBehind {
-        version: version::NEXT,
+    let behind = Refusal::NodesBlockVersion {
+        version: version::NEXT_FOR_UPGRADE_TESTS,
         nodes: "two".into(),
     };
-    node.apply(&up(1, version::FIRST));
+    node.apply(&up(1, version::OLDEST_SUPPORTED));
     assert_eq!(node.refused(&raise), behind);
-    node.apply(&up(2, version::NEXT));
+    node.apply(&up(2, version::NEXT_FOR_UPGRADE_TESTS));
     node.apply(&Change::NodeDown {
-        process: process(2, 2),
+        process: process(NodeId(2), 2),
     });
     assert_eq!(
         node.refused(&raise),
         behind,
         "it may return as another build"
     );
-    node.apply(&up(3, version::NEXT));
+    node.apply(&up(3, version::NEXT_FOR_UPGRADE_TESTS));
     assert_eq!(
-        node.catalog().version(),
-        version::FIRST,
+        node.catalog().format_version(),
+        version::OLDEST_SUPPORTED,
         "only an operator switches"
     );
 
@@ -122,47 +122,54 @@ fn a_version_can_be_raised_once_every_node_supports_it() {
         .catalog()
         .queue("/", "limited")
         .expect("declared")
-        .configured;
+        .settings_epoch;
     assert!(before > 0);
     let effects = node.apply(&raise);
-    assert_eq!(node.catalog().version(), version::NEXT);
-    let [Effect::QueueConfigured(queue)] = &configured(&effects)[..] else {
+    assert_eq!(
+        node.catalog().format_version(),
+        version::NEXT_FOR_UPGRADE_TESTS
+    );
+    let [Effect::QueueReconfigured(queue)] = &configured(&effects)[..] else {
         panic!("only the queue with a policy gets its settings again: {effects:?}");
     };
     assert_eq!(&*queue.name, "limited");
-    assert!(queue.configured > before, "it is told anew");
+    assert!(queue.settings_epoch > before, "it is told anew");
     let effects = node.apply(&raise);
     assert!(configured(&effects).is_empty(), "only once");
-    assert_eq!(node.restored().catalog().version(), version::NEXT);
+    assert_eq!(
+        node.restored().catalog().format_version(),
+        version::NEXT_FOR_UPGRADE_TESTS
+    );
 
     assert!(matches!(
-        node.refused(&up(4, version::FIRST)),
-        Refusal::TooOld { .. }
+        node.refused(&up(4, version::OLDEST_SUPPORTED)),
+        Refusal::NodeTooOld { .. }
     ));
     let known = node
         .catalog()
         .nodes()
-        .find(|(id, _)| *id == 2)
+        .find(|(id, _)| *id == NodeId(2))
         .expect("it was there");
-    assert_eq!(known.1.process, process(2, 3));
+    assert_eq!(known.1.process, process(NodeId(2), 3));
 }
 
 #[test]
 fn changes_that_older_nodes_do_not_know_are_refused_until_the_switch_is_in_the_log() {
     let mut node = of_the_first_release();
-    let payload = Change::All(vec![Change::DeclareQueue(declare("q"))]).encode(Request::default());
+    let payload =
+        Change::All(vec![Change::DeclareQueue(declare("q"))]).encode(RequestId::default());
     let mut effects = Vec::new();
     let old = Meta {
         index: 100,
-        version: version::FIRST,
+        version: version::OLDEST_SUPPORTED,
         ..Meta::default()
     };
     node.machine.apply(&old, &payload, &mut effects);
     assert!(
         matches!(
             effects.as_slice(),
-            [Effect::Answer {
-                outcome: Outcome::Refused(Refusal::NotYet {
+            [Effect::Reply {
+                outcome: Outcome::Refused(Refusal::NeedsNewerFormat {
                     since: 2,
                     agreed: 1
                 }),

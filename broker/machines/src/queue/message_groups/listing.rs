@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::MessageGroups;
+use crate::base::slab::MessageGroupSlot;
 use crate::queue::QueueMachine;
 
 /// What operators see of a queue's message groups.
@@ -37,14 +38,14 @@ pub struct ListedMessageGroup {
 
 impl MessageGroups {
     /// The slots of the `count` message groups with the most messages, the largest first.
-    fn largest(&self, count: usize) -> Vec<u32> {
+    fn largest_group_slots(&self, count: usize) -> Vec<MessageGroupSlot> {
         if count == 0 {
             return Vec::new();
         }
         let mut largest = BTreeSet::new();
         for (slot, group) in self.groups.iter() {
-            let len = u64::from(group.ready) + u64::from(group.unsettled);
-            let candidate = (Reverse(len), group.first, slot);
+            let len = u64::from(group.ready_count) + u64::from(group.unsettled_count);
+            let candidate = (Reverse(len), group.first_ready_number, slot);
             if largest.len() < count || largest.last().is_some_and(|last| candidate < *last) {
                 largest.insert(candidate);
             }
@@ -57,16 +58,16 @@ impl MessageGroups {
 
     /// Describes the message group in `slot`. The age comes only from its ready messages, and the
     /// consumer is left out.
-    fn describe(&self, slot: u32) -> ListedMessageGroup {
+    fn describe_group(&self, slot: MessageGroupSlot) -> ListedMessageGroup {
         let group = &self.groups[slot];
-        let oldest_s = match self.members.get(group.first) {
-            Some(first) if group.ready > 0 => first.arrived_s.into(),
+        let oldest_s = match self.grouped_messages.get(group.first_ready_number) {
+            Some(first) if group.ready_count > 0 => first.arrived_at_s.into(),
             _ => u64::MAX,
         };
         ListedMessageGroup {
             key: group.key.to_string(),
-            ready: group.ready.into(),
-            unsettled: group.unsettled.into(),
+            ready: group.ready_count.into(),
+            unsettled: group.unsettled_count.into(),
             oldest_s,
             consumer: None,
         }
@@ -80,23 +81,23 @@ impl QueueMachine {
         let Some(groups) = self.message_groups() else {
             return MessageGroupList::default();
         };
-        let slots = groups.largest(count);
-        let mut rows: BTreeMap<u32, ListedMessageGroup> = slots
+        let slots = groups.largest_group_slots(count);
+        let mut rows: BTreeMap<MessageGroupSlot, ListedMessageGroup> = slots
             .iter()
-            .map(|&slot| (slot, groups.describe(slot)))
+            .map(|&slot| (slot, groups.describe_group(slot)))
             .collect();
 
         // Only the queue knows which messages are unsettled, and who holds them.
         let unacked = self
             .unacked
             .iter()
-            .map(|(seq, unacked)| (seq, Some(unacked.consumer)));
-        let delayed = self.delayed.iter().map(|(seq, _)| (seq, None));
-        for (seq, consumer) in unacked.chain(delayed) {
-            if let Some(member) = groups.members.get(seq)
-                && let Some(row) = rows.get_mut(&member.slot)
+            .map(|(number, unacked)| (number, Some(unacked.consumer_slot)));
+        let delayed = self.delayed.iter().map(|(number, _)| (number, None));
+        for (number, consumer) in unacked.chain(delayed) {
+            if let Some(member) = groups.grouped_messages.get(number)
+                && let Some(row) = rows.get_mut(&member.group_slot)
             {
-                row.oldest_s = row.oldest_s.min(member.arrived_s.into());
+                row.oldest_s = row.oldest_s.min(member.arrived_at_s.into());
                 if row.consumer.is_none() {
                     row.consumer = consumer.map(|slot| self.consumer_tag(slot));
                 }
@@ -104,7 +105,7 @@ impl QueueMachine {
         }
 
         MessageGroupList {
-            is_held_up: self.is_held_up(),
+            is_held_up: self.is_blocked_by_groups(),
             largest: slots.iter().filter_map(|slot| rows.remove(slot)).collect(),
         }
     }

@@ -4,15 +4,19 @@
 use std::collections::VecDeque;
 
 use proptest::prelude::*;
-use warren_proto::record::{Events, peek_read, system};
+use warren_proto::MessageNumber;
+use warren_proto::record::{Events, encode_system_batch, peek_read_command};
+use warren_proto::{GroupId, NodeId};
 
 use super::generate::config;
 use super::*;
-use crate::client::{Accepted, ChannelId, QueueClient, QueueNotice, ReaderShare, RequestKind};
+use crate::client::{
+    ChannelId, DeliveryAction, QueueClient, QueueNotice, ReaderWindow, RequestKind,
+};
 
 const CHANNEL: ChannelId = ChannelId {
     number: 1,
-    opening: 1,
+    open_serial: 1,
 };
 const SESSIONS: usize = 3;
 
@@ -75,7 +79,7 @@ struct Client {
     /// Whether the basic.get that waits for its answer needs no acknowledgement.
     no_ack: bool,
     /// The unsettled messages, each with its consumer.
-    held: VecDeque<(u64, u32)>,
+    held: VecDeque<(MessageNumber, u32)>,
     inbox: VecDeque<Events>,
     /// Events of earlier leaders.
     late: VecDeque<Events>,
@@ -88,12 +92,12 @@ impl Client {
 
     fn new(id: u64) -> Self {
         let id = SessionId {
-            node: 1,
+            node: NodeId(1),
             incarnation: 1,
             id,
         };
-        let mut core = QueueClient::new(id, 1);
-        core.speculates = Self::speculates(id);
+        let mut core = QueueClient::new(id, GroupId(1));
+        core.allows_speculation = Self::speculates(id);
         Self {
             id,
             core,
@@ -109,7 +113,7 @@ impl Client {
 
 struct World {
     machine: QueueMachine,
-    preview: Option<Preview>,
+    preview: Option<PreviewMachine>,
     uncommitted: VecDeque<(Meta, Vec<u8>)>,
     /// The index, term and time of the latest entry.
     meta: Meta,
@@ -120,14 +124,14 @@ struct World {
     log: BTreeMap<u64, Bytes>,
     /// The payload of each message number that a client has got. No two publishes have the same
     /// one.
-    delivered: BTreeMap<u64, Bytes>,
+    delivered: BTreeMap<MessageNumber, Bytes>,
     /// How many publishes were delivered under a second number.
     repeated: usize,
     /// How many early deliveries a new leader's log has lacked.
     lost: usize,
-    early: Vec<u64>,
+    early: Vec<MessageNumber>,
     /// In strict order: the latest message of each key that a client has got to settle.
-    latest: BTreeMap<Vec<u8>, u64>,
+    latest: BTreeMap<Vec<u8>, MessageNumber>,
 }
 
 impl World {
@@ -151,7 +155,7 @@ impl World {
 
     fn step(&mut self, who: usize, step: &Step) {
         let client = &mut self.clients[who];
-        let now_ms = self.meta.time_ms;
+        let now_ms = self.meta.timestamp_ms;
         self.next_id += 1;
         match *step {
             Step::Publish(priority, ttl_ms) => {
@@ -165,15 +169,15 @@ impl World {
                         properties: &[0, 0],
                         exchange: name.as_bytes(),
                         routing_key: key.as_bytes(),
-                        persistent: !client.core.speculates,
+                        persistent: !client.core.allows_speculation,
                         ..Publish::default()
                     };
                     client.core.publish(&message, None, now_ms);
                 });
             }
             Step::Settle(outcome) => {
-                if let Some((seq, consumer)) = client.held.pop_front() {
-                    client.core.settle(outcome, seq, consumer, now_ms);
+                if let Some((number, consumer)) = client.held.pop_front() {
+                    client.core.settle(outcome, number, consumer, now_ms);
                 }
             }
             Step::Attach(prefetch, priority) => {
@@ -182,13 +186,13 @@ impl World {
                     consumer,
                     prefetch,
                     priority,
-                    speculates: client.core.speculates,
+                    speculates: client.core.allows_speculation,
                     upto: (prefetch == 0).then_some(0),
                     ..queue::Attach::default()
                 });
                 client
                     .core
-                    .ask(CHANNEL, RequestKind::Attach(consumer), &attach, now_ms);
+                    .push_request(CHANNEL, RequestKind::Attach(consumer), &attach, now_ms);
                 client.consumers.push(consumer);
                 client
                     .links
@@ -203,7 +207,9 @@ impl World {
                     link.upto = link.delivered + credit;
                     link.upto_max = link.upto_max.max(link.upto);
                     link.drain = (drain || echo).then_some(drain);
-                    client.core.grant(*consumer, link.upto, drain, echo, now_ms);
+                    client
+                        .core
+                        .set_link_credit(*consumer, link.upto, drain, echo, now_ms);
                 }
             }
             Step::Cancel => {
@@ -212,14 +218,17 @@ impl World {
                         consumer,
                         requeue: false,
                     });
-                    client
-                        .core
-                        .ask(CHANNEL, RequestKind::Cancel(consumer), &cancel, now_ms);
+                    client.core.push_request(
+                        CHANNEL,
+                        RequestKind::Cancel(consumer),
+                        &cancel,
+                        now_ms,
+                    );
                 }
             }
-            Step::Get(no_ack) if !client.core.has_requests() => {
+            Step::Get(no_ack) if !client.core.has_pending_requests() => {
                 client.no_ack = no_ack;
-                client.core.read(
+                client.core.request_get_or_counts(
                     CHANNEL,
                     Some(queue::Get {
                         no_ack,
@@ -229,17 +238,19 @@ impl World {
                 );
             }
             Step::Get(_) => {}
-            Step::Purge => client
-                .core
-                .ask(CHANNEL, RequestKind::Purge, &Command::Purge, now_ms),
+            Step::Purge => {
+                client
+                    .core
+                    .push_request(CHANNEL, RequestKind::Purge, &Command::Purge, now_ms)
+            }
             Step::Receive => self.receive(who),
             Step::End => {
                 let ended = std::mem::replace(client, Client::new(self.next_id.into())).id;
                 self.ended.push(ended);
-                self.propose(&system(&Command::SessionDown(ended)));
+                self.propose(&encode_system_batch(&Command::SessionDown(ended)));
             }
             Step::Commit => (0..3).for_each(|_| self.commit()),
-            Step::Wait(wait_ms) => self.meta.time_ms += wait_ms,
+            Step::Wait(wait_ms) => self.meta.timestamp_ms += wait_ms,
             Step::Fail(kept, are_lost) => self.fail(kept, are_lost),
         }
         self.flush(who);
@@ -247,42 +258,48 @@ impl World {
 
     /// Passes what a session has to send to the leader, and lets the leader deliver early.
     fn flush(&mut self, who: usize) {
-        self.clients[who].core.seal(self.meta.time_ms);
-        while let Some(batch) = self.clients[who].core.next_send() {
+        self.clients[who]
+            .core
+            .seal_pending_commands(self.meta.timestamp_ms);
+        while let Some(batch) = self.clients[who].core.take_bytes_to_send() {
             self.propose(&batch);
         }
         let mut effects = Vec::new();
         let mut early = Vec::new();
         let sent = self.clients[who].core.send_reads(|bytes| {
-            let (session, read) = peek_read(&bytes).ok_or("no read")?;
-            let stats = self
-                .preview
-                .as_ref()
-                .and_then(|preview| preview.read(&self.machine, session, &read, self.meta.time_ms));
-            effects.push(Effect::answer(session, &read, stats));
+            let (session, read) = peek_read_command(&bytes).ok_or("no read")?;
+            let stats = self.preview.as_ref().and_then(|preview| {
+                preview.answer_without_log(&self.machine, session, &read, self.meta.timestamp_ms)
+            });
+            effects.push(Effect::read_answer(session, &read, stats));
             Ok::<_, &str>(())
         });
         assert_eq!(sent, Ok(()));
         if let Some(request) = self.clients[who]
             .core
-            .take_resync(ReaderShare::for_readers(0), self.meta.time_ms)
+            .take_due_resync(ReaderWindow::for_reader_count(0), self.meta.timestamp_ms)
         {
-            self.machine.resync(&request, &mut effects);
+            self.machine.answer_resync(&request, &mut effects);
             if let Some(preview) = &self.preview {
-                preview.repeat(&self.machine, request.session(), &mut early);
+                preview.repeat_early_deliveries(&self.machine, request.session(), &mut early);
             }
         }
         if self.preview.is_none() && self.machine.base.term == self.meta.term {
-            let preview = self.preview.insert(Preview::new(&self.machine));
+            let preview = self.preview.insert(PreviewMachine::new(&self.machine));
             for (meta, payload) in &self.uncommitted {
-                preview.open_entry(meta, &payload.clone().into());
+                preview.begin_entry(meta, &payload.clone().into());
             }
         }
         let lease = self.preview.as_mut().and_then(|preview| {
             let repeated = early.len();
-            preview.applied(self.log.keys().last().copied().unwrap_or(0));
-            if preview.release(&self.machine, self.meta.time_ms, true, &mut early) {
-                preview.confirm(self.meta.time_ms);
+            preview.free_batches_up_to(self.log.keys().last().copied().unwrap_or(0));
+            if preview.take_early_deliveries(
+                &self.machine,
+                self.meta.timestamp_ms,
+                true,
+                &mut early,
+            ) {
+                preview.record_leadership_confirmation(self.meta.timestamp_ms);
             }
             self.early.extend(
                 early[repeated..]
@@ -290,16 +307,16 @@ impl World {
                     .filter_map(|(effect, _)| number(effect)),
             );
             let shrinks = self.next_id.is_multiple_of(50);
-            let lease = preview.grow_lease(&self.machine);
+            let lease = preview.next_larger_lease(&self.machine);
             lease.or_else(|| {
                 shrinks
-                    .then(|| preview.shrink_lease(&self.machine))
+                    .then(|| preview.next_smaller_lease(&self.machine))
                     .flatten()
             })
         });
         self.send_with(effects, early);
         if let Some(lease) = lease {
-            self.propose(&system(&Command::Lease(lease)));
+            self.propose(&encode_system_batch(&Command::Lease(lease)));
         }
     }
 
@@ -314,7 +331,7 @@ impl World {
             self.meta.index += 1;
             self.uncommitted.push_back((self.meta, Vec::new()));
             if let Some(preview) = &mut self.preview {
-                preview.open_entry(&self.meta, &Bytes::new());
+                preview.begin_entry(&self.meta, &Bytes::new());
             }
         }
         self.uncommitted
@@ -323,7 +340,7 @@ impl World {
             .1
             .extend(batch);
         if let Some(preview) = &mut self.preview {
-            preview.add(batch);
+            preview.apply_more_batches(batch);
         }
     }
 
@@ -336,13 +353,13 @@ impl World {
         self.log.insert(meta.index, payload.into());
         check(&self.machine);
         let chunks = self.machine.snapshot();
-        self.machine = QueueMachine::restore(self.machine.base().declared.clone(), &chunks)
+        self.machine = QueueMachine::restore(self.machine.base().declared_config.clone(), &chunks)
             .expect("its own snapshot");
         assert_eq!(self.machine.snapshot(), chunks);
         self.early
-            .retain(|seq| !effects.iter().any(|effect| number(effect) == Some(*seq)));
+            .retain(|early| !effects.iter().any(|effect| number(effect) == Some(*early)));
         if let Some(preview) = &mut self.preview {
-            effects.retain(|effect| !preview.was_sent(effect));
+            effects.retain(|effect| !preview.commit_and_check_sent_early(effect));
         }
         self.send(effects);
     }
@@ -354,7 +371,9 @@ impl World {
             client
                 .late
                 .extend(client.inbox.drain(..).filter(|_| !are_lost));
-            client.core.rewind(self.meta.time_ms);
+            client
+                .core
+                .schedule_resend_and_resync(self.meta.timestamp_ms);
         }
         self.meta.term += 1;
         // Like a real leader, this one serves only when it has applied the entries of earlier
@@ -362,11 +381,11 @@ impl World {
         (0..kept).for_each(|_| self.commit());
         self.lost += self.early.drain(..).count();
         let mut effects = Vec::new();
-        self.machine.entered_leader(&mut effects);
+        self.machine.push_new_leader_effects(&mut effects);
         self.send(effects);
-        self.propose(&system(&Command::Tick));
+        self.propose(&encode_system_batch(&Command::Tick));
         for ended in self.ended.clone() {
-            self.propose(&system(&Command::SessionDown(ended)));
+            self.propose(&encode_system_batch(&Command::SessionDown(ended)));
         }
     }
 
@@ -374,8 +393,8 @@ impl World {
         self.send_with(effects, Vec::new());
     }
 
-    fn send_with(&mut self, effects: Vec<Effect>, early: Vec<Early>) {
-        let effects: Vec<Early> = effects
+    fn send_with(&mut self, effects: Vec<Effect>, early: Vec<EarlyDelivery>) {
+        let effects: Vec<EarlyDelivery> = effects
             .into_iter()
             .map(|effect| (effect, None))
             .chain(early)
@@ -392,21 +411,23 @@ impl World {
             };
             let mut own = effects
                 .iter()
-                .filter(|(effect, _)| effect.session() == Some(client.id))
+                .filter(|(effect, _)| effect.recipient_session() == Some(client.id))
                 .peekable();
             if own.peek().is_some() {
                 for (effect, payload) in own.cloned() {
                     if let Some(payload) = &payload {
                         // The publishers that allow no speculation send persistent messages.
-                        let is_allowed = client.core.speculates
-                            && !Stored::decode(payload).expect("a message").persistent;
+                        let is_allowed = client.core.allows_speculation
+                            && !StoredMessage::decode(payload)
+                                .expect("a message")
+                                .persistent;
                         assert!(
                             is_allowed && self.machine.base.config.kind == Kind::Classic,
                             "{effect:?} must wait for its commit"
                         );
                     }
                     let payload = payload.or_else(|| effect.log_ref().map(read));
-                    effect.add_to(&mut events, payload.unwrap_or_default());
+                    effect.add_to_events(&mut events, payload.unwrap_or_default());
                 }
                 client.inbox.push_back(events);
             }
@@ -415,7 +436,7 @@ impl World {
 
     fn receive(&mut self, who: usize) {
         let client = &mut self.clients[who];
-        let now_ms = self.meta.time_ms;
+        let now_ms = self.meta.timestamp_ms;
         let is_late = client.inbox.is_empty() && self.next_id.is_multiple_of(2);
         let Some(events) = (if is_late {
             &mut client.late
@@ -425,56 +446,63 @@ impl World {
         .pop_front() else {
             return;
         };
-        client.core.apply(&events, now_ms, &mut Vec::new());
+        client
+            .core
+            .handle_events_before_deliveries(&events, now_ms, &mut Vec::new());
         for delivery in &events.deliveries {
-            let seq = delivery.seq;
+            let number = delivery.number;
             let consumer = delivery.consumer;
-            match self.clients[who].core.accept(&events, delivery, now_ms) {
-                Accepted::Drop => {}
-                Accepted::Return => drop(self.clients[who].core.settle(
+            match self.clients[who]
+                .core
+                .accept_delivery(&events, delivery, now_ms)
+            {
+                DeliveryAction::Drop => {}
+                DeliveryAction::Requeue => drop(self.clients[who].core.settle(
                     Outcome::Release,
-                    seq,
+                    number,
                     consumer,
                     now_ms,
                 )),
-                Accepted::Deliver | Accepted::Got(..) => {
+                DeliveryAction::Deliver | DeliveryAction::AnswerGet(..) => {
                     let mut held = self.clients.iter().flat_map(|client| &client.held);
                     assert!(
-                        held.all(|(other, _)| *other != seq),
-                        "message {seq} has two holders"
+                        held.all(|(other, _)| *other != number),
+                        "message {number} has two holders"
                     );
                     if let Some(link) = self.clients[who].links.get_mut(&consumer) {
                         link.delivered += 1;
                         assert!(
                             link.delivered <= link.upto_max,
-                            "message {seq} exceeds the credit"
+                            "message {number} exceeds the credit"
                         );
                     }
                     let is_first = self
                         .delivered
                         .values()
                         .all(|payload| *payload != delivery.payload);
-                    let before = self.delivered.insert(seq, delivery.payload.clone());
+                    let before = self.delivered.insert(number, delivery.payload.clone());
                     self.repeated += usize::from(!is_first && before.is_none());
                     assert!(
                         before.is_none_or(|before| before == delivery.payload),
-                        "two messages have the number {seq}"
+                        "two messages have the number {number}"
                     );
                     assert!(
                         is_first || delivery.redelivered,
-                        "message {seq} comes again unmarked"
+                        "message {number} comes again unmarked"
                     );
                     if consumer > 0 || !self.clients[who].no_ack {
-                        self.check_strict_order(seq, &delivery.payload);
-                        self.clients[who].held.push_back((seq, consumer));
+                        self.check_strict_order(number, &delivery.payload);
+                        self.clients[who].held.push_back((number, consumer));
                     }
                 }
             }
         }
         let mut notices = Vec::new();
-        self.clients[who].core.finish(&events, now_ms, &mut notices);
+        self.clients[who]
+            .core
+            .handle_events_after_deliveries(&events, now_ms, &mut notices);
         for notice in notices {
-            let QueueNotice::Granted(consumer, _) = notice else {
+            let QueueNotice::GrantAnswered(consumer, _) = notice else {
                 continue;
             };
             let link = self.clients[who].links.get_mut(&consumer).expect("a link");
@@ -485,7 +513,7 @@ impl World {
         }
     }
 
-    fn check_strict_order(&mut self, seq: u64, payload: &[u8]) {
+    fn check_strict_order(&mut self, number: MessageNumber, payload: &[u8]) {
         let Some(grouping) = self
             .machine
             .base
@@ -497,20 +525,20 @@ impl World {
         else {
             return;
         };
-        let key = grouping.by.key(payload);
+        let key = grouping.by.group_key_of(payload);
         if let Some(before) = self
             .latest
-            .insert(key.as_bytes().to_vec(), seq)
+            .insert(key.as_bytes().to_vec(), number)
             .filter(|_| !key.is_empty())
         {
             assert!(
-                before <= seq,
-                "message {seq} comes after its successor {before}"
+                before <= number,
+                "message {number} comes after its successor {before}"
             );
             let mut held = self.clients.iter().flat_map(|client| &client.held);
             assert!(
                 held.all(|(other, _)| *other != before),
-                "message {seq} comes while {before} is unsettled"
+                "message {number} comes while {before} is unsettled"
             );
         }
     }
@@ -518,11 +546,11 @@ impl World {
     /// Lets everything arrive, and checks that the queue knows of all that the clients hold.
     fn finish(&mut self) {
         for _ in 0..10 {
-            self.meta.time_ms += 1_100;
+            self.meta.timestamp_ms += 1_100;
             for who in 0..SESSIONS {
                 self.clients[who]
                     .core
-                    .tick(self.meta.time_ms, u64::MAX, &mut Vec::new());
+                    .tick(self.meta.timestamp_ms, u64::MAX, &mut Vec::new());
                 self.flush(who);
                 // A basic.get is repeated for as long as a handover waits for a session that needs
                 // its timer.
@@ -551,7 +579,7 @@ impl World {
                 let attach = self
                     .machine
                     .base()
-                    .attached(client.id, *consumer)
+                    .attach_command(client.id, *consumer)
                     .expect("the link has survived");
                 assert_eq!(
                     (link.drain, attach.upto),
@@ -561,18 +589,22 @@ impl World {
             }
             let slot = self.machine.base.session_slots.get(&client.id);
             let unacked = self.machine.unacked.iter();
-            let unacked = unacked.filter(|(_, unacked)| Some(&unacked.session) == slot);
-            let held: BTreeSet<u64> = client.held.iter().map(|(seq, _)| *seq).collect();
-            assert_eq!(unacked.map(|(seq, _)| seq).collect::<BTreeSet<_>>(), held);
+            let unacked = unacked.filter(|(_, unacked)| Some(&unacked.session_slot) == slot);
+            let held: BTreeSet<MessageNumber> =
+                client.held.iter().map(|(number, _)| *number).collect();
+            assert_eq!(
+                unacked.map(|(number, _)| number).collect::<BTreeSet<_>>(),
+                held
+            );
         }
     }
 }
 
-fn number(effect: &Effect) -> Option<u64> {
-    let Effect::Deliver { seq, .. } = effect else {
+fn number(effect: &Effect) -> Option<MessageNumber> {
+    let Effect::Deliver { number, .. } = effect else {
         return None;
     };
-    Some(*seq)
+    Some(*number)
 }
 
 #[test]
@@ -623,7 +655,7 @@ fn a_link_with_credit_for_one_message_waits_for_no_commit() {
             world.step(0, &step);
         }
         world.finish();
-        world.propose(&system(&Command::Lease(queue::Lease {
+        world.propose(&encode_system_batch(&Command::Lease(queue::Lease {
             messages: 8,
             speculates: false,
         })));
@@ -650,7 +682,7 @@ fn a_link_with_credit_for_one_message_waits_for_no_commit() {
 fn a_successor_waits_for_the_commit_of_its_predecessors_acknowledgement_and_other_keys_do_not() {
     for (second, is_early) in [("a", false), ("b", true)] {
         let mut config = Config::default();
-        config.settings.grouping = Some(Box::new(Grouping {
+        config.settings.grouping = Some(Box::new(MessageGroupSettings {
             by: "routing-key".parse().expect("valid"),
             concurrency: 1,
         }));
@@ -668,7 +700,7 @@ fn a_successor_waits_for_the_commit_of_its_predecessors_acknowledgement_and_othe
         }
         world.step(0, &Step::Attach(1, 0));
         world.finish();
-        world.propose(&system(&Command::Lease(queue::Lease {
+        world.propose(&encode_system_batch(&Command::Lease(queue::Lease {
             messages: 8,
             speculates: false,
         })));
@@ -739,7 +771,7 @@ fn a_message_that_the_next_leader_refuses_was_not_delivered() {
     world.fail(0, true);
     world.finish();
     assert_eq!(
-        world.delivered.len() as u64 + world.machine.base.totals.refused,
+        world.delivered.len() as u64 + world.machine.base.totals.refused_publishes,
         1
     );
 }
@@ -751,10 +783,12 @@ fn a_leader_that_leaves_ends_a_lease_that_is_still_growing() {
     world.finish();
     world.step(0, &Step::Settle(Outcome::Ack));
     let preview = world.preview.as_mut().expect("a leader has one");
-    assert!(!preview.is_unused(&world.machine) && world.machine.lease.messages == 0);
+    assert!(
+        !preview.may_be_dropped(&world.machine) && world.machine.early_delivery_lease.messages == 0
+    );
     assert_eq!(
         preview.end_lease(&world.machine),
         Some(queue::Lease::default())
     );
-    assert_eq!(preview.grow_lease(&world.machine), None);
+    assert_eq!(preview.next_larger_lease(&world.machine), None);
 }

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use warren_model::message::group_key::GroupBy;
-use warren_proto::record::Origin;
+use warren_proto::record::MessageOrigin;
 
 use super::*;
 
@@ -97,17 +97,17 @@ pub(super) enum Step {
 pub(super) struct Options {
     pub(super) ttl_ms: Option<u64>,
     pub(super) priority: Option<u8>,
-    pub(super) origin: Option<Origin>,
+    pub(super) origin: Option<MessageOrigin>,
     pub(super) key: Option<u8>,
     pub(super) routing_key: &'static str,
 }
 
 fn options() -> impl Strategy<Value = Options> {
     use proptest::option::weighted;
-    let origin = (7..9u64, 1..30u64).prop_map(|(group, id)| Origin {
-        group,
-        id,
-        floor: id.saturating_sub(6),
+    let origin = (7..9u64, 1..30u64).prop_map(|(source_group, message_number)| MessageOrigin {
+        source_group,
+        message_number,
+        resend_low_watermark: message_number.saturating_sub(6),
     });
     (
         weighted(0.25, 0..6_000u64),
@@ -201,7 +201,7 @@ pub(super) fn config() -> impl Strategy<Value = Config> {
     let grouping = weighted(
         0.5,
         (by, prop_oneof![Just(1), 0..4u32])
-            .prop_map(|(by, concurrency)| Box::new(Grouping { by, concurrency })),
+            .prop_map(|(by, concurrency)| Box::new(MessageGroupSettings { by, concurrency })),
     );
     (first, second, grouping).prop_map(|(first, second, grouping)| {
         let (kind, delivery_limit, auto_delete, message_ttl_ms, expires_ms, len_max) = first;
@@ -215,7 +215,7 @@ pub(super) fn config() -> impl Strategy<Value = Config> {
             deduplicates,
         ) = second;
         Config {
-            bounds: Default::default(),
+            internal_limits: Default::default(),
             kind,
             auto_delete,
             settings: Arguments {
@@ -248,7 +248,7 @@ pub(super) fn config() -> impl Strategy<Value = Config> {
 pub(super) fn plain() -> impl Strategy<Value = Config> {
     (proptest::option::of(0..3u32), proptest::bool::weighted(0.2)).prop_map(
         |(delivery_limit, auto_delete)| Config {
-            bounds: Default::default(),
+            internal_limits: Default::default(),
             kind: Kind::Quorum,
             auto_delete,
             settings: Arguments {

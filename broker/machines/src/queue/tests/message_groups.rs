@@ -1,26 +1,27 @@
 //! Message groups and remembered keys at size, and in the formats of the first release.
 
 use warren_model::message::group_key::GroupBy;
-use warren_proto::record::system;
+use warren_proto::NodeId;
+use warren_proto::record::encode_system_batch;
 
 use super::table::MESSAGE;
 use super::*;
 
 const SESSION: SessionId = SessionId {
-    node: 1,
+    node: NodeId(1),
     incarnation: 1,
     id: 1,
 };
 
 /// Applies one batch, and returns the numbers of the delivered messages.
 fn apply(machine: &mut QueueMachine, index: u64, fill: impl FnOnce(&mut BatchWriter)) -> Vec<u64> {
-    let mut batch = BatchWriter::new(SESSION, machine.base.last_seq(SESSION) + 1);
+    let mut batch = BatchWriter::new(SESSION, machine.base.last_applied_seq(SESSION) + 1);
     let mut effects = Vec::new();
     fill(&mut batch);
     machine.apply(
         &Meta {
-            version: version::FIRST,
-            time_ms: 1,
+            version: version::OLDEST_SUPPORTED,
+            timestamp_ms: 1,
             ..meta(index)
         },
         &batch.finish(),
@@ -29,8 +30,8 @@ fn apply(machine: &mut QueueMachine, index: u64, fill: impl FnOnce(&mut BatchWri
     effects
         .iter()
         .filter_map(|effect| {
-            if let Effect::Deliver { seq, .. } = effect {
-                Some(*seq)
+            if let Effect::Deliver { number, .. } = effect {
+                Some(number.get())
             } else {
                 None
             }
@@ -42,14 +43,14 @@ fn apply(machine: &mut QueueMachine, index: u64, fill: impl FnOnce(&mut BatchWri
 fn grouped(concurrency: u32) -> QueueMachine {
     let mut machine = QueueMachine::new(Config::default());
     let mut config = Config::default();
-    config.settings.grouping = Some(Box::new(Grouping {
+    config.settings.grouping = Some(Box::new(MessageGroupSettings {
         by: GroupBy::RoutingKey,
         concurrency,
     }));
-    let configure = system(&Command::Configure(config.to_proto(1)));
+    let configure = encode_system_batch(&Command::Configure(config.to_configure_command(1)));
     machine.apply(
         &Meta {
-            version: version::FIRST,
+            version: version::OLDEST_SUPPORTED,
             ..meta(1)
         },
         &configure,
@@ -93,7 +94,7 @@ fn one_job_behind_a_flood_is_the_next() {
 fn a_key_takes_little_memory_and_none_once_its_messages_are_gone() {
     const KEYS: usize = 100_000;
     let mut machine = grouped(1);
-    let empty = machine.attribute_index.memory();
+    let empty = machine.attribute_index.memory_bytes();
     apply(&mut machine, 2, |batch| {
         (0..KEYS).for_each(|key| {
             batch.publish(&Publish {
@@ -102,7 +103,11 @@ fn a_key_takes_little_memory_and_none_once_its_messages_are_gone() {
             });
         });
     });
-    assert!(machine.memory() < 150 * KEYS, "{} bytes", machine.memory());
+    assert!(
+        machine.memory_bytes() < 150 * KEYS,
+        "{} bytes",
+        machine.memory_bytes()
+    );
     let get = Command::Get(queue::Get {
         no_ack: true,
         ..Default::default()
@@ -113,8 +118,8 @@ fn a_key_takes_little_memory_and_none_once_its_messages_are_gone() {
     assert!(delivered.into_iter().eq(1..=KEYS as u64));
     assert_eq!(
         (
-            machine.stats().message_groups,
-            machine.attribute_index.memory()
+            machine.stats().message_group_count,
+            machine.attribute_index.memory_bytes()
         ),
         (0, empty)
     );
@@ -149,7 +154,10 @@ fn a_queue_keeps_the_keys_of_a_bounded_number_of_exchanges() {
         }
     });
     assert_eq!(
-        (machine.base.recent_keys.len(), machine.backlog()),
+        (
+            machine.base.deduplication_caches.key_count(),
+            machine.backlog_len()
+        ),
         (256, 301)
     );
 }
@@ -183,5 +191,5 @@ fn keys_with_endless_times_do_not_keep_a_cache_for_themselves() {
             });
         }
     });
-    assert_eq!(machine.backlog(), 4);
+    assert_eq!(machine.backlog_len(), 4);
 }

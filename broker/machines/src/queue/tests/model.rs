@@ -1,7 +1,8 @@
 //! A simple model of the queue, to compare the machine with. It keeps no indexes or counters: each
 //! method looks at all messages and consumers.
 
-use warren_proto::record::Origin;
+use warren_proto::MessageNumber;
+use warren_proto::record::MessageOrigin;
 
 use super::*;
 
@@ -66,7 +67,7 @@ pub(super) struct Model {
     messages: BTreeMap<u64, Message>,
     version: u64,
     published: BTreeMap<u8, u64>,
-    dead_letters: BTreeMap<u64, (DeadLetter, Route)>,
+    dead_letters: BTreeMap<u64, (DeadLetter, DeadLetterRoute)>,
     dead_letter_count: u64,
     received_origins: BTreeSet<(u64, u64)>,
     floors: BTreeMap<u64, u64>,
@@ -160,7 +161,7 @@ impl Model {
             .collect()
     }
 
-    pub(super) fn dead_letters(&self) -> Vec<(u64, (DeadLetter, Route))> {
+    pub(super) fn dead_letters(&self) -> Vec<(u64, (DeadLetter, DeadLetterRoute))> {
         self.dead_letters.clone().into_iter().collect()
     }
 
@@ -320,31 +321,31 @@ impl Model {
     }
 
     /// Removes a message for this reason, as a dead letter if the queue has a dead-letter exchange.
-    fn remove_dead(&mut self, seq: u64, reason: Reason) {
+    fn remove_dead(&mut self, seq: u64, reason: DeadLetterReason) {
         let message = self.messages.remove(&seq).expect("the message exists");
         self.update_turns();
         self.dead_letter(
             message.log_ref,
             reason,
-            message.failed + u32::from(reason == Reason::Rejected),
+            message.failed + u32::from(reason == DeadLetterReason::Rejected),
         );
     }
 
-    fn dead_letter(&mut self, log_ref: LogRef, reason: Reason, failed: u32) {
+    fn dead_letter(&mut self, log_ref: LogRef, reason: DeadLetterReason, failed_count: u32) {
         if self.config.settings.dead_letter_exchange.is_some() {
             self.dead_letter_count += 1;
-            let time_ms = self.time_ms;
+            let dead_lettered_at_ms = self.time_ms;
             self.dead_letters.insert(
                 self.dead_letter_count,
                 (
                     DeadLetter {
                         log_ref,
                         reason,
-                        time_ms,
-                        failed,
-                        modified: None,
+                        dead_lettered_at_ms,
+                        failed_count,
+                        consumer_annotations: None,
                     },
-                    self.config.route(),
+                    self.config.dead_letter_route(),
                 ),
             );
         }
@@ -408,7 +409,7 @@ impl Model {
             .collect();
         due.sort_unstable();
         for (_, seq) in due {
-            self.remove_dead(seq, Reason::Expired);
+            self.remove_dead(seq, DeadLetterReason::Expired);
         }
     }
 
@@ -433,25 +434,39 @@ impl Model {
                 .is_some_and(|max| self.ready_size() > max)
         {
             let next = self.first_ready().expect("there are ready messages");
-            self.remove_dead(next, Reason::MaxLen);
+            self.remove_dead(next, DeadLetterReason::MaxLen);
         }
     }
 
     fn publish(&mut self, session: SessionId, number: u64, payload: &[u8], log_ref: LogRef) {
-        let stored = Stored::decode(payload).expect("the test has encoded it");
-        if let Some(Origin { group, id, .. }) = stored.origin
-            && (self.received_origins.contains(&(group, id))
-                || self.floors.get(&group).is_some_and(|floor| id < *floor))
+        let stored = StoredMessage::decode(payload).expect("the test has encoded it");
+        if let Some(MessageOrigin {
+            source_group,
+            message_number,
+            ..
+        }) = stored.origin
+            && (self
+                .received_origins
+                .contains(&(source_group, message_number))
+                || self
+                    .floors
+                    .get(&source_group)
+                    .is_some_and(|floor| message_number < *floor))
         {
             return;
         }
         let key = (self.config.settings.deduplicates && stored.properties.len() > 2)
             .then(|| stored.properties.to_vec());
         if key.is_some() && self.messages.values().any(|message| message.key == key) {
-            if let Some(Origin { group, id, floor }) = stored.origin {
-                self.received_origins.insert((group, id));
-                let known = self.floors.entry(group).or_default();
-                *known = floor.max(*known);
+            if let Some(MessageOrigin {
+                source_group,
+                message_number,
+                resend_low_watermark,
+            }) = stored.origin
+            {
+                self.received_origins.insert((source_group, message_number));
+                let known = self.floors.entry(source_group).or_default();
+                *known = resend_low_watermark.max(*known);
             }
             return;
         }
@@ -468,11 +483,12 @@ impl Model {
                 .consumers
                 .iter()
                 .any(|consumer| self.has_credit(consumer));
-        let dead_letters = if stored.origin.is_some() || !self.config.settings.is_at_least_once() {
-            0
-        } else {
-            self.dead_letters.len()
-        };
+        let dead_letters =
+            if stored.origin.is_some() || !self.config.settings.dead_letters_at_least_once() {
+                0
+            } else {
+                self.dead_letters.len()
+            };
         let len = self.ready() + self.delayed() + dead_letters as u64;
         let is_full = self
             .config
@@ -490,15 +506,20 @@ impl Model {
             && self.config.settings.overflow == Overflow::RejectPublishDlx
             && self.config.settings.dead_letter_exchange.is_some();
         if dies {
-            self.dead_letter(log_ref, Reason::MaxLen, 0);
+            self.dead_letter(log_ref, DeadLetterReason::MaxLen, 0);
         }
         if overflows && !(dies && stored.origin.is_some()) {
-            return NumberRange::push(self.refused.entry(session).or_default(), number);
+            return NumberRange::append_number(self.refused.entry(session).or_default(), number);
         }
-        if let Some(Origin { group, id, floor }) = stored.origin {
-            self.received_origins.insert((group, id));
-            let known = self.floors.entry(group).or_default();
-            *known = floor.max(*known);
+        if let Some(MessageOrigin {
+            source_group,
+            message_number,
+            resend_low_watermark,
+        }) = stored.origin
+        {
+            self.received_origins.insert((source_group, message_number));
+            let known = self.floors.entry(source_group).or_default();
+            *known = resend_low_watermark.max(*known);
         }
         if dies {
             return;
@@ -610,7 +631,7 @@ impl Model {
             && !self.is_standby(consumer)
             && !self.is_allowance_used_up(consumer)
             && if unlimited {
-                unwritten < UNWRITTEN_MAX
+                unwritten < UNWRITTEN_DELIVERIES_MAX
             } else {
                 unsettled < limit
             }
@@ -667,22 +688,22 @@ impl Model {
         };
         let Message {
             log_ref,
-            acquired,
-            failed,
+            acquired: acquired_count,
+            failed: failed_count,
             ..
         } = message.clone();
-        let redelivered = acquired > 0;
+        let is_redelivered = acquired_count > 0;
         Effect::Deliver {
             session,
             consumer,
             delivery_id,
             get_seq,
-            seq,
-            redelivered,
+            number: MessageNumber(seq),
+            is_redelivered,
             is_early: false,
-            modified: None,
-            acquired,
-            failed,
+            consumer_annotations: None,
+            acquired_count,
+            failed_count,
             log_ref,
         }
     }
@@ -779,12 +800,12 @@ impl Model {
             .delivery_limit
             .is_some_and(|limit| failed && message.failed > limit)
         {
-            self.remove_dead(seq, Reason::DeliveryLimit);
+            self.remove_dead(seq, DeadLetterReason::DeliveryLimit);
         } else if message
             .expires_ms
             .is_some_and(|expires_ms| expires_ms <= self.time_ms)
         {
-            self.remove_dead(seq, Reason::Expired);
+            self.remove_dead(seq, DeadLetterReason::Expired);
         } else if let Some(delayed_retry) = self.config.settings.delayed_retry
             && (if failed {
                 delayed_retry.failed
@@ -808,7 +829,7 @@ impl Model {
         self.messages.clear();
         self.active = None;
         self.consumers.clear();
-        self.effects.push(Effect::QueueEnded);
+        self.effects.push(Effect::QueueDeleted);
     }
 
     fn end_if_unused(&mut self) {

@@ -2,11 +2,12 @@
 
 use prost::Message as _;
 use warren_model::amqp10::{Value, Writer};
+use warren_proto::NodeId;
 
 use super::*;
 
 const SESSION: SessionId = SessionId {
-    node: 1,
+    node: NodeId(1),
     incarnation: 1,
     id: 1,
 };
@@ -50,7 +51,7 @@ impl Queue {
     /// each delivery.
     fn send(&mut self, fill: impl FnOnce(&mut BatchWriter)) -> Vec<String> {
         let restored = QueueMachine::restore(
-            self.machine.base().declared.clone(),
+            self.machine.base().declared_config.clone(),
             &self.machine.snapshot(),
         );
         let used = self.used();
@@ -70,11 +71,11 @@ impl Queue {
             if let Some(at) = effect.log_ref() {
                 let payload = self.log[at.index as usize - 1]
                     .slice(at.offset as usize..(at.offset + at.len) as usize);
-                effect.add_to(&mut events, payload);
+                effect.add_to_events(&mut events, payload);
             }
         }
         let shown = events.deliveries.iter().map(|delivery| {
-            let stored = Stored::decode(&delivery.payload).expect("a message");
+            let stored = StoredMessage::decode(&delivery.payload).expect("a message");
             assert_eq!(stored.body, b"body");
             show(
                 &queue::Annotations::decode(stored.annotations)
@@ -90,8 +91,8 @@ impl Queue {
     }
 
     fn used(&self) -> usize {
-        self.machine.attribute_index.modified_bytes()
-            + self.machine.base.dead_letters.modified_bytes()
+        self.machine.attribute_index.annotation_bytes()
+            + self.machine.base.dead_letters.annotation_bytes()
     }
 }
 
@@ -99,8 +100,8 @@ impl Queue {
 fn annotate(messages: impl IntoIterator<Item = u64>, key: &str, len: usize) -> queue::Modify {
     queue::Modify {
         messages: messages.into_iter().collect(),
-        annotations: Writer::collect(|out| {
-            out.map(|map| map.symbol_key(key).put(&*"v".repeat(len)));
+        annotations: Writer::write_to_new_buffer(|out| {
+            out.map(|map| map.put_symbol_key(key).put(&*"v".repeat(len)));
         })
         .freeze(),
         ..queue::Modify::default()
@@ -110,7 +111,7 @@ fn annotate(messages: impl IntoIterator<Item = u64>, key: &str, len: usize) -> q
 /// The sorted keys of a map, each with the length of its value.
 fn show(map: &[u8]) -> String {
     let pairs = Value::from_trusted(map)
-        .pairs()
+        .map_entries()
         .filter_map(|(key, value)| key.as_str().zip(value.as_str()));
     let mut pairs: Vec<_> = pairs
         .map(|(key, value)| format!("{key}={}", value.len()))
@@ -138,18 +139,22 @@ fn annotations_and_failures_stay_with_a_message_and_its_dead_letter() {
         ..annotate([1], "x-a", 3)
     });
     queue.send(|batch| batch.settle(Outcome::Discard, &both));
-    let letters = queue.machine.base().dead_letters(0).map(|(_, letter)| {
-        format!(
-            "{} {}",
-            letter.failed,
-            show(&letter.modified.as_ref().expect("annotations").0)
-        )
-    });
+    let letters = queue
+        .machine
+        .base()
+        .dead_letters_from(0)
+        .map(|(_, letter)| {
+            format!(
+                "{} {}",
+                letter.failed_count,
+                show(&letter.consumer_annotations.as_ref().expect("annotations").0)
+            )
+        });
     assert_eq!(letters.collect::<Vec<_>>(), ["1 x-a=3 x-b=2", "2 x-b=2"]);
     queue
         .machine
         .base
-        .remove_dead_letters(Exit::DeadLettered, &both);
+        .remove_dead_letters(RemovalReason::DeadLettered, &both);
     assert_eq!(queue.used(), 0);
 }
 
@@ -158,7 +163,7 @@ fn new_annotations_replace_the_old_ones_if_both_are_too_large() {
     let mut queue = Queue::holding(1);
     queue.modify(annotate([1], "x-a", 10_000));
     assert_eq!(queue.modify(annotate([1], "x-b", 10_000)), ["x-b=10000"]);
-    for others in 1..Modified::ENTRIES_MAX {
+    for others in 1..ConsumerAnnotations::ENTRIES_MAX {
         let shown = queue.modify(annotate([1], &format!("x-{others}"), 0));
         assert_eq!(shown[0].split(' ').count(), 1 + others);
     }

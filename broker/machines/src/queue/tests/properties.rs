@@ -6,7 +6,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use warren_proto::record::{BatchWriter, Publish, batches, system};
+use warren_proto::MessageNumber;
+use warren_proto::NodeId;
+use warren_proto::record::{BatchWriter, Publish, decode_batches, encode_system_batch};
 
 use super::generate::{Options, Step, config, plain, steps};
 use super::model::Model;
@@ -43,7 +45,7 @@ impl World {
     fn new(config: Config) -> Self {
         let current: Vec<_> = (1..=4)
             .map(|id| SessionId {
-                node: 1 + id % 2,
+                node: NodeId(1 + id % 2),
                 incarnation: 1,
                 id,
             })
@@ -101,7 +103,10 @@ impl World {
                             len: 1 + u32::from(*pick) % 4,
                         });
                     } else if !unacked.is_empty() {
-                        NumberRange::push(&mut ranges, unacked[usize::from(*pick) % unacked.len()]);
+                        NumberRange::append_number(
+                            &mut ranges,
+                            unacked[usize::from(*pick) % unacked.len()],
+                        );
                     }
                 }
                 if !ranges.is_empty() {
@@ -217,7 +222,7 @@ impl World {
                 self.start_entry();
                 self.model.session_down(session);
                 self.entry
-                    .extend_from_slice(&system(&Command::SessionDown(session)));
+                    .extend_from_slice(&encode_system_batch(&Command::SessionDown(session)));
                 self.apply();
                 // All commands that the session had sent arrive again after it has ended.
                 let sent = self.sessions.get(&session).map_or(0, |(_, sent)| *sent);
@@ -232,7 +237,7 @@ impl World {
                     node: session.node,
                     incarnation,
                 };
-                self.entry.extend_from_slice(&system(&down));
+                self.entry.extend_from_slice(&encode_system_batch(&down));
                 self.apply();
                 for other in self.current.clone() {
                     if other.node == session.node && other.incarnation <= incarnation {
@@ -245,7 +250,10 @@ impl World {
                 self.model.node_unreachable(session.node, incarnation);
                 let node = session.node;
                 self.entry
-                    .extend_from_slice(&system(&Command::NodeUnreachable { node, incarnation }));
+                    .extend_from_slice(&encode_system_batch(&Command::NodeUnreachable {
+                        node,
+                        incarnation,
+                    }));
                 self.apply();
             }
             Step::Resync { next } => {
@@ -256,7 +264,7 @@ impl World {
                 }
                 consumers.push((77, 0));
                 let request = queue::Resync {
-                    node: session.node,
+                    node: session.node.get(),
                     incarnation: session.incarnation,
                     id: session.id,
                     consumers: consumers
@@ -270,7 +278,7 @@ impl World {
                     ..queue::Resync::default()
                 };
                 let mut effects = Vec::new();
-                self.machine.resync(&request, &mut effects);
+                self.machine.answer_resync(&request, &mut effects);
                 assert_eq!(effects, self.model.resync(session, &consumers));
             }
             &Step::RepliesReceived { less } => {
@@ -284,7 +292,8 @@ impl World {
                 self.apply();
                 self.time_ms += wait_ms;
                 self.start_entry();
-                self.entry.extend_from_slice(&system(&Command::Tick));
+                self.entry
+                    .extend_from_slice(&encode_system_batch(&Command::Tick));
                 self.apply();
             }
             &Step::DeadLettersDelivered { skip, len } => {
@@ -293,8 +302,8 @@ impl World {
                 self.start_entry();
                 self.model.remove_dead_letters(&ranges);
                 self.entry
-                    .extend_from_slice(&system(&Command::RemoveDeadLetters(
-                        Exit::DeadLettered,
+                    .extend_from_slice(&encode_system_batch(&Command::RemoveDeadLetters(
+                        RemovalReason::DeadLettered,
                         ranges,
                     )));
             }
@@ -302,7 +311,7 @@ impl World {
                 self.version += later;
                 // Keep the settings that policies cannot change.
                 let config = Config {
-                    bounds: Default::default(),
+                    internal_limits: Default::default(),
                     kind: self.config.kind,
                     auto_delete: self.config.auto_delete,
                     settings: Arguments {
@@ -314,9 +323,9 @@ impl World {
                 };
                 self.start_entry();
                 self.model.configure(self.version, &config);
-                let configure = config.to_proto(self.version);
+                let configure = config.to_configure_command(self.version);
                 self.entry
-                    .extend_from_slice(&system(&Command::Configure(configure)));
+                    .extend_from_slice(&encode_system_batch(&Command::Configure(configure)));
             }
             Step::Snapshot => {
                 self.apply();
@@ -349,7 +358,7 @@ impl World {
 
     fn meta(&self) -> Meta {
         Meta {
-            time_ms: self.time_ms,
+            timestamp_ms: self.time_ms,
             ..meta(self.index)
         }
     }
@@ -376,7 +385,7 @@ impl World {
                         ttl_ms: options.ttl_ms,
                         origin: options.origin,
                         is_moved: false,
-                        is_repeat: false,
+                        is_possible_duplicate: false,
                         format: warren_proto::record::Format::Amqp091,
                         annotations: &[],
                         bcc: &[],
@@ -391,7 +400,7 @@ impl World {
             }
         }
         let bytes = batch.finish();
-        let batch = batches(&bytes)
+        let batch = decode_batches(&bytes)
             .next()
             .expect("one batch")
             .expect("the test has encoded it");
@@ -431,13 +440,13 @@ impl World {
         check(&self.restored);
         let stats = self.machine.stats();
         assert_eq!(
-            (stats.ready, stats.unacked, stats.consumers),
+            (stats.ready_count, stats.unacked_count, stats.consumer_count),
             self.model.counts()
         );
         let dead_letters: Vec<_> = self
             .machine
             .base()
-            .dead_letters(0)
+            .dead_letters_from(0)
             .map(|(id, letter)| {
                 (
                     id,
@@ -455,9 +464,9 @@ impl World {
             .collect();
         assert_eq!(dead_letters, self.model.dead_letters());
         self.check_deadline();
-        for session in self.machine.base().sessions() {
+        for session in self.machine.base().session_ids() {
             assert_eq!(
-                self.machine.base().last_seq(session),
+                self.machine.base().last_applied_seq(session),
                 self.model.last_seq(session)
             );
         }
@@ -468,9 +477,9 @@ impl World {
     /// Checks that the machine's deadline is no later than the model's. The deadline must not be in
     /// the past either (0 means at once), or the leader would keep proposing useless ticks.
     fn check_deadline(&self) {
-        let deadline = self.machine.next_deadline();
+        let deadline = self.machine.next_deadline_ms();
         let due = self.model.next_due();
-        assert_eq!(deadline, self.restored.next_deadline());
+        assert_eq!(deadline, self.restored.next_deadline_ms());
         if let Some(due) = due {
             assert!(
                 deadline.is_some_and(|deadline| deadline <= due),
@@ -484,18 +493,19 @@ impl World {
         let live = self.model.live();
         assert!(
             self.machine
-                .live()
+                .live_entry_ranges()
                 .into_iter()
                 .flatten()
                 .eq(live.iter().copied())
         );
         assert!(
-            (0..=self.index + 1).all(|index| self.machine.is_live(index) == live.contains(&index))
+            (0..=self.index + 1)
+                .all(|index| self.machine.is_entry_live(index) == live.contains(&index))
         );
         let mut freed = Vec::new();
         let mut again = Vec::new();
-        self.machine.take_freed(&mut freed);
-        self.restored.take_freed(&mut again);
+        self.machine.take_freed_entries(&mut freed);
+        self.restored.take_freed_entries(&mut again);
         assert_eq!(freed, again);
         let mut distinct = freed.clone();
         distinct.sort_unstable();
@@ -512,23 +522,23 @@ impl World {
     }
 
     /// Checks that messages of one priority are first delivered in the order of their numbers. A
-    /// message that was taken back is delivered again without the `redelivered` flag, so only its
-    /// first delivery is checked. The model checks the order of message groups.
+    /// message that was taken back is delivered again without the `is_redelivered` flag, so only
+    /// its first delivery is checked. The model checks the order of message groups.
     fn check_order(&mut self, effects: &[Effect]) {
         for effect in effects
             .iter()
             .filter(|_| !self.model.has_had_message_groups())
         {
             if let Effect::Deliver {
-                seq,
-                redelivered: false,
+                number: MessageNumber(number),
+                is_redelivered: false,
                 ..
             } = effect
-                && self.delivered.insert(*seq)
+                && self.delivered.insert(*number)
             {
-                let last = self.first_delivered.entry(seq >> 56).or_insert(0);
-                assert!(seq > last, "message {seq} after {last}");
-                *last = *seq;
+                let last = self.first_delivered.entry(number >> 56).or_insert(0);
+                assert!(number > last, "message {number} after {last}");
+                *last = *number;
             }
         }
     }
@@ -605,7 +615,7 @@ proptest! {
             // entries without a panic.
             let mut effects = Vec::new();
             for session in world.current.clone() {
-                machine.apply(&meta(world.index + 1), &system(&Command::SessionDown(session)), &mut effects);
+                machine.apply(&meta(world.index + 1), &encode_system_batch(&Command::SessionDown(session)), &mut effects);
                 world.index += 1;
             }
         }
@@ -621,7 +631,7 @@ fn an_empty_snapshot_is_refused() {
 fn a_large_snapshot_comes_in_chunks() {
     let mut machine = QueueMachine::new(Config::default());
     let session = SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id: 1,
     };
@@ -635,7 +645,7 @@ fn a_large_snapshot_comes_in_chunks() {
                 ttl_ms: None,
                 origin: None,
                 is_moved: false,
-                is_repeat: false,
+                is_possible_duplicate: false,
                 format: warren_proto::record::Format::Amqp091,
                 annotations: &[],
                 bcc: &[],
@@ -668,7 +678,7 @@ fn a_queue_thinned_out_in_the_middle_keeps_its_order() {
     let config = Config::default();
     let mut machine = QueueMachine::new(config.clone());
     let session = SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id: 1,
     };
@@ -688,7 +698,11 @@ fn a_queue_thinned_out_in_the_middle_keeps_its_order() {
     }
     machine.apply(&meta(1), &batch.finish(), &mut Vec::new());
     for index in 2..=5 {
-        machine.apply(&meta(index), &system(&Command::Tick), &mut Vec::new());
+        machine.apply(
+            &meta(index),
+            &encode_system_batch(&Command::Tick),
+            &mut Vec::new(),
+        );
         check(&machine);
         let chunks = machine.snapshot();
         let restored = QueueMachine::restore(config.clone(), &chunks)
@@ -697,7 +711,7 @@ fn a_queue_thinned_out_in_the_middle_keeps_its_order() {
         assert_eq!(restored.snapshot(), chunks);
         machine = restored;
     }
-    assert_eq!(machine.backlog(), expected.len() as u64);
+    assert_eq!(machine.backlog_len(), expected.len() as u64);
     let mut batch = BatchWriter::new(session, MESSAGES + 1);
     for _ in &expected {
         batch.push(&Command::Get(queue::Get {
@@ -709,7 +723,7 @@ fn a_queue_thinned_out_in_the_middle_keeps_its_order() {
     let mut effects = Vec::new();
     machine.apply(&meta(6), &batch.finish(), &mut effects);
     let got = effects.iter().filter_map(|effect| match effect {
-        Effect::Deliver { seq, .. } => Some(*seq),
+        Effect::Deliver { number, .. } => Some(number.get()),
         _ => None,
     });
     assert_eq!(got.collect::<Vec<_>>(), expected);

@@ -43,14 +43,15 @@
 //! The tests of a protocol's machine include this file too. The module above it has `Subject`,
 //! `check`, `summary`, `push_own` and `describe_own`.
 //!
-//! A session is a letter, followed by `@NODE.INCARNATION` unless that is 1.1.
+//! A session is a letter, followed by `@NODE.INCARNATION_FILE` unless that is 1.1.
 
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use warren_model::message::deduplication::{HEADER, KeyCache};
+use warren_model::message::deduplication::{DEFAULT_KEY_HEADER, KeyCacheSettings};
 use warren_model::message::group_key::GroupBy;
-use warren_proto::record::{BatchWriter, Origin, Publish};
+use warren_proto::NodeId;
+use warren_proto::record::{BatchWriter, MessageOrigin, Publish};
 
 use super::*;
 
@@ -112,7 +113,7 @@ pub(super) fn number<T: std::str::FromStr>(text: &str) -> T {
 fn name(session: SessionId) -> String {
     let letter = char::from(b'a' + session.id as u8 - 1);
     match (session.node, session.incarnation) {
-        (1, 1) => letter.to_string(),
+        (NodeId(1), 1) => letter.to_string(),
         (node, incarnation) => format!("{letter}@{node}.{incarnation}"),
     }
 }
@@ -156,10 +157,10 @@ fn config(words: &[&str]) -> Config {
     Config {
         kind: if words.contains(&"quorum") { Kind::Quorum } else { Kind::Classic },
         auto_delete: words.contains(&"auto-delete"),
-        bounds: Bounds {
-            dead_letters_max: option(words, "dead-letters-max").unwrap_or(u32::MAX),
-            expired_max: option(words, "expired-max").unwrap_or(Bounds::DEFAULT.expired_max),
-            ..Bounds::DEFAULT
+        internal_limits: InternalLimits {
+            pending_dead_letters_max: option(words, "dead-letters-max").unwrap_or(u32::MAX),
+            expiries_per_entry_max: option(words, "expired-max").unwrap_or(InternalLimits::DEFAULT.expiries_per_entry_max),
+            ..InternalLimits::DEFAULT
         },
         settings: Arguments {
             delivery_limit: option(words, "limit"),
@@ -174,15 +175,15 @@ fn config(words: &[&str]) -> Config {
             priority_max: option(words, "max-priority"),
             deduplicates: words.contains(&"deduplicates"),
             key_cache: option(words, "cache-ttl").map(|ttl_ms| {
-                Box::new(KeyCache {
+                Box::new(KeyCacheSettings {
                     ttl_ms: Some(ttl_ms),
                     len_max: option(words, "cache-size").unwrap_or(9),
-                    header: HEADER.into(),
+                    header: DEFAULT_KEY_HEADER.into(),
                 })
             }),
             grouping: option(words, "groups").map(|concurrency| {
-                let by = if words.contains(&"by-key") { GroupBy::Header(HEADER.into()) } else { GroupBy::RoutingKey };
-                Box::new(Grouping { by, concurrency })
+                let by = if words.contains(&"by-key") { GroupBy::Header(DEFAULT_KEY_HEADER.into()) } else { GroupBy::RoutingKey };
+                Box::new(MessageGroupSettings { by, concurrency })
             }),
             delayed_retry: option(words, "retry").map(|min_ms: u64| DelayedRetry {
                 failed: !words.contains(&"retry-returned"),
@@ -219,15 +220,15 @@ impl World {
                 self.machine = Subject::new(config(&words));
             }
             ["configure", version, ..] => {
-                let configure = config(&words).to_proto(number(version));
-                self.apply(&warren_proto::record::system(&Command::Configure(
-                    configure,
-                )));
+                let configure = config(&words).to_configure_command(number(version));
+                self.apply(&warren_proto::record::encode_system_batch(
+                    &Command::Configure(configure),
+                ));
             }
-            ["tick"] => self.apply(&warren_proto::record::system(&Command::Tick)),
+            ["tick"] => self.apply(&warren_proto::record::encode_system_batch(&Command::Tick)),
             ["lease", messages] => {
                 let messages = number(messages);
-                self.apply(&warren_proto::record::system(&Command::Lease(
+                self.apply(&warren_proto::record::encode_system_batch(&Command::Lease(
                     queue::Lease {
                         messages,
                         speculates: false,
@@ -238,12 +239,14 @@ impl World {
                 self.term += 1;
                 return self.perform("tick");
             }
-            ["end-handover"] => self.apply(&warren_proto::record::system(&Command::EndHandover)),
-            ["delivered", ids] => self.apply(&warren_proto::record::system(
-                &Command::RemoveDeadLetters(Exit::DeadLettered, ranges(ids)),
+            ["end-handover"] => self.apply(&warren_proto::record::encode_system_batch(
+                &Command::EndHandover,
+            )),
+            ["delivered", ids] => self.apply(&warren_proto::record::encode_system_batch(
+                &Command::RemoveDeadLetters(RemovalReason::DeadLettered, ranges(ids)),
             )),
             ["balance"] => {
-                let balance = self.machine.balance();
+                let balance = self.machine.message_balance();
                 let gone = balance
                     .gone
                     .iter()
@@ -260,22 +263,22 @@ impl World {
                 self.time_ms += ms;
                 return String::new();
             }
-            ["down", who] => self.apply(&warren_proto::record::system(&Command::SessionDown(
-                session(who),
-            ))),
+            ["down", who] => self.apply(&warren_proto::record::encode_system_batch(
+                &Command::SessionDown(session(who)),
+            )),
             ["node-down", node, incarnation] => {
                 let command = Command::NodeDown {
                     node: number(node),
                     incarnation: number(incarnation),
                 };
-                self.apply(&warren_proto::record::system(&command));
+                self.apply(&warren_proto::record::encode_system_batch(&command));
             }
             ["node-unreachable", node, incarnation] => {
                 let command = Command::NodeUnreachable {
                     node: number(node),
                     incarnation: number(incarnation),
                 };
-                self.apply(&warren_proto::record::system(&command));
+                self.apply(&warren_proto::record::encode_system_batch(&command));
             }
             ["resync", who, ref consumers @ ..] => {
                 let consumer = |word: &&str| {
@@ -292,9 +295,9 @@ impl World {
                     id,
                 } = session(who);
                 let consumers = consumers.iter().map(consumer).collect();
-                self.machine.resync(
+                self.machine.answer_resync(
                     &queue::Resync {
-                        node,
+                        node: node.get(),
                         incarnation,
                         id,
                         consumers,
@@ -306,12 +309,12 @@ impl World {
             }
             ["snapshot"] => {
                 let chunks = self.machine.snapshot();
-                let config = self.machine.base().declared.clone();
+                let config = self.machine.base().declared_config.clone();
                 self.machine = Subject::restore(config, &chunks)
                     .expect("a machine can restore its own snapshot");
                 assert_eq!(self.machine.snapshot(), chunks);
             }
-            ["leader"] => self.machine.entered_leader(&mut self.effects),
+            ["leader"] => self.machine.push_new_leader_effects(&mut self.effects),
             [who, "again", from, ref to @ ..] => {
                 let (id, from): (_, usize) = (session(who), number(from));
                 let to = to
@@ -364,7 +367,7 @@ impl World {
         self.time_ms += 1_000;
         let meta = Meta {
             term: self.term,
-            time_ms: self.time_ms,
+            timestamp_ms: self.time_ms,
             ..meta(self.index)
         };
         self.machine.apply(&meta, payload, &mut self.effects);
@@ -386,20 +389,20 @@ impl World {
             }
         }
         let mut freed = Vec::new();
-        self.machine.take_freed(&mut freed);
+        self.machine.take_freed_entries(&mut freed);
         if !freed.is_empty() {
             writeln!(text, "freed {freed:?}").expect("a string grows");
         }
         let stats = self.machine.stats();
-        let ready = stats.ready;
-        let unacked = stats.unacked;
-        let consumers = stats.consumers;
-        let ended = if stats.ended { ", ended" } else { "" };
-        let dead_letters = match stats.dead_letters {
+        let ready = stats.ready_count;
+        let unacked = stats.unacked_count;
+        let consumers = stats.consumer_count;
+        let ended = if stats.is_deleted { ", ended" } else { "" };
+        let dead_letters = match stats.dead_letter_count {
             0 => String::new(),
             dead_letters => format!(", dead letters {dead_letters}"),
         };
-        let due = match self.machine.next_deadline() {
+        let due = match self.machine.next_deadline_ms() {
             None => String::new(),
             Some(due_ms) => format!(", due in {}", due_ms.saturating_sub(self.time_ms)),
         };
@@ -419,10 +422,10 @@ fn push(batch: &mut BatchWriter, command: &str) {
             let body = [Bytes::from(vec![b'x'; option(&words, "body").unwrap_or(0)])];
             let origin = option::<String>(&words, "origin").map(|text| {
                 let parts: Vec<u64> = text.split(':').map(number).collect();
-                Origin {
-                    group: parts[0],
-                    id: parts[1],
-                    floor: parts[2],
+                MessageOrigin {
+                    source_group: parts[0],
+                    message_number: parts[1],
+                    resend_low_watermark: parts[2],
                 }
             });
             let deduplication = option(&words, "exchange").map(|cache| queue::DeduplicationKey {
@@ -549,7 +552,7 @@ pub(super) const MESSAGE: Publish<'static> = Publish {
     ttl_ms: None,
     origin: None,
     is_moved: false,
-    is_repeat: false,
+    is_possible_duplicate: false,
     format: warren_proto::record::Format::Amqp091,
     annotations: &[],
     bcc: &[],
@@ -567,8 +570,8 @@ fn continues(a: &Effect, b: &Effect) -> bool {
             session,
             consumer,
             delivery_id,
-            seq,
-            redelivered: false,
+            number,
+            is_redelivered: false,
             log_ref,
             ..
         } = effect
@@ -578,7 +581,7 @@ fn continues(a: &Effect, b: &Effect) -> bool {
                 *session,
                 *consumer,
                 delivery_id + plus,
-                seq + plus,
+                number.plus(plus),
                 log_ref.index,
             ));
         }
@@ -589,7 +592,10 @@ fn continues(a: &Effect, b: &Effect) -> bool {
 
 fn describe(effect: &Effect) -> String {
     match effect {
-        Effect::Applied { session, upto } => format!("{} applied {upto}", name(*session)),
+        Effect::Applied {
+            session,
+            last_applied_seq,
+        } => format!("{} applied {last_applied_seq}", name(*session)),
         Effect::Refused { session, range } => {
             format!(
                 "{} refused {}-{}",
@@ -629,18 +635,18 @@ fn describe(effect: &Effect) -> String {
             consumer,
             delivery_id,
             get_seq,
-            seq,
-            redelivered,
-            acquired,
-            failed,
+            number,
+            is_redelivered,
+            acquired_count,
+            failed_count,
             log_ref,
             ..
         } => {
             let recipient = match *consumer {
                 0 => format!("get {get_seq}"),
-                COPIES => {
+                PROTOCOL_DELIVERY_CONSUMER => {
                     return format!(
-                        "{} copy {seq}/{delivery_id}/{get_seq} <- entry {}",
+                        "{} copy {number}/{delivery_id}/{get_seq} <- entry {}",
                         name(*session),
                         log_ref.index
                     );
@@ -648,23 +654,29 @@ fn describe(effect: &Effect) -> String {
                 _ => format!("{consumer}#{delivery_id}"),
             };
             let mut text = format!(
-                "{} {recipient} <- message {seq}, entry {}",
+                "{} {recipient} <- message {number}, entry {}",
                 name(*session),
                 log_ref.index
             );
-            if *redelivered {
-                write!(text, ", again, acquired {acquired}, failed {failed}")
-                    .expect("a string grows");
+            if *is_redelivered {
+                write!(
+                    text,
+                    ", again, acquired {acquired_count}, failed {failed_count}"
+                )
+                .expect("a string grows");
             }
             text
         }
-        Effect::Gap { session, expected } => format!("{} gap, expected {expected}", name(*session)),
+        Effect::SequenceGap {
+            session,
+            expected_seq,
+        } => format!("{} gap, expected {expected_seq}", name(*session)),
         Effect::SessionEnded { session } => format!("{} session ended", name(*session)),
         Effect::ConsumerTimedOut { session, consumer } => {
             format!("{} {consumer} timed out", name(*session))
         }
-        Effect::QueueEnded => "queue ended".to_owned(),
-        Effect::FanOut(_) | Effect::Called { .. } => panic!("only an inbox has this effect"),
+        Effect::QueueDeleted => "queue ended".to_owned(),
+        Effect::FanOut(_) | Effect::CallForDriver { .. } => panic!("only an inbox has this effect"),
     }
 }
 
@@ -689,7 +701,7 @@ pub(crate) fn meta(index: u64) -> Meta {
     Meta {
         index,
         term: 1,
-        time_ms: 1_000 * index,
+        timestamp_ms: 1_000 * index,
         version: version::LATEST,
     }
 }

@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 
 use super::{Expression, Field, property_named};
-use crate::condition::{Dialect, ORDERINGS, Operator, Scalar, like::Like};
+use crate::condition::{Dialect, ORDERING_OPERATORS, Operator, Scalar, like::LikePattern};
 
 /// The most characters of a filter, as in RabbitMQ.
 const CHARACTERS_MAX: usize = 4_096;
@@ -22,7 +22,7 @@ const CHARACTERS_MAX: usize = 4_096;
 const TOKENS_MAX: usize = 200;
 
 /// The operators and punctuation. The first match counts, so `<=` must stand before `<`.
-const SIGNS: [&str; 15] = [
+const OPERATORS_AND_PUNCTUATION: [&str; 15] = [
     "<>", "!=", "<=", ">=", "<", ">", "=", "+", "-", "*", "/", "%", "(", ")", ",",
 ];
 
@@ -104,9 +104,11 @@ fn take_token<'a>(input: &mut &'a str) -> Option<Token<'a>> {
         }
         '0'..='9' if input.starts_with("0x") => take_binary(input).map(Token::Literal),
         '0'..='9' => take_number(input).map(Token::Literal),
-        'a'..='z' | 'A'..='Z' => take_name(input),
+        'a'..='z' | 'A'..='Z' => take_keyword_or_field_name(input),
         _ => {
-            let sign = SIGNS.into_iter().find(|sign| input.starts_with(sign))?;
+            let sign = OPERATORS_AND_PUNCTUATION
+                .into_iter()
+                .find(|sign| input.starts_with(sign))?;
             *input = &input[sign.len()..];
             Some(Token::Keyword(sign))
         }
@@ -180,14 +182,14 @@ fn take_number(input: &mut &str) -> Option<Scalar<'static>> {
     let number = &start[..start.len() - input.len()];
     match number.parse() {
         Ok(integer) => Some(Scalar::Integer(integer)),
-        Err(_) => Scalar::finite(number.parse().ok()?),
+        Err(_) => Scalar::from_finite_float(number.parse().ok()?),
     }
 }
 
 /// Takes a reserved word, or a field's name. A name without a section, as in `p.subject`, is that
 /// of an application property.
-fn take_name<'a>(input: &mut &'a str) -> Option<Token<'a>> {
-    let word = take_word(input)?;
+fn take_keyword_or_field_name<'a>(input: &mut &'a str) -> Option<Token<'a>> {
+    let word = take_identifier(input)?;
     if RESERVED_WORDS
         .iter()
         .any(|reserved| reserved.eq_ignore_ascii_case(word))
@@ -198,7 +200,7 @@ fn take_name<'a>(input: &mut &'a str) -> Option<Token<'a>> {
         return Some(Token::Name(Field::ApplicationProperty(word.to_owned())));
     }
 
-    let name = take_word(input)?;
+    let name = take_identifier(input)?;
     let field = match word {
         "a" | "application_properties" => Field::ApplicationProperty(name.to_owned()),
         "p" | "properties" => Field::Property(property_named(name)?),
@@ -209,7 +211,7 @@ fn take_name<'a>(input: &mut &'a str) -> Option<Token<'a>> {
 }
 
 /// Takes an identifier: a letter, followed by letters, digits and underscores.
-fn take_word<'a>(input: &mut &'a str) -> Option<&'a str> {
+fn take_identifier<'a>(input: &mut &'a str) -> Option<&'a str> {
     let word = take_while(input, |next| next.is_ascii_alphanumeric() || next == '_')?;
     word.starts_with(char::is_alphabetic).then_some(word)
 }
@@ -311,8 +313,8 @@ impl Parser<'_> {
             let equality = Expression::Equal(Box::new([left, self.parse_sum()?]));
             return Some(negated_if(is_negated, equality));
         }
-        if let Some(test) = self.accept_one_of(&ORDERINGS) {
-            return Some(Expression::Ordered(
+        if let Some(test) = self.accept_one_of(&ORDERING_OPERATORS) {
+            return Some(Expression::Comparison(
                 test,
                 Box::new([left, self.parse_sum()?]),
             ));
@@ -320,9 +322,9 @@ impl Parser<'_> {
 
         let is_negated = self.accept("NOT");
         let comparison = if self.accept("IN") {
-            Expression::In(Box::new(left), self.parse_list()?)
+            Expression::In(Box::new(left), self.parse_in_list()?)
         } else if self.accept("LIKE") {
-            Expression::Like(Box::new(left), self.parse_pattern()?)
+            Expression::Like(Box::new(left), self.parse_like_pattern()?)
         } else if is_negated {
             return None;
         } else {
@@ -332,7 +334,7 @@ impl Parser<'_> {
     }
 
     /// Parses the list after IN: one or more sums in parentheses.
-    fn parse_list(&mut self) -> Option<Vec<Expression>> {
+    fn parse_in_list(&mut self) -> Option<Vec<Expression>> {
         self.expect("(")?;
         let mut list = vec![self.parse_sum()?];
         while self.accept(",") {
@@ -343,7 +345,7 @@ impl Parser<'_> {
     }
 
     /// Parses the pattern after LIKE, and its optional ESCAPE character.
-    fn parse_pattern(&mut self) -> Option<Like> {
+    fn parse_like_pattern(&mut self) -> Option<LikePattern> {
         let pattern = self
             .parse_string()
             .filter(|pattern| is_printable(pattern))?;
@@ -362,14 +364,14 @@ impl Parser<'_> {
         if final_escapes % 2 == 1 {
             return None;
         }
-        Some(Like::new(&pattern, escape, Dialect::Sql))
+        Some(LikePattern::new(&pattern, escape, Dialect::Sql))
     }
 
     /// Parses one or more products with `+` or `-` between them.
     fn parse_sum(&mut self) -> Option<Expression> {
         let mut left = self.parse_product()?;
         while let Some(operator) = self.accept_plus_or_minus() {
-            left = Expression::Calculate(operator, Box::new([left, self.parse_product()?]));
+            left = Expression::Arithmetic(operator, Box::new([left, self.parse_product()?]));
         }
         Some(left)
     }
@@ -383,7 +385,7 @@ impl Parser<'_> {
         ];
         let mut left = self.parse_signed_operand()?;
         while let Some(operator) = self.accept_one_of(&operators) {
-            left = Expression::Calculate(operator, Box::new([left, self.parse_signed_operand()?]));
+            left = Expression::Arithmetic(operator, Box::new([left, self.parse_signed_operand()?]));
         }
         Some(left)
     }
@@ -394,7 +396,7 @@ impl Parser<'_> {
             return self.parse_operand();
         };
         let zero = Expression::Constant(Scalar::Integer(0));
-        Some(Expression::Calculate(
+        Some(Expression::Arithmetic(
             sign,
             Box::new([zero, self.parse_operand()?]),
         ))

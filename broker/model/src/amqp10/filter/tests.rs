@@ -62,20 +62,20 @@ fn evaluate(filters: &[u8], given: &[(&str, &str)]) -> (bool, usize) {
             .filter(move |line| line.0 == kind)
             .map(|line| line.1)
     };
-    let message = Writer::collect(|out| {
-        out.described(0x73)
+    let message = Writer::write_to_new_buffer(|out| {
+        out.put_descriptor(0x73)
             .list(|list| entries("properties").for_each(|text| put_entries(list, "", text)));
-        out.described(0x74).map(|map| {
+        out.put_descriptor(0x74).map(|map| {
             entries("application").for_each(|text| put_entries(map, "application", text));
         });
-        out.described(0x77).put(Value::Null);
+        out.put_descriptor(0x77).put(Value::Null);
     });
     let priority = entries("priority")
         .next()
         .map(|text| text.parse().expect("a number"));
     let sections = Sections::read(&message).expect("it is valid");
     let mut cost = 0;
-    let is_match = Expressions::parse(filters)
+    let is_match = FilterExpressions::parse(filters)
         .expect("it is valid")
         .matches(&sections, priority, NOW_MS, &mut cost);
     (is_match, cost)
@@ -161,7 +161,7 @@ fn a_message_that_costs_too_much_does_not_match() {
     ] {
         let (is_match, cost) = evaluate(&filters, &given);
         assert!(
-            !is_match && (COST_MAX..COST_MAX + entry.len()).contains(&cost),
+            !is_match && (EVALUATION_COST_MAX..EVALUATION_COST_MAX + entry.len()).contains(&cost),
             "{cost}"
         );
     }

@@ -4,7 +4,7 @@ use warren_proto::record::{Format, Publish};
 
 use super::*;
 use crate::amqp10::sections::{APPLICATION_PROPERTIES, Body, PROPERTIES};
-use crate::message::{CONVERTED_LEN_MAX, deduplication_key, filter_value};
+use crate::message::{CONVERTED_PROPERTIES_LEN_MAX, deduplication_key_digest, stream_filter_value};
 use crate::types::{Properties, Table, Value as Field, table};
 
 const DATA: &[u8] = b"\0\x53\x75\xa0\x02ab";
@@ -14,8 +14,8 @@ const FOOTER: &[u8] = b"\0\x53\x78\xc1\x01\0";
 const URN: &str = "urn:uuid:0a0a0a0a-0a0a-0a0a-0a0a-0a0a0a0a0a0a";
 
 fn list(code: u8, fields: &[Value<'_>]) -> BytesMut {
-    Writer::collect(|out| {
-        out.described(code)
+    Writer::write_to_new_buffer(|out| {
+        out.put_descriptor(code)
             .list(|list| fields.iter().for_each(|field| list.put(*field)));
     })
 }
@@ -23,19 +23,19 @@ fn list(code: u8, fields: &[Value<'_>]) -> BytesMut {
 fn annotations(entries: &[(&str, Value<'_>)]) -> BytesMut {
     let fill = |map: &mut Writer<'_>| {
         for (key, value) in entries {
-            map.symbol_key(key).put(*value);
+            map.put_symbol_key(key).put(*value);
         }
     };
-    Writer::collect(|out| out.described(MESSAGE_ANNOTATIONS).map(fill))
+    Writer::write_to_new_buffer(|out| out.put_descriptor(MESSAGE_ANNOTATIONS).map(fill))
 }
 
 fn application(entries: &[(&str, Value<'_>)]) -> BytesMut {
     let fill = |map: &mut Writer<'_>| {
         for (key, value) in entries {
-            map.string_key(key).put(*value);
+            map.put_string_key(key).put(*value);
         }
     };
-    Writer::collect(|out| out.described(APPLICATION_PROPERTIES).map(fill))
+    Writer::write_to_new_buffer(|out| out.put_descriptor(APPLICATION_PROPERTIES).map(fill))
 }
 
 fn encode(publish: Publish<'_>) -> Bytes {
@@ -51,7 +51,7 @@ fn encode(publish: Publish<'_>) -> Bytes {
 
 fn store(sections: &[&[u8]], added: &Annotations) -> Bytes {
     let message = Bytes::from(sections.concat());
-    let incoming = Incoming::read(&message).expect("a message");
+    let incoming = IncomingMessage::read(&message).expect("a message");
     encode(Publish {
         format: Format::Amqp10,
         persistent: incoming.head.attributes.persistent,
@@ -64,9 +64,9 @@ fn store(sections: &[&[u8]], added: &Annotations) -> Bytes {
     })
 }
 
-fn deliver(payload: &Bytes, attempt: Attempt) -> BytesMut {
+fn deliver(payload: &Bytes, attempt: DeliveryAttempt) -> BytesMut {
     let mut out = BytesMut::new();
-    let rest_len = put_head(
+    let rest_len = put_leading_sections(
         &mut out,
         &Message::read(payload).expect("a message"),
         attempt,
@@ -82,7 +82,7 @@ fn from_091(properties: &[u8], body: &'static [u8]) -> BytesMut {
             body: &[body.into()],
             ..Publish::default()
         }),
-        Attempt::default(),
+        DeliveryAttempt::default(),
     )
 }
 
@@ -90,7 +90,7 @@ fn to_091(sections: &[&[u8]]) -> (Properties, Bytes) {
     let payload = store(sections, &Annotations::default());
     let message = Message::read(&payload).expect("a message");
     let encoded = Bytes::copy_from_slice(&message.encoded_properties(None));
-    assert!(encoded.len() <= CONVERTED_LEN_MAX);
+    assert!(encoded.len() <= CONVERTED_PROPERTIES_LEN_MAX);
     (
         Properties::decode(&encoded).expect("properties"),
         message.body(&payload),
@@ -109,7 +109,7 @@ fn headers<const N: usize>(fields: [(&'static str, Field); N]) -> Option<Table> 
 #[test]
 fn malformed_messages_are_refused() {
     let check = |sections: &[&[u8]], text: &str| {
-        let error = Incoming::read(&sections.concat().into())
+        let error = IncomingMessage::read(&sections.concat().into())
             .expect_err(text)
             .to_string();
         assert!(error.contains(text), "{error}");
@@ -185,12 +185,12 @@ fn a_delivery_has_new_annotations_and_the_same_bare_message() {
         &[&header(true, 7), b"\0\x53\x71\xc1\x01\0", &published, &bare],
         &added,
     );
-    let attempt = Attempt {
+    let attempt = DeliveryAttempt {
         is_redelivered: true,
-        failed: 1,
-        annotation: Some(DeliveryAnnotation::Counts {
-            acquired: 2,
-            failed: 1,
+        failed_delivery_count: 1,
+        annotation: Some(DeliveryAnnotation::DeliveryCounts {
+            acquired_count: 2,
+            failed_count: 1,
         }),
     };
     let expected = annotations(&[
@@ -231,7 +231,10 @@ fn both_protocols_show_the_same_deaths() {
         .properties()
         .expect("properties");
     assert_eq!(direct.headers.as_ref().map(Table::len), Some(7));
-    assert_eq!(to_091(&[&deliver(&payload, Attempt::default())]).0, direct);
+    assert_eq!(
+        to_091(&[&deliver(&payload, DeliveryAttempt::default())]).0,
+        direct
+    );
 }
 
 #[test]
@@ -291,8 +294,11 @@ fn bodies_cross_in_both_directions() {
         let sections = Sections::read(&delivered).expect("a message");
         assert_eq!(
             (
-                sections.body.all(crate::amqp10::sections::VALUE).next(),
-                &*sections.body.bytes()
+                sections
+                    .body
+                    .section_contents(crate::amqp10::sections::VALUE)
+                    .next(),
+                &*sections.body.to_plain_bytes()
             ),
             (value, body)
         );
@@ -301,7 +307,7 @@ fn bodies_cross_in_both_directions() {
 
 #[test]
 fn what_the_other_protocol_cannot_carry_is_left_out() {
-    let large = "a".repeat(CONVERTED_LEN_MAX);
+    let large = "a".repeat(CONVERTED_PROPERTIES_LEN_MAX);
     let own = application(&[
         ("large", large.as_str().into()),
         (&large[..256], true.into()),
@@ -332,7 +338,7 @@ fn what_the_other_protocol_cannot_carry_is_left_out() {
     let own = Sections::read(&delivered)
         .expect("a message")
         .application_properties;
-    assert!(own.pairs().eq([("a".into(), Value::I32(1))]));
+    assert!(own.map_entries().eq([("a".into(), Value::I32(1))]));
 }
 
 #[test]
@@ -360,9 +366,12 @@ fn queues_read_the_same_keys_in_both_protocols() {
         ..Publish::default()
     });
     let new = store(&[&from_091(properties, b"")], &Annotations::default());
-    assert_ne!(deduplication_key(&new), 0);
-    assert_eq!(deduplication_key(&new), deduplication_key(&old));
-    assert_eq!(filter_value(&new).as_deref(), Some("red"));
+    assert_ne!(deduplication_key_digest(&new), 0);
+    assert_eq!(
+        deduplication_key_digest(&new),
+        deduplication_key_digest(&old)
+    );
+    assert_eq!(stream_filter_value(&new).as_deref(), Some("red"));
 }
 
 #[test]
@@ -376,12 +385,12 @@ fn a_truncated_body_stays_readable() {
 
 #[test]
 fn an_encoded_body_cannot_forge_a_user_id() {
-    let body = Writer::collect(|out| {
-        out.described(0x73).list(|list| {
+    let body = Writer::write_to_new_buffer(|out| {
+        out.put_descriptor(0x73).list(|list| {
             list.put(Value::Null);
             list.put(Value::Binary(b"admin"));
         });
-        out.described(0x77).put("text");
+        out.put_descriptor(0x77).put("text");
     });
     for user in [None, Some("guest"), Some("admin")] {
         let outer = Properties {

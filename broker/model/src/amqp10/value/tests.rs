@@ -2,7 +2,7 @@ use super::*;
 
 fn checked(mut bytes: &[u8]) -> Result<Value<'_>, Error> {
     let value = Value::read(&mut bytes)?;
-    value.check().map(|_| value)
+    value.validate_and_count_elements().map(|_| value)
 }
 
 #[test]
@@ -32,7 +32,10 @@ fn each_encoding_is_read_and_written_again_as_the_same_value() {
     ];
     for (bytes, value) in cases {
         assert_eq!(checked(bytes), Ok(value));
-        assert_eq!(checked(&Writer::collect(|out| out.put(value))), Ok(value));
+        assert_eq!(
+            checked(&Writer::write_to_new_buffer(|out| out.put(value))),
+            Ok(value)
+        );
         assert_eq!(checked(&bytes[..bytes.len() - 1]), Err(Error::Truncated));
     }
 }
@@ -40,27 +43,34 @@ fn each_encoding_is_read_and_written_again_as_the_same_value() {
 #[test]
 fn the_elements_of_an_array_share_their_descriptor() {
     let array = checked(b"\xe0\x08\x02\0\xa3\x01d\x50\x07\x08").expect("a valid array");
-    let Some(Value::Described(second)) = array.multiple().nth(1) else {
+    let Some(Value::Described(second)) = array.iter_multiple().nth(1) else {
         panic!("{array:?}")
     };
-    assert_eq!(second.split(), Ok((Value::Symbol("d"), Value::U8(8))));
-    assert_eq!(checked(&Writer::collect(|out| out.put(array))), Ok(array));
+    assert_eq!(
+        second.descriptor_and_value(),
+        Ok((Value::Symbol("d"), Value::U8(8)))
+    );
+    assert_eq!(
+        checked(&Writer::write_to_new_buffer(|out| out.put(array))),
+        Ok(array)
+    );
 }
 
 #[test]
 fn values_that_would_cost_more_than_their_bytes_are_refused() {
     assert_eq!(
         checked(b"\xf0\0\0\0\x05\xff\xff\xff\xff\x40"),
-        Err(Error::TooMany)
+        Err(Error::TooManyElements)
     );
     let nulls = checked(b"\xe0\x02\xff\x40").expect("a valid array");
-    let many = Writer::collect(|out| out.list(|list| (0..9).for_each(|_| list.put(nulls))));
-    assert_eq!(checked(&many), Err(Error::TooMany));
+    let many =
+        Writer::write_to_new_buffer(|out| out.list(|list| (0..9).for_each(|_| list.put(nulls))));
+    assert_eq!(checked(&many), Err(Error::TooManyElements));
     // 255 elements of two bytes share a descriptor of 250.
     let described = [&b"\xf0\0\0\x03\0\0\0\0\xff\0\xa3\xfa"[..], &[0x60; 761]].concat();
-    assert_eq!(checked(&described), Err(Error::TooMany));
+    assert_eq!(checked(&described), Err(Error::TooManyElements));
     let wrap = |inner: BytesMut, _| {
-        Writer::collect(|out| out.list(|list| list.put(Value::from_trusted(&inner))))
+        Writer::write_to_new_buffer(|out| out.list(|list| list.put(Value::from_trusted(&inner))))
     };
     assert_eq!(
         checked(&(0..DEPTH_MAX).fold(BytesMut::new(), wrap)),

@@ -16,7 +16,7 @@ fn check(selector: &str, expected: bool) {
     ]);
     let parsed =
         Selector::parse(selector.as_bytes()).unwrap_or_else(|error| panic!("{selector}: {error}"));
-    let work = Work::default();
+    let work = RoutingCost::default();
     assert_eq!(
         parsed.matches(Some(&headers), &work),
         expected,
@@ -157,10 +157,10 @@ fn scanned_text_counts_towards_the_work_limit() {
     let header = format!("a={}", "a".repeat(100_000));
     let headers = table([header.as_str()]);
     let cost = |selector: &str| {
-        let work = Work::default();
+        let work = RoutingCost::default();
         let parsed = Selector::parse(selector.as_bytes()).expect("a valid selector");
         parsed.matches(Some(&headers), &work);
-        work.steps()
+        work.steps_and_comparisons()
     };
     let like = |pattern: &str| format!("{{like,{{ident,\"a\"}},\"{pattern}\",no_escape}}");
     assert_eq!(cost(&like("b%")), 0);
@@ -179,7 +179,7 @@ proptest! {
     fn like_matches_what_its_regular_expression_matches(pattern in "[abé%_\n]{0,6}", text in "[abé\n]{0,6}") {
         let source = format!("^{}\\z", pattern.replace('_', ".").replace('%', ".*"));
         let regex = Pattern::new(&source).expect("a valid expression");
-        let is_match = Like::new(&pattern, None, Dialect::Jms).matches(text.as_bytes(), || true);
+        let is_match = LikePattern::new(&pattern, None, Dialect::Jms).matches(text.as_bytes(), || true);
         prop_assert_eq!(is_match, regex.matches(&text));
     }
 }

@@ -17,7 +17,7 @@ fn data(body: &str) -> Vec<u8> {
 fn sub_entry(compression: u8, messages: u16, plain_len: usize, data: &[u8]) -> Vec<u8> {
     let lengths = [plain_len as u32, data.len() as u32].map(u32::to_be_bytes);
     [
-        &[SUB_ENTRY | compression << 4][..],
+        &[SUB_ENTRY_FLAG | compression << 4][..],
         &messages.to_be_bytes(),
         lengths.as_flattened(),
         data,
@@ -48,7 +48,7 @@ fn compress(compression: u8, plain: &[u8]) -> Vec<u8> {
 fn payload(entries: &[(Vec<u8>, &str)]) -> Bytes {
     let mut builder = Builder::default();
     for (encoded, value) in entries {
-        let entry = Entry::take(&mut &encoded[..]).expect("a whole entry");
+        let entry = Entry::take_from(&mut &encoded[..]).expect("a whole entry");
         builder.push(&Entry {
             filter_value: value.as_bytes(),
             ..entry
@@ -68,15 +68,21 @@ fn payload(entries: &[(Vec<u8>, &str)]) -> Bytes {
 }
 
 fn bodies(payload: Bytes, from: u32) -> Vec<(u32, String)> {
-    let body = |UnbundledMessage { nth, payload, .. }| {
+    let body = |UnbundledMessage {
+                    index_in_bundle,
+                    payload,
+                    ..
+                }| {
         let message = Message::read(&payload).expect("a publish payload");
         assert_eq!(message.stored.routing_key, b"s");
         (
-            nth,
+            index_in_bundle,
             String::from_utf8_lossy(&message.body(&payload)).into_owned(),
         )
     };
-    messages(payload, from, usize::MAX).map(body).collect()
+    unbundle_messages(payload, from, usize::MAX)
+        .map(body)
+        .collect()
 }
 
 #[test]
@@ -121,14 +127,17 @@ fn entries_keep_their_filter_values_when_the_first_ones_are_dropped() {
     let values = ["a", "", "", "b", ""];
     let payload = payload(&values.map(|value| (simple(b"m"), value)));
     for dropped in 0..values.len() {
-        let mut rest = Unpacker::new(without_first(&payload, dropped as u32));
+        let mut rest = Unpacker::new(without_first_messages(&payload, dropped as u32));
         for (value, nth) in values[dropped..].iter().zip(0..) {
             assert_eq!(
-                rest.message(nth).map(|(_, value)| value),
+                rest.unpack_message(nth).map(|(_, value)| value),
                 Ok(value.as_bytes())
             );
         }
-        assert_eq!(rest.message((values.len() - dropped) as u32), Err(u32::MAX));
+        assert_eq!(
+            rest.unpack_message((values.len() - dropped) as u32),
+            Err(u32::MAX)
+        );
     }
 }
 
@@ -141,8 +150,8 @@ proptest! {
             let at = 1 + at % (damaged.len() - 1);
             damaged[at] ^= with;
         }
-        for UnbundledMessage { payload: message, .. } in messages(damaged.into(), 0, usize::MAX) {
-            prop_assert!(Stored::decode(&message).is_ok());
+        for UnbundledMessage { payload: message, .. } in unbundle_messages(damaged.into(), 0, usize::MAX) {
+            prop_assert!(StoredMessage::decode(&message).is_ok());
         }
     }
 }

@@ -2,7 +2,7 @@ use bytes::BytesMut;
 use proptest::prelude::*;
 use prost::Message as _;
 use warren_proto::queue::Annotations;
-use warren_proto::record::{Publish, Stored};
+use warren_proto::record::{Publish, StoredMessage};
 
 use super::*;
 use crate::amqp10::sections::{
@@ -11,7 +11,7 @@ use crate::amqp10::sections::{
 };
 use crate::amqp10::{Value, Writer};
 use crate::mqtt::properties::{
-    CONTENT_TYPE, CORRELATION_DATA, PAYLOAD_FORMAT, USER_PROPERTY, as_text, put,
+    CONTENT_TYPE, CORRELATION_DATA, PAYLOAD_FORMAT, USER_PROPERTY, as_mqtt_string, put_property,
 };
 use crate::types::{self, Table, Value as Field, peek_properties};
 
@@ -21,10 +21,10 @@ const URN: &str = "urn:uuid:0a0a0a0a-0a0a-0a0a-0a0a-0a0a0a0a0a0a";
 fn forwarded(single: &[(u8, &[u8])], user: &[(&str, &str)]) -> Bytes {
     let mut out = Vec::new();
     for (id, value) in single {
-        put(&mut out, *id, &[value]);
+        put_property(&mut out, *id, &[value]);
     }
     for (name, value) in user {
-        put(
+        put_property(
             &mut out,
             USER_PROPERTY,
             &[name.as_bytes(), value.as_bytes()],
@@ -33,9 +33,9 @@ fn forwarded(single: &[(u8, &[u8])], user: &[(&str, &str)]) -> Bytes {
     out.into()
 }
 
-fn store(head: &Head, body: Bytes, annotations: &Annotations) -> Bytes {
+fn store(head: &MessageHead, body: Bytes, annotations: &Annotations) -> Bytes {
     let mut payload = BytesMut::new();
-    let Head {
+    let MessageHead {
         format,
         properties,
         attributes: MessageAttributes {
@@ -60,20 +60,25 @@ fn store(head: &Head, body: Bytes, annotations: &Annotations) -> Bytes {
     payload.freeze()
 }
 
-fn head(qos: Qos, received_ms: u64, message_expiry_s: Option<u32>, forwarded: Bytes) -> Head {
+fn head(
+    qos: Qos,
+    received_at_ms: u64,
+    message_expiry_s: Option<u32>,
+    forwarded: Bytes,
+) -> MessageHead {
     let properties = &Properties {
         message_expiry_s,
         forwarded,
         ..Properties::default()
     };
-    Incoming {
+    PublishAttributes {
         qos,
         retain: true,
         client_id: "c",
-        received_ms,
+        received_at_ms,
         properties,
     }
-    .head("my topics", Mapping::Plain)
+    .to_message_head("my topics", Mapping::Plain)
 }
 
 fn from_mqtt(qos: Qos, expiry_s: Option<u32>, forwarded: Bytes) -> Bytes {
@@ -84,16 +89,17 @@ fn from_mqtt(qos: Qos, expiry_s: Option<u32>, forwarded: Bytes) -> Bytes {
     )
 }
 
-fn from_091(properties: &types::Properties) -> Outgoing {
+fn from_091(properties: &types::Properties) -> MessageForSubscriber {
     let encoded = properties.to_bytes();
-    let head = Head::from_properties(encoded.clone(), peek_properties(&encoded).expect("valid"))
-        .expect("valid");
+    let head =
+        MessageHead::from_properties(encoded.clone(), peek_properties(&encoded).expect("valid"))
+            .expect("valid");
     to_mqtt(&store(&head, "body".into(), &Annotations::default()))
 }
 
-fn from_10(sections: impl FnOnce(&mut Writer<'_>)) -> Outgoing {
-    let sections = Writer::collect(sections).freeze();
-    let incoming = crate::amqp10::message::Incoming::read(&sections).expect("valid");
+fn from_10(sections: impl FnOnce(&mut Writer<'_>)) -> MessageForSubscriber {
+    let sections = Writer::write_to_new_buffer(sections).freeze();
+    let incoming = crate::amqp10::message::IncomingMessage::read(&sections).expect("valid");
     to_mqtt(&store(
         &incoming.head,
         incoming.body,
@@ -101,24 +107,25 @@ fn from_10(sections: impl FnOnce(&mut Writer<'_>)) -> Outgoing {
     ))
 }
 
-fn content(payload: &Bytes) -> Content<'_> {
-    Content::read(payload, None).expect("a message")
+fn content(payload: &Bytes) -> DeliveryContent<'_> {
+    DeliveryContent::read(payload, None).expect("a message")
 }
 
-fn to_mqtt(payload: &Bytes) -> Outgoing {
-    Outgoing::from_content(&content(payload), Mapping::Plain, |since_ms| {
+fn to_mqtt(payload: &Bytes) -> MessageForSubscriber {
+    MessageForSubscriber::from_content(&content(payload), Mapping::Plain, |since_ms| {
         NOW_MS.saturating_sub(since_ms)
     })
 }
 
 fn to_091(payload: &Bytes) -> types::Properties {
     assert_eq!(content(payload).body(), "body");
-    types::Properties::decode(&content(payload).properties().to_vec().into()).expect("valid")
+    types::Properties::decode(&content(payload).encoded_properties().to_vec().into())
+        .expect("valid")
 }
 
 fn to_10(payload: &Bytes) -> BytesMut {
     let mut all = BytesMut::new();
-    let rest = content(payload).sections(&mut all);
+    let rest = content(payload).encode_sections(&mut all);
     all.extend_from_slice(&rest);
     all
 }
@@ -162,23 +169,23 @@ fn nothing_is_lost_or_copied_between_mqtt_clients() {
         )[..],
     ];
     let payload = from_mqtt(Qos::AtLeastOnce, None, sent.concat().into());
-    let got = Outgoing::from_content(&content(&payload), Mapping::Plain, |_| {
+    let got = MessageForSubscriber::from_content(&content(&payload), Mapping::Plain, |_| {
         panic!("the message does not expire")
     });
     assert_eq!(
-        (got.qos, got.retain, got.expiry_s),
+        (got.qos, got.retain, got.remaining_expiry_s),
         (Qos::AtLeastOnce, true, None)
     );
     assert_eq!(
-        [&got.client_id[..], &got.forwarded, &got.payload],
+        [&got.client_id[..], &got.forwarded_properties, &got.payload],
         [b"c", &sent.concat()[..], b"body"]
     );
     assert!(
-        [got.client_id, got.forwarded, got.payload]
+        [got.client_id, got.forwarded_properties, got.payload]
             .iter()
             .all(|part| payload.as_ptr_range().contains(&part.as_ptr()))
     );
-    assert!(publisher_of(&Stored::decode(&payload).expect("a message")).retain);
+    assert!(read_publisher_info(&StoredMessage::decode(&payload).expect("a message")).retain);
 }
 
 #[test]
@@ -203,13 +210,13 @@ fn the_expiry_is_reduced_by_the_time_waited() {
             annotations,
         );
         assert_eq!(
-            to_mqtt(&payload).expiry_s,
+            to_mqtt(&payload).remaining_expiry_s,
             left_s,
             "{interval_s} s from {received_ms}"
         );
         let expiration = to_091(&payload).expiration;
         assert_eq!(
-            expiration.map(|text| crate::message::expiration_ms(&text).is_ok()),
+            expiration.map(|text| crate::message::parse_expiration_ms(&text).is_ok()),
             left_s.map(|_| true)
         );
     }
@@ -299,8 +306,14 @@ fn amqp_10_gets_annotations_properties_and_one_data_section() {
             (id, Value::Symbol("a/b"))
         );
         let own = [("x-é".into(), "2".into()), ("b".into(), "3".into())];
-        assert_eq!(got.application_properties.pairs().collect::<Vec<_>>(), own);
-        assert_eq!((got.body.kind(), &*got.body.bytes()), (DATA, &b"body"[..]));
+        assert_eq!(
+            got.application_properties.map_entries().collect::<Vec<_>>(),
+            own
+        );
+        assert_eq!(
+            (got.body.section_descriptor(), &*got.body.to_plain_bytes()),
+            (DATA, &b"body"[..])
+        );
     }
 }
 
@@ -308,11 +321,11 @@ fn amqp_10_gets_annotations_properties_and_one_data_section() {
 fn simple_headers_of_amqp_091_become_user_properties() {
     let got = from_091(&types::Properties::default());
     assert_eq!(
-        (got.qos, got.retain, got.expiry_s),
+        (got.qos, got.retain, got.remaining_expiry_s),
         (Qos::AtMostOnce, false, None)
     );
     assert_eq!(
-        [got.client_id, got.forwarded, got.payload],
+        [got.client_id, got.forwarded_properties, got.payload],
         ["", "", "body"]
     );
     let headers = table([
@@ -358,7 +371,7 @@ fn simple_headers_of_amqp_091_become_user_properties() {
         &user,
     );
     assert_eq!(
-        (got.qos, got.expiry_s, got.forwarded),
+        (got.qos, got.remaining_expiry_s, got.forwarded_properties),
         (Qos::ExactlyOnce, Some(2), expected)
     );
 }
@@ -375,20 +388,20 @@ fn simple_values_of_amqp_10_become_user_properties() {
             id,
             Value::Symbol("a/b"),
         ];
-        out.described(PROPERTIES)
+        out.put_descriptor(PROPERTIES)
             .list(|list| fields.iter().for_each(|field| list.put(*field)));
     };
     let got = from_10(|out| {
-        out.described(HEADER).list(|list| list.put(true));
-        out.described(MESSAGE_ANNOTATIONS)
-            .map(|map| map.symbol_key("x-a").put(u64::MAX));
+        out.put_descriptor(HEADER).list(|list| list.put(true));
+        out.put_descriptor(MESSAGE_ANNOTATIONS)
+            .map(|map| map.put_symbol_key("x-a").put(u64::MAX));
         properties(out, "/exchanges/e/r.s%20t", Value::Uuid([10; 16]));
-        out.described(APPLICATION_PROPERTIES).map(|map| {
-            map.string_key("binary").put(Value::Binary(b"b"));
-            map.string_key("time").put(Value::Timestamp(9_999));
+        out.put_descriptor(APPLICATION_PROPERTIES).map(|map| {
+            map.put_string_key("binary").put(Value::Binary(b"b"));
+            map.put_string_key("time").put(Value::Timestamp(9_999));
         });
-        out.described(DATA).put(Value::Binary(b"bo"));
-        out.described(DATA).put(Value::Binary(b"dy"));
+        out.put_descriptor(DATA).put(Value::Binary(b"bo"));
+        out.put_descriptor(DATA).put(Value::Binary(b"dy"));
     });
     let single: [(u8, &[u8]); 3] = [
         (CONTENT_TYPE, b"a/b"),
@@ -397,15 +410,15 @@ fn simple_values_of_amqp_10_become_user_properties() {
     ];
     let expected = forwarded(&single, &[("x-a", "18446744073709551615"), ("time", "9")]);
     assert_eq!(
-        (got.qos, got.forwarded, got.payload),
+        (got.qos, got.forwarded_properties, got.payload),
         (Qos::ExactlyOnce, expected, "body".into())
     );
     let got = from_10(|out| {
         properties(out, "/queues/q", Value::Null);
-        out.described(VALUE).put("ab");
+        out.put_descriptor(VALUE).put("ab");
     });
     assert_eq!(
-        got.forwarded,
+        got.forwarded_properties,
         forwarded(&[(CONTENT_TYPE, b"message/vnd.rabbitmq.amqp")], &[])
     );
     assert_eq!(got.payload, b"\0\x53\x77\xa1\x02ab"[..]);
@@ -423,7 +436,10 @@ fn very_many_user_properties_stay_within_the_limits_of_amqp() {
         ),
     );
     assert!(Sections::read(&to_10(&payload)).is_ok());
-    assert!(content(&payload).properties().len() <= crate::message::CONVERTED_LEN_MAX);
+    assert!(
+        content(&payload).encoded_properties().len()
+            <= crate::message::CONVERTED_PROPERTIES_LEN_MAX
+    );
 }
 
 #[test]
@@ -449,17 +465,17 @@ fn topics_become_routing_keys_and_come_back() {
         (Mapping::Exact, "a.b/*/%2E", "a%2Eb.%2A.%252E", "a.b/*/%2E"),
     ] {
         let mut got = "old".to_owned();
-        mapping.topic(key, &mut got);
+        mapping.write_topic(key, &mut got);
         assert_eq!(
-            (mapping.routing_key(topic).as_deref(), &*got),
+            (mapping.to_routing_key(topic).as_deref(), &*got),
             (Some(key), back)
         );
     }
-    assert!(Mapping::Plain.routing_key(&"a".repeat(255)).is_some());
+    assert!(Mapping::Plain.to_routing_key(&"a".repeat(255)).is_some());
     assert_eq!(
         [
-            Mapping::Plain.routing_key(&"a".repeat(256)),
-            Mapping::Exact.routing_key(&".".repeat(86))
+            Mapping::Plain.to_routing_key(&"a".repeat(256)),
+            Mapping::Exact.to_routing_key(&".".repeat(86))
         ],
         [None, None]
     );
@@ -469,7 +485,7 @@ proptest! {
     #[test]
     fn an_exact_topic_comes_back_as_it_was(topic in "[/.*%2AE5é]{1,20}") {
         let mut back = String::new();
-        Mapping::Exact.topic(&Mapping::Exact.routing_key(&topic).expect("it is short"), &mut back);
+        Mapping::Exact.write_topic(&Mapping::Exact.to_routing_key(&topic).expect("it is short"), &mut back);
         prop_assert_eq!(back, topic);
     }
 
@@ -477,8 +493,8 @@ proptest! {
     fn any_routing_key_becomes_a_valid_topic(key in "(spBv1___0)?[.+#%2E\\x00\\n\\u{ffff}é]{1,9}") {
         for mapping in [Mapping::Plain, Mapping::Sparkplug, Mapping::Exact] {
             let mut topic = String::new();
-            mapping.topic(&key, &mut topic);
-            prop_assert!(as_text(topic.as_bytes()).is_some_and(|topic| !topic.is_empty() && !topic.contains(['+', '#'])));
+            mapping.write_topic(&key, &mut topic);
+            prop_assert!(as_mqtt_string(topic.as_bytes()).is_some_and(|topic| !topic.is_empty() && !topic.contains(['+', '#'])));
         }
     }
 

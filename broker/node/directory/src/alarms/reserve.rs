@@ -11,33 +11,33 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use warren_host::data_dir::RESERVE;
+use warren_host::data_dir::DISK_RESERVE_FILE;
 use warren_host::resources;
-use warren_host::resources::free_bytes;
+use warren_host::resources::free_disk_bytes;
 
 /// The reserve's maximum size: about the most data that the store holds in memory, which it must
 /// write out during recovery.
-const BYTES_MAX: u64 = 128 << 20;
+const RESERVE_BYTES_MAX: u64 = 128 << 20;
 /// On small disks, the reserve is 1/16 of the file system.
-const DISK_DIVISOR: u64 = 16;
+const RESERVE_DISK_DIVISOR: u64 = 16;
 /// The least free space with which a node starts: twice the size of the store's journal file, to
 /// hold that file and the small files of a start. The limit is low because only a running node can
 /// free the log entries that it has kept for other replicas.
-const START_BYTES_MIN: u64 = 2 << 20;
+const FREE_BYTES_TO_START_MIN: u64 = 2 << 20;
 /// The least disk space that must stay free for the store when a Raft snapshot is received: enough
 /// for a blob file and a memtable's flush.
-const WORKING_BYTES_MIN: u64 = 16 << 20;
+const STORE_HEADROOM_BYTES_MIN: u64 = 16 << 20;
 /// After the node has failed on a full disk, its next start waits until the free space has grown by
-/// this many bytes, or has reached [`ENOUGH_BYTES`].
-const RETRY_BYTES: u64 = 16 << 20;
+/// this many bytes, or has reached [`RESTART_FREE_BYTES_MAX`].
+const RESTART_EXTRA_FREE_BYTES: u64 = 16 << 20;
 /// The free space that is always enough to start again after a failure on a full disk.
-const ENOUGH_BYTES: u64 = 256 << 20;
+const RESTART_FREE_BYTES_MAX: u64 = 256 << 20;
 /// The interval for polling the free space.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file that reserves disk space and is deleted when the disk is almost full.
 #[derive(Debug)]
-pub struct Reserve {
+pub struct DiskReserve {
     data_dir: PathBuf,
     file: PathBuf,
     /// The file's size when it exists; 0 if the file system cannot hold a reserve.
@@ -46,33 +46,33 @@ pub struct Reserve {
 
 /// What has to be done with the file that reserves disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum ReserveAction {
     Delete,
-    Make,
+    Create,
 }
 
 /// Whether to create or delete a reserve of size `bytes` when the disk has `free` bytes left.
-fn next_step(exists: bool, bytes: u64, free: u64) -> Option<Step> {
+fn next_reserve_action(exists: bool, bytes: u64, free: u64) -> Option<ReserveAction> {
     if exists {
-        (free < bytes / 2).then_some(Step::Delete)
+        (free < bytes / 2).then_some(ReserveAction::Delete)
     } else {
-        (bytes > 0 && free >= 2 * bytes).then_some(Step::Make)
+        (bytes > 0 && free >= 2 * bytes).then_some(ReserveAction::Create)
     }
 }
 
-impl Reserve {
+impl DiskReserve {
     /// Describes the reserve file of `data_dir`. The directory must exist.
-    pub fn of(data_dir: &Path) -> Self {
+    pub fn for_data_dir(data_dir: &Path) -> Self {
         // An in-memory file system gets no reserve, because the file would use up memory.
-        let bytes = match resources::disk_bytes(data_dir) {
-            Some(bytes) if !resources::is_in_memory(data_dir) => {
-                (bytes / DISK_DIVISOR).min(BYTES_MAX)
+        let bytes = match resources::total_disk_bytes(data_dir) {
+            Some(bytes) if !resources::is_on_tmpfs(data_dir) => {
+                (bytes / RESERVE_DISK_DIVISOR).min(RESERVE_BYTES_MAX)
             }
             _ => 0,
         };
         Self {
             data_dir: data_dir.to_path_buf(),
-            file: data_dir.join(RESERVE),
+            file: data_dir.join(DISK_RESERVE_FILE),
             bytes,
         }
     }
@@ -80,23 +80,23 @@ impl Reserve {
     /// The free bytes of the file system. If the reserve file is missing, its size is subtracted.
     pub(super) fn free_bytes(&self) -> Option<u64> {
         let missing = if self.file.exists() { 0 } else { self.bytes };
-        Some(free_bytes(&self.data_dir)?.saturating_sub(missing))
+        Some(free_disk_bytes(&self.data_dir)?.saturating_sub(missing))
     }
 
     /// The free bytes that a Raft snapshot from another node may take. Enough is left for the store
     /// to go on working, and for an existing reserve file to stay.
-    pub(super) fn usable_bytes(&self) -> Option<u64> {
-        let working_bytes = (self.bytes / 2).max(WORKING_BYTES_MIN);
-        Some(free_bytes(&self.data_dir)?.saturating_sub(working_bytes))
+    pub(super) fn bytes_usable_for_snapshot(&self) -> Option<u64> {
+        let working_bytes = (self.bytes / 2).max(STORE_HEADROOM_BYTES_MIN);
+        Some(free_disk_bytes(&self.data_dir)?.saturating_sub(working_bytes))
     }
 
     /// Deletes the reserve file if almost no space is left, or creates it again once there is
     /// enough.
-    pub(super) async fn adjust(&mut self) {
-        let Some(free) = free_bytes(&self.data_dir) else {
+    pub(super) async fn create_or_delete_file(&mut self) {
+        let Some(free) = free_disk_bytes(&self.data_dir) else {
             return;
         };
-        let Some(step) = next_step(self.file.exists(), self.bytes, free) else {
+        let Some(step) = next_reserve_action(self.file.exists(), self.bytes, free) else {
             return;
         };
 
@@ -104,22 +104,22 @@ impl Reserve {
         let bytes = self.bytes;
         // On a busy disk, creating or deleting the file can block for a while.
         let task = tokio::task::spawn_blocking(move || match step {
-            Step::Delete => fs::remove_file(&file),
-            Step::Make => create_reserve_file(&file, bytes),
+            ReserveAction::Delete => fs::remove_file(&file),
+            ReserveAction::Create => create_reserve_file(&file, bytes),
         });
         let Ok(result) = task.await else {
             return;
         };
 
         match (step, result) {
-            (Step::Delete, Ok(())) => {
+            (ReserveAction::Delete, Ok(())) => {
                 tracing::warn!(free, "the disk is almost full: its reserve is used now");
             }
-            (Step::Delete, Err(error)) => {
+            (ReserveAction::Delete, Err(error)) => {
                 tracing::warn!(%error, "the reserve of a full disk cannot be deleted");
             }
-            (Step::Make, Ok(())) => {}
-            (Step::Make, Err(error)) => {
+            (ReserveAction::Create, Ok(())) => {}
+            (ReserveAction::Create, Err(error)) => {
                 tracing::info!(
                     %error,
                     "the data directory cannot hold a reserve for the time when its disk is full"
@@ -132,14 +132,14 @@ impl Reserve {
     /// Waits until there is enough disk space for the node to start, and deletes the reserve if
     /// space is short. `free_at_failure` is the free space, in bytes, at which the node last failed
     /// for lack of it.
-    pub async fn await_space(&self, free_at_failure: Option<u64>) {
+    pub async fn wait_for_space_to_start(&self, free_at_failure: Option<u64>) {
         let needed = match free_at_failure {
-            Some(free) => (free + RETRY_BYTES).min(ENOUGH_BYTES),
-            None => START_BYTES_MIN,
+            Some(free) => (free + RESTART_EXTRA_FREE_BYTES).min(RESTART_FREE_BYTES_MAX),
+            None => FREE_BYTES_TO_START_MIN,
         };
         let mut has_logged = false;
         loop {
-            let Some(free) = free_bytes(&self.data_dir) else {
+            let Some(free) = free_disk_bytes(&self.data_dir) else {
                 return;
             };
             let is_short = free < needed.max(self.bytes / 2);
@@ -179,7 +179,7 @@ fn create_reserve_file(path: &Path, bytes: u64) -> io::Result<()> {
         .create(true)
         .truncate(true)
         .open(path)?;
-    let Err(error) = warren_host::files::allocate(&file, bytes) else {
+    let Err(error) = warren_host::files::preallocate(&file, bytes) else {
         return Ok(());
     };
 
@@ -202,33 +202,33 @@ mod tests {
         for (exists, free, expected) in [
             (true, 1_000 * MIB, None),
             (true, 64 * MIB, None),
-            (true, 63 * MIB, Some(Step::Delete)),
+            (true, 63 * MIB, Some(ReserveAction::Delete)),
             // Deleting the reserve does not free enough space to trigger its re-creation.
             (false, 191 * MIB, None),
             (false, 255 * MIB, None),
-            (false, 256 * MIB, Some(Step::Make)),
+            (false, 256 * MIB, Some(ReserveAction::Create)),
             // Creating the reserve leaves enough free space not to trigger its deletion.
             (true, 128 * MIB, None),
         ] {
             assert_eq!(
-                next_step(exists, 128 * MIB, free),
+                next_reserve_action(exists, 128 * MIB, free),
                 expected,
                 "{exists} {free}"
             );
         }
-        assert_eq!(next_step(false, 0, u64::MAX), None);
+        assert_eq!(next_reserve_action(false, 0, u64::MAX), None);
     }
 
     #[tokio::test]
     async fn a_missing_reserve_does_not_count_as_free_space() {
         let data_dir = std::env::temp_dir().join(format!("warren-reserve-{}", std::process::id()));
         fs::create_dir_all(&data_dir).expect("the directory can be made");
-        let mut reserve = Reserve {
+        let mut reserve = DiskReserve {
             data_dir: data_dir.clone(),
-            file: data_dir.join(RESERVE),
+            file: data_dir.join(DISK_RESERVE_FILE),
             bytes: 1 << 20,
         };
-        reserve.adjust().await;
+        reserve.create_or_delete_file().await;
         // File systems that cannot set space aside have no reserve.
         assert!(reserve.file.exists() || reserve.bytes == 0);
         if reserve.bytes > 0 {
@@ -238,12 +238,12 @@ mod tests {
             );
             reserve.bytes = u64::MAX / 4;
             assert!(reserve.free_bytes() > Some(0));
-            reserve.adjust().await;
+            reserve.create_or_delete_file().await;
             assert!(!reserve.file.exists());
             assert_eq!(reserve.free_bytes(), Some(0));
         }
         // The disk has free space, so this call does not wait.
-        reserve.await_space(None).await;
+        reserve.wait_for_space_to_start(None).await;
         fs::remove_dir_all(data_dir).expect("it exists");
     }
 }

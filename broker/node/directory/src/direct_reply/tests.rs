@@ -3,13 +3,17 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use warren_machines::client::ChannelId;
+use warren_proto::NodeId;
 use warren_proto::record::SessionId;
 
-use super::{OVERHEAD, QUEUE, Registry, RegistryHandle, Reply, Token, UNREAD_MAX, is_reply_name};
+use super::{
+    REPLY_OVERHEAD_BYTES, REPLY_TO_QUEUE, Registry, RegistryHandle, Reply, Token, UNREAD_BYTES_MAX,
+    is_reply_name,
+};
 
 const TOKEN: Token = Token {
     session: SessionId {
-        node: 3,
+        node: NodeId(3),
         incarnation: u64::MAX,
         id: 77,
     },
@@ -19,7 +23,7 @@ const TOKEN: Token = Token {
 
 const CHANNEL: ChannelId = ChannelId {
     number: 2_047,
-    opening: 5,
+    open_serial: 5,
 };
 
 fn reply(len: usize) -> Reply {
@@ -33,21 +37,21 @@ fn reply(len: usize) -> Reply {
 
 #[test]
 fn a_token_survives_encoding_as_a_name() {
-    let name = TOKEN.name();
+    let name = TOKEN.to_reply_name();
     assert!(name.len() <= 255 && is_reply_name(&name), "{name}");
     assert_eq!(Token::parse(&name), Some(TOKEN));
 }
 
 #[test]
 fn other_names_are_not_decoded() {
-    let name = TOKEN.name();
+    let name = TOKEN.to_reply_name();
     let cut = &name[..name.len() - 1];
     let longer = format!("{name}A");
     let padded = format!("{name}=");
     for other in [
         "",
         "q",
-        QUEUE,
+        REPLY_TO_QUEUE,
         "amq.rabbitmq.reply-to.",
         "amq.rabbitmq.reply-to.x",
         cut,
@@ -63,28 +67,30 @@ fn dropping_a_registration_removes_it() {
     let registry = Arc::new(Registry::default());
     let handle = RegistryHandle::new(Arc::clone(&registry));
     let registration = handle.register(TOKEN, "/".into(), CHANNEL);
-    assert!(registry.contains(&TOKEN, "/"));
+    assert!(registry.has_consumer(&TOKEN, "/"));
     assert!(
-        !registry.contains(&TOKEN, "other"),
+        !registry.has_consumer(&TOKEN, "other"),
         "a name is valid in its vhost only"
     );
     let guessed = Token {
         secret: [8; 16],
         ..TOKEN
     };
-    assert!(!registry.contains(&guessed, "/"));
+    assert!(!registry.has_consumer(&guessed, "/"));
     assert_eq!(
-        registry.accept(reply(1)).map(|accepted| accepted.channel),
+        registry
+            .accept_reply(reply(1))
+            .map(|accepted| accepted.channel),
         Some(CHANNEL)
     );
     let elsewhere = Reply {
         vhost: "other".into(),
         ..reply(1)
     };
-    assert!(registry.accept(elsewhere).is_none());
+    assert!(registry.accept_reply(elsewhere).is_none());
     drop(registration);
-    assert!(!registry.contains(&TOKEN, "/"));
-    assert!(registry.accept(reply(1)).is_none());
+    assert!(!registry.has_consumer(&TOKEN, "/"));
+    assert!(registry.accept_reply(reply(1)).is_none());
 }
 
 #[test]
@@ -92,22 +98,27 @@ fn unread_replies_are_bounded() {
     let registry = Arc::new(Registry::default());
     let handle = RegistryHandle::new(Arc::clone(&registry));
     let _registration = handle.register(TOKEN, "/".into(), CHANNEL);
-    let len = UNREAD_MAX / 4 - OVERHEAD;
+    let len = UNREAD_BYTES_MAX / 4 - REPLY_OVERHEAD_BYTES;
     let mut guards: Vec<_> = (0..4)
-        .map(|_| registry.accept(reply(len)).expect("it fits").guard)
+        .map(|_| {
+            registry
+                .accept_reply(reply(len))
+                .expect("it fits")
+                .unread_guard
+        })
         .collect();
-    assert!(registry.accept(reply(0)).is_none());
+    assert!(registry.accept_reply(reply(0)).is_none());
     assert_eq!(
-        handle.unread.load(Ordering::Relaxed),
-        UNREAD_MAX,
+        handle.unread_bytes.load(Ordering::Relaxed),
+        UNREAD_BYTES_MAX,
         "a dropped reply does not count"
     );
     guards.truncate(2);
-    assert!(registry.accept(reply(2 * len)).is_some());
+    assert!(registry.accept_reply(reply(2 * len)).is_some());
     guards.clear();
-    assert_eq!(handle.unread.load(Ordering::Relaxed), 0);
+    assert_eq!(handle.unread_bytes.load(Ordering::Relaxed), 0);
     assert!(
-        registry.accept(reply(2 * UNREAD_MAX)).is_some(),
+        registry.accept_reply(reply(2 * UNREAD_BYTES_MAX)).is_some(),
         "a single reply is always accepted"
     );
 }

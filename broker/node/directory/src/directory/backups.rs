@@ -7,32 +7,33 @@
 use std::collections::BTreeMap;
 
 use parking_lot::{Mutex, MutexGuard};
-use warren_machines::backup::{IDLE_TIMEOUT_MS, RENEW_MS};
+use warren_machines::backup::{RENEW_INTERVAL_MS, SNAPSHOT_IDLE_TIMEOUT_MS};
 
 use super::Directory;
 
-/// The grace period at the end of a backup's lease. It begins only when the node notices that a
-/// renewal is overdue, and begins again when another node goes up or down or reconnects. That is
-/// because this node may have been frozen or cut off, or its clock may have jumped.
-const GRACE_MS: u64 = 2 * RENEW_MS;
-/// Maximum number of backup leases that a node remembers. A backup whose lease is forgotten gets a
-/// new one, if a queue still has its snapshot.
+/// The grace period at the end of a backup's lease. It begins only when this node notices that a
+/// renewal is overdue, and restarts whenever another node goes up or down or reconnects. The reason
+/// is that this node may have missed renewals: it may have been frozen or cut off, or its clock may
+/// have jumped.
+const GRACE_PERIOD_MS: u64 = 2 * RENEW_INTERVAL_MS;
+/// Maximum number of backup leases that a node keeps. A backup whose lease was evicted gets a new
+/// one, if a queue still has its snapshot.
 const LEASES_MAX: usize = 256;
 
 /// The time for which this node's queues keep the snapshots of one backup.
 #[derive(Clone, Copy)]
 struct BackupLease {
-    until_ms: u64,
-    /// The number of changes of other nodes' states that were counted when the grace period began;
-    /// `None` before it has begun.
-    grace_began_at_change: Option<u64>,
+    expires_at_ms: u64,
+    /// How many times other nodes had gone up or down, or had reconnected, when the grace period
+    /// began; `None` before it has begun.
+    peer_changes_at_grace_start: Option<u64>,
 }
 
 impl BackupLease {
     fn new(now_ms: u64) -> Self {
         Self {
-            until_ms: now_ms + IDLE_TIMEOUT_MS - GRACE_MS,
-            grace_began_at_change: None,
+            expires_at_ms: now_ms + SNAPSHOT_IDLE_TIMEOUT_MS - GRACE_PERIOD_MS,
+            peer_changes_at_grace_start: None,
         }
     }
 }
@@ -42,11 +43,12 @@ impl BackupLease {
 pub(super) struct BackupLeases(Mutex<BTreeMap<u64, BackupLease>>);
 
 impl BackupLeases {
-    /// Locks the leases. If there is no room for one more, forgets the one that ends first.
-    fn lock_with_room(&self) -> MutexGuard<'_, BTreeMap<u64, BackupLease>> {
+    /// Locks the leases. If there is no room for one more, evicts the one that expires first.
+    fn lock_and_make_room(&self) -> MutexGuard<'_, BTreeMap<u64, BackupLease>> {
         let mut leases = self.0.lock();
         if leases.len() >= LEASES_MAX
-            && let Some((&oldest_id, _)) = leases.iter().min_by_key(|(_, lease)| lease.until_ms)
+            && let Some((&oldest_id, _)) =
+                leases.iter().min_by_key(|(_, lease)| lease.expires_at_ms)
         {
             leases.remove(&oldest_id);
         }
@@ -55,37 +57,38 @@ impl BackupLeases {
 
     /// Returns when the lease of the backup `id` ends, or `None` if it has ended. An overdue lease
     /// gets a grace period, and another one whenever the count of `peer_changes` has changed.
-    fn check(&self, id: u64, peer_changes: u64, now_ms: u64) -> Option<u64> {
-        let mut leases = self.lock_with_room();
+    fn expiry_with_grace(&self, id: u64, peer_changes: u64, now_ms: u64) -> Option<u64> {
+        let mut leases = self.lock_and_make_room();
         let lease = leases.entry(id).or_insert_with(|| BackupLease::new(now_ms));
         // The clock may have been set back.
-        lease.until_ms = lease.until_ms.min(now_ms + IDLE_TIMEOUT_MS);
+        lease.expires_at_ms = lease.expires_at_ms.min(now_ms + SNAPSHOT_IDLE_TIMEOUT_MS);
 
-        let is_overdue = now_ms >= lease.until_ms;
-        if is_overdue && lease.grace_began_at_change != Some(peer_changes) {
+        let is_overdue = now_ms >= lease.expires_at_ms;
+        if is_overdue && lease.peer_changes_at_grace_start != Some(peer_changes) {
             *lease = BackupLease {
-                until_ms: now_ms + GRACE_MS,
-                grace_began_at_change: Some(peer_changes),
+                expires_at_ms: now_ms + GRACE_PERIOD_MS,
+                peer_changes_at_grace_start: Some(peer_changes),
             };
         }
-        (now_ms < lease.until_ms).then_some(lease.until_ms)
+        (now_ms < lease.expires_at_ms).then_some(lease.expires_at_ms)
     }
 }
 
 impl Directory {
     /// Extends the time for which this node's queues keep their snapshots for the backup `id`. Must
     /// be called for each step of a backup that reaches this node.
-    pub fn renew_backup(&self, id: u64, now_ms: u64) {
-        self.backups
-            .lock_with_room()
+    pub fn renew_backup_lease(&self, id: u64, now_ms: u64) {
+        self.backup_leases
+            .lock_and_make_room()
             .insert(id, BackupLease::new(now_ms));
     }
 
     /// Checks whether the backup `id` is still running, so that queues must keep their snapshots
     /// for it. Returns the time at which to check again, or `None` if the backup is abandoned. A
     /// backup that this node does not know gets a new lease.
-    pub fn check_backup(&self, id: u64, now_ms: u64) -> Option<u64> {
-        self.backups.check(id, self.running.changes().count, now_ms)
+    pub fn check_backup_lease(&self, id: u64, now_ms: u64) -> Option<u64> {
+        self.backup_leases
+            .expiry_with_grace(id, self.running_actors.peer_changes().count, now_ms)
     }
 }
 
@@ -96,13 +99,22 @@ mod tests {
     #[test]
     fn a_lease_ends_only_after_a_grace_without_changes() {
         let leases = BackupLeases::default();
-        let thawed_ms = 10 * IDLE_TIMEOUT_MS;
-        assert_eq!(leases.check(1, 0, 0), Some(IDLE_TIMEOUT_MS - GRACE_MS));
-        assert_eq!(leases.check(1, 0, thawed_ms), Some(thawed_ms + GRACE_MS));
-        assert_eq!(leases.check(1, 0, thawed_ms + GRACE_MS), None);
+        let thawed_ms = 10 * SNAPSHOT_IDLE_TIMEOUT_MS;
         assert_eq!(
-            leases.check(1, 1, thawed_ms + GRACE_MS),
-            Some(thawed_ms + 2 * GRACE_MS)
+            leases.expiry_with_grace(1, 0, 0),
+            Some(SNAPSHOT_IDLE_TIMEOUT_MS - GRACE_PERIOD_MS)
+        );
+        assert_eq!(
+            leases.expiry_with_grace(1, 0, thawed_ms),
+            Some(thawed_ms + GRACE_PERIOD_MS)
+        );
+        assert_eq!(
+            leases.expiry_with_grace(1, 0, thawed_ms + GRACE_PERIOD_MS),
+            None
+        );
+        assert_eq!(
+            leases.expiry_with_grace(1, 1, thawed_ms + GRACE_PERIOD_MS),
+            Some(thawed_ms + 2 * GRACE_PERIOD_MS)
         );
     }
 
@@ -111,11 +123,11 @@ mod tests {
         let leases = BackupLeases::default();
         let count = 2 * LEASES_MAX as u64;
         for id in 0..count {
-            leases.check(id, 0, id);
+            leases.expiry_with_grace(id, 0, id);
         }
         assert!(
             leases
-                .lock_with_room()
+                .lock_and_make_room()
                 .keys()
                 .copied()
                 .eq(count + 1 - LEASES_MAX as u64..count)

@@ -1,9 +1,9 @@
-//! Keeps this node's [`Agreement`] about the time, and tells the queues and the operator what it
-//! decides.
+//! Keeps this node's [`ClockAgreement`] about the time, and tells the queues and the operator what
+//! it decides.
 //!
-//! The *agreed time* is the one on which most nodes' clocks agree. A node is *skewed* if its clock
-//! is far from that. A *correction* is a forward jump of the agreed time, which deadlines do not
-//! count as time that has passed.
+//! The *cluster time* is the time on which most nodes' clocks agree. A node is *skewed* if its
+//! clock is far from that. A *correction* is a forward jump of the cluster time, which deadlines do
+//! not count as time that has passed.
 
 use parking_lot::RwLock;
 use warren_cluster::NodeId;
@@ -11,70 +11,83 @@ use warren_cluster::group::{ClockOffset, SharedClockOffset};
 use warren_proto::group::ClockOpinion;
 
 use super::{Directory, Inbound};
-use crate::clock::{Agreement, Memory};
+use crate::clock::{ClockAgreement, SavedClockState};
 
 /// What this node has concluded about the clocks of its cluster.
-pub(super) struct Clocks {
-    agreement: RwLock<Agreement>,
-    /// Where the node's Raft groups read how far the agreed time is ahead of this node's clock.
-    offset: SharedClockOffset,
+pub(super) struct ClusterClocks {
+    agreement: RwLock<ClockAgreement>,
+    /// Where the node's Raft groups read how far the cluster time is ahead of this node's clock.
+    cluster_offset: SharedClockOffset,
 }
 
-impl Clocks {
+impl ClusterClocks {
     pub(super) fn new(this_node: NodeId) -> Self {
         Self {
-            agreement: RwLock::new(Agreement::new(this_node, Memory::default())),
-            offset: SharedClockOffset::default(),
+            agreement: RwLock::new(ClockAgreement::new(this_node, SavedClockState::default())),
+            cluster_offset: SharedClockOffset::default(),
         }
     }
 }
 
 impl Directory {
-    /// Sets where the offset of this node's clock from the cluster's agreed time is published.
-    /// `memory` is what the node knew about the time before its restart.
-    pub fn with_clock(mut self, offset: SharedClockOffset, memory: Memory) -> Self {
-        offset.set_correction(memory.correction);
-        self.clocks = Clocks {
-            agreement: RwLock::new(Agreement::new(self.node, memory)),
-            offset,
+    /// Sets where the offset between this node's clock and the cluster time is published. `memory`
+    /// is what the node knew about the time before its restart.
+    pub fn with_clock(
+        mut self,
+        cluster_offset: SharedClockOffset,
+        memory: SavedClockState,
+    ) -> Self {
+        cluster_offset.set_correction(memory.correction);
+        self.clocks = ClusterClocks {
+            agreement: RwLock::new(ClockAgreement::new(self.node, memory)),
+            cluster_offset,
         };
         self
     }
 
     /// Whether the node's clock is far from the majority's, so that it should lead no queue.
-    pub fn is_skewed(&self, node: NodeId) -> bool {
-        self.clocks.agreement.read().skewed().contains(&node)
+    pub fn is_clock_skewed(&self, node: NodeId) -> bool {
+        self.clocks.agreement.read().skewed_nodes().contains(&node)
     }
 
     /// Sets the voters of the metadata's group, a majority of which has to agree on the time. There
     /// must be at least one. `now_ms` is this node's clock.
     pub fn set_clock_voters(&self, voters: &[NodeId], now_ms: u64) {
-        self.change_agreement(|agreement| agreement.set_voters(voters, now_ms));
+        self.update_clock_agreement(|agreement| agreement.set_voters(voters, now_ms));
     }
 
     /// Records that the clock of `node` is `offset_ms` ahead of this node's, which shows `now_ms`.
-    pub fn compare_clock(&self, node: NodeId, offset_ms: i64, opinion: ClockOpinion, now_ms: u64) {
-        self.change_agreement(|agreement| agreement.compare(node, offset_ms, opinion, now_ms));
+    pub fn record_peer_clock(
+        &self,
+        node: NodeId,
+        offset_ms: i64,
+        opinion: ClockOpinion,
+        now_ms: u64,
+    ) {
+        self.update_clock_agreement(|agreement| {
+            agreement.record_peer_clock(node, offset_ms, opinion, now_ms)
+        });
     }
 
-    /// Applies `change` to the nodes' agreement about the time, and publishes the resulting offset.
-    /// Logs if the agreed time has jumped forward, or this node's clock has become skewed. Tells
-    /// the running replicas of each node whose clock has become skewed or is no longer so.
-    fn change_agreement(&self, change: impl FnOnce(&mut Agreement)) {
+    /// Applies `change` to this node's view of the cluster's clocks, and publishes the resulting
+    /// offset. Logs if the cluster time has jumped forward, or if this node's clock has become
+    /// skewed. Notifies the running replicas about each node whose clock has become skewed or is no
+    /// longer skewed.
+    fn update_clock_agreement(&self, change: impl FnOnce(&mut ClockAgreement)) {
         let mut agreement = self.clocks.agreement.write();
-        let skewed_before = agreement.skewed().clone();
+        let skewed_before = agreement.skewed_nodes().clone();
         let corrected_before_ms = agreement.correction().by_ms;
         change(&mut agreement);
 
-        let offset = agreement.offset();
+        let offset = agreement.cluster_offset();
         let correction = agreement.correction();
-        self.clocks.offset.set_correction(correction);
-        self.clocks.offset.set(offset);
-        let skewed = agreement.skewed().clone();
+        self.clocks.cluster_offset.set_correction(correction);
+        self.clocks.cluster_offset.set(offset);
+        let skewed = agreement.skewed_nodes().clone();
         // Released before the queues are told, because they may ask at once which nodes are skewed.
         drop(agreement);
 
-        if correction.by_ms >= corrected_before_ms.saturating_add(crate::clock::SKEW_MIN_MS) {
+        if correction.by_ms >= corrected_before_ms.saturating_add(crate::clock::SKEW_THRESHOLD_MS) {
             let by_s = (correction.by_ms - corrected_before_ms) / 1_000;
             tracing::info!(
                 by_s,
@@ -95,7 +108,8 @@ impl Directory {
             );
         }
         for node in skewed_before.symmetric_difference(&skewed) {
-            self.running.tell(|| Inbound::DrainChanged(*node));
+            self.running_actors
+                .broadcast(|| Inbound::DrainChanged(*node));
         }
     }
 }

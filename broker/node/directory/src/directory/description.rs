@@ -10,13 +10,13 @@ use warren_cluster::group::shell::GroupShell;
 use warren_cluster::group::{Role, Status};
 use warren_cluster::machine::Machine;
 use warren_cluster::{GroupId, NodeId};
-use warren_machines::base::{Balance, Cached, Losses};
+use warren_machines::base::{CachedMessageCounts, Losses, MessageBalance};
 use warren_proto::record::SessionId;
 
 use crate::statistics::{Lengths, QueueGauges};
 
 /// The role of a replica that has not been read from the store yet.
-const OPENING: &str = "opening";
+const OPENING_ROLE: &str = "opening";
 
 /// One replica as its node sees it. Nodes of different builds exchange this, so the field names
 /// must not change.
@@ -45,7 +45,8 @@ pub struct Replica {
     pub is_repairing: bool,
     /// What the queue has lost because its stored data were damaged.
     pub losses: Losses,
-    /// Whether this replica is intact, and certain that the group has two voters.
+    /// Whether this replica is intact, and knows for certain that its Raft group has exactly two
+    /// voters.
     pub is_pair: bool,
     /// Only for the metadata's group: the member nodes that had the data of another cluster when
     /// they last connected.
@@ -69,9 +70,9 @@ pub struct Replica {
     pub lengths: Lengths,
     /// The queue's gauges that its state machine knows: all except those of memory.
     pub gauges: QueueGauges,
-    /// Accounts for every message that the queue has accepted: it is still there, or has left for
-    /// some reason.
-    pub balance: Balance,
+    /// How many messages the queue has accepted, and how many of them were removed for each reason.
+    /// The rest are still in the queue.
+    pub balance: MessageBalance,
     /// For a stream: the offsets of its oldest message and of its next one.
     pub offsets: Option<(u64, u64)>,
     /// Messages enqueued since the queue was created.
@@ -84,7 +85,7 @@ pub struct Replica {
     pub utilisation: f64,
     pub consumers: Vec<Consumer>,
     /// The statistics that are expensive to compute; `None` unless they were requested.
-    pub details: Option<Details>,
+    pub details: Option<ReplicaDetails>,
     /// Why the replica is down, if `role` is `crashed`.
     pub crash: Option<Crash>,
 }
@@ -92,15 +93,15 @@ pub struct Replica {
 impl Replica {
     /// Completes this description with what the running replica `shell` knows of its Raft group:
     /// members, term and log positions.
-    pub fn in_group<M: Machine>(self, shell: &GroupShell<M>) -> Self {
+    pub fn with_group_state<M: Machine>(self, shell: &GroupShell<M>) -> Self {
         let core = shell.core();
         let status = shell.status();
         let may_take_over =
             |voter: &NodeId| status.role == Role::Leader && core.has_caught_up(*voter);
         Self {
-            voters: core.members().to_vec(),
+            voters: core.voters().to_vec(),
             caught_up_voters: core
-                .members()
+                .voters()
                 .iter()
                 .copied()
                 .filter(may_take_over)
@@ -109,19 +110,19 @@ impl Replica {
             may_have_lost_log: core.may_have_lost_log(),
             is_salvaged: status.is_salvaged,
             is_repairing: status.is_repairing,
-            is_pair: core.is_pair(),
+            is_pair: core.is_intact_in_two_voter_group(),
             recovery_epoch: core.recovery_epoch(),
-            ..self.with_status(status)
+            ..self.with_raft_status(status)
         }
     }
 
     /// Adds the term and the log positions.
-    pub fn with_status(self, status: Status) -> Self {
+    pub fn with_raft_status(self, status: Status) -> Self {
         Self {
             term: Some(status.term),
             last_index: Some(status.last_index),
-            commit: Some(status.commit),
-            applied: Some(status.applied),
+            commit: Some(status.commit_index),
+            applied: Some(status.applied_index),
             snapshot_index: Some(status.snapshot_index),
             raft: Some(status),
             ..self
@@ -130,7 +131,7 @@ impl Replica {
 
     /// The replica whose message counts are shown while a queue has no leader: the one whose counts
     /// include the latest log entry. `None` if no replica knows the queue's contents.
-    pub fn stand_in(replicas: &[Self]) -> Option<&Self> {
+    pub fn with_latest_counts(replicas: &[Self]) -> Option<&Self> {
         replicas
             .iter()
             .filter(|replica| replica.counted_at.is_some())
@@ -139,7 +140,7 @@ impl Replica {
 
     /// The replica that has applied most entries, among those that have neither crashed nor may
     /// have lost their log.
-    pub fn best_informed(replicas: &[Self]) -> Option<&Self> {
+    pub fn most_up_to_date(replicas: &[Self]) -> Option<&Self> {
         replicas
             .iter()
             .filter(|replica| !replica.may_have_lost_log && replica.crash.is_none())
@@ -148,7 +149,7 @@ impl Replica {
 
     /// Whether a forced recovery, after the loss of the majority, could continue the group from
     /// this replica.
-    pub fn may_survive(&self) -> bool {
+    pub fn can_be_recovery_survivor(&self) -> bool {
         (!self.may_have_lost_log || self.is_salvaged) && self.last_index.is_some()
     }
 
@@ -157,7 +158,7 @@ impl Replica {
         Self {
             group,
             node,
-            role: OPENING.to_owned(),
+            role: OPENING_ROLE.to_owned(),
             may_have_lost_log: true,
             ..Self::default()
         }
@@ -166,7 +167,7 @@ impl Replica {
     /// Whether the replica has not been read from the store yet, so that its log may be intact or
     /// lost.
     pub fn is_opening(&self) -> bool {
-        self.role == OPENING
+        self.role == OPENING_ROLE
     }
 }
 
@@ -190,13 +191,13 @@ impl fmt::Display for Crash {
 
 /// Statistics that require a scan of the queue's messages.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct Details {
+pub struct ReplicaDetails {
     /// The timestamp property of the oldest message, in seconds.
     pub head_timestamp: Option<u64>,
     /// How long the oldest message has been in the queue.
     pub head_age_ms: Option<u64>,
     /// Messages in memory; `None` for a stream.
-    pub cached: Option<Cached>,
+    pub cached: Option<CachedMessageCounts>,
     /// Approximate memory of this replica, in bytes.
     pub memory: u64,
 }

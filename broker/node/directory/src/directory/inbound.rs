@@ -13,9 +13,9 @@ use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use warren_cluster::NodeId;
 use warren_cluster::group::Event;
-use warren_cluster::log::writer::Persisted;
+use warren_cluster::log::writer::PersistedListener;
 use warren_machines::backup;
-use warren_machines::base::{BrowseFrom, BrowsedPart};
+use warren_machines::base::{BrowseFrom, BrowsedPage};
 use warren_machines::metadata::Queue;
 use warren_proto::group::Digest;
 use warren_proto::queue;
@@ -24,7 +24,7 @@ use super::{Replica, SessionEvent};
 use crate::mailbox::{Mailbox, Refused};
 
 /// The byte limit for a mailbox. It applies to batches and to Raft messages separately.
-pub(super) const WAITING_BYTES_MAX: usize = 32 << 20;
+pub(super) const MAILBOX_BYTES_MAX: usize = 32 << 20;
 
 /// A message for the actor of a queue or of the metadata.
 #[derive(Message)]
@@ -40,17 +40,17 @@ pub enum Inbound {
         /// group.
         bytes: Bytes,
         /// This message's reservation in the mailbox's byte budget.
-        room: MailboxPermit,
+        permit: MailboxPermit,
     },
     /// A Raft message for the actor's group.
     Raft {
         /// The encoded Raft message, which the broker does not interpret.
         bytes: Bytes,
         /// This message's reservation in the mailbox's byte budget.
-        room: MailboxPermit,
+        permit: MailboxPermit,
     },
-    /// An event for the session with this number, through which the queue sends, or has sent, its
-    /// dead-lettered messages to their target queues.
+    /// An event for one of the internal sessions through which the queue sends, or has sent, its
+    /// dead-lettered messages to their target queues. The number identifies the session.
     DeadLetterEvent(u64, Box<SessionEvent>),
     /// A session asks the leader to resend its unsettled deliveries.
     Resync(queue::Resync),
@@ -72,13 +72,13 @@ pub enum Inbound {
     LeaderQuery { from: NodeId, can_wait: bool },
     /// The given node's replica is dormant, and asks for this replica's digest (its term and last
     /// index), to find out whether one of them is behind.
-    Compare(NodeId, Digest),
+    CompareDigest(NodeId, Digest),
     /// The queue's settings changed.
-    Configured(Arc<Queue>),
+    SettingsChanged(Arc<Queue>),
     /// The queue's target replicas and preferred leader.
-    Placed(Arc<Queue>),
-    /// A node started or stopped handing its queues over, because of maintenance, clock skew or a
-    /// sick disk.
+    PlacementChanged(Arc<Queue>),
+    /// The given node has started or stopped transferring away the leadership of its queues,
+    /// because of maintenance, clock skew, or a hung or very slow disk.
     DrainChanged(NodeId),
     /// A node is about to leave the cluster, so the metadata group's leader removes that node from
     /// the group. This notice expires unless it is repeated.
@@ -96,12 +96,12 @@ pub enum Inbound {
     /// The replica was removed from its group: stop, and delete all data except the Raft state that
     /// a later replica on this node must honour. The listener is notified when the deletion is on
     /// disk.
-    Retire(Arc<dyn Persisted>),
+    Retire(Arc<dyn PersistedListener>),
     /// Restart a crashed replica: all log writes that it had submitted are now complete. The number
     /// identifies the restart request, so that a stale notification is ignored.
     Restart(u64),
     /// An operator wants a crashed replica to start again.
-    Resume,
+    ResumeAfterCrash,
     /// Describe the replica for operators.
     Describe {
         /// Whether to include [`Details`](super::Details).
@@ -114,10 +114,11 @@ pub enum Inbound {
         /// The position in the queue at which browsing begins.
         from: BrowseFrom,
         /// Receives the next page of messages.
-        answer: oneshot::Sender<BrowsedPart>,
+        answer: oneshot::Sender<BrowsedPage>,
     },
     /// A query for a protocol's own state machine, such as the MQTT store: see
-    /// [`Rules::query`](warren_machines::base::Rules::query). Only the leader answers.
+    /// [`Rules::answer_operator_query`](warren_machines::base::Rules::answer_operator_query). Only
+    /// the leader answers.
     Query {
         question: String,
         answer: oneshot::Sender<String>,
@@ -127,7 +128,7 @@ pub enum Inbound {
         /// The number of the first sample to return.
         from: u64,
         /// Receives the samples.
-        answer: oneshot::Sender<BrowsedPart>,
+        answer: oneshot::Sender<BrowsedPage>,
     },
     /// Keep telling a federation link, through this sender, how many more messages the queue's
     /// consumers can take. A follower says 0.
@@ -150,37 +151,41 @@ pub enum Inbound {
 impl Inbound {
     /// Wraps commands for the actor's state machine.
     pub fn batch(from: NodeId, bytes: Bytes) -> Self {
-        let room = MailboxPermit::default();
-        Self::Batch { from, bytes, room }
+        let permit = MailboxPermit::default();
+        Self::Batch {
+            from,
+            bytes,
+            permit,
+        }
     }
 
     /// Wraps a Raft message for the actor's group.
     pub fn raft(bytes: Bytes) -> Self {
-        let room = MailboxPermit::default();
-        Self::Raft { bytes, room }
+        let permit = MailboxPermit::default();
+        Self::Raft { bytes, permit }
     }
 }
 
 /// The two kinds of messages whose bytes in a mailbox are limited. Each kind has a limit of its
 /// own.
 #[derive(Clone, Copy, Debug)]
-enum LimitedKind {
+enum ByteLimitedKind {
     Batch,
     Raft,
 }
 
 /// The bytes of the messages that wait in one mailbox.
 #[derive(Debug, Default)]
-struct WaitingBytes {
+struct MailboxBytes {
     batches: AtomicUsize,
     raft_messages: AtomicUsize,
 }
 
-impl WaitingBytes {
-    fn counter(&self, kind: LimitedKind) -> &AtomicUsize {
+impl MailboxBytes {
+    fn counter(&self, kind: ByteLimitedKind) -> &AtomicUsize {
         match kind {
-            LimitedKind::Batch => &self.batches,
-            LimitedKind::Raft => &self.raft_messages,
+            ByteLimitedKind::Batch => &self.batches,
+            ByteLimitedKind::Raft => &self.raft_messages,
         }
     }
 }
@@ -192,17 +197,17 @@ pub struct MailboxPermit(Option<Reservation>);
 
 #[derive(Debug)]
 struct Reservation {
-    waiting: Arc<WaitingBytes>,
-    kind: LimitedKind,
+    mailbox_bytes: Arc<MailboxBytes>,
+    kind: ByteLimitedKind,
     bytes: usize,
 }
 
 impl MailboxPermit {
     /// Reserves `bytes` for a message of `kind`, unless the total would exceed
-    /// [`WAITING_BYTES_MAX`]. An empty mailbox accepts one message of any size.
-    fn reserve(waiting: &Arc<WaitingBytes>, kind: LimitedKind, bytes: usize) -> Option<Self> {
+    /// [`MAILBOX_BYTES_MAX`]. An empty mailbox accepts one message of any size.
+    fn reserve(waiting: &Arc<MailboxBytes>, kind: ByteLimitedKind, bytes: usize) -> Option<Self> {
         let add_if_fits = |total: usize| {
-            let fits = total == 0 || total + bytes <= WAITING_BYTES_MAX;
+            let fits = total == 0 || total + bytes <= MAILBOX_BYTES_MAX;
             fits.then_some(total + bytes)
         };
         waiting
@@ -210,7 +215,7 @@ impl MailboxPermit {
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_if_fits)
             .ok()?;
         Some(Self(Some(Reservation {
-            waiting: Arc::clone(waiting),
+            mailbox_bytes: Arc::clone(waiting),
             kind,
             bytes,
         })))
@@ -220,7 +225,7 @@ impl MailboxPermit {
 impl Drop for MailboxPermit {
     fn drop(&mut self) {
         if let Some(reservation) = &self.0 {
-            let counter = reservation.waiting.counter(reservation.kind);
+            let counter = reservation.mailbox_bytes.counter(reservation.kind);
             let total = counter.fetch_sub(reservation.bytes, Ordering::Relaxed);
             assert!(
                 total >= reservation.bytes,
@@ -233,29 +238,36 @@ impl Drop for MailboxPermit {
 /// A mailbox with separate byte limits for batches and Raft messages. Senders resend what it
 /// refuses.
 #[derive(Debug)]
-pub(super) struct Bounded<M> {
+pub(super) struct ByteBoundedMailbox<M> {
     mailbox: M,
-    waiting: Arc<WaitingBytes>,
+    mailbox_bytes: Arc<MailboxBytes>,
 }
 
-impl<M: Mailbox<Inbound>> Bounded<M> {
+impl<M: Mailbox<Inbound>> ByteBoundedMailbox<M> {
     pub(super) fn new(mailbox: M) -> Self {
         Self {
             mailbox,
-            waiting: Arc::default(),
+            mailbox_bytes: Arc::default(),
         }
     }
 }
 
-impl<M: Mailbox<Inbound>> Mailbox<Inbound> for Bounded<M> {
-    fn offer(&self, mut message: Inbound) -> Result<(), Refused> {
+impl<M: Mailbox<Inbound>> Mailbox<Inbound> for ByteBoundedMailbox<M> {
+    fn try_deliver(&self, mut message: Inbound) -> Result<(), Refused> {
         let (permit, len, kind) = match &mut message {
-            Inbound::Batch { bytes, room, .. } => (room, bytes.len(), LimitedKind::Batch),
-            Inbound::Raft { bytes, room } => (room, bytes.len(), LimitedKind::Raft),
-            _ => return self.mailbox.offer(message),
+            Inbound::Batch {
+                bytes,
+                permit: room,
+                ..
+            } => (room, bytes.len(), ByteLimitedKind::Batch),
+            Inbound::Raft {
+                bytes,
+                permit: room,
+            } => (room, bytes.len(), ByteLimitedKind::Raft),
+            _ => return self.mailbox.try_deliver(message),
         };
-        *permit = MailboxPermit::reserve(&self.waiting, kind, len).ok_or(Refused::Full)?;
-        self.mailbox.offer(message)
+        *permit = MailboxPermit::reserve(&self.mailbox_bytes, kind, len).ok_or(Refused::Full)?;
+        self.mailbox.try_deliver(message)
     }
 
     fn force_send(&self, message: Inbound) {

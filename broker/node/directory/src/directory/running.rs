@@ -10,20 +10,20 @@ use warren_cluster::{GroupId, NodeId};
 use super::Inbound;
 use crate::mailbox::MailboxRef;
 
-/// Numbers the changes of other nodes: each time that one goes up or down, or its connection is
-/// reset.
+/// Counts the changes of other nodes' states. A change is a node going up or down, or its
+/// connection being reset. Changes are numbered from 1.
 #[derive(Clone, Debug, Default)]
 pub struct PeerChanges {
     /// The number of changes so far.
     pub count: u64,
     /// The number of each peer's latest change.
-    latest: Vec<(NodeId, u64)>,
+    latest_by_peer: Vec<(NodeId, u64)>,
 }
 
 impl PeerChanges {
     /// Whether `peer` has had a change whose number is greater than `count`.
-    pub fn has_changed(&self, peer: NodeId, count: u64) -> bool {
-        self.latest
+    pub fn has_changed_since(&self, peer: NodeId, count: u64) -> bool {
+        self.latest_by_peer
             .iter()
             .any(|(node, number)| *node == peer && *number > count)
     }
@@ -32,43 +32,43 @@ impl PeerChanges {
 /// The mailboxes of the actors that run on this node, and a count of the changes of other nodes
 /// that those actors were told of.
 #[derive(Default)]
-pub struct Running(Mutex<State>);
+pub struct RunningActors(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     mailboxes: BTreeMap<GroupId, MailboxRef<Inbound>>,
-    changes: PeerChanges,
+    peer_changes: PeerChanges,
 }
 
-impl Running {
+impl RunningActors {
     /// Adds the actor of `group` to those that are told when another node changes. This must happen
     /// before the actor first reads the other nodes' states, or it could miss a change.
-    pub fn enter(&self, group: GroupId, mailbox: MailboxRef<Inbound>) {
+    pub fn register(&self, group: GroupId, mailbox: MailboxRef<Inbound>) {
         self.0.lock().mailboxes.insert(group, mailbox);
     }
 
     /// Stops telling the actor of `group` when another node changes. Returns the number of changes
     /// that the actor was told of, or is about to be.
-    pub fn leave(&self, group: GroupId) -> u64 {
+    pub fn unregister(&self, group: GroupId) -> u64 {
         let mut state = self.0.lock();
         state.mailboxes.remove(&group);
-        state.changes.count
+        state.peer_changes.count
     }
 
     /// A copy of the record of the other nodes' changes so far.
-    pub fn changes(&self) -> PeerChanges {
-        self.0.lock().changes.clone()
+    pub fn peer_changes(&self) -> PeerChanges {
+        self.0.lock().peer_changes.clone()
     }
 
     /// Sends a message to each running actor, even if its mailbox is full. That is safe for
     /// messages that follow from a change of a node, because those are rare.
-    pub fn tell(&self, make_message: impl Fn() -> Inbound) {
+    pub fn broadcast(&self, make_message: impl Fn() -> Inbound) {
         self.send_to_all(None, make_message);
     }
 
     /// Counts that `peer` has changed its state or that its link was reset, and sends a message to
     /// each running actor, even if its mailbox is full.
-    pub fn tell_peer_change(&self, peer: NodeId, make_message: impl Fn() -> Inbound) {
+    pub fn broadcast_peer_change(&self, peer: NodeId, make_message: impl Fn() -> Inbound) {
         self.send_to_all(Some(peer), make_message);
     }
 
@@ -78,10 +78,10 @@ impl Running {
     fn send_to_all(&self, changed_peer: Option<NodeId>, make_message: impl Fn() -> Inbound) {
         let mut state = self.0.lock();
         if let Some(peer) = changed_peer {
-            let changes = &mut state.changes;
+            let changes = &mut state.peer_changes;
             changes.count += 1;
-            changes.latest.retain(|(node, _)| *node != peer);
-            changes.latest.push((peer, changes.count));
+            changes.latest_by_peer.retain(|(node, _)| *node != peer);
+            changes.latest_by_peer.push((peer, changes.count));
         }
         let mailboxes: Vec<_> = state.mailboxes.values().cloned().collect();
         drop(state);

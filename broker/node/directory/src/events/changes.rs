@@ -9,21 +9,22 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value as Json, json};
 use warren_machines::metadata::{
-    Binding, Catalog, Change, DescribeVhost, Destination, Effect, Exchange, Limits, Parameter,
-    Queue, SetPolicy,
+    Binding, Catalog, Change, Destination, Effect, Exchange, Limits, Parameter, Queue, SetPolicy,
+    VhostAttributes,
 };
 use warren_model::name::{UserName, VhostName};
 use warren_model::types::Table;
 use warren_proto::NodeId;
 
-use super::{AUTHOR, Events, fields, fields_with, pid};
+use super::{AUTHOR_FIELD, Events, erlang_pid, fields_from_json, fields_with_table};
 
 /// Who has asked for a change.
 #[derive(Clone, Debug)]
 pub enum Author {
     User(UserName),
     Broker,
-    /// The author is no longer known, because the request was given up before it was applied.
+    /// The author is no longer known, because this node stopped waiting for the request before it
+    /// was applied.
     Unknown,
     /// A request of another node, which publishes the events itself.
     OtherNode,
@@ -32,39 +33,39 @@ pub enum Author {
 /// Collects what applied metadata changes have done, to report it as events once the node's view of
 /// the metadata shows those changes.
 #[derive(Default)]
-pub struct Changes {
+pub struct ChangeCollector {
     /// The effects of the request that is being applied, whose author is not known yet.
-    unattributed: Vec<Effect>,
+    effects_without_author: Vec<Effect>,
     /// The effects of each answered request, with its author.
-    attributed: Vec<(Author, Vec<Effect>)>,
+    effects_by_author: Vec<(Author, Vec<Effect>)>,
 }
 
-impl Changes {
+impl ChangeCollector {
     /// Collects an effect. If this node publishes no events, only changed settings are kept, for
     /// the console's history.
-    pub fn add(&mut self, events: &Events, effect: &Effect) {
+    pub fn add_effect(&mut self, events: &Events, effect: &Effect) {
         if events.settings.is_enabled || matches!(effect, Effect::SettingChanged(_)) {
-            self.unattributed.push(effect.clone());
+            self.effects_without_author.push(effect.clone());
         }
     }
 
     /// Attributes the effects that were added since the last call to `author`. With `None` they are
     /// discarded: they are old, because the node is still catching up.
-    pub fn attribute(&mut self, author: Option<Author>) {
-        let effects = std::mem::take(&mut self.unattributed);
+    pub fn assign_author(&mut self, author: Option<Author>) {
+        let effects = std::mem::take(&mut self.effects_without_author);
         if let Some(author) = author
             && !effects.is_empty()
         {
-            self.attributed.push((author, effects));
+            self.effects_by_author.push((author, effects));
         }
     }
 
-    /// Publishes the events for the collected changes, which have led from the metadata `before` to
-    /// the node's current view.
-    pub fn report(&mut self, events: &Events, before: &Catalog) {
-        let after = &*events.view.catalog();
-        let mut compared = ComparedParts::default();
-        for (author, effects) in std::mem::take(&mut self.attributed) {
+    /// Publishes the events for the collected changes, which have led from the metadata
+    /// `old_catalog` to the node's current view.
+    pub fn publish_events(&mut self, events: &Events, old_catalog: &Catalog) {
+        let new_catalog = &*events.view.catalog();
+        let mut compared = ReportedDiffs::default();
+        for (author, effects) in std::mem::take(&mut self.effects_by_author) {
             let author_name = match &author {
                 Author::User(name) => Some(name.as_str()),
                 Author::Broker => Some("rmq-internal"),
@@ -73,10 +74,10 @@ impl Changes {
             };
             let mut reporter = ChangeReporter {
                 events,
-                before,
-                after,
+                old_catalog,
+                new_catalog,
                 author: author_name,
-                compared: &mut compared,
+                reported_diffs: &mut compared,
             };
             for effect in &effects {
                 reporter.report_effect(effect);
@@ -89,20 +90,20 @@ impl Changes {
 struct ChangeReporter<'a> {
     events: &'a Events,
     /// The previously published catalog.
-    before: &'a Catalog,
+    old_catalog: &'a Catalog,
     /// The catalog that includes the request.
-    after: &'a Catalog,
+    new_catalog: &'a Catalog,
     /// Who has made the request; `None` if another node publishes its events.
     author: Option<&'a str>,
-    compared: &'a mut ComparedParts,
+    reported_diffs: &'a mut ReportedDiffs,
 }
 
 /// The parts of the old and the new catalog whose differences were reported already.
 #[derive(Default)]
-struct ComparedParts {
-    nodes: bool,
+struct ReportedDiffs {
+    has_reported_nodes: bool,
     /// The policies of these vhosts' queues.
-    policies: BTreeSet<VhostName>,
+    policy_vhosts: BTreeSet<VhostName>,
 }
 
 impl ChangeReporter<'_> {
@@ -112,15 +113,15 @@ impl ChangeReporter<'_> {
         let Some(author) = self.author else { return };
         self.events.publish(key, || {
             let mut fields = make_fields();
-            fields.insert(AUTHOR, author.to_owned());
+            fields.insert(AUTHOR_FIELD, author.to_owned());
             fields
         });
     }
 
     /// Publishes an event with the author and the fields of a JSON `object`, unless another node
     /// publishes it.
-    fn publish(&self, key: &str, object: Json) {
-        self.publish_table(key, || fields(object));
+    fn publish_json(&self, key: &str, object: Json) {
+        self.publish_table(key, || fields_from_json(object));
     }
 
     /// Reports the events that follow from one effect of the metadata's machine.
@@ -134,7 +135,7 @@ impl ChangeReporter<'_> {
                 self.publish_table("queue.created", || self.queue_fields(queue));
             }
             Effect::QueueDeleted(queue) if queue.is_listed() => self.report_queue_deleted(queue),
-            Effect::QueueConfigured(queue) if self.has_just_ended(queue) => {
+            Effect::QueueReconfigured(queue) if self.was_just_deleted(queue) => {
                 self.report_queue_deleted(queue);
             }
             Effect::ExchangeDeclared(exchange) => {
@@ -142,10 +143,12 @@ impl ChangeReporter<'_> {
             }
             Effect::ExchangeDeleted(exchange) => {
                 self.publish_table("exchange.deleted", || {
-                    fields(json!({"vhost": exchange.vhost, "name": exchange.name}))
+                    fields_from_json(json!({"vhost": exchange.vhost, "name": exchange.name}))
                 });
             }
-            Effect::BindingsDropped(bindings) if self.events.wants("binding.deleted") => {
+            Effect::BindingsDeletedWithSource(bindings)
+                if self.events.should_publish("binding.deleted") =>
+            {
                 for binding in bindings.iter() {
                     self.report_binding("binding.deleted", binding);
                 }
@@ -161,8 +164,8 @@ impl ChangeReporter<'_> {
 
     /// Whether `queue` was deleted since the previous snapshot of the metadata, and only stays
     /// until it has forwarded its dead-lettered messages.
-    fn has_just_ended(&self, queue: &Queue) -> bool {
-        let previous = self.before.queue_by_group(queue.group);
+    fn was_just_deleted(&self, queue: &Queue) -> bool {
+        let previous = self.old_catalog.queue_by_group(queue.group);
         let had_ended = previous.is_some_and(|previous| previous.is_ended());
         queue.is_ended() && !had_ended
     }
@@ -170,18 +173,18 @@ impl ChangeReporter<'_> {
     /// Publishes `node.deleted` and `node.added` for the nodes that only the old or only the new
     /// metadata have, unless that was done already.
     fn report_deleted_and_added_nodes(&mut self) {
-        if self.compared.nodes {
+        if self.reported_diffs.has_reported_nodes {
             return;
         }
-        self.compared.nodes = true;
+        self.reported_diffs.has_reported_nodes = true;
 
-        for (node, _) in self.before.nodes() {
-            if self.after.node(node).is_none() {
+        for (node, _) in self.old_catalog.nodes() {
+            if self.new_catalog.node(node).is_none() {
                 self.report_node("node.deleted", node);
             }
         }
-        for (node, _) in self.after.nodes() {
-            if self.before.node(node).is_none() {
+        for (node, _) in self.new_catalog.nodes() {
+            if self.old_catalog.node(node).is_none() {
                 self.report_node("node.added", node);
             }
         }
@@ -189,24 +192,31 @@ impl ChangeReporter<'_> {
 
     /// Publishes the event `key` with the name of `node`.
     fn report_node(&self, key: &str, node: NodeId) {
-        let record = self.after.node(node).or_else(|| self.before.node(node));
-        self.publish(key, json!({"node": record.map(|record| &record.name)}));
+        let record = self
+            .new_catalog
+            .node(node)
+            .or_else(|| self.old_catalog.node(node));
+        self.publish_json(key, json!({"node": record.map(|record| &record.name)}));
     }
 
     /// The fields of the event `queue.created`.
     fn queue_fields(&self, queue: &Queue) -> Table {
-        let node_name = |node| self.after.node(node).map_or("", |record| &record.name);
+        let node_name = |node| {
+            self.new_catalog
+                .node(node)
+                .map_or("", |record| &record.name)
+        };
         let leader = queue
-            .first_leader()
+            .initial_leader()
             .or_else(|| queue.nodes().first().copied());
         let members: Vec<&str> = queue.nodes().iter().copied().map(node_name).collect();
         let owner_pid = queue
             .exclusive_owner
-            .map(|owner| pid(node_name(owner.node), owner, 0));
+            .map(|owner| erlang_pid(node_name(owner.node), owner, 0));
         let object = json!({
             "vhost": queue.vhost,
             "name": queue.name,
-            "type": queue.kind.module(),
+            "type": queue.kind.erlang_module_name(),
             "durable": queue.durable,
             "auto_delete": queue.auto_delete,
             "exclusive": queue.exclusive_owner.is_some(),
@@ -214,17 +224,17 @@ impl ChangeReporter<'_> {
             "leader": leader.map(node_name),
             "members": members,
         });
-        fields_with(object, "arguments", queue.arguments.unpack())
+        fields_with_table(object, "arguments", queue.arguments.decode())
     }
 
     fn report_queue_deleted(&self, queue: &Queue) {
-        self.publish_table("queue.deleted", || fields(queue_identity(queue)));
+        self.publish_table("queue.deleted", || fields_from_json(queue_identity(queue)));
     }
 
     /// Publishes the event `key` for a binding. Bindings to MQTT inboxes are internal, and get no
     /// event.
     fn report_binding(&self, key: &str, binding: &Binding) {
-        if leads_to_inbox(binding, self.before) || leads_to_inbox(binding, self.after) {
+        if leads_to_inbox(binding, self.old_catalog) || leads_to_inbox(binding, self.new_catalog) {
             return;
         }
         self.publish_table(key, || {
@@ -236,7 +246,7 @@ impl ChangeReporter<'_> {
                 "destination_name": binding.destination.name(),
                 "routing_key": binding.routing_key,
             });
-            fields_with(object, "arguments", binding.arguments.unpack())
+            fields_with_table(object, "arguments", binding.arguments.decode())
         });
     }
 
@@ -246,25 +256,25 @@ impl ChangeReporter<'_> {
         match change {
             Change::AddVhost(vhost) => {
                 let summary = format!("Virtual host '{}' was created", vhost.name);
-                events.summarize("vhost", summary);
-                self.publish("vhost.created", vhost_fields(vhost));
+                events.add_to_history("vhost", summary);
+                self.publish_json("vhost.created", vhost_fields(vhost));
             }
-            Change::SetVhost(vhost) => self.publish("vhost.updated", vhost_fields(vhost)),
+            Change::SetVhost(vhost) => self.publish_json("vhost.updated", vhost_fields(vhost)),
             Change::DeleteVhost { name } => {
-                events.summarize("vhost", format!("Virtual host '{name}' was deleted"));
-                self.publish("vhost.deleted", json!({"name": name}));
+                events.add_to_history("vhost", format!("Virtual host '{name}' was deleted"));
+                self.publish_json("vhost.deleted", json!({"name": name}));
             }
             Change::AddUser(user) => {
-                events.summarize("user", format!("User '{}' was created", user.name));
-                self.publish("user.created", json!({"name": user.name}));
+                events.add_to_history("user", format!("User '{}' was created", user.name));
+                self.publish_json("user.created", json!({"name": user.name}));
                 if !user.tags.is_empty() {
                     let object = json!({"name": user.name, "tags": user.tags});
-                    self.publish("user.tags.set", object);
+                    self.publish_json("user.tags.set", object);
                 }
             }
             Change::DeleteUser { name } => {
-                events.summarize("user", format!("User '{name}' was deleted"));
-                self.publish("user.deleted", json!({"name": name}));
+                events.add_to_history("user", format!("User '{name}' was deleted"));
+                self.publish_json("user.deleted", json!({"name": name}));
             }
             Change::ChangePassword { name, password } => {
                 let key = if password.is_some() {
@@ -272,10 +282,10 @@ impl ChangeReporter<'_> {
                 } else {
                     "user.password.cleared"
                 };
-                self.publish(key, json!({"name": name}));
+                self.publish_json(key, json!({"name": name}));
             }
             Change::SetTags { name, tags } => {
-                self.publish("user.tags.set", json!({"name": name, "tags": tags}));
+                self.publish_json("user.tags.set", json!({"name": name, "tags": tags}));
             }
             Change::SetUserLimits { user, limits } => {
                 self.report_limits("user", json!({"username": user}), limits);
@@ -283,10 +293,12 @@ impl ChangeReporter<'_> {
             Change::SetVhostLimits { vhost, limits } => {
                 self.report_limits("vhost", json!({"vhost": vhost}), limits);
             }
-            Change::SetPermissions(set) => self.publish("permission.created", json!(set)),
-            Change::SetTopicPermission(set) => self.publish("topic.permission.created", json!(set)),
+            Change::SetPermissions(set) => self.publish_json("permission.created", json!(set)),
+            Change::SetTopicPermission(set) => {
+                self.publish_json("topic.permission.created", json!(set))
+            }
             Change::ClearPermissions { user, vhost } => {
-                self.publish("permission.deleted", json!({"user": user, "vhost": vhost}));
+                self.publish_json("permission.deleted", json!({"user": user, "vhost": vhost}));
             }
             Change::ClearTopicPermission {
                 user,
@@ -294,7 +306,7 @@ impl ChangeReporter<'_> {
                 exchange,
             } => {
                 let object = json!({"user": user, "vhost": vhost, "exchange": exchange});
-                self.publish("topic.permission.deleted", object);
+                self.publish_json("topic.permission.deleted", object);
             }
             Change::SetPolicy(policy) => self.report_policy_set(policy),
             Change::ClearPolicy {
@@ -329,14 +341,15 @@ impl ChangeReporter<'_> {
     /// reported as a parameter.
     fn report_policy_set(&mut self, policy: &SetPolicy) {
         let title = policy_title(&policy.vhost, &policy.name, policy.operator);
-        self.events.summarize("policy", format!("{title} was set"));
+        self.events
+            .add_to_history("policy", format!("{title} was set"));
         if policy.operator {
             let value = Some(policy_fields(policy));
             self.report_parameter(&policy.vhost, "operator_policy", &policy.name, value);
         }
 
         let identity = json!({"vhost": policy.vhost, "name": policy.name});
-        self.publish("policy.set", merge_objects(policy_fields(policy), identity));
+        self.publish_json("policy.set", merge_objects(policy_fields(policy), identity));
         self.report_policies_of_queues(&policy.vhost);
     }
 
@@ -345,14 +358,14 @@ impl ChangeReporter<'_> {
     fn report_policy_cleared(&mut self, vhost: &VhostName, name: &str, is_operator: bool) {
         let title = policy_title(vhost, name, is_operator);
         self.events
-            .summarize("policy", format!("{title} was deleted"));
+            .add_to_history("policy", format!("{title} was deleted"));
 
         let identity = json!({"vhost": vhost, "name": name});
         if is_operator {
             self.report_parameter(vhost, "operator_policy", name, None);
-            self.publish("operator.policy.cleared", identity);
+            self.publish_json("operator.policy.cleared", identity);
         } else {
-            self.publish("policy.cleared", identity);
+            self.publish_json("policy.cleared", identity);
         }
         self.report_policies_of_queues(vhost);
     }
@@ -371,7 +384,7 @@ impl ChangeReporter<'_> {
             (Some(vhost), component)
         };
         let object = json!({"vhost": vhost, "component": component, "name": name, "value": value});
-        self.publish(key, object);
+        self.publish_json(key, object);
     }
 
     /// Reports the new limits of a user or vhost. `kind` says which of the two it is, and `owner`
@@ -379,7 +392,7 @@ impl ChangeReporter<'_> {
     fn report_limits(&self, kind: &str, owner: Json, Limits(limits): &Limits) {
         let action = if limits.is_empty() { "cleared" } else { "set" };
         let identity = merge_objects(json!({"name": "limits"}), owner);
-        self.publish(
+        self.publish_json(
             &format!("{kind}.limits.{action}"),
             merge_objects(json!(limits), identity),
         );
@@ -391,33 +404,33 @@ impl ChangeReporter<'_> {
         const UPDATED: &str = "queue.policy.updated";
         const CLEARED: &str = "queue.policy.cleared";
 
-        let is_wanted = self.events.wants(UPDATED) || self.events.wants(CLEARED);
+        let is_wanted = self.events.should_publish(UPDATED) || self.events.should_publish(CLEARED);
         if self.author.is_none() || !is_wanted {
             return;
         }
-        let is_first_comparison = self.compared.policies.insert(vhost.clone());
+        let is_first_comparison = self.reported_diffs.policy_vhosts.insert(vhost.clone());
         if !is_first_comparison {
             return;
         }
 
-        for queue in self.after.queues(vhost) {
-            let Some(previous) = self.before.queue_by_group(queue.group) else {
+        for queue in self.new_catalog.queues(vhost) {
+            let Some(previous) = self.old_catalog.queue_by_group(queue.group) else {
                 continue;
             };
             let policies = &queue.policies;
-            if previous.policies.is_same(policies) {
+            if previous.policies.ptr_eq(policies) {
                 continue;
             }
             match policies.user.as_ref().or(policies.operator.as_ref()) {
                 Some(policy) => {
                     let effective = SetPolicy {
-                        definition: policies.definition(),
-                        ..policy.set.clone()
+                        definition: policies.merged_definition(),
+                        ..policy.submitted.clone()
                     };
                     let object = merge_objects(policy_fields(&effective), queue_identity(queue));
-                    self.publish(UPDATED, object);
+                    self.publish_json(UPDATED, object);
                 }
-                None => self.publish(CLEARED, queue_identity(queue)),
+                None => self.publish_json(CLEARED, queue_identity(queue)),
             }
         }
     }
@@ -445,7 +458,7 @@ fn merge_objects(mut base: Json, additions: Json) -> Json {
 
 /// The fields by which an event names a queue.
 fn queue_identity(queue: &Queue) -> Json {
-    json!({"vhost": queue.vhost, "name": queue.name, "type": queue.kind.module()})
+    json!({"vhost": queue.vhost, "name": queue.name, "type": queue.kind.erlang_module_name()})
 }
 
 /// The fields of the event `exchange.created`.
@@ -457,13 +470,13 @@ fn exchange_fields(exchange: &Exchange) -> Table {
         "durable": exchange.durable,
         "auto_delete": exchange.auto_delete,
         "internal": exchange.internal,
-        "policy": exchange.policies.user.as_ref().map_or("", |policy| &policy.set.name),
+        "policy": exchange.policies.user.as_ref().map_or("", |policy| &policy.submitted.name),
     });
-    fields_with(object, "arguments", exchange.arguments.unpack())
+    fields_with_table(object, "arguments", exchange.arguments.decode())
 }
 
 /// The fields of the events `vhost.created` and `vhost.updated`.
-fn vhost_fields(vhost: &DescribeVhost) -> Json {
+fn vhost_fields(vhost: &VhostAttributes) -> Json {
     let default_queue_type: &str = if vhost.default_queue_type.is_empty() {
         "classic"
     } else {

@@ -1,8 +1,9 @@
 use serde_json::json;
 use warren_machines::metadata::{
-    Bind, Change, DeclareExchange, Destination, MetadataMachine, Request,
+    Bind, Change, DeclareExchange, Destination, MetadataMachine, RequestId,
 };
 use warren_model::exchange::Matcher;
+use warren_proto::NodeId;
 use warren_proto::machine::{Machine as _, Meta};
 use warren_proto::version;
 
@@ -18,13 +19,13 @@ fn events(is_enabled: bool, changes: &[Change]) -> Events {
         let meta = Meta {
             index,
             term: 1,
-            time_ms: 1,
+            timestamp_ms: 1,
             version: version::LATEST,
         };
         machine.apply(
             &meta,
-            &change.encode(Request {
-                node: 1,
+            &change.encode(RequestId {
+                node: NodeId(1),
                 incarnation: 1,
                 id: index,
             }),
@@ -38,7 +39,7 @@ fn events(is_enabled: bool, changes: &[Change]) -> Events {
                 &binding.routing_key,
                 &Table::new(),
                 &binding.target,
-                binding.rank(exchange.kind),
+                binding.sort_key(exchange.kind),
             );
         }
         exchange.publish_routes(matcher.into());
@@ -84,7 +85,7 @@ fn an_event_that_can_reach_no_queue_is_not_even_made() {
         events.publish("user.created", || unreachable!("nobody would get it"));
     }
     assert_eq!(
-        ["user.created", "queue.created"].map(|key| events(true, &changes).wants(key)),
+        ["user.created", "queue.created"].map(|key| events(true, &changes).should_publish(key)),
         [true, false]
     );
 }
@@ -92,26 +93,29 @@ fn an_event_that_can_reach_no_queue_is_not_even_made() {
 #[test]
 fn a_full_backlog_drops_events_but_no_alarm_and_shows_the_gap() {
     let events = events(true, &[]);
-    let large = || fields(json!({"name": "x".repeat(4_000)}));
-    let transition = Some(Transition::Opened(SessionId::SYSTEM, Box::default()));
-    (0..3).for_each(|_| events.push(Event::new("queue.created", 0, large())));
-    assert!(!events.take_gap());
-    events.push(Event {
-        transition,
+    let large = || fields_from_json(json!({"name": "x".repeat(4_000)}));
+    let connection_transition = Some(ConnectionTransition::Opened(
+        SessionId::SYSTEM,
+        Box::default(),
+    ));
+    (0..3).for_each(|_| events.enqueue(Event::new("queue.created", 0, large())));
+    assert!(!events.take_missed_connection_flag());
+    events.enqueue(Event {
+        connection_transition,
         ..Event::new(CONNECTION_CREATED, 0, large())
     });
-    events.push(Event::new("alarm.set", 0, large()));
-    assert!(events.take_gap() && !events.take_gap());
+    events.enqueue(Event::new("alarm.set", 0, large()));
+    assert!(events.take_missed_connection_flag() && !events.take_missed_connection_flag());
     let keys = |is_alarmed| -> Vec<String> {
         events
-            .take(is_alarmed)
+            .take_backlog(is_alarmed)
             .into_iter()
-            .map(|event| event.key)
+            .map(|event| event.routing_key)
             .collect()
     };
     assert_eq!(keys(true), ["alarm.set"]);
     assert_eq!(keys(false), ["queue.created"; 2]);
-    assert!(events.is_empty());
+    assert!(events.is_backlog_empty());
 }
 
 #[test]
@@ -119,7 +123,10 @@ fn a_huge_field_is_left_out() {
     let event = Event::new(
         "key",
         0,
-        fields(json!({"name": "q", "value": "x".repeat(PROPERTIES_LEN_MAX)})),
+        fields_from_json(json!({"name": "q", "value": "x".repeat(PROPERTIES_LEN_MAX)})),
     );
-    assert_eq!(event.fields.unpack(), fields(json!({"name": "q"})));
+    assert_eq!(
+        event.fields.decode(),
+        fields_from_json(json!({"name": "q"}))
+    );
 }

@@ -6,12 +6,11 @@
 //! ```
 //!
 //! A connection is *tracked* while the metadata have a record of it. So a connection that has ended
-//! and is still tracked may lack its last event. Its own node reports the end. If the cluster has
-//! *given up* the connection, because its node counts as down, the metadata's leader does. An end
+//! and is still tracked may lack its last event. Normally its own node reports the end. If the
+//! connection is *orphaned*, because its node counts as down, the metadata's leader does. An end
 //! may be reported more than once.
 //!
-//! A *round* is one batch of metadata changes and events. The *shell* is the task that does the
-//! tracker's IO.
+//! A *plan* is one batch of metadata changes and events, which the tracker's caller carries out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -22,39 +21,42 @@ use warren_model::types::{ShortStr, Table};
 use warren_proto::NodeId;
 use warren_proto::record::SessionId;
 
-use super::{CONNECTION_CLOSED, Event, Transition, count_dropped, fields_with, pid};
+use super::{
+    CONNECTION_CLOSED, ConnectionTransition, Event, count_dropped_events, erlang_pid,
+    fields_with_table,
+};
 
 /// The most connections that one metadata change adds, and also the most that it removes. That is
 /// about 100 KB, small enough not to delay other changes.
-const CHANGE_LEN_MAX: usize = 512;
+const CONNECTIONS_PER_CHANGE_MAX: usize = 512;
 
-/// This node's part in making sure that each `connection.created` event is followed by
-/// `connection.closed`. It does no IO: it plans [`Round`]s of metadata changes and events, which
-/// its caller carries out one after the other.
+/// Makes sure, for this node, that each `connection.created` event is followed by
+/// `connection.closed`. It does no IO: it makes [`TrackerPlan`]s of metadata changes and events,
+/// which its caller carries out one after the other.
 #[derive(Debug)]
-pub struct Tracker {
+pub struct ConnectionTracker {
     process: NodeIncarnation,
     /// The connections whose end this node has published, by the sequence numbers of the publishes.
-    unconfirmed: BTreeMap<u64, SessionId>,
+    unconfirmed_closes: BTreeMap<u64, SessionId>,
     /// The connections whose `connection.closed` event is confirmed. The next plan removes them
     /// from the metadata.
-    finished: Vec<SessionId>,
+    confirmed_closes: Vec<SessionId>,
 }
 
-/// What the [`Tracker`] needs to know to plan its next metadata changes and events.
-pub struct Facts<'a> {
+/// What the [`ConnectionTracker`] needs to know to plan its next metadata changes and events.
+pub struct TrackerInput<'a> {
     pub catalog: &'a Catalog,
     pub now_ms: u64,
     /// Whether a binding matches `connection.closed`.
-    pub is_bound: bool,
+    pub has_closed_binding: bool,
     /// Whether this node leads the metadata.
-    pub leads: bool,
+    pub is_metadata_leader: bool,
     /// The sessions of this process that the metadata still record as open connections, but that
     /// were found to have ended before `events` were taken.
-    pub ended: Vec<SessionId>,
-    /// Connections that were found open before `events` were taken, and for whose start there may
-    /// be no event.
-    pub open: Vec<(SessionId, TrackedConnection)>,
+    pub ended_sessions: Vec<SessionId>,
+    /// The connections that were found open before `events` were taken, and whose
+    /// `connection.created` event may not have been published.
+    pub open_connections: Vec<(SessionId, TrackedConnection)>,
     /// All events that wait to be published.
     pub events: Vec<Event>,
 }
@@ -62,40 +64,42 @@ pub struct Facts<'a> {
 /// One batch of the connection tracker's work. The caller first has all `changes` applied to the
 /// metadata, and then publishes the `events`.
 #[derive(Debug, Default)]
-pub struct Round {
+pub struct TrackerPlan {
     pub changes: Vec<Change>,
     pub events: Vec<Event>,
 }
 
-impl Tracker {
+impl ConnectionTracker {
     pub fn new(process: NodeIncarnation) -> Self {
         Self {
             process,
-            unconfirmed: BTreeMap::new(),
-            finished: Vec::new(),
+            unconfirmed_closes: BTreeMap::new(),
+            confirmed_closes: Vec::new(),
         }
     }
 
     /// Plans which connections the metadata must begin or cease to record, and which events to
     /// publish. The events include `connection.closed` for recorded connections that have ended
     /// without one.
-    pub fn plan(&mut self, facts: Facts<'_>) -> Round {
+    pub fn plan(&mut self, facts: TrackerInput<'_>) -> TrackerPlan {
         let catalog = facts.catalog;
         let mut unreported_ends = self.find_unreported_ends(&facts);
-        let mut added = facts.open;
+        let mut added = facts.open_connections;
 
         let mut events = Vec::with_capacity(facts.events.len());
         for event in facts.events {
-            match &event.transition {
-                Some(Transition::Opened(session, _)) if catalog.is_given_up(*session) => {
+            match &event.connection_transition {
+                Some(ConnectionTransition::Opened(session, _))
+                    if catalog.is_session_orphaned(*session) =>
+                {
                     // Another node may have reported the connection's end already.
-                    count_dropped("cut_off", 1);
+                    count_dropped_events("cut_off", 1);
                     continue;
                 }
-                Some(Transition::Opened(session, connection)) => {
+                Some(ConnectionTransition::Opened(session, connection)) => {
                     added.push((*session, TrackedConnection::clone(connection)));
                 }
-                Some(Transition::Closed(session)) => {
+                Some(ConnectionTransition::Closed(session)) => {
                     unreported_ends.remove(session);
                 }
                 None => {}
@@ -103,25 +107,30 @@ impl Tracker {
             events.push(event);
         }
 
-        if facts.is_bound {
+        if facts.has_closed_binding {
             added.retain(|(session, _)| catalog.tracked_connection(*session).is_none());
         } else {
             added.clear();
         }
 
-        let mut removed = std::mem::take(&mut self.finished);
+        let mut removed = std::mem::take(&mut self.confirmed_closes);
         removed.retain(|session| catalog.tracked_connection(*session).is_some());
         for session in unreported_ends {
-            if facts.is_bound
+            if facts.has_closed_binding
                 && let Some(connection) = catalog.tracked_connection(session)
             {
-                events.push(closed_event(catalog, session, connection, facts.now_ms));
+                events.push(connection_closed_event(
+                    catalog,
+                    session,
+                    connection,
+                    facts.now_ms,
+                ));
             } else {
                 removed.push(session);
             }
         }
 
-        Round {
+        TrackerPlan {
             changes: tracking_changes(&added, &removed),
             events,
         }
@@ -130,18 +139,22 @@ impl Tracker {
     /// The connections that the metadata still record, that this node is responsible for, and whose
     /// `connection.closed` it has not published. If no queue is bound for that event, this includes
     /// connections that are still open, so that their records are removed.
-    fn find_unreported_ends(&self, facts: &Facts<'_>) -> BTreeSet<SessionId> {
-        let mut sessions: BTreeSet<SessionId> = if facts.is_bound {
-            facts.ended.iter().copied().collect()
+    fn find_unreported_ends(&self, facts: &TrackerInput<'_>) -> BTreeSet<SessionId> {
+        let mut sessions: BTreeSet<SessionId> = if facts.has_closed_binding {
+            facts.ended_sessions.iter().copied().collect()
         } else {
             facts.catalog.tracked_sessions(self.process).collect()
         };
-        if facts.leads {
-            sessions.extend(facts.catalog.given_up_sessions());
+        if facts.is_metadata_leader {
+            sessions.extend(facts.catalog.orphaned_sessions());
         }
 
         if !sessions.is_empty() {
-            for session in self.unconfirmed.values().chain(&self.finished) {
+            for session in self
+                .unconfirmed_closes
+                .values()
+                .chain(&self.confirmed_closes)
+            {
                 sessions.remove(session);
             }
         }
@@ -150,36 +163,39 @@ impl Tracker {
 
     /// Notes that `event` was published with the sequence number `number`.
     pub fn on_published(&mut self, event: &Event, number: u64) {
-        if let Some(Transition::Closed(session)) = event.transition {
-            self.unconfirmed.insert(number, session);
+        if let Some(ConnectionTransition::Closed(session)) = event.connection_transition {
+            self.unconfirmed_closes.insert(number, session);
         }
     }
 
-    /// Notes that the publishes with these sequence numbers are confirmed, or are given up for
-    /// good.
+    /// Records that the publishes with these sequence numbers are confirmed, or have failed and
+    /// will not be retried.
     pub fn on_confirmed(&mut self, numbers: RangeInclusive<u64>) {
-        for (_, session) in self.unconfirmed.extract_if(numbers, |_, _| true) {
-            self.finished.push(session);
+        for (_, session) in self.unconfirmed_closes.extract_if(numbers, |_, _| true) {
+            self.confirmed_closes.push(session);
         }
     }
 
     /// Notes that the publishes with these sequence numbers may be lost. Any `connection.closed`
     /// events among them will be published again.
-    pub fn on_lost(&mut self, numbers: RangeInclusive<u64>) {
-        self.unconfirmed
+    pub fn on_publishes_lost(&mut self, numbers: RangeInclusive<u64>) {
+        self.unconfirmed_closes
             .retain(|number, _| !numbers.contains(number));
     }
 }
 
 /// The metadata changes that begin to track the connections `added`, and cease to track those
-/// `removed`. Each has at most [`CHANGE_LEN_MAX`] of either.
+/// `removed`. Each has at most [`CONNECTIONS_PER_CHANGE_MAX`] of either.
 fn tracking_changes(
     added: &[(SessionId, TrackedConnection)],
     removed: &[SessionId],
 ) -> Vec<Change> {
-    let change_count = added.len().max(removed.len()).div_ceil(CHANGE_LEN_MAX);
-    let mut added_chunks = added.chunks(CHANGE_LEN_MAX);
-    let mut removed_chunks = removed.chunks(CHANGE_LEN_MAX);
+    let change_count = added
+        .len()
+        .max(removed.len())
+        .div_ceil(CONNECTIONS_PER_CHANGE_MAX);
+    let mut added_chunks = added.chunks(CONNECTIONS_PER_CHANGE_MAX);
+    let mut removed_chunks = removed.chunks(CONNECTIONS_PER_CHANGE_MAX);
 
     let mut changes = Vec::with_capacity(change_count);
     for _ in 0..change_count {
@@ -192,7 +208,7 @@ fn tracking_changes(
 }
 
 /// Builds the event `connection.closed` from what the metadata know of the connection.
-fn closed_event(
+fn connection_closed_event(
     catalog: &Catalog,
     session: SessionId,
     connection: &TrackedConnection,
@@ -207,21 +223,21 @@ fn closed_event(
     let object = json!({
         "name": connection.name,
         "node": node,
-        "pid": pid(node, session, 0),
+        "pid": erlang_pid(node, session, 0),
         "user": connection.user,
         "vhost": connection.vhost,
         "user_provided_name": user_provided_name,
-        "node_down": catalog.is_given_up(session).then_some(true),
+        "node_down": catalog.is_session_orphaned(session).then_some(true),
     });
     let properties: Table = connection
         .properties
         .iter()
-        .map(|(key, value)| (ShortStr::cut(key), value.clone().into()))
+        .map(|(key, value)| (ShortStr::truncated(key), value.clone().into()))
         .collect();
 
-    let fields = fields_with(object, "client_properties", properties);
+    let fields = fields_with_table(object, "client_properties", properties);
     Event {
-        transition: Some(Transition::Closed(session)),
+        connection_transition: Some(ConnectionTransition::Closed(session)),
         ..Event::new(CONNECTION_CLOSED, now_ms, fields)
     }
 }
@@ -231,7 +247,7 @@ fn node_name(catalog: &Catalog, node: NodeId) -> &str {
     if let Some(record) = catalog.node(node) {
         return &record.name;
     }
-    match catalog.forgotten().find(|(id, _)| *id == node) {
+    match catalog.removed_nodes().find(|(id, _)| *id == node) {
         Some((_, record)) => &record.name,
         None => "",
     }

@@ -1,9 +1,9 @@
 //! The history of counters and gauges: rates over the last sample interval, and samples up to a day
 //! old.
 //!
-//! Sampling is aligned to the wall clock: a tick is an interval of [`Clock::interval_ms`], counted
-//! from 1970. So samples from several nodes can be added up. A value that never changes needs no
-//! memory for its history.
+//! Sampling is aligned to the wall clock: a tick is an interval of [`SampleTime::interval_ms`],
+//! counted from 1970. So samples from several nodes can be added up. A value that never changes
+//! needs no memory for its history.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -20,8 +20,8 @@ const LIST_SAMPLES_MAX: u64 = 20_000;
 /// `ticks_per_slot` ticks.
 struct Resolution {
     ticks_per_slot: u64,
-    /// The position of this resolution's first slot in [`Ring`].
-    offset: usize,
+    /// The position of this resolution's first slot in [`HistoryRing`].
+    first_slot_index: usize,
     slot_count: u64,
 }
 
@@ -31,9 +31,9 @@ impl Resolution {
         tick / self.ticks_per_slot
     }
 
-    /// Where in a [`Ring`] the time slot with the number `slot` is stored.
-    fn position(&self, slot: u64) -> usize {
-        self.offset + (slot % self.slot_count) as usize
+    /// Where in a [`HistoryRing`] the time slot with the number `slot` is stored.
+    fn ring_index(&self, slot: u64) -> usize {
+        self.first_slot_index + (slot % self.slot_count) as usize
     }
 
     /// Whether, at `now_tick`, this resolution still has all slots after that of `past_tick`.
@@ -43,13 +43,13 @@ impl Resolution {
 
     /// Adds `change` to the slot of `tick`. First clears the slots that have begun since
     /// `previous_tick`, because they hold data from the ring's previous cycle.
-    fn record(&self, ring: &mut Ring, change: f32, previous_tick: u64, tick: u64) {
+    fn record(&self, ring: &mut HistoryRing, change: f32, previous_tick: u64, tick: u64) {
         let slot = self.slot_of(tick);
         let new_slots = slot.saturating_sub(self.slot_of(previous_tick));
         for back in 0..new_slots.min(self.slot_count) {
-            ring[self.position(slot - back)] = 0.0;
+            ring[self.ring_index(slot - back)] = 0.0;
         }
-        ring[self.position(slot)] += change;
+        ring[self.ring_index(slot)] += change;
     }
 }
 
@@ -58,17 +58,17 @@ impl Resolution {
 const RESOLUTIONS: [Resolution; 3] = [
     Resolution {
         ticks_per_slot: 1,
-        offset: 0,
+        first_slot_index: 0,
         slot_count: 60,
     },
     Resolution {
         ticks_per_slot: 12,
-        offset: 60,
+        first_slot_index: 60,
         slot_count: 60,
     },
     Resolution {
         ticks_per_slot: 360,
-        offset: 120,
+        first_slot_index: 120,
         slot_count: 48,
     },
 ];
@@ -78,7 +78,7 @@ const RING_LEN: usize = 168;
 
 /// The history of one counter or gauge: its change per time slot, at each resolution. `f32` is
 /// exact for message counts and close enough for bytes.
-type Ring = [f32; RING_LEN];
+type HistoryRing = [f32; RING_LEN];
 
 /// How much of its past a [`TimeSeries`] keeps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,14 +92,14 @@ pub(super) enum Retention {
 
 /// The time of a sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Clock {
+pub struct SampleTime {
     /// The number of whole sample intervals since 1970.
     pub tick: u64,
     /// The length of a sample interval.
     pub interval_ms: u64,
 }
 
-impl Clock {
+impl SampleTime {
     /// The clock at `now_ms`, in milliseconds since 1970.
     pub fn at(now_ms: u64, interval_ms: u64) -> Self {
         let interval_ms = interval_ms.max(1);
@@ -114,14 +114,14 @@ impl Clock {
 #[derive(Clone, Debug, Default)]
 pub(super) struct TimeSeries<T> {
     /// The current values.
-    pub(super) now: T,
+    pub(super) current: T,
     /// The values at `changed_tick`.
-    sampled: T,
+    last_sampled: T,
     /// The tick of the last sample in which something had changed.
     changed_tick: u64,
     /// One entry per field of `T`, or empty before the first change. A ring is allocated when its
     /// field first changes.
-    rings: Vec<Option<Box<Ring>>>,
+    rings: Vec<Option<Box<HistoryRing>>>,
     /// Each field's change at `changed_tick`. Only set if the series keeps no history, but only
     /// rates.
     latest_changes: Box<[f32]>,
@@ -129,7 +129,7 @@ pub(super) struct TimeSeries<T> {
 
 /// The signed difference from `old` to `new`.
 #[expect(clippy::cast_precision_loss, reason = "see `Ring`")]
-fn difference(old: u64, new: u64) -> f32 {
+fn signed_difference(old: u64, new: u64) -> f32 {
     new.wrapping_sub(old).cast_signed() as f32
 }
 
@@ -140,43 +140,51 @@ impl<T: MetricGroup> TimeSeries<T> {
     }
 
     /// Starts with `now` as the baseline, so that these values do not count as a change.
-    pub(super) fn starting_at(now: T) -> Self {
+    pub(super) fn with_baseline(current: T) -> Self {
         Self {
-            now,
-            sampled: now,
+            current,
+            last_sampled: current,
             ..Self::default()
         }
     }
 
     /// Records the deltas since the last sample, and keeps as much of the past as `retention` says.
-    pub(super) fn sample_as(&mut self, tick: u64, retention: Retention) {
+    pub(super) fn sample_with_retention(&mut self, tick: u64, retention: Retention) {
         match retention {
             Retention::History => self.sample(tick),
             Retention::RatesOnly => self.sample_rates_only(tick),
         }
     }
 
-    /// Forgets the history, and records only the deltas since the last sample.
+    /// Discards the history, and records only the deltas since the last sample.
     fn sample_rates_only(&mut self, tick: u64) {
         self.rings = Vec::new();
-        if self.now == self.sampled {
+        if self.current == self.last_sampled {
             return;
         }
         self.latest_changes = (0..T::NAMES.len())
-            .map(|index| difference(self.sampled.at(index), self.now.at(index)))
+            .map(|index| {
+                signed_difference(
+                    self.last_sampled.value_at(index),
+                    self.current.value_at(index),
+                )
+            })
             .collect();
-        self.sampled = self.now;
+        self.last_sampled = self.current;
         self.changed_tick = tick;
     }
 
     /// Adds the deltas since the last sample to the history.
     pub(super) fn sample(&mut self, tick: u64) {
-        if self.now == self.sampled {
+        if self.current == self.last_sampled {
             return;
         }
         self.rings.resize_with(T::NAMES.len(), || None);
         for (index, ring) in self.rings.iter_mut().enumerate() {
-            let change = difference(self.sampled.at(index), self.now.at(index));
+            let change = signed_difference(
+                self.last_sampled.value_at(index),
+                self.current.value_at(index),
+            );
             if ring.is_none() && change == 0.0 {
                 continue;
             }
@@ -185,7 +193,7 @@ impl<T: MetricGroup> TimeSeries<T> {
                 resolution.record(ring, change, self.changed_tick, tick);
             }
         }
-        self.sampled = self.now;
+        self.last_sampled = self.current;
         self.changed_tick = tick;
         self.latest_changes = Box::default();
     }
@@ -210,26 +218,26 @@ impl<T: MetricGroup> TimeSeries<T> {
         // Slots after the last written one hold stale data from the ring's previous cycle.
         let last_slot = resolution.slot_of(self.changed_tick);
         (first_slot..=last_slot)
-            .map(|slot| f64::from(ring[resolution.position(slot)]))
+            .map(|slot| f64::from(ring[resolution.ring_index(slot)]))
             .sum()
     }
 
     /// The current values and rates, with samples if `span` is given.
-    pub(super) fn read(&self, clock: Clock, span: Option<Span>) -> Reading<T> {
-        let ticks = span.map_or_else(Vec::new, |span| span.ticks(clock));
+    pub(super) fn read(&self, clock: SampleTime, span: Option<SampleRange>) -> Reading<T> {
+        let ticks = span.map_or_else(Vec::new, |span| span.sample_ticks(clock));
         let samples = ticks.into_iter().map(|tick| Sample {
             timestamp: tick * clock.interval_ms,
             values: self.values_at(tick, clock.tick),
         });
         Reading {
-            now: self.now,
+            now: self.current,
             rates: self.rates(clock),
             samples: samples.collect(),
         }
     }
 
     /// Each field's change per second in the last sample interval; empty if nothing changed then.
-    fn rates(&self, clock: Clock) -> Vec<f64> {
+    fn rates(&self, clock: SampleTime) -> Vec<f64> {
         if clock.tick == 0 || self.changed_tick != clock.tick {
             return Vec::new();
         }
@@ -246,7 +254,11 @@ impl<T: MetricGroup> TimeSeries<T> {
         for index in 0..T::NAMES.len() {
             #[expect(clippy::cast_possible_truncation, reason = "see `Ring`")]
             let change = self.change_since(index, past_tick, now_tick).round() as i64;
-            values.push(self.sampled.at(index).saturating_add_signed(-change));
+            values.push(
+                self.last_sampled
+                    .value_at(index)
+                    .saturating_add_signed(-change),
+            );
         }
         T::from(values)
     }
@@ -254,12 +266,12 @@ impl<T: MetricGroup> TimeSeries<T> {
 
 /// A range of samples: how far back it reaches and the interval between samples, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Span {
+pub struct SampleRange {
     pub age_s: u64,
     pub incr_s: u64,
 }
 
-impl Span {
+impl SampleRange {
     /// Returns `None` if either argument is 0 or the range has too many samples.
     pub fn new(age_s: u64, incr_s: u64) -> Option<Self> {
         let samples = age_s.checked_div(incr_s)?;
@@ -268,7 +280,7 @@ impl Span {
 
     /// Shortens the range of samples so that a list of `rows` rows stays within
     /// [`LIST_SAMPLES_MAX`] samples in all. The range stays at least one interval long.
-    fn for_rows(self, rows: usize) -> Self {
+    fn limited_for_rows(self, rows: usize) -> Self {
         let intervals = (LIST_SAMPLES_MAX / rows.max(1) as u64).max(1);
         Self {
             age_s: self.age_s.min(self.incr_s.saturating_mul(intervals)),
@@ -278,7 +290,7 @@ impl Span {
 
     /// The clock ticks to report a sample for, newest first: one every `incr_s`, going back `age_s`
     /// from now.
-    fn ticks(self, clock: Clock) -> Vec<u64> {
+    fn sample_ticks(self, clock: SampleTime) -> Vec<u64> {
         let step_ticks = (self.incr_s.saturating_mul(1_000) / clock.interval_ms).max(1);
         let age_ticks = self.age_s.saturating_mul(1_000) / clock.interval_ms;
         let step_count = (age_ticks / step_ticks).min(SAMPLES_MAX);
@@ -296,30 +308,30 @@ impl Span {
 /// The sample ranges in the parameters of an HTTP API request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Spans {
+pub struct SampleRanges {
     /// The sample range for queue lengths, from `lengths_age` and `lengths_incr`.
-    pub lengths: Option<Span>,
+    pub lengths: Option<SampleRange>,
     /// The sample range for message counters, from `msg_rates_age` and `msg_rates_incr`.
-    pub msg_rates: Option<Span>,
+    pub msg_rates: Option<SampleRange>,
     /// The sample range for network traffic, from `data_rates_age` and `data_rates_incr`.
-    pub data_rates: Option<Span>,
+    pub data_rates: Option<SampleRange>,
     /// The sample range for resource usage and churn, from `node_stats_age` and `node_stats_incr`.
-    pub node_stats: Option<Span>,
+    pub node_stats: Option<SampleRange>,
 }
 
 /// A request's `*_age` and `*_incr` parameters are not numbers, or no valid range of samples.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{prefix}_age and {prefix}_incr are no valid range of samples")]
-pub struct InvalidSpan {
+pub struct InvalidSampleRange {
     /// The prefix of the two parameters, such as `lengths`.
     pub prefix: &'static str,
 }
 
 /// Parses the parameters `<prefix>_age` and `<prefix>_incr`. Returns `None` if either is missing.
-fn parse_span<'a>(
+fn parse_sample_range<'a>(
     prefix: &'static str,
     parameter: impl Fn(&str) -> Option<&'a str>,
-) -> Result<Option<Span>, InvalidSpan> {
+) -> Result<Option<SampleRange>, InvalidSampleRange> {
     let age = parameter(&format!("{prefix}_age"));
     let increment = parameter(&format!("{prefix}_incr"));
     let (Some(age), Some(increment)) = (age, increment) else {
@@ -327,30 +339,32 @@ fn parse_span<'a>(
     };
 
     let (Ok(age_s), Ok(incr_s)) = (age.parse(), increment.parse()) else {
-        return Err(InvalidSpan { prefix });
+        return Err(InvalidSampleRange { prefix });
     };
-    let span = Span::new(age_s, incr_s).ok_or(InvalidSpan { prefix })?;
+    let span = SampleRange::new(age_s, incr_s).ok_or(InvalidSampleRange { prefix })?;
     Ok(Some(span))
 }
 
-impl Spans {
+impl SampleRanges {
     /// Parses the ranges of a request. `parameter` returns the value of the parameter with a name.
     ///
     /// # Errors
     ///
     /// Fails at the first invalid pair of `*_age` and `*_incr`.
-    pub fn read<'a>(parameter: impl Fn(&str) -> Option<&'a str>) -> Result<Self, InvalidSpan> {
+    pub fn from_parameters<'a>(
+        parameter: impl Fn(&str) -> Option<&'a str>,
+    ) -> Result<Self, InvalidSampleRange> {
         Ok(Self {
-            lengths: parse_span("lengths", &parameter)?,
-            msg_rates: parse_span("msg_rates", &parameter)?,
-            data_rates: parse_span("data_rates", &parameter)?,
-            node_stats: parse_span("node_stats", &parameter)?,
+            lengths: parse_sample_range("lengths", &parameter)?,
+            msg_rates: parse_sample_range("msg_rates", &parameter)?,
+            data_rates: parse_sample_range("data_rates", &parameter)?,
+            node_stats: parse_sample_range("node_stats", &parameter)?,
         })
     }
 
     /// Shortens the ranges so that a list of `rows` rows stays within the limit for samples.
-    pub fn for_rows(self, rows: usize) -> Self {
-        let shorten = |span: Option<Span>| span.map(|span| span.for_rows(rows));
+    pub fn limited_for_rows(self, rows: usize) -> Self {
+        let shorten = |span: Option<SampleRange>| span.map(|span| span.limited_for_rows(rows));
         Self {
             lengths: shorten(self.lengths),
             msg_rates: shorten(self.msg_rates),
@@ -385,7 +399,7 @@ pub struct Reading<T> {
 /// listing has thousands of such fields.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Field {
+enum JsonField {
     Now(u64),
     Rate { rate: f64 },
     Samples(Value),
@@ -393,7 +407,7 @@ enum Field {
 
 impl<T: MetricGroup> Reading<T> {
     /// Creates a reading of the values `now`, without rates or samples.
-    pub fn of(now: T) -> Self {
+    pub fn from_values(now: T) -> Self {
         Self {
             now,
             ..Self::default()
@@ -436,18 +450,18 @@ impl<T: MetricGroup> Reading<T> {
     }
 
     /// The values in the HTTP API's format: the fields `X` and `X_details` for each.
-    pub fn fields(&self) -> impl Iterator<Item = (&'static str, impl Serialize)> {
+    pub fn json_fields(&self) -> impl Iterator<Item = (&'static str, impl Serialize)> {
         (0..T::NAMES.len()).flat_map(|index| {
             [
-                (T::NAMES[index], Field::Now(self.now.at(index))),
-                (T::DETAILS[index], self.details(index)),
+                (T::NAMES[index], JsonField::Now(self.now.value_at(index))),
+                (T::DETAILS_NAMES[index], self.details_field(index)),
             ]
         })
     }
 
-    /// The [`Reading::fields`] as an object, such as `message_stats`.
+    /// The [`Reading::json_fields`] as an object, such as `message_stats`.
     pub fn to_json(&self) -> Map<String, Value> {
-        self.fields()
+        self.json_fields()
             .map(|(name, field)| (name.to_owned(), json!(field)))
             .collect()
     }
@@ -462,12 +476,12 @@ impl<T: MetricGroup> Reading<T> {
     }
 
     /// The value or rate at a JSON path: `X` or `X_details.rate`.
-    pub fn metric(&self, path: &[String]) -> Option<f64> {
+    pub fn value_at_path(&self, path: &[String]) -> Option<f64> {
         match path {
             #[expect(clippy::cast_precision_loss, reason = "to sort by")]
             [name] => {
                 let index = T::NAMES.iter().position(|known| known == name)?;
-                Some(self.now.at(index) as f64)
+                Some(self.now.value_at(index) as f64)
             }
             [name, field] if field == "rate" => Some(self.rate(name.strip_suffix("_details")?)),
             _ => None,
@@ -477,11 +491,11 @@ impl<T: MetricGroup> Reading<T> {
     /// The field `X_details` of the statistic at `index`: its rate, and its samples with their
     /// averages if the reading has any.
     #[expect(clippy::cast_precision_loss, reason = "for people to look at")]
-    fn details(&self, index: usize) -> Field {
+    fn details_field(&self, index: usize) -> JsonField {
         let rate = self.rates.get(index).copied().unwrap_or_default();
-        let value = |sample: &Sample<T>| sample.values.at(index);
+        let value = |sample: &Sample<T>| sample.values.value_at(index);
         let (Some(newest), Some(oldest)) = (self.samples.first(), self.samples.last()) else {
-            return Field::Rate { rate };
+            return JsonField::Rate { rate };
         };
 
         let sum: f64 = self.samples.iter().map(|sample| value(sample) as f64).sum();
@@ -494,7 +508,7 @@ impl<T: MetricGroup> Reading<T> {
             .samples
             .iter()
             .map(|sample| json!({ "sample": value(sample), "timestamp": sample.timestamp }));
-        Field::Samples(json!({
+        JsonField::Samples(json!({
             "rate": rate,
             "samples": samples.collect::<Vec<_>>(),
             "avg_rate": average_rate,
@@ -515,8 +529,8 @@ mod tests {
         }
     }
 
-    fn clock(tick: u64) -> Clock {
-        Clock {
+    fn clock(tick: u64) -> SampleTime {
+        SampleTime {
             tick,
             interval_ms: 5_000,
         }
@@ -526,11 +540,11 @@ mod tests {
     fn grown(
         ticks: std::ops::RangeInclusive<u64>,
         now: u64,
-        span: Option<Span>,
+        span: Option<SampleRange>,
     ) -> Reading<Lengths> {
         let mut track = TimeSeries::<Lengths>::default();
         for tick in ticks {
-            track.now.messages += 1;
+            track.current.messages += 1;
             track.sample(tick);
         }
         track.read(clock(now), span)
@@ -539,7 +553,7 @@ mod tests {
     #[test]
     fn a_rate_is_the_change_of_the_last_interval() {
         for retention in [Retention::History, Retention::RatesOnly] {
-            let mut track = TimeSeries::starting_at(lengths(100));
+            let mut track = TimeSeries::with_baseline(lengths(100));
             assert!(track.read(clock(9), None).rates.is_empty());
             for (tick, messages, rate) in [
                 (10, 150, 10.0),
@@ -548,8 +562,8 @@ mod tests {
                 (13, 100, 0.0),
                 (200, 105, 1.0),
             ] {
-                track.now = lengths(messages);
-                track.sample_as(tick, retention);
+                track.current = lengths(messages);
+                track.sample_with_retention(tick, retention);
                 let reading = track.read(clock(tick), None);
                 let found = reading.rates.first().copied().unwrap_or_default();
                 assert_eq!((reading.now, found), (lengths(messages), rate), "at {tick}");
@@ -570,7 +584,7 @@ mod tests {
             (3_600, 60, 12),
             (86_000, 1_800, 360),
         ] {
-            let reading = grown(first..=last, last, Span::new(age_s, incr_s));
+            let reading = grown(first..=last, last, SampleRange::new(age_s, incr_s));
             assert_eq!(reading.samples.len() as u64, age_s / incr_s + 1);
             for sample in &reading.samples {
                 let tick = sample.timestamp / 5_000;
@@ -588,7 +602,7 @@ mod tests {
     fn after_a_pause_old_changes_are_not_taken_for_new_ones() {
         for pause in [1, 59, 60, 61, 700, 20_000] {
             let now = 100_000 + pause;
-            let reading = grown(99_900..=100_000, now, Span::new(300, 5));
+            let reading = grown(99_900..=100_000, now, SampleRange::new(300, 5));
             assert!(reading.rates.is_empty(), "after {pause}");
             for sample in &reading.samples {
                 let tick = sample.timestamp / 5_000;
@@ -600,7 +614,7 @@ mod tests {
 
     #[test]
     fn readings_of_nodes_add_up() {
-        let span = Span::new(60, 5);
+        let span = SampleRange::new(60, 5);
         let mut one = grown(100..=120, 120, span);
         one.add(&grown(110..=120, 120, span));
         assert_eq!((one.now.messages, one.rates[0]), (32, 0.4));
@@ -619,7 +633,7 @@ mod tests {
 
     #[test]
     fn json_is_what_clients_read() {
-        let object = grown(100..=120, 120, Span::new(10, 5)).to_json();
+        let object = grown(100..=120, 120, SampleRange::new(10, 5)).to_json();
         assert_eq!(object["messages"], json!(21));
         assert_eq!(object["messages_ready_details"]["rate"], json!(0.0));
         assert_eq!(
@@ -642,13 +656,13 @@ mod tests {
     #[test]
     fn parameters_are_checked() {
         let read = |age: &'static str, incr: &'static str| {
-            Spans::read(move |name| match name {
+            SampleRanges::from_parameters(move |name| match name {
                 "lengths_age" => Some(age),
                 "lengths_incr" => Some(incr),
                 _ => None,
             })
         };
-        let span = Span {
+        let span = SampleRange {
             age_s: 60,
             incr_s: 5,
         };
@@ -662,10 +676,13 @@ mod tests {
         ] {
             assert_eq!(
                 read(age, incr),
-                Err(InvalidSpan { prefix: "lengths" }),
+                Err(InvalidSampleRange { prefix: "lengths" }),
                 "{age} {incr}"
             );
         }
-        assert_eq!(Spans::read(|_| None), Ok(Spans::default()));
+        assert_eq!(
+            SampleRanges::from_parameters(|_| None),
+            Ok(SampleRanges::default())
+        );
     }
 }

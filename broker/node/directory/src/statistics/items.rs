@@ -1,8 +1,8 @@
 //! A channel's message counts, itemized by exchange and queue.
 //!
-//! A channel collects [`Items`] between reports, and the node adds them to its own. Both are
-//! bounded: beyond the limit, new combinations are not itemized. Totals are counted elsewhere and
-//! are always complete.
+//! A channel collects [`ItemizedCounts`] between reports, and the node adds them to its own. Both
+//! are bounded: beyond the limit, new combinations are not itemized. Totals are counted elsewhere
+//! and are always complete.
 //!
 //! An *item* is an exchange, a queue, or a *route*: a pair of an exchange and a queue that it has
 //! routed to.
@@ -15,22 +15,22 @@ use warren_model::name::ExchangeName;
 
 use super::metrics::{Messages, MetricGroup as _};
 
-/// Counts the entries of several [`Items`], to keep their total within the limit `MAX`.
+/// Counts the entries of several [`ItemizedCounts`], to keep their total within the limit `MAX`.
 #[derive(Debug, Default)]
-pub(super) struct Quota<const MAX: usize> {
-    used: usize,
+pub(super) struct ItemQuota<const MAX: usize> {
+    used_count: usize,
 }
 
 /// Limits the per-exchange and per-queue counters of one connection between two reports.
-pub(super) type SessionQuota = Quota<4_096>;
+pub(super) type SessionQuota = ItemQuota<4_096>;
 /// Limits the per-exchange and per-queue counters of a node.
-pub(super) type NodeQuota = Quota<100_000>;
+pub(super) type NodeQuota = ItemQuota<100_000>;
 
-impl<const MAX: usize> Quota<MAX> {
+impl<const MAX: usize> ItemQuota<MAX> {
     /// Subtracts the entries of `items` from the count, so that other entries can be added. The
     /// caller then drops `items`.
-    pub(super) fn release(&mut self, items: &Items) {
-        self.used = self.used.saturating_sub(items.counters.len());
+    pub(super) fn release(&mut self, items: &ItemizedCounts) {
+        self.used_count = self.used_count.saturating_sub(items.counters.len());
     }
 }
 
@@ -65,11 +65,11 @@ impl Item {
 
 /// Message counters by exchange, route and queue, without history.
 #[derive(Clone, Debug, Default)]
-pub struct Items {
+pub struct ItemizedCounts {
     counters: FxHashMap<Item, Messages>,
 }
 
-impl Items {
+impl ItemizedCounts {
     /// Each exchange, route and queue with its counters, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (&Item, &Messages)> {
         self.counters.iter()
@@ -77,25 +77,29 @@ impl Items {
 
     /// Adds to the message counters of an exchange, route or queue. One that has no counters yet is
     /// skipped if `MAX` others are tracked already.
-    pub(super) fn count<const MAX: usize>(
+    pub(super) fn add_counts<const MAX: usize>(
         &mut self,
         item: &Item,
         counts: &Messages,
-        quota: &mut Quota<MAX>,
+        quota: &mut ItemQuota<MAX>,
     ) {
         if let Some(sum) = self.counters.get_mut(item) {
             sum.add(counts);
-        } else if quota.used < MAX && *counts != Messages::default() {
-            quota.used += 1;
+        } else if quota.used_count < MAX && *counts != Messages::default() {
+            quota.used_count += 1;
             self.counters.insert(item.clone(), *counts);
         }
     }
 
     /// Adds the [`Item::Route`] entries of `other`.
-    pub(super) fn count_routes<const MAX: usize>(&mut self, other: &Self, quota: &mut Quota<MAX>) {
+    pub(super) fn add_route_counts<const MAX: usize>(
+        &mut self,
+        other: &Self,
+        quota: &mut ItemQuota<MAX>,
+    ) {
         for (item, counts) in other.iter() {
             if matches!(item, Item::Route(..)) {
-                self.count(item, counts, quota);
+                self.add_counts(item, counts, quota);
             }
         }
     }
@@ -106,6 +110,6 @@ impl Items {
         self.counters
             .retain(|item, _| item.is_visible(vhost, catalog));
         self.counters.shrink_to(2 * self.counters.len());
-        quota.used += self.counters.len();
+        quota.used_count += self.counters.len();
     }
 }

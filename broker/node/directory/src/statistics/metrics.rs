@@ -12,17 +12,17 @@ pub trait MetricGroup: Copy + Default + PartialEq + From<Vec<u64>> {
     /// The names, in the order of the fields.
     const NAMES: &'static [&'static str];
     /// The field names with the suffix `_details`, under which the HTTP API reports rates.
-    const DETAILS: &'static [&'static str];
+    const DETAILS_NAMES: &'static [&'static str];
 
     /// The value at `index` of [`MetricGroup::NAMES`], or 0 if the index is out of range.
-    fn at(&self, index: usize) -> u64;
+    fn value_at(&self, index: usize) -> u64;
 
     /// Updates a sum when one of its terms changes from `old` to `new`.
-    fn replace(&mut self, old: &Self, new: &Self);
+    fn replace_summand(&mut self, old: &Self, new: &Self);
 
     /// Adds each value of `other` to the same field of `self`.
     fn add(&mut self, other: &Self) {
-        self.replace(&Self::default(), other);
+        self.replace_summand(&Self::default(), other);
     }
 }
 
@@ -53,14 +53,14 @@ macro_rules! metrics {
 
         impl MetricGroup for $name {
             const NAMES: &'static [&'static str] = &[$(stringify!($field),)*];
-            const DETAILS: &'static [&'static str] =
+            const DETAILS_NAMES: &'static [&'static str] =
                 &[$(concat!(stringify!($field), "_details"),)*];
 
-            fn at(&self, index: usize) -> u64 {
+            fn value_at(&self, index: usize) -> u64 {
                 [$(self.$field,)*].get(index).copied().unwrap_or_default()
             }
 
-            fn replace(&mut self, old: &Self, new: &Self) {
+            fn replace_summand(&mut self, old: &Self, new: &Self) {
                 // Adding first avoids underflow. If the sum did wrap, the next update would correct
                 // it.
                 $(self.$field = self.$field.wrapping_add(new.$field).wrapping_sub(old.$field);)*

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use rustc_hash::{FxHashMap, FxHashSet};
 use warren_cluster::GroupId;
 use warren_cluster::group::Status;
-use warren_machines::base::Balance;
+use warren_machines::base::MessageBalance;
 use warren_machines::metadata::arguments::DeadLetterStrategy;
 use warren_machines::metadata::{Catalog, Queue};
 use warren_model::name::VhostName;
-use warren_proto::record::Exit;
+use warren_proto::record::RemovalReason;
 
 use super::Statistics;
 use super::history::{Retention, TimeSeries};
@@ -23,7 +23,7 @@ use super::session::ReportThrottle;
 
 /// On a node that has statistics for more queues than this, idle (dormant) queues keep no history
 /// of them. A history takes more memory than such a queue itself.
-const HISTORIES_MAX: usize = 1_000;
+const QUEUE_HISTORIES_MAX: usize = 1_000;
 
 /// The statistics that a queue's leader reports, or a replica that has no leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -32,15 +32,15 @@ pub struct QueueReport {
     pub messages: Messages,
     pub lengths: Lengths,
     pub gauges: QueueGauges,
-    /// Accounts for every message that the queue has accepted: it is still there, or has left for
-    /// some reason.
-    pub balance: Balance,
+    /// How many messages the queue has accepted, and how many of them were removed for each reason.
+    /// The rest are still in the queue.
+    pub balance: MessageBalance,
     /// The number of messages that were dead-lettered since this replica started, by reason.
     pub dead_lettered: DeadLettered,
     /// The queue's dead-letter strategy; `None` without a dead-letter exchange.
-    pub strategy: Option<DeadLetterStrategy>,
+    pub dead_letter_strategy: Option<DeadLetterStrategy>,
     /// Messages read from and written to disk since this replica started.
-    pub disk: Disk,
+    pub disk_io: Disk,
     /// Consumer utilisation, 0 to 1.
     pub utilisation: f64,
     /// The `timestamp` property of the head message, if it has one.
@@ -50,40 +50,40 @@ pub struct QueueReport {
     /// How many log entries the replica that is furthest behind lacks.
     pub replica_lag: u64,
     /// The status of the Raft group; `None` for a transient queue.
-    pub raft: Option<Status>,
+    pub raft_status: Option<Status>,
 }
 
 /// How many messages have entered and left queues, each counted while this node leads its queue.
 /// The counters never decrease.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Turnover {
+pub struct MessageTurnover {
     /// The messages that queues have accepted.
-    pub taken_in: u64,
-    /// The messages that have left queues, by reason, in the order of [`Exit::ALL`].
-    pub gone: [u64; Exit::ALL.len()],
+    pub accepted_count: u64,
+    /// The messages that have left queues, by reason, in the order of [`RemovalReason::ALL`].
+    pub removed_by_reason: [u64; RemovalReason::ALL.len()],
 }
 
-impl Turnover {
+impl MessageTurnover {
     /// Adds the messages that have entered and left a queue between its `old` and its `new` counts.
-    fn advance(&mut self, old: &Balance, new: &Balance) {
-        self.taken_in += new.taken_in.saturating_sub(old.taken_in);
+    fn add_difference(&mut self, old: &MessageBalance, new: &MessageBalance) {
+        self.accepted_count += new.taken_in.saturating_sub(old.taken_in);
         for (exit, count) in new.gone.iter() {
-            self.gone[exit as usize] += count.saturating_sub(old.gone[exit]);
+            self.removed_by_reason[exit as usize] += count.saturating_sub(old.gone[exit]);
         }
     }
 }
 
 impl QueueReport {
     /// Whether the report comes from the queue's leader.
-    pub fn leads(&self) -> bool {
+    pub fn is_from_leader(&self) -> bool {
         self.gauges.stand_ins == 0
     }
 }
 
 /// Statistics of the queues that this node leads.
 #[derive(Debug, Default)]
-pub(super) struct Queues {
-    pub(super) queues: FxHashMap<GroupId, Box<QueueState>>,
+pub(super) struct QueueStatistics {
+    pub(super) queues: FxHashMap<GroupId, Box<ReportedQueue>>,
     pub(super) vhosts: FxHashMap<VhostName, QueueTotals>,
     /// The queues that have reported that they have no leader.
     pub(super) leaderless: FxHashSet<GroupId>,
@@ -91,7 +91,7 @@ pub(super) struct Queues {
     to_sample: FxHashSet<GroupId>,
     /// The queues whose [`WatchedState`] has changed since the last call of `take_queue_changes`,
     /// each with its state before the change.
-    changed: FxHashMap<GroupId, WatchedState>,
+    state_before_change: FxHashMap<GroupId, WatchedState>,
     /// The totals over all vhosts.
     pub(super) totals: QueueTotals,
     /// Message totals since the node started, counting each queue only while this node leads it.
@@ -99,10 +99,10 @@ pub(super) struct Queues {
     pub(super) messages: Messages,
     /// Disk reads and writes since the node started, counting each queue only while this node leads
     /// it.
-    pub(super) disk: Disk,
+    pub(super) disk_io: Disk,
     /// Dead letters since the node started, indexed by queue type and dead-letter strategy.
     pub(super) dead_lettered: [[DeadLettered; 3]; 3],
-    pub(super) turnover: Turnover,
+    pub(super) turnover: MessageTurnover,
 }
 
 /// The lengths and gauges of several queues, added up.
@@ -114,9 +114,11 @@ pub(super) struct QueueTotals {
 
 impl QueueTotals {
     /// Updates the totals when one queue's contribution changes from `old` to `new`.
-    fn replace(&mut self, old: &Contribution, new: &Contribution) {
-        self.lengths.now.replace(&old.lengths, &new.lengths);
-        self.gauges.replace(&old.gauges, &new.gauges);
+    fn replace_contribution(&mut self, old: &Contribution, new: &Contribution) {
+        self.lengths
+            .current
+            .replace_summand(&old.lengths, &new.lengths);
+        self.gauges.replace_summand(&old.gauges, &new.gauges);
     }
 }
 
@@ -129,17 +131,17 @@ struct Contribution {
 
 /// The statistics of one queue that has reported on this node.
 #[derive(Debug)]
-pub(super) struct QueueState {
+pub(super) struct ReportedQueue {
     pub(super) queue: Arc<Queue>,
     /// When this node became the queue's leader.
-    pub(super) since_ms: u64,
+    pub(super) first_report_at_ms: u64,
     pub(super) messages: TimeSeries<Messages>,
     pub(super) lengths: TimeSeries<Lengths>,
     /// The queue's latest report.
-    pub(super) last: QueueReport,
+    pub(super) last_report: QueueReport,
     /// Whether this node's statistics count the queue: as its leader, or as the best replica while
     /// it has no leader.
-    pub(super) is_chosen: bool,
+    pub(super) is_counted_here: bool,
     is_dormant: bool,
 }
 
@@ -154,46 +156,46 @@ struct WatchedState {
 #[derive(Debug, Default)]
 pub struct QueueChanges {
     /// The queues that this node has begun to lead.
-    pub taken_over: Vec<GroupId>,
+    pub newly_led: Vec<GroupId>,
     /// The queues that have lost their last consumer.
-    pub abandoned: Vec<GroupId>,
+    pub lost_last_consumer: Vec<GroupId>,
 }
 
-impl QueueState {
+impl ReportedQueue {
     /// Creates the state of a queue from its first report, which is yet to be applied.
     fn new(queue: &Arc<Queue>, first_report: &QueueReport) -> Self {
         // Counts from before this replica became the leader are the baseline, not a change. A
         // transient queue has had no other leader, so its baseline is zero.
-        let baseline = if first_report.raft.is_some() {
+        let baseline = if first_report.raft_status.is_some() {
             *first_report
         } else {
             QueueReport::default()
         };
         Self {
             queue: queue.clone(),
-            since_ms: crate::clock::wall_ms(),
-            messages: TimeSeries::starting_at(baseline.messages),
-            lengths: TimeSeries::starting_at(baseline.lengths),
-            last: baseline,
-            is_chosen: false,
+            first_report_at_ms: crate::clock::wall_clock_ms(),
+            messages: TimeSeries::with_baseline(baseline.messages),
+            lengths: TimeSeries::with_baseline(baseline.lengths),
+            last_report: baseline,
+            is_counted_here: false,
             is_dormant: false,
         }
     }
 
     fn watched_state(&self) -> WatchedState {
         WatchedState {
-            is_led_here: self.last.leads() && self.queue.is_listed(),
-            has_consumers: self.last.gauges.consumers > 0,
+            is_led_here: self.last_report.is_from_leader() && self.queue.is_listed(),
+            has_consumers: self.last_report.gauges.consumers > 0,
         }
     }
 
     /// What the queue adds to the totals of its vhost and the node. That is nothing if the queue is
     /// not listed, or another node reports for it.
     fn contribution(&self) -> Contribution {
-        if self.is_chosen && self.queue.is_listed() {
+        if self.is_counted_here && self.queue.is_listed() {
             Contribution {
-                lengths: self.last.lengths,
-                gauges: self.last.gauges,
+                lengths: self.last_report.lengths,
+                gauges: self.last_report.gauges,
             }
         } else {
             Contribution::default()
@@ -201,63 +203,67 @@ impl QueueState {
     }
 }
 
-/// Whether statistics are kept for `queue`. A queue that clients cannot see has them only if its
-/// messages are on their way to clients' queues: that of a delayed exchange, or a deleted queue
-/// that still forwards dead letters.
+/// Whether statistics are kept for `queue`. A hidden queue has them only if it forwards its
+/// messages to clients' queues: the queue of a delayed exchange, or a deleted queue that still
+/// forwards dead letters.
 fn has_statistics(queue: &Queue) -> bool {
-    !queue.is_hidden() || queue.is_delay() || queue.is_ended()
+    !queue.is_hidden() || queue.is_delay_queue() || queue.is_ended()
 }
 
-/// The index of the queue's dead-letter strategy in [`Queues::dead_lettered`].
+/// The index of the queue's dead-letter strategy in [`QueueStatistics::dead_lettered`].
 fn strategy_index(report: &QueueReport) -> usize {
-    match report.strategy {
+    match report.dead_letter_strategy {
         None => 0,
         Some(DeadLetterStrategy::AtMostOnce) => 1,
         Some(DeadLetterStrategy::AtLeastOnce) => 2,
     }
 }
 
-impl Queues {
+impl QueueStatistics {
     /// Records a queue's report, and updates the totals.
-    pub(super) fn report(&mut self, queue: &Arc<Queue>, report: QueueReport) {
+    pub(super) fn record_report(&mut self, queue: &Arc<Queue>, report: QueueReport) {
         let state = match self.queues.entry(queue.group) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                self.changed.insert(queue.group, WatchedState::default());
-                entry.insert(Box::new(QueueState::new(queue, &report)))
+                self.state_before_change
+                    .insert(queue.group, WatchedState::default());
+                entry.insert(Box::new(ReportedQueue::new(queue, &report)))
             }
         };
 
-        let previous = &state.last;
-        if report.leads() {
-            self.turnover.advance(&previous.balance, &report.balance);
+        let previous = &state.last_report;
+        if report.is_from_leader() {
+            self.turnover
+                .add_difference(&previous.balance, &report.balance);
         } else {
             self.leaderless.insert(queue.group);
         }
         // Messages leave a delayed exchange's queue by dead-lettering, but users do not see them as
         // dead letters, so that queue is left out.
-        if report.leads() && !queue.is_delay() {
-            self.messages.replace(&previous.messages, &report.messages);
-            self.disk.replace(&previous.disk, &report.disk);
+        if report.is_from_leader() && !queue.is_delay_queue() {
+            self.messages
+                .replace_summand(&previous.messages, &report.messages);
+            self.disk_io
+                .replace_summand(&previous.disk_io, &report.disk_io);
             let dead_lettered =
                 &mut self.dead_lettered[queue.kind as usize][strategy_index(&report)];
-            dead_lettered.replace(&previous.dead_lettered, &report.dead_lettered);
+            dead_lettered.replace_summand(&previous.dead_lettered, &report.dead_lettered);
         }
 
-        self.update(queue.group, |state| {
+        self.update_queue(queue.group, |state| {
             state.queue = queue.clone();
-            state.messages.now = report.messages;
-            state.lengths.now = report.lengths;
-            state.last = report;
+            state.messages.current = report.messages;
+            state.lengths.current = report.lengths;
+            state.last_report = report;
             state.is_dormant = false;
-            if report.leads() {
-                state.is_chosen = true;
+            if report.is_from_leader() {
+                state.is_counted_here = true;
             }
         });
     }
 
     /// Changes a queue's state, and the totals with it. Does nothing if the queue has not reported.
-    fn update(&mut self, group: GroupId, change: impl FnOnce(&mut QueueState)) {
+    fn update_queue(&mut self, group: GroupId, change: impl FnOnce(&mut ReportedQueue)) {
         let Some(state) = self.queues.get_mut(&group) else {
             return;
         };
@@ -267,29 +273,32 @@ impl Queues {
 
         self.to_sample.insert(group);
         if state.watched_state() != old_watched_state {
-            self.changed.entry(group).or_insert(old_watched_state);
+            self.state_before_change
+                .entry(group)
+                .or_insert(old_watched_state);
         }
 
         let new_contribution = state.contribution();
         let vhost = self.vhosts.entry(state.queue.vhost.clone()).or_default();
-        vhost.replace(&old_contribution, &new_contribution);
-        self.totals.replace(&old_contribution, &new_contribution);
+        vhost.replace_contribution(&old_contribution, &new_contribution);
+        self.totals
+            .replace_contribution(&old_contribution, &new_contribution);
     }
 
     /// Removes a queue's statistics, and subtracts its lengths and gauges from the totals.
-    fn forget(&mut self, group: GroupId) {
-        self.update(group, |state| state.is_chosen = false);
+    fn remove_queue(&mut self, group: GroupId) {
+        self.update_queue(group, |state| state.is_counted_here = false);
         self.queues.remove(&group);
         self.leaderless.remove(&group);
         self.to_sample.remove(&group);
-        self.changed.remove(&group);
+        self.state_before_change.remove(&group);
     }
 
     /// Takes a sample and drops the statistics of deleted vhosts.
-    pub(super) fn sample(&mut self, tick: u64, catalog: &Catalog) {
+    pub(super) fn sample_and_prune(&mut self, tick: u64, catalog: &Catalog) {
         self.totals.lengths.sample(tick);
 
-        let has_many_queues = self.queues.len() > HISTORIES_MAX;
+        let has_many_queues = self.queues.len() > QUEUE_HISTORIES_MAX;
         self.to_sample.retain(|group| {
             let Some(queue) = self.queues.get_mut(group) else {
                 return false;
@@ -299,8 +308,8 @@ impl Queues {
             } else {
                 Retention::History
             };
-            queue.messages.sample_as(tick, retention);
-            queue.lengths.sample_as(tick, retention);
+            queue.messages.sample_with_retention(tick, retention);
+            queue.lengths.sample_with_retention(tick, retention);
             // A dormant queue without a history needs no further sample until it changes.
             retention == Retention::History
         });
@@ -318,38 +327,38 @@ impl Statistics {
     pub fn take_queue_changes(&self) -> QueueChanges {
         let mut queues = self.queues.lock();
         let mut changes = QueueChanges::default();
-        for (group, old) in std::mem::take(&mut queues.changed) {
+        for (group, old) in std::mem::take(&mut queues.state_before_change) {
             let Some(state) = queues.queues.get(&group) else {
                 continue;
             };
             let new = state.watched_state();
             if new.is_led_here && !old.is_led_here {
-                changes.taken_over.push(group);
+                changes.newly_led.push(group);
             }
             if old.has_consumers && !new.has_consumers {
-                changes.abandoned.push(group);
+                changes.lost_last_consumer.push(group);
             }
         }
         changes
     }
 
     /// The queues whose replica on this node has reported that it has no leader.
-    pub fn leaderless(&self) -> Vec<GroupId> {
+    pub fn leaderless_queues(&self) -> Vec<GroupId> {
         self.queues.lock().leaderless.iter().copied().collect()
     }
 
     /// Makes this node report for an idle (dormant) queue, with the statistics in `report`. If
     /// `report` is `None`, the node no longer reports for the queue.
-    pub fn list_dormant(&self, queue: &Arc<Queue>, report: Option<QueueReport>) {
+    pub fn set_dormant_queue_report(&self, queue: &Arc<Queue>, report: Option<QueueReport>) {
         let mut queues = self.queues.lock();
-        queues.forget(queue.group);
+        queues.remove_queue(queue.group);
         if let Some(report) = report
             && has_statistics(queue)
         {
-            queues.report(queue, report);
+            queues.record_report(queue, report);
             queues.leaderless.remove(&queue.group);
-            queues.update(queue.group, |state| {
-                state.is_chosen = true;
+            queues.update_queue(queue.group, |state| {
+                state.is_counted_here = true;
                 state.is_dormant = true;
             });
         }
@@ -357,8 +366,8 @@ impl Statistics {
 
     /// Records that a queue has become dormant (idle, without an actor), and stores its latest
     /// metadata.
-    pub fn note_dormant(&self, queue: &Arc<Queue>) {
-        self.queues.lock().update(queue.group, |state| {
+    pub fn mark_queue_dormant(&self, queue: &Arc<Queue>) {
+        self.queues.lock().update_queue(queue.group, |state| {
             state.queue = queue.clone();
             state.is_dormant = true;
         });
@@ -367,7 +376,7 @@ impl Statistics {
     /// Counts the creation of a queue that clients can see. Called by the node of its first leader.
     pub fn queue_created(&self, queue: &Queue) {
         if queue.is_listed() {
-            self.clients.lock().all.churn.now.queue_created += 1;
+            self.clients.lock().totals.churn.current.queue_created += 1;
         }
     }
 
@@ -378,38 +387,39 @@ impl Statistics {
             .lock()
             .queues
             .get(&queue.group)
-            .map(|state| state.last);
+            .map(|state| state.last_report);
         if let Some(report) = last_report
-            && report.leads()
+            && report.is_from_leader()
         {
-            if !queue.is_delay() && !queue.is_inbox() {
-                self.clients.lock().all.churn.now.queue_deleted += 1;
+            if !queue.is_delay_queue() && !queue.is_inbox() {
+                self.clients.lock().totals.churn.current.queue_deleted += 1;
             }
             // The metadata can remove a queue without telling its state machine, which then does
             // not count its messages as gone. So they are counted here.
-            self.queues.lock().turnover.gone[Exit::Deleted as usize] += report.lengths.messages;
+            self.queues.lock().turnover.removed_by_reason[RemovalReason::Deleted as usize] +=
+                report.lengths.messages;
         }
-        self.queues.lock().forget(queue.group);
+        self.queues.lock().remove_queue(queue.group);
     }
 
     /// Sets whether the counts of this node's replica are the ones shown while the queue has no
     /// leader. If the replica has become the leader meanwhile, they are shown in any case.
-    pub fn choose(&self, group: GroupId, is_chosen: bool) {
-        self.queues.lock().update(group, |state| {
-            state.is_chosen = is_chosen || state.last.leads();
+    pub fn set_stand_in(&self, group: GroupId, is_chosen: bool) {
+        self.queues.lock().update_queue(group, |state| {
+            state.is_counted_here = is_chosen || state.last_report.is_from_leader();
         });
     }
 }
 
 /// Passes one queue replica's statistics to the node's, while the replica is the leader or knows of
 /// no leader.
-pub struct Reporter {
+pub struct QueueReporter {
     statistics: Arc<Statistics>,
     throttle: ReportThrottle,
     last_report: Option<QueueReport>,
 }
 
-impl Reporter {
+impl QueueReporter {
     pub fn new(statistics: Arc<Statistics>) -> Self {
         Self {
             statistics,
@@ -421,27 +431,32 @@ impl Reporter {
     /// Reports the statistics if a report is due and they have changed. The leader calls this after
     /// any activity.
     #[inline]
-    pub fn note(
+    pub fn report_if_due(
         &mut self,
         queue: &Arc<Queue>,
         now_ms: u64,
         make_report: impl FnOnce() -> QueueReport,
     ) {
-        let is_due = self.throttle.is_due(now_ms);
+        let is_due = self.throttle.poll_report_due(now_ms);
         if !is_due || !has_statistics(queue) {
             return;
         }
         let report = make_report();
         if self.last_report.as_ref() != Some(&report) || queue.is_ended() {
             self.last_report = Some(report);
-            self.statistics.queues.lock().report(queue, report);
+            self.statistics.queues.lock().record_report(queue, report);
         }
     }
 
-    /// Reports the statistics of a replica that has no leader, so that it can be chosen to stand in
-    /// for the leader in listings. It is chosen at once if it `is_alone`, because no other replica
-    /// can be a better one.
-    pub fn offer(&mut self, queue: &Arc<Queue>, mut report: QueueReport, is_alone: bool) {
+    /// Reports the statistics of a replica that has no leader, so that listings can show them in
+    /// place of the leader's. With `is_only_replica` they are shown at once, because no other
+    /// replica can have newer ones.
+    pub fn report_without_leader(
+        &mut self,
+        queue: &Arc<Queue>,
+        mut report: QueueReport,
+        is_only_replica: bool,
+    ) {
         if !has_statistics(queue) {
             return;
         }
@@ -452,28 +467,28 @@ impl Reporter {
         }
 
         let mut queues = self.statistics.queues.lock();
-        queues.report(queue, report);
-        if is_alone {
-            queues.update(queue.group, |state| state.is_chosen = true);
+        queues.record_report(queue, report);
+        if is_only_replica {
+            queues.update_queue(queue.group, |state| state.is_counted_here = true);
         }
     }
 
     /// Makes the next report due at once, because the queue ends.
-    pub fn hurry(&mut self) {
+    pub fn make_report_due(&mut self) {
         self.throttle = ReportThrottle::default();
     }
 
-    /// When to call [`Reporter::note`] again if the queue stays idle.
-    pub fn next_check_ms(&self) -> Option<u64> {
-        self.throttle.next_check_ms()
+    /// When to call [`QueueReporter::report_if_due`] again if the queue stays idle.
+    pub fn next_check_at_ms(&self) -> Option<u64> {
+        self.throttle.next_check_at_ms()
     }
 
     /// Removes the queue's statistics when this replica's role or leader changes.
-    pub fn step_down(&mut self, group: GroupId) {
+    pub fn withdraw_report(&mut self, group: GroupId) {
         self.throttle = ReportThrottle::default();
         if self.last_report.is_some() {
             self.last_report = None;
-            self.statistics.queues.lock().forget(group);
+            self.statistics.queues.lock().remove_queue(group);
         }
     }
 }

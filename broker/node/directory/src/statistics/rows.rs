@@ -5,8 +5,8 @@
 //! [`Reading::add`]. A queue has a row on the node that leads it, a connection on the one that
 //! serves it.
 //!
-//! A *row* is the statistics of one such object. A *span* is a range of past samples that a request
-//! asks for.
+//! A *row* is the statistics of one such object. A *span* is a `SampleRange`: the past samples that
+//! a request asks for.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +14,16 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use warren_cluster::GroupId;
-use warren_machines::base::Balance;
+use warren_machines::base::MessageBalance;
 use warren_machines::metadata::Queue;
 use warren_model::name::{ExchangeName, VhostName};
 
 use super::metrics::*;
-use super::queues::QueueState;
-use super::{Clock, Item, Items, LoginSource, QueueReport, Reading, Spans, Statistics, Turnover};
+use super::queues::ReportedQueue;
+use super::{
+    Item, ItemizedCounts, LoginSource, MessageTurnover, QueueReport, Reading, SampleRanges,
+    SampleTime, Statistics,
+};
 
 /// How many queues are read per lock acquisition.
 const QUEUES_PER_LOCK: usize = 256;
@@ -29,22 +32,22 @@ const QUEUES_PER_LOCK: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RowKind {
-    /// The node's [`Sums`].
+    /// The node's [`StatisticsTotals`].
     Node,
-    /// The name and the [`Sums`] of each vhost that has had activity.
+    /// The name and the [`StatisticsTotals`] of each vhost that has had activity.
     Vhosts,
     /// The [`QueueMetrics`] of each of these queues that the node leads, or has no leader for. An
     /// empty list selects all queues.
     Queues(Vec<GroupId>),
-    /// The entries of [`Statistics::exchanges`].
+    /// The entries of [`Statistics::exchange_metrics`].
     Exchanges {
         vhost: Option<String>,
         name: Option<String>,
     },
-    /// This channel's [`Items`] for exchanges and queues, if the node has it. Session ids are
-    /// unique only within a node.
+    /// This channel's [`ItemizedCounts`] for exchanges and queues, if the node has it. Session ids
+    /// are unique only within a node.
     Channel { session: u64, number: u16 },
-    /// The entries of [`Statistics::logins`].
+    /// The entries of [`Statistics::login_counts`].
     Logins,
     /// For each protocol, the number of published messages in each bucket of
     /// [`SIZES`](super::SIZES).
@@ -55,7 +58,7 @@ pub enum RowKind {
 /// traffic.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Sums {
+pub struct StatisticsTotals {
     pub messages: Reading<Messages>,
     /// The queue lengths, summed over the queues that the node leads.
     pub lengths: Reading<Lengths>,
@@ -66,7 +69,7 @@ pub struct Sums {
     pub queues: QueueGauges,
 }
 
-impl Sums {
+impl StatisticsTotals {
     /// Adds the totals of another node or vhost.
     pub fn add(&mut self, other: &Self) {
         self.messages.add(&other.messages);
@@ -89,7 +92,7 @@ pub struct OpenChannel {
     pub gauges: ClientGauges,
     /// The channel's message counts by exchange, route and queue; `None` unless they were
     /// requested.
-    pub items: Option<Items>,
+    pub items: Option<ItemizedCounts>,
 }
 
 /// Exchange statistics by vhost and name.
@@ -108,7 +111,7 @@ pub struct QueueMetrics {
     #[serde(skip_serializing_if = "is_default")]
     pub gauges: QueueGauges,
     #[serde(skip_serializing_if = "is_default")]
-    pub balance: Balance,
+    pub balance: MessageBalance,
     /// Consumer utilisation, 0 to 1.
     #[serde(skip_serializing_if = "is_default")]
     pub utilisation: f64,
@@ -127,19 +130,21 @@ pub struct QueueMetrics {
 
 impl QueueMetrics {
     /// Reads the statistics of one queue, with the samples that `spans` ask for.
-    fn read(state: &QueueState, clock: Clock, spans: Spans) -> Self {
+    fn read(state: &ReportedQueue, clock: SampleTime, spans: SampleRanges) -> Self {
         let changed_tick = state
             .messages
             .changed_tick()
             .max(state.lengths.changed_tick());
-        let last_active_ms = state.since_ms.max(changed_tick * clock.interval_ms);
+        let last_active_ms = state
+            .first_report_at_ms
+            .max(changed_tick * clock.interval_ms);
         let is_idle = last_active_ms < clock.tick * clock.interval_ms;
 
-        let report = &state.last;
-        let stand_in_at = if report.leads() {
+        let report = &state.last_report;
+        let stand_in_at = if report.is_from_leader() {
             None
         } else {
-            report.raft.map(|status| status.applied)
+            report.raft_status.map(|status| status.applied_index)
         };
         Self {
             group: state.queue.group,
@@ -164,13 +169,13 @@ fn to_json_rows(rows: impl IntoIterator<Item: Serialize>) -> Vec<String> {
 
 impl Statistics {
     /// The rows that another node has asked for, each as JSON.
-    pub fn rows(&self, kind: &RowKind, spans: Spans) -> Vec<String> {
+    pub fn json_rows(&self, kind: &RowKind, spans: SampleRanges) -> Vec<String> {
         match kind {
-            RowKind::Node => to_json_rows([self.node(spans)]),
-            RowKind::Vhosts => to_json_rows(self.vhosts(spans)),
+            RowKind::Node => to_json_rows([self.node_totals(spans)]),
+            RowKind::Vhosts => to_json_rows(self.vhost_totals(spans)),
             RowKind::Queues(groups) => to_json_rows(self.queue_metrics(groups, spans)),
             RowKind::Exchanges { vhost, name } => {
-                to_json_rows(self.exchanges(vhost.as_deref(), name.as_deref(), spans))
+                to_json_rows(self.exchange_metrics(vhost.as_deref(), name.as_deref(), spans))
             }
             RowKind::Channel { session, number } => {
                 let items = self.channel_items(*session, *number).unwrap_or_default();
@@ -180,29 +185,33 @@ impl Statistics {
                         .filter(|(item, _)| !matches!(item, Item::Route(..))),
                 )
             }
-            RowKind::Logins => to_json_rows(self.logins()),
+            RowKind::Logins => to_json_rows(self.login_counts()),
             RowKind::Sizes => {
-                let protocols = self.protocols();
-                to_json_rows(protocols.iter().map(|(_, totals)| totals.tally.sizes))
+                let protocols = self.protocol_totals();
+                to_json_rows(
+                    protocols
+                        .iter()
+                        .map(|(_, totals)| totals.counters.size_histogram),
+                )
             }
         }
     }
 
     /// A copy of a channel's counts by exchange and queue, if the channel is open on this node.
-    fn channel_items(&self, session: u64, number: u16) -> Option<Items> {
+    fn channel_items(&self, session: u64, number: u16) -> Option<ItemizedCounts> {
         let clients = self.clients.lock();
         let channel = clients.connections.get(&session)?.channels.get(&number)?;
-        Some(channel.items.clone())
+        Some(channel.itemized_counts.clone())
     }
 
     /// This node's totals. Costs the same however many queues and connections there are.
-    pub fn node(&self, spans: Spans) -> Sums {
-        let clock = self.clock();
+    pub fn node_totals(&self, spans: SampleRanges) -> StatisticsTotals {
+        let clock = self.last_sample_time();
         let lengths = self.queues.lock().totals.lengths.read(clock, spans.lengths);
         let queues = self.queues.lock().totals.gauges;
-        let host = self.host.lock().read(clock, spans.node_stats);
-        let all = &self.clients.lock().all;
-        Sums {
+        let host = self.host_usage.lock().read(clock, spans.node_stats);
+        let all = &self.clients.lock().totals;
+        StatisticsTotals {
             messages: all.messages.read(clock, spans.msg_rates),
             lengths,
             traffic: all.traffic.read(clock, spans.data_rates),
@@ -214,9 +223,9 @@ impl Statistics {
     }
 
     /// This node's statistics per vhost.
-    pub fn vhosts(&self, spans: Spans) -> BTreeMap<VhostName, Sums> {
-        let clock = self.clock();
-        let mut rows = BTreeMap::<_, Sums>::new();
+    pub fn vhost_totals(&self, spans: SampleRanges) -> BTreeMap<VhostName, StatisticsTotals> {
+        let clock = self.last_sample_time();
+        let mut rows = BTreeMap::<_, StatisticsTotals>::new();
         for (name, vhost) in &self.clients.lock().vhosts {
             let row = rows.entry(name.clone()).or_default();
             row.messages = vhost.messages.read(clock, spans.msg_rates);
@@ -236,7 +245,7 @@ impl Statistics {
     }
 
     /// The queues that have reported on this node, and whose state satisfies `is_wanted`.
-    fn select_queues(&self, is_wanted: fn(&QueueState) -> bool) -> Vec<GroupId> {
+    fn select_queues(&self, is_wanted: fn(&ReportedQueue) -> bool) -> Vec<GroupId> {
         self.queues
             .lock()
             .queues
@@ -248,26 +257,26 @@ impl Statistics {
 
     /// The statistics of the queues in `groups` that have reported here. An empty `groups` selects
     /// all queues.
-    pub fn queue_metrics(&self, groups: &[GroupId], spans: Spans) -> Vec<QueueMetrics> {
+    pub fn queue_metrics(&self, groups: &[GroupId], spans: SampleRanges) -> Vec<QueueMetrics> {
         let groups = if groups.is_empty() {
             &self.select_queues(|_| true)
         } else {
             groups
         };
-        let clock = self.clock();
-        let spans = spans.for_rows(groups.len());
+        let clock = self.last_sample_time();
+        let spans = spans.limited_for_rows(groups.len());
         self.read_queues(groups, |state| QueueMetrics::read(state, clock, spans))
     }
 
     /// The queues that this node reports for, as their leader or in place of a missing leader, each
     /// with its latest report.
     pub fn queue_reports(&self) -> Vec<(Arc<Queue>, QueueReport)> {
-        let groups = self.select_queues(|state| state.is_chosen);
-        self.read_queues(&groups, |state| (state.queue.clone(), state.last))
+        let groups = self.select_queues(|state| state.is_counted_here);
+        self.read_queues(&groups, |state| (state.queue.clone(), state.last_report))
     }
 
     /// Returns the result of `read` for each queue in `groups` that has reported on this node.
-    fn read_queues<T>(&self, groups: &[GroupId], read: impl Fn(&QueueState) -> T) -> Vec<T> {
+    fn read_queues<T>(&self, groups: &[GroupId], read: impl Fn(&ReportedQueue) -> T) -> Vec<T> {
         let mut rows = Vec::with_capacity(groups.len());
         // Release the lock between chunks, so that reporting queues are not blocked for the whole
         // scan.
@@ -283,19 +292,19 @@ impl Statistics {
     }
 
     /// The sum over the queues that this node leads.
-    pub fn queue_sum(&self) -> QueueReport {
+    pub fn queue_totals(&self) -> QueueReport {
         let queues = self.queues.lock();
         QueueReport {
             messages: queues.messages,
-            lengths: queues.totals.lengths.now,
+            lengths: queues.totals.lengths.current,
             gauges: queues.totals.gauges,
-            disk: queues.disk,
+            disk_io: queues.disk_io,
             ..QueueReport::default()
         }
     }
 
     /// How many messages have entered and left queues while this node led them.
-    pub fn turnover(&self) -> Turnover {
+    pub fn message_turnover(&self) -> MessageTurnover {
         self.queues.lock().turnover
     }
 
@@ -307,13 +316,13 @@ impl Statistics {
 
     /// The exchanges that clients of this node have published to, optionally filtered by vhost and
     /// name.
-    pub fn exchanges(
+    pub fn exchange_metrics(
         &self,
         vhost: Option<&str>,
         name: Option<&str>,
-        spans: Spans,
+        spans: SampleRanges,
     ) -> ExchangeMetrics {
-        let clock = self.clock();
+        let clock = self.last_sample_time();
         let clients = self.clients.lock();
         let wanted = clients
             .exchanges
@@ -322,50 +331,60 @@ impl Statistics {
                 vhost.is_none_or(|vhost| *exchange_vhost == *vhost)
                     && name.is_none_or(|name| *exchange_name == *name)
             });
-        let spans = spans.for_rows(wanted.clone().count());
+        let spans = spans.limited_for_rows(wanted.clone().count());
         wanted
             .map(|(key, messages)| (key.clone(), messages.read(clock, spans.msg_rates)))
             .collect()
     }
 
     /// The network traffic of a connection.
-    pub fn traffic(&self, session: u64, spans: Spans) -> Option<Reading<Traffic>> {
+    pub fn connection_traffic(
+        &self,
+        session: u64,
+        spans: SampleRanges,
+    ) -> Option<Reading<Traffic>> {
         let clients = self.clients.lock();
         let connection = clients.connections.get(&session)?;
-        Some(connection.traffic.read(self.clock(), spans.data_rates))
+        Some(
+            connection
+                .traffic
+                .read(self.last_sample_time(), spans.data_rates),
+        )
     }
 
     /// A channel's message counters, and since when it is idle, if it was not active in the last
     /// sample interval.
-    pub fn channel(
+    pub fn channel_metrics(
         &self,
         session: u64,
         number: u16,
-        spans: Spans,
+        spans: SampleRanges,
     ) -> Option<(Reading<Messages>, Option<u64>)> {
-        let clock = self.clock();
+        let clock = self.last_sample_time();
         let clients = self.clients.lock();
         let channel = clients.connections.get(&session)?.channels.get(&number)?;
-        let is_idle = channel.changed_ms + clock.interval_ms < clock.tick * clock.interval_ms;
+        let is_idle = channel.changed_at_ms + clock.interval_ms < clock.tick * clock.interval_ms;
         Some((
             channel.messages.read(clock, spans.msg_rates),
-            is_idle.then_some(channel.changed_ms),
+            is_idle.then_some(channel.changed_at_ms),
         ))
     }
 
     /// The session id, traffic and gauges of each connection that has logged in.
-    pub fn connections(&self) -> Vec<(u64, (Traffic, ClientGauges))> {
+    pub fn connection_metrics(&self) -> Vec<(u64, (Traffic, ClientGauges))> {
         self.clients
             .lock()
             .connections
             .iter()
             .filter(|(_, connection)| !connection.vhost.is_empty())
-            .map(|(session, connection)| (*session, (connection.traffic.now, connection.gauges)))
+            .map(|(session, connection)| {
+                (*session, (connection.traffic.current, connection.gauges))
+            })
             .collect()
     }
 
     /// The statistics of each open channel, with its itemized counts if `with_items`.
-    pub fn channels(&self, with_items: bool) -> Vec<OpenChannel> {
+    pub fn open_channels(&self, with_items: bool) -> Vec<OpenChannel> {
         let mut channels = Vec::new();
         for (session, connection) in &self.clients.lock().connections {
             for (number, channel) in &connection.channels {
@@ -374,7 +393,7 @@ impl Statistics {
                     number: *number,
                     vhost: connection.vhost.clone(),
                     gauges: channel.gauges,
-                    items: with_items.then(|| channel.items.clone()),
+                    items: with_items.then(|| channel.itemized_counts.clone()),
                 });
             }
         }
@@ -382,24 +401,24 @@ impl Statistics {
     }
 
     /// The publishes of this node's clients in each vhost, by exchange and queue.
-    pub fn routes(&self) -> Vec<(VhostName, Items)> {
+    pub fn route_counts(&self) -> Vec<(VhostName, ItemizedCounts)> {
         self.clients
             .lock()
             .vhosts
             .iter()
-            .map(|(name, vhost)| (name.clone(), vhost.routes.clone()))
+            .map(|(name, vhost)| (name.clone(), vhost.route_counts.clone()))
             .collect()
     }
 
     /// The login attempts on this node.
-    pub fn logins(&self) -> Vec<(LoginSource, Logins)> {
+    pub fn login_counts(&self) -> Vec<(LoginSource, Logins)> {
         self.clients.lock().logins.clone().into_iter().collect()
     }
 }
 
 impl Logins {
     /// The sum of the login attempts with `protocol`, over all `sources`.
-    pub fn with_protocol(protocol: &str, sources: &[(LoginSource, Self)]) -> Self {
+    pub fn sum_for_protocol(protocol: &str, sources: &[(LoginSource, Self)]) -> Self {
         let mut sum = Self::default();
         for (source, logins) in sources {
             if source.protocol == protocol {

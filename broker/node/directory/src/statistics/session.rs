@@ -1,9 +1,8 @@
 //! Per-connection counters: plain integers that the connection owns and reports about once a second
 //! while active.
 //!
-//! A *tally* is a set of such counters. A *route* is a pair of an exchange and a queue that it has
-//! routed to. A *bundle* is the messages that a publisher of the stream protocol sends together,
-//! with one confirm.
+//! A *route* is a pair of an exchange and a queue that it has routed to. A *bundle* is the messages
+//! that a publisher of the stream protocol sends together, with one confirm.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,47 +13,48 @@ use warren_machines::client::ChannelId;
 use warren_machines::metadata::Kind;
 use warren_model::name::{ExchangeName, UserName, VhostName};
 
-use super::items::{Item, Items, SessionQuota};
+use super::items::{Item, ItemizedCounts, SessionQuota};
 use super::metrics::{
     Churn, ClientGauges, ExchangeMessages, Logins, Messages, MetricGroup, Traffic,
 };
 
 /// The reporting interval.
-const PERIOD_MS: u64 = 1_000;
+const REPORT_INTERVAL_MS: u64 = 1_000;
 
 /// Throttles an actor's reports: it reports soon after any activity, but at most once per
-/// [`PERIOD_MS`]. An idle actor is not woken.
+/// [`REPORT_INTERVAL_MS`]. An idle actor is not woken.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReportThrottle {
     /// The earliest time for the next report.
-    next_ms: u64,
+    next_report_at_ms: u64,
     /// Whether there was activity for which no report was due yet.
     has_unreported_activity: bool,
 }
 
 impl ReportThrottle {
     /// Notes activity, and returns whether a report is due now. If so, the caller must report. If
-    /// not, [`ReportThrottle::next_check_ms`] returns when one will be due.
+    /// not, [`ReportThrottle::next_check_at_ms`] returns when one will be due.
     #[inline]
-    pub fn is_due(&mut self, now_ms: u64) -> bool {
-        let is_due = now_ms >= self.next_ms;
+    pub fn poll_report_due(&mut self, now_ms: u64) -> bool {
+        let is_due = now_ms >= self.next_report_at_ms;
         if is_due {
-            self.next_ms = now_ms + PERIOD_MS;
+            self.next_report_at_ms = now_ms + REPORT_INTERVAL_MS;
         }
         self.has_unreported_activity = !is_due;
         is_due
     }
 
-    /// When to call [`ReportThrottle::is_due`] again if the actor stays idle; `None` if all
-    /// activity is reported.
+    /// When to call [`ReportThrottle::poll_report_due`] again if the actor stays idle; `None` if
+    /// all activity is reported.
     #[inline]
-    pub fn next_check_ms(&self) -> Option<u64> {
-        self.has_unreported_activity.then_some(self.next_ms)
+    pub fn next_check_at_ms(&self) -> Option<u64> {
+        self.has_unreported_activity
+            .then_some(self.next_report_at_ms)
     }
 }
 
 /// The upper bounds of the buckets of the message size histogram, in bytes.
-pub const SIZES: [u64; 8] = [
+pub const SIZE_BUCKET_BOUNDS: [u64; 8] = [
     100,
     1_000,
     10_000,
@@ -67,34 +67,34 @@ pub const SIZES: [u64; 8] = [
 
 /// The message counters that are kept for each protocol.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tally {
+pub struct ProtocolCounters {
     pub messages: Messages,
     /// The deliveries, gets and acks among `messages`, by the queue's [`Kind`].
-    pub by_kind: [Messages; 3],
+    pub by_queue_kind: [Messages; 3],
     /// Messages received on channels in confirm mode.
-    pub publish_confirm: u64,
+    pub published_in_confirm_mode: u64,
     /// Copies routed to queues.
-    pub routed: u64,
-    /// Messages per bucket of [`SIZES`], not cumulative. Upper bounds are inclusive; the last
-    /// bucket is unbounded.
-    pub sizes: [u64; SIZES.len() + 1],
+    pub routed_copies: u64,
+    /// Messages per bucket of [`SIZE_BUCKET_BOUNDS`], not cumulative. Upper bounds are inclusive;
+    /// the last bucket is unbounded.
+    pub size_histogram: [u64; SIZE_BUCKET_BOUNDS.len() + 1],
     /// Bytes of all bodies.
-    pub bytes: u64,
+    pub body_bytes: u64,
 }
 
-impl Tally {
-    /// Adds each counter of `other` to the same counter of this tally.
+impl ProtocolCounters {
+    /// Adds each counter of `other` to the same counter of `self`.
     pub(super) fn add(&mut self, other: &Self) {
         self.messages.add(&other.messages);
-        for (sum, counts) in self.by_kind.iter_mut().zip(&other.by_kind) {
+        for (sum, counts) in self.by_queue_kind.iter_mut().zip(&other.by_queue_kind) {
             sum.add(counts);
         }
-        self.publish_confirm += other.publish_confirm;
-        self.routed += other.routed;
-        for (sum, count) in self.sizes.iter_mut().zip(other.sizes) {
+        self.published_in_confirm_mode += other.published_in_confirm_mode;
+        self.routed_copies += other.routed_copies;
+        for (sum, count) in self.size_histogram.iter_mut().zip(other.size_histogram) {
             *sum += count;
         }
-        self.bytes += other.bytes;
+        self.body_bytes += other.body_bytes;
     }
 }
 
@@ -105,18 +105,18 @@ pub struct SessionReport {
     pub protocol: &'static str,
     /// Whether the client has a client id, as in MQTT. Such clients come in great numbers, so a
     /// busy node keeps fewer statistics for them.
-    pub is_device: bool,
+    pub has_client_id: bool,
     pub user: UserName,
     pub vhost: VhostName,
     /// The network traffic. Only these counters are cumulative since the connection was accepted.
     pub traffic: Traffic,
     /// Bytes waiting to be written to the socket.
-    pub send_pend: u64,
-    pub tally: Tally,
+    pub unsent_bytes: u64,
+    pub counters: ProtocolCounters,
     /// All open channels.
     pub channels: Vec<ChannelReport>,
     /// The counts of closed channels, by exchange and queue.
-    pub ended_routes: Items,
+    pub closed_channel_routes: ItemizedCounts,
     pub exchanges: FxHashMap<ExchangeName, ExchangeMessages>,
     pub churn: Churn,
     pub logins: Logins,
@@ -128,90 +128,92 @@ pub struct ChannelReport {
     pub(super) id: ChannelId,
     pub(super) gauges: ClientGauges,
     pub messages: Messages,
-    pub(super) items: Items,
+    pub(super) items: ItemizedCounts,
 }
 
 /// The counters shared by all channels of a connection.
 #[derive(Debug, Default)]
-pub struct SessionTally {
+pub struct SessionCounters {
     /// The next report; `None` until something is counted for it.
-    next: Option<Box<SessionReport>>,
+    next_report: Option<Box<SessionReport>>,
     /// The `traffic` of the last report.
     reported_traffic: Traffic,
-    /// The `send_pend` of the last report.
-    reported_send_pend: u64,
-    quota: SessionQuota,
+    /// The `unsent_bytes` of the last report.
+    reported_unsent_bytes: u64,
+    item_quota: SessionQuota,
     /// Decides when the next report is due.
-    pub pace: ReportThrottle,
+    pub throttle: ReportThrottle,
 }
 
-impl SessionTally {
+impl SessionCounters {
     /// The report that is being collected, for adding counts to it.
     #[inline]
-    pub fn report(&mut self) -> &mut SessionReport {
-        self.next.get_or_insert_default()
+    pub fn next_report_mut(&mut self) -> &mut SessionReport {
+        self.next_report.get_or_insert_default()
     }
 
     /// Moves the counts that a closed channel has not reported yet into the session's next report.
-    pub fn end_channel(&mut self, mut channel: ChannelTally) {
-        let (_, items) = channel.take(self);
-        self.quota.release(&items);
+    pub fn add_closed_channel(&mut self, mut channel: ChannelCounters) {
+        let (_, items) = channel.take_unreported(self);
+        self.item_quota.release(&items);
 
-        let report = self.next.get_or_insert_default();
-        report.ended_routes.count_routes(&items, &mut self.quota);
+        let report = self.next_report.get_or_insert_default();
+        report
+            .closed_channel_routes
+            .add_route_counts(&items, &mut self.item_quota);
         report.churn.channel_closed += 1;
     }
 
-    /// Whether the traffic or `send_pend` have changed since the last report, or a channel has
+    /// Whether the traffic or `unsent_bytes` have changed since the last report, or a channel has
     /// closed.
-    pub fn has_changed(&self, traffic: Traffic, send_pend: u64) -> bool {
+    pub fn has_unreported_changes(&self, traffic: Traffic, unsent_bytes: u64) -> bool {
         let has_closed_channel = self
-            .next
+            .next_report
             .as_ref()
             .is_some_and(|next| next.churn.channel_closed > 0);
         traffic != self.reported_traffic
-            || send_pend != self.reported_send_pend
+            || unsent_bytes != self.reported_unsent_bytes
             || has_closed_channel
     }
 
-    /// Takes the collected report, and begins the next one. [`ChannelTally::report`] must have been
-    /// called for each channel before.
-    pub fn take_report(&mut self, traffic: Traffic, send_pend: u64) -> SessionReport {
-        self.quota = SessionQuota::default();
+    /// Takes the collected report, and begins the next one. [`ChannelCounters::add_to_report`] must
+    /// have been called for each channel before.
+    pub fn take_report(&mut self, traffic: Traffic, unsent_bytes: u64) -> SessionReport {
+        self.item_quota = SessionQuota::default();
         self.reported_traffic = traffic;
-        self.reported_send_pend = send_pend;
+        self.reported_unsent_bytes = unsent_bytes;
         SessionReport {
             traffic,
-            send_pend,
-            ..*self.next.take().unwrap_or_default()
+            unsent_bytes,
+            ..*self.next_report.take().unwrap_or_default()
         }
     }
 }
 
 /// One channel's counts.
 #[derive(Debug, Default)]
-pub struct ChannelTally {
+pub struct ChannelCounters {
     pub has_published: bool,
     /// The number of expected confirms to leave out of the statistics, because they are for
     /// commands that the client does not see as publishes.
     pub uncounted_confirms: usize,
-    /// Attributes confirms to exchanges. Each entry is the first sequence number of consecutive
-    /// publishes to one exchange; the last entry is the current exchange.
-    exchanges: VecDeque<(u64, ExchangeName)>,
+    /// The runs of consecutive publishes to one exchange, oldest first, each as its first sequence
+    /// number and its exchange. They tell for which exchange a confirm is counted.
+    exchange_runs: VecDeque<(u64, ExchangeName)>,
     /// The batches of stream messages that wait for their confirm, by ascending sequence number.
-    bundles: VecDeque<UnconfirmedBundle>,
+    unconfirmed_bundles: VecDeque<UnconfirmedBundle>,
     /// The counts since the last report; `None` if nothing was counted.
-    deltas: Option<Box<Deltas>>,
+    unreported: Option<Box<UnreportedCounts>>,
 }
 
 /// Messages for a stream that were published together, and get one confirm.
 #[derive(Debug)]
 struct UnconfirmedBundle {
     /// The sequence number of the bundle's confirm.
-    number: u64,
+    confirm_number: u64,
     /// The number of the batch's messages minus one: the confirm itself is counted like that of a
     /// single publish.
-    further_messages: u64,
+    extra_message_count: u64,
 }
 
 /// The routing outcome of a publish.
@@ -225,20 +227,25 @@ pub enum RoutingOutcome {
     Dropped,
 }
 
-/// The position in [`SIZES`] that counts a message of this size.
+/// The position in [`SIZE_BUCKET_BOUNDS`] that counts a message of this size.
 #[inline]
-fn size_class(size: usize) -> usize {
-    SIZES
+fn size_bucket(size: usize) -> usize {
+    SIZE_BUCKET_BOUNDS
         .iter()
         .position(|bound| size as u64 <= *bound)
-        .unwrap_or(SIZES.len())
+        .unwrap_or(SIZE_BUCKET_BOUNDS.len())
 }
 
-impl ChannelTally {
+impl ChannelCounters {
     /// Adds the channel to the session's next report.
-    pub fn report(&mut self, session: &mut SessionTally, id: ChannelId, gauges: ClientGauges) {
-        let (messages, items) = self.take(session);
-        session.report().channels.push(ChannelReport {
+    pub fn add_to_report(
+        &mut self,
+        session: &mut SessionCounters,
+        id: ChannelId,
+        gauges: ClientGauges,
+    ) {
+        let (messages, items) = self.take_unreported(session);
+        session.next_report_mut().channels.push(ChannelReport {
             id,
             gauges,
             messages,
@@ -247,21 +254,25 @@ impl ChannelTally {
     }
 
     /// Removes and returns the counts since the last report, and adds them to the session's.
-    fn take(&mut self, session: &mut SessionTally) -> (Messages, Items) {
-        let Some(mut deltas) = self.deltas.take() else {
+    fn take_unreported(&mut self, session: &mut SessionCounters) -> (Messages, ItemizedCounts) {
+        let Some(mut deltas) = self.unreported.take() else {
             return Default::default();
         };
         deltas.flush_queue(session);
         deltas.flush_exchange(session);
-        session.report().tally.messages.add(&deltas.total);
+        session
+            .next_report_mut()
+            .counters
+            .messages
+            .add(&deltas.total);
         (deltas.total, deltas.items)
     }
 
     /// Counts a publish. `confirm` is its sequence number if the channel is in confirm mode.
     #[inline]
-    pub fn publish(
+    pub fn count_publish(
         &mut self,
-        session: &mut SessionTally,
+        session: &mut SessionCounters,
         exchange: &str,
         targets: &Arc<[GroupId]>,
         size: usize,
@@ -269,36 +280,37 @@ impl ChannelTally {
         confirm: Option<u64>,
     ) {
         self.has_published = true;
-        let deltas = self.deltas.get_or_insert_default();
+        let deltas = self.unreported.get_or_insert_default();
         deltas.select_exchange(session, exchange).publish += 1;
         deltas.count_routed(session, targets, 1);
         match outcome {
-            RoutingOutcome::Routed(copies) => deltas.copies += copies as u64,
+            RoutingOutcome::Routed(copies) => deltas.routed_copies += copies as u64,
             RoutingOutcome::Returned => deltas.exchange_counts.return_unroutable += 1,
             RoutingOutcome::Dropped => deltas.exchange_counts.drop_unroutable += 1,
         }
 
-        let tally = &mut session.report().tally;
-        tally.sizes[size_class(size)] += 1;
-        tally.bytes += size as u64;
+        let tally = &mut session.next_report_mut().counters;
+        tally.size_histogram[size_bucket(size)] += 1;
+        tally.body_bytes += size as u64;
 
         let Some(number) = confirm else { return };
-        tally.publish_confirm += 1;
+        tally.published_in_confirm_mode += 1;
         let is_other_exchange = self
-            .exchanges
+            .exchange_runs
             .back()
             .is_none_or(|(_, last)| *last != *exchange);
         if is_other_exchange {
-            self.exchanges.push_back((number, deltas.exchange.clone()));
+            self.exchange_runs
+                .push_back((number, deltas.exchange.clone()));
         }
     }
 
     /// Counts a batch of `message_count` messages for `stream`, as publishes to the default
     /// exchange. The messages have `bytes` together, and share one confirm with the sequence number
     /// `confirm`.
-    pub fn append(
+    pub fn count_stream_batch(
         &mut self,
-        session: &mut SessionTally,
+        session: &mut SessionCounters,
         stream: GroupId,
         message_count: u32,
         bytes: usize,
@@ -308,89 +320,90 @@ impl ChannelTally {
         let targets = Arc::from([stream]);
         let average_size = bytes / message_count.max(1) as usize;
         let outcome = RoutingOutcome::Routed(1);
-        self.publish(session, "", &targets, average_size, outcome, Some(confirm));
+        self.count_publish(session, "", &targets, average_size, outcome, Some(confirm));
 
-        let further_messages = u64::from(message_count.saturating_sub(1));
-        let deltas = self.deltas.get_or_insert_default();
-        deltas.select_exchange(session, "").publish += further_messages;
-        deltas.count_routed(session, &targets, further_messages);
-        deltas.copies += further_messages;
+        let extra_message_count = u64::from(message_count.saturating_sub(1));
+        let deltas = self.unreported.get_or_insert_default();
+        deltas.select_exchange(session, "").publish += extra_message_count;
+        deltas.count_routed(session, &targets, extra_message_count);
+        deltas.routed_copies += extra_message_count;
 
-        let tally = &mut session.report().tally;
-        tally.sizes[size_class(average_size)] += further_messages;
-        tally.bytes += (bytes - average_size) as u64;
-        tally.publish_confirm += further_messages;
-        self.bundles.push_back(UnconfirmedBundle {
-            number: confirm,
-            further_messages,
+        let tally = &mut session.next_report_mut().counters;
+        tally.size_histogram[size_bucket(average_size)] += extra_message_count;
+        tally.body_bytes += (bytes - average_size) as u64;
+        tally.published_in_confirm_mode += extra_message_count;
+        self.unconfirmed_bundles.push_back(UnconfirmedBundle {
+            confirm_number: confirm,
+            extra_message_count,
         });
     }
 
     /// Counts the confirms with the sequence numbers `numbers`, each for the exchange of its
     /// publish. No publish below `lowest_unconfirmed` is still unconfirmed.
-    pub fn confirm(
+    pub fn count_confirms(
         &mut self,
-        session: &mut SessionTally,
+        session: &mut SessionCounters,
         numbers: &[u64],
         lowest_unconfirmed: u64,
     ) {
-        let deltas = self.deltas.get_or_insert_default();
+        let deltas = self.unreported.get_or_insert_default();
         let uncounted = self.uncounted_confirms.min(numbers.len());
         self.uncounted_confirms -= uncounted;
 
         // With one exchange, all confirms are counted at once.
-        let chunk_len = if self.exchanges.len() == 1 {
+        let chunk_len = if self.exchange_runs.len() == 1 {
             usize::MAX
         } else {
             1
         };
         for chunk in numbers[uncounted..].chunks(chunk_len) {
             let next_run = self
-                .exchanges
+                .exchange_runs
                 .partition_point(|(first_number, _)| *first_number <= chunk[0]);
-            if let Some((_, exchange)) = self.exchanges.get(next_run.saturating_sub(1)) {
+            if let Some((_, exchange)) = self.exchange_runs.get(next_run.saturating_sub(1)) {
                 deltas.select_exchange(session, exchange).confirm += chunk.len() as u64;
             }
         }
 
-        if !self.bundles.is_empty() {
+        if !self.unconfirmed_bundles.is_empty() {
             let default_exchange = deltas.select_exchange(session, "");
             for number in numbers {
                 if let Ok(position) = self
-                    .bundles
-                    .binary_search_by_key(number, |bundle| bundle.number)
+                    .unconfirmed_bundles
+                    .binary_search_by_key(number, |bundle| bundle.confirm_number)
                 {
-                    default_exchange.confirm += self.bundles[position].further_messages;
+                    default_exchange.confirm +=
+                        self.unconfirmed_bundles[position].extra_message_count;
                 }
             }
             let confirmed_count = self
-                .bundles
-                .partition_point(|bundle| bundle.number < lowest_unconfirmed);
-            self.bundles.drain(..confirmed_count);
+                .unconfirmed_bundles
+                .partition_point(|bundle| bundle.confirm_number < lowest_unconfirmed);
+            self.unconfirmed_bundles.drain(..confirmed_count);
         }
 
-        // Forget each run of publishes to one exchange once it is confirmed up to the next run.
-        while let Some((next_run_start, _)) = self.exchanges.get(1)
+        // Remove each run of publishes to one exchange once all of its publishes are confirmed.
+        while let Some((next_run_start, _)) = self.exchange_runs.get(1)
             && *next_run_start <= lowest_unconfirmed
         {
-            self.exchanges.pop_front();
+            self.exchange_runs.pop_front();
         }
     }
 
     /// The counters for the deliveries, gets and acks of a queue. `deliver_get` is derived from the
     /// others.
     #[inline]
-    pub fn queue(
+    pub fn queue_counts_mut(
         &mut self,
-        session: &mut SessionTally,
+        session: &mut SessionCounters,
         group: GroupId,
         kind: Kind,
     ) -> &mut Messages {
-        let deltas = self.deltas.get_or_insert_default();
-        if deltas.queue != group || deltas.kind != kind {
+        let deltas = self.unreported.get_or_insert_default();
+        if deltas.queue != group || deltas.queue_kind != kind {
             deltas.flush_queue(session);
             deltas.queue = group;
-            deltas.kind = kind;
+            deltas.queue_kind = kind;
         }
         &mut deltas.queue_counts
     }
@@ -400,37 +413,37 @@ impl ChannelTally {
 /// most recently used exchange and target queues, or the most recently used queue. So the usual
 /// message needs no lookup. A *flush* adds those counts to the sums of the channel and the session.
 #[derive(Debug, Default)]
-struct Deltas {
+struct UnreportedCounts {
     /// The sum of all flushed counts.
     total: Messages,
     /// The flushed counts by exchange, route and queue.
-    items: Items,
+    items: ItemizedCounts,
     /// The most recently used exchange.
     exchange: ExchangeName,
     /// The counts for `exchange` that are not flushed yet.
     exchange_counts: Messages,
     /// Copies that `exchange` has routed.
-    copies: u64,
+    routed_copies: u64,
     /// The queues to which the latest publish was routed.
     targets: Arc<[GroupId]>,
     /// Publishes to `exchange` that were routed to `targets`.
     routed_to_targets: u64,
     /// The most recently used queue.
     queue: GroupId,
-    kind: Kind,
+    queue_kind: Kind,
     /// The counts for `queue` that are not flushed yet.
     queue_counts: Messages,
 }
 
-impl Deltas {
+impl UnreportedCounts {
     /// Makes `name` the current exchange, and returns its counters. Flushes the counts of another
     /// exchange first.
     #[inline]
-    fn select_exchange(&mut self, session: &mut SessionTally, name: &str) -> &mut Messages {
+    fn select_exchange(&mut self, session: &mut SessionCounters, name: &str) -> &mut Messages {
         if self.exchange != *name {
             self.flush_exchange(session);
             // Reuse the name in the session's report, if it is there, to save an allocation.
-            self.exchange = match session.report().exchanges.get_key_value(name) {
+            self.exchange = match session.next_report_mut().exchanges.get_key_value(name) {
                 Some((known_name, _)) => known_name.clone(),
                 None => name.into(),
             };
@@ -443,7 +456,7 @@ impl Deltas {
     #[inline]
     fn count_routed(
         &mut self,
-        session: &mut SessionTally,
+        session: &mut SessionCounters,
         targets: &Arc<[GroupId]>,
         publishes: u64,
     ) {
@@ -458,29 +471,30 @@ impl Deltas {
 
     /// Moves the counts of the current exchange and its targets into the sums of the channel and
     /// the session.
-    fn flush_exchange(&mut self, session: &mut SessionTally) {
+    fn flush_exchange(&mut self, session: &mut SessionCounters) {
         let counts = std::mem::take(&mut self.exchange_counts);
-        let publish_out = std::mem::take(&mut self.copies);
+        let publish_out = std::mem::take(&mut self.routed_copies);
         if counts == Messages::default() {
             return;
         }
 
         self.total.add(&counts);
         let item = Item::Exchange(self.exchange.clone());
-        self.items.count(&item, &counts, &mut session.quota);
+        self.items
+            .add_counts(&item, &counts, &mut session.item_quota);
         self.flush_targets(session);
 
-        let report = session.report();
+        let report = session.next_report_mut();
         let exchange_sum = report.exchanges.entry(self.exchange.clone()).or_default();
         exchange_sum.add(&ExchangeMessages {
             publish_out,
             ..counts.into()
         });
-        report.tally.routed += publish_out;
+        report.counters.routed_copies += publish_out;
     }
 
     /// Moves the count of the current targets into the channel's counts by route.
-    fn flush_targets(&mut self, session: &mut SessionTally) {
+    fn flush_targets(&mut self, session: &mut SessionCounters) {
         let counts = Messages {
             publish: std::mem::take(&mut self.routed_to_targets),
             ..Messages::default()
@@ -490,19 +504,20 @@ impl Deltas {
         }
         for group in self.targets.iter() {
             let item = Item::Route(self.exchange.clone(), *group);
-            self.items.count(&item, &counts, &mut session.quota);
+            self.items
+                .add_counts(&item, &counts, &mut session.item_quota);
         }
     }
 
     /// Moves the counts of the current queue into the sums of the channel and the session.
-    fn flush_queue(&mut self, session: &mut SessionTally) {
+    fn flush_queue(&mut self, session: &mut SessionCounters) {
         let mut counts = std::mem::take(&mut self.queue_counts);
         counts.deliver_get =
             counts.deliver + counts.deliver_no_ack + counts.get + counts.get_no_ack;
         self.total.add(&counts);
         self.items
-            .count(&Item::Queue(self.queue), &counts, &mut session.quota);
-        session.report().tally.by_kind[self.kind as usize].add(&counts);
+            .add_counts(&Item::Queue(self.queue), &counts, &mut session.item_quota);
+        session.next_report_mut().counters.by_queue_kind[self.queue_kind as usize].add(&counts);
     }
 }
 
@@ -511,20 +526,20 @@ mod tests {
     use super::*;
 
     fn report(
-        session: &mut SessionTally,
+        session: &mut SessionCounters,
         recv_oct: u64,
-        channel: &mut ChannelTally,
+        channel: &mut ChannelCounters,
     ) -> SessionReport {
         let traffic = Traffic {
             recv_oct,
             ..Traffic::default()
         };
-        assert!(session.has_changed(traffic, 0));
-        channel.report(
+        assert!(session.has_unreported_changes(traffic, 0));
+        channel.add_to_report(
             session,
             ChannelId {
                 number: 1,
-                opening: 1,
+                open_serial: 1,
             },
             ClientGauges::default(),
         );
@@ -533,10 +548,10 @@ mod tests {
 
     #[test]
     fn confirms_count_for_the_exchange_that_was_published_to() {
-        let mut session = SessionTally::default();
-        let mut channel = ChannelTally::default();
+        let mut session = SessionCounters::default();
+        let mut channel = ChannelCounters::default();
         for (number, exchange) in [(1, "a"), (2, "b"), (3, "b"), (4, "a"), (5, "c")] {
-            channel.publish(
+            channel.count_publish(
                 &mut session,
                 exchange,
                 &Arc::default(),
@@ -545,7 +560,7 @@ mod tests {
                 Some(number),
             );
         }
-        channel.confirm(&mut session, &[1, 3, 4], 2);
+        channel.count_confirms(&mut session, &[1, 3, 4], 2);
         let first = report(&mut session, 1, &mut channel);
         let of = |report: &SessionReport| {
             let row = |name| {
@@ -560,25 +575,32 @@ mod tests {
             of(&first),
             [None, Some((2, 4, 2)), Some((2, 4, 1)), Some((1, 2, 0))]
         );
-        channel.confirm(&mut session, &[2, 5], 6);
-        assert_eq!(channel.exchanges.len(), 1);
+        channel.count_confirms(&mut session, &[2, 5], 6);
+        assert_eq!(channel.exchange_runs.len(), 1);
         let second = report(&mut session, 2, &mut channel);
         assert_eq!(of(&second), [None, None, Some((0, 0, 1)), Some((0, 0, 1))]);
         assert_eq!(
-            (first.tally.messages.confirm, second.tally.messages.confirm),
+            (
+                first.counters.messages.confirm,
+                second.counters.messages.confirm
+            ),
             (3, 2)
         );
         assert_eq!(
-            (first.tally.sizes[0], first.tally.bytes, second.tally.bytes),
+            (
+                first.counters.size_histogram[0],
+                first.counters.body_bytes,
+                second.counters.body_bytes
+            ),
             (5, 50, 0)
         );
     }
 
     #[test]
     fn counts_of_a_closed_channel_are_kept() {
-        let mut session = SessionTally::default();
-        let mut channel = ChannelTally::default();
-        channel.publish(
+        let mut session = SessionCounters::default();
+        let mut channel = ChannelCounters::default();
+        channel.count_publish(
             &mut session,
             "",
             &Arc::default(),
@@ -586,15 +608,17 @@ mod tests {
             RoutingOutcome::Dropped,
             None,
         );
-        channel.queue(&mut session, 1, Kind::Classic).deliver_no_ack += 1;
-        *channel.queue(&mut session, 2, Kind::Quorum) = Messages {
+        channel
+            .queue_counts_mut(&mut session, GroupId(1), Kind::Classic)
+            .deliver_no_ack += 1;
+        *channel.queue_counts_mut(&mut session, GroupId(2), Kind::Quorum) = Messages {
             get: 1,
             redeliver: 1,
             ..Messages::default()
         };
-        session.end_channel(channel);
-        let report = report(&mut session, 1, &mut ChannelTally::default());
-        let messages = report.tally.messages;
+        session.add_closed_channel(channel);
+        let report = report(&mut session, 1, &mut ChannelCounters::default());
+        let messages = report.counters.messages;
         assert_eq!(
             (
                 messages.drop_unroutable,
@@ -603,17 +627,17 @@ mod tests {
             ),
             (1, 2, 1)
         );
-        assert_eq!(report.tally.by_kind.map(|of| of.get), [0, 1, 0]);
+        assert_eq!(report.counters.by_queue_kind.map(|of| of.get), [0, 1, 0]);
         assert_eq!(report.churn.channel_closed, 1);
     }
 
     #[test]
     fn combinations_are_counted_separately_up_to_the_quota() {
-        let mut session = SessionTally::default();
-        let mut channel = ChannelTally::default();
-        let targets: Arc<[GroupId]> = Arc::new([1, 2]);
+        let mut session = SessionCounters::default();
+        let mut channel = ChannelCounters::default();
+        let targets: Arc<[GroupId]> = Arc::new([GroupId(1), GroupId(2)]);
         for (number, exchange) in [(1, "a"), (2, "b"), (3, "a")] {
-            channel.publish(
+            channel.count_publish(
                 &mut session,
                 exchange,
                 &targets,
@@ -622,28 +646,30 @@ mod tests {
                 Some(number),
             );
         }
-        channel.confirm(&mut session, &[2], 1);
+        channel.count_confirms(&mut session, &[2], 1);
         for group in 1..5_000 {
-            channel.queue(&mut session, group, Kind::Classic).ack += 1;
+            channel
+                .queue_counts_mut(&mut session, GroupId(group), Kind::Classic)
+                .ack += 1;
         }
-        let (total, items) = channel.take(&mut session);
+        let (total, items) = channel.take_unreported(&mut session);
         let items: FxHashMap<_, _> = items.iter().collect();
         assert_eq!((total.ack, items.len()), (4_999, 4_096));
-        assert_eq!(items[&Item::Route("a".into(), 2)].publish, 2);
-        assert_eq!(items[&Item::Route("b".into(), 1)].publish, 1);
+        assert_eq!(items[&Item::Route("a".into(), GroupId(2))].publish, 2);
+        assert_eq!(items[&Item::Route("b".into(), GroupId(1))].publish, 1);
         assert_eq!(items[&Item::Exchange("b".into())].confirm, 1);
-        assert_eq!(items[&Item::Queue(1)].ack, 1);
+        assert_eq!(items[&Item::Queue(GroupId(1))].ack, 1);
     }
 
     #[test]
     fn an_idle_actor_is_not_woken_and_reports_nothing() {
         let mut pace = ReportThrottle::default();
-        assert!(pace.is_due(10));
-        assert_eq!(pace.next_check_ms(), None);
-        assert!(!pace.is_due(20));
-        assert_eq!(pace.next_check_ms(), Some(1_010));
-        assert!(pace.is_due(1_010));
-        assert_eq!(pace.next_check_ms(), None);
-        assert!(!SessionTally::default().has_changed(Traffic::default(), 0));
+        assert!(pace.poll_report_due(10));
+        assert_eq!(pace.next_check_at_ms(), None);
+        assert!(!pace.poll_report_due(20));
+        assert_eq!(pace.next_check_at_ms(), Some(1_010));
+        assert!(pace.poll_report_due(1_010));
+        assert_eq!(pace.next_check_at_ms(), None);
+        assert!(!SessionCounters::default().has_unreported_changes(Traffic::default(), 0));
     }
 }

@@ -14,19 +14,19 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::sync::Semaphore;
 
-use super::layer::{Layered, is_transient};
+use super::layer::{LayeredSocket, is_retryable};
 
 /// How long the node waits for a client that has asked to close the connection.
 const TIMEOUT_AFTER_CLIENT_CLOSE: Duration = Duration::from_secs(10);
 /// How long the node waits if it has closed first. This is shorter, because the client may be dead.
 const TIMEOUT_AFTER_NODE_CLOSE: Duration = Duration::from_secs(1);
-const READ_LEN: usize = 4 << 10;
+const DISCARD_READ_BYTES: usize = 4 << 10;
 
 /// Discards further input until the client closes the TCP connection or the time is up. Without a
-/// free permit in `lingering`, closes the socket at once.
-pub(super) async fn until_client_closes(
-    mut socket: Layered,
-    lingering: Arc<Semaphore>,
+/// free permit in `linger_permits`, closes the socket at once.
+pub(super) async fn wait_for_client_close(
+    mut socket: LayeredSocket,
+    linger_permits: Arc<Semaphore>,
     is_closed_by_client: bool,
 ) {
     if !is_closed_by_client {
@@ -35,7 +35,7 @@ pub(super) async fn until_client_closes(
         socket.shut_down_output();
     }
 
-    if let Ok(_permit) = lingering.try_acquire() {
+    if let Ok(_permit) = linger_permits.try_acquire() {
         let timeout = if is_closed_by_client {
             TIMEOUT_AFTER_CLIENT_CLOSE
         } else {
@@ -48,11 +48,11 @@ pub(super) async fn until_client_closes(
 }
 
 /// Reads and drops the input until it ends or fails.
-async fn discard_input(socket: &mut Layered) {
+async fn discard_input(socket: &mut LayeredSocket) {
     while socket.stream.readable().await.is_ok() {
-        match socket.read(&mut BytesMut::new(), READ_LEN, READ_LEN) {
+        match socket.read(&mut BytesMut::new(), DISCARD_READ_BYTES, DISCARD_READ_BYTES) {
             Ok(0) => return,
-            Err(error) if !is_transient(&error) => return,
+            Err(error) if !is_retryable(&error) => return,
             // A client that keeps sending must not block the thread's other connections, even if a
             // layer drops it all.
             _ => tokio::task::yield_now().await,

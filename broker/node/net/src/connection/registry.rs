@@ -21,9 +21,9 @@ use super::{AlarmsChanged, ConnectionActor, Describe};
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many connections are asked for their state at a time. The limit keeps the queue actors on
 /// the same threads from waiting behind all connections.
-const DESCRIBED_AT_ONCE: usize = 2_048;
+const DESCRIBE_BATCH_SIZE: usize = 2_048;
 /// How often a node that stops checks whether its connections have ended.
-const CLOSE_POLL: Duration = Duration::from_millis(20);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The client connections of all listeners. Clones share the same registry.
 #[derive(Clone, Default)]
@@ -32,19 +32,19 @@ pub struct Registry {
     connections: Arc<Mutex<FxHashMap<u64, Addr<ConnectionActor>>>>,
     /// Counts the sockets of all the node's connections: each one holds a weak reference. A relayed
     /// connection has two sockets.
-    all_sockets: Arc<()>,
+    node_socket_counter: Arc<()>,
     /// Counts the sockets of one [`Service`](super::Service)'s connections, by weak references.
-    own_sockets: Arc<()>,
+    service_socket_counter: Arc<()>,
 }
 
 /// A guard that counts a socket, for the node and for its service, until it is dropped.
-pub(crate) type CountedSocket = [Weak<()>; 2];
+pub(crate) type SocketCountGuard = [Weak<()>; 2];
 
 impl Registry {
     /// Returns a handle to this registry for another service, whose sockets are counted separately.
-    pub fn with_own_count(&self) -> Self {
+    pub fn for_new_service(&self) -> Self {
         Self {
-            own_sockets: Arc::default(),
+            service_socket_counter: Arc::default(),
             ..self.clone()
         }
     }
@@ -63,18 +63,18 @@ impl Registry {
     }
 
     /// The number of sockets that this service's connections have.
-    pub fn own_sockets(&self) -> usize {
-        Arc::weak_count(&self.own_sockets)
+    pub fn service_socket_count(&self) -> usize {
+        Arc::weak_count(&self.service_socket_counter)
     }
 
     /// The number of sockets that the connections of all services have.
-    pub(crate) fn all_sockets(&self) -> usize {
-        Arc::weak_count(&self.all_sockets)
+    pub(crate) fn node_socket_count(&self) -> usize {
+        Arc::weak_count(&self.node_socket_counter)
     }
 
     /// Counts a new socket for the node and for this service, until the result is dropped.
-    pub(crate) fn count_socket(&self) -> CountedSocket {
-        [&self.all_sockets, &self.own_sockets].map(Arc::downgrade)
+    pub(crate) fn count_socket(&self) -> SocketCountGuard {
+        [&self.node_socket_counter, &self.service_socket_counter].map(Arc::downgrade)
     }
 
     /// Whether there are no connections.
@@ -83,25 +83,25 @@ impl Registry {
     }
 
     /// The session ids of all connections, in order.
-    pub fn sessions(&self) -> Vec<u64> {
+    pub fn session_ids(&self) -> Vec<u64> {
         let mut sessions: Vec<u64> = self.connections.lock().keys().copied().collect();
         sessions.sort_unstable();
         sessions
     }
 
     /// The state of every connection and its channels, ordered by session id.
-    pub async fn describe(&self) -> Vec<ConnectionInfo> {
-        self.describe_some(self.sessions()).await
+    pub async fn describe_all(&self) -> Vec<ConnectionInfo> {
+        self.describe_sessions(self.session_ids()).await
     }
 
     /// The state of the connections with these session ids. One that does not exist or does not
     /// answer in time is left out.
-    pub async fn describe_some(&self, sessions: Vec<u64>) -> Vec<ConnectionInfo> {
+    pub async fn describe_sessions(&self, sessions: Vec<u64>) -> Vec<ConnectionInfo> {
         let mut descriptions = Vec::with_capacity(sessions.len());
-        for batch in sessions.chunks(DESCRIBED_AT_ONCE) {
+        for batch in sessions.chunks(DESCRIBE_BATCH_SIZE) {
             let requests = batch
                 .iter()
-                .filter_map(|session| self.address_of(*session))
+                .filter_map(|session| self.connection_actor(*session))
                 .map(|connection| connection.send(Describe).timeout(DESCRIBE_TIMEOUT));
             let answers = join_all(requests).await;
             descriptions.extend(answers.into_iter().filter_map(Result::ok).flatten());
@@ -109,13 +109,13 @@ impl Registry {
         descriptions
     }
 
-    fn address_of(&self, session: u64) -> Option<Addr<ConnectionActor>> {
+    fn connection_actor(&self, session: u64) -> Option<Addr<ConnectionActor>> {
         self.connections.lock().get(&session).cloned()
     }
 
     /// Closes a connection. Returns false if it does not exist.
     pub fn close(&self, session: u64, reason: &str) -> bool {
-        let Some(connection) = self.address_of(session) else {
+        let Some(connection) = self.connection_actor(session) else {
             return false;
         };
         mailbox::force_send_to(
@@ -128,14 +128,14 @@ impl Registry {
     }
 
     /// Closes all connections, without waiting for their end.
-    pub fn close_each(&self, reason: &str) {
-        for session in self.sessions() {
+    pub fn close_all_without_waiting(&self, reason: &str) {
+        for session in self.session_ids() {
             self.close(session, reason);
         }
     }
 
     /// Tells all connections that the cluster's alarms have changed.
-    pub fn set_alarms(&self, active: ActiveAlarms) {
+    pub fn broadcast_alarms(&self, active: ActiveAlarms) {
         let connections: Vec<_> = self.connections.lock().values().cloned().collect();
         for connection in connections {
             // The mailbox bound can be ignored: alarms change at most once a second.
@@ -143,12 +143,12 @@ impl Registry {
         }
     }
 
-    /// Closes the connections, and waits up to `within` for their end. If the node only drains for
+    /// Closes the connections, and waits up to `timeout` for their end. If the node only drains for
     /// maintenance (`is_draining`), clients with the property `ignore-maintenance` stay connected.
-    pub async fn close_all(&self, is_draining: bool, within: Duration) {
+    pub async fn shut_down_all(&self, is_draining: bool, timeout: Duration) {
         let mut closing = self.connections.lock().clone();
         if is_draining {
-            for connection in self.describe().await {
+            for connection in self.describe_all().await {
                 let ignores_maintenance = connection.client_properties.get("ignore-maintenance");
                 if ignores_maintenance == Some(&Value::Bool(true)) {
                     closing.remove(&connection.session.id);
@@ -157,12 +157,12 @@ impl Registry {
         }
 
         for session in closing.keys() {
-            if let Some(connection) = self.address_of(*session) {
+            if let Some(connection) = self.connection_actor(*session) {
                 mailbox::force_send_to(&connection, SessionEvent::Shutdown);
             }
         }
 
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         loop {
             closing.retain(|session, _| self.connections.lock().contains_key(session));
             if closing.is_empty() {
@@ -172,7 +172,7 @@ impl Registry {
                 tracing::warn!(left = closing.len(), "connections did not end in time");
                 return;
             }
-            sleep(CLOSE_POLL).await;
+            sleep(CLOSE_POLL_INTERVAL).await;
         }
     }
 }

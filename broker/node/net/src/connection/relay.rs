@@ -13,40 +13,40 @@ use tokio::io::Interest;
 use tokio::sync::oneshot;
 use warren_model::output::Output;
 use warren_session::session::describe::ConnectionInfo;
-use warren_session::session::{Drive as _, End, Phase, Refusal};
+use warren_session::session::{CloseMode, DriveSession as _, Phase, Refusal};
 
-use super::layer::{Layered, is_transient};
-use super::registry::CountedSocket;
-use super::{ConnectionActor, READ_MIN};
+use super::layer::{LayeredSocket, is_retryable};
+use super::registry::SocketCountGuard;
+use super::{ConnectionActor, READ_BYTES_MIN};
 
 /// Connects clients to the broker that still has their vhost.
 pub trait Relay: Send + Sync {
-    /// Connects to the other broker, and logs in there as the client. `password` is `None` after a
-    /// login by certificate.
+    /// Connects to the other broker, and logs in there as the client. `password` is `NotRelayed`
+    /// after a login by certificate.
     fn dial(
         &self,
         client: ConnectionInfo,
         password: Option<Bytes>,
-    ) -> LocalBoxFuture<'static, Result<Dialed, Refusal>>;
+    ) -> LocalBoxFuture<'static, Result<RelayRunner, Refusal>>;
 }
 
 /// The function that runs a relay after a successful [`Relay::dial`]. It tells the client that its
 /// vhost is open, and relays until either end closes. Its arguments are the client's socket, the
 /// input that was read ahead, and a signal to close both ends, which carries the reason.
-pub type Dialed =
+pub type RelayRunner =
     Box<dyn FnOnce(Socket, BytesMut, oneshot::Receiver<String>) -> LocalBoxFuture<'static, ()>>;
 
 /// A client's socket, with its layers. A read or write that is cancelled loses nothing.
 pub struct Socket {
-    layered: RefCell<Layered>,
+    layered: RefCell<LayeredSocket>,
 }
 
 /// The state of forwarding a client's connection to another broker.
 #[derive(Default)]
-pub(super) enum State {
+pub(super) enum RelayState {
     /// The connection is not relayed.
     #[default]
-    None,
+    NotRelayed,
     /// The node is connecting to the other broker.
     Dialing,
     /// The relay has the socket. It stops when a reason is sent here.
@@ -60,7 +60,11 @@ impl Socket {
     /// # Errors
     /// Fails if the socket or one of its layers fails.
     pub async fn read(&self, input: &mut BytesMut) -> io::Result<usize> {
-        let read = || self.layered.borrow_mut().read(input, READ_MIN, usize::MAX);
+        let read = || {
+            self.layered
+                .borrow_mut()
+                .read(input, READ_BYTES_MIN, usize::MAX)
+        };
         self.retry_when_ready(Interest::READABLE, read).await
     }
 
@@ -95,7 +99,7 @@ impl Socket {
             tokio::task::consume_budget().await;
             stream.ready(interest).await?;
             match attempt() {
-                Err(error) if is_transient(&error) => {}
+                Err(error) if is_retryable(&error) => {}
                 result => return result,
             }
         }
@@ -112,24 +116,29 @@ impl ConnectionActor {
     /// Stops forwarding the client to another broker if the session asks for that. Starts to
     /// connect to the other broker once the session is ready to be forwarded.
     pub(super) fn update_relay(&mut self, context: &mut Context<Self>) {
-        let session = self.core.session_mut();
-        if let Some(reason) = session.relay_end.take() {
-            let state = std::mem::take(&mut self.relay);
-            if let State::Running(stop_tx) = state {
+        let session = self.protocol.session_mut();
+        if let Some(reason) = session.relay_close_reason.take() {
+            let state = std::mem::take(&mut self.relay_state);
+            if let RelayState::Running(stop_tx) = state {
                 // The relay may have ended by itself.
                 let _ = stop_tx.send(reason);
             }
         }
 
-        let is_ready_to_dial = session.phase() == Phase::Dialing && session.output().is_empty();
-        if !is_ready_to_dial || !matches!(self.relay, State::None) {
+        let is_ready_to_dial =
+            session.phase() == Phase::DialingOldBroker && session.output().is_empty();
+        if !is_ready_to_dial || !matches!(self.relay_state, RelayState::NotRelayed) {
             return;
         }
 
-        self.relay = State::Dialing;
+        self.relay_state = RelayState::Dialing;
         let password = session.password();
-        let second_socket = self.port.service.connections.count_socket();
-        let dial = self.port.service.relay.dial(self.core.describe(), password);
+        let second_socket = self.listener_config.service.connections.count_socket();
+        let dial = self
+            .listener_config
+            .service
+            .relay
+            .dial(self.protocol.describe(), password);
         context.spawn(dial.into_actor(self).map(|result, actor, context| {
             actor.on_dialed(result, second_socket, context);
         }));
@@ -140,30 +149,30 @@ impl ConnectionActor {
     /// `second_socket` counts the socket to the other broker until the relay ends.
     fn on_dialed(
         &mut self,
-        result: Result<Dialed, Refusal>,
-        second_socket: CountedSocket,
+        result: Result<RelayRunner, Refusal>,
+        second_socket: SocketCountGuard,
         context: &mut Context<Self>,
     ) {
-        self.relay = State::None;
+        self.relay_state = RelayState::NotRelayed;
         let outcome = match &result {
             Ok(_) => Ok(()),
             Err(refusal) => Err(refusal.clone()),
         };
-        self.tell_session(context, |session| session.on_dialed(outcome));
+        self.run_session_event(context, |session| session.on_old_broker_login(outcome));
 
         let Ok(run_relay) = result else {
             return;
         };
-        if self.core.session().phase() != Phase::Relayed {
+        if self.protocol.session().phase() != Phase::Relayed {
             return;
         }
         let Some(layered) = self.socket.take() else {
             return;
         };
 
-        self.gate.end();
+        self.read_gate.end_stream();
         let (stop_tx, stop_rx) = oneshot::channel();
-        self.relay = State::Running(stop_tx);
+        self.relay_state = RelayState::Running(stop_tx);
         let socket = Socket {
             layered: RefCell::new(layered),
         };
@@ -171,7 +180,7 @@ impl ConnectionActor {
         let relay = actix_rt::spawn(run_relay(socket, read_ahead, stop_rx));
         context.spawn(relay.into_actor(self).map(|_, actor, context| {
             drop(second_socket);
-            actor.tell_session(context, |session| session.end(End::HangUp));
+            actor.run_session_event(context, |session| session.begin_close(CloseMode::HangUp));
         }));
     }
 }

@@ -15,42 +15,46 @@ use futures_util::Stream;
 use futures_util::future::LocalBoxFuture;
 use tokio::net::TcpStream;
 use warren_directory::fairness::yield_fairly;
-use warren_session::session::catch_up::BUSY_TURN;
+use warren_session::session::catch_up::BUSY_CONNECTION_PERMIT;
 
-/// The connection actor's control over its `Readiness` stream: pauses and resumes the reading of
-/// the socket, and says when the actor must run without input.
+/// The connection actor's control over its `ReadinessStream` stream: pauses and resumes the reading
+/// of the socket, and says when the actor must run without input.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
-    state: Cell<State>,
+pub(super) struct ReadGate {
+    state: Cell<GateState>,
     /// The connection has unfinished work, so its actor must run even if the socket has no input.
-    has_work: Cell<bool>,
+    has_unfinished_work: Cell<bool>,
     /// The connection's last read was so large that its next one must wait in line with the
     /// thread's other busy connections.
     is_busy: Cell<bool>,
-    /// Wakes the [`Readiness`] stream, if that waits.
+    /// Wakes the [`ReadinessStream`] stream, if that waits.
     waker: RefCell<Option<Waker>>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum GateState {
     #[default]
     Open,
     Paused,
     Ended,
 }
 
-impl Gate {
+impl ReadGate {
     /// Resumes or pauses the reading.
     pub(super) fn set_open(&self, open: bool) {
-        if self.state.get() != State::Ended {
-            self.set(if open { State::Open } else { State::Paused });
+        if self.state.get() != GateState::Ended {
+            self.set_state(if open {
+                GateState::Open
+            } else {
+                GateState::Paused
+            });
         }
     }
 
     /// Sets whether the connection's actor must run again without new input. Other connections run
     /// first.
-    pub(super) fn set_has_work(&self, has_work: bool) {
-        let had_work = self.has_work.replace(has_work);
+    pub(super) fn set_has_unfinished_work(&self, has_work: bool) {
+        let had_work = self.has_unfinished_work.replace(has_work);
         if has_work != had_work {
             self.wake();
         }
@@ -63,11 +67,11 @@ impl Gate {
     }
 
     /// Ends the stream, which releases the socket.
-    pub(super) fn end(&self) {
-        self.set(State::Ended);
+    pub(super) fn end_stream(&self) {
+        self.set_state(GateState::Ended);
     }
 
-    fn set(&self, state: State) {
+    fn set_state(&self, state: GateState) {
         let previous = self.state.replace(state);
         if state != previous {
             self.wake();
@@ -82,9 +86,9 @@ impl Gate {
 }
 
 /// Yields an item whenever the socket may have input or the connection has unfinished work.
-pub(super) struct Readiness {
+pub(super) struct ReadinessStream {
     socket: Rc<TcpStream>,
-    gate: Rc<Gate>,
+    gate: Rc<ReadGate>,
     /// Whether the last poll returned an item.
     has_just_yielded: bool,
     /// Completes when the next item may be returned.
@@ -94,7 +98,7 @@ pub(super) struct Readiness {
 /// Lets the other tasks of the thread run before a connection reads again. A busy connection, one
 /// with much input or unfinished work, first waits for those that were busy before it.
 async fn wait_for_turn(is_busy: bool) {
-    let busy_turn = BUSY_TURN.with(Arc::clone);
+    let busy_turn = BUSY_CONNECTION_PERMIT.with(Arc::clone);
     let _permit = if is_busy {
         busy_turn.acquire().await.ok()
     } else {
@@ -103,8 +107,8 @@ async fn wait_for_turn(is_busy: bool) {
     yield_fairly().await;
 }
 
-impl Readiness {
-    pub(super) fn new(socket: Rc<TcpStream>, gate: Rc<Gate>) -> Self {
+impl ReadinessStream {
+    pub(super) fn new(socket: Rc<TcpStream>, gate: Rc<ReadGate>) -> Self {
         Self {
             socket,
             gate,
@@ -114,22 +118,22 @@ impl Readiness {
     }
 }
 
-impl Stream for Readiness {
+impl Stream for ReadinessStream {
     type Item = ();
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<()>> {
-        let has_work = self.gate.has_work.get();
+        let has_work = self.gate.has_unfinished_work.get();
         match self.gate.state.get() {
-            State::Open => {}
-            State::Paused if has_work => {}
-            State::Paused => {
-                // A paused connection gives up its place in the line of busy connections, or it
-                // would block those behind it.
+            GateState::Open => {}
+            GateState::Paused if has_work => {}
+            GateState::Paused => {
+                // A paused connection must leave the line of busy connections, or it would block
+                // those behind it.
                 self.next_turn = None;
                 self.gate.waker.replace(Some(context.waker().clone()));
                 return Poll::Pending;
             }
-            State::Ended => return Poll::Ready(None),
+            GateState::Ended => return Poll::Ready(None),
         }
 
         if self.next_turn.is_none() {
@@ -187,10 +191,10 @@ mod tests {
                 endless.writable().await.expect("a new socket");
                 endless.try_write(b"more").expect("room for it");
                 let counter = turns.clone();
-                let gate = Rc::new(Gate::default());
+                let gate = Rc::new(ReadGate::default());
                 gate.set_busy(true);
                 spawn_local(async move {
-                    let mut ready = Readiness::new(socket, gate);
+                    let mut ready = ReadinessStream::new(socket, gate);
                     while ready.next().await.is_some() {
                         counter.set(counter.get() + 1);
                     }
@@ -199,7 +203,7 @@ mod tests {
             }
             let (other, socket) = pair().await;
             other.writable().await.expect("a new socket");
-            let mut ready = Readiness::new(socket.clone(), Rc::default());
+            let mut ready = ReadinessStream::new(socket.clone(), Rc::default());
             turns.set(0);
             for _ in 0..ROUNDS {
                 other.try_write(b"x").expect("room for a byte");

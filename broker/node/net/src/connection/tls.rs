@@ -9,17 +9,17 @@ use std::ops::Range;
 
 use bytes::{Buf as _, BytesMut};
 use openssl::ssl::{ErrorCode, SslStream};
-use warren_cluster::tls::{Credentials, clear_errors, failure};
+use warren_cluster::tls::{Credentials, clear_openssl_errors, to_io_error};
 use warren_session::session::describe::TlsInfo;
 use warren_session::session::{Certificate, Session};
 
-use super::layer::{EMPTY_READS_MAX, Layer, NewLayer, Stack};
+use super::layer::{EMPTY_READS_MAX, Layer, LayerFactory, LayerStack};
 
 /// Size of one read from the socket and of one part of the output, enough for several TLS records.
-const PART_LEN: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// Limit for ciphertext that waits for the socket. Only a client that provokes alerts and does not
 /// read reaches it.
-const UNSENT_LEN_MAX: usize = 4 * PART_LEN;
+const UNSENT_LEN_MAX: usize = 4 * CHUNK_BYTES;
 
 thread_local! {
     /// Buffer for encrypted input. Shared by all connections of a thread, since it is only used
@@ -27,30 +27,30 @@ thread_local! {
     static ENCRYPTED: RefCell<BytesMut> = RefCell::default();
     /// Buffer for plaintext. Shared by all connections of a thread, since it is only used during
     /// one read or write.
-    static PLAIN: RefCell<Vec<u8>> = RefCell::new(vec![0; PART_LEN]);
+    static PLAIN: RefCell<Vec<u8>> = RefCell::new(vec![0; CHUNK_BYTES]);
 }
 
 /// The TLS state of one client socket.
 struct Tls {
-    session: SslStream<Ciphertext>,
+    ssl_stream: SslStream<CiphertextBuffers>,
     /// The handshake is complete.
     is_established: bool,
     /// Number of plaintext bytes at the start of the output whose ciphertext is not yet fully
     /// written to the socket.
-    encrypted_len: usize,
+    unflushed_plaintext_len: usize,
     /// The client has closed its side, or TLS has failed.
     is_closed: bool,
-    /// [`Tls::take_info`] has returned the result of the handshake.
-    has_reported: bool,
+    /// [`Tls::take_handshake_info`] has returned the result of the handshake.
+    has_reported_handshake: bool,
 }
 
 /// Returns the factory of TLS layers for a listener with these credentials.
-pub fn layer(credentials: Credentials) -> NewLayer {
+pub fn layer_factory(credentials: Credentials) -> LayerFactory {
     Box::new(move || Ok(Box::new(Tls::new(&credentials)?)))
 }
 
 impl Layer for Tls {
-    fn read(&mut self, mut below: Stack<'_>, input: &mut BytesMut) -> io::Result<usize> {
+    fn read(&mut self, mut below: LayerStack<'_>, input: &mut BytesMut) -> io::Result<usize> {
         for _ in 0..EMPTY_READS_MAX {
             if self.is_closed {
                 return Ok(0);
@@ -58,10 +58,10 @@ impl Layer for Tls {
 
             let received_len = ENCRYPTED.with_borrow_mut(|encrypted| {
                 encrypted.clear();
-                below.read(encrypted, PART_LEN, PART_LEN)
+                below.read(encrypted, CHUNK_BYTES, CHUNK_BYTES)
             })?;
             self.is_closed = received_len == 0;
-            self.session.get_mut().unread = 0..received_len;
+            self.ssl_stream.get_mut().unread = 0..received_len;
 
             let decrypted_len = PLAIN.with_borrow_mut(|plain| self.decrypt(plain, input))?;
             if decrypted_len > 0 {
@@ -72,28 +72,29 @@ impl Layer for Tls {
         Err(io::ErrorKind::WouldBlock.into())
     }
 
-    fn write(&mut self, below: Stack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize> {
-        if self.encrypted_len == 0 && self.is_established && !output.is_empty() {
-            self.encrypted_len = PLAIN.with_borrow_mut(|plain| self.encrypt(plain, output))?;
+    fn write(&mut self, below: LayerStack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize> {
+        if self.unflushed_plaintext_len == 0 && self.is_established && !output.is_empty() {
+            self.unflushed_plaintext_len =
+                PLAIN.with_borrow_mut(|plain| self.encrypt(plain, output))?;
         }
         self.flush(below)?;
-        Ok(std::mem::take(&mut self.encrypted_len))
+        Ok(std::mem::take(&mut self.unflushed_plaintext_len))
     }
 
-    fn close(&mut self, below: Stack<'_>) {
+    fn close(&mut self, below: LayerStack<'_>) {
         // This fails if the handshake has failed. The handshake's alert is then sent instead.
-        let _failed = self.session.shutdown();
+        let _failed = self.ssl_stream.shutdown();
         // A failed write is ignored: a client that no longer reads does not get the TLS close
         // notification.
         let _unsent = self.flush(below);
     }
 
     fn on_accepted(&self, session: &mut Session) {
-        session.expect_tls();
+        session.start_tls_handshake_timeout();
     }
 
-    fn report(&mut self, session: &mut Session) {
-        if let Some(info) = self.take_info() {
+    fn update_session(&mut self, session: &mut Session) {
+        if let Some(info) = self.take_handshake_info() {
             session.on_tls_established(info);
         }
     }
@@ -101,13 +102,13 @@ impl Layer for Tls {
 
 impl Tls {
     fn new(credentials: &Credentials) -> io::Result<Self> {
-        let session = SslStream::new(credentials.session()?, Ciphertext::default())?;
+        let ssl_stream = SslStream::new(credentials.new_session()?, CiphertextBuffers::default())?;
         Ok(Self {
-            session,
+            ssl_stream,
             is_established: false,
-            encrypted_len: 0,
+            unflushed_plaintext_len: 0,
             is_closed: false,
-            has_reported: false,
+            has_reported_handshake: false,
         })
     }
 
@@ -119,11 +120,11 @@ impl Tls {
 
         // TLS records add far less than a sixteenth to the size. Reserving that once keeps the
         // buffer from being reallocated for each record.
-        self.session.get_mut().unsent.reserve(len + len / 16);
+        self.ssl_stream.get_mut().unsent.reserve(len + len / 16);
 
         // Wrap the error so that it cannot be taken for `WouldBlock`: waiting for the socket would
         // not help.
-        self.session
+        self.ssl_stream
             .write_all(&plain[..len])
             .map_err(io::Error::other)?;
         Ok(len)
@@ -142,13 +143,13 @@ impl Tls {
             }
         };
 
-        self.session.get_mut().unread = 0..0;
+        self.ssl_stream.get_mut().unread = 0..0;
         if error.code() != ErrorCode::WANT_READ {
             self.is_closed = true;
         }
         match error.code() {
             ErrorCode::WANT_READ | ErrorCode::ZERO_RETURN => Ok(input.len() - len_before),
-            _ => Err(failure(self.session.ssl(), error)),
+            _ => Err(to_io_error(self.ssl_stream.ssl(), error)),
         }
     }
 
@@ -159,19 +160,19 @@ impl Tls {
         input: &mut BytesMut,
     ) -> Result<(), openssl::ssl::Error> {
         if self.is_established {
-            let len = self.session.ssl_read(plain)?;
+            let len = self.ssl_stream.ssl_read(plain)?;
             input.extend_from_slice(&plain[..len]);
         } else {
-            self.session.accept()?;
-            clear_errors();
+            self.ssl_stream.accept()?;
+            clear_openssl_errors();
             self.is_established = true;
         }
         Ok(())
     }
 
     /// Writes all waiting ciphertext, or fails with `WouldBlock` when the socket is full.
-    fn flush(&mut self, mut below: Stack<'_>) -> io::Result<()> {
-        let unsent = &mut self.session.get_mut().unsent;
+    fn flush(&mut self, mut below: LayerStack<'_>) -> io::Result<()> {
+        let unsent = &mut self.ssl_stream.get_mut().unsent;
         while !unsent.is_empty() {
             let written = below.write(&[IoSlice::new(unsent)])?;
             unsent.advance(written);
@@ -182,13 +183,13 @@ impl Tls {
     }
 
     /// The result of the handshake. Returned once, after the handshake is complete.
-    fn take_info(&mut self) -> Option<TlsInfo> {
-        if self.has_reported || !self.is_established {
+    fn take_handshake_info(&mut self) -> Option<TlsInfo> {
+        if self.has_reported_handshake || !self.is_established {
             return None;
         }
-        self.has_reported = true;
+        self.has_reported_handshake = true;
 
-        let session = self.session.ssl();
+        let session = self.ssl_stream.ssl();
         let iana_name = session
             .current_cipher()
             .and_then(|suite| suite.standard_name())
@@ -241,14 +242,14 @@ impl<'a> CipherSuite<'a> {
 /// The in-memory buffers that OpenSSL reads and writes instead of the socket, so that one system
 /// call carries several TLS records.
 #[derive(Default)]
-struct Ciphertext {
+struct CiphertextBuffers {
     /// The range of [`ENCRYPTED`] that OpenSSL has not read yet. Empty except during [`Tls::read`].
     unread: Range<usize>,
     /// Ciphertext that waits for the socket.
     unsent: BytesMut,
 }
 
-impl Read for Ciphertext {
+impl Read for CiphertextBuffers {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.unread.is_empty() {
             return Err(io::ErrorKind::WouldBlock.into());
@@ -260,7 +261,7 @@ impl Read for Ciphertext {
     }
 }
 
-impl Write for Ciphertext {
+impl Write for CiphertextBuffers {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.unsent.len() > UNSENT_LEN_MAX {
             return Err(io::ErrorKind::QuotaExceeded.into());

@@ -4,11 +4,11 @@
 //! holds at most the client's HTTP request, the start of one frame and one pong. An idle connection
 //! has no buffer.
 //!
-//! The layer cuts the output into binary frames as it likes, unless the protocol [has
-//! messages](Settings::has_messages), that is, needs each of its own frames in one WebSocket
-//! message. Such a protocol writes the WebSocket header of each message itself, with the function
-//! that the layer gives to its session. The layer then only looks for the ends of messages, where
-//! it can insert its own control frames.
+//! The layer may cut the output into binary frames anywhere, unless the protocol is
+//! [message-oriented](Settings::is_message_oriented), that is, needs each of its own frames in one
+//! WebSocket message. Such a protocol writes the WebSocket header of each message itself, with the
+//! function that the layer gives to its session. The layer then only looks for the ends of
+//! messages, where it can insert its own control frames.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
@@ -16,22 +16,23 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use warren_session::session::describe::ConnectionInfo;
-use warren_session::session::{Payload, Session, Upgrade};
+use warren_session::session::{Session, WebSocketMessageKind, WebSocketUpgrade};
 
 use self::frame::{
-    BINARY, CLOSE, NORMAL, PING, PONG, PROTOCOL_ERROR, Reader, TEXT, put_header, whole_frames_len,
+    BINARY, CLOSE, FrameReader, NORMAL_CLOSURE, PING, PONG, PROTOCOL_ERROR, TEXT, put_header,
+    whole_frames_len,
 };
 use self::handshake::{REQUEST_LEN_MAX, Rejection};
-use super::layer::{EMPTY_READS_MAX, Layer, NewLayer, SLICES_MAX, Stack};
+use super::layer::{EMPTY_READS_MAX, Layer, LayerFactory, LayerStack, WRITE_SLICES_MAX};
 
 mod frame;
 mod handshake;
 
 /// Size of one read from below, and the maximum size of an outgoing frame with its header. TLS
 /// encrypts as much at a time.
-const PART_LEN: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// The size of the header of an outgoing frame with less than 64 KiB, at most.
-const PART_HEADER_LEN: usize = 4;
+const CHUNK_HEADER_BYTES: usize = 4;
 
 thread_local! {
     /// Buffer for input. Shared by all connections of a thread, since it is only used during one
@@ -45,29 +46,29 @@ pub struct Settings {
     pub path: String,
     /// The origins of the web pages that may connect. If the list is empty, all may. Clients other
     /// than browsers name no origin, and are not restricted.
-    pub origins: Vec<String>,
+    pub allowed_origins: Vec<String>,
     /// The listener's subprotocols, the preferred one first. A client must offer one of them. If
-    /// `has_messages` is set, a client may also offer none at all.
+    /// `is_message_oriented` is set, a client may also offer none at all.
     pub subprotocols: &'static [&'static str],
     /// Whether each frame of the messaging protocol is sent as one WebSocket message, and WebSocket
     /// messages may be text.
-    pub has_messages: bool,
+    pub is_message_oriented: bool,
 }
 
 /// Returns the factory of WebSocket layers for a listener with these settings.
-pub fn layer(settings: Settings) -> NewLayer {
+pub fn layer_factory(settings: Settings) -> LayerFactory {
     let settings = Arc::new(settings);
     Box::new(move || Ok(Box::new(WebSocket::new(&settings))))
 }
 
 /// Appends the header of a WebSocket message with `len` bytes. This is the
-/// [`Framing`](warren_session::session::Framing) of a protocol that sends each of its frames as one
-/// WebSocket message.
-fn put_message_header(out: &mut BytesMut, payload: Payload, len: usize) {
+/// [`WebSocketHeaderWriter`](warren_session::session::WebSocketHeaderWriter) of a protocol that
+/// sends each of its frames as one WebSocket message.
+fn put_message_header(out: &mut BytesMut, payload: WebSocketMessageKind, len: usize) {
     let kind = match payload {
-        Payload::Text => TEXT,
-        Payload::Binary => BINARY,
-        Payload::Ping => PING,
+        WebSocketMessageKind::Text => TEXT,
+        WebSocketMessageKind::Binary => BINARY,
+        WebSocketMessageKind::Ping => PING,
     };
     put_header(out, kind, len);
 }
@@ -76,26 +77,27 @@ fn put_message_header(out: &mut BytesMut, payload: Payload, len: usize) {
 #[derive(Default)]
 struct WebSocket {
     /// `None` once the connection is upgraded.
-    settings: Option<Arc<Settings>>,
-    has_messages: bool,
+    handshake_settings: Option<Arc<Settings>>,
+    is_message_oriented: bool,
     /// The part of the client's HTTP request that has arrived.
-    request: Vec<u8>,
+    partial_request: Vec<u8>,
     /// The result of the handshake, until it is reported to the session.
-    upgrade: Option<Box<Upgrade>>,
-    reader: Reader,
+    unreported_upgrade: Option<Box<WebSocketUpgrade>>,
+    reader: FrameReader,
     /// The layer's own bytes that wait for the socket: the HTTP response, a control frame, or a
     /// data frame's header.
-    unsent: BytesMut,
-    /// The number of bytes of the output that must follow `unsent` before another frame can begin.
-    unwritten_len: usize,
+    unsent_own_bytes: BytesMut,
+    /// The number of bytes of the output that must follow `unsent_own_bytes` before another frame
+    /// can begin.
+    frame_remaining_len: usize,
     /// The status for the close frame. Set when the input has ended.
     close_status: Option<u16>,
     /// What the client did wrong, until it is logged.
-    fault: Option<&'static str>,
+    unlogged_error: Option<&'static str>,
 }
 
 impl Layer for WebSocket {
-    fn read(&mut self, mut below: Stack<'_>, input: &mut BytesMut) -> io::Result<usize> {
+    fn read(&mut self, mut below: LayerStack<'_>, input: &mut BytesMut) -> io::Result<usize> {
         let len_before = input.len();
         for _ in 0..EMPTY_READS_MAX {
             if self.close_status.is_some() {
@@ -103,9 +105,9 @@ impl Layer for WebSocket {
             }
             RECEIVED.with_borrow_mut(|received| {
                 received.clear();
-                let received_len = below.read(received, PART_LEN, PART_LEN)?;
+                let received_len = below.read(received, CHUNK_BYTES, CHUNK_BYTES)?;
                 if received_len == 0 {
-                    self.close_status = Some(NORMAL);
+                    self.close_status = Some(NORMAL_CLOSURE);
                 } else {
                     self.receive(received, input);
                 }
@@ -119,18 +121,19 @@ impl Layer for WebSocket {
         Err(io::ErrorKind::WouldBlock.into())
     }
 
-    fn write(&mut self, mut below: Stack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize> {
+    fn write(&mut self, mut below: LayerStack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize> {
         loop {
-            let is_between_frames = self.unwritten_len == 0 && self.unsent.is_empty();
+            let is_between_frames =
+                self.frame_remaining_len == 0 && self.unsent_own_bytes.is_empty();
             if is_between_frames && self.is_upgraded() {
-                self.begin_frames(output);
+                self.prepare_next_frames(output);
             }
 
-            let written = self.write_begun_frames(&mut below, output)?;
-            let written_of_layer = written.min(self.unsent.len());
+            let written = self.write_prepared_frames(&mut below, output)?;
+            let written_of_layer = written.min(self.unsent_own_bytes.len());
             let written_of_output = written - written_of_layer;
-            self.unsent = self.unsent[written_of_layer..].into();
-            self.unwritten_len -= written_of_output;
+            self.unsent_own_bytes = self.unsent_own_bytes[written_of_layer..].into();
+            self.frame_remaining_len -= written_of_output;
 
             // If only the layer's own bytes were written, write again: returning 0 would tell the
             // caller that nothing is left.
@@ -140,29 +143,29 @@ impl Layer for WebSocket {
         }
     }
 
-    fn close(&mut self, below: Stack<'_>) {
+    fn close(&mut self, below: LayerStack<'_>) {
         // No other frame can begin in the middle of a payload.
-        if self.unwritten_len > 0 {
+        if self.frame_remaining_len > 0 {
             return;
         }
         if self.is_upgraded() {
-            self.reader.ping = None;
-            let status = self.close_status.unwrap_or(NORMAL);
+            self.reader.unanswered_ping = None;
+            let status = self.close_status.unwrap_or(NORMAL_CLOSURE);
             self.queue_control_frame(CLOSE, &status.to_be_bytes());
         }
         // A failed write is ignored: a client that no longer reads does not get the close frame.
         let _unsent = self.write(below, &[]);
     }
 
-    fn report(&mut self, session: &mut Session) {
-        if let Some(upgrade) = self.upgrade.take() {
-            session.on_upgraded(*upgrade);
+    fn update_session(&mut self, session: &mut Session) {
+        if let Some(upgrade) = self.unreported_upgrade.take() {
+            session.on_websocket_upgraded(*upgrade);
         }
-        let has_pong = std::mem::take(&mut self.reader.has_pong);
-        if has_pong && self.has_messages {
+        let has_pong = std::mem::take(&mut self.reader.has_received_pong);
+        if has_pong && self.is_message_oriented {
             session.on_pong();
         }
-        if let Some(reason) = self.fault.take() {
+        if let Some(reason) = self.unlogged_error.take() {
             let peer = session.endpoints().peer;
             tracing::warn!(%peer, reason, "a client's WebSocket failed");
         }
@@ -177,39 +180,39 @@ impl Layer for WebSocket {
 impl WebSocket {
     fn new(settings: &Arc<Settings>) -> Self {
         Self {
-            settings: Some(Arc::clone(settings)),
-            has_messages: settings.has_messages,
+            handshake_settings: Some(Arc::clone(settings)),
+            is_message_oriented: settings.is_message_oriented,
             ..Self::default()
         }
     }
 
     fn is_upgraded(&self) -> bool {
-        self.settings.is_none()
+        self.handshake_settings.is_none()
     }
 
     /// Handles bytes from the client: first its HTTP request, then frames, whose payloads are
     /// appended to `input`.
     fn receive(&mut self, bytes: &[u8], input: &mut BytesMut) {
-        let Some(settings) = &self.settings else {
+        let Some(settings) = &self.handshake_settings else {
             self.receive_frames(bytes, input);
             return;
         };
 
-        let earlier_len = self.request.len();
+        let earlier_len = self.partial_request.len();
         let new_len = bytes.len().min(REQUEST_LEN_MAX - earlier_len);
-        self.request.extend_from_slice(&bytes[..new_len]);
-        let accepted = match settings.answer(&self.request) {
+        self.partial_request.extend_from_slice(&bytes[..new_len]);
+        let accepted = match settings.answer_upgrade_request(&self.partial_request) {
             Ok(Some(accepted)) => accepted,
             Ok(None) => return,
-            Err(rejection) => return self.reject(rejection),
+            Err(rejection) => return self.reject_upgrade(rejection),
         };
 
-        self.settings = None;
-        self.request = Vec::new();
-        self.unsent = accepted.response.as_str().into();
-        if self.has_messages {
-            self.upgrade = Some(Box::new(Upgrade {
-                framing: put_message_header,
+        self.handshake_settings = None;
+        self.partial_request = Vec::new();
+        self.unsent_own_bytes = accepted.response.as_str().into();
+        if self.is_message_oriented {
+            self.unreported_upgrade = Some(Box::new(WebSocketUpgrade {
+                write_header: put_message_header,
                 credentials: accepted.credentials,
             }));
         }
@@ -219,53 +222,53 @@ impl WebSocket {
     /// Appends the payloads of the frames in `bytes` to `input`. A close frame or an invalid frame
     /// ends the input.
     fn receive_frames(&mut self, bytes: &[u8], input: &mut BytesMut) {
-        match self.reader.read(bytes, self.has_messages, input) {
-            Ok(()) => self.close_status = self.reader.is_closed.then_some(NORMAL),
+        match self.reader.read(bytes, self.is_message_oriented, input) {
+            Ok(()) => self.close_status = self.reader.is_closed.then_some(NORMAL_CLOSURE),
             Err(violation) => {
                 self.close_status = Some(violation.close_status());
-                self.fault = Some(violation.reason());
+                self.unlogged_error = Some(violation.reason());
             }
         }
     }
 
     /// Answers the HTTP request with an error, and ends the input.
-    fn reject(&mut self, rejection: Rejection) {
-        self.unsent = rejection.response().as_str().into();
+    fn reject_upgrade(&mut self, rejection: Rejection) {
+        self.unsent_own_bytes = rejection.response().as_str().into();
         self.close_status = Some(PROTOCOL_ERROR);
-        self.fault = Some(rejection.reason());
+        self.unlogged_error = Some(rejection.reason());
     }
 
     /// Decides what is written next: a pong if one is due, then a first part of `output`.
-    fn begin_frames(&mut self, output: &[IoSlice<'_>]) {
-        if let Some(payload) = self.reader.ping.take() {
+    fn prepare_next_frames(&mut self, output: &[IoSlice<'_>]) {
+        if let Some(payload) = self.reader.unanswered_ping.take() {
             self.queue_control_frame(PONG, &payload);
         }
 
-        if self.has_messages {
-            self.unwritten_len = whole_frames_len(output, PART_LEN);
+        if self.is_message_oriented {
+            self.frame_remaining_len = whole_frames_len(output, CHUNK_BYTES);
         } else if !output.is_empty() {
             let output_len: usize = output.iter().map(|slice| slice.len()).sum();
-            self.unwritten_len = output_len.min(PART_LEN - PART_HEADER_LEN);
-            put_header(&mut self.unsent, BINARY, self.unwritten_len);
+            self.frame_remaining_len = output_len.min(CHUNK_BYTES - CHUNK_HEADER_BYTES);
+            put_header(&mut self.unsent_own_bytes, BINARY, self.frame_remaining_len);
         }
     }
 
-    /// Makes one write of `unsent` and the first `unwritten_len` bytes of `output`. Returns how
-    /// many bytes of both were written.
-    fn write_begun_frames(
+    /// Makes one write of `unsent_own_bytes` and the first `frame_remaining_len` bytes of `output`.
+    /// Returns how many bytes of both were written.
+    fn write_prepared_frames(
         &self,
-        below: &mut Stack<'_>,
+        below: &mut LayerStack<'_>,
         output: &[IoSlice<'_>],
     ) -> io::Result<usize> {
-        let mut slices = [IoSlice::new(&[]); SLICES_MAX + 1];
+        let mut slices = [IoSlice::new(&[]); WRITE_SLICES_MAX + 1];
         let mut count = 0;
-        if !self.unsent.is_empty() {
-            slices[0] = IoSlice::new(&self.unsent);
+        if !self.unsent_own_bytes.is_empty() {
+            slices[0] = IoSlice::new(&self.unsent_own_bytes);
             count = 1;
         }
 
-        let mut remaining_len = self.unwritten_len;
-        for slice in output.iter().take(SLICES_MAX) {
+        let mut remaining_len = self.frame_remaining_len;
+        for slice in output.iter().take(WRITE_SLICES_MAX) {
             let len = slice.len().min(remaining_len);
             if len > 0 {
                 slices[count] = IoSlice::new(&slice[..len]);
@@ -277,8 +280,8 @@ impl WebSocket {
     }
 
     fn queue_control_frame(&mut self, opcode: u8, payload: &[u8]) {
-        put_header(&mut self.unsent, opcode, payload.len());
-        self.unsent.extend_from_slice(payload);
+        put_header(&mut self.unsent_own_bytes, opcode, payload.len());
+        self.unsent_own_bytes.extend_from_slice(payload);
     }
 }
 

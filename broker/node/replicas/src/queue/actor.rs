@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use actix::dev::channel;
 use actix::prelude::*;
 use tokio::sync::Semaphore;
-use warren_cluster::group::{Error, Event, is_routine};
-use warren_cluster::inline::{self, Job, Thread};
-use warren_directory::clock::own_ms;
+use warren_cluster::group::{Error, Event, is_steady_state_message};
+use warren_cluster::inline::{self, InlineJob, ThreadKind};
+use warren_directory::clock::node_time_ms;
 use warren_directory::directory::Inbound;
 use warren_directory::fairness::{ActorTurn, FilterTurn};
 use warren_directory::fatal;
@@ -21,50 +21,51 @@ use warren_directory::mailbox::{Mailbox, MailboxRef, Refused, force_send_to};
 
 use self::bypass::{ActorMailbox, Bypass, InlineHandler};
 use super::SendMode;
-use super::supervisor::{ActorNext, SupervisedReplica};
+use super::supervisor::{ActorFlow, SupervisedReplica};
 use super::timer::QueueTimer;
 
 mod bypass;
 
 /// The length of a Raft tick.
-const TICK: Duration = Duration::from_millis(100);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// The size of the longest message that its sender's thread handles itself. For a longer one,
 /// working in parallel is worth the cost of waking the actor.
 const INLINE_BYTES_MAX: usize = 4 << 10;
-/// The longest backlog of ready messages at which an IO thread still handles a queue's mailbox
-/// messages itself, instead of waking the actor. One command can affect all ready messages, and the
-/// whole node waits for that thread.
+/// An IO thread handles a queue's messages inline only while the queue has at most this many ready
+/// messages. One command can affect all ready messages, and the whole node waits while an IO thread
+/// is busy.
 const IO_THREAD_BACKLOG_MAX: u64 = 1 << 16;
 
 /// Limits how many replicas are opened at a time, each on a thread of its own. It allows several,
 /// so that a replica with a deep backlog does not keep the others waiting.
 static OPENING_PERMITS: Semaphore = Semaphore::const_new(4);
-/// All replicas tick at multiples of [`TICK`] after this instant. So they share a wake-up, and
-/// their heartbeats share a frame.
-static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
+/// All replicas tick at multiples of [`TICK_INTERVAL`] after this instant. So they share a wake-up,
+/// and their heartbeats share a frame.
+static TICK_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// The actor that runs one replica of a durable queue.
 pub struct QueueActor {
-    shared: Arc<Shared>,
+    shared: Arc<SharedMailbox>,
     /// Limits how long the actor runs before it yields its thread.
-    turn: ActorTurn,
+    time_slice: ActorTurn,
 }
 
-/// What the actor shares with its senders, who use it as the replica's [`Mailbox`].
-struct Shared {
+/// The replica's [`Mailbox`], through which senders reach it. It also holds the actor's state, so
+/// that a sender's thread can handle short messages inline.
+struct SharedMailbox {
     weak_self: Weak<Self>,
     bypass: Bypass<Addr<QueueActor>>,
 }
 
 /// The replica and its timers.
-struct State {
+struct ActorState {
     replica: SupervisedReplica,
     /// The timer for the next Raft tick, while the replica needs ticks.
     tick_timer: Option<SpawnHandle>,
     timer: QueueTimer,
     /// Whether the actor is waiting for a time slice for filter expressions ([`FilterTurn`]), is
     /// using one, or is in the pause after one.
-    is_filtering: bool,
+    has_requested_filter_turn: bool,
 }
 
 /// Tells the actor to set its timers, because a message that another thread handled for it has made
@@ -76,48 +77,48 @@ struct SetTimers;
 impl QueueActor {
     /// Starts the actor of a replica on `arbiter`, and returns its mailbox.
     pub fn start(arbiter: &ArbiterHandle, replica: SupervisedReplica) -> MailboxRef<Inbound> {
-        let turn = super::actor_turn(replica.queue());
+        let time_slice = super::actor_time_slice(replica.queue());
         let (sender, receiver) = channel::channel(super::mailbox_capacity(replica.queue()));
-        let mailbox = Arc::new_cyclic(|weak_self| Shared {
+        let mailbox = Arc::new_cyclic(|weak_self| SharedMailbox {
             weak_self: weak_self.clone(),
             bypass: Bypass::new(Addr::new(sender)),
         });
 
         let shared = mailbox.clone();
         arbiter.spawn(async move {
-            let Some(replica) = begin_replica(replica).await else {
+            let Some(replica) = open_or_wake_replica(replica).await else {
                 return;
             };
-            *shared.bypass.lock_state() = Some(State {
+            *shared.bypass.lock_state() = Some(ActorState {
                 replica,
                 tick_timer: None,
                 timer: QueueTimer::default(),
-                is_filtering: false,
+                has_requested_filter_turn: false,
             });
-            Context::with_receiver(receiver).run(Self { shared, turn });
+            Context::with_receiver(receiver).run(Self { shared, time_slice });
         });
         mailbox
     }
 
     /// Locks the replica's state and runs one [step](run_step) that no mailbox message has caused,
     /// such as a timer's.
-    fn run(
+    fn lock_and_run_step(
         &mut self,
         ctx: &mut Context<Self>,
-        step: impl FnOnce(&mut State, u64) -> Result<ActorNext, Error>,
+        step: impl FnOnce(&mut ActorState, u64) -> Result<ActorFlow, Error>,
     ) {
         let mut state = self.shared.bypass.lock_state();
-        run_step(&mut state, &mut self.turn, ctx, step);
+        run_step(&mut state, &mut self.time_slice, ctx, step);
     }
 }
 
 /// Opens or wakes a replica. Opening waits for the disk, so it runs on another thread. Returns
 /// `None` if the node stops meanwhile.
-async fn begin_replica(mut replica: SupervisedReplica) -> Option<SupervisedReplica> {
+async fn open_or_wake_replica(mut replica: SupervisedReplica) -> Option<SupervisedReplica> {
     let waits_for_disk = replica.is_unopened();
     let begin = move || {
-        if let Err(error) = replica.begin(own_ms()) {
-            fatal::stop_group(&error);
+        if let Err(error) = replica.start(node_time_ms()) {
+            fatal::stop_for_group_error(&error);
         }
         replica
     };
@@ -132,85 +133,86 @@ async fn begin_replica(mut replica: SupervisedReplica) -> Option<SupervisedRepli
 /// Calls `step` with the state and the current time. Then sets the timers, or stops the actor if
 /// `step` says so. Does nothing if the actor has stopped already.
 fn run_step(
-    locked_state: &mut Option<State>,
+    locked_state: &mut Option<ActorState>,
     turn: &mut ActorTurn,
     ctx: &mut Context<QueueActor>,
-    step: impl FnOnce(&mut State, u64) -> Result<ActorNext, Error>,
+    step: impl FnOnce(&mut ActorState, u64) -> Result<ActorFlow, Error>,
 ) {
     let Some(state) = locked_state else {
         return;
     };
-    let began_ms = own_ms();
+    let began_ms = node_time_ms();
     match step(state, began_ms) {
-        Ok(ActorNext::Continue) => {
+        Ok(ActorFlow::Continue) => {
             let ended_ms = state.set_timers(ctx);
-            turn.handled(ctx, began_ms, ended_ms);
+            turn.yield_if_overdue(ctx, began_ms, ended_ms);
         }
-        Ok(ActorNext::Stop) => {
+        Ok(ActorFlow::Stop) => {
             *locked_state = None;
             ctx.stop();
         }
-        Err(error) => fatal::stop_group(&error),
+        Err(error) => fatal::stop_for_group_error(&error),
     }
 }
 
-impl State {
+impl ActorState {
     /// Starts the timers that the replica needs, and stops the others. Returns the current time,
     /// which saves the caller a look at the clock.
     fn set_timers(&mut self, ctx: &mut Context<QueueActor>) -> u64 {
         self.schedule_tick(ctx);
         self.schedule_filter_turn(ctx);
 
-        let now_ms = own_ms();
+        let now_ms = node_time_ms();
         match self.replica.next_wake(now_ms) {
             Some(next_wake) => self.timer.arm(ctx, next_wake, |actor, ctx| {
-                actor.run(ctx, Self::on_timer);
+                actor.lock_and_run_step(ctx, Self::on_timer);
             }),
             None => self.timer.stop(ctx),
         }
         now_ms
     }
 
-    fn on_timer(&mut self, now_ms: u64) -> Result<ActorNext, Error> {
+    fn on_timer(&mut self, now_ms: u64) -> Result<ActorFlow, Error> {
         let needs_entry = self.timer.on_fired(now_ms);
-        self.replica.wake(needs_entry, now_ms)?;
-        self.replica.fall_dormant(now_ms)
+        self.replica.on_timer(needs_entry, now_ms)?;
+        self.replica.become_dormant_if_idle(now_ms)
     }
 
     /// Whether a stream's filter expressions need a time slice that the actor has not asked for
     /// yet.
-    fn lacks_filter_turn(&self) -> bool {
-        if self.is_filtering {
+    fn needs_filter_turn(&self) -> bool {
+        if self.has_requested_filter_turn {
             return false;
         }
         let replica = self.replica.replica();
-        replica.is_some_and(|replica| replica.awaits_filter_turn())
+        replica.is_some_and(|replica| replica.needs_filter_turn())
     }
 
     /// Asks for a time slice for a stream's filter expressions, if they need one. The actor goes on
     /// serving its mailbox until the time slice is granted, and during the pause that follows it.
     fn schedule_filter_turn(&mut self, ctx: &mut Context<QueueActor>) {
-        if !self.lacks_filter_turn() {
+        if !self.needs_filter_turn() {
             return;
         }
-        self.is_filtering = true;
+        self.has_requested_filter_turn = true;
 
-        let granted = fut::wrap_future(FilterTurn::wait());
+        let granted = fut::wrap_future(FilterTurn::acquire());
         let rested = granted.then(|turn: FilterTurn, actor: &mut QueueActor, ctx| {
-            let resting = turn.take(&mut || actor.run(ctx, Self::on_filter_turn));
+            let resting =
+                turn.run_then_pause(&mut || actor.lock_and_run_step(ctx, Self::on_filter_turn));
             fut::wrap_future(resting)
         });
         ctx.spawn(rested.map(|(), actor: &mut QueueActor, ctx| {
             if let Some(state) = &mut *actor.shared.bypass.lock_state() {
-                state.is_filtering = false;
+                state.has_requested_filter_turn = false;
                 state.schedule_filter_turn(ctx);
             }
         }));
     }
 
-    fn on_filter_turn(&mut self, now_ms: u64) -> Result<ActorNext, Error> {
+    fn on_filter_turn(&mut self, now_ms: u64) -> Result<ActorFlow, Error> {
         self.replica.run_filters(now_ms)?;
-        Ok(ActorNext::Continue)
+        Ok(ActorFlow::Continue)
     }
 
     /// Starts the timer for the next Raft tick if the replica needs ticks, and stops it otherwise.
@@ -218,7 +220,7 @@ impl State {
         if self.replica.needs_ticks() {
             if self.tick_timer.is_none() {
                 let timer = ctx.run_later(time_until_next_tick(), |actor, ctx| {
-                    actor.run(ctx, Self::on_tick);
+                    actor.lock_and_run_step(ctx, Self::on_tick);
                 });
                 self.tick_timer = Some(timer);
             }
@@ -228,41 +230,41 @@ impl State {
         }
     }
 
-    fn on_tick(&mut self, now_ms: u64) -> Result<ActorNext, Error> {
+    fn on_tick(&mut self, now_ms: u64) -> Result<ActorFlow, Error> {
         self.tick_timer = None;
         self.replica.tick(now_ms)?;
         self.release_memory_if_idle();
-        Ok(ActorNext::Continue)
+        Ok(ActorFlow::Continue)
     }
 
     fn release_memory_if_idle(&mut self) {
         if !self.replica.needs_ticks() {
-            self.replica.release_memory(own_ms());
+            self.replica.release_memory(node_time_ms());
         }
     }
 
     /// Whether the replica needs the actor sooner than any of the running timers fires.
-    fn lacks_timer(&mut self, now_ms: u64) -> bool {
+    fn needs_new_timer(&mut self, now_ms: u64) -> bool {
         if let Some(next_wake) = self.replica.next_wake(now_ms)
-            && self.timer.time_to_arm_ms(next_wake).is_some()
+            && self.timer.update_and_get_rearm_time_ms(next_wake).is_some()
         {
             return true;
         }
         let lacks_tick = self.tick_timer.is_none() && self.replica.needs_ticks();
-        lacks_tick || self.lacks_filter_turn()
+        lacks_tick || self.needs_filter_turn()
     }
 }
 
 /// The time until the next tick that all replicas share and that is at least half a tick away.
 fn time_until_next_tick() -> Duration {
-    let elapsed = FIRST_TICK.elapsed();
-    let nearest_tick = (elapsed + TICK / 2).div_duration_f64(TICK) as u32;
-    TICK * (nearest_tick + 1) - elapsed
+    let elapsed = TICK_ORIGIN.elapsed();
+    let nearest_tick = (elapsed + TICK_INTERVAL / 2).div_duration_f64(TICK_INTERVAL) as u32;
+    TICK_INTERVAL * (nearest_tick + 1) - elapsed
 }
 
 impl ActorMailbox for Addr<QueueActor> {
     type Message = Inbound;
-    type State = State;
+    type State = ActorState;
     type Lock<T> = parking_lot::Mutex<T>;
 
     fn offer(&self, message: Inbound) -> Result<(), Refused> {
@@ -279,35 +281,38 @@ impl ActorMailbox for Addr<QueueActor> {
     }
 }
 
-impl InlineHandler<Addr<QueueActor>> for Thread {
-    fn may_handle(&self, state: &State) -> bool {
+impl InlineHandler<Addr<QueueActor>> for ThreadKind {
+    fn may_handle(&self, state: &ActorState) -> bool {
         if *self == Self::Worker {
             return true;
         }
         state.replica.replica().is_some_and(|replica| {
-            replica.core().is_quick() && replica.machine().backlog() <= IO_THREAD_BACKLOG_MAX
+            replica.core().can_handle_events_quickly()
+                && replica.machine().backlog_len() <= IO_THREAD_BACKLOG_MAX
         })
     }
 
-    fn handle(&self, state: &mut State, message: Inbound) {
-        if let Err(error) = state.replica.handle(message, own_ms()) {
-            fatal::stop_group(&error);
+    fn handle(&self, state: &mut ActorState, message: Inbound) {
+        if let Err(error) = state.replica.handle(message, node_time_ms()) {
+            fatal::stop_for_group_error(&error);
         }
     }
 
-    fn lacks_timer(&self, state: &mut State) -> bool {
-        state.lacks_timer(own_ms())
+    fn needs_new_timer(&self, state: &mut ActorState) -> bool {
+        state.needs_new_timer(node_time_ms())
     }
 }
 
-impl Shared {
+impl SharedMailbox {
     /// Sends a message to the replica. If the message is short and the calling thread accepts the
     /// work, that thread handles it after its current event. Otherwise the message goes through the
     /// actor's mailbox.
     fn send(&self, message: Inbound, mode: SendMode) -> Result<(), Refused> {
         let is_short = match &message {
             Inbound::Batch { bytes, .. } => bytes.len() <= INLINE_BYTES_MAX,
-            Inbound::Raft { bytes, .. } => bytes.len() <= INLINE_BYTES_MAX && is_routine(bytes),
+            Inbound::Raft { bytes, .. } => {
+                bytes.len() <= INLINE_BYTES_MAX && is_steady_state_message(bytes)
+            }
             Inbound::Group(Event::Persisted(_)) => true,
             _ => false,
         };
@@ -315,24 +320,24 @@ impl Shared {
             .send(message, mode, || is_short && self.schedule_job())
     }
 
-    /// Asks the calling thread to call [`Job::run`] once it has finished the event that it is
+    /// Asks the calling thread to call [`InlineJob::run`] once it has finished the event that it is
     /// handling. Returns whether it will.
     fn schedule_job(&self) -> bool {
         match self.weak_self.upgrade() {
-            Some(job) => inline::defer(&job),
+            Some(job) => inline::try_defer(&job),
             None => false,
         }
     }
 }
 
-impl Job for Shared {
-    fn run(self: Arc<Self>, thread: Thread) {
+impl InlineJob for SharedMailbox {
+    fn run(self: Arc<Self>, thread: ThreadKind) {
         self.bypass.run_job(&thread);
     }
 }
 
-impl Mailbox<Inbound> for Shared {
-    fn offer(&self, message: Inbound) -> Result<(), Refused> {
+impl Mailbox<Inbound> for SharedMailbox {
+    fn try_deliver(&self, message: Inbound) -> Result<(), Refused> {
         self.send(message, SendMode::Offer)
     }
 
@@ -342,7 +347,7 @@ impl Mailbox<Inbound> for Shared {
     }
 }
 
-impl std::fmt::Debug for Shared {
+impl std::fmt::Debug for SharedMailbox {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str("the actor of a replica")
     }
@@ -353,7 +358,7 @@ impl Actor for QueueActor {
 
     fn started(&mut self, ctx: &mut Self::Context) {
         // The empty step sets the first timers.
-        self.run(ctx, |_, _| Ok(ActorNext::Continue));
+        self.lock_and_run_step(ctx, |_, _| Ok(ActorFlow::Continue));
     }
 }
 
@@ -363,14 +368,14 @@ impl Handler<Inbound> for QueueActor {
     fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
         let is_last = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
         let mut state = self.shared.bypass.lock_for_message();
-        run_step(&mut state, &mut self.turn, ctx, |state, now_ms| {
+        run_step(&mut state, &mut self.time_slice, ctx, |state, now_ms| {
             let result = state.replica.handle(message, now_ms);
             if is_last {
                 // The replica is gone, so its error no longer stops the node.
-                return Ok(ActorNext::Stop);
+                return Ok(ActorFlow::Stop);
             }
             result?;
-            Ok(ActorNext::Continue)
+            Ok(ActorFlow::Continue)
         });
     }
 }
@@ -380,8 +385,8 @@ impl Handler<SetTimers> for QueueActor {
 
     fn handle(&mut self, _: SetTimers, ctx: &mut Self::Context) {
         let mut state = self.shared.bypass.lock_for_timers();
-        run_step(&mut state, &mut self.turn, ctx, |_, _| {
-            Ok(ActorNext::Continue)
+        run_step(&mut state, &mut self.time_slice, ctx, |_, _| {
+            Ok(ActorFlow::Continue)
         });
     }
 }

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use warren_cluster::group::machine_payload;
 use warren_cluster::log::LogEntry;
-use warren_proto::machine::BodyName;
-use warren_proto::record::{Part, messages};
+use warren_proto::machine::SharedBodyName;
+use warren_proto::record::{MessageRange, message_ranges};
 use warren_proto::{GroupId, METADATA_GROUP};
 
 /// Calls `found` with the byte range of each message in a log entry. For a message that several
@@ -17,7 +17,7 @@ use warren_proto::{GroupId, METADATA_GROUP};
 pub fn find_bodies(
     group: GroupId,
     entry: &LogEntry,
-    found: &mut dyn FnMut(Range<usize>, Option<BodyName>),
+    found: &mut dyn FnMut(Range<usize>, Option<SharedBodyName>),
 ) {
     let payload = machine_payload(entry).unwrap_or_default();
     let start = entry.data.len() - payload.len();
@@ -29,8 +29,12 @@ pub fn find_bodies(
         return;
     }
 
-    for Part { range, id } in messages(payload) {
-        let name = id.map(|id| id.name());
+    for MessageRange {
+        range,
+        shared_payload_id,
+    } in message_ranges(payload)
+    {
+        let name = shared_payload_id.map(|id| id.shared_body_name());
         found(start + range.start..start + range.end, name);
     }
 }

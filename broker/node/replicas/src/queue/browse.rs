@@ -2,16 +2,17 @@
 //! the queue can do its normal work in between.
 
 use bytes::Bytes;
-use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
+use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPage, MessageState};
 use warren_model::message::bundle;
-use warren_proto::record::MessageTimes;
+use warren_proto::MessageNumber;
+use warren_proto::record::MessageTimestamps;
 
-use super::readers::{StreamLog, end_of_lost};
+use super::readers::{StreamLog, end_offset_of_lost_entry};
 
 /// The most messages in one part.
-const MESSAGES_MAX: usize = 128;
+const PART_MESSAGES_MAX: usize = 128;
 /// The size limit for one part. The message that exceeds it is still included.
-const BYTES_MAX: usize = 512 << 10;
+const PART_BYTES_MAX: usize = 512 << 10;
 
 /// The log entry that was read last.
 struct CachedEntry {
@@ -22,20 +23,22 @@ struct CachedEntry {
 
 /// Reads one part of a queue's messages, starting at `from`. Once the part has a message, it ends
 /// before an entry that has to be fetched from the disk.
-pub(super) fn read_queue_part(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
-    let first_number = from.start(log.machine().numbers());
+pub(super) fn read_queue_part(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPage {
+    let first_number = from.first_number(log.machine().message_number_range());
     // One extra message shows whether there is a next part.
-    let listed = log.machine().list(first_number, MESSAGES_MAX + 1);
+    let listed = log
+        .machine()
+        .list_messages_from(first_number, PART_MESSAGES_MAX + 1);
 
-    let mut part = BrowsedPart::default();
+    let mut part = BrowsedPage::default();
     let mut bytes = 0;
     let mut cache: Option<CachedEntry> = None;
     for message in listed {
         let number = message.number;
         let log_ref = message.log_ref;
         let index = log_ref.index;
-        if is_full(&part, bytes) || (bytes > 0 && !log.fetch(index)) {
-            part.next = Some(number);
+        if is_part_full(&part, bytes) || (bytes > 0 && !log.fetch(index)) {
+            part.next_page_start = Some(number);
             break;
         }
 
@@ -56,13 +59,13 @@ pub(super) fn read_queue_part(log: &mut dyn StreamLog, from: BrowseFrom) -> Brow
             continue;
         }
 
-        let payload = message.annotate(entry.payload.slice(start..end));
+        let payload = message.annotate_payload(entry.payload.slice(start..end));
         bytes += payload.len();
         part.messages.push(BrowsedMessage {
             number,
             state: message.state,
-            deliveries: message.deliveries,
-            time_ms: entry.time_ms,
+            delivery_count: message.delivery_count,
+            published_at_ms: entry.time_ms,
             payload,
             truncated_bytes: 0,
         });
@@ -72,11 +75,13 @@ pub(super) fn read_queue_part(log: &mut dyn StreamLog, from: BrowseFrom) -> Brow
 
 /// Reads one part of a stream's messages, starting at `from`. Once the part has a message, it ends
 /// before an entry that has to be fetched from the disk.
-pub(super) fn read_stream_part(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
-    let mut part = BrowsedPart::default();
+pub(super) fn read_stream_part(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPage {
+    let mut part = BrowsedPage::default();
     let mut bytes = 0;
-    let first_wanted = from.start(log.machine().numbers());
-    let Some((mut index, mut offset)) = log.stream().entry_before(first_wanted) else {
+    let first_wanted = from
+        .first_number(log.machine().message_number_range())
+        .get();
+    let Some((mut index, mut offset)) = log.stream().search_start_for_offset(first_wanted) else {
         return part;
     };
 
@@ -85,7 +90,7 @@ pub(super) fn read_stream_part(log: &mut dyn StreamLog, from: BrowseFrom) -> Bro
             Some(entry) => entry,
             None => {
                 // A lost entry counts as an empty one, and its offsets are skipped.
-                let Some(end) = end_of_lost(log, index, offset) else {
+                let Some(end) = end_offset_of_lost_entry(log, index, offset) else {
                     return part;
                 };
                 offset = end;
@@ -93,39 +98,44 @@ pub(super) fn read_stream_part(log: &mut dyn StreamLog, from: BrowseFrom) -> Bro
             }
         };
 
-        let times = MessageTimes::of(&entry, entry_time_ms);
+        let times = MessageTimestamps::from_entry(&entry, entry_time_ms);
         for span in log.stream().message_spans(index, &entry) {
             let span_offset = offset;
-            offset += u64::from(span.messages);
+            offset += u64::from(span.message_count);
             if offset <= first_wanted || span.len == 0 {
                 continue;
             }
 
             let skipped = first_wanted.saturating_sub(span_offset) as u32;
-            let messages = bundle::messages(span.payload(&entry), skipped, usize::MAX);
-            for bundle::UnbundledMessage { nth, payload, cost } in messages {
-                let number = span_offset + u64::from(nth);
-                if is_full(&part, bytes) {
-                    part.next = Some(number);
+            let messages = bundle::unbundle_messages(span.payload(&entry), skipped, usize::MAX);
+            for bundle::UnbundledMessage {
+                index_in_bundle,
+                payload,
+                cost_bytes,
+            } in messages
+            {
+                let number = MessageNumber(span_offset + u64::from(index_in_bundle));
+                if is_part_full(&part, bytes) {
+                    part.next_page_start = Some(number);
                     return part;
                 }
-                bytes += payload.len() + cost;
+                bytes += payload.len() + cost_bytes;
                 part.messages.push(BrowsedMessage {
                     number,
                     state: MessageState::Ready,
-                    deliveries: 0,
-                    time_ms: times.at(span.start),
+                    delivery_count: 0,
+                    published_at_ms: times.timestamp_ms_at_offset(span.start_byte),
                     payload,
                     truncated_bytes: 0,
                 });
             }
         }
 
-        let Some(next_index) = log.stream().entry_after(index) else {
+        let Some(next_index) = log.stream().next_entry_with_messages(index) else {
             return part;
         };
         if bytes > 0 && !log.fetch(next_index) {
-            part.next = Some(offset);
+            part.next_page_start = Some(MessageNumber(offset));
             return part;
         }
         index = next_index;
@@ -133,6 +143,6 @@ pub(super) fn read_stream_part(log: &mut dyn StreamLog, from: BrowseFrom) -> Bro
 }
 
 /// Whether a part whose messages have `bytes` bytes has reached one of its limits.
-fn is_full(part: &BrowsedPart, bytes: usize) -> bool {
-    part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX
+fn is_part_full(part: &BrowsedPage, bytes: usize) -> bool {
+    part.messages.len() == PART_MESSAGES_MAX || bytes >= PART_BYTES_MAX
 }

@@ -1,28 +1,29 @@
 //! The in-memory *record* of a dormant replica, which is idle and has no actor. Also decides when
-//! such a replica has a *chore*: a reason to wake it although no message has arrived, such as a
-//! deadline. The *sweep* (`replicas/sweep.rs`) is the background task that checks for chores.
+//! such a replica has *pending work*: a reason to wake it although no message has arrived, such as
+//! a deadline. The *sweep* (`replicas/sweep.rs`) is the background task that checks for pending
+//! work.
 //!
 //! A dormant queue needs no leader. If its leader's node goes away, the replica that would be
 //! elected becomes its *stand-in*: it reports the queue's counts, and campaigns first when the
 //! queue wakes. Nothing else depends on that choice.
 //!
-//! It uses no actor and no clock. `Dormant::chore` depends only on the record and the
-//! [`ClusterFacts`], so no reason to wake gets lost between two visits of the sweep.
+//! It uses no actor and no clock. `DormantRecord::pending_work_urgency` depends only on the record
+//! and the [`ClusterFacts`], so no reason to wake gets lost between two visits of the sweep.
 
 use std::sync::Arc;
 
 use warren_cluster::NodeId;
 use warren_cluster::group::{DormantGroup, GroupCore, Role, Status};
-use warren_directory::directory::{Details, Directory, PeerChanges, Replica};
+use warren_directory::directory::{Directory, PeerChanges, Replica, ReplicaDetails};
 use warren_directory::statistics::QueueReport;
-use warren_machines::base::{AnyMachine, Parked};
+use warren_machines::base::{AnyMachine, ParkedMachine};
 use warren_machines::metadata::Queue;
-use warren_model::message::timestamp;
+use warren_model::message::read_timestamp_property;
 use warren_proto::group::Digest;
 use warren_proto::record::SessionId;
 
 use super::environment::Environment;
-use super::report::{describe, report};
+use super::report::{build_queue_report, describe_machine};
 
 /// The deadline of a state machine that has none.
 pub(super) const NO_DEADLINE: u64 = u64::MAX;
@@ -32,10 +33,10 @@ pub(super) const NO_DEADLINE: u64 = u64::MAX;
 pub struct ClusterFacts<'a> {
     directory: &'a Directory,
     /// Which peers have changed their state, and in which order.
-    pub changes: PeerChanges,
+    pub peer_changes: PeerChanges,
     /// The nodes that are reachable, including this node.
-    reachable: Vec<NodeId>,
-    in_maintenance: Vec<NodeId>,
+    reachable_nodes: Vec<NodeId>,
+    nodes_in_maintenance: Vec<NodeId>,
     /// This node's clock.
     pub now_ms: u64,
 }
@@ -45,23 +46,23 @@ impl<'a> ClusterFacts<'a> {
     pub fn new(environment: &'a Environment, now_ms: u64) -> Self {
         let directory = &*environment.directory;
         let catalog = environment.metadata.view().catalog();
-        let in_maintenance = catalog
+        let nodes_in_maintenance = catalog
             .nodes()
             .filter(|(_, node)| node.draining)
             .map(|(id, _)| id)
             .collect();
         Self {
             directory,
-            changes: directory.running().changes(),
-            reachable: directory.reachable(),
-            in_maintenance,
+            peer_changes: directory.running_actors().peer_changes(),
+            reachable_nodes: directory.reachable_nodes(),
+            nodes_in_maintenance,
             now_ms,
         }
     }
 
     /// Whether `node` is this node or a reachable peer.
     pub fn is_up(&self, node: NodeId) -> bool {
-        self.reachable.contains(&node)
+        self.reachable_nodes.contains(&node)
     }
 
     /// Whether more than half of `voters` are up.
@@ -72,39 +73,40 @@ impl<'a> ClusterFacts<'a> {
 
     /// Whether the node should lead only if no other can: it is in maintenance mode, its clock is
     /// far off, or its disk is sick.
-    fn avoids_leading(&self, node: NodeId) -> bool {
-        self.in_maintenance.contains(&node)
-            || self.directory.is_skewed(node)
-            || self.directory.is_sick(node)
+    fn should_avoid_leading(&self, node: NodeId) -> bool {
+        self.nodes_in_maintenance.contains(&node)
+            || self.directory.is_clock_skewed(node)
+            || self.directory.is_disk_sick(node)
     }
 
     /// Whether the session belongs to a process that has ended, on this node or on another.
-    pub(super) fn has_ended(&self, session: SessionId) -> bool {
+    pub(super) fn has_session_ended(&self, session: SessionId) -> bool {
         let is_from_earlier_process = session.node == self.directory.node()
             && session.incarnation != self.directory.incarnation();
-        is_from_earlier_process || self.directory.has_ended(session)
+        is_from_earlier_process || self.directory.has_session_ended(session)
     }
 }
 
 /// How urgently a dormant replica must be woken, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Urgency {
+pub enum WakeUrgency {
     /// Messages may be held by consumers that are gone, or expire by settings that are outdated.
-    Messages,
+    MessagesAffected,
     /// A deadline of the state machine has passed.
-    Deadline,
+    DeadlinePassed,
     /// The queue has messages or consumers.
-    InUse,
+    QueueInUse,
     /// The queue has neither messages nor consumers.
-    Empty,
+    QueueEmpty,
 }
 
 /// Whether, and in which role, this node reports the statistics of a dormant queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Listing {
+pub enum StatisticsRole {
     /// This node does not report them.
-    None,
-    /// This node reports them although no majority is known to have the same log.
+    NotReporting,
+    /// This node reports them in place of a leader, because no majority of the replicas is
+    /// reachable.
     StandIn,
     /// This node reports them because its replica leads, or would be elected.
     Leader,
@@ -112,38 +114,38 @@ pub enum Listing {
 
 /// What is kept in memory of a dormant replica, which is idle and has no actor. A clone is cheap.
 #[derive(Clone, Debug)]
-pub struct Dormant {
+pub struct DormantRecord {
     pub(super) group: DormantGroup,
-    pub(super) machine: Parked,
+    pub(super) machine: ParkedMachine,
     /// The oldest session from each node.
-    pub(super) sessions: Box<[SessionId]>,
+    pub(super) oldest_session_per_node: Box<[SessionId]>,
     /// The ids of the backups that have a snapshot of the queue.
-    backups: Box<[u64]>,
+    backup_ids: Box<[u64]>,
     /// The machine's next deadline on this node's clock, or [`NO_DEADLINE`].
     deadline_ms: u64,
     /// The version of the settings that the machine has applied.
     config_version: u64,
     /// How many of the [`PeerChanges`] the record reflects.
-    changes_seen: u64,
+    seen_peer_change_count: u64,
     has_messages: bool,
     has_consumers: bool,
     has_unacked: bool,
     /// Whether the state of a node with sessions on this queue has changed, so that those sessions
     /// may have ended or missed something.
-    pub(super) has_doubtful_sessions: bool,
+    pub(super) needs_session_check: bool,
     /// Whether a session has asked who leads the queue.
     pub(super) has_leader_query: bool,
     /// Whether a comparison has shown that a peer's log is ahead of this replica's.
     pub(super) is_behind: bool,
     /// How this node currently reports the queue's statistics.
-    pub(super) listing: Listing,
+    pub(super) statistics_role: StatisticsRole,
 }
 
 /// The head message of a dormant queue, as operators see it.
 #[derive(Clone, Copy)]
 struct HeadMessage {
     /// When the message was stored.
-    stored_ms: u64,
+    stored_at_ms: u64,
     /// The message's `timestamp` property.
     timestamp: Option<u64>,
 }
@@ -152,89 +154,92 @@ struct HeadMessage {
 /// dead-lettered messages to forward, and no salvage of a damaged log.
 pub(super) fn has_no_leader_work(machine: &AnyMachine) -> bool {
     let base = machine.base();
-    !base.ended && !base.has_dead_letters() && base.salvage_since.is_none()
+    !base.is_deleted && !base.has_dead_letters() && base.salvage_start_index.is_none()
 }
 
 /// The machine's next deadline on this node's clock, or [`NO_DEADLINE`].
-pub(super) fn deadline_ms(core: &mut GroupCore<AnyMachine>, now_ms: u64) -> u64 {
-    match core.machine().next_deadline() {
+pub(super) fn machine_deadline_ms(core: &mut GroupCore<AnyMachine>, now_ms: u64) -> u64 {
+    match core.machine().next_deadline_ms() {
         Some(deadline_ms) => core.local_time_ms(deadline_ms, now_ms),
         None => NO_DEADLINE,
     }
 }
 
-impl Dormant {
+impl DormantRecord {
     /// Builds the record of a dormant replica from its Raft state and its state machine.
-    /// `changes_seen` is the number of [`PeerChanges`] that the replica has acted on.
+    /// `seen_peer_change_count` is the number of [`PeerChanges`] that the replica has acted on.
     pub(super) fn new(
         this_node: NodeId,
         group: DormantGroup,
         machine: AnyMachine,
         deadline_ms: u64,
-        changes_seen: u64,
+        seen_peer_change_count: u64,
     ) -> Self {
         let stats = machine.stats();
-        let mut sessions: Vec<SessionId> = machine.base().sessions().collect();
+        let mut sessions: Vec<SessionId> = machine.base().session_ids().collect();
         sessions.dedup_by_key(|session| session.node);
-        let listing = if group.leader() == Some(this_node) {
-            Listing::Leader
+        let statistics_role = if group.leader() == Some(this_node) {
+            StatisticsRole::Leader
         } else {
-            Listing::None
+            StatisticsRole::NotReporting
         };
         Self {
-            sessions: sessions.into(),
-            backups: machine.base().backups().collect(),
+            oldest_session_per_node: sessions.into(),
+            backup_ids: machine.base().backup_ids().collect(),
             deadline_ms,
             config_version: machine.base().config_version,
-            changes_seen,
-            has_messages: stats.ready + stats.unacked + stats.delayed > 0,
-            has_consumers: stats.consumers > 0,
-            has_unacked: stats.unacked > 0,
-            has_doubtful_sessions: false,
+            seen_peer_change_count,
+            has_messages: stats.ready_count + stats.unacked_count + stats.delayed_count > 0,
+            has_consumers: stats.consumer_count > 0,
+            has_unacked: stats.unacked_count > 0,
+            needs_session_check: false,
             has_leader_query: false,
             is_behind: false,
-            listing,
+            statistics_role,
             group,
-            machine: Parked::new(machine),
+            machine: ParkedMachine::new(machine),
         }
     }
 
-    /// Updates the record for the nodes that have changed their state or are down: forgets what it
-    /// knew about their replicas, and notes that their sessions are in doubt. Must be called before
-    /// the record is read.
-    pub(super) fn refresh(&mut self, queue: &Queue, facts: &ClusterFacts<'_>) {
+    /// Updates the record for the nodes that have changed their state or are down: discards what it
+    /// knew about their replicas' logs, and notes that their sessions must be checked. Must be
+    /// called before the record is read.
+    pub(super) fn apply_peer_changes(&mut self, queue: &Queue, facts: &ClusterFacts<'_>) {
         let this_node = facts.directory.node();
-        let seen_before = self.changes_seen;
-        self.changes_seen = seen_before.max(facts.changes.count);
-        let has_changed = |node| facts.changes.has_changed(node, seen_before);
+        let seen_before = self.seen_peer_change_count;
+        self.seen_peer_change_count = seen_before.max(facts.peer_changes.count);
+        let has_changed = |node| facts.peer_changes.has_changed_since(node, seen_before);
 
-        for position in 0..self.group.members().len() {
-            let member = self.group.members()[position];
+        for position in 0..self.group.voters().len() {
+            let member = self.group.voters()[position];
             if has_changed(member) || !facts.is_up(member) {
-                self.group.forget_peer(member);
+                self.group.invalidate_peer_state(member);
             }
         }
 
         // A leader has dealt with the nodes that were down when it fell dormant.
         let leads = self.group.leader() == Some(this_node);
-        for session in &self.sessions {
+        for session in &self.oldest_session_per_node {
             if has_changed(session.node) || (!leads && !facts.is_up(session.node)) {
-                self.has_doubtful_sessions = true;
+                self.needs_session_check = true;
                 break;
             }
         }
 
         // An outage must not count towards `x-expires` as time in which the queue was unused. So
         // give up leadership: a new term starts that time again.
-        if queue.settings.expires_ms.is_some() && !facts.reaches_majority(self.group.members()) {
-            self.group.forget_leadership_of(this_node);
+        if queue.settings.expires_ms.is_some() && !facts.reaches_majority(self.group.voters()) {
+            self.group.clear_leader_if(this_node);
         }
     }
 
     /// The members of the Raft group with which this replica must compare its log: those that are
     /// reachable, and are not known to have the same log.
-    pub fn doubted<'a>(&'a self, facts: &'a ClusterFacts<'_>) -> impl Iterator<Item = NodeId> + 'a {
-        let members = self.group.members().iter().copied();
+    pub fn peers_to_compare_with<'a>(
+        &'a self,
+        facts: &'a ClusterFacts<'_>,
+    ) -> impl Iterator<Item = NodeId> + 'a {
+        let members = self.group.voters().iter().copied();
         members.filter(|member| facts.is_up(*member) && !self.group.has_same_log(*member))
     }
 
@@ -253,7 +258,7 @@ impl Dormant {
     }
 
     /// Whether the replica knows a leader on another node.
-    fn follows(&self, this_node: NodeId) -> bool {
+    fn follows_other_node(&self, this_node: NodeId) -> bool {
         self.group
             .leader()
             .is_some_and(|leader| leader != this_node)
@@ -262,16 +267,16 @@ impl Dormant {
     /// When this dormant replica has to be checked again: at the machine's next deadline, or when a
     /// backup's lease ends. `None` on a follower, which leaves both to its leader.
     ///
-    /// Only future times are returned. An overdue one is reported by `Dormant::chore`, at once or
-    /// when a majority is reachable again.
-    pub fn deadline_ms(&self, facts: &ClusterFacts<'_>) -> Option<u64> {
-        if self.follows(facts.directory.node()) {
+    /// Only future times are returned. An overdue one is reported by
+    /// `DormantRecord::pending_work_urgency`, at once or when a majority is reachable again.
+    pub fn next_visit_at_ms(&self, facts: &ClusterFacts<'_>) -> Option<u64> {
+        if self.follows_other_node(facts.directory.node()) {
             return None;
         }
         let lease_ends = self
-            .backups
+            .backup_ids
             .iter()
-            .filter_map(|id| facts.directory.check_backup(*id, facts.now_ms));
+            .filter_map(|id| facts.directory.check_backup_lease(*id, facts.now_ms));
         lease_ends
             .chain([self.deadline_ms])
             .filter(|at_ms| *at_ms > facts.now_ms && *at_ms != NO_DEADLINE)
@@ -279,12 +284,12 @@ impl Dormant {
     }
 
     /// Whether this replica is the first choice for a leader among those that are reachable.
-    pub(super) fn is_first_candidate(&self, queue: &Queue, facts: &ClusterFacts<'_>) -> bool {
+    pub(super) fn is_best_leader_candidate(&self, queue: &Queue, facts: &ClusterFacts<'_>) -> bool {
         let replicas = queue.replicas().iter().copied();
         // `false` sorts first, so a node that is fit to lead wins, and then the preferred leader.
         let rank = |node: &NodeId| {
             (
-                facts.avoids_leading(*node),
+                facts.should_avoid_leading(*node),
                 *node != queue.preferred_leader(),
             )
         };
@@ -293,56 +298,65 @@ impl Dormant {
     }
 
     /// Decides whether, and in which role, this node should report the queue's statistics.
-    pub(super) fn wanted_listing(&self, queue: &Queue, facts: &ClusterFacts<'_>) -> Listing {
+    pub(super) fn wanted_statistics_role(
+        &self,
+        queue: &Queue,
+        facts: &ClusterFacts<'_>,
+    ) -> StatisticsRole {
         match self.group.leader() {
-            Some(leader) if leader == facts.directory.node() => return Listing::Leader,
-            Some(_) => return Listing::None,
+            Some(leader) if leader == facts.directory.node() => return StatisticsRole::Leader,
+            Some(_) => return StatisticsRole::NotReporting,
             None => {}
         }
 
         // While a comparison of digests is due, no node starts or stops reporting. A sick peer is
         // not waited for: it may not even know the queue yet.
         let awaits_comparison = self
-            .doubted(facts)
-            .any(|peer| !facts.directory.is_sick(peer));
+            .peers_to_compare_with(facts)
+            .any(|peer| !facts.directory.is_disk_sick(peer));
         if awaits_comparison {
-            self.listing
-        } else if !self.is_first_candidate(queue, facts) {
-            Listing::None
-        } else if facts.reaches_majority(self.group.members()) {
-            Listing::Leader
+            self.statistics_role
+        } else if !self.is_best_leader_candidate(queue, facts) {
+            StatisticsRole::NotReporting
+        } else if facts.reaches_majority(self.group.voters()) {
+            StatisticsRole::Leader
         } else {
-            Listing::StandIn
+            StatisticsRole::StandIn
         }
     }
 
     /// How urgently the replica has to be woken. `None` if it can stay dormant.
-    pub(super) fn chore(&self, queue: &Queue, facts: &ClusterFacts<'_>) -> Option<Urgency> {
+    pub(super) fn pending_work_urgency(
+        &self,
+        queue: &Queue,
+        facts: &ClusterFacts<'_>,
+    ) -> Option<WakeUrgency> {
         let is_in_use = self.has_messages || self.has_consumers;
         let routine_urgency = if is_in_use {
-            Urgency::InUse
+            WakeUrgency::QueueInUse
         } else {
-            Urgency::Empty
+            WakeUrgency::QueueEmpty
         };
 
         // A forced recovery is the only work that needs no majority.
         if self.group.recovery_epoch() < queue.recovery_epoch() {
             return Some(routine_urgency);
         }
-        let leaves_work_to_leader = self.follows(facts.directory.node()) && !self.is_behind;
-        if !facts.reaches_majority(self.group.members()) || leaves_work_to_leader {
+        let leaves_work_to_leader =
+            self.follows_other_node(facts.directory.node()) && !self.is_behind;
+        if !facts.reaches_majority(self.group.voters()) || leaves_work_to_leader {
             return None;
         }
 
         let has_work_for_sessions = self.has_sessions_to_check(facts) || self.has_leader_query;
-        let has_new_settings = queue.configured > self.config_version;
+        let has_new_settings = queue.settings_epoch > self.config_version;
         let may_hold_messages_back = has_work_for_sessions && self.has_unacked;
         let may_expire_wrongly = has_new_settings && self.deadline_ms != NO_DEADLINE;
         if may_hold_messages_back || may_expire_wrongly {
-            return Some(Urgency::Messages);
+            return Some(WakeUrgency::MessagesAffected);
         }
         if self.deadline_ms <= facts.now_ms {
-            return Some(Urgency::Deadline);
+            return Some(WakeUrgency::DeadlinePassed);
         }
 
         // An empty queue gets its new settings with its next command, unless it can expire.
@@ -360,62 +374,67 @@ impl Dormant {
     /// or their nodes have changed while the queue has consumers or unacknowledged messages.
     fn has_sessions_to_check(&self, facts: &ClusterFacts<'_>) -> bool {
         let sessions_matter = self.has_consumers || self.has_unacked;
-        self.has_ended_session(facts) || (self.has_doubtful_sessions && sessions_matter)
+        self.has_ended_session(facts) || (self.needs_session_check && sessions_matter)
     }
 
     /// Whether one of the queue's sessions belongs to a process that has ended.
     pub(super) fn has_ended_session(&self, facts: &ClusterFacts<'_>) -> bool {
-        self.sessions
+        self.oldest_session_per_node
             .iter()
-            .any(|session| facts.has_ended(*session))
+            .any(|session| facts.has_session_ended(*session))
     }
 
     /// Whether the queue keeps a snapshot for a backup whose lease has ended.
     fn has_abandoned_backup(&self, facts: &ClusterFacts<'_>) -> bool {
-        self.backups
-            .iter()
-            .any(|id| facts.directory.check_backup(*id, facts.now_ms).is_none())
+        self.backup_ids.iter().any(|id| {
+            facts
+                .directory
+                .check_backup_lease(*id, facts.now_ms)
+                .is_none()
+        })
     }
 
     /// Whether the group's members or its leader have to change, and can do so now.
     fn has_placement_work(&self, queue: &Queue, facts: &ClusterFacts<'_>) -> bool {
-        if !facts.directory.is_up_to_date() {
+        if !facts.directory.is_metadata_caught_up() {
             return false;
         }
-        let members = self.group.members();
-        let must_move = queue.move_epoch().is_some() || !is_same_set(members, queue.wanted());
+        let members = self.group.voters();
+        let must_move =
+            queue.move_epoch().is_some() || !have_same_nodes(members, queue.target_replicas());
         let can_move = queue
-            .wanted()
+            .target_replicas()
             .iter()
             .all(|node| members.contains(node) || facts.is_up(*node));
         (must_move && can_move) || self.should_transfer_leadership(queue, facts)
     }
 
-    /// Whether this replica leads and another one should. A skewed clock on this node is no reason,
-    /// because a dormant leader stamps no entries with it.
+    /// Whether this replica leads, and should transfer leadership to an up-to-date replica: because
+    /// this node is in maintenance mode, or the other one is the preferred leader. A skewed clock
+    /// on this node is no reason, because a dormant leader writes no timestamps.
     fn should_transfer_leadership(&self, queue: &Queue, facts: &ClusterFacts<'_>) -> bool {
         let this_node = facts.directory.node();
         if self.group.leader() != Some(this_node) {
             return false;
         }
-        let is_in_maintenance = facts.in_maintenance.contains(&this_node);
-        self.group.members().iter().any(|&member| {
+        let is_in_maintenance = facts.nodes_in_maintenance.contains(&this_node);
+        self.group.voters().iter().any(|&member| {
             let is_better = is_in_maintenance || member == queue.preferred_leader();
             member != this_node
                 && is_better
                 && self.group.has_same_log(member)
-                && !facts.avoids_leading(member)
+                && !facts.should_avoid_leading(member)
         })
     }
 
     /// Restores the state machine from the compact form in which a dormant replica keeps it.
-    pub(super) fn unpack(
-        machine: Parked,
+    pub(super) fn unpack_machine(
+        machine: ParkedMachine,
         queue: &Queue,
         environment: &Environment,
     ) -> Arc<AnyMachine> {
         machine.unpack(|| {
-            let kind = environment.kinds.for_queue(queue);
+            let kind = environment.machine_kinds.for_queue(queue);
             let kind = kind.expect("the replica was opened with its machine");
             kind.new_machine(queue, &environment.directory)
         })
@@ -423,9 +442,9 @@ impl Dormant {
 
     /// The Raft status that operators are shown, and the number of entries that were read from the
     /// disk. A replica that would be elected is shown as the leader.
-    fn status(&self, this_node: NodeId, listing: Listing) -> (Status, u64) {
+    fn displayed_raft_status(&self, this_node: NodeId, listing: StatisticsRole) -> (Status, u64) {
         let (mut status, reads) = self.group.status(this_node);
-        if listing == Listing::Leader {
+        if listing == StatisticsRole::Leader {
             status.role = Role::Leader;
             status.leader = Some(this_node);
         }
@@ -434,7 +453,7 @@ impl Dormant {
 
     /// Reads the queue's oldest message from the disk. `None` if there is none, if it cannot be
     /// read, or if this node does not report head messages.
-    fn read_head(
+    fn read_head_message(
         &self,
         machine: &AnyMachine,
         queue: &Queue,
@@ -443,40 +462,41 @@ impl Dormant {
         if !environment.reads_head_messages {
             return None;
         }
-        let head = machine.approximate_head()?;
+        let head = machine.approximate_oldest_message()?;
         let io = &environment.io;
-        let (stored_ms, entry) = io.read_dormant(queue.group, &self.group, head.index)?;
+        let (stored_at_ms, entry) = io.read_dormant_entry(queue.group, &self.group, head.index)?;
         let message = entry.get(head.range());
         Some(HeadMessage {
-            stored_ms,
-            timestamp: message.and_then(|message| timestamp(&entry.slice_ref(message))),
+            stored_at_ms,
+            timestamp: message
+                .and_then(|message| read_timestamp_property(&entry.slice_ref(message))),
         })
     }
 
     /// The queue's statistics, as this node reports them in the role `listing`; `None` if it
     /// reports none. May wait for the disk.
-    pub(super) fn report(
+    pub(super) fn statistics_report(
         &self,
-        listing: Listing,
+        listing: StatisticsRole,
         queue: &Queue,
         environment: &Environment,
     ) -> Option<QueueReport> {
-        if listing == Listing::None {
+        if listing == StatisticsRole::NotReporting {
             return None;
         }
-        let machine = Self::unpack(self.machine.clone(), queue, environment);
-        let (status, reads) = self.status(environment.io.node, listing);
-        let head = self.read_head(&machine, queue, environment);
+        let machine = Self::unpack_machine(self.machine.clone(), queue, environment);
+        let (status, reads) = self.displayed_raft_status(environment.io.node, listing);
+        let head = self.read_head_message(&machine, queue, environment);
         let mut replica = QueueReport {
-            raft: Some(status),
+            raft_status: Some(status),
             utilisation: steady_utilisation(&machine),
             head_timestamp: head.and_then(|head| head.timestamp),
             ..QueueReport::default()
         };
-        replica.disk.reads = reads;
+        replica.disk_io.reads = reads;
 
-        let mut report = report(&**machine, replica);
-        if listing == Listing::StandIn {
+        let mut report = build_queue_report(&**machine, replica);
+        if listing == StatisticsRole::StandIn {
             report.gauges.stand_ins = 1;
         }
         Some(report)
@@ -491,25 +511,25 @@ impl Dormant {
         facts: &ClusterFacts<'_>,
     ) -> Replica {
         let this_node = environment.io.node;
-        let machine = Self::unpack(self.machine.clone(), queue, environment);
-        let listing = self.wanted_listing(queue, facts);
-        let (status, reads) = self.status(this_node, listing);
-        let voters = self.group.members();
+        let machine = Self::unpack_machine(self.machine.clone(), queue, environment);
+        let listing = self.wanted_statistics_role(queue, facts);
+        let (status, reads) = self.displayed_raft_status(this_node, listing);
+        let voters = self.group.voters();
 
         let mut details = None;
         if in_detail {
-            let head = self.read_head(&machine, queue, environment);
-            details = Some(Details {
+            let head = self.read_head_message(&machine, queue, environment);
+            details = Some(ReplicaDetails {
                 head_timestamp: head.and_then(|head| head.timestamp),
-                head_age_ms: head.map(|head| facts.now_ms.saturating_sub(head.stored_ms)),
-                cached: machine.details(u64::MAX).cached,
-                memory: machine.memory() as u64,
+                head_age_ms: head.map(|head| facts.now_ms.saturating_sub(head.stored_at_ms)),
+                cached: machine.scanned_stats(u64::MAX).cached_counts,
+                memory: machine.memory_bytes() as u64,
             });
         }
 
         let may_take_over =
-            |voter: &NodeId| listing == Listing::Leader && self.group.has_same_log(*voter);
-        let role = if listing == Listing::Leader {
+            |voter: &NodeId| listing == StatisticsRole::Leader && self.group.has_same_log(*voter);
+        let role = if listing == StatisticsRole::Leader {
             "leader"
         } else if status.leader.is_some() || facts.reaches_majority(voters) {
             "follower"
@@ -528,18 +548,18 @@ impl Dormant {
             losses: machine.base().losses,
             reads,
             details,
-            counted_at: Some(status.applied),
-            ..describe(&**machine, steady_utilisation(&machine)).with_status(status)
+            counted_at: Some(status.applied_index),
+            ..describe_machine(&**machine, steady_utilisation(&machine)).with_raft_status(status)
         }
     }
 }
 
 /// The consumer utilisation of a queue in which nothing has changed for long.
 fn steady_utilisation(machine: &AnyMachine) -> f64 {
-    if machine.backlog() == 0 { 1.0 } else { 0.0 }
+    if machine.backlog_len() == 0 { 1.0 } else { 0.0 }
 }
 
 /// Whether two lists without repeats have the same nodes.
-pub(super) fn is_same_set(one: &[NodeId], other: &[NodeId]) -> bool {
+pub(super) fn have_same_nodes(one: &[NodeId], other: &[NodeId]) -> bool {
     one.len() == other.len() && one.iter().all(|node| other.contains(node))
 }

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use warren_cluster::group::Error;
-use warren_machines::base::{BrowseFrom, BrowsedPart, MessageMachine};
+use warren_machines::base::{BrowseFrom, BrowsedPage, MessageMachine};
 use warren_proto::queue::Resync;
 
 use super::browse;
@@ -19,7 +19,7 @@ use super::replica::QueueReplica;
 #[allow(unused_variables, reason = "the defaults do nothing")]
 pub trait Driver: Send {
     /// Called when the replica has become the leader.
-    fn elected(&mut self, replica: &mut QueueReplica, now_ms: u64) {}
+    fn on_elected(&mut self, replica: &mut QueueReplica, now_ms: u64) {}
 
     /// Does the driver's pending work, such as sending deliveries. Called whenever the replica has
     /// carried out all effects of the applied entries. Returns whether the replica has something
@@ -28,36 +28,38 @@ pub trait Driver: Send {
     /// # Errors
     ///
     /// Fails if the log cannot be read.
-    fn work(&mut self, replica: &mut QueueReplica, now_ms: u64) -> Result<bool, Error> {
+    fn do_pending_work(&mut self, replica: &mut QueueReplica, now_ms: u64) -> Result<bool, Error> {
         Ok(false)
     }
 
-    /// When [`Driver::wake`] and [`Driver::work`] have to be called even if nothing happens.
-    fn next_wake_ms(&self, machine: &dyn MessageMachine, now_ms: u64) -> Option<u64> {
+    /// When [`Driver::on_timer`] and [`Driver::do_pending_work`] have to be called even if nothing
+    /// happens.
+    fn next_wake_at_ms(&self, machine: &dyn MessageMachine, now_ms: u64) -> Option<u64> {
         None
     }
 
     /// Called on the leader when the queue's timer has fired, whether or not it was for the driver.
-    fn wake(&mut self, replica: &mut QueueReplica, now_ms: u64) {}
+    fn on_timer(&mut self, replica: &mut QueueReplica, now_ms: u64) {}
 
     /// Whether the driver has slow work, such as filter expressions, and waits for a time slice for
     /// it. The queues of a thread get those time slices one after the other.
-    fn awaits_slow_turn(&self) -> bool {
+    fn needs_slow_work_slice(&self) -> bool {
         false
     }
 
-    /// Allows the next [`Driver::work`] to spend one time slice on slow work, such as filter
-    /// expressions.
-    fn begin_slow_turn(&mut self) {}
+    /// Allows the next [`Driver::do_pending_work`] to spend one time slice on slow work, such as
+    /// filter expressions.
+    fn grant_slow_work_slice(&mut self) {}
 
     /// Handles a session's request to the leader to repeat the deliveries that it has missed.
     fn on_resync(&mut self, request: &Resync, machine: &dyn MessageMachine) {}
 
     /// Handles the request of a session on this node to read from this replica
     /// ([`Resync::local`]). The replica need not lead.
-    fn read_locally(&mut self, request: &Resync, now_ms: u64) {}
+    fn on_local_read_request(&mut self, request: &Resync, now_ms: u64) {}
 
-    /// Whether [`Driver::read_locally`] was ever called. If so, the driver works on a follower too.
+    /// Whether [`Driver::on_local_read_request`] was ever called. If so, the driver works on a
+    /// follower too.
     fn has_local_readers(&self) -> bool {
         false
     }
@@ -69,7 +71,7 @@ pub trait Driver: Send {
     /// # Errors
     ///
     /// Fails if the log cannot be read.
-    fn count_losses(
+    fn count_lost_messages(
         &self,
         replica: &mut QueueReplica,
         lost: &[u64],
@@ -79,13 +81,14 @@ pub trait Driver: Send {
     }
 
     /// The index of the log entry that [`Driver::browse`] reads first.
-    fn first_entry(&self, machine: &dyn MessageMachine, from: BrowseFrom) -> Option<u64> {
-        let listed = machine.list(from.start(machine.numbers()), 1);
+    fn first_browsed_index(&self, machine: &dyn MessageMachine, from: BrowseFrom) -> Option<u64> {
+        let listed =
+            machine.list_messages_from(from.first_number(machine.message_number_range()), 1);
         listed.first().map(|message| message.log_ref.index)
     }
 
     /// Reads one part of the queue's messages for an operator, starting at `from`.
-    fn browse(&self, log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
+    fn browse(&self, log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPage {
         browse::read_queue_part(log, from)
     }
 
@@ -93,7 +96,7 @@ pub trait Driver: Send {
     fn release_memory(&mut self) {}
 
     /// Whether the driver has state that must be kept while its replica is dormant.
-    fn has_state(&self) -> bool {
+    fn has_state_for_dormancy(&self) -> bool {
         false
     }
 }

@@ -23,7 +23,7 @@ use actix::Message;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use warren_cluster::{GroupId, NodeId};
-use warren_directory::contain::contain;
+use warren_directory::contain::catch_panic;
 use warren_directory::directory::{Inbound, Replica};
 use warren_directory::mailbox::{Mailbox, MailboxRef, Refused};
 use warren_directory::metrics::METRICS;
@@ -32,10 +32,10 @@ use warren_proto::group::Digest;
 use warren_proto::node::Digests;
 
 use super::SendMode;
-use super::dormant::{ClusterFacts, Dormant, Listing, Urgency};
+use super::dormant::{ClusterFacts, DormantRecord, StatisticsRole, WakeUrgency};
 use super::environment::Environment;
 use super::kinds::belongs_to_protocol;
-use super::replica::{Leftovers, QueueReplica, Waking};
+use super::replica::{DormantExtras, QueueReplica, WakeUpState};
 use super::supervisor::SupervisedReplica;
 
 /// A message for the sweep, the background task that looks after dormant replicas. Senders may
@@ -46,7 +46,7 @@ use super::supervisor::SupervisedReplica;
 pub enum SweepEvent {
     /// Asks the sweep to check a replica that is new, has fallen dormant or is gone, or whose
     /// dormant record has changed.
-    Look(Arc<Handle>),
+    VisitReplica(Arc<ReplicaHandle>),
     /// Another node's state has changed, or this node's maintenance mode.
     NodesChanged,
     /// A peer has sent the digests (term and last log index) of its replicas, for comparison with
@@ -55,13 +55,13 @@ pub enum SweepEvent {
         from: NodeId,
         /// How many [changes of peers](warren_directory::directory::PeerChanges) there had been
         /// when the digests arrived.
-        changes_seen: u64,
+        seen_peer_change_count: u64,
         digests: Digests,
     },
     /// An operator asks for the description of a replica that has no actor. The sweep answers this
     /// [`Inbound::Describe`] in its place.
     Describe {
-        handle: Arc<Handle>,
+        handle: Arc<ReplicaHandle>,
         in_detail: bool,
         answer: oneshot::Sender<Replica>,
     },
@@ -77,19 +77,19 @@ enum State {
         has_messages: bool,
     },
     /// The replica is a record without an actor.
-    Dormant(Box<Dormant>, Option<Box<Leftovers>>),
+    Dormant(Box<DormantRecord>, Option<Box<DormantExtras>>),
     /// The replica has an actor.
     Awake {
         mailbox: MailboxRef<Inbound>,
         /// The number of messages that the handle has passed to this actor.
-        sent: u64,
+        sent_count: u64,
     },
     /// The queue was deleted, or the replica removed.
     Gone,
 }
 
-/// The part of a [`Handle`] that is behind its lock.
-struct Inner {
+/// The part of a [`ReplicaHandle`] that is behind its lock.
+struct HandleInner {
     /// The queue's latest metadata that this handle was sent.
     queue: Arc<Queue>,
     state: State,
@@ -104,31 +104,31 @@ pub(crate) enum HandleStatus {
     /// The sweep has yet to load the replica from the store.
     Unopened,
     /// The replica has no actor, and the sweep has nothing to load.
-    Asleep {
+    WithoutActor {
         /// How urgently the replica has to be woken. `None` if it needs no actor now.
-        chore: Option<Urgency>,
+        wake_urgency: Option<WakeUrgency>,
         /// A copy of the replica's record. `None` if only an actor can open the replica.
-        record: Option<Dormant>,
+        record: Option<DormantRecord>,
     },
 }
 
 /// The mailbox of a durable queue's replica. It passes messages to the replica's actor, and first
 /// starts that actor if the replica is dormant or unopened.
-pub struct Handle {
+pub struct ReplicaHandle {
     group: GroupId,
     weak_self: Weak<Self>,
     environment: Weak<Environment>,
-    inner: Mutex<Inner>,
+    inner: Mutex<HandleInner>,
     /// Set from the replica's waking until it first has nothing to replicate.
     is_busy: AtomicBool,
 }
 
-impl Handle {
+impl ReplicaHandle {
     /// Registers a new handle in the directory, and starts the replica's actor unless many replicas
     /// are awake.
     pub(crate) fn register(queue: Arc<Queue>, environment: &Arc<Environment>) {
-        let starts_awake =
-            environment.awake() < environment.dormancy.awake_max || belongs_to_protocol(&queue);
+        let starts_awake = environment.awake_count() < environment.dormancy.awake_count_threshold
+            || belongs_to_protocol(&queue);
         let state = State::Unopened {
             needs_actor: false,
             has_messages: false,
@@ -137,7 +137,7 @@ impl Handle {
             group: queue.group,
             weak_self: weak_self.clone(),
             environment: Arc::downgrade(environment),
-            inner: Mutex::new(Inner { queue, state }),
+            inner: Mutex::new(HandleInner { queue, state }),
             is_busy: AtomicBool::new(false),
         });
 
@@ -166,8 +166,8 @@ impl Handle {
     /// Asks the sweep, which looks after dormant replicas, to check this replica because its state
     /// has changed.
     fn notify_sweep(&self, environment: &Environment) {
-        let event = SweepEvent::Look(self.to_arc());
-        environment.sweep.force_send(event);
+        let event = SweepEvent::VisitReplica(self.to_arc());
+        environment.sweep_mailbox.force_send(event);
     }
 
     /// Starts the replica's actor, unless it has one or is gone.
@@ -178,11 +178,16 @@ impl Handle {
 
     /// Starts the actor of a dormant or unopened replica, and does nothing for any other.
     /// `may_campaign` says whether a dormant replica without a leader may start an election.
-    fn start_actor(&self, inner: &mut Inner, environment: &Arc<Environment>, may_campaign: bool) {
+    fn start_actor(
+        &self,
+        inner: &mut HandleInner,
+        environment: &Arc<Environment>,
+        may_campaign: bool,
+    ) {
         let waking = match std::mem::replace(&mut inner.state, State::Gone) {
-            State::Dormant(record, leftovers) => Some(Waking {
+            State::Dormant(record, extras) => Some(WakeUpState {
                 record,
-                leftovers,
+                extras,
                 may_campaign,
             }),
             State::Unopened { .. } => None,
@@ -193,17 +198,17 @@ impl Handle {
         };
 
         self.is_busy.store(true, Ordering::Relaxed);
-        environment.awake.fetch_add(1, Ordering::Relaxed);
-        let running = environment.directory.running();
-        running.enter(self.group, self.to_arc());
-        METRICS.wake_ups.inc();
+        environment.awake_count.fetch_add(1, Ordering::Relaxed);
+        let running = environment.directory.running_actors();
+        running.register(self.group, self.to_arc());
+        METRICS.replica_wake_ups.inc();
         METRICS.awake_replicas.inc();
 
         let queue = inner.queue.clone();
         let replica = SupervisedReplica::new(queue, self.to_arc(), environment.clone(), waking);
         inner.state = State::Awake {
-            mailbox: environment.start.replica(replica),
-            sent: 0,
+            mailbox: environment.actor_starter.start_replica(replica),
+            sent_count: 0,
         };
     }
 
@@ -211,25 +216,29 @@ impl Handle {
     /// to its actor. Returns how many changes of the peers' states the actor was told of.
     fn deregister_actor(&self, environment: &Environment) -> u64 {
         self.is_busy.store(false, Ordering::Relaxed);
-        environment.awake.fetch_sub(1, Ordering::Relaxed);
+        environment.awake_count.fetch_sub(1, Ordering::Relaxed);
         METRICS.awake_replicas.dec();
-        environment.directory.running().leave(self.group)
+        environment
+            .directory
+            .running_actors()
+            .unregister(self.group)
     }
 
-    /// Replaces the actor by a dormant record, unless a message is on its way to the actor. Returns
-    /// whether it did, in which case the actor must stop.
+    /// Replaces the actor by a dormant record, unless the actor has yet to handle a message that
+    /// was sent to it. Returns whether it did, in which case the actor must stop.
     ///
-    /// `handled` is the number of messages that the actor has handled. `make_record` gets the
+    /// `handled_count` is the number of messages that the actor has handled. `make_record` gets the
     /// number of changes of the peers' states that the actor was told of. If `make_record` returns
     /// `None`, the replica has to be opened from the store again.
-    pub(super) fn fall_dormant(
+    pub(super) fn try_become_dormant(
         &self,
         environment: &Environment,
-        handled: u64,
-        make_record: impl FnOnce(u64) -> Option<(Dormant, Option<Box<Leftovers>>)>,
+        handled_count: u64,
+        make_record: impl FnOnce(u64) -> Option<(DormantRecord, Option<Box<DormantExtras>>)>,
     ) -> bool {
         let mut inner = self.inner.lock();
-        let has_handled_all = matches!(inner.state, State::Awake { sent, .. } if sent == handled);
+        let has_handled_all =
+            matches!(inner.state, State::Awake { sent_count, .. } if sent_count == handled_count);
         if !has_handled_all {
             return false;
         }
@@ -268,7 +277,7 @@ impl Handle {
         let mut inner = self.inner.lock();
         match &message {
             Inbound::Stop { .. } | Inbound::Retire(_) => return self.end_replica(inner, message),
-            Inbound::Placed(queue) | Inbound::Configured(queue) => {
+            Inbound::PlacementChanged(queue) | Inbound::SettingsChanged(queue) => {
                 let environment = self.environment()?;
                 // Only the actor can find out whether the log has to be applied again.
                 if matches!(inner.state, State::Dormant(..))
@@ -286,27 +295,30 @@ impl Handle {
             State::Awake { .. } => inner.send_to_actor(message, mode),
             State::Gone => Err(Refused::Closed),
             State::Unopened { .. } | State::Dormant(..) => {
-                self.send_while_asleep(&mut inner, message, mode)
+                self.send_without_actor(&mut inner, message, mode)
             }
         }
     }
 
     /// Deals with a message for a dormant or unopened replica. Starts the actor only if the message
     /// needs one.
-    fn send_while_asleep(
+    fn send_without_actor(
         &self,
-        inner: &mut Inner,
+        inner: &mut HandleInner,
         message: Inbound,
         mode: SendMode,
     ) -> Result<(), Refused> {
         let environment = self.environment()?;
         match message {
-            Inbound::Placed(queue) | Inbound::Configured(queue) => {
-                environment.directory.statistics().note_dormant(&queue);
+            Inbound::PlacementChanged(queue) | Inbound::SettingsChanged(queue) => {
+                environment
+                    .directory
+                    .statistics()
+                    .mark_queue_dormant(&queue);
                 self.notify_sweep(&environment);
             }
             Inbound::Describe { in_detail, answer } => {
-                environment.sweep.force_send(SweepEvent::Describe {
+                environment.sweep_mailbox.force_send(SweepEvent::Describe {
                     handle: self.to_arc(),
                     in_detail,
                     answer,
@@ -323,7 +335,7 @@ impl Handle {
                 }
             }
             // The digest can be dropped: the peer sends it again.
-            Inbound::Compare(..) => {}
+            Inbound::CompareDigest(..) => {}
             message => {
                 // A peer that sends a Raft message leads or campaigns already.
                 let may_campaign = !matches!(message, Inbound::Raft { .. });
@@ -338,7 +350,7 @@ impl Handle {
     /// that.
     fn end_replica(
         &self,
-        mut inner: MutexGuard<'_, Inner>,
+        mut inner: MutexGuard<'_, HandleInner>,
         message: Inbound,
     ) -> Result<(), Refused> {
         let environment = self.environment()?;
@@ -346,7 +358,7 @@ impl Handle {
         let queue = inner.queue.clone();
         drop(inner);
 
-        environment.options.disk_space.forget(self.group);
+        environment.options.disk_space.remove_group(self.group);
         let statistics = environment.directory.statistics();
         let io = &environment.io;
         match (previous_state, message) {
@@ -356,19 +368,19 @@ impl Handle {
                 mailbox.force_send(message);
             }
             (_, Inbound::Retire(listener)) => {
-                statistics.list_dormant(&queue, None);
-                if let Err(error) = io.retire_stored(self.group, listener.clone()) {
+                statistics.set_dormant_queue_report(&queue, None);
+                if let Err(error) = io.retire_stored_replica(self.group, listener.clone()) {
                     tracing::warn!(
-                        group = self.group,
+                        group = self.group.get(),
                         %error,
                         "the remaining state of a removed replica cannot be read"
                     );
-                    listener.persisted(self.group, 0);
+                    listener.on_persisted(self.group, 0);
                 }
             }
             (_, Inbound::Stop { delete: true }) => {
                 statistics.queue_deleted(&queue);
-                io.delete_stored(self.group);
+                io.delete_stored_group(self.group);
             }
             _ => {}
         }
@@ -379,13 +391,13 @@ impl Handle {
     /// Returns the replica's state, and whether it must be woken. For a dormant replica, first
     /// updates its record with the changes of other nodes, and the queue's statistics on this node.
     /// May wait for the disk.
-    pub(crate) fn visit(
+    pub(crate) fn refresh_status(
         &self,
         environment: &Environment,
         facts: &ClusterFacts<'_>,
     ) -> HandleStatus {
         let mut inner = self.inner.lock();
-        let Inner { queue, state } = &mut *inner;
+        let HandleInner { queue, state } = &mut *inner;
         let record = match state {
             State::Gone => return HandleStatus::Gone,
             State::Awake { .. } => return HandleStatus::Awake,
@@ -394,27 +406,27 @@ impl Handle {
             } => return HandleStatus::Unopened,
             State::Unopened { has_messages, .. } => {
                 let urgency = if *has_messages {
-                    Urgency::InUse
+                    WakeUrgency::QueueInUse
                 } else {
-                    Urgency::Empty
+                    WakeUrgency::QueueEmpty
                 };
                 let is_due = self.should_open_now(queue, environment, facts);
-                return HandleStatus::Asleep {
-                    chore: is_due.then_some(urgency),
+                return HandleStatus::WithoutActor {
+                    wake_urgency: is_due.then_some(urgency),
                     record: None,
                 };
             }
             State::Dormant(record, _) => {
-                record.refresh(queue, facts);
-                Dormant::clone(record)
+                record.apply_peer_changes(queue, facts);
+                DormantRecord::clone(record)
             }
         };
         let queue = queue.clone();
         drop(inner);
 
-        self.update_listing(&record, &queue, environment, facts);
-        HandleStatus::Asleep {
-            chore: record.chore(&queue, facts),
+        self.update_statistics_role(&record, &queue, environment, facts);
+        HandleStatus::WithoutActor {
+            wake_urgency: record.pending_work_urgency(&queue, facts),
             record: Some(record),
         }
     }
@@ -427,41 +439,44 @@ impl Handle {
         facts: &ClusterFacts<'_>,
     ) -> bool {
         let io = &environment.io;
-        let is_being_added = queue.move_epoch().is_some() && !queue.founders().contains(&io.node);
+        let is_being_added =
+            queue.move_epoch().is_some() && !queue.initial_voters().contains(&io.node);
         // The leader itself wakes a new replica that it is about to add.
-        let waits_for_leader = is_being_added && matches!(io.stored(self.group), Ok(None));
+        let waits_for_leader =
+            is_being_added && matches!(io.stored_replica_state(self.group), Ok(None));
         facts.reaches_majority(queue.replicas()) && !waits_for_leader
     }
 
     /// Starts, changes or ends this node's reporting of the dormant queue's statistics, if its
-    /// [`Listing`] has to change. `record` is a copy, because building the report may wait for the
-    /// disk, and must not hold the lock meanwhile.
-    fn update_listing(
+    /// [`StatisticsRole`] has to change. `record` is a copy, because building the report may wait
+    /// for the disk, and must not hold the lock meanwhile.
+    fn update_statistics_role(
         &self,
-        record: &Dormant,
+        record: &DormantRecord,
         queue: &Arc<Queue>,
         environment: &Environment,
         facts: &ClusterFacts<'_>,
     ) {
-        let listing = record.wanted_listing(queue, facts);
-        if listing == record.listing {
+        let listing = record.wanted_statistics_role(queue, facts);
+        if listing == record.statistics_role {
             return;
         }
-        let report = contain(|| record.report(listing, queue, environment)).unwrap_or_default();
+        let report = catch_panic(|| record.statistics_report(listing, queue, environment))
+            .unwrap_or_default();
 
         // If the replica has been awake meanwhile, the sweep is about to visit it again.
         let this_node = environment.io.node;
         if let State::Dormant(current, _) = &mut self.inner.lock().state
             && current.digest(this_node, queue) == record.digest(this_node, queue)
         {
-            current.listing = listing;
+            current.statistics_role = listing;
             let statistics = environment.directory.statistics();
-            statistics.list_dormant(queue, report);
+            statistics.set_dormant_queue_report(queue, report);
         }
     }
 
     /// Reads an unopened replica from the store, and leaves it dormant if it can be.
-    pub(crate) fn load(&self, environment: &Environment, facts: &ClusterFacts<'_>) {
+    pub(crate) fn load_from_store(&self, environment: &Environment, facts: &ClusterFacts<'_>) {
         let inner = self.inner.lock();
         if !inner.awaits_loading() {
             return;
@@ -471,7 +486,8 @@ impl Handle {
 
         // After a panic or an error the replica gets an actor, which runs into the same failure and
         // handles it.
-        let record = contain(|| QueueReplica::load(&queue, environment, facts)).unwrap_or(None);
+        let record =
+            catch_panic(|| QueueReplica::load_dormant(&queue, environment, facts)).unwrap_or(None);
 
         let mut inner = self.inner.lock();
         if !inner.awaits_loading() || inner.queue.skipped_entries != queue.skipped_entries {
@@ -500,7 +516,7 @@ impl Handle {
     /// Compares the replica's log with a peer's digest (term and last index). If the replica is
     /// dormant, returns its own digest for the answer. An awake replica gets the digest as a
     /// message and answers the peer itself, unless the digest is already an answer.
-    pub(crate) fn compare(
+    pub(crate) fn compare_digest(
         &self,
         this_node: NodeId,
         peer: NodeId,
@@ -509,11 +525,11 @@ impl Handle {
         facts: &ClusterFacts<'_>,
     ) -> Option<Digest> {
         let mut inner = self.inner.lock();
-        let Inner { queue, state } = &mut *inner;
+        let HandleInner { queue, state } = &mut *inner;
         match state {
             State::Dormant(record, _) => {
-                record.refresh(queue, facts);
-                let is_peer_ahead = record.group.compare(peer, &digest);
+                record.apply_peer_changes(queue, facts);
+                let is_peer_ahead = record.group.compare_peer_digest(peer, &digest);
                 if is_peer_ahead {
                     record.is_behind = true;
                 }
@@ -526,7 +542,7 @@ impl Handle {
             }
             State::Awake { .. } if !is_answer => {
                 // If the mailbox refuses this, the peer asks again.
-                let _ = inner.send_to_actor(Inbound::Compare(peer, digest), SendMode::Offer);
+                let _ = inner.send_to_actor(Inbound::CompareDigest(peer, digest), SendMode::Offer);
             }
             State::Awake { .. } | State::Gone => {}
         }
@@ -541,18 +557,18 @@ impl Handle {
         answer: oneshot::Sender<Replica>,
         facts: &ClusterFacts<'_>,
     ) {
-        self.load(environment, facts);
+        self.load_from_store(environment, facts);
 
         let mut inner = self.inner.lock();
-        let Inner { queue, state } = &mut *inner;
+        let HandleInner { queue, state } = &mut *inner;
         match state {
             State::Dormant(record, _) => {
-                record.refresh(queue, facts);
-                let record = Dormant::clone(record);
+                record.apply_peer_changes(queue, facts);
+                let record = DormantRecord::clone(record);
                 let queue = queue.clone();
                 drop(inner);
 
-                let result = contain(|| record.describe(&queue, environment, in_detail, facts));
+                let result = catch_panic(|| record.describe(&queue, environment, in_detail, facts));
                 if let Ok(description) = result {
                     let _ = answer.send(description);
                 }
@@ -573,34 +589,34 @@ impl Handle {
 
     /// Returns a copy of a dormant replica as it would wake, for a simulation's checks. The copy
     /// must not be given any message.
-    pub fn peek(&self, now_ms: u64) -> Option<QueueReplica> {
+    pub fn copy_dormant_replica(&self, now_ms: u64) -> Option<QueueReplica> {
         let inner = self.inner.lock();
         let environment = self.environment.upgrade()?;
         let State::Dormant(record, _) = &inner.state else {
             return None;
         };
 
-        let waking = Waking {
+        let waking = WakeUpState {
             record: record.clone(),
-            leftovers: None,
+            extras: None,
             may_campaign: false,
         };
         let facts = ClusterFacts::new(&environment, now_ms);
         let queue = inner.queue.clone();
-        let (replica, _) = QueueReplica::resume(queue, &environment, waking, &facts).ok()?;
+        let (replica, _) = QueueReplica::from_dormant(queue, &environment, waking, &facts).ok()?;
         Some(replica)
     }
 
     /// Whether the replica is dormant, and this node reports the queue's statistics.
-    pub fn is_listed(&self) -> bool {
+    pub fn reports_dormant_statistics(&self) -> bool {
         match &self.inner.lock().state {
-            State::Dormant(record, _) => record.listing != Listing::None,
+            State::Dormant(record, _) => record.statistics_role != StatisticsRole::NotReporting,
             State::Unopened { .. } | State::Awake { .. } | State::Gone => false,
         }
     }
 }
 
-impl Inner {
+impl HandleInner {
     /// Whether the replica is unopened, and the sweep has not tried to load it yet.
     fn awaits_loading(&self) -> bool {
         matches!(self.state, State::Unopened { needs_actor, .. } if !needs_actor)
@@ -609,20 +625,24 @@ impl Inner {
     /// Passes a message to the replica's actor and counts it. Fails if there is no actor, or if its
     /// mailbox refuses the message.
     fn send_to_actor(&mut self, message: Inbound, mode: SendMode) -> Result<(), Refused> {
-        let State::Awake { mailbox, sent } = &mut self.state else {
+        let State::Awake {
+            mailbox,
+            sent_count,
+        } = &mut self.state
+        else {
             return Err(Refused::Closed);
         };
         match mode {
             SendMode::Force => mailbox.force_send(message),
-            SendMode::Offer => mailbox.offer(message)?,
+            SendMode::Offer => mailbox.try_deliver(message)?,
         }
-        *sent += 1;
+        *sent_count += 1;
         Ok(())
     }
 }
 
-impl Mailbox<Inbound> for Handle {
-    fn offer(&self, message: Inbound) -> Result<(), Refused> {
+impl Mailbox<Inbound> for ReplicaHandle {
+    fn try_deliver(&self, message: Inbound) -> Result<(), Refused> {
         self.send(message, SendMode::Offer)
     }
 
@@ -632,7 +652,7 @@ impl Mailbox<Inbound> for Handle {
     }
 }
 
-impl std::fmt::Debug for Handle {
+impl std::fmt::Debug for ReplicaHandle {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "the replica of group {}", self.group)
     }

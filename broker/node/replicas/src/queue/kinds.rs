@@ -9,12 +9,12 @@ use std::sync::Arc;
 use warren_directory::directory::Directory;
 use warren_directory::metadata::MetadataClient;
 use warren_machines::base::{AnyMachine, Config, MessageMachine as _};
-use warren_machines::metadata::{Kind, Purpose, Queue};
+use warren_machines::metadata::{Kind, Queue, QueuePurpose};
 use warren_machines::queue::QueueMachine;
 use warren_machines::stream::StreamMachine;
 
 use super::Driver;
-use super::readers::Readers;
+use super::readers::StreamReaders;
 use super::replica::early::EarlyDeliveries;
 use super::transient::FanOut;
 
@@ -25,12 +25,12 @@ pub struct MachineKind {
     /// The machine's name. The names of a protocol's queues begin with the name of their machine.
     pub name: &'static str,
     /// Creates an empty machine.
-    pub machine: fn(Config) -> AnyMachine,
+    pub create_machine: fn(Config) -> AnyMachine,
     /// Creates the driver for a replica of the machine.
-    pub driver: fn() -> Box<dyn Driver>,
+    pub create_driver: fn() -> Box<dyn Driver>,
     /// Creates the component that passes the messages of an inbox, a protocol's per-node transient
     /// queue, on to the subscribed sessions. `None` unless the machine is an inbox.
-    pub fan_out: Option<NewFanOut>,
+    pub create_fan_out: Option<NewFanOut>,
 }
 
 type NewFanOut = fn(Arc<Queue>, Arc<Directory>, MetadataClient) -> Box<dyn FanOut>;
@@ -43,25 +43,25 @@ pub struct UnknownMachine {
     pub queue: String,
 }
 
-const QUEUE: MachineKind = MachineKind {
+const QUEUE_KIND: MachineKind = MachineKind {
     name: "queue",
-    machine: |config| Box::new(QueueMachine::new(config)),
-    driver: || Box::<EarlyDeliveries>::default(),
-    fan_out: None,
+    create_machine: |config| Box::new(QueueMachine::new(config)),
+    create_driver: || Box::<EarlyDeliveries>::default(),
+    create_fan_out: None,
 };
 
-const STREAM: MachineKind = MachineKind {
+const STREAM_KIND: MachineKind = MachineKind {
     name: "stream",
-    machine: |config| Box::new(StreamMachine::new(config)),
-    driver: || Box::<Readers>::default(),
-    fan_out: None,
+    create_machine: |config| Box::new(StreamMachine::new(config)),
+    create_driver: || Box::<StreamReaders>::default(),
+    create_fan_out: None,
 };
 
 /// The kinds of state machine that this node's protocols provide, such as MQTT's.
 #[derive(Clone, Default)]
-pub struct Kinds(pub Arc<[MachineKind]>);
+pub struct MachineKinds(pub Arc<[MachineKind]>);
 
-impl Kinds {
+impl MachineKinds {
     /// The kind of machine that runs a queue.
     ///
     /// # Errors
@@ -71,9 +71,9 @@ impl Kinds {
         if belongs_to_protocol(queue) {
             self.for_protocol_queue(&queue.name)
         } else if queue.kind == Kind::Stream {
-            Ok(STREAM)
+            Ok(STREAM_KIND)
         } else {
-            Ok(QUEUE)
+            Ok(QUEUE_KIND)
         }
     }
 
@@ -96,14 +96,14 @@ impl Kinds {
 /// Whether the queue is internal to a protocol, as the MQTT store and the per-node inboxes are, and
 /// so runs that protocol's state machine.
 pub(super) fn belongs_to_protocol(queue: &Queue) -> bool {
-    queue.purpose == Purpose::Store || queue.is_inbox()
+    queue.purpose == QueuePurpose::ProtocolStore || queue.is_inbox()
 }
 
 impl MachineKind {
     /// Creates an empty machine with the settings that the queue was declared with.
     pub fn new_machine(&self, queue: &Queue, directory: &Directory) -> AnyMachine {
-        (self.machine)(Config {
-            bounds: directory.bounds(),
+        (self.create_machine)(Config {
+            internal_limits: directory.queue_bounds(),
             ..super::declared_config(queue)
         })
     }

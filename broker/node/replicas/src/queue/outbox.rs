@@ -24,7 +24,7 @@ use rustc_hash::FxHashMap;
 use warren_cluster::transport::Envelope;
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::{Directory, LeaderEpoch};
-use warren_machines::base::{COPIES, Effect, LogRef};
+use warren_machines::base::{Effect, LogRef, PROTOCOL_DELIVERY_CONSUMER};
 use warren_proto::queue::Resync;
 use warren_proto::record::{Events, SessionId};
 
@@ -38,43 +38,43 @@ pub(super) struct Outbox {
     group: GroupId,
     directory: Arc<Directory>,
     /// The events that each session gets with the next flush.
-    buffers: FxHashMap<SessionId, Buffer>,
+    buffers: FxHashMap<SessionId, SessionBuffer>,
     /// Encoded messages that a full peer link has refused, by node, in order.
-    stalled: FxHashMap<NodeId, Vec<Envelope>>,
+    refused_envelopes: FxHashMap<NodeId, Vec<Envelope>>,
     /// For each node that must wait: the effects to send after its `stalled` messages. No list is
     /// empty.
-    deferred: FxHashMap<NodeId, VecDeque<Deferred>>,
+    deferred_effects: FxHashMap<NodeId, VecDeque<DeferredEffect>>,
     /// The number of deferred effects for each session that has any.
     deferred_counts: FxHashMap<SessionId, usize>,
     /// Whether the deferred effects may include the answer to a basic.get without its message.
     may_have_unread_get: bool,
     /// The size of the current burst of deliveries to sessions of this node.
-    local_bytes: usize,
+    local_burst_bytes: usize,
     /// The leader's recovery epoch and term; `None` while this replica does not lead.
     leader_epoch: Option<LeaderEpoch>,
     /// Nodes that were not told that this replica leads, because their peer links were full.
-    uninformed_nodes: BTreeSet<NodeId>,
+    nodes_awaiting_announcement: BTreeSet<NodeId>,
     /// Whether the queue's state machine has ended.
-    has_ended: bool,
+    has_queue_ended: bool,
     /// The number of messages delivered to consumers of a stream since this replica started.
-    pub(super) stream_deliveries: u64,
+    pub(super) stream_delivery_count: u64,
     /// How many bytes each session may have unapplied. Sent with all events, as
-    /// [`Events::credit`].
-    pub(super) credit: u32,
+    /// [`Events::credit_bytes`].
+    pub(super) session_credit_bytes: u32,
     /// The number of the group's latest forced recovery. Sent with all events, as
     /// [`Events::recovery_epoch`].
     pub(super) recovery_epoch: u64,
 }
 
 /// The result of reading a message: `None` if it is gone, and pending while it is being fetched.
-type Payload = Poll<Option<Bytes>>;
+type PayloadPoll = Poll<Option<Bytes>>;
 
 /// The consumer id in a delivery that answers a basic.get.
-const GET_CONSUMER: u32 = 0;
+const BASIC_GET_CONSUMER_ID: u32 = 0;
 
 /// When the message of a delivery that has to wait is read from the log.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ReadTime {
+enum WhenToRead {
     /// At once, because the log may no longer have the message later.
     Now,
     /// Only when the delivery is sent, which saves memory.
@@ -82,7 +82,7 @@ enum ReadTime {
 }
 
 /// An effect that waits for room on a peer link, or for its message to be fetched.
-struct Deferred {
+struct DeferredEffect {
     effect: Effect,
     term: u64,
     /// The publish payload, kept only if the log may no longer have it later: basic.get without
@@ -90,23 +90,23 @@ struct Deferred {
     payload: Option<Bytes>,
 }
 
-impl Deferred {
+impl DeferredEffect {
     /// Whether this answers a basic.get, and its message has not been read yet.
     fn is_unread_get(&self) -> bool {
-        let is_get =
-            matches!(self.effect, Effect::Deliver { consumer, .. } if consumer == GET_CONSUMER);
+        let is_get = matches!(self.effect, Effect::Deliver { consumer, .. } if consumer == BASIC_GET_CONSUMER_ID);
         is_get && self.payload.is_none()
     }
 }
 
 /// The events that are collected for one session.
 #[derive(Default)]
-struct Buffer {
+struct SessionBuffer {
     events: Events,
     /// The size of the payloads in `events`.
-    bytes: usize,
-    /// Whether nothing was added since the previous part was sent. The buffer is then not sent,
-    /// because a session would take an empty message as the report of a gap.
+    payload_bytes: usize,
+    /// Whether nothing was added since the buffer was last sent for being too large. An empty
+    /// buffer is not sent, because a session treats a message without events as a sign that it has
+    /// missed some.
     is_empty: bool,
 }
 
@@ -116,16 +116,16 @@ impl Outbox {
             group,
             directory,
             buffers: FxHashMap::default(),
-            stalled: FxHashMap::default(),
-            deferred: FxHashMap::default(),
+            refused_envelopes: FxHashMap::default(),
+            deferred_effects: FxHashMap::default(),
             deferred_counts: FxHashMap::default(),
             may_have_unread_get: false,
-            local_bytes: 0,
+            local_burst_bytes: 0,
             leader_epoch: None,
-            uninformed_nodes: BTreeSet::new(),
-            has_ended: false,
-            stream_deliveries: 0,
-            credit: 0,
+            nodes_awaiting_announcement: BTreeSet::new(),
+            has_queue_ended: false,
+            stream_delivery_count: 0,
+            session_credit_bytes: 0,
             recovery_epoch: 0,
         }
     }
@@ -135,9 +135,9 @@ impl Outbox {
         self.leader_epoch = Some(leader_epoch);
         let this_node = self.directory.node();
         self.directory
-            .leader_is(self.group, leader_epoch, Some(this_node));
+            .record_leader(self.group, leader_epoch, Some(this_node));
         for peer in self.directory.peers() {
-            self.announce_to(peer);
+            self.announce_leadership_to(peer);
         }
     }
 
@@ -147,21 +147,23 @@ impl Outbox {
     }
 
     /// Announces to a node that this replica leads; does nothing if it does not.
-    pub(super) fn announce_to(&mut self, node: NodeId) {
+    pub(super) fn announce_leadership_to(&mut self, node: NodeId) {
         let Some(leader_epoch) = self.leader_epoch else {
             return;
         };
-        let is_sent = self.directory.tell_leader(node, self.group, leader_epoch);
+        let is_sent = self
+            .directory
+            .announce_leadership(node, self.group, leader_epoch);
         if is_sent {
-            self.uninformed_nodes.remove(&node);
+            self.nodes_awaiting_announcement.remove(&node);
         } else {
-            self.uninformed_nodes.insert(node);
+            self.nodes_awaiting_announcement.insert(node);
         }
     }
 
     /// Adds an effect of the state machine, such as a delivery or a confirm, to what its session
     /// will be sent. `read` reads a message from the log.
-    pub(super) fn add<P: Into<Payload>>(
+    pub(super) fn add_effect<P: Into<PayloadPoll>>(
         &mut self,
         effect: Effect,
         term: u64,
@@ -170,52 +172,52 @@ impl Outbox {
         match effect {
             Effect::SessionEnded { session } => {
                 if self.deferred_counts.contains_key(&session) {
-                    self.drop_unread(|other, _, _| other == session);
+                    self.drop_unread_deliveries(|other, _, _| other == session);
                 }
-                self.directory.end_applied(self.group, session);
+                self.directory.on_session_end_applied(self.group, session);
             }
-            Effect::QueueEnded => self.has_ended = true,
-            Effect::Deliver { consumer, .. } if consumer != GET_CONSUMER => {
-                self.add_to_session(effect, term, ReadTime::WhenSent, read);
+            Effect::QueueDeleted => self.has_queue_ended = true,
+            Effect::Deliver { consumer, .. } if consumer != BASIC_GET_CONSUMER_ID => {
+                self.buffer_or_defer(effect, term, WhenToRead::WhenSent, read);
             }
             // A transient queue may delete the message of a basic.get right afterwards, so it is
             // read now if possible.
-            _ => self.add_to_session(effect, term, ReadTime::Now, read),
+            _ => self.buffer_or_defer(effect, term, WhenToRead::Now, read),
         }
     }
 
     /// Adds a delivery that is repeated because its session has missed it. The message is unacked,
     /// so it stays in the log. `read` reads it from there.
-    pub(super) fn add_redelivery<P: Into<Payload>>(
+    pub(super) fn add_redelivery<P: Into<PayloadPoll>>(
         &mut self,
         effect: Effect,
         term: u64,
         read: impl FnOnce(LogRef) -> P,
     ) {
-        self.add_to_session(effect, term, ReadTime::WhenSent, read);
+        self.buffer_or_defer(effect, term, WhenToRead::WhenSent, read);
     }
 
     /// Adds the delivery of a message whose publish is not committed.
-    pub(super) fn add_speculative(&mut self, effect: Effect, term: u64, payload: Bytes) {
-        self.add_to_session(effect, term, ReadTime::Now, |_| Some(payload));
+    pub(super) fn add_speculative_delivery(&mut self, effect: Effect, term: u64, payload: Bytes) {
+        self.buffer_or_defer(effect, term, WhenToRead::Now, |_| Some(payload));
     }
 
     /// Buffers an effect for its session. Defers it instead if the session's node must wait, or if
     /// its message is being fetched.
-    fn add_to_session<P: Into<Payload>>(
+    fn buffer_or_defer<P: Into<PayloadPoll>>(
         &mut self,
         effect: Effect,
         term: u64,
-        read_time: ReadTime,
+        read_time: WhenToRead,
         read: impl FnOnce(LogRef) -> P,
     ) {
-        let Some(session) = effect.session() else {
+        let Some(session) = effect.recipient_session() else {
             return;
         };
-        let mut must_wait = self.must_wait(session, &effect);
+        let mut must_wait = self.must_defer(session, &effect);
 
         let mut payload = None;
-        let reads_now = !must_wait || read_time == ReadTime::Now;
+        let reads_now = !must_wait || read_time == WhenToRead::Now;
         if reads_now && let Some(log_ref) = effect.log_ref() {
             match read(log_ref).into() {
                 // A leader that applies its log again after a restart repeats deliveries of
@@ -227,7 +229,7 @@ impl Outbox {
         }
 
         if must_wait {
-            let deferred = Deferred {
+            let deferred = DeferredEffect {
                 effect,
                 term,
                 payload,
@@ -239,19 +241,19 @@ impl Outbox {
     }
 
     /// Puts an effect behind the others that wait for the node of `session`.
-    fn defer(&mut self, session: SessionId, deferred: Deferred) {
+    fn defer(&mut self, session: SessionId, deferred: DeferredEffect) {
         *self.deferred_counts.entry(session).or_default() += 1;
         if deferred.is_unread_get() {
             self.may_have_unread_get = true;
         }
-        let waiting = self.deferred.entry(session.node).or_default();
+        let waiting = self.deferred_effects.entry(session.node).or_default();
         waiting.push_back(deferred);
     }
 
     /// Adds a delivery from a stream. It is never deferred, because nothing is read for nodes whose
     /// peer links are full.
     pub(super) fn add_stream_delivery(&mut self, effect: Effect, term: u64, payload: Bytes) {
-        if let Some(session) = effect.session() {
+        if let Some(session) = effect.recipient_session() {
             self.add_to_buffer(session, effect, term, payload);
         }
     }
@@ -261,13 +263,13 @@ impl Outbox {
     fn add_to_buffer(&mut self, session: SessionId, effect: Effect, term: u64, payload: Bytes) {
         let bytes = payload.len();
         if session.node == self.directory.node() {
-            self.local_bytes += bytes;
+            self.local_burst_bytes += bytes;
         }
         let buffer = self.buffer_for(session, term);
-        effect.add_to(&mut buffer.events, payload);
-        buffer.bytes += bytes;
+        effect.add_to_events(&mut buffer.events, payload);
+        buffer.payload_bytes += bytes;
         buffer.is_empty = false;
-        if buffer.bytes <= EVENTS_BYTES_MAX {
+        if buffer.payload_bytes <= EVENTS_BYTES_MAX {
             return;
         }
 
@@ -275,22 +277,22 @@ impl Outbox {
             group: buffer.events.group,
             recovery_epoch: buffer.events.recovery_epoch,
             term,
-            applied: buffer.events.applied,
+            last_applied_seq: buffer.events.last_applied_seq,
             ..Events::default()
         };
         let full_part = std::mem::replace(&mut buffer.events, next_part);
-        buffer.bytes = 0;
+        buffer.payload_bytes = 0;
         buffer.is_empty = true;
-        self.send(session, full_part);
+        self.send_events(session, full_part);
     }
 
     /// Whether an effect for `session` has to be deferred. A delivery waits behind all deferred
     /// effects for the session's node, and any other effect only behind those for the session.
-    fn must_wait(&self, session: SessionId, effect: &Effect) -> bool {
-        if self.is_full(session.node) {
+    fn must_defer(&self, session: SessionId, effect: &Effect) -> bool {
+        if self.is_node_blocked(session.node) {
             return true;
         }
-        if !self.deferred.contains_key(&session.node) {
+        if !self.deferred_effects.contains_key(&session.node) {
             return false;
         }
         effect.log_ref().is_some() || self.deferred_counts.contains_key(&session)
@@ -298,61 +300,67 @@ impl Outbox {
 
     /// Whether nothing may be sent to `node` now: its peer link is full, or it is this node and its
     /// sessions have just had a burst of deliveries.
-    fn is_full(&self, node: NodeId) -> bool {
-        self.stalled.contains_key(&node) || (self.is_pausing() && node == self.directory.node())
+    fn is_node_blocked(&self, node: NodeId) -> bool {
+        self.refused_envelopes.contains_key(&node)
+            || (self.are_local_deliveries_paused() && node == self.directory.node())
     }
 
-    /// Whether deliveries to sessions of this node wait for [`Outbox::end_pause`].
-    pub(super) fn is_pausing(&self) -> bool {
-        self.local_bytes > LOCAL_BURST_BYTES
+    /// Whether deliveries to sessions of this node wait for [`Outbox::resume_local_deliveries`].
+    pub(super) fn are_local_deliveries_paused(&self) -> bool {
+        self.local_burst_bytes > LOCAL_BURST_BYTES
     }
 
     /// Allows the next burst of deliveries to sessions of this node. Must be called once the other
     /// actors on the thread have had a chance to run.
-    pub(super) fn end_pause(&mut self) {
-        self.local_bytes = 0;
+    pub(super) fn resume_local_deliveries(&mut self) {
+        self.local_burst_bytes = 0;
     }
 
     /// Whether the answer to a basic.get waits for its message to be fetched.
     pub(super) fn has_unread_get(&mut self) -> bool {
         // The flag saves the search in the usual case.
         if self.may_have_unread_get {
-            let mut all_deferred = self.deferred.values().flatten();
-            self.may_have_unread_get = all_deferred.any(Deferred::is_unread_get);
+            let mut all_deferred = self.deferred_effects.values().flatten();
+            self.may_have_unread_get = all_deferred.any(DeferredEffect::is_unread_get);
         }
         self.may_have_unread_get
     }
 
     /// Whether the peer link to any node with deferred effects has room again.
     pub(super) fn can_send_deferred(&self) -> bool {
-        self.deferred.keys().any(|node| !self.is_full(*node))
+        self.deferred_effects
+            .keys()
+            .any(|node| !self.is_node_blocked(*node))
     }
 
     /// Adds the deferred effects for peer links that have room again, until these are full or a
     /// message is being fetched. `read` reads a message from the log.
-    pub(super) fn send_deferred<P: Into<Payload>>(&mut self, mut read: impl FnMut(LogRef) -> P) {
-        for (node, mut waiting) in std::mem::take(&mut self.deferred) {
+    pub(super) fn send_deferred<P: Into<PayloadPoll>>(
+        &mut self,
+        mut read: impl FnMut(LogRef) -> P,
+    ) {
+        for (node, mut waiting) in std::mem::take(&mut self.deferred_effects) {
             self.send_deferred_to(node, &mut waiting, &mut read);
             if !waiting.is_empty() {
-                self.deferred.insert(node, waiting);
+                self.deferred_effects.insert(node, waiting);
             }
         }
     }
 
     /// Moves effects from `waiting` into the buffers, until `node` is full or a message is being
     /// fetched.
-    fn send_deferred_to<P: Into<Payload>>(
+    fn send_deferred_to<P: Into<PayloadPoll>>(
         &mut self,
         node: NodeId,
-        waiting: &mut VecDeque<Deferred>,
+        waiting: &mut VecDeque<DeferredEffect>,
         read: &mut impl FnMut(LogRef) -> P,
     ) {
         let mut unsent_bytes = 0;
-        while !self.is_full(node) {
+        while !self.is_node_blocked(node) {
             let Some(mut next) = waiting.pop_front() else {
                 return;
             };
-            let Some(session) = next.effect.session() else {
+            let Some(session) = next.effect.recipient_session() else {
                 continue;
             };
             let payload = match (next.payload.take(), next.effect.log_ref()) {
@@ -386,7 +394,7 @@ impl Outbox {
         let buffers = self.buffers.extract_if(|session, _| session.node == node);
         let buffers: Vec<_> = buffers.filter(|(_, buffer)| !buffer.is_empty).collect();
         for (session, buffer) in buffers {
-            self.send(session, buffer.events);
+            self.send_events(session, buffer.events);
         }
     }
 
@@ -397,8 +405,8 @@ impl Outbox {
             return;
         }
         let requested = request.consumers.iter().map(|resync| resync.consumer);
-        let consumers: BTreeSet<u32> = requested.chain([COPIES]).collect();
-        self.drop_unread(|session, consumer, _| {
+        let consumers: BTreeSet<u32> = requested.chain([PROTOCOL_DELIVERY_CONSUMER]).collect();
+        self.drop_unread_deliveries(|session, consumer, _| {
             session == request.session() && consumers.contains(&consumer)
         });
     }
@@ -406,8 +414,11 @@ impl Outbox {
     /// Removes the deferred deliveries whose messages were not read yet, and for which
     /// `is_needless` returns true. `is_needless` gets the delivery's session, its consumer and its
     /// message's place in the log.
-    pub(super) fn drop_unread(&mut self, is_needless: impl Fn(SessionId, u32, LogRef) -> bool) {
-        for waiting in self.deferred.values_mut() {
+    pub(super) fn drop_unread_deliveries(
+        &mut self,
+        is_needless: impl Fn(SessionId, u32, LogRef) -> bool,
+    ) {
+        for waiting in self.deferred_effects.values_mut() {
             waiting.retain(|deferred| {
                 let Effect::Deliver {
                     session,
@@ -425,47 +436,50 @@ impl Outbox {
                 false
             });
         }
-        self.deferred.retain(|_, waiting| !waiting.is_empty());
+        self.deferred_effects
+            .retain(|_, waiting| !waiting.is_empty());
     }
 
     /// Must be called when this replica stops leading. The new leader sends everything that is
     /// still missing.
     pub(super) fn stop_leading(&mut self) {
-        self.deferred.clear();
+        self.deferred_effects.clear();
         self.deferred_counts.clear();
         self.leader_epoch = None;
-        self.uninformed_nodes.clear();
+        self.nodes_awaiting_announcement.clear();
     }
 
     /// Drops what was collected since the last flush.
-    pub(super) fn discard(&mut self) {
+    pub(super) fn discard_buffers(&mut self) {
         self.buffers.clear();
     }
 
     /// The buffer of `session`. If it has none, creates one for events of `term`.
-    fn buffer_for(&mut self, session: SessionId, term: u64) -> &mut Buffer {
-        self.buffers.entry(session).or_insert_with(|| Buffer {
-            events: Events {
-                group: self.group,
-                recovery_epoch: self.recovery_epoch,
-                term,
-                ..Events::default()
-            },
-            ..Buffer::default()
-        })
+    fn buffer_for(&mut self, session: SessionId, term: u64) -> &mut SessionBuffer {
+        self.buffers
+            .entry(session)
+            .or_insert_with(|| SessionBuffer {
+                events: Events {
+                    group: self.group,
+                    recovery_epoch: self.recovery_epoch,
+                    term,
+                    ..Events::default()
+                },
+                ..SessionBuffer::default()
+            })
     }
 
     /// Sends all collected messages. Returns the sessions of this node that no longer exist.
     pub(super) fn flush(&mut self) -> Vec<SessionId> {
-        if !self.deferred.contains_key(&self.directory.node()) {
-            self.end_pause();
+        if !self.deferred_effects.contains_key(&self.directory.node()) {
+            self.resume_local_deliveries();
         }
         let mut ended_sessions = Vec::new();
         for (session, buffer) in std::mem::take(&mut self.buffers) {
             if buffer.is_empty {
                 continue;
             }
-            let may_exist = self.send(session, buffer.events);
+            let may_exist = self.send_events(session, buffer.events);
             if !may_exist {
                 ended_sessions.push(session);
             }
@@ -475,59 +489,65 @@ impl Outbox {
 
     /// Sends events to a session, or keeps them in `stalled` if its node's peer link is full.
     /// Returns false if the session was on this node and no longer exists.
-    fn send(&mut self, session: SessionId, mut events: Events) -> bool {
+    fn send_events(&mut self, session: SessionId, mut events: Events) -> bool {
         if session == SessionId::SYSTEM {
             return true;
         }
-        events.credit = self.credit;
+        events.credit_bytes = self.session_credit_bytes;
         if session.node == self.directory.node() {
             if session.incarnation != self.directory.incarnation() {
                 return false;
             }
-            return self.directory.session_events(session.id, events);
+            return self.directory.deliver_queue_events(session.id, events);
         }
 
-        let envelope = Directory::envelope(session, &events);
-        if let Some(stalled) = self.stalled.get_mut(&session.node) {
+        let envelope = Directory::session_envelope(session, &events);
+        if let Some(stalled) = self.refused_envelopes.get_mut(&session.node) {
             // Messages to the same node stay in order.
             stalled.push(envelope);
-        } else if let Err(envelope) = self.directory.post_envelope(session.node, envelope) {
-            self.stalled.entry(session.node).or_default().push(envelope);
+        } else if let Err(envelope) = self.directory.send_envelope(session.node, envelope) {
+            self.refused_envelopes
+                .entry(session.node)
+                .or_default()
+                .push(envelope);
         }
         true
     }
 
     /// Whether the queue has ended, and everything was sent. Sessions learn from the metadata
     /// that the queue is gone, and that must not overtake the reply to the session that deleted it.
-    pub(super) fn has_announced_end(&self) -> bool {
-        self.has_ended
+    pub(super) fn has_ended_and_flushed(&self) -> bool {
+        self.has_queue_ended
             && self.buffers.is_empty()
-            && self.stalled.is_empty()
-            && self.deferred.is_empty()
+            && self.refused_envelopes.is_empty()
+            && self.deferred_effects.is_empty()
     }
 
     /// The nodes for which refused messages or deferred effects are waiting. A node can occur
     /// twice.
     pub(super) fn stalled_nodes(&self) -> Vec<NodeId> {
-        let nodes = self.stalled.keys().chain(self.deferred.keys());
+        let nodes = self
+            .refused_envelopes
+            .keys()
+            .chain(self.deferred_effects.keys());
         nodes.copied().collect()
     }
 
     /// Must be called when a peer link has room again. Sends the messages that it had refused.
     pub(super) fn on_peer_link_writable(&mut self, node: NodeId) {
-        if self.uninformed_nodes.contains(&node) {
-            self.announce_to(node);
+        if self.nodes_awaiting_announcement.contains(&node) {
+            self.announce_leadership_to(node);
         }
-        let Some(stalled) = self.stalled.remove(&node) else {
+        let Some(stalled) = self.refused_envelopes.remove(&node) else {
             return;
         };
 
         let mut remaining = stalled.into_iter();
         while let Some(envelope) = remaining.next() {
-            if let Err(refused) = self.directory.post_envelope(node, envelope) {
+            if let Err(refused) = self.directory.send_envelope(node, envelope) {
                 let mut still_stalled = vec![refused];
                 still_stalled.extend(remaining);
-                self.stalled.insert(node, still_stalled);
+                self.refused_envelopes.insert(node, still_stalled);
                 return;
             }
         }
@@ -536,8 +556,8 @@ impl Outbox {
     /// Must be called when a peer link was reset. Discards what was waiting for it, since the
     /// sessions of that node will ask for a resync.
     pub(super) fn on_peer_link_reset(&mut self, node: NodeId) {
-        self.stalled.remove(&node);
-        self.deferred.remove(&node);
+        self.refused_envelopes.remove(&node);
+        self.deferred_effects.remove(&node);
         self.deferred_counts
             .retain(|session, _| session.node != node);
     }

@@ -12,25 +12,25 @@ use warren_machines::metadata::{Outcome, Queue};
 use super::schedule::earliest;
 
 /// After a node has come back, its queues wait this long before they transfer leadership to it.
-const SETTLE_MS: u64 = 2_000;
+const AUTOMATIC_TRANSFER_DELAY_MS: u64 = 2_000;
 /// Leader transfers of many queues for the same reason are spread over this time.
-const SPREAD_MS: u64 = 3_000;
+const AUTOMATIC_TRANSFER_JITTER_MS: u64 = 3_000;
 /// Leader transfers that an operator waits for are spread over this shorter time.
-const REQUESTED_SPREAD_MS: u64 = 300;
+const REQUESTED_TRANSFER_JITTER_MS: u64 = 300;
 /// How often to ask a node whether it has created its replica.
-const ASK_INTERVAL_MS: u64 = 200;
-/// The shortest interval at which to check whether the metadata group has answered a read. Above
-/// this, the interval is the time that the read has taken so far.
-const READ_POLL_MS: u64 = 20;
+const REPLICA_QUERY_INTERVAL_MS: u64 = 200;
+/// The shortest interval at which to check whether the metadata group has answered a read. Once the
+/// read has taken longer than this, the interval is the time that it has taken so far.
+const READ_POLL_INTERVAL_MS_MIN: u64 = 20;
 /// The longest interval at which to check whether the metadata group has answered a read.
-const READ_POLL_MAX_MS: u64 = 1_000;
+const READ_POLL_INTERVAL_MS_MAX: u64 = 1_000;
 /// The preferred leader of a queue that has none.
-const NO_PREFERRED_LEADER: NodeId = 0;
+const NO_PREFERRED_LEADER: NodeId = NodeId::NONE;
 /// A leader transfer that did not succeed is tried again after this time.
-const TRANSFER_RETRY_MS: u64 = 5_000;
+const TRANSFER_RETRY_DELAY_MS: u64 = 5_000;
 /// If leadership returns to a node within this time after the node transferred it away because of
 /// clock skew, the node keeps it.
-const HANDED_BACK_MS: u64 = 60_000;
+const LEADERSHIP_RETURN_WINDOW_MS: u64 = 60_000;
 
 /// A voter of the group, as its leader sees it.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,7 @@ pub(super) struct Voter {
     pub(super) has_caught_up: bool,
     /// Whether the node should lead only if no other can: it is in maintenance mode, its clock is
     /// far off, or its disk is sick.
-    pub(super) avoids_leading: bool,
+    pub(super) should_avoid_leading: bool,
 }
 
 /// Why a leader transfer may be necessary, which determines how soon it happens.
@@ -66,18 +66,18 @@ enum MetadataRead {
     NotStarted,
     Pending {
         answer: oneshot::Receiver<Outcome>,
-        started_ms: u64,
+        started_at_ms: u64,
         /// When to check for the answer next.
-        poll_ms: u64,
+        next_poll_at_ms: u64,
     },
     Done,
 }
 
 /// An attempt to transfer the queue's leadership away, because this node's clock is skewed.
 #[derive(Clone, Copy, Debug)]
-struct SkewTransfer {
+struct ClockSkewTransfer {
     term: u64,
-    at_ms: u64,
+    attempted_at_ms: u64,
 }
 
 /// The membership changes and leader transfers that a queue still needs to reach its placement.
@@ -87,14 +87,14 @@ pub(super) struct PlacementPlan {
     needs_reconfiguration: bool,
     metadata_read: MetadataRead,
     /// When to check whether another replica should lead.
-    transfer_check_ms: Option<u64>,
+    transfer_check_at_ms: Option<u64>,
     /// Nodes that have created their replica, with the epoch of the placement decision that they
     /// know.
-    created_replicas: BTreeMap<NodeId, u64>,
+    created_replica_epochs: BTreeMap<NodeId, u64>,
     /// When to ask again the nodes that have not reported creating their replicas.
-    ask_ms: Option<u64>,
+    next_replica_query_at_ms: Option<u64>,
     /// The last attempt to transfer leadership away because this node's clock is skewed.
-    skew_transfer: Option<SkewTransfer>,
+    last_skew_transfer: Option<ClockSkewTransfer>,
 }
 
 impl PlacementPlan {
@@ -117,24 +117,26 @@ impl PlacementPlan {
         }
 
         // The delay is a hash of the group, so that not all queues elect a leader at the same time.
-        let hash = queue.group.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        let hash = queue.group.get().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         let delay_ms = match reason {
-            TransferReason::Requested => hash % REQUESTED_SPREAD_MS,
-            TransferReason::Automatic if avoids_leading => hash % REQUESTED_SPREAD_MS,
-            TransferReason::Automatic => SETTLE_MS + hash % SPREAD_MS,
+            TransferReason::Requested => hash % REQUESTED_TRANSFER_JITTER_MS,
+            TransferReason::Automatic if avoids_leading => hash % REQUESTED_TRANSFER_JITTER_MS,
+            TransferReason::Automatic => {
+                AUTOMATIC_TRANSFER_DELAY_MS + hash % AUTOMATIC_TRANSFER_JITTER_MS
+            }
         };
-        self.transfer_check_ms = earliest([self.transfer_check_ms, Some(now_ms + delay_ms)]);
+        self.transfer_check_at_ms = earliest([self.transfer_check_at_ms, Some(now_ms + delay_ms)]);
     }
 
     /// Must be called when this replica becomes the leader.
-    pub(super) fn became_leader(&mut self) {
+    pub(super) fn on_became_leader(&mut self) {
         self.metadata_read = MetadataRead::NotStarted;
     }
 
     /// Whether this node has applied every placement decision that was made before this leader's
     /// term began. If that is not known yet, calls `start_read`, which must submit a change to the
     /// metadata. Calls it again if that change times out.
-    pub(super) fn has_read_metadata(
+    pub(super) fn poll_metadata_read(
         &mut self,
         start_read: impl FnOnce() -> oneshot::Receiver<Outcome>,
         now_ms: u64,
@@ -144,17 +146,18 @@ impl PlacementPlan {
             MetadataRead::NotStarted => {}
             MetadataRead::Pending {
                 answer,
-                started_ms,
-                poll_ms,
+                started_at_ms,
+                next_poll_at_ms,
             } => match answer.try_recv() {
                 Ok(_) => {
                     self.metadata_read = MetadataRead::Done;
                     return true;
                 }
                 Err(TryRecvError::Empty) => {
-                    if *poll_ms <= now_ms {
-                        let waited_ms = now_ms.saturating_sub(*started_ms);
-                        *poll_ms = now_ms + waited_ms.clamp(READ_POLL_MS, READ_POLL_MAX_MS);
+                    if *next_poll_at_ms <= now_ms {
+                        let waited_ms = now_ms.saturating_sub(*started_at_ms);
+                        *next_poll_at_ms = now_ms
+                            + waited_ms.clamp(READ_POLL_INTERVAL_MS_MIN, READ_POLL_INTERVAL_MS_MAX);
                     }
                     return false;
                 }
@@ -165,28 +168,28 @@ impl PlacementPlan {
 
         self.metadata_read = MetadataRead::Pending {
             answer: start_read(),
-            started_ms: now_ms,
-            poll_ms: now_ms + READ_POLL_MS,
+            started_at_ms: now_ms,
+            next_poll_at_ms: now_ms + READ_POLL_INTERVAL_MS_MIN,
         };
         false
     }
 
     /// Records an attempt to transfer leadership away because this node's clock is skewed.
     pub(super) fn record_skew_transfer(&mut self, term: u64, now_ms: u64) {
-        self.skew_transfer = Some(SkewTransfer {
+        self.last_skew_transfer = Some(ClockSkewTransfer {
             term,
-            at_ms: now_ms,
+            attempted_at_ms: now_ms,
         });
     }
 
     /// Whether this node leads again soon after it transferred leadership away because of clock
     /// skew. Each node judges the clocks alone, so the others may not see this node as skewed, and
     /// would transfer leadership back every time.
-    pub(super) fn was_handed_back(&self, term: u64, now_ms: u64) -> bool {
-        let Some(transfer) = self.skew_transfer else {
+    pub(super) fn has_leadership_returned(&self, term: u64, now_ms: u64) -> bool {
+        let Some(transfer) = self.last_skew_transfer else {
             return false;
         };
-        transfer.term != term && now_ms < transfer.at_ms + HANDED_BACK_MS
+        transfer.term != term && now_ms < transfer.attempted_at_ms + LEADERSHIP_RETURN_WINDOW_MS
     }
 
     /// Whether the group's members may have to change.
@@ -197,13 +200,13 @@ impl PlacementPlan {
     /// Must be called once the group's members match the decided placement.
     pub(super) fn finish_reconfiguration(&mut self) {
         self.needs_reconfiguration = false;
-        self.ask_ms = None;
-        self.created_replicas.clear();
+        self.next_replica_query_at_ms = None;
+        self.created_replica_epochs.clear();
     }
 
-    /// Cancels the timer for [`PlacementPlan::nodes_to_ask`].
-    pub(super) fn stop_asking(&mut self) {
-        self.ask_ms = None;
+    /// Cancels the timer for [`PlacementPlan::take_nodes_to_query`].
+    pub(super) fn cancel_replica_queries(&mut self) {
+        self.next_replica_query_at_ms = None;
     }
 
     /// Drops a pending read of the metadata, because the group's members need no change after all.
@@ -213,57 +216,66 @@ impl PlacementPlan {
         }
     }
 
-    /// When to call [`PlacementPlan::transfer_target`], [`PlacementPlan::nodes_to_ask`] or
-    /// [`PlacementPlan::has_read_metadata`] next.
-    pub(super) fn next_check_ms(&self) -> Option<u64> {
+    /// When to call [`PlacementPlan::choose_transfer_target`],
+    /// [`PlacementPlan::take_nodes_to_query`] or [`PlacementPlan::poll_metadata_read`] next.
+    pub(super) fn next_check_at_ms(&self) -> Option<u64> {
         let poll_ms = match self.metadata_read {
-            MetadataRead::Pending { poll_ms, .. } => Some(poll_ms),
+            MetadataRead::Pending {
+                next_poll_at_ms, ..
+            } => Some(next_poll_at_ms),
             MetadataRead::NotStarted | MetadataRead::Done => None,
         };
-        earliest([self.transfer_check_ms, self.ask_ms, poll_ms])
+        earliest([
+            self.transfer_check_at_ms,
+            self.next_replica_query_at_ms,
+            poll_ms,
+        ])
     }
 
     /// Records that a node has created its replica and knows this placement decision.
-    pub(super) fn replica_created(&mut self, node: NodeId, placement_epoch: u64) {
-        self.created_replicas.insert(node, placement_epoch);
+    pub(super) fn record_replica_created(&mut self, node: NodeId, placement_epoch: u64) {
+        self.created_replica_epochs.insert(node, placement_epoch);
     }
 
     /// The nodes whose replicas can be added to the group. They know the current placement
     /// decision; a node that only knows an earlier one might still remove its replica.
-    pub(super) fn created_replicas(&self, queue: &Queue) -> Vec<NodeId> {
-        let wanted = queue.wanted().iter().copied();
+    pub(super) fn nodes_with_created_replica(&self, queue: &Queue) -> Vec<NodeId> {
+        let wanted = queue.target_replicas().iter().copied();
         let is_current =
-            |node: &NodeId| self.created_replicas.get(node) == Some(&queue.placement_epoch());
+            |node: &NodeId| self.created_replica_epochs.get(node) == Some(&queue.placement_epoch());
         wanted.filter(is_current).collect()
     }
 
     /// The nodes to ask now whether they have created their replicas. Each is asked at most every
-    /// [`ASK_INTERVAL_MS`], and none for which `needs_no_query` returns true.
-    pub(super) fn nodes_to_ask(
+    /// [`REPLICA_QUERY_INTERVAL_MS`], and none for which `needs_no_query` returns true.
+    pub(super) fn take_nodes_to_query(
         &mut self,
         queue: &Queue,
         needs_no_query: impl Fn(NodeId) -> bool,
         now_ms: u64,
     ) -> Vec<NodeId> {
-        let created = self.created_replicas(queue);
-        let wanted = queue.wanted().iter().copied();
+        let created = self.nodes_with_created_replica(queue);
+        let wanted = queue.target_replicas().iter().copied();
         let missing: Vec<NodeId> = wanted
             .filter(|node| !needs_no_query(*node) && !created.contains(node))
             .collect();
         if missing.is_empty() {
-            self.ask_ms = None;
+            self.next_replica_query_at_ms = None;
             return Vec::new();
         }
-        if self.ask_ms.is_some_and(|ask_ms| ask_ms > now_ms) {
+        if self
+            .next_replica_query_at_ms
+            .is_some_and(|ask_ms| ask_ms > now_ms)
+        {
             return Vec::new();
         }
-        self.ask_ms = Some(now_ms + ASK_INTERVAL_MS);
+        self.next_replica_query_at_ms = Some(now_ms + REPLICA_QUERY_INTERVAL_MS);
         missing
     }
 
     /// The node to transfer leadership to, if a transfer is due. If this node `must_leave`, any
     /// other replica can take over; otherwise only the preferred leader can.
-    pub(super) fn transfer_target(
+    pub(super) fn choose_transfer_target(
         &mut self,
         queue: &Queue,
         this_node: NodeId,
@@ -271,26 +283,26 @@ impl PlacementPlan {
         voters: &[Voter],
         now_ms: u64,
     ) -> Option<NodeId> {
-        if now_ms < self.transfer_check_ms? {
+        if now_ms < self.transfer_check_at_ms? {
             return None;
         }
 
         let preferred = queue.preferred_leader();
         let may_take_over = |voter: &&Voter| {
-            let is_fit = voter.node != this_node && voter.is_up && !voter.avoids_leading;
+            let is_fit = voter.node != this_node && voter.is_up && !voter.should_avoid_leading;
             is_fit && (must_leave || voter.node == preferred)
         };
         let mut candidates: Vec<&Voter> = voters.iter().filter(may_take_over).collect();
         if candidates.is_empty() {
             // An unreachable node needs no retry: its return triggers a check.
-            self.transfer_check_ms = None;
+            self.transfer_check_at_ms = None;
             return None;
         }
         // Try again later, because a replica may lag behind or the transfer may fail.
-        self.transfer_check_ms = Some(now_ms + TRANSFER_RETRY_MS);
+        self.transfer_check_at_ms = Some(now_ms + TRANSFER_RETRY_DELAY_MS);
 
         // The first candidate depends on the queue, so that leadership is spread over the nodes.
-        let first = queue.group % candidates.len() as u64;
+        let first = queue.group.get() % candidates.len() as u64;
         candidates.rotate_left(first as usize);
         candidates.retain(|voter| voter.has_caught_up);
         if candidates.iter().any(|voter| voter.node == preferred) {
@@ -309,27 +321,30 @@ mod tests {
         let mut plan = PlacementPlan::default();
         let no_new_read = || panic!("no read is due");
         let (timed_out, first) = oneshot::channel();
-        assert!(!plan.has_read_metadata(|| first, 0));
-        assert!(!plan.has_read_metadata(no_new_read, READ_POLL_MS));
-        assert_eq!(plan.next_check_ms(), Some(2 * READ_POLL_MS));
+        assert!(!plan.poll_metadata_read(|| first, 0));
+        assert!(!plan.poll_metadata_read(no_new_read, READ_POLL_INTERVAL_MS_MIN));
+        assert_eq!(plan.next_check_at_ms(), Some(2 * READ_POLL_INTERVAL_MS_MIN));
         drop(timed_out);
         let (answer, second) = oneshot::channel();
-        assert!(!plan.has_read_metadata(|| second, 100));
+        assert!(!plan.poll_metadata_read(|| second, 100));
         answer.send(Outcome::Done).expect("the plan waits for it");
-        assert!(plan.has_read_metadata(no_new_read, 101));
-        assert!(plan.has_read_metadata(no_new_read, 102));
-        assert_eq!(plan.next_check_ms(), None);
-        plan.became_leader();
-        assert!(!plan.has_read_metadata(|| oneshot::channel().1, 103));
+        assert!(plan.poll_metadata_read(no_new_read, 101));
+        assert!(plan.poll_metadata_read(no_new_read, 102));
+        assert_eq!(plan.next_check_at_ms(), None);
+        plan.on_became_leader();
+        assert!(!plan.poll_metadata_read(|| oneshot::channel().1, 103));
     }
 
     #[test]
     fn a_queue_was_handed_back_if_it_returns_soon_in_another_term() {
         let mut plan = PlacementPlan::default();
-        assert!(!plan.was_handed_back(1, 0));
+        assert!(!plan.has_leadership_returned(1, 0));
         plan.record_skew_transfer(1, 0);
-        assert!(!plan.was_handed_back(1, TRANSFER_RETRY_MS));
-        assert!(plan.was_handed_back(3, SETTLE_MS + SPREAD_MS));
-        assert!(!plan.was_handed_back(3, HANDED_BACK_MS));
+        assert!(!plan.has_leadership_returned(1, TRANSFER_RETRY_DELAY_MS));
+        assert!(plan.has_leadership_returned(
+            3,
+            AUTOMATIC_TRANSFER_DELAY_MS + AUTOMATIC_TRANSFER_JITTER_MS
+        ));
+        assert!(!plan.has_leadership_returned(3, LEADERSHIP_RETURN_WINDOW_MS));
     }
 }

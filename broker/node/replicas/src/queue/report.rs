@@ -9,23 +9,23 @@ use warren_directory::statistics::{
     DeadLettered, Disk, Lengths, Messages, QueueGauges, QueueReport,
 };
 use warren_machines::base::{LogRef, MessageMachine, Stats};
-use warren_model::message::timestamp;
-use warren_proto::record::Exit;
+use warren_model::message::read_timestamp_property;
+use warren_proto::record::RemovalReason;
 
 /// Caches the `timestamp` property of a queue's head message between reports.
 #[derive(Debug, Default)]
-pub(super) struct HeadTimestamp {
+pub(super) struct HeadTimestampCache {
     /// The message that `timestamp` was read from.
-    head: Option<LogRef>,
+    cached_head: Option<LogRef>,
     timestamp: Option<u64>,
     /// The message that is being fetched. Until it is there, the previous timestamp is reported.
-    pub(super) awaited: Option<LogRef>,
+    pub(super) head_being_fetched: Option<LogRef>,
 }
 
-impl HeadTimestamp {
+impl HeadTimestampCache {
     /// Whether the cache has read a head message, whether or not that had a timestamp.
     pub(super) fn has_head(&self) -> bool {
-        self.head.is_some()
+        self.cached_head.is_some()
     }
 
     /// Returns the timestamp of `head`, or the previous one while `head` is being fetched. Calls
@@ -35,8 +35,8 @@ impl HeadTimestamp {
         head: Option<LogRef>,
         read: impl FnOnce(LogRef) -> P,
     ) -> Option<u64> {
-        self.awaited = None;
-        if head == self.head {
+        self.head_being_fetched = None;
+        if head == self.cached_head {
             return self.timestamp;
         }
 
@@ -45,13 +45,13 @@ impl HeadTimestamp {
             None => Poll::Ready(None),
         };
         match payload {
-            Poll::Pending => self.awaited = head,
+            Poll::Pending => self.head_being_fetched = head,
             Poll::Ready(Some(payload)) => {
-                self.head = head;
-                self.timestamp = timestamp(&payload);
+                self.cached_head = head;
+                self.timestamp = read_timestamp_property(&payload);
             }
             Poll::Ready(None) => {
-                self.head = None;
+                self.cached_head = None;
                 self.timestamp = None;
             }
         }
@@ -60,9 +60,9 @@ impl HeadTimestamp {
 }
 
 /// The part of a replica's description that comes from its state machine.
-pub(super) fn describe(machine: &dyn MessageMachine, utilisation: f64) -> Replica {
+pub(super) fn describe_machine(machine: &dyn MessageMachine, utilisation: f64) -> Replica {
     let stats = machine.stats();
-    let consumers = machine.base().consumers().map(|row| Consumer {
+    let consumers = machine.base().consumer_rows().map(|row| Consumer {
         session: row.session,
         channel: row.attach.channel,
         tag: row.attach.tag.clone(),
@@ -72,17 +72,17 @@ pub(super) fn describe(machine: &dyn MessageMachine, utilisation: f64) -> Replic
         lacks_link_credit: row.attach.upto.is_some() && !row.has_credit,
         waits: !machine.is_consumer_active(&row),
         is_member: row.attach.member.is_some(),
-        unsettled: row.unsettled,
+        unsettled: row.unsettled_count,
         arguments: row.attach.arguments.to_vec(),
     });
     Replica {
-        lengths: lengths(&stats),
-        gauges: gauges(&stats),
-        balance: machine.balance(),
-        offsets: stats.offsets,
+        lengths: queue_lengths(&stats),
+        gauges: queue_gauges(&stats),
+        balance: machine.message_balance(),
+        offsets: stats.first_and_next_offset,
         published: stats.totals.published,
         migrated: stats.totals.migrated,
-        utilisation: if stats.consumers > 0 {
+        utilisation: if stats.consumer_count > 0 {
             utilisation
         } else {
             0.0
@@ -93,51 +93,55 @@ pub(super) fn describe(machine: &dyn MessageMachine, utilisation: f64) -> Replic
 }
 
 /// The number of messages in a queue: all of them, the ready ones and the unacknowledged ones.
-pub(super) fn lengths(stats: &Stats) -> Lengths {
+pub(super) fn queue_lengths(stats: &Stats) -> Lengths {
     Lengths {
-        messages: stats.ready + stats.unacked + stats.delayed + stats.dead_letters,
-        messages_ready: stats.ready,
-        messages_unacknowledged: stats.unacked,
+        messages: stats.ready_count
+            + stats.unacked_count
+            + stats.delayed_count
+            + stats.dead_letter_count,
+        messages_ready: stats.ready_count,
+        messages_unacknowledged: stats.unacked_count,
     }
 }
 
 /// The gauges of a queue that its state machine knows.
-fn gauges(stats: &Stats) -> QueueGauges {
+fn queue_gauges(stats: &Stats) -> QueueGauges {
     QueueGauges {
         queues: 1,
-        consumers: stats.consumers,
+        consumers: stats.consumer_count,
         message_bytes_ready: stats.ready_bytes,
         message_bytes_unacknowledged: stats.unacked_bytes,
-        messages_delayed: stats.delayed,
-        messages_dlx: stats.dead_letters,
+        messages_delayed: stats.delayed_count,
+        messages_dlx: stats.dead_letter_count,
         message_bytes_dlx: stats.dead_letter_bytes,
-        message_groups: stats.message_groups,
+        message_groups: stats.message_group_count,
         ..QueueGauges::default()
     }
 }
 
-/// The message counters of a queue, counted from the machine's `initial_totals`.
+/// The message counters of a queue, counted from the machine's `totals_at_replica_start`.
 /// `stream_deliveries` are the deliveries that were made without the machine.
 fn message_counters(
     machine: &dyn MessageMachine,
     stats: &Stats,
     stream_deliveries: u64,
 ) -> Messages {
-    let initial = &machine.base().initial_totals;
+    let initial = &machine.base().totals_at_replica_start;
     let local = &machine.base().local_totals;
     let totals = &stats.totals;
 
     let deliver_no_ack = local.delivered_no_ack;
     let deliver = totals.delivered - initial.delivered - deliver_no_ack + stream_deliveries;
-    let gets = totals.got - initial.got;
-    let acknowledged = totals.gone[Exit::Acknowledged] - initial.gone[Exit::Acknowledged];
+    let gets = totals.delivered_by_get - initial.delivered_by_get;
+    let acknowledged =
+        totals.removed[RemovalReason::Acknowledged] - initial.removed[RemovalReason::Acknowledged];
     Messages {
         publish: totals.published - initial.published,
         deliver,
         deliver_no_ack,
-        get: gets - local.got_no_ack,
-        get_no_ack: local.got_no_ack,
-        get_empty: local.got_empty,
+        get: gets - local.delivered_by_get_no_ack,
+        get_no_ack: local.delivered_by_get_no_ack,
+        get_empty: local.empty_gets,
         deliver_get: deliver + deliver_no_ack + gets,
         redeliver: totals.redelivered - initial.redelivered,
         ack: acknowledged - local.acked_no_ack,
@@ -150,18 +154,18 @@ fn message_counters(
 ///
 /// In `replica`, `messages.deliver` must be the deliveries to consumers of a stream, and
 /// `gauges.memory` the replica's memory without the state machine.
-pub fn report(machine: &dyn MessageMachine, replica: QueueReport) -> QueueReport {
+pub fn build_queue_report(machine: &dyn MessageMachine, replica: QueueReport) -> QueueReport {
     let stats = machine.stats();
-    let initial = &machine.base().initial_totals;
+    let initial = &machine.base().totals_at_replica_start;
     let totals = &stats.totals;
     let settings = &machine.base().config.settings;
 
     let messages = message_counters(machine, &stats, replica.messages.deliver);
     let publish = messages.publish;
-    let lengths = lengths(&stats);
-    let gauges = gauges(&stats);
+    let lengths = queue_lengths(&stats);
+    let gauges = queue_gauges(&stats);
     // The messages of a transient queue count as in memory, and those of a replica as on disk.
-    let is_transient = replica.raft.is_none();
+    let is_transient = replica.raft_status.is_none();
     let in_memory = |value: u64| if is_transient { value } else { 0 };
     QueueReport {
         messages,
@@ -169,26 +173,27 @@ pub fn report(machine: &dyn MessageMachine, replica: QueueReport) -> QueueReport
         gauges: QueueGauges {
             messages_ram: in_memory(lengths.messages),
             message_bytes_ram: in_memory(gauges.message_bytes()),
-            memory: machine.memory() as u64 + replica.gauges.memory,
+            memory: machine.memory_bytes() as u64 + replica.gauges.memory,
             ..gauges
         },
         dead_lettered: DeadLettered {
             expired: totals.expired - initial.expired,
-            maxlen: totals.overflowed - initial.overflowed,
+            maxlen: totals.over_length_limit - initial.over_length_limit,
             rejected: totals.discarded - initial.discarded,
             delivery_limit: totals.over_delivery_limit - initial.over_delivery_limit,
-            confirmed: totals.gone[Exit::DeadLettered] - initial.gone[Exit::DeadLettered],
+            confirmed: totals.removed[RemovalReason::DeadLettered]
+                - initial.removed[RemovalReason::DeadLettered],
         },
-        balance: machine.balance(),
-        strategy: settings
+        balance: machine.message_balance(),
+        dead_letter_strategy: settings
             .dead_letter_exchange
             .as_ref()
             .map(|_| settings.dead_letter_strategy),
-        disk: Disk {
-            reads: replica.disk.reads,
+        disk_io: Disk {
+            reads: replica.disk_io.reads,
             writes: if is_transient { 0 } else { publish },
         },
-        utilisation: if stats.consumers > 0 {
+        utilisation: if stats.consumer_count > 0 {
             replica.utilisation
         } else {
             0.0
@@ -203,7 +208,7 @@ mod tests {
 
     #[test]
     fn the_head_is_read_only_after_a_change_or_a_failed_read() {
-        let mut cache = HeadTimestamp::default();
+        let mut cache = HeadTimestampCache::default();
         let mut reads = Vec::new();
         for (index, succeeds) in [(1, true), (1, true), (2, false), (2, true), (2, true)] {
             let head = LogRef {

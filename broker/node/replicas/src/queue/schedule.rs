@@ -5,15 +5,15 @@
 
 /// A deadline, such as a message's expiry, only takes effect through a log entry. After requesting
 /// that entry, the queue waits this long before it requests another for the same deadline.
-const REQUEST_INTERVAL_MS: u64 = 1_000;
+const ENTRY_REQUEST_INTERVAL_MS: u64 = 1_000;
 
 /// The next deadline of a queue's state machine. Times are in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deadline {
     /// The deadline in log time: the timestamps that leaders put into log entries.
-    pub deadline_ms: u64,
+    pub log_time_ms: u64,
     /// The deadline converted to this node's clock.
-    pub at_ms: u64,
+    pub local_time_ms: u64,
 }
 
 /// The times at which a queue needs its timer to fire.
@@ -22,7 +22,7 @@ pub struct NextWake {
     /// The next deadline of the state machine, which takes effect through a log entry.
     pub deadline: Option<Deadline>,
     /// When the queue's other work is due next, on this node's clock.
-    pub check_ms: Option<u64>,
+    pub other_work_at_ms: Option<u64>,
 }
 
 /// Decides when to wake a queue, and when a deadline of its state machine needs a log entry.
@@ -39,7 +39,7 @@ struct EntryRequest {
     /// The deadline, in log time.
     deadline_ms: u64,
     /// When the entry was requested, on this node's clock.
-    requested_ms: u64,
+    requested_at_ms: u64,
 }
 
 impl WakeSchedule {
@@ -47,34 +47,36 @@ impl WakeSchedule {
     /// requested for that deadline, or when its other work is due, whichever is first.
     pub fn update(&mut self, next_wake: NextWake) -> Option<u64> {
         self.deadline = next_wake.deadline;
-        let request_ms = self.deadline.map(|deadline| self.request_ms(deadline));
-        earliest([request_ms, next_wake.check_ms])
+        let request_ms = self
+            .deadline
+            .map(|deadline| self.earliest_request_at_ms(deadline));
+        earliest([request_ms, next_wake.other_work_at_ms])
     }
 
     /// Whether the machine's deadline has passed and an entry has to be requested for it. If so,
     /// records the request.
-    pub fn needs_entry(&mut self, now_ms: u64) -> bool {
+    pub fn request_entry_if_due(&mut self, now_ms: u64) -> bool {
         let Some(deadline) = self.deadline else {
             return false;
         };
-        if now_ms < self.request_ms(deadline) {
+        if now_ms < self.earliest_request_at_ms(deadline) {
             return false;
         }
         self.last_request = Some(EntryRequest {
-            deadline_ms: deadline.deadline_ms,
-            requested_ms: now_ms,
+            deadline_ms: deadline.log_time_ms,
+            requested_at_ms: now_ms,
         });
         true
     }
 
     /// The earliest time at which an entry may be requested for `deadline`.
-    fn request_ms(&self, deadline: Deadline) -> u64 {
+    fn earliest_request_at_ms(&self, deadline: Deadline) -> u64 {
         match self.last_request {
-            Some(request) if request.deadline_ms == deadline.deadline_ms => {
-                let repeat_ms = request.requested_ms + REQUEST_INTERVAL_MS;
-                repeat_ms.max(deadline.at_ms)
+            Some(request) if request.deadline_ms == deadline.log_time_ms => {
+                let repeat_ms = request.requested_at_ms + ENTRY_REQUEST_INTERVAL_MS;
+                repeat_ms.max(deadline.local_time_ms)
             }
-            _ => deadline.at_ms,
+            _ => deadline.local_time_ms,
         }
     }
 }

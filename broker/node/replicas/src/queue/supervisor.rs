@@ -21,31 +21,31 @@
 use std::sync::Arc;
 
 use warren_cluster::group::{Error, Event};
-use warren_cluster::log::writer::Persisted;
+use warren_cluster::log::writer::PersistedListener;
 use warren_cluster::{GroupId, NodeId};
-use warren_directory::contain::{Panic, contain};
+use warren_directory::contain::{Panic, catch_panic};
 use warren_directory::directory::{Crash, Directory, Inbound, Replica};
 use warren_directory::mailbox::MailboxRef;
 use warren_directory::metrics::METRICS;
-use warren_directory::statistics::{QueueReport, Reporter};
+use warren_directory::statistics::{QueueReport, QueueReporter};
 use warren_machines::metadata::Queue;
 
 use super::NextWake;
 use super::dormant::ClusterFacts;
 use super::environment::Environment;
-use super::handle::Handle;
-use super::replica::{QueueReplica, Waking};
+use super::handle::ReplicaHandle;
+use super::replica::{QueueReplica, WakeUpState};
 use super::schedule::earliest;
 
-/// A replica that crashes more often than this within [`CRASHES_WITHIN_MS`] stays down, whatever
+/// A replica that crashes more often than this within [`CRASH_WINDOW_MS`] stays down, whatever
 /// the reasons are.
 const CRASHES_MAX: usize = 3;
 /// The time window in which a replica's crashes count towards [`CRASHES_MAX`].
-const CRASHES_WITHIN_MS: u64 = 60_000;
+const CRASH_WINDOW_MS: u64 = 60_000;
 
 /// Whether a replica's actor goes on or stops, after it has handled a message or a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ActorNext {
+pub enum ActorFlow {
     /// The actor goes on serving its mailbox.
     Continue,
     /// The replica has fallen dormant or has ended, so the actor must stop.
@@ -53,9 +53,9 @@ pub enum ActorNext {
 }
 
 enum State {
-    /// [`SupervisedReplica::begin`] has not been called yet. That call wakes the dormant replica in
-    /// the [`Waking`], or opens the replica from the store if there is none.
-    New(Option<Waking>),
+    /// [`SupervisedReplica::start`] has not been called yet. That call wakes the dormant replica in
+    /// the [`WakeUpState`], or opens the replica from the store if there is none.
+    NotStarted(Option<WakeUpState>),
     Running(Box<QueueReplica>),
     /// The replica is stopped, and restarts when [`Inbound::Restart`] with this number arrives.
     Restarting(u64),
@@ -73,59 +73,59 @@ enum AfterStop {
 /// A queue replica that is restarted after a panic.
 pub struct SupervisedReplica {
     queue: Arc<Queue>,
-    handle: Arc<Handle>,
+    handle: Arc<ReplicaHandle>,
     environment: Arc<Environment>,
     state: State,
     /// The latest crashes, with their times. Empty once an operator has resumed the replica.
-    crashes: Vec<(u64, Crash)>,
+    recent_crashes: Vec<(u64, Crash)>,
     /// The number of restarts that were requested so far.
-    restarts: u64,
+    restart_count: u64,
     /// `Some` once the other nodes were told that the replica stays down.
-    stays_down: Option<Box<StaysDown>>,
-    /// The number of messages that the replica has received from its [`Handle`].
-    handled: u64,
+    down_report: Option<Box<DownReplicaReport>>,
+    /// The number of messages that the replica has received from its [`ReplicaHandle`].
+    handled_count: u64,
     /// When a client or a peer has last needed the replica.
-    used_ms: u64,
+    last_used_at_ms: u64,
     /// When to check next whether the replica can fall dormant.
-    idle_check_ms: u64,
+    next_idle_check_at_ms: u64,
 }
 
 /// Shows operators that a crashed replica stays down. For as long as this value exists, the replica
 /// counts in `warren_crashed_replicas`, and its last message counts are reported.
-struct StaysDown {
+struct DownReplicaReport {
     group: GroupId,
-    reporter: Reporter,
-    counts: Option<QueueReport>,
+    reporter: QueueReporter,
+    last_counts: Option<QueueReport>,
 }
 
-impl StaysDown {
-    fn new(queue: &Arc<Queue>, directory: &Directory, counts: Option<QueueReport>) -> Self {
+impl DownReplicaReport {
+    fn new(queue: &Arc<Queue>, directory: &Directory, last_counts: Option<QueueReport>) -> Self {
         METRICS.crashed_replicas.inc();
-        let mut reporter = Reporter::new(directory.statistics().clone());
-        if let Some(counts) = counts {
+        let mut reporter = QueueReporter::new(directory.statistics().clone());
+        if let Some(counts) = last_counts {
             let is_only_replica = queue.replicas().len() == 1;
-            reporter.offer(queue, counts, is_only_replica);
+            reporter.report_without_leader(queue, counts, is_only_replica);
         }
         Self {
             group: queue.group,
             reporter,
-            counts,
+            last_counts,
         }
     }
 }
 
-impl Drop for StaysDown {
+impl Drop for DownReplicaReport {
     fn drop(&mut self) {
         METRICS.crashed_replicas.dec();
-        self.reporter.step_down(self.group);
+        self.reporter.withdraw_report(self.group);
     }
 }
 
 /// Asks the replica to restart, once everything that it had submitted to the log is written.
 struct RestartAfterWrites(MailboxRef<Inbound>);
 
-impl Persisted for RestartAfterWrites {
-    fn persisted(&self, _: GroupId, number: u64) {
+impl PersistedListener for RestartAfterWrites {
+    fn on_persisted(&self, _: GroupId, number: u64) {
         // The mailbox bound can be ignored: one message per crash, and crashes are few.
         self.0.force_send(Inbound::Restart(number));
     }
@@ -134,21 +134,21 @@ impl Persisted for RestartAfterWrites {
 impl SupervisedReplica {
     pub(super) fn new(
         queue: Arc<Queue>,
-        handle: Arc<Handle>,
+        handle: Arc<ReplicaHandle>,
         environment: Arc<Environment>,
-        waking: Option<Waking>,
+        waking: Option<WakeUpState>,
     ) -> Self {
         Self {
             queue,
             handle,
             environment,
-            state: State::New(waking),
-            crashes: Vec::new(),
-            restarts: 0,
-            stays_down: None,
-            handled: 0,
-            used_ms: 0,
-            idle_check_ms: 0,
+            state: State::NotStarted(waking),
+            recent_crashes: Vec::new(),
+            restart_count: 0,
+            down_report: None,
+            handled_count: 0,
+            last_used_at_ms: 0,
+            next_idle_check_at_ms: 0,
         }
     }
 
@@ -157,9 +157,9 @@ impl SupervisedReplica {
         &self.queue
     }
 
-    /// Whether [`SupervisedReplica::begin`] has to open the replica, which waits for the disk.
+    /// Whether [`SupervisedReplica::start`] has to open the replica, which waits for the disk.
     pub(super) fn is_unopened(&self) -> bool {
-        matches!(self.state, State::New(None))
+        matches!(self.state, State::NotStarted(None))
     }
 
     /// Opens or wakes the replica, and starts it.
@@ -167,16 +167,16 @@ impl SupervisedReplica {
     /// # Errors
     ///
     /// Fails on a storage error that no repair can mend.
-    pub fn begin(&mut self, now_ms: u64) -> Result<(), Error> {
+    pub fn start(&mut self, now_ms: u64) -> Result<(), Error> {
         self.record_use(now_ms);
         let waking = match std::mem::replace(&mut self.state, State::Down) {
-            State::New(waking) => waking,
+            State::NotStarted(waking) => waking,
             State::Running(_) | State::Restarting(_) | State::Down => None,
         };
 
         let environment = &*self.environment;
         let queue = self.queue.clone();
-        let kind = match environment.kinds.for_queue(&queue) {
+        let kind = match environment.machine_kinds.for_queue(&queue) {
             Ok(kind) => kind,
             Err(error) => {
                 let reason = error.to_string();
@@ -186,82 +186,83 @@ impl SupervisedReplica {
                     "the queue's replica on this node stays down, and its data stay"
                 );
                 let entry = None;
-                self.crashes.push((now_ms, Crash { reason, entry }));
+                self.recent_crashes.push((now_ms, Crash { reason, entry }));
                 self.stop(AfterStop::StayDown);
                 return Ok(());
             }
         };
 
-        let opened = contain(|| match waking {
+        let opened = catch_panic(|| match waking {
             Some(waking) => {
                 let facts = ClusterFacts::new(environment, now_ms);
-                QueueReplica::resume(queue, environment, waking, &facts)
+                QueueReplica::from_dormant(queue, environment, waking, &facts)
             }
             None => QueueReplica::open(queue, kind, environment),
         });
         let (replica, beginning) = match opened {
             Ok(opened) => opened?,
             Err(panic) => {
-                self.crashed(&panic, now_ms);
+                self.on_crash(&panic, now_ms);
                 return Ok(());
             }
         };
 
         self.state = State::Running(Box::new(replica));
-        if self.stays_down.is_some() {
-            self.stays_down = None;
+        if self.down_report.is_some() {
+            self.down_report = None;
             let has_resumed = true;
             let directory = &self.environment.directory;
             directory.announce_crash(self.queue.group, has_resumed, None);
         }
-        self.run_step(now_ms, |replica| replica.begin(beginning, now_ms))
+        self.run_step(now_ms, |replica| replica.start(beginning, now_ms))
     }
 
     /// Records that a client or a peer needs the replica, which postpones its dormancy.
     fn record_use(&mut self, now_ms: u64) {
-        self.used_ms = now_ms;
-        self.idle_check_ms = now_ms + self.environment.dormancy.idle_ms;
+        self.last_used_at_ms = now_ms;
+        self.next_idle_check_at_ms = now_ms + self.environment.dormancy.short_idle_timeout_ms;
     }
 
     /// Makes the replica dormant, which ends its actor, if it has been idle for long enough. Must
-    /// be called after each [`Self::wake`].
+    /// be called after each [`Self::on_timer`].
     ///
     /// # Errors
     ///
     /// Fails on a storage error that no repair can mend.
-    pub fn fall_dormant(&mut self, now_ms: u64) -> Result<ActorNext, Error> {
+    pub fn become_dormant_if_idle(&mut self, now_ms: u64) -> Result<ActorFlow, Error> {
         let dormancy = self.environment.dormancy;
-        if now_ms < self.idle_check_ms {
-            return Ok(ActorNext::Continue);
+        if now_ms < self.next_idle_check_at_ms {
+            return Ok(ActorFlow::Continue);
         }
-        self.idle_check_ms = now_ms + dormancy.idle_ms;
+        self.next_idle_check_at_ms = now_ms + dormancy.short_idle_timeout_ms;
 
-        let are_few_awake = self.environment.awake() <= dormancy.awake_max;
-        if are_few_awake && now_ms.abs_diff(self.used_ms) < dormancy.patience_ms {
-            return Ok(ActorNext::Continue);
+        let are_few_awake = self.environment.awake_count() <= dormancy.awake_count_threshold;
+        if are_few_awake && now_ms.abs_diff(self.last_used_at_ms) < dormancy.long_idle_timeout_ms {
+            return Ok(ActorFlow::Continue);
         }
 
         let mut is_ready = false;
         self.run_step(now_ms, |replica| {
-            is_ready = replica.prepare_dormancy(now_ms + dormancy.idle_ms, now_ms)?;
+            is_ready = replica.prepare_dormancy(now_ms + dormancy.short_idle_timeout_ms, now_ms)?;
             Ok(())
         })?;
         if !is_ready {
-            return Ok(ActorNext::Continue);
+            return Ok(ActorFlow::Continue);
         }
 
         let make_record = |changes_seen| {
             let State::Running(replica) = std::mem::replace(&mut self.state, State::Down) else {
                 return None;
             };
-            contain(|| replica.into_dormant(changes_seen, now_ms)).ok()
+            catch_panic(|| replica.into_dormant(changes_seen, now_ms)).ok()
         };
         let handle = &self.handle;
-        let is_dormant = handle.fall_dormant(&self.environment, self.handled, make_record);
+        let is_dormant =
+            handle.try_become_dormant(&self.environment, self.handled_count, make_record);
         Ok(if is_dormant {
-            ActorNext::Stop
+            ActorFlow::Stop
         } else {
-            ActorNext::Continue
+            ActorFlow::Continue
         })
     }
 
@@ -272,13 +273,13 @@ impl SupervisedReplica {
     ///
     /// Fails on a storage error that no repair can mend.
     pub fn handle(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
-        self.handled += 1;
+        self.handled_count += 1;
         match &message {
             Inbound::Batch { .. }
             | Inbound::Raft { .. }
             | Inbound::Resync(_)
             | Inbound::Browse { .. } => self.record_use(now_ms),
-            Inbound::Placed(queue) | Inbound::Configured(queue) => {
+            Inbound::PlacementChanged(queue) | Inbound::SettingsChanged(queue) => {
                 let skips_other_entries = queue.skipped_entries != self.queue.skipped_entries;
                 self.queue = queue.clone();
                 if skips_other_entries {
@@ -343,26 +344,27 @@ impl SupervisedReplica {
         self.replica().is_some_and(QueueReplica::needs_ticks)
     }
 
-    /// When to call [`Self::wake`]: at the state machine's next deadline, and when other work or
-    /// the next check for idleness is due. `None` if the replica is stopped.
+    /// When to call [`Self::on_timer`]: at the state machine's next deadline, and when other work
+    /// or the next check for idleness is due. `None` if the replica is stopped.
     pub fn next_wake(&mut self, now_ms: u64) -> Option<NextWake> {
         if self.handle.is_busy() && !self.is_replicating() {
             self.handle.clear_busy();
         }
 
         // Limit the wait for the next idleness check, in case the clock was set back.
-        let latest_check_ms = now_ms + self.environment.dormancy.idle_ms;
-        self.idle_check_ms = self.idle_check_ms.min(latest_check_ms);
+        let latest_check_ms = now_ms + self.environment.dormancy.short_idle_timeout_ms;
+        self.next_idle_check_at_ms = self.next_idle_check_at_ms.min(latest_check_ms);
 
         let mut next_wake = self.with_replica(now_ms, |replica| replica.next_wake(now_ms))?;
-        next_wake.check_ms = earliest([next_wake.check_ms, Some(self.idle_check_ms)]);
+        next_wake.other_work_at_ms =
+            earliest([next_wake.other_work_at_ms, Some(self.next_idle_check_at_ms)]);
         Some(next_wake)
     }
 
     /// Whether the replica is running, and its Raft group has work.
     fn is_replicating(&self) -> bool {
         self.replica()
-            .is_some_and(|replica| replica.core().is_working())
+            .is_some_and(|replica| replica.core().has_unfinished_work())
     }
 
     /// Tells the replica, if it is running, that its timer has fired. `needs_entry` says whether
@@ -371,8 +373,8 @@ impl SupervisedReplica {
     /// # Errors
     ///
     /// Fails on a storage error that no repair can mend.
-    pub fn wake(&mut self, needs_entry: bool, now_ms: u64) -> Result<(), Error> {
-        self.run_step(now_ms, |replica| replica.wake(needs_entry, now_ms))
+    pub fn on_timer(&mut self, needs_entry: bool, now_ms: u64) -> Result<(), Error> {
+        self.run_step(now_ms, |replica| replica.on_timer(needs_entry, now_ms))
     }
 
     /// Lets a stream's consumers evaluate their filter expressions for one time slice, if the
@@ -390,7 +392,7 @@ impl SupervisedReplica {
     pub fn replica(&self) -> Option<&QueueReplica> {
         match &self.state {
             State::Running(replica) => Some(replica),
-            State::New(_) | State::Restarting(_) | State::Down => None,
+            State::NotStarted(_) | State::Restarting(_) | State::Down => None,
         }
     }
 
@@ -404,10 +406,10 @@ impl SupervisedReplica {
         let State::Running(replica) = &mut self.state else {
             return None;
         };
-        match contain(|| act(replica)) {
+        match catch_panic(|| act(replica)) {
             Ok(result) => Some(result),
             Err(panic) => {
-                self.crashed(&panic, now_ms);
+                self.on_crash(&panic, now_ms);
                 None
             }
         }
@@ -422,7 +424,7 @@ impl SupervisedReplica {
     ) -> Option<Result<(), Error>> {
         self.with_replica(now_ms, |replica| {
             let result = step(replica);
-            replica.repair_after(result, now_ms)
+            replica.repair_on_read_error(result, now_ms)
         })
     }
 
@@ -438,17 +440,19 @@ impl SupervisedReplica {
 
     /// The replica's recent crashes, the oldest first.
     pub fn crashes(&self) -> impl Iterator<Item = &Crash> {
-        self.crashes.iter().map(|(_, crash)| crash)
+        self.recent_crashes.iter().map(|(_, crash)| crash)
     }
 
     /// Records a real or simulated panic and stops the replica. It restarts unless it has crashed
     /// too often, or twice at the same entry.
-    pub fn crashed(&mut self, panic: &Panic, now_ms: u64) {
-        let entry = self.replica().and_then(|replica| replica.core().applying());
-        self.crashes
-            .retain(|(at_ms, _)| now_ms < at_ms + CRASHES_WITHIN_MS);
+    pub fn on_crash(&mut self, panic: &Panic, now_ms: u64) {
+        let entry = self
+            .replica()
+            .and_then(|replica| replica.core().applying_index());
+        self.recent_crashes
+            .retain(|(at_ms, _)| now_ms < at_ms + CRASH_WINDOW_MS);
         let is_repeated = entry.is_some() && self.crashes().any(|earlier| earlier.entry == entry);
-        let restarts = !is_repeated && self.crashes.len() < CRASHES_MAX;
+        let restarts = !is_repeated && self.recent_crashes.len() < CRASHES_MAX;
 
         let reason = panic.to_string();
         tracing::error!(
@@ -458,7 +462,7 @@ impl SupervisedReplica {
             restarts,
             "the queue's replica on this node has crashed"
         );
-        self.crashes.push((now_ms, Crash { reason, entry }));
+        self.recent_crashes.push((now_ms, Crash { reason, entry }));
         self.stop(if restarts {
             AfterStop::Restart
         } else {
@@ -470,15 +474,15 @@ impl SupervisedReplica {
     fn stop(&mut self, after_stop: AfterStop) {
         let next_state = match after_stop {
             AfterStop::Restart => {
-                self.restarts += 1;
-                State::Restarting(self.restarts)
+                self.restart_count += 1;
+                State::Restarting(self.restart_count)
             }
             AfterStop::StayDown => State::Down,
         };
 
         let mut last_counts = None;
         if let State::Running(replica) = std::mem::replace(&mut self.state, next_state) {
-            match contain(|| replica.abandon()) {
+            match catch_panic(|| replica.clean_up_after_crash()) {
                 Ok(counts) => last_counts = counts,
                 Err(panic) => tracing::error!(
                     queue = %self.queue.resource(),
@@ -492,12 +496,12 @@ impl SupervisedReplica {
         match after_stop {
             AfterStop::Restart => {
                 let listener = Arc::new(RestartAfterWrites(self.handle.clone()));
-                io.after_writes(self.queue.group, self.restarts, listener);
+                io.notify_after_pending_writes(self.queue.group, self.restart_count, listener);
             }
             AfterStop::StayDown => {
-                if self.stays_down.is_none() {
-                    let stays_down = StaysDown::new(&self.queue, directory, last_counts);
-                    self.stays_down = Some(Box::new(stays_down));
+                if self.down_report.is_none() {
+                    let stays_down = DownReplicaReport::new(&self.queue, directory, last_counts);
+                    self.down_report = Some(Box::new(stays_down));
                 }
                 self.announce_down(None);
             }
@@ -515,11 +519,11 @@ impl SupervisedReplica {
     /// the replica so that it applies its log again, unless its snapshot is already past those
     /// entries.
     fn on_skipped_entries_changed(&mut self) -> Result<(), Error> {
-        let stored = self.environment.io.stored(self.queue.group)?;
+        let stored = self.environment.io.stored_replica_state(self.queue.group)?;
         let snapshot_index = stored.map_or(0, |state| state.snapshot_index);
         let last_skipped = self.queue.skipped_entries.last();
         if last_skipped.is_some_and(|index| *index > snapshot_index) {
-            self.crashes.clear();
+            self.recent_crashes.clear();
             self.stop(AfterStop::Restart);
         }
         Ok(())
@@ -533,24 +537,26 @@ impl SupervisedReplica {
         match message {
             Inbound::Restart(number) => {
                 if matches!(self.state, State::Restarting(expected) if expected == number) {
-                    return self.begin(now_ms);
+                    return self.start(now_ms);
                 }
             }
-            Inbound::Resume if stays_down => {
-                self.crashes.clear();
+            Inbound::ResumeAfterCrash if stays_down => {
+                self.recent_crashes.clear();
                 self.stop(AfterStop::Restart);
             }
             Inbound::LeaderQuery { from, .. } | Inbound::Batch { from, .. } if stays_down => {
                 self.announce_down(Some(from));
             }
-            Inbound::Resync(request) if stays_down => self.announce_down(Some(request.node)),
+            Inbound::Resync(request) if stays_down => {
+                self.announce_down(Some(NodeId(request.node)))
+            }
             Inbound::Describe { answer, .. } => {
                 let _ = answer.send(self.describe_stopped());
             }
-            Inbound::Retire(listener) => io.retire_stored(group, listener)?,
-            Inbound::Stop { delete: true } => io.delete_stored(group),
-            Inbound::Group(Event::SnapshotStaged { generation, .. }) => {
-                io.delete_staged(group, generation);
+            Inbound::Retire(listener) => io.retire_stored_replica(group, listener)?,
+            Inbound::Stop { delete: true } => io.delete_stored_group(group),
+            Inbound::Group(Event::SnapshotStaged { log_generation, .. }) => {
+                io.delete_staged_snapshot(group, log_generation);
             }
             // The other messages only matter to a running replica, or report changes that the
             // replica looks up anyway when it restarts.
@@ -561,14 +567,14 @@ impl SupervisedReplica {
 
     /// Describes a stopped replica for operators, with its last crash and its last counts.
     fn describe_stopped(&self) -> Replica {
-        let last_counts = self.stays_down.as_ref().and_then(|down| down.counts);
+        let last_counts = self.down_report.as_ref().and_then(|down| down.last_counts);
         let counts = last_counts.unwrap_or_default();
         Replica {
             group: self.queue.group,
             node: self.environment.io.node,
             role: "crashed".to_owned(),
-            crash: self.crashes.last().map(|(_, crash)| crash.clone()),
-            counted_at: counts.raft.map(|raft| raft.applied),
+            crash: self.recent_crashes.last().map(|(_, crash)| crash.clone()),
+            counted_at: counts.raft_status.map(|raft| raft.applied_index),
             lengths: counts.lengths,
             gauges: counts.gauges,
             balance: counts.balance,

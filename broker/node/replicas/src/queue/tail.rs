@@ -7,9 +7,10 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use warren_machines::base::{BrowsedMessage, BrowsedPart, MessageState};
+use warren_machines::base::{BrowsedMessage, BrowsedPage, MessageState};
 use warren_model::message::{bundle, format};
-use warren_proto::record::{Stored, publishes};
+use warren_proto::MessageNumber;
+use warren_proto::record::{StoredMessage, publish_offsets_and_lens};
 
 /// Sampling stops when nobody has read the samples for this long.
 const IDLE_TIMEOUT_MS: u64 = 30_000;
@@ -21,11 +22,11 @@ const SAMPLES_MAX: usize = 2 * SAMPLES_PER_SECOND;
 const BODY_BYTES_MAX: usize = 16 << 10;
 /// A compressed group of stream messages (a sub-entry) that is larger than this is not sampled:
 /// decompressing it would hold up the stream.
-const SUB_ENTRY_BYTES_MAX: usize = 256 << 10;
+const SAMPLED_SUB_ENTRY_BYTES_MAX: usize = 256 << 10;
 
 /// A queue's message sampler for the console's live tail.
 #[derive(Default)]
-pub(super) struct Tail {
+pub(super) struct LiveTail {
     /// Boxed, because most queues are never tailed.
     sampler: Option<Box<Sampler>>,
 }
@@ -33,19 +34,19 @@ pub(super) struct Tail {
 #[derive(Default)]
 struct Sampler {
     /// When sampling stops, unless the samples are read again.
-    expires_ms: u64,
+    expires_at_ms: u64,
     /// The number of the next sample. It starts at the current time, so numbers keep rising after a
     /// leader change.
-    next: u64,
+    next_sample_number: u64,
     /// The sampled messages, oldest first.
     samples: VecDeque<BrowsedMessage>,
 }
 
-impl Tail {
+impl LiveTail {
     /// Whether the queue is being tailed.
     pub(super) fn is_sampling(&self, now_ms: u64) -> bool {
         let sampler = self.sampler.as_ref();
-        sampler.is_some_and(|sampler| now_ms <= sampler.expires_ms)
+        sampler.is_some_and(|sampler| now_ms <= sampler.expires_at_ms)
     }
 
     /// Samples the publishes in `batches`, if the queue is being tailed.
@@ -53,52 +54,53 @@ impl Tail {
         let Some(sampler) = &mut self.sampler else {
             return;
         };
-        if now_ms > sampler.expires_ms {
+        if now_ms > sampler.expires_at_ms {
             self.sampler = None;
             return;
         }
 
-        let payloads = publishes(batches)
+        let payloads = publish_offsets_and_lens(batches)
             .map(|(offset, len)| batches.slice(offset as usize..(offset + len) as usize));
-        let messages =
-            payloads.flat_map(|payload| bundle::messages(payload, 0, SUB_ENTRY_BYTES_MAX));
-        for message in messages.take(sampler.allowed_samples(now_ms)) {
+        let messages = payloads
+            .flat_map(|payload| bundle::unbundle_messages(payload, 0, SAMPLED_SUB_ENTRY_BYTES_MAX));
+        for message in messages.take(sampler.allowed_sample_count(now_ms)) {
             sampler.push(&message.payload, now_ms);
         }
     }
 
     /// Starts or prolongs sampling. Returns the samples from number `from` on, and the number to
     /// ask for next.
-    pub(super) fn read(&mut self, from: u64, now_ms: u64) -> BrowsedPart {
+    pub(super) fn read_samples(&mut self, from: u64, now_ms: u64) -> BrowsedPage {
         let sampler = self.sampler.get_or_insert_with(|| {
             Box::new(Sampler {
-                next: now_ms,
+                next_sample_number: now_ms,
                 ..Sampler::default()
             })
         });
-        sampler.expires_ms = now_ms + IDLE_TIMEOUT_MS;
+        sampler.expires_at_ms = now_ms + IDLE_TIMEOUT_MS;
 
         let samples = sampler.samples.iter();
-        let new_samples = samples.filter(|sample| sample.number >= from);
-        BrowsedPart {
+        let new_samples = samples.filter(|sample| sample.number.get() >= from);
+        BrowsedPage {
             messages: new_samples.cloned().collect(),
-            next: Some(sampler.next),
+            next_page_start: Some(MessageNumber(sampler.next_sample_number)),
         }
     }
 }
 
 impl Sampler {
     /// How many more samples the rate limit allows now.
-    fn allowed_samples(&self, now_ms: u64) -> usize {
+    fn allowed_sample_count(&self, now_ms: u64) -> usize {
         let newest_first = self.samples.iter().rev();
-        let in_last_second = newest_first.take_while(|sample| sample.time_ms + 1_000 > now_ms);
+        let in_last_second =
+            newest_first.take_while(|sample| sample.published_at_ms + 1_000 > now_ms);
         SAMPLES_PER_SECOND.saturating_sub(in_last_second.count())
     }
 
     /// Keeps a copy of a publish payload, with its body truncated. Drops the oldest sample if there
     /// are too many.
     fn push(&mut self, payload: &[u8], now_ms: u64) {
-        let Ok(stored) = Stored::decode(payload) else {
+        let Ok(stored) = StoredMessage::decode(payload) else {
             return;
         };
         // The body is the last part of the payload.
@@ -108,19 +110,20 @@ impl Sampler {
             self.samples.pop_front();
         }
         self.samples.push_back(BrowsedMessage {
-            number: self.next,
+            number: MessageNumber(self.next_sample_number),
             state: MessageState::Ready,
-            deliveries: 0,
-            time_ms: now_ms,
+            delivery_count: 0,
+            published_at_ms: now_ms,
             payload: Bytes::from([head, &body].concat()),
             truncated_bytes,
         });
-        self.next += 1;
+        self.next_sample_number += 1;
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use warren_proto::NodeId;
     use warren_proto::record::{BatchWriter, Publish, SessionId};
 
     use super::*;
@@ -129,7 +132,7 @@ mod tests {
     fn samples_are_bounded_in_rate_number_and_size() {
         let mut batch = BatchWriter::new(
             SessionId {
-                node: 1,
+                node: NodeId(1),
                 incarnation: 1,
                 id: 1,
             },
@@ -141,7 +144,7 @@ mod tests {
             ttl_ms: None,
             origin: None,
             is_moved: false,
-            is_repeat: false,
+            is_possible_duplicate: false,
             format: warren_proto::record::Format::Amqp091,
             annotations: &[],
             bcc: &[],
@@ -151,21 +154,21 @@ mod tests {
             body: &[vec![0; BODY_BYTES_MAX + 5].into()],
         });
         let batch = batch.finish();
-        let mut tail = Tail::default();
-        tail.read(0, 0);
+        let mut tail = LiveTail::default();
+        tail.read_samples(0, 0);
         for now_ms in 0..3_000 {
             tail.sample(&batch, now_ms);
         }
         let sampler = tail.sampler.expect("the sampler has not expired");
-        assert_eq!(sampler.next, 3 * SAMPLES_PER_SECOND as u64);
+        assert_eq!(sampler.next_sample_number, 3 * SAMPLES_PER_SECOND as u64);
         assert_eq!(sampler.samples.len(), SAMPLES_MAX);
         assert_eq!(sampler.samples[0].truncated_bytes, 5);
     }
 
     #[test]
     fn sampling_stops_after_the_idle_timeout() {
-        let mut tail = Tail::default();
-        tail.read(0, 0);
+        let mut tail = LiveTail::default();
+        tail.read_samples(0, 0);
         tail.sample(&Bytes::new(), IDLE_TIMEOUT_MS);
         assert!(tail.sampler.is_some());
         tail.sample(&Bytes::new(), IDLE_TIMEOUT_MS + 1);

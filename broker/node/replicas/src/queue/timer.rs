@@ -4,16 +4,16 @@
 use std::time::Duration;
 
 use actix::prelude::*;
-use warren_directory::clock::own_ms;
+use warren_directory::clock::node_time_ms;
 
 use super::schedule::{NextWake, WakeSchedule};
 
 /// A running timer is not re-armed if it would fire at most this long after the new deadline.
-const SLACK_MS: u64 = 1;
+const REARM_TOLERANCE_MS: u64 = 1;
 /// The longest delay of the timer. The node's clock can run 1 % faster than the timer's, so a long
-/// timer would fire seconds late. If the entry for an `x-expires` deadline were that late, the
-/// delay would be taken for a freeze of the leader.
-const DELAY_MAX_MS: u64 = 60_000;
+/// timer would fire seconds late. The state machine would mistake such a late entry for an
+/// `x-expires` deadline as a sign that the leader was frozen.
+const TIMER_DELAY_MS_MAX: u64 = 60_000;
 
 /// The timer for a queue actor's next deadline.
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(super) struct QueueTimer {
 struct RunningTimer {
     handle: SpawnHandle,
     /// The time that the timer was armed for.
-    due_ms: u64,
+    fires_at_ms: u64,
 }
 
 impl QueueTimer {
@@ -38,24 +38,31 @@ impl QueueTimer {
         next_wake: NextWake,
         on_timer: impl FnOnce(&mut A, &mut Context<A>) + 'static,
     ) {
-        let Some(due_ms) = self.time_to_arm_ms(next_wake) else {
+        let Some(fires_at_ms) = self.update_and_get_rearm_time_ms(next_wake) else {
             return;
         };
         if let Some(running) = self.running {
             ctx.cancel_future(running.handle);
         }
 
-        let delay_ms = due_ms.saturating_sub(own_ms()).clamp(1, DELAY_MAX_MS);
+        let delay_ms = fires_at_ms
+            .saturating_sub(node_time_ms())
+            .clamp(1, TIMER_DELAY_MS_MAX);
         let handle = ctx.run_later(Duration::from_millis(delay_ms), on_timer);
-        self.running = Some(RunningTimer { handle, due_ms });
+        self.running = Some(RunningTimer {
+            handle,
+            fires_at_ms,
+        });
     }
 
     /// Records the machine's deadline, and returns the time that the timer has to be armed for.
     /// Returns `None` if nothing is due, or if the running timer fires early enough.
-    pub(super) fn time_to_arm_ms(&mut self, next_wake: NextWake) -> Option<u64> {
+    pub(super) fn update_and_get_rearm_time_ms(&mut self, next_wake: NextWake) -> Option<u64> {
         let due_ms = self.schedule.update(next_wake)?;
         match self.running {
-            Some(running) if running.due_ms <= due_ms.saturating_add(SLACK_MS) => None,
+            Some(running) if running.fires_at_ms <= due_ms.saturating_add(REARM_TOLERANCE_MS) => {
+                None
+            }
             _ => Some(due_ms),
         }
     }
@@ -64,10 +71,10 @@ impl QueueTimer {
     /// the caller must request a log entry for it.
     pub(super) fn on_fired(&mut self, now_ms: u64) -> bool {
         self.running = None;
-        self.schedule.needs_entry(now_ms)
+        self.schedule.request_entry_if_due(now_ms)
     }
 
-    /// Stops the timer, and forgets the machine's deadline.
+    /// Stops the timer, and clears the recorded deadline of the state machine.
     pub(super) fn stop<A: Actor<Context = Context<A>>>(&mut self, ctx: &mut Context<A>) {
         if let Some(running) = self.running {
             ctx.cancel_future(running.handle);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use warren_cluster::NodeId;
 
 #[derive(Clone, Copy, Debug)]
-struct Unreachable {
+struct UnreachableNode {
     since_ms: u64,
     /// Whether this leader has told the queue's state machine that the node is unreachable.
     is_reported: bool,
@@ -18,13 +18,13 @@ struct Unreachable {
 /// The nodes that are unreachable, and since when.
 #[derive(Debug, Default)]
 pub(super) struct UnreachableNodes {
-    nodes: BTreeMap<NodeId, Unreachable>,
+    nodes: BTreeMap<NodeId, UnreachableNode>,
 }
 
 impl UnreachableNodes {
     /// Records that a node has become unreachable.
     pub(super) fn insert(&mut self, node: NodeId, now_ms: u64) {
-        let unreachable = Unreachable {
+        let unreachable = UnreachableNode {
             since_ms: now_ms,
             is_reported: false,
         };
@@ -47,7 +47,7 @@ impl UnreachableNodes {
     /// Must be called when this replica becomes the leader. Makes it report all unreachable nodes
     /// to the state machine again, because the previous leader's reports may not have been
     /// committed.
-    pub(super) fn became_leader(&mut self) {
+    pub(super) fn on_became_leader(&mut self) {
         for unreachable in self.nodes.values_mut() {
             unreachable.is_reported = false;
         }
@@ -55,7 +55,7 @@ impl UnreachableNodes {
 
     /// Treats the nodes for which `needs_no_report` returns true as reported, so that no timer runs
     /// for them.
-    pub(super) fn skip_reports(&mut self, needs_no_report: impl Fn(NodeId) -> bool) {
+    pub(super) fn mark_as_reported(&mut self, needs_no_report: impl Fn(NodeId) -> bool) {
         for (node, unreachable) in &mut self.nodes {
             if needs_no_report(*node) {
                 unreachable.is_reported = true;
@@ -63,8 +63,8 @@ impl UnreachableNodes {
         }
     }
 
-    /// When [`UnreachableNodes::timed_out`] next returns a node.
-    pub(super) fn next_timeout_ms(&self, timeout_ms: u64) -> Option<u64> {
+    /// When [`UnreachableNodes::take_timed_out`] next returns a node.
+    pub(super) fn next_deadline_ms(&self, timeout_ms: u64) -> Option<u64> {
         let unreported = self
             .nodes
             .values()
@@ -75,7 +75,7 @@ impl UnreachableNodes {
     }
 
     /// The nodes that have been unreachable for at least `timeout_ms`. Returns each of them once.
-    pub(super) fn timed_out(&mut self, timeout_ms: u64, now_ms: u64) -> Vec<NodeId> {
+    pub(super) fn take_timed_out(&mut self, timeout_ms: u64, now_ms: u64) -> Vec<NodeId> {
         let mut timed_out = Vec::new();
         for (node, unreachable) in &mut self.nodes {
             let has_timed_out = unreachable.since_ms.saturating_add(timeout_ms) <= now_ms;
@@ -95,30 +95,30 @@ mod tests {
     #[test]
     fn a_node_is_reported_once_each_time_it_is_unreachable() {
         let mut nodes = UnreachableNodes::default();
-        assert_eq!(nodes.next_timeout_ms(500), None);
-        nodes.insert(2, 1_000);
+        assert_eq!(nodes.next_deadline_ms(500), None);
+        nodes.insert(NodeId(2), 1_000);
         // A repeated report does not restart the timeout.
-        nodes.insert(2, 1_400);
-        nodes.insert(3, 1_200);
-        assert_eq!(nodes.next_timeout_ms(500), Some(1_500));
-        assert!(nodes.timed_out(500, 1_499).is_empty());
-        assert_eq!(nodes.timed_out(500, 1_500), [2]);
-        assert_eq!(nodes.next_timeout_ms(500), Some(1_700));
-        nodes.remove(3);
-        assert_eq!(nodes.next_timeout_ms(500), None);
-        assert!(nodes.timed_out(500, 9_000).is_empty());
-        nodes.remove(2);
-        nodes.insert(2, 9_000);
-        assert_eq!(nodes.timed_out(500, 9_500), [2]);
+        nodes.insert(NodeId(2), 1_400);
+        nodes.insert(NodeId(3), 1_200);
+        assert_eq!(nodes.next_deadline_ms(500), Some(1_500));
+        assert!(nodes.take_timed_out(500, 1_499).is_empty());
+        assert_eq!(nodes.take_timed_out(500, 1_500), [NodeId(2)]);
+        assert_eq!(nodes.next_deadline_ms(500), Some(1_700));
+        nodes.remove(NodeId(3));
+        assert_eq!(nodes.next_deadline_ms(500), None);
+        assert!(nodes.take_timed_out(500, 9_000).is_empty());
+        nodes.remove(NodeId(2));
+        nodes.insert(NodeId(2), 9_000);
+        assert_eq!(nodes.take_timed_out(500, 9_500), [NodeId(2)]);
     }
 
     #[test]
     fn a_new_leader_reports_the_nodes_again() {
         let mut nodes = UnreachableNodes::default();
-        nodes.insert(2, 1_000);
-        assert_eq!(nodes.timed_out(0, 1_000), [2]);
-        nodes.became_leader();
-        assert_eq!(nodes.next_timeout_ms(u64::MAX), Some(u64::MAX));
-        assert_eq!(nodes.timed_out(100, 1_100), [2]);
+        nodes.insert(NodeId(2), 1_000);
+        assert_eq!(nodes.take_timed_out(0, 1_000), [NodeId(2)]);
+        nodes.on_became_leader();
+        assert_eq!(nodes.next_deadline_ms(u64::MAX), Some(u64::MAX));
+        assert_eq!(nodes.take_timed_out(100, 1_100), [NodeId(2)]);
     }
 }

@@ -7,29 +7,29 @@ const HALF_LIFE_MS: f64 = 1_000.0;
 /// A moving average of a queue's consumer utilisation.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Utilisation {
-    /// The average at `since_ms`.
-    share: f64,
-    since_ms: u64,
-    /// Whether messages have been waiting for a consumer since `since_ms`.
+    /// The average at `updated_at_ms`.
+    average: f64,
+    updated_at_ms: u64,
+    /// Whether messages have been waiting for a consumer since `updated_at_ms`.
     has_waiting_messages: bool,
 }
 
 impl Utilisation {
     /// Starts at full utilisation, because no message has waited yet.
-    pub(super) fn begin(now_ms: u64) -> Self {
+    pub(super) fn starting_at(now_ms: u64) -> Self {
         Self {
-            share: 1.0,
-            since_ms: now_ms,
+            average: 1.0,
+            updated_at_ms: now_ms,
             has_waiting_messages: false,
         }
     }
 
     /// The utilisation of a queue in which messages have, or have not, been waiting for a long
     /// time.
-    pub(super) fn steady(has_waiting_messages: bool) -> Self {
+    pub(super) fn steady_state(has_waiting_messages: bool) -> Self {
         Self {
-            share: if has_waiting_messages { 0.0 } else { 1.0 },
-            since_ms: 0,
+            average: if has_waiting_messages { 0.0 } else { 1.0 },
+            updated_at_ms: 0,
             has_waiting_messages,
         }
     }
@@ -38,21 +38,21 @@ impl Utilisation {
     #[inline]
     pub(super) fn record(&mut self, has_waiting_messages: bool, now_ms: u64) {
         if has_waiting_messages != self.has_waiting_messages {
-            self.share = self.share(now_ms);
-            self.since_ms = now_ms;
+            self.average = self.average_at(now_ms);
+            self.updated_at_ms = now_ms;
             self.has_waiting_messages = has_waiting_messages;
         }
     }
 
     /// The utilisation at `now_ms`, from 0 to 1.
-    pub(super) fn share(&self, now_ms: u64) -> f64 {
+    pub(super) fn average_at(&self, now_ms: u64) -> f64 {
         let target = if self.has_waiting_messages { 0.0 } else { 1.0 };
         #[expect(
             clippy::cast_precision_loss,
             reason = "differences that large have no effect"
         )]
-        let passed_ms = now_ms.saturating_sub(self.since_ms) as f64;
-        target + (self.share - target) * (-passed_ms / HALF_LIFE_MS).exp2()
+        let passed_ms = now_ms.saturating_sub(self.updated_at_ms) as f64;
+        target + (self.average - target) * (-passed_ms / HALF_LIFE_MS).exp2()
     }
 }
 
@@ -62,17 +62,17 @@ mod tests {
 
     #[test]
     fn it_falls_while_messages_wait_and_rises_again() {
-        let mut utilisation = Utilisation::begin(0);
+        let mut utilisation = Utilisation::starting_at(0);
         utilisation.record(false, 5_000);
-        assert!((utilisation.share(5_000) - 1.0).abs() < 1e-9);
+        assert!((utilisation.average_at(5_000) - 1.0).abs() < 1e-9);
         utilisation.record(true, 10_000);
-        assert!((utilisation.share(11_000) - 0.5).abs() < 1e-9);
+        assert!((utilisation.average_at(11_000) - 0.5).abs() < 1e-9);
         utilisation.record(true, 11_000);
-        assert!((utilisation.share(12_000) - 0.25).abs() < 1e-9);
+        assert!((utilisation.average_at(12_000) - 0.25).abs() < 1e-9);
         utilisation.record(false, 12_000);
-        assert!((utilisation.share(13_000) - 0.625).abs() < 1e-9);
-        assert!(utilisation.share(60_000) > 0.999);
+        assert!((utilisation.average_at(13_000) - 0.625).abs() < 1e-9);
+        assert!(utilisation.average_at(60_000) > 0.999);
         // If the clock was set back, no time has passed.
-        assert!((utilisation.share(0) - 0.25).abs() < 1e-9);
+        assert!((utilisation.average_at(0) - 0.25).abs() < 1e-9);
     }
 }

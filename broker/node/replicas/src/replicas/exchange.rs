@@ -20,7 +20,7 @@
 use std::sync::Arc;
 
 use actix::{Actor, Addr, ArbiterHandle, Context, Handler, Message, MessageResult};
-use warren_directory::contain::contain;
+use warren_directory::contain::catch_panic;
 use warren_machines::metadata::{Binding, Catalog, Exchange};
 use warren_model::exchange::Matcher;
 
@@ -35,10 +35,10 @@ pub struct ExchangeRoutes {
     /// The matcher that connections use to route messages.
     matcher: Arc<Matcher>,
     /// The number of bindings whose source is this exchange.
-    bindings: usize,
-    /// Fault injection for tests: this many further calls of [`Self::apply_to`] panic.
+    binding_count: usize,
+    /// Fault injection for tests: this many further calls of [`Self::apply_to_matcher`] panic.
     #[cfg(test)]
-    panics: std::cell::Cell<u32>,
+    injected_panics_left: std::cell::Cell<u32>,
 }
 
 /// An update was not applied, so the matcher no longer agrees with the catalog.
@@ -54,7 +54,11 @@ impl ExchangeActor {
 
     /// Sends binding updates to an exchange's actor in order, and returns once connections route by
     /// them. `catalog` is the metadata after the last update.
-    pub async fn apply(actor: Addr<Self>, updates: Vec<Update>, catalog: Arc<Catalog>) {
+    pub async fn apply_updates(
+        actor: Addr<Self>,
+        updates: Vec<BindingUpdate>,
+        catalog: Arc<Catalog>,
+    ) {
         for update in updates {
             let Ok(result) = actor.send(update).await else {
                 // Sending fails only if the node is stopping.
@@ -63,7 +67,7 @@ impl ExchangeActor {
             if let Err(NeedsRebuild) = result {
                 // The rebuild uses the catalog, which includes the remaining updates, so they need
                 // not be sent.
-                let _ = actor.send(Rebuild(catalog)).await;
+                let _ = actor.send(RebuildMatcher(catalog)).await;
                 return;
             }
         }
@@ -73,23 +77,23 @@ impl ExchangeActor {
 impl ExchangeRoutes {
     /// Creates the routes of `exchange`, without bindings.
     pub fn new(exchange: Arc<Exchange>) -> Self {
-        let matcher = Matcher::new(exchange.kind, &exchange.arguments.unpack());
+        let matcher = Matcher::new(exchange.kind, &exchange.arguments.decode());
         Self {
             exchange,
             matcher: Arc::new(matcher),
-            bindings: 0,
+            binding_count: 0,
             #[cfg(test)]
-            panics: std::cell::Cell::new(0),
+            injected_panics_left: std::cell::Cell::new(0),
         }
     }
 
     /// Changes the matcher and publishes it. After an error, the published matcher is unchanged.
-    pub fn update(&mut self, update: &Update) -> Result<(), NeedsRebuild> {
+    pub fn update(&mut self, update: &BindingUpdate) -> Result<(), NeedsRebuild> {
         if matches!(*self.matcher, Matcher::Failed) {
             return Err(NeedsRebuild);
         }
         let mut matcher = Matcher::clone(&self.matcher);
-        let result = contain(|| self.apply_to(&mut matcher, update));
+        let result = catch_panic(|| self.apply_to_matcher(&mut matcher, update));
         if let Err(panic) = result {
             tracing::error!(
                 exchange = %self.exchange.resource(),
@@ -101,10 +105,10 @@ impl ExchangeRoutes {
         }
 
         match update {
-            Update::Bound(_) => self.bindings += 1,
-            Update::Unbound(_) => self.bindings = self.bindings.saturating_sub(1),
+            BindingUpdate::Bound(_) => self.binding_count += 1,
+            BindingUpdate::Unbound(_) => self.binding_count = self.binding_count.saturating_sub(1),
         }
-        self.publish(matcher);
+        self.publish_matcher(matcher);
         Ok(())
     }
 
@@ -113,47 +117,47 @@ impl ExchangeRoutes {
     fn rebuild(&mut self, catalog: &Catalog) {
         let exchange = Arc::clone(&self.exchange);
         let bindings = || catalog.bindings_from(&exchange.vhost, &exchange.name);
-        self.bindings = bindings().count();
-        let rebuilt = contain(|| {
-            let mut matcher = Matcher::new(exchange.kind, &exchange.arguments.unpack());
+        self.binding_count = bindings().count();
+        let rebuilt = catch_panic(|| {
+            let mut matcher = Matcher::new(exchange.kind, &exchange.arguments.decode());
             for binding in bindings() {
-                self.apply_to(&mut matcher, &Update::Bound(Arc::clone(binding)));
+                self.apply_to_matcher(&mut matcher, &BindingUpdate::Bound(Arc::clone(binding)));
             }
             matcher
         });
 
         match rebuilt {
-            Ok(matcher) => self.publish(matcher),
+            Ok(matcher) => self.publish_matcher(matcher),
             Err(panic) => {
                 tracing::error!(
                     exchange = %exchange.resource(),
                     %panic,
                     "an exchange's routes cannot be rebuilt; it refuses messages"
                 );
-                self.publish(Matcher::Failed);
+                self.publish_matcher(Matcher::Failed);
             }
         }
     }
 
     /// Adds the binding of `update` to `matcher`, or removes it from there.
-    fn apply_to(&self, matcher: &mut Matcher, update: &Update) {
+    fn apply_to_matcher(&self, matcher: &mut Matcher, update: &BindingUpdate) {
         #[cfg(test)]
         self.panic_if_asked();
-        let (Update::Bound(binding) | Update::Unbound(binding)) = update;
-        let arguments = binding.arguments.unpack();
-        let rank = binding.rank(self.exchange.matching());
+        let (BindingUpdate::Bound(binding) | BindingUpdate::Unbound(binding)) = update;
+        let arguments = binding.arguments.decode();
+        let rank = binding.sort_key(self.exchange.routing_kind());
         match update {
-            Update::Bound(_) => {
+            BindingUpdate::Bound(_) => {
                 matcher.bind(&binding.routing_key, &arguments, &binding.target, rank);
             }
-            Update::Unbound(_) => {
+            BindingUpdate::Unbound(_) => {
                 matcher.unbind(&binding.routing_key, &arguments, &binding.target, rank);
             }
         }
     }
 
     /// Makes connections route with `matcher` from now on.
-    fn publish(&mut self, matcher: Matcher) {
+    fn publish_matcher(&mut self, matcher: Matcher) {
         self.matcher = Arc::new(matcher);
         self.exchange.publish_routes(self.matcher.clone());
     }
@@ -167,17 +171,17 @@ impl Actor for ExchangeActor {
 /// node can see the change.
 #[derive(Clone, Debug, Message)]
 #[rtype(result = "Result<(), NeedsRebuild>")]
-pub enum Update {
+pub enum BindingUpdate {
     /// Adds a binding, which must not exist yet.
     Bound(Arc<Binding>),
     /// Removes a binding, which must exist.
     Unbound(Arc<Binding>),
 }
 
-impl Handler<Update> for ExchangeActor {
+impl Handler<BindingUpdate> for ExchangeActor {
     type Result = Result<(), NeedsRebuild>;
 
-    fn handle(&mut self, update: Update, _: &mut Self::Context) -> Self::Result {
+    fn handle(&mut self, update: BindingUpdate, _: &mut Self::Context) -> Self::Result {
         self.0.update(&update)
     }
 }
@@ -186,12 +190,12 @@ impl Handler<Update> for ExchangeActor {
 /// once all connections on this node can see the new matcher.
 #[derive(Message)]
 #[rtype(result = "()")]
-struct Rebuild(Arc<Catalog>);
+struct RebuildMatcher(Arc<Catalog>);
 
-impl Handler<Rebuild> for ExchangeActor {
+impl Handler<RebuildMatcher> for ExchangeActor {
     type Result = ();
 
-    fn handle(&mut self, Rebuild(catalog): Rebuild, _: &mut Self::Context) {
+    fn handle(&mut self, RebuildMatcher(catalog): RebuildMatcher, _: &mut Self::Context) {
         self.0.rebuild(&catalog);
     }
 }
@@ -206,7 +210,7 @@ pub struct Describe;
 pub struct Description {
     pub exchange: Arc<Exchange>,
     /// The number of bindings whose source is this exchange.
-    pub bindings: usize,
+    pub binding_count: usize,
 }
 
 impl Handler<Describe> for ExchangeActor {
@@ -215,7 +219,7 @@ impl Handler<Describe> for ExchangeActor {
     fn handle(&mut self, _: Describe, _: &mut Self::Context) -> Self::Result {
         MessageResult(Description {
             exchange: self.0.exchange.clone(),
-            bindings: self.0.bindings,
+            binding_count: self.0.binding_count,
         })
     }
 }
@@ -229,13 +233,13 @@ mod tests {
     use warren_model::exchange::RoutingInput;
     use warren_model::types::Table;
 
-    use super::{Describe, ExchangeActor, ExchangeRoutes, Update};
+    use super::{BindingUpdate, Describe, ExchangeActor, ExchangeRoutes};
     use crate::replicas::tests::catalog::{Node, declare, session};
 
     impl ExchangeRoutes {
         pub(super) fn panic_if_asked(&self) {
-            let left = self.panics.get();
-            self.panics.set(left.saturating_sub(1));
+            let left = self.injected_panics_left.get();
+            self.injected_panics_left.set(left.saturating_sub(1));
             assert_eq!(left, 0, "an injected panic");
         }
     }
@@ -251,10 +255,10 @@ mod tests {
         }
     }
 
-    fn updates(node: &mut Node, change: &Change) -> Vec<Update> {
+    fn updates(node: &mut Node, change: &Change) -> Vec<BindingUpdate> {
         let update = |effect: Effect| match effect {
-            Effect::Bound { binding, .. } => Some(Update::Bound(binding)),
-            Effect::Unbound { binding, .. } => Some(Update::Unbound(binding)),
+            Effect::Bound { binding, .. } => Some(BindingUpdate::Bound(binding)),
+            Effect::Unbound { binding, .. } => Some(BindingUpdate::Unbound(binding)),
             _ => None,
         };
         node.apply(change).into_iter().filter_map(update).collect()
@@ -263,9 +267,9 @@ mod tests {
     #[actix::test]
     async fn an_exchange_that_panics_is_rebuilt_or_refuses_messages() {
         let routed = |node: &Node, key: &str| {
-            let queues = node
-                .catalog()
-                .route("/", "amq.topic", &RoutingInput::by_key(&[key]));
+            let queues =
+                node.catalog()
+                    .route("/", "amq.topic", &RoutingInput::from_routing_keys(&[key]));
             queues.map(|queues| queues.len())
         };
         for (panics, expected) in [(1, Ok(1)), (2, Err(Unroutable::ExchangeFailed))] {
@@ -277,12 +281,13 @@ mod tests {
                     .expect("predeclared")
                     .clone(),
             );
-            routes.panics.set(panics);
+            routes.injected_panics_left.set(panics);
             let actor = ExchangeActor(routes).start();
 
             let mut batch = updates(&mut node, &Change::Bind(binding("a")));
             batch.extend(updates(&mut node, &Change::Bind(binding("b"))));
-            ExchangeActor::apply(actor.clone(), batch, Arc::new(node.catalog().clone())).await;
+            ExchangeActor::apply_updates(actor.clone(), batch, Arc::new(node.catalog().clone()))
+                .await;
             assert_eq!(
                 (routed(&node, "a"), routed(&node, "b")),
                 (expected, expected)
@@ -290,10 +295,15 @@ mod tests {
 
             // The next change repairs a failed exchange.
             let batch = updates(&mut node, &Change::Unbind(binding("b")));
-            ExchangeActor::apply(actor.clone(), batch, Arc::new(node.catalog().clone())).await;
+            ExchangeActor::apply_updates(actor.clone(), batch, Arc::new(node.catalog().clone()))
+                .await;
             assert_eq!((routed(&node, "a"), routed(&node, "b")), (Ok(1), Ok(0)));
             assert_eq!(
-                actor.send(Describe).await.expect("the actor runs").bindings,
+                actor
+                    .send(Describe)
+                    .await
+                    .expect("the actor runs")
+                    .binding_count,
                 1
             );
         }
@@ -314,14 +324,15 @@ mod tests {
             (Change::Unbind(binding("a.#")), 0),
         ] {
             let batch = updates(&mut node, &change);
-            ExchangeActor::apply(actor.clone(), batch, Arc::new(node.catalog().clone())).await;
+            ExchangeActor::apply_updates(actor.clone(), batch, Arc::new(node.catalog().clone()))
+                .await;
             let routed = node
                 .catalog()
-                .route("/", "amq.topic", &RoutingInput::by_key(&["a.b"]))
+                .route("/", "amq.topic", &RoutingInput::from_routing_keys(&["a.b"]))
                 .expect("an exchange");
             assert_eq!(routed.len(), bindings);
             let description = actor.send(Describe).await.expect("the actor runs");
-            assert_eq!(description.bindings, bindings);
+            assert_eq!(description.binding_count, bindings);
             assert_eq!(description.exchange.id, exchange.id);
         }
     }

@@ -4,19 +4,19 @@
 //! ```text
 //!   a node changes ─▶ a pass over all ─┐          ┌─▶ open: read it from the store ────────────┐
 //!   a replica or its deadline ─────────┴─▶ visit ─┼─▶ compare: digests to a peer, in batches ──┼─▶ visit again
-//!                                                 └─▶ wake: if it has a chore, the urgent first ┘
+//!                                                 └─▶ wake: if work is pending, urgent first ──┘
 //! ```
 //!
-//! To *visit* a replica is to check what it needs. A *pass* visits all replicas once. A *chore* is
-//! work for which a replica must be woken, such as an expired message. A *digest* is a replica's
-//! term and last log index, by which two replicas find out whether one is behind.
+//! To *visit* a replica is to check what it needs. A *pass* visits all replicas once. *Pending
+//! work* is work for which a replica must be woken, such as an expired message. A *digest* is a
+//! replica's term and last log index, by which two replicas find out whether one is behind.
 //!
 //! A pass sends nothing by itself, so a failover costs no network message for a queue that nobody
 //! uses. What a replica needs follows from its dormant record (`queue/dormant.rs`); the sets here
 //! only say which replicas to look at.
 //!
 //! The sweep uses no actor and no clock: its shell calls [`Sweep::step`] at the time that
-//! [`Sweep::next_step_ms`] returns. It has a thread of its own, because it waits for the disk.
+//! [`Sweep::next_step_at_ms`] returns. It has a thread of its own, because it waits for the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,55 +28,55 @@ use warren_directory::mailbox::{Mailbox, MailboxRef, Refused};
 use warren_directory::metrics::METRICS;
 use warren_proto::node::{Digests, node_message::Kind};
 
-use crate::queue::dormant::{ClusterFacts, Urgency};
+use crate::queue::dormant::{ClusterFacts, WakeUrgency};
 use crate::queue::environment::Environment;
-use crate::queue::handle::{Handle, HandleStatus, SweepEvent};
+use crate::queue::handle::{HandleStatus, ReplicaHandle, SweepEvent};
 
 pub mod actor;
 
 /// A woken replica that is still at work after this time no longer counts against the limit for
 /// busy replicas, so the sweep may wake another. The slow replica may be waiting for a node that is
 /// down.
-const BUSY_MS_MAX: u64 = 2_000;
+const BUSY_REPLICA_TIMEOUT_MS: u64 = 2_000;
 /// The pause before the sweep first resends the log digests that a peer has not answered. It
 /// doubles with each retry.
-const RETRY_MS_MIN: u64 = 1_000;
+const DIGEST_RETRY_DELAY_MS_MIN: u64 = 1_000;
 /// The longest pause before the sweep resends the log digests that a peer has not answered.
-const RETRY_MS_MAX: u64 = 32_000;
+const DIGEST_RETRY_DELAY_MS_MAX: u64 = 32_000;
 /// The pseudo group id under which the sweep registers among the running actors, so that it is
 /// notified when a node's state changes. No group has this id, and as the highest id it is notified
 /// last.
-const LISTENER: GroupId = GroupId::MAX;
+const LISTENER_GROUP_ID: GroupId = GroupId::MAX;
 
 /// The rate limits of the sweep, the background task that looks after dormant replicas. Each limit
 /// for one step is about a millisecond of work for the sweep, or for the replicas that it wakes.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct SweepLimits {
     /// The pause between two steps.
-    pub step_ms: u64,
+    pub step_interval_ms: u64,
     /// How many replicas one step checks for what they need.
-    pub visits: usize,
+    pub visits_per_step: usize,
     /// How many replicas one step reads from the store.
-    pub openings: usize,
+    pub opens_per_step: usize,
     /// How many digests (a replica's term and last log index) one step sends to each peer.
-    pub digests: usize,
+    pub digests_per_step: usize,
     /// How many replicas one step wakes.
-    pub wake_ups: usize,
+    pub wake_ups_per_step: usize,
     /// How many replicas that the sweep has woken may be at work at the same time. This bounds the
     /// work that a client's request can queue behind, and lets a slow disk or peer slow the sweep
     /// down.
-    pub busy_max: usize,
+    pub busy_replicas_max: usize,
 }
 
-impl Default for Pace {
+impl Default for SweepLimits {
     fn default() -> Self {
         Self {
-            step_ms: 10,
-            visits: 2_048,
-            openings: 128,
-            digests: 1_024,
-            wake_ups: 32,
-            busy_max: 256,
+            step_interval_ms: 10,
+            visits_per_step: 2_048,
+            opens_per_step: 128,
+            digests_per_step: 1_024,
+            wake_ups_per_step: 32,
+            busy_replicas_max: 256,
         }
     }
 }
@@ -84,58 +84,59 @@ impl Default for Pace {
 /// The dormant replicas that must exchange digests (term and last log index) with one peer, because
 /// they do not know whether their counterparts on that peer have the same log.
 #[derive(Default)]
-struct Comparison {
+struct DigestExchange {
     /// The groups whose digests have yet to be sent.
-    unsent: BTreeSet<GroupId>,
+    unsent_groups: BTreeSet<GroupId>,
     /// The groups whose digests were sent, and have no answer.
-    unanswered: BTreeSet<GroupId>,
+    unanswered_groups: BTreeSet<GroupId>,
     /// When the unanswered digests are sent again.
     retry_at_ms: u64,
     /// The current pause between retries.
-    pause_ms: u64,
+    retry_delay_ms: u64,
 }
 
-impl Comparison {
+impl DigestExchange {
     /// Moves the unanswered digests back to the unsent ones if their retry is due, and schedules
     /// the next retry after a longer pause.
     fn retry_if_due(&mut self, now_ms: u64) {
-        if self.unanswered.is_empty() && self.unsent.is_empty() {
-            self.pause_ms = 0;
+        if self.unanswered_groups.is_empty() && self.unsent_groups.is_empty() {
+            self.retry_delay_ms = 0;
             return;
         }
 
-        let was_clock_set_back = self.retry_at_ms > now_ms + RETRY_MS_MAX;
+        let was_clock_set_back = self.retry_at_ms > now_ms + DIGEST_RETRY_DELAY_MS_MAX;
         let is_due = now_ms >= self.retry_at_ms || was_clock_set_back;
         // With nothing unanswered, the pause begins with the digests that are about to be sent.
-        if is_due || self.unanswered.is_empty() {
-            self.pause_ms = (2 * self.pause_ms).clamp(RETRY_MS_MIN, RETRY_MS_MAX);
-            self.retry_at_ms = now_ms + self.pause_ms;
-            self.unsent.append(&mut self.unanswered);
+        if is_due || self.unanswered_groups.is_empty() {
+            self.retry_delay_ms = (2 * self.retry_delay_ms)
+                .clamp(DIGEST_RETRY_DELAY_MS_MIN, DIGEST_RETRY_DELAY_MS_MAX);
+            self.retry_at_ms = now_ms + self.retry_delay_ms;
+            self.unsent_groups.append(&mut self.unanswered_groups);
         }
     }
 }
 
 /// How many replicas the sweep has opened and woken since it last had no work, for a log line.
-struct Tally {
-    since_ms: u64,
-    opened: usize,
-    woken: usize,
+struct WorkCounts {
+    started_at_ms: u64,
+    opened_count: usize,
+    woken_count: usize,
 }
 
 /// The progress of a pass, in which the sweep checks each of this node's replicas once, in the
 /// order of their group ids.
 #[derive(Default)]
-struct Pass {
+struct PassProgress {
     /// The group from which the pass goes on.
     next_group: GroupId,
     /// How many replicas the pass has yet to visit; 0 if no pass is under way.
-    remaining: usize,
+    unvisited_count: usize,
 }
 
 /// A replica that the sweep has woken, and that is still at work.
 struct BusyReplica {
-    handle: Arc<Handle>,
-    woken_ms: u64,
+    handle: Arc<ReplicaHandle>,
+    woken_at_ms: u64,
 }
 
 /// Looks after this node's dormant (actorless) replicas: reads them from the store, compares their
@@ -143,41 +144,41 @@ struct BusyReplica {
 /// number of replicas.
 pub struct Sweep {
     environment: Arc<Environment>,
-    pace: Pace,
-    handles: BTreeMap<GroupId, Arc<Handle>>,
+    limits: SweepLimits,
+    handles: BTreeMap<GroupId, Arc<ReplicaHandle>>,
     /// The replicas to check next, ahead of the pass over all replicas.
-    due: BTreeSet<GroupId>,
-    pass: Pass,
+    groups_to_visit: BTreeSet<GroupId>,
+    pass: PassProgress,
     /// The dormant replicas whose consumers hold unacknowledged messages. When a node changes,
     /// these replicas are checked at once, ahead of the pass over all replicas.
-    with_unacked: BTreeSet<GroupId>,
+    groups_with_unacked: BTreeSet<GroupId>,
     /// The replicas that have not been read from the store yet.
-    unopened: BTreeSet<GroupId>,
+    unopened_groups: BTreeSet<GroupId>,
     /// The dormant replicas that must be woken, the most urgent first.
-    chores: Schedule<Urgency>,
+    groups_to_wake: GroupPriorityQueue<WakeUrgency>,
     /// The dormant replicas that must be checked again at a certain time, the earliest first.
-    deadlines: Schedule<u64>,
+    visit_deadlines: GroupPriorityQueue<u64>,
     /// For each peer, the replicas that have yet to compare their logs with it.
-    comparisons: BTreeMap<NodeId, Comparison>,
-    busy: Vec<BusyReplica>,
+    digest_exchanges: BTreeMap<NodeId, DigestExchange>,
+    busy_replicas: Vec<BusyReplica>,
     /// When the last step ended.
-    last_step_ms: u64,
-    tally: Option<Tally>,
-    /// Whether the sweep has already logged the end of a stretch of work in which it only opened
-    /// replicas. It logs that only once.
-    has_logged_opening: bool,
+    last_step_at_ms: u64,
+    work_counts: Option<WorkCounts>,
+    /// Whether the sweep has already logged a period of work in which it opened replicas but woke
+    /// none. Only the first such period is logged.
+    has_logged_open_only_work: bool,
 }
 
 /// A set of groups in the order of a key that each of them has.
-struct Schedule<K> {
-    order: BTreeSet<(K, GroupId)>,
+struct GroupPriorityQueue<K> {
+    sorted_groups: BTreeSet<(K, GroupId)>,
     keys: FxHashMap<GroupId, K>,
 }
 
-impl<K: Copy + Ord> Schedule<K> {
+impl<K: Copy + Ord> GroupPriorityQueue<K> {
     fn new() -> Self {
         Self {
-            order: BTreeSet::new(),
+            sorted_groups: BTreeSet::new(),
             keys: FxHashMap::default(),
         }
     }
@@ -185,7 +186,7 @@ impl<K: Copy + Ord> Schedule<K> {
     /// Gives `group` a new key, or removes the group if `key` is `None`.
     fn set(&mut self, group: GroupId, key: Option<K>) {
         if let Some(old_key) = self.keys.remove(&group) {
-            let was_ordered = self.order.remove(&(old_key, group));
+            let was_ordered = self.sorted_groups.remove(&(old_key, group));
             assert!(
                 was_ordered,
                 "group {group} has a key, but no place in the schedule"
@@ -193,23 +194,23 @@ impl<K: Copy + Ord> Schedule<K> {
         }
         if let Some(key) = key {
             self.keys.insert(group, key);
-            self.order.insert((key, group));
+            self.sorted_groups.insert((key, group));
         }
     }
 
     /// The lowest key, and its group.
     fn first(&self) -> Option<(K, GroupId)> {
-        self.order.first().copied()
+        self.sorted_groups.first().copied()
     }
 }
 
 /// A mailbox that is registered like that of a running replica. It turns the notifications that all
 /// running replicas get when a node's state changes into an event for the sweep.
 #[derive(Debug)]
-struct Listener(MailboxRef<SweepEvent>);
+struct NodeChangeListener(MailboxRef<SweepEvent>);
 
-impl Mailbox<Inbound> for Listener {
-    fn offer(&self, message: Inbound) -> Result<(), Refused> {
+impl Mailbox<Inbound> for NodeChangeListener {
+    fn try_deliver(&self, message: Inbound) -> Result<(), Refused> {
         self.force_send(message);
         Ok(())
     }
@@ -223,29 +224,32 @@ impl Mailbox<Inbound> for Listener {
 
 impl Sweep {
     /// Creates a sweep that knows no replica yet, and subscribes it to the changes of nodes.
-    pub fn new(environment: Arc<Environment>, pace: Pace) -> Self {
-        let listener = Arc::new(Listener(environment.sweep.clone()));
-        environment.directory.running().enter(LISTENER, listener);
+    pub fn new(environment: Arc<Environment>, limits: SweepLimits) -> Self {
+        let listener = Arc::new(NodeChangeListener(environment.sweep_mailbox.clone()));
+        environment
+            .directory
+            .running_actors()
+            .register(LISTENER_GROUP_ID, listener);
         Self {
             environment,
-            pace,
+            limits,
             handles: BTreeMap::new(),
-            due: BTreeSet::new(),
-            pass: Pass::default(),
-            with_unacked: BTreeSet::new(),
-            unopened: BTreeSet::new(),
-            chores: Schedule::new(),
-            deadlines: Schedule::new(),
-            comparisons: BTreeMap::new(),
-            busy: Vec::new(),
-            last_step_ms: 0,
-            tally: None,
-            has_logged_opening: false,
+            groups_to_visit: BTreeSet::new(),
+            pass: PassProgress::default(),
+            groups_with_unacked: BTreeSet::new(),
+            unopened_groups: BTreeSet::new(),
+            groups_to_wake: GroupPriorityQueue::new(),
+            visit_deadlines: GroupPriorityQueue::new(),
+            digest_exchanges: BTreeMap::new(),
+            busy_replicas: Vec::new(),
+            last_step_at_ms: 0,
+            work_counts: None,
+            has_logged_open_only_work: false,
         }
     }
 
-    /// The handles of this node's replicas, as far as the sweep has heard of them.
-    pub fn handles(&self) -> impl Iterator<Item = &Arc<Handle>> {
+    /// The handles of all replicas that have registered with the sweep.
+    pub fn handles(&self) -> impl Iterator<Item = &Arc<ReplicaHandle>> {
         self.handles.values()
     }
 
@@ -254,18 +258,21 @@ impl Sweep {
     pub fn handle(&mut self, event: SweepEvent, now_ms: u64) {
         let environment = self.environment.clone();
         match event {
-            SweepEvent::Look(handle) => self.schedule_visit(handle),
+            SweepEvent::VisitReplica(handle) => self.schedule_visit(handle),
             SweepEvent::NodesChanged => self.begin_pass(),
             SweepEvent::Digests {
                 from,
-                changes_seen,
+                seen_peer_change_count,
                 digests,
             } => {
                 let facts = ClusterFacts::new(&environment, now_ms);
                 // If the peer has changed meanwhile, the digests may be from an earlier
                 // incarnation. The change has begun another comparison.
-                if !facts.changes.has_changed(from, changes_seen) {
-                    self.compare(from, digests, &facts);
+                if !facts
+                    .peer_changes
+                    .has_changed_since(from, seen_peer_change_count)
+                {
+                    self.compare_digests(from, digests, &facts);
                 }
             }
             SweepEvent::Describe {
@@ -280,43 +287,45 @@ impl Sweep {
     }
 
     /// Records a replica's handle, and schedules a check of what the replica needs.
-    fn schedule_visit(&mut self, handle: Arc<Handle>) {
+    fn schedule_visit(&mut self, handle: Arc<ReplicaHandle>) {
         let group = handle.group();
-        // A replica that was removed must not replace the next one of its group.
+        // The handle of a removed replica must not replace that of a newer replica of the same
+        // group.
         if !handle.is_gone() {
             let is_new = self.handles.insert(group, handle).is_none();
-            if is_new && self.pass.remaining > 0 {
-                self.pass.remaining += 1;
+            if is_new && self.pass.unvisited_count > 0 {
+                self.pass.unvisited_count += 1;
             }
         }
-        self.due.insert(group);
+        self.groups_to_visit.insert(group);
     }
 
     /// Begins to check all replicas again, because a node's state has changed. Also makes all
     /// unanswered digests due for resending at once.
     fn begin_pass(&mut self) {
-        self.pass.remaining = self.handles.len();
-        self.due.extend(&self.with_unacked);
-        for comparison in self.comparisons.values_mut() {
+        self.pass.unvisited_count = self.handles.len();
+        self.groups_to_visit.extend(&self.groups_with_unacked);
+        for comparison in self.digest_exchanges.values_mut() {
             comparison.retry_at_ms = 0;
-            comparison.pause_ms = 0;
+            comparison.retry_delay_ms = 0;
         }
     }
 
     /// Compares the log digests in a message from `peer` with this node's replicas. Answers with
     /// the digests of this node's dormant replicas, unless the message is itself an answer.
-    fn compare(&mut self, peer: NodeId, message: Digests, facts: &ClusterFacts<'_>) {
+    fn compare_digests(&mut self, peer: NodeId, message: Digests, facts: &ClusterFacts<'_>) {
         let this_node = self.environment.io.node;
         let mut answers = Vec::new();
         for digest in message.digests {
-            let Some(handle) = self.handles.get(&digest.group) else {
+            let Some(handle) = self.handles.get(&GroupId(digest.group)) else {
                 continue;
             };
-            if let Some(answer) = handle.compare(this_node, peer, digest, message.is_answer, facts)
+            if let Some(answer) =
+                handle.compare_digest(this_node, peer, digest, message.is_answer, facts)
             {
                 answers.push(answer);
             }
-            self.due.insert(digest.group);
+            self.groups_to_visit.insert(GroupId(digest.group));
         }
 
         if !message.is_answer && !answers.is_empty() {
@@ -324,20 +333,22 @@ impl Sweep {
                 digests: answers,
                 is_answer: true,
             };
-            self.environment.directory.tell(peer, Kind::Digests(answer));
+            self.environment
+                .directory
+                .send_node_message(peer, Kind::Digests(answer));
         }
     }
 
     /// Whether a step has something to do now, apart from deadlines and retries.
     fn has_work(&self) -> bool {
-        self.pass.remaining > 0
-            || !self.due.is_empty()
-            || !self.unopened.is_empty()
-            || !self.chores.order.is_empty()
+        self.pass.unvisited_count > 0
+            || !self.groups_to_visit.is_empty()
+            || !self.unopened_groups.is_empty()
+            || !self.groups_to_wake.sorted_groups.is_empty()
             || self
-                .comparisons
+                .digest_exchanges
                 .values()
-                .any(|comparison| !comparison.unsent.is_empty())
+                .any(|comparison| !comparison.unsent_groups.is_empty())
     }
 
     /// Whether the sweep has no replica left to open, compare or wake, and awaits no answer from a
@@ -345,30 +356,30 @@ impl Sweep {
     pub fn is_done(&self) -> bool {
         !self.has_work()
             && self
-                .comparisons
+                .digest_exchanges
                 .values()
-                .all(|comparison| comparison.unanswered.is_empty())
+                .all(|comparison| comparison.unanswered_groups.is_empty())
     }
 
     /// When to call [`Sweep::step`]; `None` if the sweep only waits for events.
-    pub fn next_step_ms(&self, now_ms: u64) -> Option<u64> {
+    pub fn next_step_at_ms(&self, now_ms: u64) -> Option<u64> {
         let due_ms = if self.has_work() {
             0
         } else {
-            self.next_timer_ms()?
+            self.earliest_deadline_ms()?
         };
         // The clock may have been set back.
-        let earliest_ms = self.last_step_ms.min(now_ms) + self.pace.step_ms;
+        let earliest_ms = self.last_step_at_ms.min(now_ms) + self.limits.step_interval_ms;
         Some(due_ms.max(earliest_ms))
     }
 
     /// The earliest time at which unanswered digests must be resent or a replica's deadline comes,
     /// if there is any.
-    fn next_timer_ms(&self) -> Option<u64> {
-        let first_deadline_ms = self.deadlines.first().map(|(at_ms, _)| at_ms);
-        self.comparisons
+    fn earliest_deadline_ms(&self) -> Option<u64> {
+        let first_deadline_ms = self.visit_deadlines.first().map(|(at_ms, _)| at_ms);
+        self.digest_exchanges
             .values()
-            .filter(|comparison| !comparison.unanswered.is_empty())
+            .filter(|comparison| !comparison.unanswered_groups.is_empty())
             .map(|comparison| comparison.retry_at_ms)
             .chain(first_deadline_ms)
             .min()
@@ -381,97 +392,105 @@ impl Sweep {
         let environment = self.environment.clone();
         let facts = ClusterFacts::new(&environment, now_ms());
 
-        for _ in 0..self.pace.openings {
-            let Some(group) = self.unopened.pop_first() else {
+        for _ in 0..self.limits.opens_per_step {
+            let Some(group) = self.unopened_groups.pop_first() else {
                 break;
             };
-            self.handles[&group].load(&environment, &facts);
-            self.tally(facts.now_ms).opened += 1;
-            self.visit(group, &facts);
+            self.handles[&group].load_from_store(&environment, &facts);
+            self.work_counts_mut(facts.now_ms).opened_count += 1;
+            self.visit_replica(group, &facts);
         }
 
-        for _ in 0..self.pace.visits {
+        for _ in 0..self.limits.visits_per_step {
             let Some(group) = self.next_to_visit(facts.now_ms) else {
                 break;
             };
-            self.visit(group, &facts);
+            self.visit_replica(group, &facts);
         }
 
         self.send_digests(facts.now_ms);
         self.wake_replicas(&facts);
         self.update_metrics();
         self.log_if_finished(facts.now_ms);
-        self.last_step_ms = now_ms();
+        self.last_step_at_ms = now_ms();
     }
 
     /// Chooses the next replica to check: one whose deadline has come, or else one for which a
     /// check was requested, or else the next one in the pass over all replicas.
     fn next_to_visit(&mut self, now_ms: u64) -> Option<GroupId> {
-        if let Some((deadline_ms, group)) = self.deadlines.first()
+        if let Some((deadline_ms, group)) = self.visit_deadlines.first()
             && deadline_ms <= now_ms
         {
             return Some(group);
         }
-        if let Some(group) = self.due.pop_first() {
+        if let Some(group) = self.groups_to_visit.pop_first() {
             return Some(group);
         }
 
-        if self.pass.remaining == 0 {
+        if self.pass.unvisited_count == 0 {
             return None;
         }
-        self.pass.remaining -= 1;
+        self.pass.unvisited_count -= 1;
         // A new pass continues where the previous one was, and wraps around. If it started over, a
         // series of node changes could keep it from ever reaching the last replicas.
         let next = self.handles.range(self.pass.next_group..).next();
         let (&group, _) = next.or_else(|| self.handles.first_key_value())?;
-        self.pass.next_group = group + 1;
+        self.pass.next_group = GroupId(group.get() + 1);
         Some(group)
     }
 
     /// Finds out what the replica of `group` needs, and updates the sweep's sets and schedules
     /// accordingly. If the replica has work for which it must be woken, returns how urgent that is.
-    fn visit(&mut self, group: GroupId, facts: &ClusterFacts<'_>) -> Option<Urgency> {
-        let found = self.handles.get(&group)?.visit(&self.environment, facts);
-        set_membership(
-            &mut self.unopened,
+    fn visit_replica(&mut self, group: GroupId, facts: &ClusterFacts<'_>) -> Option<WakeUrgency> {
+        let found = self
+            .handles
+            .get(&group)?
+            .refresh_status(&self.environment, facts);
+        insert_or_remove(
+            &mut self.unopened_groups,
             group,
             matches!(found, HandleStatus::Unopened),
         );
-        let (chore, record) = match found {
-            HandleStatus::Asleep { chore, record } => (chore, record),
+        let (pending_work, record) = match found {
+            HandleStatus::WithoutActor {
+                wake_urgency,
+                record,
+            } => (wake_urgency, record),
             HandleStatus::Gone => {
                 self.handles.remove(&group);
                 (None, None)
             }
             HandleStatus::Awake | HandleStatus::Unopened => (None, None),
         };
-        self.chores.set(group, chore);
+        self.groups_to_wake.set(group, pending_work);
 
         let has_unacked = record.as_ref().is_some_and(|record| record.has_unacked());
-        set_membership(&mut self.with_unacked, group, has_unacked);
+        insert_or_remove(&mut self.groups_with_unacked, group, has_unacked);
 
-        let deadline_ms = record.as_ref().and_then(|record| record.deadline_ms(facts));
-        self.deadlines.set(group, deadline_ms);
+        let deadline_ms = record
+            .as_ref()
+            .and_then(|record| record.next_visit_at_ms(facts));
+        self.visit_deadlines.set(group, deadline_ms);
 
         let doubted_peers: Vec<NodeId> = match &record {
-            Some(record) => record.doubted(facts).collect(),
+            Some(record) => record.peers_to_compare_with(facts).collect(),
             None => Vec::new(),
         };
-        self.update_comparisons(group, &doubted_peers);
-        chore
+        self.update_digest_exchanges(group, &doubted_peers);
+        pending_work
     }
 
     /// Makes the replica of `group` exchange digests with `peers`, and with no other peer.
-    fn update_comparisons(&mut self, group: GroupId, peers: &[NodeId]) {
+    fn update_digest_exchanges(&mut self, group: GroupId, peers: &[NodeId]) {
         for peer in peers {
-            self.comparisons.entry(*peer).or_default();
+            self.digest_exchanges.entry(*peer).or_default();
         }
-        for (peer, comparison) in &mut self.comparisons {
+        for (peer, comparison) in &mut self.digest_exchanges {
             if !peers.contains(peer) {
-                comparison.unanswered.remove(&group);
-                comparison.unsent.remove(&group);
-            } else if !comparison.unanswered.contains(&group) {
-                comparison.unsent.insert(group);
+                comparison.unanswered_groups.remove(&group);
+                comparison.unsent_groups.remove(&group);
+            } else if !comparison.unanswered_groups.contains(&group) {
+                comparison.unsent_groups.insert(group);
             }
         }
     }
@@ -479,16 +498,16 @@ impl Sweep {
     /// Sends each peer a batch of the digests that are unsent, or due for a retry.
     fn send_digests(&mut self, now_ms: u64) {
         let this_node = self.environment.io.node;
-        for (&peer, comparison) in &mut self.comparisons {
+        for (&peer, comparison) in &mut self.digest_exchanges {
             comparison.retry_if_due(now_ms);
 
             let mut digests = Vec::new();
-            for _ in 0..self.pace.digests {
-                let Some(group) = comparison.unsent.pop_first() else {
+            for _ in 0..self.limits.digests_per_step {
+                let Some(group) = comparison.unsent_groups.pop_first() else {
                     break;
                 };
                 if let Some(digest) = self.handles[&group].digest_for(peer, this_node) {
-                    comparison.unanswered.insert(digest.group);
+                    comparison.unanswered_groups.insert(GroupId(digest.group));
                     digests.push(digest);
                 }
             }
@@ -500,7 +519,7 @@ impl Sweep {
                 };
                 self.environment
                     .directory
-                    .tell(peer, Kind::Digests(request));
+                    .send_node_message(peer, Kind::Digests(request));
             }
         }
     }
@@ -508,59 +527,63 @@ impl Sweep {
     /// Wakes the dormant replicas with the most urgent work, as many as the sweep's rate limits
     /// allow.
     fn wake_replicas(&mut self, facts: &ClusterFacts<'_>) {
-        self.busy.retain(|replica| {
-            replica.handle.is_busy() && facts.now_ms.abs_diff(replica.woken_ms) < BUSY_MS_MAX
+        self.busy_replicas.retain(|replica| {
+            replica.handle.is_busy()
+                && facts.now_ms.abs_diff(replica.woken_at_ms) < BUSY_REPLICA_TIMEOUT_MS
         });
-        let room = self.pace.busy_max.saturating_sub(self.busy.len());
-        let mut wake_ups_left = self.pace.wake_ups.min(room);
+        let room = self
+            .limits
+            .busy_replicas_max
+            .saturating_sub(self.busy_replicas.len());
+        let mut wake_ups_left = self.limits.wake_ups_per_step.min(room);
 
-        for _ in 0..self.pace.visits {
+        for _ in 0..self.limits.visits_per_step {
             if wake_ups_left == 0 {
                 break;
             }
-            let Some((_, group)) = self.chores.first() else {
+            let Some((_, group)) = self.groups_to_wake.first() else {
                 break;
             };
-            // The chore may have become unnecessary since the last visit.
-            let chore = self.visit(group, facts);
-            if chore.is_none() {
+            // The pending work may have become unnecessary since the last visit.
+            let pending_work = self.visit_replica(group, facts);
+            if pending_work.is_none() {
                 continue;
             }
 
             let handle = self.handles[&group].clone();
             handle.wake(&self.environment);
-            self.busy.push(BusyReplica {
+            self.busy_replicas.push(BusyReplica {
                 handle,
-                woken_ms: facts.now_ms,
+                woken_at_ms: facts.now_ms,
             });
-            self.tally(facts.now_ms).woken += 1;
+            self.work_counts_mut(facts.now_ms).woken_count += 1;
             // This visit finds the replica awake, and takes it off the schedules.
-            self.visit(group, facts);
+            self.visit_replica(group, facts);
             wake_ups_left -= 1;
         }
     }
 
     /// The counts of opened and woken replicas for the current stretch of work. Starts new counts
     /// at `now_ms` if no stretch is under way.
-    fn tally(&mut self, now_ms: u64) -> &mut Tally {
-        self.tally.get_or_insert(Tally {
-            since_ms: now_ms,
-            opened: 0,
-            woken: 0,
+    fn work_counts_mut(&mut self, now_ms: u64) -> &mut WorkCounts {
+        self.work_counts.get_or_insert(WorkCounts {
+            started_at_ms: now_ms,
+            opened_count: 0,
+            woken_count: 0,
         })
     }
 
     /// Publishes how many replicas this node has, and how many wait for each kind of work.
     fn update_metrics(&self) {
         let to_compare = self
-            .comparisons
+            .digest_exchanges
             .values()
-            .map(|comparison| comparison.unsent.len() + comparison.unanswered.len())
+            .map(|comparison| comparison.unsent_groups.len() + comparison.unanswered_groups.len())
             .sum();
         let backlogs = [
-            ("open", self.unopened.len()),
+            ("open", self.unopened_groups.len()),
             ("compare", to_compare),
-            ("wake", self.chores.order.len()),
+            ("wake", self.groups_to_wake.sorted_groups.len()),
         ];
         for (step, len) in backlogs {
             METRICS
@@ -577,34 +600,34 @@ impl Sweep {
         if self.has_work() {
             return;
         }
-        let Some(tally) = self.tally.take() else {
+        let Some(tally) = self.work_counts.take() else {
             return;
         };
 
         // A few replicas at a time are normal operation.
-        if tally.opened + tally.woken <= 4 * self.pace.busy_max {
+        if tally.opened_count + tally.woken_count <= 4 * self.limits.busy_replicas_max {
             return;
         }
         // Opening many new queues without waking any is normal too, and is logged only the first
         // time.
-        if tally.woken == 0 {
-            if self.has_logged_opening {
+        if tally.woken_count == 0 {
+            if self.has_logged_open_only_work {
                 return;
             }
-            self.has_logged_opening = true;
+            self.has_logged_open_only_work = true;
         }
 
         tracing::info!(
-            opened = tally.opened,
-            woken = tally.woken,
-            seconds = now_ms.saturating_sub(tally.since_ms).div_ceil(1_000),
+            opened = tally.opened_count,
+            woken = tally.woken_count,
+            seconds = now_ms.saturating_sub(tally.started_at_ms).div_ceil(1_000),
             "the sweep has reached all dormant replicas"
         );
     }
 }
 
 /// Inserts `group` into `set` if `is_member`, and removes it otherwise.
-fn set_membership(set: &mut BTreeSet<GroupId>, group: GroupId, is_member: bool) {
+fn insert_or_remove(set: &mut BTreeSet<GroupId>, group: GroupId, is_member: bool) {
     if is_member {
         set.insert(group);
     } else {

@@ -1,11 +1,10 @@
-//! The internal client as a protocol without bytes: keeps the session's events until the owner
-//! takes them.
+//! The state of an internal client. It implements `Protocol` without a wire format: it stores the
+//! session's events until the owner takes them.
 //!
 //! The *owner* is the code that holds the internal client, such as a shovel. A *ledger* is a
 //! channel's record of its unconfirmed publishes and unsettled deliveries. To *announce* a message
 //! is to give its size before it is published, so that memory can be reserved. A *flush* sends the
-//! waiting batches to the queues. A *miss* is a queue's refusal of a message that a shovel or
-//! federation link (a *bridge*) has forwarded.
+//! waiting batches to the queues. A *bridge* is a shovel or a federation link.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,23 +14,23 @@ use warren_directory::statistics::ClientGauges;
 use warren_machines::auth::Principal;
 use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Kind, Queue};
-use warren_model::amqp10::message::Incoming;
-use warren_model::message::Invalid;
-use warren_model::message::format::Head;
+use warren_model::amqp10::message::IncomingMessage;
+use warren_model::message::InvalidProperties;
+use warren_model::message::format::MessageHead;
 use warren_model::types::{Table, peek_properties};
 use warren_proto::queue::LeaseHolder;
 use warren_proto::record::{Delivery, Outcome as Settlement, Publish};
 
-use super::{Forwarded, Outgoing, Queues, Received, unavailable};
-use crate::session::consume::Consume;
+use super::{ForwardingOptions, OutgoingMessage, QueueFilter, ReceivedMessage, unavailable};
+use crate::session::consume::ConsumeOptions;
 use crate::session::deferred::OwnedPublish;
-use crate::session::describe::Details;
-use crate::session::limits::{ADMISSION_POLL_MS, LARGE_MESSAGE_BYTES};
-use crate::session::publish::{Message, Targets};
-use crate::session::replies::{no_reply_consumer, wants_reply};
+use crate::session::describe::ProtocolDetails;
+use crate::session::limits::{ADMISSION_POLL_INTERVAL_MS, LARGE_MESSAGE_BYTES};
+use crate::session::publish::{Message, RouteTargets};
+use crate::session::replies::{missing_reply_consumer_refusal, wants_direct_reply};
 use crate::session::{
-    Answer, Buffered, Confirm, End, Event, NackCause, Name, Parcel, Protocol, Reason, Refusal,
-    Request, Session, Tags, decided,
+    Answer, CloseMode, Confirm, Deliverable, Event, NackCause, Protocol, ProtocolMemory,
+    ProtocolName, Reason, Refusal, Request, Session, TagSelection, none_if_pending,
 };
 
 /// After publishing this many bytes, an internal client waits until its batches were sent to the
@@ -49,7 +48,7 @@ pub struct State {
     /// Whether the session was closed, by the client's user or after a failure.
     is_closed: bool,
     /// The result of the last request, until the caller takes it.
-    reply: Option<Result<Reply, Refusal>>,
+    response: Option<Result<Response, Refusal>>,
     /// Confirms that the caller has not taken: at most one for each publish that it still waits
     /// for.
     confirms: VecDeque<Confirm>,
@@ -61,16 +60,16 @@ pub struct State {
     deliveries: VecDeque<Delivery>,
     /// Deliveries that the caller has not taken, but that already have a delivery tag, because
     /// their consumer is cancelled. They precede `deliveries`.
-    recorded: VecDeque<Received>,
+    tagged_deliveries: VecDeque<ReceivedMessage>,
     is_cancelling: bool,
     /// Whether the size of the next message was given, and the message waits for the node's memory
     /// limits to admit it.
-    is_announced: bool,
+    awaits_admission: bool,
     /// The bytes that were published since the batches were last sent to the queues.
     unflushed_bytes: usize,
     /// The last message, if it could not be sent at once. No other message may be published
     /// meanwhile.
-    unsent: Option<Unsent>,
+    unsent_message: Option<UnsentMessage>,
     /// The number of unroutable publishes that were not yet reported to the caller.
     unrouted_count: u64,
 }
@@ -83,26 +82,28 @@ struct StartedConsumer {
 }
 
 /// A message that could not be sent at once.
-enum Unsent {
-    /// A publish that waits for the user's backend or the node's lease.
-    Publish(Box<Outgoing>),
-    /// A write into the queue with this name that waits for the user's backend.
-    Put(String, OwnedPublish),
-    /// The message was refused after its wait, and the caller has not been told.
+enum UnsentMessage {
+    /// A publish that waits for a permission check by the user's backend, or for the node's read
+    /// lease on the metadata.
+    Publish(Box<OutgoingMessage>),
+    /// A direct write to the queue with this name. It waits for a permission check by the user's
+    /// backend.
+    QueueWrite(String, OwnedPublish),
+    /// The message was refused after it had waited, and the caller has not taken the refusal yet.
     Refused(Refusal),
 }
 
 /// The result of a successful request.
-pub enum Reply {
+pub enum Response {
     Answer(Answer),
-    Message(Box<Received>),
+    Message(Box<ReceivedMessage>),
 }
 
 impl Protocol for State {
     /// The label is that of AMQP 0-9-1, because RabbitMQ counts the HTTP API's messages under that
     /// protocol.
-    fn name(&self) -> &'static Name {
-        &Name {
+    fn name(&self) -> &'static ProtocolName {
+        &ProtocolName {
             label: "amqp091",
             title: "Direct 0-9-1",
             version: "{'Direct',{0,9,1}}",
@@ -121,36 +122,37 @@ impl Protocol for State {
 
     fn on_event(&mut self, event: Event) {
         match event {
-            Event::Opened(Ok(())) => match self.session.open_channel(1, true) {
+            Event::VhostOpened(Ok(())) => match self.session.open_channel(1, true) {
                 Ok(channel) => self.channel = Some(channel),
                 Err(refusal) => self.fail(refusal),
             },
-            Event::Opened(Err(refusal)) => self.fail(refusal),
-            Event::Answered(_, result) => self.reply = Some(result.map(Reply::Answer)),
+            Event::VhostOpened(Err(refusal)) => self.fail(refusal),
+            Event::RequestAnswered(_, result) => self.response = Some(result.map(Response::Answer)),
             Event::ConfirmsDue(channel) => {
                 let mut confirms = Vec::new();
                 self.session.take_confirms(channel, &mut confirms);
                 self.confirms.extend(confirms);
             }
-            Event::Deliver(_, Parcel::Delivery(delivery)) => {
-                self.session.count_untaken(delivery.payload.len(), 0);
+            Event::Deliver(_, Deliverable::Delivery(delivery)) => {
+                self.session
+                    .adjust_queued_delivery_bytes(delivery.payload.len(), 0);
                 self.deliveries.push_back(delivery);
-                self.record_if_cancelling();
+                self.tag_deliveries_if_cancelling();
             }
             // Any other message is the answer to a get.
             Event::Deliver(_, parcel) => {
                 let received = self.record_in_ledger(parcel);
-                self.reply = received.map(|received| Ok(Reply::Message(Box::new(received))));
+                self.response = received.map(|received| Ok(Response::Message(Box::new(received))));
             }
             Event::ConsumerEnded(.., Some(refusal)) => self.fail(refusal),
             Event::ConsumerEnded(.., None) => {
                 self.fail(Refusal::new(Reason::NotFound, "the queue was deleted"));
             }
-            Event::Decided => self.retry_unsent(),
-            Event::Close(refusal) => self.fail(refusal),
+            Event::RetryChecks => self.retry_unsent(),
+            Event::CloseWithError(refusal) => self.fail(refusal),
             Event::Ended => {
                 self.channel = None;
-                self.is_announced = false;
+                self.awaits_admission = false;
                 self.drop_deliveries();
                 self.fail(unavailable("the cluster does not answer in time"));
             }
@@ -159,34 +161,34 @@ impl Protocol for State {
         }
     }
 
-    fn finish_work(&mut self) {
+    fn run_deferred_work(&mut self) {
         self.unflushed_bytes = 0;
     }
 
-    fn has_work(&self) -> bool {
+    fn has_deferred_work(&self) -> bool {
         false
     }
 
-    /// While a message waits for room, the session polls, because no event reports freed memory or
-    /// the end of an alarm.
-    fn poll_ms(&self) -> Option<u64> {
-        self.is_announced.then_some(ADMISSION_POLL_MS)
+    /// While a message waits for memory admission, the session has to poll, because no event
+    /// reports freed memory or the end of an alarm.
+    fn poll_interval_ms(&self) -> Option<u64> {
+        self.awaits_admission.then_some(ADMISSION_POLL_INTERVAL_MS)
     }
 
-    /// A message that waits for room counts as one byte of unfinished input, which keeps its memory
-    /// reservation alive. The caller accounts for the message's real bytes.
-    fn buffered(&self) -> Buffered {
-        Buffered {
-            unfinished: usize::from(self.is_announced),
-            ..Buffered::default()
+    /// Reports a message that waits for memory admission as one byte of partial input, which keeps
+    /// its memory reservation alive. The caller accounts for the message's real size.
+    fn memory_usage(&self) -> ProtocolMemory {
+        ProtocolMemory {
+            partial_message_bytes: usize::from(self.awaits_admission),
+            ..ProtocolMemory::default()
         }
     }
 
-    fn details(&self) -> Details {
-        Details::default()
+    fn listing_details(&self) -> ProtocolDetails {
+        ProtocolDetails::default()
     }
 
-    fn gauges(&self, _: u16) -> ClientGauges {
+    fn channel_gauges(&self, _: u16) -> ClientGauges {
         ClientGauges::default()
     }
 }
@@ -194,22 +196,22 @@ impl Protocol for State {
 impl State {
     /// Wraps a new session, which acts for `user` without a login.
     pub fn new(mut session: Session, user: Arc<Principal>) -> Self {
-        session.act_for(user);
+        session.log_in_internal_client(user);
         Self {
             session,
             channel: None,
             failure: None,
             is_closed: false,
-            reply: None,
+            response: None,
             confirms: VecDeque::new(),
             forwarded_count: 0,
             consumer: None,
             deliveries: VecDeque::new(),
-            recorded: VecDeque::new(),
+            tagged_deliveries: VecDeque::new(),
             is_cancelling: false,
-            is_announced: false,
+            awaits_admission: false,
             unflushed_bytes: 0,
-            unsent: None,
+            unsent_message: None,
             unrouted_count: 0,
         }
     }
@@ -219,7 +221,7 @@ impl State {
         if let Some(refusal) = &self.failure {
             return Err(refusal.clone());
         }
-        if let Some(Unsent::Refused(refusal)) = &self.unsent {
+        if let Some(UnsentMessage::Refused(refusal)) = &self.unsent_message {
             return Err(refusal.clone());
         }
         Ok(())
@@ -231,28 +233,29 @@ impl State {
             .ok_or_else(|| unavailable("the session has ended"))
     }
 
-    /// Starts a request. [`State::take_reply`] returns its result.
-    pub fn start(&mut self, request: Request<'_>) -> Result<(), Refusal> {
+    /// Starts a request. [`State::take_response`] returns its result.
+    pub fn start_request(&mut self, request: Request<'_>) -> Result<(), Refusal> {
         let channel = self.channel()?;
-        self.session.request(channel, request);
+        self.session.start_request(channel, request);
         Ok(())
     }
 
     /// Takes the result of the last request, once it has arrived.
-    pub fn take_reply(&mut self) -> Option<Result<Reply, Refusal>> {
-        self.reply.take()
+    pub fn take_response(&mut self) -> Option<Result<Response, Refusal>> {
+        self.response.take()
     }
 
-    /// Whether the size of the next message was given to [`State::announce`].
-    pub(super) fn is_announced(&self) -> bool {
-        self.is_announced
+    /// Whether the size of the next message was given to [`State::announce_message_size`], and that
+    /// message has not been published yet.
+    pub(super) fn awaits_admission(&self) -> bool {
+        self.awaits_admission
     }
 
     /// Records the size of the next message to publish. A large message has to wait at least until
     /// the session has run again, which decides whether the node admits it.
-    pub(super) fn announce(&mut self, size: usize) {
-        self.is_announced = true;
-        self.session.expect_body(size as u64);
+    pub(super) fn announce_message_size(&mut self, size: usize) {
+        self.awaits_admission = true;
+        self.session.record_body_size(size as u64);
         if size as u64 > LARGE_MESSAGE_BYTES {
             self.unflushed_bytes = UNFLUSHED_BYTES_MAX;
         }
@@ -260,55 +263,60 @@ impl State {
 
     /// Whether the last published message still waits for a check, or its refusal was not taken
     /// yet. No other message may be published meanwhile.
-    pub fn has_undecided(&self) -> bool {
-        self.unsent.is_some()
+    pub fn has_unsent_message(&self) -> bool {
+        self.unsent_message.is_some()
     }
 
     /// Whether flow control and the memory limits allow publishing the message given to
-    /// [`State::announce`].
-    pub(super) fn has_room(&self) -> bool {
+    /// [`State::announce_message_size`].
+    pub(super) fn may_publish(&self) -> bool {
         self.session.wants_input()
-            && !self.has_undecided()
+            && !self.has_unsent_message()
             && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
     }
 
-    /// Publishes the message whose size was given to `State::announce`. If it has to wait for the
-    /// user's backend or the node's lease, there is no room meanwhile, and
-    /// [`State::check_failure`] reports a later refusal.
+    /// Publishes the message whose size was given to `State::announce_message_size`. If the message
+    /// has to wait for the user's backend or the node's read lease, no other message may be
+    /// published meanwhile, and [`State::check_failure`] reports a later refusal.
     ///
     /// # Panics
     ///
-    /// If the last message still waits.
-    pub fn publish(&mut self, outgoing: &Outgoing) -> Result<(), Refusal> {
-        assert!(self.unsent.is_none(), "the owner has waited for room");
-        self.is_announced = false;
-        self.send(outgoing)
+    /// If the previous message has not been sent yet.
+    pub fn publish(&mut self, outgoing: &OutgoingMessage) -> Result<(), Refusal> {
+        assert!(
+            self.unsent_message.is_none(),
+            "the owner has waited for room"
+        );
+        self.awaits_admission = false;
+        self.route_and_send(outgoing)
     }
 
-    /// Routes and sends a message, or keeps it in `unsent` if its checks are undecided.
-    fn send(&mut self, outgoing: &Outgoing) -> Result<(), Refusal> {
+    /// Routes a message and sends it to its queues. If a check of its permissions or of the
+    /// metadata is still pending, stores the message for a retry instead.
+    fn route_and_send(&mut self, outgoing: &OutgoingMessage) -> Result<(), Refusal> {
         self.session.check_body_size(outgoing.body.len() as u64)?;
-        let (head, body) = read_content(outgoing)?;
+        let (head, body) = decode_head_and_body(outgoing)?;
         self.unflushed_bytes += head.properties.len() + body.len();
 
         // A message for one queue is routed by the queue's name, but stored with its own address.
-        let forwarded = outgoing.forwarded.as_ref();
-        let (exchange, routing_key) = match forwarded.and_then(|forwarded| forwarded.queue.as_ref())
-        {
-            Some(queue) => ("", queue.as_str()),
-            None => (outgoing.exchange.as_str(), outgoing.routing_key.as_str()),
-        };
+        let forwarded = outgoing.forwarding.as_ref();
+        let (exchange, routing_key) =
+            match forwarded.and_then(|forwarded| forwarded.target_queue.as_ref()) {
+                Some(queue) => ("", queue.as_str()),
+                None => (outgoing.exchange.as_str(), outgoing.routing_key.as_str()),
+            };
         let mut message = Message {
             exchange: exchange.into(),
             routing_key: routing_key.into(),
             head,
             body: std::slice::from_ref(&body).into(),
             is_mandatory: true,
-            is_settled: false,
+            is_presettled: false,
         };
         let channel = self.channel()?;
-        let Some(mut targets) = decided(self.session.route_for_channel(channel, &message))? else {
-            self.unsent = Some(Unsent::Publish(Box::new(outgoing.clone())));
+        let Some(mut targets) = none_if_pending(self.session.route_for_channel(channel, &message))?
+        else {
+            self.unsent_message = Some(UnsentMessage::Publish(Box::new(outgoing.clone())));
             return Ok(());
         };
         message.exchange = outgoing.exchange.as_str().into();
@@ -316,11 +324,13 @@ impl State {
 
         if let Some(forwarded) = forwarded {
             self.forwarded_count += 1;
-            self.restrict_targets(&forwarded.queues, &mut targets);
+            self.restrict_targets(&forwarded.queue_filter, &mut targets);
         }
-        let is_routed = self.session.send_routed(channel, &message, &targets, None);
-        let is_retry =
-            forwarded.is_some_and(|forwarded| matches!(forwarded.queues, Queues::Only(_)));
+        let is_routed = self
+            .session
+            .send_routed_message(channel, &message, &targets, None);
+        let is_retry = forwarded
+            .is_some_and(|forwarded| matches!(forwarded.queue_filter, QueueFilter::Only(_)));
         if !is_routed && !is_retry {
             self.unrouted_count += 1;
         }
@@ -328,13 +338,13 @@ impl State {
     }
 
     /// Limits the targets of the latest forwarded message to `queues`. A queue that is left out
-    /// because it is full is reported through `take_miss`.
-    fn restrict_targets(&mut self, queues: &Queues, targets: &mut Targets) {
+    /// because it is full is reported through `take_refused_publish`.
+    fn restrict_targets(&mut self, queues: &QueueFilter, targets: &mut RouteTargets) {
         // From the first forwarded message on, the session records refusals instead of nacking.
-        let misses = self.session.misses.get_or_insert_default();
+        let misses = self.session.refused_publishes.get_or_insert_default();
         match queues {
-            Queues::All => {}
-            Queues::Except(full) => {
+            QueueFilter::All => {}
+            QueueFilter::Except(full) => {
                 let mut remaining = Vec::new();
                 for &group in targets.groups.iter() {
                     if full.contains(&group) {
@@ -345,29 +355,32 @@ impl State {
                 }
                 targets.groups = remaining.into();
             }
-            Queues::Only(group) => {
+            QueueFilter::Only(group) => {
                 targets.groups = [*group].into();
-                targets.requesters = Vec::new();
-                targets.is_unknown = false;
+                targets.reply_requesters = Vec::new();
+                targets.is_route_unknown = false;
                 self.session.drop_deleted_queues(targets);
             }
         }
     }
 
-    /// Tries again to send the message that has waited, now that its checks are decided.
+    /// Tries again to send the stored message, now that its pending checks have finished.
     fn retry_unsent(&mut self) {
-        let result = match self.unsent.take() {
-            Some(Unsent::Publish(outgoing)) => self.send(&outgoing),
-            Some(Unsent::Put(queue, message)) => self.put(&queue, message.as_publish()),
-            Some(Unsent::Refused(refusal)) => Err(refusal),
+        let result = match self.unsent_message.take() {
+            Some(UnsentMessage::Publish(outgoing)) => self.route_and_send(&outgoing),
+            Some(UnsentMessage::QueueWrite(queue, message)) => {
+                self.write_to_queue(&queue, message.as_publish())
+            }
+            Some(UnsentMessage::Refused(refusal)) => Err(refusal),
             None => Ok(()),
         };
         if let Err(refusal) = result {
-            self.unsent = Some(Unsent::Refused(refusal));
+            self.unsent_message = Some(UnsentMessage::Refused(refusal));
         }
     }
 
-    /// Whether a publish had no queue. Each such publish is reported once.
+    /// Returns true if an unroutable publish has not been reported yet, and counts that one as
+    /// reported.
     pub fn take_unrouted(&mut self) -> bool {
         if self.unrouted_count == 0 {
             return false;
@@ -379,23 +392,31 @@ impl State {
     /// Whether the last message was sent or refused; `None` while it still waits. A refusal is
     /// reported once.
     pub(super) fn take_send_result(&mut self) -> Option<Result<(), Refusal>> {
-        match self.unsent.take() {
+        match self.unsent_message.take() {
             None => Some(Ok(())),
-            Some(Unsent::Refused(refusal)) => Some(Err(refusal)),
+            Some(UnsentMessage::Refused(refusal)) => Some(Err(refusal)),
             Some(waiting) => {
-                self.unsent = Some(waiting);
+                self.unsent_message = Some(waiting);
                 None
             }
         }
     }
 
-    /// Writes the message whose size was given to [`State::announce`] straight into a queue.
-    pub(super) fn put(&mut self, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
-        self.is_announced = false;
+    /// Writes the message whose size was given to [`State::announce_message_size`] straight into a
+    /// queue.
+    pub(super) fn write_to_queue(
+        &mut self,
+        queue: &str,
+        message: Publish<'_>,
+    ) -> Result<(), Refusal> {
+        self.awaits_admission = false;
         self.unflushed_bytes += message.payload_len();
-        let result = self.session.put(self.channel()?, queue, message);
-        if decided(result)?.is_none() {
-            self.unsent = Some(Unsent::Put(queue.to_owned(), OwnedPublish::of(&message)));
+        let result = self.session.write_to_queue(self.channel()?, queue, message);
+        if none_if_pending(result)?.is_none() {
+            self.unsent_message = Some(UnsentMessage::QueueWrite(
+                queue.to_owned(),
+                OwnedPublish::from_publish(&message),
+            ));
         }
         Ok(())
     }
@@ -403,8 +424,8 @@ impl State {
     /// Takes the oldest report that a queue has refused a forwarded message: the message's sequence
     /// number, and the cause. Such a message is still acked once all its queues have answered, so
     /// these reports must be taken before confirms.
-    pub fn take_miss(&mut self) -> Option<(u64, NackCause)> {
-        self.session.misses.as_mut()?.pop_front()
+    pub fn take_refused_publish(&mut self) -> Option<(u64, NackCause)> {
+        self.session.refused_publishes.as_mut()?.pop_front()
     }
 
     /// Takes the oldest confirm that has arrived.
@@ -413,27 +434,27 @@ impl State {
     }
 
     /// Starts the consumer, and returns its queue. `options` are its prefetch limit and its
-    /// arguments; `is_mover` and `holder` are as in [`Consume`].
+    /// arguments; `is_mover` and `lease_holder` are as in [`ConsumeOptions`].
     pub fn consume(
         &mut self,
         queue: &str,
         tag: &str,
         options: (u16, Table),
         is_mover: bool,
-        holder: Option<LeaseHolder>,
+        lease_holder: Option<LeaseHolder>,
     ) -> Result<Arc<Queue>, Refusal> {
         let (prefetch, arguments) = options;
-        let consume = Consume {
+        let consume = ConsumeOptions {
             prefetch,
             is_mover,
             arguments,
-            holder,
-            ..Consume::default()
+            lease_holder,
+            ..ConsumeOptions::default()
         };
         let id = self.session.consume(self.channel()?, queue, tag, consume)?;
 
         let catalog = self.session.catalog();
-        let source = catalog.expect_queue(self.session.vhost(), queue)?;
+        let source = catalog.require_queue(self.session.vhost(), queue)?;
         self.consumer = Some(StartedConsumer {
             id,
             queue_kind: source.kind,
@@ -443,36 +464,39 @@ impl State {
     }
 
     /// Ends the consumer. The deliveries that have arrived can still be taken and settled.
-    pub fn cancel(&mut self) -> Result<(), Refusal> {
+    pub fn cancel_consumer(&mut self) -> Result<(), Refusal> {
         self.is_cancelling = true;
-        self.record_if_cancelling();
+        self.tag_deliveries_if_cancelling();
         // No consumer has the id 0, so without one the request succeeds at once.
         let id = self.consumer.map_or(0, |consumer| consumer.id);
-        self.start(Request::Cancel(id))
+        self.start_request(Request::CancelConsumer(id))
     }
 
     /// While the consumer is being cancelled, gives its waiting deliveries their delivery tags at
     /// once, because the session only records deliveries of a consumer that still exists.
-    fn record_if_cancelling(&mut self) {
+    fn tag_deliveries_if_cancelling(&mut self) {
         if !self.is_cancelling {
             return;
         }
-        while let Some(received) = self.record_next() {
-            self.recorded.push_back(received);
+        while let Some(received) = self.tag_next_delivery() {
+            self.tagged_deliveries.push_back(received);
         }
     }
 
     /// Takes the consumer's oldest delivery that has arrived.
-    pub fn take_delivery(&mut self) -> Option<Received> {
-        self.recorded.pop_front().or_else(|| self.record_next())
+    pub fn take_delivery(&mut self) -> Option<ReceivedMessage> {
+        self.tagged_deliveries
+            .pop_front()
+            .or_else(|| self.tag_next_delivery())
     }
 
     /// Records the oldest waiting delivery as delivered, which assigns its delivery tag, and
     /// returns it. Skips deliveries that are unreadable or whose consumer has ended.
-    fn record_next(&mut self) -> Option<Received> {
+    fn tag_next_delivery(&mut self) -> Option<ReceivedMessage> {
         while let Some(delivery) = self.deliveries.pop_front() {
-            self.session.count_untaken(0, delivery.payload.len());
-            if let Some(received) = self.record_in_ledger(Parcel::Delivery(delivery)) {
+            self.session
+                .adjust_queued_delivery_bytes(0, delivery.payload.len());
+            if let Some(received) = self.record_in_ledger(Deliverable::Delivery(delivery)) {
                 return Some(received);
             }
         }
@@ -481,26 +505,26 @@ impl State {
 
     /// Records a message as delivered on the channel, which assigns its delivery tag. `None` if its
     /// consumer or the channel has ended, or the message is unreadable.
-    fn record_in_ledger(&mut self, parcel: Parcel) -> Option<Received> {
+    fn record_in_ledger(&mut self, parcel: Deliverable) -> Option<ReceivedMessage> {
         let mut received = match &parcel {
-            Parcel::Delivery(delivery) => Received {
+            Deliverable::Delivery(delivery) => ReceivedMessage {
                 delivery_tag: 0,
                 message_count: 0,
                 delivery: delivery.clone(),
-                kind: self.consumer?.queue_kind,
+                queue_kind: self.consumer?.queue_kind,
             },
-            Parcel::Got {
+            Deliverable::GetOk {
                 delivery,
-                ready,
+                ready_count,
                 kind,
                 ..
-            } => Received {
+            } => ReceivedMessage {
                 delivery_tag: 0,
-                message_count: *ready,
+                message_count: *ready_count,
                 delivery: delivery.clone(),
-                kind: *kind,
+                queue_kind: *kind,
             },
-            Parcel::Reply(_) => return None,
+            Deliverable::DirectReply(_) => return None,
         };
         received.delivery_tag = self
             .session
@@ -509,12 +533,12 @@ impl State {
     }
 
     /// Settles deliveries without waiting for their queue.
-    pub fn settle(&mut self, tags: Tags, outcome: Settlement) -> Result<(), Refusal> {
+    pub fn settle(&mut self, tags: TagSelection, outcome: Settlement) -> Result<(), Refusal> {
         self.session.settle(self.channel()?, tags, outcome, None)
     }
 
     /// Ends the consumer, and requeues its messages with unchanged delivery counts.
-    pub fn requeue_all(&mut self) -> Result<(), Refusal> {
+    pub fn requeue_and_close_channel(&mut self) -> Result<(), Refusal> {
         self.drop_deliveries();
         self.session
             .close_channel(self.channel()?, Settlement::Release);
@@ -525,7 +549,7 @@ impl State {
     /// it has ended.
     pub fn close(&mut self) {
         self.is_closed = true;
-        self.session.end(End::HangUp);
+        self.session.begin_close(CloseMode::HangUp);
     }
 
     /// Closes the session, and keeps the error to report it to the caller. Does nothing if the
@@ -537,93 +561,104 @@ impl State {
         }
     }
 
-    /// Forgets the deliveries that the caller has not taken.
+    /// Discards the deliveries that the caller has not taken.
     fn drop_deliveries(&mut self) {
         let bytes = self
             .deliveries
             .iter()
             .map(|delivery| delivery.payload.len())
             .sum();
-        self.session.count_untaken(0, bytes);
+        self.session.adjust_queued_delivery_bytes(0, bytes);
         self.deliveries.clear();
-        self.recorded.clear();
+        self.tagged_deliveries.clear();
     }
 }
 
 /// Decodes the head of a message to publish, and returns it with the body.
-fn read_content(outgoing: &Outgoing) -> Result<(Head, Bytes), Refusal> {
+fn decode_head_and_body(outgoing: &OutgoingMessage) -> Result<(MessageHead, Bytes), Refusal> {
     let (mut head, body) = match &outgoing.properties {
         Some(properties) => {
-            let summary = peek_properties(properties).map_err(Invalid::from)?;
-            if wants_reply(&summary) {
-                return Err(no_reply_consumer());
+            let summary = peek_properties(properties).map_err(InvalidProperties::from)?;
+            if wants_direct_reply(&summary) {
+                return Err(missing_reply_consumer_refusal());
             }
-            let head = Head::from_properties(properties.clone(), summary)?;
+            let head = MessageHead::from_properties(properties.clone(), summary)?;
             (head, outgoing.body.clone())
         }
         None => {
-            let amqp10 = Incoming::read(&outgoing.body)
+            let amqp10 = IncomingMessage::read(&outgoing.body)
                 .map_err(|error| Refusal::new(Reason::PreconditionFailed, error.to_string()))?;
             (amqp10.head, amqp10.body)
         }
     };
-    if let Some(forwarded) = &outgoing.forwarded {
-        mark_forwarded(&mut head, forwarded);
+    if let Some(forwarded) = &outgoing.forwarding {
+        apply_forwarding_options(&mut head, forwarded);
     }
     Ok((head, body))
 }
 
-/// Copies what a shovel or federation link says of a forwarded message into the message's head. Its
-/// user id is no longer checked, and a message for one queue is not routed by its headers CC and
-/// BCC.
-fn mark_forwarded(head: &mut Head, forwarded: &Forwarded) {
+/// Applies the options of a shovel or federation link to the head of the message that it forwards.
+/// The message's user id is then not checked. If the message is for one named queue, its CC and BCC
+/// headers are not used for routing.
+fn apply_forwarding_options(head: &mut MessageHead, forwarded: &ForwardingOptions) {
     head.attributes.origin = forwarded.origin;
-    head.attributes.is_repeat = forwarded.is_repeat;
-    head.attributes.note.clone_from(&forwarded.note);
+    head.attributes.is_possible_duplicate = forwarded.is_repeat;
+    head.attributes
+        .bridge_note
+        .clone_from(&forwarded.bridge_note);
     head.user_id = None;
-    if forwarded.queue.is_some() {
-        head.attributes.copies = None;
+    if forwarded.target_queue.is_some() {
+        head.attributes.carbon_copies = None;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::session::life::LINGER_MS;
+    use crate::session::lifecycle::SHUTDOWN_STAGE_TIMEOUT_MS;
     use crate::session::{
-        BatchSender, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours,
+        BatchSender, Completion, DriveSession as _, Effect, Endpoints, Limits, SharedRegistries,
     };
     use rand::SeedableRng as _;
     use rand::rngs::StdRng;
     use warren_directory::budget::NodeMemory;
     use warren_directory::directory::{NotSent, SessionEvent};
-    use warren_machines::auth::{BackendKind, Denial, Remote, Rights};
+    use warren_machines::auth::{
+        BackendKind, DenialReason, ExternalAuthorization, PermissionSource,
+    };
     use warren_machines::client::RequestKind;
-    use warren_machines::metadata::{AddUser, Bootstrap, Change, MetadataMachine, Request, View};
+    use warren_machines::metadata::{AddUser, Bootstrap, Change, MetadataMachine, RequestId, View};
     use warren_proto::machine::{Machine as _, Meta};
     use warren_proto::queue::Resync;
     use warren_proto::record::{Command, Events, SessionId};
+    use warren_proto::{GroupId, NodeId};
 
     use super::*;
 
-    const GROUP: u64 = 7;
+    const GROUP: GroupId = GroupId(7);
 
     struct Discard;
 
     impl BatchSender for Discard {
-        fn send(&mut self, _: u64, _: bytes::Bytes) -> Result<(), NotSent> {
+        fn send(&mut self, _: GroupId, _: bytes::Bytes) -> Result<(), NotSent> {
             Ok(())
         }
 
-        fn resync(&mut self, _: u64, _: Resync) {}
+        fn resync(&mut self, _: GroupId, _: Resync) {}
     }
 
     fn open(limits: &Limits) -> State {
-        open_as(limits, Principal::local("u".into()))
+        open_as(limits, Principal::internal_user("u".into()))
     }
 
-    fn answer(state: &mut State, answer: &Result<(), Denial>) {
-        while let Some(Effect::Ask(asking)) = state.session.take_effects().pop() {
-            state.act(|session| session.complete(Completion::Ask(asking, answer.clone(), 1_000)));
+    fn answer(state: &mut State, answer: &Result<(), DenialReason>) {
+        while let Some(Effect::CheckPermission(asking)) = state.session.take_effects().pop() {
+            state.with_session(|session| {
+                session.on_effect_completed(Completion::CheckPermission(
+                    asking,
+                    answer.clone(),
+                    1_000,
+                ))
+            });
         }
     }
 
@@ -643,15 +678,15 @@ mod tests {
             permissions: None,
             user,
         });
-        let request = Request {
-            node: 1,
+        let request = RequestId {
+            node: NodeId(1),
             incarnation: 1,
             id: 1,
         };
         let meta = Meta {
             index: 1,
             term: 1,
-            time_ms: 1,
+            timestamp_ms: 1,
             version: 1,
         };
         let mut metadata = MetadataMachine::new();
@@ -659,7 +694,7 @@ mod tests {
         metadata.apply(&meta, &bootstrap.encode(request), &mut Vec::new());
         view.publish(metadata.catalog().clone());
         let id = SessionId {
-            node: 1,
+            node: NodeId(1),
             incarnation: 1,
             id: 1,
         };
@@ -672,13 +707,21 @@ mod tests {
         let limits = Arc::new(limits.clone());
         let rng = StdRng::seed_from_u64(0);
         let mut state = State::new(
-            Session::new(limits, &Neighbours::default(), id, endpoints, view, rng, 1),
+            Session::new(
+                limits,
+                &SharedRegistries::default(),
+                id,
+                endpoints,
+                view,
+                rng,
+                1,
+            ),
             principal,
         );
-        state.act(|session| session.open("v"));
+        state.with_session(|session| session.open_vhost("v"));
         answer(&mut state, &Ok(()));
-        assert!(matches!(state.take_reply(), Some(Ok(_))));
-        state.begin(1);
+        assert!(matches!(state.take_response(), Some(Ok(_))));
+        state.begin_turn(1);
         state
     }
 
@@ -689,26 +732,28 @@ mod tests {
             let channel = state.channel.expect("it is open");
             state
                 .session
-                .ask_queue(GROUP, channel, RequestKind::Purge, &Command::Purge);
+                .send_queue_request(GROUP, channel, RequestKind::Purge, &Command::Purge);
             state.close();
             state.end_turn(&mut Discard);
-            assert!(!state.session.is_over() && state.session.take_effects().is_empty());
+            assert!(!state.session.is_finished() && state.session.take_effects().is_empty());
             if is_applied {
                 let events = Events {
                     group: GROUP,
-                    applied: 1,
+                    last_applied_seq: 1,
                     ..Events::default()
                 };
-                state.act(|session| session.on_event(SessionEvent::Events(events)));
+                state.with_session(|session| session.on_event(SessionEvent::QueueEvents(events)));
             } else {
-                state.begin(1 + LINGER_MS);
+                state.begin_turn(1 + SHUTDOWN_STAGE_TIMEOUT_MS);
             }
             state.end_turn(&mut Discard);
-            assert!(state.session.is_over());
+            assert!(state.session.is_finished());
             assert!(
                 matches!(&state.session.take_effects()[..], [Effect::EndSession(groups)] if *groups == [GROUP])
             );
-            let report = state.take_report().expect("the last report is always due");
+            let report = state
+                .take_statistics_report()
+                .expect("the last report is always due");
             assert_eq!(
                 (report.churn.channel_created, report.churn.channel_closed),
                 (1, 1)
@@ -720,7 +765,7 @@ mod tests {
     fn no_message_follows_one_that_waits_for_the_backend_or_is_refused_by_it() {
         let backend = BackendKind::Http;
         let subject = String::new();
-        let remote = Remote {
+        let remote = ExternalAuthorization {
             backend,
             subject,
             password: None,
@@ -728,20 +773,20 @@ mod tests {
             allows_topics: false,
         };
         let user = Principal {
-            rights: Rights::Remote(remote),
-            ..Principal::local("u".into())
+            rights: PermissionSource::Remote(remote),
+            ..Principal::internal_user("u".into())
         };
-        for given in [Ok(()), Err(Denial::Refused("no".into()))] {
+        for given in [Ok(()), Err(DenialReason::Refused("no".into()))] {
             let mut state = open_as(&Limits::default(), user.clone());
-            let message = Outgoing {
+            let message = OutgoingMessage {
                 exchange: "amq.topic".into(),
                 properties: Some("\0\0".into()),
-                ..Outgoing::default()
+                ..OutgoingMessage::default()
             };
             assert_eq!(
                 (
                     state.publish(&message),
-                    state.has_room(),
+                    state.may_publish(),
                     state.take_send_result()
                 ),
                 (Ok(()), false, None)
@@ -749,7 +794,7 @@ mod tests {
             answer(&mut state, &given);
             state.end_turn(&mut Discard);
             let signs = [
-                state.has_room(),
+                state.may_publish(),
                 state.check_failure().is_ok(),
                 state.take_unrouted(),
                 state.take_confirm().is_some(),
@@ -762,16 +807,16 @@ mod tests {
     fn it_ends_when_its_login_expires() {
         let user = Principal {
             expires_ms: Some(5),
-            ..Principal::local("u".into())
+            ..Principal::internal_user("u".into())
         };
         let mut state = open_as(
             &Limits {
-                wall_ms: || 5,
+                wall_clock_ms: || 5,
                 ..Limits::default()
             },
             user,
         );
-        state.begin(2);
+        state.begin_turn(2);
         assert_eq!(
             state.check_failure().map_err(|refusal| refusal.reason),
             Err(Reason::Expired)
@@ -781,20 +826,20 @@ mod tests {
     #[test]
     fn a_large_message_waits_until_the_node_has_room() {
         let limits = Limits {
-            in_flight: NodeMemory::new(16 << 20),
+            in_flight_budget: NodeMemory::new(16 << 20),
             ..Limits::default()
         };
         let mut first = open(&limits);
         let mut second = open(&limits);
         for state in [&mut first, &mut second] {
-            state.announce(9 << 20);
-            assert!(!state.has_room());
+            state.announce_message_size(9 << 20);
+            assert!(!state.may_publish());
             state.end_turn(&mut Discard);
         }
-        assert!(first.has_room() && !second.has_room());
+        assert!(first.may_publish() && !second.may_publish());
         drop(first);
-        second.begin(second.next_tick_ms().expect("it checks again"));
+        second.begin_turn(second.next_tick_at_ms().expect("it checks again"));
         second.end_turn(&mut Discard);
-        assert!(second.has_room());
+        assert!(second.may_publish());
     }
 }

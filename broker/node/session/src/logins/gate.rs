@@ -1,11 +1,11 @@
 //! The *gate* between clients and a login backend: it has a time limit, a limit for calls in
 //! flight, a cache and metrics, and it merges identical calls into one.
 //!
-//! Logins and permission checks each have a *lane*: a limit and a cache of their own, so that
-//! unauthenticated clients cannot crowd out open connections. At the limit, calls wait in *lines*
-//! that are served in rotation: by address for logins, and by user for permissions. *Reviews*, the
-//! periodic rechecks of sessions' permissions, share one line, and take a quarter of the limit at
-//! most.
+//! Logins and permission checks each have a limiter with its own concurrency limit and cache, so
+//! that unauthenticated clients cannot crowd out open connections. At the limit, calls wait in
+//! *wait queues* that are served round-robin. A login's wait queue is chosen by the client's
+//! address, and a permission check's by the user. The periodic rechecks of sessions' permissions
+//! (*reviews*) share one wait queue, and use at most a quarter of the limit.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -22,22 +22,24 @@ use sha2::{Digest as _, Sha256};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
-use warren_cluster::admission::source_of;
+use warren_cluster::admission::source_address_of;
 use warren_cluster::metrics::register;
-use warren_directory::contain::contain_future;
-use warren_machines::auth::{BackendKind, Credentials, Denial, Principal};
+use warren_directory::contain::catch_future_panic;
+use warren_machines::auth::{BackendKind, Credentials, DenialReason, Principal};
 
-use super::{Backend, Inquiry, LoginStep, Trace, Urgency};
+use super::{Backend, CheckPriority, LoginStep, LoginTrace, PermissionRequest};
 
-/// The size of each cache: several answers for each of a node's 10,000 connections.
-const ANSWERS_MAX: usize = 50_000;
+/// The maximum number of entries in each cache: enough for several answers for each of a node's
+/// 10,000 connections.
+const CACHE_ENTRIES_MAX: usize = 50_000;
 
-/// For how long a failure is remembered, and a refusal if refusals are not cached.
+/// For how long a backend's failure is cached. A refusal is cached for this long too, unless
+/// caching of refusals is configured.
 const DENIAL_TTL: Duration = Duration::from_secs(1);
 
-/// The index of the waiting line for all periodic rechecks of permissions. The lines before it are
-/// for clients, and are chosen by one byte of a client's hash.
-const REVIEWS_LINE: usize = 256;
+/// The index of the wait queue that all periodic rechecks of permissions share. The lower indexes
+/// are for clients, and are chosen by one byte of a client's hash.
+const RECHECK_WAIT_QUEUE_INDEX: usize = 256;
 
 /// The length to which a denial's reason is cut. It may quote what a client or a server has sent.
 const REASON_BYTES_MAX: usize = 512;
@@ -62,31 +64,31 @@ static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
     );
     Metrics {
         requests: register(IntCounterVec::new(requests, &labels)),
-        hits: register(IntCounterVec::new(hits, &labels[..2])),
+        cache_hits: register(IntCounterVec::new(hits, &labels[..2])),
         in_flight: register(IntGaugeVec::new(in_flight, &labels[..2])),
-        seconds: register(HistogramVec::new(seconds, &labels[..2])),
+        request_seconds: register(HistogramVec::new(seconds, &labels[..2])),
     }
 });
 
 struct Metrics {
     requests: IntCounterVec,
-    hits: IntCounterVec,
+    cache_hits: IntCounterVec,
     in_flight: IntGaugeVec,
-    seconds: HistogramVec,
+    request_seconds: HistogramVec,
 }
 
 /// Which of a login backend's answers are cached, and for how long. The default caches none.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Caching {
+pub struct CachePolicy {
     pub ttl: Duration,
     /// Whether `ttl` applies to refusals too.
-    pub refusals: bool,
+    pub caches_refusals: bool,
     /// Whether `ttl` applies to accepted logins too.
-    pub logins: bool,
+    pub caches_logins: bool,
 }
 
 /// A backend with its limits and caches. All calls of the backend go through its gate.
-pub struct Gate {
+pub struct BackendGate {
     kind: BackendKind,
     backend: Arc<dyn Backend>,
     /// Where the backend's calls run.
@@ -94,41 +96,42 @@ pub struct Gate {
     /// The time limit of a call. At most half of it is spent waiting for a permit. Otherwise, under
     /// overload, every call would begin too late.
     timeout: Duration,
-    caching: Caching,
+    cache_policy: CachePolicy,
     salt: [u8; 16],
-    logins: Arc<CheckLane<Principal>>,
-    permissions: Arc<CheckLane<()>>,
-    /// Limits the periodic rechecks of permissions to a quarter of the permits of `permissions`.
-    reviews: Semaphore,
+    login_limiter: Arc<CallLimiter<Principal>>,
+    permission_limiter: Arc<CallLimiter<()>>,
+    /// Limits the periodic rechecks of permissions to a quarter of the permits of
+    /// `permission_limiter`.
+    recheck_permits: Semaphore,
 }
 
-impl std::fmt::Debug for Gate {
+impl std::fmt::Debug for BackendGate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.kind.name())
     }
 }
 
 /// A call of the backend, which resolves to its answer.
-type BackendCall<T> = BoxFuture<'static, Result<T, Denial>>;
+type BackendCall<T> = BoxFuture<'static, Result<T, DenialReason>>;
 
-/// The limit and the cache for one kind of check: logins or permissions.
-struct CheckLane<T> {
+/// The concurrency limit and the cache for one kind of backend call: logins or permission checks.
+struct CallLimiter<T> {
     /// The values of the metrics' labels `backend` and `check`.
-    labels: [&'static str; 2],
+    metric_labels: [&'static str; 2],
     /// For how long an accepted login or an allowed permission is cached.
-    ttl: Duration,
+    success_ttl: Duration,
     /// One permit for each call that may be in flight.
     permits: Arc<Semaphore>,
-    /// The waiting lines. A client's hash chooses its line, and only the first call of each line
-    /// waits for `permits`, so that clients take turns.
-    lines: [Semaphore; REVIEWS_LINE + 1],
+    /// The wait queues. A client's hash chooses its queue. Only the first call of each queue waits
+    /// for `permits`, so that clients are served round-robin.
+    wait_queues: [Semaphore; RECHECK_WAIT_QUEUE_INDEX + 1],
     /// How many calls the backend has allowed or refused.
     answer_count: AtomicU64,
     cache: Mutex<Cache<T>>,
 }
 
 /// The cache key of a login or permission check: a salted hash of what was asked.
-type Key = [u8; 32];
+type CacheKey = [u8; 32];
 
 /// Feeds what a value's [`Hash`] writes into SHA-256.
 struct KeyHasher(Sha256);
@@ -144,22 +147,22 @@ impl Hasher for KeyHasher {
 }
 
 struct Cache<T> {
-    entries: FxHashMap<Key, Entry<T>>,
+    entries: FxHashMap<CacheKey, CacheEntry<T>>,
     /// The keys of `entries`, oldest first.
-    order: VecDeque<Key>,
+    insertion_order: VecDeque<CacheKey>,
 }
 
-enum Entry<T> {
+enum CacheEntry<T> {
     /// A call to the backend that has no answer yet. While it still waits for its permit, it is
     /// dropped when the last client stops waiting for it.
     Pending(WeakShared<BackendCall<T>>),
     Answered {
-        answer: Result<T, Denial>,
+        answer: Result<T, DenialReason>,
         valid_until: Instant,
     },
 }
 
-impl<T> Entry<T> {
+impl<T> CacheEntry<T> {
     fn has_expired(&self) -> bool {
         match self {
             Self::Pending(_) => false,
@@ -172,80 +175,81 @@ impl<T> Default for Cache<T> {
     fn default() -> Self {
         Self {
             entries: FxHashMap::default(),
-            order: VecDeque::new(),
+            insertion_order: VecDeque::new(),
         }
     }
 }
 
 impl<T: Clone + Send + Sync + 'static> Cache<T> {
     /// The valid answer for this key, or the call in flight that will give it.
-    fn get(&self, key: &Key) -> Option<BackendCall<T>> {
+    fn get(&self, key: &CacheKey) -> Option<BackendCall<T>> {
         let entry = self.entries.get(key)?;
         match entry {
-            Entry::Pending(call) => Some(call.upgrade()?.boxed()),
-            Entry::Answered { .. } if entry.has_expired() => None,
-            Entry::Answered { answer, .. } => Some(std::future::ready(answer.clone()).boxed()),
+            CacheEntry::Pending(call) => Some(call.upgrade()?.boxed()),
+            CacheEntry::Answered { .. } if entry.has_expired() => None,
+            CacheEntry::Answered { answer, .. } => Some(std::future::ready(answer.clone()).boxed()),
         }
     }
 
     /// Adds an entry. First evicts the oldest ones while they have expired or the cache is full.
-    fn insert(&mut self, key: Key, entry: Entry<T>) {
-        while let Some(oldest) = self.order.front() {
-            let is_full = self.order.len() >= ANSWERS_MAX;
+    fn insert(&mut self, key: CacheKey, entry: CacheEntry<T>) {
+        while let Some(oldest) = self.insertion_order.front() {
+            let is_full = self.insertion_order.len() >= CACHE_ENTRIES_MAX;
             if !is_full && !self.entries[oldest].has_expired() {
                 break;
             }
             self.entries.remove(oldest);
-            self.order.pop_front();
+            self.insertion_order.pop_front();
         }
 
         let replaced = self.entries.insert(key, entry);
         if replaced.is_none() {
-            self.order.push_back(key);
+            self.insertion_order.push_back(key);
         }
         assert_eq!(
-            self.order.len(),
+            self.insertion_order.len(),
             self.entries.len(),
             "each entry is in the order once"
         );
     }
 }
 
-impl<T: Clone + Send + 'static> CheckLane<T> {
+impl<T: Clone + Send + 'static> CallLimiter<T> {
     fn new(
         kind: BackendKind,
         check: &'static str,
         in_flight_max: usize,
-        ttl: Duration,
+        success_ttl: Duration,
     ) -> Arc<Self> {
-        let lane = Self {
-            labels: [kind.name(), check],
-            ttl,
+        let limiter = Self {
+            metric_labels: [kind.name(), check],
+            success_ttl,
             permits: Arc::new(Semaphore::new(in_flight_max.min(Semaphore::MAX_PERMITS))),
-            lines: std::array::from_fn(|_| Semaphore::new(1)),
+            wait_queues: std::array::from_fn(|_| Semaphore::new(1)),
             answer_count: AtomicU64::new(0),
             cache: Mutex::default(),
         };
         // A rate needs its counter before the first event.
         for result in ["allowed", "refused", "failed"] {
-            lane.count_requests(result, 0);
+            limiter.count_requests(result, 0);
         }
-        Arc::new(lane)
+        Arc::new(limiter)
     }
 
-    /// Waits in this line for the permit to call the backend, until `deadline` at most.
+    /// Waits in the wait queue with this index for a permit to call the backend. Fails if
+    /// `deadline` passes first.
     async fn acquire_permit(
         &self,
-        line: usize,
+        queue_index: usize,
         deadline: Instant,
-    ) -> Result<OwnedSemaphorePermit, Denial> {
+    ) -> Result<OwnedSemaphorePermit, DenialReason> {
         let answers_before = self.answer_count.load(Relaxed);
-        let is_review = line == REVIEWS_LINE;
-        let line = &self.lines[line];
-        let waits_behind_own_call = line.available_permits() == 0 && !is_review;
+        let is_review = queue_index == RECHECK_WAIT_QUEUE_INDEX;
+        let wait_queue = &self.wait_queues[queue_index];
+        let waits_behind_own_call = wait_queue.available_permits() == 0 && !is_review;
 
         let wait = async {
-            let _first_in_line = line.acquire().await?;
+            let _first_in_line = wait_queue.acquire().await?;
             Arc::clone(&self.permits).acquire_owned().await
         };
         if let Ok(permit) = timeout_at(deadline, wait).await {
@@ -257,34 +261,34 @@ impl<T: Clone + Send + 'static> CheckLane<T> {
         let backend_has_answered = self.answer_count.load(Relaxed) > answers_before;
         if waits_behind_own_call && backend_has_answered {
             let reason = "the client has more questions than the backend can answer";
-            Err(Denial::Refused(reason.into()))
+            Err(DenialReason::Refused(reason.into()))
         } else {
             let reason = "the requests before this one were not answered in time";
-            Err(Denial::Failed(reason.into()))
+            Err(DenialReason::NoUsableAnswer(reason.into()))
         }
     }
 
     /// Runs a call to the backend until `deadline`, and records its duration in the metrics. A
     /// panic counts as a failure. `timeout` is the whole time limit, for the error's text.
-    async fn measure(
+    async fn run_timed_call(
         &self,
         call: BackendCall<T>,
         deadline: Instant,
         timeout: Duration,
-    ) -> Result<T, Denial> {
-        let in_flight = METRICS.in_flight.with_label_values(&self.labels);
+    ) -> Result<T, DenialReason> {
+        let in_flight = METRICS.in_flight.with_label_values(&self.metric_labels);
         let _timer = METRICS
-            .seconds
-            .with_label_values(&self.labels)
+            .request_seconds
+            .with_label_values(&self.metric_labels)
             .start_timer();
 
         in_flight.inc();
-        let answer = match timeout_at(deadline, contain_future(call)).await {
+        let answer = match timeout_at(deadline, catch_future_panic(call)).await {
             Ok(Ok(answer)) => answer,
-            Ok(Err(_panic)) => Err(crash_denial()),
+            Ok(Err(_panic)) => Err(denial_after_panic()),
             Err(_elapsed) => {
                 let reason = format!("no answer within {} ms", timeout.as_millis());
-                Err(Denial::Failed(reason))
+                Err(DenialReason::NoUsableAnswer(reason))
             }
         };
         in_flight.dec();
@@ -292,26 +296,36 @@ impl<T: Clone + Send + 'static> CheckLane<T> {
     }
 
     /// Counts the backend's answer, and caches it under `key`.
-    fn record_answer(&self, key: Option<Key>, answer: &Result<T, Denial>, caching: Caching) {
+    fn record_answer(
+        &self,
+        key: Option<CacheKey>,
+        answer: &Result<T, DenialReason>,
+        caching: CachePolicy,
+    ) {
         let short_ttl = caching.ttl.min(DENIAL_TTL);
         let (result, ttl) = match answer {
-            Ok(_) => ("allowed", self.ttl),
-            Err(Denial::Refused(_) | Denial::Disclosed(_)) if caching.refusals => {
+            Ok(_) => ("allowed", self.success_ttl),
+            Err(DenialReason::Refused(_) | DenialReason::RefusedWithPublicReason(_))
+                if caching.caches_refusals =>
+            {
                 ("refused", caching.ttl)
             }
-            Err(Denial::Refused(_) | Denial::Disclosed(_)) => ("refused", short_ttl),
-            Err(Denial::Failed(_)) => ("failed", short_ttl),
+            Err(DenialReason::Refused(_) | DenialReason::RefusedWithPublicReason(_)) => {
+                ("refused", short_ttl)
+            }
+            Err(DenialReason::NoUsableAnswer(_)) => ("failed", short_ttl),
         };
         self.count_requests(result, 1);
-        if !matches!(answer, Err(Denial::Failed(_))) {
+        if !matches!(answer, Err(DenialReason::NoUsableAnswer(_))) {
             self.answer_count.fetch_add(1, Relaxed);
         }
 
-        // Without an entry, the cache was cleared after the question was asked.
+        // If the entry is missing, the cache was cleared after the call began, and the answer is
+        // not cached.
         if let Some(key) = key
             && let Some(entry) = self.cache.lock().entries.get_mut(&key)
         {
-            *entry = Entry::Answered {
+            *entry = CacheEntry::Answered {
                 answer: answer.clone(),
                 valid_until: Instant::now() + ttl,
             };
@@ -320,7 +334,7 @@ impl<T: Clone + Send + 'static> CheckLane<T> {
 
     /// Adds to the metric of requests that have ended with this result.
     fn count_requests(&self, result: &str, requests: u64) {
-        let [backend, check] = self.labels;
+        let [backend, check] = self.metric_labels;
         METRICS
             .requests
             .with_label_values(&[backend, check, result])
@@ -328,7 +342,7 @@ impl<T: Clone + Send + 'static> CheckLane<T> {
     }
 }
 
-impl Gate {
+impl BackendGate {
     /// Creates a gate that runs at most `in_flight_max` logins at a time, and as many checks of
     /// permissions.
     pub fn new(
@@ -337,36 +351,37 @@ impl Gate {
         runtime: Handle,
         timeout: Duration,
         in_flight_max: usize,
-        caching: Caching,
+        cache_policy: CachePolicy,
     ) -> Arc<Self> {
-        let login_ttl = if caching.logins {
-            caching.ttl
+        let login_ttl = if cache_policy.caches_logins {
+            cache_policy.ttl
         } else {
             Duration::ZERO
         };
-        let logins = CheckLane::new(kind, "login", in_flight_max, login_ttl);
-        let permissions = CheckLane::new(kind, "permission", in_flight_max, caching.ttl);
-        let reviews = Semaphore::new(in_flight_max.div_ceil(4).min(Semaphore::MAX_PERMITS));
+        let login_limiter = CallLimiter::new(kind, "login", in_flight_max, login_ttl);
+        let permission_limiter =
+            CallLimiter::new(kind, "permission", in_flight_max, cache_policy.ttl);
+        let recheck_permits = Semaphore::new(in_flight_max.div_ceil(4).min(Semaphore::MAX_PERMITS));
         Arc::new(Self {
             kind,
             backend,
             runtime,
             timeout,
-            caching,
+            cache_policy,
             salt: rand::random(),
-            logins,
-            permissions,
-            reviews,
+            login_limiter,
+            permission_limiter,
+            recheck_permits,
         })
     }
 
-    pub(super) fn ttl(&self) -> Duration {
-        self.caching.ttl
+    pub(super) fn cache_ttl(&self) -> Duration {
+        self.cache_policy.ttl
     }
 
     pub(super) fn clear_cache(&self) {
-        *self.logins.cache.lock() = Cache::default();
-        *self.permissions.cache.lock() = Cache::default();
+        *self.login_limiter.cache.lock() = Cache::default();
+        *self.permission_limiter.cache.lock() = Cache::default();
     }
 
     /// Has the backend authenticate or authorize a user, as `step` says, unless the answer is
@@ -375,8 +390,8 @@ impl Gate {
         &self,
         credentials: &Credentials,
         step: LoginStep,
-        trace: &Trace,
-    ) -> Result<Principal, Denial> {
+        trace: &LoginTrace,
+    ) -> Result<Principal, DenialReason> {
         // Only the HTTP backend is told the client id and the virtual host. For the other backends,
         // all clients with the same user and password share one cache entry.
         let device = if self.kind == BackendKind::Http {
@@ -388,7 +403,7 @@ impl Gate {
             (step, &credentials.user, &credentials.password, device),
             trace,
         );
-        let line = self.line_of(source_of(credentials.peer));
+        let queue_index = self.wait_queue_index(source_address_of(credentials.client_address));
 
         let backend = Arc::clone(&self.backend);
         let credentials = credentials.clone();
@@ -399,19 +414,23 @@ impl Gate {
                 LoginStep::Authorize => backend.authorize(&credentials, &trace).await,
             }
         });
-        self.cached_or_call(&self.logins, line, key, call).await
+        self.cached_or_call(&self.login_limiter, queue_index, key, call)
+            .await
     }
 
     /// Asks the backend for a permission, unless the answer is cached.
-    pub(super) async fn ask(
+    pub(super) async fn check_permission(
         &self,
-        inquiry: Inquiry,
-        urgency: Urgency,
-        trace: &Trace,
-    ) -> Result<(), Denial> {
-        let (_review_permit, line) = match urgency {
-            Urgency::Review => (self.reviews.acquire().await.ok(), REVIEWS_LINE),
-            Urgency::Client => (None, self.line_of(&inquiry.user)),
+        inquiry: PermissionRequest,
+        urgency: CheckPriority,
+        trace: &LoginTrace,
+    ) -> Result<(), DenialReason> {
+        let (_review_permit, queue_index) = match urgency {
+            CheckPriority::Background => (
+                self.recheck_permits.acquire().await.ok(),
+                RECHECK_WAIT_QUEUE_INDEX,
+            ),
+            CheckPriority::Interactive => (None, self.wait_queue_index(&inquiry.user)),
         };
         // `urgency` is part of the key, so that a review never shares a client's call, which may be
         // refused just because that user asks too much.
@@ -419,27 +438,27 @@ impl Gate {
 
         let backend = Arc::clone(&self.backend);
         let trace = trace.clone();
-        let call = Box::pin(async move { backend.ask(&inquiry, &trace).await });
-        self.cached_or_call(&self.permissions, line, key, call)
+        let call = Box::pin(async move { backend.check_permission(&inquiry, &trace).await });
+        self.cached_or_call(&self.permission_limiter, queue_index, key, call)
             .await
     }
 
-    /// The key under which a question is cached. A traced call has none, because it must really be
-    /// made.
-    fn cache_key(&self, question: impl Hash, trace: &Trace) -> Option<Key> {
+    /// The cache key for a backend call. `None` if the call is traced, because a traced call must
+    /// really reach the backend.
+    fn cache_key(&self, question: impl Hash, trace: &LoginTrace) -> Option<CacheKey> {
         if trace.is_recording() {
             return None;
         }
         Some(self.salted_hash(question))
     }
 
-    /// The waiting line of a client, which is given by its address or its user name.
-    fn line_of(&self, client: impl Hash) -> usize {
+    /// The index of a client's wait queue. `client` is the client's address or its user name.
+    fn wait_queue_index(&self, client: impl Hash) -> usize {
         let [first_byte, ..] = self.salted_hash(client);
         usize::from(first_byte)
     }
 
-    fn salted_hash(&self, value: impl Hash) -> Key {
+    fn salted_hash(&self, value: impl Hash) -> CacheKey {
         let mut hasher = KeyHasher(Sha256::new_with_prefix(self.salt));
         value.hash(&mut hasher);
         hasher.0.finalize().into()
@@ -449,25 +468,28 @@ impl Gate {
     /// makes `call`, and lets later callers join it.
     fn cached_or_call<T: Clone + Send + Sync + 'static>(
         &self,
-        lane: &Arc<CheckLane<T>>,
-        line: usize,
-        key: Option<Key>,
+        limiter: &Arc<CallLimiter<T>>,
+        queue_index: usize,
+        key: Option<CacheKey>,
         call: BackendCall<T>,
     ) -> BackendCall<T> {
         let Some(key) = key else {
-            return self.call_with_permit(Arc::clone(lane), line, None, call);
+            return self.call_with_permit(Arc::clone(limiter), queue_index, None, call);
         };
 
-        let mut cache = lane.cache.lock();
+        let mut cache = limiter.cache.lock();
         if let Some(answer) = cache.get(&key) {
-            METRICS.hits.with_label_values(&lane.labels).inc();
+            METRICS
+                .cache_hits
+                .with_label_values(&limiter.metric_labels)
+                .inc();
             return answer;
         }
         let call = self
-            .call_with_permit(Arc::clone(lane), line, Some(key), call)
+            .call_with_permit(Arc::clone(limiter), queue_index, Some(key), call)
             .shared();
         let weak_call = call.downgrade().expect("the call has not begun");
-        cache.insert(key, Entry::Pending(weak_call));
+        cache.insert(key, CacheEntry::Pending(weak_call));
         call.boxed()
     }
 
@@ -475,44 +497,48 @@ impl Gate {
     /// its permit to its end, so a client cannot get more calls by disconnecting.
     fn call_with_permit<T: Clone + Send + Sync + 'static>(
         &self,
-        lane: Arc<CheckLane<T>>,
-        line: usize,
-        key: Option<Key>,
+        limiter: Arc<CallLimiter<T>>,
+        queue_index: usize,
+        key: Option<CacheKey>,
         call: BackendCall<T>,
     ) -> BackendCall<T> {
         let runtime = self.runtime.clone();
         let timeout = self.timeout;
-        let caching = self.caching;
+        let caching = self.cache_policy;
         let deadline = Instant::now() + timeout;
 
         Box::pin(async move {
-            let permit = match lane.acquire_permit(line, deadline - timeout / 2).await {
+            let permit = match limiter
+                .acquire_permit(queue_index, deadline - timeout / 2)
+                .await
+            {
                 Ok(permit) => permit,
                 Err(denial) => {
-                    lane.count_requests("failed", 1);
+                    limiter.count_requests("failed", 1);
                     return Err(denial);
                 }
             };
             let task = runtime.spawn(async move {
-                let answer = lane.measure(call, deadline, timeout).await;
+                let answer = limiter.run_timed_call(call, deadline, timeout).await;
                 drop(permit);
-                lane.record_answer(key, &answer, caching);
+                limiter.record_answer(key, &answer, caching);
                 answer
             });
-            task.await.unwrap_or_else(|_| Err(crash_denial()))
+            task.await.unwrap_or_else(|_| Err(denial_after_panic()))
         })
     }
 }
 
 /// The answer for a call of the backend that has panicked.
-fn crash_denial() -> Denial {
-    Denial::Failed("the check has crashed".into())
+fn denial_after_panic() -> DenialReason {
+    DenialReason::NoUsableAnswer("the check has crashed".into())
 }
 
 /// Makes a denial's reason one short line, which is fit for the log.
-fn shorten_reason(mut denial: Denial) -> Denial {
-    let (Denial::Refused(reason) | Denial::Disclosed(reason) | Denial::Failed(reason)) =
-        &mut denial;
+fn shorten_reason(mut denial: DenialReason) -> DenialReason {
+    let (DenialReason::Refused(reason)
+    | DenialReason::RefusedWithPublicReason(reason)
+    | DenialReason::NoUsableAnswer(reason)) = &mut denial;
     let end = reason.floor_char_boundary(REASON_BYTES_MAX);
     *reason = reason[..end].replace(char::is_control, " ");
     denial

@@ -3,13 +3,13 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use warren_machines::auth::BackendKind::{Http, Ldap};
-use warren_machines::auth::{Algorithm, Password, PasswordHash, Remote};
+use warren_machines::auth::{ExternalAuthorization, HashAlgorithm, Password, PasswordHash};
 use warren_machines::metadata::{Access, AddUser, Bootstrap, Change};
 
 use super::*;
 
 const LONG: Duration = Duration::from_secs(600);
-const READ: Question<&str> = Question::Queue(Access::Read, "q");
+const READ: PermissionCheck<&str> = PermissionCheck::Queue(Access::Read, "q");
 
 /// Accepts the password `far`, and never answers for `local` and `hang`. It allows only the virtual
 /// host `v`.
@@ -22,37 +22,41 @@ impl Backend for Server {
     fn authenticate<'a>(
         &'a self,
         credentials: &'a Credentials,
-        _: &'a Trace,
-    ) -> BoxFuture<'a, Result<Principal, Denial>> {
+        _: &'a LoginTrace,
+    ) -> BoxFuture<'a, Result<Principal, DenialReason>> {
         self.calls.fetch_add(1, Relaxed);
-        let remote = Remote {
+        let remote = ExternalAuthorization {
             backend: Http,
             subject: String::new(),
             password: None,
             allows_resources: false,
             allows_topics: false,
         };
-        let local = Principal::local(credentials.user.as_str().into());
+        let local = Principal::internal_user(credentials.user.as_str().into());
         Box::pin(async move {
             match &credentials.password.as_ref().expect("the tests give one").0[..] {
                 b"far" => Ok(Principal {
                     authn: Http,
-                    rights: Rights::Remote(remote),
+                    rights: PermissionSource::Remote(remote),
                     ..local
                 }),
                 b"local" | b"hang" => std::future::pending().await,
-                _ => Err(Denial::Refused("no\nway".into())),
+                _ => Err(DenialReason::Refused("no\nway".into())),
             }
         })
     }
 
-    fn ask<'a>(&'a self, inquiry: &'a Inquiry, _: &'a Trace) -> BoxFuture<'a, Result<(), Denial>> {
+    fn check_permission<'a>(
+        &'a self,
+        inquiry: &'a PermissionRequest,
+        _: &'a LoginTrace,
+    ) -> BoxFuture<'a, Result<(), DenialReason>> {
         self.calls.fetch_add(1, Relaxed);
         Box::pin(async {
             if inquiry.vhost == "v" {
                 Ok(())
             } else {
-                Err(Denial::Refused("no".into()))
+                Err(DenialReason::Refused("no".into()))
             }
         })
     }
@@ -60,14 +64,14 @@ impl Backend for Server {
 
 /// Has the administrator `ann` with the password `local`, and the server as its backend `http`.
 struct Node {
-    logins: Logins,
+    logins: LoginBackends,
     view: View,
     server: Arc<Server>,
 }
 
 impl Node {
-    fn new(chain: &[BackendPair], timeout: Duration, ttl: Duration) -> Self {
-        let password = Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"local"));
+    fn new(chain: &[AuthBackendPair], timeout: Duration, ttl: Duration) -> Self {
+        let password = Some(PasswordHash::new(HashAlgorithm::Sha256, [1; 16], b"local"));
         let bootstrap = Change::Bootstrap(Bootstrap {
             version: 1,
             cluster_id: "c".into(),
@@ -89,23 +93,23 @@ impl Node {
                 .expect("nothing is refused"),
         );
         let runtime = tokio::runtime::Handle::current();
-        let gate = Gate::new(
+        let gate = BackendGate::new(
             Http,
             server.clone(),
             runtime,
             timeout,
             2,
-            Caching {
+            CachePolicy {
                 ttl,
-                refusals: true,
-                logins: true,
+                caches_refusals: true,
+                caches_logins: true,
             },
         );
         Self {
-            logins: Logins {
+            logins: LoginBackends {
                 chain: chain.to_vec(),
                 gates: [(Http, gate)].into(),
-                ..Logins::default()
+                ..LoginBackends::default()
             },
             view,
             server,
@@ -118,10 +122,10 @@ impl Node {
             .log_in(
                 &self.view,
                 &Credentials {
-                    peer: [10, 0, 0, 1].into(),
+                    client_address: [10, 0, 0, 1].into(),
                     user: user.into(),
                     password,
-                    is_http: false,
+                    is_http_api_login: false,
                     vhost: None,
                     client_id: None,
                 },
@@ -132,7 +136,7 @@ impl Node {
 
     async fn may_read(&self, principal: &Principal, vhost: &str) -> bool {
         self.logins
-            .ask(&self.view, principal, vhost, READ, &Trace::default())
+            .check_permission(&self.view, principal, vhost, READ, &LoginTrace::default())
             .await
             .is_ok()
     }
@@ -144,7 +148,7 @@ impl Node {
 
 #[tokio::test]
 async fn a_namesake_has_a_local_users_rights_only_through_a_pair() {
-    let paired = BackendPair {
+    let paired = AuthBackendPair {
         authn: Http,
         authz: Internal,
     };

@@ -1,55 +1,55 @@
 //! The events of a client: its login, and the starts and ends of its connection, channels and
 //! consumers.
 //!
-//! A session only notes what has happened, and only if its node publishes events. Its shell turns
-//! the notes into events at the end of the turn. Clients within the broker cause no events.
+//! A session only records what has happened, and only if its node publishes events. Its shell turns
+//! these records into events at the end of the turn. Clients within the broker cause no events.
 //!
 //! These events are the messages of RabbitMQ's event exchange, such as `connection.created`. An
-//! *activity* is one such note. A *turn* is one pass in which a session handles what is waiting for
-//! it, such as the bytes of one socket read. The *shell* is the code that runs a session and does
-//! its IO.
+//! *activity* is one such record. A *turn* is one pass in which a session handles what is waiting
+//! for it, such as the bytes of one socket read. The *shell* is the code that runs a session and
+//! does its IO.
 
 use serde_json::{Value as Json, json};
 use warren_directory::clock;
 use warren_directory::events::{
-    AUTHOR, CONNECTION_CLOSED, CONNECTION_CREATED, Event, Events, Transition, fields, fields_with,
-    pid,
+    AUTHOR_FIELD, CONNECTION_CLOSED, CONNECTION_CREATED, ConnectionTransition, Event, Events,
+    erlang_pid, fields_from_json, fields_with_table,
 };
-use warren_machines::auth::Mechanism;
+use warren_machines::auth::SaslMechanism;
 use warren_machines::metadata::TrackedConnection;
 use warren_model::name::QueueName;
 use warren_model::types::Table;
 use warren_model::types::short_str::LEN_MAX;
-use warren_model::types::table::PackedTable;
+use warren_model::types::table::EncodedTable;
 
 use super::consume::Consumer;
 use super::describe::{ConnectionInfo, TlsInfo};
-use super::{Drive as _, Protocol, Session};
+use super::{DriveSession as _, Protocol, Session};
 
 /// In the Erlang-style process ids of events, the channel number that stands for the connection
 /// itself.
-const CONNECTION: u16 = 0;
+const CONNECTION_PID_CHANNEL: u16 = 0;
 
 /// Something that has happened in a session, and that the node publishes an event for.
 #[derive(Debug)]
 pub(super) enum Activity {
     Login {
         user: String,
-        mechanism: Mechanism,
+        mechanism: SaslMechanism,
         /// Why the login was refused; `None` if it has succeeded.
         error: Option<String>,
     },
-    Opened,
-    Closed,
+    ConnectionOpened,
+    ConnectionClosed,
     ChannelOpened(u16),
     ChannelClosed(u16),
-    ConsumerStarted(Box<ConsumerFacts>),
-    ConsumerEnded(Box<ConsumerFacts>),
+    ConsumerStarted(Box<ConsumerEventInfo>),
+    ConsumerEnded(Box<ConsumerEventInfo>),
 }
 
 /// The properties of a consumer that the events `consumer.created` and `consumer.deleted` report.
 #[derive(Clone, Debug)]
-pub(super) struct ConsumerFacts {
+pub(super) struct ConsumerEventInfo {
     pub(super) channel: u16,
     pub(super) tag: String,
     pub(super) queue: QueueName,
@@ -57,54 +57,57 @@ pub(super) struct ConsumerFacts {
     pub(super) exclusive: bool,
     pub(super) prefetch: u16,
     /// The consumer's arguments; `None` once the consumer has started.
-    pub(super) arguments: Option<PackedTable>,
+    pub(super) arguments: Option<EncodedTable>,
 }
 
 impl Session {
     /// Whether the node publishes events about this session.
-    pub(super) fn notes_activity(&self) -> bool {
-        self.limits.has_events && !self.login.is_internal
+    pub(super) fn is_recording_activity(&self) -> bool {
+        self.limits.publishes_events && !self.login.is_internal
     }
 
     /// Records something that has happened, so that the node publishes an event for it at the end
     /// of the turn. `activity` is only called if events are published.
-    pub(super) fn note(&mut self, activity: impl FnOnce() -> Activity) {
-        if self.notes_activity() {
-            self.activity.push(activity());
+    pub(super) fn record_activity(&mut self, activity: impl FnOnce() -> Activity) {
+        if self.is_recording_activity() {
+            self.activity_log.push(activity());
         }
     }
 
-    /// Notes that a queue has accepted the consumer with this id.
-    pub(super) fn note_consumer_start(&mut self, id: u32) {
+    /// Records a `consumer.created` activity for the consumer with this id, which its queue has
+    /// accepted.
+    pub(super) fn record_consumer_start(&mut self, id: u32) {
         if let Some(consumer) = self.consumers.get_mut(&id)
-            && let Some(facts) = &mut consumer.facts
+            && let Some(facts) = &mut consumer.event_info
         {
-            self.activity.push(Activity::ConsumerStarted(facts.clone()));
+            self.activity_log
+                .push(Activity::ConsumerStarted(facts.clone()));
             facts.arguments = None;
         }
     }
 
-    /// Notes the end of a consumer, if its start was noted.
-    pub(super) fn note_consumer_end(&mut self, consumer: &mut Consumer) {
-        let Some(facts) = consumer.facts.take() else {
+    /// Records a `consumer.deleted` activity for a consumer, if its start was recorded.
+    pub(super) fn record_consumer_end(&mut self, consumer: &mut Consumer) {
+        let Some(facts) = consumer.event_info.take() else {
             return;
         };
         let has_started = facts.arguments.is_none();
         if has_started {
-            self.activity.push(Activity::ConsumerEnded(facts));
+            self.activity_log.push(Activity::ConsumerEnded(facts));
         }
     }
 
-    /// The Erlang-style process id by which events name a channel, or the [`CONNECTION`].
+    /// The Erlang-style process id by which events name a channel, or the
+    /// [`CONNECTION_PID_CHANNEL`].
     fn event_pid(&self, channel: u16) -> String {
-        pid(&self.limits.node_name, self.id, channel)
+        erlang_pid(&self.limits.node_name, self.id, channel)
     }
 }
 
 /// Publishes a node event, such as `channel.created`, for each activity that the session has
 /// recorded since the last call.
-pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
-    for activity in std::mem::take(&mut protocol.session_mut().activity) {
+pub(super) fn publish_events(protocol: &mut dyn Protocol, events: &Events) {
+    for activity in std::mem::take(&mut protocol.session_mut().activity_log) {
         let session = protocol.session();
         match activity {
             Activity::Login {
@@ -121,18 +124,20 @@ pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
                     login_fields(&protocol.describe(), &user, mechanism, error)
                 });
             }
-            Activity::Opened
-                if events.wants(CONNECTION_CREATED) || events.wants(CONNECTION_CLOSED) =>
+            Activity::ConnectionOpened
+                if events.should_publish(CONNECTION_CREATED)
+                    || events.should_publish(CONNECTION_CLOSED) =>
             {
                 let connection = protocol.describe();
-                let transition = Transition::Opened(session.id, Box::new(connection.to_tracked()));
-                events.push(connection_event(CONNECTION_CREATED, connection, transition));
+                let transition =
+                    ConnectionTransition::Opened(session.id, Box::new(connection.to_tracked()));
+                events.enqueue(connection_event(CONNECTION_CREATED, connection, transition));
             }
-            Activity::Closed if events.wants(CONNECTION_CLOSED) => {
-                events.push(connection_event(
+            Activity::ConnectionClosed if events.should_publish(CONNECTION_CLOSED) => {
+                events.enqueue(connection_event(
                     CONNECTION_CLOSED,
                     protocol.describe(),
-                    Transition::Closed(session.id),
+                    ConnectionTransition::Closed(session.id),
                 ));
             }
             Activity::ChannelOpened(number) if protocol.has_channels() => {
@@ -147,8 +152,10 @@ pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
             Activity::ConsumerEnded(consumer) => {
                 events.publish("consumer.deleted", || consumer_fields(protocol, *consumer));
             }
-            Activity::Opened => events.note_gap(),
-            Activity::Closed | Activity::ChannelOpened(_) | Activity::ChannelClosed(_) => {}
+            Activity::ConnectionOpened => events.record_missed_connection(),
+            Activity::ConnectionClosed
+            | Activity::ChannelOpened(_)
+            | Activity::ChannelClosed(_) => {}
         }
     }
 }
@@ -179,12 +186,12 @@ impl ConnectionInfo {
 }
 
 /// The fields of an event about a consumer.
-fn consumer_fields(protocol: &dyn Protocol, consumer: ConsumerFacts) -> Table {
+fn consumer_fields(protocol: &dyn Protocol, consumer: ConsumerEventInfo) -> Table {
     let session = protocol.session();
     let channel = if protocol.has_channels() {
         consumer.channel
     } else {
-        CONNECTION
+        CONNECTION_PID_CHANNEL
     };
     let object = json!({
         "vhost": session.vhost,
@@ -194,25 +201,25 @@ fn consumer_fields(protocol: &dyn Protocol, consumer: ConsumerFacts) -> Table {
         "ack_required": !consumer.no_ack,
         "exclusive": consumer.exclusive,
         "prefetch_count": consumer.prefetch,
-        AUTHOR: session.user,
+        AUTHOR_FIELD: session.display_user_name,
     });
     match consumer.arguments {
-        Some(arguments) => fields_with(object, "arguments", arguments.unpack()),
-        None => fields(object),
+        Some(arguments) => fields_with_table(object, "arguments", arguments.decode()),
+        None => fields_from_json(object),
     }
 }
 
 /// The fields of an event about the channel with this number.
 fn channel_fields(session: &Session, number: u16) -> Table {
-    fields(json!({
+    fields_from_json(json!({
         "pid": session.event_pid(number),
-        "connection": session.event_pid(CONNECTION),
+        "connection": session.event_pid(CONNECTION_PID_CHANNEL),
         "name": format!("{} ({number})", session.endpoints),
         "number": number,
         "consumer_count": 0,
-        "user": session.user,
+        "user": session.display_user_name,
         "vhost": session.vhost,
-        AUTHOR: session.user,
+        AUTHOR_FIELD: session.display_user_name,
     }))
 }
 
@@ -226,7 +233,7 @@ fn socket_fields(connection: &ConnectionInfo, extra: Json) -> Table {
             .and_then(part)
             .map_or("", String::as_str)
     };
-    let mut table = fields(json!({
+    let mut table = fields_from_json(json!({
         "protocol": connection.protocol_version.replace(' ', ""),
         "host": connection.local.ip(),
         "port": connection.local.port(),
@@ -241,7 +248,7 @@ fn socket_fields(connection: &ConnectionInfo, extra: Json) -> Table {
         "peer_cert_issuer": tls(|tls| Some(&tls.peer.as_ref()?.issuer)),
         "peer_cert_validity": tls(|tls| Some(&tls.peer.as_ref()?.validity)),
     }));
-    table.0.extend(fields(extra).0);
+    table.0.extend(fields_from_json(extra).0);
     table
 }
 
@@ -249,7 +256,7 @@ fn socket_fields(connection: &ConnectionInfo, extra: Json) -> Table {
 fn login_fields(
     connection: &ConnectionInfo,
     user: &str,
-    mechanism: Mechanism,
+    mechanism: SaslMechanism,
     error: Option<String>,
 ) -> Table {
     let extra = json!({
@@ -263,7 +270,11 @@ fn login_fields(
 }
 
 /// The event with this routing key about the start or the end of a connection.
-fn connection_event(key: &str, connection: ConnectionInfo, transition: Transition) -> Event {
+fn connection_event(
+    key: &str,
+    connection: ConnectionInfo,
+    transition: ConnectionTransition,
+) -> Event {
     let auth_mechanism = if connection.device.is_some() {
         "none"
     } else {
@@ -279,7 +290,7 @@ fn connection_event(key: &str, connection: ConnectionInfo, transition: Transitio
         .get("connection_name")
         .and_then(|name| name.as_str());
     let extra = json!({
-        "pid": pid(&connection.node, connection.session, CONNECTION),
+        "pid": erlang_pid(&connection.node, connection.session, CONNECTION_PID_CHANNEL),
         "name": connection.name,
         "node": connection.node,
         "type": "network",
@@ -292,13 +303,13 @@ fn connection_event(key: &str, connection: ConnectionInfo, transition: Transitio
         "channel_max": connection.channel_max,
         "container_id": container_id,
         "user_provided_name": user_provided_name,
-        AUTHOR: connection.user,
+        AUTHOR_FIELD: connection.user,
     });
 
     let mut fields = socket_fields(&connection, extra);
     fields.insert("client_properties", connection.client_properties);
     Event {
-        transition: Some(transition),
-        ..Event::new(key, clock::wall_ms(), fields)
+        connection_transition: Some(transition),
+        ..Event::new(key, clock::wall_clock_ms(), fields)
     }
 }

@@ -12,17 +12,19 @@
 use warren_directory::budget::{HeldMemory, NodeMemory};
 
 use super::limits::{
-    ADMISSION_POLL_MS, ADMISSION_WAIT_MS, RESERVATION_BYTES_MIN, RESERVATION_MS, STALLED_MS,
+    ADMISSION_POLL_INTERVAL_MS, ADMISSION_WAIT_MS_MAX, PUBLISH_STALL_TIMEOUT_MS,
+    RESERVATION_RENEWAL_BYTES_MIN, RESERVATION_TIMEOUT_MS,
 };
 
-/// One connection's part of the node's publishes in flight.
+/// The back-pressure state of one connection: its part of the node's publishes in flight, and
+/// whether it is paused because of them.
 #[derive(Debug)]
 pub(super) struct BackPressure {
-    in_flight: HeldMemory,
+    in_flight_memory: HeldMemory,
     unapplied_bytes: usize,
     /// The last time that a queue applied commands of this connection, or that the connection had
     /// none outstanding.
-    progress_ms: u64,
+    last_progress_at_ms: u64,
     large_message: LargeMessage,
     is_paused: bool,
 }
@@ -36,21 +38,21 @@ enum LargeMessage {
     /// the room first.
     Waiting {
         size: usize,
-        since_ms: u64,
-        check_ms: u64,
+        waiting_since_ms: u64,
+        next_check_at_ms: u64,
     },
     /// The message's whole size is reserved. The client may never send the rest, so the reservation
     /// expires unless the body keeps arriving.
     Admitted {
         size: usize,
         /// The bytes that were received when the reservation was last renewed.
-        received: usize,
-        until_ms: u64,
+        received_bytes: usize,
+        expires_at_ms: u64,
     },
     /// The message's reservation has expired, and is renewed if more of the body arrives.
     Stalled {
         size: usize,
-        received: usize,
+        received_bytes: usize,
     },
 }
 
@@ -64,36 +66,45 @@ impl LargeMessage {
         }
         let admitted = |size| Self::Admitted {
             size,
-            received: unfinished_bytes,
-            until_ms: now_ms + RESERVATION_MS,
+            received_bytes: unfinished_bytes,
+            expires_at_ms: now_ms + RESERVATION_TIMEOUT_MS,
         };
 
         match self {
             Self::Waiting {
                 size,
-                since_ms,
-                check_ms,
-            } if now_ms >= check_ms => {
+                waiting_since_ms,
+                next_check_at_ms,
+            } if now_ms >= next_check_at_ms => {
                 let has_room = room_bytes.is_none_or(|room_bytes| size <= room_bytes);
-                if has_room || now_ms >= since_ms + ADMISSION_WAIT_MS {
+                if has_room || now_ms >= waiting_since_ms + ADMISSION_WAIT_MS_MAX {
                     return admitted(size);
                 }
                 Self::Waiting {
                     size,
-                    since_ms,
-                    check_ms: now_ms + ADMISSION_POLL_MS,
+                    waiting_since_ms,
+                    next_check_at_ms: now_ms + ADMISSION_POLL_INTERVAL_MS,
                 }
             }
-            Self::Admitted { size, received, .. } | Self::Stalled { size, received }
-                if unfinished_bytes >= received + RESERVATION_BYTES_MIN =>
-            {
+            Self::Admitted {
+                size,
+                received_bytes,
+                ..
+            }
+            | Self::Stalled {
+                size,
+                received_bytes,
+            } if unfinished_bytes >= received_bytes + RESERVATION_RENEWAL_BYTES_MIN => {
                 admitted(size)
             }
             Self::Admitted {
                 size,
-                received,
-                until_ms,
-            } if now_ms >= until_ms => Self::Stalled { size, received },
+                received_bytes,
+                expires_at_ms,
+            } if now_ms >= expires_at_ms => Self::Stalled {
+                size,
+                received_bytes,
+            },
             unchanged => unchanged,
         }
     }
@@ -102,9 +113,9 @@ impl LargeMessage {
 impl BackPressure {
     pub(super) fn new(node: NodeMemory) -> Self {
         Self {
-            in_flight: HeldMemory::new(node),
+            in_flight_memory: HeldMemory::new(node),
             unapplied_bytes: 0,
-            progress_ms: 0,
+            last_progress_at_ms: 0,
             large_message: LargeMessage::None,
             is_paused: false,
         }
@@ -115,8 +126,8 @@ impl BackPressure {
     pub(super) fn on_large_message(&mut self, size: usize, now_ms: u64) {
         self.large_message = LargeMessage::Waiting {
             size,
-            since_ms: now_ms,
-            check_ms: now_ms,
+            waiting_since_ms: now_ms,
+            next_check_at_ms: now_ms,
         };
     }
 
@@ -124,14 +135,14 @@ impl BackPressure {
     /// the end of each turn. `unfinished_bytes` are those of partly received messages.
     pub(super) fn update(&mut self, unapplied_bytes: usize, unfinished_bytes: usize, now_ms: u64) {
         if self.unapplied_bytes == 0 || unapplied_bytes < self.unapplied_bytes {
-            self.progress_ms = now_ms;
+            self.last_progress_at_ms = now_ms;
         }
         self.unapplied_bytes = unapplied_bytes;
 
         // Compute the share while this connection's previous reservation still counts as in flight.
         // Otherwise a client could keep its reservation forever, by announcing one large message
         // after the other.
-        let share = self.in_flight.share();
+        let share = self.in_flight_memory.fair_share_bytes();
         let room_bytes = share.map(|share| share.saturating_sub(unapplied_bytes));
         self.large_message = self
             .large_message
@@ -147,12 +158,12 @@ impl BackPressure {
 
         // Stalled publishes, such as those to a queue without a majority, do not count as in
         // flight: they must not slow down publishes to other queues.
-        let is_stalled = now_ms >= self.progress_ms + STALLED_MS;
+        let is_stalled = now_ms >= self.last_progress_at_ms + PUBLISH_STALL_TIMEOUT_MS;
         let mut in_flight_bytes = if is_stalled { 0 } else { unapplied_bytes };
         if let LargeMessage::Admitted { size, .. } = self.large_message {
             in_flight_bytes += size;
         }
-        self.in_flight.set(in_flight_bytes);
+        self.in_flight_memory.set(in_flight_bytes);
     }
 
     /// Whether the socket must not be read.
@@ -162,15 +173,18 @@ impl BackPressure {
 
     /// Whether the node is close to pausing connections.
     pub(crate) fn is_node_busy(&self) -> bool {
-        self.in_flight.is_node_above_quarter()
+        self.in_flight_memory.is_node_above_quarter_limit()
     }
 
-    /// When [`BackPressure::update`] has to be called even if nothing happens.
-    pub(crate) fn next_update_ms(&self) -> Option<u64> {
+    /// When [`BackPressure::update`] has to be called even if nothing happens; `None` if no timer
+    /// is needed.
+    pub(crate) fn next_update_at_ms(&self) -> Option<u64> {
         match self.large_message {
             LargeMessage::None | LargeMessage::Stalled { .. } => None,
-            LargeMessage::Waiting { check_ms, .. } => Some(check_ms),
-            LargeMessage::Admitted { until_ms, .. } => Some(until_ms),
+            LargeMessage::Waiting {
+                next_check_at_ms, ..
+            } => Some(next_check_at_ms),
+            LargeMessage::Admitted { expires_at_ms, .. } => Some(expires_at_ms),
         }
     }
 }
@@ -212,13 +226,13 @@ mod tests {
     fn a_reservation_is_renewed_by_the_body_and_not_by_another_header() {
         let [mut client] = connections();
         begin_large_message(&mut client);
-        client.update(0, 14, 1 + RESERVATION_MS);
-        assert_eq!(client.in_flight.bytes(), 0);
+        client.update(0, 14, 1 + RESERVATION_TIMEOUT_MS);
+        assert_eq!(client.in_flight_memory.bytes(), 0);
         client.update(0, MIB, 1_000);
-        assert_eq!(client.in_flight.bytes(), 9 * MIB);
+        assert_eq!(client.in_flight_memory.bytes(), 9 * MIB);
         client.on_large_message(9 * MIB, 1_000);
         client.update(0, MIB + 14, 1_000);
-        assert!(client.is_paused() && client.in_flight.bytes() == 0);
+        assert!(client.is_paused() && client.in_flight_memory.bytes() == 0);
     }
 
     #[test]
@@ -229,8 +243,12 @@ mod tests {
             stalled.update(unapplied_bytes, unfinished_bytes, 1);
             begin_large_message(&mut other);
             assert!(other.is_paused());
-            stalled.update(unapplied_bytes, unfinished_bytes, 1 + STALLED_MS);
-            other.update(0, 14, 1 + STALLED_MS);
+            stalled.update(
+                unapplied_bytes,
+                unfinished_bytes,
+                1 + PUBLISH_STALL_TIMEOUT_MS,
+            );
+            other.update(0, 14, 1 + PUBLISH_STALL_TIMEOUT_MS);
             assert!(!other.is_paused());
         }
     }

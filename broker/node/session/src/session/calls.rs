@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use warren_cluster::GroupId;
 use warren_directory::statistics::RoutingOutcome;
-use warren_machines::auth::{Device, Principal};
+use warren_machines::auth::{IdentifiedClient, Principal};
 use warren_machines::client::{ChannelId, RequestKind};
 use warren_machines::metadata::{Change, DeclareQueue, Kind, NodeIncarnation, Placement, Queue};
 use warren_model::types::Table;
@@ -18,34 +18,35 @@ use warren_proto::queue::Append;
 use warren_proto::record::Command;
 
 use super::publish::Message;
-use super::{Certificate, Operation, Refusal, Session, Step};
+use super::{Certificate, PendingOperation, Refusal, Session, StepResult};
 
 /// A command that a protocol sends to a queue or to a state machine of its own, such as the MQTT
 /// store.
-pub enum Call<'a> {
+pub enum MachineCall<'a> {
     /// A request to the protocol's own state machine, such as the MQTT store. The fields are a
     /// function that encodes the request for the session's user, and the message that goes with the
     /// request.
-    Own(
+    ProtocolRequest(
         &'a mut dyn FnMut(&Principal) -> Vec<u8>,
         Option<&'a Message<'a>>,
     ),
     /// Appends a bundle, the messages that a stream publisher has sent together, to a stream: see
-    /// [`Command::Append`]. Each message of it counts as one publish. Needs [`Expect::Confirm`].
+    /// [`Command::Append`]. Each message of it counts as one publish. Needs
+    /// [`ExpectedResult::Confirm`].
     Append(&'a Message<'a>, Append),
     /// Asks whether a queue has room for a message of this size: see [`Command::Room`].
-    Room(u32),
+    CheckRoom(u32),
 }
 
 /// How the protocol learns the result of a [`Call`].
 #[derive(Clone, Copy)]
-pub enum Expect {
+pub enum ExpectedResult {
     /// The call gets the channel's next sequence number, and a confirm.
     Confirm,
-    /// [`Event::Replied`](super::Event) follows with this number.
+    /// [`Event::CallReplied`](super::Event) follows with this number.
     Reply(u8),
     /// The protocol gets no result. Such a call can still be made while the protocol handles
-    /// [`Event::Ended`](super::Event).
+    /// [`Event::IncarnationEnded`](super::Event).
     Nothing,
 }
 
@@ -57,9 +58,9 @@ impl Session {
 
     /// Records the client's id and virtual host, which logins and topic permissions may depend on.
     /// From now on, the client's messages are delivered only once they are committed.
-    pub(super) fn identify_client(&mut self, device: Device) {
+    pub(super) fn identify_client(&mut self, device: IdentifiedClient) {
         self.permissions.device = Some(Box::new(device));
-        self.queues.speculates = false;
+        self.queues.allows_speculation = false;
     }
 
     /// This node's inbox in the virtual host: the transient queue through which the node's clean
@@ -68,19 +69,19 @@ impl Session {
     pub fn inbox(&mut self, machine: &str) -> Option<Arc<Queue>> {
         let catalog = self.catalog();
         let inbox = catalog.queue(&self.vhost, &self.inbox_name(machine))?;
-        if inbox.exclusive_owner != Some(self.home().inbox_owner()) {
+        if inbox.exclusive_owner != Some(self.node_incarnation().inbox_owner()) {
             return None;
         }
         Some(Arc::clone(inbox))
     }
 
     fn inbox_name(&self, machine: &str) -> String {
-        format!("{machine}.{:016x}", self.id.node)
+        format!("{machine}.{:016x}", self.id.node.get())
     }
 
     /// The node that the session runs on, with the incarnation of its process. The session's
     /// transient queues live in that process.
-    pub(super) fn home(&self) -> NodeIncarnation {
+    pub(super) fn node_incarnation(&self) -> NodeIncarnation {
         NodeIncarnation {
             node: self.id.node,
             incarnation: self.id.incarnation,
@@ -89,35 +90,41 @@ impl Session {
 
     /// Declares this node's inbox: a transient queue that runs the protocol's state machine named
     /// `machine`.
-    pub(super) fn declare_inbox(&mut self, channel: ChannelId, machine: &str) -> Step {
+    pub(super) fn declare_inbox(&mut self, channel: ChannelId, machine: &str) -> StepResult {
         let declare = DeclareQueue {
             vhost: self.vhost.clone(),
             name: self.inbox_name(machine).into(),
             durable: false,
             auto_delete: false,
-            exclusive_owner: Some(self.home().inbox_owner()),
+            exclusive_owner: Some(self.node_incarnation().inbox_owner()),
             arguments: Table::new(),
-            placement: Placement::Transient { home: self.home() },
+            placement: Placement::Transient {
+                home: self.node_incarnation(),
+            },
         };
-        self.propose(channel, Change::DeclareQueue(declare), Operation::Change)
+        self.propose_change(
+            channel,
+            Change::DeclareQueue(declare),
+            PendingOperation::ChangeMetadata,
+        )
     }
 
     /// Declares the virtual host's store with this name: a queue that clients cannot see, and in
     /// which a protocol such as MQTT keeps its state.
-    pub(super) fn declare_store(&mut self, channel: ChannelId, name: &str) -> Step {
+    pub(super) fn declare_store(&mut self, channel: ChannelId, name: &str) -> StepResult {
         let catalog = self.catalog();
         let change = Change::DeclareStore {
             vhost: self.vhost.clone(),
             name: name.into(),
             placement: self.hidden_queue_placement(&catalog),
         };
-        self.propose(channel, change, Operation::Change)
+        self.propose_change(channel, change, PendingOperation::ChangeMetadata)
     }
 
     /// Checks the permissions for publishing a message, and routes it without sending it. Returns
     /// the group ids of those target queues that refuse messages when they are full, ascending;
     /// `None` if the message has no route.
-    pub fn limited_queues(
+    pub fn route_to_bounded_queues(
         &mut self,
         message: &Message<'_>,
     ) -> Result<Option<Vec<GroupId>>, Refusal> {
@@ -137,25 +144,31 @@ impl Session {
 
     /// Whether all queues have applied the commands that the session has sent to them. Queues for
     /// whose group id `is_excepted` returns true are ignored.
-    pub fn is_applied_except(&self, is_excepted: impl Fn(GroupId) -> bool) -> bool {
+    pub fn is_all_applied_except(&self, is_excepted: impl Fn(GroupId) -> bool) -> bool {
         self.queues
             .groups()
             .all(|group| is_excepted(group) || self.queues.has_applied_all(group))
     }
 
     /// Sends a protocol's command to the queue or state machine with this group id. `expect` says
-    /// how the protocol learns the result. The protocol must have [checked](Session::check) the
-    /// permissions before.
+    /// how the protocol learns the result. The protocol must have
+    /// [checked](Session::check_permission) the permissions before.
     ///
     /// # Panics
     ///
-    /// With [`Expect::Confirm`] on a channel that is not in confirm mode.
-    pub fn call(&mut self, channel: ChannelId, group: GroupId, call: Call<'_>, expect: Expect) {
+    /// With [`ExpectedResult::Confirm`] on a channel that is not in confirm mode.
+    pub fn call_machine(
+        &mut self,
+        channel: ChannelId,
+        group: GroupId,
+        call: MachineCall<'_>,
+        expect: ExpectedResult,
+    ) {
         // Declared here, because `command` borrows `request` and `payload`.
         let request;
         let mut payload = BytesMut::new();
         let command = match call {
-            Call::Own(encode_request, message) => {
+            MachineCall::ProtocolRequest(encode_request, message) => {
                 request = encode_request(&self.principal);
                 if let Some(message) = message {
                     self.encode_message(message, &mut payload);
@@ -166,7 +179,7 @@ impl Session {
                     request: &request,
                 }
             }
-            Call::Append(bundle, append) => {
+            MachineCall::Append(bundle, append) => {
                 self.encode_message(bundle, &mut payload);
                 Command::Append {
                     offset: 0,
@@ -174,30 +187,34 @@ impl Session {
                     append,
                 }
             }
-            Call::Room(size) => Command::Room(size),
+            MachineCall::CheckRoom(size) => Command::Room(size),
         };
         let size = payload.len();
 
         match (expect, self.ledgers.get_mut(channel)) {
-            (Expect::Nothing, _) => {
+            (ExpectedResult::Nothing, _) => {
                 self.queues
                     .client(group)
                     .push_confirmable(&command, size, None, self.now_ms);
             }
             // The channel was dropped, so nobody would get the result.
             (_, None) => {}
-            (Expect::Reply(number), Some(_)) => {
-                self.ask_queue(group, channel, RequestKind::Call(number), &command);
+            (ExpectedResult::Reply(number), Some(_)) => {
+                self.send_queue_request(group, channel, RequestKind::Call(number), &command);
             }
-            (Expect::Confirm, Some(ledger)) => {
+            (ExpectedResult::Confirm, Some(ledger)) => {
                 let confirms = ledger.confirms.as_mut().expect("the channel has confirms");
-                let tag = confirms.publish(1);
+                let tag = confirms.add_publish(1);
                 if let Command::Append { append, .. } = &command {
-                    ledger
-                        .tally
-                        .append(&mut self.tally, group, append.messages, size, tag);
+                    ledger.statistics.count_stream_batch(
+                        &mut self.statistics,
+                        group,
+                        append.messages,
+                        size,
+                        tag,
+                    );
                 } else {
-                    ledger.tally.uncounted_confirms += 1;
+                    ledger.statistics.uncounted_confirms += 1;
                 }
                 let confirm = Some((channel, tag));
                 self.queues
@@ -209,14 +226,14 @@ impl Session {
 
     /// Appends a message to `payload` as queues store it, with the broker's annotations.
     fn encode_message(&self, message: &Message<'_>, payload: &mut BytesMut) {
-        let annotations = self.annotations(message);
+        let annotations = self.encode_annotations(message);
         message.to_publish(&annotations).encode(payload);
     }
 
     /// Publishes a message by way of the protocol's store (such as the MQTT store) with this group
     /// id, which routes it as the encoded `request` says. The protocol must have checked the
-    /// permissions with [`Session::limited_queues`].
-    pub fn forward(
+    /// permissions with [`Session::route_to_bounded_queues`].
+    pub fn publish_via_store(
         &mut self,
         channel: ChannelId,
         store: GroupId,
@@ -234,11 +251,11 @@ impl Session {
             return;
         };
         let tag = match &mut ledger.confirms {
-            Some(confirms) if !message.is_settled => Some(confirms.publish(1)),
+            Some(confirms) if !message.is_presettled => Some(confirms.add_publish(1)),
             _ => None,
         };
-        ledger.tally.publish(
-            &mut self.tally,
+        ledger.statistics.count_publish(
+            &mut self.statistics,
             &message.exchange,
             &Arc::from([store]),
             message.body_len(),
@@ -265,7 +282,10 @@ impl Session {
             return;
         };
         let [delivered_no_ack, delivered, acked] = counts;
-        let counters = ledger.tally.queue(&mut self.tally, group, Kind::Classic);
+        let counters =
+            ledger
+                .statistics
+                .queue_counts_mut(&mut self.statistics, group, Kind::Classic);
         counters.deliver_no_ack += delivered_no_ack;
         counters.deliver += delivered;
         counters.ack += acked;

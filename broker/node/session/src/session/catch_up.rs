@@ -16,37 +16,37 @@ use warren_cluster::GroupId;
 
 /// How many counters of published batches the node has. Queues share them, by group id modulo this
 /// number.
-const COUNTERS: usize = 64;
+const PUBLISH_COUNTER_COUNT: usize = 64;
 /// How many times a thread must poll its sockets to have read them all. Once is not enough: the
 /// runtime polls a connection that has just been served after all others.
-const POLLS: usize = 3;
+const SOCKET_POLL_COUNT: usize = 3;
 
 thread_local! {
     /// Before a busy connection reads again, it takes this thread's only permit, and yields to the
     /// thread's other tasks. So busy connections run one at a time, in order, and all other tasks
     /// run in between. A client with little traffic then waits for only one of them, however many
     /// are busy.
-    pub static BUSY_TURN: Arc<Semaphore> = Arc::new(Semaphore::new(1));
+    pub static BUSY_CONNECTION_PERMIT: Arc<Semaphore> = Arc::new(Semaphore::new(1));
 }
 
 /// A counter with a cache line of its own, so that threads do not slow each other down.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct Counter(AtomicU64);
+struct PaddedCounter(AtomicU64);
 
 /// Counts the batches of publishes that this node's connections have sent to queues.
 #[derive(Debug)]
-pub struct PublishCounts([Counter; COUNTERS]);
+pub struct PublishCounts([PaddedCounter; PUBLISH_COUNTER_COUNT]);
 
 impl Default for PublishCounts {
     fn default() -> Self {
-        Self(std::array::from_fn(|_| Counter::default()))
+        Self(std::array::from_fn(|_| PaddedCounter::default()))
     }
 }
 
 impl PublishCounts {
     fn counter(&self, group: GroupId) -> &AtomicU64 {
-        let Counter(counter) = &self.0[group as usize % COUNTERS];
+        let PaddedCounter(counter) = &self.0[group.get() as usize % PUBLISH_COUNTER_COUNT];
         counter
     }
 
@@ -64,19 +64,19 @@ impl PublishCounts {
 }
 
 /// Waits until all connections on these threads have read what their clients have sent so far.
-pub async fn all_connections_have_read(threads: Arc<[ArbiterHandle]>) {
+pub async fn wait_for_socket_reads(threads: Arc<[ArbiterHandle]>) {
     // Nothing is ever sent: the channel closes when each thread's task has dropped its sender.
     let (done_tx, mut done_rx) = mpsc::channel::<()>(1);
     for thread in threads.iter() {
         let done_tx = done_tx.clone();
         // A failed spawn can be ignored: a thread that has ended has no connections.
         thread.spawn(async move {
-            for _ in 0..POLLS {
+            for _ in 0..SOCKET_POLL_COUNT {
                 tokio::task::yield_now().await;
             }
-            // By now, all busy connections with input are waiting for `BUSY_TURN`, ahead of this
-            // task.
-            let busy_turn = BUSY_TURN.with(Arc::clone);
+            // By now, all busy connections with input are waiting for `BUSY_CONNECTION_PERMIT`,
+            // ahead of this task.
+            let busy_turn = BUSY_CONNECTION_PERMIT.with(Arc::clone);
             drop(busy_turn.acquire().await);
             drop(done_tx);
         });

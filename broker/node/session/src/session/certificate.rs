@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use warren_machines::auth::{CertLogin, CertName, SanType};
+use warren_machines::auth::{CertUserNameSettings, CertUserNameSource, SanType};
 use x509_cert::attr::AttributeTypeAndValue;
 use x509_cert::der::oid::ObjectIdentifier;
 use x509_cert::der::{Any, Decode as _, Tag, Tagged as _};
@@ -56,8 +56,8 @@ impl Certificate {
         let not_before = certificate.validity.not_before;
         let not_after = certificate.validity.not_after;
         Some(Self {
-            subject: format_name(&certificate.subject),
-            issuer: format_name(&certificate.issuer),
+            subject: format_distinguished_name(&certificate.subject),
+            issuer: format_distinguished_name(&certificate.issuer),
             validity: format!(
                 "{} - {}",
                 not_before.to_date_time(),
@@ -70,11 +70,11 @@ impl Certificate {
     }
 
     /// The user name for a login with SASL EXTERNAL; `None`: the certificate has no such name.
-    pub fn login(&self, wanted: CertName) -> Option<&str> {
-        let name = match wanted.from {
-            CertLogin::DistinguishedName => &self.subject,
-            CertLogin::CommonName => &self.common_name,
-            CertLogin::SubjectAlternativeName => {
+    pub fn login_name(&self, wanted: CertUserNameSettings) -> Option<&str> {
+        let name = match wanted.name_source {
+            CertUserNameSource::DistinguishedName => &self.subject,
+            CertUserNameSource::CommonName => &self.common_name,
+            CertUserNameSource::SubjectAlternativeName => {
                 let (_, name) = self
                     .alternative_names
                     .iter()
@@ -111,7 +111,7 @@ fn alternative_name(name: &GeneralName) -> Option<(SanType, String)> {
 }
 
 /// Formats a distinguished name as RabbitMQ does, because users are named after it.
-fn format_name(name: &Name) -> String {
+fn format_distinguished_name(name: &Name) -> String {
     let mut parts = Vec::new();
     for set in name.0.iter().rev() {
         let attributes: Vec<String> = set.0.iter().map(format_attribute).collect();
@@ -176,7 +176,7 @@ mod tests {
     use openssl::x509::extension::SubjectAlternativeName;
     use openssl::x509::{X509, X509Name};
 
-    use super::{Any, CertLogin, CertName, Certificate, Tag, decode_string};
+    use super::{Any, CertUserNameSettings, CertUserNameSource, Certificate, Tag, decode_string};
 
     /// Makes and parses a certificate. It has version 1 if there are no alternative names.
     fn make(
@@ -203,10 +203,10 @@ mod tests {
         Ok(Certificate::parse(&made.build().to_der()?).expect("it is well-formed"))
     }
 
-    fn from(from: CertLogin) -> CertName {
-        CertName {
-            from,
-            ..CertName::default()
+    fn from(name_source: CertUserNameSource) -> CertUserNameSettings {
+        CertUserNameSettings {
+            name_source,
+            ..CertUserNameSettings::default()
         }
     }
 
@@ -224,12 +224,12 @@ mod tests {
         )
         .expect("a certificate");
         let check = |san_type, san_index, expected| {
-            let wanted = CertName {
-                from: CertLogin::SubjectAlternativeName,
+            let wanted = CertUserNameSettings {
+                name_source: CertUserNameSource::SubjectAlternativeName,
                 san_type,
                 san_index,
             };
-            assert_eq!(read.login(wanted), expected, "{wanted:?}");
+            assert_eq!(read.login_name(wanted), expected, "{wanted:?}");
         };
         use warren_machines::auth::SanType as Type;
         check(Type::Dns, 0, Some("one.example"));
@@ -252,9 +252,12 @@ mod tests {
         assert_eq!(read.issuer, read.subject);
         assert_eq!(read.validity, "2026-01-02T00:00:00Z - 2027-03-04T00:00:00Z");
         assert_eq!(read.valid_until, 1_804_118_400);
-        assert_eq!(read.login(from(CertLogin::CommonName)), Some("orders"));
         assert_eq!(
-            read.login(from(CertLogin::DistinguishedName)),
+            read.login_name(from(CertUserNameSource::CommonName)),
+            Some("orders")
+        );
+        assert_eq!(
+            read.login_name(from(CertUserNameSource::DistinguishedName)),
             Some(read.subject.as_str())
         );
 
@@ -286,8 +289,11 @@ mod tests {
     #[test]
     fn a_certificate_without_a_name_has_no_login() {
         let read = make(&[], None).expect("a certificate");
-        assert_eq!(read.login(from(CertLogin::CommonName)), None);
-        assert_eq!(read.login(from(CertLogin::DistinguishedName)), None);
+        assert_eq!(read.login_name(from(CertUserNameSource::CommonName)), None);
+        assert_eq!(
+            read.login_name(from(CertUserNameSource::DistinguishedName)),
+            None
+        );
         assert_eq!(Certificate::parse(b"no certificate"), None);
     }
 }

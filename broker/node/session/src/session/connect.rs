@@ -8,17 +8,18 @@
 //! The protocol calls [`Session::connect`] once, and the session itself handles the events of the
 //! steps in between.
 //!
-//! The two AMQP protocols call [`Session::log_in`], [`Session::tune`] and [`Session::open`]
-//! instead. They exchange frames with the client between those steps, their clients open channels
-//! themselves, and a migration does not refuse them here.
+//! The two AMQP protocols call [`Session::log_in`], [`Session::set_heartbeats`] and
+//! [`Session::open_vhost`] instead. They exchange frames with the client between those steps, their
+//! clients open channels themselves, and a migration does not refuse them here.
 
-use warren_machines::auth::{Device, Identity};
+use warren_machines::auth::{ClaimedIdentity, IdentifiedClient};
 
 use super::{Event, Reason, Refusal, Session};
 
 /// What a client asks for when it connects.
 pub struct ConnectRequest {
-    /// `None` if the protocol has called [`Session::log_in`] and [`Session::tune`] already.
+    /// `None` if the protocol has called [`Session::log_in`] and [`Session::set_heartbeats`]
+    /// already.
     pub login: Option<ClientLogin>,
     /// The name of the virtual host to open.
     pub vhost: String,
@@ -26,30 +27,30 @@ pub struct ConnectRequest {
     pub channel_number: u16,
     /// The words for the protocol's clients, such as `STOMP clients`, in the error text with which
     /// they are refused during a migration.
-    pub client_kind: &'static str,
+    pub clients_label: &'static str,
 }
 
 /// Who a client claims to be, and the heartbeats that it has agreed on.
 pub struct ClientLogin {
     /// The credentials to check.
-    pub identity: Identity,
+    pub identity: ClaimedIdentity,
     /// Set if the client has a client id, as in MQTT. Logins and topic permissions may depend on
     /// that id.
-    pub device: Option<Device>,
+    pub device: Option<IdentifiedClient>,
     /// The interval in which the broker expects to hear from the client; 0: never.
-    pub heartbeat_ms: u64,
+    pub incoming_heartbeat_ms: u64,
     /// The interval in which the client expects to hear from the broker; 0: never.
-    pub client_heartbeat_ms: u64,
+    pub outgoing_heartbeat_ms: u64,
 }
 
 /// What the remaining steps of a [`ConnectRequest`] need.
 pub(super) struct PendingConnect {
     vhost: String,
     channel_number: u16,
-    client_kind: &'static str,
+    clients_label: &'static str,
     /// The intervals of the [`ClientLogin`], which take effect once the login has succeeded.
-    heartbeat_ms: u64,
-    client_heartbeat_ms: u64,
+    incoming_heartbeat_ms: u64,
+    outgoing_heartbeat_ms: u64,
 }
 
 impl Session {
@@ -65,17 +66,17 @@ impl Session {
         let mut pending = Box::new(PendingConnect {
             vhost: request.vhost,
             channel_number: request.channel_number,
-            client_kind: request.client_kind,
-            heartbeat_ms: 0,
-            client_heartbeat_ms: 0,
+            clients_label: request.clients_label,
+            incoming_heartbeat_ms: 0,
+            outgoing_heartbeat_ms: 0,
         });
         let Some(login) = request.login else {
             self.open_unless_migrating(pending);
             return;
         };
 
-        pending.heartbeat_ms = login.heartbeat_ms;
-        pending.client_heartbeat_ms = login.client_heartbeat_ms;
+        pending.incoming_heartbeat_ms = login.incoming_heartbeat_ms;
+        pending.outgoing_heartbeat_ms = login.outgoing_heartbeat_ms;
         self.pending_connect = Some(pending);
         if let Some(device) = login.device {
             self.identify_client(device);
@@ -92,21 +93,21 @@ impl Session {
         };
         match event {
             Event::LoggedIn { .. } => {
-                self.tune(pending.heartbeat_ms, pending.client_heartbeat_ms);
+                self.set_heartbeats(pending.incoming_heartbeat_ms, pending.outgoing_heartbeat_ms);
                 self.open_unless_migrating(pending);
                 None
             }
-            Event::Opened(Ok(())) => match self.open_channel(pending.channel_number, true) {
+            Event::VhostOpened(Ok(())) => match self.open_channel(pending.channel_number, true) {
                 Ok(_) => {
                     self.pending_connect = Some(pending);
                     None
                 }
                 Err(refusal) => Some(Event::Connected(Err(refusal))),
             },
-            Event::Opened(Err(refusal)) | Event::Answered(_, Err(refusal)) => {
+            Event::VhostOpened(Err(refusal)) | Event::RequestAnswered(_, Err(refusal)) => {
                 Some(Event::Connected(Err(refusal)))
             }
-            Event::Answered(channel, Ok(_)) => Some(Event::Connected(Ok(channel))),
+            Event::RequestAnswered(channel, Ok(_)) => Some(Event::Connected(Ok(channel))),
             // No step may follow the session's end, which a refused login also causes.
             Event::Ended => Some(event),
             _ => {
@@ -120,18 +121,19 @@ impl Session {
     /// from another broker.
     fn open_unless_migrating(&mut self, pending: Box<PendingConnect>) {
         let vhost = &pending.vhost;
-        if self.catalog().stage(vhost).is_open() {
-            self.open(vhost);
+        if self.catalog().migration_stage(vhost).is_served_here() {
+            self.open_vhost(vhost);
             self.pending_connect = Some(pending);
             return;
         }
 
         let text = format!(
             "vhost '{vhost}' is moving in from another broker, and {} are not relayed",
-            pending.client_kind
+            pending.clients_label
         );
         // Protocols report this reason as "unavailable", so that the client tries again later.
         let refusal = Refusal::new(Reason::InternalError, text);
-        self.events.push_back(Event::Connected(Err(refusal)));
+        self.pending_events
+            .push_back(Event::Connected(Err(refusal)));
     }
 }

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use warren_cluster::GroupId;
-use warren_machines::auth::Question;
+use warren_machines::auth::PermissionCheck;
 use warren_machines::base::UNWRITTEN_BYTES_MAX;
 use warren_machines::client::{ChannelId, RequestKind};
 use warren_machines::metadata::{Access, Kind, Queue};
@@ -22,22 +22,24 @@ use warren_model::types::Table;
 use warren_proto::queue;
 use warren_proto::record::{Command, Outcome};
 
-use super::activity::ConsumerFacts;
-use super::io::SentDelivery;
-use super::limits::CONSUMER_BYTES;
+use super::activity::ConsumerEventInfo;
+use super::io::OutgoingDelivery;
+use super::limits::CONSUMER_MEMORY_BYTES;
 use super::operation::QueueRequest;
 pub use super::stream::StreamOptions;
-use super::topology::check_arguments;
-use super::undecided::{Retry, decided};
-use super::{DONE, Event, Operation, Reason, Refusal, Session, Step, precondition};
+use super::suspended::{SuspendedRequest, none_if_pending};
+use super::topology::check_argument_count;
+use super::{
+    DONE, Event, PendingOperation, Reason, Refusal, Session, StepResult, precondition_failed,
+};
 
-/// For a consumer without a prefetch limit, the session tells the queue how many deliveries it has
-/// written to the socket once per this many deliveries.
-const REPORT_STEP: u64 = 500;
+/// A consumer without a prefetch limit reports its progress to its queue each time this many more
+/// deliveries were written to the socket.
+const DELIVERIES_PER_WRITE_REPORT: u64 = 500;
 
-/// A client's request for a new consumer.
+/// The settings with which a client starts a consumer.
 #[derive(Debug, Default)]
-pub struct Consume {
+pub struct ConsumeOptions {
     pub no_ack: bool,
     /// An exclusive consumer is refused if the queue has other consumers. Once it has started,
     /// others are refused.
@@ -45,25 +47,25 @@ pub struct Consume {
     /// Maximum number of unacknowledged messages; 0: no limit.
     pub prefetch: u16,
     /// Whether the consumer has link credit, as in AMQP 1.0. It then gets only what
-    /// [`Session::grant`] allows, so nothing at first, and its `prefetch` must be 0.
+    /// [`Session::set_link_credit`] allows, so nothing at first, and its `prefetch` must be 0.
     pub has_link_credit: bool,
     /// The consumer moves messages for an operator, and is not counted or listed: see
     /// [`queue::Attach::is_mover`].
     pub is_mover: bool,
     pub arguments: Table,
     /// The encoded filter expressions of an AMQP 1.0 link: see [`queue::Attach::expressions`].
-    pub expressions: Bytes,
+    pub filter_expressions: Bytes,
     /// Set for the consumer of a shovel or federation link: identifies the holder of the lease to
     /// run it.
-    pub holder: Option<queue::LeaseHolder>,
+    pub lease_holder: Option<queue::LeaseHolder>,
     /// Set for a consumer of a stream that gets [chunks](Session::deliver_chunk). Its `arguments`
     /// are then only shown in listings.
-    pub chunks: Option<Box<StreamOptions>>,
+    pub chunk_options: Option<Box<StreamOptions>>,
 }
 
 /// What becomes of the unsettled deliveries of a consumer that the session ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unsettled {
+pub(super) enum UnsettledPolicy {
     /// The client can still settle them, unless the consumer has link credit.
     Keep,
     /// The queue takes them back.
@@ -78,77 +80,78 @@ pub(super) struct Consumer {
     pub(super) tag: String,
     /// Group id of its queue.
     pub(super) group: GroupId,
-    pub(super) kind: Kind,
+    pub(super) queue_kind: Kind,
     /// A message counts as acknowledged as soon as it is written to the client's socket.
     pub(super) no_ack: bool,
     /// Whether the consumer has link credit, as in AMQP 1.0. Its client can then settle nothing
     /// once the consumer has ended.
-    pub(super) is_link: bool,
+    pub(super) has_link_credit: bool,
     /// Maximum number of unacknowledged messages; 0: no limit.
     prefetch: u16,
     /// How long a message may stay unacknowledged before the queue cancels the consumer; 0: no
     /// limit.
-    pub(super) timeout_ms: u64,
+    pub(super) ack_timeout_ms: u64,
     /// Number of messages sent to the client.
-    sent: u64,
+    sent_count: u64,
     /// The value of `sent` that was last reported to the queue.
-    reported: u64,
+    reported_sent_count: u64,
     /// The size of the largest message sent to the client.
-    largest: u64,
+    largest_message_bytes: u64,
     /// Number of deliveries that have timed out and that the client has not settled. They pause the
     /// consumer.
-    pub(super) timed_out: usize,
+    pub(super) timed_out_count: usize,
     /// The consumer's estimated memory, in bytes.
-    bytes: usize,
-    /// What the node's events say of the consumer; `None` if no events are published for it.
-    pub(super) facts: Option<Box<ConsumerFacts>>,
+    memory_bytes: usize,
+    /// The consumer's properties for the events `consumer.created` and `consumer.deleted`; `None`
+    /// if no events are published for it.
+    pub(super) event_info: Option<Box<ConsumerEventInfo>>,
 }
 
 impl Consumer {
     /// Whether the channel-wide prefetch limit (basic.qos with `global`) applies to this consumer.
-    pub(super) fn is_limited(&self) -> bool {
-        !self.no_ack && self.kind != Kind::Stream
+    pub(super) fn uses_channel_prefetch(&self) -> bool {
+        !self.no_ack && self.queue_kind != Kind::Stream
     }
 
     /// Whether the queue must be told now how many deliveries were written. The queue counts each
     /// unreported delivery towards [`UNWRITTEN_BYTES_MAX`] with the size of the largest one.
-    fn must_report(&self) -> bool {
-        let unreported = self.sent - self.reported;
+    fn is_write_report_due(&self) -> bool {
+        let unreported = self.sent_count - self.reported_sent_count;
         let is_unlimited = self.no_ack || self.prefetch == 0;
-        let has_many_unreported = is_unlimited && unreported >= REPORT_STEP;
-        has_many_unreported || unreported * self.largest >= UNWRITTEN_BYTES_MAX / 4
+        let has_many_unreported = is_unlimited && unreported >= DELIVERIES_PER_WRITE_REPORT;
+        has_many_unreported || unreported * self.largest_message_bytes >= UNWRITTEN_BYTES_MAX / 4
     }
 }
 
 impl Session {
     /// Checks the channel's number of consumers, the user's permission and the consumer's
     /// arguments, and asks the queue to start the consumer. Returns the consumer's id. The channel
-    /// then waits as after a [request](Session::request).
+    /// then waits as after a [request](Session::start_request).
     pub fn consume(
         &mut self,
         channel: ChannelId,
         queue: &str,
         tag: &str,
-        consume: Consume,
+        consume: ConsumeOptions,
     ) -> Result<u32, Refusal> {
-        let max = self.limits.consumers_max;
+        let max = self.limits.consumers_per_channel_max;
         let Some(ledger) = self.ledgers.get_mut(channel) else {
-            return precondition("the channel is closed");
+            return precondition_failed("the channel is closed");
         };
         if max > 0 && ledger.consumers.len() >= max {
             let text = format!("reached maximum ({max}) of consumers per channel");
             return Err(Refusal::new(Reason::ClientLimit, text));
         }
 
-        let id = self.next_consumer;
+        let id = self.next_consumer_id;
         let group = self
             .catalog()
             .queue(&self.vhost, queue)
             .map(|queue| queue.group);
-        let progress = self.attach(channel, id, queue, group, tag, consume)?;
+        let progress = self.attach_consumer(channel, id, queue, group, tag, consume)?;
         // Ids wrap around, and skip 0, which stands for a get.
-        self.next_consumer = id.wrapping_add(1).max(1);
-        self.proceed(channel, Ok(progress));
+        self.next_consumer_id = id.wrapping_add(1).max(1);
+        self.apply_step_result(channel, Ok(progress));
         Ok(id)
     }
 
@@ -156,56 +159,56 @@ impl Session {
     ///
     /// `expected_group` is the group id that the queue had when the protocol chose the consumer's
     /// settings. A queue that was declared anew since then counts as missing.
-    pub(super) fn attach(
+    pub(super) fn attach_consumer(
         &mut self,
         channel: ChannelId,
         id: u32,
         name: &str,
         expected_group: Option<GroupId>,
         tag: &str,
-        consume: Consume,
-    ) -> Step {
-        let Some(queue) = decided(self.readable_queue(name))? else {
-            check_arguments(&consume.arguments)?;
-            let retry = Retry::Consume {
+        consume: ConsumeOptions,
+    ) -> StepResult {
+        let Some(queue) = none_if_pending(self.readable_queue(name))? else {
+            check_argument_count(&consume.arguments)?;
+            let retry = SuspendedRequest::Consume {
                 id,
                 queue: name.into(),
                 group: expected_group,
                 tag: tag.into(),
                 consume,
             };
-            return retry.wait();
+            return retry.into_pending();
         };
         if expected_group != Some(queue.group) {
-            return Err(self.no_queue(name));
+            return Err(self.queue_not_found(name));
         }
 
-        let mut attach = self.attach_command(channel, id, &queue, tag, &consume)?;
+        let mut attach = self.build_attach_command(channel, id, &queue, tag, &consume)?;
         let consumer = self.new_consumer(channel, &queue, &consume, &attach);
 
         let ledger = self.ledgers.expect_mut(channel);
         ledger.consumers.insert(id);
-        if consumer.is_limited() && ledger.prefetch.limit() > 0 {
-            attach.allowance = Some(ledger.prefetch.add_consumer(id, queue.group));
+        if consumer.uses_channel_prefetch() && ledger.shared_prefetch.limit() > 0 {
+            attach.allowance = Some(ledger.shared_prefetch.add_consumer(id, queue.group));
         }
-        self.memory.consumers += consumer.bytes;
+        self.memory.consumer_bytes += consumer.memory_bytes;
         self.consumers.insert(id, consumer);
 
         let command = Command::Attach(attach);
-        self.ask_queue(queue.group, channel, RequestKind::Attach(id), &command);
-        Operation::Queue(queue, QueueRequest::Attach(id)).wait()
+        self.send_queue_request(queue.group, channel, RequestKind::Attach(id), &command);
+        PendingOperation::AwaitQueueReply(queue, QueueRequest::Attach(id)).into_pending()
     }
 
     /// Checks a new consumer's arguments, and makes the command that starts it in its queue.
-    fn attach_command(
+    fn build_attach_command(
         &self,
         channel: ChannelId,
         id: u32,
         queue: &Queue,
         tag: &str,
-        consume: &Consume,
+        consume: &ConsumeOptions,
     ) -> Result<queue::Attach, Refusal> {
-        check_arguments(&consume.arguments)?;
+        check_argument_count(&consume.arguments)?;
         let stream = StreamOptions::for_consumer(queue, consume)?;
         let priority = integer_argument(queue, consume, "x-priority")?.unwrap_or(0);
         let timeout_ms = self.consumer_timeout_ms(queue, consume)?;
@@ -222,16 +225,16 @@ impl Session {
             priority,
             arguments: consume.arguments.to_bytes(),
             timeout_ms,
-            from: stream.from,
-            filter: stream.filter,
+            from: stream.start,
+            filter: stream.filter_values,
             match_unfiltered: stream.match_unfiltered,
-            chunk_bytes: stream.chunk_bytes,
-            member: stream.member,
-            expressions: consume.expressions.clone(),
+            chunk_bytes: stream.chunk_bytes_max,
+            member: stream.consumer_group_member,
+            expressions: consume.filter_expressions.clone(),
             upto: consume.has_link_credit.then_some(0),
             is_mover: consume.is_mover,
-            holder: consume.holder,
-            speculates: self.queues.speculates,
+            holder: consume.lease_holder,
+            speculates: self.queues.allows_speculation,
             ..queue::Attach::default()
         })
     }
@@ -242,7 +245,7 @@ impl Session {
         &self,
         channel: ChannelId,
         queue: &Queue,
-        consume: &Consume,
+        consume: &ConsumeOptions,
         attach: &queue::Attach,
     ) -> Consumer {
         // The tag, arguments and filters count twice per replica: in its state machine and in its
@@ -250,11 +253,13 @@ impl Session {
         let filter_bytes: usize = attach.filter.iter().map(String::len).sum();
         let stored_bytes =
             attach.tag.len() + filter_bytes + attach.arguments.len() + attach.expressions.len();
-        let parsed_bytes = attach.expressions.len() * filter::MEMORY_PER_BYTE;
-        let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * stored_bytes + parsed_bytes;
+        let parsed_bytes = attach.expressions.len() * filter::PARSED_BYTES_PER_ENCODED_BYTE;
+        let memory_bytes = CONSUMER_MEMORY_BYTES
+            + 2 * self.limits.default_replica_count * stored_bytes
+            + parsed_bytes;
 
-        let facts = if self.notes_activity() && !consume.is_mover {
-            Some(Box::new(ConsumerFacts {
+        let event_info = if self.is_recording_activity() && !consume.is_mover {
+            Some(Box::new(ConsumerEventInfo {
                 channel: channel.number,
                 tag: attach.tag.clone(),
                 queue: queue.name.clone(),
@@ -270,17 +275,17 @@ impl Session {
             channel,
             tag: attach.tag.clone(),
             group: queue.group,
-            kind: queue.kind,
+            queue_kind: queue.kind,
             no_ack: consume.no_ack,
-            is_link: consume.has_link_credit,
+            has_link_credit: consume.has_link_credit,
             prefetch: consume.prefetch,
-            timeout_ms: attach.timeout_ms,
-            sent: 0,
-            reported: 0,
-            largest: 0,
-            timed_out: 0,
-            bytes,
-            facts,
+            ack_timeout_ms: attach.timeout_ms,
+            sent_count: 0,
+            reported_sent_count: 0,
+            largest_message_bytes: 0,
+            timed_out_count: 0,
+            memory_bytes,
+            event_info,
         }
     }
 
@@ -294,20 +299,20 @@ impl Session {
             .collect()
     }
 
-    /// Forgets a consumer without telling its queue, and frees its share of the channel's prefetch
-    /// limit.
+    /// Removes a consumer from the session without telling its queue, and frees its share of the
+    /// channel's prefetch limit.
     pub(super) fn remove_consumer(&mut self, id: u32) -> Option<Consumer> {
         let mut consumer = self.consumers.remove(&id)?;
-        self.note_consumer_end(&mut consumer);
-        self.memory.consumers -= consumer.bytes;
+        self.record_consumer_end(&mut consumer);
+        self.memory.consumer_bytes -= consumer.memory_bytes;
         let ledger = self.ledgers.get_mut(consumer.channel)?;
         ledger.consumers.remove(&id);
-        ledger.prefetch.remove(id);
+        ledger.shared_prefetch.remove_consumer(id);
         Some(consumer)
     }
 
     /// Asks a consumer's queue to end it. The client may still settle its messages.
-    pub(super) fn cancel(&mut self, consumer: u32) -> Step {
+    pub(super) fn cancel_consumer(&mut self, consumer: u32) -> StepResult {
         let Some(&Consumer { channel, group, .. }) = self.consumers.get(&consumer) else {
             return DONE;
         };
@@ -315,25 +320,32 @@ impl Session {
             consumer,
             requeue: false,
         });
-        self.ask_queue(group, channel, RequestKind::Cancel(consumer), &cancel);
-        Operation::Cancel(consumer).wait()
+        self.send_queue_request(group, channel, RequestKind::Cancel(consumer), &cancel);
+        PendingOperation::CancelConsumer(consumer).into_pending()
     }
 
     /// Ends a consumer whose user may no longer read from its queue. If it is still starting, its
     /// request is answered with the refusal.
-    pub(super) fn end_consumer(&mut self, id: u32, refusal: Refusal, unsettled: Unsettled) {
+    pub(super) fn revoke_consumer(
+        &mut self,
+        id: u32,
+        refusal: Refusal,
+        unsettled: UnsettledPolicy,
+    ) {
         let Some(consumer) = self.consumers.get(&id) else {
             return;
         };
-        let is_starting = match self.operations.get(&consumer.channel) {
+        let is_starting = match self.pending_operations.get(&consumer.channel) {
             // The client is ending the consumer already.
-            Some(Operation::Cancel(cancelled)) if *cancelled == id => return,
-            Some(Operation::Queue(_, QueueRequest::Attach(starting))) => *starting == id,
+            Some(PendingOperation::CancelConsumer(cancelled)) if *cancelled == id => return,
+            Some(PendingOperation::AwaitQueueReply(_, QueueRequest::Attach(starting))) => {
+                *starting == id
+            }
             _ => false,
         };
 
         let unsettled = if is_starting {
-            Unsettled::Requeue
+            UnsettledPolicy::Requeue
         } else {
             unsettled
         };
@@ -341,26 +353,30 @@ impl Session {
             return;
         };
         if is_starting {
-            self.resume(consumer.channel, |_, _| Err(refusal));
+            self.resume_operation(consumer.channel, |_, _| Err(refusal));
         } else {
             let event = Event::ConsumerEnded(consumer.channel, id, consumer.tag, Some(refusal));
-            self.events.push_back(event);
+            self.pending_events.push_back(event);
         }
     }
 
     /// Removes a consumer and tells its queue, without waiting for the reply.
-    pub(super) fn stop_consumer(&mut self, id: u32, unsettled: Unsettled) -> Option<Consumer> {
+    pub(super) fn stop_consumer(
+        &mut self,
+        id: u32,
+        unsettled: UnsettledPolicy,
+    ) -> Option<Consumer> {
         let consumer = self.remove_consumer(id)?;
-        self.ack_unwritten(id, &consumer);
+        self.ack_unwritten_deliveries(id, &consumer);
         let cancel = Command::Cancel(queue::Cancel {
             consumer: id,
-            requeue: unsettled == Unsettled::Requeue || consumer.is_link,
+            requeue: unsettled == UnsettledPolicy::Requeue || consumer.has_link_credit,
         });
         if let Some(queue) = self.queues.existing_client(consumer.group) {
             // The reply goes to no channel, because by then the consumer's channel may wait for
             // another request.
             let no_channel = ChannelId::default();
-            queue.ask(no_channel, RequestKind::Cancel(id), &cancel, self.now_ms);
+            queue.push_request(no_channel, RequestKind::Cancel(id), &cancel, self.now_ms);
         }
         Some(consumer)
     }
@@ -375,25 +391,26 @@ impl Session {
         }
     }
 
-    /// Replaces a consumer's link credit: it may get its deliveries up to number `upto`, counted
-    /// from 1. If that lowers the credit, deliveries that are on their way still arrive.
+    /// Replaces a consumer's link credit. `upto` is the number of the last delivery that the
+    /// consumer may get, counted from 1. If that lowers the credit, deliveries that are already in
+    /// flight still arrive.
     ///
-    /// With `drain` or `echo`, [`Event::Granted`] follows those deliveries, unless the consumer
-    /// ends or gets new credit again first. A drain is answered once the credit is used up or the
-    /// queue has no ready message, and leaves no credit.
-    pub fn grant(&mut self, id: u32, upto: u64, drain: bool, echo: bool) {
+    /// With `drain` or `echo`, [`Event::CreditApplied`] follows those deliveries, unless the
+    /// consumer ends or gets new credit again first. A drain is answered once the credit is used up
+    /// or the queue has no ready message, and leaves no credit.
+    pub fn set_link_credit(&mut self, id: u32, upto: u64, drain: bool, echo: bool) {
         if let Some(consumer) = self.consumers.get(&id)
             && let Some(queue) = self.queues.existing_client(consumer.group)
         {
-            queue.grant(id, upto, drain, echo, self.now_ms);
+            queue.set_link_credit(id, upto, drain, echo, self.now_ms);
         }
     }
 
     /// Records that a delivery was written to the client: settles it if it needs no ack, and lets
     /// its queue send more.
-    pub(super) fn delivered(&mut self, sent: SentDelivery) {
+    pub(super) fn on_delivery_written(&mut self, sent: OutgoingDelivery) {
         let id = sent.consumer;
-        if let Some(message) = sent.message {
+        if let Some(message) = sent.auto_ack_seq {
             self.queues
                 .settle(Outcome::Ack, sent.group, message, id, self.now_ms);
         }
@@ -401,28 +418,35 @@ impl Session {
         let Some(consumer) = self.consumers.get_mut(&id) else {
             return;
         };
-        consumer.sent += 1;
-        consumer.largest = consumer.largest.max(u64::from(sent.len));
+        consumer.sent_count += 1;
+        consumer.largest_message_bytes = consumer
+            .largest_message_bytes
+            .max(u64::from(sent.payload_bytes));
 
-        let must_report = consumer.kind == Kind::Stream || consumer.must_report();
+        let must_report = consumer.queue_kind == Kind::Stream || consumer.is_write_report_due();
         if must_report && let Some(queue) = self.queues.existing_client(sent.group) {
-            consumer.reported = consumer.sent;
-            match consumer.kind {
-                Kind::Stream => queue.record_stream_write(id),
+            consumer.reported_sent_count = consumer.sent_count;
+            match consumer.queue_kind {
+                Kind::Stream => queue.record_stream_socket_write(id),
                 Kind::Classic | Kind::Quorum => {
-                    queue.report_written(id, consumer.sent, self.now_ms);
+                    queue.report_socket_writes(id, consumer.sent_count, self.now_ms);
                 }
             }
         }
     }
 
     /// Checks a client's basic.get, and asks the queue with this name for one message.
-    pub(super) fn get(&mut self, channel: ChannelId, name: &str, no_ack: bool) -> Step {
-        let Some(queue) = decided(self.readable_queue(name))? else {
+    pub(super) fn get_message(
+        &mut self,
+        channel: ChannelId,
+        name: &str,
+        no_ack: bool,
+    ) -> StepResult {
+        let Some(queue) = none_if_pending(self.readable_queue(name))? else {
             let queue = name.into();
-            return Retry::Get { queue, no_ack }.wait();
+            return SuspendedRequest::Get { queue, no_ack }.into_pending();
         };
-        refuse_stream("basic.get", &queue)?;
+        refuse_if_stream("basic.get", &queue)?;
         if queue.kind == Kind::Quorum && queue.settings.single_active_consumer {
             let text = format!(
                 "cannot obtain access to locked {}. basic.get operations are not supported by \
@@ -436,7 +460,8 @@ impl Session {
         self.send_get(channel, queue, no_ack, Some(publish_count))
     }
 
-    /// Asks a queue for one message. `publish_count` is `None` for the second attempt: see
+    /// Asks a queue for one message. `publish_count` is the node's publish counter for that queue
+    /// before the get. It is `None` for the second attempt, whose empty answer is final: see
     /// [`QueueRequest::Get`].
     pub(super) fn send_get(
         &mut self,
@@ -444,7 +469,7 @@ impl Session {
         queue: Arc<Queue>,
         no_ack: bool,
         publish_count: Option<u64>,
-    ) -> Step {
+    ) -> StepResult {
         // A durable queue keeps even a no-ack message until the session has received it.
         let is_acked_by_session = no_ack && !queue.is_transient();
         let get = queue::Get {
@@ -458,25 +483,25 @@ impl Session {
             no_ack,
             publish_count,
         };
-        Operation::Queue(queue, request).wait()
+        PendingOperation::AwaitQueueReply(queue, request).into_pending()
     }
 
     /// The queue with this name. Refuses if the user may not read from it, or if it does not exist
     /// or is exclusive to another session.
     pub(super) fn readable_queue(&mut self, name: &str) -> Result<Arc<Queue>, Refusal> {
-        self.allow(Question::Queue(Access::Read, name))?;
+        self.authorize(PermissionCheck::Queue(Access::Read, name))?;
         let catalog = self.catalog();
-        let queue = catalog.expect_queue(&self.vhost, name)?;
-        queue.check_access(self.id)?;
+        let queue = catalog.require_queue(&self.vhost, name)?;
+        queue.check_exclusive_access(self.id)?;
         Ok(Arc::clone(queue))
     }
 
     /// How long a message may stay unacknowledged at the new consumer; 0: no limit, as always in
     /// classic queues.
-    fn consumer_timeout_ms(&self, queue: &Queue, consume: &Consume) -> Result<u64, Refusal> {
+    fn consumer_timeout_ms(&self, queue: &Queue, consume: &ConsumeOptions) -> Result<u64, Refusal> {
         const KEY: &str = "x-consumer-timeout";
         if queue.kind != Kind::Quorum && consume.arguments.contains(KEY) {
-            return refuse_argument(KEY, queue);
+            return refuse_unsupported_argument(KEY, queue);
         }
         // A consumer that moves messages for an operator holds them for as long as the operator's
         // pace requires.
@@ -491,7 +516,7 @@ impl Session {
                 .consumer_timeout_ms
                 .unwrap_or(node_timeout_ms)),
             Some(timeout_ms @ 0..) => Ok(timeout_ms.unsigned_abs()),
-            Some(negative) => precondition(format!(
+            Some(negative) => precondition_failed(format!(
                 "invalid arg '{KEY}' for {}: {{value_negative,{negative}}}",
                 queue.resource()
             )),
@@ -500,13 +525,17 @@ impl Session {
 }
 
 /// The consumer's argument `key`, if it has one. Refuses a value that is not an integer.
-fn integer_argument(queue: &Queue, consume: &Consume, key: &str) -> Result<Option<i64>, Refusal> {
+fn integer_argument(
+    queue: &Queue,
+    consume: &ConsumeOptions,
+    key: &str,
+) -> Result<Option<i64>, Refusal> {
     let Some(value) = consume.arguments.get(key) else {
         return Ok(None);
     };
     match value.as_i64() {
         Some(number) => Ok(Some(number)),
-        None => precondition(format!(
+        None => precondition_failed(format!(
             "invalid arg '{key}' for {}: \"expected integer, got {}\"",
             queue.resource(),
             value.type_name()
@@ -515,16 +544,16 @@ fn integer_argument(queue: &Queue, consume: &Consume, key: &str) -> Result<Optio
 }
 
 /// Refuses a consumer's argument that the queue's type does not know.
-pub(super) fn refuse_argument<T>(key: &str, queue: &Queue) -> Result<T, Refusal> {
-    precondition(format!(
+pub(super) fn refuse_unsupported_argument<T>(key: &str, queue: &Queue) -> Result<T, Refusal> {
+    precondition_failed(format!(
         "invalid arg '{key}' for {} of queue type {}",
         queue.resource(),
-        queue.kind.module()
+        queue.kind.erlang_module_name()
     ))
 }
 
 /// Refuses a request that streams do not support. `request` is its name in RabbitMQ's error text.
-pub(super) fn refuse_stream(request: &str, queue: &Queue) -> Result<(), Refusal> {
+pub(super) fn refuse_if_stream(request: &str, queue: &Queue) -> Result<(), Refusal> {
     if queue.kind != Kind::Stream {
         return Ok(());
     }

@@ -41,16 +41,16 @@ impl std::ops::Add for LimitUsage {
 }
 
 /// Asks the other nodes for their counts.
-pub trait OtherNodes: Send + Sync {
+pub trait RemoteConnectionCounts: Send + Sync {
     /// The connection and channel counts of the vhost and user, summed over all other nodes that
     /// answer.
-    fn count(&self, vhost: VhostName, user: UserName) -> LocalBoxFuture<'static, LimitUsage>;
+    fn fetch_usage(&self, vhost: VhostName, user: UserName) -> LocalBoxFuture<'static, LimitUsage>;
 }
 
 #[derive(Debug, Default)]
-struct Counts {
-    vhosts: FxHashMap<VhostName, u64>,
-    users: FxHashMap<UserName, UserCounts>,
+struct CountTables {
+    connections_by_vhost: FxHashMap<VhostName, u64>,
+    by_user: FxHashMap<UserName, UserCounts>,
 }
 
 /// What one user has open on this node.
@@ -63,85 +63,96 @@ struct UserCounts {
 /// This node's connection and channel counts by vhost and user, for checking their limits.
 #[derive(Default)]
 pub struct ConnectionCounts {
-    counts: Mutex<Counts>,
+    counts: Mutex<CountTables>,
 }
 
 impl ConnectionCounts {
     /// This node's counts for a virtual host and a user.
-    pub fn count(&self, vhost: &str, user: &str) -> LimitUsage {
+    pub fn limit_usage(&self, vhost: &str, user: &str) -> LimitUsage {
         let counts = self.counts.lock();
-        let of_user = counts.users.get(user).copied().unwrap_or_default();
+        let of_user = counts.by_user.get(user).copied().unwrap_or_default();
         LimitUsage {
-            vhost: counts.vhosts.get(vhost).copied().unwrap_or_default(),
+            vhost: counts
+                .connections_by_vhost
+                .get(vhost)
+                .copied()
+                .unwrap_or_default(),
             user: of_user.connections,
             channels: of_user.channels,
         }
     }
 
     /// The number of channels on this node.
-    pub fn channels(&self) -> u64 {
+    pub fn channel_count(&self) -> u64 {
         let counts = self.counts.lock();
-        counts.users.values().map(|user| user.channels).sum()
+        counts.by_user.values().map(|user| user.channels).sum()
     }
 
     /// Counts a connection until the returned value is dropped.
-    pub fn add(self: &Arc<Self>, vhost: VhostName, user: UserName) -> CountedConnection {
+    pub fn add_connection(
+        self: &Arc<Self>,
+        vhost: VhostName,
+        user: UserName,
+    ) -> ConnectionCountGuard {
         let mut counts = self.counts.lock();
-        *counts.vhosts.entry(vhost.clone()).or_default() += 1;
-        counts.users.entry(user.clone()).or_default().connections += 1;
+        *counts
+            .connections_by_vhost
+            .entry(vhost.clone())
+            .or_default() += 1;
+        counts.by_user.entry(user.clone()).or_default().connections += 1;
         drop(counts);
 
-        CountedConnection {
-            node: Arc::clone(self),
+        ConnectionCountGuard {
+            node_counts: Arc::clone(self),
             vhost,
             user,
-            channels: 0,
+            channel_count: 0,
         }
     }
 }
 
 /// Includes a connection in the counts until it is dropped.
-pub struct CountedConnection {
-    node: Arc<ConnectionCounts>,
+pub struct ConnectionCountGuard {
+    node_counts: Arc<ConnectionCounts>,
     vhost: VhostName,
     user: UserName,
-    channels: u64,
+    channel_count: u64,
 }
 
-impl CountedConnection {
+impl ConnectionCountGuard {
     /// This node's counts for the connection's virtual host and user.
-    pub fn count(&self) -> LimitUsage {
-        self.node.count(&self.vhost, &self.user)
+    pub fn limit_usage(&self) -> LimitUsage {
+        self.node_counts.limit_usage(&self.vhost, &self.user)
     }
 
     /// Updates the connection's number of channels.
-    pub fn set_channels(&mut self, channels: usize) {
+    pub fn set_channel_count(&mut self, channels: usize) {
         let channels = channels as u64;
-        if channels != self.channels {
-            let mut counts = self.node.counts.lock();
-            if let Some(user) = counts.users.get_mut(&self.user) {
-                user.channels = user.channels + channels - self.channels;
+        if channels != self.channel_count {
+            let mut counts = self.node_counts.counts.lock();
+            if let Some(user) = counts.by_user.get_mut(&self.user) {
+                user.channels = user.channels + channels - self.channel_count;
             }
-            self.channels = channels;
+            self.channel_count = channels;
         }
     }
 }
 
-impl Drop for CountedConnection {
+impl Drop for ConnectionCountGuard {
     fn drop(&mut self) {
-        self.set_channels(0);
+        self.set_channel_count(0);
 
-        let mut counts = self.node.counts.lock();
-        if let Some(connections) = counts.vhosts.get_mut(&self.vhost) {
+        let mut counts = self.node_counts.counts.lock();
+        if let Some(connections) = counts.connections_by_vhost.get_mut(&self.vhost) {
             *connections -= 1;
             if *connections == 0 {
-                counts.vhosts.remove(&self.vhost);
+                counts.connections_by_vhost.remove(&self.vhost);
             }
         }
-        if let Some(user) = counts.users.get_mut(&self.user) {
+        if let Some(user) = counts.by_user.get_mut(&self.user) {
             user.connections -= 1;
             if user.connections == 0 {
-                counts.users.remove(&self.user);
+                counts.by_user.remove(&self.user);
             }
         }
     }
@@ -154,26 +165,26 @@ mod tests {
     #[test]
     fn ended_connections_are_not_counted() {
         let node = Arc::new(ConnectionCounts::default());
-        let mut one = node.add("v".into(), "u".into());
-        let two = node.add("w".into(), "u".into());
-        one.set_channels(3);
+        let mut one = node.add_connection("v".into(), "u".into());
+        let two = node.add_connection("w".into(), "u".into());
+        one.set_channel_count(3);
         let vhost = 1;
         let user = 2;
         let channels = 3;
         assert_eq!(
-            node.count("v", "u"),
+            node.limit_usage("v", "u"),
             LimitUsage {
                 vhost,
                 user,
                 channels
             }
         );
-        one.set_channels(1);
+        one.set_channel_count(1);
         drop(two);
         let user = 1;
         let channels = 1;
         assert_eq!(
-            node.count("v", "u"),
+            node.limit_usage("v", "u"),
             LimitUsage {
                 vhost,
                 user,
@@ -181,8 +192,8 @@ mod tests {
             }
         );
         drop(one);
-        assert_eq!(node.count("v", "u"), LimitUsage::default());
+        assert_eq!(node.limit_usage("v", "u"), LimitUsage::default());
         let counts = node.counts.lock();
-        assert!(counts.vhosts.is_empty() && counts.users.is_empty());
+        assert!(counts.connections_by_vhost.is_empty() && counts.by_user.is_empty());
     }
 }

@@ -13,34 +13,34 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use warren_machines::client::ChannelId;
-use warren_proto::record::{Publish, Stored};
+use warren_proto::record::{Publish, StoredMessage};
 
-use super::publish::Targets;
+use super::publish::RouteTargets;
 use super::{BatchSender, Session};
 
 /// A session's messages that were not yet sent to all their queues.
 #[derive(Debug, Default)]
-pub(super) struct Deferred {
+pub(super) struct DeferredPublishes {
     /// Oldest first. One channel can have several of them, from a transaction.
     messages: VecDeque<DeferredPublish>,
     /// The total size of `messages`.
-    pub(super) bytes: usize,
+    pub(super) total_bytes: usize,
     /// The total size of the copies made since the last flush: of messages that were routed to
     /// several queues, of histories, and for the firehose.
-    copied_bytes: usize,
+    unflushed_copy_bytes: usize,
 }
 
 #[derive(Debug)]
 struct DeferredPublish {
     message: OwnedPublish,
-    targets: Targets,
+    targets: RouteTargets,
     /// The channel and the sequence number under which each queue confirms the message.
-    confirm: Option<(ChannelId, u64)>,
+    confirm_id: Option<(ChannelId, u64)>,
     /// How many of the target queues the message has been sent to so far.
-    sent_count: usize,
+    sent_queue_count: usize,
     /// The number by which a node recognizes the message's copies, if the message is large enough
     /// for its queues to share it.
-    broadcast: Option<u64>,
+    broadcast_number: Option<u64>,
 }
 
 /// A [`Publish`] that owns its data, so that it can be sent in a later turn.
@@ -53,7 +53,7 @@ pub struct OwnedPublish {
 
 impl OwnedPublish {
     /// Copies a publish. The body's bytes are shared.
-    pub fn of(publish: &Publish<'_>) -> Self {
+    pub fn from_publish(publish: &Publish<'_>) -> Self {
         let without_body = Publish {
             body: &[],
             ..*publish
@@ -67,7 +67,7 @@ impl OwnedPublish {
     }
 
     pub fn as_publish(&self) -> Publish<'_> {
-        Stored::decode(&self.head)
+        StoredMessage::decode(&self.head)
             .expect("`of` has encoded it")
             .with_body(&self.body)
     }
@@ -76,7 +76,7 @@ impl OwnedPublish {
 impl Session {
     /// Sends a copy that the session has made itself, for the firehose or from an exchange's
     /// history, to its queues. It needs no confirm.
-    pub(super) fn send_copies(&mut self, publish: Publish<'_>, targets: &Targets) {
+    pub(super) fn send_internal_copy(&mut self, publish: Publish<'_>, targets: &RouteTargets) {
         self.send_to_queues(publish, targets, None, true);
     }
 
@@ -87,42 +87,46 @@ impl Session {
     pub(super) fn send_to_queues(
         &mut self,
         mut publish: Publish<'_>,
-        targets: &Targets,
-        confirm: Option<(ChannelId, u64)>,
+        targets: &RouteTargets,
+        confirm_id: Option<(ChannelId, u64)>,
         is_copied: bool,
     ) {
         let groups = &targets.groups;
         if groups.is_empty() {
             return;
         }
-        let broadcast = self.queues.next_broadcast(&publish, groups.len());
+        let broadcast_number = self.queues.next_broadcast_number(&publish, groups.len());
 
         let mut exceeds_limit = false;
         if is_copied {
-            self.deferred.copied_bytes += publish.payload_len() * groups.len();
-            let unapplied_bytes = self.queues.unapplied_bytes() + self.deferred.copied_bytes;
+            self.deferred_publishes.unflushed_copy_bytes += publish.payload_len() * groups.len();
+            let unapplied_bytes =
+                self.queues.unapplied_bytes() + self.deferred_publishes.unflushed_copy_bytes;
             exceeds_limit = unapplied_bytes > self.limits.unapplied_bytes_max;
         }
         // A message must not overtake earlier deferred ones.
         if exceeds_limit || self.has_deferred_publishes() {
-            self.deferred.bytes += publish.payload_len();
-            self.deferred.messages.push_back(DeferredPublish {
-                message: OwnedPublish::of(&publish),
+            self.deferred_publishes.total_bytes += publish.payload_len();
+            self.deferred_publishes.messages.push_back(DeferredPublish {
+                message: OwnedPublish::from_publish(&publish),
                 targets: targets.clone(),
-                confirm,
-                sent_count: 0,
-                broadcast,
+                confirm_id,
+                sent_queue_count: 0,
+                broadcast_number,
             });
             return;
         }
 
-        self.add_work(groups.len());
+        self.add_work_steps(groups.len());
         let message_ttl_ms = publish.ttl_ms;
         for &group in groups.iter() {
-            publish.ttl_ms = targets.ttl_ms(group, message_ttl_ms);
-            self.queues
-                .client(group)
-                .publish_copy(&publish, broadcast, confirm, self.now_ms);
+            publish.ttl_ms = targets.ttl_in_queue_ms(group, message_ttl_ms);
+            self.queues.client(group).publish_with_broadcast(
+                &publish,
+                broadcast_number,
+                confirm_id,
+                self.now_ms,
+            );
         }
     }
 
@@ -130,14 +134,14 @@ impl Session {
     /// and requests for exchange histories, up to the session's limit on unapplied bytes.
     pub(super) fn flush(&mut self, sender: &mut impl BatchSender) {
         let now_ms = self.now_ms;
-        let backlog = self.backlog();
+        let backlog = self.output_backlog();
         self.queues.flush(backlog, now_ms, sender);
-        self.deferred.copied_bytes = 0;
+        self.deferred_publishes.unflushed_copy_bytes = 0;
 
         let bytes_max = self.limits.unapplied_bytes_max;
         while self.has_deferred_publishes() && self.queues.unapplied_bytes() < bytes_max {
             self.send_deferred_copies(bytes_max - self.queues.unapplied_bytes());
-            self.history_reads.progress_ms = now_ms;
+            self.history_reads.last_progress_at_ms = now_ms;
             // Flush now, so that `unapplied_bytes` includes the copies that were just added.
             self.queues.flush(backlog, now_ms, sender);
         }
@@ -146,12 +150,12 @@ impl Session {
         if has_started_read {
             self.queues.flush(backlog, now_ms, sender);
         }
-        self.continue_ending();
+        self.advance_shutdown();
     }
 
     /// Sends the oldest deferred message to as many further queues as fit into `room_bytes`.
     fn send_deferred_copies(&mut self, room_bytes: usize) {
-        let Some(oldest) = self.deferred.messages.front_mut() else {
+        let Some(oldest) = self.deferred_publishes.messages.front_mut() else {
             return;
         };
         let mut publish = oldest.message.as_publish();
@@ -161,23 +165,28 @@ impl Session {
         // Send at least one copy, or a message larger than `unapplied_bytes_max` would never be
         // sent.
         let copy_count = (room_bytes / len).max(1);
-        let remaining_groups = &oldest.targets.groups[oldest.sent_count..];
+        let remaining_groups = &oldest.targets.groups[oldest.sent_queue_count..];
         for &group in remaining_groups.iter().take(copy_count) {
-            publish.ttl_ms = oldest.targets.ttl_ms(group, message_ttl_ms);
+            publish.ttl_ms = oldest.targets.ttl_in_queue_ms(group, message_ttl_ms);
             let client = self.queues.client(group);
-            client.publish_copy(&publish, oldest.broadcast, oldest.confirm, self.now_ms);
-            oldest.sent_count += 1;
+            client.publish_with_broadcast(
+                &publish,
+                oldest.broadcast_number,
+                oldest.confirm_id,
+                self.now_ms,
+            );
+            oldest.sent_queue_count += 1;
         }
 
-        if oldest.sent_count == oldest.targets.groups.len() {
-            self.deferred.messages.pop_front();
-            self.deferred.bytes -= len;
+        if oldest.sent_queue_count == oldest.targets.groups.len() {
+            self.deferred_publishes.messages.pop_front();
+            self.deferred_publishes.total_bytes -= len;
         }
     }
 
     /// Whether any message was not yet sent to all its queues.
     #[inline]
     pub(super) fn has_deferred_publishes(&self) -> bool {
-        !self.deferred.messages.is_empty()
+        !self.deferred_publishes.messages.is_empty()
     }
 }

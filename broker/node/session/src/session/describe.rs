@@ -14,12 +14,13 @@ use warren_model::name::{QueueName, UserName, VhostName};
 use warren_model::types::Table;
 use warren_proto::record::SessionId;
 
-use super::hold::Hold;
-use super::{Certificate, Name, Phase, Session};
+use super::hold::PauseReason;
+use super::{Certificate, Phase, ProtocolName, Session};
 
-/// What only the protocol knows of a connection.
+/// The parts of a connection's listing that its protocol provides, because the session does not
+/// know them.
 #[derive(Debug, Default)]
-pub struct Details {
+pub struct ProtocolDetails {
     pub frame_max: u32,
     pub channel_max: u16,
     /// What an AMQP 1.0 client calls itself.
@@ -27,7 +28,7 @@ pub struct Details {
     pub channels: Vec<ChannelInfo>,
     pub device: Option<Box<DeviceInfo>>,
     /// Further data that only the listings for this protocol show, or null.
-    pub own: serde_json::Value,
+    pub protocol_specific: serde_json::Value,
 }
 
 /// What listings show for a connection whose protocol has no channels, such as MQTT.
@@ -68,11 +69,11 @@ pub struct ConnectionInfo {
     /// The connection's channels, ordered by number. Between nodes, they are left out unless they
     /// are asked for.
     pub channels: Vec<ChannelInfo>,
-    /// The protocol's name in metrics: [`Name::label`].
+    /// The protocol's name in metrics: [`ProtocolName::label`].
     pub protocol_label: String,
-    /// The protocol's name in the HTTP API: [`Name::title`].
+    /// The protocol's name in the HTTP API: [`ProtocolName::title`].
     pub protocol_title: String,
-    /// The protocol's version as an Erlang term: [`Name::version`].
+    /// The protocol's version as an Erlang term: [`ProtocolName::version`].
     pub protocol_version: String,
     /// Empty unless the client speaks AMQP 1.0.
     pub container_id: String,
@@ -124,13 +125,13 @@ pub struct ChannelInfo {
     pub idle_since_ms: Option<u64>,
     /// Set if the channel is an AMQP 1.0 session.
     #[serde(skip)]
-    pub amqp10: Option<Box<SessionInfo>>,
+    pub amqp10: Option<Box<Amqp10SessionInfo>>,
 }
 
 /// An AMQP 1.0 session. The numbers have the standard's names (section 2.5.6), as seen from the
 /// broker.
 #[derive(Clone, Debug, Default)]
-pub struct SessionInfo {
+pub struct Amqp10SessionInfo {
     pub handle_max: u32,
     pub next_incoming_id: u32,
     pub incoming_window: u32,
@@ -155,7 +156,7 @@ pub struct LinkInfo {
     pub delivery_count: u32,
     pub credit: u32,
     /// For an incoming link: the number of messages that have no outcome yet.
-    pub unconfirmed: u32,
+    pub unconfirmed_count: u32,
     /// For an outgoing link: its queue.
     pub queue: Option<QueueName>,
     /// For an outgoing link: the encoded map of its filters, or nothing.
@@ -184,7 +185,11 @@ pub struct TlsInfo {
 impl Session {
     /// Describes the connection for listings, from the session's state and its protocol's
     /// `details`.
-    pub(super) fn describe(&self, protocol: &'static Name, mut details: Details) -> ConnectionInfo {
+    pub(super) fn describe(
+        &self,
+        protocol: &'static ProtocolName,
+        mut details: ProtocolDetails,
+    ) -> ConnectionInfo {
         details
             .channels
             .sort_unstable_by_key(|channel| channel.number);
@@ -192,8 +197,8 @@ impl Session {
             self.describe_channel(channel);
         }
 
-        let hold = self.io.holding.get();
-        let state = if self.is_blocked() {
+        let hold = self.io.pause_tracker.reason();
+        let state = if self.is_blocked_by_alarm() {
             "blocked"
         } else if self.phase == Phase::Running && hold.is_some() {
             "flow"
@@ -202,22 +207,23 @@ impl Session {
         };
         let timeout_s = match &details.device {
             Some(device) => device.keep_alive_s,
-            None => (self.io.heartbeat_ms / 1_000) as u16,
+            None => (self.io.incoming_heartbeat_ms / 1_000) as u16,
         };
         let memory = &self.memory;
-        let memory_bytes = memory.buffers.bytes() + memory.unread.bytes() + memory.declared.bytes();
+        let memory_bytes =
+            memory.input.bytes() + memory.unread_output.bytes() + memory.connection_state.bytes();
 
         ConnectionInfo {
             session: self.id,
             name: self.endpoints.to_string(),
             node: self.limits.node_name.clone(),
-            user: self.user.clone(),
+            user: self.display_user_name.clone(),
             realm: self.principal.realm(),
             vhost: self.vhost.clone(),
             peer: self.endpoints.peer,
             local: self.endpoints.local,
             state: state.to_owned(),
-            flow_reason: hold.map_or("", Hold::name).to_owned(),
+            flow_reason: hold.map_or("", PauseReason::name).to_owned(),
             channel_count: details.channels.len() as u64,
             channels: details.channels,
             protocol_label: protocol.label.to_owned(),
@@ -228,11 +234,11 @@ impl Session {
             tls: self.login.tls.clone(),
             timeout_s,
             device: details.device,
-            own: details.own,
+            own: details.protocol_specific,
             frame_max: details.frame_max,
             channel_max: details.channel_max,
-            client_properties: self.login.client_properties.unpack(),
-            traffic: Reading::of(self.io.traffic),
+            client_properties: self.login.client_properties.decode(),
+            traffic: Reading::from_values(self.io.traffic),
             send_pend: self.io.output.len() as u64,
             unapplied_bytes: self.queues.unapplied_bytes() as u64,
             unapplied_commands: self.queues.unapplied_commands(),
@@ -241,9 +247,10 @@ impl Session {
         }
     }
 
-    /// Adds what the session knows of a channel to what its protocol has said.
+    /// Adds the session's data about a channel, such as its gauges and modes, to the description
+    /// that the protocol has made.
     fn describe_channel(&self, info: &mut ChannelInfo) {
-        let Some(ledger) = self.ledgers.by_number.get(&info.number) else {
+        let Some(ledger) = self.ledgers.by_channel_number.get(&info.number) else {
             return;
         };
         info.gauges = ledger.gauges(info.gauges);
@@ -255,36 +262,47 @@ impl Session {
         };
         for link in &mut amqp10.outgoing_links {
             let consumer = link.consumer.and_then(|id| self.consumers.get(&id));
-            link.has_timed_out = consumer.is_some_and(|consumer| consumer.timed_out > 0);
+            link.has_timed_out = consumer.is_some_and(|consumer| consumer.timed_out_count > 0);
         }
     }
 
     /// Whether the session has to report its counters to the node's statistics now.
-    pub(super) fn is_report_due(&mut self) -> bool {
-        let is_time = self.tally.pace.is_due(self.now_ms) || self.is_over();
+    pub(super) fn is_statistics_report_due(&mut self) -> bool {
+        let is_time = self.statistics.throttle.poll_report_due(self.now_ms) || self.is_finished();
         if !is_time || self.is_event_source {
             return false;
         }
         // Without a socket, the traffic does not show whether anything has happened.
         self.login.is_internal
             || self
-                .tally
-                .has_changed(self.io.traffic, self.io.output.len() as u64)
+                .statistics
+                .has_unreported_changes(self.io.traffic, self.io.output.len() as u64)
     }
 
-    /// Takes the counters since the last report, for the node's statistics. `of_protocol` has the
-    /// protocol's gauges for each channel, in the iteration order of `ledgers.by_number`.
-    pub(super) fn take_report(&mut self, of_protocol: Vec<ClientGauges>) -> SessionReport {
-        for (ledger, gauges) in self.ledgers.by_number.values_mut().zip(of_protocol) {
+    /// Takes the counters since the last report, for the node's statistics. `protocol_gauges` has
+    /// the protocol's gauges for each channel, in the order in which the session's channel ledgers
+    /// are iterated.
+    pub(super) fn take_statistics_report(
+        &mut self,
+        protocol_gauges: Vec<ClientGauges>,
+    ) -> SessionReport {
+        for (ledger, gauges) in self
+            .ledgers
+            .by_channel_number
+            .values_mut()
+            .zip(protocol_gauges)
+        {
             let gauges = ledger.gauges(gauges);
-            ledger.tally.report(&mut self.tally, ledger.channel, gauges);
+            ledger
+                .statistics
+                .add_to_report(&mut self.statistics, ledger.channel, gauges);
         }
         let report = self
-            .tally
+            .statistics
             .take_report(self.io.traffic, self.io.output.len() as u64);
         SessionReport {
-            is_device: self.permissions.device.is_some(),
-            user: self.user.clone(),
+            has_client_id: self.permissions.device.is_some(),
+            user: self.display_user_name.clone(),
             vhost: self.vhost.clone(),
             ..report
         }

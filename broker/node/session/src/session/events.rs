@@ -12,94 +12,96 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use warren_cluster::GroupId;
-use warren_directory::directory::{Deleted, Round, SessionEvent};
+use warren_directory::directory::{DeletedObject, InboxBatch, SessionEvent};
 use warren_directory::metrics::METRICS;
-use warren_machines::auth::{Denial, Principal};
-use warren_machines::base::COPIES;
-use warren_machines::client::{Accepted, ChannelId, QueueNotice, RequestKind};
+use warren_machines::auth::{DenialReason, Principal};
+use warren_machines::base::PROTOCOL_DELIVERY_CONSUMER;
+use warren_machines::client::{ChannelId, DeliveryAction, QueueNotice, RequestKind};
 use warren_machines::metadata::Outcome;
 use warren_proto::queue::reply::Kind as Reply;
-use warren_proto::record::{Delivery, Events, Outcome as Settlement, Stored};
+use warren_proto::record::{Delivery, Events, Outcome as Settlement, StoredMessage};
 
-use super::consume::Unsettled;
+use super::consume::UnsettledPolicy;
 use super::counts::LimitUsage;
 use super::ledger::PublishOutcome;
-use super::life::SHUTDOWN_TEXT;
+use super::lifecycle::SHUTDOWN_TEXT;
 use super::operation::QueueRequest;
 use super::publish::Message;
 use super::{
-    Answer, Asking, CrashImpact, NO_CONSUMER, Operation, OutputBacklog, Parcel, Reason, Refusal,
-    RenewalError, Session,
+    Answer, BackendCheck, CrashImpact, Deliverable, NO_CONSUMER, OutputBacklog, PendingOperation,
+    Reason, Refusal, RenewalError, Session,
 };
 use crate::logins::LoginError;
 
 /// What a session tells its protocol. An event for a channel that has closed meanwhile is ignored.
 #[derive(Debug)]
 pub enum Event {
-    /// [`Session::log_in`] has succeeded. A protocol whose clients can be relayed to another broker
-    /// during a migration offers at most these limits.
+    /// [`Session::log_in`] has succeeded. The fields are the highest limits that the protocol may
+    /// offer, if its clients can be relayed to another broker during a migration.
     LoggedIn { channel_max: u16, frame_max: u32 },
     /// [`Session::log_in`] has failed, and the session is [refused](super::End::Refuse).
     LoginRefused(Refusal),
-    /// The result of [`Session::open`]. After a refusal the protocol closes the connection.
-    Opened(Result<(), Refusal>),
+    /// The result of [`Session::open_vhost`]. After a refusal the protocol closes the connection.
+    VhostOpened(Result<(), Refusal>),
     /// The result of [`Session::connect`]: the session's only channel. After a refusal the protocol
     /// closes the connection.
     Connected(Result<ChannelId, Refusal>),
-    /// The result of [`Session::renew`]. After a refusal the protocol closes the connection.
-    /// Otherwise it [checks](Session::check) its links again, including the consumers with link
-    /// credit.
-    Renewed(Result<(), RenewalError>),
-    /// The user's permissions may have changed. The protocol [checks again](Session::review) what
-    /// it keeps for the client apart from consumers, such as subscriptions, and ends what is
-    /// refused.
-    Review,
-    /// The wait for the user's backend or the node's lease is over. The protocol at once repeats
-    /// each publish and check that was refused as [`Reason::Undecided`].
-    Decided,
-    /// The result of the channel's [request](Session::request).
-    Answered(ChannelId, Result<Answer, Refusal>),
+    /// The result of [`Session::renew_token`]. After a refusal the protocol closes the connection.
+    /// Otherwise it [checks](Session::check_permission) its links again, including the consumers
+    /// with link credit.
+    TokenRenewed(Result<(), RenewalError>),
+    /// The user's permissions may have changed. The protocol [checks
+    /// again](Session::recheck_permission) what it keeps for the client apart from consumers, such
+    /// as subscriptions, and ends what is refused.
+    RecheckPermissions,
+    /// The pending checks, which waited for the user's backend or the node's read lease, have
+    /// finished. The protocol must at once repeat each publish and check that was refused as
+    /// [`Reason::AuthorizationPending`].
+    RetryChecks,
+    /// The result of the channel's [request](Session::start_request).
+    RequestAnswered(ChannelId, Result<Answer, Refusal>),
     /// The channel has publisher confirms for the protocol to [take](Session::take_confirms). This
     /// is reported at the end of a turn.
     ConfirmsDue(ChannelId),
     /// A mandatory message of the transaction that is being committed has no queue.
     Returned(ChannelId, Box<Message<'static>>),
     /// A message for the client.
-    Deliver(ChannelId, Parcel),
+    Deliver(ChannelId, Deliverable),
     /// The consumer with this id and tag has ended. Without a refusal, its queue was deleted. With
     /// a refusal, its user has lost the permission, or the consumer has not settled a message in
     /// time. The client can still settle the deliveries that it has.
     ConsumerEnded(ChannelId, u32, String, Option<Refusal>),
     /// A consumer with link credit has held the deliveries with these tags for too long, and their
     /// messages are requeued. The consumer is paused until the client has settled those deliveries.
-    TimedOut(ChannelId, Vec<u64>),
-    /// The queue's answer to the [new link credit](Session::grant) of the consumer with this id.
-    /// The last field is the approximate number of messages that are ready in the queue.
-    Granted(ChannelId, u32, u64),
+    DeliveriesTimedOut(ChannelId, Vec<u64>),
+    /// The queue's answer to the [new link credit](Session::set_link_credit) of the consumer with
+    /// this id. The last field is the approximate number of messages that are ready in the queue.
+    CreditApplied(ChannelId, u32, u64),
     /// Whether this consumer with link credit is a quorum queue's single active consumer. A state
     /// may be repeated.
-    Active(ChannelId, u32, bool),
-    /// The answer to the [call](Session::call) with this number.
-    Replied(ChannelId, u8, Box<Result<Reply, Refusal>>),
+    ActiveStateChanged(ChannelId, u32, bool),
+    /// The reply to the protocol's [call](Session::call_machine) to a state machine or stream. The
+    /// number is the one that the protocol gave to that call.
+    CallReplied(ChannelId, u8, Box<Result<Reply, Refusal>>),
     /// Messages that a protocol's own state machine, such as the MQTT store, has sent. This event
     /// precedes the replies that have arrived together with the messages.
-    Copies(Vec<Delivery>),
+    MachineDeliveries(Vec<Delivery>),
     /// A batch of messages from the node's MQTT inbox, with the positions of those that are for
     /// this client. The protocol must not keep the batch.
-    Round(Arc<Round>, Vec<u32>),
+    InboxBatch(Arc<InboxBatch>, Vec<u32>),
     /// A notice that a protocol's own state machine, such as the MQTT store, has sent unasked. Only
     /// the protocol can decode it.
     MachineNotice(Bytes),
-    /// The alarm that has [blocked](Session::block) the client is over.
+    /// The alarm that has [blocked](Session::block_for_alarm) the client is over.
     Unblocked,
     /// The protocol must send a heartbeat.
     HeartbeatDue,
     /// The client has missed its heartbeats. The protocol must end the connection.
-    Silent,
+    HeartbeatTimeout,
     /// The queue with this group id, which the session has used, was deleted.
-    QueueGone(GroupId),
-    /// The protocol must [close](super::End::Fault) the connection with this error.
-    Close(Refusal),
+    QueueDeleted(GroupId),
+    /// The protocol must [close](super::End::WithError) the connection with this error.
+    CloseWithError(Refusal),
     /// The session is ending, and has dropped all channels.
     Ended,
     /// The protocol answers the client's close now.
@@ -111,15 +113,15 @@ impl Event {
     #[inline]
     pub fn channel(&self) -> Option<ChannelId> {
         match *self {
-            Self::Answered(channel, _)
+            Self::RequestAnswered(channel, _)
             | Self::ConfirmsDue(channel)
             | Self::Returned(channel, _)
             | Self::Deliver(channel, _)
             | Self::ConsumerEnded(channel, ..)
-            | Self::TimedOut(channel, _)
-            | Self::Granted(channel, ..)
-            | Self::Replied(channel, ..)
-            | Self::Active(channel, ..) => Some(channel),
+            | Self::DeliveriesTimedOut(channel, _)
+            | Self::CreditApplied(channel, ..)
+            | Self::CallReplied(channel, ..)
+            | Self::ActiveStateChanged(channel, ..) => Some(channel),
             _ => None,
         }
     }
@@ -129,66 +131,74 @@ impl Event {
 #[derive(Debug)]
 pub enum Completion {
     /// The outcome of a metadata change; `None` if the metadata group did not answer in time.
-    Submit(ChannelId, Option<Outcome>),
-    EndExclusive,
+    ProposeChange(ChannelId, Option<Outcome>),
+    DeleteExclusiveQueues,
     CountConnections(Option<ChannelId>, LimitUsage),
     LogIn(Result<Arc<Principal>, LoginError>),
-    Renew(Result<Arc<Principal>, LoginError>),
-    /// The permission that was asked for, the backend's answer, and the milliseconds for which a
-    /// yes may be cached.
-    Ask(Box<Asking>, Result<(), Denial>, u64),
-    CatchUp(ChannelId),
+    RenewToken(Result<Arc<Principal>, LoginError>),
+    /// The permission check, the backend's answer, and the milliseconds for which an allowed
+    /// permission may be cached.
+    CheckPermission(Box<BackendCheck>, Result<(), DenialReason>, u64),
+    AwaitSocketReads(ChannelId),
 }
 
 /// A batch of events from a queue, whose deliveries are being passed to the protocol. They are
 /// passed one at a time, because each adds to the output, which may become full.
-pub(super) struct ArrivedEvents {
+pub(super) struct QueueEventBatch {
     events: Events,
     deliveries: std::vec::IntoIter<Delivery>,
     backlog: OutputBacklog,
 }
 
 impl Session {
-    /// Handles an event from the cluster. To be called through [`Drive::act`](super::Drive::act).
+    /// Handles an event from the cluster. To be called through
+    /// [`DriveSession::with_session`](super::DriveSession::with_session).
     pub fn on_event(&mut self, event: SessionEvent) {
-        self.queues.silent_ticks = 0;
+        self.queues.ticks_since_last_event = 0;
         match event {
-            SessionEvent::Events(events) => self.on_queue_events(events),
-            SessionEvent::Round(round, picks) => self.events.push_back(Event::Round(round, picks)),
+            SessionEvent::QueueEvents(events) => self.on_queue_events(events),
+            SessionEvent::InboxBatch(round, picks) => self
+                .pending_events
+                .push_back(Event::InboxBatch(round, picks)),
             // Commands to the old leader, or its events, may have been lost.
-            SessionEvent::Leader { group, .. } => {
+            SessionEvent::LeaderChanged { group, .. } => {
                 if let Some(client) = self.queues.existing_client(group) {
-                    client.rewind(self.now_ms);
+                    client.schedule_resend_and_resync(self.now_ms);
                 }
             }
-            SessionEvent::QueueGone { group } => self.on_queue_gone(group),
+            SessionEvent::QueueDeleted { group } => self.on_queue_deleted(group),
             SessionEvent::QueueCrashed { group } => {
-                let impact =
-                    self.with_notices(|session, notices| session.queues.on_crashed(group, notices));
+                let impact = self.collect_and_handle_notices(|session, notices| {
+                    session.queues.on_crashed(group, notices)
+                });
                 if impact == CrashImpact::SessionMustEnd {
-                    self.fail(self.crash_refusal(group));
+                    self.close_with_error(self.crash_refusal(group));
                 }
             }
-            SessionEvent::Deleted(Deleted::User(name))
-                if name == self.principal.name && self.principal.is_local() =>
+            SessionEvent::UserOrVhostDeleted(DeletedObject::User(name))
+                if name == self.principal.name && self.principal.is_internal_user() =>
             {
-                self.permissions.review.is_revoked = true;
+                self.permissions.review.is_login_revoked = true;
                 let text = format!("user '{name}' is deleted");
-                self.fail(Refusal::new(Reason::Forced, text));
+                self.close_with_error(Refusal::new(Reason::Forced, text));
             }
-            SessionEvent::Deleted(Deleted::Vhost(name)) if name == self.vhost => {
+            SessionEvent::UserOrVhostDeleted(DeletedObject::Vhost(name)) if name == self.vhost => {
                 let text = format!("vhost '{name}' is deleted");
-                self.fail(Refusal::new(Reason::Forced, text));
+                self.close_with_error(Refusal::new(Reason::Forced, text));
             }
-            SessionEvent::Deleted(_) => {}
-            SessionEvent::Close { reason } => self.fail(Refusal::new(Reason::Forced, reason)),
-            SessionEvent::Shutdown => self.fail(Refusal::new(Reason::Shutdown, SHUTDOWN_TEXT)),
+            SessionEvent::UserOrVhostDeleted(_) => {}
+            SessionEvent::Close { reason } => {
+                self.close_with_error(Refusal::new(Reason::Forced, reason))
+            }
+            SessionEvent::Shutdown => {
+                self.close_with_error(Refusal::new(Reason::Shutdown, SHUTDOWN_TEXT))
+            }
             // A direct reply is delivered at most once, and cannot be fetched from a log later.
-            SessionEvent::Reply(_) if self.backlog().is_overflowing() => {}
-            SessionEvent::Reply(reply) => {
+            SessionEvent::DirectReply(_) if self.output_backlog().is_overflowing() => {}
+            SessionEvent::DirectReply(reply) => {
                 let channel = reply.channel;
-                self.events
-                    .push_back(Event::Deliver(channel, Parcel::Reply(reply)));
+                self.pending_events
+                    .push_back(Event::Deliver(channel, Deliverable::DirectReply(reply)));
             }
             SessionEvent::ReplyQueueStatus {
                 channel,
@@ -198,25 +208,26 @@ impl Session {
         }
     }
 
-    /// Handles the result of an effect. To be called through [`Drive::act`](super::Drive::act).
-    pub fn complete(&mut self, completion: Completion) {
+    /// Handles the result of an effect. To be called through
+    /// [`DriveSession::with_session`](super::DriveSession::with_session).
+    pub fn on_effect_completed(&mut self, completion: Completion) {
         match completion {
-            Completion::Submit(channel, outcome) => {
-                self.submitted = self.submitted.saturating_sub(1);
-                self.resume(channel, |session, operation| {
-                    session.on_outcome(channel, operation, outcome)
+            Completion::ProposeChange(channel, outcome) => {
+                self.pending_proposal_count = self.pending_proposal_count.saturating_sub(1);
+                self.resume_operation(channel, |session, operation| {
+                    session.on_metadata_outcome(channel, operation, outcome)
                 });
             }
-            Completion::EndExclusive => self.on_exclusive_deleted(),
-            Completion::CountConnections(channel, others) => self.on_other_counts(channel, others),
+            Completion::DeleteExclusiveQueues => self.finish_shutdown(),
+            Completion::CountConnections(channel, others) => self.on_remote_counts(channel, others),
             Completion::LogIn(result) => self.on_login_checked(result),
-            Completion::Renew(result) => self.on_token_checked(result),
-            Completion::Ask(asking, answer, ttl_ms) => {
+            Completion::RenewToken(result) => self.on_token_checked(result),
+            Completion::CheckPermission(asking, answer, ttl_ms) => {
                 self.on_backend_answer(*asking, answer, ttl_ms);
             }
-            Completion::CatchUp(channel) => {
-                self.resume(channel, |session, operation| {
-                    session.on_caught_up(channel, operation)
+            Completion::AwaitSocketReads(channel) => {
+                self.resume_operation(channel, |session, operation| {
+                    session.retry_empty_get(channel, operation)
                 });
             }
         }
@@ -226,25 +237,28 @@ impl Session {
     /// Deliveries are kept in `arrived`, and handled one by one as the protocol takes its events.
     fn on_queue_events(&mut self, mut events: Events) {
         assert!(
-            self.arrived.is_none(),
+            self.current_event_batch.is_none(),
             "the protocol has not had the last events"
         );
         let Some(client) = self.queues.existing_client(events.group) else {
             return;
         };
-        if let Some(published_ms) = client.oldest_confirmed_ms(&events) {
+        if let Some(published_ms) = client.oldest_confirmed_published_at_ms(&events) {
             let waited_ms = self.now_ms.saturating_sub(published_ms);
-            METRICS.confirm.observe(Duration::from_millis(waited_ms));
+            METRICS
+                .confirm_latency
+                .observe(Duration::from_millis(waited_ms));
         }
-        client.apply(&events, self.now_ms, &mut self.notices);
+        client.handle_events_before_deliveries(&events, self.now_ms, &mut self.queue_notices);
 
         let are_copies = events
             .deliveries
             .first()
-            .is_some_and(|delivery| delivery.consumer == COPIES);
+            .is_some_and(|delivery| delivery.consumer == PROTOCOL_DELIVERY_CONSUMER);
         if are_copies {
             let copies = std::mem::take(&mut events.deliveries);
-            self.events.push_back(Event::Copies(copies));
+            self.pending_events
+                .push_back(Event::MachineDeliveries(copies));
         }
         for (_, reply) in &events.replies {
             if let Some(Reply::Cancelled(cancelled)) = &reply.kind
@@ -253,12 +267,12 @@ impl Session {
                 self.stop_routing_to(events.group);
             }
         }
-        self.handle_notices();
+        self.handle_queue_notices();
 
-        self.arrived = Some(ArrivedEvents {
+        self.current_event_batch = Some(QueueEventBatch {
             deliveries: std::mem::take(&mut events.deliveries).into_iter(),
             events,
-            backlog: self.backlog(),
+            backlog: self.output_backlog(),
         });
     }
 
@@ -266,40 +280,40 @@ impl Session {
     /// metadata.
     fn stop_routing_to(&mut self, group: GroupId) {
         let catalog = self.catalog();
-        self.ended_queues
+        self.deleted_queues
             .retain(|other| *other != group && catalog.has_queue(*other));
-        self.ended_queues.push(group);
-        self.routes.trim(0);
+        self.deleted_queues.push(group);
+        self.route_cache.clear_if_larger_than(0);
     }
 
     /// Takes the next event for the protocol. The deliveries that have arrived come last.
     #[inline]
     pub(super) fn next_event(&mut self) -> Option<Event> {
-        while self.events.is_empty() && self.arrived.is_some() {
+        while self.pending_events.is_empty() && self.current_event_batch.is_some() {
             if let Some(event) = self.next_delivery() {
                 return Some(event);
             }
         }
-        self.events.pop_front()
+        self.pending_events.pop_front()
     }
 
     /// Handles the next delivery that has arrived, and returns its event if the client is to get
     /// it. If the output has no room, the delivery is skipped, and fetched again later.
     fn next_delivery(&mut self) -> Option<Event> {
         let unread_bytes = self.unread_bytes();
-        let arrived = self.arrived.as_mut()?;
+        let arrived = self.current_event_batch.as_mut()?;
         let Some(mut delivery) = arrived.deliveries.next() else {
-            self.finish_arrived();
+            self.finish_event_batch();
             return None;
         };
-        if Stored::peek_repeat(&delivery.payload) {
+        if StoredMessage::peek_is_possible_duplicate(&delivery.payload) {
             delivery.redelivered = true;
         }
 
         let events = &arrived.events;
         let group = events.group;
         let backlog = OutputBacklog {
-            bytes: unread_bytes,
+            unwritten_bytes: unread_bytes,
             ..arrived.backlog
         };
         let is_skipped = self.queues.skip_if_full(events, &delivery, backlog);
@@ -308,31 +322,40 @@ impl Session {
         }
 
         let client = self.queues.existing_client(group)?;
-        match client.accept(events, &delivery, self.now_ms) {
-            Accepted::Deliver => {
+        match client.accept_delivery(events, &delivery, self.now_ms) {
+            DeliveryAction::Deliver => {
                 // If the consumer has ended, its queue takes the message back.
                 let consumer = self.consumers.get(&delivery.consumer)?;
-                Some(Event::Deliver(consumer.channel, Parcel::Delivery(delivery)))
+                Some(Event::Deliver(
+                    consumer.channel,
+                    Deliverable::Delivery(delivery),
+                ))
             }
-            Accepted::Got(channel, ready) => self.on_get_answer(channel, group, delivery, ready),
-            Accepted::Return => {
-                self.give_back(group, &delivery);
+            DeliveryAction::AnswerGet(channel, ready) => {
+                self.on_get_answer(channel, group, delivery, ready)
+            }
+            DeliveryAction::Requeue => {
+                self.requeue_unclaimed(group, &delivery);
                 None
             }
-            Accepted::Drop => None,
+            DeliveryAction::Drop => None,
         }
     }
 
     /// Ends the handling of a queue's events after their last delivery. Some replies, such as the
     /// one to a consumer's cancellation, must come after the deliveries.
-    fn finish_arrived(&mut self) {
-        if let Some(arrived) = self.arrived.take()
+    fn finish_event_batch(&mut self) {
+        if let Some(arrived) = self.current_event_batch.take()
             && let Some(client) = self.queues.existing_client(arrived.events.group)
         {
-            client.finish(&arrived.events, self.now_ms, &mut self.notices);
+            client.handle_events_after_deliveries(
+                &arrived.events,
+                self.now_ms,
+                &mut self.queue_notices,
+            );
         }
-        self.count_unread();
-        self.handle_notices();
+        self.enforce_output_budget();
+        self.handle_queue_notices();
     }
 
     /// Passes a message that answers a get to the request that waits on the channel. `ready` is the
@@ -343,80 +366,82 @@ impl Session {
         channel: ChannelId,
         group: GroupId,
         delivery: Delivery,
-        ready: u64,
+        ready_count: u64,
     ) -> Option<Event> {
-        match self.operations.remove(&channel) {
-            Some(Operation::Queue(queue, QueueRequest::Get { no_ack, .. })) => {
+        match self.pending_operations.remove(&channel) {
+            Some(PendingOperation::AwaitQueueReply(queue, QueueRequest::Get { no_ack, .. })) => {
                 if no_ack && !queue.is_transient() {
                     self.queues.settle(
                         Settlement::Ack,
                         group,
-                        delivery.seq,
+                        delivery.number,
                         NO_CONSUMER,
                         self.now_ms,
                     );
                 }
-                let parcel = Parcel::Got {
+                let parcel = Deliverable::GetOk {
                     delivery,
-                    ready,
+                    ready_count,
                     group,
                     kind: queue.kind,
                     no_ack,
                 };
                 return Some(Event::Deliver(channel, parcel));
             }
-            Some(Operation::CopyHistory(history)) => {
+            Some(PendingOperation::CopyHistory(history)) => {
                 let step = self.on_history_message(channel, history, &delivery);
-                self.proceed(channel, step);
+                self.apply_step_result(channel, step);
             }
             Some(unrelated) => {
-                self.operations.insert(channel, unrelated);
-                self.give_back(group, &delivery);
+                self.pending_operations.insert(channel, unrelated);
+                self.requeue_unclaimed(group, &delivery);
             }
-            None => self.give_back(group, &delivery),
+            None => self.requeue_unclaimed(group, &delivery),
         }
         None
     }
 
     /// Requeues a message that nobody waits for any more. That does not count as a failed delivery.
-    pub(super) fn give_back(&mut self, group: GroupId, delivery: &Delivery) {
-        let Delivery { seq, consumer, .. } = *delivery;
+    pub(super) fn requeue_unclaimed(&mut self, group: GroupId, delivery: &Delivery) {
+        let Delivery {
+            number, consumer, ..
+        } = *delivery;
         self.queues
-            .settle(Settlement::Release, group, seq, consumer, self.now_ms);
+            .settle(Settlement::Release, group, number, consumer, self.now_ms);
     }
 
     /// Fails the publishes and requests that wait for a deleted queue, and ends the session's
     /// consumers on it.
-    fn on_queue_gone(&mut self, group: GroupId) {
-        self.with_notices(|session, notices| session.queues.remove(group, notices));
-        self.events.push_back(Event::QueueGone(group));
+    fn on_queue_deleted(&mut self, group: GroupId) {
+        self.collect_and_handle_notices(|session, notices| session.queues.remove(group, notices));
+        self.pending_events.push_back(Event::QueueDeleted(group));
         for (id, _) in self.consumer_queues(Some(group)) {
             if let Some(consumer) = self.remove_consumer(id) {
                 let event = Event::ConsumerEnded(consumer.channel, id, consumer.tag, None);
-                self.events.push_back(event);
+                self.pending_events.push_back(event);
             }
         }
     }
 
     /// Handles the confirms, replies and timeouts that the per-queue clients have reported so far.
-    fn handle_notices(&mut self) {
-        self.with_notices(|_, _| {});
+    fn handle_queue_notices(&mut self) {
+        self.collect_and_handle_notices(|_, _| {});
     }
 
     /// Runs `act`, which may add notices (confirms, replies, timeouts) of the per-queue clients to
     /// the list that it gets. Then handles all notices in that list.
-    pub(super) fn with_notices<T>(
+    pub(super) fn collect_and_handle_notices<T>(
         &mut self,
         act: impl FnOnce(&mut Self, &mut Vec<QueueNotice>) -> T,
     ) -> T {
-        let mut notices = std::mem::take(&mut self.notices);
+        let mut notices = std::mem::take(&mut self.queue_notices);
         let result = act(self, &mut notices);
         for notice in notices.drain(..) {
             if let Some(event) = self.on_notice(notice) {
-                self.events.push_back(event);
+                self.pending_events.push_back(event);
             }
         }
-        self.notices = notices;
+        self.queue_notices = notices;
         result
     }
 
@@ -426,64 +451,64 @@ impl Session {
     fn on_notice(&mut self, notice: QueueNotice) -> Option<Event> {
         match notice {
             QueueNotice::Confirmed(channel, range) => {
-                self.on_published(channel, range, PublishOutcome::Stored);
+                self.on_publish_outcome(channel, range, PublishOutcome::Stored);
                 None
             }
             QueueNotice::Refused(channel, range, cause) => {
-                self.on_published(channel, range, PublishOutcome::Refused(cause));
+                self.on_publish_outcome(channel, range, PublishOutcome::Refused(cause));
                 None
             }
-            QueueNotice::Lost(channel, range) => {
-                self.on_published(channel, range, PublishOutcome::Lost);
+            QueueNotice::LostWithQueue(channel, range) => {
+                self.on_publish_outcome(channel, range, PublishOutcome::QueueDeleted);
                 None
             }
-            QueueNotice::Granted(id, ready) => {
+            QueueNotice::GrantAnswered(id, ready) => {
                 let consumer = self.consumers.get(&id)?;
-                if consumer.is_link {
-                    return Some(Event::Granted(consumer.channel, id, ready));
+                if consumer.has_link_credit {
+                    return Some(Event::CreditApplied(consumer.channel, id, ready));
                 }
                 self.ledgers
                     .get_mut(consumer.channel)?
-                    .prefetch
-                    .on_applied(id);
+                    .shared_prefetch
+                    .on_allowance_applied(id);
                 None
             }
-            QueueNotice::MoreWaits(id) => {
+            QueueNotice::BacklogWaiting(id) => {
                 let consumer = self.consumers.get(&id)?;
                 self.ledgers
                     .get_mut(consumer.channel)?
-                    .prefetch
+                    .shared_prefetch
                     .on_backlog(id);
                 None
             }
-            QueueNotice::Active(id, is_active) => {
+            QueueNotice::SingleActiveState(id, is_active) => {
                 let consumer = self.consumers.get(&id)?;
-                Some(Event::Active(consumer.channel, id, is_active))
+                Some(Event::ActiveStateChanged(consumer.channel, id, is_active))
             }
-            QueueNotice::Overdue(id, seqs) => self.time_out_deliveries(id, &seqs),
+            QueueNotice::AckOverdue(id, numbers) => self.time_out_deliveries(id, &numbers),
             QueueNotice::ConsumerTimedOut(id) => self.on_consumer_timed_out(id),
-            QueueNotice::Forgotten => {
+            QueueNotice::SessionLost => {
                 let text = "the node was cut off from a queue's leader";
-                self.fail(Refusal::new(Reason::Forced, text));
+                self.close_with_error(Refusal::new(Reason::Forced, text));
                 None
             }
             QueueNotice::Unsolicited(notice) => Some(Event::MachineNotice(notice)),
             QueueNotice::Reply(channel, RequestKind::Call(number), reply) => {
-                Some(Event::Replied(channel, number, Box::new(Ok(reply))))
+                Some(Event::CallReplied(channel, number, Box::new(Ok(reply))))
             }
             QueueNotice::Reply(channel, kind, _)
-            | QueueNotice::Ended(channel, kind)
-            | QueueNotice::Crashed(channel, kind)
-            | QueueNotice::TimedOut(channel, kind) => match kind {
+            | QueueNotice::QueueDeleted(channel, kind)
+            | QueueNotice::QueueCrashed(channel, kind)
+            | QueueNotice::RequestTimedOut(channel, kind) => match kind {
                 // Nobody waits for a command that only restarts the queue's expiry.
-                RequestKind::Use => None,
+                RequestKind::RecordUse => None,
                 RequestKind::Call(number) => {
                     let text = "a queue or the sessions' store has no available leader";
                     let refusal = Refusal::new(Reason::InternalError, text);
-                    Some(Event::Replied(channel, number, Box::new(Err(refusal))))
+                    Some(Event::CallReplied(channel, number, Box::new(Err(refusal))))
                 }
                 _ => {
-                    self.resume(channel, |session, operation| {
+                    self.resume_operation(channel, |session, operation| {
                         session.on_queue_notice(channel, operation, &notice)
                     });
                     None
@@ -494,17 +519,17 @@ impl Session {
 
     /// Ends a consumer that its queue has cancelled because it held a message for too long.
     fn on_consumer_timed_out(&mut self, id: u32) -> Option<Event> {
-        let consumer = if self.consumers.get(&id)?.is_link {
+        let consumer = if self.consumers.get(&id)?.has_link_credit {
             // The queue has only requeued the messages that have timed out. An ended link cannot
             // settle its other messages, so they are requeued too.
-            self.stop_consumer(id, Unsettled::Requeue)?
+            self.stop_consumer(id, UnsettledPolicy::Requeue)?
         } else {
             self.remove_consumer(id)?
         };
         let text = format!(
             "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms. This \
              timeout value can be configured, see consumers doc guide to learn more",
-            consumer.channel.number, consumer.timeout_ms
+            consumer.channel.number, consumer.ack_timeout_ms
         );
         let refusal = Refusal::new(Reason::PreconditionFailed, text);
         Some(Event::ConsumerEnded(

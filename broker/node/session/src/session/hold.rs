@@ -1,4 +1,5 @@
-//! The reasons why a node stops reading a client's socket. Such a reason is called a *hold*.
+//! The reasons why a node pauses reading a client's socket. The metrics call such a connection
+//! *held*.
 
 use std::sync::Once;
 
@@ -7,7 +8,7 @@ use warren_directory::metrics::METRICS;
 /// A reason why the node does not read a client's socket. `deploy/guide/monitoring.md` says what to
 /// do about each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hold {
+pub enum PauseReason {
     /// The client has published during a memory or disk alarm.
     Alarm,
     /// The client's queues have yet to store what it has sent.
@@ -22,7 +23,7 @@ pub enum Hold {
     /// The client has sent too much on channels that still wait for the answer to a request, or has
     /// sent a packet behind one that waits.
     WaitingChannel,
-    /// Too many of the direct replies that the client has published are still on their way to their
+    /// Too many of the direct replies that the client has published are still in transit to their
     /// requesters.
     DirectReplies,
     /// The client has more than its share of
@@ -36,7 +37,7 @@ pub enum Hold {
     OutputBudget,
 }
 
-impl Hold {
+impl PauseReason {
     const ALL: [Self; 10] = [
         Self::Alarm,
         Self::Commit,
@@ -70,67 +71,67 @@ impl Hold {
 /// The current reason why one client's socket is not read, if there is one. Keeps the node's
 /// metrics of held connections up to date.
 #[derive(Debug)]
-pub(crate) struct Holding {
-    hold: Option<Hold>,
-    /// The time up to which the metric of held seconds was updated.
-    counted_ms: u64,
+pub(crate) struct PauseTracker {
+    reason: Option<PauseReason>,
+    /// The time up to which the pause was added to the metric of paused seconds.
+    metric_updated_at_ms: u64,
 }
 
-impl Default for Holding {
+impl Default for PauseTracker {
     fn default() -> Self {
         // A rate needs a series that starts at 0.
         static SERIES: Once = Once::new();
         SERIES.call_once(|| {
-            for hold in Hold::ALL {
-                METRICS.held_connections.with_label_values(&[hold.name()]);
-                METRICS.held_seconds.with_label_values(&[hold.name()]);
+            for hold in PauseReason::ALL {
+                METRICS.paused_connections.with_label_values(&[hold.name()]);
+                METRICS.paused_seconds.with_label_values(&[hold.name()]);
             }
         });
         Self {
-            hold: None,
-            counted_ms: 0,
+            reason: None,
+            metric_updated_at_ms: 0,
         }
     }
 }
 
-impl Holding {
-    pub(crate) fn get(&self) -> Option<Hold> {
-        self.hold
+impl PauseTracker {
+    pub(crate) fn reason(&self) -> Option<PauseReason> {
+        self.reason
     }
 
     /// Sets the reason why the client's socket is not read, or `None` if it is read. Adds the time
     /// since the last call to the metric of the previous reason.
-    pub(crate) fn set(&mut self, hold: Option<Hold>, now_ms: u64) {
-        let held_ms = now_ms.saturating_sub(self.counted_ms);
-        self.counted_ms = now_ms;
-        if let Some(previous) = self.hold
+    pub(crate) fn set_reason(&mut self, hold: Option<PauseReason>, now_ms: u64) {
+        let held_ms = now_ms.saturating_sub(self.metric_updated_at_ms);
+        self.metric_updated_at_ms = now_ms;
+        if let Some(previous) = self.reason
             && held_ms > 0
         {
-            let seconds = METRICS.held_seconds.with_label_values(&[previous.name()]);
+            let seconds = METRICS.paused_seconds.with_label_values(&[previous.name()]);
             seconds.inc_by(held_ms as f64 / 1_000.0);
         }
 
-        if hold == self.hold {
+        if hold == self.reason {
             return;
         }
-        if let Some(previous) = self.hold {
+        if let Some(previous) = self.reason {
             METRICS
-                .held_connections
+                .paused_connections
                 .with_label_values(&[previous.name()])
                 .dec();
         }
         if let Some(new) = hold {
             METRICS
-                .held_connections
+                .paused_connections
                 .with_label_values(&[new.name()])
                 .inc();
         }
-        self.hold = hold;
+        self.reason = hold;
     }
 }
 
-impl Drop for Holding {
+impl Drop for PauseTracker {
     fn drop(&mut self) {
-        self.set(None, self.counted_ms);
+        self.set_reason(None, self.metric_updated_at_ms);
     }
 }

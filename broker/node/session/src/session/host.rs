@@ -18,22 +18,22 @@ use warren_directory::alarms::Alarms;
 use warren_directory::directory::{Directory, SessionEvent};
 use warren_directory::mailbox::Mailbox;
 use warren_directory::metadata::MetadataClient;
-use warren_machines::auth::{BackendPair, Credentials, Denial};
+use warren_machines::auth::{AuthBackendPair, Credentials, DenialReason};
 use warren_machines::metadata::{Change, Outcome};
 use warren_proto::record::SessionId;
 
-use super::counts::OtherNodes;
-use super::grants::{Asking, Purpose};
+use super::counts::RemoteConnectionCounts;
+use super::permission_cache::{BackendCheck, CheckPurpose};
 use super::renewal::accepting_backends;
 use super::{
-    Completion, Drive as _, Effect, Endpoints, Leaders, Limits, Neighbours, Protocol, Session,
-    activity, catch_up,
+    Completion, DriveSession as _, Effect, Endpoints, LeaderCache, Limits, Protocol, Session,
+    SharedRegistries, activity, catch_up,
 };
-use crate::logins::{LoginError, Trace, Urgency};
+use crate::logins::{CheckPriority, LoginError, LoginTrace};
 
-/// How long a publisher waits for the login backend if it has an old cached permission to go on
-/// with.
-const BRIEF_WAIT: Duration = Duration::from_secs(1);
+/// How long a publisher waits for the login backend to confirm a stale cached permission. After
+/// that, it continues with the cached one.
+const STALE_PERMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// An action that the shell is carrying out for a session. It resolves to the result to pass to the
 /// session.
@@ -41,49 +41,49 @@ type PendingEffect = LocalBoxFuture<'static, Completion>;
 
 /// The parts of a node that its sessions use.
 #[derive(Clone)]
-pub struct Shared {
+pub struct NodeServices {
     pub directory: Arc<Directory>,
     pub metadata: MetadataClient,
     pub limits: Arc<Limits>,
     pub alarms: Arc<Alarms>,
-    pub neighbours: Neighbours,
-    pub other_nodes: Arc<dyn OtherNodes>,
+    pub registries: SharedRegistries,
+    pub remote_counts: Arc<dyn RemoteConnectionCounts>,
     /// The threads that connections run on; not empty.
-    pub threads: Arc<[ArbiterHandle]>,
+    pub connection_threads: Arc<[ArbiterHandle]>,
 }
 
-/// Connects one session to its node.
-pub struct Host {
-    shared: Arc<Shared>,
+/// Connects one session to its node: registers the session, keeps its clock, and carries out its
+/// effects.
+pub struct SessionHost {
+    node: Arc<NodeServices>,
     id: SessionId,
     endpoints: Endpoints,
     /// The zero of the session's clock.
-    started: Instant,
-    pub leaders: Leaders,
+    started_at: Instant,
+    pub leaders: LeaderCache,
 }
 
-impl Host {
-    /// Registers a session, whose events go to `mailbox`. [`Host::close`] must follow.
-    pub fn open(
-        shared: Arc<Shared>,
+impl SessionHost {
+    /// Registers a session, whose events go to `mailbox`. [`SessionHost::unregister`] must follow.
+    pub fn register(
+        node: Arc<NodeServices>,
         mailbox: impl Mailbox<SessionEvent> + 'static,
         endpoints: Endpoints,
     ) -> Self {
-        let id = shared.directory.open_session(mailbox);
-        shared
-            .directory
+        let id = node.directory.open_session(mailbox);
+        node.directory
             .statistics()
             .connection_opened(id, endpoints.peer.ip());
         Self {
-            leaders: Leaders::new(
-                Arc::clone(&shared.directory),
-                shared.metadata.view().clone(),
+            leaders: LeaderCache::new(
+                Arc::clone(&node.directory),
+                node.metadata.view().clone(),
                 id,
             ),
-            shared,
+            node,
             id,
             endpoints,
-            started: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 
@@ -92,18 +92,18 @@ impl Host {
     }
 
     /// Creates the session that this host has registered.
-    pub fn session(&self) -> Session {
-        let Shared {
+    pub fn create_session(&self) -> Session {
+        let NodeServices {
             limits,
-            neighbours,
+            registries,
             metadata,
             ..
-        } = &*self.shared;
+        } = &*self.node;
         let view = metadata.view().clone();
         let rng = StdRng::from_os_rng();
         Session::new(
             Arc::clone(limits),
-            neighbours,
+            registries,
             self.id,
             self.endpoints,
             view,
@@ -114,12 +114,12 @@ impl Host {
 
     /// The session's time: milliseconds since its start. It starts at 1, so that 0 can mean never.
     pub fn now_ms(&self) -> u64 {
-        self.started.elapsed().as_millis() as u64 + 1
+        self.started_at.elapsed().as_millis() as u64 + 1
     }
 
     /// Takes the actions with IO that the session has asked for, and starts them. The shell polls
-    /// the returned futures, and passes their results to [`Session::complete`].
-    pub fn perform(&self, session: &mut Session) -> Vec<PendingEffect> {
+    /// the returned futures, and passes their results to [`Session::on_effect_completed`].
+    pub fn start_effects(&self, session: &mut Session) -> Vec<PendingEffect> {
         let mut pending = Vec::new();
         for effect in session.take_effects() {
             if let Some(future) = self.start_effect(session, effect) {
@@ -131,51 +131,54 @@ impl Host {
 
     /// Starts an effect. Returns `None` if it is done at once and has no completion.
     fn start_effect(&self, session: &Session, effect: Effect) -> Option<PendingEffect> {
-        let shared = &self.shared;
+        let shared = &self.node;
         match effect {
-            Effect::Submit(channel, change) => {
-                let outcome = self.submit(*change, &session.user);
-                Some(Box::pin(
-                    outcome.map(move |outcome| Completion::Submit(channel, outcome)),
-                ))
-            }
-            Effect::PutInForce(channel) => {
-                let outcome = shared.metadata.put_in_force();
+            Effect::ProposeChange(channel, change) => {
+                let outcome = self.propose_change(*change, &session.display_user_name);
                 Some(Box::pin(outcome.map(move |outcome| {
-                    Completion::Submit(channel, outcome.ok())
+                    Completion::ProposeChange(channel, outcome)
                 })))
             }
-            Effect::EndExclusive => {
+            Effect::AwaitMetadataPropagation(channel) => {
+                let outcome = shared.metadata.request_routing_barrier();
+                Some(Box::pin(outcome.map(move |outcome| {
+                    Completion::ProposeChange(channel, outcome.ok())
+                })))
+            }
+            Effect::DeleteExclusiveQueues => {
                 // If this fails, the periodic search for queues whose session has ended deletes the
                 // exclusive queues later.
-                let outcome = self.submit(Change::SessionEnded { session: self.id }, "");
-                Some(Box::pin(outcome.map(|_| Completion::EndExclusive)))
+                let outcome = self.propose_change(Change::SessionEnded { session: self.id }, "");
+                Some(Box::pin(outcome.map(|_| Completion::DeleteExclusiveQueues)))
             }
             Effect::CountConnections(channel) => {
                 let count = shared
-                    .other_nodes
-                    .count(session.vhost.clone(), session.account_name());
+                    .remote_counts
+                    .fetch_usage(session.vhost.clone(), session.user_name_for_limits());
                 Some(Box::pin(count.map(move |count| {
                     Completion::CountConnections(channel, count)
                 })))
             }
             Effect::LogIn(credentials) => Some(self.check_login(credentials)),
-            Effect::Renew(backends, credentials) => Some(self.check_token(backends, credentials)),
-            Effect::Ask(asking) => Some(self.ask_backend(session, asking)),
-            Effect::CatchUp(channel) => {
-                let have_read = catch_up::all_connections_have_read(Arc::clone(&shared.threads));
+            Effect::RenewToken(backends, credentials) => {
+                Some(self.check_token(backends, credentials))
+            }
+            Effect::CheckPermission(asking) => Some(self.check_permission(session, asking)),
+            Effect::AwaitSocketReads(channel) => {
+                let have_read =
+                    catch_up::wait_for_socket_reads(Arc::clone(&shared.connection_threads));
                 Some(Box::pin(
-                    have_read.map(move |()| Completion::CatchUp(channel)),
+                    have_read.map(move |()| Completion::AwaitSocketReads(channel)),
                 ))
             }
-            Effect::Reply(reply) => {
-                shared.directory.send_reply(*reply);
+            Effect::SendDirectReply(reply) => {
+                shared.directory.send_direct_reply(*reply);
                 None
             }
-            Effect::AskReply(channel, token) => {
+            Effect::FindRemoteRequester(channel, token) => {
                 shared
                     .directory
-                    .ask_reply(self.id, channel, &session.vhost, &token);
+                    .query_reply_consumer(self.id, channel, &session.vhost, &token);
                 None
             }
             Effect::EndSession(groups) => {
@@ -187,8 +190,12 @@ impl Host {
 
     /// Proposes a change to the metadata group on behalf of `user`. The future resolves to `None`
     /// if the outcome is unknown.
-    fn submit(&self, change: Change, user: &str) -> impl Future<Output = Option<Outcome>> + use<> {
-        let metadata = self.shared.metadata.on_behalf_of(user);
+    fn propose_change(
+        &self,
+        change: Change,
+        user: &str,
+    ) -> impl Future<Output = Option<Outcome>> + use<> {
+        let metadata = self.node.metadata.on_behalf_of(user);
         async move {
             let result = metadata.submit(change).await;
             if let Err(error) = &result {
@@ -200,8 +207,8 @@ impl Host {
 
     /// Checks a client's credentials with the whole chain of backends.
     fn check_login(&self, credentials: Box<Credentials>) -> PendingEffect {
-        let logins = Arc::clone(&self.shared.limits.logins);
-        let view = self.shared.metadata.view().clone();
+        let logins = Arc::clone(&self.node.limits.login_backends);
+        let view = self.node.metadata.view().clone();
         Box::pin(async move {
             let result = logins.log_in(&view, &credentials).await;
             Completion::LogIn(result.map(Arc::new))
@@ -209,63 +216,73 @@ impl Host {
     }
 
     /// Checks a client's new token with the backends that have accepted its login.
-    fn check_token(&self, backends: BackendPair, credentials: Box<Credentials>) -> PendingEffect {
-        let logins = Arc::clone(&self.shared.limits.logins);
-        let view = self.shared.metadata.view().clone();
+    fn check_token(
+        &self,
+        backends: AuthBackendPair,
+        credentials: Box<Credentials>,
+    ) -> PendingEffect {
+        let logins = Arc::clone(&self.node.limits.login_backends);
+        let view = self.node.metadata.view().clone();
         Box::pin(async move {
             let result = logins
-                .try_pair(&view, backends, &credentials, &Trace::default())
+                .try_backend_pair(&view, backends, &credentials, &LoginTrace::default())
                 .await;
-            Completion::Renew(result.map(Arc::new).map_err(LoginError::from))
+            Completion::RenewToken(result.map(Arc::new).map_err(LoginError::from))
         })
     }
 
     /// Asks the backend of the session's user for a permission.
-    fn ask_backend(&self, session: &Session, asking: Box<Asking>) -> PendingEffect {
-        let logins = Arc::clone(&self.shared.limits.logins);
-        let view = self.shared.metadata.view().clone();
+    fn check_permission(&self, session: &Session, asking: Box<BackendCheck>) -> PendingEffect {
+        let logins = Arc::clone(&self.node.limits.login_backends);
+        let view = self.node.metadata.view().clone();
         let principal = Arc::clone(&session.principal);
         let vhost = session.vhost.clone();
         let (urgency, wait_max) = match asking.purpose {
-            Purpose::Step | Purpose::Refresh => (Urgency::Client, Duration::MAX),
-            Purpose::Brief => (Urgency::Client, BRIEF_WAIT),
-            Purpose::Review => (Urgency::Review, Duration::MAX),
+            CheckPurpose::ClientAction | CheckPurpose::Refresh => {
+                (CheckPriority::Interactive, Duration::MAX)
+            }
+            CheckPurpose::PublishWithStaleCache => {
+                (CheckPriority::Interactive, STALE_PERMISSION_WAIT_MAX)
+            }
+            CheckPurpose::Review => (CheckPriority::Background, Duration::MAX),
         };
 
         Box::pin(async move {
-            let question = asking.question.map(String::as_str);
-            let trace = Trace::default();
-            let inquiry = logins.inquire(&view, &principal, &vhost, question, urgency, &trace);
+            let question = asking.permission.map_names(String::as_str);
+            let trace = LoginTrace::default();
+            let inquiry = logins.check_permission_with_priority(
+                &view, &principal, &vhost, question, urgency, &trace,
+            );
             let answer = match timeout(wait_max, inquiry).await {
                 Ok(answer) => answer,
-                Err(_elapsed) => Err(Denial::Failed("no answer yet".into())),
+                Err(_elapsed) => Err(DenialReason::NoUsableAnswer("no answer yet".into())),
             };
-            let ttl = logins.ttl(accepting_backends(&principal).authz);
-            Completion::Ask(asking, answer, ttl.as_millis() as u64)
+            let ttl = logins.permission_cache_ttl(accepting_backends(&principal).authz);
+            Completion::CheckPermission(asking, answer, ttl.as_millis() as u64)
         })
     }
 
     /// Publishes the node's events about this session, such as `channel.created`. Also passes the
     /// session's counters to the node's statistics, if a report is due.
-    pub fn report(&self, protocol: &mut dyn Protocol) {
-        activity::report(protocol, self.shared.directory.events());
-        if let Some(report) = protocol.take_report() {
-            self.shared.directory.statistics().report(self.id, report);
+    pub fn report_events_and_statistics(&self, protocol: &mut dyn Protocol) {
+        activity::publish_events(protocol, self.node.directory.events());
+        if let Some(report) = protocol.take_statistics_report() {
+            self.node
+                .directory
+                .statistics()
+                .add_session_report(self.id, report);
         }
     }
 
     /// After a panic: tells the queues that the session has ended, without using the session's
     /// state. The periodic search for queues whose session has ended deletes its exclusive queues.
     pub fn on_crashed(&self) {
-        self.shared.directory.end_failed_session(self.id);
+        self.node.directory.end_panicked_session(self.id);
     }
 
     /// Removes the session from the node's directory and statistics.
-    pub fn close(&self) {
-        self.shared.directory.close_session(self.id);
-        self.shared
-            .directory
-            .statistics()
-            .connection_closed(self.id);
+    pub fn unregister(&self) {
+        self.node.directory.close_session(self.id);
+        self.node.directory.statistics().connection_closed(self.id);
     }
 }

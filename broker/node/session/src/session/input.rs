@@ -1,7 +1,7 @@
 //! The loop that takes frames from a client's input, and the reasons for which a frame waits.
 //!
 //! ```text
-//!   ┌─▶ may a frame start? ──▶ a publish during an alarm? ──▶ measure ──▶ perform ─┐
+//!   ┌─▶ may a frame start? ──▶ a publish during an alarm? ──▶ parse ──▶ execute ───┐
 //!   │     no: it waits           yes: the client is blocked    incomplete: its     │
 //!   │                                                          size is announced   │
 //!   └──────────────────────────────────────────────────────────────────────────────┘
@@ -11,15 +11,15 @@
 //! that waits stays in the input. The session remembers that, so the shell offers the input again
 //! when the wait is over, even if the client sends nothing more.
 //!
-//! To *perform* a frame is to do what the client asks for in it. A *turn* is one pass in which a
+//! To *execute* a frame is to do what the client asks for in it. A *turn* is one pass in which a
 //! session handles what is waiting for it, such as the bytes of one socket read. The *shell* is the
 //! code that runs a session and does its IO. The *protocol* is the code that translates between the
 //! client's wire protocol and the session. The *catalog* is this node's snapshot of the cluster's
-//! metadata. The node's *lease* is the time for which it may route by its own copy of the metadata.
-//! A permission check is *undecided* while it waits for a login backend or for that lease.
+//! metadata. The node's *read lease* is the time for which it may route by its own copy of the
+//! metadata. A check is *pending* while it waits for a login backend or for that lease.
 
 use bytes::BytesMut;
-use warren_model::exchange::TURN_STEPS_MAX;
+use warren_model::exchange::STEPS_BEFORE_YIELD_MAX;
 
 use super::{Event, Phase, Protocol, Session};
 
@@ -28,8 +28,8 @@ use super::{Event, Phase, Protocol, Session};
 /// The `input` of each method begins at the next frame. It is never empty, except in
 /// [`FrameReader::before_frame`] and [`FrameReader::needs_metadata`].
 pub trait FrameReader: Protocol {
-    /// What [`FrameReader::measure`] passes on to [`FrameReader::perform`]: the decoded frame, or
-    /// only its length if it is still in the input.
+    /// What [`FrameReader::parse_frame`] passes on to [`FrameReader::execute_frame`]: the decoded
+    /// frame, or only its length if it is still in the input.
     type Frame;
 
     /// Whether the next frame depends on the metadata. If this node's copy lags, such a frame waits
@@ -50,26 +50,27 @@ pub trait FrameReader: Protocol {
     /// Only called during an alarm.
     ///
     /// A protocol that can tell its clients of an alarm keeps the default, and calls
-    /// [`Session::block`] itself.
-    fn must_await_alarm(&self, _input: &[u8]) -> bool {
+    /// [`Session::block_for_alarm`] itself.
+    fn is_blocked_by_alarm(&self, _input: &[u8]) -> bool {
         false
     }
 
-    /// Finds the end of the next frame. Closes the connection if the input is malformed.
-    fn measure(&mut self, input: &mut BytesMut) -> Measured<Self::Frame>;
+    /// Decodes the next frame, or at least finds its end. Closes the connection if the input is
+    /// malformed.
+    fn parse_frame(&mut self, input: &mut BytesMut) -> ParseOutcome<Self::Frame>;
 
-    /// Executes a complete frame. If the result is `Performed::Done`, the frame must have been
+    /// Executes a complete frame. If the result is `FrameOutcome::Done`, the frame must have been
     /// removed from the input.
-    fn perform(&mut self, frame: Self::Frame, input: &mut BytesMut) -> Performed;
+    fn execute_frame(&mut self, frame: Self::Frame, input: &mut BytesMut) -> FrameOutcome;
 }
 
 /// What a protocol has found at the start of the input.
 ///
 /// A `message_size` is the size in bytes of the message body in the frame. The session
-/// [announces](Session::announce) it once for each frame, and has the connection closed if it is
-/// too large. A protocol whose messages span several frames announces them itself.
+/// [announces](Session::announce_message_size) it once for each frame, and has the connection
+/// closed if it is too large. A protocol whose messages span several frames announces them itself.
 #[derive(Debug)]
-pub enum Measured<F> {
+pub enum ParseOutcome<F> {
     /// A whole frame.
     Complete { frame: F, message_size: Option<u64> },
     /// The rest of the frame has yet to arrive.
@@ -79,7 +80,7 @@ pub enum Measured<F> {
     NoFrame,
 }
 
-impl<F> Measured<F> {
+impl<F> ParseOutcome<F> {
     /// An incomplete frame without a message size to announce.
     pub const INCOMPLETE: Self = Self::Incomplete { message_size: None };
 
@@ -105,7 +106,7 @@ impl<F> Measured<F> {
 
 /// The result of an attempt to execute a client's frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Performed {
+pub enum FrameOutcome {
     /// The frame was executed or refused.
     Done,
     /// The frame has changed nothing and is still in the input, because a permission check has no
@@ -116,17 +117,17 @@ pub enum Performed {
 
 /// The input that [`read_frames`] has not consumed.
 #[derive(Clone, Copy, Debug)]
-pub struct InputLeft {
+pub struct RemainingInput {
     /// The length of the remaining input, in bytes.
     pub bytes: usize,
     /// Whether the input begins with an incomplete frame whose message size was already passed to
-    /// `Session::announce`.
-    pub is_announced: bool,
+    /// `Session::announce_message_size`.
+    pub is_size_announced: bool,
 }
 
 /// What the session remembers of the first frame in the input, from one turn to the next.
 #[derive(Debug, Default)]
-pub(super) struct NextFrame {
+pub(super) struct NextFrameState {
     /// The frame could not start in the last turn, for whatever reason.
     is_waiting: bool,
     /// The frame waits because the protocol [is busy](Protocol::is_busy). The socket is not read
@@ -134,9 +135,10 @@ pub(super) struct NextFrame {
     pub(super) awaits_protocol: bool,
     /// The frame [needs the metadata](FrameReader::needs_metadata), and this node's copy of them
     /// was outdated.
-    needs_metadata: bool,
-    /// Whether the size of the frame's message was already passed to `Session::announce`.
-    is_announced: bool,
+    awaits_metadata: bool,
+    /// Whether the size of the frame's message was already passed to
+    /// `Session::announce_message_size`.
+    is_size_announced: bool,
 }
 
 /// Executes the frames in `input` until one is incomplete or has to wait, or until the session has
@@ -144,73 +146,79 @@ pub(super) struct NextFrame {
 ///
 /// The function is generic so that a frame costs no dynamic dispatch.
 #[inline]
-pub fn read_frames<R: FrameReader>(reader: &mut R, input: &mut BytesMut) -> InputLeft {
+pub fn read_frames<R: FrameReader>(reader: &mut R, input: &mut BytesMut) -> RemainingInput {
     loop {
         reader.before_frame(input);
-        update_waiting(reader, input);
+        update_next_frame_state(reader, input);
 
         let session = reader.session();
-        // After events, `Drive::receive` passes them to the protocol and comes back here.
-        if !session.events.is_empty() || input.is_empty() || session.io.next_frame.is_waiting {
+        // After events, `DriveSession::process_input` passes them to the protocol and comes back
+        // here.
+        if !session.pending_events.is_empty()
+            || input.is_empty()
+            || session.io.next_frame.is_waiting
+        {
             break;
         }
 
-        if session.is_alarmed() && reader.must_await_alarm(input) {
-            reader.session_mut().block();
+        if session.has_resource_alarm() && reader.is_blocked_by_alarm(input) {
+            reader.session_mut().block_for_alarm();
             postpone_frame(reader);
             break;
         }
 
-        let measured = reader.measure(input);
+        let parsed = reader.parse_frame(input);
         let session = reader.session_mut();
-        if let Some(size) = measured.message_size()
-            && !session.io.next_frame.is_announced
+        if let Some(size) = parsed.message_size()
+            && !session.io.next_frame.is_size_announced
         {
-            if let Err(refusal) = session.announce(size) {
-                session.events.push_back(Event::Close(refusal));
+            if let Err(refusal) = session.announce_message_size(size) {
+                session
+                    .pending_events
+                    .push_back(Event::CloseWithError(refusal));
                 break;
             }
-            session.io.next_frame.is_announced = true;
+            session.io.next_frame.is_size_announced = true;
         }
 
-        let frame = match measured {
-            Measured::Complete { frame, .. } => frame,
-            Measured::Incomplete { .. } => break,
-            Measured::NoFrame => continue,
+        let frame = match parsed {
+            ParseOutcome::Complete { frame, .. } => frame,
+            ParseOutcome::Incomplete { .. } => break,
+            ParseOutcome::NoFrame => continue,
         };
-        session.io.next_frame.is_announced = false;
+        session.io.next_frame.is_size_announced = false;
 
-        match reader.perform(frame, input) {
-            Performed::Done => reader.session_mut().io.traffic.recv_cnt += 1,
-            Performed::Postponed => {
+        match reader.execute_frame(frame, input) {
+            FrameOutcome::Done => reader.session_mut().io.traffic.recv_cnt += 1,
+            FrameOutcome::Postponed => {
                 postpone_frame(reader);
                 break;
             }
         }
     }
 
-    InputLeft {
+    RemainingInput {
         bytes: input.len(),
-        is_announced: reader.session().io.next_frame.is_announced,
+        is_size_announced: reader.session().io.next_frame.is_size_announced,
     }
 }
 
 /// Decides whether the next frame has to wait, and records that in the session. Discards the input
 /// of a closed connection.
 #[inline]
-fn update_waiting<R: FrameReader>(reader: &mut R, input: &mut BytesMut) {
+fn update_next_frame_state<R: FrameReader>(reader: &mut R, input: &mut BytesMut) {
     let awaits_protocol = reader.is_busy() && !input.is_empty() && !reader.may_overtake(input);
     let session = reader.session_mut();
     session.io.next_frame.awaits_protocol = awaits_protocol;
 
     // Whether the frame waits is decided later, once the protocol has handled the session's events.
-    if !session.events.is_empty() {
+    if !session.pending_events.is_empty() {
         return;
     }
     if session.discards_input() {
         input.clear();
     }
-    session.io.next_frame.needs_metadata =
+    session.io.next_frame.awaits_metadata =
         session.is_catalog_outdated() && R::needs_metadata(input);
     session.io.next_frame.is_waiting = !input.is_empty() && !session.may_start_frame();
 }
@@ -221,23 +229,25 @@ fn postpone_frame(reader: &mut impl FrameReader) {
     let is_busy = reader.is_busy();
     let session = reader.session_mut();
     session.io.next_frame.awaits_protocol = is_busy;
-    session.io.next_frame.needs_metadata = false;
+    session.io.next_frame.awaits_metadata = false;
     session.io.next_frame.is_waiting = !session.may_start_frame();
 }
 
 impl Session {
-    /// Whether the protocol may now execute a frame that it has held back. That requires that the
-    /// protocol has handled all events, that no earlier frame is half done, and that this turn is
-    /// still within its limit of processor time.
+    /// Whether the protocol may execute frames now, including those that it has buffered. That
+    /// requires that the protocol has handled all events, that no earlier frame is unfinished, and
+    /// that this turn is still within its limit of processor time.
     #[inline]
-    pub fn may_work(&self) -> bool {
-        self.events.is_empty() && !self.is_amid_step() && self.work < TURN_STEPS_MAX
+    pub fn may_execute_frames(&self) -> bool {
+        self.pending_events.is_empty()
+            && !self.has_unfinished_frame()
+            && self.turn_work_steps < STEPS_BEFORE_YIELD_MAX
     }
 
     /// Whether a frame that was read from the socket still waits to be executed, or waits for the
     /// result of a check.
-    pub fn has_input_left(&self) -> bool {
-        self.io.next_frame.is_waiting || self.is_undecided()
+    pub fn has_pending_input(&self) -> bool {
+        self.io.next_frame.is_waiting || self.has_pending_check()
     }
 
     /// Whether a frame has waited in the input, and can be executed now.
@@ -245,12 +255,12 @@ impl Session {
         self.io.next_frame.is_waiting && !self.must_input_wait()
     }
 
-    /// Whether an earlier frame is half done: a large message was not yet sent to all its queues,
-    /// or a check waits for the login backend or the node's lease. No later frame may overtake that
-    /// one, least of all a close.
+    /// Whether an earlier frame is not finished: a large message was not yet sent to all its
+    /// queues, or a check waits for the login backend or the node's read lease. No later frame may
+    /// overtake that frame, not even a close.
     #[inline]
-    pub(super) fn is_amid_step(&self) -> bool {
-        self.has_deferred_publishes() || self.is_undecided()
+    pub(super) fn has_unfinished_frame(&self) -> bool {
+        self.has_deferred_publishes() || self.has_pending_check()
     }
 
     /// Whether the client's input has to wait until this node may trust its copy of the metadata:
@@ -258,42 +268,42 @@ impl Session {
     /// handshake does not wait for such changes, because it would time out.
     #[inline]
     pub(super) fn awaits_metadata(&self) -> bool {
-        let awaits_changes = self.io.next_frame.needs_metadata
+        let awaits_changes = self.io.next_frame.awaits_metadata
             && self.is_catalog_outdated()
             && self.phase == Phase::Running;
-        self.io.awaits_lease || awaits_changes
+        self.io.awaits_read_lease || awaits_changes
     }
 
     /// Whether this node's copy of the metadata lacks a change that was complete before the
     /// client's last input.
     #[inline]
     pub(super) fn is_catalog_outdated(&self) -> bool {
-        self.io.reached < self.io.required
+        self.io.served_metadata_index < self.io.required_metadata_index
     }
 
-    /// Whether the connection is so far closed that nothing the client sends matters any more.
+    /// Whether the connection is in a closing phase in which all further input is discarded.
     #[inline]
     fn discards_input(&self) -> bool {
         matches!(
             self.phase,
-            Phase::Refused | Phase::Answering | Phase::Closed { .. } | Phase::Lost
+            Phase::Refused | Phase::ClosingByClient | Phase::Closed { .. } | Phase::Disconnected
         )
     }
 
     /// Whether the next frame of the input may be executed now, without waiting for a later turn.
     #[inline]
     fn may_start_frame(&self) -> bool {
-        self.may_work() && !self.must_input_wait()
+        self.may_execute_frames() && !self.must_input_wait()
     }
 
     /// Whether the input waits for something outside the session, such as a reply or the end of an
     /// alarm, so that just running the session again would not help.
     #[inline]
     fn must_input_wait(&self) -> bool {
-        self.phase.holds_input()
+        self.phase.pauses_input()
             || self.io.next_frame.awaits_protocol
-            || self.is_amid_step()
-            || self.is_blocked()
+            || self.has_unfinished_frame()
+            || self.is_blocked_by_alarm()
             || self.awaits_metadata()
     }
 }

@@ -13,26 +13,29 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_cluster::GroupId;
 use warren_directory::direct_reply::AcceptedReply;
-use warren_directory::statistics::{ChannelTally, ClientGauges, SessionTally};
+use warren_directory::statistics::{ChannelCounters, ClientGauges, SessionCounters};
 use warren_machines::client::ChannelId;
 use warren_machines::metadata::Kind;
-use warren_model::message::content::Content;
+use warren_model::message::content::DeliveryContent;
 use warren_model::output::Output;
-use warren_proto::record::{ChunkHead, Delivery, NumberRange, Outcome};
+use warren_proto::record::{Delivery, NumberRange, Outcome, StreamChunkHeader};
 
 use super::activity::Activity;
 use super::confirm::{Confirm, Confirms};
-use super::consume::Unsettled;
-use super::io::SentDelivery;
+use super::consume::UnsettledPolicy;
+use super::io::OutgoingDelivery;
 use super::prefetch::SharedPrefetch;
 use super::transaction::Transaction;
-use super::unacked::{Unacked, UnackedMessage};
-use super::{DONE, Event, KEPT_SLOTS, NO_CONSUMER, NackCause, Operation, Session, Tags};
+use super::unacked::{UnackedDeliveries, UnackedMessage};
+use super::{
+    DONE, Event, NO_CONSUMER, NackCause, PendingOperation, RETAINED_BUFFER_CAPACITY, Session,
+    TagSelection,
+};
 
 /// The session's record of one channel: its unconfirmed publishes, unsettled deliveries, consumers
 /// and statistics.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct ChannelLedger {
     pub(super) channel: ChannelId,
     /// The publishes that wait for confirms; `None` unless the channel is in confirm mode.
     pub(super) confirms: Option<Confirms>,
@@ -41,28 +44,28 @@ pub(super) struct Ledger {
     /// The ids of the channel's consumers.
     pub(super) consumers: BTreeSet<u32>,
     /// The prefetch limit for the whole channel, and its division among the consumers.
-    pub(super) prefetch: SharedPrefetch,
+    pub(super) shared_prefetch: SharedPrefetch,
     /// The delivery tag of the last delivery.
-    last_tag: u64,
-    pub(super) unacked: Unacked,
+    last_delivery_tag: u64,
+    pub(super) unacked: UnackedDeliveries,
     /// The channel's counters for the node's statistics.
-    pub(super) tally: ChannelTally,
-    /// This channel's part of [`Ledgers::unsettled_bytes`].
-    counted_bytes: usize,
-    /// Whether the channel is in [`Ledgers::touched`].
-    is_touched: bool,
+    pub(super) statistics: ChannelCounters,
+    /// This channel's part of [`ChannelLedgers::unsettled_bytes`].
+    unsettled_bytes: usize,
+    /// Whether the channel is in [`ChannelLedgers::dirty_channels`].
+    is_dirty: bool,
 }
 
 /// The records of a session's open channels, with totals of their memory.
 #[derive(Debug, Default)]
-pub(super) struct Ledgers {
-    pub(super) by_number: FxHashMap<u16, Box<Ledger>>,
-    /// The channels that may have changed in this turn, which [`Session::finish_channels`] has to
-    /// look at.
-    touched: Vec<ChannelId>,
-    /// The number of channels that the session has ever opened. It tells apart channels that reuse
-    /// a channel number.
-    openings: u32,
+pub(super) struct ChannelLedgers {
+    pub(super) by_channel_number: FxHashMap<u16, Box<ChannelLedger>>,
+    /// The channels that may have changed in this turn, which [`Session::update_dirty_channels`]
+    /// has to look at.
+    dirty_channels: Vec<ChannelId>,
+    /// The number of channels that the session has ever opened. It distinguishes channels that
+    /// reuse a channel number.
+    opened_count: u32,
     /// The bytes of memory used to track the unsettled deliveries of all channels, including
     /// deliveries whose settlement waits in a transaction.
     pub(super) unsettled_bytes: usize,
@@ -70,21 +73,21 @@ pub(super) struct Ledgers {
     pub(super) transaction_bytes: usize,
 }
 
-impl Ledgers {
+impl ChannelLedgers {
     /// Adds the record of a new channel, and returns the channel's id. No open channel may have
     /// this `number`.
     pub(super) fn add(&mut self, number: u16, confirms: Option<Confirms>) -> ChannelId {
-        self.openings = self.openings.wrapping_add(1);
+        self.opened_count = self.opened_count.wrapping_add(1);
         let channel = ChannelId {
             number,
-            opening: self.openings,
+            open_serial: self.opened_count,
         };
-        let ledger = Ledger {
+        let ledger = ChannelLedger {
             channel,
             confirms,
-            ..Ledger::default()
+            ..ChannelLedger::default()
         };
-        let replaced = self.by_number.insert(number, Box::new(ledger));
+        let replaced = self.by_channel_number.insert(number, Box::new(ledger));
         assert!(
             replaced.is_none(),
             "a channel is dropped before its number is used again"
@@ -93,17 +96,17 @@ impl Ledgers {
     }
 
     /// The record of a channel; `None` if the channel was dropped. Marks the channel as changed, so
-    /// that [`Session::finish_channels`] looks at it when the turn ends.
+    /// that [`Session::update_dirty_channels`] looks at it when the turn ends.
     #[inline]
-    pub(super) fn get_mut(&mut self, channel: ChannelId) -> Option<&mut Ledger> {
-        let ledger = self.by_number.get_mut(&channel.number)?;
+    pub(super) fn get_mut(&mut self, channel: ChannelId) -> Option<&mut ChannelLedger> {
+        let ledger = self.by_channel_number.get_mut(&channel.number)?;
         if ledger.channel != channel {
             // A later channel has the same number.
             return None;
         }
-        if !ledger.is_touched {
-            ledger.is_touched = true;
-            self.touched.push(channel);
+        if !ledger.is_dirty {
+            ledger.is_dirty = true;
+            self.dirty_channels.push(channel);
         }
         Some(ledger)
     }
@@ -113,7 +116,7 @@ impl Ledgers {
     /// # Panics
     ///
     /// If the channel was dropped.
-    pub(super) fn expect_mut(&mut self, channel: ChannelId) -> &mut Ledger {
+    pub(super) fn expect_mut(&mut self, channel: ChannelId) -> &mut ChannelLedger {
         self.get_mut(channel)
             .expect("the requests of a dropped channel are ignored")
     }
@@ -126,26 +129,26 @@ pub(super) enum PublishOutcome {
     /// The queue has refused the publishes, or has not answered in time.
     Refused(NackCause),
     /// The queue was deleted, and may not have received the publishes.
-    Lost,
+    QueueDeleted,
 }
 
 /// A message for the client, which the protocol passes to [`Session::deliver`] when the client is
 /// ready for it.
 #[derive(Debug)]
-pub enum Parcel {
+pub enum Deliverable {
     /// A delivery to a consumer.
     Delivery(Delivery),
-    /// The answer to a get from the queue with this group id and kind, which has `ready` messages
-    /// left.
-    Got {
+    /// The answer to a get from the queue with this group id and kind, which has `ready_count`
+    /// messages left.
+    GetOk {
         delivery: Delivery,
-        ready: u64,
+        ready_count: u64,
         group: GroupId,
         kind: Kind,
         no_ack: bool,
     },
     /// A direct reply.
-    Reply(Box<AcceptedReply>),
+    DirectReply(Box<AcceptedReply>),
 }
 
 /// Where a delivery comes from, and how it is settled.
@@ -168,23 +171,27 @@ impl Session {
     pub fn deliver<T>(
         &mut self,
         channel: ChannelId,
-        parcel: Parcel,
-        write: impl FnOnce(&mut Output, &str, u64, &Content<'_>) -> T,
+        parcel: Deliverable,
+        write: impl FnOnce(&mut Output, &str, u64, &DeliveryContent<'_>) -> T,
     ) -> Option<T> {
         let ledger = self.ledgers.get_mut(channel)?;
-        let sent_ms = self.limits.interceptors.sent_time.then(self.limits.wall_ms);
+        let sent_ms = self
+            .limits
+            .interceptors
+            .adds_sent_time
+            .then(self.limits.wall_clock_ms);
         let (delivery, source) = match parcel {
-            Parcel::Delivery(delivery) => {
+            Deliverable::Delivery(delivery) => {
                 let consumer = self.consumers.get(&delivery.consumer)?;
                 let source = DeliverySource {
                     consumer_tag: &consumer.tag,
                     group: consumer.group,
-                    kind: consumer.kind,
+                    kind: consumer.queue_kind,
                     no_ack: consumer.no_ack,
                 };
                 (delivery, source)
             }
-            Parcel::Got {
+            Deliverable::GetOk {
                 delivery,
                 group,
                 kind,
@@ -199,35 +206,40 @@ impl Session {
                 };
                 (delivery, source)
             }
-            Parcel::Reply(accepted) => {
-                let content = Content::read(&accepted.reply.payload, sent_ms).ok()?;
-                let written = write(&mut self.io.output, "", ledger.next_tag(), &content);
-                self.track_reply(accepted.guard);
+            Deliverable::DirectReply(accepted) => {
+                let content = DeliveryContent::read(&accepted.reply.payload, sent_ms).ok()?;
+                let written = write(
+                    &mut self.io.output,
+                    "",
+                    ledger.next_delivery_tag(),
+                    &content,
+                );
+                self.track_unwritten_reply(accepted.unread_guard);
                 return Some(written);
             }
         };
         let group = source.group;
         let kind = source.kind;
 
-        let content = match Content::from_delivery(&delivery, kind, sent_ms) {
+        let content = match DeliveryContent::from_delivery(&delivery, kind, sent_ms) {
             Ok(content) => content,
             Err(error) => {
                 // Queues only store valid messages, so this is a bug of the node that wrote it.
-                tracing::error!(message = delivery.seq, %error, "a stored message cannot be read");
+                tracing::error!(message = delivery.number.get(), %error, "a stored message cannot be read");
                 self.discard_unreadable(channel, group, kind, &delivery);
                 return None;
             }
         };
-        let tag = ledger.next_tag();
+        let tag = ledger.next_delivery_tag();
         let written = write(&mut self.io.output, source.consumer_tag, tag, &content);
-        ledger.record_delivery(tag, &delivery, &source, &mut self.tally);
+        ledger.record_delivery(tag, &delivery, &source, &mut self.statistics);
 
         if delivery.consumer != NO_CONSUMER {
-            self.track_delivery(SentDelivery {
+            self.track_unwritten_delivery(OutgoingDelivery {
                 consumer: delivery.consumer,
                 group,
-                message: source.no_ack.then_some(delivery.seq),
-                len: u32::try_from(delivery.payload.len()).unwrap_or(u32::MAX),
+                auto_ack_seq: source.no_ack.then_some(delivery.number),
+                payload_bytes: u32::try_from(delivery.payload.len()).unwrap_or(u32::MAX),
             });
         }
         if self.is_traced {
@@ -246,12 +258,14 @@ impl Session {
         kind: Kind,
         delivery: &Delivery,
     ) {
-        let Delivery { seq, consumer, .. } = *delivery;
+        let Delivery {
+            number, consumer, ..
+        } = *delivery;
         self.queues
-            .settle(Outcome::Discard, group, seq, consumer, self.now_ms);
+            .settle(Outcome::Discard, group, number, consumer, self.now_ms);
         if consumer == NO_CONSUMER {
             let step = self.answer_empty_get(channel, group, kind);
-            self.proceed(channel, step);
+            self.apply_step_result(channel, step);
         }
     }
 
@@ -261,7 +275,7 @@ impl Session {
         &mut self,
         channel: ChannelId,
         chunk: &Delivery,
-        write: impl FnOnce(&mut Output, ChunkHead, Bytes),
+        write: impl FnOnce(&mut Output, StreamChunkHeader, Bytes),
     ) {
         let Some(ledger) = self.ledgers.get_mut(channel) else {
             return;
@@ -269,31 +283,36 @@ impl Session {
         let Some(consumer) = self.consumers.get(&chunk.consumer) else {
             return;
         };
-        let Some(head) = ChunkHead::read(&chunk.payload) else {
+        let Some(head) = StreamChunkHeader::read(&chunk.payload) else {
             return;
         };
-        let entries = chunk.payload.slice(ChunkHead::LEN..);
+        let entries = chunk.payload.slice(StreamChunkHeader::ENCODED_LEN..);
         write(&mut self.io.output, head, entries);
 
         let group = consumer.group;
-        let counters = ledger.tally.queue(&mut self.tally, group, Kind::Stream);
-        counters.deliver_no_ack += u64::from(head.messages);
-        self.track_delivery(SentDelivery {
+        let counters =
+            ledger
+                .statistics
+                .queue_counts_mut(&mut self.statistics, group, Kind::Stream);
+        counters.deliver_no_ack += u64::from(head.message_count);
+        self.track_unwritten_delivery(OutgoingDelivery {
             consumer: chunk.consumer,
             group,
-            message: None,
-            len: u32::try_from(chunk.payload.len()).unwrap_or(u32::MAX),
+            auto_ack_seq: None,
+            payload_bytes: u32::try_from(chunk.payload.len()).unwrap_or(u32::MAX),
         });
     }
 
     /// Assigns the next delivery tag to a message that the protocol has made itself. Returns 0 if
     /// the channel was dropped.
-    pub fn next_tag(&mut self, channel: ChannelId) -> u64 {
-        self.ledgers.get_mut(channel).map_or(0, Ledger::next_tag)
+    pub fn next_delivery_tag(&mut self, channel: ChannelId) -> u64 {
+        self.ledgers
+            .get_mut(channel)
+            .map_or(0, ChannelLedger::next_delivery_tag)
     }
 
     /// Records one queue's outcome for the publishes with these sequence numbers.
-    pub(super) fn on_published(
+    pub(super) fn on_publish_outcome(
         &mut self,
         channel: ChannelId,
         range: NumberRange,
@@ -306,9 +325,9 @@ impl Session {
             return;
         };
 
-        // A shovel or federation link learns of a refusal through `misses`, and gets an ack instead
-        // of a nack.
-        if let Some(misses) = &mut self.misses
+        // For a shovel or federation link, a refusal is added to the session's list of refused
+        // publishes, and the publish is acked instead of nacked.
+        if let Some(misses) = &mut self.refused_publishes
             && let PublishOutcome::Refused(cause) = outcome
         {
             misses.extend(range.numbers().map(|number| (number, cause)));
@@ -318,7 +337,7 @@ impl Session {
             match outcome {
                 PublishOutcome::Stored => confirms.on_confirmed(number),
                 PublishOutcome::Refused(cause) => confirms.on_refused(number, cause),
-                PublishOutcome::Lost => confirms.on_lost(number),
+                PublishOutcome::QueueDeleted => confirms.on_queue_deleted(number),
             }
         }
     }
@@ -331,82 +350,92 @@ impl Session {
         let Some(confirms) = &mut ledger.confirms else {
             return;
         };
-        if !confirms.is_ready() {
+        if !confirms.has_confirms_to_send() {
             return;
         }
 
         if self.permissions.device.is_some() {
             // A protocol such as MQTT may route a message only after its store has confirmed it.
             // That routing must see all bindings that were made until now.
-            self.io.required = self.view.required();
+            self.io.required_metadata_index = self.metadata_view.required_index();
         }
-        ledger
-            .tally
-            .confirm(&mut self.tally, confirms.acked(), confirms.lowest());
+        ledger.statistics.count_confirms(
+            &mut self.statistics,
+            confirms.newly_acked(),
+            confirms.first_unconfirmed_tag(),
+        );
         confirms.drain(out);
     }
 
-    /// Does the work that would be too costly for each message, once for each channel that has
-    /// changed: divides its prefetch limit among its consumers again, tells the protocol of due
-    /// confirms, and counts its memory.
-    pub(super) fn finish_channels(&mut self) {
-        let mut touched = std::mem::take(&mut self.ledgers.touched);
+    /// Updates each channel that has changed in this turn: divides its prefetch limit among its
+    /// consumers again, tells the protocol of due confirms, and counts its memory. This is done
+    /// once per turn, because it would be too costly for each message.
+    pub(super) fn update_dirty_channels(&mut self) {
+        let mut touched = std::mem::take(&mut self.ledgers.dirty_channels);
         for &channel in &touched {
-            self.finish_channel(channel);
+            self.update_dirty_channel(channel);
         }
 
         touched.retain(|channel| {
-            let ledger = self.ledgers.by_number.get(&channel.number);
-            ledger.is_some_and(|ledger| ledger.channel == *channel && ledger.is_touched)
+            let ledger = self.ledgers.by_channel_number.get(&channel.number);
+            ledger.is_some_and(|ledger| ledger.channel == *channel && ledger.is_dirty)
         });
-        touched.shrink_to(KEPT_SLOTS);
-        self.ledgers.touched = touched;
+        touched.shrink_to(RETAINED_BUFFER_CAPACITY);
+        self.ledgers.dirty_channels = touched;
     }
 
-    /// Does the work of `finish_channels` for one channel. Also answers the channel's basic.qos if
-    /// the new prefetch limit is in force now.
-    fn finish_channel(&mut self, channel: ChannelId) {
+    /// Does the work of `update_dirty_channels` for one channel. Also answers the channel's
+    /// basic.qos if the new prefetch limit is in force now.
+    fn update_dirty_channel(&mut self, channel: ChannelId) {
         self.rebalance_prefetch(channel);
         let Some(ledger) = self.ledgers.get_mut(channel) else {
             return;
         };
-        if ledger.confirms.as_ref().is_some_and(Confirms::is_ready) {
-            self.events.push_back(Event::ConfirmsDue(channel));
+        if ledger
+            .confirms
+            .as_ref()
+            .is_some_and(Confirms::has_confirms_to_send)
+        {
+            self.pending_events.push_back(Event::ConfirmsDue(channel));
         }
-        let awaits_prefetch = matches!(self.operations.get(&channel), Some(Operation::Prefetch));
-        let is_prefetch_in_force = awaits_prefetch && !ledger.prefetch.is_lowering();
+        let awaits_prefetch = matches!(
+            self.pending_operations.get(&channel),
+            Some(PendingOperation::LowerPrefetch)
+        );
+        let is_prefetch_in_force =
+            awaits_prefetch && !ledger.shared_prefetch.has_unconfirmed_decrease();
 
         // A queue does not report that it has become empty, so every turn rebalances while a
         // consumer has a backlog.
-        ledger.is_touched = ledger.prefetch.may_rebalance();
+        ledger.is_dirty = ledger.shared_prefetch.needs_rebalance();
 
         let uncommitted_bytes = ledger
             .transaction
             .as_ref()
             .map_or(0, Transaction::settlement_bytes);
-        let bytes = ledger.unacked.bytes() + uncommitted_bytes;
-        let bytes_before = std::mem::replace(&mut ledger.counted_bytes, bytes);
+        let bytes = ledger.unacked.memory_bytes() + uncommitted_bytes;
+        let bytes_before = std::mem::replace(&mut ledger.unsettled_bytes, bytes);
         self.ledgers.unsettled_bytes = self.ledgers.unsettled_bytes + bytes - bytes_before;
 
         if is_prefetch_in_force {
-            self.resume(channel, |_, _| DONE);
+            self.resume_operation(channel, |_, _| DONE);
         }
     }
 
     /// Ends the channel's consumers, rolls its transaction back, settles its unsettled deliveries
-    /// with `outcome`, and forgets its publishes and its request. The channel counts for the limits
-    /// until it is dropped.
+    /// with `outcome`, and discards its unconfirmed publishes and its pending request. The channel
+    /// counts towards the channel limits until `remove_channel` removes it.
     pub fn close_channel(&mut self, channel: ChannelId, outcome: Outcome) {
         if let Some(transaction) = self.take_transaction(channel) {
             self.undo_transaction(channel, transaction);
         }
-        self.operations.remove(&channel);
+        self.pending_operations.remove(&channel);
         let Some(ledger) = self.ledgers.get_mut(channel) else {
             return;
         };
         ledger.confirms = None;
         ledger.transaction = None;
-        ledger.prefetch = SharedPrefetch::default();
+        ledger.shared_prefetch = SharedPrefetch::default();
         let consumers = ledger.consumers.clone();
         let mut unacked = std::mem::take(&mut ledger.unacked);
 
@@ -416,8 +445,8 @@ impl Session {
             for consumer in &consumers {
                 self.set_allowance(*consumer, Some(0));
             }
-            unacked.take(Tags::All, |_, message| {
-                if !message.is_timed_out {
+            unacked.take(TagSelection::All, |_, message| {
+                if !message.is_requeued {
                     self.queues.settle_unacked(outcome, &message, self.now_ms);
                 }
             });
@@ -426,26 +455,28 @@ impl Session {
         // Messages that the client was not sent return to their queues with an unchanged delivery
         // count.
         for consumer in consumers {
-            self.stop_consumer(consumer, Unsettled::Requeue);
+            self.stop_consumer(consumer, UnsettledPolicy::Requeue);
         }
-        self.queues.hurry_settlements(self.now_ms);
+        self.queues.commit_settlements_now(self.now_ms);
     }
 
-    /// Forgets a closed channel. The session drops all channels itself when it ends.
-    pub fn drop_channel(&mut self, channel: ChannelId) {
+    /// Removes the record of a closed channel. The session removes all channels itself when it
+    /// ends.
+    pub fn remove_channel(&mut self, channel: ChannelId) {
         let Some(ledger) = self.ledgers.get_mut(channel) else {
             return;
         };
-        self.tally.end_channel(std::mem::take(&mut ledger.tally));
-        self.ledgers.unsettled_bytes -= ledger.counted_bytes;
-        self.ledgers.by_number.remove(&channel.number);
-        self.note(|| Activity::ChannelClosed(channel.number));
+        self.statistics
+            .add_closed_channel(std::mem::take(&mut ledger.statistics));
+        self.ledgers.unsettled_bytes -= ledger.unsettled_bytes;
+        self.ledgers.by_channel_number.remove(&channel.number);
+        self.record_activity(|| Activity::ChannelClosed(channel.number));
 
         // Dropped channels are no longer counted, so their slots must not stay allocated.
-        let by_number = &mut self.ledgers.by_number;
+        let by_number = &mut self.ledgers.by_channel_number;
         by_number.shrink_to(4 * by_number.len());
-        self.operations.remove(&channel);
-        self.count_channels();
+        self.pending_operations.remove(&channel);
+        self.update_channel_count();
     }
 
     /// The bytes of memory that the session uses to track the unsettled deliveries of all its
@@ -455,11 +486,11 @@ impl Session {
     }
 }
 
-impl Ledger {
+impl ChannelLedger {
     /// Assigns the next delivery tag.
-    fn next_tag(&mut self) -> u64 {
-        self.last_tag += 1;
-        self.last_tag
+    fn next_delivery_tag(&mut self) -> u64 {
+        self.last_delivery_tag += 1;
+        self.last_delivery_tag
     }
 
     /// Counts a delivery for the statistics. Unless it is no-ack, it is kept under `tag` until the
@@ -470,21 +501,23 @@ impl Ledger {
         tag: u64,
         delivery: &Delivery,
         source: &DeliverySource<'_>,
-        session_tally: &mut SessionTally,
+        session_tally: &mut SessionCounters,
     ) {
         if !source.no_ack {
             let message = UnackedMessage {
                 group: source.group,
-                seq: delivery.seq,
+                number: delivery.number,
                 consumer: delivery.consumer,
-                kind: source.kind,
-                is_timed_out: false,
+                queue_kind: source.kind,
+                is_requeued: false,
             };
             self.unacked.push(tag, message);
-            self.prefetch.on_delivered(delivery.consumer);
+            self.shared_prefetch.on_delivered(delivery.consumer);
         }
 
-        let counters = self.tally.queue(session_tally, source.group, source.kind);
+        let counters = self
+            .statistics
+            .queue_counts_mut(session_tally, source.group, source.kind);
         if delivery.redelivered {
             counters.redeliver += 1;
         }
@@ -496,19 +529,22 @@ impl Ledger {
         }
     }
 
-    /// The channel's gauges for statistics. `of_protocol` has those that only the protocol knows,
-    /// and the others are filled in from this record.
-    pub(super) fn gauges(&self, of_protocol: ClientGauges) -> ClientGauges {
+    /// The channel's gauges for statistics. `protocol_gauges` has those that only the protocol
+    /// knows, and the others are filled in from this record.
+    pub(super) fn gauges(&self, protocol_gauges: ClientGauges) -> ClientGauges {
         let transaction = self.transaction.as_ref();
         ClientGauges {
             channels: 1,
-            publishers: self.tally.has_published.into(),
+            publishers: self.statistics.has_published.into(),
             messages_unacknowledged: self.unacked.len() as u64,
-            messages_unconfirmed: self.confirms.as_ref().map_or(0, Confirms::unfinished_len) as u64,
+            messages_unconfirmed: self
+                .confirms
+                .as_ref()
+                .map_or(0, Confirms::unconfirmed_count) as u64,
             messages_uncommitted: transaction.map_or(0, Transaction::message_count) as u64,
             acks_uncommitted: transaction.map_or(0, Transaction::settlement_count) as u64,
-            global_prefetch_count: self.prefetch.limit().into(),
-            ..of_protocol
+            global_prefetch_count: self.shared_prefetch.limit().into(),
+            ..protocol_gauges
         }
     }
 }

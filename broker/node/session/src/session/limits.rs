@@ -12,62 +12,63 @@ use std::sync::atomic::AtomicU64;
 
 use warren_cluster::NodeId;
 use warren_directory::budget::NodeMemory;
-use warren_machines::auth::{CertName, Mechanism, PlainCredentials};
+use warren_machines::auth::{CertUserNameSettings, PlainCredentials, SaslMechanism};
 use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{Kind, QueueRules};
 use warren_model::message::interceptors::Interceptors;
 
-use super::trace::Traces;
-use crate::logins::Logins;
+use super::trace::FirehoseSettings;
+use crate::logins::LoginBackends;
 
-/// The usual limit of [`Limits::buffers`]. It is lower on a node with little memory, but always
-/// leaves room for four messages of the largest size.
-pub const BUFFER_BYTES_MAX: usize = 128 << 20;
-/// A message with a larger body needs room in [`Limits::in_flight`] before the body is read.
+/// The usual limit of [`Limits::input_budget`]. It is lower on a node with little memory, but
+/// always leaves room for four messages of the largest size.
+pub const DEFAULT_INPUT_BUDGET_BYTES: usize = 128 << 20;
+/// A message with a larger body needs room in [`Limits::in_flight_budget`] before the body is read.
 pub const LARGE_MESSAGE_BYTES: u64 = 128 << 10;
-/// How often a waiting large message checks for room in [`Limits::in_flight`].
-pub const ADMISSION_POLL_MS: u64 = 20;
+/// How often a waiting large message checks for room in [`Limits::in_flight_budget`].
+pub const ADMISSION_POLL_INTERVAL_MS: u64 = 20;
 /// After waiting this long, a large message is read even without room, so that many publishers of
 /// small messages cannot starve it.
-pub(crate) const ADMISSION_WAIT_MS: u64 = 20_000;
-/// A large message's reservation in [`Limits::in_flight`] expires unless [`RESERVATION_BYTES_MIN`]
-/// of its body arrive within this time.
-pub(crate) const RESERVATION_MS: u64 = 250;
-/// How much of a large message's body must arrive within [`RESERVATION_MS`].
-pub(crate) const RESERVATION_BYTES_MIN: usize = 64 << 10;
-/// Publishes that have made no progress for this long no longer count for [`Limits::in_flight`].
-pub(crate) const STALLED_MS: u64 = 3_000;
+pub(crate) const ADMISSION_WAIT_MS_MAX: u64 = 20_000;
+/// A large message's reservation in [`Limits::in_flight_budget`] expires unless
+/// [`RESERVATION_RENEWAL_BYTES_MIN`] of its body arrive within this time.
+pub(crate) const RESERVATION_TIMEOUT_MS: u64 = 250;
+/// How much of a large message's body must arrive within [`RESERVATION_TIMEOUT_MS`].
+pub(crate) const RESERVATION_RENEWAL_BYTES_MIN: usize = 64 << 10;
+/// Publishes that have made no progress for this long no longer count for
+/// [`Limits::in_flight_budget`].
+pub(crate) const PUBLISH_STALL_TIMEOUT_MS: u64 = 3_000;
 /// While more bytes than this of a connection's direct replies are in transit, its socket is not
 /// read.
-pub const REPLY_BYTES_MAX: usize = 128 << 10;
+pub const REPLY_BYTES_IN_TRANSIT_MAX: usize = 128 << 10;
 /// How often a connection that is paused for its direct replies checks whether they are still in
 /// transit.
-pub const REPLY_POLL_MS: u64 = 1;
+pub const REPLY_POLL_INTERVAL_MS: u64 = 1;
 /// After this time, direct replies in transit no longer pause the connection that sent them, so
 /// that an unreachable node does not block the replies to other nodes.
-pub const REPLY_STALLED_MS: u64 = 250;
+pub const REPLY_STALL_TIMEOUT_MS: u64 = 250;
 /// Maximum number of requests of one connection that are in flight.
-pub const REQUESTS_MAX: usize = 16;
+pub const REQUESTS_IN_FLIGHT_MAX: usize = 16;
 /// Maximum size of one connection's cache of routes.
 pub(crate) const ROUTE_CACHE_BYTES_MAX: usize = 2 << 20;
 /// The estimated memory of a channel, with its statistics.
-pub const CHANNEL_BYTES: usize = 3 << 10;
+pub const CHANNEL_MEMORY_BYTES: usize = 3 << 10;
 /// The estimated memory of a consumer without arguments, in its session and in its queue's
 /// replicas.
-pub(crate) const CONSUMER_BYTES: usize = 2 << 10;
+pub(crate) const CONSUMER_MEMORY_BYTES: usize = 2 << 10;
 /// A connection may use this much memory for channels, consumers and unsettled deliveries, even if
-/// that exceeds its share of the node-wide limit [`Limits::declared`], as long as the node is
-/// within that limit.
-pub(crate) const MODEST_OPENED_BYTES: usize = 1 << 20;
-/// While memory for unread output ([`Limits::unread`]) is rationed, a client that has used up its
-/// share and reads nothing for this long is disconnected.
-pub const SEND_TIMEOUT_MS: u64 = 30_000;
+/// its share of the node-wide budget [`Limits::connection_state_budget`] is smaller. This only
+/// holds while the node is within that budget.
+pub(crate) const CONNECTION_STATE_SHARE_BYTES_MIN: usize = 1 << 20;
+/// While memory for unread output ([`Limits::output_budget`]) is rationed, a client that has used
+/// up its share and reads nothing for this long is disconnected.
+pub const UNREAD_OUTPUT_TIMEOUT_MS: u64 = 30_000;
 /// A connection that has made more declarations than this may only declare more while all queues,
 /// exchanges and bindings take less than 3/4 of [`Limits::topology_bytes_max`].
-pub const FEW_DECLARATIONS: usize = 100;
+pub const HEAVY_DECLARER_THRESHOLD: usize = 100;
 
 /// Maximum number of a node's connections that have not logged in yet.
-pub fn unauthenticated_max(connections_max: usize) -> usize {
+pub fn unauthenticated_connections_max(connections_max: usize) -> usize {
     connections_max.div_ceil(4).min(1_024)
 }
 
@@ -78,15 +79,15 @@ pub struct Limits {
     /// Maximum number of channels on one connection.
     pub channel_max: u16,
     /// Maximum number of channels on this node, over all connections; 0: no limit.
-    pub channels_max: u64,
+    pub node_channels_max: u64,
     /// Maximum number of consumers on one channel; 0: no limit.
-    pub consumers_max: usize,
+    pub consumers_per_channel_max: usize,
     /// Maximum number of AMQP 1.0 sessions on one connection; at least 1.
-    pub sessions_max: u16,
+    pub amqp10_sessions_max: u16,
     /// Maximum number of links in one AMQP 1.0 session; at least 1.
-    pub links_max: u32,
+    pub amqp10_links_max: u32,
     /// Whether AMQP 1.0 links may have addresses of version 1.
-    pub address_v1: bool,
+    pub allows_address_v1: bool,
     /// Type of a new durable queue when neither its arguments nor its virtual host name one.
     /// Exclusive queues are always classic.
     pub default_queue_type: Kind,
@@ -95,22 +96,22 @@ pub struct Limits {
     /// The prefetch limit of an AMQP 0-9-1 consumer whose channel has set none; 0: no limit.
     pub default_prefetch: u16,
     /// Whether basic.qos with `global` limits the whole channel. If not, the flag is ignored.
-    pub global_prefetch: bool,
+    pub allows_global_prefetch: bool,
     /// Maximum number of messages in one transaction; 0: no limit.
     pub transaction_messages_max: usize,
     /// What the broker adds to incoming and outgoing messages, such as timestamps.
     pub interceptors: Interceptors,
     /// Returns the milliseconds since 1970, for interceptors and expiry. A session's own time
     /// counts from its start.
-    pub wall_ms: fn() -> u64,
-    /// Returns the milliseconds since 1970 on which a majority of the nodes agree; 0 while their
+    pub wall_clock_ms: fn() -> u64,
+    /// Returns the cluster time: the milliseconds since 1970 on which a majority of the nodes
+    /// agree. Returns 0 while their clocks disagree.
+    pub cluster_time_ms: fn() -> u64,
+    /// Returns how many milliseconds have passed since the given cluster time; 0 while the nodes'
     /// clocks disagree.
-    pub agreed_ms: fn() -> u64,
-    /// Returns how many milliseconds have passed since a time that `agreed_ms` has returned; 0
-    /// while the nodes' clocks disagree.
-    pub age_ms: fn(u64) -> u64,
+    pub elapsed_cluster_time_ms: fn(u64) -> u64,
     /// Whether the kernel sends TCP keepalive probes to idle clients.
-    pub keepalive: bool,
+    pub uses_tcp_keepalive: bool,
     /// Maximum number of queues in the cluster; a declaration beyond it is refused. 0: no limit.
     pub queues_max: u64,
     /// Maximum number of exchanges in the cluster, including the predeclared ones of each virtual
@@ -146,60 +147,60 @@ pub struct Limits {
     pub unread_bytes_max: usize,
     /// Maximum number of bytes in received frames that are buffered because their channel still
     /// waits for the answer to an earlier request. Above it the socket is not read.
-    pub held_bytes_max: usize,
+    pub buffered_frame_bytes_max: usize,
     /// Maximum number of bytes in the open transactions of a connection.
     pub transaction_bytes_max: usize,
     /// Maximum number of bytes in partly received messages, over all channels. Above it the
     /// connection is closed: to stop reading would not help, since only more input can complete
     /// them.
-    pub unfinished_bytes_max: usize,
+    pub partial_message_bytes_max: usize,
     /// The node's memory usage and limit for buffered client input.
-    pub buffers: NodeMemory,
-    /// The node's memory usage and limit for publishes on their way to queues, see
-    /// `session/back_pressure.rs`.
-    pub in_flight: NodeMemory,
+    pub input_budget: NodeMemory,
+    /// The node's memory usage and limit for publishes that were sent to queues and are not applied
+    /// yet, see `session/back_pressure.rs`.
+    pub in_flight_budget: NodeMemory,
     /// The node's memory usage and limit for output that clients have not read.
-    pub unread: NodeMemory,
+    pub output_budget: NodeMemory,
     /// The node's memory usage and limit for channels, consumers, unsettled deliveries, client
     /// properties and cached routes.
-    pub declared: NodeMemory,
+    pub connection_state_budget: NodeMemory,
     /// Maximum estimated memory of all queues, exchanges and bindings, which outlive the
     /// connections that declare them.
     pub topology_bytes_max: usize,
     /// Number of replicas of a new durable queue whose arguments do not set it.
-    pub group_size: usize,
+    pub default_replica_count: usize,
     /// Which node leads a new durable queue, unless its arguments or a policy specify a leader
     /// locator.
     pub leader_locator: LeaderLocator,
     /// The cluster's nodes according to the configuration, including those that have not joined
     /// yet.
-    pub members: Vec<NodeId>,
+    pub configured_nodes: Vec<NodeId>,
     /// The virtual host of a client that names none.
     pub default_vhost: String,
     /// Users who may only connect through the loopback interface.
     pub loopback_users: Vec<String>,
     /// The SASL mechanisms that clients may use.
-    pub mechanisms: Vec<Mechanism>,
+    pub sasl_mechanisms: Vec<SaslMechanism>,
     /// The user as which the SASL mechanism ANONYMOUS logs in; `None`: it is not offered.
-    pub anonymous: Option<PlainCredentials>,
-    /// Checks the passwords of all clients of the node.
-    pub logins: Arc<Logins>,
+    pub anonymous_login: Option<PlainCredentials>,
+    /// The login backends, which check the credentials and permissions of all clients of the node.
+    pub login_backends: Arc<LoginBackends>,
     /// Which part of a client's certificate is the user name.
-    pub cert_name: CertName,
+    pub cert_login_name: CertUserNameSettings,
     /// The cluster's name, sent to clients in connection.start's server-properties.
     pub cluster_name: String,
     /// This node's name in listings and trace messages.
     pub node_name: String,
     /// The virtual hosts for which the firehose is on.
-    pub traces: Traces,
+    pub traced_vhosts: FirehoseSettings,
     /// Whether the node publishes events, such as `connection.created`, to RabbitMQ's event
     /// exchange.
-    pub has_events: bool,
+    pub publishes_events: bool,
     /// The settings that are specific to the port's protocol, in a type that only that protocol
     /// knows.
-    pub protocol: Option<Arc<dyn Any + Send + Sync>>,
+    pub protocol_config: Option<Arc<dyn Any + Send + Sync>>,
     /// For tests: a connection panics if connection.update-secret has this secret.
-    pub panics_on: Option<String>,
+    pub panic_trigger_secret: Option<String>,
 }
 
 impl Limits {
@@ -209,7 +210,7 @@ impl Limits {
     ///
     /// If the port has no settings of the type `T`, because it is another protocol's.
     pub fn protocol_settings<T: Any + Send + Sync>(&self) -> Arc<T> {
-        let settings = self.protocol.clone();
+        let settings = self.protocol_config.clone();
         let settings = settings.and_then(|settings| settings.downcast().ok());
         settings.expect("the limits of a port have the settings of its protocol")
     }
@@ -219,21 +220,21 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             channel_max: 2_047,
-            channels_max: 0,
-            consumers_max: 0,
-            sessions_max: 64,
-            links_max: 256,
-            address_v1: false,
+            node_channels_max: 0,
+            consumers_per_channel_max: 0,
+            amqp10_sessions_max: 64,
+            amqp10_links_max: 256,
+            allows_address_v1: false,
             default_queue_type: Kind::Classic,
             queue_rules: QueueRules::default(),
             default_prefetch: 0,
-            global_prefetch: true,
+            allows_global_prefetch: true,
             transaction_messages_max: 0,
             interceptors: Interceptors::default(),
-            wall_ms: || 0,
-            agreed_ms: || 0,
-            age_ms: |_| 0,
-            keepalive: true,
+            wall_clock_ms: || 0,
+            cluster_time_ms: || 0,
+            elapsed_cluster_time_ms: |_| 0,
+            uses_tcp_keepalive: true,
             queues_max: 0,
             exchanges_max: 0,
             frame_max: 131_072,
@@ -247,29 +248,29 @@ impl Default for Limits {
             unapplied_commands_max: 16_384,
             output_bytes_max: 4 << 20,
             unread_bytes_max: 32 << 20,
-            held_bytes_max: 4 << 20,
+            buffered_frame_bytes_max: 4 << 20,
             transaction_bytes_max: 64 << 20,
-            unfinished_bytes_max: 64 << 20,
-            buffers: NodeMemory::new(BUFFER_BYTES_MAX),
-            in_flight: NodeMemory::new(BUFFER_BYTES_MAX),
-            unread: NodeMemory::new(1 << 30),
-            declared: NodeMemory::new(1 << 30),
+            partial_message_bytes_max: 64 << 20,
+            input_budget: NodeMemory::new(DEFAULT_INPUT_BUDGET_BYTES),
+            in_flight_budget: NodeMemory::new(DEFAULT_INPUT_BUDGET_BYTES),
+            output_budget: NodeMemory::new(1 << 30),
+            connection_state_budget: NodeMemory::new(1 << 30),
             topology_bytes_max: 1 << 30,
-            group_size: 3,
+            default_replica_count: 3,
             leader_locator: LeaderLocator::ClientLocal,
-            members: Vec::new(),
+            configured_nodes: Vec::new(),
             default_vhost: "/".to_owned(),
             loopback_users: vec!["guest".to_owned()],
-            anonymous: None,
-            logins: Arc::default(),
-            cert_name: CertName::default(),
+            anonymous_login: None,
+            login_backends: Arc::default(),
+            cert_login_name: CertUserNameSettings::default(),
             cluster_name: "warren".to_owned(),
             node_name: "warren".to_owned(),
-            traces: Traces::default(),
-            has_events: false,
-            mechanisms: Mechanism::ALL.to_vec(),
-            protocol: None,
-            panics_on: None,
+            traced_vhosts: FirehoseSettings::default(),
+            publishes_events: false,
+            sasl_mechanisms: SaslMechanism::ALL.to_vec(),
+            protocol_config: None,
+            panic_trigger_secret: None,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Counts what the node holds for one session, and enforces the limits of `limits.rs`.
 //!
 //! A *budget* is a node-wide limit for one kind of memory, and a connection's *share* is what it
-//! may use while the budget runs low. A delivery is *untaken* while the protocol keeps it outside
+//! may use while the budget runs low. A delivery is *queued* while the protocol keeps it outside
 //! the output, because the client is not ready for it. The *protocol* is the code that translates
 //! between the client's wire protocol and the session. A *turn* is one pass in which a session
 //! handles what is waiting for it, such as the bytes of one socket read.
@@ -10,66 +10,68 @@ use warren_directory::budget::HeldMemory;
 
 use super::back_pressure::BackPressure;
 use super::limits::{
-    CHANNEL_BYTES, LARGE_MESSAGE_BYTES, MODEST_OPENED_BYTES, REQUESTS_MAX, SEND_TIMEOUT_MS,
+    CHANNEL_MEMORY_BYTES, CONNECTION_STATE_SHARE_BYTES_MIN, LARGE_MESSAGE_BYTES,
+    REQUESTS_IN_FLIGHT_MAX, UNREAD_OUTPUT_TIMEOUT_MS,
 };
-use super::{End, Limits, OutputBacklog, Phase, Reason, Refusal, Session};
+use super::{CloseMode, Limits, OutputBacklog, Phase, Reason, Refusal, Session};
 
-/// The bytes of a client's input that its protocol keeps.
+/// The memory, in bytes, that a protocol holds for its client.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Buffered {
+pub struct ProtocolMemory {
     /// The bytes in partly received messages.
-    pub unfinished: usize,
-    /// The bytes in frames that are held back, because their channel waits for the answer to a
+    pub partial_message_bytes: usize,
+    /// The bytes in frames that are buffered because their channel waits for the answer to a
     /// request.
-    pub held: usize,
+    pub buffered_frame_bytes: usize,
     /// The bytes for what the client has opened within its channels, such as AMQP 1.0 links.
-    pub declared: usize,
+    pub link_state_bytes: usize,
 }
 
 /// What a session uses of each of the node's memory budgets.
-pub(super) struct Memory {
-    /// The session's part of [`Limits::buffers`].
-    pub(super) buffers: HeldMemory,
+pub(super) struct MemoryUsage {
+    /// The session's part of [`Limits::input_budget`].
+    pub(super) input: HeldMemory,
     pub(super) back_pressure: BackPressure,
-    /// The session's part of [`Limits::declared`]: channels, consumers, unsettled deliveries,
-    /// client properties, queue clients, routes.
-    pub(super) declared: HeldMemory,
-    /// The session's part of [`Limits::unread`].
-    pub(super) unread: HeldMemory,
+    /// The session's part of [`Limits::connection_state_budget`]: channels, consumers, unsettled
+    /// deliveries, client properties, queue clients, routes.
+    pub(super) connection_state: HeldMemory,
+    /// The session's part of [`Limits::output_budget`].
+    pub(super) unread_output: HeldMemory,
     /// The last time that the client had no unread output.
     unread_since_ms: u64,
     /// The bytes of the deliveries that the protocol keeps until its client is ready for them.
-    pub(super) untaken: usize,
-    /// When `untaken` has last fallen, or risen from 0.
-    taken_ms: u64,
+    pub(super) queued_delivery_bytes: usize,
+    /// When the protocol's queued deliveries last shrank, or stopped being empty. The timeout for a
+    /// client that takes no deliveries counts from here.
+    delivery_progress_at_ms: u64,
     /// The estimated memory of all consumers.
-    pub(super) consumers: usize,
-    /// [`Buffered::held`] after the last turn.
-    pub(super) held: usize,
-    /// [`Buffered::declared`] after the last turn.
-    declared_in_protocol: usize,
+    pub(super) consumer_bytes: usize,
+    /// [`ProtocolMemory::buffered_frame_bytes`] after the last turn.
+    pub(super) buffered_frame_bytes: usize,
+    /// [`ProtocolMemory::link_state_bytes`] after the last turn.
+    link_state_bytes: usize,
     /// The memory of channels, consumers and unsettled deliveries after the last turn.
-    opened_bytes: usize,
+    channel_state_bytes: usize,
     /// The largest body size above `LARGE_MESSAGE_BYTES` that the client has announced in this
     /// turn, if any.
-    large_message: Option<usize>,
+    announced_large_body_bytes: Option<usize>,
 }
 
-impl Memory {
+impl MemoryUsage {
     pub(super) fn new(limits: &Limits) -> Self {
         Self {
-            buffers: HeldMemory::new(limits.buffers.clone()),
-            back_pressure: BackPressure::new(limits.in_flight.clone()),
-            declared: HeldMemory::new(limits.declared.clone()),
-            unread: HeldMemory::new(limits.unread.clone()),
+            input: HeldMemory::new(limits.input_budget.clone()),
+            back_pressure: BackPressure::new(limits.in_flight_budget.clone()),
+            connection_state: HeldMemory::new(limits.connection_state_budget.clone()),
+            unread_output: HeldMemory::new(limits.output_budget.clone()),
             unread_since_ms: 0,
-            untaken: 0,
-            taken_ms: 0,
-            consumers: 0,
-            held: 0,
-            declared_in_protocol: 0,
-            opened_bytes: 0,
-            large_message: None,
+            queued_delivery_bytes: 0,
+            delivery_progress_at_ms: 0,
+            consumer_bytes: 0,
+            buffered_frame_bytes: 0,
+            link_state_bytes: 0,
+            channel_state_bytes: 0,
+            announced_large_body_bytes: None,
         }
     }
 }
@@ -82,73 +84,76 @@ impl Session {
     ///
     /// The body is larger than the configuration allows.
     #[inline]
-    pub fn announce(&mut self, size: u64) -> Result<(), Refusal> {
+    pub fn announce_message_size(&mut self, size: u64) -> Result<(), Refusal> {
         self.check_body_size(size)?;
-        self.expect_body(size);
+        self.record_body_size(size);
         Ok(())
     }
 
     /// Records the size of a message's body if it is large, so that room for it is reserved at the
     /// end of the turn.
     #[inline]
-    pub(crate) fn expect_body(&mut self, size: u64) {
+    pub(crate) fn record_body_size(&mut self, size: u64) {
         if size > LARGE_MESSAGE_BYTES {
-            self.memory.large_message = self.memory.large_message.max(usize::try_from(size).ok());
+            self.memory.announced_large_body_bytes = self
+                .memory
+                .announced_large_body_bytes
+                .max(usize::try_from(size).ok());
         }
     }
 
-    /// Updates the count of the bytes of deliveries that the protocol keeps outside the output,
-    /// until its client is ready for them.
-    pub fn count_untaken(&mut self, added: usize, removed: usize) {
-        if removed > added || self.memory.untaken == 0 {
-            self.memory.taken_ms = self.now_ms;
+    /// Adds `added` bytes to, and subtracts `removed` bytes from, the size of the deliveries that
+    /// the protocol has queued outside the output because its client is not ready for them.
+    pub fn adjust_queued_delivery_bytes(&mut self, added: usize, removed: usize) {
+        if removed > added || self.memory.queued_delivery_bytes == 0 {
+            self.memory.delivery_progress_at_ms = self.now_ms;
         }
-        self.memory.untaken = self.memory.untaken + added - removed;
+        self.memory.queued_delivery_bytes = self.memory.queued_delivery_bytes + added - removed;
     }
 
     /// Whether the protocol keeps so many deliveries for its client that it must not add more.
-    pub fn is_untaken_full(&self) -> bool {
-        self.memory.untaken >= self.backlog().max
+    pub fn is_delivery_queue_full(&self) -> bool {
+        self.memory.queued_delivery_bytes >= self.output_backlog().bytes_max
     }
 
     /// Updates what the session uses of the node's memory budgets, at the end of a turn. Closes the
     /// connection if it holds too much, and slowing it down would not help.
-    pub(super) fn count_memory(&mut self, buffered: Buffered) {
-        self.count_unread();
-        let buffers = self.count_buffers(buffered);
-        let declared = self.count_declared();
+    pub(super) fn enforce_memory_budgets(&mut self, buffered: ProtocolMemory) {
+        self.enforce_output_budget();
+        let buffers = self.update_input_budget(buffered);
+        let declared = self.update_connection_state_budget();
 
-        // The broker's own clients have bounds of their own, and must be able to end in order.
+        // Internal clients have their own limits, and must be able to shut down cleanly.
         let may_be_closed = self.phase == Phase::Running && !self.login.is_internal;
         if may_be_closed && let Err(refusal) = buffers.and(declared) {
-            self.fail(refusal);
+            self.close_with_error(refusal);
         }
     }
 
     /// Updates the session's counts of buffered input and of publishes in flight. Refuses if the
     /// session is over its limit, and most of its memory is in partly received messages and open
     /// transactions, which only further input can free.
-    fn count_buffers(&mut self, buffered: Buffered) -> Result<(), Refusal> {
+    fn update_input_budget(&mut self, buffered: ProtocolMemory) -> Result<(), Refusal> {
         let memory = &mut self.memory;
         let unapplied = self.queues.unapplied_bytes();
-        if let Some(size) = memory.large_message.take() {
+        if let Some(size) = memory.announced_large_body_bytes.take() {
             memory.back_pressure.on_large_message(size, self.now_ms);
         }
         memory
             .back_pressure
-            .update(unapplied, buffered.unfinished, self.now_ms);
-        memory.held = buffered.held;
-        memory.declared_in_protocol = buffered.declared;
+            .update(unapplied, buffered.partial_message_bytes, self.now_ms);
+        memory.buffered_frame_bytes = buffered.buffered_frame_bytes;
+        memory.link_state_bytes = buffered.link_state_bytes;
 
         // Only further input from the client frees these.
-        let incomplete = buffered.unfinished + self.ledgers.transaction_bytes;
-        let answers = self.permissions.grants.answer_bytes;
+        let incomplete = buffered.partial_message_bytes + self.ledgers.transaction_bytes;
+        let answers = self.permissions.backend_cache.action_decision_bytes;
         memory
-            .buffers
-            .set(incomplete + buffered.held + unapplied + answers);
+            .input
+            .set(incomplete + buffered.buffered_frame_bytes + unapplied + answers);
 
-        if let Some(max) = memory.buffers.exceeded_limit()
-            && incomplete > memory.buffers.bytes() / 2
+        if let Some(max) = memory.input.exceeded_limit()
+            && incomplete > memory.input.bytes() / 2
         {
             let text = format!(
                 "unfinished messages and transactions hold {incomplete} bytes, and all connections \
@@ -159,26 +164,34 @@ impl Session {
         Ok(())
     }
 
-    /// Updates what the session uses of the memory budget [`Limits::declared`]. Refuses if its
-    /// channels, consumers and unsettled deliveries have grown beyond its share of that budget.
-    pub(super) fn count_declared(&mut self) -> Result<(), Refusal> {
+    /// Updates what the session uses of the memory budget [`Limits::connection_state_budget`].
+    /// Refuses if its channels, consumers and unsettled deliveries have grown beyond its share of
+    /// that budget.
+    pub(super) fn update_connection_state_budget(&mut self) -> Result<(), Refusal> {
         let memory = &mut self.memory;
-        let channels = self.ledgers.by_number.len() * CHANNEL_BYTES + self.ledgers.unsettled_bytes;
-        let opened = channels + memory.consumers + memory.declared_in_protocol;
-        let has_opened_more = opened > memory.opened_bytes;
-        memory.opened_bytes = opened;
+        let channels = self.ledgers.by_channel_number.len() * CHANNEL_MEMORY_BYTES
+            + self.ledgers.unsettled_bytes;
+        let opened = channels + memory.consumer_bytes + memory.link_state_bytes;
+        let has_opened_more = opened > memory.channel_state_bytes;
+        memory.channel_state_bytes = opened;
 
-        // The cache of routes only gets what the rest leaves of the share.
+        // The route cache may only use the part of the connection's share that the essential state
+        // leaves free.
         let essential = opened
             + self.login.client_properties.encoded_len()
-            + self.queues.client_bytes()
-            + self.permissions.grants.grant_bytes;
-        let mut share = memory.declared.share().unwrap_or(usize::MAX);
-        let routes = self.routes.trim(share.saturating_sub(essential));
-        memory.declared.set(essential + routes);
+            + self.queues.memory_bytes()
+            + self.permissions.backend_cache.cache_bytes;
+        let mut share = memory
+            .connection_state
+            .fair_share_bytes()
+            .unwrap_or(usize::MAX);
+        let routes = self
+            .route_cache
+            .clear_if_larger_than(share.saturating_sub(essential));
+        memory.connection_state.set(essential + routes);
 
-        if !memory.declared.is_node_above(1) {
-            share = share.max(MODEST_OPENED_BYTES);
+        if !memory.connection_state.is_node_above_limit_times(1) {
+            share = share.max(CONNECTION_STATE_SHARE_BYTES_MIN);
         }
         if has_opened_more && opened > share {
             let text = format!(
@@ -192,26 +205,30 @@ impl Session {
 
     /// Updates the count of unread output. If the node needs the memory, disconnects a client that
     /// does not read.
-    pub(super) fn count_unread(&mut self) {
+    pub(super) fn enforce_output_budget(&mut self) {
         let memory = &mut self.memory;
         let output = self.io.output.len();
-        if memory.unread.bytes() == 0 {
+        if memory.unread_output.bytes() == 0 {
             memory.unread_since_ms = self.now_ms;
         }
-        memory.unread.set(output + memory.untaken);
+        memory
+            .unread_output
+            .set(output + memory.queued_delivery_bytes);
 
         // The broker's own clients take their deliveries at an operator's pace.
         let untaken = if self.login.is_internal {
             0
         } else {
-            memory.untaken
+            memory.queued_delivery_bytes
         };
         let mut stalled = 0;
-        if self.now_ms >= memory.unread_since_ms.max(self.io.written_ms) + SEND_TIMEOUT_MS {
+        if self.now_ms
+            >= memory.unread_since_ms.max(self.io.last_written_at_ms) + UNREAD_OUTPUT_TIMEOUT_MS
+        {
             stalled += output;
         }
         // A client that reads its socket may still never get ready for its deliveries.
-        if self.now_ms >= memory.taken_ms + SEND_TIMEOUT_MS {
+        if self.now_ms >= memory.delivery_progress_at_ms + UNREAD_OUTPUT_TIMEOUT_MS {
             stalled += untaken;
         }
 
@@ -219,38 +236,48 @@ impl Session {
         // can cause that: unlike deliveries, they cannot be skipped and read from the queue's log
         // later.
         let bytes = output + untaken;
-        let is_urgent =
-            bytes > 0 && memory.unread.is_node_above(2) && memory.unread.exceeded_limit().is_some();
-        if is_urgent || memory.unread.share().is_some_and(|share| stalled >= share) {
+        let is_urgent = bytes > 0
+            && memory.unread_output.is_node_above_limit_times(2)
+            && memory.unread_output.exceeded_limit().is_some();
+        if is_urgent
+            || memory
+                .unread_output
+                .fair_share_bytes()
+                .is_some_and(|share| stalled >= share)
+        {
             tracing::warn!(
                 peer = %self.endpoints.peer,
                 bytes,
                 limit = "limits.client_memory_max",
                 "connection closed: its client does not read, and the node needs the memory"
             );
-            memory.unread.set(0);
-            self.end(End::HangUp);
+            memory.unread_output.set(0);
+            self.begin_close(CloseMode::HangUp);
         }
     }
 
     /// The bytes that wait for the client: its output, and the deliveries that its protocol keeps.
     #[inline]
     pub(super) fn unread_bytes(&self) -> usize {
-        self.io.output.len() + self.memory.untaken
+        self.io.output.len() + self.memory.queued_delivery_bytes
     }
 
     /// How many bytes wait for the client to read them, with the limits that decide whether it gets
     /// more deliveries.
-    pub(super) fn backlog(&self) -> OutputBacklog {
+    pub(super) fn output_backlog(&self) -> OutputBacklog {
         OutputBacklog {
-            is_paused: self.is_lapsed(),
-            ..OutputBacklog::new(self.unread_bytes(), &self.memory.unread, &self.limits)
+            are_deliveries_paused: self.have_permissions_lapsed(),
+            ..OutputBacklog::new(
+                self.unread_bytes(),
+                &self.memory.unread_output,
+                &self.limits,
+            )
         }
     }
 
     /// Whether the shell should try to write the output before it passes on more deliveries.
-    pub fn is_output_filling(&self) -> bool {
-        self.io.output.len() >= self.backlog().max / 4
+    pub fn should_write_output_first(&self) -> bool {
+        self.io.output.len() >= self.output_backlog().bytes_max / 4
     }
 
     /// Whether the node is close to pausing publishers.
@@ -260,15 +287,18 @@ impl Session {
 
     /// How many requests that can take much memory, such as gets, the client may have in flight
     /// now.
-    pub fn requests_max(&self) -> usize {
-        let output_max = self.limits.output_bytes_max.min(self.backlog().max);
-        let is_memory_rationed = self.memory.unread.share().is_some();
+    pub fn requests_in_flight_max(&self) -> usize {
+        let output_max = self
+            .limits
+            .output_bytes_max
+            .min(self.output_backlog().bytes_max);
+        let is_memory_rationed = self.memory.unread_output.fair_share_bytes().is_some();
         if self.io.output.len() >= output_max {
             0
         } else if is_memory_rationed {
             1
         } else {
-            REQUESTS_MAX
+            REQUESTS_IN_FLIGHT_MAX
         }
     }
 }

@@ -5,20 +5,21 @@
 //! virtual host over, new clients wait.
 
 use bytes::Bytes;
-use warren_machines::auth::Rights;
+use warren_machines::auth::PermissionSource;
 use warren_machines::metadata;
-use warren_machines::metadata::migration::{COPIER, Stage};
+use warren_machines::metadata::migration::{MIGRATION_USER_NAME, Stage};
 
 use super::{Phase, Reason, Refusal, Session};
 
 /// How long a client may wait for a migrating vhost to be switched to this cluster: twice the
 /// default for a migration's longest pause.
-const WAIT_MS_MAX: u64 = 60_000;
+const SWITCH_WAIT_TIMEOUT_MS: u64 = 60_000;
 
 /// Whether a vhost's migration lets a session open the vhost on this cluster now.
-pub(super) enum VhostEntry {
+pub(super) enum VhostAdmission {
     Allowed,
-    /// The session has entered [`Phase::Dialing`] or [`Phase::Switching`] instead.
+    /// The session has entered [`Phase::DialingOldBroker`] or [`Phase::AwaitingMigrationSwitch`]
+    /// instead.
     Deferred,
 }
 
@@ -37,11 +38,11 @@ fn stricter_limit<T: Ord + Default>(one: T, other: T) -> T {
 impl Session {
     /// The `channel_max` and `frame_max` to offer to a client. The client has not named its vhost
     /// yet, so every broker that it may be relayed to during a migration must accept these values.
-    pub(super) fn offered_limits(&mut self) -> (u16, u32) {
+    pub(super) fn offered_channel_and_frame_max(&mut self) -> (u16, u32) {
         let mut channel_max = self.limits.channel_max;
         let mut frame_max = self.limits.frame_max;
         for (_, migration) in self.catalog().migrations() {
-            if !migration.stage.has_moved() {
+            if !migration.stage.is_switch_committed() {
                 channel_max = stricter_limit(channel_max, migration.source.channel_max);
                 frame_max = stricter_limit(frame_max, migration.source.frame_max);
             }
@@ -51,15 +52,15 @@ impl Session {
 
     /// Decides whether the vhost's migration lets the session open it now. If not, the session
     /// begins to be relayed, or to wait for the switch.
-    pub(super) fn check_migration(&mut self, vhost: &str) -> Result<VhostEntry, Refusal> {
+    pub(super) fn check_migration(&mut self, vhost: &str) -> Result<VhostAdmission, Refusal> {
         let catalog = self.catalog();
-        let stage = catalog.stage(vhost);
+        let stage = catalog.migration_stage(vhost);
 
         if self.login.is_internal {
-            let is_copier =
-                self.principal.rights == Rights::All && self.principal.name.as_str() == COPIER;
-            if stage.has_moved() || (stage == Stage::Moving && is_copier) {
-                return Ok(VhostEntry::Allowed);
+            let is_copier = self.principal.rights == PermissionSource::All
+                && self.principal.name.as_str() == MIGRATION_USER_NAME;
+            if stage.is_switch_committed() || (stage == Stage::Moving && is_copier) {
+                return Ok(VhostAdmission::Allowed);
             }
             return Err(metadata::Refusal::Migrating(vhost.into()).into());
         }
@@ -68,32 +69,35 @@ impl Session {
         let has_waited = self.phase != Phase::Opening;
         let has_new_password = self
             .principal
-            .account(&catalog)
+            .local_user(&catalog)
             .is_some_and(|user| user.password_epoch != self.login.password_epoch);
         if has_waited && has_new_password {
-            let text = format!("the password of user '{}' has changed", self.user);
+            let text = format!(
+                "the password of user '{}' has changed",
+                self.display_user_name
+            );
             return Err(Refusal::new(Reason::Forced, text));
         }
 
-        if stage.is_open() {
-            return Ok(VhostEntry::Allowed);
+        if stage.is_served_here() {
+            return Ok(VhostAdmission::Allowed);
         }
 
         if !has_waited {
             // The old broker checks the client's credentials itself, but its backends only see this
             // node's address.
-            if self.principal.rights != Rights::Local {
-                self.check_vhost(vhost)?;
+            if self.principal.rights != PermissionSource::Local {
+                self.authorize_and_set_vhost(vhost)?;
             }
             self.vhost = vhost.into();
-            self.deadline_ms = Some(self.now_ms + WAIT_MS_MAX);
+            self.phase_deadline_ms = Some(self.now_ms + SWITCH_WAIT_TIMEOUT_MS);
         }
-        self.phase = if stage.is_locked() {
-            Phase::Switching
+        self.phase = if stage.is_source_locked() {
+            Phase::AwaitingMigrationSwitch
         } else {
-            Phase::Dialing
+            Phase::DialingOldBroker
         };
-        Ok(VhostEntry::Deferred)
+        Ok(VhostAdmission::Deferred)
     }
 
     /// The password that the client has logged in with; `None` after a login by certificate.
@@ -101,36 +105,36 @@ impl Session {
         self.login.password.clone()
     }
 
-    /// Ends [`Phase::Dialing`] with the result of logging the client in to the broker that its
-    /// vhost is migrated from. The client is then relayed there, waits for the switch, or is
+    /// Ends [`Phase::DialingOldBroker`] with the result of logging the client in to the broker that
+    /// its vhost is migrated from. The client is then relayed there, waits for the switch, or is
     /// refused.
-    pub fn on_dialed(&mut self, result: Result<(), Refusal>) {
-        let stage = self.catalog().stage(&self.vhost);
-        if self.phase != Phase::Dialing {
+    pub fn on_old_broker_login(&mut self, result: Result<(), Refusal>) {
+        let stage = self.catalog().migration_stage(&self.vhost);
+        if self.phase != Phase::DialingOldBroker {
             return;
         }
 
         // The client must not learn that the vhost is locked for the switch: many clients give up
         // for good when they are refused.
-        if stage.is_locked() || (result.is_err() && !stage.is_relayed()) {
-            self.phase = Phase::Switching;
+        if stage.is_source_locked() || (result.is_err() && !stage.is_served_by_source()) {
+            self.phase = Phase::AwaitingMigrationSwitch;
             return;
         }
         if result.is_err() {
-            self.on_opened(result);
+            self.finish_opening_vhost(result);
             return;
         }
 
         tracing::info!(
             peer = %self.endpoints.peer,
-            user = %self.user,
+            user = %self.display_user_name,
             vhost = %self.vhost,
             "connection relayed"
         );
         self.phase = Phase::Relayed;
-        self.deadline_ms = None;
+        self.phase_deadline_ms = None;
         self.login.password = None;
         // Only the old broker sees the client's new tokens, so it enforces the expiry.
-        self.login.expires_ms = None;
+        self.login.token_expires_at_ms = None;
     }
 }

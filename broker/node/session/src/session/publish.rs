@@ -14,31 +14,31 @@ use prost::Message as _;
 use warren_cluster::GroupId;
 use warren_directory::direct_reply::Token;
 use warren_directory::statistics::RoutingOutcome;
-use warren_machines::auth::{Question, Rights};
+use warren_machines::auth::{PermissionCheck, PermissionSource};
 use warren_machines::client::{ChannelId, NackCause};
 use warren_machines::metadata::{self, Access, Queue, Resource, Unroutable};
-use warren_model::exchange::{RoutingInput, Work};
+use warren_model::exchange::{RoutingCost, RoutingInput};
 use warren_model::message::CarbonCopies;
-use warren_model::message::format::Head;
+use warren_model::message::format::MessageHead;
 use warren_proto::queue::{Annotations, DeduplicationKey};
 use warren_proto::record::Publish;
 
-use super::outflow::Outflow;
-use super::replies::{self, Requester};
-use super::{Reason, Refusal, Session, precondition};
+use super::outflow::CreditEstimator;
+use super::replies::{self, RequesterLocation};
+use super::{Reason, Refusal, Session, precondition_failed};
 
 /// A message that a client publishes.
 #[derive(Debug)]
 pub struct Message<'a> {
     pub exchange: Cow<'a, str>,
     pub routing_key: Cow<'a, str>,
-    pub head: Head,
+    pub head: MessageHead,
     pub body: Cow<'a, [Bytes]>,
     /// Whether the protocol tells the publisher if the message has no queue.
     pub is_mandatory: bool,
     /// Whether the publisher wants no confirm. The message then gets no sequence number, even in
     /// confirm mode.
-    pub is_settled: bool,
+    pub is_presettled: bool,
 }
 
 impl Message<'_> {
@@ -62,8 +62,11 @@ impl Message<'_> {
             ttl_ms: attributes.ttl_ms,
             origin: attributes.origin,
             is_moved: false,
-            is_repeat: attributes.is_repeat,
-            bcc: attributes.copies.as_ref().map_or(&[], |copies| &copies.bcc),
+            is_possible_duplicate: attributes.is_possible_duplicate,
+            bcc: attributes
+                .carbon_copies
+                .as_ref()
+                .map_or(&[], |copies| &copies.encoded_bcc_keys),
             annotations,
             exchange: self.exchange.as_bytes(),
             routing_key: self.routing_key.as_bytes(),
@@ -74,32 +77,32 @@ impl Message<'_> {
 
     /// A copy of the message that borrows nothing, to publish it later. It shares its bytes with
     /// this one.
-    pub fn to_static(&self) -> Message<'static> {
+    pub fn to_owned_message(&self) -> Message<'static> {
         self.with_content(self.head.clone(), self.body.to_vec())
     }
 
     /// Copies a routed message out of the socket's read buffer. Slices of that buffer would keep
     /// all of it in memory.
-    pub(super) fn detach(&self) -> Message<'static> {
+    pub(super) fn deep_copy(&self) -> Message<'static> {
         self.with_content(self.head.detach(), vec![self.body.concat().into()])
     }
 
     /// A message with this one's address and flags, and the given head and body.
-    fn with_content(&self, head: Head, body: Vec<Bytes>) -> Message<'static> {
+    fn with_content(&self, head: MessageHead, body: Vec<Bytes>) -> Message<'static> {
         Message {
             exchange: self.exchange.to_string().into(),
             routing_key: self.routing_key.to_string().into(),
             head,
             body: body.into(),
             is_mandatory: self.is_mandatory,
-            is_settled: self.is_settled,
+            is_presettled: self.is_presettled,
         }
     }
 }
 
 /// The destinations of a message.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Targets {
+pub(crate) struct RouteTargets {
     /// Group ids of the queues that the message is routed to.
     pub(crate) groups: Arc<[GroupId]>,
     /// Whether any queue gets the message, at once or after a delay. The history queue of an
@@ -108,19 +111,19 @@ pub(crate) struct Targets {
     /// Pairs of a group id and the message's TTL there, for the target queues that belong to
     /// exchanges. A delayed exchange's queue keeps the message until it is due; the queue of an
     /// `x-recent-history` exchange keeps it without a time limit.
-    hidden_ttls: Vec<(GroupId, Option<u64>)>,
+    hidden_queue_ttls: Vec<(GroupId, Option<u64>)>,
     /// Pairs of a group id and the message's de-duplication key there, for the queues that were
     /// reached through a de-duplicating exchange. Ascending by group id.
     deduplication_keys: Vec<(GroupId, DeduplicationKey)>,
     /// The clients that get the message, if it is a direct reply.
-    pub(crate) requesters: Vec<Token>,
+    pub(crate) reply_requesters: Vec<Token>,
     /// Whether the route is unknown, because this node's bindings may be outdated. The message then
     /// goes nowhere, and is nacked.
-    pub(crate) is_unknown: bool,
+    pub(crate) is_route_unknown: bool,
 }
 
-/// Those of a message's queues that get the same de-duplication key, or none.
-struct KeyedQueues {
+/// A subset of a message's target queues that all get the same de-duplication key, or no key.
+struct DeduplicationGroup {
     key: Option<DeduplicationKey>,
     groups: Vec<GroupId>,
 }
@@ -133,24 +136,24 @@ enum RoutingBasis {
     KeysAndProperties,
 }
 
-impl Targets {
+impl RouteTargets {
     /// The targets of a message that `input` has routed to these queues.
     pub(crate) fn from_queues(queues: &[Arc<Queue>], input: &RoutingInput<'_>) -> Self {
-        let mut hidden_ttls = Vec::new();
+        let mut hidden_queue_ttls = Vec::new();
         for queue in queues {
-            if queue.is_delay() {
-                hidden_ttls.push((queue.group, input.delay_ms()));
-            } else if queue.is_history() {
-                hidden_ttls.push((queue.group, None));
+            if queue.is_delay_queue() {
+                hidden_queue_ttls.push((queue.group, input.delay_ms()));
+            } else if queue.is_history_queue() {
+                hidden_queue_ttls.push((queue.group, None));
             }
         }
         Self {
             groups: queues.iter().map(|queue| queue.group).collect(),
-            is_routed: queues.iter().any(|queue| !queue.is_history()),
-            hidden_ttls,
+            is_routed: queues.iter().any(|queue| !queue.is_history_queue()),
+            hidden_queue_ttls,
             deduplication_keys: Vec::new(),
-            requesters: Vec::new(),
-            is_unknown: false,
+            reply_requesters: Vec::new(),
+            is_route_unknown: false,
         }
     }
 
@@ -164,12 +167,12 @@ impl Targets {
     }
 
     /// Splits the queues into parts that get the same de-duplication key, or none.
-    fn split_by_key(&self) -> impl Iterator<Item = (Option<DeduplicationKey>, Self)> {
-        let mut by_cache: BTreeMap<Option<u64>, KeyedQueues> = BTreeMap::new();
+    fn split_by_deduplication_key(&self) -> impl Iterator<Item = (Option<DeduplicationKey>, Self)> {
+        let mut by_cache: BTreeMap<Option<u64>, DeduplicationGroup> = BTreeMap::new();
         for &group in self.groups.iter() {
             let key = self.deduplication_key(group);
             let cache = key.map(|key| key.cache);
-            let part = by_cache.entry(cache).or_insert_with(|| KeyedQueues {
+            let part = by_cache.entry(cache).or_insert_with(|| DeduplicationGroup {
                 key,
                 groups: Vec::new(),
             });
@@ -179,7 +182,7 @@ impl Targets {
         by_cache.into_values().map(|part| {
             let targets = Self {
                 groups: part.groups.into(),
-                hidden_ttls: self.hidden_ttls.clone(),
+                hidden_queue_ttls: self.hidden_queue_ttls.clone(),
                 ..Self::default()
             };
             (part.key, targets)
@@ -188,8 +191,16 @@ impl Targets {
 
     /// The TTL of the message in the queue with this group id. `message_ttl_ms` is the TTL that its
     /// publisher has set, which applies in all queues but the hidden ones of exchanges.
-    pub(crate) fn ttl_ms(&self, group: GroupId, message_ttl_ms: Option<u64>) -> Option<u64> {
-        match self.hidden_ttls.iter().find(|(hidden, _)| *hidden == group) {
+    pub(crate) fn ttl_in_queue_ms(
+        &self,
+        group: GroupId,
+        message_ttl_ms: Option<u64>,
+    ) -> Option<u64> {
+        match self
+            .hidden_queue_ttls
+            .iter()
+            .find(|(hidden, _)| *hidden == group)
+        {
             Some((_, ttl_ms)) => *ttl_ms,
             None => message_ttl_ms,
         }
@@ -204,13 +215,13 @@ impl Session {
     /// # Errors
     ///
     /// The user lacks a permission, the exchange does not exist or cannot route the message, or the
-    /// transaction is full. After [`Reason::Undecided`], the protocol keeps the message, and
-    /// publishes it again at [`Event::Decided`](super::Event::Decided).
+    /// transaction is full. After [`Reason::AuthorizationPending`], the protocol keeps the message,
+    /// and publishes it again at [`Event::RetryChecks`](super::Event::RetryChecks).
     pub fn publish(
         &mut self,
         channel: ChannelId,
         message: &Message<'_>,
-        outflow: Option<&mut Outflow>,
+        credit_estimator: Option<&mut CreditEstimator>,
     ) -> Result<bool, Refusal> {
         let targets = self.route_for_channel(channel, message)?;
 
@@ -221,9 +232,9 @@ impl Session {
             return Ok(true);
         }
 
-        let is_routed = self.send_routed(channel, message, &targets, None);
-        if let Some(outflow) = outflow {
-            outflow.on_sent(self, &targets, message.size());
+        let is_routed = self.send_routed_message(channel, message, &targets, None);
+        if let Some(outflow) = credit_estimator {
+            outflow.on_message_sent(self, &targets, message.size());
         }
         Ok(is_routed)
     }
@@ -231,22 +242,30 @@ impl Session {
     /// Writes a message from another queue straight into `queue`, as it is: no exchange routes it,
     /// and none of its properties is interpreted. Needs the permission that publishing to the queue
     /// by its name needs. The caller must keep the original until the confirm has arrived.
-    pub(crate) fn put(
+    pub(crate) fn write_to_queue(
         &mut self,
         channel: ChannelId,
         queue: &str,
         message: Publish<'_>,
     ) -> Result<(), Refusal> {
-        self.allow(Question::Exchange(Access::Write, ""))?;
-        let group = self.catalog().expect_queue(&self.vhost, queue)?.group;
+        self.authorize(PermissionCheck::Exchange(Access::Write, ""))?;
+        let group = self.catalog().require_queue(&self.vhost, queue)?.group;
 
         let ledger = self.ledgers.expect_mut(channel);
-        let tag = ledger.confirms.as_mut().map(|confirms| confirms.publish(1));
+        let tag = ledger
+            .confirms
+            .as_mut()
+            .map(|confirms| confirms.add_publish(1));
         let size = message.body.iter().map(Bytes::len).sum();
         let outcome = RoutingOutcome::Routed(1);
-        ledger
-            .tally
-            .publish(&mut self.tally, "", &[group].into(), size, outcome, tag);
+        ledger.statistics.count_publish(
+            &mut self.statistics,
+            "",
+            &[group].into(),
+            size,
+            outcome,
+            tag,
+        );
 
         let moved = Publish {
             is_moved: true,
@@ -266,7 +285,7 @@ impl Session {
         if size <= max {
             return Ok(());
         }
-        precondition(format!(
+        precondition_failed(format!(
             "message size {size} is larger than configured max size {max}"
         ))
     }
@@ -274,14 +293,14 @@ impl Session {
     /// Refuses unless the user may publish to this exchange, with this routing key if it is known.
     /// The exchange must exist and not be internal. For the default exchange, the key must name an
     /// existing queue, or a client that waits for direct replies.
-    pub(super) fn check_target(
+    pub(super) fn check_publish_target(
         &mut self,
         exchange: &str,
         routing_key: Option<&str>,
     ) -> Result<(), Refusal> {
-        self.allow(Question::Exchange(Access::Write, exchange))?;
+        self.authorize(PermissionCheck::Exchange(Access::Write, exchange))?;
         if let Some(key) = routing_key {
-            self.allow_topic(Access::Write, exchange, key)?;
+            self.authorize_topic(Access::Write, exchange, key)?;
         }
 
         if exchange.is_empty() {
@@ -289,18 +308,18 @@ impl Session {
                 return Ok(());
             };
             let names_requester = match Token::parse(key) {
-                Some(token) => self.find_requester(&token) != Requester::Gone,
+                Some(token) => self.find_requester(&token) != RequesterLocation::Gone,
                 None => false,
             };
             if !names_requester {
-                self.catalog().expect_queue(&self.vhost, key)?;
+                self.catalog().require_queue(&self.vhost, key)?;
             }
             return Ok(());
         }
 
         if self
             .catalog()
-            .expect_exchange(&self.vhost, exchange)?
+            .require_exchange(&self.vhost, exchange)?
             .internal
         {
             let resource = Resource::exchange(&self.vhost, exchange);
@@ -319,7 +338,7 @@ impl Session {
         &mut self,
         channel: ChannelId,
         message: &Message<'_>,
-    ) -> Result<Targets, Refusal> {
+    ) -> Result<RouteTargets, Refusal> {
         let routed = self.route(message);
         if self.is_catalog_current() {
             return routed;
@@ -330,7 +349,7 @@ impl Session {
             Err(refusal) => refusal.reason != Reason::NotFound,
         };
         let needs_answer = self.ledgers.get_mut(channel).is_some_and(|ledger| {
-            ledger.transaction.is_some() || (ledger.confirms.is_some() && !message.is_settled)
+            ledger.transaction.is_some() || (ledger.confirms.is_some() && !message.is_presettled)
         });
         if is_certain || !needs_answer {
             return routed;
@@ -341,26 +360,26 @@ impl Session {
             // reconnected. No later message may overtake those, so such a client is refused instead
             // of nacked.
             let has_client_id = self.permissions.device.is_some();
-            if refusal.reason == Reason::Undecided || has_client_id {
+            if refusal.reason == Reason::AuthorizationPending || has_client_id {
                 return Err(refusal);
             }
         }
-        Ok(Targets {
+        Ok(RouteTargets {
             groups: [].into(),
-            requesters: Vec::new(),
-            is_unknown: true,
+            reply_requesters: Vec::new(),
+            is_route_unknown: true,
             ..routed.unwrap_or_default()
         })
     }
 
-    /// Whether a route is safe even if this node's metadata are outdated. That holds if the message
-    /// names, through the default exchange, one receiver of direct replies or one replicated queue,
-    /// which knows itself whether it still exists. A transient queue does not learn that it was
-    /// deleted while its node is cut off.
+    /// Whether a route is safe to use even if this node's metadata are outdated. That holds if the
+    /// message goes through the default exchange to one direct reply-to name or to one replicated
+    /// queue. A replicated queue knows itself whether it still exists, whereas a transient queue
+    /// does not learn of its deletion while its node is cut off.
     fn is_route_independent_of_bindings(
         &mut self,
         message: &Message<'_>,
-        targets: &Targets,
+        targets: &RouteTargets,
     ) -> bool {
         let catalog = self.catalog();
         let is_replicated = |group: &GroupId| {
@@ -368,50 +387,55 @@ impl Session {
                 .queue_by_group(*group)
                 .is_some_and(|queue| !queue.is_transient())
         };
-        let has_one_name = message.exchange.is_empty() && message.head.attributes.copies.is_none();
-        has_one_name && (targets.groups.iter().any(is_replicated) || !targets.requesters.is_empty())
+        let has_one_name =
+            message.exchange.is_empty() && message.head.attributes.carbon_copies.is_none();
+        has_one_name
+            && (targets.groups.iter().any(is_replicated) || !targets.reply_requesters.is_empty())
     }
 
     /// Checks the user's permissions and finds the message's queues, by this node's current
     /// snapshot of the metadata.
-    pub(super) fn route(&mut self, message: &Message<'_>) -> Result<Targets, Refusal> {
+    pub(super) fn route(&mut self, message: &Message<'_>) -> Result<RouteTargets, Refusal> {
         let exchange = &*message.exchange;
-        self.allow(Question::Exchange(Access::Write, exchange))?;
+        self.authorize(PermissionCheck::Exchange(Access::Write, exchange))?;
         if let Some(user_id) = &message.head.user_id {
-            self.allow_user_id(user_id)?;
+            self.authorize_user_id(user_id)?;
         }
-        if let Some(copies) = &message.head.attributes.copies {
-            return self.route_with_copies(message, copies);
+        if let Some(copies) = &message.head.attributes.carbon_copies {
+            return self.route_with_cc_keys(message, copies);
         }
 
-        let requesters = replies::requesters(exchange, &[&message.routing_key]);
-        if !requesters.is_empty() || replies::is_reply(exchange, &message.routing_key) {
-            return Ok(Targets {
-                requesters,
-                ..Targets::default()
+        let reply_requesters = replies::parse_requester_tokens(exchange, &[&message.routing_key]);
+        if !reply_requesters.is_empty() || replies::is_direct_reply(exchange, &message.routing_key)
+        {
+            return Ok(RouteTargets {
+                reply_requesters,
+                ..RouteTargets::default()
             });
         }
         self.route_by_key(message)
     }
 
     /// Routes a message that has further routing keys in its headers CC and BCC.
-    fn route_with_copies(
+    fn route_with_cc_keys(
         &mut self,
         message: &Message<'_>,
         copies: &CarbonCopies,
-    ) -> Result<Targets, Refusal> {
+    ) -> Result<RouteTargets, Refusal> {
         let exchange = &*message.exchange;
         // Each key costs a permission check and a lookup.
-        self.work += copies.routing_keys.len() as u32;
-        let keys = copies.all_keys(&message.routing_key);
+        self.turn_work_steps += copies.routing_keys.len() as u32;
+        let keys = copies.all_routing_keys(&message.routing_key);
 
-        // The checks go on after an undecided one, so that a backend is asked for all keys in one
-        // wait.
+        // Continue after a check that is pending, so that the backend is asked for all keys during
+        // one wait.
         let mut undecided = None;
         for key in &keys {
-            match self.allow_topic(Access::Write, exchange, key) {
+            match self.authorize_topic(Access::Write, exchange, key) {
                 Ok(()) => {}
-                Err(refusal) if refusal.reason == Reason::Undecided => undecided = Some(refusal),
+                Err(refusal) if refusal.reason == Reason::AuthorizationPending => {
+                    undecided = Some(refusal)
+                }
                 Err(refusal) => return Err(refusal),
             }
         }
@@ -420,18 +444,18 @@ impl Session {
         }
 
         let targets = self.route_by_bindings(message, &keys, RoutingBasis::KeysAndProperties)?;
-        let requesters = replies::requesters(exchange, &keys);
+        let reply_requesters = replies::parse_requester_tokens(exchange, &keys);
         let len = message.head.stored_properties().len() + message.body_len();
-        self.check_reply_copies(len, requesters.len())?;
-        Ok(Targets {
-            requesters,
+        self.check_reply_fanout_size(len, reply_requesters.len())?;
+        Ok(RouteTargets {
+            reply_requesters,
             ..targets
         })
     }
 
     /// Removes from `targets` the queues that were deleted since the message was routed. They would
     /// never confirm it.
-    pub(crate) fn drop_deleted_queues(&mut self, targets: &mut Targets) {
+    pub(crate) fn drop_deleted_queues(&mut self, targets: &mut RouteTargets) {
         let catalog = self.catalog();
         let exists = |group: &GroupId| catalog.has_queue(*group);
         if !targets.groups.iter().all(exists) {
@@ -440,29 +464,32 @@ impl Session {
     }
 
     /// Routes a message with one routing key, from the cache if possible.
-    fn route_by_key(&mut self, message: &Message<'_>) -> Result<Targets, Refusal> {
+    fn route_by_key(&mut self, message: &Message<'_>) -> Result<RouteTargets, Refusal> {
         let exchange = &*message.exchange;
         let routing_key = &*message.routing_key;
-        let cached = self.routes.get(exchange, routing_key);
+        let cached = self.route_cache.get(exchange, routing_key);
 
         // A token's scopes have allowed every cached route, because a new token clears the cache.
         let is_allowed_by_token =
-            cached.is_some() && matches!(self.principal.rights, Rights::Scopes(_));
+            cached.is_some() && matches!(self.principal.rights, PermissionSource::Scopes(_));
         if !is_allowed_by_token {
-            self.allow_topic(Access::Write, exchange, routing_key)?;
+            self.authorize_topic(Access::Write, exchange, routing_key)?;
         }
         if let Some(groups) = cached {
-            return Ok(Targets {
+            return Ok(RouteTargets {
                 is_routed: !groups.is_empty(),
                 groups,
-                ..Targets::default()
+                ..RouteTargets::default()
             });
         }
 
         let catalog = self.catalog();
-        let needs_properties =
-            self.routes
-                .depends_on_more_than_key(&catalog, &self.vhost, exchange, &mut self.work);
+        let needs_properties = self.route_cache.depends_on_more_than_key(
+            &catalog,
+            &self.vhost,
+            exchange,
+            &mut self.turn_work_steps,
+        );
         if needs_properties {
             return self.route_by_bindings(
                 message,
@@ -471,7 +498,7 @@ impl Session {
             );
         }
         let targets = self.route_by_bindings(message, &[routing_key], RoutingBasis::Keys)?;
-        self.routes
+        self.route_cache
             .insert(exchange, routing_key, Arc::clone(&targets.groups));
         Ok(targets)
     }
@@ -482,7 +509,7 @@ impl Session {
         message: &Message<'_>,
         routing_keys: &[&str],
         basis: RoutingBasis,
-    ) -> Result<Targets, Refusal> {
+    ) -> Result<RouteTargets, Refusal> {
         let catalog = self.catalog();
         let exchange = &*message.exchange;
         let is_internal = catalog
@@ -496,37 +523,41 @@ impl Session {
 
         let (properties, headers) = match basis {
             RoutingBasis::Keys => Default::default(),
-            RoutingBasis::KeysAndProperties => {
-                message.head.for_routing(&message.body, &mut self.work)
-            }
+            RoutingBasis::KeysAndProperties => message
+                .head
+                .routing_properties_and_headers(&message.body, &mut self.turn_work_steps),
         };
         let input = RoutingInput {
             routing_keys,
             headers: headers.as_ref(),
             properties: &properties,
-            draw: self.random_number(),
-            work: Work::default(),
-            node: self.id.node,
+            random_number: self.random_number(),
+            cost: RoutingCost::default(),
+            routing_node: self.id.node,
         };
         let mut deduplication_keys = Vec::new();
-        let routed =
-            catalog.route_with_keys(&self.vhost, exchange, &input, &mut deduplication_keys);
-        self.work += input.work.steps();
+        let routed = catalog.route_with_deduplication_keys(
+            &self.vhost,
+            exchange,
+            &input,
+            &mut deduplication_keys,
+        );
+        self.turn_work_steps += input.cost.steps_and_comparisons();
 
         match routed {
             Ok(mut queues) => {
-                queues.retain(|queue| !self.ended_queues.contains(&queue.group));
+                queues.retain(|queue| !self.deleted_queues.contains(&queue.group));
                 deduplication_keys.sort_by_key(|(group, key)| (*group, key.cache));
-                Ok(Targets {
+                Ok(RouteTargets {
                     deduplication_keys,
-                    ..Targets::from_queues(&queues, &input)
+                    ..RouteTargets::from_queues(&queues, &input)
                 })
             }
             Err(Unroutable::NoExchange) => {
                 Err(metadata::Refusal::NoExchange(Resource::exchange(&self.vhost, exchange)).into())
             }
             Err(error @ Unroutable::TooMuchWork) => {
-                precondition(format!("message cannot be routed: {error}"))
+                precondition_failed(format!("message cannot be routed: {error}"))
             }
             Err(error @ Unroutable::ExchangeFailed) => {
                 let text = format!("message cannot be routed: {error}");
@@ -537,12 +568,12 @@ impl Session {
 
     /// The encoded annotations that the broker adds to an incoming message.
     #[inline]
-    pub(super) fn annotations(&self, message: &Message<'_>) -> Vec<u8> {
+    pub(super) fn encode_annotations(&self, message: &Message<'_>) -> Vec<u8> {
         let limits = &self.limits;
         let mut encoded = limits
             .interceptors
-            .incoming(limits.wall_ms, &limits.node_name);
-        if let Some(note) = message.head.attributes.note.as_deref() {
+            .encode_arrival_annotations(limits.wall_clock_ms, &limits.node_name);
+        if let Some(note) = message.head.attributes.bridge_note.as_deref() {
             let with_note = Annotations {
                 note: Some(note.clone()),
                 ..Annotations::default()
@@ -559,22 +590,22 @@ impl Session {
     ///
     /// The queues confirm the message under `commit_number` if it is part of a transaction, and
     /// under the channel's next sequence number in confirm mode.
-    pub(crate) fn send_routed(
+    pub(crate) fn send_routed_message(
         &mut self,
         channel: ChannelId,
         message: &Message<'_>,
-        targets: &Targets,
+        targets: &RouteTargets,
         commit_number: Option<u64>,
     ) -> bool {
         let groups = &targets.groups;
         if self.is_traced {
             self.trace_publish(channel, message, groups);
         }
-        let annotations = self.annotations(message);
+        let annotations = self.encode_annotations(message);
         let publish = message.to_publish(&annotations);
 
-        let has_requester = self.send_replies(&publish, &targets.requesters);
-        let is_routed = has_requester || targets.is_routed || targets.is_unknown;
+        let has_requester = self.send_direct_replies(&publish, &targets.reply_requesters);
+        let is_routed = has_requester || targets.is_routed || targets.is_route_unknown;
         let outcome = if is_routed {
             RoutingOutcome::Routed(groups.len())
         } else if message.is_mandatory {
@@ -588,15 +619,15 @@ impl Session {
         };
         let tag = match &mut ledger.confirms {
             None => None,
-            Some(_) if message.is_settled => None,
-            Some(confirms) if targets.is_unknown => {
-                Some(confirms.publish_refused(NackCause::Unavailable(metadata::GROUP)))
+            Some(_) if message.is_presettled => None,
+            Some(confirms) if targets.is_route_unknown => {
+                Some(confirms.add_refused_publish(NackCause::Unavailable(metadata::GROUP_ID)))
             }
-            Some(confirms) => Some(confirms.publish(groups.len() as u32)),
+            Some(confirms) => Some(confirms.add_publish(groups.len() as u32)),
         };
         let size = message.body_len();
-        ledger.tally.publish(
-            &mut self.tally,
+        ledger.statistics.count_publish(
+            &mut self.statistics,
             &message.exchange,
             groups,
             size,
@@ -612,7 +643,7 @@ impl Session {
             self.send_to_queues(publish, targets, confirm, is_copied);
             return is_routed;
         }
-        for (deduplication, part) in targets.split_by_key() {
+        for (deduplication, part) in targets.split_by_deduplication_key() {
             let key = Annotations {
                 deduplication,
                 ..Annotations::default()

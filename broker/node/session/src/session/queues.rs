@@ -14,8 +14,9 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::budget::HeldMemory;
-use warren_directory::directory::{FANOUT_WIDTH, NotSent};
-use warren_machines::client::{QueueClient, QueueNotice, ReaderShare};
+use warren_directory::directory::{NotSent, QUEUES_IN_FLIGHT_MAX};
+use warren_machines::client::{QueueClient, QueueNotice, ReaderWindow};
+use warren_proto::MessageNumber;
 use warren_proto::queue::Resync;
 use warren_proto::record::{self, Delivery, Events, Outcome, Publish, SessionId};
 
@@ -40,12 +41,12 @@ pub trait BatchSender {
     }
 
     /// Whether this node has a replica of the queue that is not known to lead.
-    fn has_follower(&self, _group: GroupId) -> bool {
+    fn has_local_follower(&self, _group: GroupId) -> bool {
         false
     }
 
     /// Whether too few of the queue's replicas can be reached for it to elect a leader.
-    fn is_down(&self, _group: GroupId) -> bool {
+    fn lacks_quorum(&self, _group: GroupId) -> bool {
         false
     }
 }
@@ -54,71 +55,76 @@ pub trait BatchSender {
 /// gets more deliveries.
 #[derive(Clone, Copy, Debug)]
 pub struct OutputBacklog {
-    pub(crate) bytes: usize,
+    pub(crate) unwritten_bytes: usize,
     /// Once this many bytes wait for the client's socket, deliveries are skipped, to be fetched
     /// again later: see `client/resync.rs`.
-    pub(crate) max: usize,
+    pub(crate) bytes_max: usize,
     /// The node's memory limit for unread output is used up, so that even a single message must not
     /// exceed `max`.
-    pub(crate) is_node_full: bool,
+    pub(crate) is_node_budget_exhausted: bool,
     /// Whether all deliveries are skipped, because the user's remote backend has not confirmed the
     /// user's permissions for too long.
-    pub(super) is_paused: bool,
+    pub(super) are_deliveries_paused: bool,
 }
 
 impl OutputBacklog {
     /// An empty output without a limit, for a session that has no socket.
-    pub const NONE: Self = Self {
-        bytes: 0,
-        max: usize::MAX,
-        is_node_full: false,
-        is_paused: false,
+    pub const UNLIMITED: Self = Self {
+        unwritten_bytes: 0,
+        bytes_max: usize::MAX,
+        is_node_budget_exhausted: false,
+        are_deliveries_paused: false,
     };
 
     /// The backlog of a connection that has `bytes` of output not yet written to its socket.
     /// `unread` is what the connection holds of the node's memory budget for such output
-    /// ([`Limits::unread`]). Deliveries are skipped from [`Limits::unread_bytes_max`] bytes on, or
-    /// earlier if the budget is running low and the connection's share of it
-    /// ([`HeldMemory::share`]) is smaller.
-    pub(crate) fn new(bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
+    /// ([`Limits::output_budget`]). Deliveries are skipped from [`Limits::unread_bytes_max`] bytes
+    /// on, or earlier if the budget is running low and the connection's share of it
+    /// ([`HeldMemory::fair_share_bytes`]) is smaller.
+    pub(crate) fn new(unwritten_bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
         let max = limits.unread_bytes_max;
-        let max = unread.share().map_or(max, |share| share.min(max));
+        let bytes_max = unread
+            .fair_share_bytes()
+            .map_or(max, |share| share.min(max));
         Self {
-            bytes,
-            max,
-            is_node_full: unread.is_node_above(1),
-            is_paused: false,
+            unwritten_bytes,
+            bytes_max,
+            is_node_budget_exhausted: unread.is_node_above_limit_times(1),
+            are_deliveries_paused: false,
         }
     }
 
-    /// Whether the output is full and the node is over its limit.
+    /// Whether the client's output is full, and the node is also over its memory budget for unread
+    /// output.
     pub(super) fn is_overflowing(self) -> bool {
-        self.is_node_full && self.bytes >= self.max
+        self.is_node_budget_exhausted && self.unwritten_bytes >= self.bytes_max
     }
 
     /// Whether the output is half full, or deliveries are paused.
-    fn is_half_full(self) -> bool {
-        self.bytes > self.max / 2 || self.is_paused
+    fn is_half_full_or_paused(self) -> bool {
+        self.unwritten_bytes > self.bytes_max / 2 || self.are_deliveries_paused
     }
 
     /// Whether so much output waits that the consumers of streams must get no further credit.
     fn blocks_stream_credit(self) -> bool {
-        ReaderShare::is_window_full(self.bytes) || self.bytes >= self.max
+        ReaderWindow::is_connection_window_full(self.unwritten_bytes)
+            || self.unwritten_bytes >= self.bytes_max
     }
 }
 
-/// A queue that has not answered for this long leaves the [`FanoutWindow`].
-const STALLED_MS: u64 = 1_000;
+/// A queue that has not answered for this long counts as stalled, and gives up its place in the
+/// [`FanoutWindow`].
+const QUEUE_STALL_TIMEOUT_MS: u64 = 1_000;
 
 /// Limits the number of queues that have a session's commands in flight at a time to
-/// [`FANOUT_WIDTH`]. The batches for further queues wait in line.
+/// [`QUEUES_IN_FLIGHT_MAX`]. Further queues wait for a place, in order of arrival.
 #[derive(Default)]
 struct FanoutWindow {
     /// The number of queues that are [`WindowState::Inside`].
-    len: usize,
+    active_queue_count: usize,
     /// The queues that wait for room in the window, oldest first. It may still name some that no
     /// longer wait.
-    line: VecDeque<GroupId>,
+    waiting_queues: VecDeque<GroupId>,
 }
 
 /// Where a queue is with respect to the [`FanoutWindow`].
@@ -126,42 +132,45 @@ struct FanoutWindow {
 enum WindowState {
     Outside,
     /// The queue's batches wait until the window has room.
-    InLine,
-    /// The queue counts for the window until it has applied more than `applied` commands.
+    Waiting,
+    /// The queue counts for the window until it has applied more than `applied_count` commands.
     Inside {
-        applied: u64,
-        since_ms: u64,
+        applied_count: u64,
+        entered_at_ms: u64,
     },
     /// The queue may be down, and must not keep the others waiting. Its batches are sent without
-    /// counting for the window, until it has applied more than `applied` commands.
+    /// counting for the window, until it has applied more than `applied_count` commands.
     Stalled {
-        applied: u64,
+        applied_count: u64,
     },
 }
 
 impl FanoutWindow {
-    /// Updates a queue's state: it leaves the window once it has made progress or has stalled. With
-    /// batches to send, it enters the window or joins the line.
+    /// Updates a queue's state: it leaves the window once it has made progress or has stalled. If
+    /// it has batches to send, it enters the window, or waits for a place in it.
     fn update(&mut self, entry: &mut QueueEntry, now_ms: u64) {
         let client = &entry.client;
         match entry.window_state {
-            WindowState::Inside { applied, .. } | WindowState::Stalled { applied }
-                if client.applied() > applied || client.unapplied_bytes() == 0 =>
+            WindowState::Inside { applied_count, .. } | WindowState::Stalled { applied_count }
+                if client.last_applied_seq() > applied_count || client.unapplied_bytes() == 0 =>
             {
                 self.set_state(entry, WindowState::Outside);
             }
-            WindowState::Inside { applied, since_ms } if now_ms >= since_ms + STALLED_MS => {
-                self.set_state(entry, WindowState::Stalled { applied });
+            WindowState::Inside {
+                applied_count,
+                entered_at_ms,
+            } if now_ms >= entered_at_ms + QUEUE_STALL_TIMEOUT_MS => {
+                self.set_state(entry, WindowState::Stalled { applied_count });
             }
             _ => {}
         }
 
-        if entry.window_state == WindowState::Outside && entry.client.has_unsent() {
-            if self.len < FANOUT_WIDTH && self.line.is_empty() {
+        if entry.window_state == WindowState::Outside && entry.client.has_unsent_batch() {
+            if self.active_queue_count < QUEUES_IN_FLIGHT_MAX && self.waiting_queues.is_empty() {
                 self.enter(entry, now_ms);
             } else {
-                self.line.push_back(entry.client.group());
-                entry.window_state = WindowState::InLine;
+                self.waiting_queues.push_back(entry.client.group());
+                entry.window_state = WindowState::Waiting;
             }
         }
     }
@@ -169,12 +178,12 @@ impl FanoutWindow {
     /// Lets a queue into the window, which must have room.
     fn enter(&mut self, entry: &mut QueueEntry, now_ms: u64) {
         assert!(
-            self.len < FANOUT_WIDTH,
+            self.active_queue_count < QUEUES_IN_FLIGHT_MAX,
             "a queue only enters a window with room"
         );
         let inside = WindowState::Inside {
-            applied: entry.client.applied(),
-            since_ms: now_ms,
+            applied_count: entry.client.last_applied_seq(),
+            entered_at_ms: now_ms,
         };
         self.set_state(entry, inside);
     }
@@ -182,10 +191,10 @@ impl FanoutWindow {
     /// Changes a queue's state, and keeps the number of queues in the window up to date.
     fn set_state(&mut self, entry: &mut QueueEntry, state: WindowState) {
         if matches!(entry.window_state, WindowState::Inside { .. }) {
-            self.len -= 1;
+            self.active_queue_count -= 1;
         }
         if matches!(state, WindowState::Inside { .. }) {
-            self.len += 1;
+            self.active_queue_count += 1;
         }
         entry.window_state = state;
     }
@@ -195,14 +204,15 @@ impl FanoutWindow {
 struct QueueEntry {
     client: QueueClient,
     window_state: WindowState,
-    /// The queue client may have something to send, and its group id is in [`Queues::dirty`].
+    /// The queue client may have something to send, and its group id is in
+    /// [`QueueClients::dirty_queues`].
     is_dirty: bool,
-    /// This queue client's part of the totals in [`Queues`].
-    counts: ClientCounts,
+    /// This queue client's part of the totals in [`QueueClients`].
+    contribution: QueueContribution,
     /// Whether the session has sent any batch to the queue.
-    was_sent: bool,
+    has_sent_batch: bool,
     /// The node that the last batch went to.
-    leader: Option<NodeId>,
+    last_leader: Option<NodeId>,
 }
 
 impl QueueEntry {
@@ -211,9 +221,9 @@ impl QueueEntry {
             client: QueueClient::new(session, group),
             window_state: WindowState::Outside,
             is_dirty: false,
-            counts: ClientCounts::default(),
-            was_sent: false,
-            leader: None,
+            contribution: QueueContribution::default(),
+            has_sent_batch: false,
+            last_leader: None,
         }
     }
 
@@ -235,15 +245,15 @@ impl QueueEntry {
         publish_counts: &PublishCounts,
     ) -> Result<(), NotSent> {
         let group = self.client.group();
-        while let Some(batch) = self.client.next_send() {
+        while let Some(batch) = self.client.take_bytes_to_send() {
             let len = batch.len();
-            let publishes = record::peek(&batch).publishes;
+            let publishes = record::peek_batch_summary(&batch).estimated_publish_count;
             if let Err(error) = sender.send(group, batch) {
                 self.client.undo_send(len);
                 return Err(error);
             }
-            self.was_sent = true;
-            self.leader = sender.leader_node(group);
+            self.has_sent_batch = true;
+            self.last_leader = sender.leader_node(group);
             if publishes > 0 {
                 publish_counts.increment(group);
             }
@@ -257,32 +267,32 @@ impl QueueEntry {
         let group = self.client.group();
         self.client.send_reads(|read| {
             sender.send(group, read)?;
-            self.leader = sender.leader_node(group);
+            self.last_leader = sender.leader_node(group);
             Ok(())
         })
     }
 }
 
-/// One queue's contribution to the totals and lists in [`Queues`], as measured when its batches
-/// were last sent.
+/// One queue's contribution to the totals and lists in [`QueueClients`], as measured when its
+/// batches were last sent.
 #[derive(Clone, Copy, Default)]
-struct ClientCounts {
+struct QueueContribution {
     unapplied_bytes: usize,
     unapplied_commands: u64,
     needs_tick: bool,
-    stream_consumers: usize,
+    stream_consumer_count: usize,
     /// Deliveries were skipped, and have to be fetched again.
-    is_behind: bool,
+    has_skipped_deliveries: bool,
 }
 
-impl ClientCounts {
+impl QueueContribution {
     fn measure(client: &QueueClient) -> Self {
         Self {
             unapplied_bytes: client.unapplied_bytes(),
-            unapplied_commands: client.unapplied_commands(),
+            unapplied_commands: client.unapplied_command_count(),
             needs_tick: client.needs_tick(),
-            stream_consumers: client.readers(),
-            is_behind: client.is_behind(),
+            stream_consumer_count: client.stream_reader_count(),
+            has_skipped_deliveries: client.has_skipped_deliveries(),
         }
     }
 }
@@ -290,9 +300,9 @@ impl ClientCounts {
 /// The commands that a session has sent to one queue, and that the queue has not applied yet.
 /// Ordered by bytes first.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Unapplied {
+pub(super) struct UnappliedCommands {
     pub(super) bytes: usize,
-    pub(super) commands: u64,
+    pub(super) count: u64,
 }
 
 /// What the crash of one of its queues means for a session.
@@ -306,47 +316,47 @@ pub enum CrashImpact {
 
 /// The queues that a session uses, with a [`QueueClient`] for each.
 #[derive(Default)]
-pub struct Queues {
+pub struct QueueClients {
     session: SessionId,
     pub(super) publish_counts: Arc<PublishCounts>,
     /// The client of each queue, by group id. Boxed, because most sessions fill few of the table's
     /// slots.
     entries: FxHashMap<GroupId, Box<QueueEntry>>,
     /// The queues that may have something to send at the next flush.
-    dirty: Vec<GroupId>,
-    window: FanoutWindow,
+    dirty_queues: Vec<GroupId>,
+    fanout_window: FanoutWindow,
     /// A batch could not be sent because its peer link or mailbox was full.
-    has_unsent: bool,
-    /// Streams whose consumers get no credit until the client has read more of its output.
-    held_back: Vec<GroupId>,
+    needs_send_retry: bool,
+    /// The streams whose consumers get no credit until the client has read more of its output.
+    streams_awaiting_credit: Vec<GroupId>,
     /// Queues whose deliveries were skipped. The session asks one queue after the other to resend
     /// them.
-    behind: VecDeque<GroupId>,
+    queues_to_resync: VecDeque<GroupId>,
     /// The queue that was last asked to resend skipped deliveries.
-    fetching: Option<GroupId>,
+    resyncing_queue: Option<GroupId>,
     /// Whether a delivery was skipped because the node's memory for unread output was used up
-    /// ([`OutputBacklog::is_node_full`]), and that memory is still used up.
+    /// ([`OutputBacklog::is_node_budget_exhausted`]), and that memory is still used up.
     awaits_node_memory: bool,
     /// Whether classic queues may deliver this session's messages, and deliver to its new
     /// consumers, before the publishes are committed. A failure can then duplicate a message, so
     /// this is not for transactions or for moving messages.
-    pub(super) speculates: bool,
+    pub(super) allows_speculation: bool,
     /// Whether the session needs its acknowledgements committed at once.
-    awaits_settlements: bool,
+    commits_settlements_eagerly: bool,
     /// The number of ticks since the session last got an event from the cluster.
-    pub(super) silent_ticks: u8,
+    pub(super) ticks_since_last_event: u8,
     unapplied_bytes: usize,
     unapplied_commands: u64,
     /// Number of queue clients that wait for something that can time out.
-    needing_tick: usize,
+    clients_needing_tick: usize,
     /// Number of consumers of streams.
-    stream_consumers: usize,
+    stream_consumer_count: usize,
     /// The number that the session gave to its latest broadcast: a large message for several
     /// queues, whose copies a node can share.
-    last_broadcast: u64,
+    last_broadcast_number: u64,
 }
 
-impl Queues {
+impl QueueClients {
     pub fn new(session: SessionId) -> Self {
         Self {
             session,
@@ -356,12 +366,16 @@ impl Queues {
 
     /// Assigns a broadcast number to a message for `queue_count` queues, so that a node can share
     /// the copies. `None` if the message is too small for that.
-    pub fn next_broadcast(&mut self, message: &Publish<'_>, queue_count: usize) -> Option<u64> {
+    pub fn next_broadcast_number(
+        &mut self,
+        message: &Publish<'_>,
+        queue_count: usize,
+    ) -> Option<u64> {
         if !message.is_worth_sharing(queue_count) {
             return None;
         }
-        self.last_broadcast += 1;
-        Some(self.last_broadcast)
+        self.last_broadcast_number += 1;
+        Some(self.last_broadcast_number)
     }
 
     /// The session's client for a queue, to send something to the queue. The client is created at
@@ -371,8 +385,8 @@ impl Queues {
             .entries
             .entry(group)
             .or_insert_with(|| Box::new(QueueEntry::new(self.session, group)));
-        entry.mark_dirty(&mut self.dirty);
-        entry.client.speculates = self.speculates;
+        entry.mark_dirty(&mut self.dirty_queues);
+        entry.client.allows_speculation = self.allows_speculation;
         &mut entry.client
     }
 
@@ -391,7 +405,7 @@ impl Queues {
         &mut self,
         outcome: Outcome,
         group: GroupId,
-        message: u64,
+        message: MessageNumber,
         consumer: u32,
         now_ms: u64,
     ) -> bool {
@@ -413,7 +427,7 @@ impl Queues {
         self.settle(
             outcome,
             message.group,
-            message.seq,
+            message.number,
             message.consumer,
             now_ms,
         )
@@ -421,41 +435,42 @@ impl Queues {
 
     /// Has the queues' leaders commit the acknowledgements that were sent so far at once, instead
     /// of waiting to batch them with more.
-    pub(super) fn hurry_settlements(&mut self, now_ms: u64) {
-        if self.awaits_settlements {
+    pub(super) fn commit_settlements_now(&mut self, now_ms: u64) {
+        if self.commits_settlements_eagerly {
             return;
         }
         let busy_groups: Vec<GroupId> = self
             .entries
             .iter()
-            .filter(|(_, entry)| !entry.client.is_all_applied())
+            .filter(|(_, entry)| !entry.client.are_all_commands_applied())
             .map(|(group, _)| *group)
             .collect();
         for group in busy_groups {
-            self.client(group).await_settlements(now_ms);
+            self.client(group).expedite_settlements(now_ms);
         }
     }
 
     /// Has the leaders commit the session's acknowledgements at once: those so far, and all later
     /// ones.
-    pub(super) fn await_settlements(&mut self, now_ms: u64) {
-        self.hurry_settlements(now_ms);
-        self.awaits_settlements = true;
+    pub(super) fn enable_eager_settlement_commits(&mut self, now_ms: u64) {
+        self.commit_settlements_now(now_ms);
+        self.commits_settlements_eagerly = true;
     }
 
     /// Removes a deleted queue. A notice for each publish and request that waited for the queue is
     /// added to `out`.
     pub fn remove(&mut self, group: GroupId, out: &mut Vec<QueueNotice>) {
-        self.end_client(group, false, out);
+        self.remove_client(group, false, out);
     }
 
     /// Removes the client of a queue that was deleted or has crashed. A notice for each publish and
     /// request that waited for the queue is added to `out`.
-    fn end_client(&mut self, group: GroupId, has_crashed: bool, out: &mut Vec<QueueNotice>) {
+    fn remove_client(&mut self, group: GroupId, has_crashed: bool, out: &mut Vec<QueueNotice>) {
         if let Some(mut entry) = self.entries.remove(&group) {
-            self.window.set_state(&mut entry, WindowState::Outside);
-            self.update_totals(entry.counts, ClientCounts::default());
-            entry.client.end(has_crashed, out);
+            self.fanout_window
+                .set_state(&mut entry, WindowState::Outside);
+            self.update_totals(entry.contribution, QueueContribution::default());
+            entry.client.fail_all_pending(has_crashed, out);
         }
     }
 
@@ -465,8 +480,8 @@ impl Queues {
         let Some(entry) = self.entries.get(&group) else {
             return CrashImpact::SessionContinues;
         };
-        if !entry.was_sent {
-            self.end_client(group, true, out);
+        if !entry.has_sent_batch {
+            self.remove_client(group, true, out);
             return CrashImpact::SessionContinues;
         }
         if entry.client.is_in_use() {
@@ -477,8 +492,8 @@ impl Queues {
     }
 
     /// The node that the queue's last batch went to.
-    pub(super) fn leader(&self, group: GroupId) -> Option<NodeId> {
-        self.entries.get(&group)?.leader
+    pub(super) fn last_leader(&self, group: GroupId) -> Option<NodeId> {
+        self.entries.get(&group)?.last_leader
     }
 
     /// The group ids of all queues that the session has used. Those with consumers or unanswered
@@ -506,54 +521,54 @@ impl Queues {
     }
 
     /// The session's commands that one queue has not applied yet: their number and their bytes.
-    pub(super) fn unapplied_in(&self, group: GroupId) -> Unapplied {
+    pub(super) fn unapplied_in_queue(&self, group: GroupId) -> UnappliedCommands {
         let Some(entry) = self.entries.get(&group) else {
-            return Unapplied::default();
+            return UnappliedCommands::default();
         };
-        Unapplied {
+        UnappliedCommands {
             bytes: entry.client.unapplied_bytes(),
-            commands: entry.client.unapplied_commands(),
+            count: entry.client.unapplied_command_count(),
         }
     }
 
     /// Whether a batch could not be sent in the last flush because its peer link or mailbox was
     /// full.
-    pub fn has_unsent(&self) -> bool {
-        self.has_unsent
+    pub fn needs_send_retry(&self) -> bool {
+        self.needs_send_retry
     }
 
-    /// Whether [`Queues::tick`] has to be called.
+    /// Whether [`QueueClients::tick`] has to be called.
     pub fn needs_tick(&self) -> bool {
-        self.needing_tick > 0 || self.awaits_node_memory
+        self.clients_needing_tick > 0 || self.awaits_node_memory
     }
 
     /// Whether a queue has applied everything that the session sent to it.
     pub fn has_applied_all(&self, group: GroupId) -> bool {
         let entry = self.entries.get(&group);
-        entry.is_none_or(|entry| entry.client.is_all_applied())
+        entry.is_none_or(|entry| entry.client.are_all_commands_applied())
     }
 
     /// Whether a request to the queue waits for its reply.
-    pub(crate) fn has_requests(&self, group: GroupId) -> bool {
+    pub(crate) fn has_pending_requests(&self, group: GroupId) -> bool {
         let entry = self.entries.get(&group);
-        entry.is_some_and(|entry| entry.client.has_requests())
+        entry.is_some_and(|entry| entry.client.has_pending_requests())
     }
 
     /// Whether all queues have applied all commands, and nothing waits for a flush.
     pub(crate) fn is_all_applied(&self) -> bool {
-        self.unapplied_commands == 0 && self.dirty.is_empty()
+        self.unapplied_commands == 0 && self.dirty_queues.is_empty()
     }
 
     /// Handles timeouts: requests that waited longer than `timeout_ms` fail, and lost batches are
     /// sent again.
     pub fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
         if self.needs_tick() {
-            self.silent_ticks = self.silent_ticks.saturating_add(1);
+            self.ticks_since_last_event = self.ticks_since_last_event.saturating_add(1);
         }
         for entry in self.entries.values_mut() {
             if entry.client.needs_tick() {
                 entry.client.tick(now_ms, timeout_ms, out);
-                entry.mark_dirty(&mut self.dirty);
+                entry.mark_dirty(&mut self.dirty_queues);
             }
         }
     }
@@ -561,12 +576,12 @@ impl Queues {
     /// Frees the buffers that only active queue clients need.
     pub(super) fn shrink(&mut self) {
         for entry in self.entries.values_mut() {
-            entry.client.shrink();
+            entry.client.shrink_buffers();
         }
     }
 
     /// The bytes of memory of the session's per-queue state, without the batches that wait in it.
-    pub(crate) fn client_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.entries.len() * size_of::<QueueEntry>()
     }
 
@@ -579,22 +594,25 @@ impl Queues {
         backlog: OutputBacklog,
     ) -> bool {
         let group = events.group;
-        let is_full = backlog.bytes >= backlog.max;
-        let is_too_large = backlog.is_node_full && delivery.payload.len() > backlog.max;
+        let is_full = backlog.unwritten_bytes >= backlog.bytes_max;
+        let is_too_large =
+            backlog.is_node_budget_exhausted && delivery.payload.len() > backlog.bytes_max;
         if is_too_large {
             self.awaits_node_memory = true;
         }
         // Reserve room in the output for queues whose deliveries were skipped, or the other queues
         // could starve them.
-        let must_give_way =
-            !self.behind.is_empty() && self.fetching != Some(group) && backlog.is_half_full();
+        let must_yield_to_resync = !self.queues_to_resync.is_empty()
+            && self.resyncing_queue != Some(group)
+            && backlog.is_half_full_or_paused();
 
-        let must_skip = is_full || is_too_large || must_give_way || backlog.is_paused;
+        let must_skip =
+            is_full || is_too_large || must_yield_to_resync || backlog.are_deliveries_paused;
         if !must_skip {
             return false;
         }
         match self.existing_client(group) {
-            Some(client) => client.skip(events, delivery),
+            Some(client) => client.try_skip_delivery(events, delivery),
             None => false,
         }
     }
@@ -602,97 +620,104 @@ impl Queues {
     /// Completes the open batches and sends as many as each queue's flow-control window allows.
     /// Asks the queues to resend skipped deliveries if the client's output has room.
     pub fn flush(&mut self, backlog: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
-        self.has_unsent = false;
+        self.needs_send_retry = false;
         // With more queues than fit into the fan-out window, acknowledgements are committed at
         // once. If the leaders delayed them, their queues would keep their places in the window.
-        if self.entries.len() > FANOUT_WIDTH {
-            self.await_settlements(now_ms);
+        if self.entries.len() > QUEUES_IN_FLIGHT_MAX {
+            self.enable_eager_settlement_commits(now_ms);
         }
-        self.flush_dirty(backlog, now_ms, sender);
-        self.admit_from_line(backlog, now_ms, sender);
-        self.fetch_skipped(backlog, now_ms, sender);
+        self.flush_dirty_queues(backlog, now_ms, sender);
+        self.admit_waiting_queues(backlog, now_ms, sender);
+        self.resync_skipped_deliveries(backlog, now_ms, sender);
     }
 
     /// Lets waiting queues into the fan-out window, which limits how many queues have commands in
     /// flight, while it has room. Sends their batches.
-    fn admit_from_line(
+    fn admit_waiting_queues(
         &mut self,
         backlog: OutputBacklog,
         now_ms: u64,
         sender: &mut impl BatchSender,
     ) {
-        while self.window.len < FANOUT_WIDTH {
-            let Some(group) = self.window.line.pop_front() else {
+        while self.fanout_window.active_queue_count < QUEUES_IN_FLIGHT_MAX {
+            let Some(group) = self.fanout_window.waiting_queues.pop_front() else {
                 break;
             };
             let Some(entry) = self.entries.get_mut(&group) else {
                 continue;
             };
-            if entry.window_state != WindowState::InLine {
+            if entry.window_state != WindowState::Waiting {
                 continue;
             }
-            self.window.enter(entry, now_ms);
-            entry.mark_dirty(&mut self.dirty);
-            entry.client.speculates = self.speculates;
-            self.flush_dirty(backlog, now_ms, sender);
+            self.fanout_window.enter(entry, now_ms);
+            entry.mark_dirty(&mut self.dirty_queues);
+            entry.client.allows_speculation = self.allows_speculation;
+            self.flush_dirty_queues(backlog, now_ms, sender);
         }
     }
 
     /// Asks the next queue whose deliveries were skipped to resend them, once the previous one has
     /// done so and the output has room.
-    fn fetch_skipped(
+    fn resync_skipped_deliveries(
         &mut self,
         backlog: OutputBacklog,
         now_ms: u64,
         sender: &mut impl BatchSender,
     ) {
-        if let Some(group) = self.fetching {
+        if let Some(group) = self.resyncing_queue {
             let entry = self.entries.get(&group);
-            let is_still_fetching = entry.is_some_and(|entry| entry.client.is_fetching(now_ms));
+            let is_still_fetching =
+                entry.is_some_and(|entry| entry.client.has_recent_unanswered_resync(now_ms));
             if !is_still_fetching {
-                self.fetching = None;
+                self.resyncing_queue = None;
             }
         }
-        if !backlog.is_node_full {
+        if !backlog.is_node_budget_exhausted {
             self.awaits_node_memory = false;
         }
-        if self.awaits_node_memory || backlog.is_half_full() {
+        if self.awaits_node_memory || backlog.is_half_full_or_paused() {
             return;
         }
 
-        let bytes_max = backlog.max as u64 / 2;
-        while self.fetching.is_none() {
-            let Some(group) = self.behind.pop_front() else {
+        let bytes_max = backlog.bytes_max as u64 / 2;
+        while self.resyncing_queue.is_none() {
+            let Some(group) = self.queues_to_resync.pop_front() else {
                 break;
             };
-            let share = ReaderShare::for_readers(self.stream_consumers);
+            let share = ReaderWindow::for_reader_count(self.stream_consumer_count);
             let client = self.existing_client(group);
-            let request = client.and_then(|client| client.fetch_skipped(bytes_max, share, now_ms));
+            let request = client
+                .and_then(|client| client.request_skipped_deliveries(bytes_max, share, now_ms));
             if let Some(request) = request {
                 sender.resync(group, request);
-                self.fetching = Some(group);
+                self.resyncing_queue = Some(group);
             }
-            self.flush_dirty(backlog, now_ms, sender);
+            self.flush_dirty_queues(backlog, now_ms, sender);
         }
     }
 
     /// Flushes each queue that may have something to send.
-    fn flush_dirty(&mut self, backlog: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
-        let mut dirty = std::mem::take(&mut self.dirty);
+    fn flush_dirty_queues(
+        &mut self,
+        backlog: OutputBacklog,
+        now_ms: u64,
+        sender: &mut impl BatchSender,
+    ) {
+        let mut dirty = std::mem::take(&mut self.dirty_queues);
         if !backlog.blocks_stream_credit() {
-            for group in self.held_back.drain(..) {
+            for group in self.streams_awaiting_credit.drain(..) {
                 if let Some(entry) = self.entries.get_mut(&group) {
                     entry.mark_dirty(&mut dirty);
                 }
             }
         }
 
-        let share = ReaderShare::for_readers(self.stream_consumers);
+        let share = ReaderWindow::for_reader_count(self.stream_consumer_count);
         for group in dirty.drain(..) {
             self.flush_queue(group, backlog, share, now_ms, sender);
         }
         // The empty list keeps its capacity.
-        self.dirty = dirty;
+        self.dirty_queues = dirty;
     }
 
     /// Sends one queue's batches, reads and requests for deliveries, and updates the totals.
@@ -701,7 +726,7 @@ impl Queues {
         &mut self,
         group: GroupId,
         backlog: OutputBacklog,
-        share: ReaderShare,
+        share: ReaderWindow,
         now_ms: u64,
         sender: &mut impl BatchSender,
     ) {
@@ -709,59 +734,60 @@ impl Queues {
             return;
         };
         entry.is_dirty = false;
-        if self.awaits_settlements {
-            entry.client.await_settlements(now_ms);
+        if self.commits_settlements_eagerly {
+            entry.client.expedite_settlements(now_ms);
         }
-        entry.client.seal(now_ms);
+        entry.client.seal_pending_commands(now_ms);
 
-        self.window.update(entry, now_ms);
-        if entry.window_state != WindowState::InLine {
+        self.fanout_window.update(entry, now_ms);
+        if entry.window_state != WindowState::Waiting {
             let result = entry.send_batches(sender, &self.publish_counts);
             if result == Err(NotSent::Full) {
-                self.has_unsent = true;
-            } else if result == Err(NotSent::NoLeader) && sender.is_down(group) {
-                let applied = entry.client.applied();
-                self.window
-                    .set_state(entry, WindowState::Stalled { applied });
+                self.needs_send_retry = true;
+            } else if result == Err(NotSent::NoLeader) && sender.lacks_quorum(group) {
+                let applied_count = entry.client.last_applied_seq();
+                self.fanout_window
+                    .set_state(entry, WindowState::Stalled { applied_count });
             }
         }
         let result = entry.send_reads(sender);
         if result == Err(NotSent::Full) {
-            self.has_unsent = true;
+            self.needs_send_retry = true;
         }
 
         let client = &mut entry.client;
-        client.place_readers(|| sender.has_follower(group));
-        if let Some(request) = client.take_resync(share, now_ms) {
+        client.choose_replicas_for_new_readers(|| sender.has_local_follower(group));
+        if let Some(request) = client.take_due_resync(share, now_ms) {
             sender.resync(group, request);
-        } else if backlog.blocks_stream_credit() && client.readers() > 0 {
-            if !self.held_back.contains(&group) {
-                self.held_back.push(group);
+        } else if backlog.blocks_stream_credit() && client.stream_reader_count() > 0 {
+            if !self.streams_awaiting_credit.contains(&group) {
+                self.streams_awaiting_credit.push(group);
             }
-        } else if let Some(request) = client.take_credit(share, now_ms) {
+        } else if let Some(request) = client.take_stream_credit_request(share, now_ms) {
             sender.resync(group, request);
         }
 
-        let new = ClientCounts::measure(client);
-        let old = std::mem::replace(&mut entry.counts, new);
-        if new.is_behind && !old.is_behind {
-            self.behind.push_back(group);
+        let new = QueueContribution::measure(client);
+        let old = std::mem::replace(&mut entry.contribution, new);
+        if new.has_skipped_deliveries && !old.has_skipped_deliveries {
+            self.queues_to_resync.push_back(group);
         }
         self.update_totals(old, new);
     }
 
     /// Updates the totals over all queues when one queue's contribution changes from `old` to
     /// `new`.
-    fn update_totals(&mut self, old: ClientCounts, new: ClientCounts) {
+    fn update_totals(&mut self, old: QueueContribution, new: QueueContribution) {
         self.unapplied_bytes = self.unapplied_bytes + new.unapplied_bytes - old.unapplied_bytes;
         self.unapplied_commands =
             self.unapplied_commands + new.unapplied_commands - old.unapplied_commands;
-        self.stream_consumers = self.stream_consumers + new.stream_consumers - old.stream_consumers;
+        self.stream_consumer_count =
+            self.stream_consumer_count + new.stream_consumer_count - old.stream_consumer_count;
         if new.needs_tick {
-            self.needing_tick += 1;
+            self.clients_needing_tick += 1;
         }
         if old.needs_tick {
-            self.needing_tick -= 1;
+            self.clients_needing_tick -= 1;
         }
     }
 }

@@ -6,19 +6,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_machines::auth::{BackendKind, BackendPair, Password, Principal, Question, Rights};
+use warren_machines::auth::{
+    AuthBackendPair, BackendKind, Password, PermissionCheck, PermissionSource, Principal,
+};
 use warren_machines::metadata::Access;
 
-use super::consume::Unsettled;
-use super::opening::printable;
-use super::undecided::decided;
+use super::consume::UnsettledPolicy;
+use super::opening::sanitize_for_log;
+use super::suspended::none_if_pending;
 use super::{Effect, Event, Reason, Refusal, Session};
 use crate::logins::LoginError;
 
-/// The wall clock may be corrected while a timer runs, so an idle session reads it this often.
-const CLOCK_POLL_MS: u64 = 15_000;
+/// How often an idle session compares its token's expiry with the wall clock. One timer is not
+/// enough, because the wall clock may be corrected while it runs.
+const EXPIRY_POLL_INTERVAL_MS: u64 = 15_000;
 
-/// Why [`Session::renew`] has failed. The text is for the client.
+/// Why [`Session::renew_token`] has failed. The text is for the client.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewalError {
     /// The new secret is invalid, has expired, or belongs to another user.
@@ -40,7 +43,7 @@ impl From<RenewalError> for Refusal {
 
 /// The steps in which a client's token is replaced by a new one. The client's input waits
 /// meanwhile.
-pub(super) enum Renewal {
+pub(super) enum RenewalStage {
     /// The backends check the token.
     CheckingToken,
     /// The new token is accepted. This principal replaces the old one once the backend has answered
@@ -53,7 +56,7 @@ pub(super) enum Renewal {
 
 /// The occasion on which a session checks the permissions of its consumers again.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Recheck {
+pub(super) enum RecheckCause {
     /// The client has a new token. The protocol checks the consumers with link credit itself, and
     /// the client can still settle the deliveries of a consumer that is ended.
     Renewal,
@@ -62,14 +65,14 @@ pub(super) enum Recheck {
     Review,
 }
 
-/// The entry of the chain of backends that has accepted the principal.
-pub(super) fn accepting_backends(principal: &Principal) -> BackendPair {
+/// The pair of backends that has authenticated and authorized this principal.
+pub(super) fn accepting_backends(principal: &Principal) -> AuthBackendPair {
     let authz = match &principal.rights {
-        Rights::All | Rights::Local => BackendKind::Internal,
-        Rights::Scopes(_) => BackendKind::OAuth2,
-        Rights::Remote(remote) => remote.backend,
+        PermissionSource::All | PermissionSource::Local => BackendKind::Internal,
+        PermissionSource::Scopes(_) => BackendKind::OAuth2,
+        PermissionSource::Remote(remote) => remote.backend,
     };
-    BackendPair {
+    AuthBackendPair {
         authn: principal.authn,
         authz,
     }
@@ -78,63 +81,63 @@ pub(super) fn accepting_backends(principal: &Principal) -> BackendPair {
 impl Session {
     /// Whether the client's token has expired.
     #[inline]
-    pub(super) fn has_expired(&self) -> bool {
+    pub(super) fn has_token_expired(&self) -> bool {
         self.login
-            .expires_ms
-            .is_some_and(|expires_ms| (self.limits.wall_ms)() >= expires_ms)
+            .token_expires_at_ms
+            .is_some_and(|expires_ms| (self.limits.wall_clock_ms)() >= expires_ms)
     }
 
     /// Closes the connection because the client's token has expired.
-    pub(super) fn expire(&mut self) {
-        self.login.expires_ms = None;
-        self.permissions.review.is_revoked = true;
-        self.fail(Refusal::new(Reason::Expired, "credential expired"));
+    pub(super) fn on_token_expired(&mut self) {
+        self.login.token_expires_at_ms = None;
+        self.permissions.review.is_login_revoked = true;
+        self.close_with_error(Refusal::new(Reason::Expired, "credential expired"));
     }
 
     /// When the session has to run next to notice that its token has expired, on the session's
     /// clock. `None` if the login does not expire.
-    pub(super) fn expiry_check_ms(&self) -> Option<u64> {
-        let expires_ms = self.login.expires_ms?;
-        let remaining_ms = expires_ms.saturating_sub((self.limits.wall_ms)());
-        Some(self.now_ms + remaining_ms.min(CLOCK_POLL_MS))
+    pub(super) fn next_expiry_check_at_ms(&self) -> Option<u64> {
+        let expires_ms = self.login.token_expires_at_ms?;
+        let remaining_ms = expires_ms.saturating_sub((self.limits.wall_clock_ms)());
+        Some(self.now_ms + remaining_ms.min(EXPIRY_POLL_INTERVAL_MS))
     }
 
     /// Replaces the client's token, and checks the virtual host and the consumers again.
-    /// [`Event::Renewed`] follows.
+    /// [`Event::TokenRenewed`] follows.
     ///
     /// For a user who has logged in with a password, `secret` is ignored unless `checks_password`.
-    pub fn renew(&mut self, secret: &[u8], checks_password: bool) {
+    pub fn renew_token(&mut self, secret: &[u8], checks_password: bool) {
         let backends = accepting_backends(&self.principal);
         let uses_token =
             backends.authn == BackendKind::OAuth2 || backends.authz == BackendKind::OAuth2;
 
         if checks_password || uses_token {
             let user = self.principal.name.to_string();
-            let credentials = self.credentials(user, Some(Password(secret.to_vec())));
+            let credentials = self.build_credentials(user, Some(Password(secret.to_vec())));
             self.effects
-                .push(Effect::Renew(backends, Box::new(credentials)));
-            self.renewal = Some(Renewal::CheckingToken);
+                .push(Effect::RenewToken(backends, Box::new(credentials)));
+            self.token_renewal = Some(RenewalStage::CheckingToken);
         } else {
-            self.renewal = Some(Renewal::Accepted(Arc::clone(&self.principal)));
-            self.repeat_undecided();
+            self.token_renewal = Some(RenewalStage::Accepted(Arc::clone(&self.principal)));
+            self.retry_suspended_actions();
         }
     }
 
     /// Continues or ends the renewal with the backends' verdict on the new token.
     pub(super) fn on_token_checked(&mut self, result: Result<Arc<Principal>, LoginError>) {
-        let Some(Renewal::CheckingToken) = self.renewal else {
+        let Some(RenewalStage::CheckingToken) = self.token_renewal else {
             return;
         };
         match result {
             Ok(principal) if principal.name != self.principal.name => {
                 self.refuse_token(&format!("the token is for user '{}'", principal.name));
             }
-            Ok(principal) if principal.has_expired((self.limits.wall_ms)()) => {
+            Ok(principal) if principal.has_expired((self.limits.wall_clock_ms)()) => {
                 self.refuse_token("the token has expired");
             }
             Ok(principal) => {
-                self.renewal = Some(Renewal::Accepted(principal));
-                self.repeat_undecided();
+                self.token_renewal = Some(RenewalStage::Accepted(principal));
+                self.retry_suspended_actions();
             }
             Err(error) => self.refuse_token(&error.to_string()),
         }
@@ -144,51 +147,51 @@ impl Session {
     fn refuse_token(&mut self, reason: &str) {
         tracing::warn!(
             peer = %self.endpoints.peer,
-            user = %self.user,
-            reason = %printable(reason),
+            user = %self.display_user_name,
+            reason = %sanitize_for_log(reason),
             "a new token was refused"
         );
-        self.end_renewal(Err(RenewalError::SecretRefused));
+        self.finish_renewal(Err(RenewalError::SecretRefused));
     }
 
     /// Switches the session to the accepted new token, and checks the permissions for the virtual
     /// host and the consumers with it. If a check has to wait for the backend, this is called again
     /// after the answer.
     pub(super) fn continue_renewal(&mut self) {
-        if let Some(Renewal::Accepted(principal)) = &self.renewal {
+        if let Some(RenewalStage::Accepted(principal)) = &self.token_renewal {
             self.set_principal(Arc::clone(principal));
-            self.renewal = Some(Renewal::CheckingAccess);
+            self.token_renewal = Some(RenewalStage::CheckingAccess);
         }
-        let Some(Renewal::CheckingAccess) = self.renewal else {
+        let Some(RenewalStage::CheckingAccess) = self.token_renewal else {
             return;
         };
 
-        let result = match self.check_vhost(&self.vhost.clone()) {
+        let result = match self.authorize_and_set_vhost(&self.vhost.clone()) {
             Ok(()) => {
-                self.end_unreadable_consumers(Recheck::Renewal);
+                self.revoke_unauthorized_consumers(RecheckCause::Renewal);
                 Ok(())
             }
-            Err(refusal) if refusal.reason == Reason::Undecided => return,
+            Err(refusal) if refusal.reason == Reason::AuthorizationPending => return,
             Err(refusal) => Err(RenewalError::VhostRefused(refusal)),
         };
-        if !self.permissions.grants.is_awaiting() {
-            self.end_renewal(result);
+        if !self.permissions.backend_cache.awaits_backend() {
+            self.finish_renewal(result);
         }
     }
 
-    fn end_renewal(&mut self, result: Result<(), RenewalError>) {
-        self.renewal = None;
-        self.events.push_back(Event::Renewed(result));
+    fn finish_renewal(&mut self, result: Result<(), RenewalError>) {
+        self.token_renewal = None;
+        self.pending_events.push_back(Event::TokenRenewed(result));
     }
 
     /// Ends the consumers whose queue the user may no longer read.
-    pub(super) fn end_unreadable_consumers(&mut self, recheck: Recheck) {
+    pub(super) fn revoke_unauthorized_consumers(&mut self, recheck: RecheckCause) {
         let unsettled = match recheck {
-            Recheck::Renewal => Unsettled::Keep,
-            Recheck::Review => Unsettled::Requeue,
+            RecheckCause::Renewal => UnsettledPolicy::Keep,
+            RecheckCause::Review => UnsettledPolicy::Requeue,
         };
         let catalog = self.catalog();
-        self.add_work(self.consumers.len());
+        self.add_work_steps(self.consumers.len());
 
         // Each queue is checked once, however many consumers it has.
         let mut verdicts = BTreeMap::new();
@@ -196,14 +199,14 @@ impl Session {
             let Some(queue) = catalog.queue_by_group(group) else {
                 continue;
             };
-            if recheck == Recheck::Renewal && self.consumers[&id].is_link {
+            if recheck == RecheckCause::Renewal && self.consumers[&id].has_link_credit {
                 continue;
             }
-            let verdict = verdicts
-                .entry(group)
-                .or_insert_with(|| decided(self.allow(Question::Queue(Access::Read, &queue.name))));
+            let verdict = verdicts.entry(group).or_insert_with(|| {
+                none_if_pending(self.authorize(PermissionCheck::Queue(Access::Read, &queue.name)))
+            });
             if let Err(refusal) = verdict {
-                self.end_consumer(id, refusal.clone(), unsettled);
+                self.revoke_consumer(id, refusal.clone(), unsettled);
             }
         }
     }

@@ -10,48 +10,52 @@ use warren_model::name::QueueName;
 use warren_model::types::Table;
 use warren_proto::queue::Delete;
 
-use super::topology::{Inspection, NewExchange, NewQueue};
-use super::{Operation, Session};
+use super::topology::{ExchangeDeclaration, InspectionPurpose, QueueDeclaration};
+use super::{PendingOperation, Session};
 
 /// A request that may have to wait for a queue or for the metadata group.
 pub enum Request<'a> {
     /// Checks that the exchange exists, and is refused otherwise.
     InspectExchange(&'a str),
     /// Declares an exchange, or checks that the existing one is the same.
-    DeclareExchange(NewExchange<'a>),
+    DeclareExchange(ExchangeDeclaration<'a>),
     /// Deletes an exchange, if it exists.
     DeleteExchange { name: &'a str, if_unused: bool },
-    /// Adds a binding, or removes it if `is_bound` is false. Succeeds if nothing needs to change.
-    Bind {
+    /// Adds a binding if `should_exist` is true, and otherwise removes it. Succeeds if nothing
+    /// needs to change.
+    SetBinding {
         source: &'a str,
         destination: Destination,
         key: &'a str,
         arguments: &'a Table,
-        is_bound: bool,
+        should_exist: bool,
     },
     /// Checks that the queue exists, and is refused otherwise. The answer has its message and
-    /// consumer counts if `is_counted`, otherwise zeros. A direct reply-to name counts as a queue
+    /// consumer counts if `wants_counts`, otherwise zeros. A direct reply-to name counts as a queue
     /// while its client still consumes replies.
-    InspectQueue { name: &'a str, is_counted: bool },
+    InspectQueue { name: &'a str, wants_counts: bool },
     /// Asks for a queue's counts, even if it is exclusive to another session.
-    ObserveQueue(&'a str),
+    GetQueueCounts(&'a str),
     /// Declares a queue, or checks that an existing one has the same settings. The answer has its
-    /// message and consumer counts if `is_counted`, otherwise zeros.
-    DeclareQueue { new: NewQueue<'a>, is_counted: bool },
+    /// message and consumer counts if `wants_counts`, otherwise zeros.
+    DeclareQueue {
+        new: QueueDeclaration<'a>,
+        wants_counts: bool,
+    },
     /// Deletes a queue, if it exists.
     DeleteQueue(&'a str, Delete),
-    /// Makes a super stream in one change: see [`SuperStream::declaration`].
+    /// Makes a super stream in one change: see [`SuperStream::declaration_change`].
     DeclareSuperStream(SuperStream),
     /// Deletes a super stream with its partitions, in one change. Is refused unless it exists.
     DeleteSuperStream(&'a str),
     /// Declares an exclusive queue with a generated name.
-    DeclareTemporary,
-    /// Deletes a queue that `DeclareTemporary` has made. A channel that ends need not wait for the
-    /// answer.
-    DeleteTemporary(&'a str),
+    DeclareTemporaryQueue,
+    /// Deletes a queue that `DeclareTemporaryQueue` has made. A channel that ends need not wait for
+    /// the answer.
+    DeleteTemporaryQueue(&'a str),
     /// Waits until this node's metadata have all changes that were complete on any node before this
     /// request.
-    Barrier,
+    MetadataBarrier,
     /// Declares the virtual host's store with this name: a queue that clients cannot see, and in
     /// which a protocol such as MQTT keeps its state.
     DeclareStore(&'a str),
@@ -60,23 +64,24 @@ pub enum Request<'a> {
     DeclareInbox(&'a str),
     /// Deletes the queue with this group id, which a protocol's store, such as the MQTT store, no
     /// longer needs.
-    DeleteGroup(GroupId),
+    DeleteQueueById(GroupId),
     /// Deletes a queue's ready messages.
     Purge(&'a str),
-    /// Gets one message, if there is one. It arrives as [`Parcel::Got`](super::Parcel::Got), in
-    /// place of an answer.
+    /// Gets one message, if there is one. It arrives as
+    /// [`Deliverable::GetOk`](super::Deliverable::GetOk), in place of an answer.
     Get { queue: &'a str, no_ack: bool },
     /// Ends the consumer with this id. The client may still settle its messages.
-    Cancel(u32),
+    CancelConsumer(u32),
     /// Sets one prefetch limit for all consumers of the channel together; 0: none. Is answered once
     /// it is in force.
-    SharePrefetch(u16),
+    SetChannelPrefetch(u16),
     /// Returns all unsettled messages to their queues, at once even in a transaction.
     Recover,
-    /// Every publish from now on gets a sequence number and a confirm.
-    UseConfirms,
-    /// Publishes and settlements from now on wait for `Commit`.
-    UseTransactions,
+    /// Puts the channel into confirm mode: every later publish gets a sequence number and a
+    /// confirm.
+    EnableConfirms,
+    /// Puts the channel into transaction mode: later publishes and settlements wait for `Commit`.
+    EnableTransactions,
     /// Sends the transaction to the queues, publishes before settlements. Is answered once they
     /// have stored it.
     Commit,
@@ -87,12 +92,12 @@ pub enum Request<'a> {
 /// The result of a successful request.
 #[derive(Debug, PartialEq)]
 pub enum Answer {
-    /// The queue exists, and has `ready` messages for delivery. `leader` is the node to which the
-    /// session last sent a command for the queue.
+    /// The queue exists, and has `ready_count` messages for delivery. `leader` is the node to which
+    /// the session last sent a command for the queue.
     Queue {
         name: QueueName,
-        ready: u64,
-        consumers: u64,
+        ready_count: u64,
+        consumer_count: u64,
         leader: Option<NodeId>,
     },
     /// The queue has dropped this many messages.
@@ -100,15 +105,15 @@ pub enum Answer {
     /// The queue was deleted with this many messages, or did not exist.
     Deleted(u64),
     /// A get has found no message.
-    Empty,
+    GetEmpty,
     /// Any other request is done.
     Done,
 }
 
 impl Session {
-    /// Starts a request. [`Event::Answered`](super::Event::Answered) follows, and the channel must
-    /// make no other request until then.
-    pub fn request(&mut self, channel: ChannelId, request: Request<'_>) {
+    /// Starts a request. [`Event::RequestAnswered`](super::Event::RequestAnswered) follows, and the
+    /// channel must make no other request until then.
+    pub fn start_request(&mut self, channel: ChannelId, request: Request<'_>) {
         if self.ledgers.get_mut(channel).is_none() {
             return;
         }
@@ -118,43 +123,47 @@ impl Session {
             Request::DeleteExchange { name, if_unused } => {
                 self.delete_exchange(channel, name, if_unused)
             }
-            Request::Bind {
+            Request::SetBinding {
                 source,
                 destination,
                 key,
                 arguments,
-                is_bound,
-            } => self.bind(channel, source, destination, key, arguments, is_bound),
-            Request::InspectQueue { name, is_counted } => {
-                self.inspect_queue(channel, name, Inspection::ForUse { is_counted })
+                should_exist,
+            } => self.set_binding(channel, source, destination, key, arguments, should_exist),
+            Request::InspectQueue { name, wants_counts } => {
+                self.inspect_queue(channel, name, InspectionPurpose::ForUse { wants_counts })
             }
-            Request::ObserveQueue(name) => {
-                self.inspect_queue(channel, name, Inspection::CountsOnly)
+            Request::GetQueueCounts(name) => {
+                self.inspect_queue(channel, name, InspectionPurpose::CountsOnly)
             }
-            Request::DeclareQueue { new, is_counted } => {
-                self.declare_queue(channel, &new, is_counted)
+            Request::DeclareQueue { new, wants_counts } => {
+                self.declare_queue(channel, &new, wants_counts)
             }
             Request::DeleteQueue(name, delete) => self.delete_queue(channel, name, delete),
             Request::DeclareSuperStream(new) => self.declare_super_stream(channel, new),
             Request::DeleteSuperStream(name) => self.delete_super_stream(channel, name),
-            Request::DeclareTemporary => self.declare_temporary(channel),
-            Request::DeleteTemporary(name) => self.delete_temporary(channel, name),
-            Request::Barrier => self.propose(channel, Change::NoOp, Operation::Change),
+            Request::DeclareTemporaryQueue => self.declare_temporary_queue(channel),
+            Request::DeleteTemporaryQueue(name) => self.delete_temporary_queue(channel, name),
+            Request::MetadataBarrier => {
+                self.propose_change(channel, Change::NoOp, PendingOperation::ChangeMetadata)
+            }
             Request::DeclareStore(name) => self.declare_store(channel, name),
             Request::DeclareInbox(machine) => self.declare_inbox(channel, machine),
-            Request::DeleteGroup(group) => {
-                self.propose(channel, Change::DeleteQueue { group }, Operation::Change)
-            }
-            Request::Purge(name) => self.purge(channel, name),
-            Request::Get { queue, no_ack } => self.get(channel, queue, no_ack),
-            Request::Cancel(consumer) => self.cancel(consumer),
-            Request::SharePrefetch(limit) => self.share_prefetch(channel, limit),
-            Request::Recover => self.recover(channel),
-            Request::UseConfirms => self.use_confirms(channel),
-            Request::UseTransactions => self.use_transactions(channel),
-            Request::Commit => self.commit(channel),
-            Request::RollBack => self.roll_back(channel),
+            Request::DeleteQueueById(group) => self.propose_change(
+                channel,
+                Change::DeleteQueue { group },
+                PendingOperation::ChangeMetadata,
+            ),
+            Request::Purge(name) => self.purge_queue(channel, name),
+            Request::Get { queue, no_ack } => self.get_message(channel, queue, no_ack),
+            Request::CancelConsumer(consumer) => self.cancel_consumer(consumer),
+            Request::SetChannelPrefetch(limit) => self.set_channel_prefetch(channel, limit),
+            Request::Recover => self.requeue_all_unsettled(channel),
+            Request::EnableConfirms => self.enable_confirms(channel),
+            Request::EnableTransactions => self.enable_transactions(channel),
+            Request::Commit => self.commit_transaction(channel),
+            Request::RollBack => self.roll_back_transaction(channel),
         };
-        self.proceed(channel, step);
+        self.apply_step_result(channel, step);
     }
 }

@@ -13,59 +13,59 @@ use warren_model::name::ExchangeName;
 use super::limits::ROUTE_CACHE_BYTES_MAX;
 
 /// The estimated bytes of a cached route, in addition to its key and its queues' group ids.
-const ENTRY_BYTES: usize = 96;
+const ENTRY_OVERHEAD_BYTES: usize = 96;
 /// An exchange's routes are not cached if more exchange-to-exchange bindings and alternate
 /// exchanges than this can be reached from it.
 const SEARCH_STEPS_MAX: u32 = 10_000;
 
 /// A connection's cache from exchange and routing key to target queues.
 #[derive(Debug, Default)]
-pub(crate) struct Routes {
+pub(crate) struct RouteCache {
     /// The metadata's routing version that the entries are valid for.
-    version: u64,
+    routing_version: u64,
     /// The group ids of the target queues, by encoded exchange and routing key.
     entries: FxHashMap<Box<[u8]>, Arc<[GroupId]>>,
     /// The memory of `entries` and `uncacheable`.
-    bytes: usize,
+    memory_bytes: usize,
     /// Buffer for the encoded key, to save allocations.
-    key: Vec<u8>,
-    /// The results of [`Routes::depends_on_more_than_key`] so far.
-    uncacheable: FxHashMap<ExchangeName, bool>,
+    key_buffer: Vec<u8>,
+    /// The results of [`RouteCache::depends_on_more_than_key`] so far.
+    is_uncacheable_by_exchange: FxHashMap<ExchangeName, bool>,
 }
 
-impl Routes {
+impl RouteCache {
     /// Clears the cache if it belongs to another routing version.
-    pub(crate) fn validate(&mut self, version: u64) {
-        if self.version != version {
-            self.version = version;
-            self.trim(0);
+    pub(crate) fn clear_if_outdated(&mut self, version: u64) {
+        if self.routing_version != version {
+            self.routing_version = version;
+            self.clear_if_larger_than(0);
         }
     }
 
     /// The group ids of the queues that a message with this exchange and routing key goes to, if
     /// cached.
     pub(crate) fn get(&mut self, exchange: &str, routing_key: &str) -> Option<Arc<[GroupId]>> {
-        self.set_key(exchange, routing_key);
-        self.entries.get(&self.key[..]).cloned()
+        self.encode_key(exchange, routing_key);
+        self.entries.get(&self.key_buffer[..]).cloned()
     }
 
     /// Clears the cache if it is larger than `bytes_max`. Returns its size in bytes after that.
-    pub(crate) fn trim(&mut self, bytes_max: usize) -> usize {
-        if self.bytes > bytes_max {
+    pub(crate) fn clear_if_larger_than(&mut self, bytes_max: usize) -> usize {
+        if self.memory_bytes > bytes_max {
             self.entries = FxHashMap::default();
-            self.bytes = 0;
-            self.uncacheable = FxHashMap::default();
+            self.memory_bytes = 0;
+            self.is_uncacheable_by_exchange = FxHashMap::default();
         }
-        self.bytes
+        self.memory_bytes
     }
 
     /// Caches a route.
     pub(crate) fn insert(&mut self, exchange: &str, routing_key: &str, groups: Arc<[GroupId]>) {
-        self.trim(ROUTE_CACHE_BYTES_MAX);
-        self.set_key(exchange, routing_key);
-        self.bytes += ENTRY_BYTES + self.key.len() + size_of_val(&*groups);
+        self.clear_if_larger_than(ROUTE_CACHE_BYTES_MAX);
+        self.encode_key(exchange, routing_key);
+        self.memory_bytes += ENTRY_OVERHEAD_BYTES + self.key_buffer.len() + size_of_val(&*groups);
         self.entries
-            .insert(self.key.clone().into_boxed_slice(), groups);
+            .insert(self.key_buffer.clone().into_boxed_slice(), groups);
     }
 
     /// Whether the route of a message published to `exchange` may depend on more than its routing
@@ -81,33 +81,33 @@ impl Routes {
         if exchange.is_empty() {
             return false;
         }
-        if let Some(is_uncacheable) = self.uncacheable.get(exchange) {
+        if let Some(is_uncacheable) = self.is_uncacheable_by_exchange.get(exchange) {
             return *is_uncacheable;
         }
 
-        let search = search_exchanges(catalog, vhost, exchange);
+        let search = check_cacheability(catalog, vhost, exchange);
         *work += search.steps;
 
-        self.trim(ROUTE_CACHE_BYTES_MAX);
-        self.bytes += ENTRY_BYTES + exchange.len();
-        self.uncacheable
+        self.clear_if_larger_than(ROUTE_CACHE_BYTES_MAX);
+        self.memory_bytes += ENTRY_OVERHEAD_BYTES + exchange.len();
+        self.is_uncacheable_by_exchange
             .insert(ExchangeName::from(exchange), search.is_uncacheable);
         search.is_uncacheable
     }
 
-    /// Encodes an exchange and a routing key into `self.key`.
-    fn set_key(&mut self, exchange: &str, routing_key: &str) {
-        self.key.clear();
+    /// Encodes an exchange and a routing key into `self.key_buffer`.
+    fn encode_key(&mut self, exchange: &str, routing_key: &str) {
+        self.key_buffer.clear();
         // The length prefix separates the exchange's name from the routing key. The name has at
         // most 255 bytes.
-        self.key.push(exchange.len() as u8);
-        self.key.extend_from_slice(exchange.as_bytes());
-        self.key.extend_from_slice(routing_key.as_bytes());
+        self.key_buffer.push(exchange.len() as u8);
+        self.key_buffer.extend_from_slice(exchange.as_bytes());
+        self.key_buffer.extend_from_slice(routing_key.as_bytes());
     }
 }
 
-/// The result of [`search_exchanges`].
-struct ExchangeSearch {
+/// The result of [`check_cacheability`].
+struct CacheabilityCheck {
     /// One of the exchanges routes by more than the routing key, or the search was given up.
     is_uncacheable: bool,
     /// How many bindings and alternate exchanges were followed.
@@ -116,8 +116,8 @@ struct ExchangeSearch {
 
 /// Follows bindings and alternate exchanges from the exchange `first`, to find out whether its
 /// routes can be cached.
-fn search_exchanges(catalog: &Catalog, vhost: &str, first: &str) -> ExchangeSearch {
-    let uncacheable = |steps| ExchangeSearch {
+fn check_cacheability(catalog: &Catalog, vhost: &str, first: &str) -> CacheabilityCheck {
+    let uncacheable = |steps| CacheabilityCheck {
         is_uncacheable: true,
         steps,
     };
@@ -136,7 +136,7 @@ fn search_exchanges(catalog: &Catalog, vhost: &str, first: &str) -> ExchangeSear
 
         let bindings = catalog.exchange_bindings_from(vhost, name);
         let destinations = bindings.map(|binding| binding.destination.name());
-        for next in destinations.chain(exchange.alternate.as_deref()) {
+        for next in destinations.chain(exchange.alternate_exchange.as_deref()) {
             steps += 1;
             if steps > SEARCH_STEPS_MAX {
                 return uncacheable(steps);
@@ -146,7 +146,7 @@ fn search_exchanges(catalog: &Catalog, vhost: &str, first: &str) -> ExchangeSear
             }
         }
     }
-    ExchangeSearch {
+    CacheabilityCheck {
         is_uncacheable: false,
         steps,
     }

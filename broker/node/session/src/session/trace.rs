@@ -13,21 +13,21 @@ use parking_lot::RwLock;
 use warren_cluster::GroupId;
 use warren_machines::client::ChannelId;
 use warren_model::exchange::RoutingInput;
-use warren_model::message::{CONVERTED_LEN_MAX, Message, format};
+use warren_model::message::{CONVERTED_PROPERTIES_LEN_MAX, Message, format};
 use warren_model::name::VhostName;
 use warren_model::types::{Properties, ShortStr, Table, Value};
-use warren_proto::record::{Publish, short_strings};
+use warren_proto::record::{Publish, decode_short_strings};
 
 use super::Session;
-use super::publish::{self, Targets};
+use super::publish::{self, RouteTargets};
 
 /// The exchange that the copies are published to.
-const EXCHANGE: &str = "amq.rabbitmq.trace";
+const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
 
 /// The virtual hosts for which this node's firehose is on. Clones share the same state. It is not
 /// persistent: tracing is off after a restart.
 #[derive(Clone, Debug, Default)]
-pub struct Traces(Arc<TracedVhosts>);
+pub struct FirehoseSettings(Arc<TracedVhosts>);
 
 #[derive(Debug, Default)]
 struct TracedVhosts {
@@ -36,10 +36,10 @@ struct TracedVhosts {
     names: RwLock<BTreeSet<VhostName>>,
 }
 
-impl Traces {
+impl FirehoseSettings {
     /// Turns the firehose on or off for a virtual host. A connection notices at its next socket
     /// read.
-    pub fn set(&self, vhost: VhostName, is_traced: bool) {
+    pub fn set_traced(&self, vhost: VhostName, is_traced: bool) {
         let mut names = self.0.names.write();
         if is_traced {
             names.insert(vhost);
@@ -53,12 +53,12 @@ impl Traces {
 
     /// Whether the virtual host is traced.
     #[inline]
-    pub fn contains(&self, vhost: &VhostName) -> bool {
-        self.0.is_any_traced.load(Ordering::Relaxed) && self.is_listed(vhost)
+    pub fn is_traced(&self, vhost: &VhostName) -> bool {
+        self.0.is_any_traced.load(Ordering::Relaxed) && self.is_in_traced_set(vhost)
     }
 
     #[cold]
-    fn is_listed(&self, vhost: &VhostName) -> bool {
+    fn is_in_traced_set(&self, vhost: &VhostName) -> bool {
         self.0.names.read().contains(vhost)
     }
 }
@@ -91,20 +91,20 @@ impl Session {
 
         let head = &message.head;
         let mut routing_keys = vec![long_str(&message.routing_key)];
-        if let Some(copies) = &head.attributes.copies {
+        if let Some(copies) = &head.attributes.carbon_copies {
             routing_keys.extend(copies.routing_keys.iter().map(|key| long_str(key)));
         }
         let body: Vec<Bytes> = message
             .body
             .iter()
-            .map(|part| format::body(head.format, part.clone()))
+            .map(|part| format::plain_body(head.format, part.clone()))
             .collect();
 
         let exchange = &*message.exchange;
         let traced = TracedMessage {
             exchange,
             routing_keys,
-            properties: head.decode(&message.body),
+            properties: head.decode_properties(&message.body),
             body: &body,
             extra_header: ("routed_queues", Value::Array(queue_names)),
         };
@@ -123,7 +123,7 @@ impl Session {
     ) {
         // Drop the trace copy if too many copies are deferred. Deferred copies pause the client's
         // publishes but not its deliveries, so they would pile up without a bound.
-        if self.deferred.bytes >= self.limits.unread_bytes_max {
+        if self.deferred_publishes.total_bytes >= self.limits.unread_bytes_max {
             return;
         }
         let Ok(message) = Message::read(payload) else {
@@ -131,7 +131,7 @@ impl Session {
         };
         let stored = message.stored;
         let exchange = String::from_utf8_lossy(stored.exchange);
-        if exchange == EXCHANGE {
+        if exchange == TRACE_EXCHANGE {
             return;
         }
         let catalog = self.catalog();
@@ -147,7 +147,7 @@ impl Session {
         {
             routing_keys.extend(cc_keys.iter().filter_map(Value::as_str).map(long_str));
         }
-        for key in short_strings(stored.bcc) {
+        for key in decode_short_strings(stored.bcc) {
             routing_keys.push(Value::LongStr(Bytes::copy_from_slice(key)));
         }
 
@@ -180,7 +180,7 @@ impl Session {
         headers.insert("vhost", long_str(&self.vhost));
         headers.insert("connection", long_str(&self.endpoints.to_string()));
         headers.insert("channel", Value::I32(i32::from(channel.number)));
-        headers.insert("user", long_str(&self.user));
+        headers.insert("user", long_str(&self.display_user_name));
         let (name, value) = traced.extra_header;
         headers.insert(name, value);
 
@@ -189,28 +189,29 @@ impl Session {
             ..Properties::default()
         };
         // The properties of a converted message can be much larger than a frame.
-        properties.shrink_to(CONVERTED_LEN_MAX.max(self.limits.frame_max as usize));
+        properties
+            .drop_headers_to_fit(CONVERTED_PROPERTIES_LEN_MAX.max(self.limits.frame_max as usize));
         let encoded_properties = properties.to_bytes();
 
         let routing_keys = [&*routing_key];
         let input = RoutingInput {
             properties: &encoded_properties,
-            draw: self.random_number(),
-            node: self.id.node,
-            ..RoutingInput::by_key(&routing_keys)
+            random_number: self.random_number(),
+            routing_node: self.id.node,
+            ..RoutingInput::from_routing_keys(&routing_keys)
         };
         let catalog = self.catalog();
-        let Ok(queues) = catalog.route(&self.vhost, EXCHANGE, &input) else {
+        let Ok(queues) = catalog.route(&self.vhost, TRACE_EXCHANGE, &input) else {
             return;
         };
         let publish = Publish {
-            exchange: EXCHANGE.as_bytes(),
+            exchange: TRACE_EXCHANGE.as_bytes(),
             routing_key: routing_key.as_bytes(),
             properties: &encoded_properties,
             body: traced.body,
             ..Publish::default()
         };
-        self.send_copies(publish, &Targets::from_queues(&queues, &input));
+        self.send_internal_copy(publish, &RouteTargets::from_queues(&queues, &input));
     }
 }
 
@@ -220,7 +221,7 @@ fn long_str(text: &str) -> Value {
 }
 
 /// Wraps a number as an AMQP table value: with 32 bits if it fits, otherwise with 64.
-fn integer(number: impl Into<u64>) -> Value {
+fn integer_value(number: impl Into<u64>) -> Value {
     let number = number.into();
     match i32::try_from(number) {
         Ok(small) => Value::I32(small),
@@ -235,13 +236,13 @@ fn properties_table(properties: &Properties) -> Table {
         ("content_type", string(&properties.content_type)),
         ("content_encoding", string(&properties.content_encoding)),
         ("headers", properties.headers.clone().map(Value::Table)),
-        ("delivery_mode", properties.delivery_mode.map(integer)),
-        ("priority", properties.priority.map(integer)),
+        ("delivery_mode", properties.delivery_mode.map(integer_value)),
+        ("priority", properties.priority.map(integer_value)),
         ("correlation_id", string(&properties.correlation_id)),
         ("reply_to", string(&properties.reply_to)),
         ("expiration", string(&properties.expiration)),
         ("message_id", string(&properties.message_id)),
-        ("timestamp", properties.timestamp.map(integer)),
+        ("timestamp", properties.timestamp.map(integer_value)),
         ("type", string(&properties.kind)),
         ("user_id", string(&properties.user_id)),
         ("app_id", string(&properties.app_id)),

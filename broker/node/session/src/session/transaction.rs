@@ -21,27 +21,27 @@ use warren_model::message::CarbonCopies;
 use warren_proto::record::{NumberRange, Outcome};
 
 use super::ledger::PublishOutcome;
-use super::publish::{Message, Targets};
+use super::publish::{Message, RouteTargets};
 use super::unacked::UnackedMessage;
-use super::{DONE, Event, Operation, Refusal, Session, Step, precondition};
+use super::{DONE, Event, PendingOperation, Refusal, Session, StepResult, precondition_failed};
 
 /// Memory that a held message takes up in addition to its bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
-const NOT_TRANSACTIONAL: &str = "channel is not transactional";
+const NOT_TRANSACTIONAL_TEXT: &str = "channel is not transactional";
 
 /// The open transaction of a channel in transaction mode.
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
-    messages: Vec<(Message<'static>, Targets)>,
+    messages: Vec<(Message<'static>, RouteTargets)>,
     /// The uncommitted settlements, in order of arrival.
-    settlements: Vec<HeldSettlement>,
+    settlements: Vec<UncommittedSettlement>,
     /// The bytes of memory that `messages` add to the session's total for open transactions.
-    bytes: usize,
+    message_bytes: usize,
 }
 
 /// An ack, nack or reject that waits for the transaction's commit.
 #[derive(Debug)]
-struct HeldSettlement {
+struct UncommittedSettlement {
     outcome: Outcome,
     delivery_tag: u64,
     message: UnackedMessage,
@@ -49,16 +49,16 @@ struct HeldSettlement {
 
 /// A transaction's commit that the queues have not confirmed yet.
 #[derive(Debug, Default)]
-pub(super) struct Commit {
+pub(super) struct PendingCommit {
     /// Number of answers of queues that are outstanding.
-    missing_answers: usize,
+    pending_answer_count: usize,
     /// A queue has refused its part of the commit, or all queues of a message ended before they
     /// accepted it.
     is_refused: bool,
     /// For each message, the number of its queues that have accepted it or have not answered yet.
     /// Queues confirm a message under its index in this list, and the transaction's settlements
     /// under the index after the last message.
-    holders: Vec<usize>,
+    live_queue_counts: Vec<usize>,
 }
 
 impl Transaction {
@@ -82,7 +82,7 @@ impl Transaction {
         delivery_tag: u64,
         message: UnackedMessage,
     ) {
-        self.settlements.push(HeldSettlement {
+        self.settlements.push(UncommittedSettlement {
             outcome,
             delivery_tag,
             message,
@@ -90,18 +90,18 @@ impl Transaction {
     }
 }
 
-impl Commit {
+impl PendingCommit {
     /// Records one queue's outcome for the parts of the commit with these numbers. If the queue has
     /// ended, its messages count as lost there, and its settlements no longer matter.
     fn record_outcome(&mut self, range: NumberRange, outcome: PublishOutcome) {
         let first = range.first as usize;
         let len = range.len as usize;
-        self.missing_answers = self.missing_answers.saturating_sub(len);
+        self.pending_answer_count = self.pending_answer_count.saturating_sub(len);
         match outcome {
             PublishOutcome::Stored => {}
             PublishOutcome::Refused(_) => self.is_refused = true,
-            PublishOutcome::Lost => {
-                for holders in self.holders.iter_mut().skip(first).take(len) {
+            PublishOutcome::QueueDeleted => {
+                for holders in self.live_queue_counts.iter_mut().skip(first).take(len) {
                     *holders = holders.saturating_sub(1);
                     if *holders == 0 {
                         self.is_refused = true;
@@ -112,11 +112,11 @@ impl Commit {
     }
 
     /// Answers the client once all queues have answered, and otherwise keeps waiting.
-    fn finish_or_wait(self) -> Step {
-        if self.missing_answers > 0 {
-            Operation::Commit(self).wait()
+    fn finish_or_wait(self) -> StepResult {
+        if self.pending_answer_count > 0 {
+            PendingOperation::Commit(self).into_pending()
         } else if self.is_refused {
-            precondition("partial tx completion")
+            precondition_failed("partial tx completion")
         } else {
             DONE
         }
@@ -124,38 +124,38 @@ impl Commit {
 }
 
 /// The bytes of memory that a message counts for while a transaction holds it.
-fn held_bytes(message: &Message<'_>, targets: &Targets) -> usize {
+fn uncommitted_message_bytes(message: &Message<'_>, targets: &RouteTargets) -> usize {
     // At the commit of a direct reply, each requester gets a copy at once.
-    let copy_count = targets.requesters.len().max(1);
+    let copy_count = targets.reply_requesters.len().max(1);
     let message_bytes = (MESSAGE_OVERHEAD_BYTES + message.size()) * copy_count;
     let key_bytes = message
         .head
         .attributes
-        .copies
+        .carbon_copies
         .as_ref()
-        .map_or(0, CarbonCopies::bytes);
+        .map_or(0, CarbonCopies::heap_bytes);
     message_bytes + size_of_val(&*targets.groups) + key_bytes
 }
 
 impl Session {
     /// Puts a channel into confirm mode, unless it is in transaction mode.
-    pub(super) fn use_confirms(&mut self, channel: ChannelId) -> Step {
+    pub(super) fn enable_confirms(&mut self, channel: ChannelId) -> StepResult {
         let ledger = self.ledgers.expect_mut(channel);
         if ledger.transaction.is_some() {
-            return precondition("cannot switch from tx to confirm mode");
+            return precondition_failed("cannot switch from tx to confirm mode");
         }
         ledger.confirms.get_or_insert_default();
         DONE
     }
 
     /// Puts a channel into transaction mode, unless it is in confirm mode.
-    pub(super) fn use_transactions(&mut self, channel: ChannelId) -> Step {
+    pub(super) fn enable_transactions(&mut self, channel: ChannelId) -> StepResult {
         let ledger = self.ledgers.expect_mut(channel);
         if ledger.confirms.is_some() {
-            return precondition("cannot switch from confirm to tx mode");
+            return precondition_failed("cannot switch from confirm to tx mode");
         }
         ledger.transaction.get_or_insert_default();
-        self.queues.speculates = false;
+        self.queues.allows_speculation = false;
         DONE
     }
 
@@ -165,28 +165,28 @@ impl Session {
         &mut self,
         channel: ChannelId,
         message: &Message<'_>,
-        targets: Targets,
+        targets: RouteTargets,
     ) -> Result<(), Refusal> {
-        let bytes = held_bytes(message, &targets);
+        let bytes = uncommitted_message_bytes(message, &targets);
         let total_bytes = self.ledgers.transaction_bytes.saturating_add(bytes);
         let ledger = self.ledgers.expect_mut(channel);
         let transaction = ledger.transaction.get_or_insert_default();
 
         let count_max = self.limits.transaction_messages_max;
         if count_max > 0 && transaction.messages.len() >= count_max {
-            return precondition(format!(
+            return precondition_failed(format!(
                 "a transaction may have at most {count_max} messages"
             ));
         }
         let bytes_max = self.limits.transaction_bytes_max;
         if total_bytes > bytes_max {
-            return precondition(format!(
+            return precondition_failed(format!(
                 "open transactions of {total_bytes} bytes exceed the maximum of {bytes_max}"
             ));
         }
 
-        transaction.bytes += bytes;
-        transaction.messages.push((message.detach(), targets));
+        transaction.message_bytes += bytes;
+        transaction.messages.push((message.deep_copy(), targets));
         self.ledgers.transaction_bytes = total_bytes;
         Ok(())
     }
@@ -196,16 +196,16 @@ impl Session {
     pub(super) fn take_transaction(&mut self, channel: ChannelId) -> Option<Transaction> {
         let open = self.ledgers.get_mut(channel)?.transaction.as_mut()?;
         let transaction = std::mem::take(open);
-        self.ledgers.transaction_bytes -= transaction.bytes;
+        self.ledgers.transaction_bytes -= transaction.message_bytes;
         Some(transaction)
     }
 
     /// Sends the channel's transaction to the queues, publishes before settlements.
-    pub(super) fn commit(&mut self, channel: ChannelId) -> Step {
+    pub(super) fn commit_transaction(&mut self, channel: ChannelId) -> StepResult {
         let Some(transaction) = self.take_transaction(channel) else {
-            return precondition(NOT_TRANSACTIONAL);
+            return precondition_failed(NOT_TRANSACTIONAL_TEXT);
         };
-        let mut commit = Commit::default();
+        let mut commit = PendingCommit::default();
         for (message, targets) in transaction.messages {
             self.commit_message(channel, message, targets, &mut commit);
         }
@@ -218,8 +218,8 @@ impl Session {
         &mut self,
         channel: ChannelId,
         mut message: Message<'static>,
-        mut targets: Targets,
-        commit: &mut Commit,
+        mut targets: RouteTargets,
+        commit: &mut PendingCommit,
     ) {
         let routed_count = targets.groups.len();
         self.drop_deleted_queues(&mut targets);
@@ -230,16 +230,16 @@ impl Session {
                 commit.is_refused = true;
             }
         }
-        if targets.is_unknown {
+        if targets.is_route_unknown {
             commit.is_refused = true;
         }
 
-        let number = commit.holders.len() as u64;
-        commit.holders.push(targets.groups.len());
-        commit.missing_answers += targets.groups.len();
-        let is_routed = self.send_routed(channel, &message, &targets, Some(number));
+        let number = commit.live_queue_counts.len() as u64;
+        commit.live_queue_counts.push(targets.groups.len());
+        commit.pending_answer_count += targets.groups.len();
+        let is_routed = self.send_routed_message(channel, &message, &targets, Some(number));
         if !is_routed && message.is_mandatory {
-            self.events
+            self.pending_events
                 .push_back(Event::Returned(channel, Box::new(message)));
         }
     }
@@ -248,20 +248,20 @@ impl Session {
     fn commit_settlements(
         &mut self,
         channel: ChannelId,
-        settlements: Vec<HeldSettlement>,
-        commit: &mut Commit,
+        settlements: Vec<UncommittedSettlement>,
+        commit: &mut PendingCommit,
     ) {
         let ledger = self.ledgers.expect_mut(channel);
         let mut groups = BTreeSet::new();
-        for HeldSettlement {
+        for UncommittedSettlement {
             outcome, message, ..
         } in settlements
         {
-            ledger.prefetch.on_settled(message.consumer);
+            ledger.shared_prefetch.on_settled(message.consumer);
             if outcome == Outcome::Ack {
                 ledger
-                    .tally
-                    .queue(&mut self.tally, message.group, message.kind)
+                    .statistics
+                    .queue_counts_mut(&mut self.statistics, message.group, message.queue_kind)
                     .ack += 1;
             }
             let is_sent = self.queues.settle_unacked(outcome, &message, self.now_ms);
@@ -270,12 +270,12 @@ impl Session {
             }
         }
 
-        let number = commit.holders.len() as u64;
+        let number = commit.live_queue_counts.len() as u64;
         for group in groups {
             self.queues
                 .client(group)
-                .confirm_settled((channel, number), self.now_ms);
-            commit.missing_answers += 1;
+                .request_settlement_confirm((channel, number), self.now_ms);
+            commit.pending_answer_count += 1;
         }
     }
 
@@ -286,9 +286,9 @@ impl Session {
         range: NumberRange,
         outcome: PublishOutcome,
     ) {
-        self.resume(channel, |_, operation| {
-            let Operation::Commit(mut commit) = operation else {
-                return operation.wait();
+        self.resume_operation(channel, |_, operation| {
+            let PendingOperation::Commit(mut commit) = operation else {
+                return operation.into_pending();
             };
             commit.record_outcome(range, outcome);
             commit.finish_or_wait()
@@ -296,9 +296,9 @@ impl Session {
     }
 
     /// Rolls the channel's open transaction back, and begins the next.
-    pub(super) fn roll_back(&mut self, channel: ChannelId) -> Step {
+    pub(super) fn roll_back_transaction(&mut self, channel: ChannelId) -> StepResult {
         let Some(transaction) = self.take_transaction(channel) else {
-            return precondition(NOT_TRANSACTIONAL);
+            return precondition_failed(NOT_TRANSACTIONAL_TEXT);
         };
         self.undo_transaction(channel, transaction);
         DONE
@@ -306,7 +306,7 @@ impl Session {
 
     /// Drops a transaction's publishes, and makes its settled deliveries unsettled again.
     pub(super) fn undo_transaction(&mut self, channel: ChannelId, transaction: Transaction) {
-        self.add_work(transaction.settlements.len());
+        self.add_work_steps(transaction.settlements.len());
         let deliveries = transaction
             .settlements
             .into_iter()

@@ -8,27 +8,28 @@ use std::collections::VecDeque;
 
 use warren_cluster::GroupId;
 use warren_machines::metadata::Kind;
+use warren_proto::MessageNumber;
 
 use super::NO_CONSUMER;
 
 /// The holes that out-of-order settlements leave are only compacted if there are more than this.
-const HOLES_MIN: usize = 64;
+const COMPACTION_HOLES_MIN: usize = 64;
 /// The deque does not shrink below this many entries, so that a consumer with a usual prefetch
 /// limit never reallocates.
-const CAPACITY_KEPT: usize = 4_096;
+const RETAINED_CAPACITY: usize = 4_096;
 
 /// Selects unsettled deliveries by their delivery tags.
 #[derive(Clone, Copy, Debug)]
-pub enum Tags {
+pub enum TagSelection {
     One(u64),
     /// The delivery with this tag and all earlier ones.
-    Through(u64),
+    UpTo(u64),
     /// The deliveries from the first tag to the second, both included, as far as they are
     /// unsettled.
     Range(u64, u64),
     /// The delivery with the second tag, and the earlier ones to the same consumer from the first
     /// tag on.
-    OfConsumer(u64, u64),
+    SameConsumerRange(u64, u64),
     All,
 }
 
@@ -38,14 +39,14 @@ pub(super) struct UnackedMessage {
     /// Group id of the message's queue.
     pub(super) group: GroupId,
     /// The message's number in the queue.
-    pub(super) seq: u64,
+    pub(super) number: MessageNumber,
     /// The consumer's id; 0 for a get.
     pub(super) consumer: u32,
     /// The queue's type.
-    pub(super) kind: Kind,
+    pub(super) queue_kind: Kind,
     /// Whether the message has gone back to its queue already, after a timeout or because the user
     /// has lost the permission. The queue must then not hear of its settlement.
-    pub(super) is_timed_out: bool,
+    pub(super) is_requeued: bool,
 }
 
 /// A delivery tag with its message.
@@ -58,20 +59,20 @@ struct TaggedSlot {
 
 /// A channel's unsettled deliveries, ordered by delivery tag.
 #[derive(Debug, Default)]
-pub(super) struct Unacked {
+pub(super) struct UnackedDeliveries {
     entries: VecDeque<TaggedSlot>,
     /// Number of holes in `entries`.
-    holes: usize,
+    hole_count: usize,
 }
 
-impl Unacked {
+impl UnackedDeliveries {
     /// Number of unsettled messages.
     pub(super) fn len(&self) -> usize {
-        self.entries.len() - self.holes
+        self.entries.len() - self.hole_count
     }
 
     /// The allocated memory, including holes and unused capacity.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         self.entries.capacity() * size_of::<TaggedSlot>()
     }
 
@@ -82,7 +83,7 @@ impl Unacked {
     }
 
     /// The consumer id of each unsettled message, without those from a get.
-    pub(super) fn consumers(&self) -> impl Iterator<Item = u32> {
+    pub(super) fn consumer_ids(&self) -> impl Iterator<Item = u32> {
         self.messages()
             .map(|message| message.consumer)
             .filter(|consumer| *consumer != NO_CONSUMER)
@@ -90,9 +91,9 @@ impl Unacked {
 
     /// The group id of the queue of each unsettled message, except for messages that were already
     /// requeued.
-    pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
+    pub(super) fn queue_ids(&self) -> impl Iterator<Item = GroupId> {
         self.messages()
-            .filter(|message| !message.is_timed_out)
+            .filter(|message| !message.is_requeued)
             .map(|message| message.group)
     }
 
@@ -108,7 +109,7 @@ impl Unacked {
 
     /// The position of the first entry with this delivery tag or a higher one. Most clients settle
     /// in order, which needs no search.
-    fn position(&self, tag: u64) -> usize {
+    fn lower_bound(&self, tag: u64) -> usize {
         match self.entries.front() {
             Some(first) if first.tag >= tag => 0,
             _ => self.entries.partition_point(|entry| entry.tag < tag),
@@ -121,7 +122,7 @@ impl Unacked {
     }
 
     fn get(&self, tag: u64) -> Option<&UnackedMessage> {
-        let entry = self.entries.get(self.position(tag))?;
+        let entry = self.entries.get(self.lower_bound(tag))?;
         if entry.tag != tag {
             return None;
         }
@@ -132,18 +133,18 @@ impl Unacked {
     /// its tag. Returns how many entries it has visited, holes included.
     pub(super) fn take(
         &mut self,
-        tags: Tags,
+        tags: TagSelection,
         mut on_taken: impl FnMut(u64, UnackedMessage),
     ) -> usize {
         let (first, last) = match tags {
-            Tags::One(tag) => (tag, tag),
-            Tags::Through(last) => (0, last),
-            Tags::Range(first, last) => (first, last),
-            Tags::OfConsumer(first, last) => (first.min(last), last),
-            Tags::All => (0, u64::MAX),
+            TagSelection::One(tag) => (tag, tag),
+            TagSelection::UpTo(last) => (0, last),
+            TagSelection::Range(first, last) => (first, last),
+            TagSelection::SameConsumerRange(first, last) => (first.min(last), last),
+            TagSelection::All => (0, u64::MAX),
         };
         let mut only_consumer = None;
-        if let Tags::OfConsumer(..) = tags {
+        if let TagSelection::SameConsumerRange(..) = tags {
             let Some(message) = self.get(last) else {
                 return 0;
             };
@@ -176,7 +177,7 @@ impl Unacked {
         last: u64,
         mut should_take: impl FnMut(u64, &mut UnackedMessage) -> bool,
     ) -> usize {
-        let start = self.position(first);
+        let start = self.lower_bound(first);
         let mut visited = 0;
         for entry in self.entries.range_mut(start..) {
             if entry.tag > last {
@@ -187,7 +188,7 @@ impl Unacked {
                 && should_take(entry.tag, message)
             {
                 entry.message = None;
-                self.holes += 1;
+                self.hole_count += 1;
             }
         }
         self.compact();
@@ -213,7 +214,7 @@ impl Unacked {
                     "only a removed message is restored"
                 );
                 self.entries[hole] = restored;
-                self.holes -= 1;
+                self.hole_count -= 1;
             } else {
                 without_hole.push(restored);
             }
@@ -236,16 +237,16 @@ impl Unacked {
             .is_some_and(|first| first.message.is_none())
         {
             self.entries.pop_front();
-            self.holes -= 1;
+            self.hole_count -= 1;
         }
-        if self.holes > HOLES_MIN && self.holes > self.entries.len() / 2 {
+        if self.hole_count > COMPACTION_HOLES_MIN && self.hole_count > self.entries.len() / 2 {
             self.entries.retain(|entry| entry.message.is_some());
-            self.holes = 0;
+            self.hole_count = 0;
         }
 
         let len = self.entries.len();
-        if self.entries.capacity() > CAPACITY_KEPT.max(4 * len) {
-            self.entries.shrink_to(CAPACITY_KEPT.max(2 * len));
+        if self.entries.capacity() > RETAINED_CAPACITY.max(4 * len) {
+            self.entries.shrink_to(RETAINED_CAPACITY.max(2 * len));
         }
     }
 }

@@ -12,6 +12,7 @@ use warren_cluster::transport::AdminAnswer;
 use warren_directory::one_shot::{self, NoReply};
 use warren_machines::client::BATCH_BYTES_MAX;
 use warren_machines::metadata::{Catalog, Change, Queue, Refusal, place_hidden_queue};
+use warren_proto::GroupId;
 use warren_proto::backup::{self, Header, Part, Record, Role, record::Kind};
 use warren_proto::record::{BatchWriter, Command, SessionId};
 
@@ -45,12 +46,12 @@ impl Admin {
         let catalog = self.view.catalog();
         let (since, agreed) = (
             u16::try_from(header.version).unwrap_or(u16::MAX),
-            catalog.version(),
+            catalog.format_version(),
         );
         if since > agreed {
             return Err(unchanged(&format!(
                 "the backup cannot be restored: {}",
-                Refusal::NotYet { since, agreed }
+                Refusal::NeedsNewerFormat { since, agreed }
             )));
         }
         let mut definitions = select_definitions(&header, call, &catalog)?;
@@ -126,7 +127,7 @@ impl Admin {
         }
         let groups = selected
             .iter()
-            .map(|queue| Some(find(&catalog, queue.as_ref()?)?.group));
+            .map(|queue| Some(find(&catalog, queue.as_ref()?)?.group.get()));
         Ok(PreparedRow {
             groups: groups.collect(),
             notes,
@@ -189,8 +190,8 @@ impl Admin {
 
     /// Writes a part into its queue, and waits until it is committed.
     async fn write(&self, part: Part, call: &RestoreCall) -> Result<(), Failure> {
-        self.deleted_among(vec![part.group]).await?;
-        let queue = self.view.queue_by_group(part.group);
+        self.deleted_among(vec![GroupId(part.group)]).await?;
+        let queue = self.view.queue_by_group(GroupId(part.group));
         let queue = &*queue.ok_or_else(|| {
             Failure::new(
                 Cause::Invalid,
@@ -200,15 +201,19 @@ impl Admin {
         let failed = |cause, why: &str| Failure::new(cause, format!("{} {why}", listed(queue)));
         // The nodes' reports are up to a second ahead of the alarms that block this node's
         // publishers.
-        let reported = self.alarms.nodes().into_iter().map(|(_, alarms)| alarms);
-        if let Some(alarms) = [self.alarms.active()]
+        let reported = self
+            .alarms
+            .nodes_with_alarms()
+            .into_iter()
+            .map(|(_, alarms)| alarms);
+        if let Some(alarms) = [self.alarms.cluster_alarms()]
             .into_iter()
             .chain(reported)
-            .find(|alarms| alarms.is_any())
+            .find(|alarms| alarms.is_any_active())
         {
             return Err(failed(
                 Cause::Unavailable,
-                &format!("cannot be filled: a node is {}", alarms.reason()),
+                &format!("cannot be filled: a node is {}", alarms.blocked_reason()),
             ));
         }
         let sent_ms = super::agreed_ms()?;
@@ -223,11 +228,11 @@ impl Admin {
             state.queues.retain(|name, group| {
                 self.view
                     .queue(&queue.vhost, name)
-                    .map(|it| *group = it.group)
+                    .map(|it| *group = it.group.get())
                     .is_some()
             });
             // A delayed message keeps its due time.
-            state.renews_expiry = call.keeps_expired && !queue.is_delay();
+            state.renews_expiry = call.keeps_expired && !queue.is_delay_queue();
             (state.source, state.number) = (call.id, number);
             state.sent_ms = sent_ms;
             let payload = &message.payload;
@@ -238,7 +243,9 @@ impl Admin {
             });
         }
         batches.push(batch);
-        match one_shot::apply(self.directory.clone(), queue.group, batches, STEP_TIMEOUT).await {
+        match one_shot::apply_batches(self.directory.clone(), queue.group, batches, STEP_TIMEOUT)
+            .await
+        {
             // A store answers an empty call once all nodes route by the subscriptions that it has
             // got.
             Ok(true) if role(queue) == Role::Store => {
@@ -308,9 +315,9 @@ fn find<'a>(catalog: &'a Catalog, queue: &backup::Queue) -> Option<&'a Arc<Queue
     let found = match queue.role() {
         Role::Stream | Role::Queue => catalog.queue(&queue.vhost, &queue.name),
         Role::Delays | Role::History => {
-            catalog.queue_by_group(catalog.exchange(&queue.vhost, &queue.name)?.id)
+            catalog.queue_by_group(GroupId(catalog.exchange(&queue.vhost, &queue.name)?.id))
         }
-        Role::Store => catalog.store(&queue.vhost, &queue.name),
+        Role::Store => catalog.protocol_store(&queue.vhost, &queue.name),
     };
     found.filter(|found| found.durable && role(found) == queue.role())
 }

@@ -126,7 +126,8 @@ impl<'a> Entry<'a> {
     }
 
     pub(super) fn table(&self) -> Checked<warren_model::types::Table> {
-        arguments::from_json(&self.read("arguments", OBJECT)?).or_else(|error| self.fault(error))
+        arguments::table_from_json(&self.read("arguments", OBJECT)?)
+            .or_else(|error| self.fault(error))
     }
 
     /// Reads limits, given as an object, or a list of objects with a name and a value.
@@ -161,7 +162,9 @@ impl<'a> Entry<'a> {
             };
             limits.0.insert(name.to_owned(), number);
         }
-        limits.check(known).or_else(|refusal| self.fault(refusal))?;
+        limits
+            .check_names(known)
+            .or_else(|refusal| self.fault(refusal))?;
         Ok((!limits.0.is_empty()).then_some(limits))
     }
 }

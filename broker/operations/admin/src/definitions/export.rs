@@ -5,7 +5,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 use warren_admin_api::topology::{BINDINGS, Bound, EXCHANGES, ListedExchange};
 use warren_admin_api::{Front, Request};
-use warren_machines::auth::{Algorithm, PasswordHash};
+use warren_machines::auth::{HashAlgorithm, PasswordHash};
 use warren_machines::metadata::{Catalog, Destination, Vhost};
 use warren_model::exchange::Kind::FederationUpstream;
 use warren_model::types::Table;
@@ -81,7 +81,7 @@ fn whole(catalog: &Catalog, name: &str, write: WriteArguments) -> Value {
     document["queues"] = all(&|vhost| queues(catalog, vhost, write));
     document["exchanges"] = all(&|vhost| exchanges(catalog, vhost, write));
     document["bindings"] = all(&|vhost| bindings(catalog, vhost, write));
-    let is_foreign = |hash: &PasswordHash| hash.algorithm() == Algorithm::Argon2id;
+    let is_foreign = |hash: &PasswordHash| hash.algorithm() == HashAlgorithm::Argon2id;
     let foreign = catalog
         .users()
         .filter(|user| user.password.as_ref().is_some_and(is_foreign));
@@ -160,7 +160,7 @@ fn parameters(catalog: &Catalog, vhost: &str) -> Vec<Value> {
             policy_row(policy, Front::Http),
             &["pattern", "apply-to", "definition", "priority"],
         );
-        row("operator_policy", &policy.set.name, value)
+        row("operator_policy", &policy.submitted.name, value)
     });
     let limited = catalog
         .vhost(vhost)
@@ -193,7 +193,7 @@ fn queues(catalog: &Catalog, vhost: &str, write: WriteArguments) -> Vec<Value> {
                 "type": queue.kind.name(),
                 "durable": queue.durable,
                 "auto_delete": queue.auto_delete,
-                "arguments": write(&queue.arguments.unpack()),
+                "arguments": write(&queue.arguments.decode()),
             })
         });
     rows.collect()
@@ -215,7 +215,7 @@ fn exchanges(catalog: &Catalog, vhost: &str, write: WriteArguments) -> Vec<Value
                 },
             );
             let row = pick(row, &["name", "type", "durable", "auto_delete", "internal"]);
-            with(row, "arguments", write(&exchange.arguments.unpack()))
+            with(row, "arguments", write(&exchange.arguments.decode()))
         });
     rows.collect()
 }
@@ -239,14 +239,14 @@ fn bindings(catalog: &Catalog, vhost: &str, write: WriteArguments) -> Vec<Value>
     let mut bindings =
         Vec::from_iter(to_shared.filter(|binding| !is_of_link(catalog, vhost, &binding.source)));
     // An import binds in this order, on which a consistent hash exchange depends.
-    bindings.sort_by_key(|binding| binding.number);
+    bindings.sort_by_key(|binding| binding.creation_order);
     let rows = bindings.into_iter().map(|binding| {
         let row = Front::Http.row(BINDINGS, &Bound::Declared(binding.clone()));
         let row = pick(
             row,
             &["source", "destination", "destination_type", "routing_key"],
         );
-        with(row, "arguments", write(&binding.arguments.unpack()))
+        with(row, "arguments", write(&binding.arguments.decode()))
     });
     rows.collect()
 }

@@ -9,7 +9,7 @@ use std::fmt::Display;
 
 use serde_json::{Map, Value};
 use warren_cluster::NodeId;
-use warren_machines::auth::Algorithm;
+use warren_machines::auth::HashAlgorithm;
 use warren_machines::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, NodeIncarnation};
 use warren_model::exchange;
 
@@ -33,7 +33,7 @@ pub(crate) struct Target<'a> {
     /// The queue type to use if neither the entry nor its vhost specifies one.
     pub(super) default_queue_type: Kind,
     /// The algorithm for passwords that the document gives in plaintext.
-    pub(super) password_hashing: Algorithm,
+    pub(super) password_hashing: HashAlgorithm,
     pub(super) rules: &'a Rules,
     /// The default user and vhost, if this import may be a new cluster's first change.
     pub(super) first: Option<&'a DefaultAccount>,
@@ -178,9 +178,9 @@ impl<'a> Importer<'a> {
                 let Value::Object(fields) = entry else {
                     continue;
                 };
-                let is_moving = entry["vhost"]
-                    .as_str()
-                    .is_some_and(|vhost| !self.catalog.stage(vhost).has_moved());
+                let is_moving = entry["vhost"].as_str().is_some_and(|vhost| {
+                    !self.catalog.migration_stage(vhost).is_switch_committed()
+                });
                 let entry = Entry {
                     section,
                     at,

@@ -75,7 +75,7 @@ impl Admin {
                 }
                 false
             });
-        let before = std::iter::once(open.store(vhost))
+        let before = std::iter::once(open.into_set_change(vhost))
             .chain(deletions.iter().map(|planned| planned.change.clone()));
         let catalog = latest
             .dry_run(before.collect::<Vec<_>>().iter())
@@ -118,7 +118,7 @@ impl Admin {
         self.check_empty(deleted.collect()).await?;
         for phase in std::iter::once(&mut deletions).chain(plan.phases.values_mut()) {
             for planned in phase.iter_mut() {
-                planned.change = record.fence(vhost, planned.change.clone());
+                planned.change = record.fence_change(vhost, planned.change.clone());
             }
             self.make(phase).await?;
         }
@@ -147,7 +147,7 @@ impl Admin {
                 })
             });
         let planned = |change| PlannedChange {
-            change: record.fence(vhost, change),
+            change: record.fence_change(vhost, change),
             entry: "a copy".to_owned(),
             may_exist: true,
         };
@@ -161,7 +161,7 @@ impl Admin {
 fn has_moved(catalog: &Catalog, user: &str) -> bool {
     catalog
         .migrations()
-        .any(|(_, record)| record.stage.has_moved() && record.users.contains(user))
+        .any(|(_, record)| record.stage.is_switch_committed() && record.users.contains(user))
 }
 
 /// The definitions of one vhost, with its users. Queues that go away by themselves are only in the
@@ -187,7 +187,7 @@ fn document(
             .switch
             .permissions
             .values()
-            .filter(|_| record.stage.is_locked())
+            .filter(|_| record.stage.is_source_locked())
             .map(|set| json!(set)),
     );
     let names = |entries: &[Value], field| {
@@ -310,10 +310,10 @@ fn deletions(
             binding.destination.name(),
             &binding.routing_key,
         ];
-        if !has(bindings.get(&key[..]), binding.arguments.unpack(), &[]) {
+        if !has(bindings.get(&key[..]), binding.arguments.decode(), &[]) {
             delete(
                 format!("a binding from '{}' to '{}'", key[0], key[2]),
-                Change::Unbind(binding.to_bind()),
+                Change::Unbind(binding.to_bind_request()),
             );
         }
     }
@@ -326,7 +326,7 @@ fn deletions(
         // The time of a queue that expires must begin at the switch.
         if !has(
             queues.get(&[&*queue.name][..]),
-            queue.arguments.unpack(),
+            queue.arguments.decode(),
             &flags,
         ) || queue.settings.expires_ms.is_some()
         {
@@ -348,7 +348,7 @@ fn deletions(
         ];
         if !has(
             exchanges.get(&[&exchange.name, exchange.kind.name()][..]),
-            exchange.arguments.unpack(),
+            exchange.arguments.decode(),
             &flags,
         ) {
             let (vhost, name) = (vhost.clone(), exchange.name.clone());
@@ -370,7 +370,7 @@ fn deletions(
         .policies(vhost, false)
         .chain(catalog.policies(vhost, true))
     {
-        let (name, operator) = (policy.set.name.as_str(), policy.set.operator);
+        let (name, operator) = (policy.submitted.name.as_str(), policy.submitted.operator);
         let entries = if operator {
             parameters.get(&["operator_policy", name][..])
         } else {
@@ -422,9 +422,9 @@ fn deletions(
     let topics = index("topic_permissions", &["user", "exchange"]);
     for known in record.users.iter().filter_map(|name| catalog.user(name)) {
         let name = &known.name;
-        let mut served = catalog
-            .vhosts()
-            .filter(|other| other.name != *vhost && catalog.stage(&other.name).has_moved());
+        let mut served = catalog.vhosts().filter(|other| {
+            other.name != *vhost && catalog.migration_stage(&other.name).is_switch_committed()
+        });
         let is_needed = has_moved(catalog, name)
             || served.any(|other| catalog.permission(name, &other.name).is_some());
         let (user, vhost) = (|| name.clone(), || vhost.clone());

@@ -1,14 +1,15 @@
 use serde_json::{Value, json};
 use warren_cluster::machine::{Machine as _, Meta};
-use warren_machines::auth::{Algorithm, PasswordHash};
+use warren_machines::auth::{HashAlgorithm, PasswordHash};
 use warren_machines::metadata::{
-    AddUser, Bootstrap, Catalog, Effect, Kind, MetadataMachine, Request,
+    AddUser, Bootstrap, Catalog, Effect, Kind, MetadataMachine, RequestId,
 };
+use warren_proto::NodeId;
 
 use super::*;
 
 const HOME: NodeIncarnation = NodeIncarnation {
-    node: 1,
+    node: NodeId(1),
     incarnation: 1,
 };
 
@@ -40,7 +41,7 @@ impl World {
             user: AddUser {
                 name: "guest".into(),
                 password: password
-                    .map(|text| PasswordHash::new(Algorithm::Sha256, [1; 16], text.as_bytes())),
+                    .map(|text| PasswordHash::new(HashAlgorithm::Sha256, [1; 16], text.as_bytes())),
                 tags: password
                     .map(|_| "administrator".into())
                     .into_iter()
@@ -72,9 +73,9 @@ impl World {
         };
         let mut effects = Vec::new();
         self.machine
-            .apply(&meta, &change.encode(Request::default()), &mut effects);
+            .apply(&meta, &change.encode(RequestId::default()), &mut effects);
         let refused = effects.iter().find_map(|effect| match effect {
-            Effect::Answer {
+            Effect::Reply {
                 outcome: Outcome::Refused(refusal),
                 ..
             } => Some(refusal),
@@ -103,11 +104,11 @@ impl World {
             event_vhost: None,
             vhost,
             home: HOME,
-            members: &[1, 2, 3],
+            members: &[1, 2, 3].map(NodeId),
             lagging: &[],
             group_size: 3,
             default_queue_type: Kind::Classic,
-            password_hashing: Algorithm::Sha512,
+            password_hashing: HashAlgorithm::Sha512,
             rules: &Rules::default(),
             first,
             purpose: Purpose::Import,
@@ -134,7 +135,7 @@ fn a_plaintext_password_is_hashed_once_with_the_configured_algorithm() {
     assert_eq!(world.import(&document, None), 0);
     let user = world.catalog().user("u").expect("it was imported");
     let algorithm = user.password.as_ref().map(PasswordHash::algorithm);
-    assert_eq!(algorithm, Some(Algorithm::Sha512));
+    assert_eq!(algorithm, Some(HashAlgorithm::Sha512));
 }
 
 #[test]
@@ -155,7 +156,7 @@ fn an_import_spreads_leaders_over_the_nodes() {
             &json!({"queues": (0..9).map(queue).collect::<Value>()}),
             Some("/"),
         );
-        let leaders = [1, 2, 3].map(|node| world.catalog().load(node).leaders);
+        let leaders = [1, 2, 3].map(|node| world.catalog().node_load(NodeId(node)).leader_count);
         assert_eq!(leaders, expected, "{arguments}");
     }
 }

@@ -7,31 +7,35 @@ use std::net::IpAddr;
 
 use warren_admin_api::arguments::to_json;
 use warren_config::EventProtocol;
-use warren_directory::events::{Event, PROPERTIES_LEN_MAX, fields};
+use warren_directory::events::{Event, PROPERTIES_LEN_MAX, fields_from_json};
 use warren_machines::metadata::EVENT_EXCHANGE;
-use warren_model::amqp10::convert::annotated_message;
+use warren_model::amqp10::convert::encode_annotations_only_message;
 use warren_model::types::{Properties, ShortStr, Table, Value};
-use warren_session::internal::Outgoing;
+use warren_session::internal::OutgoingMessage;
 
-pub(super) fn of(event: &Event, protocol: EventProtocol) -> Outgoing {
-    let fields = event.fields.unpack().0.into_iter().map(|(name, value)| {
+pub(super) fn of(event: &Event, protocol: EventProtocol) -> OutgoingMessage {
+    let fields = event.fields.decode().0.into_iter().map(|(name, value)| {
         let value = shown(&name, value);
         (name, value)
     });
-    let (exchange, routing_key) = (EVENT_EXCHANGE.into(), ShortStr::cut(&event.key));
+    let (exchange, routing_key) = (
+        EVENT_EXCHANGE.into(),
+        ShortStr::truncated(&event.routing_key),
+    );
     if protocol == EventProtocol::Amqp10 {
         let annotation = |(name, value): (ShortStr, _)| {
             (
-                ShortStr::cut(&format!("x-opt-{}", name.replace('_', "-"))),
+                ShortStr::truncated(&format!("x-opt-{}", name.replace('_', "-"))),
                 value,
             )
         };
-        let body = annotated_message(&fields.map(annotation).collect(), event.at_ms).freeze();
-        return Outgoing {
+        let body = encode_annotations_only_message(&fields.map(annotation).collect(), event.at_ms)
+            .freeze();
+        return OutgoingMessage {
             exchange,
             routing_key,
             body,
-            ..Outgoing::default()
+            ..OutgoingMessage::default()
         };
     }
     let mut headers: Table = fields
@@ -45,12 +49,12 @@ pub(super) fn of(event: &Event, protocol: EventProtocol) -> Outgoing {
         delivery_mode: Some(2),
         ..Properties::default()
     };
-    properties.shrink_to(PROPERTIES_LEN_MAX);
-    Outgoing {
+    properties.drop_headers_to_fit(PROPERTIES_LEN_MAX);
+    OutgoingMessage {
         exchange,
         routing_key,
         properties: Some(properties.to_bytes()),
-        ..Outgoing::default()
+        ..OutgoingMessage::default()
     }
 }
 
@@ -66,7 +70,7 @@ fn shown(name: &str, value: Value) -> Value {
         }
         // Unlike RabbitMQ's, the event of a shovel or an upstream has no passwords.
         ("value", Value::Table(table)) => {
-            fields(warren_bridge::definition::without_secrets(to_json(table))).into()
+            fields_from_json(warren_bridge::definition::without_secrets(to_json(table))).into()
         }
         _ => value,
     }
@@ -141,7 +145,7 @@ fn joined(items: impl IntoIterator<Item = impl ToString>) -> String {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use warren_directory::events::fields_with;
+    use warren_directory::events::fields_with_table;
 
     use super::*;
 
@@ -158,12 +162,17 @@ mod tests {
 
     #[test]
     fn addresses_tables_and_errors_are_erlang_terms() {
-        let table =
-            fields(json!({"a": {"b": [true, 1.5]}, "c": "\n", "client_id": "x\"y", "d": ""}));
+        let table = fields_from_json(
+            json!({"a": {"b": [true, 1.5]}, "c": "\n", "client_id": "x\"y", "d": ""}),
+        );
         let object =
             json!({"host": "127.0.0.1", "peer_host": "::1", "error": "no", "absent": null});
         assert_eq!(
-            to_json(&headers(fields_with(object, "client_properties", table))),
+            to_json(&headers(fields_with_table(
+                object,
+                "client_properties",
+                table
+            ))),
             json!({
                 "host": "{127,0,0,1}",
                 "peer_host": "{0,0,0,0,0,0,0,1}",
@@ -181,7 +190,11 @@ mod tests {
 
     #[test]
     fn in_amqp_1_0_an_event_is_durable_and_has_only_ascii_in_its_symbols() {
-        let event = Event::new("key", 1_500, fields(json!({"client_properties": {"é": 1}})));
+        let event = Event::new(
+            "key",
+            1_500,
+            fields_from_json(json!({"client_properties": {"é": 1}})),
+        );
         let body = of(&event, EventProtocol::Amqp10).body;
         let has = |part: &[u8]| body.windows(part.len()).any(|window| window == part);
         assert!(
@@ -189,7 +202,7 @@ mod tests {
             "{body:?}"
         );
         assert!(
-            warren_model::amqp10::message::Incoming::read(&body)
+            warren_model::amqp10::message::IncomingMessage::read(&body)
                 .expect("valid")
                 .head
                 .attributes
@@ -199,8 +212,8 @@ mod tests {
 
     #[test]
     fn a_field_that_grows_beyond_a_small_frame_is_left_out() {
-        let table = fields(json!({"a": "\u{7f}".repeat(PROPERTIES_LEN_MAX / 2)}));
-        let headers = headers(fields_with(json!({"name": "q"}), "arguments", table));
+        let table = fields_from_json(json!({"a": "\u{7f}".repeat(PROPERTIES_LEN_MAX / 2)}));
+        let headers = headers(fields_with_table(json!({"name": "q"}), "arguments", table));
         assert_eq!(
             to_json(&headers),
             json!({"name": "q", "timestamp_in_ms": 1_500})

@@ -1,4 +1,5 @@
-//! Publishes the node's events to the event exchange. This is the shell of the [`Tracker`].
+//! Publishes the node's events to the event exchange. This is the shell of the
+//! [`ConnectionTracker`].
 //!
 //! It does not wait for confirms, so a slow queue delays no other, up to the limits of any
 //! publisher. A queue that does not answer at all is left out until it does. Events wait while the
@@ -16,16 +17,18 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use warren_cluster::GroupId;
 use warren_config::EventProtocol;
 use warren_directory::clock;
-use warren_directory::events::{CONNECTION_CLOSED, Event, Facts, Round, Tracker, count_dropped};
+use warren_directory::events::{
+    CONNECTION_CLOSED, ConnectionTracker, Event, TrackerInput, TrackerPlan, count_dropped_events,
+};
 use warren_directory::metrics::METRICS;
 use warren_directory::one_shot::ask_queue;
 use warren_machines::metadata::{
-    Catalog, Change, DescribeVhost, EVENT_EXCHANGE, NodeIncarnation, Outcome, TrackedConnection,
+    Catalog, Change, EVENT_EXCHANGE, NodeIncarnation, Outcome, TrackedConnection, VhostAttributes,
 };
 use warren_proto::record::{Command, SessionId};
 use warren_proto::version;
-use warren_session::internal::{Client, Forwarded, Outgoing, Queues, State};
-use warren_session::session::host::Shared;
+use warren_session::internal::{Client, ForwardingOptions, OutgoingMessage, QueueFilter, State};
+use warren_session::session::host::NodeServices;
 use warren_session::session::{Confirm, NackCause};
 
 use super::{INTERVAL, message};
@@ -36,10 +39,10 @@ const FLUSH_POLL: Duration = Duration::from_millis(20);
 
 struct Publisher {
     admin: Admin,
-    shared: Arc<Shared>,
+    shared: Arc<NodeServices>,
     protocol: EventProtocol,
     process: NodeIncarnation,
-    tracker: Tracker,
+    tracker: ConnectionTracker,
     /// Whether all of this node's open connections are tracked, or have their start in the backlog.
     knows_connections: bool,
     client: Option<Client>,
@@ -65,15 +68,15 @@ impl Admin {
         }
         if creates_vhost && catalog.vhost(vhost).is_none() {
             let defaults = self.info.rules.defaults(vhost);
-            let vhost = DescribeVhost {
+            let vhost = VhostAttributes {
                 name: vhost.clone(),
                 defaults,
-                ..DescribeVhost::default()
+                ..VhostAttributes::default()
             };
             // Another node may have been quicker.
             drop(self.submit(Change::AddVhost(vhost)).await);
         }
-        if self.view.vhost_exists(vhost) && catalog.version() >= version::EVENTS {
+        if self.view.vhost_exists(vhost) && catalog.format_version() >= version::EVENT_EXCHANGE {
             drop(
                 self.submit(Change::DeclareEventExchange {
                     vhost: vhost.clone(),
@@ -85,7 +88,7 @@ impl Admin {
 
     /// Runs for as long as the node does. Even a node that publishes no events of its own reports
     /// the connections of dead nodes.
-    pub async fn publish_events(self, shared: Arc<Shared>, protocol: EventProtocol) {
+    pub async fn publish_events(self, shared: Arc<NodeServices>, protocol: EventProtocol) {
         let process = NodeIncarnation {
             node: self.directory.node(),
             incarnation: self.directory.incarnation(),
@@ -95,7 +98,7 @@ impl Admin {
             shared,
             protocol,
             process,
-            tracker: Tracker::new(process),
+            tracker: ConnectionTracker::new(process),
             knows_connections: false,
             client: None,
             published: 0,
@@ -113,7 +116,7 @@ impl Admin {
             publisher.take_confirms();
             // Until the node is marked alive again, the metadata cannot tell its new sessions from
             // those that were given up.
-            if self.view.lease().is_held()
+            if self.view.read_lease().is_held()
                 && self
                     .view
                     .catalog()
@@ -125,18 +128,20 @@ impl Admin {
             self.is_publishing_events
                 .store(!publisher.unconfirmed.is_empty(), Ordering::Relaxed);
             tokio::select! {
-                () = events.arrived.notified() => {}
+                () = events.event_queued.notified() => {}
                 () = sleep_until(sweep_at) => {}
-                Some(()) = OptionFuture::from(publisher.client.as_ref().map(Client::next_turn)) => {}
+                Some(()) = OptionFuture::from(publisher.client.as_ref().map(Client::wait_for_next_turn)) => {}
             }
         }
     }
 
     /// Waits for a limited time until the events so far are confirmed.
     pub async fn flush_events(&self, within: Duration) {
-        let can_publish = || self.view.lease().is_held() && !self.alarms.active().is_any();
+        let can_publish =
+            || self.view.read_lease().is_held() && !self.alarms.cluster_alarms().is_any_active();
         let is_busy = || {
-            !self.directory.events().is_empty() || self.is_publishing_events.load(Ordering::Relaxed)
+            !self.directory.events().is_backlog_empty()
+                || self.is_publishing_events.load(Ordering::Relaxed)
         };
         let flushed = async {
             while is_busy() && can_publish() {
@@ -155,29 +160,29 @@ impl Publisher {
         if sweeps {
             admin.declare_event_exchange(false).await;
         }
-        let is_alarmed = admin.alarms.active().is_any();
+        let is_alarmed = admin.alarms.cluster_alarms().is_any_active();
         let catalog = admin.view.catalog();
         METRICS
             .tracked_connections
             .set(catalog.tracked_connection_count() as i64);
         if is_alarmed {
-            return self.publish(events.take(true)).await;
+            return self.publish(events.take_backlog(true)).await;
         }
-        let is_bound = events.is_bound(&catalog, CONNECTION_CLOSED);
-        self.knows_connections &= !events.take_gap() && is_bound;
-        let open = if sweeps && is_bound && events.settings().is_enabled && !self.knows_connections
-        {
-            self.untracked_connections(&catalog).await
-        } else {
-            Vec::new()
-        };
+        let is_bound = events.has_matching_binding(&catalog, CONNECTION_CLOSED);
+        self.knows_connections &= !events.take_missed_connection_flag() && is_bound;
+        let open_connections =
+            if sweeps && is_bound && events.settings().is_enabled && !self.knows_connections {
+                self.untracked_connections(&catalog).await
+            } else {
+                Vec::new()
+            };
         let tracked = catalog
             .tracked_sessions(self.process)
             .take_while(|_| sweeps);
-        let ended = tracked
+        let ended_sessions = tracked
             .filter(|session| !directory.has_session(*session))
             .collect();
-        let taken = events.take(false);
+        let taken = events.take_backlog(false);
         // The session comes first. If the node is given up after the plan, its queues then refuse
         // the events.
         let is_idle = taken.is_empty() && self.unconfirmed.is_empty();
@@ -193,16 +198,16 @@ impl Publisher {
             self.open().await;
         }
         let catalog = &admin.view.catalog();
-        let Round {
+        let TrackerPlan {
             changes,
             events: planned,
-        } = self.tracker.plan(Facts {
+        } = self.tracker.plan(TrackerInput {
             catalog,
-            now_ms: clock::wall_ms(),
-            is_bound: events.is_bound(catalog, CONNECTION_CLOSED),
-            leads: sweeps && admin.metadata.leads(),
-            ended,
-            open,
+            now_ms: clock::wall_clock_ms(),
+            has_closed_binding: events.has_matching_binding(catalog, CONNECTION_CLOSED),
+            is_metadata_leader: sweeps && admin.metadata.is_leader(),
+            ended_sessions,
+            open_connections,
             events: taken,
         });
         join_all(changes.iter().map(|change| async {
@@ -222,7 +227,7 @@ impl Publisher {
         &mut self,
         catalog: &Catalog,
     ) -> Vec<(SessionId, TrackedConnection)> {
-        let mut untracked = self.admin.registry.sessions();
+        let mut untracked = self.admin.registry.session_ids();
         untracked.retain(|id| {
             catalog
                 .tracked_connection(SessionId {
@@ -231,7 +236,11 @@ impl Publisher {
                 })
                 .is_none()
         });
-        let described = self.admin.registry.describe_some(untracked.clone()).await;
+        let described = self
+            .admin
+            .registry
+            .describe_sessions(untracked.clone())
+            .await;
         // One that has not answered is asked again.
         self.knows_connections = described.len() == untracked.len();
         let open = described
@@ -253,11 +262,11 @@ impl Publisher {
     }
 
     fn close(&mut self) {
-        count_dropped(
+        count_dropped_events(
             "unconfirmed",
             std::mem::take(&mut self.unconfirmed).len() as u64,
         );
-        self.tracker.on_lost(0..=u64::MAX);
+        self.tracker.on_publishes_lost(0..=u64::MAX);
         (self.client, self.published, self.stuck) = Default::default();
     }
 
@@ -272,17 +281,22 @@ impl Publisher {
                     self.unconfirmed.insert(self.published);
                     self.tracker.on_published(&event, self.published);
                 }
-                None => count_dropped("refused", 1),
+                None => count_dropped_events("refused", 1),
             }
             self.take_confirms();
         }
     }
 
-    async fn send(&mut self, mut message: Outgoing) -> Option<()> {
+    async fn send(&mut self, mut message: OutgoingMessage) -> Option<()> {
         // The session's own task has to run. `Client::publish` would let it, but then wait for room
         // without watching the queues.
         tokio::task::consume_budget().await;
-        while !self.client.as_ref()?.has_room(message.body.len()).ok()? {
+        while !self
+            .client
+            .as_ref()?
+            .try_reserve_room(message.body.len())
+            .ok()?
+        {
             if self
                 .left_out()
                 .iter()
@@ -291,20 +305,20 @@ impl Publisher {
                 self.close();
                 self.open().await;
             } else {
-                self.client.as_ref()?.next_turn().await;
+                self.client.as_ref()?.wait_for_next_turn().await;
                 self.take_confirms();
             }
         }
         // As a forwarded message, it is confirmed whatever single queues say, and their refusals
         // are reported apart.
-        message.forwarded = Some(Forwarded {
-            queues: Queues::Except(self.left_out()),
-            ..Forwarded::default()
+        message.forwarding = Some(ForwardingOptions {
+            queue_filter: QueueFilter::Except(self.left_out()),
+            ..ForwardingOptions::default()
         });
         let sent = self
             .client
             .as_ref()?
-            .update(|state| state.publish(&message));
+            .update_state(|state| state.publish(&message));
         sent.inspect_err(|refusal| tracing::debug!(reason = refusal.text, "an event is refused"))
             .ok()
     }
@@ -322,14 +336,14 @@ impl Publisher {
         while let Some((number, cause)) = self
             .client
             .as_ref()
-            .and_then(|client| client.take(State::take_miss))
+            .and_then(|client| client.take_from_state(State::take_refused_publish))
         {
             self.on_missed(number, cause);
         }
         while let Some(confirm) = self
             .client
             .as_ref()
-            .and_then(|client| client.take(State::take_confirm))
+            .and_then(|client| client.take_from_state(State::take_confirm))
         {
             match confirm {
                 Confirm::Ack { tag, multiple } => {
@@ -350,7 +364,7 @@ impl Publisher {
         if self
             .client
             .as_ref()
-            .is_some_and(|client| client.check().is_err())
+            .is_some_and(|client| client.check_failure().is_err())
         {
             self.close();
         }
@@ -360,12 +374,12 @@ impl Publisher {
     /// left out. That would flood the others with copies.
     fn on_missed(&mut self, number: u64, cause: NackCause) {
         if self.unconfirmed.remove(&number) && cause != NackCause::Deleted {
-            count_dropped("nacked", 1);
+            count_dropped_events("nacked", 1);
         }
         let NackCause::Unavailable(group) = cause else {
             return;
         };
-        self.tracker.on_lost(number..=number);
+        self.tracker.on_publishes_lost(number..=number);
         self.stuck.insert(group);
         if !self.silent.borrow().contains_key(&group) {
             self.silent.borrow_mut().insert(group, false);
@@ -377,7 +391,7 @@ impl Publisher {
 /// Asks a silent queue until it answers. It is only left out while the fault is its own, and not
 /// this node's.
 async fn probe(admin: Admin, group: GroupId, silent: Rc<RefCell<BTreeMap<GroupId, bool>>>) {
-    let has_lease = || admin.view.lease().is_held();
+    let has_lease = || admin.view.read_lease().is_held();
     while let Some(queue) = admin
         .view
         .queue_by_group(group)

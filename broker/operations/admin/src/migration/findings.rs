@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use warren_bridge::definition::{SHOVEL, UPSTREAM};
-use warren_machines::metadata::migration::{Source, Switch, TransferMode};
+use warren_bridge::definition::{SHOVEL_COMPONENT, UPSTREAM_COMPONENT};
+use warren_machines::metadata::migration::{SourceBroker, SwitchAttempt, TransferMode};
 
 use super::source::{items, text};
 use super::survey::{
@@ -63,8 +63,8 @@ pub(super) fn of(
     vhost: &str,
     listing: &Listing,
     (export, export_ms): (&Value, u64),
-    source: &Source,
-    switch: &Result<Switch, String>,
+    source: &SourceBroker,
+    switch: &Result<SwitchAttempt, String>,
 ) -> (u64, Vec<String>) {
     let (user, mut notes) = (
         &*source.user,
@@ -188,7 +188,7 @@ pub(super) fn of(
     find(
         queues,
         "name",
-        &|queue| way(queue).is_followed(),
+        &|queue| way(queue).is_shoveled_after_switch(),
         "these queues follow by shovels, so their new messages overtake the old ones",
     );
     find(
@@ -207,7 +207,7 @@ pub(super) fn of(
     find(
         queues,
         "name",
-        &|queue| way(queue).is_collected(),
+        &|queue| way(queue).expects_late_messages(),
         "the source may go on putting messages into these queues, so shovels collect them until \
          you delete those",
     );
@@ -286,7 +286,7 @@ pub(super) fn of(
     find(
         &listing.parameters,
         "name",
-        &|one| [SHOVEL, UPSTREAM].contains(&text(one, "component")),
+        &|one| [SHOVEL_COMPONENT, UPSTREAM_COMPONENT].contains(&text(one, "component")),
         "shovels and upstreams start here at the switch, and are removed at the source; a URI that \
          names the source must be changed then",
     );
@@ -308,7 +308,7 @@ pub(super) fn of(
     let mut copied = Vec::from_iter(
         listing
             .shared_queues()
-            .filter(|queue| !way(queue).is_followed()),
+            .filter(|queue| !way(queue).is_shoveled_after_switch()),
     );
     copied.sort_by_key(|queue| std::cmp::Reverse(copy_ms(queue)));
     let pause_ms = SWITCH_MS + export_ms + copied.iter().map(|queue| copy_ms(queue)).sum::<u64>();

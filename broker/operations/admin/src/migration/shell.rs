@@ -10,13 +10,13 @@ use hyper::Method;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 use warren_admin_api::Cause;
-use warren_bridge::migration::driver::{Driver, Step, Survey, needs_shovel};
+use warren_bridge::migration::driver::{Driver, SourceState, Step, needs_shovel};
 use warren_bridge::migration::{self, Copier, Probe};
 use warren_directory::clock;
-use warren_machines::metadata::migration::{Copied, Migration, Stage};
+use warren_machines::metadata::migration::{CopiedMessages, Migration, Stage};
 use warren_machines::metadata::{Change, Kind, SetPermissions};
 use warren_model::name::VhostName;
-use warren_session::session::host::Shared;
+use warren_session::session::host::NodeServices;
 
 use super::source::{Api, TIMEOUT, all, path};
 use super::survey::{Listing, SHOVEL_USER};
@@ -28,7 +28,7 @@ const SLOW_TICK: Duration = Duration::from_millis(500);
 /// After this time a copier that gives its messages back is closed like a frozen one.
 const GIVE_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn supervise(node: Admin, shared: Arc<Shared>) {
+pub(super) async fn supervise(node: Admin, shared: Arc<NodeServices>) {
     let (mut tasks, mut known) = (BTreeMap::<VhostName, JoinHandle<()>>::new(), Vec::new());
     loop {
         let stages: Vec<_> = node
@@ -43,7 +43,7 @@ pub(super) async fn supervise(node: Admin, shared: Arc<Shared>) {
         tasks.retain(|_, task| !task.is_finished());
         for (vhost, _) in stages
             .iter()
-            .filter(|(_, stage)| Driver::is_needed(*stage) && node.metadata.leads())
+            .filter(|(_, stage)| Driver::is_needed(*stage) && node.metadata.is_leader())
         {
             tasks.entry(vhost.clone()).or_insert_with(|| {
                 let api = Api::new(Default::default(), String::new(), &node.migrations.tls);
@@ -66,7 +66,7 @@ pub(super) async fn supervise(node: Admin, shared: Arc<Shared>) {
                 actix_rt::spawn(Box::pin(shell.run()))
             });
         }
-        sleep(if stages.iter().all(|(_, stage)| stage.is_open()) {
+        sleep(if stages.iter().all(|(_, stage)| stage.is_served_here()) {
             SLOW_TICK
         } else {
             TICK
@@ -78,7 +78,7 @@ pub(super) async fn supervise(node: Admin, shared: Arc<Shared>) {
 
 struct Shell {
     node: Admin,
-    shared: Arc<Shared>,
+    shared: Arc<NodeServices>,
     vhost: VhostName,
     /// See [`Driver::id`].
     id: u64,
@@ -94,17 +94,17 @@ impl Shell {
         let (mut driver, node) = (Driver::new(self.id), self.node.clone());
         while let Some(record) = node.migration(&self.vhost)
             && Driver::is_needed(record.stage)
-            && node.metadata.leads()
+            && node.metadata.is_leader()
         {
             if self
                 .copier
                 .as_ref()
-                .is_some_and(|(_, began_ms)| !Driver::may_hold(&record, *began_ms))
+                .is_some_and(|(_, began_ms)| !Driver::may_hold_messages(&record, *began_ms))
             {
                 self.end_copier(Vec::new(), GIVE_BACK_TIMEOUT).await;
             }
             let (now_ms, began) = (clock::now_ms(), Instant::now());
-            let deadline_ms = driver.begin(&record, now_ms);
+            let deadline_ms = driver.begin_cycle(&record, now_ms);
             let left = deadline_ms.map_or(Duration::MAX, |at_ms| {
                 Duration::from_millis(at_ms.saturating_sub(now_ms))
             });
@@ -121,16 +121,16 @@ impl Shell {
                 TICK
             });
             match async { self.perform_all(&record, steps?).await }.await {
-                Ok(()) => driver.failure.clear(),
+                Ok(()) => driver.last_failure.clear(),
                 Err(failure) => {
-                    if driver.failure != failure.text {
+                    if driver.last_failure != failure.text {
                         tracing::warn!(vhost = %self.vhost, reason = failure.text, "a migration is held up");
                     }
                     driver.on_failure(failure.text);
                     pause = SLOW_TICK;
                 }
             }
-            let failure = Some(&driver.failure).filter(|failure| !failure.is_empty());
+            let failure = Some(&driver.last_failure).filter(|failure| !failure.is_empty());
             let notes = failure
                 .into_iter()
                 .chain(&driver.obstacles)
@@ -138,13 +138,13 @@ impl Shell {
                 .collect();
             let progress = Progress {
                 stage: record.stage,
-                accounts: driver.accounts.clone(),
+                accounts: driver.transfers.clone(),
                 notes,
             };
             node.migrations
                 .progress()
                 .insert(self.vhost.to_string(), progress);
-            if node.view.catalog().stage(&self.vhost) == record.stage {
+            if node.view.catalog().migration_stage(&self.vhost) == record.stage {
                 sleep(pause.min(left.saturating_sub(began.elapsed())).max(TICK)).await;
             }
         }
@@ -155,11 +155,11 @@ impl Shell {
 
     /// After a failure or a cancellation, the next survey begins with a new probe and a new
     /// listing.
-    async fn survey(&mut self, record: &Migration) -> Result<Survey, Failure> {
+    async fn survey(&mut self, record: &Migration) -> Result<SourceState, Failure> {
         if self.api.source != record.source {
             self.api = self.node.migrations.api(record)?;
         }
-        if !record.stage.is_locked() {
+        if !record.stage.is_source_locked() {
             self.close_probe().await;
             return Ok(self
                 .listing
@@ -195,7 +195,7 @@ impl Shell {
                 && let Some(amended) = self
                     .current_record()
                     .await
-                    .and_then(|now| Driver::amend(&step, &now))
+                    .and_then(|now| Driver::undo_outdated_access_change(&step, &now))
             {
                 match self.perform(record, &amended).await {
                     Ok(()) => step = amended,
@@ -216,7 +216,7 @@ impl Shell {
     }
 
     async fn perform(&mut self, record: &Migration, step: &Step) -> Result<(), Failure> {
-        if matches!(step, Step::Close(_)) {
+        if matches!(step, Step::CloseConnections(_)) {
             self.close_probe().await;
         }
         let Self {
@@ -224,8 +224,8 @@ impl Shell {
         } = &*self;
         let delete = async |path: String| api.call(Method::DELETE, &path, None).await;
         match step {
-            Step::Store(next) => node.store_migration(vhost, Migration::clone(next)).await,
-            Step::Copy(next) => {
+            Step::StoreRecord(next) => node.store_migration(vhost, Migration::clone(next)).await,
+            Step::CopyDefinitions(next) => {
                 let export = api.get("definitions").await?;
                 let listing = self.listing.as_ref().expect("a copy follows its survey");
                 let mut next = Migration::clone(next);
@@ -252,42 +252,44 @@ impl Shell {
                 };
                 all(permissions.iter().map(set)).await.map(drop)
             }
-            Step::Close(names) => all(names
+            Step::CloseConnections(names) => all(names
                 .iter()
                 .map(|name| delete(path("connections", &[name]))))
             .await
             .map(drop),
-            Step::Take(takes) => {
+            Step::CopyMessages(takes) => {
                 if self.copier.is_none() {
-                    node.submit(record.fence(vhost, Change::NoOp)).await?;
+                    node.submit(record.fence_change(vhost, Change::NoOp))
+                        .await?;
                     let shared = (record.stage == Stage::Moving).then_some(&self.shared);
                     let copier =
                         Copier::start(api.open(vhost).await?.0, shared, vhost, self.id).await;
                     self.copier = Some((
-                        copier.map_err(|reason| Failure::new(Cause::Unavailable, reason))?,
+                        copier
+                            .map_err(|error| Failure::new(Cause::Unavailable, error.to_string()))?,
                         record.switch.began_ms,
                     ));
                 }
                 self.copier.iter().for_each(|(copier, _)| {
                     for take in takes.iter() {
-                        copier.take(take.clone());
+                        copier.copy_queue(take.clone());
                     }
                 });
                 Ok(())
             }
-            Step::Acknowledge(originals) => {
+            Step::AckCopiedMessages(originals) => {
                 self.end_copier(originals.clone(), Duration::MAX).await;
                 Ok(())
             }
-            Step::Clear(next) => {
+            Step::DeleteCopiedMessages(next) => {
                 node.delete_copies(vhost, record).await?;
                 node.store_migration(vhost, Migration::clone(next)).await
             }
-            Step::Follow(next) => {
+            Step::CreateShovels(next) => {
                 self.set_shovels(record, next).await?;
                 node.store_migration(vhost, Migration::clone(next)).await
             }
-            Step::Remove(bridge) => delete(path(
+            Step::RemoveSourceBridge(bridge) => delete(path(
                 "parameters",
                 &[&bridge.component, vhost, &bridge.name],
             ))
@@ -334,22 +336,22 @@ impl Shell {
             let is_stream = catalog
                 .queue(vhost, queue)
                 .is_some_and(|queue| queue.kind == Kind::Stream);
-            let shovel = migration::shovel(
+            let shovel = migration::shovel_parameter(
                 &record.source,
                 (&user, &password),
                 (vhost, queue),
                 account,
                 is_stream,
             );
-            node.submit(record.fence(vhost, Change::SetParameter(shovel)))
+            node.submit(record.fence_change(vhost, Change::SetParameter(shovel)))
                 .await
         };
         all(queues.into_iter().map(set)).await.map(drop)
     }
 
-    async fn end_copier(&mut self, originals: Vec<(String, Copied)>, within: Duration) {
+    async fn end_copier(&mut self, originals: Vec<(String, CopiedMessages)>, within: Duration) {
         if let Some((copier, _)) = self.copier.take() {
-            copier.end(originals, within).await;
+            copier.ack_and_stop(originals, within).await;
         }
     }
 

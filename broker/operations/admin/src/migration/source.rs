@@ -13,9 +13,9 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::time::timeout;
 use warren_admin_api::Cause;
-use warren_bridge::migration::{self, Probe, connect};
+use warren_bridge::migration::{self, Probe, open_socket};
 use warren_codec::uri::Uri;
-use warren_machines::metadata::migration::Source;
+use warren_machines::metadata::migration::SourceBroker;
 use warren_model::name::percent_encode;
 use warren_proto::tls::Settings;
 
@@ -32,7 +32,7 @@ const URL_FORM: &str =
     "the URL is that of RabbitMQ's HTTP API: http[s]://ADMINISTRATOR:PASSWORD@HOST:PORT";
 
 pub(super) struct Api {
-    pub(super) source: Source,
+    pub(super) source: SourceBroker,
     pub(super) password: String,
     pub(super) tls: Settings,
     /// The position of the URL that has answered last.
@@ -121,7 +121,7 @@ fn is_name_of(name: &str, overview: &Value) -> bool {
 }
 
 /// The source's URL without its query, which may have the password of a key.
-pub(super) fn shown(source: &Source) -> &str {
+pub(super) fn shown(source: &SourceBroker) -> &str {
     source
         .api
         .first()
@@ -130,7 +130,7 @@ pub(super) fn shown(source: &Source) -> &str {
 }
 
 impl Api {
-    pub(super) fn new(source: Source, password: String, tls: &Settings) -> Self {
+    pub(super) fn new(source: SourceBroker, password: String, tls: &Settings) -> Self {
         Self {
             source,
             password,
@@ -151,10 +151,10 @@ impl Api {
             password
         }
         .to_owned();
-        let source = Source {
+        let source = SourceBroker {
             api: vec![written("http", &uri, &uri.vhost)],
             user: uri.user,
-            ..Source::default()
+            ..SourceBroker::default()
         };
         let mut api = Self::new(source, password, tls);
         // The tags are a list, and in older versions a text.
@@ -207,7 +207,7 @@ impl Api {
                 ..first.clone()
             };
             if listener["protocol"] == http && !is_first {
-                let source = Source {
+                let source = SourceBroker {
                     api: vec![written("http", &uri, &uri.vhost)],
                     ..self.source.clone()
                 };
@@ -224,16 +224,17 @@ impl Api {
         }
         let mut failure = format!("it has no listener for {amqp}");
         for uri in found {
-            let source = Source {
+            let source = SourceBroker {
                 amqp: vec![written("amqp", &uri, "")],
                 ..self.source.clone()
             };
-            failure = match migration::open(&source, &self.password, vhost, &self.tls)
+            failure = match migration::connect_as_admin(&source, &self.password, vhost, &self.tls)
                 .await
                 .map(Probe)
             {
                 Ok(probe) if is_name_of(probe.cluster_name(), &overview) => {
-                    (self.source.channel_max, self.source.frame_max) = probe.limits();
+                    (self.source.channel_max, self.source.frame_max) =
+                        probe.channel_and_frame_max();
                     self.source.amqp.extend(source.amqp);
                     drop(timeout(CONNECT_TIMEOUT, probe.close()).await);
                     continue;
@@ -243,7 +244,7 @@ impl Api {
                     uri.address(),
                     probe.cluster_name()
                 ),
-                Err(reason) => reason,
+                Err(error) => error.to_string(),
             };
             if !given.is_empty() {
                 return Err(refused(format!("--amqp: {failure}")));
@@ -260,10 +261,11 @@ impl Api {
 
     /// Opens the vhost by AMQP.
     pub(super) async fn open(&self, vhost: &str) -> Result<Probe, Failure> {
-        let opened = migration::open(&self.source, &self.password, vhost, &self.tls).await;
+        let opened =
+            migration::connect_as_admin(&self.source, &self.password, vhost, &self.tls).await;
         opened
             .map(Probe)
-            .map_err(|reason| Failure::new(Cause::Unavailable, reason))
+            .map_err(|error| Failure::new(Cause::Unavailable, error.to_string()))
     }
 
     async fn cluster_id(&self) -> Result<String, Failure> {
@@ -338,7 +340,7 @@ impl Api {
         body: &Option<Value>,
     ) -> anyhow::Result<(u16, Value)> {
         let uri = parse(url).map_err(anyhow::Error::msg)?;
-        let socket = timeout(CONNECT_TIMEOUT, connect(&uri, &self.tls))
+        let socket = timeout(CONNECT_TIMEOUT, open_socket(&uri, &self.tls))
             .await
             .context("it cannot be reached")?;
         let socket = TokioIo::new(socket.map_err(anyhow::Error::msg)?);

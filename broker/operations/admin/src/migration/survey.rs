@@ -8,12 +8,13 @@ use serde_json::Value;
 use tokio::time::timeout;
 use warren_admin_api::Cause;
 use warren_bridge::State;
-use warren_bridge::definition::{SHOVEL, UPSTREAM};
-use warren_bridge::migration::driver::{QueueSurvey, SourceBridge, Survey, Take};
-use warren_bridge::migration::{Copier, Counted, Probe, RELAYED};
+use warren_bridge::definition::{SHOVEL_COMPONENT, UPSTREAM_COMPONENT};
+use warren_bridge::migration::driver::{CopyRequest, SourceBridge, SourceQueueStatus, SourceState};
+use warren_bridge::migration::{Copier, Probe, QueueProbeResult, RELAY_CLIENT_PROPERTY};
 use warren_directory::one_shot::ask_queue;
 use warren_machines::metadata::SetPermissions;
-use warren_machines::metadata::migration::{Migration, Source, Stage};
+use warren_machines::metadata::migration::{Migration, SourceBroker, Stage};
+use warren_proto::GroupId;
 use warren_proto::record::Command;
 use warren_session::session::describe::ConnectionInfo;
 
@@ -50,7 +51,7 @@ pub(crate) fn setting<'a>(queue: &'a Value, name: &str) -> Option<&'a Value> {
 }
 
 /// A quorum queue's delivery limit at the source, if it has one.
-pub(super) fn delivery_limit(queue: &Value, source: &Source) -> Option<u64> {
+pub(super) fn delivery_limit(queue: &Value, source: &SourceBroker) -> Option<u64> {
     let given = [
         &queue["arguments"]["x-delivery-limit"],
         &queue["effective_policy_definition"]["delivery-limit"],
@@ -63,7 +64,7 @@ pub(super) fn delivery_limit(queue: &Value, source: &Source) -> Option<u64> {
     limit.filter(|_| queue["type"] == "quorum")
 }
 
-pub(super) fn is_version_3(source: &Source) -> bool {
+pub(super) fn is_version_3(source: &SourceBroker) -> bool {
     source.version.starts_with("3.")
 }
 
@@ -81,7 +82,7 @@ fn is_internal(connection: &Value) -> bool {
 }
 
 /// Whether a connection may be one of the migration's.
-fn may_be_own(connection: &Value, source: &Source) -> bool {
+fn may_be_own(connection: &Value, source: &SourceBroker) -> bool {
     let product = &connection["client_properties"]["product"];
     connection["user"] == *source.user && (product.is_null() || product == "Warren")
 }
@@ -202,7 +203,7 @@ impl Listing {
     /// The clients that are not among the connections that this cluster has `relayed`.
     pub(super) fn direct_clients(
         &self,
-        source: &Source,
+        source: &SourceBroker,
         relayed: &[ConnectionInfo],
     ) -> Vec<String> {
         // A new connection has no properties yet. It counts as relayed if its user has a relayed
@@ -221,7 +222,9 @@ impl Listing {
         for one in connections {
             let (user, properties) = (text(one, "user"), &one["client_properties"]);
             let spare = spare.entry(user).or_default();
-            if properties.get(RELAYED).is_some() || (properties.is_null() && *spare > 0) {
+            if properties.get(RELAY_CLIENT_PROPERTY).is_some()
+                || (properties.is_null() && *spare > 0)
+            {
                 *spare -= 1;
             } else {
                 let peer = text(one, "name")
@@ -249,9 +252,10 @@ impl Listing {
             .filter(|queue| queue["exclusive"] != true && is_wanted(queue))
             .collect();
         let names: Vec<&str> = queues.iter().map(|queue| text(queue, "name")).collect();
-        let counts = timeout(TIMEOUT, probe.count(&names))
+        let counts = timeout(TIMEOUT, probe.count_messages(&names))
             .await
-            .unwrap_or_else(|_| Err("no answer".to_owned()));
+            .map_err(|_| "no answer".to_owned())
+            .and_then(|counts| counts.map_err(|error| error.to_string()));
         let failed = |reason| {
             Failure::new(
                 Cause::Unavailable,
@@ -259,13 +263,13 @@ impl Listing {
             )
         };
         for (queue, count) in queues.into_iter().zip(counts.map_err(failed)?) {
-            let (ready, consumers) = if let Counted::Up { ready, consumers } = count {
+            let (ready, consumers) = if let QueueProbeResult::Up { ready, consumers } = count {
                 (ready, consumers)
             } else {
                 (0, 0)
             };
             // A quorum queue without a leader says that it is empty.
-            let is_down = count == Counted::Down
+            let is_down = count == QueueProbeResult::Down
                 || ["down", "minority", "crashed", "stopped"].contains(&text(queue, "state"));
             (queue["ready"], queue["consumers"], queue["is_down"]) =
                 (ready.into(), consumers.into(), is_down.into());
@@ -274,11 +278,11 @@ impl Listing {
     }
 
     /// A survey with only the permissions, the connections and the delayed exchanges.
-    pub(super) fn begin_survey(&self, source: &Source) -> Survey {
-        let mut survey = Survey {
+    pub(super) fn begin_survey(&self, source: &SourceBroker) -> SourceState {
+        let mut survey = SourceState {
             permissions: self.permissions.clone(),
-            delayed: self.delayed(),
-            ..Survey::default()
+            delayed_exchanges: self.delayed(),
+            ..SourceState::default()
         };
         for connection in self
             .connections
@@ -287,9 +291,9 @@ impl Listing {
         {
             let is_own = may_be_own(connection, source);
             if is_own {
-                &mut survey.own
+                &mut survey.own_connections
             } else {
-                &mut survey.clients
+                &mut survey.client_connections
             }
             .push(text(connection, "name").to_owned());
         }
@@ -304,14 +308,17 @@ impl Admin {
         (vhost, record): (&str, &Migration),
         listing: &mut Listing,
         (probe, copier): (&mut Probe, Option<&Copier>),
-    ) -> Result<Survey, Failure> {
-        let (catalog, before) = (self.view.catalog(), copier.map(Copier::holding));
-        let (is_moving, has_moved) = (record.stage == Stage::Moving, record.stage.has_moved());
+    ) -> Result<SourceState, Failure> {
+        let (catalog, before) = (self.view.catalog(), copier.map(Copier::progress));
+        let (is_moving, has_moved) = (
+            record.stage == Stage::Moving,
+            record.stage.is_switch_committed(),
+        );
         let copied = before
             .iter()
             .flat_map(|holding| holding.queues.keys())
             .filter_map(|name| catalog.queue(vhost, name));
-        let groups: Vec<u64> = copied.map(|queue| queue.group).collect();
+        let groups: Vec<GroupId> = copied.map(|queue| queue.group).collect();
         // A queue must not expire here while its clients wait. Asking it counts as a use.
         let expiring = catalog
             .queues(vhost)
@@ -341,9 +348,9 @@ impl Admin {
         counted?;
         bridges.retain(|listed| *listed.bridge.vhost == *vhost);
         let mut survey = listing.begin_survey(&record.source);
-        survey.holding = before
+        survey.copier_progress = before
             .zip(copier)
-            .map(|(before, copier)| [before, copier.holding()]);
+            .map(|(before, copier)| [before, copier.progress()]);
         survey.has_starting_bridge = bridges
             .iter()
             .any(|one| one.is_shovel() && one.status.state == State::Starting);
@@ -352,18 +359,18 @@ impl Admin {
             let replicas = catalog
                 .queue(vhost, name)
                 .and_then(|here| replicas.get(&here.group));
-            let surveyed = QueueSurvey {
-                take: Take {
+            let surveyed = SourceQueueStatus {
+                copy_request: CopyRequest {
                     queue: name.to_owned(),
-                    ready: number(queue, "ready"),
+                    ready_count: number(queue, "ready"),
                     is_stream: queue["type"] == "stream",
                     is_auto_delete: queue["auto_delete"] == true,
                     delivery_limit: delivery_limit(queue, &record.source),
                 },
-                total: number(queue, "messages"),
+                total_message_count: number(queue, "messages"),
                 is_down: queue["is_down"] == true,
-                consumers: number(queue, "consumers"),
-                moved: replicas
+                consumer_count: number(queue, "consumers"),
+                copied_count: replicas
                     .into_iter()
                     .flatten()
                     .map(|replica| replica.migrated)
@@ -382,7 +389,7 @@ impl Admin {
                 .filter(|one| one.bridge.component() == component && one.bridge.name == name);
             let is_replaced = parameter["value"].get("src-queue").is_some()
                 || copies.all(|one| one.status.state == State::Running);
-            if [SHOVEL, UPSTREAM].contains(&component.as_str()) {
+            if [SHOVEL_COMPONENT, UPSTREAM_COMPONENT].contains(&component.as_str()) {
                 survey.bridges.push(SourceBridge {
                     component,
                     name,

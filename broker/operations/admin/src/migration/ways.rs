@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use warren_bridge::definition::SHOVEL;
-use warren_machines::metadata::migration::{Migration, QueueTransfer, Switch, TransferMode};
+use warren_bridge::definition::SHOVEL_COMPONENT;
+use warren_machines::metadata::migration::{Migration, QueueTransfer, SwitchAttempt, TransferMode};
 
 use super::findings::messages;
 use super::source::{items, text};
@@ -31,7 +31,7 @@ pub(super) fn of(
     record: &Migration,
     (listing, export): (&Listing, &Value),
     follow: &[String],
-) -> Result<Switch, String> {
+) -> Result<SwitchAttempt, String> {
     let queues: BTreeMap<&str, &Value> = listing
         .queues
         .iter()
@@ -137,10 +137,10 @@ pub(super) fn of(
         .filter(|name| lasts(name))
         .map(account)
         .collect();
-    Ok(Switch {
+    Ok(SwitchAttempt {
         queues,
         delayed: delayed.into_iter().collect(),
-        ..Switch::default()
+        ..SwitchAttempt::default()
     })
 }
 
@@ -208,7 +208,7 @@ impl<'a> Routes<'a> {
             .listing
             .parameters
             .iter()
-            .filter(|one| one["component"] == SHOVEL)
+            .filter(|one| one["component"] == SHOVEL_COMPONENT)
             .map(|one| &one["value"])
         {
             fed.extend(

@@ -3,8 +3,8 @@
 use std::ops::RangeInclusive;
 
 use tracing_subscriber::EnvFilter;
-use warren_host::resources::Watermark;
-use warren_machines::auth::Mechanism;
+use warren_host::resources::MemoryWatermark;
+use warren_machines::auth::SaslMechanism;
 use warren_machines::metadata::{Kind, Permission};
 
 use super::Opt;
@@ -46,7 +46,7 @@ fn within<T: TryFrom<i64>>(
     }
 }
 
-pub fn memory() -> Opt<Watermark> {
+pub fn memory() -> Opt<MemoryWatermark> {
     Opt::new("PART|SIZE", |value| watermark(&value.loose_text()?))
 }
 
@@ -102,7 +102,12 @@ fn checked<T: From<String>>(shape: &str, check: fn(&str) -> Result<(), String>) 
 
 pub fn pattern() -> Opt<String> {
     Opt::new("REGEX", |value| match value.text()? {
-        text if Permission::new(text, "", "").check().is_ok() => Ok(text.to_owned()),
+        text if Permission::new(text, "", "")
+            .check_patterns_compile()
+            .is_ok() =>
+        {
+            Ok(text.to_owned())
+        }
         _ => Err("must be a regular expression".into()),
     })
 }
@@ -133,8 +138,8 @@ pub fn addresses() -> Opt<Vec<Address>> {
     list("HOST:PORT,...", str::parse)
 }
 
-pub fn mechanism(item: &str) -> Result<Mechanism, String> {
-    let found = Mechanism::ALL
+pub fn mechanism(item: &str) -> Result<SaslMechanism, String> {
+    let found = SaslMechanism::ALL
         .into_iter()
         .find(|mechanism| mechanism.name() == item);
     found.ok_or_else(|| "must be some of PLAIN, AMQPLAIN, EXTERNAL and ANONYMOUS".into())

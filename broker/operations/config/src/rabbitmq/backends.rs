@@ -60,7 +60,7 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> bool
 
 /// Writes an Erlang term, which is a backend or a pair, as the entries of `rabbitmq.conf`.
 pub(super) fn flatten(key: &str, term: &Term, push: &mut impl FnMut(String, String)) {
-    let (authn, authz) = if let [authn, authz] = term.parts() {
+    let (authn, authz) = if let [authn, authz] = term.tuple_elements() {
         (authn, authz)
     } else {
         (term, term)

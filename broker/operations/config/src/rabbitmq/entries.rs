@@ -318,7 +318,7 @@ fn pairs(term: &Term) -> Option<Vec<(&str, &Term)>> {
 }
 
 fn pair(term: &Term) -> Option<(&str, &Term)> {
-    if let [Term::Atom(key), value] = term.parts() {
+    if let [Term::Atom(key), value] = term.tuple_elements() {
         Some((key, value))
     } else {
         None

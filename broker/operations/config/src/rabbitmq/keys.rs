@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 
-use warren_host::resources::{is_ipv6_only, memory_bytes};
-use warren_machines::auth::Mechanism;
+use warren_host::resources::{is_ipv6_only, total_memory_bytes};
+use warren_machines::auth::SaslMechanism;
 
 use super::entries::{take, take_below, take_list};
 use crate::error::{Error, Place};
@@ -263,7 +263,7 @@ fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> 
     );
     if let Some((mut items, place)) = take_list(entries, "auth_mechanisms") {
         for item in items.extract_if(.., |item| {
-            Mechanism::ALL
+            SaslMechanism::ALL
                 .iter()
                 .all(|known| known.name() != item.value)
         }) {
@@ -305,7 +305,7 @@ fn resources(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Erro
         ] {
             out.set_text(
                 option,
-                default.bytes(|| Some(memory)).unwrap_or(memory),
+                default.limit_bytes(|| Some(memory)).unwrap_or(memory),
                 &entry.place,
             );
         }
@@ -326,7 +326,7 @@ fn resources(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Erro
         out.set_text("limits.disk_free_limit", bytes(&entry)?, &entry.place);
     } else if let Some(entry) = relative {
         let memory = memory
-            .or_else(memory_bytes)
+            .or_else(total_memory_bytes)
             .ok_or_else(|| entry.wrong("the size of the memory is unknown"))?;
         out.set_text(
             "limits.disk_free_limit",

@@ -45,7 +45,7 @@ pub(super) fn flatten(key: &str, term: &Term) -> Option<Vec<(String, String)>> {
                 .collect()
         }
         (name @ ("dn_lookup_bind" | "other_bind"), Term::Tuple(_) | Term::List(_)) => {
-            match term.parts() {
+            match term.tuple_elements() {
                 [dn @ Term::Text(_), password @ Term::Text(_)] => {
                     vec![
                         (key.to_owned(), text(dn)),

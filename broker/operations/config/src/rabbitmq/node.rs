@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use sha2::{Digest as _, Sha256};
-use warren_host::data_dir::{INCARNATION, LOG};
+use warren_host::data_dir::{INCARNATION_FILE, LOG_DIR};
 
 use super::Reader;
 use super::entries::{NODES, Variables, read_if_present, take, take_list};
@@ -138,7 +138,9 @@ fn note_foreign_data(theirs: &Path, data_dir: &Path, is_left_behind: bool, out: 
         "{} has data of RabbitMQ, which Warren does not read or change",
         theirs.display()
     );
-    if is_left_behind || used.or_else(|| changed(theirs)) < changed(&data_dir.join(INCARNATION)) {
+    if is_left_behind
+        || used.or_else(|| changed(theirs)) < changed(&data_dir.join(INCARNATION_FILE))
+    {
         return out.warn(text);
     }
     out.found.notes.push(Note::Refusal(format!(
@@ -196,13 +198,13 @@ fn stopped_nodes(base: &Path, reader: Reader) -> Vec<String> {
     let is_running = |dir: &Path| {
         let lock = File::options()
             .write(true)
-            .open(dir.join(DATA).join(LOG).join("LOCK"));
+            .open(dir.join(DATA).join(LOG_DIR).join("LOCK"));
         let exclusive = rustix::fs::FlockOperation::NonBlockingLockExclusive;
         lock.is_ok_and(|lock| rustix::fs::fcntl_lock(&lock, exclusive).is_err())
     };
     directories(base)
         .filter(|dir| {
-            dir.join(DATA).join(INCARNATION).exists()
+            dir.join(DATA).join(INCARNATION_FILE).exists()
                 && !(reader == Reader::Node && is_running(dir))
         })
         .filter_map(|dir| dir.file_name()?.to_str().map(str::to_owned))

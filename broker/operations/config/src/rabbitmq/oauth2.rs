@@ -177,7 +177,7 @@ fn members(term: &Term) -> Option<Vec<(&str, &Term)>> {
 }
 
 fn member(term: &Term) -> Option<(&str, &Term)> {
-    if let [name, value] = term.parts() {
+    if let [name, value] = term.tuple_elements() {
         Some((name.as_text()?, value))
     } else {
         None

@@ -1,6 +1,6 @@
 //! The options of the login backends.
 
-use warren_machines::auth::{BackendKind, BackendPair};
+use warren_machines::auth::{AuthBackendPair, BackendKind};
 use warren_proto::tls::Settings as TlsSettings;
 
 use crate::options::Spelling::{Limit, Same, Switch};
@@ -18,9 +18,9 @@ sections! {
         /// What checks logins, in this order: internal, oauth2, http, ldap, or a pair such as
         /// ldap+internal In a pair, the first backend checks the login and the second one the
         /// permissions.
-        backends: Vec<BackendPair> = vec![BackendKind::Internal.into()] => list("NAME,...", pair),
+        backends: Vec<AuthBackendPair> = vec![BackendKind::Internal.into()] => list("NAME,...", pair),
         /// The same for the HTTP API and the console; empty: auth.backends
-        management_backends: Vec<BackendPair> => list("NAME,...", pair),
+        management_backends: Vec<AuthBackendPair> => list("NAME,...", pair),
         /// For how long a node remembers the permissions that LDAP or the HTTP service has allowed
         cache_ttl_ms: u64 = 15_000 => number("MS", 0..=i32::MAX.into()).rabbitmq("auth_cache.cache_ttl", Same),
         /// Whether accepted logins are remembered too, so that an old password works for that long
@@ -54,7 +54,7 @@ sections! {
         requests_max: usize = 32 => number("N", 1..=10_000),
         /// Whether a client is told the service's reason for refusing a permission
         disclose_reasons: bool => switch().rabbitmq("auth_http.authorization_failure_disclosure", Switch),
-        tls: TlsSettings = TlsSettings::verifying() =>
+        tls: TlsSettings = TlsSettings::with_peer_verification() =>
             tls::options("tls_", &["fail_if_no_peer_cert", "honor_cipher_order", "dh_file"]),
     }
 }
@@ -93,7 +93,7 @@ impl Auth {
     }
 }
 
-fn pair(text: &str) -> Result<BackendPair, String> {
+fn pair(text: &str) -> Result<AuthBackendPair, String> {
     let kind = |name| {
         let known = BackendKind::ALL
             .into_iter()
@@ -101,7 +101,7 @@ fn pair(text: &str) -> Result<BackendPair, String> {
         known.ok_or("must be a list of internal, oauth2, http, ldap, or pairs of them such as ldap+internal")
     };
     let (authn, authz) = text.split_once('+').unwrap_or((text, text));
-    Ok(BackendPair {
+    Ok(AuthBackendPair {
         authn: kind(authn)?,
         authz: kind(authz)?,
     })

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use warren_machines::metadata::{ApplyTo, Change, Limits, SetPolicy, VHOST_LIMITS};
+use warren_machines::metadata::{ApplyTo, Change, Limits, SetPolicy, VHOST_LIMIT_NAMES};
 use warren_model::pattern::Pattern;
 
 use crate::sections::PasswordRules;
@@ -60,7 +60,7 @@ pub(crate) fn limits(value: &Value) -> Result<Vec<Rule<Limits>>, String> {
     rules(value, |_, fields| {
         let limits: Limits = fields.into_iter().map(number).collect::<Result<_, _>>()?;
         limits
-            .check(VHOST_LIMITS)
+            .check_names(VHOST_LIMIT_NAMES)
             .map_err(|refusal| refusal.to_string())?;
         Ok(limits)
     })
@@ -79,12 +79,12 @@ pub(crate) fn policies(value: &Value) -> Result<Vec<Rule<SetPolicy>>, String> {
             operator: true,
             pattern: pattern(&mut fields, "queue_pattern")?,
             apply_to: ApplyTo::from_name(apply_to)
-                .ok_or_else(|| ApplyTo::unrecognised(apply_to))?,
+                .ok_or_else(|| ApplyTo::unknown_value_error(apply_to))?,
             priority: 0,
             definition: fields.into_iter().map(entry).collect(),
         };
         let checked = policy
-            .check()
+            .validate()
             .and_then(|()| Change::SetPolicy(policy.clone()).check_size());
         checked
             .map(|()| policy)

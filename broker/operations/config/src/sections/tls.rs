@@ -1,7 +1,7 @@
 //! The TLS options, which every kind of listener and the bridges have in their own section, and
 //! their constraints.
 
-use warren_proto::tls::{CrlCheck, Password, Settings, VERSIONS};
+use warren_proto::tls::{CrlCheck, Password, Settings, TLS_VERSION_NAMES};
 
 use crate::error::{Conflict, require};
 use crate::options::Spelling::{Same, Switch, Words};
@@ -55,10 +55,10 @@ pub fn options(prefix: &str, except: &[&str]) -> Vec<Opt<Settings>> {
 }
 
 fn version(name: &str) -> Result<String, String> {
-    VERSIONS
+    TLS_VERSION_NAMES
         .contains(&name)
         .then(|| name.into())
-        .ok_or_else(|| format!("must be some of {}", VERSIONS.join(", ")))
+        .ok_or_else(|| format!("must be some of {}", TLS_VERSION_NAMES.join(", ")))
 }
 
 fn cipher(name: &str) -> Result<String, String> {

@@ -181,7 +181,7 @@ fn table(expression: &Term) -> Option<Value> {
     };
     let mut table = Map::new();
     for item in items {
-        let [name, _, value] = item.parts() else {
+        let [name, _, value] = item.tuple_elements() else {
             return None;
         };
         let value = match value {

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::json;
-use warren_machines::auth::Rights;
+use warren_machines::auth::PermissionSource;
 use warren_machines::metadata::{Access, Change, Vhost};
 
 use crate::access::user_of;
@@ -46,13 +46,13 @@ pub(crate) async fn rights(api: Rc<Api>, call: Call) -> Handled {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let row = |vhost: &Arc<Vhost>| {
         let permission = match user.principal.rights {
-            Rights::Local => Some(catalog.permission(&user.principal.name, &vhost.name)?),
-            _ if user.may_see(&vhost.name, &catalog) => None,
+            PermissionSource::Local => Some(catalog.permission(&user.principal.name, &vhost.name)?),
+            _ if user.may_see_vhost(&vhost.name, &catalog) => None,
             _ => return None,
         };
         let text = |access| match &user.principal.rights {
-            Rights::Scopes(scopes) if !scopes.allows_some(&vhost.name, access) => "",
-            _ => permission.map_or(".*", |permission| permission.text(access)),
+            PermissionSource::Scopes(scopes) if !scopes.allows_any_name(&vhost.name, access) => "",
+            _ => permission.map_or(".*", |permission| permission.pattern_text(access)),
         };
         Some(json!({
             "vhost": vhost.name.as_str(),

@@ -8,8 +8,9 @@ use serde_json::json;
 use warren_admin::browse::check_search;
 use warren_admin_api::{FirstDeath, Request, Scan};
 use warren_machines::metadata::{Catalog, Destination};
-use warren_model::exchange::{RoutingInput, Work};
+use warren_model::exchange::{RoutingCost, RoutingInput};
 use warren_model::name::QueueName;
+use warren_proto::NodeId;
 use warren_proto::record::SessionId;
 use warren_session::session::Refusal;
 
@@ -40,7 +41,7 @@ async fn check_readable(api: &Api, call: &Call) -> Result<(), Response> {
     api.check_read(user_of(call)?, &queue.vhost, &queue.name)
         .await?;
     Ok(queue
-        .check_access(SessionId::SYSTEM)
+        .check_exclusive_access(SessionId::SYSTEM)
         .map_err(Refusal::from)?)
 }
 
@@ -127,9 +128,9 @@ fn targets(
             routing_keys: &keys,
             headers: None,
             properties: &Bytes::new(),
-            draw: 0,
-            work: Work::default(),
-            node: 0,
+            random_number: 0,
+            cost: RoutingCost::default(),
+            routing_node: NodeId::NONE,
         };
         let routed = catalog.route(vhost, exchange, &arrival).unwrap_or_default();
         return routed
@@ -172,7 +173,7 @@ pub(crate) async fn dead_letter_queues(api: Rc<Api>, call: Call) -> Handled {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let seen = catalog
         .vhosts()
-        .filter(|vhost| user.may_see(&vhost.name, &catalog));
+        .filter(|vhost| user.may_see_vhost(&vhost.name, &catalog));
     // Queues with the same dead-letter exchange and routing key have the same targets.
     let mut routes: BTreeMap<_, Sources<'_>> = BTreeMap::new();
     for queue in seen.flat_map(|vhost| catalog.queues(&vhost.name)) {

@@ -19,8 +19,9 @@ use warren_admin::leader_of;
 use warren_admin::queue_row::Nodes;
 use warren_cluster::NodeId;
 use warren_directory::clock;
-use warren_directory::statistics::{Lengths, QueueMetrics, Span, Spans};
+use warren_directory::statistics::{Lengths, QueueMetrics, SampleRange, SampleRanges};
 use warren_machines::metadata::{Binding, Catalog, Destination, Kind, Queue};
+use warren_proto::GroupId;
 
 use crate::access::user_of;
 use crate::request::Call;
@@ -45,7 +46,7 @@ const AGE_COST: u32 = 10;
 /// The maximum age at which a snapshot of the queue list is still served.
 const AGE_MAX: Duration = Duration::from_secs(30);
 /// The window over which a queue's growth is measured.
-const GROWTH: Option<Span> = Some(Span {
+const GROWTH: Option<SampleRange> = Some(SampleRange {
     age_s: 60,
     incr_s: 60,
 });
@@ -53,7 +54,7 @@ const GROWTH: Option<Span> = Some(Span {
 /// [`GROWTH`].
 const GROWTH_MIN: i64 = 20;
 /// The time range of a queue's sparkline: five minutes.
-const CURVE: Option<Span> = Some(Span {
+const CURVE: Option<SampleRange> = Some(SampleRange {
     age_s: 300,
     incr_s: 10,
 });
@@ -227,7 +228,7 @@ pub(crate) struct Snapshot {
     collected_at: u64,
     nodes: Nodes,
     /// The recent lengths of the queues that have been shown, by group.
-    curves: Mutex<BTreeMap<u64, Vec<u64>>>,
+    curves: Mutex<BTreeMap<GroupId, Vec<u64>>>,
     /// Response bodies, so that pages with the same view do not each filter and sort the rows.
     responses: RefCell<BTreeMap<ResponseKey, Bytes>>,
 }
@@ -257,10 +258,10 @@ impl Snapshot {
     }
 
     async fn collect(api: Rc<Api>) -> Self {
-        let (made, collected_at) = (Instant::now(), clock::wall_ms());
-        let spans = Spans {
+        let (made, collected_at) = (Instant::now(), clock::wall_clock_ms());
+        let spans = SampleRanges {
             lengths: GROWTH,
-            ..Spans::default()
+            ..SampleRanges::default()
         };
         let (leaders, nodes) = join(
             api.admin.queue_metrics(Vec::new(), spans),
@@ -318,7 +319,7 @@ pub(crate) async fn queues(api: Rc<Api>, call: Call) -> Handled {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let seen = catalog
         .vhosts()
-        .filter(|known| user.may_see(&known.name, &catalog));
+        .filter(|known| user.may_see_vhost(&known.name, &catalog));
     let seen: Vec<_> = seen.collect();
     let all = Snapshot::get(&api).await;
     let key: ResponseKey = (
@@ -373,7 +374,8 @@ pub(crate) async fn queues(api: Rc<Api>, call: Call) -> Handled {
     if call.is_set("replicas") {
         add_replicas(&api, &shown, &mut items).await;
     }
-    let bindings = vhost.filter(|vhost| call.is_set("bindings") && user.may_see(vhost, &catalog));
+    let bindings =
+        vhost.filter(|vhost| call.is_set("bindings") && user.may_see_vhost(vhost, &catalog));
     let answer = Response::json(&json!({
         "collected_at": all.collected_at,
         "total": total,
@@ -394,11 +396,11 @@ pub(crate) async fn queues(api: Rc<Api>, call: Call) -> Handled {
 async fn add_curves(api: &Api, all: &Snapshot, shown: &[&Line], items: &mut [Value]) {
     let mut curves = all.curves.lock().await;
     let groups = shown.iter().map(|line| line.queue.group);
-    let missing: Vec<u64> = groups.filter(|group| !curves.contains_key(group)).collect();
+    let missing: Vec<GroupId> = groups.filter(|group| !curves.contains_key(group)).collect();
     if !missing.is_empty() {
-        let spans = Spans {
+        let spans = SampleRanges {
             lengths: CURVE,
-            ..Spans::default()
+            ..SampleRanges::default()
         };
         let rows = api.admin.queue_metrics(missing.clone(), spans).await;
         for group in missing {
@@ -442,7 +444,7 @@ async fn add_replicas(api: &Api, shown: &[&Line], items: &mut [Value]) {
 
 /// The number of leaders and replicas on each node.
 fn count_by_node(api: &Api, lines: &[&Line]) -> Map<String, Value> {
-    let count = |(node, name): (u64, String)| {
+    let count = |(node, name): (NodeId, String)| {
         let leaders = lines
             .iter()
             .filter(|line| line.leader == Some(node))
@@ -480,7 +482,7 @@ fn bindings_of(catalog: &Catalog, vhost: &str, shown: &[&Line]) -> Vec<Value> {
 }
 
 /// The number of messages in each queue for which it is known, by group.
-pub(super) async fn lengths(api: &Rc<Api>) -> BTreeMap<u64, u64> {
+pub(super) async fn lengths(api: &Rc<Api>) -> BTreeMap<GroupId, u64> {
     let all = Snapshot::get(api).await;
     all.lines
         .iter()

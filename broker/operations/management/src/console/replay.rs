@@ -13,7 +13,7 @@
 //! replay runs with the permissions of the requesting user, and stops when that user's token
 //! expires.
 //!
-//! The copy is the message as it was first published, with its deaths: see [`Revived`].
+//! The copy is the message as it was first published, with its deaths: see [`ReplayedDeadLetter`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
@@ -24,13 +24,13 @@ use tokio::time::{Duration, Instant, sleep_until, timeout};
 use warren_admin::browse::{Contents, check_search, words};
 use warren_admin_api::{Cause, Failure, ReplayRow, ReplayState, Scan};
 use warren_directory::clock;
-use warren_directory::contain::contain_future;
-use warren_machines::auth::{Caller, Principal};
+use warren_directory::contain::catch_future_panic;
+use warren_machines::auth::{HttpCaller, Principal};
 use warren_proto::record::Outcome as Settlement;
 use warren_proto::version;
-use warren_replicas::queue::Revived;
+use warren_replicas::queue::ReplayedDeadLetter;
 use warren_session::internal::{Client, State};
-use warren_session::session::{self, Confirm, Reason, Refusal, Tags};
+use warren_session::session::{self, Confirm, Reason, Refusal, TagSelection};
 
 use crate::access::{is_administrator, user_of};
 use crate::permits::Permits;
@@ -248,7 +248,7 @@ pub(crate) async fn begin_and_report(
         expires_ms: None,
         ..Principal::clone(&user.principal)
     };
-    let user = &Caller {
+    let user = &HttpCaller {
         principal: principal.into(),
         ..user.clone()
     };
@@ -262,11 +262,11 @@ pub(crate) async fn begin_and_report(
     let permit = permit.map_err(|_| Response::unavailable("too many replays are running"))?;
     let (vhost, name) = (queue.vhost.to_string(), queue.name.to_string());
     let mut source = client::open(&api, user, &vhost).await?;
-    let counts = source.ask(session::Request::InspectQueue {
+    let counts = source.request(session::Request::InspectQueue {
         name: &queue.name,
-        is_counted: true,
+        wants_counts: true,
     });
-    let session::Answer::Queue { ready, .. } = counts.await? else {
+    let session::Answer::Queue { ready_count, .. } = counts.await? else {
         return Err(Response::unavailable("the queue did not answer"));
     };
     let target = client::open(&api, user, &vhost).await?;
@@ -281,8 +281,8 @@ pub(crate) async fn begin_and_report(
             Target::Queue(name) => name.clone(),
             Target::Nowhere => "nowhere".to_owned(),
         },
-        total: ready,
-        started_at: clock::wall_ms(),
+        total: ready_count,
+        started_at: clock::wall_clock_ms(),
         request,
         ..ReplayRow::default()
     };
@@ -333,7 +333,7 @@ impl Replay {
             let settled = self.settle_confirmed(0).await;
             outcome.and_then(|state| settled.map(|()| state))
         };
-        match contain_future(work).await {
+        match catch_future_panic(work).await {
             Ok(Ok(state)) => self.row.state = state,
             Ok(Err(refusal)) => {
                 (self.row.state, self.row.reason) = (ReplayState::Failed, refusal.text)
@@ -361,7 +361,7 @@ impl Replay {
                 self.row.reason = format!("A replay skips at most {KEPT_MAX} messages");
                 return Ok(ReplayState::Stopped);
             }
-            let Some(got) = self.source.delivery(IDLE).await? else {
+            let Some(got) = self.source.next_delivery(IDLE).await? else {
                 self.row.reason = "The queue delivered no more messages".to_owned();
                 return Ok(ReplayState::Stopped);
             };
@@ -398,7 +398,9 @@ impl Replay {
             Target::Queue(name) => name,
             Target::Nowhere => {
                 self.row.moved += 1;
-                return self.source.settle(Tags::One(delivery_tag), Settlement::Ack);
+                return self
+                    .source
+                    .settle(TagSelection::One(delivery_tag), Settlement::Ack);
             }
         };
         if let Some(reason) = self.obstacle(queue) {
@@ -407,10 +409,10 @@ impl Replay {
             self.row.reason = reason;
             return Ok(());
         }
-        let copy = Revived::new(&contents.stored, queue);
+        let copy = ReplayedDeadLetter::new(&contents.stored, queue);
         let copy =
             copy.ok_or_else(|| Refusal::new(Reason::InternalError, "A message cannot be read"))?;
-        self.target.put(queue, copy.as_publish()).await?;
+        self.target.write_to_queue(queue, copy.as_publish()).await?;
         self.copies += 1;
         self.unconfirmed.insert(self.copies, delivery_tag);
         Ok(())
@@ -425,8 +427,8 @@ impl Replay {
         let Some(queue) = view.queue(&self.row.vhost, name) else {
             return Some(format!("The queue '{name:.255}' does not exist any more"));
         };
-        if queue.settings.has_unique_keys()
-            && view.catalog().version() < version::REPLAYED_DUPLICATES
+        if queue.settings.requires_unique_keys()
+            && view.catalog().format_version() < version::REPLAY_SKIPS_DEDUPLICATION
         {
             return Some(format!(
                 "The queue '{name}' would drop duplicates until all feature flags are enabled"
@@ -440,9 +442,11 @@ impl Replay {
     async fn settle_confirmed(&mut self, unconfirmed_max: usize) -> Result<(), Refusal> {
         let mut outcome = Ok(());
         loop {
-            let confirm = match self.target.take(State::take_confirm) {
+            let confirm = match self.target.take_from_state(State::take_confirm) {
                 Some(confirm) => Ok(confirm),
-                None if self.unconfirmed.len() > unconfirmed_max => self.target.confirm().await,
+                None if self.unconfirmed.len() > unconfirmed_max => {
+                    self.target.next_confirm().await
+                }
                 None => return outcome,
             };
             match confirm {
@@ -452,7 +456,9 @@ impl Replay {
                         .extract_if(if multiple { 0 } else { tag }..=tag, |_, _| true)
                     {
                         self.row.moved += 1;
-                        let settled = self.source.settle(Tags::One(original), Settlement::Ack);
+                        let settled = self
+                            .source
+                            .settle(TagSelection::One(original), Settlement::Ack);
                         outcome = outcome.and(settled);
                     }
                 }
@@ -474,7 +480,7 @@ impl Replay {
 async fn visible(api: &Api, call: &Call) -> Result<Vec<Value>, Response> {
     let (user, catalog) = (user_of(call)?, api.admin.catalog());
     let mut rows = api.admin.perform(call.request("list_replays")).await?;
-    rows.retain(|row| user.may_see(row["vhost"].as_str().unwrap_or_default(), &catalog));
+    rows.retain(|row| user.may_see_vhost(row["vhost"].as_str().unwrap_or_default(), &catalog));
     Ok(rows)
 }
 

@@ -40,7 +40,7 @@ pub(crate) async fn search(api: Rc<Api>, call: Call) -> Handled {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let seen: Vec<_> = catalog
         .vhosts()
-        .filter(|vhost| user.may_see(&vhost.name, &catalog))
+        .filter(|vhost| user.may_see_vhost(&vhost.name, &catalog))
         .collect();
     let mut found = Vec::new();
     let mut add = |kind: &str, names: Vec<(&str, &str)>| {

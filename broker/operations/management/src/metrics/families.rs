@@ -18,9 +18,9 @@ use warren_bridge::State;
 use warren_cluster::group::Status;
 use warren_directory::statistics::{
     ClientGauges, DeadLettered, ExchangeMessages, Logins, Messages, ProtocolTotals, QueueReport,
-    Sums, Traffic,
+    StatisticsTotals, Traffic,
 };
-use warren_machines::base::Balance;
+use warren_machines::base::MessageBalance;
 
 use super::text::Number;
 
@@ -47,7 +47,7 @@ pub(super) struct Node {
     pub(super) admin: Admin,
     pub(super) facts: NodeFacts,
     pub(super) redundancy: Findings,
-    pub(super) sums: Sums,
+    pub(super) sums: StatisticsTotals,
     /// The sum over the queues that this node leads.
     pub(super) queues: QueueReport,
 }
@@ -130,8 +130,8 @@ pub(super) const QUEUES: Table<QueueReport> = table!(|of| {
         queue_messages_unacked_bytes "Payload of messages that consumers have not acknowledged yet"
             = of.gauges.message_bytes_unacknowledged;
         warren_queue_message_groups "Message groups that have a message" = of.gauges.message_groups;
-        queue_disk_reads_total "Messages that were read from disk" = of.disk.reads;
-        queue_disk_writes_total "Messages that were written to disk" = of.disk.writes;
+        queue_disk_reads_total "Messages that were read from disk" = of.disk_io.reads;
+        queue_disk_writes_total "Messages that were written to disk" = of.disk_io.writes;
     [queue_delivery_metrics]
         queue_get_ack_total "Messages fetched with basic.get, to be acknowledged" = of.messages.get;
         queue_get_total "Messages fetched with basic.get without acknowledgement" = of.messages.get_no_ack;
@@ -154,7 +154,7 @@ pub(super) const EACH_QUEUE: Table<QueueReport> = table!(|of| {
 });
 
 /// Where a queue's messages are now.
-pub(super) const BALANCES: Table<Balance> = table!(|of| {
+pub(super) const BALANCES: Table<MessageBalance> = table!(|of| {
     [queue_balance]
         warren_queue_messages_waiting "Messages that are ready, or wait for their delay" = of.waiting;
         warren_queue_messages_unsettled "Messages that are with consumers" = of.unsettled;
@@ -162,7 +162,7 @@ pub(super) const BALANCES: Table<Balance> = table!(|of| {
 });
 
 /// Like [`BALANCES`], but the node's sum outlasts its queues.
-pub(super) const TAKEN_IN: Table<Balance> = table!(|of| {
+pub(super) const TAKEN_IN: Table<MessageBalance> = table!(|of| {
     [queue_balance]
         warren_queue_messages_taken_in_total "Messages that the queue has taken in" = of.taken_in;
 });
@@ -173,10 +173,10 @@ pub(super) const QUEUE_WAITS: Table<QueueReport> = table!(|of| {
         warren_queue_unapplied_bytes
             "Commands that a leader has accepted and not applied; without labels, the most of any \
              queue"
-            = of.raft.map(|_| of.unapplied_bytes);
+            = of.raft_status.map(|_| of.unapplied_bytes);
         warren_queue_replica_lag_entries
             "Log entries that the slowest replica lacks; without labels, the most of any queue"
-            = of.raft.map(|_| of.replica_lag);
+            = of.raft_status.map(|_| of.replica_lag);
 });
 
 /// Metrics for each pair of queue and exchange, labelled `vhost`, `queue` and `exchange`.
@@ -195,13 +195,13 @@ pub(super) const PUBLISHED: Table<Messages> = table!(|of| {
 pub(super) const RAFT: Table<Status> = table!(|of| {
     [ra_metrics]
         raft_term "Raft term, which every election raises" = of.term;
-        raft_commit_index "Last log entry that a majority has" = of.commit;
-        raft_last_applied "Last log entry that was applied" = of.applied;
+        raft_commit_index "Last log entry that a majority has" = of.commit_index;
+        raft_last_applied "Last log entry that was applied" = of.applied_index;
         raft_last_written_index "Last entry of the log" = of.last_index;
         raft_snapshot_index "Last log entry that the snapshot contains" = of.snapshot_index;
         raft_commit_latency_seconds "Time from a recent proposal until it was applied"
             = of.commit_latency.as_secs_f64();
-        raft_log_commit_index "Former name of raft_commit_index" = of.commit;
+        raft_log_commit_index "Former name of raft_commit_index" = of.commit_index;
         raft_log_last_written_index "Former name of raft_last_written_index" = of.last_index;
         raft_log_snapshot_index "Former name of raft_snapshot_index" = of.snapshot_index;
 });
@@ -292,13 +292,13 @@ pub(super) const DEAD_LETTERED: Table<DeadLettered> = table!(|of| {
 /// Publishers and consumers, labelled `protocol`.
 pub(super) const PROTOCOLS: Table<ProtocolTotals> = table!(|of| {
     []
-        global_messages_received_total "Messages from publishers" = of.tally.messages.publish;
-        global_messages_received_confirm_total "Those on channels in confirm mode" = of.tally.publish_confirm;
-        global_messages_confirmed_total "Messages confirmed to publishers" = of.tally.messages.confirm;
-        global_messages_routed_total "Messages that went to a queue, for each queue" = of.tally.routed;
-        global_messages_unroutable_dropped_total "Messages that no queue wanted" = of.tally.messages.drop_unroutable;
+        global_messages_received_total "Messages from publishers" = of.counters.messages.publish;
+        global_messages_received_confirm_total "Those on channels in confirm mode" = of.counters.published_in_confirm_mode;
+        global_messages_confirmed_total "Messages confirmed to publishers" = of.counters.messages.confirm;
+        global_messages_routed_total "Messages that went to a queue, for each queue" = of.counters.routed_copies;
+        global_messages_unroutable_dropped_total "Messages that no queue wanted" = of.counters.messages.drop_unroutable;
         global_messages_unroutable_returned_total "Those that went back to their publishers"
-            = of.tally.messages.return_unroutable;
+            = of.counters.messages.return_unroutable;
         global_publishers "Channels that have published" = of.gauges.publishers;
         global_consumers "Consumers" = of.gauges.consumers;
 });

@@ -24,13 +24,13 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tokio::task::spawn_local;
 use tokio::time::{Duration, Instant, sleep, timeout};
-use warren_cluster::admission::source_of;
+use warren_cluster::admission::source_address_of;
 use warren_config::auth::console::ConsoleOAuth;
 use warren_config::auth::oauth2::OAuth2;
 use warren_config::{Config, Secret};
 use warren_directory::clock;
-use warren_login::oauth2::{Endpoints, discover, discovery_url};
-use warren_login::web::{Client, with_query};
+use warren_login::oauth2::{Endpoints, discover_endpoints, discovery_url};
+use warren_login::web::{Client, append_query};
 use warren_machines::auth::{BackendKind, UserKey};
 
 use super::sealed::{Sealed, SignIn, Token, open, seal};
@@ -166,7 +166,7 @@ impl Provider {
             self.metadata_url(),
         );
         let request = async move {
-            discover(&client, &backend, url.as_deref())
+            discover_endpoints(&client, &backend, url.as_deref())
                 .await
                 .map_err(failed)
                 .ok()
@@ -336,7 +336,7 @@ pub(crate) async fn start(api: Rc<Api>, call: Call) -> Handled {
         ("code_challenge", &BASE64.encode(Sha256::digest(&verifier))),
         ("code_challenge_method", "S256"),
     ];
-    let url = with_query(
+    let url = append_query(
         &endpoint,
         &provider.parameters(&own, &provider.console.authorization_endpoint_params),
     );
@@ -383,7 +383,7 @@ pub(crate) async fn finish(api: Rc<Api>, call: Call) -> Handled {
     ];
     let grant = provider
         .exchange(
-            provider.sign_ins.acquire(source_of(call.peer), 1),
+            provider.sign_ins.acquire(source_address_of(call.peer), 1),
             &console_url,
             &form,
         )
@@ -508,7 +508,7 @@ impl Renewal {
                 .as_deref()
                 .map(|token| ("id_token_hint", token)),
         );
-        Some(with_query(&endpoint, &query))
+        Some(append_query(&endpoint, &query))
     }
 }
 

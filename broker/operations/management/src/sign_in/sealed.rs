@@ -68,7 +68,7 @@ impl SignIn {
         )
         .ok_or_else(no_key)?;
         let bucket = hash.finalize().into_bytes()[0];
-        let id = new_id(&catalog.revoked_tokens(bucket), now_ms);
+        let id = new_id(&catalog.revoked_external_tokens(bucket), now_ms);
         Ok(Self {
             user_key,
             ends_ms: now_ms + lifetime_s * 1_000,
@@ -79,8 +79,10 @@ impl SignIn {
 
     /// Fails if the sign-in has timed out, or its user has signed out.
     pub(crate) fn check(&self, catalog: &Catalog, now_ms: u64) -> Result<(), Response> {
-        let is_valid =
-            now_ms < self.ends_ms && !catalog.revoked_tokens(self.bucket).contains(self.id);
+        let is_valid = now_ms < self.ends_ms
+            && !catalog
+                .revoked_external_tokens(self.bucket)
+                .contains(self.id);
         is_valid.then_some(()).ok_or_else(refused)
     }
 

@@ -29,14 +29,14 @@ mod wire;
 pub use content::{Header, put_content};
 pub use frame::Frame;
 pub use method::{Method, put_method};
-pub use reply_code::{Fault, ReplyCode};
+pub use reply_code::{Exception, ReplyCode};
 
 // Methods and content headers carry these types of the data model.
 use warren_model::refusal::{Reason, Refusal};
 pub use warren_model::types::{Properties, ShortStr, Table, Value};
 
 /// The only place that maps the session's refusals to AMQP reply codes.
-impl From<Refusal> for Fault {
+impl From<Refusal> for Exception {
     fn from(refusal: Refusal) -> Self {
         let code = match refusal.reason {
             Reason::AccessRefused | Reason::Forbidden => ReplyCode::AccessRefused,
@@ -49,7 +49,7 @@ impl From<Refusal> for Fault {
             Reason::NotSupported => ReplyCode::NotImplemented,
             Reason::Exhausted => ReplyCode::ResourceError,
             Reason::Forced | Reason::Shutdown | Reason::Expired => ReplyCode::ConnectionForced,
-            Reason::InternalError | Reason::Undecided => ReplyCode::InternalError,
+            Reason::InternalError | Reason::AuthorizationPending => ReplyCode::InternalError,
         };
         Self::new(code, refusal.text)
     }

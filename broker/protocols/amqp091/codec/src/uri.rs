@@ -7,7 +7,34 @@ use std::str::FromStr;
 use warren_model::name::percent_decode;
 
 /// The user and the password of a URI that has none.
-const DEFAULT_LOGIN: &str = "guest";
+const DEFAULT_USER_AND_PASSWORD: &str = "guest";
+
+/// Why a text is not a valid URI. The error's text is meant for the user, and quotes no part of the
+/// URI.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    /// The scheme is missing, or is neither `amqp` nor `amqps`.
+    #[error("a URI begins with amqp:// or amqps://")]
+    UnsupportedScheme,
+    /// The path has more than one segment.
+    #[error("a slash in a vhost is written %2f")]
+    UnescapedSlashInVhost,
+    /// The host begins with `[`, as an IPv6 address does, but has no `]`.
+    #[error("a bracket is not closed")]
+    UnclosedBracket,
+    /// The URI has a port, but no host.
+    #[error("a port needs a host")]
+    PortWithoutHost,
+    /// The port is not a 16-bit unsigned number.
+    #[error("the port is not a number up to 65535")]
+    InvalidPort,
+    /// The URI has no host, although the caller requires one.
+    #[error("the host is missing")]
+    MissingHost,
+    /// The part with this name, such as `password`, cannot be percent-decoded to UTF-8.
+    #[error("the {0} is not percent-encoded UTF-8")]
+    InvalidEncoding(&'static str),
+}
 
 /// A broker's address and login, with all parts percent-decoded. `Debug` shows no secrets.
 #[derive(Clone, PartialEq, Eq)]
@@ -31,7 +58,7 @@ pub struct Uri {
     /// The keys and values of the query, in their order.
     pub query: Vec<(String, String)>,
     /// The URI without user, password and query, which is safe to show in logs and errors.
-    pub shown: String,
+    pub redacted: String,
 }
 
 impl Uri {
@@ -47,26 +74,26 @@ impl Uri {
     /// Parses an `amqp` or `amqps` URI. Without a path, its vhost is `default_vhost`.
     ///
     /// # Errors
-    /// Returns an explanation for the user if the scheme is another one or a part is malformed.
-    pub fn parse(text: &str, default_vhost: &str) -> Result<Self, String> {
+    /// Fails if the scheme is another one or a part is malformed.
+    pub fn parse(text: &str, default_vhost: &str) -> Result<Self, ParseError> {
         let (scheme, _) = text.split_once("://").unwrap_or_default();
         match scheme.to_ascii_lowercase().as_str() {
-            "amqp" => Self::parse_any(text, default_vhost, false, 5672),
-            "amqps" => Self::parse_any(text, default_vhost, true, 5671),
-            _ => Err("a URI begins with amqp:// or amqps://".to_owned()),
+            "amqp" => Self::parse_any_scheme(text, default_vhost, false, 5672),
+            "amqps" => Self::parse_any_scheme(text, default_vhost, true, 5671),
+            _ => Err(ParseError::UnsupportedScheme),
         }
     }
 
     /// Parses a URI with any scheme, which the caller has checked.
     ///
     /// # Errors
-    /// Returns an explanation for the user if a part is malformed.
-    pub fn parse_any(
+    /// Fails if a part is malformed.
+    pub fn parse_any_scheme(
         text: &str,
         default_vhost: &str,
         is_tls: bool,
         default_port: u16,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ParseError> {
         let (scheme, after_scheme) = text.split_once("://").unwrap_or_default();
         let after_scheme = without_fragment(after_scheme);
         let (location, query) = after_scheme.split_once('?').unwrap_or((after_scheme, ""));
@@ -76,26 +103,28 @@ impl Uri {
         let vhost = match path.strip_prefix('/') {
             None => default_vhost.to_owned(),
             Some(vhost) if vhost.contains('/') => {
-                return Err("a slash in a vhost is written %2f".to_owned());
+                return Err(ParseError::UnescapedSlashInVhost);
             }
-            Some(vhost) => decode(vhost, "vhost")?,
+            Some(vhost) => decode_part(vhost, "vhost")?,
         };
 
         let (credentials, address) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (user, password) = match credentials.split_once(':') {
             Some(login) => login,
-            None if credentials.is_empty() => (DEFAULT_LOGIN, DEFAULT_LOGIN),
-            None => (credentials, DEFAULT_LOGIN),
+            None if credentials.is_empty() => {
+                (DEFAULT_USER_AND_PASSWORD, DEFAULT_USER_AND_PASSWORD)
+            }
+            None => (credentials, DEFAULT_USER_AND_PASSWORD),
         };
-        let (host, port) = split_host_and_port(address).ok_or("a bracket is not closed")?;
+        let (host, port) = split_host_and_port(address).ok_or(ParseError::UnclosedBracket)?;
         if host.is_empty() && port.is_some() {
-            return Err("a port needs a host".to_owned());
+            return Err(ParseError::PortWithoutHost);
         }
 
         // In `user:12/ab@host`, the password `12/ab` has an unescaped slash, so the URI parses as a
-        // host, a port and a vhost. `shown` must leave out that port and vhost.
+        // host, a port and a vhost. `redacted` must leave out that port and vhost.
         let may_show_password = port.is_some() && path.contains('@') && !authority.contains('@');
-        let shown = if may_show_password {
+        let redacted = if may_show_password {
             format!("{scheme}://{host}")
         } else {
             format!("{scheme}://{address}{path}")
@@ -106,18 +135,18 @@ impl Uri {
             is_tls,
             has_user: !credentials.is_empty(),
             has_password: credentials.contains(':'),
-            user: decode(user, "user")?,
-            password: decode(password, "password")?,
-            host: decode(host, "host")?,
-            port: port.map_err(|_| "the port is not a number up to 65535")?,
+            user: decode_part(user, "user")?,
+            password: decode_part(password, "password")?,
+            host: decode_part(host, "host")?,
+            port: port.map_err(|_| ParseError::InvalidPort)?,
             vhost,
             query: parse_query(query),
-            shown,
+            redacted,
         })
     }
 
     /// The first value of a key of the query.
-    pub fn option(&self, key: &str) -> Option<&str> {
+    pub fn query_value(&self, key: &str) -> Option<&str> {
         let (_, value) = self.query.iter().find(|(given, _)| given == key)?;
         Some(value)
     }
@@ -168,7 +197,7 @@ fn parse_query(query: &str) -> Vec<(String, String)> {
 /// even if it is not a valid one.
 pub fn without_secrets(text: &str) -> String {
     if let Ok(uri) = Uri::parse(text, "") {
-        return uri.shown;
+        return uri.redacted;
     }
 
     let scheme_len = text.find("://").map_or(0, |at| at + "://".len());
@@ -185,24 +214,24 @@ pub fn without_secrets(text: &str) -> String {
 
 impl std::fmt::Debug for Uri {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.shown)
+        f.write_str(&self.redacted)
     }
 }
 
 /// Parses a URI that names a host.
 impl FromStr for Uri {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         let uri = Self::parse(text, "/")?;
         if uri.host.is_empty() {
-            return Err("the host is missing".to_owned());
+            return Err(ParseError::MissingHost);
         }
         Ok(uri)
     }
 }
 
 /// Percent-decodes a part of a URI. An error names the part, but does not quote it.
-fn decode(text: &str, part_name: &str) -> Result<String, String> {
-    percent_decode(text).ok_or_else(|| format!("the {part_name} is not percent-encoded UTF-8"))
+fn decode_part(text: &str, part_name: &'static str) -> Result<String, ParseError> {
+    percent_decode(text).ok_or(ParseError::InvalidEncoding(part_name))
 }

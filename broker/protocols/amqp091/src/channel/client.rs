@@ -32,37 +32,37 @@ impl Capabilities {
 }
 
 /// The state that all channels of a connection share.
-pub(crate) struct Client {
+pub(crate) struct ConnectionContext {
     pub(crate) session: Session,
     /// The maximum size of a frame in bytes, in both directions.
     pub(crate) frame_max: u32,
     pub(crate) capabilities: Capabilities,
     /// Number of bytes in partly received messages, over all channels.
-    pub(crate) unfinished_bytes: usize,
+    pub(crate) partial_message_bytes: usize,
     /// A published message that waits for the authorization backend to decide on its permission,
     /// with its channel's number. No frame is handled meanwhile.
-    pub(crate) undecided: Option<(u16, Box<Message<'static>>)>,
+    pub(crate) suspended_publish: Option<(u16, Box<Message<'static>>)>,
     /// Buffer for the body parts of the current message, to save allocations.
-    pub(crate) parts: Vec<Bytes>,
+    pub(crate) body_parts_buffer: Vec<Bytes>,
     /// A reusable buffer for the confirms that are about to be written.
-    pub(crate) confirms: Vec<Confirm>,
+    pub(crate) confirms_buffer: Vec<Confirm>,
 }
 
-impl Client {
+impl ConnectionContext {
     pub(crate) fn new(session: Session) -> Self {
         Self {
             frame_max: session.limits().frame_max,
             session,
             capabilities: Capabilities::default(),
-            unfinished_bytes: 0,
-            undecided: None,
-            parts: Vec::new(),
-            confirms: Vec::new(),
+            partial_message_bytes: 0,
+            suspended_publish: None,
+            body_parts_buffer: Vec::new(),
+            confirms_buffer: Vec::new(),
         }
     }
 
     /// Sends a method to the client on this channel.
-    pub(crate) fn reply(&mut self, channel: u16, method: &Method) {
+    pub(crate) fn send_method(&mut self, channel: u16, method: &Method) {
         put_method(self.session.output_mut().buffer(), channel, method);
     }
 }

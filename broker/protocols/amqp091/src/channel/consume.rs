@@ -1,56 +1,56 @@
 //! basic.consume, basic.cancel, deliveries to the client, and their settlement.
 
-use warren_codec::amqp091::{Fault, Method, ReplyCode, ShortStr, output};
-use warren_directory::direct_reply::{QUEUE, Registration};
+use warren_codec::amqp091::{Exception, Method, ReplyCode, ShortStr, output};
+use warren_directory::direct_reply::{REPLY_TO_QUEUE, Registration};
 use warren_proto::record::Outcome;
-use warren_session::session::consume::Consume;
-use warren_session::session::{Parcel, Refusal, Request, Tags};
+use warren_session::session::consume::ConsumeOptions;
+use warren_session::session::{Deliverable, Refusal, Request, TagSelection};
 
 use super::Channel;
-use super::client::Client;
-use super::waiting::{Reply, saturating_u32};
+use super::client::ConnectionContext;
+use super::waiting::{PendingReply, saturating_u32};
 
 /// The channel's consumer of `amq.rabbitmq.reply-to`, which gets replies directly, without a queue.
 /// See [`warren_directory::direct_reply`].
 #[derive(Debug)]
-pub(super) struct ReplyConsumer {
+pub(super) struct DirectReplyConsumer {
     tag: ShortStr,
     /// Routes replies to this channel until it is dropped.
     registration: Registration,
     /// The reply-to name that replaces `amq.rabbitmq.reply-to` in requests.
-    pub(super) name: String,
+    pub(super) reply_to_name: String,
 }
 
 impl Channel {
     /// Starts a consumer with the tag that the client has chosen, or with a generated one.
-    pub(super) fn consume(
+    pub(super) fn start_consumer(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         queue: &str,
         tag: &ShortStr,
-        consume: Consume,
+        consume: ConsumeOptions,
         no_wait: bool,
-    ) -> Result<(), Fault> {
-        if self.consumers.contains_key(tag) || self.is_reply_consumer(tag) {
+    ) -> Result<(), Exception> {
+        if self.consumer_ids_by_tag.contains_key(tag) || self.is_reply_consumer(tag) {
             let text = format!("attempt to reuse consumer tag '{tag}'");
-            return Err(Fault::new(ReplyCode::NotAllowed, text));
+            return Err(Exception::new(ReplyCode::NotAllowed, text));
         }
         let tag = if tag.is_empty() {
-            ShortStr::cut(&client.session.random_name("amq.ctag-"))
+            ShortStr::truncated(&client.session.random_name("amq.ctag-"))
         } else {
             tag.detach()
         };
-        if queue == QUEUE {
-            return self.consume_replies(client, tag, &consume, no_wait);
+        if queue == REPLY_TO_QUEUE {
+            return self.start_reply_consumer(client, tag, &consume, no_wait);
         }
 
-        let queue = self.queue_name(queue)?;
+        let queue = self.resolve_queue_name(queue)?;
         let id = client.session.consume(self.id, &queue, &tag, consume)?;
         let consume_ok = Method::BasicConsumeOk {
             consumer_tag: tag.clone(),
         };
-        self.consumers.insert(tag, id);
-        self.waiting = Some(Reply::method_unless(no_wait, consume_ok));
+        self.consumer_ids_by_tag.insert(tag, id);
+        self.pending_reply = Some(PendingReply::method_unless_no_wait(no_wait, consume_ok));
         Ok(())
     }
 
@@ -62,64 +62,69 @@ impl Channel {
 
     /// Starts the channel's consumer of direct replies. It has no queue, so the client is answered
     /// at once.
-    fn consume_replies(
+    fn start_reply_consumer(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         tag: ShortStr,
-        consume: &Consume,
+        consume: &ConsumeOptions,
         no_wait: bool,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), Exception> {
         if !consume.no_ack {
-            return Err(Fault::new(
+            return Err(Exception::new(
                 ReplyCode::PreconditionFailed,
                 "reply consumer cannot acknowledge",
             ));
         }
         if self.reply_consumer.is_some() {
-            return Err(Fault::new(
+            return Err(Exception::new(
                 ReplyCode::PreconditionFailed,
                 "reply consumer already set",
             ));
         }
 
-        let registration = client.session.consume_replies(self.id);
-        self.reply_consumer = Some(ReplyConsumer {
+        let registration = client.session.consume_direct_replies(self.id);
+        self.reply_consumer = Some(DirectReplyConsumer {
             tag: tag.clone(),
-            name: registration.token.name(),
+            reply_to_name: registration.token.to_reply_name(),
             registration,
         });
         if !no_wait {
             let consume_ok = Method::BasicConsumeOk { consumer_tag: tag };
-            client.reply(self.id.number, &consume_ok);
+            client.send_method(self.id.number, &consume_ok);
         }
         Ok(())
     }
 
     /// Handles basic.cancel: asks the session to end the consumer with this tag.
-    pub(super) fn cancel(&mut self, client: &mut Client, tag: &ShortStr, no_wait: bool) {
+    pub(super) fn cancel_consumer(
+        &mut self,
+        client: &mut ConnectionContext,
+        tag: &ShortStr,
+        no_wait: bool,
+    ) {
         if self.is_reply_consumer(tag) {
             self.reply_consumer = None;
         }
 
         // An unknown tag is no error, and no consumer has the id 0.
-        let id = self.consumers.get(tag).copied().unwrap_or(0);
-        let reply = Reply::Cancelled {
+        let id = self.consumer_ids_by_tag.get(tag).copied().unwrap_or(0);
+        let reply = PendingReply::CancelOk {
             consumer_tag: tag.detach(),
             no_wait,
         };
-        self.ask(client, Request::Cancel(id), reply);
+        self.start_request(client, Request::CancelConsumer(id), reply);
     }
 
     /// Tells the client with basic.cancel that the broker has ended a consumer. If the client does
     /// not support that method, and the consumer has ended with an `error` such as a timeout, the
-    /// error is returned as a fault instead.
+    /// error is returned as an exception instead.
     pub(crate) fn on_consumer_ended(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         tag: &str,
         error: Option<Refusal>,
-    ) -> Result<(), Fault> {
-        if self.consumers.remove(tag).is_none() {
+    ) -> Result<(), Exception> {
+        if self.consumer_ids_by_tag.remove(tag).is_none() {
             return Ok(());
         }
         if !client.capabilities.consumer_cancel_notify {
@@ -129,24 +134,26 @@ impl Channel {
             };
         }
         let cancel = Method::BasicCancel {
-            consumer_tag: ShortStr::cut(tag),
+            consumer_tag: ShortStr::truncated(tag),
             no_wait: true,
         };
-        client.reply(self.id.number, &cancel);
+        client.send_method(self.id.number, &cancel);
         Ok(())
     }
 
     /// Sends a message to a consumer, or as the answer to basic.get. Drops a direct reply for a
     /// cancelled consumer.
-    pub(super) fn deliver(&mut self, client: &mut Client, parcel: Parcel) {
+    pub(super) fn deliver(&mut self, client: &mut ConnectionContext, parcel: Deliverable) {
         // Set for the answer to basic.get: the number of messages that remain in the queue.
         let mut message_count = None;
         // Set for a direct reply.
         let mut reply_consumer = None;
         match &parcel {
-            Parcel::Delivery(_) => {}
-            Parcel::Got { ready, .. } => message_count = Some(saturating_u32(*ready)),
-            Parcel::Reply(accepted) => match &self.reply_consumer {
+            Deliverable::Delivery(_) => {}
+            Deliverable::GetOk { ready_count, .. } => {
+                message_count = Some(saturating_u32(*ready_count))
+            }
+            Deliverable::DirectReply(accepted) => match &self.reply_consumer {
                 Some(replies) if replies.registration.token == accepted.reply.token => {
                     reply_consumer = Some(replies);
                 }
@@ -160,14 +167,18 @@ impl Channel {
             .session
             .deliver(self.id, parcel, |out, consumer, tag, content| {
                 let (consumer, exchange, key) = match reply_consumer {
-                    Some(replies) => (replies.tag.as_bytes(), &[][..], replies.name.as_bytes()),
+                    Some(replies) => (
+                        replies.tag.as_bytes(),
+                        &[][..],
+                        replies.reply_to_name.as_bytes(),
+                    ),
                     None => (consumer.as_bytes(), content.exchange, content.routing_key),
                 };
                 let is_redelivered = content.attempt.is_redelivered;
-                let properties = content.properties();
+                let properties = content.encoded_properties();
                 let body = content.body();
                 if let Some(message_count) = message_count {
-                    self.waiting = None;
+                    self.pending_reply = None;
                     output::put_get_ok(
                         out,
                         number,
@@ -201,15 +212,15 @@ impl Channel {
     /// with `multiple` stands for all unsettled deliveries.
     pub(super) fn settle(
         &self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         tag: u64,
         multiple: bool,
         outcome: Outcome,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), Exception> {
         let tags = match (multiple, tag) {
-            (false, _) => Tags::One(tag),
-            (true, 0) => Tags::All,
-            (true, _) => Tags::Through(tag),
+            (false, _) => TagSelection::One(tag),
+            (true, 0) => TagSelection::All,
+            (true, _) => TagSelection::UpTo(tag),
         };
         Ok(client.session.settle(self.id, tags, outcome, None)?)
     }

@@ -1,16 +1,18 @@
 //! Translates the methods of the classes exchange and queue.
 
-use warren_codec::amqp091::{Fault, Method, ReplyCode, Table};
-use warren_directory::direct_reply::{QUEUE, is_reply_name};
+use warren_codec::amqp091::{Exception, Method, ReplyCode, Table};
+use warren_directory::direct_reply::{REPLY_TO_QUEUE, is_reply_name};
 use warren_machines::metadata::Destination;
 use warren_model::name::QueueName;
 use warren_proto::queue::Delete;
 use warren_session::session::Request;
-use warren_session::session::topology::{NewExchange, NewQueue, without_line_breaks};
+use warren_session::session::topology::{
+    ExchangeDeclaration, QueueDeclaration, without_line_breaks,
+};
 
 use super::Channel;
-use super::client::Client;
-use super::waiting::Reply;
+use super::client::ConnectionContext;
+use super::waiting::PendingReply;
 
 /// The arguments that the methods to bind and to unbind have in common.
 struct BindArguments<'a> {
@@ -21,17 +23,17 @@ struct BindArguments<'a> {
     routing_key: &'a str,
     arguments: &'a Table,
     /// Whether the binding is added. Otherwise it is removed.
-    is_bound: bool,
+    should_exist: bool,
 }
 
 impl Channel {
     /// Makes the request for a method that declares, deletes, binds or purges. Any other method is
-    /// a fault.
-    pub(super) fn on_topology(
+    /// an exception.
+    pub(super) fn on_topology_method(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         method: &Method,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), Exception> {
         match method {
             Method::ExchangeDeclare {
                 exchange,
@@ -46,7 +48,7 @@ impl Channel {
                 let request = if *passive {
                     Request::InspectExchange(exchange)
                 } else {
-                    Request::DeclareExchange(NewExchange {
+                    Request::DeclareExchange(ExchangeDeclaration {
                         name: exchange,
                         kind,
                         durable: *durable,
@@ -55,8 +57,9 @@ impl Channel {
                         arguments,
                     })
                 };
-                let reply = Reply::method_unless(*no_wait, Method::ExchangeDeclareOk {});
-                self.ask(client, request, reply);
+                let reply =
+                    PendingReply::method_unless_no_wait(*no_wait, Method::ExchangeDeclareOk {});
+                self.start_request(client, request, reply);
             }
             Method::ExchangeDelete {
                 exchange,
@@ -67,8 +70,9 @@ impl Channel {
                     name: exchange,
                     if_unused: *if_unused,
                 };
-                let reply = Reply::method_unless(*no_wait, Method::ExchangeDeleteOk {});
-                self.ask(client, request, reply);
+                let reply =
+                    PendingReply::method_unless_no_wait(*no_wait, Method::ExchangeDeleteOk {});
+                self.start_request(client, request, reply);
             }
             Method::ExchangeBind {
                 destination,
@@ -82,9 +86,10 @@ impl Channel {
                     destination,
                     routing_key,
                     arguments,
-                    is_bound: true,
+                    should_exist: true,
                 };
-                let reply = Reply::method_unless(*no_wait, Method::ExchangeBindOk {});
+                let reply =
+                    PendingReply::method_unless_no_wait(*no_wait, Method::ExchangeBindOk {});
                 self.change_exchange_binding(client, &bind, reply);
             }
             Method::ExchangeUnbind {
@@ -99,9 +104,10 @@ impl Channel {
                     destination,
                     routing_key,
                     arguments,
-                    is_bound: false,
+                    should_exist: false,
                 };
-                let reply = Reply::method_unless(*no_wait, Method::ExchangeUnbindOk {});
+                let reply =
+                    PendingReply::method_unless_no_wait(*no_wait, Method::ExchangeUnbindOk {});
                 self.change_exchange_binding(client, &unbind, reply);
             }
             Method::QueueBind {
@@ -116,9 +122,9 @@ impl Channel {
                     destination: queue,
                     routing_key,
                     arguments,
-                    is_bound: true,
+                    should_exist: true,
                 };
-                let reply = Reply::method_unless(*no_wait, Method::QueueBindOk {});
+                let reply = PendingReply::method_unless_no_wait(*no_wait, Method::QueueBindOk {});
                 self.change_queue_binding(client, &bind, reply)?;
             }
             Method::QueueUnbind {
@@ -132,9 +138,9 @@ impl Channel {
                     destination: queue,
                     routing_key,
                     arguments,
-                    is_bound: false,
+                    should_exist: false,
                 };
-                let reply = Reply::Method(Method::QueueUnbindOk {});
+                let reply = PendingReply::Method(Method::QueueUnbindOk {});
                 self.change_queue_binding(client, &unbind, reply)?;
             }
             Method::QueueDeclare {
@@ -149,29 +155,33 @@ impl Channel {
                 // Even in a passive declaration, an empty name does not stand for the last declared
                 // queue.
                 let name = QueueName::from(&*without_line_breaks(queue));
-                let is_counted = !no_wait;
+                let wants_counts = !no_wait;
                 // The names of direct reply-to belong to no real queue.
-                let request = if *passive || *name == *QUEUE || is_reply_name(&name) {
+                let request = if *passive || *name == *REPLY_TO_QUEUE || is_reply_name(&name) {
                     Request::InspectQueue {
                         name: &name,
-                        is_counted,
+                        wants_counts,
                     }
                 } else {
-                    let new = NewQueue {
+                    let new = QueueDeclaration {
                         name: &name,
                         durable: *durable,
                         exclusive: *exclusive,
                         auto_delete: *auto_delete,
                         arguments,
                     };
-                    Request::DeclareQueue { new, is_counted }
+                    Request::DeclareQueue { new, wants_counts }
                 };
-                self.ask(client, request, Reply::by_answer_unless(*no_wait));
+                self.start_request(
+                    client,
+                    request,
+                    PendingReply::from_answer_unless_no_wait(*no_wait),
+                );
             }
             Method::QueuePurge { queue, no_wait } => {
-                let name = self.queue_name(queue)?;
-                let reply = Reply::by_answer_unless(*no_wait);
-                self.ask(client, Request::Purge(&name), reply);
+                let name = self.resolve_queue_name(queue)?;
+                let reply = PendingReply::from_answer_unless_no_wait(*no_wait);
+                self.start_request(client, Request::Purge(&name), reply);
             }
             Method::QueueDelete {
                 queue,
@@ -179,18 +189,18 @@ impl Channel {
                 if_empty,
                 no_wait,
             } => {
-                let name = self.queue_name(&without_line_breaks(queue))?;
+                let name = self.resolve_queue_name(&without_line_breaks(queue))?;
                 let conditions = Delete {
                     if_unused: *if_unused,
                     if_empty: *if_empty,
                     ..Delete::default()
                 };
-                let reply = Reply::by_answer_unless(*no_wait);
-                self.ask(client, Request::DeleteQueue(&name, conditions), reply);
+                let reply = PendingReply::from_answer_unless_no_wait(*no_wait);
+                self.start_request(client, Request::DeleteQueue(&name, conditions), reply);
             }
             _ => {
                 let text = "unimplemented method";
-                return Err(Fault::new(ReplyCode::CommandInvalid, text));
+                return Err(Exception::new(ReplyCode::CommandInvalid, text));
             }
         }
         Ok(())
@@ -199,29 +209,29 @@ impl Channel {
     /// Asks the session to add or remove a binding whose destination is an exchange.
     fn change_exchange_binding(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         bind: &BindArguments<'_>,
-        reply: Reply,
+        reply: PendingReply,
     ) {
         let exchange = without_line_breaks(bind.destination);
-        let request = Request::Bind {
+        let request = Request::SetBinding {
             source: bind.source,
             destination: Destination::Exchange((&*exchange).into()),
             key: bind.routing_key,
             arguments: bind.arguments,
-            is_bound: bind.is_bound,
+            should_exist: bind.should_exist,
         };
-        self.ask(client, request, reply);
+        self.start_request(client, request, reply);
     }
 
     /// Asks the session to add or remove a binding whose destination is a queue.
     fn change_queue_binding(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         bind: &BindArguments<'_>,
-        reply: Reply,
-    ) -> Result<(), Fault> {
-        let queue = self.queue_name(&without_line_breaks(bind.destination))?;
+        reply: PendingReply,
+    ) -> Result<(), Exception> {
+        let queue = self.resolve_queue_name(&without_line_breaks(bind.destination))?;
         // If both the queue name and the routing key are empty, the key is the name of the last
         // declared queue.
         let key = if bind.destination.is_empty() && bind.routing_key.is_empty() {
@@ -230,14 +240,14 @@ impl Channel {
             bind.routing_key
         };
 
-        let request = Request::Bind {
+        let request = Request::SetBinding {
             source: bind.source,
             destination: Destination::Queue(queue.clone()),
             key,
             arguments: bind.arguments,
-            is_bound: bind.is_bound,
+            should_exist: bind.should_exist,
         };
-        self.ask(client, request, reply);
+        self.start_request(client, request, reply);
         Ok(())
     }
 }

@@ -2,17 +2,17 @@
 
 use bytes::Bytes;
 use warren_codec::amqp091::frame::FRAME_MIN_SIZE;
-use warren_codec::amqp091::{Fault, Method, ReplyCode, Table, Value};
-use warren_machines::auth::Mechanism;
+use warren_codec::amqp091::{Exception, Method, ReplyCode, Table, Value};
+use warren_machines::auth::SaslMechanism;
 use warren_session::session::{Limits, Session};
 
 /// Builds connection.start, with the broker's properties, capabilities and login mechanisms.
-pub(super) fn start(session: &mut Session) -> Method {
+pub(super) fn build_connection_start(session: &mut Session) -> Method {
     let greeting = session.greeting();
     let mechanisms: Vec<&str> = greeting
         .mechanisms
         .into_iter()
-        .map(Mechanism::name)
+        .map(SaslMechanism::name)
         .collect();
     let mut capabilities = Table::new();
     for name in [
@@ -45,15 +45,19 @@ pub(super) fn start(session: &mut Session) -> Method {
 /// The negotiated channel and frame limits. A 0 (no limit) from the client has become the type's
 /// maximum.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Tuned {
+pub(super) struct NegotiatedLimits {
     pub(super) channel_max: u16,
     pub(super) frame_max: u32,
 }
 
 /// Checks that connection.tune-ok is within the limits that connection.tune has offered.
-pub(super) fn tune(limits: &Limits, channel_max: u16, frame_max: u32) -> Result<Tuned, Fault> {
-    check_negotiated("frame_max", frame_max, FRAME_MIN_SIZE, limits.frame_max)?;
-    check_negotiated(
+pub(super) fn negotiate_limits(
+    limits: &Limits,
+    channel_max: u16,
+    frame_max: u32,
+) -> Result<NegotiatedLimits, Exception> {
+    check_negotiated_limit("frame_max", frame_max, FRAME_MIN_SIZE, limits.frame_max)?;
+    check_negotiated_limit(
         "channel_max",
         u32::from(channel_max),
         1,
@@ -66,7 +70,7 @@ pub(super) fn tune(limits: &Limits, channel_max: u16, frame_max: u32) -> Result<
         channel_max
     };
     let frame_max = if frame_max == 0 { u32::MAX } else { frame_max };
-    Ok(Tuned {
+    Ok(NegotiatedLimits {
         channel_max,
         frame_max,
     })
@@ -74,7 +78,12 @@ pub(super) fn tune(limits: &Limits, channel_max: u16, frame_max: u32) -> Result<
 
 /// Checks that the client's `value` for the limit `name` lies between `minimum` and what the broker
 /// has `offered`. 0 means no limit, in `offered` as well.
-fn check_negotiated(name: &str, value: u32, minimum: u32, offered: u32) -> Result<(), Fault> {
+fn check_negotiated_limit(
+    name: &str,
+    value: u32,
+    minimum: u32,
+    offered: u32,
+) -> Result<(), Exception> {
     let is_unlimited = value == 0;
     let violation = if !is_unlimited && value < minimum {
         format!("lower than the minimum allowed value ({minimum})")
@@ -86,5 +95,5 @@ fn check_negotiated(name: &str, value: u32, minimum: u32, offered: u32) -> Resul
 
     let note = if is_unlimited { " (no limit)" } else { "" };
     let text = format!("negotiated {name} = {value}{note} is {violation}");
-    Err(Fault::new(ReplyCode::NotAllowed, text))
+    Err(Exception::new(ReplyCode::NotAllowed, text))
 }

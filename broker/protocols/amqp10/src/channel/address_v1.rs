@@ -5,8 +5,8 @@ use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Access, Destination};
 use warren_model::types::short_str::LEN_MAX;
 use warren_model::types::{Table, Value};
-use warren_session::session::topology::NewQueue;
-use warren_session::session::{Need, Refusal, Request, Session};
+use warren_session::session::topology::QueueDeclaration;
+use warren_session::session::{Refusal, Request, RequiredPermission, Session};
 
 use super::Progress;
 use super::attach::Link;
@@ -49,7 +49,7 @@ impl AddressV1 {
 
     /// Requests the next declaration that a link to this address needs, if there is one. A source
     /// that is an exchange needs two: a temporary queue, and then its binding.
-    pub(super) fn declare_next(
+    pub(super) fn request_next_declaration(
         &self,
         session: &mut Session,
         channel: ChannelId,
@@ -57,13 +57,13 @@ impl AddressV1 {
         is_source: bool,
         is_durable: bool,
     ) -> Result<Progress, Refusal> {
-        if link.is_declared {
+        if link.is_last_declaration_requested {
             return Ok(Progress::Done);
         }
 
         let mut arguments = Table::new();
         arguments.insert("x-queue-type", Value::LongStr("classic".into()));
-        let classic_queue = NewQueue {
+        let classic_queue = QueueDeclaration {
             name: "",
             durable: false,
             exclusive: false,
@@ -76,43 +76,44 @@ impl AddressV1 {
             (Self::Queue(name), _) => {
                 // As in RabbitMQ, an existing queue is used whatever its settings are, but the user
                 // still needs the permission to configure it.
-                session.check(Need::Queue(Access::Configure, name))?;
+                session.check_permission(RequiredPermission::Queue(Access::Configure, name))?;
                 if session.catalog().queue(session.vhost(), name).is_some() {
                     return Ok(Progress::Done);
                 }
-                link.is_declared = true;
+                link.is_last_declaration_requested = true;
                 // RabbitMQ creates this queue even if transient non-exclusive queues are forbidden.
                 // In that case it is made durable here.
-                let durable = is_durable || !session.limits().queue_rules.transient_nonexclusive;
+                let durable =
+                    is_durable || !session.limits().queue_rules.allows_transient_nonexclusive;
                 Request::DeclareQueue {
-                    new: NewQueue {
+                    new: QueueDeclaration {
                         name,
                         durable,
                         ..classic_queue
                     },
-                    is_counted: false,
+                    wants_counts: false,
                 }
             }
             (Self::Exchange { .. }, None) if is_source => Request::DeclareQueue {
-                new: NewQueue {
+                new: QueueDeclaration {
                     exclusive: true,
                     ..classic_queue
                 },
-                is_counted: false,
+                wants_counts: false,
             },
             (Self::Exchange { exchange, key }, Some(queue)) => {
-                link.is_declared = true;
-                Request::Bind {
+                link.is_last_declaration_requested = true;
+                Request::SetBinding {
                     source: exchange,
                     destination: Destination::Queue(queue.clone()),
                     key,
                     arguments: &no_arguments,
-                    is_bound: true,
+                    should_exist: true,
                 }
             }
             (Self::Exchange { .. } | Self::ExistingQueue(_), _) => return Ok(Progress::Done),
         };
-        session.request(channel, request);
+        session.start_request(channel, request);
         Ok(Progress::AwaitsAnswer)
     }
 }

@@ -12,20 +12,20 @@ use warren_machines::metadata::Access;
 use warren_model::amqp10::{Value, Writer, address};
 use warren_model::name::QueueName;
 use warren_proto::GroupId;
-use warren_session::session::{Answer, Need, Reason, Refusal, Request, Session};
+use warren_session::session::{Answer, Reason, Refusal, Request, RequiredPermission, Session};
 
 use super::address_v1::AddressV1;
 use super::incoming::{IncomingLink, PublishTarget};
-use super::outgoing::{Feed, OutgoingLink};
+use super::outgoing::{MessageSource, OutgoingLink};
 use super::{
-    Channel, Client, Failure, Progress, REQUEST_STEPS, UndecidedStep, Waiting, queue_deleted,
-    source,
+    Channel, ConnectionContext, LinkStepError, Progress, SuspendedStep, WORK_STEPS_PER_REQUEST,
+    WaitReason, queue_deleted_error, source,
 };
-use crate::codec::fault::{FRAMING_ERROR, HANDLE_IN_USE, INVALID_FIELD, NOT_IMPLEMENTED};
+use crate::codec::error::{FRAMING_ERROR, HANDLE_IN_USE, INVALID_FIELD, NOT_IMPLEMENTED};
 use crate::codec::performative::{
-    AnyTarget, Attach, DeleteOnClose, Detach, Error, Field as _, SETTLED,
+    AnyTarget, Attach, DeleteOnClose, Detach, Error, Field as _, SND_SETTLE_MODE_SETTLED,
 };
-use crate::codec::{Fault, Performative};
+use crate::codec::{AmqpError, Performative};
 use crate::management;
 
 /// The `rcv_settle_mode` in which the receiver settles a delivery without waiting for the sender.
@@ -43,13 +43,13 @@ pub(super) struct Link {
     pub(super) temporary_queue: Option<QueueName>,
     /// For an address in RabbitMQ 3's format (version 1): whether the last declaration that it
     /// needs has been requested.
-    pub(super) is_declared: bool,
+    pub(super) is_last_declaration_requested: bool,
     /// Whether all declarations for the attach are done, so that at most the start of its consumer
     /// is outstanding.
-    is_started: bool,
+    are_declarations_done: bool,
     pub(super) role: Role,
     /// The link's estimated memory.
-    bytes: usize,
+    memory_bytes: usize,
 }
 
 /// The direction of a link's messages, with the state for that direction.
@@ -64,23 +64,23 @@ pub(super) enum Role {
 
 impl Link {
     /// Drops the link, and subtracts its memory from the connection's budgets.
-    pub(super) fn forget(mut self, client: &mut Client) {
-        client.buffered.declared -= self.bytes;
+    pub(super) fn release_memory(mut self, client: &mut ConnectionContext) {
+        client.memory_usage.link_state_bytes -= self.memory_bytes;
         if let Role::Incoming(link) = &mut self.role {
-            link.take_unfinished(client);
+            link.take_partial_delivery(client);
         }
     }
 }
 
 pub(super) fn has_capability(capabilities: Value<'_>, name: &str) -> bool {
     capabilities
-        .multiple()
+        .iter_multiple()
         .any(|offered| offered.as_str() == Some(name))
 }
 
 /// Refuses an attach because of its address. The error's text has a hint if the address has
 /// RabbitMQ 3's format (version 1), which an operator has to permit.
-pub(super) fn bad_address<T>(address: Option<&str>) -> Result<T, Failure> {
+pub(super) fn refuse_bad_address<T>(address: Option<&str>) -> Result<T, LinkStepError> {
     let address = address.unwrap_or_default();
     let is_source = true;
     let hint = if AddressV1::parse(address, is_source).is_some() {
@@ -89,7 +89,7 @@ pub(super) fn bad_address<T>(address: Option<&str>) -> Result<T, Failure> {
         ""
     };
     let text = format!("Attach refused: bad address '{address}'{hint}");
-    Failure::link(INVALID_FIELD, text)
+    LinkStepError::detach_link(INVALID_FIELD, text)
 }
 
 /// The fields of the terminus at the broker's end of a link: the source if the client receives, and
@@ -128,17 +128,17 @@ impl<'a> Terminus<'a> {
 }
 
 /// Refuses an attach that asks for a feature which the broker lacks.
-fn check_supported(attach: &Attach<'_>) -> Result<(), Failure> {
+fn check_supported_features(attach: &Attach<'_>) -> Result<(), LinkStepError> {
     if matches!(attach.target, Some(AnyTarget::Coordinator(_))) {
-        return Failure::link(NOT_IMPLEMENTED, "Transactions not supported");
+        return LinkStepError::detach_link(NOT_IMPLEMENTED, "Transactions not supported");
     }
-    if attach.incomplete_unsettled || attach.unsettled.pairs().next().is_some() {
-        return Failure::link(NOT_IMPLEMENTED, "Link recovery not supported");
+    if attach.incomplete_unsettled || attach.unsettled.map_entries().next().is_some() {
+        return LinkStepError::detach_link(NOT_IMPLEMENTED, "Link recovery not supported");
     }
     if attach.rcv_settle_mode == Some(RECEIVER_SETTLES_SECOND)
-        && attach.snd_settle_mode != Some(SETTLED)
+        && attach.snd_settle_mode != Some(SND_SETTLE_MODE_SETTLED)
     {
-        return Failure::link(NOT_IMPLEMENTED, "rcv-settle-mode second not supported");
+        return LinkStepError::detach_link(NOT_IMPLEMENTED, "rcv-settle-mode second not supported");
     }
     Ok(())
 }
@@ -149,25 +149,25 @@ fn resolve_target(
     session: &mut Session,
     address_v1: Option<AddressV1>,
     address: Option<&str>,
-) -> Result<PublishTarget, Failure> {
+) -> Result<PublishTarget, LinkStepError> {
     let target = match (address_v1, address) {
         (Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)), _) => {
-            PublishTarget::exchange(session, "", &name)?
+            PublishTarget::authorized_exchange(session, "", &name)?
         }
         (Some(AddressV1::Exchange { exchange, key }), _) if key.is_empty() => {
-            session.check(Need::Publish(&exchange, None))?;
-            PublishTarget::Subject { exchange }
+            session.check_permission(RequiredPermission::Publish(&exchange, None))?;
+            PublishTarget::ExchangeBySubject { exchange }
         }
         (Some(AddressV1::Exchange { exchange, key }), _) => {
-            PublishTarget::exchange(session, &exchange, &key)?
+            PublishTarget::authorized_exchange(session, &exchange, &key)?
         }
         (None, None) => PublishTarget::Anonymous,
-        (None, Some(management::ADDRESS)) => PublishTarget::Management,
+        (None, Some(management::NODE_ADDRESS)) => PublishTarget::Management,
         (None, Some(address)) => {
-            let Some((exchange, key)) = address::target(address) else {
-                return bad_address(Some(address));
+            let Some((exchange, key)) = address::parse_target(address) else {
+                return refuse_bad_address(Some(address));
             };
-            PublishTarget::exchange(session, &exchange, &key)?
+            PublishTarget::authorized_exchange(session, &exchange, &key)?
         }
     };
     Ok(target)
@@ -178,7 +178,7 @@ fn resolve_target(
 pub(crate) enum AccessCheck {
     Allowed,
     /// The user's authorization backend has yet to decide on the permission for at least one link.
-    Undecided,
+    Pending,
 }
 
 impl Channel {
@@ -186,19 +186,19 @@ impl Channel {
     /// frame, which is kept if the attach must wait.
     pub(super) fn on_attach(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         attach: &Attach<'_>,
         body: &[u8],
-    ) -> Result<(), Fault> {
+    ) -> Result<(), AmqpError> {
         let handle = attach.handle;
         let max = self.handle_max;
         if handle > max {
             let text =
                 format!("link handle value ({handle}) exceeds maximum link handle value ({max})");
-            return Err(Fault::new(FRAMING_ERROR, text));
+            return Err(AmqpError::new(FRAMING_ERROR, text));
         }
         if self.links.contains_key(&handle) {
-            return Err(Fault::new(
+            return Err(AmqpError::new(
                 HANDLE_IN_USE,
                 format!("handle {handle} is already associated with a link"),
             ));
@@ -211,49 +211,50 @@ impl Channel {
                 .filter(|address| !address.is_empty())
                 .map(str::to_owned),
             temporary_queue: None,
-            is_declared: false,
-            is_started: false,
+            is_last_declaration_requested: false,
+            are_declarations_done: false,
             role: Role::Detached,
-            bytes: size_of::<Link>() + body.len(),
+            memory_bytes: size_of::<Link>() + body.len(),
         };
-        client.session.add_work(REQUEST_STEPS);
-        client.buffered.declared += link.bytes;
+        client.session.add_work_steps(WORK_STEPS_PER_REQUEST);
+        client.memory_usage.link_state_bytes += link.memory_bytes;
         self.links.insert(handle, Box::new(link));
 
-        let step = self.start_link(client, attach);
-        self.after_step(client, attach, body, step)
+        let step = self.advance_attach(client, attach);
+        self.apply_attach_step_result(client, attach, body, step)
     }
 
     /// Continues an attach that had to wait. `body` is its encoded frame, and `result` is the
     /// session's answer to its last request.
     pub(super) fn resume_attach(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         body: &[u8],
         result: Result<Answer, Refusal>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), AmqpError> {
         let Performative::Attach(attach) = Performative::decode(&mut &*body)? else {
             unreachable!("only an attach waits for this");
         };
         let link = self.attaching_link(&attach);
         // If the link has declared a named queue, a conflict means that another client has just
         // declared that queue with other settings. The link then uses the queue as it is.
-        let has_declared_named_queue = link.is_declared && link.temporary_queue.is_none();
+        let has_declared_named_queue =
+            link.is_last_declaration_requested && link.temporary_queue.is_none();
 
         let step = match result {
-            Ok(_) if link.is_started => Ok(Progress::Done),
-            Err(refusal) if link.is_started => Err(refusal.into()),
-            Ok(Answer::Queue { name, .. }) if !link.is_declared => {
+            Ok(_) if link.are_declarations_done => Ok(Progress::Done),
+            Err(refusal) if link.are_declarations_done => Err(refusal.into()),
+            Ok(Answer::Queue { name, .. }) if !link.is_last_declaration_requested => {
                 link.temporary_queue = Some(name);
-                self.start_link(client, &attach)
+                self.advance_attach(client, &attach)
             }
-            Ok(_) => self.start_link(client, &attach),
+            Ok(_) => self.advance_attach(client, &attach),
             Err(refusal) if refusal.reason == Reason::Conflict && has_declared_named_queue => {
-                self.start_link(client, &attach)
+                self.advance_attach(client, &attach)
             }
             Err(refusal) => Err(refusal.into()),
         };
-        self.after_step(client, &attach, body, step)
+        self.apply_attach_step_result(client, &attach, body, step)
     }
 
     /// The link that [`Channel::on_attach`] has created for an attach that is in progress.
@@ -265,13 +266,13 @@ impl Channel {
 
     /// Acts on the result of one step of an attach: makes the channel wait, accepts the link, or
     /// refuses it.
-    fn after_step(
+    fn apply_attach_step_result(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         attach: &Attach<'_>,
         body: &[u8],
-        step: Result<Progress, Failure>,
-    ) -> Result<(), Fault> {
+        step: Result<Progress, LinkStepError>,
+    ) -> Result<(), AmqpError> {
         let reply = Attach {
             name: attach.name,
             handle: attach.handle,
@@ -281,19 +282,19 @@ impl Channel {
         };
         match step {
             Ok(Progress::AwaitsAnswer) => {
-                self.waiting = Some(Waiting::Attach(Bytes::copy_from_slice(body)));
+                self.wait_reason = Some(WaitReason::Attach(Bytes::copy_from_slice(body)));
             }
-            Ok(Progress::Done) => self.accept(client, attach, reply),
+            Ok(Progress::Done) => self.accept_link(client, attach, reply),
             // A refusal is an attach without source and target, and then a detach.
-            Err(Failure::Link(fault)) => {
-                client.send(self.id.number, &reply);
-                self.detach(client, attach.handle, &fault);
+            Err(LinkStepError::DetachLink(fault)) => {
+                client.send_performative(self.id.number, &reply);
+                self.detach_with_error(client, attach.handle, &fault);
             }
-            Err(Failure::Channel(fault)) => return Err(fault),
-            Err(Failure::Undecided) => {
-                self.attaching_link(attach).is_started = false;
+            Err(LinkStepError::EndChannel(fault)) => return Err(fault),
+            Err(LinkStepError::CheckPending) => {
+                self.attaching_link(attach).are_declarations_done = false;
                 let body = Bytes::copy_from_slice(body);
-                self.waiting = Some(Waiting::Undecided(UndecidedStep::Attach, body));
+                self.wait_reason = Some(WaitReason::PendingCheck(SuspendedStep::Attach, body));
             }
         }
         Ok(())
@@ -301,44 +302,57 @@ impl Channel {
 
     /// Takes the next step of an attach: asks the session for the next queue or binding that the
     /// link needs. If none is left, sets the link up as an incoming or outgoing one.
-    fn start_link(
+    fn advance_attach(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         attach: &Attach<'_>,
-    ) -> Result<Progress, Failure> {
-        check_supported(attach)?;
+    ) -> Result<Progress, LinkStepError> {
+        check_supported_features(attach)?;
         let Some(terminus) = Terminus::from_attach(attach) else {
-            return Failure::link(INVALID_FIELD, "Attach refused: the link has no terminus");
+            return LinkStepError::detach_link(
+                INVALID_FIELD,
+                "Attach refused: the link has no terminus",
+            );
         };
         let id = self.id;
         let session = &mut client.session;
         let link = self.attaching_link(attach);
 
         if terminus.is_dynamic {
-            if link.temporary_queue.is_none() && !source::wants_replies(attach) {
+            if link.temporary_queue.is_none() && !source::wants_direct_replies(attach) {
                 if !has_capability(terminus.capabilities, "temporary-queue") {
-                    return Failure::link(NOT_IMPLEMENTED, "Dynamic terminus not supported");
+                    return LinkStepError::detach_link(
+                        NOT_IMPLEMENTED,
+                        "Dynamic terminus not supported",
+                    );
                 }
-                session.request(id, Request::DeclareTemporary);
+                session.start_request(id, Request::DeclareTemporaryQueue);
                 return Ok(Progress::AwaitsAnswer);
             }
-            link.address = link.temporary_queue.as_deref().map(address::of_queue);
+            link.address = link.temporary_queue.as_deref().map(address::for_queue);
         }
 
         let is_source = attach.is_receiver;
         let address_v1 = match &link.address {
-            Some(address) if session.limits().address_v1 => AddressV1::parse(address, is_source),
+            Some(address) if session.limits().allows_address_v1 => {
+                AddressV1::parse(address, is_source)
+            }
             _ => None,
         };
         if let Some(address) = &address_v1 {
-            let progress =
-                address.declare_next(session, id, link, is_source, terminus.is_durable)?;
+            let progress = address.request_next_declaration(
+                session,
+                id,
+                link,
+                is_source,
+                terminus.is_durable,
+            )?;
             if progress == Progress::AwaitsAnswer {
                 return Ok(progress);
             }
         }
 
-        link.is_started = true;
+        link.are_declarations_done = true;
         if is_source {
             return self.start_outgoing_link(session, attach, address_v1.as_ref());
         }
@@ -354,39 +368,46 @@ impl Channel {
         session: &mut Session,
         attach: &Attach<'_>,
         address_v1: Option<&AddressV1>,
-    ) -> Result<Progress, Failure> {
+    ) -> Result<Progress, LinkStepError> {
         let id = self.id;
         let link = self.attaching_link(attach);
         let queue = match address_v1 {
             Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)) => Some(name.as_str()),
             Some(AddressV1::Exchange { .. }) | None => link.temporary_queue.as_deref(),
         };
-        let feed = source::open(session, id, attach, queue, &mut link.address)?;
+        let feed = source::open_message_source(session, id, attach, queue, &mut link.address)?;
         let consumer = feed.consumer();
         link.role = Role::Outgoing(OutgoingLink::new(attach, feed));
 
         let Some(consumer) = consumer else {
             return Ok(Progress::Done);
         };
-        self.consumers.insert(consumer, attach.handle);
+        self.link_handles_by_consumer
+            .insert(consumer, attach.handle);
         Ok(Progress::AwaitsAnswer)
     }
 
     /// Accepts a link: completes `reply` with the source or target that the broker has actually set
     /// up, and sends it as the answer to `attach`. An incoming link also gets its first credit.
-    fn accept(&mut self, client: &mut Client, attach: &Attach<'_>, reply: Attach<'_>) {
+    fn accept_link(
+        &mut self,
+        client: &mut ConnectionContext,
+        attach: &Attach<'_>,
+        reply: Attach<'_>,
+    ) {
         let Some(link) = self.links.get_mut(&attach.handle) else {
             return;
         };
         let address = link.address.as_deref();
-        let node_properties = Writer::collect(|out| {
+        let node_properties = Writer::write_to_new_buffer(|out| {
             out.map(|map| {
-                DeleteOnClose {}.write(map.symbol_key("lifetime-policy"));
-                map.symbol_key("supported-dist-modes").symbols(["move"]);
+                DeleteOnClose {}.write(map.put_symbol_key("lifetime-policy"));
+                map.put_symbol_key("supported-dist-modes")
+                    .put_symbol_array(["move"]);
             });
         });
         let node_properties = Value::from_trusted(&node_properties);
-        let properties = if address == Some(management::ADDRESS) {
+        let properties = if address == Some(management::NODE_ADDRESS) {
             attach.properties
         } else {
             Value::Null
@@ -409,7 +430,7 @@ impl Channel {
                     target.dynamic_node_properties = node_properties;
                 }
                 reply.max_message_size = Some(client.session.limits().message_size_max);
-                client.send(self.windows.channel, &reply);
+                client.send_performative(self.windows.channel, &reply);
                 incoming.renew_credit(client, &mut self.windows);
             }
             Role::Outgoing(outgoing) => {
@@ -420,7 +441,7 @@ impl Channel {
                     source.dynamic_node_properties = node_properties;
                 }
                 reply.max_message_size = attach.max_message_size;
-                source::send_attach(client, self.windows.channel, outgoing, reply);
+                source::send_attach_reply(client, self.windows.channel, outgoing, reply);
             }
             Role::Detached => {}
         }
@@ -430,9 +451,9 @@ impl Channel {
     /// is deleted.
     pub(super) fn on_detach(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         detach: &Detach<'_>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), AmqpError> {
         let Detach { handle, closed, .. } = *detach;
         // RabbitMQ tolerates a detach of a link that is gone.
         let Some(link) = self.links.get_mut(&handle) else {
@@ -449,8 +470,8 @@ impl Channel {
         if let Some(queue) = temporary_queue {
             client
                 .session
-                .request(self.id, Request::DeleteTemporary(&queue));
-            self.waiting = Some(Waiting::Detach { handle, closed });
+                .start_request(self.id, Request::DeleteTemporaryQueue(&queue));
+            self.wait_reason = Some(WaitReason::Detach { handle, closed });
         } else {
             self.answer_detach(client, handle, closed);
         }
@@ -459,7 +480,12 @@ impl Channel {
 
     /// Removes the link, and answers the client's detach. Does nothing if the link is gone already,
     /// which means that the client's detach was itself the answer to the broker's.
-    pub(super) fn answer_detach(&mut self, client: &mut Client, handle: u32, closed: bool) {
+    pub(super) fn answer_detach(
+        &mut self,
+        client: &mut ConnectionContext,
+        handle: u32,
+        closed: bool,
+    ) {
         if !self.links.contains_key(&handle) {
             return;
         }
@@ -469,26 +495,31 @@ impl Channel {
             closed,
             error: None,
         };
-        client.send(self.id.number, &detach);
+        client.send_performative(self.id.number, &detach);
     }
 
-    fn remove_link(&mut self, client: &mut Client, handle: u32) {
+    fn remove_link(&mut self, client: &mut ConnectionContext, handle: u32) {
         if let Some(link) = self.links.remove(&handle) {
-            link.forget(client);
+            link.release_memory(client);
         }
     }
 
-    /// Detaches a link because of a fault. Its handle is in use until the client has answered.
-    pub(super) fn detach(&mut self, client: &mut Client, handle: u32, fault: &Fault) {
+    /// Detaches a link because of an error. Its handle is in use until the client has answered.
+    pub(super) fn detach_with_error(
+        &mut self,
+        client: &mut ConnectionContext,
+        handle: u32,
+        fault: &AmqpError,
+    ) {
         self.detach_with_info(client, handle, fault, Value::Null);
     }
 
-    /// Detaches a link because of a fault, and gives the client the map `info` with the error.
+    /// Detaches a link because of an error, and sends the map `info` as the details of that error.
     pub(super) fn detach_with_info(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         handle: u32,
-        fault: &Fault,
+        fault: &AmqpError,
         info: Value<'_>,
     ) {
         let peer = client.session.endpoints().peer;
@@ -500,30 +531,31 @@ impl Channel {
             closed: true,
             error: Some(Error {
                 info,
-                ..fault.error()
+                ..fault.to_error_field()
             }),
         };
-        client.send(self.id.number, &detach);
+        client.send_performative(self.id.number, &detach);
     }
 
     /// Ends a link's traffic: sends the outcomes that are known, discards what is unfinished or
     /// unsent, and ends its consumer. The link keeps its handle.
-    fn stop_link(&mut self, client: &mut Client, handle: u32) {
-        self.send_outcomes(client);
+    fn stop_link(&mut self, client: &mut ConnectionContext, handle: u32) {
+        self.send_due_dispositions(client);
         let Some(link) = self.links.get_mut(&handle) else {
             return;
         };
         match std::mem::replace(&mut link.role, Role::Detached) {
             Role::Incoming(mut link) => {
-                link.take_unfinished(client);
-                self.unconfirmed.discard(&mut client.session, handle);
+                link.take_partial_delivery(client);
+                self.unconfirmed_deliveries
+                    .discard_for_link(&mut client.session, handle);
             }
             Role::Outgoing(link) => {
-                self.transfers
-                    .discard(&mut client.session, |other| other == handle);
-                if let Some(consumer) = link.feed.consumer() {
-                    self.consumers.remove(&consumer);
-                    client.session.detach(self.id, consumer);
+                self.outgoing_transfers
+                    .discard_for_links(&mut client.session, |other| other == handle);
+                if let Some(consumer) = link.message_source.consumer() {
+                    self.link_handles_by_consumer.remove(&consumer);
+                    client.session.detach_consumer(self.id, consumer);
                 }
             }
             Role::Detached => {}
@@ -531,38 +563,41 @@ impl Channel {
     }
 
     /// Detaches the links whose target is this queue.
-    pub(crate) fn on_queue_gone(&mut self, client: &mut Client, group: GroupId) {
+    pub(crate) fn on_queue_deleted(&mut self, client: &mut ConnectionContext, group: GroupId) {
         let mut handles = Vec::new();
         for (&handle, link) in &self.links {
             if let Role::Incoming(incoming) = &link.role
-                && incoming.queue() == Some(group)
+                && incoming.target_queue() == Some(group)
             {
                 handles.push(handle);
             }
         }
 
         for handle in handles {
-            self.detach(client, handle, &queue_deleted());
+            self.detach_with_error(client, handle, &queue_deleted_error());
         }
     }
 
     /// Checks the permissions of all links again. Fails if the user has lost one of them.
-    pub(crate) fn check_access(&self, session: &mut Session) -> Result<AccessCheck, Refusal> {
-        session.add_work(self.links.len());
+    pub(crate) fn recheck_link_permissions(
+        &self,
+        session: &mut Session,
+    ) -> Result<AccessCheck, Refusal> {
+        session.add_work_steps(self.links.len());
         let mut check = AccessCheck::Allowed;
         for link in self.links.values() {
             let result = match &link.role {
-                Role::Incoming(link) => link.target.check_access(session),
+                Role::Incoming(link) => link.target.recheck_permission(session),
                 Role::Outgoing(OutgoingLink {
-                    feed: Feed::Queue { name, .. },
+                    message_source: MessageSource::Queue { name, .. },
                     ..
-                }) => session.check(Need::Queue(Access::Read, name)),
+                }) => session.check_permission(RequiredPermission::Queue(Access::Read, name)),
                 Role::Outgoing(_) | Role::Detached => Ok(()),
             };
             match result {
                 Err(refusal) if refusal.reason == Reason::AccessRefused => return Err(refusal),
-                Err(refusal) if refusal.reason == Reason::Undecided => {
-                    check = AccessCheck::Undecided;
+                Err(refusal) if refusal.reason == Reason::AuthorizationPending => {
+                    check = AccessCheck::Pending;
                 }
                 _ => {}
             }

@@ -10,39 +10,42 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use warren_machines::client::ChannelId;
-use warren_model::amqp10::message::{Incoming, Malformed, Property};
+use warren_model::amqp10::message::{IncomingMessage, MalformedMessage, Property};
 use warren_model::amqp10::{Value, Writer, address};
 use warren_model::types::short_str::LEN_MAX;
 use warren_proto::GroupId;
 use warren_session::session::describe::LinkInfo;
-use warren_session::session::outflow::Outflow;
+use warren_session::session::outflow::CreditEstimator;
 use warren_session::session::publish::Message;
-use warren_session::session::{Answer, Confirm, NackCause, Need, Refusal, Session, decided};
+use warren_session::session::{
+    Answer, Confirm, NackCause, Refusal, RequiredPermission, Session, none_if_pending,
+};
 
 use super::attach::Role;
-use super::window::{Windows, serial_difference};
+use super::window::{SessionWindows, serial_difference};
 use super::{
-    Channel, Client, Failure, Progress, REQUEST_STEPS, UndecidedStep, Waiting, queue_deleted,
-    unattached,
+    Channel, ConnectionContext, LinkStepError, Progress, SuspendedStep, WORK_STEPS_PER_REQUEST,
+    WaitReason, queue_deleted_error, unattached_handle_error,
 };
-use crate::codec::Fault;
-use crate::codec::fault::{
+use crate::codec::AmqpError;
+use crate::codec::error::{
     DECODE_ERROR, INVALID_FIELD, MESSAGE_SIZE_EXCEEDED, NOT_FOUND, NOT_IMPLEMENTED,
     PRECONDITION_FAILED, RESOURCE_LIMIT_EXCEEDED, TRANSFER_LIMIT_EXCEEDED, UNAUTHORIZED_ACCESS,
 };
 use crate::codec::performative::{
-    Attach, Disposition, Error, Flow, Rejected, SETTLED, State, Transfer, UNSETTLED,
+    Attach, Disposition, Error, Flow, Rejected, SND_SETTLE_MODE_SETTLED, SND_SETTLE_MODE_UNSETTLED,
+    State, Transfer,
 };
 use crate::management;
 
 /// The maximum credit that a link gets. It gets less if its queues have little room: see
-/// [`Outflow`].
-pub(super) const CREDIT: u32 = 4_096;
+/// [`CreditEstimator`].
+pub(super) const LINK_CREDIT_MAX: u32 = 4_096;
 /// The maximum credit of a link's first grant, when the size of its messages is still unknown.
 /// RabbitMQ grants the same amount, so clients may rely on it.
-const FIRST_CREDIT: u32 = 170;
+const INITIAL_LINK_CREDIT_MAX: u32 = 170;
 /// The longest delivery tag (section 2.8.7).
-const TAG_LEN_MAX: usize = 32;
+const DELIVERY_TAG_LEN_MAX: usize = 32;
 
 /// Where an incoming link's messages go.
 pub(super) enum PublishTarget {
@@ -54,7 +57,7 @@ pub(super) enum PublishTarget {
         queue: Option<GroupId>,
     },
     /// To an exchange, with each message's subject as its routing key.
-    Subject { exchange: String },
+    ExchangeBySubject { exchange: String },
     /// To the address in each message's `to`.
     Anonymous,
     /// To the management node, as requests.
@@ -64,12 +67,12 @@ pub(super) enum PublishTarget {
 impl PublishTarget {
     /// Creates the target for this exchange and routing key. Fails unless the user may publish
     /// there.
-    pub(super) fn exchange(
+    pub(super) fn authorized_exchange(
         session: &mut Session,
         exchange: &str,
         key: &str,
     ) -> Result<Self, Refusal> {
-        session.check(Need::Publish(exchange, Some(key)))?;
+        session.check_permission(RequiredPermission::Publish(exchange, Some(key)))?;
         let queue = if exchange.is_empty() {
             let catalog = session.catalog();
             catalog.queue(session.vhost(), key).map(|queue| queue.group)
@@ -92,12 +95,14 @@ impl PublishTarget {
     }
 
     /// Checks again that the user may publish to this target, as at the attach.
-    pub(super) fn check_access(&self, session: &mut Session) -> Result<(), Refusal> {
+    pub(super) fn recheck_permission(&self, session: &mut Session) -> Result<(), Refusal> {
         match self {
             Self::Exchange { exchange, key, .. } => {
-                session.check(Need::Publish(exchange, Some(key)))
+                session.check_permission(RequiredPermission::Publish(exchange, Some(key)))
             }
-            Self::Subject { exchange } => session.check(Need::Publish(exchange, None)),
+            Self::ExchangeBySubject { exchange } => {
+                session.check_permission(RequiredPermission::Publish(exchange, None))
+            }
             Self::Anonymous | Self::Management => Ok(()),
         }
     }
@@ -113,20 +118,20 @@ pub(super) struct IncomingLink {
     /// How many more deliveries the client may send.
     credit: u32,
     /// The credit right after the last grant; 0 before the first one.
-    last_grant: u32,
+    last_granted_credit: u32,
     /// Tracks how much room the link's queues have.
-    outflow: Outflow,
+    credit_estimator: CreditEstimator,
     /// The number of the link's deliveries that wait for their queues' confirms.
-    unconfirmed: u32,
+    unconfirmed_count: u32,
     /// Whether any message of this link has been routed to a queue.
-    has_routed: bool,
+    has_routed_message: bool,
     /// A delivery of which more transfers are to come, and its bytes so far.
-    unfinished: Option<(Delivery, BytesMut)>,
+    partial_delivery: Option<(IncomingDelivery, BytesMut)>,
     /// The size of the last message that came in several transfers.
-    last_size: Option<u64>,
+    last_multi_transfer_bytes: Option<u64>,
     /// The delivery tag of the last delivery, so that a detach can name the message that caused it.
     /// Only kept on a link without a target address (the anonymous terminus).
-    last_tag: Vec<u8>,
+    last_delivery_tag: Vec<u8>,
 }
 
 /// Whether the client settles its deliveries when it sends them: the attach's `snd_settle_mode`.
@@ -139,7 +144,7 @@ enum SenderSettleMode {
 }
 
 impl SenderSettleMode {
-    fn allows(self, delivery: Delivery) -> bool {
+    fn allows(self, delivery: IncomingDelivery) -> bool {
         match self {
             Self::Unsettled => !delivery.is_settled,
             Self::Settled => delivery.is_settled,
@@ -150,7 +155,7 @@ impl SenderSettleMode {
 
 /// One message from the client, as its transfers identify it.
 #[derive(Clone, Copy)]
-pub(super) struct Delivery {
+pub(super) struct IncomingDelivery {
     id: u32,
     /// The client has settled the delivery, and so waits for no outcome.
     is_settled: bool,
@@ -158,7 +163,7 @@ pub(super) struct Delivery {
 
 /// A delivery whose outcome the client waits for.
 #[derive(Clone, Copy)]
-struct AwaitedDelivery {
+struct UnsettledDelivery {
     /// The handle of its link.
     handle: u32,
     id: u32,
@@ -183,39 +188,40 @@ impl DeliveryRange {
 /// Maps the sequence numbers of a channel's publishes, which the session confirms, to the client's
 /// deliveries.
 #[derive(Default)]
-pub(super) struct Unconfirmed {
+pub(super) struct UnconfirmedDeliveries {
     /// The number of publishes that were removed from the front of `deliveries`.
-    trimmed: u64,
+    removed_count: u64,
     /// One item for each later publish; `None` if the client is not waiting for an outcome.
-    deliveries: VecDeque<Option<AwaitedDelivery>>,
+    deliveries: VecDeque<Option<UnsettledDelivery>>,
     /// A reusable buffer for the session's confirms.
-    confirms: Vec<Confirm>,
+    confirms_buffer: Vec<Confirm>,
 }
 
-impl Unconfirmed {
+impl UnconfirmedDeliveries {
     /// The sequence number of the first publish in `deliveries`. Numbers begin at 1.
-    fn first_number(&self) -> u64 {
-        self.trimmed + 1
+    fn first_sequence_number(&self) -> u64 {
+        self.removed_count + 1
     }
 
     /// Removes and returns the delivery of the publish with this sequence number.
-    fn take(&mut self, number: u64) -> Option<AwaitedDelivery> {
-        let position = number.checked_sub(self.first_number())?;
+    fn take(&mut self, number: u64) -> Option<UnsettledDelivery> {
+        let position = number.checked_sub(self.first_sequence_number())?;
         self.deliveries.get_mut(position as usize)?.take()
     }
 
     /// Removes the publishes at the front of `deliveries` for whose outcomes the client does not
     /// wait.
-    fn trim(&mut self) {
+    fn trim_settled_front(&mut self) {
         while self.deliveries.front().is_some_and(Option::is_none) {
             self.deliveries.pop_front();
-            self.trimmed += 1;
+            self.removed_count += 1;
         }
     }
 
-    /// Forgets the deliveries of the link with this handle, so that they get no outcome.
-    pub(super) fn discard(&mut self, session: &mut Session, handle: u32) {
-        session.add_work(self.deliveries.len());
+    /// Stops tracking the deliveries of the link with this handle, so that the client is sent no
+    /// outcome for them.
+    pub(super) fn discard_for_link(&mut self, session: &mut Session, handle: u32) {
+        session.add_work_steps(self.deliveries.len());
         for slot in &mut self.deliveries {
             if slot.is_some_and(|delivery| delivery.handle == handle) {
                 *slot = None;
@@ -226,29 +232,29 @@ impl Unconfirmed {
 
 impl IncomingLink {
     pub(super) fn new(attach: &Attach<'_>, target: PublishTarget) -> Self {
-        let outflow = Outflow::new(target.queue());
+        let credit_estimator = CreditEstimator::new(target.queue());
         Self {
             handle: attach.handle,
             target,
             settle_mode: match attach.snd_settle_mode {
-                Some(UNSETTLED) => SenderSettleMode::Unsettled,
-                Some(SETTLED) => SenderSettleMode::Settled,
+                Some(SND_SETTLE_MODE_UNSETTLED) => SenderSettleMode::Unsettled,
+                Some(SND_SETTLE_MODE_SETTLED) => SenderSettleMode::Settled,
                 _ => SenderSettleMode::Mixed,
             },
             delivery_count: attach.initial_delivery_count.unwrap_or(0),
             credit: 0,
-            last_grant: 0,
-            outflow,
-            unconfirmed: 0,
-            has_routed: false,
-            unfinished: None,
-            last_size: None,
-            last_tag: Vec::new(),
+            last_granted_credit: 0,
+            credit_estimator,
+            unconfirmed_count: 0,
+            has_routed_message: false,
+            partial_delivery: None,
+            last_multi_transfer_bytes: None,
+            last_delivery_tag: Vec::new(),
         }
     }
 
     /// The queue that the link's address names, if it names one.
-    pub(super) fn queue(&self) -> Option<GroupId> {
+    pub(super) fn target_queue(&self) -> Option<GroupId> {
         self.target.queue()
     }
 
@@ -256,28 +262,35 @@ impl IncomingLink {
     /// have room for twice the remaining credit. If they lack that room, the link is noted for a
     /// retry. No credit is granted in the middle of a delivery, because clients disagree on whether
     /// an unfinished delivery counts.
-    pub(super) fn renew_credit(&mut self, client: &mut Client, windows: &mut Windows) {
-        if self.credit > self.last_grant / 2 || self.unfinished.is_some() {
+    pub(super) fn renew_credit(
+        &mut self,
+        client: &mut ConnectionContext,
+        windows: &mut SessionWindows,
+    ) {
+        if self.credit > self.last_granted_credit / 2 || self.partial_delivery.is_some() {
             return;
         }
-        let room = self.outflow.room(&client.session).min(CREDIT as usize) as u32;
+        let room = self
+            .credit_estimator
+            .available_credit(&client.session)
+            .min(LINK_CREDIT_MAX as usize) as u32;
         let credit = match self.target {
-            PublishTarget::Management => CREDIT,
-            _ if self.last_grant == 0 => room.min(FIRST_CREDIT),
+            PublishTarget::Management => LINK_CREDIT_MAX,
+            _ if self.last_granted_credit == 0 => room.min(INITIAL_LINK_CREDIT_MAX),
             _ => room,
         };
         if credit < (2 * self.credit).max(1) {
-            windows.short_of_credit.insert(self.handle);
+            windows.links_awaiting_credit.insert(self.handle);
             return;
         }
 
         self.credit = credit;
-        self.last_grant = credit;
-        self.outflow.on_granted();
+        self.last_granted_credit = credit;
+        self.credit_estimator.on_credit_granted();
         self.send_flow(client, windows);
     }
 
-    fn send_flow(&self, client: &mut Client, windows: &Windows) {
+    fn send_flow(&self, client: &mut ConnectionContext, windows: &SessionWindows) {
         let flow = Flow {
             handle: Some(self.handle),
             delivery_count: Some(self.delivery_count),
@@ -287,7 +300,12 @@ impl IncomingLink {
         windows.send_flow(client, flow);
     }
 
-    pub(super) fn on_flow(&mut self, client: &mut Client, windows: &mut Windows, flow: &Flow<'_>) {
+    pub(super) fn on_flow(
+        &mut self,
+        client: &mut ConnectionContext,
+        windows: &mut SessionWindows,
+        flow: &Flow<'_>,
+    ) {
         // A sender may give up credit by advancing its delivery-count.
         if let Some(count) = flow.delivery_count
             && let Ok(unused) = u32::try_from(serial_difference(count, self.delivery_count))
@@ -302,55 +320,64 @@ impl IncomingLink {
     }
 
     /// Removes the unfinished delivery, and subtracts its bytes from the connection's budget.
-    pub(super) fn take_unfinished(&mut self, client: &mut Client) -> Option<(Delivery, BytesMut)> {
-        let (delivery, bytes) = self.unfinished.take()?;
-        client.buffered.unfinished -= bytes.len();
+    pub(super) fn take_partial_delivery(
+        &mut self,
+        client: &mut ConnectionContext,
+    ) -> Option<(IncomingDelivery, BytesMut)> {
+        let (delivery, bytes) = self.partial_delivery.take()?;
+        client.memory_usage.partial_message_bytes -= bytes.len();
         Some((delivery, bytes))
     }
 
     /// Checks the first transfer of a delivery, and charges the link's credit for it.
-    fn begin_delivery(&mut self, transfer: &Transfer<'_>) -> Result<Delivery, Failure> {
-        self.last_tag.clear();
+    fn begin_delivery(
+        &mut self,
+        transfer: &Transfer<'_>,
+    ) -> Result<IncomingDelivery, LinkStepError> {
+        self.last_delivery_tag.clear();
         let (Some(id), Some(tag)) = (transfer.delivery_id, transfer.delivery_tag) else {
-            return Failure::link(
+            return LinkStepError::detach_link(
                 INVALID_FIELD,
                 "the first transfer of a delivery needs delivery-id and delivery-tag",
             );
         };
-        if matches!(self.target, PublishTarget::Anonymous) && tag.len() <= TAG_LEN_MAX {
-            self.last_tag.extend_from_slice(tag);
+        if matches!(self.target, PublishTarget::Anonymous) && tag.len() <= DELIVERY_TAG_LEN_MAX {
+            self.last_delivery_tag.extend_from_slice(tag);
         }
         if let Some(format) = transfer.message_format
             && format != 0
         {
-            return Failure::link(
+            return LinkStepError::detach_link(
                 NOT_IMPLEMENTED,
                 format!("message-format {format} not supported"),
             );
         }
 
         // A sender may expect as much credit as RabbitMQ grants, which ignores message sizes. So
-        // transfers without credit are tolerated until `CREDIT` messages are unconfirmed. The
-        // connection's own limits slow the sender down meanwhile.
-        if self.credit == 0 && self.unconfirmed >= CREDIT {
-            return Failure::link(TRANSFER_LIMIT_EXCEEDED, "a transfer without link credit");
+        // transfers without credit are tolerated until `LINK_CREDIT_MAX` messages are unconfirmed.
+        // The connection's own limits slow the sender down meanwhile.
+        if self.credit == 0 && self.unconfirmed_count >= LINK_CREDIT_MAX {
+            return LinkStepError::detach_link(
+                TRANSFER_LIMIT_EXCEEDED,
+                "a transfer without link credit",
+            );
         }
         self.credit = self.credit.saturating_sub(1);
         self.delivery_count = self.delivery_count.wrapping_add(1);
-        Ok(Delivery {
+        Ok(IncomingDelivery {
             id,
             is_settled: false,
         })
     }
 
     /// Adds a transfer to its delivery. Returns the delivery and its message if they are complete.
-    fn assemble(
+    fn append_transfer(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         transfer: &Transfer<'_>,
         payload: Bytes,
-    ) -> Result<Option<(Delivery, Bytes)>, Failure> {
-        let (mut delivery, mut bytes) = match self.take_unfinished(client) {
+    ) -> Result<Option<(IncomingDelivery, Bytes)>, LinkStepError> {
+        let (mut delivery, mut bytes) = match self.take_partial_delivery(client) {
             Some(unfinished) => unfinished,
             None => (self.begin_delivery(transfer)?, BytesMut::new()),
         };
@@ -361,7 +388,7 @@ impl IncomingLink {
                 "delivery-id {id} in a transfer that continues delivery {}",
                 delivery.id
             );
-            return Failure::link(INVALID_FIELD, text);
+            return LinkStepError::detach_link(INVALID_FIELD, text);
         }
         if transfer.aborted {
             return Ok(None);
@@ -373,21 +400,21 @@ impl IncomingLink {
         let size = bytes.len() + payload.len();
         let limits = client.session.limits();
         let size_max = limits.message_size_max;
-        let unfinished_max = limits.unfinished_bytes_max;
-        check_size(size, size_max).map_err(Failure::Channel)?;
+        let unfinished_max = limits.partial_message_bytes_max;
+        check_message_size(size, size_max).map_err(LinkStepError::EndChannel)?;
         if transfer.more {
-            if client.buffered.unfinished + size > unfinished_max {
+            if client.memory_usage.partial_message_bytes + size > unfinished_max {
                 let text = format!("unfinished messages hold more than {unfinished_max} bytes");
-                return Failure::link(RESOURCE_LIMIT_EXCEEDED, text);
+                return LinkStepError::detach_link(RESOURCE_LIMIT_EXCEEDED, text);
             }
             if bytes.is_empty() {
                 // No frame says how large the message will be, so the session is told an estimate.
-                let expected_size = self.last_size.unwrap_or(size_max);
-                client.session.announce(expected_size)?;
+                let expected_size = self.last_multi_transfer_bytes.unwrap_or(size_max);
+                client.session.announce_message_size(expected_size)?;
             }
             bytes.extend_from_slice(&payload);
-            client.buffered.unfinished += size;
-            self.unfinished = Some((delivery, bytes));
+            client.memory_usage.partial_message_bytes += size;
+            self.partial_delivery = Some((delivery, bytes));
             return Ok(None);
         }
 
@@ -397,13 +424,13 @@ impl IncomingLink {
                 "settled = {} contradicts the link's snd-settle-mode",
                 delivery.is_settled
             );
-            return Failure::link(INVALID_FIELD, text);
+            return LinkStepError::detach_link(INVALID_FIELD, text);
         }
         // A message in a single transfer is not copied.
         if bytes.is_empty() {
             return Ok(Some((delivery, payload)));
         }
-        self.last_size = Some(size as u64);
+        self.last_multi_transfer_bytes = Some(size as u64);
         bytes.extend_from_slice(&payload);
         Ok(Some((delivery, bytes.freeze())))
     }
@@ -414,28 +441,28 @@ impl IncomingLink {
         &mut self,
         session: &mut Session,
         id: ChannelId,
-        incoming: Incoming<'_>,
-        is_settled: bool,
-    ) -> Result<bool, Failure> {
+        incoming: IncomingMessage<'_>,
+        is_presettled: bool,
+    ) -> Result<bool, LinkStepError> {
         let (exchange, routing_key) = match &self.target {
             PublishTarget::Exchange { exchange, key, .. } => (Cow::from(exchange), Cow::from(key)),
-            PublishTarget::Subject { exchange } => {
+            PublishTarget::ExchangeBySubject { exchange } => {
                 let subject = incoming.sections.property(Property::Subject);
                 let subject = subject.as_str().unwrap_or_default();
                 if subject.len() > LEN_MAX {
                     let text = format!("the subject has over {LEN_MAX} bytes");
-                    return Failure::link(PRECONDITION_FAILED, text);
+                    return LinkStepError::detach_link(PRECONDITION_FAILED, text);
                 }
                 (Cow::from(exchange), Cow::from(subject))
             }
             PublishTarget::Anonymous | PublishTarget::Management => {
                 let Some(to) = incoming.sections.property(Property::To).as_str() else {
                     let text = "anonymous terminus requires 'to' address to be set";
-                    return Failure::link(PRECONDITION_FAILED, text);
+                    return LinkStepError::detach_link(PRECONDITION_FAILED, text);
                 };
-                let Some(exchange_and_key) = address::target(to) else {
+                let Some(exchange_and_key) = address::parse_target(to) else {
                     let text = format!("bad 'to' address string: {to}");
-                    return Failure::link(PRECONDITION_FAILED, text);
+                    return LinkStepError::detach_link(PRECONDITION_FAILED, text);
                 };
                 exchange_and_key
             }
@@ -446,44 +473,52 @@ impl IncomingLink {
             routing_key,
             head: incoming.head,
             body: std::slice::from_ref(&incoming.body).into(),
-            is_mandatory: !is_settled,
-            is_settled,
+            is_mandatory: !is_presettled,
+            is_presettled,
         };
-        Ok(session.publish(id, &message, Some(&mut self.outflow))?)
+        Ok(session.publish(id, &message, Some(&mut self.credit_estimator))?)
     }
 
     /// Decodes and publishes a complete message. If it is routed to a queue, the client is told the
     /// outcome when that queue has confirmed. An unroutable message is settled at once, as
     /// `released`.
-    fn on_message(
+    fn on_message_complete(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         id: ChannelId,
-        unconfirmed: &mut Unconfirmed,
-        delivery: Delivery,
+        unconfirmed: &mut UnconfirmedDeliveries,
+        delivery: IncomingDelivery,
         payload: &Bytes,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), LinkStepError> {
         let channel = id.number;
-        let incoming = match Incoming::read(payload) {
+        let incoming = match IncomingMessage::read(payload) {
             Ok(incoming) => incoming,
-            Err(error @ Malformed::Decode(_)) => {
-                return Failure::link(DECODE_ERROR, error.to_string());
+            Err(error @ MalformedMessage::Decode(_)) => {
+                return LinkStepError::detach_link(DECODE_ERROR, error.to_string());
             }
-            Err(error @ (Malformed::UserId | Malformed::CarbonCopies(_))) => {
+            Err(
+                error
+                @ (MalformedMessage::InvalidUserId | MalformedMessage::InvalidCcAnnotation(_)),
+            ) => {
                 delivery.settle(client, channel, State::RELEASED);
-                return Failure::link(INVALID_FIELD, error.to_string());
+                return LinkStepError::detach_link(INVALID_FIELD, error.to_string());
             }
         };
         if let Value::Binary(user) = incoming.sections.property(Property::UserId) {
             let user = String::from_utf8_lossy(user);
-            if let Err(refusal) = client.session.check(Need::UserId(&user)) {
-                return Failure::link(UNAUTHORIZED_ACCESS, refusal.text);
+            if let Err(refusal) = client
+                .session
+                .check_permission(RequiredPermission::UserId(&user))
+            {
+                return LinkStepError::detach_link(UNAUTHORIZED_ACCESS, refusal.text);
             }
         }
 
         let is_routed = match self.publish(&mut client.session, id, incoming, delivery.is_settled) {
             Ok(is_routed) => is_routed,
-            Err(Failure::Link(fault)) => return self.on_refused(client, channel, delivery, fault),
+            Err(LinkStepError::DetachLink(fault)) => {
+                return self.on_publish_refused(client, channel, delivery, fault);
+            }
             Err(failure) => return Err(failure),
         };
 
@@ -492,21 +527,21 @@ impl IncomingLink {
         if !delivery.is_settled {
             let mut awaited = None;
             if is_routed {
-                awaited = Some(AwaitedDelivery {
+                awaited = Some(UnsettledDelivery {
                     handle: self.handle,
                     id: delivery.id,
                 });
-                self.unconfirmed += 1;
+                self.unconfirmed_count += 1;
             }
             unconfirmed.deliveries.push_back(awaited);
         }
 
         if is_routed {
-            self.has_routed = true;
-        } else if self.has_routed && self.queue().is_some() {
-            // The link's queue was deleted. Routing can notice that before `Event::QueueGone`
+            self.has_routed_message = true;
+        } else if self.has_routed_message && self.target_queue().is_some() {
+            // The link's queue was deleted. Routing can notice that before `Event::QueueDeleted`
             // arrives.
-            return Err(Failure::Link(queue_deleted()));
+            return Err(LinkStepError::DetachLink(queue_deleted_error()));
         } else {
             delivery.settle(client, channel, State::RELEASED);
         }
@@ -516,29 +551,29 @@ impl IncomingLink {
     /// Handles a publish that the session has refused. Where possible, only the delivery is
     /// rejected. The whole link fails if its target is gone, if the user lacks a permission, or if
     /// the delivery is pre-settled, so that the client would not see a rejection.
-    fn on_refused(
+    fn on_publish_refused(
         &self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         channel: u16,
-        delivery: Delivery,
-        fault: Fault,
-    ) -> Result<(), Failure> {
+        delivery: IncomingDelivery,
+        fault: AmqpError,
+    ) -> Result<(), LinkStepError> {
         let has_fixed_target = !matches!(self.target, PublishTarget::Anonymous);
         if fault.condition == NOT_FOUND && has_fixed_target {
             delivery.settle(client, channel, State::RELEASED);
-            return Err(Failure::Link(fault));
+            return Err(LinkStepError::DetachLink(fault));
         }
         if delivery.is_settled || fault.condition == UNAUTHORIZED_ACCESS {
-            return Err(Failure::Link(fault));
+            return Err(LinkStepError::DetachLink(fault));
         }
 
-        let error = Some(fault.error());
+        let error = Some(fault.to_error_field());
         delivery.settle(client, channel, State::Rejected(Rejected { error }));
         Ok(())
     }
 
     /// The link's state, for listings.
-    pub(super) fn describe(&self, client: &Client) -> LinkInfo {
+    pub(super) fn describe(&self, client: &ConnectionContext) -> LinkInfo {
         LinkInfo {
             handle: self.handle,
             is_settled: match self.settle_mode {
@@ -549,23 +584,28 @@ impl IncomingLink {
             max_message_size: Some(client.session.limits().message_size_max),
             delivery_count: self.delivery_count,
             credit: self.credit,
-            unconfirmed: self.unconfirmed,
+            unconfirmed_count: self.unconfirmed_count,
             ..LinkInfo::default()
         }
     }
 }
 
-impl Delivery {
+impl IncomingDelivery {
     /// Tells the client the delivery's outcome, unless it has settled the delivery itself.
-    fn settle(self, client: &mut Client, channel: u16, state: State<'_>) {
+    fn settle(self, client: &mut ConnectionContext, channel: u16, state: State<'_>) {
         if !self.is_settled {
-            settle(client, channel, DeliveryRange::single(self.id), state);
+            send_disposition(client, channel, DeliveryRange::single(self.id), state);
         }
     }
 }
 
 /// Sends the disposition that settles a range of the client's deliveries with this outcome.
-fn settle(client: &mut Client, channel: u16, range: DeliveryRange, state: State<'_>) {
+fn send_disposition(
+    client: &mut ConnectionContext,
+    channel: u16,
+    range: DeliveryRange,
+    state: State<'_>,
+) {
     let disposition = Disposition {
         is_receiver: true,
         first: range.first,
@@ -573,15 +613,20 @@ fn settle(client: &mut Client, channel: u16, range: DeliveryRange, state: State<
         settled: true,
         state: Some(state),
     };
-    client.send(channel, &disposition);
+    client.send_performative(channel, &disposition);
 }
 
 /// Tells the client that a queue has refused its delivery `id`. The outcome is `released` if the
 /// queue was deleted. Otherwise it is `rejected`, with the queue's name and the reason.
-fn settle_refused(client: &mut Client, channel: u16, id: u32, cause: NackCause) {
+fn send_refusal_disposition(
+    client: &mut ConnectionContext,
+    channel: u16,
+    id: u32,
+    cause: NackCause,
+) {
     let range = DeliveryRange::single(id);
     let (NackCause::Full(group) | NackCause::Unavailable(group)) = cause else {
-        return settle(client, channel, range, State::RELEASED);
+        return send_disposition(client, channel, range, State::RELEASED);
     };
     let queue = client
         .session
@@ -592,77 +637,78 @@ fn settle_refused(client: &mut Client, channel: u16, id: u32, cause: NackCause) 
 
     let (fault, reason) = if matches!(cause, NackCause::Full(_)) {
         let text = format!("queue '{queue}' exceeded maximum length");
-        (Fault::new(RESOURCE_LIMIT_EXCEEDED, text), "maxlen")
+        (AmqpError::new(RESOURCE_LIMIT_EXCEEDED, text), "maxlen")
     } else {
         let text = format!("queue '{queue}' is unavailable");
-        (Fault::new(PRECONDITION_FAILED, text), "unavailable")
+        (AmqpError::new(PRECONDITION_FAILED, text), "unavailable")
     };
-    let info = Writer::collect(|out| {
+    let info = Writer::write_to_new_buffer(|out| {
         out.map(|map| {
-            map.symbol_key("queue").put(&*queue);
-            map.symbol_key("reason").put(Value::Symbol(reason));
+            map.put_symbol_key("queue").put(&*queue);
+            map.put_symbol_key("reason").put(Value::Symbol(reason));
         });
     });
     let info = Value::from_trusted(&info);
     let error = Some(Error {
         info,
-        ..fault.error()
+        ..fault.to_error_field()
     });
-    settle(client, channel, range, State::Rejected(Rejected { error }));
+    send_disposition(client, channel, range, State::Rejected(Rejected { error }));
 }
 
 /// Fails if a message of `size` bytes is larger than `max`.
-pub(super) fn check_size(size: usize, max: u64) -> Result<(), Fault> {
+pub(super) fn check_message_size(size: usize, max: u64) -> Result<(), AmqpError> {
     if size as u64 <= max {
         return Ok(());
     }
     let text = format!("message size ({size} bytes) > maximum message size ({max} bytes)");
-    Err(Fault::new(MESSAGE_SIZE_EXCEEDED, text))
+    Err(AmqpError::new(MESSAGE_SIZE_EXCEEDED, text))
 }
 
 impl Channel {
     pub(super) fn on_transfer(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         transfer: &Transfer<'_>,
         payload: Bytes,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), AmqpError> {
         self.windows.on_transfer(client, payload.len())?;
-        self.receive(client, transfer.handle, |link, client| {
-            link.assemble(client, transfer, payload)
+        self.process_incoming_delivery(client, transfer.handle, |link, client| {
+            link.append_transfer(client, transfer, payload)
         })
     }
 
     /// Calls `assemble` on the incoming link with this handle. If that yields a complete message,
     /// the message is published, or executed as a request if the link goes to the management node.
     /// A failure that concerns only the link detaches the link. A returned error ends the channel.
-    pub(super) fn receive(
+    pub(super) fn process_incoming_delivery(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         handle: u32,
         assemble: impl FnOnce(
             &mut IncomingLink,
-            &mut Client,
-        ) -> Result<Option<(Delivery, Bytes)>, Failure>,
-    ) -> Result<(), Fault> {
+            &mut ConnectionContext,
+        ) -> Result<Option<(IncomingDelivery, Bytes)>, LinkStepError>,
+    ) -> Result<(), AmqpError> {
         let link = match self.links.get_mut(&handle).map(|link| &mut link.role) {
             Some(Role::Incoming(link)) => link,
             Some(Role::Detached) => return Ok(()),
-            Some(Role::Outgoing(_)) | None => return Err(unattached(handle)),
+            Some(Role::Outgoing(_)) | None => return Err(unattached_handle_error(handle)),
         };
 
         let result = match assemble(link, client) {
             Ok(Some((delivery, request))) if matches!(link.target, PublishTarget::Management) => {
                 delivery.settle(client, self.windows.channel, State::ACCEPTED);
                 link.renew_credit(client, &mut self.windows);
-                return self.on_request(client, handle, &request);
+                return self.on_management_request(client, handle, &request);
             }
             Ok(Some((delivery, message))) => {
-                let unconfirmed = &mut self.unconfirmed;
-                let result = link.on_message(client, self.id, unconfirmed, delivery, &message);
-                if matches!(result, Err(Failure::Undecided)) {
-                    let step = UndecidedStep::Publish { handle, delivery };
-                    self.waiting = Some(Waiting::Undecided(step, message));
+                let unconfirmed = &mut self.unconfirmed_deliveries;
+                let result =
+                    link.on_message_complete(client, self.id, unconfirmed, delivery, &message);
+                if matches!(result, Err(LinkStepError::CheckPending)) {
+                    let step = SuspendedStep::Publish { handle, delivery };
+                    self.wait_reason = Some(WaitReason::PendingCheck(step, message));
                 }
                 result
             }
@@ -672,44 +718,44 @@ impl Channel {
 
         match result {
             Ok(()) => link.renew_credit(client, &mut self.windows),
-            Err(Failure::Link(fault)) => {
-                let tag = &link.last_tag;
-                let info = Writer::collect(|out| {
+            Err(LinkStepError::DetachLink(fault)) => {
+                let tag = &link.last_delivery_tag;
+                let info = Writer::write_to_new_buffer(|out| {
                     if !tag.is_empty() {
-                        out.map(|map| map.symbol_key("delivery-tag").put(Value::Binary(tag)));
+                        out.map(|map| map.put_symbol_key("delivery-tag").put(Value::Binary(tag)));
                     }
                 });
                 self.detach_with_info(client, handle, &fault, Value::from_trusted(&info));
             }
-            Err(Failure::Channel(fault)) => return Err(fault),
-            Err(Failure::Undecided) => {}
+            Err(LinkStepError::EndChannel(fault)) => return Err(fault),
+            Err(LinkStepError::CheckPending) => {}
         }
         Ok(())
     }
 
     /// Starts a request to the management node, which has arrived on the link with this handle. An
     /// error ends the channel.
-    pub(super) fn on_request(
+    pub(super) fn on_management_request(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         handle: u32,
         payload: &Bytes,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), AmqpError> {
         // Limit a request to the size of one frame, so that its arguments are no larger than they
         // can be in AMQP 0-9-1.
-        check_size(payload.len(), client.session.limits().frame_max.into())?;
-        client.session.add_work(REQUEST_STEPS);
+        check_message_size(payload.len(), client.session.limits().frame_max.into())?;
+        client.session.add_work_steps(WORK_STEPS_PER_REQUEST);
         let reply_handle = self.find_reply_link(client, handle)?;
 
-        let mut call = management::Call::default();
-        let progress = decided(call.start(&mut client.session, self.id, payload));
-        let waiting = Waiting::Management { call, reply_handle };
+        let mut call = management::PendingRequest::default();
+        let progress = none_if_pending(call.start(&mut client.session, self.id, payload));
+        let waiting = WaitReason::Management { call, reply_handle };
         match progress {
             Ok(None) => {
-                let step = UndecidedStep::Request { handle };
-                self.waiting = Some(Waiting::Undecided(step, payload.clone()));
+                let step = SuspendedStep::ManagementRequest { handle };
+                self.wait_reason = Some(WaitReason::PendingCheck(step, payload.clone()));
             }
-            Ok(Some(Progress::AwaitsAnswer)) => self.waiting = Some(waiting),
+            Ok(Some(Progress::AwaitsAnswer)) => self.wait_reason = Some(waiting),
             Ok(Some(Progress::Done)) => self.on_answer(client, waiting, Ok(Answer::Done))?,
             Err(refusal) => self.on_answer(client, waiting, Err(refusal))?,
         }
@@ -717,8 +763,8 @@ impl Channel {
     }
 
     /// Grants credit to the links that have waited for room in their queues.
-    pub(super) fn renew_credits(&mut self, client: &mut Client) {
-        for handle in std::mem::take(&mut self.windows.short_of_credit) {
+    pub(super) fn renew_waiting_link_credits(&mut self, client: &mut ConnectionContext) {
+        for handle in std::mem::take(&mut self.windows.links_awaiting_credit) {
             if let Some(Role::Incoming(link)) =
                 self.links.get_mut(&handle).map(|link| &mut link.role)
             {
@@ -729,10 +775,10 @@ impl Channel {
 
     /// Sends dispositions for the client's deliveries that their queues have confirmed or refused.
     /// Accepted deliveries with consecutive ids share one disposition.
-    pub(super) fn send_outcomes(&mut self, client: &mut Client) {
+    pub(super) fn send_due_dispositions(&mut self, client: &mut ConnectionContext) {
         let channel = self.windows.channel;
-        let unconfirmed = &mut self.unconfirmed;
-        let mut confirms = std::mem::take(&mut unconfirmed.confirms);
+        let unconfirmed = &mut self.unconfirmed_deliveries;
+        let mut confirms = std::mem::take(&mut unconfirmed.confirms_buffer);
         client.session.take_confirms(self.id, &mut confirms);
 
         // The accepted deliveries whose disposition is not sent yet, because it may still grow.
@@ -742,23 +788,23 @@ impl Channel {
                 Confirm::Ack {
                     tag,
                     multiple: true,
-                } => (unconfirmed.first_number()..=tag, None),
+                } => (unconfirmed.first_sequence_number()..=tag, None),
                 Confirm::Ack { tag, .. } => (tag..=tag, None),
                 Confirm::Nack { tag, cause } => (tag..=tag, Some(cause)),
             };
             for number in numbers {
-                let Some(AwaitedDelivery { handle, id }) = unconfirmed.take(number) else {
+                let Some(UnsettledDelivery { handle, id }) = unconfirmed.take(number) else {
                     continue;
                 };
                 if let Some(cause) = nack_cause {
-                    settle_refused(client, channel, id, cause);
+                    send_refusal_disposition(client, channel, id, cause);
                 } else if let Some(range) = &mut accepted
                     && range.last.checked_add(1) == Some(id)
                 {
                     range.last = id;
                 } else {
                     if let Some(range) = accepted {
-                        settle(client, channel, range, State::ACCEPTED);
+                        send_disposition(client, channel, range, State::ACCEPTED);
                     }
                     accepted = Some(DeliveryRange::single(id));
                 }
@@ -766,15 +812,15 @@ impl Channel {
                 if let Some(link) = self.links.get_mut(&handle)
                     && let Role::Incoming(link) = &mut link.role
                 {
-                    link.unconfirmed -= 1;
+                    link.unconfirmed_count -= 1;
                 }
             }
         }
 
         if let Some(range) = accepted {
-            settle(client, channel, range, State::ACCEPTED);
+            send_disposition(client, channel, range, State::ACCEPTED);
         }
-        unconfirmed.confirms = confirms;
-        unconfirmed.trim();
+        unconfirmed.confirms_buffer = confirms;
+        unconfirmed.trim_settled_front();
     }
 }

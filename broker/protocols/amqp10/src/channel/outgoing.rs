@@ -8,7 +8,7 @@
 //! The queue enforces a link's credit. If the client lowers the credit, the deliveries that the
 //! queue made before it learned of that are still sent, as the standard allows (section 2.6.10).
 //!
-//! A client's flow is *in force* once its credit has been applied to the link and passed on to the
+//! A client's flow is *applied* once its credit has been set on the link and passed on to the
 //! queue. The *client's window* is the number of transfer frames that the client still accepts on
 //! the channel.
 
@@ -19,37 +19,39 @@ use warren_directory::direct_reply::{AcceptedReply, Registration};
 use warren_machines::metadata::Kind;
 use warren_model::amqp10::{Value, Writer};
 use warren_model::name::QueueName;
-use warren_model::output::{Output, SHARE_MIN};
+use warren_model::output::{Output, ZERO_COPY_BYTES_MIN};
 use warren_proto::record::{Delivery, Outcome};
 use warren_session::session::describe::LinkInfo;
-use warren_session::session::{Modification, Parcel, Session, Tags};
+use warren_session::session::{Deliverable, ModifiedOutcome, Session, TagSelection};
 
 use super::attach::Role;
-use super::incoming::check_size;
-use super::window::{Windows, serial_difference};
-use super::{BYTES_PER_STEP, Channel, Client};
-use crate::codec::fault::{INVALID_FIELD, PRECONDITION_FAILED, RESOURCE_LIMIT_EXCEEDED};
-use crate::codec::performative::{Attach, Disposition, Flow, Modified, SETTLED, State, Transfer};
-use crate::codec::{Fault, frame};
+use super::incoming::check_message_size;
+use super::window::{SessionWindows, serial_difference};
+use super::{BYTES_PER_WORK_STEP, Channel, ConnectionContext};
+use crate::codec::error::{INVALID_FIELD, PRECONDITION_FAILED, RESOURCE_LIMIT_EXCEEDED};
+use crate::codec::performative::{
+    Attach, Disposition, Flow, Modified, SND_SETTLE_MODE_SETTLED, State, Transfer,
+};
+use crate::codec::{AmqpError, frame};
 
 /// Where a link's messages come from.
-pub(super) enum Feed {
+pub(super) enum MessageSource {
     /// A consumer on a queue.
     Queue {
         consumer: u32,
         name: QueueName,
         kind: Kind,
-        /// The encoded map of the filters in force, or empty.
+        /// The encoded map of the filters that are applied, or empty.
         filter: Bytes,
     },
     /// Direct reply-to: replies that go straight to this link, without a queue, as long as the
     /// registration exists.
-    Replies(Registration),
+    DirectReplies(Registration),
     /// The answers of the management node.
     Management,
 }
 
-impl Feed {
+impl MessageSource {
     /// The id of the link's consumer, if its messages come from a queue.
     pub(super) fn consumer(&self) -> Option<u32> {
         if let Self::Queue { consumer, .. } = self {
@@ -63,11 +65,11 @@ impl Feed {
 /// A link on which the client receives.
 pub(super) struct OutgoingLink {
     handle: u32,
-    pub(super) feed: Feed,
+    pub(super) message_source: MessageSource,
     /// The broker settles the deliveries when it sends them.
-    pub(super) is_settled: bool,
+    pub(super) sends_presettled: bool,
     /// The size in bytes of the largest message that the client accepts.
-    size_max: Option<u64>,
+    message_size_max: Option<u64>,
     /// The link's delivery-count: a serial number that advances with each delivery, and by the
     /// unused credit at a drain.
     delivery_count: u32,
@@ -75,20 +77,20 @@ pub(super) struct OutgoingLink {
     credit: u32,
     /// How many of the queue's deliveries were sent to the client. Unlike `delivery_count`, a drain
     /// does not advance it.
-    forwarded_count: u64,
+    queue_deliveries_sent: u64,
     /// How many of the link's messages wait for the client's window.
-    unsent: u32,
+    unsent_count: u32,
     /// The client's latest flow, if it is not applied yet. It waits while there is a
     /// `pending_answer`.
     pending_flow: Option<ClientFlow>,
     /// The answer that the last applied flow has asked for with drain or echo, until it is sent.
     pending_answer: Option<FlowAnswer>,
-    has_had_flow: bool,
+    has_received_flow: bool,
     /// Whether this link is its queue's single active consumer. `None` unless the queue is a quorum
     /// queue with a single active consumer, and until the queue has reported the state.
-    is_active: Option<bool>,
+    is_active_consumer: Option<bool>,
     /// The value of `is_active` that the client was last told.
-    reported_active: Option<bool>,
+    last_reported_active_state: Option<bool>,
 }
 
 /// The link's fields of a flow from the client.
@@ -105,17 +107,17 @@ struct ClientFlow {
 struct FlowAnswer {
     drain: bool,
     /// The queue's number of ready messages, once it has answered.
-    available: Option<u32>,
+    available_count: Option<u32>,
 }
 
 /// A message that waits for the client's window.
-pub(super) enum Unsent {
+pub(super) enum UnsentMessage {
     /// A message from a queue.
     Delivery(Delivery),
     /// A direct reply.
-    Reply(Box<AcceptedReply>),
+    DirectReply(Box<AcceptedReply>),
     /// An answer of the management node.
-    Answer(Bytes),
+    ManagementResponse(Bytes),
     /// What remains of a message whose first transfers were sent.
     Remainder {
         bytes: Bytes,
@@ -124,78 +126,92 @@ pub(super) enum Unsent {
     },
 }
 
-impl Unsent {
+impl UnsentMessage {
     /// The memory that the message takes up.
-    fn bytes(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         let content_len = match self {
             Self::Delivery(delivery) => delivery.payload.len(),
-            Self::Reply(accepted) => accepted.guard.bytes(),
-            Self::Answer(bytes) => bytes.len(),
+            Self::DirectReply(accepted) => accepted.unread_guard.bytes(),
+            Self::ManagementResponse(bytes) => bytes.len(),
             Self::Remainder { buffer_len, .. } => *buffer_len,
         };
         size_of::<Self>() + content_len
     }
 }
 
-/// Whether transfers begin a delivery, or continue one from an [`Unsent::Remainder`].
+/// Whether transfers begin a delivery, or continue one from an [`UnsentMessage::Remainder`].
 #[derive(Clone, Copy)]
-enum Part {
+enum DeliveryPart {
     First { tag: u64 },
     Later { buffer_len: usize },
 }
 
 /// What limits the transfers of a channel.
 struct TransferLimits<'a> {
-    windows: &'a mut Windows,
+    windows: &'a mut SessionWindows,
     /// The maximum size of a frame in bytes.
     frame_max: u32,
 }
 
 /// The state of the transfers that a channel sends.
 #[derive(Default)]
-pub(super) struct Transfers {
+pub(super) struct OutgoingTransfers {
     /// Messages that wait for the client's window, with their links' handles. They count as output
     /// that the client has not read.
-    unsent: VecDeque<(u32, Unsent)>,
+    unsent_messages: VecDeque<(u32, UnsentMessage)>,
     /// The session's 64-bit delivery tag of the last message from a queue. A 32-bit delivery id
     /// from the client is converted to the nearest tag that matches it.
-    last_tag: u64,
+    last_delivery_tag: u64,
 }
 
-impl Transfers {
+impl OutgoingTransfers {
     /// Drops the waiting messages of the links that `is_dropped` selects by their handles.
-    pub(super) fn discard(&mut self, session: &mut Session, is_dropped: impl Fn(u32) -> bool) {
-        session.add_work(self.unsent.len());
-        let dropped = self.unsent.iter().filter(|(handle, _)| is_dropped(*handle));
-        let dropped_bytes: usize = dropped.map(|(_, message)| message.bytes()).sum();
-        session.count_untaken(0, dropped_bytes);
-        self.unsent.retain(|(handle, _)| !is_dropped(*handle));
+    pub(super) fn discard_for_links(
+        &mut self,
+        session: &mut Session,
+        is_dropped: impl Fn(u32) -> bool,
+    ) {
+        session.add_work_steps(self.unsent_messages.len());
+        let dropped = self
+            .unsent_messages
+            .iter()
+            .filter(|(handle, _)| is_dropped(*handle));
+        let dropped_bytes: usize = dropped.map(|(_, message)| message.memory_bytes()).sum();
+        session.adjust_queued_delivery_bytes(0, dropped_bytes);
+        self.unsent_messages
+            .retain(|(handle, _)| !is_dropped(*handle));
     }
 }
 
 impl OutgoingLink {
-    pub(super) fn new(attach: &Attach<'_>, feed: Feed) -> Self {
+    pub(super) fn new(attach: &Attach<'_>, message_source: MessageSource) -> Self {
         Self {
             handle: attach.handle,
-            is_settled: attach.snd_settle_mode == Some(SETTLED) || feed.consumer().is_none(),
-            feed,
-            size_max: attach.max_message_size.filter(|max| *max > 0),
+            sends_presettled: attach.snd_settle_mode == Some(SND_SETTLE_MODE_SETTLED)
+                || message_source.consumer().is_none(),
+            message_source,
+            message_size_max: attach.max_message_size.filter(|max| *max > 0),
             delivery_count: 0,
             credit: 0,
-            forwarded_count: 0,
-            unsent: 0,
+            queue_deliveries_sent: 0,
+            unsent_count: 0,
             pending_flow: None,
             pending_answer: None,
-            has_had_flow: false,
-            is_active: None,
-            reported_active: None,
+            has_received_flow: false,
+            is_active_consumer: None,
+            last_reported_active_state: None,
         }
     }
 
     /// Handles a flow from the client. If an earlier flow is not applied yet, the new one replaces
     /// it, but inherits its request for an echo.
-    pub(super) fn on_flow(&mut self, client: &mut Client, windows: &Windows, flow: &Flow<'_>) {
-        self.has_had_flow = true;
+    pub(super) fn on_flow(
+        &mut self,
+        client: &mut ConnectionContext,
+        windows: &SessionWindows,
+        flow: &Flow<'_>,
+    ) {
+        self.has_received_flow = true;
         self.pending_flow = Some(ClientFlow {
             delivery_count: flow.delivery_count.unwrap_or(0),
             credit: flow.link_credit,
@@ -206,25 +222,25 @@ impl OutgoingLink {
     }
 
     /// Notes that the queue has answered a drain or an echo, with its number of ready messages.
-    pub(super) fn on_granted(&mut self, ready: u64) {
+    pub(super) fn on_credit_applied(&mut self, ready: u64) {
         if let Some(answer) = &mut self.pending_answer {
-            answer.available = Some(ready.try_into().unwrap_or(u32::MAX));
+            answer.available_count = Some(ready.try_into().unwrap_or(u32::MAX));
         }
     }
 
     /// Notes whether the link has become the queue's single active consumer.
-    pub(super) fn on_active(&mut self, is_active: bool) {
-        self.is_active = Some(is_active);
+    pub(super) fn on_active_state_changed(&mut self, is_active: bool) {
+        self.is_active_consumer = Some(is_active);
     }
 
     /// Sends the answer to a drain or echo once it is due, and then applies the client's latest
     /// flow. Also reports a change of the single active consumer. These flows wait until all of the
     /// link's messages are sent, so that they never overtake a transfer.
-    fn process_flows(&mut self, client: &mut Client, windows: &Windows) {
+    fn process_flows(&mut self, client: &mut ConnectionContext, windows: &SessionWindows) {
         loop {
             if let Some(answer) = self.pending_answer {
-                let has_queue_answered = answer.available.is_some();
-                if !has_queue_answered || self.unsent > 0 {
+                let has_queue_answered = answer.available_count.is_some();
+                if !has_queue_answered || self.unsent_count > 0 {
                     return;
                 }
                 self.pending_answer = None;
@@ -242,8 +258,8 @@ impl OutgoingLink {
             self.apply_flow(&mut client.session, flow);
         }
 
-        let has_activity_changed = self.is_active != self.reported_active;
-        if has_activity_changed && self.has_had_flow && self.unsent == 0 {
+        let has_activity_changed = self.is_active_consumer != self.last_reported_active_state;
+        if has_activity_changed && self.has_received_flow && self.unsent_count == 0 {
             self.send_flow(client, windows, FlowAnswer::default());
         }
     }
@@ -257,9 +273,9 @@ impl OutgoingLink {
             self.credit = remaining.clamp(0, u32::MAX.into()) as u32;
         }
 
-        let available = if let Some(consumer) = self.feed.consumer() {
-            let last_allowed = self.forwarded_count + u64::from(self.credit);
-            session.grant(consumer, last_allowed, flow.drain, flow.echo);
+        let available_count = if let Some(consumer) = self.message_source.consumer() {
+            let last_allowed = self.queue_deliveries_sent + u64::from(self.credit);
+            session.set_link_credit(consumer, last_allowed, flow.drain, flow.echo);
             None
         } else {
             // Without a queue, there is no answer to wait for.
@@ -269,17 +285,25 @@ impl OutgoingLink {
         let needs_answer = flow.drain || flow.echo;
         self.pending_answer = needs_answer.then_some(FlowAnswer {
             drain: flow.drain,
-            available,
+            available_count,
         });
     }
 
     /// Sends a flow with the link's state. It also tells of a change of the single active consumer.
-    fn send_flow(&mut self, client: &mut Client, windows: &Windows, answer: FlowAnswer) {
-        let has_activity_changed = self.is_active != self.reported_active;
-        self.reported_active = self.is_active;
-        let properties = Writer::collect(|out| {
+    fn send_flow(
+        &mut self,
+        client: &mut ConnectionContext,
+        windows: &SessionWindows,
+        answer: FlowAnswer,
+    ) {
+        let has_activity_changed = self.is_active_consumer != self.last_reported_active_state;
+        self.last_reported_active_state = self.is_active_consumer;
+        let properties = Writer::write_to_new_buffer(|out| {
             if has_activity_changed {
-                out.map(|map| map.symbol_key("rabbitmq:active").put(self.is_active));
+                out.map(|map| {
+                    map.put_symbol_key("rabbitmq:active")
+                        .put(self.is_active_consumer)
+                });
             }
         });
 
@@ -287,7 +311,7 @@ impl OutgoingLink {
             handle: Some(self.handle),
             delivery_count: Some(self.delivery_count),
             link_credit: Some(self.credit),
-            available: answer.available,
+            available: answer.available_count,
             drain: answer.drain,
             properties: Value::from_trusted(&properties),
             ..Flow::default()
@@ -297,7 +321,7 @@ impl OutgoingLink {
 
     /// Whether the link has credit for one more message, beyond those that already wait to be sent.
     fn has_credit(&self) -> bool {
-        self.credit > self.unsent
+        self.credit > self.unsent_count
     }
 
     /// Writes as many transfers of a message as the window allows, and returns what remains. The
@@ -306,24 +330,27 @@ impl OutgoingLink {
         &mut self,
         output: &mut Output,
         limits: TransferLimits<'_>,
-        part: Part,
+        part: DeliveryPart,
         mut head: &[u8],
         mut tail: Bytes,
-    ) -> Result<Option<Unsent>, Fault> {
+    ) -> Result<Option<UnsentMessage>, AmqpError> {
         let TransferLimits { windows, frame_max } = limits;
 
         // Only the first transfer of a delivery has its id and tag.
         let mut id_to_send = None;
-        if let Part::First { tag } = part {
-            check_size(head.len() + tail.len(), self.size_max.unwrap_or(u64::MAX))?;
-            id_to_send = Some(delivery_id(tag));
+        if let DeliveryPart::First { tag } = part {
+            check_message_size(
+                head.len() + tail.len(),
+                self.message_size_max.unwrap_or(u64::MAX),
+            )?;
+            id_to_send = Some(tag_to_delivery_id(tag));
             self.delivery_count = self.delivery_count.wrapping_add(1);
             self.credit = self.credit.saturating_sub(1);
         }
 
         let payload_max = frame_max as usize - frame::TRANSFER_OVERHEAD;
-        while windows.may_send() {
-            windows.on_sent();
+        while windows.may_send_transfer() {
+            windows.on_transfer_sent();
             let id = id_to_send.take();
             let tag = id.map(u32::to_be_bytes);
             let transfer = Transfer {
@@ -331,7 +358,7 @@ impl OutgoingLink {
                 delivery_id: id,
                 delivery_tag: tag.as_ref().map(|tag| &tag[..]),
                 message_format: Some(0),
-                settled: Some(self.is_settled),
+                settled: Some(self.sends_presettled),
                 more: head.len() + tail.len() > payload_max,
                 ..Transfer::default()
             };
@@ -347,11 +374,11 @@ impl OutgoingLink {
 
         let remainder = match part {
             // The copy frees the buffers that `head` and `tail` belong to.
-            Part::First { .. } => Unsent::Remainder {
+            DeliveryPart::First { .. } => UnsentMessage::Remainder {
                 bytes: [head, &tail].concat().into(),
                 buffer_len: head.len() + tail.len(),
             },
-            Part::Later { buffer_len } => Unsent::Remainder {
+            DeliveryPart::Later { buffer_len } => UnsentMessage::Remainder {
                 bytes: tail,
                 buffer_len,
             },
@@ -360,20 +387,23 @@ impl OutgoingLink {
     }
 
     pub(super) fn describe(&self) -> LinkInfo {
-        let (queue, filter) = match &self.feed {
-            Feed::Queue { name, filter, .. } => (Some(name.clone()), filter.clone()),
-            Feed::Replies(registration) => (Some(registration.token.name().into()), Bytes::new()),
-            Feed::Management => (None, Bytes::new()),
+        let (queue, filter) = match &self.message_source {
+            MessageSource::Queue { name, filter, .. } => (Some(name.clone()), filter.clone()),
+            MessageSource::DirectReplies(registration) => (
+                Some(registration.token.to_reply_name().into()),
+                Bytes::new(),
+            ),
+            MessageSource::Management => (None, Bytes::new()),
         };
         LinkInfo {
             handle: self.handle,
-            is_settled: Some(self.is_settled),
-            max_message_size: self.size_max,
+            is_settled: Some(self.sends_presettled),
+            max_message_size: self.message_size_max,
             delivery_count: self.delivery_count,
             credit: self.credit,
             queue,
             filter,
-            consumer: self.feed.consumer(),
+            consumer: self.message_source.consumer(),
             ..LinkInfo::default()
         }
     }
@@ -381,7 +411,7 @@ impl OutgoingLink {
 
 /// Converts the session's delivery tag to an AMQP 1.0 delivery id: the tag minus one, truncated to
 /// 32 bits.
-fn delivery_id(tag: u64) -> u32 {
+fn tag_to_delivery_id(tag: u64) -> u32 {
     tag.wrapping_sub(1) as u32
 }
 
@@ -389,31 +419,41 @@ impl Channel {
     /// Sends a message as far as the client's window allows. The rest waits.
     pub(super) fn send_message(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         handle: u32,
-        message: Unsent,
-    ) -> Result<(), Fault> {
+        message: UnsentMessage,
+    ) -> Result<(), AmqpError> {
         if let Some(unsent) = self.write_message(client, handle, message)? {
-            self.transfers.unsent.push_back((handle, unsent));
+            self.outgoing_transfers
+                .unsent_messages
+                .push_back((handle, unsent));
         }
         Ok(())
     }
 
     /// Sends waiting messages until none is left or the window is closed again.
-    pub(super) fn send_unsent(&mut self, client: &mut Client) -> Result<(), Fault> {
-        while self.windows.may_send() {
-            let Some((handle, message)) = self.transfers.unsent.pop_front() else {
+    pub(super) fn send_waiting_messages(
+        &mut self,
+        client: &mut ConnectionContext,
+    ) -> Result<(), AmqpError> {
+        while self.windows.may_send_transfer() {
+            let Some((handle, message)) = self.outgoing_transfers.unsent_messages.pop_front()
+            else {
                 break;
             };
-            client.session.add_work(1);
-            client.session.count_untaken(0, message.bytes());
+            client.session.add_work_steps(1);
+            client
+                .session
+                .adjust_queued_delivery_bytes(0, message.memory_bytes());
             if let Some(unsent) = self.write_message(client, handle, message)? {
-                self.transfers.unsent.push_front((handle, unsent));
+                self.outgoing_transfers
+                    .unsent_messages
+                    .push_front((handle, unsent));
             }
-            self.update_link(client, handle, |link| link.unsent -= 1);
+            self.update_link(client, handle, |link| link.unsent_count -= 1);
         }
-        if self.transfers.unsent.is_empty() {
-            self.transfers.unsent = VecDeque::new();
+        if self.outgoing_transfers.unsent_messages.is_empty() {
+            self.outgoing_transfers.unsent_messages = VecDeque::new();
         }
         Ok(())
     }
@@ -422,17 +462,17 @@ impl Channel {
     /// counts that as waiting. A message for a link that is detached is dropped.
     fn write_message(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         handle: u32,
-        message: Unsent,
-    ) -> Result<Option<Unsent>, Fault> {
+        message: UnsentMessage,
+    ) -> Result<Option<UnsentMessage>, AmqpError> {
         let Some(Role::Outgoing(link)) = self.links.get_mut(&handle).map(|link| &mut link.role)
         else {
             return Ok(None);
         };
         let session = &mut client.session;
-        let head = &mut client.head;
-        let is_window_open = self.windows.may_send();
+        let head = &mut client.sections_buffer;
+        let is_window_open = self.windows.may_send_transfer();
         let limits = TransferLimits {
             windows: &mut self.windows,
             frame_max: client.frame_max,
@@ -441,49 +481,49 @@ impl Channel {
         let result = match message {
             // Copy the payload of a delivery that has to wait. A slice would keep the buffer of all
             // deliveries that arrived with it, and that memory is not counted.
-            Unsent::Delivery(mut delivery) if !is_window_open => {
+            UnsentMessage::Delivery(mut delivery) if !is_window_open => {
                 delivery.payload = Bytes::copy_from_slice(&delivery.payload);
-                Ok(Some(Unsent::Delivery(delivery)))
+                Ok(Some(UnsentMessage::Delivery(delivery)))
             }
             _ if !is_window_open => Ok(Some(message)),
-            Unsent::Delivery(delivery) => {
-                link.forwarded_count += 1;
-                let parcel = Parcel::Delivery(delivery);
+            UnsentMessage::Delivery(delivery) => {
+                link.queue_deliveries_sent += 1;
+                let parcel = Deliverable::Delivery(delivery);
                 let written = session.deliver(self.id, parcel, |output, _, tag, content| {
-                    self.transfers.last_tag = tag;
-                    let tail = content.sections(head);
-                    link.write_transfers(output, limits, Part::First { tag }, head, tail)
+                    self.outgoing_transfers.last_delivery_tag = tag;
+                    let tail = content.encode_sections(head);
+                    link.write_transfers(output, limits, DeliveryPart::First { tag }, head, tail)
                 });
                 written.unwrap_or(Ok(None))
             }
-            Unsent::Reply(accepted) => {
-                let parcel = Parcel::Reply(accepted);
+            UnsentMessage::DirectReply(accepted) => {
+                let parcel = Deliverable::DirectReply(accepted);
                 let written = session.deliver(self.id, parcel, |output, _, tag, content| {
-                    let tail = content.sections(head);
-                    link.write_transfers(output, limits, Part::First { tag }, head, tail)
+                    let tail = content.encode_sections(head);
+                    link.write_transfers(output, limits, DeliveryPart::First { tag }, head, tail)
                 });
                 written.unwrap_or(Ok(None))
             }
-            Unsent::Answer(answer) => {
-                let tag = session.next_tag(self.id);
-                let part = Part::First { tag };
+            UnsentMessage::ManagementResponse(answer) => {
+                let tag = session.next_delivery_tag(self.id);
+                let part = DeliveryPart::First { tag };
                 link.write_transfers(session.output_mut(), limits, part, &[], answer)
             }
-            Unsent::Remainder { bytes, buffer_len } => {
-                let part = Part::Later { buffer_len };
+            UnsentMessage::Remainder { bytes, buffer_len } => {
+                let part = DeliveryPart::Later { buffer_len };
                 link.write_transfers(session.output_mut(), limits, part, &[], bytes)
             }
         };
 
         // The buffer is reused for the next message, unless it has grown large.
-        if head.len() > SHARE_MIN {
+        if head.len() > ZERO_COPY_BYTES_MIN {
             *head = BytesMut::new();
         } else {
             head.clear();
         }
         if let Ok(Some(unsent)) = &result {
-            link.unsent += 1;
-            session.count_untaken(unsent.bytes(), 0);
+            link.unsent_count += 1;
+            session.adjust_queued_delivery_bytes(unsent.memory_bytes(), 0);
         }
         result
     }
@@ -492,11 +532,11 @@ impl Channel {
     /// due.
     pub(super) fn update_consumer_link(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         consumer: u32,
         change: impl FnOnce(&mut OutgoingLink),
     ) {
-        if let Some(&handle) = self.consumers.get(&consumer) {
+        if let Some(&handle) = self.link_handles_by_consumer.get(&consumer) {
             self.update_link(client, handle, change);
         }
     }
@@ -505,7 +545,7 @@ impl Channel {
     /// due.
     fn update_link(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         handle: u32,
         change: impl FnOnce(&mut OutgoingLink),
     ) {
@@ -517,10 +557,13 @@ impl Channel {
 
     /// Finds an outgoing link that has credit, and that `is_wanted` accepts by its name and the
     /// source of its messages.
-    fn find_with_credit(&self, is_wanted: impl Fn(&str, &Feed) -> bool) -> Option<&OutgoingLink> {
+    fn find_link_with_credit(
+        &self,
+        is_wanted: impl Fn(&str, &MessageSource) -> bool,
+    ) -> Option<&OutgoingLink> {
         self.links.values().find_map(|link| match &link.role {
             Role::Outgoing(outgoing)
-                if outgoing.has_credit() && is_wanted(&link.name, &outgoing.feed) =>
+                if outgoing.has_credit() && is_wanted(&link.name, &outgoing.message_source) =>
             {
                 Some(outgoing)
             }
@@ -530,61 +573,70 @@ impl Channel {
 
     /// Sends a direct reply on the link that it is addressed to. The reply is dropped if that link
     /// has no credit or is gone.
-    pub(super) fn on_reply(
+    pub(super) fn on_direct_reply(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         accepted: Box<AcceptedReply>,
-    ) -> Result<(), Fault> {
-        let is_addressee = |_name: &str, feed: &Feed| match feed {
-            Feed::Replies(registration) => registration.token == accepted.reply.token,
+    ) -> Result<(), AmqpError> {
+        let is_addressee = |_name: &str, feed: &MessageSource| match feed {
+            MessageSource::DirectReplies(registration) => {
+                registration.token == accepted.reply.token
+            }
             _ => false,
         };
-        let Some(link) = self.find_with_credit(is_addressee) else {
+        let Some(link) = self.find_link_with_credit(is_addressee) else {
             return Ok(());
         };
-        self.send_message(client, link.handle, Unsent::Reply(accepted))
+        self.send_message(client, link.handle, UnsentMessage::DirectReply(accepted))
     }
 
     /// Finds the link for the answer to a management request that has arrived on the link `handle`.
     /// It is the outgoing link with the same name. Returns its handle, or fails if it has no credit
     /// or too much output waits for the client.
-    pub(super) fn find_reply_link(&self, client: &mut Client, handle: u32) -> Result<u32, Fault> {
+    pub(super) fn find_reply_link(
+        &self,
+        client: &mut ConnectionContext,
+        handle: u32,
+    ) -> Result<u32, AmqpError> {
         let pair_name = &self.links[&handle].name;
         let compared_bytes = self.links.len() * pair_name.len();
-        client.session.add_work(compared_bytes / BYTES_PER_STEP);
+        client
+            .session
+            .add_work_steps(compared_bytes / BYTES_PER_WORK_STEP);
 
-        if !self.windows.may_send() && client.session.is_untaken_full() {
+        if !self.windows.may_send_transfer() && client.session.is_delivery_queue_full() {
             let text = "too much waits for the client's incoming window";
-            return Err(Fault::new(RESOURCE_LIMIT_EXCEEDED, text));
+            return Err(AmqpError::new(RESOURCE_LIMIT_EXCEEDED, text));
         }
-        let is_partner =
-            |name: &str, feed: &Feed| matches!(feed, Feed::Management) && name == pair_name;
-        let Some(link) = self.find_with_credit(is_partner) else {
+        let is_partner = |name: &str, feed: &MessageSource| {
+            matches!(feed, MessageSource::Management) && name == pair_name
+        };
+        let Some(link) = self.find_link_with_credit(is_partner) else {
             let text = format!("link pair '{pair_name}' has no credit for an answer");
-            return Err(Fault::new(PRECONDITION_FAILED, text));
+            return Err(AmqpError::new(PRECONDITION_FAILED, text));
         };
         Ok(link.handle)
     }
 
     /// Tells the client that deliveries were unsettled for too long, and have returned to their
     /// queue.
-    pub(super) fn on_timed_out(&self, client: &mut Client, tags: Vec<u64>) {
+    pub(super) fn on_deliveries_timed_out(&self, client: &mut ConnectionContext, tags: Vec<u64>) {
         for tag in tags {
             let disposition = Disposition {
-                first: delivery_id(tag),
+                first: tag_to_delivery_id(tag),
                 state: Some(State::RELEASED),
                 ..Disposition::default()
             };
-            client.send(self.windows.channel, &disposition);
+            client.send_performative(self.windows.channel, &disposition);
         }
     }
 
     /// Settles a range of deliveries with the outcome that the client has given them.
     pub(super) fn on_disposition(
         &mut self,
-        client: &mut Client,
+        client: &mut ConnectionContext,
         disposition: &Disposition<'_>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), AmqpError> {
         // The broker settles the client's transfers itself.
         if !disposition.is_receiver {
             return Ok(());
@@ -606,7 +658,7 @@ impl Channel {
             State::Modified(modified) => self.settle_modified(session, tags, &modified)?,
             State::Unknown => {
                 let text = "a disposition's state is not an outcome";
-                return Err(Fault::new(INVALID_FIELD, text));
+                return Err(AmqpError::new(INVALID_FIELD, text));
             }
         }
 
@@ -617,23 +669,23 @@ impl Channel {
                 settled: true,
                 ..*disposition
             };
-            client.send(self.windows.channel, &answer);
+            client.send_performative(self.windows.channel, &answer);
         }
         Ok(())
     }
 
     /// Converts a disposition's range of 32-bit delivery ids to the session's delivery tags.
-    fn delivery_tags(&self, disposition: &Disposition<'_>) -> Result<Tags, Fault> {
+    fn delivery_tags(&self, disposition: &Disposition<'_>) -> Result<TagSelection, AmqpError> {
         let first = disposition.first;
         let span = serial_difference(disposition.last.unwrap_or(first), first);
         if span < 0 {
             let text = format!("a disposition's last is before its first ({first})");
-            return Err(Fault::new(INVALID_FIELD, text));
+            return Err(AmqpError::new(INVALID_FIELD, text));
         }
 
-        let latest_tag = self.transfers.last_tag;
-        let first_offset = serial_difference(first, delivery_id(latest_tag));
-        Ok(Tags::Range(
+        let latest_tag = self.outgoing_transfers.last_delivery_tag;
+        let first_offset = serial_difference(first, tag_to_delivery_id(latest_tag));
+        Ok(TagSelection::Range(
             latest_tag.saturating_add_signed(first_offset),
             latest_tag.saturating_add_signed(first_offset + span),
         ))
@@ -644,21 +696,23 @@ impl Channel {
     fn settle_modified(
         &mut self,
         session: &mut Session,
-        tags: Tags,
+        tags: TagSelection,
         modified: &Modified<'_>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), AmqpError> {
         let map = modified.message_annotations;
-        let mut keys = map.pairs().map(|(key, _)| key.as_str().unwrap_or_default());
+        let mut keys = map
+            .map_entries()
+            .map(|(key, _)| key.as_str().unwrap_or_default());
         if let Some(key) = keys.find(|key| !key.starts_with("x-")) {
-            return Err(Fault::new(
+            return Err(AmqpError::new(
                 INVALID_FIELD,
                 format!("message annotation '{key}' does not start with 'x-'"),
             ));
         }
 
-        let has_annotations = map.pairs().next().is_some();
+        let has_annotations = map.map_entries().next().is_some();
         let annotations = if has_annotations {
-            Writer::collect(|out| out.put(map))
+            Writer::write_to_new_buffer(|out| out.put(map))
         } else {
             BytesMut::new()
         };
@@ -667,11 +721,12 @@ impl Channel {
             Some(other) => other.as_integer().and_then(|ms| ms.try_into().ok()),
             None => None,
         };
-        let modification = Modification {
+        let modification = ModifiedOutcome {
             annotations: &annotations,
             delivery_time_ms,
         };
-        let outcome = Outcome::modified(modified.delivery_failed, modified.undeliverable_here);
+        let outcome =
+            Outcome::from_modified_flags(modified.delivery_failed, modified.undeliverable_here);
         Ok(session.settle(self.id, tags, outcome, Some(modification))?)
     }
 }

@@ -7,20 +7,20 @@ use warren_machines::metadata::Kind;
 use warren_model::amqp10::{Value, Writer, address, filter};
 use warren_model::types;
 use warren_session::session::Session;
-use warren_session::session::consume::Consume;
+use warren_session::session::consume::ConsumeOptions;
 
-use super::attach::{bad_address, has_capability};
-use super::outgoing::{Feed, OutgoingLink};
-use super::{Client, Failure};
-use crate::codec::fault::NOT_IMPLEMENTED;
+use super::attach::{has_capability, refuse_bad_address};
+use super::outgoing::{MessageSource, OutgoingLink};
+use super::{ConnectionContext, LinkStepError};
+use crate::codec::error::NOT_IMPLEMENTED;
 use crate::codec::performative::{
-    Accepted, Attach, Composite as _, Modified, Rejected, Released, SETTLED, Source, State, Symbol,
-    UNSETTLED,
+    Accepted, Attach, Composite as _, Modified, Rejected, Released, SND_SETTLE_MODE_SETTLED,
+    SND_SETTLE_MODE_UNSETTLED, Source, State, Symbol,
 };
 use crate::management;
 
 /// The outcomes with which a client can settle a delivery.
-const OUTCOMES: [&str; 4] = [
+const SUPPORTED_OUTCOMES: [&str; 4] = [
     Accepted::NAME,
     Rejected::NAME,
     Released::NAME,
@@ -29,50 +29,50 @@ const OUTCOMES: [&str; 4] = [
 
 /// Whether the attach asks for a link that receives direct replies: one that is pre-settled, and
 /// whose dynamic source has the capability `rabbitmq:volatile-queue`.
-pub(super) fn wants_replies(attach: &Attach<'_>) -> bool {
+pub(super) fn wants_direct_replies(attach: &Attach<'_>) -> bool {
     let is_volatile = |source: Source<'_>| {
         source.dynamic && has_capability(source.capabilities, "rabbitmq:volatile-queue")
     };
     attach.is_receiver
-        && attach.snd_settle_mode == Some(SETTLED)
+        && attach.snd_settle_mode == Some(SND_SETTLE_MODE_SETTLED)
         && attach.source.is_some_and(is_volatile)
 }
 
 /// Opens the source of an outgoing link's messages. For a consumer, the queue is `queue` if that is
 /// given, and otherwise the one that `address` names. For direct replies, `address` is set to the
 /// generated reply address.
-pub(super) fn open(
+pub(super) fn open_message_source(
     session: &mut Session,
     channel: ChannelId,
     attach: &Attach<'_>,
     queue: Option<&str>,
     address: &mut Option<String>,
-) -> Result<Feed, Failure> {
+) -> Result<MessageSource, LinkStepError> {
     let source = attach.source.unwrap_or_default();
-    let mut outcomes = source.outcomes.multiple().filter_map(Value::as_str);
-    if let Some(unknown) = outcomes.find(|outcome| !OUTCOMES.contains(outcome)) {
-        return Failure::link(
+    let mut outcomes = source.outcomes.iter_multiple().filter_map(Value::as_str);
+    if let Some(unknown) = outcomes.find(|outcome| !SUPPORTED_OUTCOMES.contains(outcome)) {
+        return LinkStepError::detach_link(
             NOT_IMPLEMENTED,
             format!("Outcomes not supported: {unknown}"),
         );
     }
 
-    if wants_replies(attach) {
-        let registration = session.consume_replies(channel);
-        *address = Some(address::of_queue(&registration.token.name()));
-        return Ok(Feed::Replies(registration));
+    if wants_direct_replies(attach) {
+        let registration = session.consume_direct_replies(channel);
+        *address = Some(address::for_queue(&registration.token.to_reply_name()));
+        return Ok(MessageSource::DirectReplies(registration));
     }
     let address = address.as_deref();
-    if address == Some(management::ADDRESS) {
-        return Ok(Feed::Management);
+    if address == Some(management::NODE_ADDRESS) {
+        return Ok(MessageSource::Management);
     }
 
     let name = match queue {
         Some(queue) => Some(queue.into()),
-        None => address.and_then(address::queue),
+        None => address.and_then(address::parse_queue_name),
     };
     let Some(name) = name else {
-        return bad_address(address);
+        return refuse_bad_address(address);
     };
     consume_queue(session, channel, attach, &name)
 }
@@ -83,18 +83,18 @@ fn consume_queue(
     channel: ChannelId,
     attach: &Attach<'_>,
     name: &str,
-) -> Result<Feed, Failure> {
+) -> Result<MessageSource, LinkStepError> {
     let kind = session
         .catalog()
         .queue(session.vhost(), name)
         .map_or(Kind::Classic, |queue| queue.kind);
-    let mut consume = Consume {
-        no_ack: attach.snd_settle_mode == Some(SETTLED),
+    let mut consume = ConsumeOptions {
+        no_ack: attach.snd_settle_mode == Some(SND_SETTLE_MODE_SETTLED),
         has_link_credit: true,
-        ..Consume::default()
+        ..ConsumeOptions::default()
     };
 
-    let property = |key| attach.properties.get(key).and_then(to_argument);
+    let property = |key| attach.properties.get(key).and_then(to_consumer_argument);
     if kind != Kind::Stream
         && let Some(priority) = property("rabbitmq:priority")
     {
@@ -108,15 +108,15 @@ fn consume_queue(
 
     let filters_in_force = match attach.source.unwrap_or_default().filter {
         Value::Null => BytesMut::new(),
-        wanted if kind == Kind::Stream => {
-            Writer::collect(|out| out.map(|map| apply_filters(wanted, &mut consume, map)))
-        }
+        wanted if kind == Kind::Stream => Writer::write_to_new_buffer(|out| {
+            out.map(|map| apply_filters(wanted, &mut consume, map))
+        }),
         // Only streams support filters. The empty map tells the client that none is applied.
-        _ => Writer::collect(|out| out.map(|_| {})),
+        _ => Writer::write_to_new_buffer(|out| out.map(|_| {})),
     };
 
     let consumer = session.consume(channel, name, &attach.handle.to_string(), consume)?;
-    Ok(Feed::Queue {
+    Ok(MessageSource::Queue {
         consumer,
         name: name.into(),
         kind,
@@ -124,11 +124,15 @@ fn consume_queue(
     })
 }
 
-/// Adds the supported ones of the `wanted` stream filters to `consume`, and also writes them to the
-/// map `in_force`. The client gets that map, and so notices which filters were left out.
-fn apply_filters(wanted: Value<'_>, consume: &mut Consume, in_force: &mut Writer<'_>) {
+/// Adds those of the `requested_filters` that streams support to `consume`, and also writes them to
+/// the map `applied_filters`. The client gets that map, and so notices which filters were left out.
+fn apply_filters(
+    requested_filters: Value<'_>,
+    consume: &mut ConsumeOptions,
+    applied_filters: &mut Writer<'_>,
+) {
     let mut expressions: Vec<Value<'_>> = Vec::new();
-    for (key, value) in wanted.pairs() {
+    for (key, value) in requested_filters.map_entries() {
         let Value::Described(described) = value else {
             continue;
         };
@@ -146,7 +150,7 @@ fn apply_filters(wanted: Value<'_>, consume: &mut Consume, in_force: &mut Writer
         };
 
         if let Some(name) = argument_name
-            && let Some(argument) = to_argument(described.value())
+            && let Some(argument) = to_consumer_argument(described.value())
         {
             consume.arguments.insert(name, argument);
         } else if has_room && filter::is_valid(value) {
@@ -154,20 +158,20 @@ fn apply_filters(wanted: Value<'_>, consume: &mut Consume, in_force: &mut Writer
         } else {
             continue;
         }
-        in_force.put(key);
-        in_force.put(value);
+        applied_filters.put(key);
+        applied_filters.put(value);
     }
 
-    let encoded = Writer::collect(|out| {
+    let encoded = Writer::write_to_new_buffer(|out| {
         for expression in &expressions {
             out.put(*expression);
         }
     });
-    consume.expressions = encoded.freeze();
+    consume.filter_expressions = encoded.freeze();
 }
 
 /// Converts an AMQP 1.0 value to a consumer argument. `None` if arguments have no such type.
-fn to_argument(value: Value<'_>) -> Option<types::Value> {
+fn to_consumer_argument(value: Value<'_>) -> Option<types::Value> {
     let argument = match value {
         Value::Bool(truth) => types::Value::Bool(truth),
         Value::String(_) | Value::Symbol(_) => to_text_argument(value)?,
@@ -192,20 +196,27 @@ fn to_text_argument(value: Value<'_>) -> Option<types::Value> {
 }
 
 /// Completes the answer to the attach of an outgoing link, and sends it.
-pub(super) fn send_attach(
-    client: &mut Client,
+pub(super) fn send_attach_reply(
+    client: &mut ConnectionContext,
     channel: u16,
     link: &OutgoingLink,
     reply: Attach<'_>,
 ) {
-    let outcomes = Writer::collect(|out| out.symbols(OUTCOMES));
-    let filters =
-        Writer::collect(|out| out.symbols(["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"]));
+    let outcomes = Writer::write_to_new_buffer(|out| out.put_symbol_array(SUPPORTED_OUTCOMES));
+    let filters = Writer::write_to_new_buffer(|out| {
+        out.put_symbol_array(["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"])
+    });
     let mut reply = Attach {
-        snd_settle_mode: Some(if link.is_settled { SETTLED } else { UNSETTLED }),
+        snd_settle_mode: Some(if link.sends_presettled {
+            SND_SETTLE_MODE_SETTLED
+        } else {
+            SND_SETTLE_MODE_UNSETTLED
+        }),
         ..reply
     };
-    if let (Some(source), Feed::Queue { kind, filter, .. }) = (&mut reply.source, &link.feed) {
+    if let (Some(source), MessageSource::Queue { kind, filter, .. }) =
+        (&mut reply.source, &link.message_source)
+    {
         // A stream keeps the messages that it delivers.
         let mode = if *kind == Kind::Stream {
             "copy"
@@ -222,5 +233,5 @@ pub(super) fn send_attach(
             reply.offered_capabilities = Value::from_trusted(&filters);
         }
     }
-    client.send(channel, &reply);
+    client.send_performative(channel, &reply);
 }

@@ -5,7 +5,7 @@ use warren_model::amqp10::Writer;
 use warren_model::output::Sink;
 use warren_proto::buffer::Append as _;
 
-use super::fault::{FRAMING_ERROR, Fault};
+use super::error::{AmqpError, FRAMING_ERROR};
 use super::performative::{Composite, Performative, Transfer};
 
 /// The protocol header with which a connection begins, before the login.
@@ -13,29 +13,30 @@ pub const SASL_HEADER: &[u8; 8] = b"AMQP\x03\x01\x00\x00";
 /// The protocol header that follows the login.
 pub const AMQP_HEADER: &[u8; 8] = b"AMQP\x00\x01\x00\x00";
 /// The type of all frames after the login.
-pub const AMQP: u8 = 0;
+pub const AMQP_FRAME_TYPE: u8 = 0;
 /// The type of the frames of the login.
-pub const SASL: u8 = 1;
+pub const SASL_FRAME_TYPE: u8 = 1;
 /// A frame without a body.
-pub const HEARTBEAT: &[u8; HEAD_LEN] = &[0, 0, 0, 8, PLAIN_DATA_OFFSET, AMQP, 0, 0];
+pub const HEARTBEAT_FRAME: &[u8; FRAME_HEADER_LEN] =
+    &[0, 0, 0, 8, DEFAULT_DATA_OFFSET, AMQP_FRAME_TYPE, 0, 0];
 /// The lowest limit for the size of frames that a peer may set.
-pub const SIZE_MIN: u32 = 512;
+pub const MIN_MAX_FRAME_SIZE: u32 = 512;
 /// The most bytes that [`put_transfer`] writes before the payload, for a tag of up to 8 bytes and
 /// no state.
 pub const TRANSFER_OVERHEAD: usize = 56;
 
-const HEAD_LEN: usize = 8;
+const FRAME_HEADER_LEN: usize = 8;
 /// A frame's data offset counts words of this many bytes.
-const WORD_LEN: usize = 4;
+const DATA_OFFSET_UNIT_BYTES: usize = 4;
 /// The data offset of a frame without an extended header.
-const PLAIN_DATA_OFFSET: u8 = 2;
+const DEFAULT_DATA_OFFSET: u8 = 2;
 /// The descriptor codes of SASL's performatives begin here.
-const FIRST_SASL_CODE: u8 = 0x40;
+const FIRST_SASL_DESCRIPTOR_CODE: u8 = 0x40;
 
 /// A frame whose body is not decoded yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// The frame's type: [`AMQP`] or [`SASL`], unless the peer is wrong.
+    /// The frame's type: [`AMQP_FRAME_TYPE`] or [`SASL_FRAME_TYPE`], unless the peer is wrong.
     pub kind: u8,
     /// The number of the channel, which identifies an AMQP 1.0 session.
     pub channel: u16,
@@ -49,21 +50,21 @@ pub struct Frame {
 /// # Errors
 /// Fails if the frame is too large, or its data offset lies outside of it.
 #[inline]
-pub fn decode(buffer: &mut BytesMut, size_max: u32) -> Result<Option<Frame>, Fault> {
-    let Some(mut head) = buffer.get(..HEAD_LEN) else {
+pub fn decode(buffer: &mut BytesMut, size_max: u32) -> Result<Option<Frame>, AmqpError> {
+    let Some(mut head) = buffer.get(..FRAME_HEADER_LEN) else {
         return Ok(None);
     };
     let size = head.get_u32() as usize;
-    let offset = usize::from(head.get_u8()) * WORD_LEN;
+    let offset = usize::from(head.get_u8()) * DATA_OFFSET_UNIT_BYTES;
     let kind = head.get_u8();
     let channel = head.get_u16();
     if size > size_max as usize {
         let text = format!("frame size ({size} bytes) > maximum frame size ({size_max} bytes)");
-        return Err(Fault::new(FRAMING_ERROR, text));
+        return Err(AmqpError::new(FRAMING_ERROR, text));
     }
-    if !(HEAD_LEN..=size).contains(&offset) {
+    if !(FRAME_HEADER_LEN..=size).contains(&offset) {
         let text = format!("invalid data offset ({offset} bytes) in a frame of {size} bytes");
-        return Err(Fault::new(FRAMING_ERROR, text));
+        return Err(AmqpError::new(FRAMING_ERROR, text));
     }
     if buffer.len() < size {
         return Ok(None);
@@ -78,12 +79,12 @@ pub fn decode(buffer: &mut BytesMut, size_max: u32) -> Result<Option<Frame>, Fau
 }
 
 /// Whether `input` begins with a whole frame that attaches a link or completes a message.
-pub fn is_request(input: &[u8]) -> bool {
-    let Some(mut head) = input.get(..HEAD_LEN) else {
+pub fn needs_metadata(input: &[u8]) -> bool {
+    let Some(mut head) = input.get(..FRAME_HEADER_LEN) else {
         return false;
     };
     let size = head.get_u32() as usize;
-    let offset = usize::from(head.get_u8()) * WORD_LEN;
+    let offset = usize::from(head.get_u8()) * DATA_OFFSET_UNIT_BYTES;
     let performative = input
         .get(offset..size)
         .and_then(|mut body| Performative::decode(&mut body).ok());
@@ -95,7 +96,7 @@ pub fn is_request(input: &[u8]) -> bool {
 
 /// Appends a frame with a performative.
 #[inline]
-pub fn put<'a>(out: &mut BytesMut, channel: u16, performative: &impl Composite<'a>) {
+pub fn put_performative<'a>(out: &mut BytesMut, channel: u16, performative: &impl Composite<'a>) {
     put_frame_start(out, channel, performative, 0);
 }
 
@@ -111,7 +112,7 @@ pub fn put_transfer(
 ) {
     put_frame_start(out.buffer(), channel, transfer, head.len() + tail.len());
     out.buffer().put_slice(head);
-    out.share(tail);
+    out.append_shared(tail);
 }
 
 /// Appends a frame's header and performative. The caller appends `payload_len` more bytes.
@@ -124,13 +125,13 @@ fn put_frame_start<'a, P: Composite<'a>>(
 ) {
     let start = out.len();
     let [high, low] = channel.to_be_bytes();
-    let kind = if P::CODE >= FIRST_SASL_CODE {
-        SASL
+    let kind = if P::CODE >= FIRST_SASL_DESCRIPTOR_CODE {
+        SASL_FRAME_TYPE
     } else {
-        AMQP
+        AMQP_FRAME_TYPE
     };
     // The size, in the first four bytes, is filled in below.
-    out.put_slice(&[0, 0, 0, 0, PLAIN_DATA_OFFSET, kind, high, low]);
+    out.put_slice(&[0, 0, 0, 0, DEFAULT_DATA_OFFSET, kind, high, low]);
     performative.write(&mut Writer::new(out));
     let size = (out.len() - start + payload_len) as u32;
     out[start..start + 4].copy_from_slice(&size.to_be_bytes());

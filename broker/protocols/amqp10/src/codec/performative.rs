@@ -8,9 +8,9 @@ use warren_model::amqp10::value::{self, Described, Value, Writer};
 
 /// The `snd_settle_mode` of a link whose sender sends all deliveries unsettled. A link without a
 /// mode is mixed.
-pub const UNSETTLED: u8 = 0;
+pub const SND_SETTLE_MODE_UNSETTLED: u8 = 0;
 /// The `snd_settle_mode` of a link whose sender settles all deliveries when it sends them.
-pub const SETTLED: u8 = 1;
+pub const SND_SETTLE_MODE_SETTLED: u8 = 1;
 
 /// A type that a composite's field can have.
 pub trait Field<'a>: Sized {
@@ -34,7 +34,7 @@ pub trait Composite<'a>: Field<'a> {
     /// Whether `value` has this composite's descriptor, in either form.
     #[inline]
     fn describes(value: Described<'_>) -> bool {
-        value.is(Self::CODE.into(), Self::NAME)
+        value.has_descriptor(Self::CODE.into(), Self::NAME)
     }
 }
 
@@ -79,11 +79,12 @@ fields! {
     Symbol<'a> { Value::Symbol(text) | Value::String(text) => Symbol(text) }
 }
 
-/// A field that may have any type is only [checked](Value::check) for being well-formed.
+/// A field that may have any type is only [checked](Value::validate_and_count_elements) for being
+/// well-formed.
 impl<'a> Field<'a> for Value<'a> {
     #[inline]
     fn read(value: Self, _: &'static str) -> Result<Self, value::Error> {
-        value.check().map(|_| value)
+        value.validate_and_count_elements().map(|_| value)
     }
 
     #[inline]
@@ -135,11 +136,11 @@ macro_rules! composites {
             fn read(value: Value<'a>, name: &'static str) -> Result<Self, value::Error> {
                 if let Value::Described(described) = value
                     && Self::describes(described)
-                    && let (_, Value::List(mut fields)) = described.split()?
+                    && let (_, Value::List(mut fields)) = described.descriptor_and_value()?
                 {
                     return Ok(Self {$(
                         $field: Field::read(
-                            fields.take()?.unwrap_or_default(),
+                            fields.take_first()?.unwrap_or_default(),
                             concat!("field ", stringify!($field), " of ", $symbol),
                         )?,
                     )*});
@@ -148,7 +149,7 @@ macro_rules! composites {
             }
 
             fn write(&self, out: &mut Writer<'_>) {
-                out.described($code).list(|fields| { $(self.$field.write(fields);)* });
+                out.put_descriptor($code).list(|fields| { $(self.$field.write(fields);)* });
             }
         }
     )*};

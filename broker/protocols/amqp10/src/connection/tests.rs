@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use warren_machines::auth::{Denial, Principal, Remote, Rights};
-use warren_machines::metadata::{AddUser, Bootstrap, Change, MetadataMachine, Request, View};
+use warren_machines::auth::{DenialReason, ExternalAuthorization, PermissionSource, Principal};
+use warren_machines::metadata::{AddUser, Bootstrap, Change, MetadataMachine, RequestId, View};
 use warren_model::amqp10::sections::{PROPERTIES, VALUE};
+use warren_proto::NodeId;
 use warren_proto::machine::{Machine as _, Meta};
-use warren_session::session::{Completion, Drive, Effect, Endpoints, Neighbours};
+use warren_session::session::{Completion, DriveSession, Effect, Endpoints, SharedRegistries};
 
 use super::*;
 use crate::codec::performative::{AnyTarget, Attach, SaslInit, Symbol, Target, Transfer};
@@ -39,8 +40,8 @@ impl Peer {
             permissions: None,
             user,
         };
-        let change = Change::Bootstrap(bootstrap).encode(Request {
-            node: 1,
+        let change = Change::Bootstrap(bootstrap).encode(RequestId {
+            node: NodeId(1),
             incarnation: 1,
             id: 1,
         });
@@ -50,7 +51,7 @@ impl Peer {
             &Meta {
                 index: 1,
                 term: 1,
-                time_ms: 1,
+                timestamp_ms: 1,
                 version: 1,
             },
             &change,
@@ -66,7 +67,7 @@ impl Peer {
         };
         let session = Session::new(
             Arc::default(),
-            &Neighbours::default(),
+            &SharedRegistries::default(),
             Default::default(),
             endpoints,
             view,
@@ -74,7 +75,7 @@ impl Peer {
             1,
         );
         let mut input = BytesMut::from(&frame::SASL_HEADER[..]);
-        frame::put(
+        frame::put_performative(
             &mut input,
             0,
             &SaslInit {
@@ -83,13 +84,13 @@ impl Peer {
             },
         );
         input.extend_from_slice(frame::AMQP_HEADER);
-        frame::put(&mut input, 0, &Open::default());
-        frame::put(&mut input, 0, &Begin::default());
+        frame::put_performative(&mut input, 0, &Open::default());
+        frame::put_performative(&mut input, 0, &Begin::default());
         let target = Some(AnyTarget::Target(Target {
             address,
             ..Target::default()
         }));
-        frame::put(
+        frame::put_performative(
             &mut input,
             0,
             &Attach {
@@ -102,19 +103,19 @@ impl Peer {
             core: Connection::new(session),
             input,
         };
-        Drive::begin(&mut peer.core, 1);
+        DriveSession::begin_turn(&mut peer.core, 1);
         assert_eq!(peer.run(), ["attach"]);
         peer
     }
 
     fn publish(&mut self, id: u32, to: &str) {
-        let message = Writer::collect(|out| {
-            out.described(PROPERTIES).list(|list| {
+        let message = Writer::write_to_new_buffer(|out| {
+            out.put_descriptor(PROPERTIES).list(|list| {
                 for field in [Value::Null, Value::Null, to.into()] {
                     list.put(field);
                 }
             });
-            out.described(VALUE).put("body");
+            out.put_descriptor(VALUE).put("body");
         });
         let transfer = Transfer {
             delivery_id: Some(id),
@@ -132,20 +133,20 @@ impl Peer {
     /// its link.
     fn run_refusing(&mut self, name: &str) -> Vec<String> {
         loop {
-            self.core.receive(&mut self.input, 0);
+            self.core.process_input(&mut self.input, 0);
             let effects = self.core.session_mut().take_effects();
             if effects.is_empty() {
                 break;
             }
             for effect in effects {
                 self.core
-                    .act(|session| session.complete(answer(effect, name)));
+                    .with_session(|session| session.on_effect_completed(answer(effect, name)));
             }
         }
         let mut slices = [std::io::IoSlice::new(&[]); 16];
         let mut output = BytesMut::new();
         let mut heard = Vec::new();
-        self.core.session().output().chunks(&mut slices);
+        self.core.session().output().fill_io_slices(&mut slices);
         for slice in &slices {
             output.extend_from_slice(slice);
         }
@@ -171,10 +172,10 @@ impl Peer {
 }
 
 fn answer(effect: Effect, refused: &str) -> Completion {
-    let Effect::Ask(asking) = effect else {
+    let Effect::CheckPermission(asking) = effect else {
         let backend = BackendKind::Http;
         let subject = String::new();
-        let rights = Rights::Remote(Remote {
+        let rights = PermissionSource::Remote(ExternalAuthorization {
             backend,
             subject,
             password: None,
@@ -184,14 +185,14 @@ fn answer(effect: Effect, refused: &str) -> Completion {
         return Completion::LogIn(Ok(Arc::new(Principal {
             authn: backend,
             rights,
-            ..Principal::local("u".into())
+            ..Principal::internal_user("u".into())
         })));
     };
-    let is_refused = format!("{:?}", asking.question).contains(refused);
-    Completion::Ask(
+    let is_refused = format!("{:?}", asking.permission).contains(refused);
+    Completion::CheckPermission(
         asking,
         if is_refused {
-            Err(Denial::Refused("no".into()))
+            Err(DenialReason::Refused("no".into()))
         } else {
             Ok(())
         },
@@ -205,24 +206,29 @@ fn transfers_keep_their_order_while_they_wait_and_a_close_waits_too() {
     for (id, key) in (0..).zip(["a", "b", "a", "secret", "a"]) {
         peer.publish(id, &format!("/exchanges/amq.topic/{key}"));
     }
-    frame::put(&mut peer.input, 0, &Close::default());
-    peer.core.receive(&mut peer.input, 0);
-    assert!(peer.core.buffered().held > 0 && !peer.core.has_unfinished_work());
+    frame::put_performative(&mut peer.input, 0, &Close::default());
+    peer.core.process_input(&mut peer.input, 0);
+    assert!(peer.core.memory_usage().buffered_frame_bytes > 0 && !peer.core.has_unfinished_work());
     assert_eq!(
         peer.run(),
         ["settled 0", "settled 1", "settled 2", UNAUTHORIZED_ACCESS]
     );
     assert_eq!(
-        (peer.core.session().phase(), peer.core.buffered().held),
-        (Phase::Answering, 0)
+        (
+            peer.core.session().phase(),
+            peer.core.memory_usage().buffered_frame_bytes
+        ),
+        (Phase::ClosingByClient, 0)
     );
 }
 
 #[test]
 fn a_renewal_asks_for_the_links_again() {
     let mut peer = Peer::new(Some("/exchanges/amq.topic/news"));
-    peer.core.act(|session| session.renew(b"", false));
+    peer.core
+        .with_session(|session| session.renew_token(b"", false));
     assert_eq!(peer.run(), [""; 0]);
-    peer.core.act(|session| session.renew(b"", false));
+    peer.core
+        .with_session(|session| session.renew_token(b"", false));
     assert_eq!(peer.run_refusing("news"), [UNAUTHORIZED_ACCESS]);
 }

@@ -2,7 +2,7 @@ use proptest::collection::vec;
 use proptest::option::of;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
-use warren_model::mqtt::properties::put;
+use warren_model::mqtt::properties::put_property;
 
 use super::Version::{V5, V31, V311};
 use super::*;
@@ -88,7 +88,7 @@ fn a_connect_has_all_its_fields() {
     };
     let connect = Connect {
         version: V5,
-        is_bridge: false,
+        is_mosquitto_bridge: false,
         clean_start: true,
         keep_alive_s: 60,
         properties: Properties {
@@ -121,31 +121,34 @@ fn older_versions_get_the_nearest_codes() {
         (0x97, 5),
     ] {
         let packet = Packet::ConnAck {
-            is_present: false,
-            code: Code(code),
+            is_session_present: false,
+            code: ReasonCode(code),
             properties: Properties::default(),
         };
         assert_eq!(encoded(&packet, V311)[..], [0x20, 2, 0, old]);
     }
     let resumed = Packet::ConnAck {
-        is_present: true,
-        code: Code::SUCCESS,
+        is_session_present: true,
+        code: ReasonCode::SUCCESS,
         properties: Properties::default(),
     };
     assert_eq!(encoded(&resumed, V31), bytes("20 02 00 00"));
     assert_eq!(
         encoded(
-            &Packet::SubAck(1, vec![Code(2), Code::NOT_AUTHORIZED]),
+            &Packet::SubAck(1, vec![ReasonCode(2), ReasonCode::NOT_AUTHORIZED]),
             V311
         ),
         bytes("90 04 0001 02 80")
     );
     assert_eq!(
-        encoded(&Packet::UnsubAck(1, vec![Code::NO_SUBSCRIPTION]), V311),
+        encoded(
+            &Packet::UnsubAck(1, vec![ReasonCode::NO_SUBSCRIPTION]),
+            V311
+        ),
         bytes("b0 02 0001")
     );
     assert_eq!(
-        encoded(&Packet::PubAck(1, Code::NO_SUBSCRIBERS), V311),
+        encoded(&Packet::PubAck(1, ReasonCode::NO_SUBSCRIBERS), V311),
         bytes("40 02 0001")
     );
 }
@@ -154,7 +157,7 @@ fn older_versions_get_the_nearest_codes() {
 fn any_reason_becomes_a_valid_string() {
     let with = |reason| {
         Packet::Disconnect(
-            Code::UNSPECIFIED,
+            ReasonCode::UNSPECIFIED,
             Properties {
                 reason: Some(reason),
                 ..Properties::default()
@@ -175,7 +178,7 @@ fn any_reason_becomes_a_valid_string() {
 fn an_announced_length_reserves_no_memory() {
     let mut input = bytes("30 ffffff7f 0001 't'");
     let capacity = input.capacity();
-    assert_eq!(peek_len(&input), Ok(Some(PACKET_LEN_MAX)));
+    assert_eq!(peek_packet_len(&input), Ok(Some(PACKET_LEN_MAX)));
     assert_eq!(
         (Packet::decode(&mut input, V5), input.capacity()),
         (Ok(None), capacity)
@@ -186,7 +189,7 @@ fn publishes() -> impl Strategy<Value = Publish> {
     let forwarded = vec(("[a-zé]{0,3}", "[ -~]{0,99}"), 0..4).prop_map(|pairs| {
         let mut out = Vec::new();
         for (name, value) in &pairs {
-            put(
+            put_property(
                 &mut out,
                 property::USER_PROPERTY,
                 &[name.as_bytes(), value.as_bytes()],
@@ -224,7 +227,7 @@ fn publishes() -> impl Strategy<Value = Publish> {
                 qos: Qos::from_level(level).expect("a QoS"),
                 retain,
                 dup: dup && level > 0,
-                id: if level > 0 { id } else { 0 },
+                packet_id: if level > 0 { id } else { 0 },
                 properties,
                 payload: vec![7; len].into(),
             },
@@ -235,7 +238,7 @@ fn publishes() -> impl Strategy<Value = Publish> {
 fn check_any(mut input: BytesMut, version: Version) {
     peek_version(&input);
     loop {
-        let len = peek_len(&input);
+        let len = peek_packet_len(&input);
         let before = input.len();
         let Ok(Some(packet)) = Packet::decode(&mut input, version) else {
             return;

@@ -2,30 +2,31 @@
 //! decodes their answers.
 
 use warren_cluster::GroupId;
-use warren_machines::auth::{Principal, Rights};
+use warren_machines::auth::{PermissionSource, Principal};
 use warren_proto::queue::reply::Kind as Reply;
 use warren_session::session::publish::Message;
-use warren_session::session::{Call, Expect};
+use warren_session::session::{ExpectedResult, MachineCall};
 
 use super::Connection;
-use crate::codec::{Code, Fault};
+use crate::codec::{MqttError, ReasonCode};
 use crate::names::user_digest;
 use crate::wire::{Status, answer::Kind as Answer, request::Kind as QueueRequest};
 
 impl Connection {
     /// Sends a request and its message to the queue with this group id. `mqtt.proto` says whether
-    /// the request gets an answer or a confirm, which decides the [`Expect`]. The caller must have
-    /// [checked](warren_session::session::Session::check) the permissions for the request.
-    pub(super) fn call(
+    /// the request gets an answer or a confirm, which decides the [`ExpectedResult`]. The caller
+    /// must have [checked](warren_session::session::Session::check_permission) the permissions for
+    /// the request.
+    pub(super) fn send_queue_request(
         &mut self,
         group: GroupId,
         mut request: QueueRequest,
         message: Option<&Message<'_>>,
-        expect: Expect,
+        expect: ExpectedResult,
     ) {
         if let QueueRequest::Room(size) = request {
             self.session
-                .call(self.channel, group, Call::Room(size), expect);
+                .call_machine(self.channel, group, MachineCall::CheckRoom(size), expect);
             return;
         }
 
@@ -35,23 +36,28 @@ impl Connection {
                 connect.user = user_digest(user);
                 if let Some(lease) = &mut connect.will_lease {
                     lease.expires_ms = user.expires_ms;
-                    lease.local_user = (user.rights == Rights::Local).then(|| (&user.name).into());
+                    lease.local_user =
+                        (user.rights == PermissionSource::Local).then(|| (&user.name).into());
                 }
             }
             request.to_bytes()
         };
-        self.session
-            .call(self.channel, group, Call::Own(encode, message), expect);
+        self.session.call_machine(
+            self.channel,
+            group,
+            MachineCall::ProtocolRequest(encode, message),
+            expect,
+        );
     }
 }
 
 /// Decodes a queue's reply. The reply to a request for room becomes `Full` or `Done`.
-pub(super) fn read_reply(reply: Reply) -> Result<Answer, Fault> {
+pub(super) fn decode_reply(reply: Reply) -> Result<Answer, MqttError> {
     let answer = match reply {
         Reply::Answer(answer) => Answer::from_bytes(&answer),
         Reply::Room(room) if room.is_full => Some(Status::Full.into()),
         Reply::Room(_) => Some(Status::Done.into()),
         _ => None,
     };
-    answer.ok_or_else(|| Fault::new(Code::UNAVAILABLE, "a queue's answer is malformed"))
+    answer.ok_or_else(|| MqttError::new(ReasonCode::UNAVAILABLE, "a queue's answer is malformed"))
 }

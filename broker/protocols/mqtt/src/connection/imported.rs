@@ -7,9 +7,9 @@ use warren_machines::metadata::{Bind, Destination};
 use warren_model::types::{Table, Value};
 
 use super::Connection;
-use super::job::{Progress, Stop};
+use super::pending_packet::{Interruption, StepProgress};
 use super::subscribe::BindingChange;
-use crate::codec::{Options, Qos};
+use crate::codec::{Qos, SubscriptionOptions};
 use crate::wire::{self as mqtt, Filter, Hold, Subscription};
 
 /// A Subscription Identifier is a variable byte integer, so it is below this.
@@ -33,14 +33,14 @@ fn filter_from_binding(bind: &Bind) -> Filter {
     } else {
         Qos::AtLeastOnce
     };
-    let options = Options {
+    let options = SubscriptionOptions {
         qos: number("qos")
             .and_then(|level| Qos::from_level(level.try_into().ok()?))
             .unwrap_or(queue_qos),
         no_local: flag("no-local"),
         retain_as_published: flag("retain-as-published"),
         // The subscription is not new, so it gets no retained messages.
-        retain_handling: Options::SEND_RETAINED_NEVER,
+        retain_handling: SubscriptionOptions::SEND_RETAINED_NEVER,
     };
     let id = number("id")
         .filter(|id| *id < SUBSCRIPTION_ID_END)
@@ -50,7 +50,7 @@ fn filter_from_binding(bind: &Bind) -> Filter {
 
 impl Connection {
     /// The bindings of these queues to MQTT's exchange.
-    pub(super) fn bindings_of<'a>(
+    pub(super) fn mqtt_bindings_of_queues<'a>(
         &mut self,
         holds: impl IntoIterator<Item = &'a Hold>,
     ) -> Vec<Bind> {
@@ -60,39 +60,39 @@ impl Connection {
             let queue = Destination::Queue(queue.as_str().into());
             for binding in catalog.bindings_to(self.session.vhost(), &queue) {
                 if *binding.source == self.settings().exchange {
-                    found.push(binding.to_bind());
+                    found.push(binding.to_bind_request());
                 }
             }
         }
-        self.session.add_work(found.len());
+        self.session.add_work_steps(found.len());
         found
     }
 
     /// Turns the bindings of the session's imported queues into subscriptions in the store, and
     /// then removes the bindings one by one.
-    pub(super) fn adopt_bindings(
+    pub(super) fn migrate_imported_bindings(
         &mut self,
         connected: &mut mqtt::Connected,
-        progress: &mut Progress,
-    ) -> Result<(), Stop> {
+        progress: &mut StepProgress,
+    ) -> Result<(), Interruption> {
         let imported = connected.holds.iter().filter(|hold| hold.filter.is_empty());
-        let mut bindings = self.bindings_of(imported);
-        if !progress.has_told_store && !bindings.is_empty() {
+        let mut bindings = self.mqtt_bindings_of_queues(imported);
+        if !progress.has_stored_imported_subscriptions && !bindings.is_empty() {
             let added = bindings.iter().map(filter_from_binding).collect();
             let wanted = mqtt::Subscribe {
                 exchange: self.settings().exchange.clone(),
                 added,
                 removed: Vec::new(),
             };
-            self.ask_to_subscribe(self.store, wanted.clone(), progress)?;
+            self.send_subscribe_request(self.store_group, wanted.clone(), progress)?;
             connected.subscriptions.extend(wanted.added);
-            progress.has_told_store = true;
+            progress.has_stored_imported_subscriptions = true;
         }
         let Some(last) = bindings.pop() else {
             return Ok(());
         };
         // The limit on the number of requests applies to each binding separately.
-        progress.requests = 0;
+        progress.request_count = 0;
         Err(self.change_binding(last, BindingChange::Unbind, progress))
     }
 }

@@ -4,12 +4,12 @@
 
 use bytes::Bytes;
 use warren_machines::base::backup::BackupReader;
-use warren_machines::base::snapshot::{Error, Positions, Reader, Writer};
+use warren_machines::base::snapshot::{Error, Reader, SlotPositions, Writer};
 use warren_machines::base::{
-    AnyMachine, Arrival, Base, Effect, Leaving, Malformed, Rules, Stats, Verdict,
-    repeat_shared_reply,
+    AnyMachine, ArrivingMessage, Base, CommandVerdict, Effect, MachineRules, MalformedCommand,
+    MessagesToRemove, SessionSlot, Stats, repeat_shared_reply,
 };
-use warren_proto::record::{Command, Exit};
+use warren_proto::record::{Command, RemovalReason};
 
 /// The state machine of an inbox, which has no state beyond the base of all machines.
 #[derive(Clone, Debug)]
@@ -20,16 +20,16 @@ pub(super) struct InboxMachine {
 impl InboxMachine {
     /// Passes a session's request on as an effect. The `Inbox`, which has the subscriptions,
     /// answers it.
-    fn pass_call_on(&self, slot: u32, seq: u64, request: &[u8], out: &mut Vec<Effect>) {
-        out.push(Effect::Called {
-            session: self.base.session(slot),
+    fn emit_call_effect(&self, slot: SessionSlot, seq: u64, request: &[u8], out: &mut Vec<Effect>) {
+        out.push(Effect::CallForDriver {
+            session: self.base.session_id(slot),
             seq,
             request: Bytes::copy_from_slice(request),
         });
     }
 }
 
-impl Rules for InboxMachine {
+impl MachineRules for InboxMachine {
     fn from_base(base: Base) -> Self {
         Self { base }
     }
@@ -42,69 +42,74 @@ impl Rules for InboxMachine {
         &mut self.base
     }
 
-    fn publish(&mut self, _: u32, message: &Arrival<'_>, out: &mut Vec<Effect>) -> Verdict {
+    fn publish(
+        &mut self,
+        _: SessionSlot,
+        message: &ArrivingMessage<'_>,
+        out: &mut Vec<Effect>,
+    ) -> CommandVerdict {
         if self
             .base
-            .record_if_new(&message.stored, message.log_ref.index)
+            .record_origin_if_new(&message.stored, message.log_ref.index)
         {
             self.base.totals.published += 1;
             self.base
-                .exits()
-                .remove(Leaving::Untracked(1), Exit::Acknowledged);
+                .remover()
+                .remove(MessagesToRemove::Untracked(1), RemovalReason::Acknowledged);
             out.push(Effect::FanOut(message.log_ref));
         }
-        Verdict::Accepted
+        CommandVerdict::Accepted
     }
 
-    fn call(
+    fn apply_call(
         &mut self,
-        slot: Option<u32>,
+        slot: Option<SessionSlot>,
         seq: u64,
         request: &[u8],
-        _: Option<&Arrival<'_>>,
+        _: Option<&ArrivingMessage<'_>>,
         out: &mut Vec<Effect>,
-    ) -> Result<Verdict, Malformed> {
-        self.pass_call_on(slot.ok_or(Malformed)?, seq, request, out);
-        Ok(Verdict::Accepted)
+    ) -> Result<CommandVerdict, MalformedCommand> {
+        self.emit_call_effect(slot.ok_or(MalformedCommand)?, seq, request, out);
+        Ok(CommandVerdict::Accepted)
     }
 
     fn repeat_reply(
         &self,
-        slot: u32,
+        slot: SessionSlot,
         seq: u64,
         command: &Command<'_>,
         out: &mut Vec<Effect>,
-    ) -> Result<(), Malformed> {
+    ) -> Result<(), MalformedCommand> {
         let Command::Call { request, .. } = command else {
             return repeat_shared_reply(self, slot, seq, command, out);
         };
-        self.pass_call_on(slot, seq, request, out);
+        self.emit_call_effect(slot, seq, request, out);
         Ok(())
     }
 
-    fn clear(&mut self) -> u64 {
+    fn clear_messages(&mut self) -> u64 {
         0
     }
 
-    fn contents(&self) -> Stats {
+    fn message_stats(&self) -> Stats {
         Stats::default()
     }
 
-    fn own_memory(&self) -> usize {
+    fn memory_bytes_without_base(&self) -> usize {
         0
     }
 
-    fn write_state(&self, _: &mut Writer, _: &Positions) {}
+    fn write_state(&self, _: &mut Writer, _: &SlotPositions) {}
 
     fn read_state(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         self.base.finish_restore(input, std::iter::empty())
     }
 
-    fn open_backup(&self, base: Base) -> AnyMachine {
+    fn open_backup_snapshot(&self, base: Base) -> AnyMachine {
         Box::new(Self { base })
     }
 
-    fn read_backup(&self) -> Box<dyn BackupReader> {
-        self.base.backup_reader(std::iter::empty())
+    fn backup_snapshot_reader(&self) -> Box<dyn BackupReader> {
+        self.base.build_backup_reader(std::iter::empty())
     }
 }

@@ -7,78 +7,82 @@
 //! ```
 //!
 //! A delivery's packet id follows from its number, so every connection uses the same one. A message
-//! that was sent does not expire, and is only dropped to relieve a full account. The client may
-//! still hold its packet id then, so PUBREL releases the id before it is used again.
+//! that was sent does not expire, and is only dropped when a limit for memory or payload bytes is
+//! exceeded. The client may still hold its packet id then, so PUBREL releases the id before it is
+//! used again.
 //!
 //! The *owner* is the connection that is using the session. A *lookup* is the search for the
-//! retained messages of a new subscription. A *holder* is a counted reference to a stored message.
-//! An *account* counts memory or payload bytes against a limit, for each user and for the whole
-//! store. A *step* is a unit of the work budget that each log entry has.
+//! retained messages of a new subscription. Each log entry has a *work budget*, and leaves further
+//! work to later entries.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
-use warren_machines::base::{Arguments, Effect, LogRef, Overflow, Reason, Route};
+use warren_machines::base::{
+    Arguments, DeadLetterReason, DeadLetterRoute, Effect, LogRef, Overflow,
+};
 use warren_model::mqtt::Qos;
 use warren_model::name::{ClientId, RoutingKey};
-use warren_proto::record::{Exit, SessionId};
+use warren_proto::MessageNumber;
+use warren_proto::record::{RemovalReason, SessionId};
 
-use super::accounts::{self, Account, FILTER_BYTES, Payer, SESSION_BYTES};
-use super::messages::Messages;
-use super::retained::PAGE_KEYS;
+use super::messages::MessageTable;
+use super::retained::PAGE_KEYS_MAX;
+use super::usage::{self, SESSION_MEMORY_BYTES, SUBSCRIPTION_MEMORY_BYTES, UsageKind, UsageOwner};
 use super::{MissingMessage, Store};
-use crate::names::{SESSION_IDS, session_queue};
-use crate::wire::{self as mqtt, Handout, Limits, Subscription};
+use crate::names::{STORE_PACKET_ID_MAX, session_queue_name};
+use crate::wire::{self as mqtt, DeliveryDetails, Limits, Subscription};
 
-/// A session gets no further delivery while its unacknowledged ones have this size.
-const SENT_BYTES_MAX: u64 = 4 << 20;
+/// A session gets no further delivery while the payloads of its unacknowledged deliveries have at
+/// least this many bytes.
+const IN_FLIGHT_BYTES_MAX: u64 = 4 << 20;
 
 /// What the store keeps for one persistent session: its subscriptions, the messages that wait
 /// for it, and its unfinished deliveries.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Backlog {
     subscriptions: BTreeMap<RoutingKey, Subscription>,
-    /// The pending searches for retained messages. Each goes before the waiting messages that are
-    /// younger than its subscription.
-    lookups: VecDeque<Lookup>,
-    /// The estimated memory of `subscriptions` and `lookups`, in bytes.
-    filter_bytes: u64,
-    waiting: VecDeque<Item>,
+    /// The unfinished searches for the retained messages of new subscriptions. What a search finds
+    /// is sent before the waiting messages that have arrived after its subscription.
+    retained_lookups: VecDeque<RetainedLookup>,
+    /// The estimated memory of `subscriptions` and `retained_lookups`, in bytes.
+    filter_memory_bytes: u64,
+    waiting_messages: VecDeque<BacklogMessage>,
     /// The size of the waiting messages' bodies.
-    size: u64,
-    /// The user towards whose limits the backlog's messages count.
-    payer: Payer,
+    waiting_body_bytes: u64,
+    /// The user whose usage counters include the backlog's messages.
+    usage_owner: UsageOwner,
     /// When the first waiting message expires, in milliseconds since 1970.
-    head_expires_ms: Option<u64>,
+    head_expires_at_ms: Option<u64>,
     /// The unfinished deliveries, ascending by number.
-    sent: VecDeque<Sent>,
+    in_flight: VecDeque<InFlightDelivery>,
     /// The size of the publish payloads in `sent`.
-    sent_bytes: u64,
+    in_flight_bytes: u64,
     /// The number of the latest delivery.
-    last_delivery: u64,
+    last_delivery_number: u64,
     /// The most deliveries that may be unfinished, as the session's connection has last said; 0
     /// without a connection.
     credit: u32,
     /// After a restore from a backup: the number of the last delivery whose packet id the client
     /// may still hold for a message that the backup lacks. Otherwise 0.
-    doubtful_upto: u64,
+    last_possibly_reused_number: u64,
     /// How many messages the session has not got because of a limit, or because they had QoS 0
     /// and the client was absent.
-    pub(super) dropped: u64,
+    pub(super) dropped_count: u64,
     /// What the policies for the session's RabbitMQ queue name set; `None` if they set nothing that
     /// applies to a session.
-    policy: Option<Box<Policy>>,
+    policy: Option<Box<SessionPolicy>>,
     /// The version of the store's settings that `policy` is from.
     policy_version: u64,
-    /// Whether the session is listed in `Store::due`, so that later log entries continue the work
-    /// on its backlog.
-    pub(super) is_due: bool,
+    /// Whether the session is listed in `Store::unfinished_backlogs`, so that later log entries
+    /// continue the work on its backlog.
+    pub(super) has_pending_work: bool,
 }
 
-/// A message that a session has to get.
+/// A backlog's reference to a stored message, with the details for delivering it to this session.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Item {
-    pub(super) message: u64,
+pub(super) struct BacklogMessage {
+    pub(super) message_number: MessageNumber,
     /// For a retained message of a new subscription: its Subscription Identifier, or 0.
     subscription_id: u32,
     pub(super) qos: Qos,
@@ -87,34 +91,35 @@ pub(super) struct Item {
 
 /// An unfinished delivery.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Sent {
+struct InFlightDelivery {
     number: u64,
     /// `None` once the client has sent PUBREC.
-    item: Option<Item>,
+    message: Option<BacklogMessage>,
     /// Whether an earlier connection of the session may have sent the message to the client.
-    is_repeat: bool,
+    is_redelivery: bool,
 }
 
-/// The retained messages that a new subscription has yet to get.
+/// A search for the retained messages that a new subscription has yet to get.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Lookup {
-    key: RoutingKey,
+struct RetainedLookup {
+    binding_key: RoutingKey,
     /// The routing key at which the search continues.
-    from: RoutingKey,
+    next_routing_key: RoutingKey,
     /// The search only takes messages with a lower number. The others were retained after the
     /// subscription had begun, and reach the session as ordinary messages.
-    before: u64,
+    end_message_number: MessageNumber,
 }
 
-/// What the policies set for a session, as they would for its queue in RabbitMQ.
+/// The settings of the operators' policies that apply to a session. They are those that its queue
+/// would have in RabbitMQ.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Policy {
+struct SessionPolicy {
     len_max: Option<u64>,
     bytes_max: Option<u64>,
     overflow: Overflow,
-    ttl_ms: Option<u64>,
-    expires_ms: Option<u64>,
-    dead_letters: Option<Route>,
+    message_ttl_ms: Option<u64>,
+    session_expiry_interval_ms: Option<u64>,
+    dead_letter_route: Option<DeadLetterRoute>,
 }
 
 /// The limits for the messages that wait in a backlog; `None`: no limit.
@@ -129,20 +134,20 @@ pub(super) struct BacklogLimits {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BacklogLengths {
     /// The number of waiting messages.
-    pub(super) waiting: u64,
+    pub(super) waiting_count: u64,
     /// The size of the waiting messages' bodies.
     pub(super) waiting_bytes: u64,
     /// The number of unfinished deliveries.
-    pub(super) sent: u64,
+    pub(super) in_flight_count: u64,
 }
 
-/// Whether [`Backlog::serve`] has done all the work that a backlog needs.
+/// Whether [`Backlog::deliver_and_trim`] has done all the work that a backlog needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Served {
-    Completely,
+pub(super) enum ProcessingOutcome {
+    Finished,
     /// Work is left: the log entry has used up its work budget, or other sessions have to be served
     /// first.
-    Partly,
+    WorkLeft,
 }
 
 /// What a client has said about a delivery.
@@ -150,7 +155,7 @@ pub(super) enum Served {
 enum Settlement {
     /// PUBREC: the client has the message, and still holds the packet id.
     Received,
-    Done,
+    Acknowledged,
     Rejected,
 }
 
@@ -161,38 +166,40 @@ enum LookupChange {
     Restart,
 }
 
-impl Policy {
+impl SessionPolicy {
     /// Takes what applies to a session from the settings for the queue named `queue`.
     fn from_settings(settings: Arguments, queue: &str) -> Self {
         let Arguments {
             len_max,
             bytes_max,
             overflow,
-            message_ttl_ms: ttl_ms,
-            expires_ms,
+            message_ttl_ms,
+            expires_ms: session_expiry_interval_ms,
             ..
         } = settings;
-        let dead_letters = settings.dead_letter_exchange.map(|exchange| Route {
-            exchange: Some(exchange),
-            routing_key: settings.dead_letter_routing_key,
-            is_at_least_once: false,
-            queue: Some(queue.into()),
-        });
+        let dead_letter_route = settings
+            .dead_letter_exchange
+            .map(|exchange| DeadLetterRoute {
+                exchange: Some(exchange),
+                routing_key: settings.dead_letter_routing_key,
+                is_at_least_once: false,
+                queue: Some(queue.into()),
+            });
         Self {
             len_max,
             bytes_max,
             overflow,
-            ttl_ms,
-            expires_ms,
-            dead_letters,
+            message_ttl_ms,
+            session_expiry_interval_ms,
+            dead_letter_route,
         }
     }
 }
 
-impl Item {
-    pub(super) fn new(message: u64, qos: Qos) -> Self {
+impl BacklogMessage {
+    pub(super) fn new(message_number: MessageNumber, qos: Qos) -> Self {
         Self {
-            message,
+            message_number,
             subscription_id: 0,
             qos,
             is_retained: false,
@@ -201,8 +208,8 @@ impl Item {
 }
 
 /// The estimated memory of a subscription or a lookup with this binding key, in bytes.
-fn filter_bytes(key: &str) -> u64 {
-    accounts::name_bytes(key.len()) + FILTER_BYTES
+fn filter_memory_bytes(key: &str) -> u64 {
+    usage::name_memory_bytes(key.len()) + SUBSCRIPTION_MEMORY_BYTES
 }
 
 impl Backlog {
@@ -218,16 +225,16 @@ impl Backlog {
 
     /// Adds or replaces subscriptions, and removes those that are given as `None`. New ones get
     /// the retained messages whose numbers are below `next_number`.
-    pub(super) fn subscribe(
+    pub(super) fn change_subscriptions(
         &mut self,
         changes: &[(RoutingKey, Option<Subscription>)],
-        next_number: u64,
+        next_number: MessageNumber,
     ) {
         let mut lookup_changes = BTreeMap::new();
         for (key, subscription) in changes {
             let Some(subscription) = subscription else {
                 if self.subscriptions.remove(key).is_some() {
-                    self.filter_bytes -= filter_bytes(key);
+                    self.filter_memory_bytes -= filter_memory_bytes(key);
                 }
                 lookup_changes.insert(key, LookupChange::End);
                 continue;
@@ -238,10 +245,10 @@ impl Backlog {
                 .insert(key.clone(), *subscription)
                 .is_none();
             if is_new {
-                self.filter_bytes += filter_bytes(key);
+                self.filter_memory_bytes += filter_memory_bytes(key);
             }
             if subscription.options.wants_retained(is_new) {
-                let change = if next_number > 0 {
+                let change = if next_number > MessageNumber::MIN {
                     LookupChange::Restart
                 } else {
                     LookupChange::End
@@ -250,10 +257,10 @@ impl Backlog {
             }
         }
 
-        self.lookups.retain(|lookup| {
-            let has_ended = lookup_changes.contains_key(&lookup.key);
+        self.retained_lookups.retain(|lookup| {
+            let has_ended = lookup_changes.contains_key(&lookup.binding_key);
             if has_ended {
-                self.filter_bytes -= filter_bytes(&lookup.key);
+                self.filter_memory_bytes -= filter_memory_bytes(&lookup.binding_key);
             }
             !has_ended
         });
@@ -262,84 +269,86 @@ impl Backlog {
         for (key, _) in changes {
             let change = lookup_changes.remove(key);
             if change == Some(LookupChange::Restart) {
-                self.lookups.push_back(Lookup {
-                    key: key.clone(),
-                    from: RoutingKey::default(),
-                    before: next_number,
+                self.retained_lookups.push_back(RetainedLookup {
+                    binding_key: key.clone(),
+                    next_routing_key: RoutingKey::default(),
+                    end_message_number: next_number,
                 });
-                self.filter_bytes += filter_bytes(key);
+                self.filter_memory_bytes += filter_memory_bytes(key);
             }
         }
     }
 
     pub(super) fn lengths(&self) -> BacklogLengths {
         BacklogLengths {
-            waiting: self.waiting.len() as u64,
-            waiting_bytes: self.size,
-            sent: self.sent.len() as u64,
+            waiting_count: self.waiting_messages.len() as u64,
+            waiting_bytes: self.waiting_body_bytes,
+            in_flight_count: self.in_flight.len() as u64,
         }
     }
 
     /// The size of the publish payloads of the unfinished deliveries.
-    pub(super) fn sent_bytes(&self) -> u64 {
-        self.sent_bytes
+    pub(super) fn in_flight_bytes(&self) -> u64 {
+        self.in_flight_bytes
     }
 
     /// Whether the backlog has neither subscriptions, nor messages, nor unfinished deliveries.
     pub(super) fn is_empty(&self) -> bool {
-        self.subscriptions.is_empty() && self.waiting.is_empty() && self.sent.is_empty()
+        self.subscriptions.is_empty()
+            && self.waiting_messages.is_empty()
+            && self.in_flight.is_empty()
     }
 
     /// All messages of the backlog in their order: those that were sent, then those that wait.
-    pub(super) fn items(&self) -> impl Iterator<Item = Item> {
-        self.sent
+    pub(super) fn all_messages(&self) -> impl Iterator<Item = BacklogMessage> {
+        self.in_flight
             .iter()
-            .filter_map(|sent| sent.item)
-            .chain(self.waiting.iter().copied())
+            .filter_map(|sent| sent.message)
+            .chain(self.waiting_messages.iter().copied())
     }
 
     /// The numbers of the deliveries that wait for PUBCOMP.
     pub(super) fn awaiting_pubcomp(&self) -> impl Iterator<Item = u64> {
-        self.sent
+        self.in_flight
             .iter()
-            .filter(|sent| sent.item.is_none())
+            .filter(|sent| sent.message.is_none())
             .map(|sent| sent.number)
     }
 
     /// Records that the backlog is restored from a backup, so that the client may hold any packet
     /// id for a message that the backup lacks.
-    pub(super) fn mark_packet_ids_doubtful(&mut self) {
-        self.doubtful_upto = self.last_delivery + SESSION_IDS;
+    pub(super) fn assume_packet_ids_in_use(&mut self) {
+        self.last_possibly_reused_number = self.last_delivery_number + STORE_PACKET_ID_MAX;
     }
 
     /// Whether the backlog was restored from a backup.
-    pub(super) fn is_restored(&self) -> bool {
-        self.doubtful_upto > 0
+    pub(super) fn is_restored_from_backup(&self) -> bool {
+        self.last_possibly_reused_number > 0
     }
 
     /// When the first waiting message expires, in milliseconds since 1970.
-    pub(super) fn head_expires_ms(&self) -> Option<u64> {
-        self.head_expires_ms
+    pub(super) fn head_expires_at_ms(&self) -> Option<u64> {
+        self.head_expires_at_ms
     }
 
     /// The longest time for which the session's policy lets it outlive a connection.
-    pub(super) fn expires_ms(&self) -> Option<u64> {
-        self.policy.as_ref()?.expires_ms
+    pub(super) fn policy_expiry_interval_ms(&self) -> Option<u64> {
+        self.policy.as_ref()?.session_expiry_interval_ms
     }
 
     /// The estimated memory of the backlog without its messages, in bytes.
-    pub(super) fn memory(&self) -> u64 {
-        SESSION_BYTES + self.filter_bytes
+    pub(super) fn memory_bytes(&self) -> u64 {
+        SESSION_MEMORY_BYTES + self.filter_memory_bytes
     }
 
     /// After a snapshot was read: counts the backlog's messages towards its user's limits, because
     /// a snapshot leaves those counts out.
-    pub(super) fn finish_restore(&self, messages: &mut Messages) -> Result<(), MissingMessage> {
-        for item in self.items() {
-            if messages.find(item.message).is_none() {
+    pub(super) fn finish_restore(&self, messages: &mut MessageTable) -> Result<(), MissingMessage> {
+        for item in self.all_messages() {
+            if messages.find(item.message_number).is_none() {
                 return Err(MissingMessage);
             }
-            messages.charge(self.payer, item.message);
+            messages.add_backlog_usage(self.usage_owner, item.message_number);
         }
         Ok(())
     }
@@ -376,12 +385,12 @@ impl Backlog {
     }
 
     /// Whether a message with a body of `size` bytes would have to wait, and exceed a limit.
-    pub(super) fn is_full(&self, size: u32, messages: &Messages, limits: &Limits) -> bool {
-        let goes_at_once = !self.has_unsent() && self.has_credit();
+    pub(super) fn is_full(&self, size: u32, messages: &MessageTable, limits: &Limits) -> bool {
+        let goes_at_once = !self.has_unsent_messages() && self.has_credit();
         if goes_at_once {
             return false;
         }
-        if self.would_exceed(self.limits_while_absent(limits), 1, size.into()) {
+        if self.would_exceed_limits(self.limits_while_absent(limits), 1, size.into()) {
             return true;
         }
         if !self.refuses_when_full() {
@@ -390,25 +399,26 @@ impl Backlog {
 
         // A session that never drops messages has to refuse them at its user's limits for memory
         // and payloads.
-        let accounts = &messages.charges.accounts;
-        let user = self.payer.user;
-        accounts.is_full(user, Account::KeptBacklog, limits)
-            || accounts.used_by(user, Account::KeptPayloads) >= limits.user_bytes
+        let accounts = &messages.backlog_charges.usage_counters;
+        let user = self.usage_owner.user_digest;
+        accounts.is_memory_limit_reached(user, UsageKind::UndroppableBacklogMemory, limits)
+            || accounts.bytes_used_by(user, UsageKind::UndroppableBacklogPayloads)
+                >= limits.user_bytes
     }
 
-    /// How much the backlog can drop when the limit for `account` is exceeded: a number of
+    /// How much the backlog can drop when the limit for this kind of usage is exceeded: a number of
     /// messages, or roughly of bytes if the limit is for payloads. It is 0 only if the backlog can
     /// drop nothing.
-    pub(super) fn droppable_amount(&self, account: Account, has_owner: bool) -> u64 {
-        if self.payer.refuses {
+    pub(super) fn droppable_amount(&self, kind: UsageKind, has_owner: bool) -> u64 {
+        if self.usage_owner.refuses_when_full {
             return 0;
         }
 
-        let len = self.waiting.len() as u64;
+        let len = self.waiting_messages.len() as u64;
         // The deliveries to a connected client are not dropped.
-        let sent_bytes = if has_owner { 0 } else { self.sent_bytes };
-        if account == Account::BacklogPayloads {
-            len + self.size + sent_bytes
+        let sent_bytes = if has_owner { 0 } else { self.in_flight_bytes };
+        if kind == UsageKind::DroppableBacklogPayloads {
+            len + self.waiting_body_bytes + sent_bytes
         } else {
             len + sent_bytes.min(1)
         }
@@ -416,120 +426,129 @@ impl Backlog {
 
     /// Drops the oldest waiting message, or the messages of all unfinished deliveries if none
     /// waits. The backlog must have [something to drop](Backlog::droppable_amount).
-    pub(super) fn shed(&mut self, messages: &mut Messages) {
-        if self.waiting.is_empty() {
-            self.dropped += self.items().count() as u64;
-            self.remove_sent(Exit::MaxLen, messages, |_, _| true);
+    pub(super) fn drop_oldest(&mut self, messages: &mut MessageTable) {
+        if self.waiting_messages.is_empty() {
+            self.dropped_count += self.all_messages().count() as u64;
+            self.remove_in_flight(RemovalReason::MaxLen, messages, |_, _| true);
         }
-        self.drop_head(Reason::MaxLen, messages);
+        self.drop_head(DeadLetterReason::MaxLen, messages);
     }
 
     /// Whether the waiting messages would exceed a limit with `more_len` further messages, whose
     /// bodies have `more_bytes` in all.
-    fn would_exceed(&self, limits: BacklogLimits, more_len: u64, more_bytes: u64) -> bool {
+    fn would_exceed_limits(&self, limits: BacklogLimits, more_len: u64, more_bytes: u64) -> bool {
         limits
             .len_max
-            .is_some_and(|max| self.waiting.len() as u64 + more_len > max)
+            .is_some_and(|max| self.waiting_messages.len() as u64 + more_len > max)
             || limits
                 .bytes_max
-                .is_some_and(|max| self.size + more_bytes > max)
+                .is_some_and(|max| self.waiting_body_bytes + more_bytes > max)
     }
 
     /// Whether a message waits to be sent, or a search for retained messages may still find one.
-    fn has_unsent(&self) -> bool {
-        !self.waiting.is_empty() || !self.lookups.is_empty()
+    fn has_unsent_messages(&self) -> bool {
+        !self.waiting_messages.is_empty() || !self.retained_lookups.is_empty()
     }
 
     /// Whether the connection's credit, the size limit and the free packet ids allow another
     /// delivery.
     fn has_credit(&self) -> bool {
         let has_free_id = self
-            .sent
+            .in_flight
             .front()
-            .is_none_or(|first| self.last_delivery - first.number < SESSION_IDS - 1);
-        self.sent.len() < self.credit as usize && self.sent_bytes < SENT_BYTES_MAX && has_free_id
+            .is_none_or(|first| self.last_delivery_number - first.number < STORE_PACKET_ID_MAX - 1);
+        self.in_flight.len() < self.credit as usize
+            && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX
+            && has_free_id
     }
 
     /// Appends a message to the waiting ones, adds a reference to it, and counts it towards the
     /// user's limits.
-    pub(super) fn push(&mut self, item: Item, messages: &mut Messages) {
-        messages.add_holder(item.message);
-        messages.charge(self.payer, item.message);
-        self.size += u64::from(messages.get(item.message).size);
-        self.waiting.push_back(item);
+    pub(super) fn push(&mut self, item: BacklogMessage, messages: &mut MessageTable) {
+        messages.add_reference(item.message_number);
+        messages.add_backlog_usage(self.usage_owner, item.message_number);
+        self.waiting_body_bytes += u64::from(messages.get(item.message_number).body_bytes);
+        self.waiting_messages.push_back(item);
     }
 
-    /// Counts a message as dropped: the session subscribes to it, but does not get it.
-    pub(super) fn skip_message(&mut self, message: u64, messages: &mut Messages) {
+    /// Counts a message as dropped for this session, which subscribes to it but does not get it.
+    /// The message is never added to the backlog.
+    pub(super) fn count_as_dropped(&mut self, message: MessageNumber, messages: &mut MessageTable) {
         // Adding and releasing a reference makes the drop appear in the queue's statistics.
-        messages.add_holder(message);
-        self.dropped += 1;
-        messages.release_holder(message, Exit::MaxLen);
+        messages.add_reference(message);
+        self.dropped_count += 1;
+        messages.release_reference(message, RemovalReason::MaxLen);
     }
 
     /// Refuses a message because the backlog is full. The policy `reject-publish-dlx` makes a dead
     /// letter of it.
-    pub(super) fn refuse_message(&mut self, message: u64, messages: &mut Messages) {
+    pub(super) fn refuse_message(&mut self, message: MessageNumber, messages: &mut MessageTable) {
         let overflow = self.policy.as_ref().map(|policy| policy.overflow);
         if overflow == Some(Overflow::RejectPublishDlx) {
-            messages.add_holder(message);
-            self.discard(message, Reason::MaxLen, messages);
+            messages.add_reference(message);
+            self.drop_or_dead_letter(message, DeadLetterReason::MaxLen, messages);
         }
     }
 
     /// Removes the first waiting message from the list. The backlog keeps its reference to the
     /// message, which still counts towards the user's limits.
-    fn pop(&mut self, messages: &Messages) -> Option<Item> {
-        let item = self.waiting.pop_front()?;
-        self.size -= u64::from(messages.get(item.message).size);
-        if self.waiting.len() < self.waiting.capacity() / 4 {
-            self.waiting.shrink_to(2 * self.waiting.len());
+    fn pop_waiting(&mut self, messages: &MessageTable) -> Option<BacklogMessage> {
+        let item = self.waiting_messages.pop_front()?;
+        self.waiting_body_bytes -= u64::from(messages.get(item.message_number).body_bytes);
+        if self.waiting_messages.len() < self.waiting_messages.capacity() / 4 {
+            self.waiting_messages
+                .shrink_to(2 * self.waiting_messages.len());
         }
         Some(item)
     }
 
     /// Drops the first waiting message.
-    fn drop_head(&mut self, reason: Reason, messages: &mut Messages) {
-        let Some(item) = self.pop(messages) else {
+    fn drop_head(&mut self, reason: DeadLetterReason, messages: &mut MessageTable) {
+        let Some(item) = self.pop_waiting(messages) else {
             return;
         };
-        messages.refund(self.payer, item.message);
-        self.discard(item.message, reason, messages);
+        messages.remove_backlog_usage(self.usage_owner, item.message_number);
+        self.drop_or_dead_letter(item.message_number, reason, messages);
     }
 
     /// Releases the backlog's reference to a message that it drops. The message becomes a dead
     /// letter if the session's policy has a dead-letter exchange.
-    fn discard(&mut self, message: u64, reason: Reason, messages: &mut Messages) {
-        if reason == Reason::MaxLen {
-            self.dropped += 1;
+    fn drop_or_dead_letter(
+        &mut self,
+        message: MessageNumber,
+        reason: DeadLetterReason,
+        messages: &mut MessageTable,
+    ) {
+        if reason == DeadLetterReason::MaxLen {
+            self.dropped_count += 1;
         }
 
         if let Some(policy) = &self.policy
-            && let Some(route) = &policy.dead_letters
+            && let Some(route) = &policy.dead_letter_route
         {
-            messages.dead_letter_holder(message, reason, route.clone());
+            messages.dead_letter_reference(message, reason, route.clone());
             return;
         }
         let exit = match reason {
-            Reason::Expired => Exit::Expired,
-            Reason::MaxLen => Exit::MaxLen,
-            Reason::Rejected | Reason::DeliveryLimit => Exit::Rejected,
+            DeadLetterReason::Expired => RemovalReason::Expired,
+            DeadLetterReason::MaxLen => RemovalReason::MaxLen,
+            DeadLetterReason::Rejected | DeadLetterReason::DeliveryLimit => RemovalReason::Rejected,
         };
-        messages.release_holder(message, exit);
+        messages.release_reference(message, exit);
     }
 
     /// Brings the backlog up to date: applies the latest policies, drops the messages that have
     /// expired, sends those that the connection has credit for, and drops those that exceed a
     /// limit.
-    pub(super) fn serve(
+    pub(super) fn deliver_and_trim(
         &mut self,
         id: &ClientId,
         user: u64,
         owner: Option<SessionId>,
-        messages: &mut Messages,
+        messages: &mut MessageTable,
         store: &Store,
-    ) -> Served {
-        self.follow_policies(id, user, messages, store);
+    ) -> ProcessingOutcome {
+        self.apply_latest_policies(id, user, messages, store);
         let limits = if self.refuses_when_full() {
             BacklogLimits::default()
         } else if owner.is_none() {
@@ -540,31 +559,31 @@ impl Backlog {
 
         let mut steps = 0;
         loop {
-            self.head_expires_ms = self
-                .waiting
+            self.head_expires_at_ms = self
+                .waiting_messages
                 .front()
-                .and_then(|item| self.expiry_of(*item, messages));
+                .and_then(|item| self.message_expires_at_ms(*item, messages));
             let has_expired = self
-                .head_expires_ms
+                .head_expires_at_ms
                 .is_some_and(|expires_ms| expires_ms <= messages.base.now_ms);
-            let can_send = owner.is_some() && self.has_credit() && self.has_unsent();
-            if !has_expired && !can_send && !self.would_exceed(limits, 0, 0) {
-                return Served::Completely;
+            let can_send = owner.is_some() && self.has_credit() && self.has_unsent_messages();
+            if !has_expired && !can_send && !self.would_exceed_limits(limits, 0, 0) {
+                return ProcessingOutcome::Finished;
             }
 
             // A long search for retained messages that finds nothing yields to the other sessions.
-            if !messages.has_steps() || steps == PAGE_KEYS {
-                return Served::Partly;
+            if !messages.has_work_budget() || steps == PAGE_KEYS_MAX {
+                return ProcessingOutcome::WorkLeft;
             }
-            messages.spend_steps(1);
+            messages.spend_work_budget(1);
             steps += 1;
 
             if has_expired {
-                self.drop_head(Reason::Expired, messages);
+                self.drop_head(DeadLetterReason::Expired, messages);
             } else if can_send && let Some(session) = owner {
                 self.send_next(session, messages, store);
             } else {
-                self.drop_head(Reason::MaxLen, messages);
+                self.drop_head(DeadLetterReason::MaxLen, messages);
             }
         }
     }
@@ -572,95 +591,107 @@ impl Backlog {
     /// Sends the session's next message. That is the first waiting one, unless an older
     /// subscription still has retained messages to get. Then the search for those advances by one
     /// routing key, and a match is sent.
-    fn send_next(&mut self, session: SessionId, messages: &mut Messages, store: &Store) {
+    fn send_next(&mut self, session: SessionId, messages: &mut MessageTable, store: &Store) {
         let lookup_end = self
-            .lookups
+            .retained_lookups
             .front()
-            .map_or(u64::MAX, |lookup| lookup.before);
+            .map_or(MessageNumber::MAX, |lookup| lookup.end_message_number);
         let is_older = self
-            .waiting
+            .waiting_messages
             .front()
-            .is_some_and(|item| item.message < lookup_end);
+            .is_some_and(|item| item.message_number < lookup_end);
         let item = if is_older {
-            self.pop(messages)
+            self.pop_waiting(messages)
         } else {
-            self.next_retained(messages, store)
+            self.advance_retained_lookup(messages, store)
         };
         if let Some(item) = item {
-            self.send(session, item, messages);
+            self.send_delivery(session, item, messages);
         }
     }
 
     /// Applies the latest policies to the backlog. If the session's user or its overflow policy has
     /// changed, moves the usage of its messages to the counters that now apply.
-    pub(super) fn follow_policies(
+    pub(super) fn apply_latest_policies(
         &mut self,
         id: &ClientId,
-        user: u64,
-        messages: &mut Messages,
+        user_digest: u64,
+        messages: &mut MessageTable,
         store: &Store,
     ) {
         if self.policy_version != messages.base.config_version {
             self.policy_version = messages.base.config_version;
-            let queue = session_queue(id, Qos::AtLeastOnce);
-            let policy = Policy::from_settings(store.policies.settings(&queue), &queue);
-            self.policy = (policy != Policy::default()).then(|| Box::new(policy));
-            messages.spend_steps(store.policies.count());
+            let queue = session_queue_name(id, Qos::AtLeastOnce);
+            let policy =
+                SessionPolicy::from_settings(store.policies.settings_for_queue(&queue), &queue);
+            self.policy = (policy != SessionPolicy::default()).then(|| Box::new(policy));
+            messages.spend_work_budget(store.policies.count());
         }
 
-        let payer = Payer {
-            user,
-            refuses: self.refuses_when_full(),
+        let payer = UsageOwner {
+            user_digest,
+            refuses_when_full: self.refuses_when_full(),
         };
-        if payer != self.payer {
-            for item in self.items() {
-                messages.refund(self.payer, item.message);
-                messages.charge(payer, item.message);
-                messages.spend_steps(1);
+        if payer != self.usage_owner {
+            for item in self.all_messages() {
+                messages.remove_backlog_usage(self.usage_owner, item.message_number);
+                messages.add_backlog_usage(payer, item.message_number);
+                messages.spend_work_budget(1);
             }
-            self.payer = payer;
+            self.usage_owner = payer;
         }
     }
 
     /// When a waiting message expires, by its own expiry or the policy's TTL, in milliseconds since
     /// 1970. The policy's TTL does not apply to a retained message.
-    fn expiry_of(&self, item: Item, messages: &Messages) -> Option<u64> {
-        let kept = messages.get(item.message);
-        let mut expires_ms = kept.expires_ms;
+    fn message_expires_at_ms(&self, item: BacklogMessage, messages: &MessageTable) -> Option<u64> {
+        let kept = messages.get(item.message_number);
+        let mut expires_ms = kept.expires_at_ms;
         if !item.is_retained
             && let Some(policy) = &self.policy
-            && let Some(ttl_ms) = policy.ttl_ms
+            && let Some(ttl_ms) = policy.message_ttl_ms
         {
-            expires_ms = expires_ms.min(kept.time_ms.saturating_add(ttl_ms.max(1)));
+            expires_ms = expires_ms.min(kept.arrived_at_ms.saturating_add(ttl_ms.max(1)));
         }
         (expires_ms < u64::MAX).then_some(expires_ms)
     }
 
     /// Advances the oldest search for retained messages by one routing key. Returns that key's
     /// message if the session has to get it.
-    fn next_retained(&mut self, messages: &mut Messages, store: &Store) -> Option<Item> {
-        let lookup = self.lookups.front_mut()?;
-        let subscription = self.subscriptions[&lookup.key];
-        let mut visited = store.retained_for(&lookup.key, &lookup.from, lookup.before);
+    fn advance_retained_lookup(
+        &mut self,
+        messages: &mut MessageTable,
+        store: &Store,
+    ) -> Option<BacklogMessage> {
+        let lookup = self.retained_lookups.front_mut()?;
+        let subscription = self.subscriptions[&lookup.binding_key];
+        let mut visited = store.scan_retained(
+            &lookup.binding_key,
+            &lookup.next_routing_key,
+            lookup.end_message_number,
+        );
         let found = visited.next().and_then(|(_, found)| found);
         let next = visited.next().map(|(key, _)| key.clone());
         drop(visited);
         match next {
-            Some(next) => lookup.from = next,
+            Some(next) => lookup.next_routing_key = next,
             None => {
-                self.filter_bytes -= filter_bytes(&lookup.key);
-                self.lookups.pop_front();
+                self.filter_memory_bytes -= filter_memory_bytes(&lookup.binding_key);
+                self.retained_lookups.pop_front();
             }
         }
-        if self.lookups.is_empty() {
+        if self.retained_lookups.is_empty() {
             // Frees the list's memory.
-            self.lookups = VecDeque::new();
+            self.retained_lookups = VecDeque::new();
         }
         let found = found?;
-        messages.add_holder(found.message);
-        messages.charge(self.payer, found.message);
-        let item = Item::new(found.message, found.qos.min(subscription.options.qos));
-        Some(Item {
+        messages.add_reference(found.message_number);
+        messages.add_backlog_usage(self.usage_owner, found.message_number);
+        let item = BacklogMessage::new(
+            found.message_number,
+            found.qos.min(subscription.options.qos),
+        );
+        Some(BacklogMessage {
             subscription_id: subscription.id,
             is_retained: true,
             ..item
@@ -668,21 +699,26 @@ impl Backlog {
     }
 
     /// Delivers a message to the session's connection, and records the delivery as unfinished.
-    fn send(&mut self, session: SessionId, item: Item, messages: &mut Messages) {
+    fn send_delivery(
+        &mut self,
+        session: SessionId,
+        item: BacklogMessage,
+        messages: &mut MessageTable,
+    ) {
         let previous = self
-            .sent
+            .in_flight
             .iter()
-            .rfind(|sent| sent.item.is_some())
+            .rfind(|sent| sent.message.is_some())
             .map_or(0, |sent| sent.number);
-        self.last_delivery += 1;
-        let sent = Sent {
-            number: self.last_delivery,
-            item: Some(item),
-            is_repeat: false,
+        self.last_delivery_number += 1;
+        let sent = InFlightDelivery {
+            number: self.last_delivery_number,
+            message: Some(item),
+            is_redelivery: false,
         };
-        self.sent.push_back(sent);
-        self.sent_bytes += u64::from(messages.get(item.message).log_ref.len);
-        messages.begin_delivery(item.message);
+        self.in_flight.push_back(sent);
+        self.in_flight_bytes += u64::from(messages.get(item.message_number).log_ref.len);
+        messages.begin_delivery(item.message_number);
         let effect = self.delivery_effect(session, sent, item, previous, messages);
         messages.effects.push(effect);
     }
@@ -692,29 +728,29 @@ impl Backlog {
     fn delivery_effect(
         &self,
         session: SessionId,
-        sent: Sent,
-        item: Item,
-        previous: u64,
-        messages: &Messages,
+        sent: InFlightDelivery,
+        item: BacklogMessage,
+        previous_number: u64,
+        messages: &MessageTable,
     ) -> Effect {
-        let handout = Handout {
+        let handout = DeliveryDetails {
             number: sent.number,
-            previous,
+            previous_number,
             qos: item.qos,
-            retained_for: item.is_retained.then_some(item.subscription_id),
-            is_repeat: sent.is_repeat,
-            is_id_doubtful: sent.number <= self.doubtful_upto,
+            retained_subscription_id: item.is_retained.then_some(item.subscription_id),
+            is_redelivery: sent.is_redelivery,
+            may_reuse_packet_id: sent.number <= self.last_possibly_reused_number,
         };
-        handout.to_effect(session, messages.get(item.message).log_ref)
+        handout.to_effect(session, messages.get(item.message_number).log_ref)
     }
 
     /// Sends the unfinished deliveries whose numbers are above `after` to the session's connection
     /// again.
-    pub(super) fn resend(
+    pub(super) fn resend_deliveries(
         &self,
         session: SessionId,
         after: u64,
-        messages: &Messages,
+        messages: &MessageTable,
         out: &mut Vec<Effect>,
     ) {
         if self.credit == 0 {
@@ -722,8 +758,8 @@ impl Backlog {
         }
 
         let mut previous = 0;
-        for sent in &self.sent {
-            let Some(item) = sent.item else {
+        for sent in &self.in_flight {
+            let Some(item) = sent.message else {
                 continue;
             };
             if sent.number > after {
@@ -736,11 +772,15 @@ impl Backlog {
     /// Takes the message out of the delivery at position `at` of `sent`, and stops counting it
     /// towards the user's limits. The caller has to release the reference to the message. Returns
     /// `None` if the delivery has no message any more, as after PUBREC.
-    fn take_sent_message(&mut self, at: usize, messages: &mut Messages) -> Option<Item> {
-        let item = self.sent[at].item.take()?;
-        self.sent_bytes -= u64::from(messages.get(item.message).log_ref.len);
-        messages.end_delivery(item.message);
-        messages.refund(self.payer, item.message);
+    fn take_in_flight_message(
+        &mut self,
+        position: usize,
+        messages: &mut MessageTable,
+    ) -> Option<BacklogMessage> {
+        let item = self.in_flight[position].message.take()?;
+        self.in_flight_bytes -= u64::from(messages.get(item.message_number).log_ref.len);
+        messages.end_delivery(item.message_number);
+        messages.remove_backlog_usage(self.usage_owner, item.message_number);
         Some(item)
     }
 
@@ -751,107 +791,115 @@ impl Backlog {
         &mut self,
         session: SessionId,
         settle: &mqtt::Settle,
-        messages: &mut Messages,
+        messages: &mut MessageTable,
     ) {
         for number in &settle.received {
-            self.settle_one(*number, Settlement::Received, messages);
+            self.settle_delivery(*number, Settlement::Received, messages);
         }
         for number in &settle.done {
-            self.settle_one(*number, Settlement::Done, messages);
+            self.settle_delivery(*number, Settlement::Acknowledged, messages);
         }
         for number in &settle.rejected {
-            self.settle_one(*number, Settlement::Rejected, messages);
+            self.settle_delivery(*number, Settlement::Rejected, messages);
         }
         self.credit = settle.credit;
 
         if let Some(after) = settle.unsent_after {
             self.requeue_unsent(after, messages);
         }
-        if self.sent.is_empty() {
+        if self.in_flight.is_empty() {
             // Frees the list's memory.
-            self.sent = VecDeque::new();
+            self.in_flight = VecDeque::new();
         }
         if let Some(after) = settle.missing_after {
             let mut effects = std::mem::take(&mut messages.effects);
-            self.resend(session, after, messages, &mut effects);
+            self.resend_deliveries(session, after, messages, &mut effects);
             messages.effects = effects;
         }
     }
 
     /// Settles the delivery with this number, unless it is finished already.
-    fn settle_one(&mut self, number: u64, settlement: Settlement, messages: &mut Messages) {
-        let Ok(at) = self.sent.binary_search_by_key(&number, |sent| sent.number) else {
+    fn settle_delivery(
+        &mut self,
+        number: u64,
+        settlement: Settlement,
+        messages: &mut MessageTable,
+    ) {
+        let Ok(at) = self
+            .in_flight
+            .binary_search_by_key(&number, |sent| sent.number)
+        else {
             return;
         };
-        if let Some(item) = self.take_sent_message(at, messages) {
+        if let Some(item) = self.take_in_flight_message(at, messages) {
             if settlement == Settlement::Rejected {
-                self.discard(item.message, Reason::Rejected, messages);
+                self.drop_or_dead_letter(item.message_number, DeadLetterReason::Rejected, messages);
             } else {
-                messages.release_holder(item.message, Exit::Acknowledged);
+                messages.release_reference(item.message_number, RemovalReason::Acknowledged);
             }
         }
         if settlement != Settlement::Received {
-            self.sent.remove(at);
+            self.in_flight.remove(at);
         }
     }
 
     /// Turns the deliveries whose numbers are above `after`, which the connection has not passed on
     /// to its client, back into waiting messages. Goes from the newest one back, and stops at one
     /// that an earlier connection may have sent.
-    fn requeue_unsent(&mut self, after: u64, messages: &mut Messages) {
-        while let Some(last) = self.sent.back().copied() {
-            if last.number <= after || last.is_repeat {
+    fn requeue_unsent(&mut self, after: u64, messages: &mut MessageTable) {
+        while let Some(last) = self.in_flight.back().copied() {
+            if last.number <= after || last.is_redelivery {
                 break;
             }
-            let Some(item) = self.take_sent_message(self.sent.len() - 1, messages) else {
+            let Some(item) = self.take_in_flight_message(self.in_flight.len() - 1, messages) else {
                 break;
             };
 
-            self.sent.pop_back();
-            if self.last_delivery == last.number {
-                self.last_delivery -= 1;
+            self.in_flight.pop_back();
+            if self.last_delivery_number == last.number {
+                self.last_delivery_number -= 1;
             }
-            messages.charge(self.payer, item.message);
-            self.size += u64::from(messages.get(item.message).size);
-            self.waiting.push_front(item);
+            messages.add_backlog_usage(self.usage_owner, item.message_number);
+            self.waiting_body_bytes += u64::from(messages.get(item.message_number).body_bytes);
+            self.waiting_messages.push_front(item);
         }
     }
 
     /// Handles the end of the session's connection: marks the unfinished deliveries as repeats for
     /// the next connection. Those with QoS 0 are removed, because such a message is never sent
     /// twice.
-    pub(super) fn on_owner_ended(&mut self, messages: &mut Messages) {
+    pub(super) fn on_connection_ended(&mut self, messages: &mut MessageTable) {
         self.credit = 0;
-        self.remove_sent(Exit::Acknowledged, messages, |item, _| {
+        self.remove_in_flight(RemovalReason::Acknowledged, messages, |item, _| {
             item.qos == Qos::AtMostOnce
         });
-        for sent in &mut self.sent {
-            sent.is_repeat = true;
+        for sent in &mut self.in_flight {
+            sent.is_redelivery = true;
         }
     }
 
     /// Removes the deliveries that `is_gone` selects. If the client may hold a packet id, the
     /// delivery's number stays, so that the client is told to release that id.
-    fn remove_sent(
+    fn remove_in_flight(
         &mut self,
-        exit: Exit,
-        messages: &mut Messages,
-        is_gone: impl Fn(Item, LogRef) -> bool,
+        removal: RemovalReason,
+        messages: &mut MessageTable,
+        is_gone: impl Fn(BacklogMessage, LogRef) -> bool,
     ) {
-        for at in (0..self.sent.len()).rev() {
-            let Some(item) = self.sent[at].item else {
+        for at in (0..self.in_flight.len()).rev() {
+            let Some(item) = self.in_flight[at].message else {
                 continue;
             };
-            if !is_gone(item, messages.get(item.message).log_ref) {
+            if !is_gone(item, messages.get(item.message_number).log_ref) {
                 continue;
             }
 
-            self.take_sent_message(at, messages);
-            messages.release_holder(item.message, exit);
-            let may_hold_id =
-                item.qos == Qos::ExactlyOnce || self.sent[at].number <= self.doubtful_upto;
+            self.take_in_flight_message(at, messages);
+            messages.release_reference(item.message_number, removal);
+            let may_hold_id = item.qos == Qos::ExactlyOnce
+                || self.in_flight[at].number <= self.last_possibly_reused_number;
             if !may_hold_id {
-                self.sent.remove(at);
+                self.in_flight.remove(at);
             }
         }
     }
@@ -859,19 +907,19 @@ impl Backlog {
     /// Removes the messages that `is_gone` selects, whether they wait or were sent.
     pub(super) fn remove_messages(
         &mut self,
-        exit: Exit,
-        messages: &mut Messages,
+        removal: RemovalReason,
+        messages: &mut MessageTable,
         is_gone: impl Fn(LogRef) -> bool,
     ) {
-        for item in std::mem::take(&mut self.waiting) {
-            if is_gone(messages.get(item.message).log_ref) {
-                self.size -= u64::from(messages.get(item.message).size);
-                messages.refund(self.payer, item.message);
-                messages.release_holder(item.message, exit);
+        for item in std::mem::take(&mut self.waiting_messages) {
+            if is_gone(messages.get(item.message_number).log_ref) {
+                self.waiting_body_bytes -= u64::from(messages.get(item.message_number).body_bytes);
+                messages.remove_backlog_usage(self.usage_owner, item.message_number);
+                messages.release_reference(item.message_number, removal);
             } else {
-                self.waiting.push_back(item);
+                self.waiting_messages.push_back(item);
             }
         }
-        self.remove_sent(exit, messages, |_, log_ref| is_gone(log_ref));
+        self.remove_in_flight(removal, messages, |_, log_ref| is_gone(log_ref));
     }
 }

@@ -3,61 +3,63 @@
 //!
 //! A backup has no packet ids. By the time of a restore, a client has reused its own ids for other
 //! messages, which the store would mistake for repeats. And the client may hold any of the broker's
-//! ids, so PUBREL releases each of those before it is used again: see [`crate::wire::Handout`].
+//! ids, so PUBREL releases each of those before it is used again: see
+//! [`crate::wire::DeliveryDetails`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
-use warren_machines::base::Verdict;
+use warren_machines::base::CommandVerdict;
 use warren_machines::base::backup::SavedMessage;
 use warren_model::mqtt::Qos;
 use warren_model::name::ClientId;
+use warren_proto::MessageNumber;
 use warren_proto::queue::Restore;
-use warren_proto::record::Exit;
+use warren_proto::record::RemovalReason;
 
-use super::backlog::Item;
-use super::fan_out::Unmatched;
-use super::messages::{LoggedMessage, Messages};
-use super::{Client, Store, StoreMachine};
+use super::backlog::BacklogMessage;
+use super::fan_out::UnmatchedMessage;
+use super::messages::{IncomingMessage, MessageTable};
+use super::{ClientSession, Store, StoreMachine};
 use crate::wire::{Hold, Saved, SavedCopy, SavedSession, Subscribe};
 
 /// One persistent session's copy of a message.
 struct BacklogCopy {
-    message: u64,
+    message_number: MessageNumber,
     client_id: ClientId,
     qos: Qos,
 }
 
 impl StoreMachine {
     /// The sessions that belong in a backup: those that outlive a connection, or have a will.
-    fn saved_clients(&self) -> impl Iterator<Item = (&ClientId, &Client)> {
+    fn clients_to_back_up(&self) -> impl Iterator<Item = (&ClientId, &ClientSession)> {
         self.store
             .clients
             .iter()
-            .filter(|(_, client)| client.expiry_s > 0 || client.will.is_some())
+            .filter(|(_, client)| client.expiry_interval_s > 0 || client.will.is_some())
     }
 
-    /// The number of [`StoreMachine::records`]. A session and its will share one record.
-    pub(super) fn records_len(&self) -> u64 {
+    /// The number of [`StoreMachine::backup_records`]. A session and its will share one record.
+    pub(super) fn backup_record_count(&self) -> u64 {
         let without_will = self
-            .saved_clients()
+            .clients_to_back_up()
             .filter(|(_, client)| client.will.is_none());
         (self.messages.len() + without_will.count()) as u64
     }
 
     /// The records of a backup: first the sessions, and then the messages other than wills.
-    pub(super) fn records(&self) -> impl Iterator<Item = SavedMessage> + use<> {
+    pub(super) fn backup_records(&self) -> impl Iterator<Item = SavedMessage> + use<> {
         let sessions: Vec<_> = self
-            .saved_clients()
+            .clients_to_back_up()
             .map(|(id, client)| self.session_record(id, client))
             .collect();
         sessions.into_iter().chain(self.message_records())
     }
 
     /// The record of a session. Its message is the session's will, if there is one.
-    fn session_record(&self, id: &ClientId, client: &Client) -> SavedMessage {
+    fn session_record(&self, id: &ClientId, client: &ClientSession) -> SavedMessage {
         let queues = client
-            .holds
+            .queue_holds
             .iter()
             .map(|hold| (hold.queue.clone(), hold.group))
             .collect();
@@ -68,61 +70,61 @@ impl StoreMachine {
         let will = client
             .will
             .as_ref()
-            .map(|will| self.messages.get(will.message).log_ref);
+            .map(|will| self.messages.get(will.message_number).log_ref);
         SavedMessage {
             log_ref: will.unwrap_or_default(),
-            state: Restore {
+            restore_state: Restore {
                 own: saved.encode_to_vec().into(),
                 queues,
                 ..Restore::default()
             },
-            modified: None,
+            consumer_annotations: None,
         }
     }
 
     /// The copies in the backlogs of all saved sessions, ascending by message and client id.
     fn backlog_copies(&self) -> Vec<BacklogCopy> {
         let mut copies = Vec::new();
-        for (id, client) in self.saved_clients() {
+        for (id, client) in self.clients_to_back_up() {
             let Some(backlog) = &client.backlog else {
                 continue;
             };
-            for item in backlog.items() {
+            for item in backlog.all_messages() {
                 copies.push(BacklogCopy {
-                    message: item.message,
+                    message_number: item.message_number,
                     client_id: id.clone(),
                     qos: item.qos,
                 });
             }
         }
-        copies.sort_by_key(|copy| copy.message);
+        copies.sort_by_key(|copy| copy.message_number);
         copies
     }
 
     /// The backup records of the messages other than wills. Each says which sessions have the
     /// message, and whether it is retained. A record is encoded only when it is read.
     fn message_records(&self) -> impl Iterator<Item = SavedMessage> + use<> {
-        let wills: BTreeSet<u64> = self
-            .saved_clients()
-            .filter_map(|(_, client)| Some(client.will.as_ref()?.message))
+        let wills: BTreeSet<MessageNumber> = self
+            .clients_to_back_up()
+            .filter_map(|(_, client)| Some(client.will.as_ref()?.message_number))
             .collect();
-        let retained_by: BTreeMap<u64, u64> = self
+        let retained_by: BTreeMap<MessageNumber, u64> = self
             .store
             .retained
             .values()
-            .map(|retained| (retained.message, retained.user))
+            .map(|retained| (retained.message_number, retained.user_digest))
             .collect();
-        let unmatched: BTreeSet<u64> = self
+        let unmatched: BTreeSet<MessageNumber> = self
             .store
-            .unmatched
+            .unmatched_messages
             .iter()
-            .map(|unmatched| unmatched.message)
+            .map(|unmatched| unmatched.message_number)
             .collect();
         let messages: Vec<_> = self
             .messages
-            .iter_from(0)
+            .iter_from(MessageNumber::MIN)
             .filter(|(number, _)| !wills.contains(number))
-            .map(|(number, kept)| (number, kept.log_ref, kept.expires_ms))
+            .map(|(number, kept)| (number, kept.log_ref, kept.expires_at_ms))
             .collect();
         let mut remaining_copies = self.backlog_copies().into_iter().peekable();
 
@@ -130,7 +132,9 @@ impl StoreMachine {
             .into_iter()
             .map(move |(number, log_ref, expires_ms)| {
                 let mut copies = Vec::new();
-                while let Some(copy) = remaining_copies.next_if(|copy| copy.message == number) {
+                while let Some(copy) =
+                    remaining_copies.next_if(|copy| copy.message_number == number)
+                {
                     copies.push(SavedCopy {
                         client_id: (&copy.client_id).into(),
                         qos: copy.qos as u32,
@@ -142,7 +146,7 @@ impl StoreMachine {
                     copies,
                     is_unmatched: unmatched.contains(&number),
                 };
-                let state = Restore {
+                let restore_state = Restore {
                     // In a backup, 0 stands for "never".
                     expires_ms: if expires_ms == u64::MAX {
                         0
@@ -154,25 +158,25 @@ impl StoreMachine {
                 };
                 SavedMessage {
                     log_ref,
-                    state,
-                    modified: None,
+                    restore_state,
+                    consumer_annotations: None,
                 }
             })
     }
 
     /// What is left of an interval of `seconds` that begins when the client's connection ends.
-    fn remaining_s(&self, client: &Client, seconds: u32) -> u32 {
+    fn remaining_interval_s(&self, client: &ClientSession, seconds: u32) -> u32 {
         if client.owner.is_some() || seconds == u32::MAX {
             return seconds;
         }
         let remaining_ms = client
-            .ms_after_leaving(seconds)
+            .time_after_disconnect_ms(seconds)
             .saturating_sub(self.messages.base.now_ms);
         seconds.min(remaining_ms.div_ceil(1_000) as u32)
     }
 
     /// What a backup keeps of a session, without its messages.
-    fn saved_session(&self, id: &ClientId, client: &Client) -> SavedSession {
+    fn saved_session(&self, id: &ClientId, client: &ClientSession) -> SavedSession {
         let subscriptions = client.backlog.as_ref().map(|_| Subscribe {
             exchange: (&self.store.routes.exchange).into(),
             added: client.subscriptions().collect(),
@@ -180,37 +184,37 @@ impl StoreMachine {
         });
         SavedSession {
             client_id: id.into(),
-            user: client.user,
-            expiry_s: self.remaining_s(client, client.expiry_s),
-            holds: client.holds.clone(),
+            user: client.user_digest,
+            expiry_s: self.remaining_interval_s(client, client.expiry_interval_s),
+            holds: client.queue_holds.clone(),
             will_delay_s: client
                 .will
                 .as_ref()
-                .map(|will| self.remaining_s(client, will.delay_s)),
+                .map(|will| self.remaining_interval_s(client, will.delay_s)),
             will_lease: client.will.as_ref().map(|will| will.lease.clone()),
             subscriptions,
         }
     }
 }
 
-impl Messages {
+impl MessageTable {
     /// Restores one record of a backup: a session or a message. Limits do not refuse it, and what
     /// clients have stored meanwhile stays. Only a malformed record is refused.
-    pub(super) fn restore(
+    pub(super) fn restore_backup_record(
         &mut self,
         store: &mut Store,
-        record: LoggedMessage,
+        record: IncomingMessage,
         state: &Restore,
-    ) -> Verdict {
+    ) -> CommandVerdict {
         let Ok(saved) = Saved::decode(&state.own[..]) else {
-            return Verdict::Refused;
+            return CommandVerdict::Refused;
         };
         if let Some(session) = saved.session {
             self.restore_session(store, session, record, state);
-            return Verdict::Accepted;
+            return CommandVerdict::Accepted;
         }
 
-        let LoggedMessage {
+        let IncomingMessage {
             log_ref,
             mut summary,
         } = record;
@@ -218,33 +222,38 @@ impl Messages {
             summary.ttl_ms =
                 (state.expires_ms > 0).then(|| state.expires_ms.saturating_sub(self.base.now_ms));
         }
-        let message = self.keep(log_ref, &summary);
+        let message_number = self.add_message(log_ref, &summary);
         if let Some(user) = saved.retained_by
-            && !store.retained.contains_key(&summary.key)
+            && !store.retained.contains_key(&summary.routing_key)
         {
-            self.retain(store, user, message, &summary);
+            self.set_retained(store, user, message_number, &summary);
         }
         for copy in &saved.copies {
-            self.restore_copy(store, message, copy);
+            self.restore_backlog_copy(store, message_number, copy);
         }
 
         if saved.is_unmatched {
-            self.enqueue(
+            self.enqueue_for_matching(
                 store,
-                Unmatched {
-                    message,
+                UnmatchedMessage {
+                    message_number,
                     summary,
-                    is_refused: false,
+                    was_publish_refused: false,
                 },
             );
         } else {
-            self.release_holder(message, Exit::Acknowledged);
+            self.release_reference(message_number, RemovalReason::Acknowledged);
         }
-        Verdict::Accepted
+        CommandVerdict::Accepted
     }
 
     /// Appends a restored message to the backlog of one session that it has waited for.
-    fn restore_copy(&mut self, store: &mut Store, message: u64, copy: &SavedCopy) {
+    fn restore_backlog_copy(
+        &mut self,
+        store: &mut Store,
+        message: MessageNumber,
+        copy: &SavedCopy,
+    ) {
         let qos = Qos::from_level(copy.qos as u8).unwrap_or_default();
         // The client may have got a message with QoS 0 already.
         if qos == Qos::AtMostOnce {
@@ -258,11 +267,11 @@ impl Messages {
         // A client that has come back as another user, or with a clean session, has not got this
         // subscription.
         if let Some(backlog) = &mut client.backlog
-            && backlog.is_restored()
+            && backlog.is_restored_from_backup()
         {
-            backlog.push(Item::new(message, qos), self);
+            backlog.push(BacklogMessage::new(message, qos), self);
         }
-        self.serve_and_put_back(store, id, client);
+        self.process_and_put_client(store, id, client);
     }
 
     /// Restores a session as if its connection had just been lost. If its client has begun a new
@@ -271,49 +280,49 @@ impl Messages {
         &mut self,
         store: &mut Store,
         saved: SavedSession,
-        will: LoggedMessage,
+        will: IncomingMessage,
         state: &Restore,
     ) {
         let SavedSession {
             client_id,
-            expiry_s,
+            expiry_s: expiry_interval_s,
             holds,
             will_delay_s,
             will_lease,
-            user,
+            user: user_digest,
             subscriptions,
         } = saved;
         let id = ClientId::from(client_id);
         let mut client = store.take_client(&id).unwrap_or_else(|| {
             let will = will_delay_s
-                .map(|delay_s| self.keep_will(will, delay_s, will_lease.unwrap_or_default()));
+                .map(|delay_s| self.store_will(will, delay_s, will_lease.unwrap_or_default()));
             let backlog = subscriptions.as_ref().map(|_| Box::default());
-            let mut client = Client {
-                left_ms: self.base.now_ms,
-                expiry_s,
-                user,
+            let mut client = ClientSession {
+                disconnected_at_ms: self.base.now_ms,
+                expiry_interval_s,
+                user_digest,
                 will,
                 backlog,
-                ..Client::default()
+                ..ClientSession::default()
             };
             for hold in holds {
                 if let Some(&group) = state.queues.get(&hold.queue) {
-                    store.add_hold(&mut client.holds, &Hold { group, ..hold });
+                    store.add_hold(&mut client.queue_holds, &Hold { group, ..hold });
                 }
             }
             client
         });
 
-        if client.user == user
+        if client.user_digest == user_digest
             && let Some(backlog) = &mut client.backlog
             && let Some(mut wanted) = subscriptions
         {
-            backlog.mark_packet_ids_doubtful();
+            backlog.assume_packet_ids_in_use();
             wanted
                 .added
                 .retain(|subscription| !backlog.has_subscription(&subscription.key));
-            store.subscribe(&id, backlog, &wanted, 0);
+            store.change_subscriptions(&id, backlog, &wanted, MessageNumber::MIN);
         }
-        self.serve_and_put_back(store, id, client);
+        self.process_and_put_client(store, id, client);
     }
 }

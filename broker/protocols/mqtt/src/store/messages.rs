@@ -1,157 +1,158 @@
 //! The messages that an MQTT store keeps, by their numbers.
 //!
-//! A message is kept once, however many *holders* it has. A holder is a counted reference: a will,
-//! a retained value, or a session that the message waits for. In the queue's statistics, each
-//! holder counts as a message.
-//!
-//! A *step* is a unit of the work budget that each log entry has.
+//! A message is stored once, with a reference count. A reference is held by a will, a topic's
+//! retained value, or a session that the message waits for. In the queue's statistics, each
+//! reference counts as a message.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use warren_machines::base::snapshot::{Error, NUMBER_MAX, Reader, Writer, ensure};
-use warren_machines::base::{Arrival, Base, Effect, Leaving, LogRef, Reason, Route, Stats};
+use warren_machines::base::snapshot::{COUNTER_VALUE_MAX, Error, Reader, Writer, ensure_valid};
+use warren_machines::base::{
+    ArrivingMessage, Base, DeadLetterReason, DeadLetterRoute, Effect, LogRef, MessagesToRemove,
+    Stats,
+};
 use warren_model::mqtt::Qos;
-use warren_model::mqtt::message::{Publisher, publisher_of};
+use warren_model::mqtt::message::{PublisherInfo, read_publisher_info};
 use warren_model::name::{ClientId, RoutingKey};
-use warren_proto::record::{Exit, Stored};
+use warren_proto::MessageNumber;
+use warren_proto::record::{RemovalReason, StoredMessage};
 
-use super::accounts::{Charges, Payer};
+use super::usage::{BacklogCharges, UsageOwner};
 
 /// The messages of an MQTT store, with the state that all queue machines have (`base`), and the
 /// work budget of the current log entry.
 #[derive(Clone, Debug)]
-pub(super) struct Messages {
+pub(super) struct MessageTable {
     pub(super) base: Base,
-    kept: BTreeMap<u64, KeptMessage>,
-    last_number: u64,
+    by_number: BTreeMap<MessageNumber, MessageEntry>,
+    last_number: MessageNumber,
     /// The size of all publish payloads.
-    bytes: u64,
-    /// The sum of [`KeptMessage::holders`] over all messages.
-    holders: u64,
-    /// The sum of [`KeptMessage::deliveries`] over all messages.
-    deliveries: u64,
+    payload_bytes: u64,
+    /// The total number of references to all messages.
+    reference_count: u64,
+    /// How many of all references are unfinished deliveries.
+    in_flight_count: u64,
     /// The memory and the payload bytes of the messages in backlogs, by user.
-    pub(super) charges: Charges,
+    pub(super) backlog_charges: BacklogCharges,
     /// What the command that is being applied has caused, other than its answer.
     pub(super) effects: Vec<Effect>,
     /// The remaining work budget of the log entry that is being applied. Work beyond it waits for
     /// the next entry.
-    steps_left: usize,
+    work_budget_left: usize,
 }
 
 /// What the store remembers of a message. The message itself stays in the log.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct KeptMessage {
+pub(super) struct MessageEntry {
     pub(super) log_ref: LogRef,
     /// The size of its body.
-    pub(super) size: u32,
+    pub(super) body_bytes: u32,
     /// The reference count: how many wills, retained values, sessions and pending matches need the
     /// message.
-    holders: u32,
+    reference_count: u32,
     /// How many of the references to the message are unfinished deliveries.
-    deliveries: u32,
+    in_flight_count: u32,
     pub(super) is_retained: bool,
     /// When the message has arrived, in milliseconds since 1970.
-    pub(super) time_ms: u64,
-    /// The first time at which the message has expired, in milliseconds since 1970; `u64::MAX`:
-    /// never.
-    pub(super) expires_ms: u64,
+    pub(super) arrived_at_ms: u64,
+    /// When the message expires, in milliseconds since 1970; `u64::MAX`: never.
+    pub(super) expires_at_ms: u64,
 }
 
 /// What the store needs to know of a message in order to retain it, and to find its subscribers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Summary {
-    pub(super) key: RoutingKey,
+pub(super) struct MessageSummary {
+    pub(super) routing_key: RoutingKey,
     pub(super) qos: Qos,
     pub(super) retain: bool,
     pub(super) publisher: ClientId,
-    pub(super) size: u32,
+    pub(super) body_bytes: u32,
     pub(super) ttl_ms: Option<u64>,
 }
 
-/// A message that has come with a command, and has no number yet.
-pub(super) struct LoggedMessage {
+/// A message that has arrived with a command, and that is not added to the store yet.
+pub(super) struct IncomingMessage {
     pub(super) log_ref: LogRef,
-    pub(super) summary: Summary,
+    pub(super) summary: MessageSummary,
 }
 
-impl LoggedMessage {
-    pub(super) fn from_arrival(arrival: &Arrival<'_>) -> Self {
+impl IncomingMessage {
+    pub(super) fn from_arrival(arrival: &ArrivingMessage<'_>) -> Self {
         Self {
             log_ref: arrival.log_ref,
-            summary: Summary::from_stored(&arrival.stored),
+            summary: MessageSummary::from_stored(&arrival.stored),
         }
     }
 }
 
-impl Summary {
-    fn from_stored(message: &Stored<'_>) -> Self {
-        let Publisher {
+impl MessageSummary {
+    fn from_stored(message: &StoredMessage<'_>) -> Self {
+        let PublisherInfo {
             qos,
             retain,
             client_id: publisher,
-        } = publisher_of(message);
+        } = read_publisher_info(message);
         Self {
-            key: RoutingKey::from(&*String::from_utf8_lossy(message.routing_key)),
+            routing_key: RoutingKey::from(&*String::from_utf8_lossy(message.routing_key)),
             qos,
             retain,
             publisher: ClientId::from(&*String::from_utf8_lossy(publisher)),
-            size: message.body.len() as u32,
+            body_bytes: message.body.len() as u32,
             ttl_ms: message.ttl_ms,
         }
     }
 }
 
-impl Messages {
+impl MessageTable {
     pub(super) fn new(base: Base) -> Self {
         Self {
             base,
-            kept: BTreeMap::new(),
-            last_number: 0,
-            bytes: 0,
-            holders: 0,
-            deliveries: 0,
-            charges: Charges::default(),
+            by_number: BTreeMap::new(),
+            last_number: MessageNumber::MIN,
+            payload_bytes: 0,
+            reference_count: 0,
+            in_flight_count: 0,
+            backlog_charges: BacklogCharges::default(),
             effects: Vec::new(),
-            steps_left: 0,
+            work_budget_left: 0,
         }
     }
 
     /// Copies the messages for a backup snapshot. The copy has `base` as its common queue state.
-    pub(super) fn copy(&self, base: Base) -> Self {
+    pub(super) fn copy_for_backup(&self, base: Base) -> Self {
         Self {
             base,
-            kept: self.kept.clone(),
-            charges: self.charges.clone(),
+            by_number: self.by_number.clone(),
+            backlog_charges: self.backlog_charges.clone(),
             effects: Vec::new(),
             ..*self
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.kept.len()
+        self.by_number.len()
     }
 
     /// The store's message counts as those of a queue. Each reference to a message counts as one
     /// message.
-    pub(super) fn contents(&self) -> Stats {
+    pub(super) fn queue_stats(&self) -> Stats {
         Stats {
-            ready: self.holders - self.deliveries,
-            unacked: self.deliveries,
-            ready_bytes: self.bytes,
+            ready_count: self.reference_count - self.in_flight_count,
+            unacked_count: self.in_flight_count,
+            ready_bytes: self.payload_bytes,
             ..Stats::default()
         }
     }
 
     /// The number that the next message will get.
-    pub(super) fn next_number(&self) -> u64 {
-        self.last_number + 1
+    pub(super) fn next_number(&self) -> MessageNumber {
+        self.last_number.next()
     }
 
     /// The message with this number; `None` if its last reference was released.
-    pub(super) fn find(&self, number: u64) -> Option<&KeptMessage> {
-        self.kept.get(&number)
+    pub(super) fn find(&self, number: MessageNumber) -> Option<&MessageEntry> {
+        self.by_number.get(&number)
     }
 
     /// The message with this number, to which the caller has a reference.
@@ -159,170 +160,186 @@ impl Messages {
     /// # Panics
     ///
     /// If the store does not keep the message.
-    pub(super) fn get(&self, number: u64) -> &KeptMessage {
+    pub(super) fn get(&self, number: MessageNumber) -> &MessageEntry {
         self.find(number)
             .expect("a message is kept while it has holders")
     }
 
-    pub(super) fn get_mut(&mut self, number: u64) -> &mut KeptMessage {
-        self.kept
+    pub(super) fn get_mut(&mut self, number: MessageNumber) -> &mut MessageEntry {
+        self.by_number
             .get_mut(&number)
             .expect("a message is kept while it has holders")
     }
 
     /// The messages from this number on, ascending.
-    pub(super) fn iter_from(&self, number: u64) -> impl Iterator<Item = (u64, &KeptMessage)> {
-        self.kept
+    pub(super) fn iter_from(
+        &self,
+        number: MessageNumber,
+    ) -> impl Iterator<Item = (MessageNumber, &MessageEntry)> {
+        self.by_number
             .range(number..)
             .map(|(number, kept)| (*number, kept))
     }
 
     /// Refills the work budget, which bounds how much one log entry does.
-    pub(super) fn renew_steps(&mut self) {
-        self.steps_left = self.base.config.bounds.expired_max;
+    pub(super) fn refill_work_budget(&mut self) {
+        self.work_budget_left = self.base.config.internal_limits.expiries_per_entry_max;
     }
 
-    pub(super) fn has_steps(&self) -> bool {
-        self.steps_left > 0
+    pub(super) fn has_work_budget(&self) -> bool {
+        self.work_budget_left > 0
     }
 
-    pub(super) fn spend_steps(&mut self, steps: usize) {
-        self.steps_left = self.steps_left.saturating_sub(steps);
+    pub(super) fn spend_work_budget(&mut self, steps: usize) {
+        self.work_budget_left = self.work_budget_left.saturating_sub(steps);
     }
 
     /// Adds a message with a reference count of one, and returns its number. `log_ref` may point
     /// into an earlier log entry, if that still has live messages.
-    pub(super) fn keep(&mut self, log_ref: LogRef, message: &Summary) -> u64 {
-        let time_ms = self.base.now_ms;
+    pub(super) fn add_message(
+        &mut self,
+        log_ref: LogRef,
+        message: &MessageSummary,
+    ) -> MessageNumber {
+        let arrived_at_ms = self.base.now_ms;
         // A TTL of 0 still lets a message reach the sessions that can take it at once.
-        let expires_ms = message
-            .ttl_ms
-            .map_or(u64::MAX, |ttl_ms| time_ms.saturating_add(ttl_ms.max(1)));
-        let kept = KeptMessage {
+        let expires_at_ms = message.ttl_ms.map_or(u64::MAX, |ttl_ms| {
+            arrived_at_ms.saturating_add(ttl_ms.max(1))
+        });
+        let kept = MessageEntry {
             log_ref,
-            size: message.size,
-            holders: 1,
-            deliveries: 0,
+            body_bytes: message.body_bytes,
+            reference_count: 1,
+            in_flight_count: 0,
             is_retained: false,
-            time_ms,
-            expires_ms,
+            arrived_at_ms,
+            expires_at_ms,
         };
 
-        self.last_number += 1;
+        self.last_number = self.last_number.next();
         self.insert(self.last_number, kept);
-        self.base.live_entries.add_to(log_ref.index);
+        self.base.live_entries.add_message_to_entry(log_ref.index);
         self.base.totals.published += 1;
         self.last_number
     }
 
-    fn insert(&mut self, number: u64, kept: KeptMessage) {
-        let replaced = self.kept.insert(number, kept);
+    fn insert(&mut self, number: MessageNumber, kept: MessageEntry) {
+        let replaced = self.by_number.insert(number, kept);
         assert!(replaced.is_none(), "a message number is used once");
-        self.bytes += u64::from(kept.log_ref.len);
-        self.holders += u64::from(kept.holders);
-        self.deliveries += u64::from(kept.deliveries);
+        self.payload_bytes += u64::from(kept.log_ref.len);
+        self.reference_count += u64::from(kept.reference_count);
+        self.in_flight_count += u64::from(kept.in_flight_count);
     }
 
     /// Adds a reference to the message with this number.
-    pub(super) fn add_holder(&mut self, number: u64) {
-        self.get_mut(number).holders += 1;
-        self.holders += 1;
-        self.base.totals.diverted += 1;
+    pub(super) fn add_reference(&mut self, number: MessageNumber) {
+        self.get_mut(number).reference_count += 1;
+        self.reference_count += 1;
+        self.base.totals.dropped_or_dead_on_arrival += 1;
     }
 
     /// Counts a message towards a user's limits when one of the user's backlogs gets it.
-    /// [`Messages::refund`] must be called before the backlog releases the message.
-    pub(super) fn charge(&mut self, payer: Payer, number: u64) {
-        self.charges
-            .add(payer, number, self.get(number).log_ref.len);
+    /// [`MessageTable::remove_backlog_usage`] must be called before the backlog releases the
+    /// message.
+    pub(super) fn add_backlog_usage(&mut self, usage_owner: UsageOwner, number: MessageNumber) {
+        self.backlog_charges
+            .add(usage_owner, number, self.get(number).log_ref.len);
     }
 
     /// Stops counting a backlog's message towards its user's limits, which undoes one
-    /// [`Messages::charge`].
-    pub(super) fn refund(&mut self, payer: Payer, number: u64) {
-        self.charges
-            .remove(payer, number, self.get(number).log_ref.len);
+    /// [`MessageTable::add_backlog_usage`].
+    pub(super) fn remove_backlog_usage(&mut self, usage_owner: UsageOwner, number: MessageNumber) {
+        self.backlog_charges
+            .remove(usage_owner, number, self.get(number).log_ref.len);
     }
 
     /// Counts one reference to a message as an unfinished delivery.
-    pub(super) fn begin_delivery(&mut self, number: u64) {
-        self.get_mut(number).deliveries += 1;
-        self.deliveries += 1;
+    pub(super) fn begin_delivery(&mut self, number: MessageNumber) {
+        self.get_mut(number).in_flight_count += 1;
+        self.in_flight_count += 1;
         self.base.totals.delivered += 1;
     }
 
     /// Stops counting one reference to a message as an unfinished delivery.
-    pub(super) fn end_delivery(&mut self, number: u64) {
-        self.get_mut(number).deliveries -= 1;
-        self.deliveries -= 1;
+    pub(super) fn end_delivery(&mut self, number: MessageNumber) {
+        self.get_mut(number).in_flight_count -= 1;
+        self.in_flight_count -= 1;
     }
 
     /// Releases one reference to a message. The statistics count that as a message that has left
-    /// the queue for the reason `exit`.
-    pub(super) fn release_holder(&mut self, number: u64, exit: Exit) {
-        self.base.exits().remove(Leaving::Untracked(1), exit);
-        self.remove_holder(number);
+    /// the queue for the reason `removal`.
+    pub(super) fn release_reference(&mut self, number: MessageNumber, removal: RemovalReason) {
+        self.base
+            .remover()
+            .remove(MessagesToRemove::Untracked(1), removal);
+        self.remove_reference(number);
     }
 
     /// Turns one reference to a message into a dead letter, and returns the dead letter's number.
-    pub(super) fn dead_letter_holder(&mut self, number: u64, reason: Reason, route: Route) -> u64 {
+    pub(super) fn dead_letter_reference(
+        &mut self,
+        number: MessageNumber,
+        reason: DeadLetterReason,
+        route: DeadLetterRoute,
+    ) -> u64 {
         let log_ref = self.get(number).log_ref;
-        self.base.live_entries.add_to(log_ref.index);
-        self.remove_holder(number);
+        self.base.live_entries.add_message_to_entry(log_ref.index);
+        self.remove_reference(number);
         self.base.add_dead_letter(log_ref, reason, route)
     }
 
-    /// Removes one reference to a message, and forgets the message if that was the last one.
-    fn remove_holder(&mut self, number: u64) {
-        self.holders -= 1;
+    /// Removes one reference to a message, and removes the message if that was the last one.
+    fn remove_reference(&mut self, number: MessageNumber) {
+        self.reference_count -= 1;
         let kept = self.get_mut(number);
-        kept.holders -= 1;
-        if kept.holders == 0 {
+        kept.reference_count -= 1;
+        if kept.reference_count == 0 {
             let log_ref = kept.log_ref;
-            self.kept.remove(&number);
-            self.bytes -= u64::from(log_ref.len);
-            self.base.live_entries.remove(log_ref.index);
+            self.by_number.remove(&number);
+            self.payload_bytes -= u64::from(log_ref.len);
+            self.base.live_entries.remove_message(log_ref.index);
         }
     }
 
     /// Points a message to its copy in the entry that is being applied. A message that is being
     /// delivered stays where it is, because the leader may have yet to read it there.
-    pub(super) fn relocate(&mut self, number: u64, log_ref: LogRef) {
+    pub(super) fn relocate(&mut self, number: MessageNumber, log_ref: LogRef) {
         let kept = self.get_mut(number);
-        if kept.deliveries == 0 && kept.log_ref.len == log_ref.len {
+        if kept.in_flight_count == 0 && kept.log_ref.len == log_ref.len {
             let old = std::mem::replace(&mut kept.log_ref, log_ref);
-            self.base.live_entries.add();
-            self.base.live_entries.remove(old.index);
+            self.base.live_entries.add_message();
+            self.base.live_entries.remove_message(old.index);
         }
     }
 
-    /// Forgets all messages, and returns how many references they had. The counts of live messages
+    /// Removes all messages, and returns how many references they had. The counts of live messages
     /// in their log entries are left as they are.
     pub(super) fn clear(&mut self) -> u64 {
-        self.kept = BTreeMap::new();
-        self.bytes = 0;
-        self.deliveries = 0;
-        self.charges = Charges::default();
-        std::mem::take(&mut self.holders)
+        self.by_number = BTreeMap::new();
+        self.payload_bytes = 0;
+        self.in_flight_count = 0;
+        self.backlog_charges = BacklogCharges::default();
+        std::mem::take(&mut self.reference_count)
     }
 
     /// Writes the messages' part of a snapshot.
-    pub(super) fn write(&self, out: &mut Writer) {
+    pub(super) fn write_snapshot(&self, out: &mut Writer) {
         out.put(self.last_number);
-        out.list(self.kept.iter());
+        out.put_list(self.by_number.iter());
     }
 
     /// Reads the messages' part of a snapshot, and checks that it is consistent.
-    pub(super) fn read(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+    pub(super) fn read_snapshot(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         self.last_number = input.take()?;
-        while let Some((number, kept)) = input.item::<(u64, KeptMessage)>()? {
-            let is_new = (1..=self.last_number).contains(&number) && self.find(number).is_none();
-            ensure(
-                is_new && kept.holders >= kept.deliveries.max(1),
+        while let Some((number, kept)) = input.take_list_item::<(MessageNumber, MessageEntry)>()? {
+            let is_new = (MessageNumber(1)..=self.last_number).contains(&number)
+                && self.find(number).is_none();
+            ensure_valid(
+                is_new && kept.reference_count >= kept.in_flight_count.max(1),
                 "kept message",
             )?;
             self.insert(number, kept);
         }
-        ensure(self.last_number <= NUMBER_MAX, "numbers")
+        ensure_valid(self.last_number.get() <= COUNTER_VALUE_MAX, "numbers")
     }
 }

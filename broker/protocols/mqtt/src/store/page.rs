@@ -5,19 +5,20 @@ use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 use warren_model::name::{ClientId, RoutingKey};
-use warren_proto::record::{Exit, SessionId};
+use warren_proto::MessageNumber;
+use warren_proto::record::{RemovalReason, SessionId};
 
-use super::{Client, StoreMachine, Usage};
+use super::{ClientSession, StoreMachine, Usage};
 use crate::wire::{Hold, Limits};
 
 /// The most rows of a page.
-const ROWS_MAX: usize = 1_000;
+const PAGE_ROWS_MAX: usize = 1_000;
 
 /// A page ends when its names have this many bytes.
-const BYTES_MAX: usize = 1 << 20;
+const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The most subscriptions that a page shows, for all its sessions together.
-const SUBSCRIPTIONS_MAX: usize = 10_000;
+const PAGE_SUBSCRIPTIONS_MAX: usize = 10_000;
 
 /// Asks for sessions in the order of their client ids, or for retained messages in the order of
 /// their routing keys.
@@ -78,7 +79,7 @@ pub struct SessionRow {
 pub struct RetainedRow {
     pub key: RoutingKey,
     /// The message's number in the store's queue.
-    pub number: u64,
+    pub number: MessageNumber,
     /// The message's stored size, with topic and properties.
     pub len: u32,
     /// When the message expires, in milliseconds since 1970.
@@ -88,39 +89,41 @@ pub struct RetainedRow {
 /// Decides where a page ends, while it is offered names in ascending order.
 struct PageBudget<'a> {
     query: &'a StoreQuery,
-    rows: usize,
-    bytes: usize,
+    row_count: usize,
+    used_bytes: usize,
     /// The first wanted name for which the page had no room.
-    next: Option<String>,
+    next_page_start: Option<String>,
 }
 
 impl PageBudget<'_> {
     /// Counts a row that has `extra_bytes` beside its name. Returns false if the page ends before
     /// that row.
-    fn try_add(&mut self, name: &str, extra_bytes: usize) -> bool {
+    fn try_add_row(&mut self, name: &str, extra_bytes: usize) -> bool {
         if !name.starts_with(&self.query.prefix) {
             return false;
         }
-        if self.rows >= self.query.count.min(ROWS_MAX) || self.bytes >= BYTES_MAX {
-            self.next = Some(name.to_owned());
+        if self.row_count >= self.query.count.min(PAGE_ROWS_MAX)
+            || self.used_bytes >= PAGE_BYTES_MAX
+        {
+            self.next_page_start = Some(name.to_owned());
             return false;
         }
-        self.rows += 1;
-        self.bytes += name.len() + extra_bytes;
+        self.row_count += 1;
+        self.used_bytes += name.len() + extra_bytes;
         true
     }
 }
 
 impl StorePage {
     /// The most subscriptions that each row shows in a page of `sessions` rows.
-    pub fn subscriptions_max(sessions: usize) -> usize {
-        SUBSCRIPTIONS_MAX / sessions.max(1)
+    pub fn subscriptions_per_row_max(sessions: usize) -> usize {
+        PAGE_SUBSCRIPTIONS_MAX / sessions.max(1)
     }
 }
 
 impl SessionRow {
     /// Describes a session, with at most `shown_max` of its subscriptions.
-    fn new(id: &ClientId, client: &Client, defaults: &Limits, shown_max: usize) -> Self {
+    fn new(id: &ClientId, client: &ClientSession, defaults: &Limits, shown_max: usize) -> Self {
         let backlog = client.backlog.as_deref();
         let subscriptions = backlog.map(|backlog| {
             let shown = backlog
@@ -136,28 +139,32 @@ impl SessionRow {
         Self {
             client_id: id.clone(),
             owner: client.owner,
-            left_ms: client.left_ms,
-            expiry_s: client.expiry_s,
-            ends_ms: client.ends_ms(),
+            left_ms: client.disconnected_at_ms,
+            expiry_s: client.expiry_interval_s,
+            ends_ms: client.expires_at_ms(),
             has_will: client.will.is_some(),
-            holds: client.holds.clone(),
+            holds: client.queue_holds.clone(),
             subscriptions: subscriptions.unwrap_or_default(),
-            lengths: (lengths.waiting, lengths.waiting_bytes, lengths.sent),
+            lengths: (
+                lengths.waiting_count,
+                lengths.waiting_bytes,
+                lengths.in_flight_count,
+            ),
             limits: [limits.len_max, limits.bytes_max],
-            dropped: backlog.map_or(0, |backlog| backlog.dropped),
+            dropped: backlog.map_or(0, |backlog| backlog.dropped_count),
         }
     }
 }
 
 impl StoreQuery {
     /// Reads the page that this query asks for.
-    pub fn read(&self, machine: &StoreMachine) -> StorePage {
+    pub fn read_page(&self, machine: &StoreMachine) -> StorePage {
         let StoreMachine { messages, store } = machine;
         let mut page = StorePage {
             sessions_len: store.clients.len(),
             retained_len: store.retained.len(),
-            dropped: messages.base.totals.gone[Exit::MaxLen],
-            usage: machine.usage(),
+            dropped: messages.base.totals.removed[RemovalReason::MaxLen],
+            usage: machine.total_usage(),
             limits: store.limits,
             ..StorePage::default()
         };
@@ -165,16 +172,16 @@ impl StoreQuery {
         let from = self.from.as_str().max(&self.prefix);
         let mut budget = PageBudget {
             query: self,
-            rows: 0,
-            bytes: 0,
-            next: None,
+            row_count: 0,
+            used_bytes: 0,
+            next_page_start: None,
         };
         if self.is_for_retained {
             page.retained = machine.retained_rows(from, &mut budget);
         } else {
             page.sessions = machine.session_rows(from, &mut budget);
         }
-        page.next = budget.next;
+        page.next = budget.next_page_start;
         page
     }
 }
@@ -185,15 +192,15 @@ impl StoreMachine {
         let keys = (Bound::Included(from), Bound::Unbounded);
         let mut rows = Vec::new();
         for (key, retained) in self.store.retained.range::<str, _>(keys) {
-            if !budget.try_add(key, 0) {
+            if !budget.try_add_row(key, 0) {
                 break;
             }
-            let kept = self.messages.get(retained.message);
+            let kept = self.messages.get(retained.message_number);
             rows.push(RetainedRow {
                 key: key.clone(),
-                number: retained.message,
+                number: retained.message_number,
                 len: kept.log_ref.len,
-                expires_ms: (kept.expires_ms < u64::MAX).then_some(kept.expires_ms),
+                expires_ms: (kept.expires_at_ms < u64::MAX).then_some(kept.expires_at_ms),
             });
         }
         rows
@@ -204,17 +211,17 @@ impl StoreMachine {
         let mut clients = Vec::new();
         for (id, client) in self.store.clients_from(from) {
             let hold_bytes = client
-                .holds
+                .queue_holds
                 .iter()
                 .map(|hold| hold.queue.len() + hold.filter.len())
                 .sum();
-            if !budget.try_add(id, hold_bytes) {
+            if !budget.try_add_row(id, hold_bytes) {
                 break;
             }
             clients.push((id, client));
         }
 
-        let shown_max = StorePage::subscriptions_max(clients.len());
+        let shown_max = StorePage::subscriptions_per_row_max(clients.len());
         clients
             .into_iter()
             .map(|(id, client)| SessionRow::new(id, client, &self.store.limits, shown_max))

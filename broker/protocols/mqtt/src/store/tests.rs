@@ -22,15 +22,17 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use warren_machines::base::*;
 use warren_machines::queue_settings::DeadLetterStrategy;
-use warren_model::mqtt::message::Incoming;
+use warren_model::mqtt::message::PublishAttributes;
 use warren_model::mqtt::topic::Mapping;
 use warren_model::mqtt::{Properties, Qos};
 use warren_proto::machine::Meta;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::{
-    BatchWriter, Command, Exit, NumberRange, Outcome, Publish, messages, system,
+    BatchWriter, Command, NumberRange, Outcome, Publish, RemovalReason, encode_system_batch,
+    message_ranges,
 };
 use warren_proto::version;
+use warren_proto::{MessageNumber, NodeId};
 
 use self::table::{MESSAGE, World, meta, number, option, ranges};
 use super::*;
@@ -54,7 +56,7 @@ fn check(machine: &StoreMachine) {
     );
     let letters = machine
         .base()
-        .dead_letters(0)
+        .dead_letters_from(0)
         .map(|(_, letter)| letter.log_ref);
     let entries = places
         .into_iter()
@@ -63,7 +65,7 @@ fn check(machine: &StoreMachine) {
         .collect::<BTreeSet<_>>();
     assert_eq!(
         machine
-            .live()
+            .live_entry_ranges()
             .into_iter()
             .flatten()
             .collect::<BTreeSet<_>>(),
@@ -72,40 +74,48 @@ fn check(machine: &StoreMachine) {
     let Store {
         clients,
         retained,
-        unmatched,
+        unmatched_messages,
         ..
     } = &machine.store;
-    let items = clients
-        .values()
-        .flat_map(|client| client.backlog.iter().flat_map(|backlog| backlog.items()));
+    let items = clients.values().flat_map(|client| {
+        client
+            .backlog
+            .iter()
+            .flat_map(|backlog| backlog.all_messages())
+    });
     let wills = clients
         .values()
-        .filter_map(|client| Some(client.will.as_ref()?.message));
+        .filter_map(|client| Some(client.will.as_ref()?.message_number));
     let others = retained
         .values()
-        .map(|it| it.message)
-        .chain(unmatched.iter().map(|it| it.message));
+        .map(|it| it.message_number)
+        .chain(unmatched_messages.iter().map(|it| it.message_number));
     let holders = items
-        .map(|item| item.message)
+        .map(|item| item.message_number)
         .chain(wills)
         .chain(others)
         .collect::<Vec<_>>();
     assert_eq!(
-        machine.stats().ready + machine.stats().unacked,
+        machine.stats().ready_count + machine.stats().unacked_count,
         holders.len() as u64
     );
-    let has_items = clients
-        .values()
-        .any(|client| client.backlog.iter().any(|it| it.items().next().is_some()));
+    let has_items = clients.values().any(|client| {
+        client
+            .backlog
+            .iter()
+            .any(|it| it.all_messages().next().is_some())
+    });
     assert_eq!(
-        machine.usage()[Account::Backlog] + machine.usage()[Account::KeptBacklog] > 0,
+        machine.total_usage()[UsageKind::DroppableBacklogMemory]
+            + machine.total_usage()[UsageKind::UndroppableBacklogMemory]
+            > 0,
         has_items
     );
     assert_eq!(
         BTreeSet::from_iter(holders),
         machine
             .messages
-            .iter_from(0)
+            .iter_from(MessageNumber::MIN)
             .map(|(number, _)| number)
             .collect()
     );
@@ -117,7 +127,7 @@ fn retained(machine: &StoreMachine) -> Vec<(&str, u64)> {
     all.map(|(key, retained)| {
         (
             key.as_str(),
-            machine.messages.get(retained.message).log_ref.index,
+            machine.messages.get(retained.message_number).log_ref.index,
         )
     })
     .collect()
@@ -132,14 +142,14 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
     let qos = option(words, "qos")
         .and_then(Qos::from_level)
         .unwrap_or(Qos::ExactlyOnce);
-    let head = Incoming {
+    let head = PublishAttributes {
         qos,
         retain,
         client_id: "",
-        received_ms: 0,
+        received_at_ms: 0,
         properties,
     };
-    let head = head.head("", Mapping::default());
+    let head = head.to_message_head("", Mapping::default());
     let message = Publish {
         format: head.format,
         properties: &head.properties,
@@ -310,19 +320,19 @@ fn summary(machine: &StoreMachine) -> String {
     let mut clients = Vec::new();
     for (id, client) in store.clients_from("") {
         assert!(client.owner.is_none_or(
-            |owner| owners.insert(owner) && machine.base().sessions().any(|it| it == owner)
+            |owner| owners.insert(owner) && machine.base().session_ids().any(|it| it == owner)
         ));
-        assert!(client.ends_ms().is_none_or(|ends_ms| {
-            machine.base().ended
+        assert!(client.expires_at_ms().is_none_or(|ends_ms| {
+            machine.base().is_deleted
                 || machine
-                    .next_deadline()
+                    .next_deadline_ms()
                     .is_some_and(|due_ms| due_ms <= ends_ms.max(machine.base().now_ms + 1))
         }));
         assert!(
             client
-                .holds
+                .queue_holds
                 .iter()
-                .all(|hold| !pending_deletions.contains(&hold.group)),
+                .all(|hold| !pending_deletions.contains(&GroupId(hold.group))),
             "a session holds a queue that is pending deletion"
         );
         let mut text = format!(
@@ -338,8 +348,15 @@ fn summary(machine: &StoreMachine) -> String {
             .as_ref()
             .filter(|backlog| !backlog.is_empty())
         {
-            let backlog::BacklogLengths { waiting, sent, .. } = backlog.lengths();
-            text += &format!(" waiting {waiting} sent {sent} dropped {}", backlog.dropped);
+            let backlog::BacklogLengths {
+                waiting_count,
+                in_flight_count,
+                ..
+            } = backlog.lengths();
+            text += &format!(
+                " waiting {waiting_count} sent {in_flight_count} dropped {}",
+                backlog.dropped_count
+            );
         }
         clients.push(text);
     }
@@ -347,10 +364,10 @@ fn summary(machine: &StoreMachine) -> String {
         .into_iter()
         .map(|(key, _)| key)
         .collect::<Vec<_>>();
-    assert_eq!(store.owners.len(), owners.len());
+    assert_eq!(store.client_ids_by_connection.len(), owners.len());
     let change = store
         .routes
-        .next_change(0)
+        .next_change_batch(GroupId(0))
         .map(|it| format!(", change {} +{:?} -{:?}", it.number, it.added, it.removed));
     format!(
         ", sessions [{}], retained [{}], deleting {pending_deletions:?}",
@@ -367,7 +384,7 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
     let mut salvage = world.machine.clone();
     let mut batch = BatchWriter::new(
         SessionId {
-            node: 1,
+            node: NodeId(1),
             incarnation: 1,
             id: 1,
         },
@@ -385,9 +402,11 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
     machine.apply(&meta(1), &entry, &mut Vec::new());
 
     let mut copies = BatchWriter::new(SessionId::SYSTEM, 0);
-    for (at, original) in std::iter::successors(machine.next_rewrite(0), |(_, last)| {
-        machine.next_rewrite(last.seq + 1)
-    }) {
+    for (at, original) in
+        std::iter::successors(machine.next_rewrite(MessageNumber::MIN), |(_, last)| {
+            machine.next_rewrite(MessageNumber(last.seq).next())
+        })
+    {
         let payload = &entry[at.offset as usize..][..at.len as usize];
         copies.push(&Command::Call {
             offset: 0,
@@ -398,7 +417,7 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
     let copies = copies.finish();
     let mut newer = BatchWriter::new(
         SessionId {
-            node: 1,
+            node: NodeId(1),
             incarnation: 1,
             id: 1,
         },
@@ -406,17 +425,20 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
     );
     push_own(&mut newer, &["retain", "retained=l"]);
     let newer = newer.finish();
-    salvage.base_mut().apply_lost(1);
+    salvage.base_mut().record_lost_entry_and_salvage(1);
     for machine in [&mut machine, &mut salvage] {
         machine.apply(&meta(2), &newer, &mut Vec::new());
         machine.apply(&meta(3), &copies, &mut Vec::new());
         assert_eq!(retained(machine), [("k", 3), ("l", 2)]);
         machine.apply(
             &meta(4),
-            &system(&Command::RemoveDeadLetters(Exit::NoRoute, ranges("1-3"))),
+            &encode_system_batch(&Command::RemoveDeadLetters(
+                RemovalReason::NoRoute,
+                ranges("1-3"),
+            )),
             &mut Vec::new(),
         );
-        assert!(!machine.is_live(1) && machine.next_rewrite(0).is_none());
+        assert!(!machine.is_entry_live(1) && machine.next_rewrite(MessageNumber::MIN).is_none());
     }
     assert_eq!(machine.messages.len(), 3, "the will has moved too");
 }
@@ -429,7 +451,7 @@ fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
     let mut salvage = world.machine.clone();
     let mut batch = BatchWriter::new(
         SessionId {
-            node: 1,
+            node: NodeId(1),
             incarnation: 1,
             id: 1,
         },
@@ -444,19 +466,19 @@ fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
         push_own(&mut batch, &command.split(' ').collect::<Vec<_>>());
     }
     let entry = batch.finish();
-    let hole = 0..messages(&entry)
+    let hole = 0..message_ranges(&entry)
         .nth(1)
         .expect("the will, and one more")
         .range
         .end;
     applied.apply(&meta(1), &entry, &mut Vec::new());
-    salvage.apply_partial(
+    salvage.apply_damaged_entry(
         &meta(1),
         &entry,
         std::slice::from_ref(&hole),
         &mut Vec::new(),
     );
-    let lost = system(&Command::PartsLost(
+    let lost = encode_system_batch(&Command::PartsLost(
         1,
         vec![NumberRange {
             first: 0,
@@ -469,20 +491,20 @@ fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
         let clients = machine.store.clients_from("");
         assert_eq!(
             clients
-                .map(|(_, client)| client.holds.len())
+                .map(|(_, client)| client.queue_holds.len())
                 .collect::<Vec<_>>(),
             [1]
         );
         machine.apply(
             &meta(3),
-            &system(&Command::NodeDown {
-                node: 1,
+            &encode_system_batch(&Command::NodeDown {
+                node: NodeId(1),
                 incarnation: 1,
             }),
             &mut Vec::new(),
         );
         assert_eq!(
-            (machine.messages.len(), machine.store.sent_wills.len()),
+            (machine.messages.len(), machine.store.wills_in_flight.len()),
             (1, 0),
             "no will is sent"
         );
@@ -537,7 +559,7 @@ proptest! {
                 restored.perform("snapshot");
             }
             prop_assert_eq!(whole.perform(&line), restored.perform(&line), "{}", line);
-            prop_assert_eq!(&whole.machine.store.accounts, &restored.machine.store.accounts);
+            prop_assert_eq!(&whole.machine.store.usage_counters, &restored.machine.store.usage_counters);
         }
         prop_assert_eq!(whole.machine.snapshot(), restored.machine.snapshot());
         prop_assert!(whole.machine.store.clients.is_empty() && whole.machine.store.routes.subscribers.is_empty(), "all sessions expire");

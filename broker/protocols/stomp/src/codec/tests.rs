@@ -83,7 +83,7 @@ fn each_error_names_its_cause() {
         (b"A\n\nbc\0", 5, Some(Error::TooLarge(5))),
         (b"ABCDEF", 5, Some(Error::TooLarge(5))),
         (
-            &[b'A'; HEAD_LEN_MAX + 1],
+            &[b'A'; FRAME_HEAD_BYTES_MAX + 1],
             usize::MAX,
             Some(Error::HeadTooLong),
         ),
@@ -115,7 +115,7 @@ proptest! {
     fn no_header_can_end_its_frame_or_add_another(name in "[a:\\\\\r\n\0é]{0,5}", value in "[a:\\\\\r\n\0é]{0,9}", body: Vec<u8>) {
         let mut out = BytesMut::new();
         let mut announced = 0;
-        Head::new("A").with(&name, &value).put(body.clone().into(), &mut out, |_, len| announced = len);
+        FrameHead::new("A").with_header(&name, &value).write_frame(body.clone().into(), &mut out, |_, len| announced = len);
         prop_assert_eq!(announced, out.len());
         let frame = Decoder::default().decode(&mut out, usize::MAX)?.expect("it is complete");
         let [name, value] = [name, value].map(|text| text.replace('\0', "\u{fffd}"));

@@ -5,45 +5,52 @@ use super::*;
 fn frame(
     key: u16,
     version: u16,
-    fields: impl for<'a, 'b> FnOnce(&'a mut Writer<'b>) -> &'a mut Writer<'b>,
+    fields: impl for<'a, 'b> FnOnce(&'a mut FrameWriter<'b>) -> &'a mut FrameWriter<'b>,
 ) -> Vec<u8> {
     let mut out = BytesMut::new();
-    fields(&mut Writer::new(&mut out, key, version));
-    assert_eq!(Reader(&out).u32(), Ok(out.len() as u32 - 4));
+    fields(&mut FrameWriter::new(&mut out, key, version));
+    assert_eq!(FieldReader(&out).read_u32(), Ok(out.len() as u32 - 4));
     out[4..].to_vec()
 }
 
 fn examples() -> [Vec<u8>; 4] {
     [
         frame(key::PUBLISH, 2, |f| {
-            f.u8(3)
-                .u32(2)
-                .u64(7)
-                .str("red")
-                .u32(1)
-                .u8(9)
-                .u64(8)
-                .u16(u16::MAX)
-                .u32(0)
+            f.put_u8(3)
+                .put_u32(2)
+                .put_u64(7)
+                .put_string("red")
+                .put_u32(1)
+                .put_u8(9)
+                .put_u64(8)
+                .put_u16(u16::MAX)
+                .put_u32(0)
         }),
         frame(key::PUBLISH, 1, |f| {
-            f.u8(3).u32(1).u64(7).u8(0x90).u16(5).u32(40).u32(2).u16(0)
+            f.put_u8(3)
+                .put_u32(1)
+                .put_u64(7)
+                .put_u8(0x90)
+                .put_u16(5)
+                .put_u32(40)
+                .put_u32(2)
+                .put_u16(0)
         }),
         frame(key::SUBSCRIBE, 1, |f| {
-            f.u32(1)
-                .u8(2)
-                .str("s")
-                .u16(4)
-                .u64(9)
-                .u16(10)
-                .map([("name", "n")])
+            f.put_u32(1)
+                .put_u8(2)
+                .put_string("s")
+                .put_u16(4)
+                .put_u64(9)
+                .put_u16(10)
+                .put_map([("name", "n")])
         }),
         frame(key::CREATE_SUPER_STREAM, 1, |f| {
-            f.u32(1)
-                .str("s")
-                .list(["p"], Writer::str)
-                .list(["k"], Writer::str)
-                .u32(0)
+            f.put_u32(1)
+                .put_string("s")
+                .put_list(["p"], FrameWriter::put_string)
+                .put_list(["k"], FrameWriter::put_string)
+                .put_u32(0)
         }),
     ]
 }
@@ -52,7 +59,7 @@ fn examples() -> [Vec<u8>; 4] {
 fn entries_have_their_ids_counts_and_filter_values() {
     let entries = |frame: &[u8]| {
         let Ok(Frame::Publish {
-            publisher: 3,
+            publisher_id: 3,
             entries,
         }) = Frame::decode(frame)
         else {
@@ -62,7 +69,7 @@ fn entries_have_their_ids_counts_and_filter_values() {
             .map(|(id, entry)| {
                 (
                     id,
-                    entry.messages,
+                    entry.message_count,
                     entry.encoded.len(),
                     entry.filter_value.to_vec(),
                 )
@@ -84,7 +91,7 @@ fn an_error_names_the_frame_and_its_flaw() {
             "no client sends a frame with key 0x0020 and version 1",
         ),
         (
-            frame(key::DELIVER, 1, |f| f.u32(0)),
+            frame(key::DELIVER, 1, |f| f.put_u32(0)),
             "no client sends a frame with key 0x0008 and version 1",
         ),
         (
@@ -92,27 +99,29 @@ fn an_error_names_the_frame_and_its_flaw() {
             "no client sends a frame with key 0x0015 and version 2",
         ),
         (
-            frame(key::OPEN, 1, |f| f.u32(1).u16(9)),
+            frame(key::OPEN, 1, |f| f.put_u32(1).put_u16(9)),
             "the frame with key 0x0015 ends within a field",
         ),
         (
-            frame(key::OPEN, 1, |f| f.u32(1).u16(1).u8(0xff)),
+            frame(key::OPEN, 1, |f| f.put_u32(1).put_u16(1).put_u8(0xff)),
             "the frame with key 0x0015 has a string that is not UTF-8",
         ),
         (
-            frame(key::HEARTBEAT, 1, |f| f.u8(0)),
+            frame(key::HEARTBEAT, 1, |f| f.put_u8(0)),
             "the frame with key 0x0017 goes on after its last field",
         ),
         (
-            frame(key::METADATA, 1, |f| f.u32(1).u32(10_001)),
+            frame(key::METADATA, 1, |f| f.put_u32(1).put_u32(10_001)),
             "the frame with key 0x000f has a list of more than 10000 items",
         ),
         (
-            frame(key::PUBLISH, 1, |f| f.u8(0).u32(u32::MAX)),
+            frame(key::PUBLISH, 1, |f| f.put_u8(0).put_u32(u32::MAX)),
             "the frame with key 0x0002 ends within a field",
         ),
         (
-            frame(key::RESOLVE_OFFSET, 1, |f| f.u32(1).str("s").u16(6)),
+            frame(key::RESOLVE_OFFSET, 1, |f| {
+                f.put_u32(1).put_string("s").put_u16(6)
+            }),
             "the frame with key 0x001f has the unknown offset type 6",
         ),
     ];

@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 use super::Connection;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Listing {
-    pub(crate) publishers: Vec<ListedPublisher>,
-    pub(crate) subscriptions: Vec<ListedSubscription>,
+pub(crate) struct ConnectionListing {
+    pub(crate) publishers: Vec<PublisherInfo>,
+    pub(crate) subscriptions: Vec<SubscriptionInfo>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct ListedPublisher {
+pub(crate) struct PublisherInfo {
     pub(crate) publisher_id: u8,
     pub(crate) stream: String,
     /// The publisher's name; empty: none.
@@ -28,7 +28,7 @@ pub(crate) struct ListedPublisher {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct ListedSubscription {
+pub(crate) struct SubscriptionInfo {
     pub(crate) subscription_id: u8,
     /// The session's id for the consumer that Subscribe has started. In a consumer group, this id
     /// identifies the member.
@@ -49,14 +49,14 @@ pub(crate) struct ListedSubscription {
 
 impl Connection {
     /// Describes the connection's publishers and subscriptions for operators.
-    pub(super) fn listing(&self) -> Listing {
+    pub(super) fn describe_for_operators(&self) -> ConnectionListing {
         let subscriptions = self
             .subscriptions
             .values()
-            .map(|subscription| subscription.listed.clone())
+            .map(|subscription| subscription.info.clone())
             .collect();
-        Listing {
-            publishers: self.publishers.listed(),
+        ConnectionListing {
+            publishers: self.publishers.describe_all(),
             subscriptions,
         }
     }

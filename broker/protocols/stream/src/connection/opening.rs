@@ -6,22 +6,22 @@
 //! ```
 
 use bytes::Bytes;
-use warren_machines::auth::Identity;
+use warren_machines::auth::ClaimedIdentity;
 use warren_proto::version;
-use warren_session::session::{ConnectRequest, End, Event, Phase, RenewalError};
+use warren_session::session::{CloseMode, ConnectRequest, Event, Phase, RenewalError};
 
-use super::{Connection, Wait};
+use super::{AwaitedAnswer, Connection};
 use crate::arguments::properties_table;
-use crate::codec::{Code, Frame, Request, RequestId, key};
+use crate::codec::{Frame, Request, RequestId, ResponseCode, key};
 
 /// The keys of the commands that a client may send. The response to CommandVersions lists them in
 /// RabbitMQ's order, because some clients assume that the second one is Publish.
-const COMMANDS: [std::ops::RangeInclusive<u16>; 5] = [
+const CLIENT_COMMAND_KEYS: [std::ops::RangeInclusive<u16>; 5] = [
     key::DECLARE_PUBLISHER..=key::PUBLISH,
     key::QUERY_SEQUENCE..=key::SUBSCRIBE,
     key::CREDIT..=key::METADATA,
     key::CLOSE..=key::PARTITIONS,
-    key::STATS..=key::RESOLVE_OFFSET,
+    key::STREAM_STATS..=key::RESOLVE_OFFSET,
 ];
 
 /// How the client has logged in. A new token must come with the same mechanism and user.
@@ -54,9 +54,9 @@ impl Connection {
             } if self.session.phase() == Phase::Tuning => {
                 self.frame_max = stricter_limit(frame_max, self.settings.frame_max);
                 let heartbeat_ms = u64::from(heartbeat_s.min(u16::MAX.into())) * 1_000;
-                self.session.tune(heartbeat_ms, heartbeat_ms);
+                self.session.set_heartbeats(heartbeat_ms, heartbeat_ms);
             }
-            _ => self.close_for_unexpected("the frame"),
+            _ => self.close_for_unexpected_frame("the frame"),
         }
     }
 
@@ -67,8 +67,10 @@ impl Connection {
             }
             (Request::SaslHandshake, _) => {
                 let mechanisms = self.session.greeting().mechanisms;
-                self.begin_response(request_id, Code::Ok)
-                    .list(mechanisms, |frame, mechanism| frame.str(mechanism.name()));
+                self.begin_response(request_id, ResponseCode::Ok)
+                    .put_list(mechanisms, |frame, mechanism| {
+                        frame.put_string(mechanism.name())
+                    });
             }
             (
                 Request::SaslAuthenticate {
@@ -81,30 +83,37 @@ impl Connection {
             }
             (Request::Open(vhost), Phase::Opening) => self.open_vhost(request_id, vhost),
             (Request::CommandVersions(deliver_version_max), Phase::Running) => {
-                self.exchange_versions(request_id, deliver_version_max);
+                self.exchange_command_versions(request_id, deliver_version_max);
             }
             (Request::Close(reason), _) => {
-                self.last_response = Some((request_id, Code::Ok));
-                self.session.end(End::ByClient(&format!("{reason:.255?}")));
+                self.closing_response = Some((request_id, ResponseCode::Ok));
+                self.session
+                    .begin_close(CloseMode::ByClient(&format!("{reason:.255?}")));
             }
             _ => {
-                self.close_for_unexpected(&format!("the request with key {:#06x}", request_id.key));
+                self.close_for_unexpected_frame(&format!(
+                    "the request with key {:#06x}",
+                    request_id.key
+                ));
             }
         }
     }
 
     /// Closes the connection because of a frame that does not fit its phase. `what` names the
     /// frame.
-    fn close_for_unexpected(&mut self, what: &str) {
+    fn close_for_unexpected_frame(&mut self, what: &str) {
         let phase = self.session.phase().name();
         let reason = format!("{what} is out of place while the connection is {phase}");
-        self.close_with_error(Code::UnknownFrame, &reason);
+        self.close_with_error(ResponseCode::UnknownFrame, &reason);
     }
 
     /// Records the client's properties, and responds with the broker's.
     fn exchange_properties(&mut self, request_id: RequestId, client_properties: &[(&str, &str)]) {
-        if let Err(refusal) = self.session.introduce(&properties_table(client_properties)) {
-            self.close_with_error(Code::PreconditionFailed, &refusal.text);
+        if let Err(refusal) = self
+            .session
+            .set_client_properties(&properties_table(client_properties))
+        {
+            self.close_with_error(ResponseCode::PreconditionFailed, &refusal.text);
             return;
         }
 
@@ -112,20 +121,21 @@ impl Connection {
         let pairs = broker_properties
             .iter()
             .map(|(key, value)| (*key, value.as_str()));
-        self.begin_response(request_id, Code::Ok).map(pairs);
+        self.begin_response(request_id, ResponseCode::Ok)
+            .put_map(pairs);
     }
 
     /// Chooses the version of Deliver, and responds with the lowest and highest version of each
     /// command that the client may send.
-    fn exchange_versions(&mut self, request_id: RequestId, deliver_version_max: u16) {
+    fn exchange_command_versions(&mut self, request_id: RequestId, deliver_version_max: u16) {
         self.deliver_version = deliver_version_max.clamp(1, 2);
 
-        let keys = COMMANDS.into_iter().flatten();
-        self.begin_response(request_id, Code::Ok)
-            .list(keys, |frame, key| {
+        let keys = CLIENT_COMMAND_KEYS.into_iter().flatten();
+        self.begin_response(request_id, ResponseCode::Ok)
+            .put_list(keys, |frame, key| {
                 let version_min = 1;
                 let version_max = if key == key::PUBLISH { 2 } else { 1 };
-                frame.u16(key).u16(version_min).u16(version_max)
+                frame.put_u16(key).put_u16(version_min).put_u16(version_max)
             });
     }
 
@@ -135,7 +145,7 @@ impl Connection {
         if is_renewal && mechanism != self.login.mechanism {
             self.refuse_login(
                 request_id,
-                Code::MechanismChanged,
+                ResponseCode::MechanismChanged,
                 "a new token has another mechanism",
             );
             return;
@@ -144,44 +154,45 @@ impl Connection {
         if !offered.iter().any(|offer| offer.name() == mechanism) {
             self.refuse_login(
                 request_id,
-                Code::UnknownMechanism,
+                ResponseCode::UnknownMechanism,
                 "its mechanism was not offered",
             );
             return;
         }
 
-        let identity = match Identity::from_sasl(mechanism, &Bytes::copy_from_slice(response)) {
-            Ok(identity) => identity,
-            // This refusal reveals nothing about a secret, so it needs no delay.
-            Err(error) => {
-                self.log_refused_handshake(&error.to_string());
-                self.respond(request_id, Code::SaslError);
-                self.session.end(End::Refuse);
-                return;
-            }
-        };
+        let identity =
+            match ClaimedIdentity::from_sasl(mechanism, &Bytes::copy_from_slice(response)) {
+                Ok(identity) => identity,
+                // This refusal reveals nothing about a secret, so it needs no delay.
+                Err(error) => {
+                    self.log_refused_handshake(&error.to_string());
+                    self.respond_with_code(request_id, ResponseCode::SaslError);
+                    self.session.begin_close(CloseMode::Refuse);
+                    return;
+                }
+            };
         let (user, secret) = match &identity {
-            Identity::Password(_, credentials) => {
+            ClaimedIdentity::Password(_, credentials) => {
                 (Some(credentials.user.clone()), credentials.password.clone())
             }
-            Identity::Certificate | Identity::Anonymous => (None, Bytes::new()),
+            ClaimedIdentity::Certificate | ClaimedIdentity::Anonymous => (None, Bytes::new()),
         };
         if is_renewal && user != self.login.user {
             self.refuse_login(
                 request_id,
-                Code::UserChanged,
+                ResponseCode::UserChanged,
                 "a new token is for another user",
             );
             return;
         }
 
-        self.wait = Some(Wait::Login(request_id));
+        self.awaited_answer = Some(AwaitedAnswer::Login(request_id));
         self.login = Login {
             mechanism: mechanism.to_owned(),
             user,
         };
         if is_renewal {
-            self.session.renew(&secret, self.login.user.is_some());
+            self.session.renew_token(&secret, self.login.user.is_some());
         } else {
             self.session.log_in(Ok(identity));
         }
@@ -189,10 +200,10 @@ impl Connection {
 
     /// Refuses a login, a new token or an Open: logs `reason`, responds with `code` after a delay,
     /// and closes the connection.
-    fn refuse_login(&mut self, request_id: RequestId, code: Code, reason: &str) {
+    fn refuse_login(&mut self, request_id: RequestId, code: ResponseCode, reason: &str) {
         self.log_refused_handshake(reason);
-        self.last_response = Some((request_id, code));
-        self.session.end(End::AnswerLate);
+        self.closing_response = Some((request_id, code));
+        self.session.begin_close(CloseMode::RefuseAndAnswerLater);
     }
 
     fn log_refused_handshake(&self, reason: &str) {
@@ -203,56 +214,56 @@ impl Connection {
     /// Asks the session to open the virtual host. Refuses the client if the cluster's format
     /// version is too old for the stream protocol.
     fn open_vhost(&mut self, request_id: RequestId, vhost: &str) {
-        if self.session.catalog().version() < version::STREAM_PROTOCOL {
+        if self.session.catalog().format_version() < version::STREAM_PROTOCOL {
             let reason = "the stream protocol needs the cluster's newer formats: run 'warrenctl \
                           enable_feature_flag all'";
-            self.refuse_login(request_id, Code::VhostRefused, reason);
+            self.refuse_login(request_id, ResponseCode::VhostRefused, reason);
             return;
         }
 
-        self.wait = Some(Wait::Login(request_id));
+        self.awaited_answer = Some(AwaitedAnswer::Login(request_id));
         self.session.connect(ConnectRequest {
             login: None,
             vhost: vhost.to_owned(),
             channel_number: 0,
-            client_kind: "clients of the stream protocol",
+            clients_label: "clients of the stream protocol",
         });
     }
 
     /// Responds to SaslAuthenticate or Open when the session reports its outcome in `event`.
-    pub(super) fn on_login(&mut self, event: Event) {
-        let Some(Wait::Login(request_id)) = self.wait else {
+    pub(super) fn on_login_event(&mut self, event: Event) {
+        let Some(AwaitedAnswer::Login(request_id)) = self.awaited_answer else {
             return;
         };
-        self.wait = None;
+        self.awaited_answer = None;
 
         match event {
             Event::LoggedIn { .. } => {
-                self.respond(request_id, Code::Ok);
+                self.respond_with_code(request_id, ResponseCode::Ok);
                 let frame_max = self.settings.frame_max;
                 let heartbeat_s = self.settings.heartbeat_s;
                 self.begin_frame(key::TUNE)
-                    .u32(frame_max)
-                    .u32(heartbeat_s.into());
+                    .put_u32(frame_max)
+                    .put_u32(heartbeat_s.into());
             }
             Event::Connected(Ok(channel)) => {
                 self.channel = channel;
                 self.respond_to_open(request_id);
             }
             Event::Connected(Err(refusal)) => {
-                self.refuse_login(request_id, Code::VhostRefused, &refusal.text);
+                self.refuse_login(request_id, ResponseCode::VhostRefused, &refusal.text);
             }
-            Event::Renewed(Ok(())) => {
-                self.respond(request_id, Code::Ok);
-                self.review_permissions();
+            Event::TokenRenewed(Ok(())) => {
+                self.respond_with_code(request_id, ResponseCode::Ok);
+                self.recheck_permissions();
             }
-            Event::Renewed(Err(RenewalError::VhostRefused(refusal))) => {
-                self.refuse_login(request_id, Code::VhostRefused, &refusal.text);
+            Event::TokenRenewed(Err(RenewalError::VhostRefused(refusal))) => {
+                self.refuse_login(request_id, ResponseCode::VhostRefused, &refusal.text);
             }
             // The login or the new token is refused.
             _ => {
-                self.last_response = Some((request_id, Code::LoginFailed));
-                self.session.end(End::AnswerLate);
+                self.closing_response = Some((request_id, ResponseCode::LoginFailed));
+                self.session.begin_close(CloseMode::RefuseAndAnswerLater);
             }
         }
     }
@@ -260,8 +271,8 @@ impl Connection {
     /// Tells the client that its virtual host is open, and at which address this node is reached.
     fn respond_to_open(&mut self, request_id: RequestId) {
         let is_encrypted = self.session.greeting().is_encrypted;
-        let (host, port) = self.settings.advertised(is_encrypted).clone();
-        self.begin_response(request_id, Code::Ok).map([
+        let (host, port) = self.settings.advertised_address(is_encrypted).clone();
+        self.begin_response(request_id, ResponseCode::Ok).put_map([
             ("advertised_host", &*host),
             ("advertised_port", &port.to_string()),
         ]);

@@ -20,22 +20,24 @@ use warren_model::message::bundle::{Builder, Entry};
 use warren_proto::GroupId;
 use warren_proto::queue::{Append, IdRange};
 use warren_session::session::publish::Message;
-use warren_session::session::{Call, Confirm, Expect, NackCause, Need, Request};
+use warren_session::session::{
+    Confirm, ExpectedResult, MachineCall, NackCause, Request, RequiredPermission,
+};
 
-use super::listed::ListedPublisher;
-use super::{Connection, NAME_LEN_MAX, NotPerformed, Wait};
-use crate::codec::{Code, ENTRY_SIZE_FIELD_LEN, Entries, RequestId, key};
+use super::listed::PublisherInfo;
+use super::{AwaitedAnswer, Connection, NotPerformed, REFERENCE_LEN_MAX};
+use crate::codec::{ENTRY_SIZE_FIELD_LEN, PublishEntries, RequestId, ResponseCode, key};
 
 /// The maximum number of publishing ids in a bundle. A subscription from `last` begins at the start
 /// of a bundle, so this also bounds how far back it begins.
-const IDS_MAX: usize = 256;
+const IDS_PER_BUNDLE_MAX: usize = 256;
 /// The bytes that are reserved for each publishing id, to compute how many ids fit into one
 /// PublishConfirm or PublishError frame. An id with its error code needs ten.
 const FRAME_BYTES_PER_ID: usize = 16;
 /// The estimated memory of a publisher, without its name.
-const PUBLISHER_BYTES: usize = 512;
+const PUBLISHER_MEMORY_BYTES: usize = 512;
 /// The estimated memory of an unconfirmed bundle, without its publishing ids.
-const UNCONFIRMED_BYTES: usize = 128;
+const UNCONFIRMED_OVERHEAD_BYTES: usize = 128;
 
 /// The publishers of one connection, and their bundles.
 #[derive(Default)]
@@ -43,25 +45,25 @@ pub(super) struct Publishers {
     by_id: BTreeMap<u8, Publisher>,
     /// The publisher ids whose latest declaration had a name, even if it was refused or the
     /// publisher has ended since. A Publish with such an id never gets a PublishError.
-    named_ids: BTreeSet<u8>,
+    named_publisher_ids: BTreeSet<u8>,
     /// The number of publishers that were ever declared.
     declared_count: u64,
     /// The bundle that collects the latest entries, and is not sent yet.
     open_bundle: Option<Bundle>,
     /// The bundles that wait for their confirms, by their sequence numbers.
-    unconfirmed: BTreeMap<u64, BundleOrigin>,
+    unconfirmed_bundles: BTreeMap<u64, ConfirmTarget>,
     /// The sequence number of the last bundle that was sent.
     last_sequence: u64,
-    /// The estimated memory of `unconfirmed`.
+    /// The estimated memory of `unconfirmed_bundles`.
     pub(super) unconfirmed_bytes: usize,
 }
 
 struct Publisher {
     stream: Arc<Queue>,
     key: PublisherKey,
-    listed: ListedPublisher,
-    /// The publisher has a name, and one of its bundles has failed. It gets no further confirms,
-    /// and is about to end.
+    info: PublisherInfo,
+    /// Whether a bundle of this named publisher has failed. The publisher then gets no further
+    /// confirms, and is about to end. Never set for a publisher without a name.
     has_failed: bool,
 }
 
@@ -71,7 +73,7 @@ struct PublisherKey {
     /// The id that the client has chosen.
     id: u8,
     /// The publisher's position among all that the connection has declared, from 1.
-    serial: u64,
+    declaration_number: u64,
 }
 
 /// Entries of one publisher that are appended to its stream together.
@@ -79,22 +81,22 @@ struct Bundle {
     entries: Builder,
     /// The publishing ids of `entries`, with which the stream de-duplicates them. Empty if the
     /// publisher has no name.
-    entry_ids: Vec<IdRange>,
-    origin: BundleOrigin,
+    deduplication_ids: Vec<IdRange>,
+    confirm_target: ConfirmTarget,
     /// The number of publishing ids in `origin`.
     id_count: usize,
 }
 
-/// Whom to tell of a bundle's outcome: its publisher, and the publishing ids to confirm or refuse.
-struct BundleOrigin {
+/// The publisher and the publishing ids that get a bundle's confirm or error.
+struct ConfirmTarget {
     publisher: PublisherKey,
-    ids: Vec<IdRange>,
+    publishing_id_ranges: Vec<IdRange>,
 }
 
 impl Publisher {
     /// Whether the publisher has a name, under which the stream de-duplicates its messages.
     fn is_named(&self) -> bool {
-        !self.listed.reference.is_empty()
+        !self.info.reference.is_empty()
     }
 }
 
@@ -102,10 +104,10 @@ impl Bundle {
     fn new(publisher: PublisherKey) -> Self {
         Self {
             entries: Builder::default(),
-            entry_ids: Vec::new(),
-            origin: BundleOrigin {
+            deduplication_ids: Vec::new(),
+            confirm_target: ConfirmTarget {
                 publisher,
-                ids: Vec::new(),
+                publishing_id_ranges: Vec::new(),
             },
             id_count: 0,
         }
@@ -113,43 +115,45 @@ impl Bundle {
 
     #[inline]
     fn has_room_for(&self, entry: &Entry<'_>) -> bool {
-        self.entries.bytes() + entry.encoded.len() <= BATCH_BYTES_MAX && self.id_count < IDS_MAX
+        self.entries.encoded_len() + entry.encoded.len() <= BATCH_BYTES_MAX
+            && self.id_count < IDS_PER_BUNDLE_MAX
     }
 
     /// Adds an entry. If the publisher `is_named` and the entry is a duplicate within the bundle,
     /// only its id is kept, so that it is confirmed with the others.
     #[inline]
     fn push(&mut self, publishing_id: u64, entry: &Entry<'_>, is_named: bool) {
-        push_id(&mut self.origin.ids, publishing_id);
+        push_publishing_id(&mut self.confirm_target.publishing_id_ranges, publishing_id);
         self.id_count += 1;
 
         if is_named {
             // An id that does not exceed an earlier one of this bundle is a duplicate, whatever the
             // stream has stored.
-            if last_id(&self.entry_ids).is_some_and(|last| publishing_id <= last) {
+            if last_publishing_id(&self.deduplication_ids).is_some_and(|last| publishing_id <= last)
+            {
                 return;
             }
-            push_id(&mut self.entry_ids, publishing_id);
+            push_publishing_id(&mut self.deduplication_ids, publishing_id);
         }
         self.entries.push(entry);
     }
 }
 
-impl BundleOrigin {
+impl ConfirmTarget {
     /// The estimated memory that the bundle takes while it is unconfirmed.
-    fn bytes(&self) -> usize {
-        UNCONFIRMED_BYTES + self.ids.capacity() * size_of::<IdRange>()
+    fn memory_bytes(&self) -> usize {
+        UNCONFIRMED_OVERHEAD_BYTES + self.publishing_id_ranges.capacity() * size_of::<IdRange>()
     }
 
     fn publishing_ids(&self) -> impl Iterator<Item = u64> {
-        self.ids
+        self.publishing_id_ranges
             .iter()
             .flat_map(|range| (0..range.len).map(|index| range.first + u64::from(index)))
     }
 }
 
 /// The last publishing id in the last of the ranges.
-fn last_id(ranges: &[IdRange]) -> Option<u64> {
+fn last_publishing_id(ranges: &[IdRange]) -> Option<u64> {
     let range = ranges.last()?;
     Some(range.first + u64::from(range.len - 1))
 }
@@ -157,23 +161,23 @@ fn last_id(ranges: &[IdRange]) -> Option<u64> {
 /// Appends a publishing id to the ranges. An id that directly follows the last range extends that
 /// range.
 #[inline]
-fn push_id(ranges: &mut Vec<IdRange>, id: u64) {
+fn push_publishing_id(ranges: &mut Vec<IdRange>, id: u64) {
     match ranges.last_mut() {
         Some(last) if last.first.checked_add(last.len.into()) == Some(id) => last.len += 1,
         _ => ranges.push(IdRange { first: id, len: 1 }),
     }
 }
 
-fn publishing_ids(entries: Entries<'_>) -> impl Iterator<Item = u64> {
+fn publishing_ids(entries: PublishEntries<'_>) -> impl Iterator<Item = u64> {
     entries.map(|(publishing_id, _)| publishing_id)
 }
 
 /// The code that a publisher gets for a bundle that was not stored.
-fn nack_code(cause: NackCause) -> Code {
+fn nack_code(cause: NackCause) -> ResponseCode {
     match cause {
-        NackCause::Deleted => Code::NoStream,
-        NackCause::Unavailable(_) => Code::NotAvailable,
-        NackCause::Full(_) => Code::InternalError,
+        NackCause::Deleted => ResponseCode::StreamDoesNotExist,
+        NackCause::Unavailable(_) => ResponseCode::StreamNotAvailable,
+        NackCause::Full(_) => ResponseCode::InternalError,
     }
 }
 
@@ -184,16 +188,16 @@ impl Publishers {
     }
 
     /// Describes the publishers for operators.
-    pub(super) fn listed(&self) -> Vec<ListedPublisher> {
+    pub(super) fn describe_all(&self) -> Vec<PublisherInfo> {
         self.by_id
             .values()
-            .map(|publisher| publisher.listed.clone())
+            .map(|publisher| publisher.info.clone())
             .collect()
     }
 
     /// The estimated memory of the publishers, without their bundles.
-    pub(super) fn bytes(&self) -> usize {
-        self.by_id.len() * PUBLISHER_BYTES
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.by_id.len() * PUBLISHER_MEMORY_BYTES
     }
 
     /// Whether a publisher to the stream with this group id has this name. An empty name is never
@@ -204,14 +208,14 @@ impl Publishers {
         }
         self.by_id
             .values()
-            .any(|publisher| publisher.stream.group == group && publisher.listed.reference == name)
+            .any(|publisher| publisher.stream.group == group && publisher.info.reference == name)
     }
 
     /// Removes the oldest unconfirmed bundle whose sequence number is in `first..=last`.
-    fn take_unconfirmed(&mut self, first: u64, last: u64) -> Option<BundleOrigin> {
-        let (&sequence, _) = self.unconfirmed.range(first..=last).next()?;
-        let origin = self.unconfirmed.remove(&sequence)?;
-        self.unconfirmed_bytes -= origin.bytes();
+    fn take_unconfirmed(&mut self, first: u64, last: u64) -> Option<ConfirmTarget> {
+        let (&sequence, _) = self.unconfirmed_bundles.range(first..=last).next()?;
+        let origin = self.unconfirmed_bundles.remove(&sequence)?;
+        self.unconfirmed_bytes -= origin.memory_bytes();
         Some(origin)
     }
 }
@@ -231,41 +235,41 @@ impl Connection {
         let is_id_in_use = self.publishers.by_id.contains_key(&id);
         if !is_id_in_use {
             if name.is_empty() {
-                self.publishers.named_ids.remove(&id);
+                self.publishers.named_publisher_ids.remove(&id);
             } else {
-                self.publishers.named_ids.insert(id);
+                self.publishers.named_publisher_ids.insert(id);
             }
         }
 
         let stream = self.find_stream(Access::Write, stream)?;
         let is_duplicate = is_id_in_use || self.publishers.is_name_in_use(stream.group, name);
-        if is_duplicate || name.len() > NAME_LEN_MAX || self.session.is_alarmed() {
-            return Err(Code::PreconditionFailed.into());
+        if is_duplicate || name.len() > REFERENCE_LEN_MAX || self.session.has_resource_alarm() {
+            return Err(ResponseCode::PreconditionFailed.into());
         }
 
         // The session only learns of a stream's deletion if it has sent that stream a request, so
         // it inspects the stream now.
         let inspect = Request::InspectQueue {
             name: &stream.name,
-            is_counted: true,
+            wants_counts: true,
         };
-        self.session.request(self.channel, inspect);
-        self.wait = Some(Wait::Publisher(request_id, id));
+        self.session.start_request(self.channel, inspect);
+        self.awaited_answer = Some(AwaitedAnswer::PublisherDeclaration(request_id, id));
 
         self.publishers.declared_count += 1;
-        let listed = ListedPublisher {
+        let info = PublisherInfo {
             publisher_id: id,
             reference: name.into(),
             stream: stream.name.to_string(),
-            ..ListedPublisher::default()
+            ..PublisherInfo::default()
         };
         let publisher = Publisher {
             stream,
             key: PublisherKey {
                 id,
-                serial: self.publishers.declared_count,
+                declaration_number: self.publishers.declared_count,
             },
-            listed,
+            info,
             has_failed: false,
         };
         self.publishers.by_id.insert(id, publisher);
@@ -273,11 +277,16 @@ impl Connection {
     }
 
     /// Responds to DeclarePublisher with `code`, and removes the publisher if that is a refusal.
-    pub(super) fn on_publisher_declared(&mut self, request_id: RequestId, id: u8, code: Code) {
-        if code != Code::Ok {
+    pub(super) fn on_publisher_declared(
+        &mut self,
+        request_id: RequestId,
+        id: u8,
+        code: ResponseCode,
+    ) {
+        if code != ResponseCode::Ok {
             self.publishers.by_id.remove(&id);
         }
-        self.respond(request_id, code);
+        self.respond_with_code(request_id, code);
     }
 
     pub(super) fn delete_publisher(
@@ -285,9 +294,12 @@ impl Connection {
         request_id: RequestId,
         id: u8,
     ) -> Result<(), NotPerformed> {
-        self.publishers.named_ids.remove(&id);
-        self.publishers.by_id.remove(&id).ok_or(Code::NoPublisher)?;
-        self.respond(request_id, Code::Ok);
+        self.publishers.named_publisher_ids.remove(&id);
+        self.publishers
+            .by_id
+            .remove(&id)
+            .ok_or(ResponseCode::PublisherDoesNotExist)?;
+        self.respond_with_code(request_id, ResponseCode::Ok);
         Ok(())
     }
 
@@ -306,10 +318,18 @@ impl Connection {
 
     /// Handles a Publish frame from the publisher with this id: checks the permission to write, and
     /// adds the entries to the open bundle.
-    pub(super) fn publish(&mut self, id: u8, entries: Entries<'_>) -> Result<(), NotPerformed> {
+    pub(super) fn publish(
+        &mut self,
+        id: u8,
+        entries: PublishEntries<'_>,
+    ) -> Result<(), NotPerformed> {
         let Some(publisher) = self.publishers.by_id.get(&id) else {
-            if !self.publishers.named_ids.contains(&id) {
-                self.send_outcomes(id, publishing_ids(entries), Code::NoPublisher);
+            if !self.publishers.named_publisher_ids.contains(&id) {
+                self.send_publish_outcomes(
+                    id,
+                    publishing_ids(entries),
+                    ResponseCode::PublisherDoesNotExist,
+                );
             }
             return Ok(());
         };
@@ -318,35 +338,37 @@ impl Connection {
 
         // The permission is only checked for a frame that does not continue the open bundle.
         let open_bundle = self.publishers.open_bundle.as_ref();
-        if open_bundle.is_none_or(|bundle| bundle.origin.publisher != publisher_key) {
+        if open_bundle.is_none_or(|bundle| bundle.confirm_target.publisher != publisher_key) {
             let stream = Arc::clone(&publisher.stream);
-            self.send_bundle();
+            self.send_open_bundle();
 
-            let permission = self.session.check(Need::Queue(Access::Write, &stream.name));
+            let permission = self
+                .session
+                .check_permission(RequiredPermission::Queue(Access::Write, &stream.name));
             match permission.map_err(NotPerformed::from) {
                 Ok(()) => {}
                 Err(NotPerformed::Postponed) => return Err(NotPerformed::Postponed),
                 Err(NotPerformed::Refused(code)) => {
                     if !is_named {
-                        self.send_outcomes(id, publishing_ids(entries), code);
+                        self.send_publish_outcomes(id, publishing_ids(entries), code);
                     }
-                    self.leave_stream(stream.group);
+                    self.end_publishers_and_subscriptions(stream.group);
                     return Ok(());
                 }
             }
         }
 
-        self.bundle_entries(publisher_key, is_named, entries);
+        self.add_entries_to_bundle(publisher_key, is_named, entries);
         Ok(())
     }
 
     /// Adds a publisher's entries to the open bundle, and sends each bundle that becomes full. The
     /// first invalid entry is refused, together with all that follow it.
-    fn bundle_entries(
+    fn add_entries_to_bundle(
         &mut self,
         publisher: PublisherKey,
         is_named: bool,
-        mut entries: Entries<'_>,
+        mut entries: PublishEntries<'_>,
     ) {
         while let Some((publishing_id, entry)) = entries.next() {
             if let Some(reason) = self.reason_to_refuse(&entry) {
@@ -354,12 +376,16 @@ impl Connection {
                     // Close the whole connection. If only the publisher ended, its client would
                     // declare it again and repeat the same invalid message forever.
                     let reason = format!("the publishing id {publishing_id}: {reason}");
-                    self.close_with_error(Code::PreconditionFailed, &reason);
+                    self.close_with_error(ResponseCode::PreconditionFailed, &reason);
                 } else {
                     let peer = self.session.endpoints().peer;
                     tracing::debug!(%peer, reason, "the rest of a Publish frame is refused");
                     let refused_ids = std::iter::once(publishing_id).chain(publishing_ids(entries));
-                    self.send_outcomes(publisher.id, refused_ids, Code::PreconditionFailed);
+                    self.send_publish_outcomes(
+                        publisher.id,
+                        refused_ids,
+                        ResponseCode::PreconditionFailed,
+                    );
                 }
                 return;
             }
@@ -367,7 +393,7 @@ impl Connection {
             if let Some(bundle) = &self.publishers.open_bundle
                 && !bundle.has_room_for(&entry)
             {
-                self.send_bundle();
+                self.send_open_bundle();
             }
             let bundle = self
                 .publishers
@@ -387,33 +413,33 @@ impl Connection {
 
         // With this limit for a whole sub-entry, none of its messages can be too large either.
         let uncompressed_max = self.settings.sub_entry_bytes_max.min(size_max as usize);
-        let error = entry.check(uncompressed_max).err()?;
+        let error = entry.validate(uncompressed_max).err()?;
         Some(error.to_string())
     }
 
     /// Sends the open bundle, if there is one, to its stream.
-    pub(super) fn send_bundle(&mut self) {
+    pub(super) fn send_open_bundle(&mut self) {
         let Some(bundle) = self.publishers.open_bundle.take() else {
             return;
         };
         // The stream's memory limit for producer names only matters if the publisher has a name.
-        let names_bytes = if bundle.entry_ids.is_empty() {
+        let names_bytes = if bundle.deduplication_ids.is_empty() {
             0
         } else {
-            self.names_bytes()
+            self.name_memory_limit_bytes()
         };
 
         let publishers = &mut self.publishers;
         let publisher = publishers
             .by_id
-            .get_mut(&bundle.origin.publisher.id)
+            .get_mut(&bundle.confirm_target.publisher.id)
             .expect("a bundle is sent before its publisher ends");
-        publisher.listed.published += bundle.id_count as u64;
+        publisher.info.published += bundle.id_count as u64;
 
         let append = Append {
-            messages: bundle.entries.messages,
-            producer: publisher.listed.reference.clone(),
-            ids: bundle.entry_ids,
+            messages: bundle.entries.message_count,
+            producer: publisher.info.reference.clone(),
+            ids: bundle.deduplication_ids,
             names_bytes,
         };
         let (head, body) = bundle.entries.finish();
@@ -423,20 +449,20 @@ impl Connection {
             head,
             body: vec![body].into(),
             is_mandatory: false,
-            is_settled: false,
+            is_presettled: false,
         };
-        self.session.call(
+        self.session.call_machine(
             self.channel,
             publisher.stream.group,
-            Call::Append(&message, append),
-            Expect::Confirm,
+            MachineCall::Append(&message, append),
+            ExpectedResult::Confirm,
         );
 
         publishers.last_sequence += 1;
-        publishers.unconfirmed_bytes += bundle.origin.bytes();
+        publishers.unconfirmed_bytes += bundle.confirm_target.memory_bytes();
         let previous = publishers
-            .unconfirmed
-            .insert(publishers.last_sequence, bundle.origin);
+            .unconfirmed_bundles
+            .insert(publishers.last_sequence, bundle.confirm_target);
         assert!(previous.is_none(), "each bundle has its own number");
     }
 
@@ -453,8 +479,8 @@ impl Connection {
                 Confirm::Ack {
                     tag,
                     multiple: true,
-                } => (0, tag, Code::Ok),
-                Confirm::Ack { tag, .. } => (tag, tag, Code::Ok),
+                } => (0, tag, ResponseCode::Ok),
+                Confirm::Ack { tag, .. } => (tag, tag, ResponseCode::Ok),
                 Confirm::Nack { tag, cause } => (tag, tag, nack_code(cause)),
             };
             while let Some(origin) = self.publishers.take_unconfirmed(first, last) {
@@ -465,31 +491,36 @@ impl Connection {
                     continue;
                 }
 
-                if code != Code::Ok && publisher.is_named() {
+                if code != ResponseCode::Ok && publisher.is_named() {
                     publisher.has_failed = true;
                     failed_streams.insert(publisher.stream.group);
                 } else {
-                    self.send_outcomes(origin.publisher.id, origin.publishing_ids(), code);
+                    self.send_publish_outcomes(origin.publisher.id, origin.publishing_ids(), code);
                 }
             }
         }
 
         for group in failed_streams {
-            self.leave_stream(group);
+            self.end_publishers_and_subscriptions(group);
         }
     }
 
-    /// Sends PublishConfirm for these publishing ids if `code` is [`Code::Ok`], and PublishError
-    /// otherwise. Uses as many frames as the size limit requires.
-    fn send_outcomes(&mut self, publisher_id: u8, ids: impl Iterator<Item = u64>, code: Code) {
-        let is_confirm = code == Code::Ok;
+    /// Sends PublishConfirm for these publishing ids if `code` is [`ResponseCode::Ok`], and
+    /// PublishError otherwise. Uses as many frames as the size limit requires.
+    fn send_publish_outcomes(
+        &mut self,
+        publisher_id: u8,
+        ids: impl Iterator<Item = u64>,
+        code: ResponseCode,
+    ) {
+        let is_confirm = code == ResponseCode::Ok;
         let key = if is_confirm {
             key::PUBLISH_CONFIRM
         } else {
             key::PUBLISH_ERROR
         };
         let ids_per_frame = if self.frame_max == 0 {
-            IDS_MAX
+            IDS_PER_BUNDLE_MAX
         } else {
             (self.frame_max as usize / FRAME_BYTES_PER_ID).max(1)
         };
@@ -498,12 +529,12 @@ impl Connection {
         let mut count = 0;
         while ids.peek().is_some() {
             let mut frame = self.begin_frame(key);
-            frame.u8(publisher_id);
-            frame.list(ids.by_ref().take(ids_per_frame), |frame, id| {
+            frame.put_u8(publisher_id);
+            frame.put_list(ids.by_ref().take(ids_per_frame), |frame, id| {
                 count += 1;
-                frame.u64(id);
+                frame.put_u64(id);
                 if !is_confirm {
-                    frame.u16(code as u16);
+                    frame.put_u16(code as u16);
                 }
                 frame
             });
@@ -511,9 +542,9 @@ impl Connection {
 
         if let Some(publisher) = self.publishers.by_id.get_mut(&publisher_id) {
             if is_confirm {
-                publisher.listed.confirmed += count;
+                publisher.info.confirmed += count;
             } else {
-                publisher.listed.errored += count;
+                publisher.info.errored += count;
             }
         }
     }

@@ -23,53 +23,53 @@ use warren_model::types::Table;
 use warren_proto::GroupId;
 use warren_proto::queue::stream_request::Kind;
 use warren_proto::queue::{Member, StreamFrom, Turn, stream_from::At};
-use warren_proto::record::ChunkHead;
-use warren_session::session::consume::{Consume, StreamOptions};
-use warren_session::session::{Expect, Parcel, Reason, Refusal};
+use warren_proto::record::StreamChunkHeader;
+use warren_session::session::consume::{ConsumeOptions, StreamOptions};
+use warren_session::session::{Deliverable, ExpectedResult, Reason, Refusal};
 
-use super::listed::ListedSubscription;
+use super::listed::SubscriptionInfo;
 use super::query::ProbeOutcome;
-use super::{Connection, NAME_LEN_MAX, NotPerformed, Wait};
+use super::{AwaitedAnswer, Connection, NotPerformed, REFERENCE_LEN_MAX};
 use crate::arguments::properties_table;
-use crate::codec::{Code, RequestId, Subscribe, Writer, key, map_value};
+use crate::codec::{FrameWriter, RequestId, ResponseCode, Subscribe, key, map_value};
 
 /// The size limit for a chunk's entries, unless the frame size limit is lower. It is as much as a
 /// stream's leader appends to its log at once.
-const CHUNK_BYTES: u32 = 128 << 10;
+const CHUNK_BYTES_MAX: u32 = 128 << 10;
 /// The maximum length of the fields that precede the entries in a Deliver frame.
-const DELIVER_HEAD_LEN: u32 = 65;
+const DELIVER_HEAD_LEN_MAX: u32 = 65;
 /// A client that does not respond to ConsumerUpdate for this long is disconnected, as in RabbitMQ.
-const UPDATE_TIMEOUT_MS: u64 = 60_000;
+const CONSUMER_UPDATE_TIMEOUT_MS: u64 = 60_000;
 /// The estimated memory of a subscription, without its properties.
-const SUBSCRIPTION_BYTES: usize = 512;
+const SUBSCRIPTION_MEMORY_BYTES: usize = 512;
 /// The estimated memory of one copy of a property, without its key and value.
-const PROPERTY_BYTES: usize = 64;
+const PROPERTY_OVERHEAD_BYTES: usize = 64;
 /// The estimate of a subscription's memory counts its properties this many times.
-const PROPERTY_COPIES: usize = 3;
+const PROPERTY_COPY_COUNT: usize = 3;
 
 pub(super) struct Subscription {
     pub(super) stream: Arc<Queue>,
     /// The options for starting the consumer that reads the subscription's chunks.
-    options: StreamOptions,
+    reader_options: StreamOptions,
     /// `None` while the subscription is an inactive member of a consumer group.
     reader: Option<ChunkReader>,
     /// Set if the subscription is a member of a consumer group.
-    membership: Option<Membership>,
-    pub(super) listed: ListedSubscription,
+    membership: Option<ConsumerGroupMembership>,
+    pub(super) info: SubscriptionInfo,
     /// The subscription's estimated memory.
-    bytes: usize,
+    memory_bytes: usize,
 }
 
 /// The consumer that reads a subscription's chunks.
 #[derive(Clone, Copy)]
 struct ChunkReader {
     consumer: u32,
-    delivered_chunks: u64,
+    delivered_chunk_count: u64,
 }
 
 /// A subscription's membership in a consumer group.
 #[derive(Default)]
-struct Membership {
+struct ConsumerGroupMembership {
     /// The consumer that represents the subscription in the group. It reads nothing.
     consumer: u32,
     /// Whether the member's consumer has started, and the client has got the response to its
@@ -77,19 +77,19 @@ struct Membership {
     is_started: bool,
     /// The stream's latest notice about this member's turn as the active consumer: the turn's
     /// number, and whether it is over.
-    turn: Turn,
+    latest_turn: Turn,
     /// The number of the turn for which the client was last told to be active.
-    activated_turn: u64,
+    activated_turn_number: u64,
     /// The number of the last turn that the member has given back to the stream, so that another
     /// member can become active.
-    released_turn: u64,
-    pending_update: Option<PendingUpdate>,
+    released_turn_number: u64,
+    pending_update: Option<PendingConsumerUpdate>,
 }
 
 /// A ConsumerUpdate to which the client has not responded yet.
 #[derive(Clone, Copy)]
-struct PendingUpdate {
-    correlation: u32,
+struct PendingConsumerUpdate {
+    correlation_id: u32,
     /// Whether the update tells the subscription to become active, or else to step down.
     is_active: bool,
     deadline_ms: u64,
@@ -98,7 +98,7 @@ struct PendingUpdate {
 /// The next action that makes a client's state (active or inactive) match what the stream has
 /// decided for its member of a consumer group.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum TurnStep {
+enum ActivationStep {
     /// Tell the client that it is active.
     Activate,
     /// Stop reading, and tell the client that it is inactive.
@@ -111,38 +111,39 @@ impl ChunkReader {
     fn new(consumer: u32) -> Self {
         Self {
             consumer,
-            delivered_chunks: 0,
+            delivered_chunk_count: 0,
         }
     }
 }
 
-impl Membership {
+impl ConsumerGroupMembership {
     /// Decides what to do so that the client's state, `is_client_active`, matches the member's
     /// latest turn. Returns `None` if it matches already, or if the response to Subscribe or to a
     /// ConsumerUpdate is still outstanding.
-    fn next_step(&self, is_client_active: bool) -> Option<TurnStep> {
+    fn next_activation_step(&self, is_client_active: bool) -> Option<ActivationStep> {
         if !self.is_started || self.pending_update.is_some() {
             return None;
         }
 
-        let is_new_turn = self.turn.number != self.activated_turn;
+        let is_new_turn = self.latest_turn.number != self.activated_turn_number;
         if is_client_active {
-            (self.turn.is_over || is_new_turn).then_some(TurnStep::Deactivate)
-        } else if self.turn.is_over {
-            (self.turn.number != self.released_turn).then_some(TurnStep::Release)
+            (self.latest_turn.is_over || is_new_turn).then_some(ActivationStep::Deactivate)
+        } else if self.latest_turn.is_over {
+            (self.latest_turn.number != self.released_turn_number)
+                .then_some(ActivationStep::Release)
         } else {
-            is_new_turn.then_some(TurnStep::Activate)
+            is_new_turn.then_some(ActivationStep::Activate)
         }
     }
 }
 
 impl Subscription {
     /// The subscription's estimated memory.
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.memory_bytes
     }
 
-    fn pending_update(&self) -> Option<PendingUpdate> {
+    fn pending_update(&self) -> Option<PendingConsumerUpdate> {
         self.membership.as_ref()?.pending_update
     }
 
@@ -158,15 +159,15 @@ impl Subscription {
 }
 
 /// Estimates the memory of a subscription with these properties.
-fn estimate_bytes(properties: &[(&str, &str)]) -> usize {
+fn estimate_subscription_bytes(properties: &[(&str, &str)]) -> usize {
     let properties_bytes: usize = properties
         .iter()
-        .map(|(key, value)| PROPERTY_BYTES + key.len() + value.len())
+        .map(|(key, value)| PROPERTY_OVERHEAD_BYTES + key.len() + value.len())
         .sum();
-    SUBSCRIPTION_BYTES + PROPERTY_COPIES * properties_bytes
+    SUBSCRIPTION_MEMORY_BYTES + PROPERTY_COPY_COUNT * properties_bytes
 }
 
-fn stream_from(start: At) -> StreamFrom {
+fn to_stream_start(start: At) -> StreamFrom {
     StreamFrom {
         at: Some(start),
         not_before_ms: 0,
@@ -185,20 +186,20 @@ impl Connection {
         let properties = &request.properties;
         let stream = self.find_stream(Access::Read, request.stream)?;
         if self.subscriptions.contains_key(&id) {
-            return Err(Code::SubscriptionInUse.into());
+            return Err(ResponseCode::SubscriptionInUse.into());
         }
 
-        let member = self.requested_membership(properties, &stream)?;
-        let is_member = member.is_some();
-        let options = self.reader_options(request);
+        let consumer_group_member = self.requested_membership(properties, &stream)?;
+        let is_member = consumer_group_member.is_some();
+        let reader_options = self.reader_options(request);
         let first_options = StreamOptions {
-            member,
-            ..options.clone()
+            consumer_group_member,
+            ..reader_options.clone()
         };
         let arguments = Some(properties_table(properties));
         let consumer = self.start_consumer(id, &stream, first_options, arguments)?;
 
-        let listed = ListedSubscription {
+        let info = SubscriptionInfo {
             subscription_id: id,
             consumer,
             stream: stream.name.to_string(),
@@ -209,27 +210,27 @@ impl Connection {
                 .iter()
                 .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
                 .collect(),
-            ..ListedSubscription::default()
+            ..SubscriptionInfo::default()
         };
         let mut subscription = Subscription {
             stream,
-            options,
+            reader_options,
             reader: None,
             membership: None,
-            listed,
-            bytes: estimate_bytes(properties),
+            info,
+            memory_bytes: estimate_subscription_bytes(properties),
         };
         if is_member {
-            subscription.membership = Some(Membership {
+            subscription.membership = Some(ConsumerGroupMembership {
                 consumer,
-                ..Membership::default()
+                ..ConsumerGroupMembership::default()
             });
         } else {
             subscription.reader = Some(ChunkReader::new(consumer));
         }
 
         self.subscriptions.insert(id, subscription);
-        self.wait = Some(Wait::Consumer(Some(request_id), id));
+        self.awaited_answer = Some(AwaitedAnswer::ConsumerStart(Some(request_id), id));
         Ok(())
     }
 
@@ -239,11 +240,11 @@ impl Connection {
         &mut self,
         properties: &[(&str, &str)],
         stream: &Queue,
-    ) -> Result<Option<Member>, Code> {
+    ) -> Result<Option<Member>, ResponseCode> {
         let name = map_value(properties, "name").unwrap_or_default();
         let joins_group = map_value(properties, "single-active-consumer") == Some("true");
-        if name.len() > NAME_LEN_MAX || (joins_group && name.is_empty()) {
-            return Err(Code::PreconditionFailed);
+        if name.len() > REFERENCE_LEN_MAX || (joins_group && name.is_empty()) {
+            return Err(ResponseCode::PreconditionFailed);
         }
         if !joins_group {
             return Ok(None);
@@ -265,16 +266,16 @@ impl Connection {
             .filter(|(key, _)| key.starts_with("filter."))
             .map(|(_, value)| (*value).to_owned());
         let room_in_frame = if self.frame_max == 0 {
-            CHUNK_BYTES
+            CHUNK_BYTES_MAX
         } else {
-            self.frame_max.saturating_sub(DELIVER_HEAD_LEN)
+            self.frame_max.saturating_sub(DELIVER_HEAD_LEN_MAX)
         };
         StreamOptions {
-            from: Some(stream_from(request.start)),
-            filter: filter.collect(),
+            start: Some(to_stream_start(request.start)),
+            filter_values: filter.collect(),
             match_unfiltered: map_value(&request.properties, "match-unfiltered") == Some("true"),
-            chunk_bytes: room_in_frame.clamp(1, CHUNK_BYTES),
-            member: None,
+            chunk_bytes_max: room_in_frame.clamp(1, CHUNK_BYTES_MAX),
+            consumer_group_member: None,
         }
     }
 
@@ -282,9 +283,13 @@ impl Connection {
     fn partition_index(&mut self, super_stream: Option<&str>, stream: &Queue) -> Option<u32> {
         let catalog = self.session.catalog();
         let partitions = super_stream
-            .and_then(|name| catalog.partitions(self.session.vhost(), name).ok())
+            .and_then(|name| {
+                catalog
+                    .super_stream_partitions(self.session.vhost(), name)
+                    .ok()
+            })
             .unwrap_or_default();
-        self.session.add_work(partitions.len());
+        self.session.add_work_steps(partitions.len());
 
         let index = partitions
             .iter()
@@ -301,13 +306,13 @@ impl Connection {
         options: StreamOptions,
         arguments: Option<Table>,
     ) -> Result<u32, Refusal> {
-        let consume = Consume {
+        let consume = ConsumeOptions {
             no_ack: true,
             has_link_credit: true,
             is_mover: arguments.is_none(),
             arguments: arguments.unwrap_or_default(),
-            chunks: Some(Box::new(options)),
-            ..Consume::default()
+            chunk_options: Some(Box::new(options)),
+            ..ConsumeOptions::default()
         };
         let tag = format!("stream.subid-{id}");
         self.session
@@ -322,28 +327,28 @@ impl Connection {
         &mut self,
         request_id: Option<RequestId>,
         id: u8,
-        code: Code,
+        code: ResponseCode,
     ) {
         if let Some(request_id) = request_id {
-            self.respond(request_id, code);
+            self.respond_with_code(request_id, code);
         }
         let Some(subscription) = self.subscriptions.get_mut(&id) else {
             return;
         };
 
-        if code == Code::Ok {
+        if code == ResponseCode::Ok {
             if let Some(membership) = &mut subscription.membership {
                 membership.is_started = true;
             }
-            self.grant_credit(id);
-            self.follow_turn(id);
+            self.pass_credit_to_reader(id);
+            self.advance_activation(id);
         } else if request_id.is_some() {
             self.end_subscription(id);
         } else {
             // No request is waiting for a response, so a MetadataUpdate has to tell the client of
             // the failure.
             let group = subscription.stream.group;
-            self.leave_stream(group);
+            self.end_publishers_and_subscriptions(group);
         }
     }
 
@@ -352,8 +357,9 @@ impl Connection {
         request_id: RequestId,
         id: u8,
     ) -> Result<(), NotPerformed> {
-        self.end_subscription(id).ok_or(Code::NoSubscription)?;
-        self.respond(request_id, Code::Ok);
+        self.end_subscription(id)
+            .ok_or(ResponseCode::SubscriptionDoesNotExist)?;
+        self.respond_with_code(request_id, ResponseCode::Ok);
         Ok(())
     }
 
@@ -362,7 +368,7 @@ impl Connection {
     fn end_subscription(&mut self, id: u8) -> Option<Arc<Queue>> {
         let subscription = self.subscriptions.remove(&id)?;
         for consumer in subscription.consumers() {
-            self.session.detach(self.channel, consumer);
+            self.session.detach_consumer(self.channel, consumer);
         }
         Some(subscription.stream)
     }
@@ -387,7 +393,10 @@ impl Connection {
     /// up the offset for a time, that query fails. If it belonged to a subscription, all publishers
     /// and subscriptions of this connection on that stream are ended.
     pub(super) fn on_consumer_ended(&mut self, consumer: u32) {
-        self.end_probe(consumer, ProbeOutcome::Failed(Code::NotAvailable));
+        self.end_probe(
+            consumer,
+            ProbeOutcome::Failed(ResponseCode::StreamNotAvailable),
+        );
 
         let subscription = self
             .subscriptions
@@ -395,49 +404,49 @@ impl Connection {
             .find(|subscription| subscription.consumers().any(|other| other == consumer));
         if let Some(subscription) = subscription {
             let group = subscription.stream.group;
-            self.leave_stream(group);
+            self.end_publishers_and_subscriptions(group);
         }
     }
 
     /// Handles Credit: the subscription `id` may get `credit` more chunks. An inactive subscription
     /// keeps the credit for later, although its client gets a refusal.
     pub(super) fn add_credit(&mut self, id: u8, credit: u16) {
-        let Some(Subscription { listed, .. }) = self.subscriptions.get_mut(&id) else {
-            self.refuse_credit(id, Code::NoSubscription);
+        let Some(Subscription { info, .. }) = self.subscriptions.get_mut(&id) else {
+            self.refuse_credit(id, ResponseCode::SubscriptionDoesNotExist);
             return;
         };
 
-        listed.credits = listed.credits.saturating_add(credit.into());
-        if listed.active {
-            self.grant_credit(id);
+        info.credits = info.credits.saturating_add(credit.into());
+        if info.active {
+            self.pass_credit_to_reader(id);
         } else {
-            self.refuse_credit(id, Code::PreconditionFailed);
+            self.refuse_credit(id, ResponseCode::PreconditionFailed);
         }
     }
 
     /// Sends the response to Credit, which only exists for errors.
-    fn refuse_credit(&mut self, id: u8, code: Code) {
-        self.begin_frame(key::CREDIT | key::RESPONSE)
-            .u16(code as u16)
-            .u8(id);
+    fn refuse_credit(&mut self, id: u8, code: ResponseCode) {
+        self.begin_frame(key::CREDIT | key::RESPONSE_BIT)
+            .put_u16(code as u16)
+            .put_u8(id);
     }
 
     /// Passes a subscription's current credit on to the consumer that reads its chunks, if there is
     /// one.
-    fn grant_credit(&mut self, id: u8) {
+    fn pass_credit_to_reader(&mut self, id: u8) {
         if let Some(subscription) = self.subscriptions.get(&id)
             && let Some(reader) = subscription.reader
         {
-            let last_chunk = reader.delivered_chunks + u64::from(subscription.listed.credits);
+            let last_chunk = reader.delivered_chunk_count + u64::from(subscription.info.credits);
             self.session
-                .grant(reader.consumer, last_chunk, false, false);
+                .set_link_credit(reader.consumer, last_chunk, false, false);
         }
     }
 
     /// Sends a chunk to the client as Deliver. If the chunk is for the probe, the consumer that
     /// looks up the offset for a time, it answers that query instead.
-    pub(super) fn deliver(&mut self, parcel: Parcel) {
-        let Parcel::Delivery(chunk) = parcel else {
+    pub(super) fn deliver_chunk(&mut self, parcel: Deliverable) {
+        let Deliverable::Delivery(chunk) = parcel else {
             return;
         };
         let subscription = self.subscriptions.values_mut().find(|subscription| {
@@ -447,29 +456,29 @@ impl Connection {
         });
         let Some(Subscription {
             reader: Some(reader),
-            listed,
+            info,
             ..
         }) = subscription
         else {
-            self.end_probe(chunk.consumer, ProbeOutcome::Found(chunk.seq));
+            self.end_probe(chunk.consumer, ProbeOutcome::Found(chunk.number.get()));
             return;
         };
 
         let version = self.deliver_version;
         self.session
             .deliver_chunk(self.channel, &chunk, |out, head, entries| {
-                reader.delivered_chunks += 1;
-                listed.credits = listed.credits.saturating_sub(1);
-                listed.consumed += u64::from(head.messages);
-                listed.offset = head.end() - 1;
-                put_deliver(out, listed.subscription_id, version, head, entries);
+                reader.delivered_chunk_count += 1;
+                info.credits = info.credits.saturating_sub(1);
+                info.consumed += u64::from(head.message_count);
+                info.offset = head.end_offset() - 1;
+                put_deliver(out, info.subscription_id, version, head, entries);
             });
     }
 
     /// Handles a stream's notice that a subscription has become the active one of its consumer
     /// group, or must step down. `notice` is an encoded [`Turn`]. A notice that is not newer than
     /// the subscription's last one is ignored.
-    pub(super) fn on_turn(&mut self, notice: &[u8]) {
+    pub(super) fn on_active_consumer_notice(&mut self, notice: &[u8]) {
         let Ok(turn) = Turn::decode(notice) else {
             return;
         };
@@ -485,19 +494,20 @@ impl Connection {
         };
 
         // Of two notices for the same turn, the one that ends it is the newer.
-        let previous = membership.turn;
+        let previous = membership.latest_turn;
         if (turn.number, turn.is_over) > (previous.number, previous.is_over) {
-            membership.turn = turn;
-            self.follow_turn(id);
+            membership.latest_turn = turn;
+            self.advance_activation(id);
         }
     }
 
     /// Takes the next step to activate or deactivate the subscription `id`, as its consumer group
     /// requires: sends the client a ConsumerUpdate, or tells the stream that the client has stepped
     /// down. Does nothing if the subscription is in no group, or no step is due.
-    fn follow_turn(&mut self, id: u8) {
+    fn advance_activation(&mut self, id: u8) {
         // A reader that is still starting must not be ended, because the channel waits for it.
-        if matches!(self.wait, Some(Wait::Consumer(_, starting_id)) if starting_id == id) {
+        if matches!(self.awaited_answer, Some(AwaitedAnswer::ConsumerStart(_, starting_id)) if starting_id == id)
+        {
             return;
         }
         let Some(subscription) = self.subscriptions.get_mut(&id) else {
@@ -506,39 +516,39 @@ impl Connection {
         let Some(membership) = &mut subscription.membership else {
             return;
         };
-        let Some(step) = membership.next_step(subscription.listed.active) else {
+        let Some(step) = membership.next_activation_step(subscription.info.active) else {
             return;
         };
 
-        if step == TurnStep::Release {
-            membership.released_turn = membership.turn.number;
-            let release = Kind::Release(membership.turn);
+        if step == ActivationStep::Release {
+            membership.released_turn_number = membership.latest_turn.number;
+            let release = Kind::Release(membership.latest_turn);
             let group = subscription.stream.group;
-            self.call_stream(group, release, Expect::Nothing);
+            self.call_stream(group, release, ExpectedResult::Nothing);
             return;
         }
 
         // The subscription reads nothing until the client has responded to the update.
         if let Some(reader) = subscription.reader.take() {
-            self.session.detach(self.channel, reader.consumer);
+            self.session.detach_consumer(self.channel, reader.consumer);
         }
-        subscription.listed.active = false;
+        subscription.info.active = false;
 
-        let is_active = step == TurnStep::Activate;
+        let is_active = step == ActivationStep::Activate;
         if is_active {
-            membership.activated_turn = membership.turn.number;
+            membership.activated_turn_number = membership.latest_turn.number;
         }
-        let correlation = self.last_correlation.wrapping_add(1);
-        self.last_correlation = correlation;
-        membership.pending_update = Some(PendingUpdate {
-            correlation,
+        let correlation_id = self.last_correlation_id.wrapping_add(1);
+        self.last_correlation_id = correlation_id;
+        membership.pending_update = Some(PendingConsumerUpdate {
+            correlation_id,
             is_active,
-            deadline_ms: self.session.now_ms() + UPDATE_TIMEOUT_MS,
+            deadline_ms: self.session.now_ms() + CONSUMER_UPDATE_TIMEOUT_MS,
         });
         self.begin_frame(key::CONSUMER_UPDATE)
-            .u32(correlation)
-            .u8(id)
-            .u8(is_active.into());
+            .put_u32(correlation_id)
+            .put_u8(id)
+            .put_u8(is_active.into());
     }
 
     /// Handles the client's response to a ConsumerUpdate. A subscription that has become active
@@ -549,7 +559,7 @@ impl Connection {
             .iter_mut()
             .find_map(|(id, subscription)| {
                 let update = subscription.pending_update()?;
-                (update.correlation == correlation).then_some((*id, subscription, update))
+                (update.correlation_id == correlation).then_some((*id, subscription, update))
             });
         let Some((id, subscription, update)) = updated else {
             return;
@@ -559,31 +569,31 @@ impl Connection {
             .as_mut()
             .expect("only a member gets updates");
         membership.pending_update = None;
-        subscription.listed.active = update.is_active;
+        subscription.info.active = update.is_active;
 
-        if !update.is_active || membership.turn.is_over {
-            self.follow_turn(id);
+        if !update.is_active || membership.latest_turn.is_over {
+            self.advance_activation(id);
             return;
         }
 
         let stream = Arc::clone(&subscription.stream);
-        let mut options = subscription.options.clone();
+        let mut options = subscription.reader_options.clone();
         if let Some(start) = start {
-            options.from = Some(stream_from(start));
+            options.start = Some(to_stream_start(start));
         }
         let started = self.start_consumer(id, &stream, options, None);
         if let Ok(consumer) = started
             && let Some(subscription) = self.subscriptions.get_mut(&id)
         {
             subscription.reader = Some(ChunkReader::new(consumer));
-            self.wait = Some(Wait::Consumer(None, id));
+            self.awaited_answer = Some(AwaitedAnswer::ConsumerStart(None, id));
         } else {
-            self.leave_stream(stream.group);
+            self.end_publishers_and_subscriptions(stream.group);
         }
     }
 
     /// The earliest time by which the client must have responded to a ConsumerUpdate.
-    pub(super) fn next_update_deadline_ms(&self) -> Option<u64> {
+    pub(super) fn next_consumer_update_deadline_ms(&self) -> Option<u64> {
         let updates = self
             .subscriptions
             .values()
@@ -593,16 +603,16 @@ impl Connection {
 
     /// Disconnects a client that has not responded to a ConsumerUpdate in time, because it keeps
     /// its whole consumer group waiting.
-    pub(super) fn check_update_deadlines(&mut self) {
-        let Some(deadline_ms) = self.next_update_deadline_ms() else {
+    pub(super) fn disconnect_if_update_overdue(&mut self) {
+        let Some(deadline_ms) = self.next_consumer_update_deadline_ms() else {
             return;
         };
         if deadline_ms <= self.session.now_ms() {
             let text = format!(
                 "the client has not responded to ConsumerUpdate within {} s",
-                UPDATE_TIMEOUT_MS / 1_000
+                CONSUMER_UPDATE_TIMEOUT_MS / 1_000
             );
-            self.hang_up(&Refusal::new(Reason::PreconditionFailed, text));
+            self.close_without_close_frame(&Refusal::new(Reason::PreconditionFailed, text));
         }
     }
 }
@@ -612,31 +622,31 @@ fn put_deliver(
     out: &mut Output,
     subscription_id: u8,
     version: u16,
-    head: ChunkHead,
+    head: StreamChunkHeader,
     entries: Bytes,
 ) {
-    const MAGIC_AND_TYPE: u16 = 0x5000;
-    const EPOCH: u64 = 1;
+    const CHUNK_MAGIC_AND_TYPE: u16 = 0x5000;
+    const CHUNK_EPOCH: u64 = 1;
 
-    let mut frame = Writer::new(out.buffer(), key::DELIVER, version);
-    frame.following = entries.len();
-    frame.u8(subscription_id);
+    let mut frame = FrameWriter::new(out.buffer(), key::DELIVER, version);
+    frame.trailing_payload_bytes = entries.len();
+    frame.put_u8(subscription_id);
     if version > 1 {
-        frame.u64(head.last);
+        frame.put_u64(head.latest_publish_offset);
     }
     frame
-        .u16(MAGIC_AND_TYPE)
-        .u16(head.entries)
-        .u32(head.messages)
-        .u64(head.time_ms)
-        .u64(EPOCH)
-        .u64(head.first)
-        .u32(crc32fast::hash(&entries))
-        .u32(entries.len() as u32);
+        .put_u16(CHUNK_MAGIC_AND_TYPE)
+        .put_u16(head.entry_count)
+        .put_u32(head.message_count)
+        .put_u64(head.first_timestamp_ms)
+        .put_u64(CHUNK_EPOCH)
+        .put_u64(head.first_offset)
+        .put_u32(crc32fast::hash(&entries))
+        .put_u32(entries.len() as u32);
     // These eight bytes say that there is neither a trailer nor a Bloom filter.
-    frame.u64(0);
+    frame.put_u64(0);
 
     // Dropping the writer fills in the frame's size.
     drop(frame);
-    out.share(entries);
+    out.append_shared(entries);
 }

@@ -6,22 +6,22 @@ use std::sync::Arc;
 use warren_machines::metadata::{Access, Catalog, Kind, Queue, SuperStream};
 use warren_model::types::Table;
 use warren_proto::queue::Delete;
-use warren_session::session::topology::{NewQueue, without_line_breaks};
-use warren_session::session::{Need, Reason, Refusal, Request};
+use warren_session::session::topology::{QueueDeclaration, without_line_breaks};
+use warren_session::session::{Reason, Refusal, Request, RequiredPermission};
 
-use super::{Connection, NotPerformed, Wait, refusal_code};
+use super::{AwaitedAnswer, Connection, NotPerformed, refusal_code};
 use crate::arguments::stream_arguments;
-use crate::codec::{Code, RequestId, key, map_value};
-use crate::settings::{HostAndPort, PLAIN_LISTENER, TLS_LISTENER};
+use crate::codec::{RequestId, ResponseCode, key, map_value};
+use crate::settings::{HostAndPort, PLAIN_LISTENER_NAME, TLS_LISTENER_NAME};
 
 /// The broker reference that the response to Metadata gives as the leader of a stream without one.
-const NO_BROKER: u16 = u16::MAX;
+const NO_LEADER_REFERENCE: u16 = u16::MAX;
 
 /// What the response to Metadata says about one stream. Brokers are referred to by their positions
 /// in the response's list of brokers.
 struct StreamLocation<'a> {
     name: &'a str,
-    code: Code,
+    code: ResponseCode,
     leader: u16,
     /// The brokers with the other replicas.
     replicas: Vec<u16>,
@@ -29,18 +29,18 @@ struct StreamLocation<'a> {
 
 impl<'a> StreamLocation<'a> {
     /// Creates the entry for a stream whose location is not given, with the reason in `code`.
-    fn refused(name: &'a str, code: Code) -> Self {
+    fn refused(name: &'a str, code: ResponseCode) -> Self {
         Self {
             name,
             code,
-            leader: NO_BROKER,
+            leader: NO_LEADER_REFERENCE,
             replicas: Vec::new(),
         }
     }
 
     /// The location of a stream that is served at `addresses`, of which the first is the leader's.
     /// Adds the addresses to `brokers` unless they are there already.
-    fn at<'b>(
+    fn from_addresses<'b>(
         name: &'a str,
         addresses: Vec<&'b HostAndPort>,
         brokers: &mut Vec<&'b HostAndPort>,
@@ -51,7 +51,7 @@ impl<'a> StreamLocation<'a> {
         }
 
         let leader = if references.is_empty() {
-            NO_BROKER
+            NO_LEADER_REFERENCE
         } else {
             references.remove(0)
         };
@@ -59,7 +59,7 @@ impl<'a> StreamLocation<'a> {
         references.dedup();
         Self {
             name,
-            code: Code::Ok,
+            code: ResponseCode::Ok,
             leader,
             replicas: references,
         }
@@ -77,7 +77,7 @@ fn broker_reference<'a>(brokers: &mut Vec<&'a HostAndPort>, address: &'a HostAnd
 
 impl Connection {
     /// Handles Create. If the stream exists with the same settings, the response is
-    /// [`Code::StreamExists`].
+    /// [`ResponseCode::StreamExists`].
     pub(super) fn create_stream(
         &mut self,
         request_id: RequestId,
@@ -85,9 +85,9 @@ impl Connection {
         settings: &[(&str, &str)],
     ) -> Result<(), NotPerformed> {
         let name = without_line_breaks(name);
-        let arguments = self.parse_settings(settings)?;
+        let arguments = self.parse_stream_settings(settings)?;
         if name.is_empty() {
-            return Err(Code::PreconditionFailed.into());
+            return Err(ResponseCode::PreconditionFailed.into());
         }
 
         let exists = self
@@ -95,8 +95,12 @@ impl Connection {
             .catalog()
             .queue(self.session.vhost(), &name)
             .is_some();
-        let success = if exists { Code::StreamExists } else { Code::Ok };
-        let new = NewQueue {
+        let success = if exists {
+            ResponseCode::StreamExists
+        } else {
+            ResponseCode::Ok
+        };
+        let new = QueueDeclaration {
             name: &name,
             durable: true,
             exclusive: false,
@@ -105,19 +109,19 @@ impl Connection {
         };
         let declare = Request::DeclareQueue {
             new,
-            is_counted: false,
+            wants_counts: false,
         };
-        self.request_change(request_id, declare, success);
+        self.request_metadata_change(request_id, declare, success);
         Ok(())
     }
 
     /// Converts the settings that a client gives for a new stream to queue arguments.
-    fn parse_settings(&self, settings: &[(&str, &str)]) -> Result<Table, Code> {
+    fn parse_stream_settings(&self, settings: &[(&str, &str)]) -> Result<Table, ResponseCode> {
         match stream_arguments(|key| map_value(settings, key.trim_start_matches("x-"))) {
             Ok(arguments) => Ok(arguments),
             Err(error) => {
                 self.log_refusal(&error.to_string());
-                Err(Code::PreconditionFailed)
+                Err(ResponseCode::PreconditionFailed)
             }
         }
     }
@@ -128,10 +132,10 @@ impl Connection {
         name: &str,
     ) -> Result<(), NotPerformed> {
         self.find_stream(Access::Configure, name)?;
-        self.request_change(
+        self.request_metadata_change(
             request_id,
             Request::DeleteQueue(name, Delete::default()),
-            Code::Ok,
+            ResponseCode::Ok,
         );
         Ok(())
     }
@@ -148,7 +152,7 @@ impl Connection {
     ) -> Result<(), NotPerformed> {
         let is_count_allowed = (1..=self.settings.partitions_max).contains(&partitions.len());
         if !is_count_allowed || partitions.len() != keys.len() {
-            return Err(Code::PreconditionFailed.into());
+            return Err(ResponseCode::PreconditionFailed.into());
         }
 
         let partitions = partitions
@@ -159,42 +163,55 @@ impl Connection {
         let super_stream = SuperStream {
             name: name.to_owned(),
             partitions,
-            arguments: self.parse_settings(settings)?,
+            arguments: self.parse_stream_settings(settings)?,
         };
-        self.request_change(
+        self.request_metadata_change(
             request_id,
             Request::DeclareSuperStream(super_stream),
-            Code::Ok,
+            ResponseCode::Ok,
         );
         Ok(())
     }
 
     pub(super) fn delete_super_stream(&mut self, request_id: RequestId, name: &str) {
-        self.request_change(request_id, Request::DeleteSuperStream(name), Code::Ok);
+        self.request_metadata_change(
+            request_id,
+            Request::DeleteSuperStream(name),
+            ResponseCode::Ok,
+        );
     }
 
     /// Asks the session for a change of the metadata. Once the change is made, the client gets a
     /// response with the code `success`.
-    fn request_change(&mut self, request_id: RequestId, request: Request<'_>, success: Code) {
-        self.session.request(self.channel, request);
-        self.wait = Some(Wait::Change(request_id, success));
+    fn request_metadata_change(
+        &mut self,
+        request_id: RequestId,
+        request: Request<'_>,
+        success: ResponseCode,
+    ) {
+        self.session.start_request(self.channel, request);
+        self.awaited_answer = Some(AwaitedAnswer::MetadataChange(request_id, success));
     }
 
     /// Responds to a request for a change of the metadata when its outcome is known.
-    pub(super) fn on_changed(&mut self, request_id: RequestId, result: Result<Code, Refusal>) {
+    pub(super) fn on_metadata_change_outcome(
+        &mut self,
+        request_id: RequestId,
+        result: Result<ResponseCode, Refusal>,
+    ) {
         let code = match result {
             Ok(code) => code,
             Err(refusal) => {
                 self.log_refusal(&refusal.text);
                 if request_id.key == key::CREATE_SUPER_STREAM && refusal.reason == Reason::Conflict
                 {
-                    Code::StreamExists
+                    ResponseCode::StreamExists
                 } else {
                     refusal_code(&refusal)
                 }
             }
         };
-        self.respond(request_id, code);
+        self.respond_with_code(request_id, code);
     }
 
     /// Logs why a request is refused, because its response has room for nothing but a code.
@@ -208,13 +225,13 @@ impl Connection {
     fn check_any_access<'a>(
         &mut self,
         accesses: &[Access],
-        need: impl Fn(Access) -> Need<'a>,
+        need: impl Fn(Access) -> RequiredPermission<'a>,
     ) -> Result<(), NotPerformed> {
-        self.session.add_work(accesses.len());
+        self.session.add_work_steps(accesses.len());
         for access in accesses {
             match self
                 .session
-                .check(need(*access))
+                .check_permission(need(*access))
                 .map_err(NotPerformed::from)
             {
                 Ok(()) => return Ok(()),
@@ -222,7 +239,7 @@ impl Connection {
                 Err(NotPerformed::Refused(_)) => {}
             }
         }
-        Err(Code::AccessRefused.into())
+        Err(ResponseCode::AccessRefused.into())
     }
 
     /// Handles Partitions, which lists the streams of a super stream. With a `routing_key` it
@@ -238,11 +255,13 @@ impl Connection {
         } else {
             &[Access::Read, Access::Write]
         };
-        self.check_any_access(accesses, |access| Need::Exchange(access, super_stream))?;
+        self.check_any_access(accesses, |access| {
+            RequiredPermission::Exchange(access, super_stream)
+        })?;
 
         let catalog = self.session.catalog();
-        let mut partitions = catalog.partitions(self.session.vhost(), super_stream)?;
-        self.session.add_work(partitions.len());
+        let mut partitions = catalog.super_stream_partitions(self.session.vhost(), super_stream)?;
+        self.session.add_work_steps(partitions.len());
         if let Some(routing_key) = routing_key {
             partitions.retain(|(_, binding)| binding.routing_key == *routing_key);
         }
@@ -251,14 +270,17 @@ impl Connection {
         // asked at once, and the request waits only once.
         let mut verdict = Ok(());
         for (queue, _) in &partitions {
-            let permission =
-                self.check_any_access(accesses, |access| Need::Queue(access, &queue.name));
+            let permission = self.check_any_access(accesses, |access| {
+                RequiredPermission::Queue(access, &queue.name)
+            });
             verdict = verdict.and(permission);
         }
         verdict?;
 
-        self.begin_response(request_id, Code::Ok)
-            .list(partitions, |frame, (queue, _)| frame.str(&queue.name));
+        self.begin_response(request_id, ResponseCode::Ok)
+            .put_list(partitions, |frame, (queue, _)| {
+                frame.put_string(&queue.name)
+            });
         Ok(())
     }
 
@@ -272,7 +294,9 @@ impl Connection {
         let mut permissions = Vec::new();
         for name in names {
             let accesses = [Access::Read, Access::Write];
-            permissions.push(self.check_any_access(&accesses, |access| Need::Queue(access, name)));
+            permissions.push(
+                self.check_any_access(&accesses, |access| RequiredPermission::Queue(access, name)),
+            );
         }
         if permissions.contains(&Err(NotPerformed::Postponed)) {
             return Err(NotPerformed::Postponed);
@@ -281,12 +305,12 @@ impl Connection {
         let catalog = self.session.catalog();
         let is_encrypted = self.session.greeting().is_encrypted;
         let listener = if is_encrypted {
-            TLS_LISTENER
+            TLS_LISTENER_NAME
         } else {
-            PLAIN_LISTENER
+            PLAIN_LISTENER_NAME
         };
         let settings = Arc::clone(&self.settings);
-        let local_address = settings.advertised(is_encrypted);
+        let local_address = settings.advertised_address(is_encrypted);
         let client_ip = self.session.endpoints().peer.ip();
         let is_client_local = client_ip.to_canonical().is_loopback();
 
@@ -294,12 +318,15 @@ impl Connection {
         let mut locations = Vec::new();
         for (name, permission) in names.iter().zip(permissions) {
             if permission.is_err() {
-                locations.push(StreamLocation::refused(name, Code::AccessRefused));
+                locations.push(StreamLocation::refused(name, ResponseCode::AccessRefused));
                 continue;
             }
             let queue = catalog.queue(self.session.vhost(), name);
             let Some(stream) = queue.filter(|queue| queue.kind == Kind::Stream) else {
-                locations.push(StreamLocation::refused(name, Code::NoStream));
+                locations.push(StreamLocation::refused(
+                    name,
+                    ResponseCode::StreamDoesNotExist,
+                ));
                 continue;
             };
 
@@ -312,7 +339,11 @@ impl Connection {
                 addresses.retain(|address| *address != local_address);
                 addresses.insert(0, local_address);
             }
-            locations.push(StreamLocation::at(name, addresses, &mut brokers));
+            locations.push(StreamLocation::from_addresses(
+                name,
+                addresses,
+                &mut brokers,
+            ));
         }
 
         self.respond_with_locations(request_id, &brokers, locations);
@@ -326,18 +357,25 @@ impl Connection {
         brokers: &[&HostAndPort],
         locations: Vec<StreamLocation<'_>>,
     ) {
-        let mut response = self.begin_frame(request_id.key | key::RESPONSE);
-        response.u32(request_id.correlation);
-        response.list(
+        let mut response = self.begin_frame(request_id.key | key::RESPONSE_BIT);
+        response.put_u32(request_id.correlation_id);
+        response.put_list(
             brokers.iter().zip(0..),
-            |frame, ((host, port), reference)| frame.u16(reference).str(host).u32((*port).into()),
+            |frame, ((host, port), reference)| {
+                frame
+                    .put_u16(reference)
+                    .put_string(host)
+                    .put_u32((*port).into())
+            },
         );
-        response.list(locations, |frame, location| {
+        response.put_list(locations, |frame, location| {
             frame
-                .str(location.name)
-                .u16(location.code as u16)
-                .u16(location.leader)
-                .list(location.replicas, |frame, reference| frame.u16(reference))
+                .put_string(location.name)
+                .put_u16(location.code as u16)
+                .put_u16(location.leader)
+                .put_list(location.replicas, |frame, reference| {
+                    frame.put_u16(reference)
+                })
         });
     }
 }

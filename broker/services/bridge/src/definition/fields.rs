@@ -1,13 +1,13 @@
-//! Reads the keys of a parameter's value. A faulty key is recorded and counts as absent, so that
-//! all faults are reported at once.
+//! Reads the keys of a parameter's value. An invalid key is recorded and counts as absent, so that
+//! all errors are reported at once.
 
 use serde_json::{Map, Value};
 use warren_codec::uri::{Uri, without_secrets};
 use warren_machines::metadata::Parameter;
-use warren_model::types::{ShortStr, Table, from_json};
+use warren_model::types::{ShortStr, Table, table_from_json};
 
-use super::Flow;
-use crate::options::Options;
+use super::FlowSettings;
+use crate::options::UriOptions;
 
 const PREFETCH_DEFAULT: u16 = 1_000;
 /// The longest URI in a parameter. URIs are limited in length and number because every running link
@@ -20,29 +20,29 @@ const RECONNECT_DELAY_MS_DEFAULT: u64 = 5_000;
 const RECONNECT_DELAY_S_MIN: f64 = 1.0;
 
 /// A reader for the keys of a parameter's JSON value. Each key is removed when it is read.
-pub(super) struct Fields<'a> {
+pub(super) struct FieldReader<'a> {
     /// The parameter's name.
     name: &'a str,
     unread: Map<String, Value>,
-    /// What is wrong with the keys that were read, a line for each fault.
-    pub(super) faults: Vec<String>,
+    /// What is wrong with the keys that were read, a line for each error.
+    pub(super) errors: Vec<String>,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     pub(super) fn from_parameter(parameter: &'a Parameter) -> Self {
         let value = serde_json::from_str(&parameter.value).unwrap_or_default();
         Self::new(&parameter.name, value)
     }
 
     pub(super) fn new(name: &'a str, value: Value) -> Self {
-        let (unread, faults) = match as_object(&value) {
+        let (unread, errors) = match as_object(&value) {
             Some(fields) => (fields, Vec::new()),
             None => (Map::new(), vec![format!("{name} should be an object")]),
         };
         Self {
             name,
             unread,
-            faults,
+            errors,
         }
     }
 
@@ -51,30 +51,31 @@ impl<'a> Fields<'a> {
     }
 
     /// Adds keys, which replace those of the same name.
-    pub(super) fn replace(&mut self, overrides: Map<String, Value>) {
+    pub(super) fn apply_overrides(&mut self, overrides: Map<String, Value>) {
         self.unread.extend(overrides);
     }
 
-    /// Returns all faults. Keys that nobody has read are one more fault.
-    pub(super) fn finish(mut self) -> Vec<String> {
+    /// Returns all errors. Keys that nobody has read are one more error.
+    pub(super) fn into_errors(mut self) -> Vec<String> {
         if !self.unread.is_empty() {
-            let terms = erlang_term(&Value::Object(self.unread));
-            self.faults
+            let terms = format_as_erlang_term(&Value::Object(self.unread));
+            self.errors
                 .push(format!("Unrecognised terms {terms} in {}", self.name));
         }
-        self.faults
+        self.errors
     }
 
-    /// Records a fault if the key is missing.
+    /// Records an error if the key is missing.
     pub(super) fn require(&mut self, key: &str) {
         if !self.unread.contains_key(key) {
-            self.faults
+            self.errors
                 .push(format!("Key \"{key}\" not found in {}", self.name));
         }
     }
 
-    /// Reads a key under all of its names, the newest first, and returns the first valid value. For
-    /// a value that `parse` rejects, records a fault that says what was `expected`.
+    /// Reads one setting, which may be given under any of the names in `keys`, and returns the
+    /// first valid value. For a value that `parse` rejects, records an error that says what was
+    /// `expected`.
     pub(super) fn read<T>(
         &mut self,
         keys: &[&str],
@@ -88,8 +89,8 @@ impl<'a> Fields<'a> {
             };
             let parsed = parse(&value);
             if parsed.is_none() {
-                let actual = erlang_term(&value);
-                self.faults
+                let actual = format_as_erlang_term(&value);
+                self.errors
                     .push(format!("{key} should be {expected}, actually was {actual}"));
             }
             first_valid = first_valid.or(parsed);
@@ -98,70 +99,74 @@ impl<'a> Fields<'a> {
     }
 
     /// Reads a number, and rounds it down. A negative number counts as 0.
-    pub(super) fn number(&mut self, keys: &[&str]) -> Option<u64> {
+    pub(super) fn read_number(&mut self, keys: &[&str]) -> Option<u64> {
         self.read(keys, "a number", |value| Some(value.as_f64()? as u64))
     }
 
-    pub(super) fn octet(&mut self, key: &str) -> Option<u8> {
+    pub(super) fn read_u8(&mut self, key: &str) -> Option<u8> {
         self.read(&[key], "a number up to 255", |value| {
             value.as_u64()?.try_into().ok()
         })
     }
 
-    pub(super) fn boolean(&mut self, keys: &[&str]) -> Option<bool> {
+    pub(super) fn read_bool(&mut self, keys: &[&str]) -> Option<bool> {
         self.read(keys, "boolean", Value::as_bool)
     }
 
     /// Reads a boolean whose default is false.
-    pub(super) fn flag(&mut self, keys: &[&str]) -> bool {
-        self.boolean(keys).unwrap_or(false)
+    pub(super) fn read_bool_or_false(&mut self, keys: &[&str]) -> bool {
+        self.read_bool(keys).unwrap_or(false)
     }
 
     /// Reads a text of at most 255 bytes.
-    pub(super) fn text(&mut self, key: &str) -> Option<ShortStr> {
+    pub(super) fn read_short_str(&mut self, key: &str) -> Option<ShortStr> {
         let text = self.read(&[key], "binary", |value| value.as_str().map(ShortStr::new))?;
         if text.is_err() {
-            self.faults.push(format!("{key} is longer than 255 bytes"));
+            self.errors.push(format!("{key} is longer than 255 bytes"));
         }
         text.ok()
     }
 
     /// Reads a text of at most 255 bytes. An empty one counts as absent.
-    pub(super) fn name(&mut self, key: &str) -> Option<ShortStr> {
-        self.text(key).filter(|name| !name.is_empty())
+    pub(super) fn read_non_empty_str(&mut self, key: &str) -> Option<ShortStr> {
+        self.read_short_str(key).filter(|name| !name.is_empty())
     }
 
     /// Reads a text that must be one of `choices`.
-    pub(super) fn choice(&mut self, key: &str, choices: &[&'static str]) -> Option<&'static str> {
-        let expected = format!("one of {}", erlang_term(&choices.into()));
+    pub(super) fn read_choice(
+        &mut self,
+        key: &str,
+        choices: &[&'static str],
+    ) -> Option<&'static str> {
+        let expected = format!("one of {}", format_as_erlang_term(&choices.into()));
         self.read(&[key], &expected, |value| {
             choices.iter().copied().find(|choice| value == choice)
         })
     }
 
     /// Reads a JSON object. An absent one counts as empty.
-    pub(super) fn object(&mut self, keys: &[&str]) -> Map<String, Value> {
+    pub(super) fn read_object(&mut self, keys: &[&str]) -> Map<String, Value> {
         self.read(keys, "a map", as_object).unwrap_or_default()
     }
 
     /// Reads a JSON object as an AMQP table. An absent one counts as empty.
-    pub(super) fn table(&mut self, key: &str) -> Table {
-        match from_json(&self.object(&[key])) {
+    pub(super) fn read_table(&mut self, key: &str) -> Table {
+        match table_from_json(&self.read_object(&[key])) {
             Ok(table) => table,
             Err(error) => {
-                self.faults.push(format!("{key}: {error}"));
+                self.errors.push(format!("{key}: {error}"));
                 Table::default()
             }
         }
     }
 
     /// Reads a required URI, or a list of them. Returns the valid ones.
-    pub(super) fn uris(&mut self, key: &str, default_vhost: &str) -> Vec<Uri> {
+    pub(super) fn read_uris(&mut self, key: &str, default_vhost: &str) -> Vec<Uri> {
         self.require(key);
         let items = match self.unread.shift_remove(key) {
             None => return Vec::new(),
             Some(Value::Array(items)) if items.len() > URIS_MAX => {
-                self.faults
+                self.errors
                     .push(format!("{key} has more than {URIS_MAX} URIs"));
                 return Vec::new();
             }
@@ -181,31 +186,31 @@ impl<'a> Fields<'a> {
     /// Parses one of the URIs of `key`, or records why it is invalid.
     fn parse_uri(&mut self, key: &str, item: &Value, default_vhost: &str) -> Option<Uri> {
         let Some(text) = item.as_str() else {
-            let actual = erlang_term(item);
-            self.faults
+            let actual = format_as_erlang_term(item);
+            self.errors
                 .push(format!("{key} should be binary, actually was {actual}"));
             return None;
         };
         if text.len() > URI_LEN_MAX {
-            self.faults
+            self.errors
                 .push(format!("{key} is longer than {URI_LEN_MAX} bytes"));
             return None;
         }
 
         let shown = without_secrets(text);
-        let fault = match Uri::parse(text, default_vhost) {
-            Ok(uri) => match Options::from_uri(&uri) {
+        let error = match Uri::parse(text, default_vhost) {
+            Ok(uri) => match UriOptions::from_uri(&uri) {
                 Ok(_) => return Some(uri),
                 Err(why) => format!("\"{shown}\" not a valid URI: {why}"),
             },
             Err(why) => format!("\"{shown}\" not a valid URI: {why}"),
         };
-        self.faults.push(fault);
+        self.errors.push(error);
         None
     }
 
     /// Reads the keys that shovels and upstreams have in common.
-    pub(super) fn flow(&mut self, prefetch_keys: &[&str]) -> Flow {
+    pub(super) fn read_flow_settings(&mut self, prefetch_keys: &[&str]) -> FlowSettings {
         let reconnect_delay_ms = match self.read(&["reconnect-delay"], "a number", Value::as_f64) {
             None => RECONNECT_DELAY_MS_DEFAULT,
             Some(seconds) if seconds > 0.0 => {
@@ -213,12 +218,12 @@ impl<'a> Fields<'a> {
             }
             Some(_) => 0,
         };
-        let prefetch = match self.number(prefetch_keys) {
+        let prefetch = match self.read_number(prefetch_keys) {
             Some(count) => count.try_into().unwrap_or(u16::MAX),
             None => PREFETCH_DEFAULT,
         };
-        let ack_mode = self.choice("ack-mode", &["no-ack", "on-publish", "on-confirm"]);
-        Flow {
+        let ack_mode = self.read_choice("ack-mode", &["no-ack", "on-publish", "on-confirm"]);
+        FlowSettings {
             is_no_ack: ack_mode == Some("no-ack"),
             prefetch,
             reconnect_delay_ms,
@@ -237,16 +242,16 @@ fn as_object(value: &Value) -> Option<Map<String, Value>> {
 }
 
 /// Formats a value as Erlang prints it. A URI loses its secrets.
-fn erlang_term(value: &Value) -> String {
+fn format_as_erlang_term(value: &Value) -> String {
     let list = |items: Vec<String>| format!("[{}]", items.join(","));
     match value {
         Value::String(text) if text.contains("://") => format!("<<{:?}>>", without_secrets(text)),
         Value::String(text) => format!("<<{text:?}>>"),
-        Value::Array(items) => list(items.iter().map(erlang_term).collect()),
+        Value::Array(items) => list(items.iter().map(format_as_erlang_term).collect()),
         Value::Object(fields) => {
             let pairs = fields
                 .iter()
-                .map(|(key, value)| format!("{{<<{key:?}>>,{}}}", erlang_term(value)));
+                .map(|(key, value)| format!("{{<<{key:?}>>,{}}}", format_as_erlang_term(value)));
             list(pairs.collect())
         }
         other => other.to_string(),

@@ -5,33 +5,33 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 use warren_codec::uri::Uri;
-use warren_machines::auth::Owner;
+use warren_machines::auth::BridgeOwner;
 use warren_machines::metadata::{self, Catalog, EffectivePolicies, Parameter, Policy};
 use warren_model::pattern::Pattern;
 use warren_model::types::ShortStr;
 
-use super::fields::Fields;
-use super::{Bridge, Flow, Job, UPSTREAM, UPSTREAM_SET};
+use super::fields::FieldReader;
+use super::{Bridge, BridgeKind, FlowSettings, UPSTREAM_COMPONENT, UPSTREAM_SET_COMPONENT};
 
 /// The implicit set of all upstreams of a vhost.
-const ALL: &str = "all";
+const ALL_UPSTREAMS_SET: &str = "all";
 
 /// A federation link: it fetches messages from one upstream for one local exchange or queue.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Link {
-    pub kind: Kind,
+    pub kind: LinkKind,
     /// The exchange's or queue's name here.
-    pub local: ShortStr,
+    pub local_name: ShortStr,
     /// The exchange's or queue's name at the upstream.
-    pub remote: ShortStr,
+    pub upstream_name: ShortStr,
     /// The name of the policy that causes the link.
-    pub policy: String,
+    pub policy_name: String,
     pub upstream: Arc<Upstream>,
 }
 
-/// What is federated.
+/// Whether a link federates an exchange or a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum LinkKind {
     Exchange,
     Queue,
 }
@@ -42,7 +42,7 @@ pub struct Upstream {
     /// The upstream's URIs, of which the link uses any one that works. A URI without a host is this
     /// cluster.
     pub uris: Vec<Uri>,
-    pub flow: Flow,
+    pub flow: FlowSettings,
     /// The exchange's name at the upstream, if that differs from the local one.
     exchange: Option<ShortStr>,
     /// The queue's name at the upstream, if that differs from the local one.
@@ -58,81 +58,85 @@ pub struct Upstream {
     /// The `x-queue-type` of an exchange link's queue at the upstream.
     pub queue_type: &'static str,
     /// Whether an exchange link's queue at the upstream is deleted with the link.
-    pub cleans_up: bool,
+    pub deletes_queue_with_link: bool,
     pub consumer_tag: ShortStr,
 }
 
 impl Upstream {
-    pub(super) fn read(fields: &mut Fields<'_>, vhost: &str) -> Self {
+    pub(super) fn read(fields: &mut FieldReader<'_>, vhost: &str) -> Self {
         Self {
-            uris: fields.uris("uri", vhost),
+            uris: fields.read_uris("uri", vhost),
             ..Self::read_options(fields)
         }
     }
 
     /// Reads the keys of an upstream that an upstream set can override: all but `uri`.
-    fn read_options(fields: &mut Fields<'_>) -> Self {
+    fn read_options(fields: &mut FieldReader<'_>) -> Self {
         // These keys are accepted for compatibility with RabbitMQ, and have no effect.
-        fields.boolean(&["bind-nowait"]);
-        fields.choice("channel-use-mode", &["multiple", "single"]);
-        fields.text("ha-policy");
-        let default_tag = ShortStr::cut(&format!("federation-link-{}", fields.parameter_name()));
+        fields.read_bool(&["bind-nowait"]);
+        fields.read_choice("channel-use-mode", &["multiple", "single"]);
+        fields.read_short_str("ha-policy");
+        let default_tag =
+            ShortStr::truncated(&format!("federation-link-{}", fields.parameter_name()));
         Self {
             uris: Vec::new(),
-            flow: fields.flow(&["prefetch-count"]),
-            exchange: fields.name("exchange"),
-            queue: fields.name("queue"),
-            keeps_user_id: fields.flag(&["trust-user-id"]),
+            flow: fields.read_flow_settings(&["prefetch-count"]),
+            exchange: fields.read_non_empty_str("exchange"),
+            queue: fields.read_non_empty_str("queue"),
+            keeps_user_id: fields.read_bool_or_false(&["trust-user-id"]),
             hops_max: fields
-                .number(&["max-hops"])
+                .read_number(&["max-hops"])
                 .map_or(1, |hops| hops.min(i16::MAX as u64) as u16),
-            expires_ms: fields.number(&["expires"]).filter(|ms| *ms > 0),
-            message_ttl_ms: fields.number(&["message-ttl"]),
+            expires_ms: fields.read_number(&["expires"]).filter(|ms| *ms > 0),
+            message_ttl_ms: fields.read_number(&["message-ttl"]),
             queue_type: fields
-                .choice("queue-type", &["classic", "quorum"])
+                .read_choice("queue-type", &["classic", "quorum"])
                 .unwrap_or("classic"),
-            cleans_up: fields.choice("resource-cleanup-mode", &["default", "never"])
+            deletes_queue_with_link: fields
+                .read_choice("resource-cleanup-mode", &["default", "never"])
                 != Some("never"),
-            consumer_tag: fields.name("consumer-tag").unwrap_or(default_tag),
+            consumer_tag: fields
+                .read_non_empty_str("consumer-tag")
+                .unwrap_or(default_tag),
         }
     }
 }
 
-/// The faults of an upstream set's parameter, a line for each.
-pub(super) fn set_faults(set: &Parameter) -> Vec<String> {
+/// The errors of an upstream set's parameter, a line for each.
+pub(super) fn upstream_set_errors(set: &Parameter) -> Vec<String> {
     let Ok(members) = serde_json::from_str::<Vec<Value>>(&set.value) else {
         return vec![format!("{} should be a list of upstreams", set.name)];
     };
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for member in members {
-        let mut fields = Fields::new(&set.name, member);
+        let mut fields = FieldReader::new(&set.name, member);
         fields.require("upstream");
-        fields.text("upstream");
+        fields.read_short_str("upstream");
         Upstream::read_options(&mut fields);
-        faults.extend(fields.finish());
+        errors.extend(fields.into_errors());
     }
-    faults
+    errors
 }
 
-/// An upstream as a policy selects it.
+/// An upstream that a federation policy has selected, directly or through an upstream set.
 struct SelectedUpstream<'a> {
     parameter: &'a Parameter,
     /// The parameter's settings, with the overrides of the set through which it is selected.
     upstream: Arc<Upstream>,
-    faults: Vec<String>,
+    errors: Vec<String>,
     /// The user whose permissions limit the upstream's links; `None` for an administrator.
-    owner: Option<&'a Owner>,
+    owner: Option<&'a BridgeOwner>,
 }
 
 impl<'a> SelectedUpstream<'a> {
     fn new(parameter: &'a Parameter, overrides: Map<String, Value>) -> Self {
-        let mut fields = Fields::from_parameter(parameter);
-        fields.replace(overrides);
+        let mut fields = FieldReader::from_parameter(parameter);
+        fields.apply_overrides(overrides);
         let upstream = Upstream::read(&mut fields, &parameter.vhost);
         Self {
             parameter,
             upstream: Arc::new(upstream),
-            faults: fields.finish(),
+            errors: fields.into_errors(),
             owner: parameter.user.as_ref(),
         }
     }
@@ -140,7 +144,7 @@ impl<'a> SelectedUpstream<'a> {
     /// Limits this upstream's links to the permissions of the user who has defined the upstream
     /// set. A set's overrides can name any queue, so they must not get the permissions of whoever
     /// has defined the upstream.
-    fn restrict_to(&mut self, set_owner: &'a Owner) {
+    fn restrict_to_set_owner(&mut self, set_owner: &'a BridgeOwner) {
         self.owner = Some(set_owner);
 
         let user_key @ (_, user) = &set_owner.principal().user_key();
@@ -149,7 +153,7 @@ impl<'a> SelectedUpstream<'a> {
             upstream_owner.is_some_and(|owner| owner.principal().user_key() == *user_key);
         let is_local = self.upstream.uris.iter().any(|uri| uri.host.is_empty());
         if is_local && !has_same_owner {
-            self.faults.push(format!(
+            self.errors.push(format!(
                 "user '{user}' may not put another user's local upstream into a set"
             ));
         }
@@ -157,16 +161,26 @@ impl<'a> SelectedUpstream<'a> {
 }
 
 /// Appends the links of a vhost to `bridges`: first those of its exchanges, then of its queues.
-pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge>) {
-    if catalog.parameters_of(vhost, UPSTREAM).next().is_none() {
+pub(super) fn add_vhost_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge>) {
+    if catalog
+        .component_parameters(vhost, UPSTREAM_COMPONENT)
+        .next()
+        .is_none()
+    {
         return;
     }
     let by_policy: BTreeMap<&str, _> = catalog
         .policies(vhost, false)
-        .map(|policy| (&*policy.set.name, select_upstreams(catalog, vhost, policy)))
+        .map(|policy| {
+            (
+                &*policy.submitted.name,
+                select_upstreams(catalog, vhost, policy),
+            )
+        })
         .collect();
     let upstreams_of = |policies: &EffectivePolicies| {
-        let (policy, upstreams) = by_policy.get_key_value(&*policies.user.as_ref()?.set.name)?;
+        let (policy, upstreams) =
+            by_policy.get_key_value(&*policies.user.as_ref()?.submitted.name)?;
         (!upstreams.is_empty()).then_some((*policy, upstreams))
     };
 
@@ -175,7 +189,13 @@ pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge
             continue;
         };
         if !exchange.internal && !exchange.name.is_empty() {
-            add_links_of(Kind::Exchange, &exchange.name, policy, upstreams, bridges);
+            add_link_per_upstream(
+                LinkKind::Exchange,
+                &exchange.name,
+                policy,
+                upstreams,
+                bridges,
+            );
         }
     }
     for queue in catalog.queues(vhost) {
@@ -183,16 +203,16 @@ pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge
             continue;
         };
         let is_exempt = queue.kind == metadata::Kind::Stream
-            || queue.arguments.unpack().contains("x-internal-purpose");
+            || queue.arguments.decode().contains("x-internal-purpose");
         if !is_exempt {
-            add_links_of(Kind::Queue, &queue.name, policy, upstreams, bridges);
+            add_link_per_upstream(LinkKind::Queue, &queue.name, policy, upstreams, bridges);
         }
     }
 }
 
 /// Appends to `bridges` a link from each of the `upstreams` to the exchange or queue `name`.
-fn add_links_of(
-    kind: Kind,
+fn add_link_per_upstream(
+    kind: LinkKind,
     name: &str,
     policy: &str,
     upstreams: &[SelectedUpstream<'_>],
@@ -201,22 +221,22 @@ fn add_links_of(
     let mut keys = BTreeSet::new();
     for selected in upstreams {
         let remote = match kind {
-            Kind::Exchange => &selected.upstream.exchange,
-            Kind::Queue => &selected.upstream.queue,
+            LinkKind::Exchange => &selected.upstream.exchange,
+            LinkKind::Queue => &selected.upstream.queue,
         };
         let link = Link {
             kind,
-            local: ShortStr::cut(name),
-            remote: remote.clone().unwrap_or_else(|| ShortStr::cut(name)),
-            policy: policy.to_owned(),
+            local_name: ShortStr::truncated(name),
+            upstream_name: remote.clone().unwrap_or_else(|| ShortStr::truncated(name)),
+            policy_name: policy.to_owned(),
             upstream: Arc::clone(&selected.upstream),
         };
         let bridge = Bridge {
-            user: selected.owner.cloned(),
+            owner: selected.owner.cloned(),
             ..Bridge::new(
                 selected.parameter,
-                &selected.faults,
-                Job::Link(Box::new(link)),
+                &selected.errors,
+                BridgeKind::Link(Box::new(link)),
             )
         };
 
@@ -234,18 +254,18 @@ fn select_upstreams<'a>(
     vhost: &'a str,
     policy: &Policy,
 ) -> Vec<SelectedUpstream<'a>> {
-    let policy_text = |key| policy.set.definition.get(key).and_then(Value::as_str);
+    let policy_text = |key| policy.submitted.definition.get(key).and_then(Value::as_str);
     let without_overrides =
         |upstream: &'a Arc<Parameter>| SelectedUpstream::new(upstream, Map::new());
 
-    if let Some(name) = policy_text(UPSTREAM) {
-        let upstream = catalog.parameter(vhost, UPSTREAM, name);
+    if let Some(name) = policy_text(UPSTREAM_COMPONENT) {
+        let upstream = catalog.parameter(vhost, UPSTREAM_COMPONENT, name);
         return upstream.into_iter().map(without_overrides).collect();
     }
 
-    let upstreams = catalog.parameters_of(vhost, UPSTREAM);
-    match policy_text(UPSTREAM_SET) {
-        Some(ALL) => return upstreams.map(without_overrides).collect(),
+    let upstreams = catalog.component_parameters(vhost, UPSTREAM_COMPONENT);
+    match policy_text(UPSTREAM_SET_COMPONENT) {
+        Some(ALL_UPSTREAMS_SET) => return upstreams.map(without_overrides).collect(),
         Some(name) => return select_set_members(catalog, vhost, name),
         None => {}
     }
@@ -265,7 +285,7 @@ fn select_set_members<'a>(
     vhost: &'a str,
     name: &str,
 ) -> Vec<SelectedUpstream<'a>> {
-    let Some(set) = catalog.parameter(vhost, UPSTREAM_SET, name) else {
+    let Some(set) = catalog.parameter(vhost, UPSTREAM_SET_COMPONENT, name) else {
         return Vec::new();
     };
     let members: Vec<Map<String, Value>> = serde_json::from_str(&set.value).unwrap_or_default();
@@ -276,12 +296,12 @@ fn select_set_members<'a>(
         let Some(Value::String(upstream_name)) = overrides.remove("upstream") else {
             continue;
         };
-        let Some(parameter) = catalog.parameter(vhost, UPSTREAM, &upstream_name) else {
+        let Some(parameter) = catalog.parameter(vhost, UPSTREAM_COMPONENT, &upstream_name) else {
             continue;
         };
         let mut selected = SelectedUpstream::new(parameter, overrides);
         if let Some(set_owner) = &set.user {
-            selected.restrict_to(set_owner);
+            selected.restrict_to_set_owner(set_owner);
         }
         upstreams.push(selected);
     }

@@ -1,13 +1,13 @@
-//! The keys of a shovel's parameter.
+//! The settings of a shovel, and how they are read from its runtime parameter.
 
 use bytes::Bytes;
 use serde_json::Value;
 use warren_codec::uri::Uri;
-use warren_machines::metadata::{Kind, Refusal, validate};
+use warren_machines::metadata::{Kind, Refusal, validate_queue_arguments};
 use warren_model::types::{Properties, ShortStr, Table};
 
-use super::Flow;
-use super::fields::Fields;
+use super::FlowSettings;
+use super::fields::FieldReader;
 
 /// A shorter `src-delete-after-duration` is raised to this.
 const LIFETIME_S_MIN: u64 = 60;
@@ -15,9 +15,9 @@ const LIFETIME_S_MIN: u64 = 60;
 /// The settings of a shovel.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shovel {
-    pub source: Address,
-    pub destination: Address,
-    pub flow: Flow,
+    pub source: ShovelEndpoint,
+    pub destination: ShovelEndpoint,
+    pub flow: FlowSettings,
     pub delete_after: DeleteAfter,
     /// The seconds from each connect until the shovel deletes itself; `None`: no time limit.
     pub lifetime_s: Option<u64>,
@@ -26,14 +26,14 @@ pub struct Shovel {
     pub adds_forward_headers: bool,
     pub adds_timestamp: bool,
     /// Encoded properties that replace the message's own.
-    pub properties: Option<Bytes>,
+    pub publish_properties: Option<Bytes>,
     /// Whether the shovel is marked as internal, so that deleting it has to be forced.
     pub is_internal: bool,
 }
 
 /// The source or the destination of a shovel. It has at most one of a queue and an exchange.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Address {
+pub struct ShovelEndpoint {
     /// `amqp091` or `local`.
     pub protocol: &'static str,
     /// The broker's URIs, of which the shovel uses any one that works. A URI without a host is this
@@ -58,11 +58,12 @@ pub enum DeleteAfter {
     Count(u64),
 }
 
-/// How a shovel from an exchange gets its messages: by a binding to a queue of its own.
+/// The binding by which a shovel's own queue gets the messages of the shovel's source exchange.
 #[derive(PartialEq)]
-pub(crate) struct Subscription {
-    /// Whether the queue is in this cluster, and its vhost, in the form of [`Shovel::queue_place`].
-    queue_place: String,
+pub(crate) struct ExchangeSubscription {
+    /// Whether the queue is in this cluster, and its vhost, in the form of
+    /// [`Shovel::own_queue_location`].
+    queue_location: String,
     pub(crate) exchange: ShortStr,
     pub(crate) routing_key: ShortStr,
 }
@@ -71,7 +72,7 @@ impl Shovel {
     /// Identifies where a shovel from an exchange has its own queue: in this cluster or not, and in
     /// which vhost. Hosts and logins may change without changing it. `None` for a shovel from a
     /// queue.
-    pub(crate) fn queue_place(&self) -> Option<String> {
+    pub(crate) fn own_queue_location(&self) -> Option<String> {
         match (&self.source.exchange, self.source.uris.first()) {
             (Some(_), Some(uri)) => Some(format!("{} {}", uri.host.is_empty(), uri.vhost)),
             _ => None,
@@ -79,16 +80,16 @@ impl Shovel {
     }
 
     /// The binding of the shovel's own queue. `None` for a shovel from a queue.
-    pub(crate) fn subscription(&self) -> Option<Subscription> {
-        Some(Subscription {
-            queue_place: self.queue_place()?,
+    pub(crate) fn exchange_subscription(&self) -> Option<ExchangeSubscription> {
+        Some(ExchangeSubscription {
+            queue_location: self.own_queue_location()?,
             exchange: self.source.exchange.clone()?,
             routing_key: self.source.routing_key.clone().unwrap_or_default(),
         })
     }
 
-    /// Reads a shovel's keys. Their faults are recorded in `fields`.
-    pub(super) fn read(fields: &mut Fields<'_>) -> Self {
+    /// Reads a shovel's keys. Their errors are recorded in `fields`.
+    pub(super) fn read(fields: &mut FieldReader<'_>) -> Self {
         let delete_after = fields.read(
             &["src-delete-after", "delete-after"],
             "a number greater than or equal to 0, \"never\" or \"queue-length\"",
@@ -99,50 +100,52 @@ impl Shovel {
             },
         );
         let shovel = Self {
-            source: Address::read(fields, "src"),
-            destination: Address::read(fields, "dest"),
-            flow: fields.flow(&["src-prefetch-count", "prefetch-count"]),
+            source: ShovelEndpoint::read(fields, "src"),
+            destination: ShovelEndpoint::read(fields, "dest"),
+            flow: fields.read_flow_settings(&["src-prefetch-count", "prefetch-count"]),
             delete_after: delete_after.unwrap_or(DeleteAfter::Never),
             lifetime_s: fields
-                .number(&["src-delete-after-duration"])
+                .read_number(&["src-delete-after-duration"])
                 .map(|seconds| seconds.max(LIFETIME_S_MIN)),
-            consumer_tag: fields.name("src-consumer-name"),
-            consumer_arguments: fields.table("src-consumer-args"),
-            adds_forward_headers: fields.flag(&["dest-add-forward-headers", "add-forward-headers"]),
-            adds_timestamp: fields.flag(&["dest-add-timestamp-header", "add-timestamp-header"]),
-            properties: read_properties(fields),
-            is_internal: fields.flag(&["internal"]),
+            consumer_tag: fields.read_non_empty_str("src-consumer-name"),
+            consumer_arguments: fields.read_table("src-consumer-args"),
+            adds_forward_headers: fields
+                .read_bool_or_false(&["dest-add-forward-headers", "add-forward-headers"]),
+            adds_timestamp: fields
+                .read_bool_or_false(&["dest-add-timestamp-header", "add-timestamp-header"]),
+            publish_properties: read_properties(fields),
+            is_internal: fields.read_bool_or_false(&["internal"]),
         };
         // This key is accepted, and has no effect.
-        fields.object(&["internal_owner"]);
+        fields.read_object(&["internal_owner"]);
 
         if shovel.source.queue.is_none() && shovel.source.exchange.is_none() {
             fields
-                .faults
+                .errors
                 .push("Must specify 'src-exchange' or 'src-queue'".to_owned());
         }
         if shovel.flow.is_no_ack && matches!(shovel.delete_after, DeleteAfter::Count(_)) {
             fields
-                .faults
+                .errors
                 .push("Cannot specify 'no-ack' and numerical 'delete-after'".to_owned());
         }
         shovel
     }
 }
 
-impl Address {
-    /// Reads the keys of one end of a shovel. `side` is their prefix: `src` or `dest`.
-    fn read(fields: &mut Fields<'_>, side: &str) -> Self {
+impl ShovelEndpoint {
+    /// Reads the keys of one endpoint of a shovel. `side` is their prefix: `src` or `dest`.
+    fn read(fields: &mut FieldReader<'_>, side: &str) -> Self {
         let key = |name| format!("{side}-{name}");
-        let protocol = fields.choice(&key("protocol"), &["amqp10", "amqp091", "local"]);
+        let protocol = fields.read_choice(&key("protocol"), &["amqp10", "amqp091", "local"]);
         let mut address = Self {
             protocol: protocol.unwrap_or("amqp091"),
-            uris: fields.uris(&key("uri"), "/"),
-            queue: fields.name(&key("queue")),
-            queue_arguments: fields.table(&key("queue-args")),
-            is_predeclared: fields.boolean(&[&key("predeclared")]),
-            exchange: fields.text(&key("exchange")),
-            routing_key: fields.text(&key("exchange-key")),
+            uris: fields.read_uris(&key("uri"), "/"),
+            queue: fields.read_non_empty_str(&key("queue")),
+            queue_arguments: fields.read_table(&key("queue-args")),
+            is_predeclared: fields.read_bool(&[&key("predeclared")]),
+            exchange: fields.read_short_str(&key("exchange")),
+            routing_key: fields.read_short_str(&key("exchange-key")),
         };
         match address.protocol {
             "local" => {
@@ -150,22 +153,22 @@ impl Address {
                     uri.host.clear();
                 }
             }
-            "amqp10" => fields.faults.push(format!(
+            "amqp10" => fields.errors.push(format!(
                 "{side}-protocol amqp10 is not supported: use amqp091 or local"
             )),
             _ => {}
         }
         if address.queue.is_some() && address.exchange.is_some() {
-            fields.faults.push(format!(
+            fields.errors.push(format!(
                 "Cannot specify '{side}-exchange' and '{side}-queue'"
             ));
         }
         let arguments = &address.queue_arguments;
         if let Err(Refusal::InvalidArgument { key, term, .. }) =
-            validate(Kind::from_arguments(arguments), "", "", arguments)
+            validate_queue_arguments(Kind::from_arguments(arguments), "", "", arguments)
         {
             fields
-                .faults
+                .errors
                 .push(format!("invalid arg '{key}' in {side}-queue-args: {term}"));
         }
         address
@@ -173,25 +176,25 @@ impl Address {
 }
 
 /// Reads and encodes the properties that a shovel sets on its messages. `None` if it sets none.
-fn read_properties(outer: &mut Fields<'_>) -> Option<Bytes> {
-    let object = outer.object(&["dest-publish-properties", "publish-properties"]);
-    let mut fields = Fields::new("publish-properties", Value::Object(object));
+fn read_properties(outer: &mut FieldReader<'_>) -> Option<Bytes> {
+    let object = outer.read_object(&["dest-publish-properties", "publish-properties"]);
+    let mut fields = FieldReader::new("publish-properties", Value::Object(object));
     let properties = Properties {
-        delivery_mode: fields.octet("delivery_mode"),
-        priority: fields.octet("priority"),
-        timestamp: fields.number(&["timestamp"]),
-        content_type: fields.text("content_type"),
-        content_encoding: fields.text("content_encoding"),
-        correlation_id: fields.text("correlation_id"),
-        reply_to: fields.text("reply_to"),
-        expiration: fields.text("expiration"),
-        message_id: fields.text("message_id"),
-        kind: fields.text("type"),
-        user_id: fields.text("user_id"),
-        app_id: fields.text("app_id"),
-        cluster_id: fields.text("cluster_id"),
+        delivery_mode: fields.read_u8("delivery_mode"),
+        priority: fields.read_u8("priority"),
+        timestamp: fields.read_number(&["timestamp"]),
+        content_type: fields.read_short_str("content_type"),
+        content_encoding: fields.read_short_str("content_encoding"),
+        correlation_id: fields.read_short_str("correlation_id"),
+        reply_to: fields.read_short_str("reply_to"),
+        expiration: fields.read_short_str("expiration"),
+        message_id: fields.read_short_str("message_id"),
+        kind: fields.read_short_str("type"),
+        user_id: fields.read_short_str("user_id"),
+        app_id: fields.read_short_str("app_id"),
+        cluster_id: fields.read_short_str("cluster_id"),
         headers: None,
     };
-    outer.faults.extend(fields.finish());
+    outer.errors.extend(fields.into_errors());
     (properties != Properties::default()).then(|| properties.to_bytes())
 }

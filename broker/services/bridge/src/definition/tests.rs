@@ -10,7 +10,7 @@ fn faults_of(component: &str, value: &Value) -> Vec<String> {
         value: value.to_string(),
         ..Parameter::default()
     };
-    faults(&parameter).expect("the component is known")
+    validation_errors(&parameter).expect("the component is known")
 }
 
 #[test]
@@ -68,9 +68,9 @@ fn each_fault_of_a_shovel_has_a_line() {
         ),
     ] {
         let mut shovel = json!({"src-uri": "amqp://", "dest-uri": ["amqp://"], "src-queue": "q", "src-queue-args": []});
-        assert_eq!(faults_of(SHOVEL, &shovel), [""; 0]);
+        assert_eq!(faults_of(SHOVEL_COMPONENT, &shovel), [""; 0]);
         shovel[key] = value;
-        assert_eq!(faults_of(SHOVEL, &shovel), [expected]);
+        assert_eq!(faults_of(SHOVEL_COMPONENT, &shovel), [expected]);
     }
 }
 
@@ -81,7 +81,7 @@ fn a_set_cannot_override_the_uri() {
         r#"Key "upstream" not found in n"#,
         r#"Unrecognised terms [{<<"uri">>,<<"amqp://h">>}] in n"#,
     ];
-    assert_eq!(faults_of(UPSTREAM_SET, &set), expected);
+    assert_eq!(faults_of(UPSTREAM_SET_COMPONENT, &set), expected);
 }
 
 #[test]

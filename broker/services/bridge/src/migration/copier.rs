@@ -1,15 +1,15 @@
 //! The *copier* copies the messages of a migrating vhost from the old broker (the *source*) into
 //! the queues here. It *holds* the *originals*, that is, leaves them unacknowledged, until it is
-//! told what to do.
+//! told to acknowledge or requeue them.
 //!
-//! One channel holds them all, so whatever ends it gives all of them back. The
-//! [driver](super::driver) decides what is taken and acknowledged.
+//! One channel holds all originals, so the source requeues all of them if that channel ends for any
+//! reason. The [driver](super::driver) decides which messages are taken and acknowledged.
 //!
-//! A *spare* is a copy that the copier publishes back to the source, of a message that would exceed
-//! its delivery limit there if it were given back.
+//! A message that has reached its delivery limit would be dropped if it were requeued. The copier
+//! therefore publishes a *spare copy* of it back to the source.
 //!
-//! A queue's *mark* is a running sum of its messages' hashes, or for a stream the next offset. A
-//! queue is *quiet* while the source has no delivery of it on its way.
+//! A running sum of the hashes of a queue's messages identifies the messages that were copied. For
+//! a stream, the next offset does. A queue is *idle* while the source sends no delivery from it.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -21,73 +21,75 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
-use warren_client::{self as client, CHANNEL, Connection, methods};
+use warren_client::{self as client, CHANNEL_NUMBER, Connection, methods};
 use warren_codec::amqp091::{Method, ShortStr, Table, put_content};
 use warren_machines::auth::Principal;
-use warren_machines::metadata::migration::{COPIER, Copied};
+use warren_machines::metadata::migration::{CopiedMessages, MIGRATION_USER_NAME};
 use warren_model::types::Properties;
-use warren_session::internal::{Client, Queues};
-use warren_session::session::host::Shared;
+use warren_session::internal::{Client, QueueFilter};
+use warren_session::session::host::NodeServices;
 use warren_session::session::{NackCause, Request};
 
-use super::driver::{Copying, Holding, Take};
-use crate::port::{Error, Event, Local, Message, Result};
-use crate::pump::{STREAM_OFFSET, delivery_count, offset_of};
-use crate::remote::event_of;
+use super::driver::{CopierProgress, CopyRequest, QueueCopyProgress};
+use crate::forwarder::{STREAM_OFFSET, delivery_count, stream_offset_of};
+use crate::migration;
+use crate::port::{Error, Event, Message, Result, SessionAdapter};
+use crate::remote::event_from_message;
 
 /// The prefetch limit of the consumers that copy messages: the highest possible one. Without a
 /// limit, the consumer of a quorum queue would only get 2,000.
-const PREFETCH: u16 = u16::MAX;
+const QUEUE_PREFETCH: u16 = u16::MAX;
 /// The prefetch limit for a stream. Its messages are acknowledged at once, which removes nothing
 /// and only gives credit.
 const STREAM_PREFETCH: u16 = 1_000;
-/// The pause between the round trips to the old broker, which show that no delivery is on its way.
-const ROUND_PAUSE: Duration = Duration::from_millis(50);
-const INPUT_BYTES: usize = 256 << 10;
+/// The pause between the periodic requests to the old broker whose answers prove that all earlier
+/// deliveries have arrived.
+const ROUND_TRIP_INTERVAL: Duration = Duration::from_millis(50);
+const INPUT_BUFFER_BYTES: usize = 256 << 10;
 /// The header of a copy that was published back to the old broker, because the original would
 /// exceed its delivery limit there. Its value is the id of the migration driver that has made the
 /// copy.
-const SPARE: &str = "x-warren-spare";
+const SPARE_COPY_HEADER: &str = "x-warren-spare";
 
 /// The handle of the task that copies a migrating vhost's messages from the old broker. If it is
 /// dropped, the task gives all messages back.
 pub struct Copier {
-    orders_tx: mpsc::UnboundedSender<Order>,
-    progress: Rc<RefCell<Holding>>,
+    commands_tx: mpsc::UnboundedSender<CopierCommand>,
+    progress: Rc<RefCell<CopierProgress>>,
     task: actix_rt::task::JoinHandle<()>,
 }
 
 /// What a [`Copier`] tells its task.
-enum Order {
-    Take(Take),
+enum CopierCommand {
+    Take(CopyRequest),
     /// Acknowledge these copied messages at the old broker, give back all others, and end.
-    End(Vec<(String, Copied)>),
+    AckAndStop(Vec<(String, CopiedMessages)>),
 }
 
 /// The task that takes messages from the broker that a vhost moves from, and publishes them here.
-struct Task {
+struct CopyTask {
     source: Connection,
     /// The session that publishes the copies here. `None` if the messages were copied earlier, and
     /// are only taken again to be acknowledged.
-    destination: Option<(Client, Local)>,
+    destination: Option<(Client, SessionAdapter)>,
     /// The id of the migration driver. It marks the copies that this task publishes back to the old
     /// broker.
     driver_id: i64,
     /// The state of each queue that is copied. A consumer's tag begins with an index into this
     /// list.
-    queues: Vec<Queue>,
+    queues: Vec<SourceQueue>,
     /// The index of each queue, by its name.
-    indexes: BTreeMap<String, usize>,
+    queue_indexes: BTreeMap<String, usize>,
     /// For each unanswered `basic.get`, the index of its queue.
-    gets: VecDeque<usize>,
+    unanswered_gets: VecDeque<usize>,
     /// The message that waits for room in the destination, with its queue.
-    waiting: Option<(usize, Message)>,
+    waiting_message: Option<(usize, Message)>,
     /// The queue of each unconfirmed publish, by its sequence number.
     unconfirmed: BTreeMap<u64, usize>,
     /// The sequence number of the latest publish.
-    published: u64,
+    last_publish_sequence: u64,
     round_trip: RoundTrip,
-    progress: Rc<RefCell<Holding>>,
+    progress: Rc<RefCell<CopierProgress>>,
 }
 
 /// The state of the periodic round trip to the old broker. Its answer shows that all deliveries
@@ -102,59 +104,62 @@ enum RoundTrip {
 
 /// The messages that the copying task has taken from one queue of the old broker.
 #[derive(Default)]
-struct Queue {
-    /// The migration driver's latest order to take the queue's messages.
-    take: Take,
+struct SourceQueue {
+    /// The migration driver's latest request to copy the queue's messages.
+    copy_request: CopyRequest,
     /// The messages that were taken, in the order of their arrival, without the copies that this
     /// task has published back.
-    held: Vec<Original>,
+    held_messages: Vec<HeldMessage>,
     /// The positions in `held` of the messages that were published back as fresh copies, because
     /// they have reached their delivery limit.
-    spared_positions: Vec<u64>,
+    republished_positions: Vec<u64>,
     /// The delivery tags of those fresh copies that have arrived again.
-    spare_tags: Vec<u64>,
+    spare_copy_tags: Vec<u64>,
     /// How many consumers the task has started on the queue. A quorum queue counts each of them as
     /// long as it holds a message.
-    consumers: u64,
+    started_consumer_count: u64,
     /// How many of the held messages the queue here has confirmed.
-    confirmed: usize,
+    confirmed_count: usize,
     /// The tag of the task's present consumer, and how many more messages that can get.
     consumer: Option<(ShortStr, u16)>,
-    /// When the latest order or message for this queue came.
-    changed_at: Option<Instant>,
+    /// When the latest copy request or message for this queue came.
+    last_activity_at: Option<Instant>,
     /// For how long after `changed_at` the old broker has certainly sent no message of this queue.
-    quiet: Duration,
+    idle_time: Duration,
 }
 
 /// A message that was taken from the source.
-struct Original {
+struct HeldMessage {
     tag: u64,
     /// The sum of the hashes of its queue's messages up to this one, or for a stream the next
-    /// offset: see [`Copied::mark`].
-    mark: u64,
+    /// offset: see [`CopiedMessages::mark`].
+    hash_sum_or_offset: u64,
 }
 
-impl Queue {
-    fn restart_quiet_time(&mut self) {
-        self.changed_at = Some(Instant::now());
-        self.quiet = Duration::ZERO;
+impl SourceQueue {
+    fn reset_idle_time(&mut self) {
+        self.last_activity_at = Some(Instant::now());
+        self.idle_time = Duration::ZERO;
     }
 
     /// Whether the first messages that were taken from the queue are the `copied` ones, by their
     /// number and hashes.
-    fn holds(&self, copied: &Copied) -> bool {
-        let originals = self.held.get(..copied.count as usize).unwrap_or_default();
+    fn starts_with_copied(&self, copied: &CopiedMessages) -> bool {
+        let originals = self
+            .held_messages
+            .get(..copied.count as usize)
+            .unwrap_or_default();
         originals
             .last()
-            .is_some_and(|last| last.mark == copied.mark)
+            .is_some_and(|last| last.hash_sum_or_offset == copied.mark)
     }
 }
 
 /// Opens the session of this node through which copies are published, with confirms.
-async fn open_destination(shared: &Arc<Shared>, vhost: &str) -> Result<Client> {
+async fn open_destination(shared: &Arc<NodeServices>, vhost: &str) -> Result<Client> {
     let principal = Principal {
-        name: COPIER.into(),
-        ..Principal::broker()
+        name: MIGRATION_USER_NAME.into(),
+        ..Principal::broker_itself()
     };
     let mut client = Client::open(
         shared,
@@ -165,7 +170,7 @@ async fn open_destination(shared: &Arc<Shared>, vhost: &str) -> Result<Client> {
     .await
     .map_err(Error::from_refusal)?;
     client
-        .ask(Request::UseConfirms)
+        .request(Request::EnableConfirms)
         .await
         .map_err(Error::from_refusal)?;
     Ok(client)
@@ -179,80 +184,80 @@ impl Copier {
     /// If the vhost cannot be opened here.
     pub async fn start(
         mut source: Connection,
-        shared: Option<&Arc<Shared>>,
+        shared: Option<&Arc<NodeServices>>,
         vhost: &str,
         id: u64,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, migration::Error> {
         let mut destination = None;
         if let Some(shared) = shared {
             let client = open_destination(shared, vhost)
                 .await
-                .map_err(|error| error.text)?;
-            destination = Some((client, Local::default()));
+                .map_err(migration::Error::OpenLocalVhost)?;
+            destination = Some((client, SessionAdapter::default()));
         }
 
-        source.kept_bytes_max =
+        source.kept_body_bytes_max =
             Some(shared.map_or(u64::MAX, |shared| shared.limits.message_size_max));
-        source.socket.set_input_bytes(INPUT_BYTES);
+        source.socket.reserve_input_buffer(INPUT_BUFFER_BYTES);
         source.start_heartbeats();
         if !source.is_channel_open {
             source.send(&Method::ChannelOpen {});
         }
 
-        let (orders_tx, orders_rx) = mpsc::unbounded_channel();
-        let progress = Rc::<RefCell<Holding>>::default();
-        let task = Task {
+        let (commands_tx, orders_rx) = mpsc::unbounded_channel();
+        let progress = Rc::<RefCell<CopierProgress>>::default();
+        let task = CopyTask {
             source,
             destination,
             driver_id: id.cast_signed(),
             queues: Vec::new(),
-            indexes: BTreeMap::new(),
-            gets: VecDeque::new(),
-            waiting: None,
+            queue_indexes: BTreeMap::new(),
+            unanswered_gets: VecDeque::new(),
+            waiting_message: None,
             unconfirmed: BTreeMap::new(),
-            published: 0,
+            last_publish_sequence: 0,
             round_trip: RoundTrip::Due(Instant::now()),
             progress: Rc::clone(&progress),
         };
         Ok(Self {
-            orders_tx,
+            commands_tx,
             progress,
             task: actix_rt::spawn(Box::pin(task.run(orders_rx))),
         })
     }
 
-    /// Orders the task to take the messages of a queue.
-    pub fn take(&self, take: Take) {
+    /// Tells the task to start copying the messages of a queue.
+    pub fn copy_queue(&self, take: CopyRequest) {
         self.progress
             .borrow_mut()
             .queues
             .entry(take.queue.clone())
             .or_default()
-            .quiet_ms = 0;
+            .idle_for_ms = 0;
         // If the task has ended, it has already reported why.
-        let _ = self.orders_tx.send(Order::Take(take));
+        let _ = self.commands_tx.send(CopierCommand::Take(take));
     }
 
     /// For each queue: how many messages the task has taken from the old broker, and how many of
     /// them are copied.
-    pub fn holding(&self) -> Holding {
+    pub fn progress(&self) -> CopierProgress {
         self.progress.borrow().clone()
     }
 
-    /// Ends the copying. At the old broker, acknowledges the first messages that were taken from
-    /// each of these queues, if they are the copied ones, and gives back all others. Waits for at
-    /// most the time `within` until that is done.
-    pub async fn end(self, originals: Vec<(String, Copied)>, within: Duration) {
-        let _ = self.orders_tx.send(Order::End(originals));
+    /// Ends the copying, and waits for at most `within` until the task has ended. `originals` says
+    /// for each queue which messages were copied. The task acknowledges those at the old broker if
+    /// it holds exactly these messages, and requeues all others.
+    pub async fn ack_and_stop(self, originals: Vec<(String, CopiedMessages)>, within: Duration) {
+        let _ = self.commands_tx.send(CopierCommand::AckAndStop(originals));
         let _ = timeout(within, self.task).await;
     }
 }
 
-impl Task {
+impl CopyTask {
     /// Copies until it is told to end or fails. Then settles all messages, and closes the
     /// connection.
-    async fn run(mut self, mut orders_rx: mpsc::UnboundedReceiver<Order>) {
-        let originals = match self.serve(&mut orders_rx).await {
+    async fn run(mut self, mut commands_rx: mpsc::UnboundedReceiver<CopierCommand>) {
+        let originals = match self.copy_until_stopped(&mut commands_rx).await {
             Ok(originals) => originals,
             Err(error) => {
                 self.progress.borrow_mut().failure = Some(error.text);
@@ -269,8 +274,8 @@ impl Task {
                     });
                 }
             }
-            self.acknowledge(originals.into_iter().collect());
-            let _ = self.drain().await;
+            self.ack_copied_messages(originals.into_iter().collect());
+            let _ = self.drain_deliveries().await;
             // RabbitMQ 4.3 does not count this as a failed delivery, unlike the end of the channel.
             self.source.send(&Method::BasicNack {
                 delivery_tag: 0,
@@ -278,20 +283,21 @@ impl Task {
                 requeue: true,
             });
         }
-        self.source.kept_bytes_max = None;
+        self.source.kept_body_bytes_max = None;
         let _ = self.source.close("OK").await;
     }
 
     /// Receives the deliveries that are still on their way. One of them may have reached its
     /// delivery limit, and has to be published back as a fresh copy before it is given back.
-    async fn drain(&mut self) -> client::Result<()> {
+    async fn drain_deliveries(&mut self) -> client::Result<()> {
         self.destination = None;
         for queue in &mut self.queues {
-            queue.restart_quiet_time();
+            queue.reset_idle_time();
         }
 
-        let may_need_spare =
-            |queue: &Queue| queue.take.delivery_limit.is_some() && queue.quiet < 2 * ROUND_PAUSE;
+        let may_need_spare = |queue: &SourceQueue| {
+            queue.copy_request.delivery_limit.is_some() && queue.idle_time < 2 * ROUND_TRIP_INTERVAL
+        };
         while self.queues.iter().any(may_need_spare) {
             if let RoundTrip::Due(due) = self.round_trip {
                 sleep_until(due).await;
@@ -303,8 +309,10 @@ impl Task {
                         // One faulty message must not keep the others from being published back.
                         let _ = self.on_event(event);
                     }
-                    Ok(None) => self.source.socket.turn().await?,
-                    Err(client::Error::Delivery(..) | client::Error::Cancelled(_)) => {}
+                    Ok(None) => self.source.socket.write_and_read().await?,
+                    Err(
+                        client::Error::MalformedDelivery(..) | client::Error::ConsumerCancelled(_),
+                    ) => {}
                     Err(error) => return Err(error),
                 }
             }
@@ -317,20 +325,20 @@ impl Task {
     fn begin_round_trip(&mut self) {
         self.round_trip = RoundTrip::Sent(Instant::now());
         self.source
-            .send(&methods::exchange_declaration(&"amq.direct".into(), None));
+            .send(&methods::exchange_declare(&"amq.direct".into(), None));
     }
 
-    /// Follows orders and copies messages until it is told to end. Returns, for each queue, the
+    /// Handles commands and copies messages until it is told to end. Returns, for each queue, the
     /// copied messages that are to be acknowledged at the old broker.
-    async fn serve(
+    async fn copy_until_stopped(
         &mut self,
-        orders_rx: &mut mpsc::UnboundedReceiver<Order>,
-    ) -> Result<Vec<(String, Copied)>> {
+        commands_rx: &mut mpsc::UnboundedReceiver<CopierCommand>,
+    ) -> Result<Vec<(String, CopiedMessages)>> {
         loop {
-            self.take_confirms()?;
-            self.take_source_events()?;
+            self.handle_confirms()?;
+            self.handle_source_events()?;
 
-            let may_read = self.waiting.is_none();
+            let may_read = self.waiting_message.is_none();
             let round_trip_due = match self.round_trip {
                 RoundTrip::Due(due) => Some(due),
                 RoundTrip::Sent(_) => None,
@@ -338,21 +346,21 @@ impl Task {
             let pause = sleep_until(round_trip_due.unwrap_or_else(Instant::now));
             let destination_changed = async {
                 match &self.destination {
-                    Some((client, _)) => client.next_turn().await,
+                    Some((client, _)) => client.wait_for_next_turn().await,
                     None => std::future::pending().await,
                 }
             };
             tokio::task::yield_now().await;
             tokio::select! {
                 biased;
-                order = orders_rx.recv() => match order {
-                    Some(Order::Take(take)) => self.take(take),
-                    Some(Order::End(originals)) => return Ok(originals),
+                order = commands_rx.recv() => match order {
+                    Some(CopierCommand::Take(take)) => self.request_messages(take),
+                    Some(CopierCommand::AckAndStop(originals)) => return Ok(originals),
                     None => return Ok(Vec::new()),
                 },
                 () = pause, if round_trip_due.is_some() => self.begin_round_trip(),
                 () = destination_changed => {}
-                read = poll_fn(|cx| self.source.socket.poll_turn(cx, may_read)) => {
+                read = poll_fn(|cx| self.source.socket.poll_write_and_read(cx, may_read)) => {
                     read.map_err(|error| self.source_error(error))?;
                 }
             }
@@ -360,10 +368,10 @@ impl Task {
     }
 
     /// Handles the source's events, until there are no more or the destination has no room.
-    fn take_source_events(&mut self) -> Result<()> {
+    fn handle_source_events(&mut self) -> Result<()> {
         loop {
             self.publish_waiting()?;
-            if self.waiting.is_some() {
+            if self.waiting_message.is_some() {
                 return Ok(());
             }
             match self.source.next_event() {
@@ -375,44 +383,48 @@ impl Task {
     }
 
     /// Asks the source for a queue's messages: with gets if it is auto-delete, or else a consumer.
-    fn take(&mut self, take: Take) {
+    fn request_messages(&mut self, take: CopyRequest) {
         let index = *self
-            .indexes
+            .queue_indexes
             .entry(take.queue.clone())
             .or_insert(self.queues.len());
         if index == self.queues.len() {
-            self.queues.push(Queue::default());
+            self.queues.push(SourceQueue::default());
         }
 
         if take.is_auto_delete {
-            let name = ShortStr::cut(&take.queue);
-            let unanswered = self.gets.iter().filter(|asked| **asked == index).count() as u64;
-            let wanted = take.ready.min(PREFETCH.into());
+            let name = ShortStr::truncated(&take.queue);
+            let unanswered = self
+                .unanswered_gets
+                .iter()
+                .filter(|asked| **asked == index)
+                .count() as u64;
+            let wanted = take.ready_count.min(QUEUE_PREFETCH.into());
             for _ in unanswered..wanted {
                 self.source.send(&Method::BasicGet {
                     queue: name.clone(),
                     no_ack: false,
                 });
-                self.gets.push_back(index);
+                self.unanswered_gets.push_back(index);
             }
         }
 
         let queue = &mut self.queues[index];
-        queue.take = take;
-        queue.restart_quiet_time();
-        if !queue.take.is_auto_delete && queue.consumer.is_none() {
-            self.consume(index);
+        queue.copy_request = take;
+        queue.reset_idle_time();
+        if !queue.copy_request.is_auto_delete && queue.consumer.is_none() {
+            self.replace_consumer(index);
         }
-        self.report(index);
+        self.report_progress(index);
     }
 
     /// Starts a consumer on the queue with this index, and cancels the previous one. The messages
     /// that the previous one got stay unacknowledged on the channel.
-    fn consume(&mut self, index: usize) {
+    fn replace_consumer(&mut self, index: usize) {
         let queue = &mut self.queues[index];
-        queue.consumers += 1;
-        let tag = ShortStr::cut(&format!("{index}-{}", queue.consumers));
-        if let Some((consumer_tag, _)) = queue.consumer.replace((tag.clone(), PREFETCH)) {
+        queue.started_consumer_count += 1;
+        let tag = ShortStr::truncated(&format!("{index}-{}", queue.started_consumer_count));
+        if let Some((consumer_tag, _)) = queue.consumer.replace((tag.clone(), QUEUE_PREFETCH)) {
             self.source.send(&Method::BasicCancel {
                 consumer_tag,
                 no_wait: true,
@@ -420,14 +432,14 @@ impl Task {
         }
 
         let mut arguments = Table::new();
-        let mut prefetch = PREFETCH;
-        if queue.take.is_stream {
+        let mut prefetch = QUEUE_PREFETCH;
+        if queue.copy_request.is_stream {
             arguments.insert(STREAM_OFFSET, "first");
             prefetch = STREAM_PREFETCH;
         }
-        self.source.send(&methods::qos(prefetch));
-        self.source.send(&methods::consume(
-            ShortStr::cut(&queue.take.queue),
+        self.source.send(&methods::basic_qos(prefetch));
+        self.source.send(&methods::basic_consume(
+            ShortStr::truncated(&queue.copy_request.queue),
             tag,
             false,
             arguments,
@@ -441,16 +453,20 @@ impl Task {
     /// One acknowledgement with `multiple` covers all, because a channel that closes drops the last
     /// of many single ones for a quorum queue. So the other messages with lower tags are given back
     /// first.
-    fn acknowledge(&mut self, originals: BTreeMap<String, Copied>) {
+    fn ack_copied_messages(&mut self, originals: BTreeMap<String, CopiedMessages>) {
         let mut last_tag = 0;
         let mut other_tags = Vec::new();
-        for queue in self.queues.iter().filter(|queue| !queue.take.is_stream) {
-            let count = match originals.get(&queue.take.queue) {
-                Some(copied) if queue.holds(copied) => copied.count,
+        for queue in self
+            .queues
+            .iter()
+            .filter(|queue| !queue.copy_request.is_stream)
+        {
+            let count = match originals.get(&queue.copy_request.queue) {
+                Some(copied) if queue.starts_with_copied(copied) => copied.count,
                 Some(_) => {
                     tracing::warn!(
-                        queue = queue.take.queue,
-                        held = queue.held.len(),
+                        queue = queue.copy_request.queue,
+                        held = queue.held_messages.len(),
                         "the source has other messages than the ones that were copied"
                     );
                     0
@@ -458,13 +474,13 @@ impl Task {
                 None => 0,
             };
 
-            let (copied, uncopied) = queue.held.split_at(count as usize);
+            let (copied, uncopied) = queue.held_messages.split_at(count as usize);
             let spare_count = queue
-                .spared_positions
+                .republished_positions
                 .partition_point(|position| *position < count);
             let (copied_spares, uncopied_spares) = queue
-                .spare_tags
-                .split_at(spare_count.min(queue.spare_tags.len()));
+                .spare_copy_tags
+                .split_at(spare_count.min(queue.spare_copy_tags.len()));
 
             let copied_tags = copied.iter().map(|original| &original.tag);
             for &tag in copied_tags.chain(copied_spares) {
@@ -493,10 +509,10 @@ impl Task {
 
     /// The index of the queue that the consumer with this tag reads or, for a tag of another form,
     /// that of the oldest unanswered `basic.get`.
-    fn queue_of(&self, consumer_tag: &str) -> Option<usize> {
+    fn queue_index_of(&self, consumer_tag: &str) -> Option<usize> {
         let index = match consumer_tag.split_once('-') {
             Some((number, _)) => number.parse().ok()?,
-            None => *self.gets.front()?,
+            None => *self.unanswered_gets.front()?,
         };
         (index < self.queues.len()).then_some(index)
     }
@@ -504,17 +520,17 @@ impl Task {
     /// Converts an error of the source's connection, and names its queue if that is known.
     fn source_error(&self, error: client::Error) -> Error {
         let index = match &error {
-            client::Error::Delivery(tag, _) => self.queue_of(tag),
-            client::Error::Cancelled(tag) => self.queue_of(tag),
+            client::Error::MalformedDelivery(tag, _) => self.queue_index_of(tag),
+            client::Error::ConsumerCancelled(tag) => self.queue_index_of(tag),
             _ => None,
         };
-        let label = index.map_or_else(|| "the source".to_owned(), |index| self.label(index));
+        let label = index.map_or_else(|| "the source".to_owned(), |index| self.queue_label(index));
         Error::from_client(error).with_label(&label)
     }
 
     /// How errors name the queue with this index.
-    fn label(&self, index: usize) -> String {
-        format!("queue '{}'", self.queues[index].take.queue)
+    fn queue_label(&self, index: usize) -> String {
+        format!("queue '{}'", self.queues[index].copy_request.queue)
     }
 
     fn on_event(&mut self, event: client::Event) -> Result<()> {
@@ -522,18 +538,20 @@ impl Task {
             client::Event::Message => {
                 let message = std::mem::take(&mut self.source.message);
                 let index = match &message.method {
-                    Some(Method::BasicDeliver { consumer_tag, .. }) => self.queue_of(consumer_tag),
-                    _ => self.gets.pop_front(),
+                    Some(Method::BasicDeliver { consumer_tag, .. }) => {
+                        self.queue_index_of(consumer_tag)
+                    }
+                    _ => self.unanswered_gets.pop_front(),
                 };
                 let index = index.ok_or_else(|| {
                     Error::new("the source has sent a message that nobody has asked for")
                 })?;
-                self.on_message(index, event_of(message))
-                    .map_err(|error| error.with_label(&self.label(index)))?;
+                self.on_message(index, event_from_message(message))
+                    .map_err(|error| error.with_label(&self.queue_label(index)))?;
             }
             client::Event::Reply(reply) => match (*reply, self.round_trip) {
                 (Method::BasicGetEmpty { .. }, _) => {
-                    self.gets.pop_front();
+                    self.unanswered_gets.pop_front();
                 }
                 (Method::ExchangeDeclareOk {}, RoundTrip::Sent(sent_at)) => {
                     self.end_round_trip(sent_at);
@@ -546,16 +564,16 @@ impl Task {
     }
 
     /// Handles the answer to the round trip: records for each queue that the old broker sent
-    /// nothing between the queue's last message or order and `sent_at`.
+    /// nothing between the queue's last message or copy request and `sent_at`.
     fn end_round_trip(&mut self, sent_at: Instant) {
-        self.round_trip = RoundTrip::Due(Instant::now() + ROUND_PAUSE);
+        self.round_trip = RoundTrip::Due(Instant::now() + ROUND_TRIP_INTERVAL);
         for index in 0..self.queues.len() {
             let queue = &mut self.queues[index];
-            queue.quiet = match queue.changed_at {
+            queue.idle_time = match queue.last_activity_at {
                 Some(changed_at) => sent_at.saturating_duration_since(changed_at),
                 None => Duration::ZERO,
             };
-            self.report(index);
+            self.report_progress(index);
         }
     }
 
@@ -571,35 +589,35 @@ impl Task {
             }
             _ => return Err(Error::new("the source has returned a message")),
         };
-        let spare_maker = if message.may_have(SPARE) {
-            message.edit_headers(|headers| headers.remove(SPARE))?
+        let spare_maker = if message.may_have_header(SPARE_COPY_HEADER) {
+            message.edit_headers(|headers| headers.remove(SPARE_COPY_HEADER))?
         } else {
             None
         };
         let is_own_spare = spare_maker.and_then(|id| id.as_i64()) == Some(self.driver_id);
 
         let queue = &mut self.queues[index];
-        queue.restart_quiet_time();
+        queue.reset_idle_time();
         if is_own_spare {
-            queue.spare_tags.push(message.tag);
-        } else if queue.take.is_stream {
-            let mark = offset_of(&message)?.map_or(0, |offset| offset + 1);
-            queue.held.push(Original {
+            queue.spare_copy_tags.push(message.tag);
+        } else if queue.copy_request.is_stream {
+            let hash_sum_or_offset = stream_offset_of(&message)?.map_or(0, |offset| offset + 1);
+            queue.held_messages.push(HeldMessage {
                 tag: message.tag,
-                mark,
+                hash_sum_or_offset,
             });
             self.source.send(&Method::BasicAck {
                 delivery_tag: message.tag,
                 multiple: false,
             });
-            self.waiting = Some((index, message));
+            self.waiting_message = Some((index, message));
         } else {
             self.hold_original(index, &message)?;
-            self.waiting = Some((index, message));
+            self.waiting_message = Some((index, message));
         }
 
         self.use_credit(index);
-        self.report(index);
+        self.report_progress(index);
         Ok(())
     }
 
@@ -608,22 +626,27 @@ impl Task {
     /// back.
     fn hold_original(&mut self, index: usize, message: &Message) -> Result<()> {
         let queue = &mut self.queues[index];
-        let previous_mark = queue.held.last().map_or(0, |original| original.mark);
-        let mut mark = previous_mark.wrapping_add(message.fingerprint()?);
+        let previous_mark = queue
+            .held_messages
+            .last()
+            .map_or(0, |original| original.hash_sum_or_offset);
+        let mut hash_sum_or_offset = previous_mark.wrapping_add(message.fingerprint()?);
         // A message that was copied before comes again as redelivered. Any other gets a different
         // hash, so that it cannot be mistaken for a copied one.
-        if self.destination.is_none() && !message.is_repeat {
-            mark = mark.wrapping_add(1);
+        if self.destination.is_none() && !message.may_be_duplicate {
+            hash_sum_or_offset = hash_sum_or_offset.wrapping_add(1);
         }
-        queue.held.push(Original {
+        queue.held_messages.push(HeldMessage {
             tag: message.tag,
-            mark,
+            hash_sum_or_offset,
         });
 
-        let limit = queue.take.delivery_limit;
+        let limit = queue.copy_request.delivery_limit;
         if limit.is_some_and(|limit| delivery_count(message) >= limit) {
-            queue.spared_positions.push(queue.held.len() as u64 - 1);
-            self.make_spare(index, message.clone())?;
+            queue
+                .republished_positions
+                .push(queue.held_messages.len() as u64 - 1);
+            self.publish_spare_copy(index, message.clone())?;
         }
         Ok(())
     }
@@ -632,12 +655,12 @@ impl Task {
     /// consumer.
     fn use_credit(&mut self, index: usize) {
         let queue = &mut self.queues[index];
-        if !queue.take.is_stream
+        if !queue.copy_request.is_stream
             && let Some((_, credit)) = &mut queue.consumer
         {
             *credit = credit.saturating_sub(1);
             if *credit == 0 {
-                self.consume(index);
+                self.replace_consumer(index);
             }
         }
     }
@@ -645,12 +668,12 @@ impl Task {
     /// Publishes a fresh copy of a message back to its queue at the old broker, which would drop
     /// the original if it were given back once more. The copy is taken and acknowledged like the
     /// original.
-    fn make_spare(&mut self, index: usize, mut message: Message) -> Result<()> {
-        message.edit_headers(|headers| headers.insert(SPARE, self.driver_id))?;
+    fn publish_spare_copy(&mut self, index: usize, mut message: Message) -> Result<()> {
+        message.edit_headers(|headers| headers.insert(SPARE_COPY_HEADER, self.driver_id))?;
         // Only its own user may publish a message with a `user_id`.
         message.replace_properties(&Properties::default().to_bytes(), false)?;
         let exchange = ShortStr::empty();
-        let routing_key = ShortStr::cut(&self.queues[index].take.queue);
+        let routing_key = ShortStr::truncated(&self.queues[index].copy_request.queue);
         self.source.send(&Method::BasicPublish {
             exchange,
             routing_key,
@@ -660,7 +683,7 @@ impl Task {
         let Connection { socket, tuning, .. } = &mut self.source;
         put_content(
             &mut socket.output,
-            CHANNEL,
+            CHANNEL_NUMBER,
             &message.properties,
             &message.body,
             tuning.frame_max,
@@ -670,46 +693,48 @@ impl Task {
 
     /// Publishes the waiting message here. It goes on waiting if the destination has no room.
     fn publish_waiting(&mut self) -> Result<()> {
-        let Some((index, mut message)) = self.waiting.take() else {
+        let Some((index, mut message)) = self.waiting_message.take() else {
             return Ok(());
         };
         let Some((client, local)) = &mut self.destination else {
-            self.queues[index].confirmed += 1;
-            self.report(index);
+            self.queues[index].confirmed_count += 1;
+            self.report_progress(index);
             return Ok(());
         };
         if !client
-            .has_room(message.len())
+            .try_reserve_room(message.len())
             .map_err(Error::from_refusal)?
         {
-            self.waiting = Some((index, message));
+            self.waiting_message = Some((index, message));
             return Ok(());
         }
 
-        let keeps_deaths = message.may_have("x-death");
-        let note = message.note.get_or_insert_default();
+        let keeps_deaths = message.may_have_header("x-death");
+        let note = message.queue_hints.get_or_insert_default();
         note.is_migrated = true;
         note.keeps_deaths = keeps_deaths;
-        message.queue = Some(ShortStr::cut(&self.queues[index].take.queue));
-        let published = client.update(|state| local.publish(state, &message, Queues::All));
-        published.map_err(|refusal| Error::from_refusal(refusal).with_label(&self.label(index)))?;
-        self.published += 1;
-        self.unconfirmed.insert(self.published, index);
+        message.queue = Some(ShortStr::truncated(&self.queues[index].copy_request.queue));
+        let published =
+            client.update_state(|state| local.publish(state, &message, QueueFilter::All));
+        published
+            .map_err(|refusal| Error::from_refusal(refusal).with_label(&self.queue_label(index)))?;
+        self.last_publish_sequence += 1;
+        self.unconfirmed.insert(self.last_publish_sequence, index);
         Ok(())
     }
 
     /// Counts the destination's confirms. Fails if a queue here has not taken a message.
-    fn take_confirms(&mut self) -> Result<()> {
+    fn handle_confirms(&mut self) -> Result<()> {
         while let Some((client, local)) = &mut self.destination {
-            client.check().map_err(Error::from_refusal)?;
-            match client.take(|state| local.next_event(state)) {
+            client.check_failure().map_err(Error::from_refusal)?;
+            match client.take_from_state(|state| local.next_event(state)) {
                 None => break,
                 Some(Event::Confirmed(last, multiple)) => self.on_confirmed(last, multiple),
-                Some(Event::Missed(sequence, NackCause::Full(_))) => {
+                Some(Event::NotEnqueued(sequence, NackCause::Full(_))) => {
                     let reason = "its messages exceed its length limit here";
                     return Err(self.publish_error(sequence, reason));
                 }
-                Some(Event::Missed(sequence, _) | Event::Refused(sequence, _)) => {
+                Some(Event::NotEnqueued(sequence, _) | Event::Refused(sequence, _)) => {
                     return Err(self.publish_error(sequence, "it does not take messages here"));
                 }
                 Some(_) => return Err(Error::new("a queue is missing here")),
@@ -725,42 +750,47 @@ impl Task {
             .extract_if(first..=last, |_, _| true)
             .collect();
         for (_, index) in confirmed {
-            self.queues[index].confirmed += 1;
-            self.report(index);
+            self.queues[index].confirmed_count += 1;
+            self.report_progress(index);
         }
     }
 
     /// The error for the publish with this sequence number, which names its queue.
     fn publish_error(&self, sequence: u64, reason: &str) -> Error {
         let label = match self.unconfirmed.get(&sequence) {
-            Some(&index) => self.label(index),
+            Some(&index) => self.queue_label(index),
             None => "a queue".to_owned(),
         };
         Error::new(reason).with_label(&label)
     }
 
     /// Writes a queue's progress to the state that the [`Copier`] reads.
-    fn report(&self, index: usize) {
-        let Queue {
-            take,
-            held,
-            confirmed,
-            consumers,
-            quiet,
+    fn report_progress(&self, index: usize) {
+        let SourceQueue {
+            copy_request,
+            held_messages,
+            confirmed_count,
+            started_consumer_count,
+            idle_time,
             ..
         } = &self.queues[index];
-        let mark = held[..*confirmed]
+        let mark = held_messages[..*confirmed_count]
             .last()
-            .map_or(0, |original| original.mark);
-        if let Some(copying) = self.progress.borrow_mut().queues.get_mut(&take.queue) {
-            *copying = Copying {
-                received: held.len() as u64,
-                confirmed: Copied {
-                    count: *confirmed as u64,
+            .map_or(0, |original| original.hash_sum_or_offset);
+        if let Some(copying) = self
+            .progress
+            .borrow_mut()
+            .queues
+            .get_mut(&copy_request.queue)
+        {
+            *copying = QueueCopyProgress {
+                received_count: held_messages.len() as u64,
+                confirmed: CopiedMessages {
+                    count: *confirmed_count as u64,
                     mark,
                 },
-                consumers: *consumers,
-                quiet_ms: quiet.as_millis() as u64,
+                consumer_count: *started_consumer_count,
+                idle_for_ms: idle_time.as_millis() as u64,
             };
         }
     }

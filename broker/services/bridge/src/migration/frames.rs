@@ -1,80 +1,80 @@
 //! Passes frames between a client and the broker that its vhost is moving from (the *source*), and
-//! closes both connections (the *ends*) so that as little as possible is lost or repeated.
+//! closes both connections (the *sides*) so that as little as possible is lost or repeated.
 //!
-//! The frames of the end that is closed first are passed on until it answers. That is the client if
-//! it publishes without confirms, so that all its messages arrive. Otherwise it is the source, once
-//! that has sent its outstanding confirms.
+//! The frames of the side that is closed first are passed on until it answers. That is the client
+//! if it publishes without confirms, so that all its messages arrive. Otherwise it is the source,
+//! once that has sent its outstanding confirms.
 
 use std::collections::BTreeMap;
 
 use bytes::BytesMut;
 use warren_codec::amqp091::frame::{self, Frame, Kind};
-use warren_codec::amqp091::method::peek_id;
-use warren_codec::amqp091::{Fault, Method, ReplyCode, put_method};
+use warren_codec::amqp091::method::peek_method_id;
+use warren_codec::amqp091::{Exception, Method, ReplyCode, put_method};
 
 /// When a relayed connection is closed: the longest wait for the outstanding confirms, and for each
 /// side's answer to `connection.close`.
-pub(super) const CLOSE_STEP_MS: u64 = 1_000;
+pub(super) const CLOSE_STEP_TIMEOUT_MS: u64 = 1_000;
 
 // The class and method ids of the methods that matter here.
-const CLOSE: (u16, u16) = (10, 50);
-const CLOSE_OK: (u16, u16) = (10, 51);
+const CONNECTION_CLOSE: (u16, u16) = (10, 50);
+const CONNECTION_CLOSE_OK: (u16, u16) = (10, 51);
 const CHANNEL_CLOSE: (u16, u16) = (20, 40);
-const PUBLISH: (u16, u16) = (60, 40);
-const ACK: (u16, u16) = (60, 80);
-const NACK: (u16, u16) = (60, 120);
-const SELECT: (u16, u16) = (85, 10);
+const BASIC_PUBLISH: (u16, u16) = (60, 40);
+const BASIC_ACK: (u16, u16) = (60, 80);
+const BASIC_NACK: (u16, u16) = (60, 120);
+const CONFIRM_SELECT: (u16, u16) = (85, 10);
 const TX_SELECT: (u16, u16) = (90, 10);
-const COMMIT: (u16, u16) = (90, 20);
-const COMMIT_OK: (u16, u16) = (90, 21);
+const TX_COMMIT: (u16, u16) = (90, 20);
+const TX_COMMIT_OK: (u16, u16) = (90, 21);
 
 /// One of the two connections of a relay: to the client, or to the old broker of its vhost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum Side {
     Client,
     Source,
 }
 
 /// How far the close of a relay has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum ClosePhase {
     #[default]
     Open,
     /// Waiting for the source's confirms. The client's frames are no longer passed on.
-    Confirming,
-    /// This end was told to close, and its frames are still passed on.
-    ClosingFirst(End),
-    /// This end gets the rest of its output, and is expected to hang up.
-    ClosingLast(End),
+    AwaitingConfirms,
+    /// This side was told to close, and its frames are still passed on.
+    ClosingFirst(Side),
+    /// This side gets the rest of its output, and is expected to hang up.
+    ClosingLast(Side),
     Closed,
 }
 
 /// The state of one relayed connection, without IO: passes frames between the client and the old
 /// broker, and tracks which publishes are unconfirmed.
 #[derive(Default)]
-pub(super) struct Frames {
-    pub(super) phase: Phase,
-    /// What is to be written to each [`End`].
+pub(super) struct FrameRelay {
+    pub(super) phase: ClosePhase,
+    /// What is to be written to each [`Side`].
     pub(super) output: [BytesMut; 2],
     /// The counts of each channel with confirms.
     confirms: BTreeMap<u16, ConfirmCounts>,
     /// For each channel with transactions: whether a commit waits for its answer.
-    commits: BTreeMap<u16, bool>,
-    unfinished: Option<UnfinishedPublish>,
+    pending_commits: BTreeMap<u16, bool>,
+    unfinished_publish: Option<UnfinishedPublish>,
     /// Whether the client has published with neither confirms nor a transaction.
-    publishes_blindly: bool,
+    publishes_without_confirms: bool,
     /// Whether the client or the old broker has sent `connection.close` by itself.
-    has_close: bool,
+    has_seen_close: bool,
     /// The reason in the `connection.close` that the relay sends to both sides.
-    reason: String,
+    close_reason: String,
 }
 
 #[derive(Default)]
 struct ConfirmCounts {
     /// The number of the channel's publishes.
-    published: u64,
+    publish_count: u64,
     /// The greatest sequence number that was confirmed or refused.
-    confirmed: u64,
+    last_confirmed: u64,
 }
 
 /// A publish whose content has not arrived in full.
@@ -91,7 +91,7 @@ fn tag_or_body_size(frame: &Frame) -> u64 {
     bytes.map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
-impl End {
+impl Side {
     fn other(self) -> Self {
         if self == Self::Client {
             Self::Source
@@ -101,79 +101,86 @@ impl End {
     }
 }
 
-impl Frames {
+impl FrameRelay {
     /// Decodes the complete frames that `from` has sent, and passes them on to the other side.
-    pub(super) fn receive(&mut self, from: End, input: &mut BytesMut, frame_max: u32) {
+    pub(super) fn receive(&mut self, from: Side, input: &mut BytesMut, frame_max: u32) {
         loop {
             match frame::decode(input, frame_max) {
                 Ok(Some(frame)) => self.on_frame(from, &frame),
                 Ok(None) => return,
                 Err(error) => {
                     input.clear();
-                    if self.phase == Phase::Open {
-                        self.send(End::Client, &Fault::from(error).connection_close());
-                        self.phase = Phase::ClosingLast(End::Client);
+                    if self.phase == ClosePhase::Open {
+                        self.send(Side::Client, &Exception::from(error).to_connection_close());
+                        self.phase = ClosePhase::ClosingLast(Side::Client);
                     }
                 }
             }
         }
     }
 
-    /// Passes a frame on to the other end, if the phase allows that.
-    fn on_frame(&mut self, from: End, frame: &Frame) {
+    /// Passes a frame on to the other side, if the phase allows that.
+    fn on_frame(&mut self, from: Side, frame: &Frame) {
         let method = if frame.kind == Kind::Method {
-            peek_id(&frame.payload)
+            peek_method_id(&frame.payload)
         } else {
             None
         };
-        let continues_publish = self.unfinished.is_some() && method.is_none();
+        let continues_publish = self.unfinished_publish.is_some() && method.is_none();
         match self.phase {
-            Phase::ClosingFirst(end) | Phase::ClosingLast(end)
-                if end == from && method == Some(CLOSE_OK) =>
+            ClosePhase::ClosingFirst(end) | ClosePhase::ClosingLast(end)
+                if end == from && method == Some(CONNECTION_CLOSE_OK) =>
             {
-                return self.advance();
+                return self.advance_close();
             }
-            Phase::Open => {}
-            Phase::Confirming if from == End::Source || continues_publish => {}
-            Phase::ClosingFirst(end) if end == from => {}
+            ClosePhase::Open => {}
+            ClosePhase::AwaitingConfirms if from == Side::Source || continues_publish => {}
+            ClosePhase::ClosingFirst(end) if end == from => {}
             _ => return,
         }
 
         frame.encode(&mut self.output[from.other() as usize]);
-        self.track(from, frame, method);
+        self.track_confirms_and_commits(from, frame, method);
         self.advance_if_confirmed();
     }
 
     /// Notes what a frame that was passed on means for confirms and transactions. `method` is the
     /// id of the frame's method, if it has one.
-    fn track(&mut self, from: End, frame: &Frame, method: Option<(u16, u16)>) {
+    fn track_confirms_and_commits(
+        &mut self,
+        from: Side,
+        frame: &Frame,
+        method: Option<(u16, u16)>,
+    ) {
         let counts = self.confirms.get_mut(&frame.channel);
         match (from, method, counts) {
-            (_, Some(CLOSE), _) => self.has_close = true,
+            (_, Some(CONNECTION_CLOSE), _) => self.has_seen_close = true,
             (_, Some(CHANNEL_CLOSE), _) => {
                 self.confirms.remove(&frame.channel);
-                self.commits.remove(&frame.channel);
+                self.pending_commits.remove(&frame.channel);
             }
-            (_, Some(id @ (TX_SELECT | COMMIT | COMMIT_OK)), _) => {
-                self.commits.insert(frame.channel, id == COMMIT);
+            (_, Some(id @ (TX_SELECT | TX_COMMIT | TX_COMMIT_OK)), _) => {
+                self.pending_commits.insert(frame.channel, id == TX_COMMIT);
             }
-            (End::Client, Some(SELECT), None) => {
+            (Side::Client, Some(CONFIRM_SELECT), None) => {
                 self.confirms
                     .insert(frame.channel, ConfirmCounts::default());
             }
-            (End::Client, Some(PUBLISH), None) if !self.commits.contains_key(&frame.channel) => {
-                self.publishes_blindly = true;
+            (Side::Client, Some(BASIC_PUBLISH), None)
+                if !self.pending_commits.contains_key(&frame.channel) =>
+            {
+                self.publishes_without_confirms = true;
             }
-            (End::Client, Some(PUBLISH), Some(counts)) => {
-                counts.published += 1;
-                self.unfinished = Some(UnfinishedPublish {
+            (Side::Client, Some(BASIC_PUBLISH), Some(counts)) => {
+                counts.publish_count += 1;
+                self.unfinished_publish = Some(UnfinishedPublish {
                     channel: frame.channel,
                     missing_bytes: u64::MAX,
                 });
             }
-            (End::Client, None, _) => self.track_content(frame),
-            (End::Source, Some(ACK | NACK), Some(counts)) => {
-                counts.confirmed = counts.confirmed.max(tag_or_body_size(frame));
+            (Side::Client, None, _) => self.track_content(frame),
+            (Side::Source, Some(BASIC_ACK | BASIC_NACK), Some(counts)) => {
+                counts.last_confirmed = counts.last_confirmed.max(tag_or_body_size(frame));
             }
             _ => {}
         }
@@ -181,7 +188,7 @@ impl Frames {
 
     /// Counts a client's content frame towards the unfinished publish, if it is on that channel.
     fn track_content(&mut self, frame: &Frame) {
-        let Some(publish) = &mut self.unfinished else {
+        let Some(publish) = &mut self.unfinished_publish else {
             return;
         };
         if publish.channel != frame.channel {
@@ -195,24 +202,26 @@ impl Frames {
                 .saturating_sub(frame.payload.len() as u64)
         };
         if publish.missing_bytes == 0 {
-            self.unfinished = None;
+            self.unfinished_publish = None;
         }
     }
 
     /// Begins to close the connections to the client and to the old broker. The client is told the
     /// reason.
-    pub(super) fn stop(&mut self, reason: String) {
-        if self.phase == Phase::Open {
-            self.phase = Phase::Confirming;
-            self.reason = reason;
+    pub(super) fn begin_close(&mut self, reason: String) {
+        if self.phase == ClosePhase::Open {
+            self.phase = ClosePhase::AwaitingConfirms;
+            self.close_reason = reason;
             self.advance_if_confirmed();
         }
     }
 
-    /// Ends the phase [`Phase::Confirming`] if there is nothing to wait for.
+    /// Ends the phase [`ClosePhase::AwaitingConfirms`] if there is nothing to wait for.
     fn advance_if_confirmed(&mut self) {
-        if self.phase == Phase::Confirming && (self.publishes_blindly || self.is_all_answered()) {
-            self.advance();
+        if self.phase == ClosePhase::AwaitingConfirms
+            && (self.publishes_without_confirms || self.is_all_answered())
+        {
+            self.advance_close();
         }
     }
 
@@ -220,43 +229,48 @@ impl Frames {
     fn is_all_answered(&self) -> bool {
         self.confirms
             .values()
-            .all(|counts| counts.published <= counts.confirmed)
-            && self.commits.values().all(|is_waiting| !is_waiting)
+            .all(|counts| counts.publish_count <= counts.last_confirmed)
+            && self.pending_commits.values().all(|is_waiting| !is_waiting)
     }
 
-    /// Takes the next step of the close. Due when a phase other than [`Phase::Open`] has lasted
-    /// [`CLOSE_STEP_MS`].
-    pub(super) fn advance(&mut self) {
+    /// Moves on to the next phase of the close, and sends `connection.close` if that phase begins
+    /// with one. The caller must also call this when a phase other than [`ClosePhase::Open`] has
+    /// timed out.
+    pub(super) fn advance_close(&mut self) {
         self.phase = match self.phase {
-            Phase::Open => Phase::Open,
-            Phase::Confirming if self.publishes_blindly => Phase::ClosingFirst(End::Client),
-            Phase::Confirming => Phase::ClosingFirst(End::Source),
-            Phase::ClosingFirst(end) => Phase::ClosingLast(end.other()),
-            Phase::ClosingLast(_) | Phase::Closed => Phase::Closed,
+            ClosePhase::Open => ClosePhase::Open,
+            ClosePhase::AwaitingConfirms if self.publishes_without_confirms => {
+                ClosePhase::ClosingFirst(Side::Client)
+            }
+            ClosePhase::AwaitingConfirms => ClosePhase::ClosingFirst(Side::Source),
+            ClosePhase::ClosingFirst(end) => ClosePhase::ClosingLast(end.other()),
+            ClosePhase::ClosingLast(_) | ClosePhase::Closed => ClosePhase::Closed,
         };
-        if let Phase::ClosingFirst(end) | Phase::ClosingLast(end) = self.phase
-            && !self.has_close
+        if let ClosePhase::ClosingFirst(end) | ClosePhase::ClosingLast(end) = self.phase
+            && !self.has_seen_close
         {
-            let fault = Fault::new(ReplyCode::ConnectionForced, self.reason.clone());
-            self.send(end, &fault.connection_close());
+            let fault = Exception::new(ReplyCode::ConnectionForced, self.close_reason.clone());
+            self.send(end, &fault.to_connection_close());
         }
     }
 
-    /// Handles that an end has closed its socket, or that the socket has failed.
-    pub(super) fn on_lost(&mut self, end: End) {
+    /// Handles that a side has closed its socket, or that the socket has failed.
+    pub(super) fn on_socket_closed(&mut self, end: Side) {
         match self.phase {
-            Phase::ClosingFirst(closing) | Phase::ClosingLast(closing) if closing == end => {
-                self.advance();
+            ClosePhase::ClosingFirst(closing) | ClosePhase::ClosingLast(closing)
+                if closing == end =>
+            {
+                self.advance_close();
             }
-            Phase::ClosingLast(_) | Phase::Closed => {}
-            Phase::Open | Phase::Confirming | Phase::ClosingFirst(_) => {
-                self.phase = Phase::ClosingLast(end.other());
+            ClosePhase::ClosingLast(_) | ClosePhase::Closed => {}
+            ClosePhase::Open | ClosePhase::AwaitingConfirms | ClosePhase::ClosingFirst(_) => {
+                self.phase = ClosePhase::ClosingLast(end.other());
             }
         }
     }
 
-    /// Appends a method on channel 0 to an end's output.
-    pub(super) fn send(&mut self, to: End, method: &Method) {
+    /// Appends a method on channel 0 to a side's output.
+    pub(super) fn send(&mut self, to: Side, method: &Method) {
         put_method(&mut self.output[to as usize], 0, method);
     }
 }
@@ -265,25 +279,29 @@ impl Frames {
 mod tests {
     use warren_codec::amqp091::put_content;
 
-    use super::End::{Client, Source};
+    use super::Side::{Client, Source};
     use super::*;
 
-    fn say(frames: &mut Frames, from: End, method: &Method) {
+    fn say(frames: &mut FrameRelay, from: Side, method: &Method) {
         let mut input = BytesMut::new();
-        put_method(&mut input, u16::from(method.id().0 != CLOSE.0), method);
+        put_method(
+            &mut input,
+            u16::from(method.id().0 != CONNECTION_CLOSE.0),
+            method,
+        );
         if method.has_content() {
             put_content(&mut input, 1, &[0, 0], &"body".into(), 4_096);
         }
         frames.receive(from, &mut input, 4_096);
     }
 
-    fn heard(frames: &mut Frames, by: End) -> Vec<(u16, u16)> {
+    fn heard(frames: &mut FrameRelay, by: Side) -> Vec<(u16, u16)> {
         let output = std::iter::from_fn(|| {
             frame::decode(&mut frames.output[by as usize], 4_096).expect("frames")
         });
         output
             .filter(|frame| frame.kind == Kind::Method)
-            .filter_map(|frame| peek_id(&frame.payload))
+            .filter_map(|frame| peek_method_id(&frame.payload))
             .collect()
     }
 
@@ -298,12 +316,12 @@ mod tests {
 
     #[test]
     fn a_publisher_gets_a_confirm_for_all_that_the_source_has_got() {
-        let frames = &mut Frames::default();
+        let frames = &mut FrameRelay::default();
         say(frames, Client, &Method::ConfirmSelect { no_wait: true });
         say(frames, Client, &publish());
-        frames.stop("switch".to_owned());
+        frames.begin_close("switch".to_owned());
         say(frames, Client, &publish());
-        assert_eq!(heard(frames, Source), [SELECT, PUBLISH]);
+        assert_eq!(heard(frames, Source), [CONFIRM_SELECT, BASIC_PUBLISH]);
         say(
             frames,
             Source,
@@ -312,19 +330,22 @@ mod tests {
                 multiple: false,
             },
         );
-        assert_eq!(heard(frames, Source), [CLOSE]);
+        assert_eq!(heard(frames, Source), [CONNECTION_CLOSE]);
         say(frames, Source, &Method::ConnectionCloseOk {});
-        assert_eq!(heard(frames, Client), [ACK, CLOSE]);
+        assert_eq!(heard(frames, Client), [BASIC_ACK, CONNECTION_CLOSE]);
     }
 
     #[test]
     fn a_publisher_without_confirms_is_heard_until_it_knows_of_the_close() {
-        let frames = &mut Frames::default();
+        let frames = &mut FrameRelay::default();
         say(frames, Client, &publish());
-        frames.stop("switch".to_owned());
+        frames.begin_close("switch".to_owned());
         say(frames, Client, &publish());
-        assert_eq!(heard(frames, Client), [CLOSE]);
+        assert_eq!(heard(frames, Client), [CONNECTION_CLOSE]);
         say(frames, Client, &Method::ConnectionCloseOk {});
-        assert_eq!(heard(frames, Source), [PUBLISH, PUBLISH, CLOSE]);
+        assert_eq!(
+            heard(frames, Source),
+            [BASIC_PUBLISH, BASIC_PUBLISH, CONNECTION_CLOSE]
+        );
     }
 }

@@ -1,15 +1,16 @@
 //! Counts the messages in the queues of the broker that a vhost moves from (the *source*). It uses
 //! passive declarations, whose counts are exact, while those of that broker's HTTP API lag behind.
 
-use warren_client::methods::declaration;
+use warren_client::methods::durable_queue_declare;
 use warren_client::{self as client, Connection};
 use warren_codec::amqp091::{Method, ShortStr};
 
+use crate::migration;
 use crate::port::{Error, Result};
 
 /// The number of declarations that are sent before their answers are read. They fit the buffers of
 /// a socket.
-const WINDOW: usize = 128;
+const DECLARATIONS_PER_BATCH: usize = 128;
 
 /// An administrator's connection to the broker that a vhost moves from, for counting messages. It
 /// sends no heartbeats, so that broker closes it unless it is used.
@@ -17,7 +18,7 @@ pub struct Probe(pub Connection);
 
 /// What the broker that a vhost moves from says about one of its queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Counted {
+pub enum QueueProbeResult {
     Up { ready: u64, consumers: u64 },
     Down,
     Deleted,
@@ -30,7 +31,7 @@ impl Probe {
     }
 
     /// The source's `channel_max` and `frame_max`.
-    pub fn limits(&self) -> (u16, u32) {
+    pub fn channel_and_frame_max(&self) -> (u16, u32) {
         (self.0.tuning.channel_max, self.0.tuning.frame_max)
     }
 
@@ -39,42 +40,48 @@ impl Probe {
     /// # Errors
     /// If the connection fails. After that, or if the call is cancelled, the probe is of no further
     /// use.
-    pub async fn count(&mut self, queues: &[&str]) -> Result<Vec<Counted>, String> {
+    pub async fn count_messages(
+        &mut self,
+        queues: &[&str],
+    ) -> Result<Vec<QueueProbeResult>, migration::Error> {
         let mut counts = Vec::new();
         while counts.len() < queues.len() {
-            let window = &queues[counts.len()..queues.len().min(counts.len() + WINDOW)];
-            self.count_some(window, &mut counts)
+            let window =
+                &queues[counts.len()..queues.len().min(counts.len() + DECLARATIONS_PER_BATCH)];
+            self.count_batch(window, &mut counts)
                 .await
-                .map_err(|error| Error::from_handshake(error).text)?;
+                .map_err(Error::from_handshake)
+                .map_err(migration::Error::CountMessages)?;
         }
         Ok(counts)
     }
 
     /// Appends the counts of these queues to `counts`. Stops after the first queue that is refused,
     /// since that closes the channel.
-    async fn count_some(
+    async fn count_batch(
         &mut self,
         queues: &[&str],
-        counts: &mut Vec<Counted>,
+        counts: &mut Vec<QueueProbeResult>,
     ) -> client::Result<()> {
         if !self.0.is_channel_open {
             self.0.call(&Method::ChannelOpen {}).await?;
         }
         for queue in queues {
-            self.0.send(&declaration(&ShortStr::cut(queue), None));
+            self.0
+                .send(&durable_queue_declare(&ShortStr::truncated(queue), None));
         }
         for _ in queues {
-            match self.0.queue_counts().await {
+            match self.0.await_queue_counts().await {
                 Err(error @ client::Error::ChannelClosed(..)) => {
                     counts.push(if Error::from_client(error).is_queue_gone() {
-                        Counted::Deleted
+                        QueueProbeResult::Deleted
                     } else {
-                        Counted::Down
+                        QueueProbeResult::Down
                     });
-                    return self.0.socket.turn().await;
+                    return self.0.socket.write_and_read().await;
                 }
                 Err(error) => return Err(error),
-                Ok((ready, consumers)) => counts.push(Counted::Up { ready, consumers }),
+                Ok((ready, consumers)) => counts.push(QueueProbeResult::Up { ready, consumers }),
             }
         }
         Ok(())

@@ -1,5 +1,5 @@
 //! Relays clients to the broker that their vhost is moving from (the *source*): logs in there as
-//! the client, and then does the IO for [`Frames`].
+//! the client, and then does the IO for [`FrameRelay`].
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -20,22 +20,22 @@ use warren_proto::tls::Settings;
 use warren_session::session::describe::ConnectionInfo;
 use warren_session::session::{Reason, Refusal};
 
-use super::frames::{CLOSE_STEP_MS, End, Frames, Phase};
-use super::{RELAYED, parsed_uris};
+use super::frames::{CLOSE_STEP_TIMEOUT_MS, ClosePhase, FrameRelay, Side};
+use super::{RELAY_CLIENT_PROPERTY, parsed_source_uris};
 use crate::options::FRAME_MAX;
 use crate::port::Error;
-use crate::remote::dial_as;
+use crate::remote::dial_with_properties;
 
 /// The client or the old broker is not read while this many bytes wait to be written to the other.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 /// The least room for a read. Buffers grow with the frames that they get.
-const READ_BYTES: usize = 4 << 10;
+const READ_BUFFER_BYTES_MIN: usize = 4 << 10;
 /// How long the side of a relay that is closed last may take to read the rest of its output.
-const LINGER: Duration = Duration::from_secs(10);
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a client waits after a failed login at the old broker, while an undone switch puts the
 /// permissions back there.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const FAILED_LOGIN_DELAY: Duration = Duration::from_millis(500);
 
 /// A node's connections that are relayed to the old brokers of migrating vhosts. Clones share them.
 #[derive(Clone)]
@@ -43,7 +43,7 @@ pub struct Relays {
     view: View,
     tls: Settings,
     /// Tells the relayed connections that a vhost's stage may have changed.
-    stages_tx: watch::Sender<()>,
+    stage_changed_tx: watch::Sender<()>,
 }
 
 impl Relay for Relays {
@@ -51,26 +51,32 @@ impl Relay for Relays {
         &self,
         client: ConnectionInfo,
         password: Option<Bytes>,
-    ) -> Pin<Box<dyn Future<Output = Result<relay::Dialed, Refusal>>>> {
+    ) -> Pin<Box<dyn Future<Output = Result<relay::RelayRunner, Refusal>>>> {
         let relays = self.clone();
         Box::pin(async move {
             let source = relays.log_in(&client, password).await;
             let is_unlocking = || {
                 matches!(
-                    relays.view.catalog().stage(&client.vhost),
+                    relays.view.catalog().migration_stage(&client.vhost),
                     Stage::Unlocking { .. }
                 )
             };
             if source.is_err() && is_unlocking() {
-                sleep(RETRY_PAUSE).await;
+                sleep(FAILED_LOGIN_DELAY).await;
             }
 
             let source = source?;
             let vhost = client.vhost;
-            let start: relay::Dialed = Box::new(move |socket, input, stop_rx| {
+            let start: relay::RelayRunner = Box::new(move |socket, input, stop_rx| {
                 let stop = async move {
-                    let mut stages = relays.stages_tx.subscribe();
-                    let is_locked = |(): &()| relays.view.catalog().stage(&vhost).is_locked();
+                    let mut stages = relays.stage_changed_tx.subscribe();
+                    let is_locked = |(): &()| {
+                        relays
+                            .view
+                            .catalog()
+                            .migration_stage(&vhost)
+                            .is_source_locked()
+                    };
                     tokio::select! {
                         reason = stop_rx => reason.unwrap_or_default(),
                         _ = stages.wait_for(is_locked) => {
@@ -78,7 +84,7 @@ impl Relay for Relays {
                         }
                     }
                 };
-                Box::pin(run(socket, input, source, stop))
+                Box::pin(relay_frames(socket, input, source, stop))
             });
             Ok(start)
         })
@@ -91,13 +97,13 @@ impl Relays {
         Self {
             view,
             tls,
-            stages_tx: watch::Sender::new(()),
+            stage_changed_tx: watch::Sender::new(()),
         }
     }
 
     /// Closes the connections whose vhosts are no longer relayed.
     pub fn on_stages_changed(&self) {
-        self.stages_tx.send_replace(());
+        self.stage_changed_tx.send_replace(());
     }
 
     /// Logs in at the source of a client's vhost with the client's credentials. Tries the source's
@@ -121,7 +127,7 @@ impl Relays {
                 "and only clients of AMQP 0-9-1 with a password are relayed",
             ));
         };
-        if client.client_properties.contains(RELAYED) {
+        if client.client_properties.contains(RELAY_CLIENT_PROPERTY) {
             return Err(refusal(
                 Reason::NoVhostAccess,
                 "whose address leads to a relay",
@@ -133,12 +139,12 @@ impl Relays {
             .view
             .catalog()
             .migration(vhost)
-            .map(|record| parsed_uris(&record.source, ("", ""), vhost))
+            .map(|record| parsed_source_uris(&record.source, ("", ""), vhost))
             .unwrap_or_default();
         uris.shuffle(&mut rand::rng());
         for mut uri in uris {
-            adapt_uri(&mut uri, client, &password);
-            match dial_as(&uri, &self.tls, properties.clone()).await {
+            apply_client_settings(&mut uri, client, &password);
+            match dial_with_properties(&uri, &self.tls, properties.clone()).await {
                 Ok(source) if source.tuning.frame_max < client.frame_max.min(FRAME_MAX) => {
                     return Err(refusal(
                         Reason::Forced,
@@ -146,14 +152,14 @@ impl Relays {
                     ));
                 }
                 Ok(source) => return Ok(source),
-                Err(error) if error.is(ReplyCode::NotAllowed) => {
+                Err(error) if error.has_code(ReplyCode::NotAllowed) => {
                     return Err(source_refusal(Reason::NoVhostAccess, &error));
                 }
-                Err(error) if error.is(ReplyCode::AccessRefused) => {
+                Err(error) if error.has_code(ReplyCode::AccessRefused) => {
                     return Err(source_refusal(Reason::AccessRefused, &error));
                 }
                 Err(error) => tracing::warn!(
-                    uri = uri.shown,
+                    uri = uri.redacted,
                     reason = error.text,
                     "a client cannot be relayed"
                 ),
@@ -170,7 +176,7 @@ impl Relays {
 /// login is refused.
 fn relayed_properties(client: &ConnectionInfo) -> Table {
     let mut properties = client.client_properties.clone();
-    properties.insert(RELAYED, client.peer.to_string());
+    properties.insert(RELAY_CLIENT_PROPERTY, client.peer.to_string());
 
     let capabilities = properties.get("capabilities").and_then(Value::as_table);
     let mut capabilities: Table = capabilities.cloned().unwrap_or_default();
@@ -181,7 +187,7 @@ fn relayed_properties(client: &ConnectionInfo) -> Table {
 
 /// Gives a URI of the source the client's credentials, and the limits that the client has agreed
 /// to.
-fn adapt_uri(uri: &mut Uri, client: &ConnectionInfo, password: &str) {
+fn apply_client_settings(uri: &mut Uri, client: &ConnectionInfo, password: &str) {
     uri.user = client.user.to_string();
     uri.password = password.to_owned();
     // The client must not get in by this node's certificate.
@@ -206,17 +212,17 @@ fn source_refusal(reason: Reason, error: &Error) -> Refusal {
 }
 
 /// The longest time that a phase of the close may last.
-fn phase_timeout(phase: Phase) -> Duration {
-    if matches!(phase, Phase::ClosingLast(_)) {
-        LINGER
+fn phase_timeout(phase: ClosePhase) -> Duration {
+    if matches!(phase, ClosePhase::ClosingLast(_)) {
+        FINAL_READ_TIMEOUT
     } else {
-        Duration::from_millis(CLOSE_STEP_MS)
+        Duration::from_millis(CLOSE_STEP_TIMEOUT_MS)
     }
 }
 
 /// Relays frames between a client and the source until both are closed. `from_client` is the input
 /// that was read already. `stop` begins the close, and yields its reason.
-async fn run(
+async fn relay_frames(
     client: Socket,
     mut from_client: BytesMut,
     source: Connection,
@@ -227,24 +233,24 @@ async fn run(
         heartbeat_s,
         ..
     } = source.tuning;
-    let mut from_source = BytesMut::from(source.socket.unparsed());
+    let mut from_source = BytesMut::from(source.socket.unparsed_input());
     let (mut reader, mut writer) = tokio::io::split(source.socket.stream);
-    let mut frames = Frames::default();
+    let mut frames = FrameRelay::default();
     let mut stop = pin!(stop);
     // What is being written. TLS must be given the same bytes until it has taken them.
     let mut to_client = Output::new();
     let mut to_source = Bytes::new();
     let mut has_client = true;
     let mut has_source = true;
-    let mut phase = Phase::Open;
-    let mut due = Instant::now();
-    frames.send(End::Client, &Method::ConnectionOpenOk {});
+    let mut phase = ClosePhase::Open;
+    let mut phase_deadline = Instant::now();
+    frames.send(Side::Client, &Method::ConnectionOpenOk {});
     let stall_timeout = 2 * Duration::from_secs(heartbeat_s.into());
 
     loop {
-        frames.receive(End::Client, &mut from_client, frame_max);
+        frames.receive(Side::Client, &mut from_client, frame_max);
         // RabbitMQ sends properties in one frame, however large they are.
-        frames.receive(End::Source, &mut from_source, FRAME_MAX);
+        frames.receive(Side::Source, &mut from_source, FRAME_MAX);
         let [for_client, for_source] = &mut frames.output;
         if to_client.is_empty() {
             to_client.put_slice(&for_client.split());
@@ -257,27 +263,27 @@ async fn run(
 
         if phase != frames.phase {
             phase = frames.phase;
-            due = Instant::now() + phase_timeout(phase);
+            phase_deadline = Instant::now() + phase_timeout(phase);
             // The source requeues what the client holds only when its socket is closed.
-            if phase == Phase::ClosingLast(End::Client) {
+            if phase == ClosePhase::ClosingLast(Side::Client) {
                 (reader, writer) = tokio::io::split(Box::new(tokio::io::empty()) as _);
             }
         }
         // The side that is left gets a shutdown, and so reads the end of its input. Closing its
         // socket could discard what it has not read.
         match phase {
-            Phase::Closed => return,
-            Phase::ClosingLast(End::Client) if !has_source && to_client.is_empty() => {
+            ClosePhase::Closed => return,
+            ClosePhase::ClosingLast(Side::Client) if !has_source && to_client.is_empty() => {
                 client.shut_down();
             }
-            Phase::ClosingLast(End::Source) if !has_client && to_source.is_empty() => {
-                let _ = tokio::time::timeout_at(due, writer.shutdown()).await;
+            ClosePhase::ClosingLast(Side::Source) if !has_client && to_source.is_empty() => {
+                let _ = tokio::time::timeout_at(phase_deadline, writer.shutdown()).await;
             }
             _ => {}
         }
 
-        from_source.reserve(READ_BYTES);
-        // An end that cannot be written to may still have input, and counts as lost once that is
+        from_source.reserve(READ_BUFFER_BYTES_MIN);
+        // A side that cannot be written to may still have input, and counts as lost once that is
         // read.
         tokio::select! {
             read = client.read(&mut from_client), if has_client && reads_client => {
@@ -298,17 +304,19 @@ async fn run(
                     has_source = reads_source;
                 }
             }
-            reason = &mut stop, if phase == Phase::Open => frames.stop(reason),
-            // A client that neither reads nor writes hides that the source has given it up.
+            reason = &mut stop, if phase == ClosePhase::Open => frames.begin_close(reason),
+            // While the client does not read, the source is not read either, so its close for
+            // missed heartbeats would go unnoticed. Give up after two heartbeat intervals without
+            // any IO.
             () = sleep(stall_timeout), if !reads_source && heartbeat_s > 0 => return,
-            () = sleep_until(due), if phase != Phase::Open => frames.advance(),
+            () = sleep_until(phase_deadline), if phase != ClosePhase::Open => frames.advance_close(),
         }
 
         if !has_client {
-            frames.on_lost(End::Client);
+            frames.on_socket_closed(Side::Client);
         }
         if !has_source {
-            frames.on_lost(End::Source);
+            frames.on_socket_closed(Side::Source);
         }
     }
 }

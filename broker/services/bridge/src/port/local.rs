@@ -5,36 +5,39 @@ use std::sync::Arc;
 
 use warren_codec::amqp091::ShortStr;
 use warren_machines::metadata::{Kind, Queue};
-use warren_proto::record::{Origin, Outcome as Settlement};
-use warren_session::internal::{Forwarded, Outgoing, Queues, Received, Reply, State};
-use warren_session::session::{Answer, Confirm, Refusal, Request, Tags};
+use warren_proto::record::{MessageOrigin, Outcome as Settlement};
+use warren_session::internal::{
+    ForwardingOptions, OutgoingMessage, QueueFilter, ReceivedMessage, Response, State,
+};
+use warren_session::session::{Answer, Confirm, Refusal, Request, TagSelection};
 
-use super::{Command, Consumer, Event, Message};
+use super::{Command, ConsumerSettings, Event, Message};
 
-/// What a bridge's source or destination in this cluster keeps beside its session. The methods are
-/// those of [`Port`](super::Port).
+/// Connects a bridge's source or destination to a session of this node: translates the bridge's
+/// commands into calls of the session, and the session's output into events. The methods correspond
+/// to those of [`Port`](super::Port).
 #[derive(Default)]
-pub struct Local {
+pub struct SessionAdapter {
     /// The queue that is consumed.
-    queue: Option<Arc<Queue>>,
+    consumed_queue: Option<Arc<Queue>>,
     /// Why a command has failed.
     pub failure: Option<Refusal>,
 }
 
-impl Local {
+impl SessionAdapter {
     /// Takes the session's next event. The notice that a message was returned, or that a queue has
     /// not taken it, comes before that message's confirm.
     pub fn next_event(&mut self, state: &mut State) -> Option<Event> {
         if state.take_unrouted() {
             return Some(Event::Returned);
         }
-        if let Some((number, cause)) = state.take_miss() {
-            return Some(Event::Missed(number, cause));
+        if let Some((number, cause)) = state.take_refused_publish() {
+            return Some(Event::NotEnqueued(number, cause));
         }
         if let Some(received) = state.take_delivery() {
-            return Some(Event::Delivered(message_of(
+            return Some(Event::Delivered(message_from_delivery(
                 &received,
-                self.queue.as_deref(),
+                self.consumed_queue.as_deref(),
             )));
         }
         match state.take_confirm() {
@@ -42,10 +45,15 @@ impl Local {
             Some(Confirm::Nack { tag, .. }) => return Some(Event::Refused(tag, false)),
             None => {}
         }
-        match state.take_reply()? {
-            Ok(Reply::Answer(Answer::Queue {
-                ready, consumers, ..
-            })) => Some(Event::Answered { ready, consumers }),
+        match state.take_response()? {
+            Ok(Response::Answer(Answer::Queue {
+                ready_count,
+                consumer_count,
+                ..
+            })) => Some(Event::Answered {
+                ready: ready_count,
+                consumers: consumer_count,
+            }),
             Ok(_) => Some(Event::Answered {
                 ready: 0,
                 consumers: 0,
@@ -63,25 +71,32 @@ impl Local {
     /// If the session refuses the command at once.
     pub fn send(&mut self, state: &mut State, command: Command) -> Result<(), Refusal> {
         match command {
-            Command::Consume(Consumer {
+            Command::Consume(ConsumerSettings {
                 queue,
                 tag,
                 arguments,
                 prefetch,
-                holder,
+                lease_holder,
             }) => {
-                self.queue =
-                    Some(state.consume(&queue, &tag, (prefetch, arguments), false, holder)?);
+                self.consumed_queue = Some(state.consume(
+                    &queue,
+                    &tag,
+                    (prefetch, arguments),
+                    false,
+                    lease_holder,
+                )?);
                 Ok(())
             }
-            Command::Cancel(_) => state.cancel(),
-            Command::Count(queue) => state.start(Request::InspectQueue {
+            Command::Cancel(_) => state.cancel_consumer(),
+            Command::QueryQueueCounts(queue) => state.start_request(Request::InspectQueue {
                 name: &queue,
-                is_counted: true,
+                wants_counts: true,
             }),
-            Command::Ack(tag, true) => state.settle(Tags::Through(tag), Settlement::Ack),
-            Command::Ack(tag, false) => state.settle(Tags::One(tag), Settlement::Ack),
-            Command::GiveBack(tag) => state.settle(Tags::Through(tag), Settlement::Release),
+            Command::Ack(tag, true) => state.settle(TagSelection::UpTo(tag), Settlement::Ack),
+            Command::Ack(tag, false) => state.settle(TagSelection::One(tag), Settlement::Ack),
+            Command::RequeueThrough(tag) => {
+                state.settle(TagSelection::UpTo(tag), Settlement::Release)
+            }
         }
     }
 
@@ -93,29 +108,33 @@ impl Local {
         &mut self,
         state: &mut State,
         message: &Message,
-        queues: Queues,
+        queue_filter: QueueFilter,
     ) -> Result<(), Refusal> {
-        state.publish(&Outgoing {
+        state.publish(&OutgoingMessage {
             exchange: message.exchange.clone(),
             routing_key: message.routing_key.clone(),
             properties: message
-                .sections
+                .amqp10_sections
                 .is_none()
                 .then(|| message.properties.clone()),
-            body: message.sections.as_ref().unwrap_or(&message.body).clone(),
-            forwarded: Some(Forwarded {
-                queue: message.queue.clone(),
+            body: message
+                .amqp10_sections
+                .as_ref()
+                .unwrap_or(&message.body)
+                .clone(),
+            forwarding: Some(ForwardingOptions {
+                target_queue: message.queue.clone(),
                 origin: message.origin,
-                is_repeat: message.is_repeat,
-                note: message.note.clone(),
-                queues,
+                is_repeat: message.may_be_duplicate,
+                bridge_note: message.queue_hints.clone(),
+                queue_filter,
             }),
         })
     }
 }
 
 /// Converts a delivery from a local `queue` into a bridge's message, without copying its bytes.
-fn message_of(received: &Received, queue: Option<&Queue>) -> Message {
+fn message_from_delivery(received: &ReceivedMessage, queue: Option<&Queue>) -> Message {
     let content = received.content();
     let delivery = &received.delivery;
     let short_str = |name| ShortStr::try_from(delivery.payload.slice_ref(name)).unwrap_or_default();
@@ -126,16 +145,19 @@ fn message_of(received: &Received, queue: Option<&Queue>) -> Message {
         exchange: short_str(content.exchange),
         routing_key: short_str(content.routing_key),
         queue: None,
-        note: None,
-        properties: match content.properties() {
+        queue_hints: None,
+        properties: match content.encoded_properties() {
             Cow::Borrowed(properties) => delivery.payload.slice_ref(properties),
             Cow::Owned(properties) => properties.into(),
         },
         body: content.body(),
-        sections: content.native_sections(),
-        is_repeat: delivery.redelivered,
+        amqp10_sections: content.encode_if_published_as_amqp10(),
+        may_be_duplicate: delivery.redelivered,
         origin: queue.map(|queue| {
-            Origin::forwarded(queue.source_number(queue.recovery_epoch()), delivery.seq)
+            MessageOrigin::for_forwarded_message(
+                queue.forwarding_sender_id(queue.recovery_epoch()),
+                delivery.number.get(),
+            )
         }),
     }
 }

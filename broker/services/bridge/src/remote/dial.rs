@@ -4,24 +4,35 @@ use std::time::Duration;
 
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
-use warren_client::{Connection, Socket, Stream, methods};
+use warren_client::{ByteStream, Connection, Socket, methods};
 use warren_cluster::tls::Credentials;
 use warren_codec::amqp091::{Method, ShortStr, Table};
 use warren_codec::uri::Uri;
 use warren_machines::auth::Principal;
 use warren_proto::tls::Settings;
 
-use crate::options::{FRAME_MAX, Options};
+use crate::options::{FRAME_MAX, UriOptions};
 use crate::port::{Error, Result};
 
 /// How long another broker has to send `connection.start` to the bridge of a user who is no
 /// administrator. DNS, TCP, TLS and AMQP take five round trips, of 300 ms around the world, and a
 /// lost packet takes a second. No failure is reported sooner, or its timing would tell an open port
 /// from a closed one.
-const TENANT_GREETING: Duration = Duration::from_secs(3);
+const TENANT_GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A user who owns a bridge, and is no administrator. Such a user must gain nothing from the node's
-/// place in the network.
+/// Why a socket to another broker could not be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// The TCP connection could not be made.
+    #[error("{0}")]
+    Unreachable(std::io::Error),
+    /// Setting up the connected socket has failed, as a rule in the TLS settings or handshake.
+    #[error("{}", .0.text)]
+    SetUp(Error),
+}
+
+/// A user who owns a bridge, and is no administrator. Such a user must not gain access to anything
+/// merely because the bridge connects from the broker's machine.
 #[derive(Clone, Copy)]
 pub(crate) struct Tenant<'a> {
     pub(crate) principal: &'a Principal,
@@ -36,7 +47,7 @@ impl Tenant<'_> {
     pub(crate) fn check_local_login(self, user: &str) -> Result<()> {
         // PLAIN ends the user at a NUL.
         let user = user.split('\0').next().unwrap_or_default();
-        let is_itself = self.principal.is_local() && user == self.principal.name.as_str();
+        let is_itself = self.principal.is_internal_user() && user == self.principal.name.as_str();
         if !is_itself && self.loopback_users.iter().any(|name| name == user) {
             return Err(Error::new(format!(
                 "only an administrator's bridge may log in as '{user}' on this machine"
@@ -46,17 +57,17 @@ impl Tenant<'_> {
     }
 }
 
-impl Options {
+impl UriOptions {
     /// Awaits a connection, and fails after the URI's `connection_timeout`.
     async fn with_timeout(
         &self,
         connect: impl Future<Output = Result<Connection>>,
     ) -> Result<Connection> {
-        match timeout(Duration::from_millis(self.timeout_ms), connect).await {
+        match timeout(Duration::from_millis(self.connection_timeout_ms), connect).await {
             Ok(result) => result,
             Err(_) => Err(Error::new(format!(
                 "no answer within {} ms",
-                self.timeout_ms
+                self.connection_timeout_ms
             ))),
         }
     }
@@ -66,37 +77,47 @@ impl Options {
 ///
 /// # Errors
 /// If the host cannot be reached, or the TLS handshake fails.
-pub async fn connect(uri: &Uri, tls: &Settings) -> Result<Box<dyn Stream>, String> {
+pub async fn open_socket(uri: &Uri, tls: &Settings) -> Result<Box<dyn ByteStream>, ConnectError> {
     let socket = TcpStream::connect((uri.host.as_str(), uri.port))
         .await
-        .map_err(|error| error.to_string())?;
-    start_stream(uri, tls, socket)
+        .map_err(ConnectError::Unreachable)?;
+    set_up_socket(uri, tls, socket)
         .await
-        .map_err(|error| error.text)
+        .map_err(ConnectError::SetUp)
 }
 
 /// Sets up a connected socket, and makes the TLS handshake if the URI asks for TLS.
-async fn start_stream(uri: &Uri, tls: &Settings, socket: TcpStream) -> Result<Box<dyn Stream>> {
+async fn set_up_socket(
+    uri: &Uri,
+    tls: &Settings,
+    socket: TcpStream,
+) -> Result<Box<dyn ByteStream>> {
     socket.set_nodelay(true)?;
     if !uri.is_tls {
         return Ok(Box::new(socket));
     }
 
-    // The files are read for each connection, so renewed ones count from the next.
+    // The certificate files are read for each connection, so that a renewed certificate is used
+    // from the next connection on.
     let settings = tls
         .clone()
-        .with_query(&uri.query)
+        .with_uri_query(&uri.query)
         .map_err(|error| Error::new(error.to_string()))?;
     let credentials =
-        tokio::task::spawn_blocking(|| Credentials::read_for_client(settings)).await??;
+        tokio::task::spawn_blocking(|| Credentials::load_for_client(settings)).await??;
     Ok(Box::new(credentials.connect(&uri.host, socket).await?))
 }
 
-/// Logs in with these client properties, at an address that an administrator has chosen.
-pub(crate) async fn dial_as(uri: &Uri, tls: &Settings, properties: Table) -> Result<Connection> {
-    let options = Options::from_uri(uri)?;
+/// Connects and logs in with these client properties. It has none of the protections that `dial`
+/// has against tenants, so an administrator must have chosen the URI.
+pub(crate) async fn dial_with_properties(
+    uri: &Uri,
+    tls: &Settings,
+    properties: Table,
+) -> Result<Connection> {
+    let options = UriOptions::from_uri(uri)?;
     let connect = async {
-        let greeted = Greeted::connect(uri, tls).await?;
+        let greeted = GreetedConnection::connect(uri, tls).await?;
         greeted.log_in(uri, &options, properties).await
     };
     options.with_timeout(connect).await
@@ -106,7 +127,7 @@ pub(crate) async fn dial_as(uri: &Uri, tls: &Settings, properties: Table) -> Res
 ///
 /// A `tenant`, a bridge's user who is no administrator, must not be able to probe the node's
 /// network. So it does not learn why no broker answers, and no failure is reported before
-/// [`TENANT_GREETING`] has passed.
+/// [`TENANT_GREETING_TIMEOUT`] has passed.
 pub(crate) async fn dial(
     uri: &Uri,
     tls: &Settings,
@@ -114,32 +135,33 @@ pub(crate) async fn dial(
     tenant: Option<Tenant<'_>>,
 ) -> Result<Connection> {
     let Some(tenant) = tenant else {
-        return dial_as(uri, tls, client_properties(name)).await;
+        return dial_with_properties(uri, tls, client_properties(name)).await;
     };
-    let options = Options::from_uri(uri)?;
-    // Only an administrator can have named a file.
-    if options.mechanisms.contains(&"EXTERNAL") && uri.option("certfile").is_none() {
+    let options = UriOptions::from_uri(uri)?;
+    // EXTERNAL without a `certfile` would log in with the node's own certificate. A `certfile` is
+    // safe, because only an administrator can set one.
+    if options.sasl_mechanisms.contains(&"EXTERNAL") && uri.query_value("certfile").is_none() {
         return Err(Error::new(
             "only an administrator's bridge may log in with the node's certificate",
         ));
     }
 
-    let deadline = Instant::now() + TENANT_GREETING;
+    let deadline = Instant::now() + TENANT_GREETING_TIMEOUT;
     let connect = async {
-        let greeted = timeout_at(deadline, Greeted::connect(uri, tls))
+        let greeted = timeout_at(deadline, GreetedConnection::connect(uri, tls))
             .await
             .map_err(Error::from)
             .flatten();
         let greeted = greeted.map_err(|error| {
             tracing::debug!(
                 bridge = name,
-                uri = uri.shown,
+                uri = uri.redacted,
                 reason = error.text,
                 "a tenant's bridge finds no broker"
             );
             Error::new("no AMQP 0-9-1 broker answers; only an administrator's bridge shows why")
         })?;
-        if greeted.is_this_machine {
+        if greeted.is_peer_on_this_machine {
             tenant.check_local_login(&uri.user)?;
         }
         options
@@ -154,32 +176,40 @@ pub(crate) async fn dial(
 }
 
 /// A connection whose peer has sent `connection.start`.
-struct Greeted {
+struct GreetedConnection {
     connection: Connection,
     /// Whether the peer is on this machine. That is judged by the socket's addresses, so that no
     /// spelling of the host matters.
-    is_this_machine: bool,
+    is_peer_on_this_machine: bool,
 }
 
-impl Greeted {
+impl GreetedConnection {
     async fn connect(uri: &Uri, tls: &Settings) -> Result<Self> {
         let socket = TcpStream::connect((uri.host.as_str(), uri.port)).await?;
         let local_ip = socket.local_addr()?.ip().to_canonical();
         let peer_ip = socket.peer_addr()?.ip().to_canonical();
-        let socket = Socket::new(start_stream(uri, tls, socket).await?, uri.address());
+        let socket = Socket::new(set_up_socket(uri, tls, socket).await?, uri.address());
         let mut connection = Connection::new(socket, FRAME_MAX, Duration::MAX);
-        connection.greet().await.map_err(Error::from_handshake)?;
+        connection
+            .begin_handshake()
+            .await
+            .map_err(Error::from_handshake)?;
         Ok(Self {
             connection,
-            is_this_machine: local_ip.is_loopback() || local_ip == peer_ip,
+            is_peer_on_this_machine: local_ip.is_loopback() || local_ip == peer_ip,
         })
     }
 
     /// Completes the handshake: logs in, and opens the URI's vhost.
-    async fn log_in(self, uri: &Uri, options: &Options, properties: Table) -> Result<Connection> {
+    async fn log_in(
+        self,
+        uri: &Uri,
+        options: &UriOptions,
+        properties: Table,
+    ) -> Result<Connection> {
         let mut connection = self.connection;
         connection
-            .log_in(uri, &options.mechanisms, properties, options.tuning)
+            .log_in(uri, &options.sasl_mechanisms, properties, options.tuning)
             .await
             .map_err(Error::from_handshake)?;
         let virtual_host = ShortStr::new(&uri.vhost)?;

@@ -21,25 +21,25 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Bu
 use tokio::net::{TcpStream, UnixStream};
 use warren_cluster::tls::Credentials;
 use warren_config::Address;
-use warren_directory::contain::contain_future;
+use warren_directory::contain::catch_future_panic;
 
-use super::directory::{Account, Search};
+use super::directory::{BindCredentials, Search};
 
 /// The limit for the total size of all messages that answer one request. It is enough for several
 /// thousand DNs.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// The deepest nesting of BER elements in a message. The values of an entry's attributes are at the
 /// sixth level.
-const DEPTH_MAX: usize = 8;
+const BER_DEPTH_MAX: usize = 8;
 
 /// The encoded StartTLS request (RFC 4511, 4.14.1).
-const START_TLS: &[u8] = b"\x30\x1d\x02\x01\x01\x77\x18\x80\x161.3.6.1.4.1.1466.20037";
+const START_TLS_REQUEST: &[u8] = b"\x30\x1d\x02\x01\x01\x77\x18\x80\x161.3.6.1.4.1.1466.20037";
 
 /// The attribute name with which a search asks for no attributes.
 const NO_ATTRIBUTES: &str = "1.1";
 
-const CLOSED: &str = "the server has closed the connection";
+const CONNECTION_CLOSED_TEXT: &str = "the server has closed the connection";
 
 /// The BER tag of a sequence, which every LDAP message is.
 const SEQUENCE_TAG: u8 = 0x30;
@@ -48,7 +48,7 @@ const SEQUENCE_TAG: u8 = 0x30;
 const CONSTRUCTED_BIT: u8 = 0x20;
 
 /// A BER length byte from this value on says how many further bytes hold the length.
-const LONG_LENGTH: u8 = 0x80;
+const LONG_FORM_LENGTH_FLAG: u8 = 0x80;
 
 /// A BER element begins with a tag and a length byte.
 const SHORT_HEADER_LEN: usize = 2;
@@ -61,9 +61,9 @@ const DISCONNECTION_MESSAGE_ID: [u8; 3] = [2, 1, 0];
 pub(super) struct Connection {
     ldap: ldap3::Ldap,
     /// Moves bytes between `ldap` and the server while it is polled. It ends with the connection.
-    driver: BoxFuture<'static, Result<()>>,
+    io_future: BoxFuture<'static, Result<()>>,
     /// How many more bytes the server may send in answer to the current request.
-    bytes_left: Arc<AtomicUsize>,
+    response_bytes_left: Arc<AtomicUsize>,
 }
 
 impl Connection {
@@ -81,10 +81,10 @@ impl Connection {
         };
 
         if use_starttls {
-            socket.write_all(START_TLS).await?;
+            socket.write_all(START_TLS_REQUEST).await?;
             // The answer is read without buffering. Otherwise plaintext that an attacker appends to
             // it could later be taken for data that came through TLS.
-            let answer = read_message(&mut socket, &ANSWER_BYTES_MAX.into()).await?;
+            let answer = read_message(&mut socket, &RESPONSE_BYTES_MAX.into()).await?;
             ensure!(
                 result_code(&answer) == Some(&[0]),
                 "the server refuses StartTLS"
@@ -106,9 +106,9 @@ impl Connection {
         let settings = LdapConnSettings::new().set_std_stream(library_stream);
         let (library, ldap) = LdapConnAsync::with_settings(settings, "ldapi://relay").await?;
 
-        let bytes_left = Arc::new(AtomicUsize::new(0));
-        let relay = relay(relay_end, server, Arc::clone(&bytes_left));
-        let driver = Box::pin(async {
+        let response_bytes_left = Arc::new(AtomicUsize::new(0));
+        let relay = relay_checked_messages(relay_end, server, Arc::clone(&response_bytes_left));
+        let io_future = Box::pin(async {
             // When the relay ends, the library still gets the answers that came before.
             let (relay_result, library_result) = tokio::join!(relay, library.drive());
             relay_result?;
@@ -117,14 +117,14 @@ impl Connection {
         });
         Ok(Self {
             ldap,
-            driver,
-            bytes_left,
+            io_future,
+            response_bytes_left,
         })
     }
 
     /// Makes a simple bind, LDAP's login with a name and a password. A wrong password is not an
     /// `Err`: it shows in the result's code.
-    pub(super) async fn bind(&mut self, account: &Account) -> Result<LdapResult> {
+    pub(super) async fn bind(&mut self, account: &BindCredentials) -> Result<LdapResult> {
         let mut ldap = self.ldap.clone();
         self.run_request(ldap.simple_bind(&account.name, account.password.reveal()))
             .await
@@ -138,7 +138,10 @@ impl Connection {
     ) -> Result<(LdapResult, Vec<SearchEntry>)> {
         let mut ldap = self.ldap.clone();
         let filter = search.filter();
-        let attributes = [search.attribute.unwrap_or(NO_ATTRIBUTES).to_owned()];
+        let attributes = [search
+            .returned_attribute
+            .unwrap_or(NO_ATTRIBUTES)
+            .to_owned()];
         self.run_request(Box::pin(async {
             // Stream the results, because `Ldap::search` would leak the id of each request for as
             // long as the connection lives.
@@ -156,32 +159,32 @@ impl Connection {
         .await
     }
 
-    /// Awaits a request of `ldap3`, and meanwhile polls `driver`, which moves the connection's
+    /// Awaits a request of `ldap3`, and meanwhile polls `io_future`, which moves the connection's
     /// bytes. A panic in the library becomes an error.
     async fn run_request<T>(
         &mut self,
         request: impl Future<Output = ldap3::result::Result<T>>,
     ) -> Result<T> {
-        self.bytes_left.store(ANSWER_BYTES_MAX, Relaxed);
+        self.response_bytes_left.store(RESPONSE_BYTES_MAX, Relaxed);
         let exchange = async {
             let mut request = Box::pin(request);
             // The library's errors may contain the request, with its password, in their `Debug`
             // form.
             let driver_result = tokio::select! {
                 answer = &mut request => return answer.map_err(|error| anyhow!("{error}")),
-                driver_result = &mut self.driver => driver_result,
+                driver_result = &mut self.io_future => driver_result,
             };
 
             // The connection has ended, and a finished future must not be polled again. The answer
             // may have arrived before the end.
-            self.driver = Box::pin(async { Ok(()) });
+            self.io_future = Box::pin(async { Ok(()) });
             match (request.await, driver_result) {
                 (Ok(answer), _) => Ok(answer),
                 (Err(_), Err(error)) => Err(error),
-                (Err(_), Ok(())) => Err(anyhow!(CLOSED)),
+                (Err(_), Ok(())) => Err(anyhow!(CONNECTION_CLOSED_TEXT)),
             }
         };
-        contain_future(Box::pin(exchange))
+        catch_future_panic(Box::pin(exchange))
             .await
             .unwrap_or_else(|_| bail!("the answer is malformed"))
     }
@@ -189,7 +192,7 @@ impl Connection {
 
 /// Copies requests from `ldap3` to the server, and copies the server's messages back after checking
 /// their size and form. Ends when either side closes or a message is rejected.
-async fn relay(
+async fn relay_checked_messages(
     mut library: UnixStream,
     server: impl AsyncRead + AsyncWrite,
     bytes_left: Arc<AtomicUsize>,
@@ -219,15 +222,18 @@ async fn read_message(
     bytes_left: &AtomicUsize,
 ) -> Result<Vec<u8>> {
     let mut message = vec![0; SHORT_HEADER_LEN];
-    server.read_exact(&mut message).await.context(CLOSED)?;
+    server
+        .read_exact(&mut message)
+        .await
+        .context(CONNECTION_CLOSED_TEXT)?;
     ensure!(message[0] == SEQUENCE_TAG, "the answer is not LDAP");
 
-    let length_bytes = usize::from(message[1].saturating_sub(LONG_LENGTH));
+    let length_bytes = usize::from(message[1].saturating_sub(LONG_FORM_LENGTH_FLAG));
     message.resize(SHORT_HEADER_LEN + length_bytes, 0);
     server
         .read_exact(&mut message[SHORT_HEADER_LEN..])
         .await
-        .context(CLOSED)?;
+        .context(CONNECTION_CLOSED_TEXT)?;
 
     // The length is checked before anything is allocated for it.
     let Range { start, end } = content_range(&message)
@@ -238,14 +244,14 @@ async fn read_message(
     server
         .read_exact(&mut message[start..])
         .await
-        .context(CLOSED)?;
+        .context(CONNECTION_CLOSED_TEXT)?;
 
     ensure!(
-        is_well_formed(&message, DEPTH_MAX),
+        is_well_formed(&message, BER_DEPTH_MAX),
         "the answer is malformed"
     );
     let is_disconnection = message[start..].starts_with(&DISCONNECTION_MESSAGE_ID);
-    ensure!(!is_disconnection, CLOSED);
+    ensure!(!is_disconnection, CONNECTION_CLOSED_TEXT);
     Ok(message)
 }
 
@@ -253,11 +259,11 @@ async fn read_message(
 /// header is incomplete or its length overflows.
 fn content_range(bytes: &[u8]) -> Option<Range<usize>> {
     let length_byte = *bytes.get(1)?;
-    if length_byte < LONG_LENGTH {
+    if length_byte < LONG_FORM_LENGTH_FLAG {
         return Some(SHORT_HEADER_LEN..SHORT_HEADER_LEN + usize::from(length_byte));
     }
 
-    let start = SHORT_HEADER_LEN + usize::from(length_byte - LONG_LENGTH);
+    let start = SHORT_HEADER_LEN + usize::from(length_byte - LONG_FORM_LENGTH_FLAG);
     let mut len: usize = 0;
     for byte in bytes.get(SHORT_HEADER_LEN..start)? {
         len = len.checked_mul(256)? + usize::from(*byte);

@@ -4,7 +4,7 @@
 
 use ldap3::dn_escape;
 use warren_config::auth::ldap::{Piece, Template};
-use warren_machines::auth::Denial;
+use warren_machines::auth::DenialReason;
 
 /// The variables of one login or permission check, such as `${username}`, with their values.
 pub(super) struct Variables<'a> {
@@ -50,33 +50,35 @@ impl<'a> Variables<'a> {
 
     /// Returns a variable's value. Fails with a refusal if the variable is not defined for this
     /// login or permission check.
-    pub(super) fn get(&self, name: &str) -> Result<&'a str, Denial> {
+    pub(super) fn get(&self, name: &str) -> Result<&'a str, DenialReason> {
         match self.values.iter().find(|(variable, _)| *variable == name) {
             Some((_, value)) => Ok(value),
-            None => Err(Denial::Refused(format!("${{{name}}} has no value here"))),
+            None => Err(DenialReason::Refused(format!(
+                "${{{name}}} has no value here"
+            ))),
         }
     }
 
     /// Fills in a template for a plain text. Nothing is escaped.
-    pub(super) fn fill_text(&self, template: &Template) -> Result<String, Denial> {
+    pub(super) fn fill_text(&self, template: &Template) -> Result<String, DenialReason> {
         self.fill(template, Escaping::Verbatim)
     }
 
     /// Fills in a template for a DN. All values are escaped, except that of `user_dn`, which is a
     /// DN already.
-    pub(super) fn fill_dn(&self, template: &Template) -> Result<String, Denial> {
+    pub(super) fn fill_dn(&self, template: &Template) -> Result<String, DenialReason> {
         let dn = self.fill(template, Escaping::Dn)?;
 
         // The empty DN is the server's own entry, which always exists.
         if dn.is_empty() {
-            return Err(Denial::Refused("the DN is empty".into()));
+            return Err(DenialReason::Refused("the DN is empty".into()));
         }
         Ok(dn)
     }
 
     /// Fills in a template for the name in a bind: a DN, or a name that has no escapes, such as
     /// `DOMAIN\user` or `user@domain`.
-    pub(super) fn fill_bind_name(&self, template: &Template) -> Result<String, Denial> {
+    pub(super) fn fill_bind_name(&self, template: &Template) -> Result<String, DenialReason> {
         if template.example().contains('=') {
             self.fill_dn(template)
         } else {
@@ -85,11 +87,11 @@ impl<'a> Variables<'a> {
     }
 
     /// Fills in a template for a regular expression, in which each value only matches itself.
-    pub(super) fn fill_regex(&self, template: &Template) -> Result<String, Denial> {
+    pub(super) fn fill_regex(&self, template: &Template) -> Result<String, DenialReason> {
         self.fill(template, Escaping::Regex)
     }
 
-    fn fill(&self, template: &Template, escaping: Escaping) -> Result<String, Denial> {
+    fn fill(&self, template: &Template, escaping: Escaping) -> Result<String, DenialReason> {
         let Template(pieces) = template;
         let mut output = String::new();
         for piece in pieces {
@@ -154,7 +156,7 @@ pub(super) struct DnPart {
 
 /// Splits a DN into its attributes' names and values, which alternate. Two spellings of one DN that
 /// differ in case, escapes or outer spaces give equal parts.
-pub(super) fn dn_parts(dn: &str) -> Vec<DnPart> {
+pub(super) fn split_dn(dn: &str) -> Vec<DnPart> {
     // With a final comma, the last part ends like all others.
     let terminated_dn = format!("{dn},");
     let mut input = terminated_dn.as_bytes();

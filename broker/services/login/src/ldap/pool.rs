@@ -16,14 +16,14 @@ use tokio::time::{Instant, sleep, timeout};
 use warren_cluster::tls::Credentials;
 use warren_config::Address;
 use warren_config::auth::ldap::Ldap as Options;
-use warren_machines::auth::Denial::{self, Failed, Refused};
-use warren_session::logins::Trace;
+use warren_machines::auth::DenialReason::{self, NoUsableAnswer, Refused};
+use warren_session::logins::LoginTrace;
 
 use super::connection::Connection;
-use super::directory::{Account, Directory, Search};
+use super::directory::{BindCredentials, Directory, Search};
 
 /// The pause between the probes of a server that has failed.
-const PROBE_PAUSE: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often the background task closes a server's idle connections, and checks whether a probe is
 /// due.
@@ -32,10 +32,10 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 // Result codes: RFC 4511, appendix A.
 const SUCCESS: u32 = 0;
 const INAPPROPRIATE_AUTHENTICATION: u32 = 48;
-const BUSY_OR_UNAVAILABLE: [u32; 2] = [51, 52];
+const BUSY_OR_UNAVAILABLE_CODES: [u32; 2] = [51, 52];
 /// The result codes with which servers refuse a bind for a wrong name or password, or a locked
 /// account.
-const ACCOUNT_REFUSED: [u32; 7] = [19, 32, 34, 48, 49, 50, 53];
+const BIND_REFUSED_CODES: [u32; 7] = [19, 32, 34, 48, 49, 50, 53];
 
 /// What Active Directory means by `data 52e` and the like in its answer to a bind.
 const ACTIVE_DIRECTORY_CODES: [(&str, &str); 10] = [
@@ -92,21 +92,22 @@ struct IdleConnection {
 /// when it first needs one. Dropping it returns the connection to the pool.
 pub(super) struct PooledDirectory<'a> {
     pool: &'a Pool,
-    trace: &'a Trace,
-    /// The LDAP account as which the searches run.
-    account: Option<Account>,
+    trace: &'a LoginTrace,
+    /// The credentials with which the searches run; `None` until they are set.
+    credentials: Option<BindCredentials>,
     /// The connection in use, with its server. A request takes it out of this field while it runs,
     /// so that cancelling the request closes the connection.
     held_connection: Option<(&'a Server, Connection)>,
-    /// Whether the held connection is bound as `account`.
+    /// Whether the held connection is already bound with `credentials`.
     is_bound: bool,
-    /// The first `Denial::Failed` of this check. All further requests return it at once, so that
-    /// the check neither waits for a second timeout nor repeats a bind with a wrong password.
-    failure: Option<Denial>,
+    /// The first `DenialReason::NoUsableAnswer` of this check. All further requests return it at
+    /// once, so that the check neither waits for a second timeout nor repeats a bind with a wrong
+    /// password.
+    first_failure: Option<DenialReason>,
 }
 
 /// The entries that a search has found, or none for a bind without a search.
-type Answer = Result<Vec<SearchEntry>, Denial>;
+type SearchResult = Result<Vec<SearchEntry>, DenialReason>;
 
 impl Pool {
     /// Reads the files for TLS, and starts a maintenance task for each server. `check_timeout` is
@@ -117,7 +118,7 @@ impl Pool {
         check_timeout: Duration,
     ) -> anyhow::Result<Arc<Self>> {
         let tls = if options.use_ssl || options.use_starttls {
-            Some(Credentials::read_for_client(options.tls.clone())?)
+            Some(Credentials::load_for_client(options.tls.clone())?)
         } else {
             None
         };
@@ -140,21 +141,21 @@ impl Pool {
             idle_timeout: Duration::from_millis(options.idle_timeout_ms),
         });
         for index in 0..addresses.len() {
-            crate::RUNTIME.spawn(Self::maintain_server(Arc::downgrade(&pool), index));
+            crate::LOGIN_RUNTIME.spawn(Self::maintain_server(Arc::downgrade(&pool), index));
         }
         Ok(pool)
     }
 
     /// Returns the handle through which one login or permission check accesses the directory. No
     /// connection is taken yet.
-    pub(super) fn directory<'a>(&'a self, trace: &'a Trace) -> PooledDirectory<'a> {
+    pub(super) fn open_directory<'a>(&'a self, trace: &'a LoginTrace) -> PooledDirectory<'a> {
         PooledDirectory {
             pool: self,
             trace,
-            account: None,
+            credentials: None,
             held_connection: None,
             is_bound: false,
-            failure: None,
+            first_failure: None,
         }
     }
 
@@ -172,9 +173,9 @@ impl Pool {
 
             let is_probe_due = server
                 .failed_at()
-                .is_some_and(|failed_at| failed_at.elapsed() >= PROBE_PAUSE);
+                .is_some_and(|failed_at| failed_at.elapsed() >= PROBE_INTERVAL);
             if is_probe_due {
-                match timeout(pool.attempt_timeout, pool.probe(server)).await {
+                match timeout(pool.attempt_timeout, pool.probe_server(server)).await {
                     Ok(Ok(())) => server.on_answer(),
                     _ => server.state.lock().failed_at = Some(Instant::now()),
                 }
@@ -185,12 +186,12 @@ impl Pool {
 
     /// Reads a server's root entry on a new connection. Any answer but "busy" or "unavailable" is a
     /// success.
-    async fn probe(&self, server: &Server) -> anyhow::Result<()> {
+    async fn probe_server(&self, server: &Server) -> anyhow::Result<()> {
         let root_entry = Search {
             base: "",
             scope: Scope::Base,
-            condition: None,
-            attribute: None,
+            attribute_filter: None,
+            returned_attribute: None,
         };
         let mut connection = self.connect(server).await?;
         let (result, _entries) = connection.search(root_entry).await?;
@@ -232,40 +233,40 @@ impl Server {
 }
 
 impl Directory for PooledDirectory<'_> {
-    fn act_as(&mut self, account: Account) {
-        self.account = Some(account);
+    fn set_bind_credentials(&mut self, account: BindCredentials) {
+        self.credentials = Some(account);
         self.is_bound = false;
     }
 
-    async fn bind(&mut self, account: Account) -> Result<(), Denial> {
-        self.act_as(account);
-        self.request(None).await?;
+    async fn bind(&mut self, account: BindCredentials) -> Result<(), DenialReason> {
+        self.set_bind_credentials(account);
+        self.bind_and_search(None).await?;
         Ok(())
     }
 
-    async fn search(&mut self, search: Search<'_>) -> Answer {
-        self.request(Some(search)).await
+    async fn search(&mut self, search: Search<'_>) -> SearchResult {
+        self.bind_and_search(Some(search)).await
     }
 }
 
 impl<'a> PooledDirectory<'a> {
     /// Binds if that is needed, and then runs `search` if one is given. After one failure, all
     /// requests fail at once.
-    async fn request(&mut self, search: Option<Search<'_>>) -> Answer {
-        if let Some(failure) = &self.failure {
+    async fn bind_and_search(&mut self, search: Option<Search<'_>>) -> SearchResult {
+        if let Some(failure) = &self.first_failure {
             return Err(failure.clone());
         }
 
         let answer = Box::pin(self.try_servers(search)).await;
-        if let Err(failure @ Failed(_)) = &answer {
-            self.failure = Some(failure.clone());
+        if let Err(failure @ NoUsableAnswer(_)) = &answer {
+            self.first_failure = Some(failure.clone());
         }
         answer
     }
 
     /// Tries the request on an already open connection, if there is one, and then on a new
     /// connection to each server, until a server answers.
-    async fn try_servers(&mut self, search: Option<Search<'_>>) -> Answer {
+    async fn try_servers(&mut self, search: Option<Search<'_>>) -> SearchResult {
         let mut untried_servers: Vec<&'a Server> = self.pool.servers.iter().collect();
         let mut failures = Vec::new();
 
@@ -292,7 +293,7 @@ impl<'a> PooledDirectory<'a> {
                 self.pool.attempt_timeout
             };
 
-            let outcome = timeout(limit, self.attempt(server, kept_connection, search)).await;
+            let outcome = timeout(limit, self.try_on_server(server, kept_connection, search)).await;
             let (reason, has_server_failed) = match outcome {
                 Ok(Ok((connection, answer))) => {
                     server.on_answer();
@@ -310,28 +311,29 @@ impl<'a> PooledDirectory<'a> {
                 server.on_failure(&reason);
             }
             let failure = format!("{}: {reason}", server.address);
-            self.trace.note(|| failure.clone());
+            self.trace.record_step(|| failure.clone());
             failures.push(failure);
         }
-        Err(Failed(failures.join("; ")))
+        Err(NoUsableAnswer(failures.join("; ")))
     }
 
     /// Makes one attempt at a request, on `kept_connection` or else on a new connection: binds if
     /// necessary, and then runs `search`, if any. Returns the connection with the server's answer,
     /// which is final even if it is a refusal. An `Err` means that the request should be retried on
     /// another connection.
-    async fn attempt(
+    async fn try_on_server(
         &mut self,
         server: &Server,
         kept_connection: Option<Connection>,
         search: Option<Search<'_>>,
-    ) -> anyhow::Result<(Connection, Answer)> {
+    ) -> anyhow::Result<(Connection, SearchResult)> {
         let mut connection = match kept_connection {
             Some(connection) => connection,
             None => self.pool.connect(server).await?,
         };
-        let Some(account) = &self.account else {
-            let failure = Failed("the query needs the user's password, or other_bind".into());
+        let Some(account) = &self.credentials else {
+            let failure =
+                NoUsableAnswer("the query needs the user's password, or other_bind".into());
             return Ok((connection, Err(failure)));
         };
 
@@ -339,7 +341,7 @@ impl<'a> PooledDirectory<'a> {
             let result = connection.bind(account).await?;
             ensure_available(&result)?;
             let summary = describe_bind(server, account, &result);
-            self.trace.note(|| summary.clone());
+            self.trace.record_step(|| summary.clone());
 
             let is_anonymous = account.name.is_empty();
             match result.rc {
@@ -349,10 +351,10 @@ impl<'a> PooledDirectory<'a> {
                 INAPPROPRIATE_AUTHENTICATION if is_anonymous && search.is_some() => {}
                 // A bind without a search checks a user's password, so its failure refuses the
                 // user. A failed bind before a search counts as a failure of the backend.
-                code if search.is_none() && ACCOUNT_REFUSED.contains(&code) => {
+                code if search.is_none() && BIND_REFUSED_CODES.contains(&code) => {
                     return Ok((connection, Err(Refused(summary))));
                 }
-                _ => return Ok((connection, Err(Failed(summary)))),
+                _ => return Ok((connection, Err(NoUsableAnswer(summary)))),
             }
             self.is_bound = true;
         }
@@ -394,14 +396,14 @@ fn best_server_index(servers: &[&Server]) -> Option<usize> {
 /// Fails if the server answers that it is busy or unavailable, so that another server is tried.
 fn ensure_available(result: &LdapResult) -> anyhow::Result<()> {
     anyhow::ensure!(
-        !BUSY_OR_UNAVAILABLE.contains(&result.rc),
+        !BUSY_OR_UNAVAILABLE_CODES.contains(&result.rc),
         "the server is busy or unavailable"
     );
     Ok(())
 }
 
 /// Says who has bound at which server with what result, for the trace and for a denial.
-fn describe_bind(server: &Server, account: &Account, result: &LdapResult) -> String {
+fn describe_bind(server: &Server, account: &BindCredentials, result: &LdapResult) -> String {
     let name = if account.name.is_empty() {
         "nobody".into()
     } else {
@@ -413,7 +415,7 @@ fn describe_bind(server: &Server, account: &Account, result: &LdapResult) -> Str
 
 /// Describes an LDAP result for traces and errors. The server's own text is included, unless it
 /// contains the account's password.
-fn describe_result(result: &LdapResult, account: &Account) -> String {
+fn describe_result(result: &LdapResult, account: &BindCredentials) -> String {
     let LdapResult { rc, text, .. } = result;
     let meaning = match *rc {
         SUCCESS => return "accepted".into(),

@@ -46,16 +46,16 @@ fn entry(dn: &str) -> SearchEntry {
 }
 
 impl Directory for Memory {
-    fn act_as(&mut self, account: Account) {
+    fn set_bind_credentials(&mut self, account: BindCredentials) {
         self.0.push(account.name);
     }
 
-    async fn bind(&mut self, account: Account) -> Result<(), Denial> {
+    async fn bind(&mut self, account: BindCredentials) -> Result<(), DenialReason> {
         let name = account.name.as_str();
         let password = account.password.reveal();
         self.0.push(name.into());
         let named = entries().find(|(dn, values)| {
-            dn_parts(dn) == dn_parts(name) || values.contains(&("login", name))
+            split_dn(dn) == split_dn(name) || values.contains(&("login", name))
         });
         let is_right = named.is_some_and(|(_, values)| values.contains(&("password", password)));
         if is_right || password.trim_matches('\0').is_empty() {
@@ -70,12 +70,12 @@ impl Directory for Memory {
         Search {
             base,
             scope,
-            condition,
-            attribute,
+            attribute_filter,
+            returned_attribute,
         }: Search<'_>,
-    ) -> Result<Vec<SearchEntry>, Denial> {
-        match (base, condition) {
-            ("o=down", _) => return Err(Failed("down".into())),
+    ) -> Result<Vec<SearchEntry>, DenialReason> {
+        match (base, attribute_filter) {
+            ("o=down", _) => return Err(NoUsableAnswer("down".into())),
             (_, Some(("endless", member))) => {
                 return Ok(["a", "b"]
                     .map(|letter| entry(&format!("{member}{letter}")))
@@ -83,24 +83,24 @@ impl Directory for Memory {
             }
             _ => {}
         }
-        let base = dn_parts(base);
+        let base = split_dn(base);
         let below: Vec<_> = entries()
-            .filter(|(dn, _)| dn_parts(dn).ends_with(&base))
+            .filter(|(dn, _)| split_dn(dn).ends_with(&base))
             .collect();
         let found = below.iter().filter(|(dn, values)| {
             let has = |(name, value)| {
                 values
                     .iter()
-                    .any(|own| own.0 == name && is_same_in_directory(own.1, value))
+                    .any(|own| own.0 == name && is_same_ldap_name(own.1, value))
             };
-            (scope == Scope::Subtree || dn_parts(dn).len() - base.len() == 2 * scope as usize)
-                && condition.is_none_or(has)
+            (scope == Scope::Subtree || split_dn(dn).len() - base.len() == 2 * scope as usize)
+                && attribute_filter.is_none_or(has)
         });
         let found = found.map(|(dn, values)| {
             let mut entry = entry(dn);
             for (name, value) in values
                 .iter()
-                .filter(|(name, _)| name.split(';').next() == attribute)
+                .filter(|(name, _)| name.split(';').next() == returned_attribute)
             {
                 entry
                     .attrs
@@ -119,7 +119,7 @@ impl Directory for Memory {
 }
 
 /// Each option is `NAME=VALUE`.
-fn backend(options: &[&str]) -> Ldap {
+fn backend(options: &[&str]) -> LdapBackend {
     let usual = [
         "servers=far",
         "user_dn_pattern=cn=${username},o=x",
@@ -137,21 +137,22 @@ fn backend(options: &[&str]) -> Ldap {
             value.to_owned(),
         )
     });
-    Ldap::new(&Config::load_with([], env, |_| Ok(String::new())).expect("valid")).expect("valid")
+    LdapBackend::new(&Config::load_with([], env, |_| Ok(String::new())).expect("valid"))
+        .expect("valid")
 }
 
 fn log_in(
-    ldap: &Ldap,
+    ldap: &LdapBackend,
     memory: &mut Memory,
     name: &str,
     password: Option<&str>,
-) -> Result<(Remote, Vec<String>), Denial> {
+) -> Result<(ExternalAuthorization, Vec<String>), DenialReason> {
     let password = password.map(|text| Password(text.into()));
     let principal = ldap
-        .log_in(memory, name, password.as_ref(), &Trace::default())
+        .log_in(memory, name, password.as_ref(), &LoginTrace::default())
         .now_or_never()
         .expect("no wait")?;
-    let Rights::Remote(remote) = principal.rights else {
+    let PermissionSource::Remote(remote) = principal.rights else {
         panic!("the directory decides")
     };
     Ok((remote, principal.external_tags))
@@ -315,20 +316,20 @@ fn evaluate(subject: &str, key: &str, query: &str) -> &'static str {
     let ldap = backend(&[&format!("topic_access_query={query}")]);
     let (remote, tags) =
         log_in(&ldap, &mut Memory::default(), "ann", Some("a")).expect("the password is right");
-    let remote = Remote {
+    let remote = ExternalAuthorization {
         subject: subject.into(),
         ..remote
     };
-    let question = Question::Topic(Access::Write, "q.1".into(), key.into());
-    let inquiry = Inquiry {
+    let check = PermissionCheck::Topic(Access::Write, "q.1".into(), key.into());
+    let inquiry = PermissionRequest {
         user: "ann".into(),
         tags,
         remote,
         vhost: "v".into(),
-        question,
+        check,
     };
     match ldap
-        .check_permission(&mut Memory::default(), &inquiry, &Trace::default())
+        .check_permission(&mut Memory::default(), &inquiry, &LoginTrace::default())
         .now_or_never()
         .expect("no wait")
     {
@@ -370,8 +371,8 @@ fn filters_are_escaped() {
     let search = Search {
         base: "",
         scope: Scope::Base,
-        condition: Some(("uid", "*)(a=\\\0")),
-        attribute: None,
+        attribute_filter: Some(("uid", "*)(a=\\\0")),
+        returned_attribute: None,
     };
     assert_eq!(search.filter(), r"(uid=\2a\29\28a=\5c\00)");
 }

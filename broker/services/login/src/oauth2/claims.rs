@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use warren_config::auth::oauth2::OAuth2;
 use warren_machines::auth::scopes::{Scope, Scopes};
-use warren_machines::auth::{BackendKind, Principal, Rights};
-use warren_session::logins::Trace;
+use warren_machines::auth::{BackendKind, PermissionSource, Principal};
+use warren_session::logins::LoginTrace;
 
-use super::refusal::Refusal;
+use super::refusal::TokenRefusal;
 
 /// The maximum number of scopes in a token. As in RabbitMQ, only scopes with the configured prefix
 /// are counted.
@@ -17,27 +17,27 @@ pub(super) const SCOPES_MAX: usize = 2_048;
 
 /// How many seconds before its `nbf` (not before) time a token is accepted, because the provider's
 /// clock may be ahead.
-const LEEWAY_S: u64 = 60;
+const NOT_BEFORE_LEEWAY_S: u64 = 60;
 
 /// The longest user name or tag. A name must fit into a message's `user-id`.
 pub(super) const NAME_BYTES_MAX: usize = 255;
 
 /// The end of the year 9999. Later times count as this one, so that no arithmetic with them
 /// overflows.
-const TIME_S_MAX: u64 = 253_402_300_799;
+const UNIX_TIME_S_MAX: u64 = 253_402_300_799;
 
 /// The path of the claim in which Keycloak's requesting party tokens have their scopes.
-const KEYCLOAK_SCOPES: &str = "authorization.permissions.scopes";
+const KEYCLOAK_SCOPES_PATH: &str = "authorization.permissions.scopes";
 
 /// Checks the claims of a token whose signature is verified, and returns the user, tags and
 /// permissions that they give. `now_s` is in seconds since 1970.
-pub(super) fn principal(
+pub(super) fn principal_from_claims(
     settings: &OAuth2,
     claims: &Value,
     now_s: u64,
-    trace: &Trace,
-) -> Result<Principal, Refusal> {
-    trace.note(|| {
+    trace: &LoginTrace,
+) -> Result<Principal, TokenRefusal> {
+    trace.record_step(|| {
         let names: Vec<_> = match claims.as_object() {
             Some(claims) => claims.keys().collect(),
             None => Vec::new(),
@@ -56,47 +56,51 @@ pub(super) fn principal(
         authn: BackendKind::OAuth2,
         external_tags,
         expires_ms: expiry_s.map(|second| second * 1_000),
-        rights: Rights::Scopes(permissions),
+        rights: PermissionSource::Scopes(permissions),
     })
 }
 
 /// With `oauth2.verify_aud`, refuses a token whose `aud` lacks this broker's resource server id.
-fn check_audience(settings: &OAuth2, claims: &Value, trace: &Trace) -> Result<(), Refusal> {
+fn check_audience(
+    settings: &OAuth2,
+    claims: &Value,
+    trace: &LoginTrace,
+) -> Result<(), TokenRefusal> {
     let id = settings.resource_server_id.as_str();
     let audience = string_list(&claims["aud"]);
     if settings.verify_aud && !audience.contains(&id) {
-        return Err(Refusal::WrongAudience {
+        return Err(TokenRefusal::WrongAudience {
             audience: audience.into_iter().map(str::to_owned).collect(),
             expected: id.to_owned(),
         });
     }
 
-    let verdict = verdict_text(settings.verify_aud);
-    trace.note(|| format!("the audience {audience:?} {verdict} (oauth2.verify_aud)"));
+    let verdict = accepted_or_unchecked_text(settings.verify_aud);
+    trace.record_step(|| format!("the audience {audience:?} {verdict} (oauth2.verify_aud)"));
     Ok(())
 }
 
 /// With `oauth2.verify_issuer`, refuses a token whose `iss` is not the configured issuer. Trailing
 /// slashes are ignored.
-fn check_issuer(settings: &OAuth2, claims: &Value, trace: &Trace) -> Result<(), Refusal> {
+fn check_issuer(settings: &OAuth2, claims: &Value, trace: &LoginTrace) -> Result<(), TokenRefusal> {
     let issuer = claims["iss"].as_str().unwrap_or_default();
     let issuer = issuer.trim_end_matches('/');
     let expected = settings.issuer.as_deref().unwrap_or_default();
     let expected = expected.trim_end_matches('/');
     if settings.verify_issuer && issuer != expected {
-        return Err(Refusal::WrongIssuer {
+        return Err(TokenRefusal::WrongIssuer {
             issuer: issuer.to_owned(),
             expected: expected.to_owned(),
         });
     }
 
-    let verdict = verdict_text(settings.verify_issuer);
-    trace.note(|| format!("the issuer {issuer:?} {verdict} (oauth2.verify_issuer)"));
+    let verdict = accepted_or_unchecked_text(settings.verify_issuer);
+    trace.record_step(|| format!("the issuer {issuer:?} {verdict} (oauth2.verify_issuer)"));
     Ok(())
 }
 
 /// The words with which the login's trace describes a claim that was accepted, or was not checked.
-fn verdict_text(is_checked: bool) -> &'static str {
+fn accepted_or_unchecked_text(is_checked: bool) -> &'static str {
     if is_checked {
         "is accepted"
     } else {
@@ -110,62 +114,66 @@ fn check_validity_period(
     settings: &OAuth2,
     claims: &Value,
     now_s: u64,
-    trace: &Trace,
-) -> Result<Option<u64>, Refusal> {
+    trace: &LoginTrace,
+) -> Result<Option<u64>, TokenRefusal> {
     let not_before_s = time_claim(claims, "nbf")?.unwrap_or(0);
     let early_s = not_before_s.saturating_sub(now_s);
-    if early_s > LEEWAY_S {
-        return Err(Refusal::NotYetValid { early_s });
+    if early_s > NOT_BEFORE_LEEWAY_S {
+        return Err(TokenRefusal::NotYetValid { early_s });
     }
 
     let Some(expiry_s) = time_claim(claims, "exp")? else {
         if settings.require_exp {
-            return Err(Refusal::NoExpiry);
+            return Err(TokenRefusal::NoExpiry);
         }
-        trace.note(|| "the token never expires (oauth2.require_exp)".into());
+        trace.record_step(|| "the token never expires (oauth2.require_exp)".into());
         return Ok(None);
     };
     if expiry_s <= now_s {
         let late_s = now_s - expiry_s;
-        return Err(Refusal::Expired { late_s });
+        return Err(TokenRefusal::Expired { late_s });
     }
 
     let remaining_s = expiry_s - now_s;
-    trace.note(|| format!("the token is valid now, and expires in {remaining_s} s"));
+    trace.record_step(|| format!("the token is valid now, and expires in {remaining_s} s"));
     Ok(Some(expiry_s))
 }
 
 /// Reads a claim as whole seconds since 1970. Returns `None` if the token lacks the claim.
-fn time_claim(claims: &Value, claim: &'static str) -> Result<Option<u64>, Refusal> {
+fn time_claim(claims: &Value, claim: &'static str) -> Result<Option<u64>, TokenRefusal> {
     let Some(value) = claims.get(claim) else {
         return Ok(None);
     };
     let Some(seconds) = value.as_f64() else {
-        return Err(Refusal::TimeNotANumber { claim });
+        return Err(TokenRefusal::TimeNotANumber { claim });
     };
-    Ok(Some((seconds as u64).min(TIME_S_MAX)))
+    Ok(Some((seconds as u64).min(UNIX_TIME_S_MAX)))
 }
 
 /// Takes the user's name from the first of `oauth2.preferred_username_claims` that has a text. An
 /// invalid name is refused and not repaired, because a changed name could be somebody else's.
-fn user_name<'a>(settings: &OAuth2, claims: &'a Value, trace: &Trace) -> Result<&'a str, Refusal> {
+fn user_name<'a>(
+    settings: &OAuth2,
+    claims: &'a Value,
+    trace: &LoginTrace,
+) -> Result<&'a str, TokenRefusal> {
     for claim in &settings.preferred_username_claims {
         let name = claims[claim].as_str().unwrap_or_default();
         if name.is_empty() {
-            trace.note(|| format!("the claim {claim} has no name"));
+            trace.record_step(|| format!("the claim {claim} has no name"));
             continue;
         }
         if !is_valid_name(name) {
             let claim = claim.clone();
-            return Err(Refusal::InvalidName { claim });
+            return Err(TokenRefusal::InvalidName { claim });
         }
-        trace.note(|| {
+        trace.record_step(|| {
             format!("the claim {claim} gives the name {name:?} (oauth2.preferred_username_claims)")
         });
         return Ok(name);
     }
 
-    trace.note(|| "the name is \"unknown\" (oauth2.preferred_username_claims)".into());
+    trace.record_step(|| "the name is \"unknown\" (oauth2.preferred_username_claims)".into());
     Ok("unknown")
 }
 
@@ -178,20 +186,20 @@ fn is_valid_name(text: &str) -> bool {
 fn permissions_and_tags(
     settings: &OAuth2,
     claims: &Value,
-    trace: &Trace,
-) -> Result<(Scopes, Vec<String>), Refusal> {
+    trace: &LoginTrace,
+) -> Result<(Scopes, Vec<String>), TokenRefusal> {
     let scopes = collect_scopes(settings, claims, trace);
     let prefix = settings.prefix();
     let (prefixed_scopes, mut ignored_scopes): (Vec<_>, Vec<_>) =
         scopes.iter().partition(|scope| scope.starts_with(&prefix));
     if prefixed_scopes.len() > SCOPES_MAX {
-        return Err(Refusal::TooManyScopes);
+        return Err(TokenRefusal::TooManyScopes);
     }
 
     let aliases = &settings.scope_aliases;
     ignored_scopes.retain(|scope| aliases.iter().all(|(alias, _)| alias != *scope));
     if !ignored_scopes.is_empty() {
-        trace.note(|| {
+        trace.record_step(|| {
             format!(
                 "{ignored_scopes:?} do not count: they lack the prefix {prefix:?} \
                  (oauth2.scope_prefix), and are no aliases"
@@ -206,26 +214,26 @@ fn permissions_and_tags(
         if let Some(tag) = without_prefix.strip_prefix("tag:")
             && is_valid_name(tag)
         {
-            trace.note(|| format!("{scope:?} gives the tag {tag}"));
+            trace.record_step(|| format!("{scope:?} gives the tag {tag}"));
             tags.push(tag.to_owned());
             continue;
         }
         match Scope::parse(without_prefix, &|name| claims[name].as_str()) {
             Ok(permission) => {
-                let caveat = if permission.lacks_key() {
+                let caveat = if permission.lacks_routing_key_pattern() {
                     ", but not for topic exchanges, which need a /KEY"
                 } else {
                     ""
                 };
-                trace.note(|| format!("{scope:?} counts as {permission}{caveat}"));
+                trace.record_step(|| format!("{scope:?} counts as {permission}{caveat}"));
                 permissions.push(permission);
             }
-            Err(reason) => trace.note(|| format!("{scope:?} does not count: {reason}")),
+            Err(reason) => trace.record_step(|| format!("{scope:?} does not count: {reason}")),
         }
     }
 
     if permissions.is_empty() {
-        trace.note(|| {
+        trace.record_step(|| {
             "no scope gives a permission; see oauth2.additional_scopes_key and scope_aliases".into()
         });
     }
@@ -234,15 +242,15 @@ fn permissions_and_tags(
 
 /// Collects the scopes from all claims that may hold some, and adds the scopes to which
 /// `oauth2.scope_aliases` maps them. Aliases are expanded once, not recursively.
-fn collect_scopes(settings: &OAuth2, claims: &Value, trace: &Trace) -> BTreeSet<String> {
-    let mut paths = vec!["scope", KEYCLOAK_SCOPES];
+fn collect_scopes(settings: &OAuth2, claims: &Value, trace: &LoginTrace) -> BTreeSet<String> {
+    let mut paths = vec!["scope", KEYCLOAK_SCOPES_PATH];
     paths.extend(settings.additional_scopes_key.split_whitespace());
 
     let mut scopes = BTreeSet::new();
     for path in paths {
-        let found = scopes_at(claims, path, &settings.resource_server_id);
-        if path != KEYCLOAK_SCOPES || !found.is_empty() {
-            trace.note(|| format!("the claim {path} gives the scopes {found:?}"));
+        let found = scopes_at_path(claims, path, &settings.resource_server_id);
+        if path != KEYCLOAK_SCOPES_PATH || !found.is_empty() {
+            trace.record_step(|| format!("the claim {path} gives the scopes {found:?}"));
         }
         scopes.extend(found);
     }
@@ -253,7 +261,7 @@ fn collect_scopes(settings: &OAuth2, claims: &Value, trace: &Trace) -> BTreeSet<
         .filter(|(alias, _)| scopes.contains(alias))
         .collect();
     for (alias, expansion) in used_aliases {
-        trace.note(|| format!("{alias:?} stands for {expansion} (oauth2.scope_aliases)"));
+        trace.record_step(|| format!("{alias:?} stands for {expansion} (oauth2.scope_aliases)"));
         scopes.extend(expansion.split_whitespace().map(str::to_owned));
     }
     scopes
@@ -261,11 +269,11 @@ fn collect_scopes(settings: &OAuth2, claims: &Value, trace: &Trace) -> BTreeSet<
 
 /// Returns the scopes at a dotted `path` through nested maps and lists. The JSON parser has bounded
 /// the depth of the recursion.
-fn scopes_at(value: &Value, path: &str, resource_server_id: &str) -> Vec<String> {
+fn scopes_at_path(value: &Value, path: &str, resource_server_id: &str) -> Vec<String> {
     if let Value::Array(items) = value {
         return items
             .iter()
-            .flat_map(|item| scopes_at(item, path, resource_server_id))
+            .flat_map(|item| scopes_at_path(item, path, resource_server_id))
             .collect();
     }
 
@@ -274,7 +282,7 @@ fn scopes_at(value: &Value, path: &str, resource_server_id: &str) -> Vec<String>
     if claim.is_null()
         && let Some((first_name, remaining_path)) = path.split_once('.')
     {
-        return scopes_at(&value[first_name], remaining_path, resource_server_id);
+        return scopes_at_path(&value[first_name], remaining_path, resource_server_id);
     }
 
     // A claim that is a map lists scopes by resource server id. Those scopes lack the id as their

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use serde_json::Value;
 use warren_config::auth::oauth2::{OAuth2, is_https};
 
-use crate::web::{self, Client, redact_url, with_query};
+use crate::web::{self, Client, append_query, redact_url};
 
 /// Why a provider's discovery document or key set could not be fetched.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +33,7 @@ pub struct Endpoints {
 }
 
 /// Creates an HTTP client with the TLS settings and the time limit for the provider.
-pub fn client(settings: &OAuth2) -> anyhow::Result<Client> {
+pub fn provider_http_client(settings: &OAuth2) -> anyhow::Result<Client> {
     let timeout = Duration::from_millis(settings.timeout_ms);
     Client::new(&settings.tls, timeout, timeout).context("oauth2.tls_*")
 }
@@ -46,13 +46,13 @@ pub fn discovery_url(settings: &OAuth2, issuer: &str) -> String {
         .iter()
         .map(|(name, value)| (&**name, &**value))
         .collect();
-    with_query(&format!("{}/{path}", issuer.trim_end_matches('/')), &query)
+    append_query(&format!("{}/{path}", issuer.trim_end_matches('/')), &query)
 }
 
 /// Finds the provider's endpoints in the discovery document at `url`, or else in that of the
 /// configured issuer, if there is one. A configured endpoint overrides the document's. Nothing is
 /// cached.
-pub async fn discover(
+pub async fn discover_endpoints(
     client: &Client,
     settings: &OAuth2,
     url: Option<&str>,

@@ -25,18 +25,18 @@ const RSA_BITS_MIN: u32 = 2_048;
 /// The y coordinates of the two pairs of points of order 8 on Ed25519, in hexadecimal. Together
 /// with the points whose y is 0, 1 or -1, these are all the points of small order. Anybody can
 /// forge signatures for a public key that is such a point.
-const ORDER_8: [&str; 2] = [
+const ED25519_ORDER_8_Y_HEX: [&str; 2] = [
     "05fc536d880238b13933c6d305acdfd5f098eff289f4c345b027b2c28f95e826",
     "7a03ac9277fdc74ec6cc392cfa53202a0f67100d760b3cba4fd84d3d706a17c7",
 ];
 
 /// The cryptography behind `jsonwebtoken`: OpenSSL, with [`Hmac`] to verify with symmetric keys.
-static CRYPTO: LazyLock<CryptoProvider> = LazyLock::new(|| CryptoProvider {
+static CRYPTO_PROVIDER: LazyLock<CryptoProvider> = LazyLock::new(|| CryptoProvider {
     verifier_factory: |algorithm, key| match key.family() {
         AlgorithmFamily::Hmac => {
             let secret = EncodingKey::from_secret(key.try_get_as_bytes()?);
             let signer = (DEFAULT_PROVIDER.signer_factory)(algorithm, &secret)?;
-            Ok(Box::new(Hmac(signer)))
+            Ok(Box::new(HmacVerifier(signer)))
         }
         _ => (DEFAULT_PROVIDER.verifier_factory)(algorithm, key),
     },
@@ -44,15 +44,15 @@ static CRYPTO: LazyLock<CryptoProvider> = LazyLock::new(|| CryptoProvider {
 });
 
 /// A key that verifies the signatures of tokens.
-pub(super) struct Key {
+pub(super) struct VerificationKey {
     /// The id by which a token names the key. Empty for a provider's key without a `kid`.
     pub(super) id: String,
     /// The only algorithms with which the key may be used.
     pub(super) algorithms: Vec<Algorithm>,
-    material: DecodingKey,
+    decoding_key: DecodingKey,
 }
 
-impl Key {
+impl VerificationKey {
     /// Reads a JWK, or a public key, a certificate or a private key in PEM. No error quotes the
     /// text.
     pub(super) fn from_text(id: &str, text: &str) -> anyhow::Result<Self> {
@@ -168,27 +168,27 @@ impl Key {
     }
 
     /// Creates a key that allows all algorithms of its family.
-    fn new(id: &str, material: DecodingKey) -> Self {
+    fn new(id: &str, decoding_key: DecodingKey) -> Self {
         // Only the first call in a process installs the cryptography provider. Later calls fail,
         // harmlessly.
-        let _ = CRYPTO.install_default();
+        let _ = CRYPTO_PROVIDER.install_default();
         Self {
             id: id.to_owned(),
-            algorithms: material.family().algorithms().to_vec(),
-            material,
+            algorithms: decoding_key.family().algorithms().to_vec(),
+            decoding_key,
         }
     }
 
     pub(super) fn is_symmetric(&self) -> bool {
-        self.material.family() == AlgorithmFamily::Hmac
+        self.decoding_key.family() == AlgorithmFamily::Hmac
     }
 
     /// Whether the token's signature is valid for this key and `algorithm`.
-    pub(super) fn has_signed(&self, token: &str, algorithm: Algorithm) -> bool {
+    pub(super) fn verifies_signature(&self, token: &str, algorithm: Algorithm) -> bool {
         let Some((message, signature)) = token.rsplit_once('.') else {
             return false;
         };
-        jsonwebtoken::crypto::verify(signature, message.as_bytes(), &self.material, algorithm)
+        jsonwebtoken::crypto::verify(signature, message.as_bytes(), &self.decoding_key, algorithm)
             .unwrap_or(false)
     }
 }
@@ -265,7 +265,7 @@ fn has_small_order(point: &[u8]) -> anyhow::Result<bool> {
     // This is -1 modulo the prime 2^255 - 19. Any greater y is not canonical.
     let minus_one = BigNum::from_hex_str(&format!("7{}ec", "f".repeat(61)))?;
     let is_zero_or_one = y.num_bits() < 2;
-    let has_order_8 = ORDER_8
+    let has_order_8 = ED25519_ORDER_8_Y_HEX
         .iter()
         .any(|hex| BigNum::from_hex_str(hex).is_ok_and(|weak_y| weak_y == y));
     Ok(is_zero_or_one || y >= minus_one || has_order_8)
@@ -273,9 +273,9 @@ fn has_small_order(point: &[u8]) -> anyhow::Result<bool> {
 
 /// Verifies HMAC signatures. It replaces the verifier of `jsonwebtoken-openssl` 2.0, which panics
 /// if a signature has the wrong length.
-struct Hmac(Box<dyn JwtSigner>);
+struct HmacVerifier(Box<dyn JwtSigner>);
 
-impl Verifier<Vec<u8>> for Hmac {
+impl Verifier<Vec<u8>> for HmacVerifier {
     fn verify(&self, message: &[u8], given: &Vec<u8>) -> Result<(), signature::Error> {
         let expected = self.0.try_sign(message)?;
         let is_valid = given.len() == expected.len() && openssl::memcmp::eq(given, &expected);
@@ -287,7 +287,7 @@ impl Verifier<Vec<u8>> for Hmac {
     }
 }
 
-impl JwtVerifier for Hmac {
+impl JwtVerifier for HmacVerifier {
     fn algorithm(&self) -> Algorithm {
         self.0.algorithm()
     }
@@ -312,7 +312,7 @@ mod tests {
             .chain(others)
             .map(|x| json!({"kty": "OKP", "crv": "Ed25519", "x": x}));
         for jwk in ed25519.chain([json!({"kty": "RSA", "n": "_".repeat(344), "e": "AQ"})]) {
-            let error = Key::from_jwk("k", &jwk)
+            let error = VerificationKey::from_jwk("k", &jwk)
                 .err()
                 .map(|error| error.to_string());
             assert!(

@@ -1,5 +1,5 @@
 //! The signing keys of the OAuth 2 provider. One background task fetches them, when the
-//! [`Schedule`] says so.
+//! [`FetchSchedule`] says so.
 //!
 //! A login whose token names a known key never waits. A fetched key set replaces the previous one.
 //! If a fetch fails, the previous set stays in use.
@@ -12,36 +12,36 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 use warren_cluster::metrics::register;
 use warren_config::auth::oauth2::OAuth2;
-use warren_machines::auth::Denial;
-use warren_session::logins::Trace;
+use warren_machines::auth::DenialReason;
+use warren_session::logins::LoginTrace;
 
-use super::discovery::{FetchError, client, discover, get_json};
-use super::key::Key;
+use super::discovery::{FetchError, discover_endpoints, get_json, provider_http_client};
+use super::key::VerificationKey;
 use crate::web::Client;
 
 /// The minimum time between the starts of two fetches. Any unauthenticated client can cause a
 /// fetch, by sending a token with an unknown key id.
-const INTERVAL_MIN: Duration = Duration::from_secs(10);
+const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// The time between regular fetches. A key that the provider has withdrawn stays valid until the
 /// next fetch.
-const REFRESH: Duration = Duration::from_secs(3_600);
+const KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The memory limit for all logins that wait for a fetch of the keys. It is enough for 10,000
 /// connections, each with a token of 4 KiB and its task.
-const WAITING_KIB_MAX: usize = 10_000 * (4 + TASK_KIB);
+const WAITING_LOGINS_KIB_MAX: usize = 10_000 * (4 + LOGIN_TASK_KIB);
 
 /// The memory that a waiting login takes beside its token.
-const TASK_KIB: usize = 4;
+const LOGIN_TASK_KIB: usize = 4;
 
-static FETCHES: LazyLock<IntCounterVec> = LazyLock::new(|| {
+static KEY_FETCH_COUNTER: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let opts = Opts::new(
         "warren_oauth2_key_fetches_total",
         "Fetches of the OAuth 2 provider's keys, by result",
     );
     register(IntCounterVec::new(opts, &["result"]))
 });
-static KEYS: LazyLock<IntGauge> = LazyLock::new(|| {
+static KEY_COUNT_GAUGE: LazyLock<IntGauge> = LazyLock::new(|| {
     register(IntGauge::new(
         "warren_oauth2_keys",
         "Usable keys from the OAuth 2 provider",
@@ -53,19 +53,19 @@ pub(super) struct Provider {
     settings: OAuth2,
     client: Client,
     /// The keys and the fetch schedule. A change wakes the waiting logins and the fetching task.
-    state: watch::Sender<State>,
+    state: watch::Sender<KeySetState>,
     /// Starts the fetching task at the first login that needs the provider.
     start_fetching: Once,
     /// Bounds the memory of the logins that wait for a fetch. A permit is a KiB.
-    waiting_kib: Semaphore,
+    waiting_login_memory: Semaphore,
 }
 
 /// The latest key set, and the schedule for the next fetch.
 #[derive(Default)]
-struct State {
-    keys: Arc<[Key]>,
+struct KeySetState {
+    keys: Arc<[VerificationKey]>,
     unusable_keys: Vec<UnusableKey>,
-    schedule: Schedule,
+    schedule: FetchSchedule,
 }
 
 /// A key in the provider's key set that cannot be used to verify tokens, with the reason.
@@ -74,24 +74,24 @@ struct UnusableKey {
     reason: String,
 }
 
-impl State {
+impl KeySetState {
     fn has_key(&self, id: &str) -> bool {
         self.keys.iter().any(|key| key.id == id)
     }
 
     /// Returns all known keys. Fails instead if the key `id` is missing for a known reason: the
     /// last fetch has failed, or that key is unusable.
-    fn keys_or_denial(&self, id: &str) -> Result<Arc<[Key]>, Denial> {
+    fn keys_or_denial(&self, id: &str) -> Result<Arc<[VerificationKey]>, DenialReason> {
         if self.has_key(id) {
             return Ok(Arc::clone(&self.keys));
         }
         if let FetchStatus::Failed(error) = &self.schedule.status {
-            return Err(Denial::Failed(format!(
+            return Err(DenialReason::NoUsableAnswer(format!(
                 "the provider's keys cannot be fetched: {error}"
             )));
         }
         if let Some(key) = self.unusable_keys.iter().find(|key| key.id == id) {
-            return Err(Denial::Refused(format!(
+            return Err(DenialReason::Refused(format!(
                 "the provider's key {id:?} is not used: {}",
                 key.reason
             )));
@@ -104,9 +104,9 @@ impl State {
 
 /// Decides when keys are fetched, and which logins wait for that.
 #[derive(Default)]
-struct Schedule {
+struct FetchSchedule {
     /// When the latest fetch began.
-    began_at: Option<Instant>,
+    last_fetch_started_at: Option<Instant>,
     status: FetchStatus,
     /// A login has needed an unknown key after the latest fetch began, so the provider may have
     /// added that key since.
@@ -124,21 +124,21 @@ enum FetchStatus {
     Failed(String),
 }
 
-impl Schedule {
+impl FetchSchedule {
     /// When the next fetch begins, once the latest has ended. `None` means at once.
     fn next_fetch_at(&self) -> Option<Instant> {
         let are_keys_current = self.status == FetchStatus::Succeeded && !self.is_fetch_wanted;
         let interval = if are_keys_current {
-            REFRESH
+            KEY_REFRESH_INTERVAL
         } else {
-            INTERVAL_MIN
+            FETCH_INTERVAL_MIN
         };
-        Some(self.began_at? + interval)
+        Some(self.last_fetch_started_at? + interval)
     }
 
     fn begin_fetch(&mut self, now: Instant) {
         *self = Self {
-            began_at: Some(now),
+            last_fetch_started_at: Some(now),
             status: FetchStatus::Pending,
             is_fetch_wanted: false,
         };
@@ -148,7 +148,7 @@ impl Schedule {
     /// fetch. It does so even if that login cannot wait for the fetch, so that the client's retry
     /// succeeds.
     fn on_missing_key(&mut self, arrived_at: Instant) {
-        if self.status != FetchStatus::Pending && self.began_before(arrived_at) {
+        if self.status != FetchStatus::Pending && self.last_fetch_started_before(arrived_at) {
             self.is_fetch_wanted = true;
         }
     }
@@ -160,12 +160,13 @@ impl Schedule {
         if self.status == FetchStatus::Pending {
             return true;
         }
-        self.began_before(arrived_at) && self.next_fetch_at() < Some(deadline)
+        self.last_fetch_started_before(arrived_at) && self.next_fetch_at() < Some(deadline)
     }
 
     /// Whether no fetch has begun at or after `time`.
-    fn began_before(&self, time: Instant) -> bool {
-        self.began_at.is_none_or(|began_at| began_at < time)
+    fn last_fetch_started_before(&self, time: Instant) -> bool {
+        self.last_fetch_started_at
+            .is_none_or(|began_at| began_at < time)
     }
 }
 
@@ -173,28 +174,28 @@ impl Provider {
     pub(super) fn new(settings: &OAuth2) -> anyhow::Result<Arc<Self>> {
         // Prometheus can only compute a rate if the counter exists before the first event.
         for result in ["ok", "failed"] {
-            FETCHES.with_label_values(&[result]).inc_by(0);
+            KEY_FETCH_COUNTER.with_label_values(&[result]).inc_by(0);
         }
-        LazyLock::force(&KEYS);
+        LazyLock::force(&KEY_COUNT_GAUGE);
 
         Ok(Arc::new(Self {
             settings: settings.clone(),
-            client: client(settings)?,
+            client: provider_http_client(settings)?,
             state: watch::Sender::default(),
             start_fetching: Once::new(),
-            waiting_kib: Semaphore::new(WAITING_KIB_MAX),
+            waiting_login_memory: Semaphore::new(WAITING_LOGINS_KIB_MAX),
         }))
     }
 
     /// Returns the provider's keys. If the key `id` is unknown, first waits for a fetch, unless
     /// none could bring the key in time. So the result may still lack that key. The caller must
     /// cancel the wait after `oauth2.timeout_ms`.
-    pub(super) async fn keys_for(
+    pub(super) async fn wait_for_keys(
         self: &Arc<Self>,
         id: &str,
         token_len: usize,
-        trace: &Trace,
-    ) -> Result<Arc<[Key]>, Denial> {
+        trace: &LoginTrace,
+    ) -> Result<Arc<[VerificationKey]>, DenialReason> {
         let arrived_at = Instant::now();
         let deadline = arrived_at + Duration::from_millis(self.settings.timeout_ms);
         self.start_fetching.call_once(|| {
@@ -203,14 +204,14 @@ impl Provider {
 
         // Reserve memory in case the login has to wait. If none is left, the login only fails once
         // it does have to wait.
-        let login_kib = u32::try_from(token_len / 1_024 + TASK_KIB).unwrap_or(u32::MAX);
-        let memory_permit = self.waiting_kib.try_acquire_many(login_kib);
+        let login_kib = u32::try_from(token_len / 1_024 + LOGIN_TASK_KIB).unwrap_or(u32::MAX);
+        let memory_permit = self.waiting_login_memory.try_acquire_many(login_kib);
 
         if !self.state.borrow().has_key(id) {
-            trace.note(|| {
+            trace.record_step(|| {
                 format!(
                     "the key {id:?} is not known, so the provider is asked, at most once in \
-                     {INTERVAL_MIN:?}"
+                     {FETCH_INTERVAL_MIN:?}"
                 )
             });
         }
@@ -232,7 +233,7 @@ impl Provider {
                 break;
             }
             if memory_permit.is_err() {
-                return Err(Denial::Failed(
+                return Err(DenialReason::NoUsableAnswer(
                     "too many logins wait for the provider's keys".into(),
                 ));
             }
@@ -261,11 +262,11 @@ impl Provider {
                 .send_modify(|state| state.schedule.begin_fetch(Instant::now()));
             let status = match self.fetch_keys().await {
                 Ok(()) => {
-                    FETCHES.with_label_values(&["ok"]).inc();
+                    KEY_FETCH_COUNTER.with_label_values(&["ok"]).inc();
                     FetchStatus::Succeeded
                 }
                 Err(error) => {
-                    FETCHES.with_label_values(&["failed"]).inc();
+                    KEY_FETCH_COUNTER.with_label_values(&["failed"]).inc();
                     tracing::warn!(
                         %error,
                         "the OAuth 2 provider's keys cannot be fetched; the known keys stay in use"
@@ -283,7 +284,7 @@ impl Provider {
         let url = match &self.settings.jwks_uri {
             Some(url) => url.clone(),
             None => {
-                let endpoints = discover(&self.client, &self.settings, None).await?;
+                let endpoints = discover_endpoints(&self.client, &self.settings, None).await?;
                 endpoints.jwks_uri.ok_or(FetchError::NoKeySetUrl)?
             }
         };
@@ -294,7 +295,7 @@ impl Provider {
         let mut unusable_keys = Vec::new();
         for jwk in jwks {
             let id = jwk["kid"].as_str().unwrap_or_default();
-            match Key::from_jwk(id, jwk) {
+            match VerificationKey::from_jwk(id, jwk) {
                 Ok(key) if !key.is_symmetric() => keys.push(key),
                 Ok(_) => unusable_keys.push(UnusableKey {
                     id: id.to_owned(),
@@ -309,7 +310,7 @@ impl Provider {
             tokio::task::yield_now().await;
         }
 
-        KEYS.set(keys.len().try_into().unwrap_or(i64::MAX));
+        KEY_COUNT_GAUGE.set(keys.len().try_into().unwrap_or(i64::MAX));
         self.state.send_modify(|state| {
             state.keys = keys.into();
             state.unusable_keys = unusable_keys;
@@ -328,8 +329,8 @@ mod tests {
         let at = |second| start + Duration::from_secs(second);
         let ok = FetchStatus::Succeeded;
         let failed = FetchStatus::Failed(String::new());
-        assert!(Schedule::default().should_wait(at(0), at(8)));
-        assert!(Schedule::default().next_fetch_at().is_none());
+        assert!(FetchSchedule::default().should_wait(at(0), at(8)));
+        assert!(FetchSchedule::default().next_fetch_at().is_none());
         // A fetch began in second 100, and a login has 8 s.
         for (outcome, arrived, waits, due) in [
             (&FetchStatus::Pending, 101, true, 110),
@@ -340,9 +341,9 @@ mod tests {
             (&failed, 99, false, 110),
             (&failed, 103, true, 110),
         ] {
-            let mut schedule = Schedule {
+            let mut schedule = FetchSchedule {
                 is_fetch_wanted: true,
-                ..Schedule::default()
+                ..FetchSchedule::default()
             };
             schedule.begin_fetch(at(100));
             schedule.status.clone_from(outcome);

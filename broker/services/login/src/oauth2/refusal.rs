@@ -1,14 +1,14 @@
 //! The reasons for refusing a token. Their texts are for the operator, and never quote the token.
 
 use jsonwebtoken::Algorithm;
-use warren_machines::auth::Denial;
+use warren_machines::auth::DenialReason;
 
 use super::TOKEN_BYTES_MAX;
 use super::claims::{NAME_BYTES_MAX, SCOPES_MAX};
 
 /// Why a token is refused: for its form, its header, its signature or its claims.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum TokenRefusal {
     #[error("the token has more than {TOKEN_BYTES_MAX} bytes")]
     TooLarge,
     #[error("the token has a line break, a space, quotes or another word around it")]
@@ -59,8 +59,8 @@ pub(super) enum Refusal {
     TooManyScopes,
 }
 
-impl From<Refusal> for Denial {
-    fn from(refusal: Refusal) -> Self {
+impl From<TokenRefusal> for DenialReason {
+    fn from(refusal: TokenRefusal) -> Self {
         Self::Refused(refusal.to_string())
     }
 }

@@ -1,7 +1,7 @@
 //! Claims and keys. `tests/operations/oauth2.rs` has signatures and providers.
 
 use serde_json::json;
-use warren_machines::auth::Rights;
+use warren_machines::auth::PermissionSource;
 
 use super::*;
 
@@ -18,16 +18,16 @@ fn settings() -> OAuth2 {
 fn check(settings: &OAuth2, cases: &[(Value, &str)]) {
     for (changes, expected) in cases {
         let mut claims = json!({"sub": "ann", "aud": "mq", "exp": 2000});
-        let trace = Trace::recording();
+        let trace = LoginTrace::recording();
         let map = claims.as_object_mut().expect("an object");
         map.extend(changes.as_object().cloned().expect("an object"));
         map.retain(|_, value| !value.is_null());
-        let outcome = match claims::principal(settings, &claims, 1_000, &trace) {
+        let outcome = match claims::principal_from_claims(settings, &claims, 1_000, &trace) {
             Ok(Principal {
                 name,
                 expires_ms,
                 external_tags,
-                rights: Rights::Scopes(scopes),
+                rights: PermissionSource::Scopes(scopes),
                 ..
             }) => {
                 let scopes: Vec<_> = scopes.iter().map(ToString::to_string).collect();
@@ -39,7 +39,7 @@ fn check(settings: &OAuth2, cases: &[(Value, &str)]) {
             }
             other => format!("refused: {}", other.expect_err("a token gives scopes")),
         };
-        let told = format!("{}\n{outcome}", trace.take().join("\n"));
+        let told = format!("{}\n{outcome}", trace.take_steps().join("\n"));
         assert!(
             told.contains(expected),
             "{changes}: no {expected} in:\n{told}"
@@ -240,7 +240,7 @@ fn a_key_has_the_algorithms_of_its_type() {
         (json!({"kty": "oct", "k": "hush!"}), "not Base64"),
         (json!("hush"), "lacks kty"),
     ] {
-        let key = Key::from_text("k", &jwk.to_string());
+        let key = VerificationKey::from_text("k", &jwk.to_string());
         let told = key.map_or_else(
             |error| format!("{error:#}"),
             |key| format!("{:?}", key.algorithms),

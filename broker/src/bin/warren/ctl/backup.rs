@@ -29,33 +29,36 @@ pub(super) async fn run(invocation: &Invocation) -> Result<String, Failure> {
     let path = invocation.file();
     let is_restore = invocation.is("restore");
     let only_verifies = invocation.request().is_set("verify");
-    let name = match path {
+    let file_name = match path {
         Some(path) => path.display().to_string(),
         None if is_restore || only_verifies => "standard input".to_owned(),
         None => "standard output".to_owned(),
     };
-    let job = Job { invocation, name };
+    let job = BackupJob {
+        invocation,
+        file_name,
+    };
 
     // Only the request of a restore has the argument `what`.
     if let Some(restore_call) = invocation.request().parse("what")? {
         return Box::pin(job.restore(path, &restore_call)).await;
     }
     if only_verifies {
-        let input = open(path).map_err(|error| job.read_failure(error))?;
+        let input = open_file_or_stdin(path).map_err(|error| job.read_failure(error))?;
         let contents = job.verify(input)?;
-        return Ok(invocation.done(&[], &format!("{} is whole: {contents}", job.name)));
+        return Ok(invocation.done(&[], &format!("{} is whole: {contents}", job.file_name)));
     }
     Box::pin(job.back_up(path)).await
 }
 
 /// One backup, verification or restore of a file.
-struct Job<'a> {
+struct BackupJob<'a> {
     invocation: &'a Invocation,
     /// The file's name, for messages.
-    name: String,
+    file_name: String,
 }
 
-impl Job<'_> {
+impl BackupJob<'_> {
     /// Writes a backup to `path`, or else to standard output. Returns the text for the operator.
     async fn back_up(&self, path: Option<&Path>) -> Result<String, Failure> {
         let write_failure = |error| self.write_failure(&error);
@@ -105,7 +108,7 @@ impl Job<'_> {
         let directory_handle = File::open(directory).map_err(write_failure)?;
         directory_handle.sync_all().map_err(write_failure)?;
 
-        let text = format!("Wrote {}: {contents}", self.name);
+        let text = format!("Wrote {}: {contents}", self.file_name);
         Ok(self.invocation.done(&[], &text))
     }
 
@@ -113,11 +116,13 @@ impl Job<'_> {
     /// summary of its contents.
     fn verify(&self, input: impl Read) -> Result<String, Failure> {
         let mut reader = Reader::new(input).map_err(|error| self.read_failure(error))?;
-        let mut progress = self.progress("Verifying");
+        let mut progress = self.new_progress_bar("Verifying");
         loop {
-            let (kind, _) = reader.read().map_err(|error| self.read_failure(error))?;
+            let (kind, _) = reader
+                .read_record()
+                .map_err(|error| self.read_failure(error))?;
             progress
-                .count(&kind)
+                .check_and_count_record(&kind)
                 .map_err(|MisplacedRecord| self.read_failure(file::Error::NotABackup))?;
             if matches!(kind, Kind::End(_)) {
                 return Ok(progress.summary());
@@ -127,7 +132,7 @@ impl Job<'_> {
 
     /// Creates a progress bar with the label `activity`. It is drawn only if standard error is a
     /// terminal.
-    fn progress(&self, activity: &'static str) -> Progress {
+    fn new_progress_bar(&self, activity: &'static str) -> BackupProgress {
         let bar = if self.invocation.shows_progress() {
             ProgressBar::no_length()
         } else {
@@ -135,58 +140,61 @@ impl Job<'_> {
         };
         let template = "{msg} {wide_bar} {human_pos}/{human_len} messages, {eta} left";
         let style = ProgressStyle::with_template(template).expect("the template is valid");
-        Progress {
+        BackupProgress {
             bar: bar
                 .with_style(style)
                 .with_message(activity)
                 .with_finish(ProgressFinish::AndClear),
-            queues: None,
-            has_queue: false,
+            queue_count: None,
+            has_current_queue: false,
         }
     }
 
     /// The failure for a backup file that cannot be read, or is not valid.
     fn read_failure(&self, error: impl Into<file::Error>) -> Failure {
-        Failure::new(Cause::Invalid, format!("{} {}", self.name, error.into()))
+        Failure::new(
+            Cause::Invalid,
+            format!("{} {}", self.file_name, error.into()),
+        )
     }
 
     /// The failure for a backup file that cannot be written.
     fn write_failure(&self, error: &io::Error) -> Failure {
-        let text = format!("{} cannot be written: {error}", self.name);
+        let text = format!("{} cannot be written: {error}", self.file_name);
         Failure::new(Cause::Invalid, text)
     }
 }
 
 /// Follows the records of a backup, checks their order, and counts their messages.
-struct Progress {
+struct BackupProgress {
     bar: ProgressBar,
     /// The number of queues; `None` before the header.
-    queues: Option<u64>,
+    queue_count: Option<u64>,
     /// Whether a record has said to which queue the following messages belong.
-    has_queue: bool,
+    has_current_queue: bool,
 }
 
 /// A record is not valid at its position in the backup.
 struct MisplacedRecord;
 
-impl Progress {
+impl BackupProgress {
     /// Checks the position of the backup's next record, and counts its messages. The header must
     /// come first, and a record with messages must follow one that names one of the header's
     /// queues.
-    fn count(&mut self, record: &Kind) -> Result<(), MisplacedRecord> {
-        match (record, self.queues) {
+    fn check_and_count_record(&mut self, record: &Kind) -> Result<(), MisplacedRecord> {
+        match (record, self.queue_count) {
             (Kind::Header(header), None) => {
                 let counts = header.queues.iter().map(|queue| queue.messages);
                 self.bar.set_length(counts.fold(0, u64::saturating_add));
-                self.queues = Some(header.queues.len() as u64);
+                self.queue_count = Some(header.queues.len() as u64);
             }
             (Kind::Queue(position), Some(queues)) => {
-                self.has_queue = u64::from(*position) < queues;
-                if !self.has_queue {
+                self.has_current_queue = u64::from(*position) < queues;
+                if !self.has_current_queue {
                     return Err(MisplacedRecord);
                 }
             }
-            (Kind::Part(part), _) if self.has_queue => self.bar.inc(part.count()),
+            (Kind::Part(part), _) if self.has_current_queue => self.bar.inc(part.message_count()),
             (Kind::End(_), Some(_)) => {}
             _ => return Err(MisplacedRecord),
         }
@@ -197,7 +205,7 @@ impl Progress {
     /// has announced are missing.
     fn summary(&self) -> String {
         let messages = self.bar.position();
-        let text = summary(messages, self.queues.unwrap_or(0));
+        let text = format_counts(messages, self.queue_count.unwrap_or(0));
         let missing = self.bar.length().unwrap_or(0).saturating_sub(messages);
         if missing == 0 {
             text
@@ -208,7 +216,7 @@ impl Progress {
 }
 
 /// Formats a text such as "3 messages in 1 queue".
-fn summary(messages: u64, queues: u64) -> String {
+fn format_counts(messages: u64, queues: u64) -> String {
     let plural = |count| if count == 1 { "" } else { "s" };
     format!(
         "{messages} message{} in {queues} queue{}",
@@ -218,7 +226,7 @@ fn summary(messages: u64, queues: u64) -> String {
 }
 
 /// Opens a file, or standard input.
-fn open(path: Option<&Path>) -> io::Result<File> {
+fn open_file_or_stdin(path: Option<&Path>) -> io::Result<File> {
     match path {
         Some(path) => File::open(path),
         None => Ok(io::stdin().as_fd().try_clone_to_owned()?.into()),
@@ -226,7 +234,7 @@ fn open(path: Option<&Path>) -> io::Result<File> {
 }
 
 /// Copies the content of a pipe to a temporary file without a name, so that it can be read twice.
-fn rereadable(mut input: File) -> io::Result<File> {
+fn copy_to_file_if_pipe(mut input: File) -> io::Result<File> {
     if input.metadata()?.is_file() {
         return Ok(input);
     }
@@ -244,7 +252,7 @@ fn rereadable(mut input: File) -> io::Result<File> {
 }
 
 /// The failure for an answer of a node that does not have the expected format.
-fn not_understood() -> Failure {
+fn malformed_answer_failure() -> Failure {
     Failure::new(
         Cause::Failed,
         "the tool does not understand the node's answer".to_owned(),

@@ -8,20 +8,20 @@ use tokio::time::{Instant, sleep, timeout_at};
 use warren_admin_api::{Cause, Failure, ProcessRow, Request};
 use warren_ctl::{Exit, Invocation, Next};
 
-use super::{CallResult, PAUSE, call, show_banner};
+use super::{CallResult, RETRY_INTERVAL, call_and_collect_rows, print_banner_once};
 
 /// A node process that has answered the tool.
 pub(super) struct NodeProcess {
     pub(super) address: String,
-    row: ProcessRow,
+    process_info: ProcessRow,
     /// Whether the process runs on this machine. Then the tool notices when it ends.
     is_local: bool,
 }
 
 impl NodeProcess {
-    /// Whether the process has run on this machine, and no longer does.
+    /// Whether the process ran on this machine and has exited.
     fn has_ended(&self) -> bool {
-        self.is_local && !self.row.is_here()
+        self.is_local && !self.process_info.is_here()
     }
 }
 
@@ -43,18 +43,18 @@ pub(super) async fn find_process(
 
     let question = Request::new("process");
     let mut rows = call_until_ready(invocation, &address, None, &question, deadline).await?;
-    let row: ProcessRow =
+    let process_info: ProcessRow =
         serde_json::from_value(rows.pop().unwrap_or_default()).unwrap_or_default();
     Ok(NodeProcess {
         address,
-        is_local: row.is_here(),
-        row,
+        is_local: process_info.is_here(),
+        process_info,
     })
 }
 
-/// Tells the stopped node that is to be forgotten to leave its cluster by itself. A cluster of two
-/// cannot commit a node's removal without that node's vote.
-pub(super) async fn ask_to_leave(invocation: &Invocation) -> CallResult {
+/// Tells the stopped node that `forget_cluster_node` names to leave its cluster by itself. A
+/// cluster of two cannot commit a node's removal without that node's vote.
+pub(super) async fn ask_node_to_leave(invocation: &Invocation) -> CallResult {
     let deadline = Instant::now() + invocation.timeout;
     let contact = find_process(invocation, &invocation.own, invocation.node_lookup()).await?;
     let lookup = Request::new("find_node").with("name", invocation.request().name("node"));
@@ -65,8 +65,8 @@ pub(super) async fn ask_to_leave(invocation: &Invocation) -> CallResult {
 }
 
 /// Sends the command to the node, waits until it is complete, and returns what the tool prints.
-pub(super) async fn carry_out(invocation: &Invocation, node: &NodeProcess) -> Exit {
-    show_banner(&mut invocation.banner());
+pub(super) async fn run_restarting_command(invocation: &Invocation, node: &NodeProcess) -> Exit {
+    print_banner_once(&mut invocation.banner());
     let result = send_command(invocation, node).await;
     match invocation.judge(result) {
         Next::Exit(exit) | Next::Again(exit) | Next::AwaitEnd(_, exit) => exit,
@@ -105,7 +105,11 @@ async fn call_until_ready(
     deadline: Instant,
 ) -> CallResult {
     loop {
-        let answer = timeout_at(deadline, call(invocation, address, request, &mut None)).await;
+        let answer = timeout_at(
+            deadline,
+            call_and_collect_rows(invocation, address, request, &mut None),
+        )
+        .await;
         let failure = match answer {
             Ok(Ok(rows)) => return Ok(rows),
             Ok(Err(failure)) => failure,
@@ -120,9 +124,9 @@ async fn call_until_ready(
 
         let is_restarting = is_unreachable && known_process.is_some();
         let may_succeed_later = is_restarting || failure.kind == Cause::Temporary;
-        if !may_succeed_later || Instant::now() + PAUSE >= deadline {
+        if !may_succeed_later || Instant::now() + RETRY_INTERVAL >= deadline {
             return Err(failure);
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }

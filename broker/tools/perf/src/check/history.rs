@@ -1,8 +1,8 @@
 //! Checks the history that publishers and consumers observed against the delivery guarantees.
 //! `--check` and the test suites with real nodes use it.
 //!
-//! The checker is a pure function of a finished run's records. A `Sending` is one publish attempt;
-//! retrying an unconfirmed message creates another one. The rules:
+//! The checker is a pure function of a finished run's records. Each transmission of a message is
+//! one publish *attempt*, so retrying an unconfirmed message creates another one. The rules:
 //! - every confirmed attempt is delivered;
 //! - no attempt, confirmed or not, is delivered twice without the redelivered flag;
 //! - first deliveries to a consumer follow the publish order of each channel;
@@ -14,19 +14,19 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::report::grouped;
+use crate::report::format_thousands;
 
 #[cfg(test)]
 mod tests;
 
 /// How many violations are printed individually below the table of counts.
-const VIOLATIONS_SHOWN: usize = 10;
+const VIOLATIONS_SHOWN_MAX: usize = 10;
 
 /// One publish attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sending {
+pub struct PublishAttempt {
     /// The message's number among those of its publisher.
-    pub message: u64,
+    pub message_number: u64,
     /// The publisher's channel; changes with every reconnect.
     pub channel: u32,
     /// Whether the broker acked the publish.
@@ -35,12 +35,12 @@ pub struct Sending {
 
 /// Identifies a publish attempt: the publisher's id, and the zero-based index of the attempt among
 /// that publisher's.
-pub type Key = (u32, u64);
+pub type AttemptId = (u32, u64);
 
 /// The record of one delivery to a consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Receipt {
-    pub key: Key,
+pub struct DeliveryRecord {
+    pub attempt_id: AttemptId,
     pub redelivered: bool,
 }
 
@@ -48,39 +48,40 @@ pub struct Receipt {
 #[derive(Debug, Clone, Default)]
 pub struct History {
     /// Each publisher's publish attempts, in the order they were sent.
-    pub sendings: BTreeMap<u32, Vec<Sending>>,
+    pub publish_attempts: BTreeMap<u32, Vec<PublishAttempt>>,
     /// Each consumer's deliveries, in arrival order. A consumer that reconnects counts as a new
     /// one.
-    pub receipts: Vec<Vec<Receipt>>,
+    pub deliveries: Vec<Vec<DeliveryRecord>>,
     /// The number of message groups, within each of which the order is strict. A publisher's
     /// attempts are assigned to the groups round-robin. 0 if the run has no message groups.
-    pub message_groups: u64,
+    pub message_group_count: u64,
     /// Only with message groups: the deliveries to all consumers in arrival order, each with its
-    /// consumer's index in `receipts`.
-    pub arrivals: Vec<(usize, Key)>,
+    /// consumer's index in `deliveries`.
+    pub deliveries_in_order: Vec<(usize, AttemptId)>,
 }
 
 /// A violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Violation {
     /// Confirmed, and never delivered.
-    Lost(Key),
+    Lost(AttemptId),
     /// Delivered again without the redelivered flag.
-    Duplicate(Key),
+    Duplicate(AttemptId),
     /// The consumer received the attempt `late` after the attempt `after`, although `late` was
     /// published first.
-    Order {
+    OutOfOrder {
         consumer: usize,
-        late: Key,
-        after: Key,
+        late: AttemptId,
+        after: AttemptId,
     },
     /// A message was delivered that was never published.
-    Unknown(Key),
+    NeverPublished(AttemptId),
 }
 
-/// What became of a run's publish attempts.
+/// The result of checking a history: the counts of confirms and deliveries, and the violated
+/// guarantees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Account {
+pub struct CheckReport {
     pub confirmed: usize,
     /// The attempts that arrived at least once, confirmed or not.
     pub delivered: usize,
@@ -91,13 +92,13 @@ pub struct Account {
     pub violations: Vec<Violation>,
 }
 
-impl Account {
+impl CheckReport {
     /// The number of confirmed attempts that never arrived.
-    pub fn lost(&self) -> usize {
-        self.count(|violation| matches!(violation, Violation::Lost(_)))
+    pub fn lost_count(&self) -> usize {
+        self.count_violations(|violation| matches!(violation, Violation::Lost(_)))
     }
 
-    fn count(&self, is_counted: impl Fn(&Violation) -> bool) -> usize {
+    fn count_violations(&self, is_counted: impl Fn(&Violation) -> bool) -> usize {
         self.violations
             .iter()
             .filter(|violation| is_counted(violation))
@@ -106,20 +107,22 @@ impl Account {
 }
 
 /// A table, followed by the first violations if there are any.
-impl fmt::Display for Account {
+impl fmt::Display for CheckReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let twice = self.count(|violation| matches!(violation, Violation::Duplicate(_)));
-        let late = self.count(|violation| matches!(violation, Violation::Order { .. }));
-        let unknown = self.count(|violation| matches!(violation, Violation::Unknown(_)));
+        let twice = self.count_violations(|violation| matches!(violation, Violation::Duplicate(_)));
+        let late =
+            self.count_violations(|violation| matches!(violation, Violation::OutOfOrder { .. }));
+        let unknown =
+            self.count_violations(|violation| matches!(violation, Violation::NeverPublished(_)));
         let delivery_note = format!(
             "  ({} without a confirm; {} redeliveries with the flag)",
-            grouped(self.unconfirmed_delivered as u64),
-            grouped(self.redelivered as u64)
+            format_thousands(self.unconfirmed_delivered as u64),
+            format_thousands(self.redelivered as u64)
         );
         let mut rows = vec![
             ("confirmed", self.confirmed, ""),
             ("delivered", self.delivered, &delivery_note),
-            ("lost", self.lost(), ""),
+            ("lost", self.lost_count(), ""),
             ("delivered twice without the flag", twice, ""),
             ("out of order", late, ""),
         ];
@@ -128,9 +131,13 @@ impl fmt::Display for Account {
         }
 
         for (name, count, note) in rows {
-            writeln!(out, "{name:<32} {:>10}{note}", grouped(count as u64))?;
+            writeln!(
+                out,
+                "{name:<32} {:>10}{note}",
+                format_thousands(count as u64)
+            )?;
         }
-        for violation in self.violations.iter().take(VIOLATIONS_SHOWN) {
+        for violation in self.violations.iter().take(VIOLATIONS_SHOWN_MAX) {
             writeln!(out, "  {violation}")?;
         }
         Ok(())
@@ -142,7 +149,7 @@ impl fmt::Display for Violation {
         let ((publisher, number), problem) = match self {
             Self::Lost(key) => (key, "was confirmed and never delivered".to_owned()),
             Self::Duplicate(key) => (key, "was delivered twice without the flag".to_owned()),
-            Self::Order {
+            Self::OutOfOrder {
                 late,
                 after: (_, later_number),
                 ..
@@ -150,7 +157,7 @@ impl fmt::Display for Violation {
                 late,
                 format!("was delivered after its message {later_number}"),
             ),
-            Self::Unknown(_) => {
+            Self::NeverPublished(_) => {
                 return write!(out, "a delivery is damaged, or nobody published it");
             }
         };
@@ -160,12 +167,12 @@ impl fmt::Display for Violation {
 
 /// What the checker knows of one publish attempt.
 struct AttemptState {
-    sending: Sending,
+    attempt: PublishAttempt,
     /// Whether there was no other attempt for the same message.
     is_only_attempt: bool,
     /// The index of a consumer that has received this attempt: the last one of those checked so
     /// far. `None` if none has.
-    consumer: Option<usize>,
+    last_consumer: Option<usize>,
     /// Whether it was delivered without the redelivered flag.
     is_delivered_unflagged: bool,
 }
@@ -175,7 +182,7 @@ type Attempts = BTreeMap<u32, Vec<AttemptState>>;
 
 /// A sequence of publish attempts that must be delivered in the order in which they were sent.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Sequence {
+struct OrderScope {
     publisher: u32,
     /// The publisher's channel. `None` is the sequence of the messages that were sent only once, on
     /// whichever channel.
@@ -184,26 +191,26 @@ struct Sequence {
 }
 
 /// Finds deliveries that are out of order, by keeping the highest attempt index that was delivered
-/// in each [`Sequence`].
+/// in each [`OrderScope`].
 struct OrderTracker {
     /// The number of message groups, which is 1 in a run without them.
     group_count: u64,
-    highest_attempts: BTreeMap<Sequence, u64>,
+    highest_attempts: BTreeMap<OrderScope, u64>,
 }
 
 impl OrderTracker {
     fn new(history: &History) -> Self {
         Self {
-            group_count: history.message_groups.max(1),
+            group_count: history.message_group_count.max(1),
             highest_attempts: BTreeMap::new(),
         }
     }
 
     /// Records a delivery in the sequence of `channel`. If a later attempt of that sequence was
     /// delivered before, returns the key of that attempt.
-    fn record(&mut self, key: Key, channel: Option<u32>) -> Option<Key> {
+    fn record_delivery(&mut self, key: AttemptId, channel: Option<u32>) -> Option<AttemptId> {
         let (publisher, attempt) = key;
-        let sequence = Sequence {
+        let sequence = OrderScope {
             publisher,
             channel,
             message_group: attempt % self.group_count,
@@ -219,20 +226,20 @@ impl OrderTracker {
 
 /// Checks a finished run's history for lost, duplicated, reordered and unknown messages, and counts
 /// its confirms and deliveries.
-pub fn check(history: &History) -> Account {
-    let mut account = Account::default();
+pub fn check_history(history: &History) -> CheckReport {
+    let mut report = CheckReport::default();
     let mut attempts: Attempts = history
-        .sendings
+        .publish_attempts
         .iter()
         .map(|(publisher, sendings)| (*publisher, undelivered_attempts(sendings)))
         .collect();
 
-    for consumer in 0..history.receipts.len() {
-        check_consumer(history, consumer, &mut attempts, &mut account);
+    for consumer in 0..history.deliveries.len() {
+        check_consumer(history, consumer, &mut attempts, &mut report);
     }
-    check_message_group_order(history, &mut account);
-    count_attempts(&attempts, &mut account);
-    account
+    check_message_group_order(history, &mut report);
+    count_attempts(&attempts, &mut report);
+    report
 }
 
 /// Checks one consumer's deliveries for unknown messages, duplicates and order, and marks their
@@ -241,18 +248,24 @@ fn check_consumer(
     history: &History,
     consumer: usize,
     attempts: &mut Attempts,
-    account: &mut Account,
+    report: &mut CheckReport,
 ) {
     let mut order = OrderTracker::new(history);
-    for &Receipt { key, redelivered } in &history.receipts[consumer] {
-        let Some(attempt) = find_attempt(attempts, key) else {
-            account.violations.push(Violation::Unknown(key));
+    for &DeliveryRecord {
+        attempt_id,
+        redelivered,
+    } in &history.deliveries[consumer]
+    {
+        let Some(attempt) = find_attempt(attempts, attempt_id) else {
+            report
+                .violations
+                .push(Violation::NeverPublished(attempt_id));
             continue;
         };
-        let had_it_before = attempt.consumer == Some(consumer);
-        attempt.consumer = Some(consumer);
+        let had_it_before = attempt.last_consumer == Some(consumer);
+        attempt.last_consumer = Some(consumer);
         if redelivered {
-            account.redelivered += 1;
+            report.redelivered += 1;
             continue;
         }
 
@@ -262,25 +275,25 @@ fn check_consumer(
         let is_duplicate = attempt.is_delivered_unflagged || had_it_before;
         attempt.is_delivered_unflagged = true;
         if is_duplicate {
-            account.violations.push(Violation::Duplicate(key));
+            report.violations.push(Violation::Duplicate(attempt_id));
             continue;
         }
 
-        let mut overtaken_by = order.record(key, Some(attempt.sending.channel));
+        let mut overtaken_by = order.record_delivery(attempt_id, Some(attempt.attempt.channel));
         if overtaken_by.is_none() && attempt.is_only_attempt {
-            overtaken_by = order.record(key, None);
+            overtaken_by = order.record_delivery(attempt_id, None);
         }
         if let Some(after) = overtaken_by {
-            account.violations.push(Violation::Order {
+            report.violations.push(Violation::OutOfOrder {
                 consumer,
-                late: key,
+                late: attempt_id,
                 after,
             });
         }
     }
 }
 
-fn find_attempt(attempts: &mut Attempts, key: Key) -> Option<&mut AttemptState> {
+fn find_attempt(attempts: &mut Attempts, key: AttemptId) -> Option<&mut AttemptState> {
     let (publisher, index) = key;
     let index = usize::try_from(index).ok()?;
     attempts.get_mut(&publisher)?.get_mut(index)
@@ -288,16 +301,16 @@ fn find_attempt(attempts: &mut Attempts, key: Key) -> Option<&mut AttemptState> 
 
 /// Checks the order within each message group, across all consumers: no message may be delivered
 /// after a later one of the same group and channel, not even as a redelivery.
-fn check_message_group_order(history: &History, account: &mut Account) {
+fn check_message_group_order(history: &History, report: &mut CheckReport) {
     let mut order = OrderTracker::new(history);
-    for &(consumer, key) in &history.arrivals {
+    for &(consumer, key) in &history.deliveries_in_order {
         let (publisher, index) = key;
-        let sendings = history.sendings.get(&publisher);
+        let sendings = history.publish_attempts.get(&publisher);
         let Some(sending) = sendings.and_then(|sendings| sendings.get(index as usize)) else {
             continue;
         };
-        if let Some(after) = order.record(key, Some(sending.channel)) {
-            account.violations.push(Violation::Order {
+        if let Some(after) = order.record_delivery(key, Some(sending.channel)) {
+            report.violations.push(Violation::OutOfOrder {
                 consumer,
                 late: key,
                 after,
@@ -308,40 +321,42 @@ fn check_message_group_order(history: &History, account: &mut Account) {
 
 /// Counts the confirmed and the delivered attempts, and reports each confirmed one that no consumer
 /// got as lost.
-fn count_attempts(attempts: &Attempts, account: &mut Account) {
+fn count_attempts(attempts: &Attempts, report: &mut CheckReport) {
     for (&publisher, publisher_attempts) in attempts {
         for (index, attempt) in (0..).zip(publisher_attempts) {
-            let is_confirmed = attempt.sending.confirmed;
-            let is_delivered = attempt.consumer.is_some();
+            let is_confirmed = attempt.attempt.confirmed;
+            let is_delivered = attempt.last_consumer.is_some();
             if is_confirmed {
-                account.confirmed += 1;
+                report.confirmed += 1;
             }
             if is_delivered {
-                account.delivered += 1;
+                report.delivered += 1;
             }
             if is_confirmed && !is_delivered {
-                account.violations.push(Violation::Lost((publisher, index)));
+                report.violations.push(Violation::Lost((publisher, index)));
             }
             if is_delivered && !is_confirmed {
-                account.unconfirmed_delivered += 1;
+                report.unconfirmed_delivered += 1;
             }
         }
     }
 }
 
 /// The states of one publisher's attempts before any delivery.
-fn undelivered_attempts(sendings: &[Sending]) -> Vec<AttemptState> {
+fn undelivered_attempts(sendings: &[PublishAttempt]) -> Vec<AttemptState> {
     let mut attempts_per_message: BTreeMap<u64, u32> = BTreeMap::new();
     for sending in sendings {
-        *attempts_per_message.entry(sending.message).or_default() += 1;
+        *attempts_per_message
+            .entry(sending.message_number)
+            .or_default() += 1;
     }
 
     sendings
         .iter()
         .map(|sending| AttemptState {
-            sending: *sending,
-            is_only_attempt: attempts_per_message[&sending.message] == 1,
-            consumer: None,
+            attempt: *sending,
+            is_only_attempt: attempts_per_message[&sending.message_number] == 1,
+            last_consumer: None,
             is_delivered_unflagged: false,
         })
         .collect()

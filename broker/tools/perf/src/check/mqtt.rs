@@ -14,17 +14,20 @@ use std::{collections::BTreeMap, time::Duration};
 use warren_client::{Connection, Socket};
 use warren_mqtt::codec::{Qos, kind};
 
-use super::client::{Client, ClientStatus, receipt};
-use super::{SILENCE_MAX, Shared, history::Sending};
-use crate::mqtt::{self, Answer, id_of, put_ack, set_id};
-use crate::{Error, Options, meter::now_ns, pace::Pace, template::filler, unexpected, uri::Uri};
+use super::client::{ClientStatus, ConnectedClient, delivery_record};
+use super::{SILENCE_TIMEOUT, Shared, history::PublishAttempt};
+use crate::mqtt::{self, ServerPacket, packet_id_of, put_ack, set_packet_id};
+use crate::{
+    Error, Options, meter::now_ns, rate_limiter::RateLimiter, template::body_filler,
+    unexpected_from_server, uri::Uri,
+};
 
 /// The time limit for CONNACK. It is long, because the broker may first have to give up on the
 /// session's previous connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The DUP flag in the first byte of a PUBLISH.
-const DUP: u8 = 8;
+const DUP_FLAG: u8 = 8;
 
 /// The client's side of a persistent MQTT session, which it keeps from one connection to the next.
 pub(super) struct Session {
@@ -33,7 +36,7 @@ pub(super) struct Session {
     message_count: u64,
     /// For each message whose exchange of packets is not complete: its number, and the index of its
     /// latest attempt in the history. If that attempt is confirmed, only its PUBCOMP is missing.
-    unfinished: BTreeMap<u64, usize>,
+    in_flight_attempts: BTreeMap<u64, usize>,
 }
 
 /// Replaces the sessions of all clients with new ones, in which the consumers are subscribed.
@@ -41,9 +44,9 @@ pub(super) async fn create_sessions(options: &Options) -> Result<(), Error> {
     mqtt::delete_sessions(options, &options.uri[0]).await?;
     for index in 0..options.publishers + options.consumers {
         let mut client = mqtt::Client::new(options, index);
-        let mut connection = client.open(options.uri_of(index)).await?;
+        let mut connection = client.open(options.uri_for_connection(index)).await?;
         if index >= options.publishers {
-            let topic = mqtt::topic(options, index % options.queues);
+            let topic = mqtt::topic_name(options, index % options.queues);
             client
                 .subscribe(&mut connection.socket, [topic], options.qos(), |_, _| {})
                 .await?;
@@ -60,7 +63,7 @@ impl Session {
         Self {
             client,
             message_count: 0,
-            unfinished: BTreeMap::new(),
+            in_flight_attempts: BTreeMap::new(),
         }
     }
 
@@ -69,11 +72,13 @@ impl Session {
         let mut connection = self.client.open(uri).await?;
         // The client sends PINGREQ although CONNECT has announced no keep alive. With a keep alive,
         // a broker might time the client out while it still waits for CONNACK.
-        connection
-            .socket
-            .start_heartbeats(&mqtt::PINGREQ, SILENCE_MAX / 4, Some(SILENCE_MAX));
-        if !self.client.is_present {
-            shared.state.lock().lost_sessions += 1;
+        connection.socket.start_heartbeats(
+            &mqtt::PINGREQ,
+            SILENCE_TIMEOUT / 4,
+            Some(SILENCE_TIMEOUT),
+        );
+        if !self.client.is_session_present {
+            shared.state.lock().lost_session_count += 1;
         }
         Ok(connection)
     }
@@ -82,41 +87,41 @@ impl Session {
     /// at `pace`. Records each attempt and confirm in the history.
     pub(super) async fn publish(
         &mut self,
-        publisher: &mut Client<'_>,
-        pace: &mut Pace,
+        publisher: &mut ConnectedClient<'_>,
+        pace: &mut RateLimiter,
     ) -> Result<(), Error> {
         let shared = publisher.shared;
         let options = &shared.options;
         let index = publisher.index;
-        let template = mqtt::template(options, publisher.queue);
+        let template = mqtt::publish_template(options, publisher.queue_index);
         let is_exactly_once = options.qos() == Qos::ExactlyOnce;
         let unfinished_max = options.confirm.min(self.client.server_receive_max.into()) as usize;
 
         // The messages from this number on have not been sent on this connection.
         let mut first_unsent = 0;
-        while !publisher.should_return_home() {
+        while !publisher.should_return_to_home_node() {
             publisher.poll_socket().await?;
             let state = &mut *shared.state.lock();
             let socket = &mut publisher.connection.socket;
-            let sendings = state.history.sendings.entry(index).or_default();
+            let sendings = state.history.publish_attempts.entry(index).or_default();
             let status = &mut state.clients[index as usize];
             self.read_acknowledgements(socket, sendings, status)?;
 
             loop {
-                let (message, previous_attempt) = match self.unfinished.range(first_unsent..).next()
-                {
-                    Some((&message, &attempt)) => (message, Some(attempt)),
-                    None => {
-                        let is_window_full = self.unfinished.len() >= unfinished_max;
-                        if state.is_ending || is_window_full || pace.due_count(now_ns()) == 0 {
-                            break;
+                let (message_number, previous_attempt) =
+                    match self.in_flight_attempts.range(first_unsent..).next() {
+                        Some((&message, &attempt)) => (message, Some(attempt)),
+                        None => {
+                            let is_window_full = self.in_flight_attempts.len() >= unfinished_max;
+                            if state.is_ending || is_window_full || pace.due_count(now_ns()) == 0 {
+                                break;
+                            }
+                            pace.on_sent(1);
+                            (self.message_count, None)
                         }
-                        pace.on_sent(1);
-                        (self.message_count, None)
-                    }
-                };
-                first_unsent = message + 1;
-                self.message_count = self.message_count.max(message + 1);
+                    };
+                first_unsent = message_number + 1;
+                self.message_count = self.message_count.max(message_number + 1);
 
                 // With QoS 2 the broker must drop a repeated PUBLISH, so the repetition is not
                 // recorded as a new attempt.
@@ -124,27 +129,27 @@ impl Session {
                     Some(attempt) if is_exactly_once => attempt,
                     _ => {
                         let attempt = sendings.len();
-                        sendings.push(Sending {
-                            message,
-                            channel: publisher.channel,
+                        sendings.push(PublishAttempt {
+                            message_number,
+                            channel: publisher.connection_number,
                             confirmed: false,
                         });
-                        self.unfinished.insert(message, attempt);
+                        self.in_flight_attempts.insert(message_number, attempt);
                         attempt
                     }
                 };
 
                 if sendings[attempt].confirmed {
-                    put_ack(socket, kind::PUBREL, id_of(message));
+                    put_ack(socket, kind::PUBREL, packet_id_of(message_number));
                     continue;
                 }
-                let packet = template.put(&mut socket.output, index.into(), attempt as u64);
-                set_id(packet, message);
+                let packet = template.append_copy(&mut socket.output, index.into(), attempt as u64);
+                set_packet_id(packet, message_number);
                 if previous_attempt.is_some() {
-                    packet[0] |= DUP;
+                    packet[0] |= DUP_FLAG;
                 }
             }
-            status.awaits_confirms = !self.unfinished.is_empty();
+            status.awaits_confirms = !self.in_flight_attempts.is_empty();
         }
         Ok(())
     }
@@ -154,17 +159,18 @@ impl Session {
     fn read_acknowledgements(
         &mut self,
         socket: &mut Socket,
-        sendings: &mut [Sending],
+        sendings: &mut [PublishAttempt],
         status: &mut ClientStatus,
     ) -> Result<(), Error> {
-        while let Some(answer) = self.client.next(socket, |_, _| {})? {
-            let Answer::Ack(packet_kind, id, is_success) = answer else {
-                return Err(unexpected("a packet"));
+        while let Some(answer) = self.client.next_packet(socket, |_, _| {})? {
+            let ServerPacket::Ack(packet_kind, id, is_success) = answer else {
+                return Err(unexpected_from_server("a packet"));
             };
-            let mut unfinished = self.unfinished.iter();
-            let Some((&message, &attempt)) = unfinished.find(|(message, _)| id_of(**message) == id)
+            let mut unfinished = self.in_flight_attempts.iter();
+            let Some((&message, &attempt)) =
+                unfinished.find(|(message, _)| packet_id_of(**message) == id)
             else {
-                return Err(unexpected("an acknowledgement"));
+                return Err(unexpected_from_server("an acknowledgement"));
             };
 
             // PUBACK or PUBREC confirms the message. The code in PUBCOMP is ignored: after a
@@ -176,19 +182,22 @@ impl Session {
             if is_success && packet_kind == kind::PUBREC {
                 put_ack(socket, kind::PUBREL, id);
             } else {
-                self.unfinished.remove(&message);
+                self.in_flight_attempts.remove(&message);
             }
         }
         Ok(())
     }
 
     /// Acknowledges the deliveries on the subscriber's connection, and records them in the history.
-    pub(super) async fn consume(&mut self, subscriber: &mut Client<'_>) -> Result<(), Error> {
-        let filler = filler(subscriber.shared.options.size);
+    pub(super) async fn consume(
+        &mut self,
+        subscriber: &mut ConnectedClient<'_>,
+    ) -> Result<(), Error> {
+        let filler = body_filler(subscriber.shared.options.size);
         loop {
             // Deliveries may have arrived together with CONNACK, so reading comes first.
             self.read_deliveries(subscriber, &filler)?;
-            if subscriber.should_return_home() {
+            if subscriber.should_return_to_home_node() {
                 return Ok(());
             }
             subscriber.poll_socket().await?;
@@ -196,17 +205,21 @@ impl Session {
     }
 
     /// Records and acknowledges the deliveries that the subscriber's socket has read.
-    fn read_deliveries(&mut self, subscriber: &mut Client<'_>, filler: &[u8]) -> Result<(), Error> {
+    fn read_deliveries(
+        &mut self,
+        subscriber: &mut ConnectedClient<'_>,
+        filler: &[u8],
+    ) -> Result<(), Error> {
         let state = &mut *subscriber.shared.state.lock();
         let index = subscriber.index as usize;
 
         // A session is one consumer, so the order of its deliveries is checked across its
         // connections.
-        let receipts = &mut state.history.receipts;
+        let receipts = &mut state.history.deliveries;
         receipts.resize_with(state.clients.len(), Vec::new);
         let socket = &mut subscriber.connection.socket;
-        self.client.receive(socket, |payload, is_dup| {
-            receipts[index].push(receipt(payload, filler, is_dup));
+        self.client.receive_deliveries(socket, |payload, is_dup| {
+            receipts[index].push(delivery_record(payload, filler, is_dup));
             state.clients[index].on_progress();
         })
     }

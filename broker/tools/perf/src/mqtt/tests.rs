@@ -1,7 +1,7 @@
 use clap::Parser as _;
 use tokio::io::{AsyncWriteExt as _, duplex};
 
-use super::{sender::tag, *};
+use super::{sender::tag_from_packet_id, *};
 
 #[test]
 fn the_codec_reads_templates() {
@@ -15,16 +15,19 @@ fn the_codec_reads_templates() {
                 &size.to_string(),
             ]);
             let mut out = BytesMut::new();
-            set_id(template(&options, 2).put(&mut out, 5, 6), 299);
+            set_packet_id(
+                publish_template(&options, 2).append_copy(&mut out, 5, 6),
+                299,
+            );
             let Ok(Some(Packet::Publish(publish))) = Packet::decode(&mut out, version) else {
                 panic!("{out:?}")
             };
             assert_eq!(
-                (&*publish.topic, publish.id, publish.payload.len()),
+                (&*publish.topic, publish.packet_id, publish.payload.len()),
                 ("perf/3", 300, size)
             );
             assert_eq!(
-                crate::template::numbers_of(&publish.payload, &filler(size)),
+                crate::template::read_prefix_if_intact(&publish.payload, &body_filler(size)),
                 (size > 0).then_some((5, 6))
             );
         }
@@ -33,10 +36,10 @@ fn the_codec_reads_templates() {
 
 #[test]
 fn packet_ids_wrap_around() {
-    assert_eq!([0, 65_534, 65_535].map(id_of), [1, 65_535, 1]);
-    assert_eq!([1, 2, 3].map(|id| tag(2, id)), [1, 2, 0]);
+    assert_eq!([0, 65_534, 65_535].map(packet_id_of), [1, 65_535, 1]);
+    assert_eq!([1, 2, 3].map(|id| tag_from_packet_id(2, id)), [1, 2, 0]);
     assert_eq!(
-        [65_535, 1, 2].map(|id| tag(65_536, id)),
+        [65_535, 1, 2].map(|id| tag_from_packet_id(65_536, id)),
         [65_535, 65_536, 2]
     );
 }
@@ -55,7 +58,7 @@ async fn only_pubrel_frees_the_packet_id_of_a_delivery_with_qos_2() {
             topic,
             qos,
             dup,
-            id: 7,
+            packet_id: 7,
             properties,
             payload,
             retain: false,
@@ -65,7 +68,7 @@ async fn only_pubrel_frees_the_packet_id_of_a_delivery_with_qos_2() {
     for packet in [
         publish(Qos::ExactlyOnce, false, "a"),
         publish(Qos::ExactlyOnce, true, "a"),
-        Packet::PubRel(7, Code::SUCCESS),
+        Packet::PubRel(7, ReasonCode::SUCCESS),
         publish(Qos::ExactlyOnce, true, "b"),
         publish(Qos::AtLeastOnce, true, "c"),
     ] {
@@ -75,13 +78,13 @@ async fn only_pubrel_frees_the_packet_id_of_a_delivery_with_qos_2() {
     server.write_all(&bytes).await.expect("it has room");
     let mut socket = Socket::new(Box::new(own), String::new());
     let mut got = Vec::new();
-    socket.turn().await.expect("it is open");
+    socket.write_and_read().await.expect("it is open");
     let mut client = Client::new(
         &Options::parse_from(["warren-perf", "--protocol", "mqtt5"]),
         0,
     );
     client
-        .receive(&mut socket, |payload, is_dup| {
+        .receive_deliveries(&mut socket, |payload, is_dup| {
             got.push((payload[0], is_dup));
         })
         .expect("they are valid");

@@ -14,15 +14,16 @@ impl Model {
             return;
         }
         if self.is_forgotten(session) {
-            self.effects.push(crate::base::sessions::forgotten(session));
+            self.effects
+                .push(crate::base::sessions::session_lost_notice(session));
             return;
         }
         let last_seq = self.last_seq(session);
         if first_seq > last_seq + 1 {
             self.report_refused(session);
-            self.effects.push(Effect::Gap {
+            self.effects.push(Effect::SequenceGap {
                 session,
-                expected: last_seq + 1,
+                expected_seq: last_seq + 1,
             });
             return;
         }
@@ -35,17 +36,20 @@ impl Model {
                 self.repeat_reply(session, seq, command);
             }
         }
-        let upto = last_seq.max(first_seq + commands.len() as u64 - 1);
-        self.last_seqs.insert(session, upto);
+        let last_applied_seq = last_seq.max(first_seq + commands.len() as u64 - 1);
+        self.last_seqs.insert(session, last_applied_seq);
         self.report_refused(session);
-        self.effects.push(Effect::Applied { session, upto });
+        self.effects.push(Effect::Applied {
+            session,
+            last_applied_seq,
+        });
     }
 
     fn command(&mut self, session: SessionId, seq: u64, command: &Command<'_>, log_ref: LogRef) {
         match command {
             Command::Publish { payload, .. } => {
                 if self.ended {
-                    NumberRange::push(self.refused.entry(session).or_default(), seq);
+                    NumberRange::append_number(self.refused.entry(session).or_default(), seq);
                 } else {
                     self.publish(session, seq, payload, log_ref);
                 }
@@ -68,7 +72,7 @@ impl Model {
                         }
                         Outcome::Decline => unreachable!("it is not generated"),
                         Outcome::Discard => {
-                            self.remove_dead(number, Reason::Rejected);
+                            self.remove_dead(number, DeadLetterReason::Rejected);
                             self.update_rotation();
                         }
                         Outcome::Reject | Outcome::Release => {

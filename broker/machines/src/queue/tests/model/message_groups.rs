@@ -16,7 +16,7 @@ impl Model {
         self.has_had_message_groups
     }
 
-    pub(super) fn group_of(&self, message: &Stored<'_>) -> Option<MessageGroup> {
+    pub(super) fn group_of(&self, message: &StoredMessage<'_>) -> Option<MessageGroup> {
         let has_key = self.config.settings.grouping.as_ref()?.by == GroupBy::RoutingKey;
         Some((
             self.keying,

@@ -1,7 +1,9 @@
 //! The model's consumers and sessions: how they start and end, and what a resync returns.
 
+use warren_proto::NodeId;
+
 use super::*;
-use crate::base::sessions::forgotten;
+use crate::base::sessions::session_lost_notice;
 
 impl Model {
     pub(super) fn attach(&mut self, session: SessionId, attach: &queue::Attach) -> ReplyKind {
@@ -44,10 +46,11 @@ impl Model {
         self.end_sessions(|other| other == session);
     }
 
-    pub(in crate::queue::tests) fn node_down(&mut self, node: u64, incarnation: u64) {
+    pub(in crate::queue::tests) fn node_down(&mut self, node: NodeId, incarnation: u64) {
         let ends = |session: SessionId| session.node == node && session.incarnation <= incarnation;
         let ended = self.last_seqs.keys().filter(|session| ends(**session));
-        self.effects.extend(ended.clone().copied().map(forgotten));
+        self.effects
+            .extend(ended.clone().copied().map(session_lost_notice));
         self.ended_with_node.extend(ended);
         self.end_sessions(ends);
     }
@@ -79,7 +82,7 @@ impl Model {
         );
     }
 
-    pub(in crate::queue::tests) fn node_unreachable(&mut self, node: u64, incarnation: u64) {
+    pub(in crate::queue::tests) fn node_unreachable(&mut self, node: NodeId, incarnation: u64) {
         if self.ended {
             return;
         }
@@ -152,7 +155,7 @@ impl Model {
         consumers: &[(u32, u64)],
     ) -> Vec<Effect> {
         if self.is_forgotten(session) {
-            return vec![forgotten(session)];
+            return vec![session_lost_notice(session)];
         }
         let mut out = Vec::new();
         if self.ended {

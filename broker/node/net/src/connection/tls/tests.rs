@@ -9,7 +9,7 @@ use warren_cluster::tls::Settings;
 use warren_model::output::Output;
 
 use super::*;
-use crate::connection::layer::Layered;
+use crate::connection::layer::LayeredSocket;
 
 type Stream = SslStream<std::net::TcpStream>;
 
@@ -30,7 +30,7 @@ async fn ends<T: Send + 'static>(
         versions: vec![version.into()],
         ..Settings::default()
     };
-    let server = Credentials::read(settings).expect("a pair");
+    let server = Credentials::load_for_listener(settings).expect("a pair");
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     let address = listener.local_addr().expect("bound");
     let thread = std::thread::spawn(move || {
@@ -54,7 +54,7 @@ async fn read(
     len: usize,
 ) -> io::Result<()> {
     while input.len() < len {
-        match tls.read(Stack::new(socket, &mut []), input) {
+        match tls.read(LayerStack::new(socket, &mut []), input) {
             Ok(0) => return Ok(()),
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -70,8 +70,8 @@ async fn read(
 async fn write(socket: &TcpStream, tls: &mut Tls, output: &mut Output) -> io::Result<()> {
     loop {
         let mut slices = [IoSlice::new(&[]); 64];
-        let count = output.chunks(&mut slices);
-        match tls.write(Stack::new(socket, &mut []), &slices[..count]) {
+        let count = output.fill_io_slices(&mut slices);
+        match tls.write(LayerStack::new(socket, &mut []), &slices[..count]) {
             Ok(0) => return Ok(()),
             Ok(written) => output.advance(written),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => socket.writable().await?,
@@ -97,14 +97,14 @@ async fn data_is_unchanged_when_writes_are_partial() {
             (answer, rest)
         })
         .await;
-        assert_eq!(tls.take_info(), None, "before the handshake");
+        assert_eq!(tls.take_handshake_info(), None, "before the handshake");
         let mut input = BytesMut::new();
         read(&socket, &mut tls, &mut input, 300_000)
             .await
             .expect("a client");
         assert_eq!(input, bytes(300_000));
-        let take_info = tls.take_info().expect("agreed");
-        assert_eq!(tls.take_info(), None, "returned only once");
+        let take_info = tls.take_handshake_info().expect("agreed");
+        assert_eq!(tls.take_handshake_info(), None, "returned only once");
         assert_eq!(take_info.protocol, version);
         assert!(!take_info.cipher.is_empty() && !take_info.key_exchange.is_empty());
         assert_eq!(take_info.peer, None);
@@ -115,7 +115,7 @@ async fn data_is_unchanged_when_writes_are_partial() {
         let mut at = 0;
         for step in [10, 5_000, 100, 70_000, 1].into_iter().cycle() {
             let end = (at + step).min(LEN);
-            warren_model::output::Sink::share(&mut output, all.slice(at..end));
+            warren_model::output::Sink::append_shared(&mut output, all.slice(at..end));
             at = end;
             if at == LEN {
                 break;
@@ -125,7 +125,7 @@ async fn data_is_unchanged_when_writes_are_partial() {
             .await
             .expect("a client");
         assert!(output.is_empty());
-        tls.close(Stack::new(&socket, &mut []));
+        tls.close(LayerStack::new(&socket, &mut []));
         drop(socket);
         let (answer, rest) = client.join().expect("no panic");
         assert!(answer == all, "bytes were changed on the way");
@@ -147,7 +147,7 @@ async fn a_close_by_the_client_ends_the_input() {
         .expect("an orderly end");
     assert_eq!(&input[..], b"bye");
     assert_eq!(
-        tls.read(Stack::new(&socket, &mut []), &mut input)
+        tls.read(LayerStack::new(&socket, &mut []), &mut input)
             .expect("an end"),
         0,
         "and it stays one"
@@ -170,7 +170,7 @@ async fn input_that_is_not_tls_is_an_error() {
             .expect_err("no TLS");
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         assert!(input.is_empty());
-        tls.close(Stack::new(&socket, &mut []));
+        tls.close(LayerStack::new(&socket, &mut []));
         drop(client.join().expect("no panic"));
     }
 }
@@ -193,7 +193,7 @@ fn framed(bytes: &[u8]) -> Vec<u8> {
 }
 
 impl Layer for Frames {
-    fn read(&mut self, mut below: Stack<'_>, input: &mut BytesMut) -> io::Result<usize> {
+    fn read(&mut self, mut below: LayerStack<'_>, input: &mut BytesMut) -> io::Result<usize> {
         let before = input.len();
         while input.len() == before && below.read(&mut self.received, 100, 100)? > 0 {
             while let Some(len) = self.received.first().map(|len| 1 + usize::from(*len))
@@ -205,7 +205,7 @@ impl Layer for Frames {
         Ok(input.len() - before)
     }
 
-    fn write(&mut self, mut below: Stack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize> {
+    fn write(&mut self, mut below: LayerStack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize> {
         if self.framed_len == 0 {
             let Some(first) = output.first() else {
                 return below.write(&[]);
@@ -221,7 +221,7 @@ impl Layer for Frames {
         Ok(std::mem::take(&mut self.framed_len))
     }
 
-    fn close(&mut self, mut below: Stack<'_>) {
+    fn close(&mut self, mut below: LayerStack<'_>) {
         below
             .write(&[IoSlice::new(&[0])])
             .expect("the client has read everything");
@@ -240,7 +240,7 @@ async fn with_a_layer_on_top_of_tls_writes_still_count_the_bytes_of_the_protocol
         stream
     })
     .await;
-    let mut socket = Layered {
+    let mut socket = LayeredSocket {
         stream: stream.into(),
         layers: vec![Box::new(tls), Box::new(Frames::default())],
     };
@@ -261,7 +261,7 @@ async fn with_a_layer_on_top_of_tls_writes_still_count_the_bytes_of_the_protocol
             "the handshake does not count"
         );
     }
-    warren_model::output::Sink::share(&mut output, input.freeze());
+    warren_model::output::Sink::append_shared(&mut output, input.freeze());
     while !output.is_empty() {
         socket.stream.writable().await.expect("a client");
         let written = socket

@@ -4,15 +4,16 @@ use std::io::IoSlice;
 
 use bytes::{BufMut as _, BytesMut};
 
-/// The longest payload of a control frame, and of any frame with the shortest header.
+/// The longest payload whose length fits into the header's 7-bit field. It is also the limit for
+/// control frames.
 const SHORT_LEN_MAX: usize = 125;
 
 /// The bit of a frame's first byte that marks the last frame of a message.
-pub(super) const FINAL: u8 = 0x80;
+pub(super) const FINAL_BIT: u8 = 0x80;
 /// The bit of a frame's first byte that the opcodes of all control frames have.
-const CONTROL: u8 = 0x08;
+const CONTROL_BIT: u8 = 0x08;
 /// The bit of a frame's second byte that announces a mask. The other bits are the short length.
-const MASKED: u8 = 0x80;
+const MASK_BIT: u8 = 0x80;
 
 /// The short lengths that announce an extended length of 16 or 64 bits.
 const LEN_IN_16_BITS: u8 = 126;
@@ -31,14 +32,14 @@ pub(super) const PING: u8 = 9;
 pub(super) const PONG: u8 = 10;
 
 // The status codes of a close frame.
-pub(super) const NORMAL: u16 = 1000;
+pub(super) const NORMAL_CLOSURE: u16 = 1000;
 pub(super) const PROTOCOL_ERROR: u16 = 1002;
 pub(super) const UNSUPPORTED_DATA: u16 = 1003;
 
 /// Why a client's frame is not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Violation {
-    Text,
+    TextNotAccepted,
     UnexpectedFrame,
     NotMasked,
     ControlFrameTooLong,
@@ -48,7 +49,7 @@ impl Violation {
     /// The status code for the close frame.
     pub(super) fn close_status(self) -> u16 {
         match self {
-            Self::Text => UNSUPPORTED_DATA,
+            Self::TextNotAccepted => UNSUPPORTED_DATA,
             Self::UnexpectedFrame | Self::NotMasked | Self::ControlFrameTooLong => PROTOCOL_ERROR,
         }
     }
@@ -56,7 +57,7 @@ impl Violation {
     /// The explanation for the log.
     pub(super) fn reason(self) -> &'static str {
         match self {
-            Self::Text => "a frame has text",
+            Self::TextNotAccepted => "a frame has text",
             Self::UnexpectedFrame => "a frame has an unexpected type or flag",
             Self::NotMasked => "a frame is not masked",
             Self::ControlFrameTooLong => "a control frame is too long",
@@ -66,24 +67,24 @@ impl Violation {
 
 /// Parses a client's WebSocket frames, no matter how their bytes are split across reads.
 #[derive(Default)]
-pub(super) struct Reader {
+pub(super) struct FrameReader {
     /// An incomplete frame header or control frame.
-    pub(super) held: Vec<u8>,
+    pub(super) partial_frame: Vec<u8>,
     /// How many bytes of the current data frame's payload have yet to arrive.
-    unread_len: u64,
+    payload_remaining_len: u64,
     /// The current data frame's mask, rotated so that it begins at the payload's next byte.
     mask: [u8; MASK_LEN],
     /// The last data frame was not the final one of its message.
     is_fragmented: bool,
     /// The payload of the latest ping that has no answer yet. Earlier pings need no answer.
-    pub(super) ping: Option<Vec<u8>>,
+    pub(super) unanswered_ping: Option<Vec<u8>>,
     /// A pong has arrived since this flag was last cleared.
-    pub(super) has_pong: bool,
+    pub(super) has_received_pong: bool,
     /// A close frame has arrived. All later bytes are ignored.
     pub(super) is_closed: bool,
 }
 
-impl Reader {
+impl FrameReader {
     /// Appends the payloads of data frames to `input`, and acts on control frames. Text frames are
     /// a violation unless `accepts_text` is set.
     pub(super) fn read(
@@ -93,28 +94,28 @@ impl Reader {
         input: &mut BytesMut,
     ) -> Result<(), Violation> {
         while !bytes.is_empty() && !self.is_closed {
-            let consumed_len = if self.unread_len == 0 {
+            let consumed_len = if self.payload_remaining_len == 0 {
                 self.read_frame_start(bytes, accepts_text)?
             } else {
                 self.read_payload(bytes, input)
             };
             bytes = &bytes[consumed_len..];
         }
-        self.held.shrink_to_fit();
+        self.partial_frame.shrink_to_fit();
         Ok(())
     }
 
     /// Collects a data frame's header or a whole control frame, and acts on it once it is complete.
     /// Returns how many of `bytes` it has consumed.
     fn read_frame_start(&mut self, bytes: &[u8], accepts_text: bool) -> Result<usize, Violation> {
-        let missing_len = frame_start_len(&self.held)? - self.held.len();
+        let missing_len = frame_start_len(&self.partial_frame)? - self.partial_frame.len();
         let len = bytes.len().min(missing_len);
-        self.held.extend_from_slice(&bytes[..len]);
+        self.partial_frame.extend_from_slice(&bytes[..len]);
 
         // The new bytes may show that more are needed.
-        if self.held.len() == frame_start_len(&self.held)? {
+        if self.partial_frame.len() == frame_start_len(&self.partial_frame)? {
             self.begin_frame(accepts_text)?;
-            self.held.clear();
+            self.partial_frame.clear();
         }
         Ok(len)
     }
@@ -122,43 +123,43 @@ impl Reader {
     /// Appends the part of `bytes` that belongs to the current data frame to `input`, unmasked.
     /// Returns the length of that part.
     fn read_payload(&mut self, bytes: &[u8], input: &mut BytesMut) -> usize {
-        let len = self.unread_len.min(bytes.len() as u64) as usize;
+        let len = self.payload_remaining_len.min(bytes.len() as u64) as usize;
         let start = input.len();
         input.extend_from_slice(&bytes[..len]);
         unmask(&mut input[start..], self.mask);
 
         self.mask.rotate_left(len % MASK_LEN);
-        self.unread_len -= len as u64;
+        self.payload_remaining_len -= len as u64;
         len
     }
 
-    /// Handles the frame start that was collected in `held`: begins a data frame's payload after
-    /// its header, or acts on a whole control frame.
+    /// Handles the frame start that was collected in `partial_frame`: begins a data frame's payload
+    /// after its header, or acts on a whole control frame.
     fn begin_frame(&mut self, accepts_text: bool) -> Result<(), Violation> {
-        let is_final = self.held[0] & FINAL != 0;
+        let is_final = self.partial_frame[0] & FINAL_BIT != 0;
         // The reserved bits stay in the opcode, so a frame that has one matches no known opcode.
-        let opcode = self.held[0] & !FINAL;
-        let short_len = self.held[1] & !MASKED;
+        let opcode = self.partial_frame[0] & !FINAL_BIT;
+        let short_len = self.partial_frame[1] & !MASK_BIT;
         let (extended_len, mask_and_payload) =
-            self.held[FIXED_HEADER_LEN..].split_at_mut(extended_len_size(short_len));
+            self.partial_frame[FIXED_HEADER_LEN..].split_at_mut(extended_len_size(short_len));
         let (mask, payload) = mask_and_payload
             .split_first_chunk_mut()
             .expect("the header is complete");
         unmask(payload, *mask);
 
         match opcode {
-            TEXT if !accepts_text => return Err(Violation::Text),
+            TEXT if !accepts_text => return Err(Violation::TextNotAccepted),
             TEXT | BINARY | CONTINUATION => {
                 let is_continuation = opcode == CONTINUATION;
                 if is_continuation != self.is_fragmented {
                     return Err(Violation::UnexpectedFrame);
                 }
-                self.unread_len = payload_len(short_len, extended_len);
+                self.payload_remaining_len = payload_len(short_len, extended_len);
                 self.mask = *mask;
                 self.is_fragmented = !is_final;
             }
-            PING if is_final => self.ping = Some(payload.to_vec()),
-            PONG if is_final => self.has_pong = true,
+            PING if is_final => self.unanswered_ping = Some(payload.to_vec()),
+            PONG if is_final => self.has_received_pong = true,
             CLOSE if is_final => self.is_closed = true,
             _ => return Err(Violation::UnexpectedFrame),
         }
@@ -167,18 +168,18 @@ impl Reader {
 }
 
 /// How many bytes of a frame are needed to act on it: a data frame's header, or a whole control
-/// frame. `held` is the part of the frame that has arrived. While that is less than two bytes, the
-/// answer is two.
-fn frame_start_len(held: &[u8]) -> Result<usize, Violation> {
-    let [first, second, ..] = *held else {
+/// frame. `partial_frame` is the part of the frame that has arrived. While that is less than two
+/// bytes, the answer is two.
+fn frame_start_len(partial_frame: &[u8]) -> Result<usize, Violation> {
+    let [first, second, ..] = *partial_frame else {
         return Ok(FIXED_HEADER_LEN);
     };
-    if second & MASKED == 0 {
+    if second & MASK_BIT == 0 {
         return Err(Violation::NotMasked);
     }
 
-    let short_len = second & !MASKED;
-    let is_data_frame = first & CONTROL == 0;
+    let short_len = second & !MASK_BIT;
+    let is_data_frame = first & CONTROL_BIT == 0;
     if is_data_frame {
         return Ok(FIXED_HEADER_LEN + extended_len_size(short_len) + MASK_LEN);
     }
@@ -220,7 +221,7 @@ fn unmask(payload: &mut [u8], mask: [u8; MASK_LEN]) {
 
 /// Appends the header of a frame that is a whole message with `len` bytes.
 pub(super) fn put_header(out: &mut BytesMut, opcode: u8, len: usize) {
-    let first = FINAL | opcode;
+    let first = FINAL_BIT | opcode;
     if len <= SHORT_LEN_MAX {
         out.put_slice(&[first, len as u8]);
     } else if let Ok(len) = u16::try_from(len) {

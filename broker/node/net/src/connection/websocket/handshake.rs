@@ -88,7 +88,10 @@ impl<'a> Headers<'a> {
 
 impl Settings {
     /// Answers the HTTP request that `bytes` begin with. `None` if the request is incomplete.
-    pub(super) fn answer(&self, bytes: &[u8]) -> Result<Option<AcceptedUpgrade>, Rejection> {
+    pub(super) fn answer_upgrade_request(
+        &self,
+        bytes: &[u8],
+    ) -> Result<Option<AcceptedUpgrade>, Rejection> {
         let mut header_buffer = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut header_buffer);
         let request_len = match request.parse(bytes) {
@@ -99,7 +102,7 @@ impl Settings {
         };
         let headers = Headers(request.headers);
 
-        if !request.path.is_some_and(|target| self.serves(target)) {
+        if !request.path.is_some_and(|target| self.matches_path(target)) {
             return Err(Rejection::WrongPath);
         }
         let is_upgrade = request.method == Some("GET")
@@ -112,7 +115,10 @@ impl Settings {
         let Some(key) = headers.values("sec-websocket-key").next() else {
             return Err(Rejection::NotWebSocket);
         };
-        if !headers.values("origin").all(|origin| self.allows(origin)) {
+        if !headers
+            .values("origin")
+            .all(|origin| self.allows_origin(origin))
+        {
             return Err(Rejection::ForbiddenOrigin);
         }
 
@@ -135,15 +141,15 @@ impl Settings {
     }
 
     /// Whether a request's target is the listener's path, apart from a query and trailing slashes.
-    fn serves(&self, target: &str) -> bool {
+    fn matches_path(&self, target: &str) -> bool {
         let (path, _query) = target.split_once('?').unwrap_or((target, ""));
         path.trim_end_matches('/') == self.path
     }
 
     /// Whether a web page from `origin` may connect.
-    fn allows(&self, origin: &str) -> bool {
+    fn allows_origin(&self, origin: &str) -> bool {
         let matches = |allowed: &String| allowed == "*" || allowed.eq_ignore_ascii_case(origin);
-        self.origins.is_empty() || self.origins.iter().any(matches)
+        self.allowed_origins.is_empty() || self.allowed_origins.iter().any(matches)
     }
 
     /// Picks the listener's most preferred subprotocol that the request offers. `None` if the
@@ -159,7 +165,7 @@ impl Settings {
             }
         }
 
-        if self.has_messages && offers().next().is_none() {
+        if self.is_message_oriented && offers().next().is_none() {
             return Ok(None);
         }
         Err(Rejection::NoCommonSubprotocol)

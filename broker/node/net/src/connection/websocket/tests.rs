@@ -4,9 +4,9 @@ use tokio::net::{TcpListener, TcpStream};
 use warren_machines::auth::PlainCredentials;
 use warren_model::output::{Output, Sink as _};
 
-use super::frame::{CONTINUATION, FINAL, UNSUPPORTED_DATA};
+use super::frame::{CONTINUATION, FINAL_BIT, UNSUPPORTED_DATA};
 use super::*;
-use crate::connection::layer::Layered;
+use crate::connection::layer::LayeredSocket;
 
 /// With the key of the example in RFC 6455.
 const REQUEST: &str = "GET /ws?token=1 HTTP/1.1\r\nHost: a\r\nUpgrade: WebSocket\r\nConnection: keep-alive, Upgrade\r\n\
@@ -14,21 +14,21 @@ const REQUEST: &str = "GET /ws?token=1 HTTP/1.1\r\nHost: a\r\nUpgrade: WebSocket
     Sec-WebSocket-Protocol: chat, mqtt\r\nSec-WebSocket-Version: 13\r\n\r\n";
 
 fn new() -> WebSocket {
-    let origins = vec!["https://shop.example".into()];
+    let allowed_origins = vec!["https://shop.example".into()];
     WebSocket::new(&Arc::new(Settings {
         path: "/ws".into(),
-        origins,
+        allowed_origins,
         subprotocols: &["mqtt"],
-        has_messages: false,
+        is_message_oriented: false,
     }))
 }
 
 fn with_messages() -> WebSocket {
     let settings = Settings {
         path: "/ws".into(),
-        origins: Vec::new(),
+        allowed_origins: Vec::new(),
         subprotocols: &["mqtt", "chat"],
-        has_messages: true,
+        is_message_oriented: true,
     };
     WebSocket::new(&Arc::new(settings))
 }
@@ -78,7 +78,7 @@ fn only_a_fitting_request_is_upgraded() {
             REQUEST.replacen(part, other, 1).as_bytes(),
             &mut BytesMut::new(),
         );
-        let response = String::from_utf8_lossy(&layer.unsent);
+        let response = String::from_utf8_lossy(&layer.unsent_own_bytes);
         assert!(response.contains(expected), "{part}: {response}");
         assert_eq!(
             layer.close_status.is_none(),
@@ -94,54 +94,61 @@ fn payloads_are_one_stream_however_the_input_is_cut() {
     let frames = [
         REQUEST.as_bytes().to_vec(),
         frame(BINARY, &all[..3]),
-        frame(FINAL | PING, b"first"),
+        frame(FINAL_BIT | PING, b"first"),
         frame(CONTINUATION, &[]),
-        frame(FINAL | CONTINUATION, &all[3..300]),
-        frame(FINAL | PONG, &[]),
-        frame(FINAL | PING, b"last"),
-        frame(FINAL | BINARY, &all[300..]),
-        frame(FINAL | CLOSE, &[3, 233]),
-        frame(FINAL | BINARY, b"too late"),
+        frame(FINAL_BIT | CONTINUATION, &all[3..300]),
+        frame(FINAL_BIT | PONG, &[]),
+        frame(FINAL_BIT | PING, b"last"),
+        frame(FINAL_BIT | BINARY, &all[300..]),
+        frame(FINAL_BIT | CLOSE, &[3, 233]),
+        frame(FINAL_BIT | BINARY, b"too late"),
     ];
     for step in [1, 2, 3, 7, 1_000, 100_000] {
         let mut layer = new();
         let mut input = BytesMut::new();
         for part in frames.concat().chunks(step) {
             layer.receive(part, &mut input);
-            assert!(layer.settings.is_some() || layer.reader.held.capacity() < 14);
+            assert!(
+                layer.handshake_settings.is_some() || layer.reader.partial_frame.capacity() < 14
+            );
         }
         assert!(input == all, "{step}");
         assert_eq!(
             (
-                layer.reader.ping.as_deref(),
+                layer.reader.unanswered_ping.as_deref(),
                 layer.close_status,
-                layer.fault
+                layer.unlogged_error
             ),
-            (Some(&b"last"[..]), Some(NORMAL), None)
+            (Some(&b"last"[..]), Some(NORMAL_CLOSURE), None)
         );
-        assert_eq!(layer.reader.held.capacity(), 0);
+        assert_eq!(layer.reader.partial_frame.capacity(), 0);
     }
 }
 
 #[test]
 fn a_wrong_frame_ends_the_input_after_what_came_before() {
     for (wrong, status) in [
-        (frame(FINAL | TEXT, b"a"), UNSUPPORTED_DATA),
-        (vec![FINAL | BINARY, 1, 0], PROTOCOL_ERROR),
-        (frame(FINAL | 0x40 | BINARY, b"a"), PROTOCOL_ERROR),
-        (frame(FINAL | 3, b"a"), PROTOCOL_ERROR),
-        (frame(FINAL | CONTINUATION, b"a"), PROTOCOL_ERROR),
+        (frame(FINAL_BIT | TEXT, b"a"), UNSUPPORTED_DATA),
+        (vec![FINAL_BIT | BINARY, 1, 0], PROTOCOL_ERROR),
+        (frame(FINAL_BIT | 0x40 | BINARY, b"a"), PROTOCOL_ERROR),
+        (frame(FINAL_BIT | 3, b"a"), PROTOCOL_ERROR),
+        (frame(FINAL_BIT | CONTINUATION, b"a"), PROTOCOL_ERROR),
         (
             [frame(BINARY, b""), frame(BINARY, b"a")].concat(),
             PROTOCOL_ERROR,
         ),
         (frame(PING, b"a"), PROTOCOL_ERROR),
-        (frame(FINAL | PING, &[0; 126]), PROTOCOL_ERROR),
+        (frame(FINAL_BIT | PING, &[0; 126]), PROTOCOL_ERROR),
     ] {
         let mut layer = new();
         let mut input = BytesMut::new();
         layer.receive(
-            &[REQUEST.as_bytes(), &frame(FINAL | BINARY, b"ok"), &wrong].concat(),
+            &[
+                REQUEST.as_bytes(),
+                &frame(FINAL_BIT | BINARY, b"ok"),
+                &wrong,
+            ]
+            .concat(),
             &mut input,
         );
         assert_eq!(
@@ -161,14 +168,14 @@ async fn pongs_wait_for_the_end_of_a_frame_and_do_not_pile_up() {
         .await
         .expect("it listens");
     let stream = Rc::new(listener.accept().await.expect("it calls").0);
-    let mut socket = Layered {
+    let mut socket = LayeredSocket {
         stream: Rc::clone(&stream),
         layers: vec![Box::new(new())],
     };
-    let send = async |socket: &mut Layered, bytes: &[u8]| {
+    let send = async |socket: &mut LayeredSocket, bytes: &[u8]| {
         client.writable().await.expect("open");
         client
-            .try_write(&[bytes, &frame(FINAL | BINARY, b"x")].concat())
+            .try_write(&[bytes, &frame(FINAL_BIT | BINARY, b"x")].concat())
             .expect("room");
         while socket.read(&mut BytesMut::new(), 0, 0).is_err() {
             stream.readable().await.expect("open");
@@ -178,12 +185,12 @@ async fn pongs_wait_for_the_end_of_a_frame_and_do_not_pile_up() {
     let mut output = Output::new();
     let mut received = Vec::new();
     let mut rounds = 0;
-    output.share(bytes(LEN).into());
+    output.append_shared(bytes(LEN).into());
     while !output.is_empty() || received.len() < LEN {
         rounds += 1;
         // The runtime learns that a socket is ready again only while this task waits.
         tokio::task::yield_now().await;
-        send(&mut socket, &frame(FINAL | PING, b"ping").repeat(100)).await;
+        send(&mut socket, &frame(FINAL_BIT | PING, b"ping").repeat(100)).await;
         while let Ok(written @ 1..) = socket.write(&output) {
             output.advance(written);
         }
@@ -203,12 +210,12 @@ async fn pongs_wait_for_the_end_of_a_frame_and_do_not_pile_up() {
     let mut rest = &received[start..];
     let mut payload = Vec::new();
     let mut pongs = 0;
-    while rest != [FINAL | CLOSE, 2, 3, 232] {
+    while rest != [FINAL_BIT | CLOSE, 2, 3, 232] {
         let (header, len) = match rest[1] {
             126 => (4, usize::from(u16::from_be_bytes([rest[2], rest[3]]))),
             len => (2, usize::from(len)),
         };
-        match (rest[0] ^ FINAL, &rest[header..header + len]) {
+        match (rest[0] ^ FINAL_BIT, &rest[header..header + len]) {
             (BINARY, part) => payload.extend_from_slice(part),
             (PONG, b"ping") => pongs += 1,
             other => panic!("{other:?}"),
@@ -235,7 +242,7 @@ fn a_protocol_with_messages_takes_text_and_its_best_subprotocol_or_none() {
             &mut BytesMut::new(),
         );
         assert!(
-            String::from_utf8_lossy(&layer.unsent).contains(expected),
+            String::from_utf8_lossy(&layer.unsent_own_bytes).contains(expected),
             "{offered}"
         );
     }
@@ -244,13 +251,17 @@ fn a_protocol_with_messages_takes_text_and_its_best_subprotocol_or_none() {
     let request = REQUEST.replace("Host: a", "Authorization: Basic YTpiOmM=");
     let frames = [
         frame(TEXT, b"a"),
-        frame(FINAL | PONG, b""),
-        frame(FINAL | CONTINUATION, b"b"),
-        frame(FINAL | BINARY, b"c"),
+        frame(FINAL_BIT | PONG, b""),
+        frame(FINAL_BIT | CONTINUATION, b"b"),
+        frame(FINAL_BIT | BINARY, b"c"),
     ];
     layer.receive(&[request.as_bytes(), &frames.concat()].concat(), &mut input);
     assert_eq!(
-        (&input[..], layer.reader.has_pong, layer.close_status),
+        (
+            &input[..],
+            layer.reader.has_received_pong,
+            layer.close_status
+        ),
         (&b"abc"[..], true, None)
     );
     let expected = PlainCredentials {
@@ -258,7 +269,9 @@ fn a_protocol_with_messages_takes_text_and_its_best_subprotocol_or_none() {
         password: "b:c".into(),
     };
     assert_eq!(
-        layer.upgrade.and_then(|upgrade| upgrade.credentials),
+        layer
+            .unreported_upgrade
+            .and_then(|upgrade| upgrade.credentials),
         Some(expected)
     );
 }
@@ -272,15 +285,15 @@ fn a_write_of_messages_ends_where_a_message_ends() {
         .chain([4_096; 200])
         .chain([7; 20_000])
     {
-        put_message_header(output.buffer(), Payload::Text, len);
-        output.share(bytes(len).into());
+        put_message_header(output.buffer(), WebSocketMessageKind::Text, len);
+        output.append_shared(bytes(len).into());
         ends.push(output.len());
     }
     let mut written = 0;
     while !output.is_empty() {
         let mut slices = [IoSlice::new(&[]); 3];
-        let count = output.chunks(&mut slices);
-        let len = whole_frames_len(&slices[..count], PART_LEN);
+        let count = output.fill_io_slices(&mut slices);
+        let len = whole_frames_len(&slices[..count], CHUNK_BYTES);
         written += len;
         assert!(
             len > 0 && ends.binary_search(&written).is_ok(),

@@ -85,7 +85,7 @@ pub(super) trait InlineHandler<M: ActorMailbox> {
     fn handle(&self, state: &mut M::State, message: M::Message);
 
     /// Whether the state needs a timer that is not running. Only the actor can start one.
-    fn lacks_timer(&self, state: &mut M::State) -> bool;
+    fn needs_new_timer(&self, state: &mut M::State) -> bool;
 }
 
 /// An actor's state and mailbox, with a way for senders to handle their messages themselves.
@@ -93,16 +93,16 @@ pub(super) struct Bypass<M: ActorMailbox> {
     mailbox: M,
     /// `None` before the actor starts, and once it has stopped.
     state: M::Lock<Option<M::State>>,
-    queues: M::Lock<Queues<M::Message>>,
+    pending_messages: M::Lock<PendingMessages<M::Message>>,
 }
 
 /// The messages that were sent and are not being handled yet.
-struct Queues<T> {
-    /// The messages that wait to be handled by a sender's thread. Empty unless `in_mailbox` is 0.
-    inline: VecDeque<T>,
+struct PendingMessages<T> {
+    /// The messages that wait to be handled by a sender's thread. Empty unless `mailbox_len` is 0.
+    inline_queue: VecDeque<T>,
     /// The number of messages in the mailbox, including one that the actor has taken out but has
     /// not locked the state for.
-    in_mailbox: usize,
+    mailbox_len: usize,
     /// Whether the actor has yet to act on an [`ActorMailbox::request_timers`].
     has_timer_request: bool,
 }
@@ -111,15 +111,15 @@ impl<M: ActorMailbox> Bypass<M> {
     /// Creates a bypass without the actor's state. Until the actor sets the state, all messages end
     /// up in the mailbox.
     pub(super) fn new(mailbox: M) -> Self {
-        let queues = Queues {
-            inline: VecDeque::new(),
-            in_mailbox: 0,
+        let queues = PendingMessages {
+            inline_queue: VecDeque::new(),
+            mailbox_len: 0,
             has_timer_request: false,
         };
         Self {
             mailbox,
             state: Lock::new(None),
-            queues: Lock::new(queues),
+            pending_messages: Lock::new(queues),
         }
     }
 
@@ -138,20 +138,20 @@ impl<M: ActorMailbox> Bypass<M> {
         mode: SendMode,
         schedule_job: impl FnOnce() -> bool,
     ) -> Result<(), Refused> {
-        let mut queues = self.queues.lock();
-        let has_room = queues.in_mailbox == 0 && queues.inline.len() < INLINE_MESSAGES_MAX;
+        let mut queues = self.pending_messages.lock();
+        let has_room = queues.mailbox_len == 0 && queues.inline_queue.len() < INLINE_MESSAGES_MAX;
         if has_room && schedule_job() {
-            queues.inline.push_back(message);
+            queues.inline_queue.push_back(message);
             return Ok(());
         }
 
         // The messages in the inline queue are older, so they go first.
-        self.move_to_mailbox(&mut queues);
+        self.move_inline_to_mailbox(&mut queues);
         match mode {
             SendMode::Force => self.mailbox.force_send(message),
             SendMode::Offer => self.mailbox.offer(message)?,
         }
-        queues.in_mailbox += 1;
+        queues.mailbox_len += 1;
         Ok(())
     }
 
@@ -162,8 +162,8 @@ impl<M: ActorMailbox> Bypass<M> {
 
         // Messages remain if the state was locked, if this thread had to stop, or if they have
         // arrived in the meantime.
-        let mut queues = self.queues.lock();
-        self.move_to_mailbox(&mut queues);
+        let mut queues = self.pending_messages.lock();
+        self.move_inline_to_mailbox(&mut queues);
         if lacks_timer && !queues.has_timer_request {
             queues.has_timer_request = true;
             self.mailbox.request_timers();
@@ -185,24 +185,24 @@ impl<M: ActorMailbox> Bypass<M> {
                 break;
             }
             // The queues are unlocked again before the handler runs, because it may send.
-            let Some(message) = self.queues.lock().inline.pop_front() else {
+            let Some(message) = self.pending_messages.lock().inline_queue.pop_front() else {
                 break;
             };
             handler.handle(state, message);
         }
-        handler.lacks_timer(state)
+        handler.needs_new_timer(state)
     }
 
     /// Moves all messages of the inline queue to the mailbox. They were accepted already, so the
     /// mailbox must not refuse them.
-    fn move_to_mailbox(&self, queues: &mut Queues<M::Message>) {
+    fn move_inline_to_mailbox(&self, queues: &mut PendingMessages<M::Message>) {
         assert!(
-            queues.inline.is_empty() || queues.in_mailbox == 0,
+            queues.inline_queue.is_empty() || queues.mailbox_len == 0,
             "the inline queue only has messages while the mailbox has none"
         );
-        while let Some(message) = queues.inline.pop_front() {
+        while let Some(message) = queues.inline_queue.pop_front() {
             self.mailbox.force_send(message);
-            queues.in_mailbox += 1;
+            queues.mailbox_len += 1;
         }
     }
 
@@ -217,14 +217,14 @@ impl<M: ActorMailbox> Bypass<M> {
         // Locking comes first. Once the count is 0, a later message may be handled inline, and it
         // must not overtake this one.
         let state = self.state.lock();
-        self.queues.lock().in_mailbox -= 1;
+        self.pending_messages.lock().mailbox_len -= 1;
         state
     }
 
     /// Locks the state so that the actor can act on an [`ActorMailbox::request_timers`].
     pub(super) fn lock_for_timers(&self) -> impl DerefMut<Target = Option<M::State>> {
         // The flag is cleared before the timers are set, so a later job makes a new request.
-        self.queues.lock().has_timer_request = false;
+        self.pending_messages.lock().has_timer_request = false;
         self.state.lock()
     }
 }

@@ -10,20 +10,20 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message as _;
-use warren_machines::base::{DeadLetter, Reason, Route};
-use warren_model::exchange::delay_of;
-use warren_model::message::{Message, annotations, bridge_note, expiration_ms};
+use warren_machines::base::{DeadLetter, DeadLetterReason, DeadLetterRoute};
+use warren_model::exchange::delay_header_ms;
+use warren_model::message::{Message, annotations, parse_expiration_ms, read_bridge_note};
 use warren_model::types::{ShortStr, Table, Value};
 use warren_proto::queue::Death;
-use warren_proto::record::{Publish, Stored, put_short_string, short_strings};
+use warren_proto::record::{Publish, StoredMessage, decode_short_strings, put_short_string};
 use warren_session::session::deferred::OwnedPublish;
 
 /// This many bytes of a message's properties and routing keys count as one step in the estimate of
 /// routing work. Annotations are encoded more compactly, so each of their bytes counts as one step.
-const BYTES_PER_STEP: usize = 4;
+const BYTES_PER_ROUTING_STEP: usize = 4;
 /// The estimated work, in routing steps, for each additional routing key, which is copied several
 /// times.
-const STEPS_PER_KEY: usize = 16;
+const ROUTING_STEPS_PER_KEY: usize = 16;
 
 /// The message to send for a dead letter.
 #[derive(Debug)]
@@ -34,10 +34,10 @@ pub(super) struct OutgoingMessage<'a> {
     pub(super) routing_keys: Vec<String>,
     /// The routing keys that a bridge (a shovel or a federation link) has given the message. They
     /// are used if the keys that the message had in its source queue lead nowhere.
-    pub(super) fallback_keys: Option<Vec<String>>,
+    pub(super) fallback_routing_keys: Option<Vec<String>>,
     /// The number of the message's own routing keys, even if `x-dead-letter-routing-key` replaces
     /// them.
-    key_count: usize,
+    original_key_count: usize,
     /// The headers that the message had in the queue.
     headers: Table,
     /// The message's TTL in the target queue.
@@ -51,32 +51,32 @@ impl<'a> OutgoingMessage<'a> {
     pub(super) fn from_dead_letter(
         queue: &str,
         letter: &DeadLetter,
-        route: &Route,
+        route: &DeadLetterRoute,
         payload: &'a Bytes,
     ) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
         let properties = message.properties().unwrap_or_default();
         let headers = properties.headers.unwrap_or_default();
-        let note = bridge_note(&Stored::decode(payload).ok()?).unwrap_or_default();
+        let note = read_bridge_note(&StoredMessage::decode(payload).ok()?).unwrap_or_default();
 
-        // A message that came through a bridge dies with the exchange and the keys that it had in
-        // its source queue.
+        // For a message that came through a bridge, `x-death` records the exchange and the routing
+        // keys that it had in its source queue.
         let mut exchange = lossy_string(message.stored.exchange);
         let mut keys = RoutingKeys::read(&message.stored, &headers);
-        let mut fallback_keys = None;
+        let mut fallback_routing_keys = None;
         if !note.routing_keys.is_empty() {
             if route.routing_key.is_none() {
-                fallback_keys = Some(keys.all);
+                fallback_routing_keys = Some(keys.all);
             }
             exchange = note.exchange;
             keys = RoutingKeys {
                 all: note.routing_keys.clone(),
-                visible: note.routing_keys,
+                without_bcc: note.routing_keys,
             };
         }
 
         let mut deaths = if note.keeps_deaths {
-            annotations::deaths_in(&headers)
+            annotations::parse_x_death_header(&headers)
         } else {
             earlier_deaths(&message, &headers)
         };
@@ -86,9 +86,9 @@ impl<'a> OutgoingMessage<'a> {
             None => Death {
                 queue: queue.to_owned(),
                 reason: letter.reason.name().to_owned(),
-                time_ms: letter.time_ms,
+                time_ms: letter.dead_lettered_at_ms,
                 exchange: exchange.clone(),
-                routing_keys: keys.visible,
+                routing_keys: keys.without_bcc,
                 expiration: properties.expiration.map(|text| text.to_string()),
                 ..Death::default()
             },
@@ -98,20 +98,23 @@ impl<'a> OutgoingMessage<'a> {
         if !deaths.iter().any(|other| other.is_first) {
             death.is_first = true;
         }
-        death.last_time_ms = letter.time_ms;
+        death.last_time_ms = letter.dead_lettered_at_ms;
         death.last_exchange = exchange;
         deaths.insert(0, death);
 
         message.annotations.deaths = deaths;
         message.annotations.is_expiration_removed = true;
-        message.annotations.failed = message.annotations.failed.saturating_add(letter.failed);
-        if let Some(modified) = &letter.modified {
-            modified.add_to(&mut message.annotations);
+        message.annotations.failed = message
+            .annotations
+            .failed
+            .saturating_add(letter.failed_count);
+        if let Some(modified) = &letter.consumer_annotations {
+            modified.merge_into(&mut message.annotations);
         }
         Some(Self {
             message,
-            key_count: keys.all.len(),
-            fallback_keys,
+            original_key_count: keys.all.len(),
+            fallback_routing_keys,
             routing_keys: match &route.routing_key {
                 Some(key) => vec![key.to_string()],
                 None => keys.all,
@@ -124,27 +127,27 @@ impl<'a> OutgoingMessage<'a> {
     /// Builds the message that a hidden queue, such as that of a delayed exchange, forwards: the
     /// message as it was published. If it `was_delayed`, it is annotated so that it is not delayed
     /// again. Returns `None` if the payload is not a valid message.
-    pub(super) fn as_published(payload: &'a Bytes, was_delayed: bool) -> Option<Self> {
+    pub(super) fn from_forwarded(payload: &'a Bytes, was_delayed: bool) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
         let properties = message.properties().unwrap_or_default();
         let headers = properties.headers.unwrap_or_default();
         let routing_keys = RoutingKeys::read(&message.stored, &headers).all;
         message.annotations.delayed_ms =
-            was_delayed.then(|| delay_of(&headers).unwrap_or_default().max(0));
+            was_delayed.then(|| delay_header_ms(&headers).unwrap_or_default().max(0));
         Some(Self {
             message,
-            key_count: routing_keys.len(),
-            fallback_keys: None,
+            original_key_count: routing_keys.len(),
+            fallback_routing_keys: None,
             routing_keys,
             headers,
             ttl_ms: properties
                 .expiration
-                .and_then(|text| expiration_ms(&text).ok()),
+                .and_then(|text| parse_expiration_ms(&text).ok()),
         })
     }
 
     /// The headers to route by, which include the new annotations.
-    pub(super) fn headers(&self) -> Table {
+    pub(super) fn routing_headers(&self) -> Table {
         let mut headers = self.headers.clone();
         annotations::write_headers(&self.message.annotations, &mut headers);
         headers
@@ -158,7 +161,7 @@ impl<'a> OutgoingMessage<'a> {
         for key in &self.routing_keys[1..] {
             put_short_string(&mut additional_keys, key.as_bytes());
         }
-        OwnedPublish::of(&Publish {
+        OwnedPublish::from_publish(&Publish {
             is_moved: false,
             bcc: &additional_keys,
             annotations: &self.message.annotations.encode_to_vec(),
@@ -169,26 +172,29 @@ impl<'a> OutgoingMessage<'a> {
     }
 
     /// The cost of building this message, in the steps that routing counts.
-    pub(super) fn steps(&self) -> u32 {
+    pub(super) fn cost_in_routing_steps(&self) -> u32 {
         let stored = &self.message.stored;
         let bytes = stored.properties.len() + stored.bcc.len();
         let modified = &self.message.annotations.modified;
         let annotation_bytes = stored.annotations.len().max(modified.len());
-        let additional_keys = self.key_count - 1;
-        let steps = bytes / BYTES_PER_STEP + annotation_bytes + STEPS_PER_KEY * additional_keys;
+        let additional_keys = self.original_key_count - 1;
+        let steps = bytes / BYTES_PER_ROUTING_STEP
+            + annotation_bytes
+            + ROUTING_STEPS_PER_KEY * additional_keys;
         u32::try_from(steps).unwrap_or(u32::MAX)
     }
 
     /// Whether sending the message to this queue would close a cycle: it was dead-lettered there
     /// before, and since then no consumer has rejected it and no operator has replayed it.
-    pub(super) fn is_cycle(&self, queue: &str) -> bool {
-        self.automatic_deaths().any(|death| death.queue == queue)
+    pub(super) fn would_cycle_through(&self, queue: &str) -> bool {
+        self.deaths_since_reject_or_replay()
+            .any(|death| death.queue == queue)
     }
 
     /// Whether the message was dead-lettered anywhere before this time, and was neither rejected
     /// nor replayed since.
-    pub(super) fn has_died_before(&self) -> bool {
-        let mut deaths = self.automatic_deaths();
+    pub(super) fn was_dead_lettered_before(&self) -> bool {
+        let mut deaths = self.deaths_since_reject_or_replay();
         let Some(latest) = deaths.next() else {
             return false;
         };
@@ -197,18 +203,20 @@ impl<'a> OutgoingMessage<'a> {
 
     /// The entries of the message's `x-death` history since a consumer last rejected it or an
     /// operator replayed it, the latest first.
-    fn automatic_deaths(&self) -> impl Iterator<Item = &Death> {
+    fn deaths_since_reject_or_replay(&self) -> impl Iterator<Item = &Death> {
         let deaths = self.message.annotations.deaths.iter();
-        deaths.take_while(|death| death.reason != Reason::Rejected.name() && !death.is_replayed)
+        deaths.take_while(|death| {
+            death.reason != DeadLetterReason::Rejected.name() && !death.is_replayed
+        })
     }
 }
 
 /// A dead-lettered message that an operator replays. It is as it was first published, except that
 /// it keeps its `x-death` entries. Those are marked as replayed, so that the message may pass
 /// through the same queues again.
-pub struct Revived(OwnedPublish);
+pub struct ReplayedDeadLetter(OwnedPublish);
 
-impl Revived {
+impl ReplayedDeadLetter {
     /// Prepares the message in a publish payload for its replay to the queue `target`. The message
     /// gets its expiration back only if it was first dead-lettered in `target`: another queue might
     /// drop it for good. Returns `None` if the payload is not a message.
@@ -228,18 +236,18 @@ impl Revived {
         let routing_key;
         if let Some(first_death) = deaths.iter().find(|death| death.is_first) {
             let mut keys = first_death.routing_keys.iter().map(String::as_str);
-            exchange = ShortStr::cut(&first_death.exchange);
-            routing_key = ShortStr::cut(keys.next().unwrap_or_default());
+            exchange = ShortStr::truncated(&first_death.exchange);
+            routing_key = ShortStr::truncated(keys.next().unwrap_or_default());
             stored.exchange = exchange.as_bytes();
             stored.routing_key = routing_key.as_bytes();
 
-            let stored_keys: BTreeSet<&[u8]> = short_strings(stored.bcc).collect();
+            let stored_keys: BTreeSet<&[u8]> = decode_short_strings(stored.bcc).collect();
             for key in keys.filter(|key| !stored_keys.contains(key.as_bytes())) {
                 put_short_string(&mut bcc, key.as_bytes());
             }
             if first_death.queue == target
                 && let Some(expiration) = &first_death.expiration
-                && let Ok(ttl_ms) = expiration_ms(expiration)
+                && let Ok(ttl_ms) = parse_expiration_ms(expiration)
             {
                 stored.ttl_ms = Some(ttl_ms);
                 message.annotations.is_expiration_removed = false;
@@ -249,7 +257,7 @@ impl Revived {
         if !deaths.is_empty() {
             message.annotations.deaths = deaths;
         }
-        Some(Self(OwnedPublish::of(&Publish {
+        Some(Self(OwnedPublish::from_publish(&Publish {
             is_moved: true,
             bcc: &bcc,
             annotations: &message.annotations.encode_to_vec(),
@@ -270,7 +278,7 @@ fn earlier_deaths(message: &Message<'_>, headers: &Table) -> Vec<Death> {
     if message.stored.origin.is_none() {
         Vec::new()
     } else if message.annotations.deaths.is_empty() {
-        annotations::deaths_in(headers)
+        annotations::parse_x_death_header(headers)
     } else {
         message.annotations.deaths.clone()
     }
@@ -285,37 +293,37 @@ struct RoutingKeys {
     /// All keys, the message's own routing key first.
     all: Vec<String>,
     /// The routing keys without those from the BCC header.
-    visible: Vec<String>,
+    without_bcc: Vec<String>,
 }
 
 impl RoutingKeys {
     /// Collects the keys of a stored message that has these headers.
-    fn read(stored: &Stored<'_>, headers: &Table) -> Self {
+    fn read(stored: &StoredMessage<'_>, headers: &Table) -> Self {
         let cc_header = headers.get("CC").and_then(Value::as_array);
         let cc_keys = cc_header
             .unwrap_or_default()
             .iter()
             .filter_map(Value::as_str);
-        let bcc_keys = short_strings(stored.bcc).map(lossy_string);
-        let mut visible = vec![lossy_string(stored.routing_key)];
+        let bcc_keys = decode_short_strings(stored.bcc).map(lossy_string);
+        let mut without_bcc = vec![lossy_string(stored.routing_key)];
 
         if stored.origin.is_none() {
-            visible.extend(cc_keys.map(str::to_owned));
-            let all = visible.iter().cloned().chain(bcc_keys).collect();
-            return Self { all, visible };
+            without_bcc.extend(cc_keys.map(str::to_owned));
+            let all = without_bcc.iter().cloned().chain(bcc_keys).collect();
+            return Self { all, without_bcc };
         }
 
         // A dead letter stores all its additional routing keys in `bcc`. Its CC header may be left
         // over from an earlier publish.
         let cc_keys: BTreeSet<&str> = cc_keys.collect();
-        let mut all = visible.clone();
+        let mut all = without_bcc.clone();
         for key in bcc_keys {
             if cc_keys.contains(key.as_str()) {
-                visible.push(key.clone());
+                without_bcc.push(key.clone());
             }
             all.push(key);
         }
-        Self { all, visible }
+        Self { all, without_bcc }
     }
 }
 

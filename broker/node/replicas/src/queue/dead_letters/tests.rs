@@ -4,21 +4,23 @@ use std::sync::Mutex;
 use warren_cluster::NodeId;
 use warren_cluster::machine::{Machine as _, Meta};
 use warren_cluster::transport::{Envelope, OutgoingSnapshot, PeerState, SendError, Transport};
-use warren_machines::base::{Bounds, Effect, Overflow, Rules as _};
+use warren_machines::base::{Effect, InternalLimits, MachineRules as _, Overflow};
 use warren_machines::metadata::{
-    AddUser, Bootstrap, Change, DeclareQueue, MetadataMachine, NodeIncarnation, Placement, Request,
+    AddUser, Bootstrap, Change, DeclareQueue, MetadataMachine, NodeIncarnation, Placement,
+    RequestId,
 };
 use warren_machines::queue::QueueMachine;
 use warren_model::types::{Properties, Table, Value};
-use warren_proto::record::{Events, Publish, put_short_string, system};
+use warren_proto::record::{Events, Publish, encode_system_batch, put_short_string};
 
-use super::lanes::ANSWER_TIMEOUT_MS;
+use super::outboxes::ANSWER_TIMEOUT_MS_MIN;
 use super::*;
 use crate::queue::declared_config;
 
 const TARGETS: usize = 6;
-const WINDOW: usize = Bounds::DEFAULT.window as usize;
-const FANOUT_BYTES_MAX: usize = 2 * Bounds::DEFAULT.window_bytes as usize;
+const WINDOW: usize = InternalLimits::DEFAULT.dead_letters_in_flight_max as usize;
+const FANOUT_BYTES_MAX: usize =
+    2 * InternalLimits::DEFAULT.dead_letter_bytes_in_flight_max as usize;
 /// Three copies of this size exceed [`FANOUT_BYTES_MAX`].
 const LARGE: usize = 3 << 20;
 const AT_MOST_ONCE: &[(&str, &str)] = &[];
@@ -37,7 +39,7 @@ impl Transport for PeerLink {
         Ok(())
     }
 
-    fn peers(&self) -> Vec<(NodeId, PeerState)> {
+    fn peer_states(&self) -> Vec<(NodeId, PeerState)> {
         Vec::new()
     }
 
@@ -49,7 +51,7 @@ impl Transport for PeerLink {
 struct Discard;
 
 impl Mailbox<Inbound> for Discard {
-    fn offer(&self, _: Inbound) -> Result<(), Refused> {
+    fn try_deliver(&self, _: Inbound) -> Result<(), Refused> {
         Ok(())
     }
 
@@ -88,11 +90,11 @@ struct World {
     now_ms: u64,
 }
 
-fn meta(index: u64, time_ms: u64) -> Meta {
+fn meta(index: u64, timestamp_ms: u64) -> Meta {
     Meta {
         index,
         term: 1,
-        time_ms,
+        timestamp_ms,
         version: 1,
     }
 }
@@ -137,10 +139,17 @@ fn metadata(further: &[(&'static str, &'static str)]) -> View {
     });
     let mut changes = vec![
         bootstrap,
-        declare("source", true, arguments, Placement::on(vec![2], 2)),
+        declare(
+            "source",
+            true,
+            arguments,
+            Placement::replicated(vec![NodeId(2)], NodeId(2)),
+        ),
     ];
     for number in 0..TARGETS {
-        let placement = Placement::Transient { home: run_of(1) };
+        let placement = Placement::Transient {
+            home: run_of(NodeId(1)),
+        };
         changes.push(declare(
             &format!("t{number}"),
             false,
@@ -150,8 +159,8 @@ fn metadata(further: &[(&'static str, &'static str)]) -> View {
     }
     let mut machine = MetadataMachine::new();
     for (id, change) in (1_u64..).zip(changes) {
-        let request = Request {
-            node: 1,
+        let request = RequestId {
+            node: NodeId(1),
             incarnation: 1,
             id,
         };
@@ -185,7 +194,7 @@ impl World {
             put_short_string(&mut bcc, format!("t{number}").as_bytes());
         }
         let client = SessionId {
-            node: 1,
+            node: NodeId(1),
             incarnation: 1,
             id: 1,
         };
@@ -203,11 +212,19 @@ impl World {
         let entry = batch.finish();
         let mut machine = QueueMachine::new(declared_config(&queue));
         machine.apply(&meta(1, 1), &entry, &mut Vec::new());
-        machine.apply(&meta(2, 10), &system(&Command::Tick), &mut Vec::new());
-        assert_eq!(machine.base().dead_letters_len(), count as u64);
+        machine.apply(
+            &meta(2, 10),
+            &encode_system_batch(&Command::Tick),
+            &mut Vec::new(),
+        );
+        assert_eq!(machine.base().dead_letter_count(), count as u64);
         let link = Arc::new(PeerLink::default());
-        let directory = Arc::new(Directory::new(run_of(2), view.clone(), link.clone()));
-        directory.register(queue.group, Arc::new(Discard));
+        let directory = Arc::new(Directory::new(
+            run_of(NodeId(2)),
+            view.clone(),
+            link.clone(),
+        ));
+        directory.register_actor(queue.group, Arc::new(Discard));
         Self {
             publisher: DeadLetterPublisher::new(queue, directory, view),
             source: Source { machine, entry },
@@ -234,13 +251,16 @@ impl World {
     /// Runs the dead-letter publisher once, and checks that its unapplied bytes stay within the
     /// fan-out limit.
     fn work(&mut self) {
-        if let Some(delivered) = self.publisher.work(&mut self.source, self.now_ms) {
+        if let Some(delivered) = self
+            .publisher
+            .publish_dead_letters(&mut self.source, self.now_ms)
+        {
             let meta = self.next_meta();
             self.source
                 .machine
                 .apply(&meta, &delivered, &mut Vec::new());
         }
-        let bytes = self.session().clients.unapplied_bytes();
+        let bytes = self.session().target_clients.unapplied_bytes();
         assert!(bytes < FANOUT_BYTES_MAX + LARGE, "{bytes}");
     }
 
@@ -256,26 +276,28 @@ impl World {
                 .targets
                 .iter_mut()
                 .skip(self.down)
-                .find(|(id, _)| **id == group)
+                .find(|(id, _)| **id == GroupId(group))
             else {
                 continue;
             };
             let mut effects: Vec<Effect> = Vec::new();
             target.apply(&meta, &envelope.payload, &mut effects);
             let mut events = Events {
-                group,
+                group: GroupId(group),
                 term: 1,
                 ..Events::default()
             };
             for effect in effects
                 .into_iter()
-                .filter(|effect| effect.session().is_some())
+                .filter(|effect| effect.recipient_session().is_some())
             {
-                effect.add_to(&mut events, Bytes::new());
+                effect.add_to_events(&mut events, Bytes::new());
             }
             self.publisher.on_event(
-                warren_proto::record::peek(&envelope.payload).session.id,
-                SessionEvent::Events(events),
+                warren_proto::record::peek_batch_summary(&envelope.payload)
+                    .session
+                    .id,
+                SessionEvent::QueueEvents(events),
                 self.now_ms,
             );
             has_delivered = true;
@@ -291,7 +313,7 @@ impl World {
             self.work();
             let next_ms = self
                 .publisher
-                .next_tick_ms(&self.source.machine, self.now_ms);
+                .next_tick_at_ms(&self.source.machine, self.now_ms);
             if !self.deliver() && next_ms.is_none_or(|at_ms| at_ms > self.now_ms) {
                 return;
             }
@@ -313,18 +335,18 @@ impl World {
         config.settings.overflow = Overflow::RejectPublish;
         first.apply(
             &meta,
-            &system(&Command::Configure(config.to_proto(meta.index))),
+            &encode_system_batch(&Command::Configure(config.to_configure_command(meta.index))),
             &mut Vec::new(),
         );
     }
 
     /// The reasons for which messages have left the source.
-    fn gone(&self) -> Vec<(Exit, u64)> {
+    fn gone(&self) -> Vec<(RemovalReason, u64)> {
         self.source
             .machine
             .base()
             .totals
-            .gone
+            .removed
             .iter()
             .filter(|(_, count)| *count > 0)
             .collect()
@@ -334,7 +356,7 @@ impl World {
     fn ready(&self) -> Vec<u64> {
         self.targets
             .values()
-            .map(|target| target.stats().ready)
+            .map(|target| target.stats().ready_count)
             .collect()
     }
 }
@@ -347,7 +369,7 @@ fn a_large_dead_letter_is_sent_to_a_few_targets_at_a_time() {
         world.deliver();
         assert_eq!(world.ready(), [1, 1, 1, 0, 0, 0]);
         world.work();
-        assert_eq!(world.source.machine.base().dead_letters_len(), 2);
+        assert_eq!(world.source.machine.base().dead_letter_count(), 2);
         world.run_after(0);
         assert_eq!(world.ready(), [2; TARGETS]);
         assert!(!world.source.machine.base().has_dead_letters());
@@ -365,15 +387,15 @@ fn large_dead_letters_for_one_target_are_sent_a_few_at_a_time() {
 fn on_a_lagging_node_dead_letters_wait_for_earlier_changes_only() {
     let mut world = World::new(AT_MOST_ONCE, 2, 1, 0);
     for (reached, ready) in [(6, 0), (7, 2)] {
-        world.publisher.view.set_progress(reached + 1, reached);
-        world.publisher.view.give_up();
+        world.publisher.view.set_log_indexes(reached + 1, reached);
+        world.publisher.view.abandon_catch_up_wait();
         world.run_after(0);
         assert_eq!(world.ready()[0], ready);
         assert!(
             ready > 0
                 || world
                     .publisher
-                    .next_tick_ms(&world.source.machine, world.now_ms)
+                    .next_tick_at_ms(&world.source.machine, world.now_ms)
                     .is_some()
         );
     }
@@ -382,16 +404,16 @@ fn on_a_lagging_node_dead_letters_wait_for_earlier_changes_only() {
 #[test]
 fn dead_letters_wait_while_their_node_has_no_lease() {
     let mut world = World::new(AT_MOST_ONCE, 2, 1, 0);
-    world.publisher.view.lease().hold_until(0);
+    world.publisher.view.read_lease().hold_until(0);
     world.run_after(0);
     assert_eq!(world.ready()[0], 0);
     assert!(
         world
             .publisher
-            .next_tick_ms(&world.source.machine, world.now_ms)
+            .next_tick_at_ms(&world.source.machine, world.now_ms)
             .is_some()
     );
-    world.publisher.view.lease().hold_until(u64::MAX);
+    world.publisher.view.read_lease().hold_until(u64::MAX);
     world.run_after(0);
     assert_eq!(world.ready()[0], 2);
 }
@@ -409,7 +431,7 @@ fn a_costly_dead_letter_is_followed_by_a_pause_however_often_the_queue_is_woken(
         }
         let pause_ms = world
             .publisher
-            .next_tick_ms(&world.source.machine, world.now_ms)
+            .next_tick_at_ms(&world.source.machine, world.now_ms)
             .expect("it goes on")
             - world.now_ms;
         assert!((10..50).contains(&pause_ms), "{pause_ms}");
@@ -422,7 +444,7 @@ fn a_new_leader_completes_a_partly_sent_dead_letter_without_duplicates() {
     let mut world = World::new(AT_MOST_ONCE, 1, TARGETS, LARGE);
     world.work();
     world.deliver();
-    world.publisher.stop();
+    world.publisher.end_session();
     world.run_after(0);
     assert_eq!(world.ready(), [1; TARGETS]);
 }
@@ -432,7 +454,7 @@ fn a_new_leader_sends_a_dead_letter_that_was_lost_with_a_leader_of_its_target() 
     let mut world = World::new(AT_MOST_ONCE, 1, TARGETS, 0);
     world.down = 1;
     world.run_after(0);
-    world.publisher.stop();
+    world.publisher.end_session();
     world.down = 0;
     world.run_after(0);
     assert_eq!(world.ready(), [1; TARGETS]);
@@ -445,7 +467,7 @@ fn targets_that_do_not_answer_hold_up_no_other_target_and_lose_nothing() {
         let mut world = World::new(AT_MOST_ONCE, count, 4, body_len);
         let all = count as u64;
         world.down = 3;
-        world.run_for(2 * ANSWER_TIMEOUT_MS);
+        world.run_for(2 * ANSWER_TIMEOUT_MS_MIN);
         assert_eq!(world.ready(), [0, 0, 0, all, 0, 0]);
         world.run_after(3_600_000);
         world.down = 0;
@@ -454,7 +476,7 @@ fn targets_that_do_not_answer_hold_up_no_other_target_and_lose_nothing() {
             (world.ready(), world.gone()),
             (
                 vec![all, all, all, all, 0, 0],
-                vec![(Exit::DeadLettered, all)]
+                vec![(RemovalReason::DeadLettered, all)]
             )
         );
     }
@@ -464,7 +486,7 @@ fn targets_that_do_not_answer_hold_up_no_other_target_and_lose_nothing() {
 fn a_target_that_takes_longer_than_the_first_patience_gets_everything() {
     let mut world = World::new(AT_MOST_ONCE, 2, 4, LARGE);
     for step in 1..=120 {
-        world.now_ms += ANSWER_TIMEOUT_MS;
+        world.now_ms += ANSWER_TIMEOUT_MS_MIN;
         world.publisher.tick(world.now_ms);
         world.work();
         if step % 5 == 0 {
@@ -473,7 +495,10 @@ fn a_target_that_takes_longer_than_the_first_patience_gets_everything() {
     }
     assert_eq!(
         (world.ready(), world.gone()),
-        (vec![2, 2, 2, 2, 0, 0], vec![(Exit::DeadLettered, 2)])
+        (
+            vec![2, 2, 2, 2, 0, 0],
+            vec![(RemovalReason::DeadLettered, 2)]
+        )
     );
 }
 
@@ -488,7 +513,7 @@ fn a_full_target_holds_up_no_other_and_is_tried_again_with_one_dead_letter_at_a_
         world
             .targets
             .values()
-            .map(|target| target.stats().totals.refused)
+            .map(|target| target.stats().totals.refused_publishes)
             .sum::<u64>()
     };
     let before = refused(&world);
@@ -498,7 +523,10 @@ fn a_full_target_holds_up_no_other_and_is_tried_again_with_one_dead_letter_at_a_
     world.run_for(2_000);
     assert_eq!(
         (world.ready(), world.gone()),
-        (vec![all, all, 0, 0, 0, 0], vec![(Exit::DeadLettered, all)])
+        (
+            vec![all, all, 0, 0, 0, 0],
+            vec![(RemovalReason::DeadLettered, all)]
+        )
     );
 }
 
@@ -506,9 +534,9 @@ fn a_full_target_holds_up_no_other_and_is_tried_again_with_one_dead_letter_at_a_
 fn a_dead_letter_that_no_target_takes_leaves_with_its_reason() {
     let key = |key| [("x-dead-letter-routing-key", key)];
     for (key, exit) in [
-        (key("t0"), Exit::Refused),
-        (key("none"), Exit::NoRoute),
-        (key("source"), Exit::Cycle),
+        (key("t0"), RemovalReason::Refused),
+        (key("none"), RemovalReason::NoRoute),
+        (key("source"), RemovalReason::Cycle),
     ] {
         let mut world = World::new(&key, 3, 1, 0);
         world.limit_first(Some(0));
@@ -524,13 +552,13 @@ fn a_late_confirm_for_an_earlier_session_confirms_nothing() {
     world.run_after(0);
     let earlier = world.session().id.id;
     let group = *world.targets.keys().next().expect("there are targets");
-    world.publisher.stop();
+    world.publisher.end_session();
     world.run_after(0);
     world.publisher.on_event(
         earlier,
-        SessionEvent::Events(Events {
+        SessionEvent::QueueEvents(Events {
             group,
-            applied: 1,
+            last_applied_seq: 1,
             ..Events::default()
         }),
         10,

@@ -2,8 +2,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use prost::Message as _;
-use warren_cluster::transport::{OutgoingSnapshot, PeerState, Port, SendError, Transport};
+use warren_cluster::transport::{MailboxKind, OutgoingSnapshot, PeerState, SendError, Transport};
 use warren_machines::metadata::{NodeIncarnation, View};
+use warren_proto::MessageNumber;
 use warren_proto::node::{NodeMessage, node_message::Kind};
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 
@@ -24,8 +25,8 @@ impl Transport for PeerLink {
         Ok(())
     }
 
-    fn peers(&self) -> Vec<(NodeId, PeerState)> {
-        vec![(2, PeerState::Up { incarnation: 3 })]
+    fn peer_states(&self) -> Vec<(NodeId, PeerState)> {
+        vec![(NodeId(2), PeerState::Up { incarnation: 3 })]
     }
 
     fn send_snapshot(&self, _: NodeId, _: OutgoingSnapshot) {}
@@ -34,16 +35,16 @@ impl Transport for PeerLink {
 fn outbox() -> (Arc<PeerLink>, Outbox) {
     let link = Arc::new(PeerLink::default());
     let process = NodeIncarnation {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
     };
     let directory = Arc::new(Directory::new(process, View::new(), link.clone()));
-    (link, Outbox::new(7, directory))
+    (link, Outbox::new(GroupId(7), directory))
 }
 
 fn session(id: u64) -> SessionId {
     SessionId {
-        node: 2,
+        node: NodeId(2),
         incarnation: 3,
         id,
     }
@@ -53,8 +54,15 @@ fn session(id: u64) -> SessionId {
 fn messages_for_a_full_peer_link_stay_in_order() {
     let (link, mut outbox) = outbox();
     let session = session(4);
-    let apply = |outbox: &mut Outbox, upto| {
-        outbox.add(Effect::Applied { session, upto }, 1, |_| None);
+    let apply = |outbox: &mut Outbox, last_applied_seq| {
+        outbox.add_effect(
+            Effect::Applied {
+                session,
+                last_applied_seq,
+            },
+            1,
+            |_| None,
+        );
         outbox.send_deferred(|_| None);
         assert!(outbox.flush().is_empty());
     };
@@ -63,12 +71,12 @@ fn messages_for_a_full_peer_link_stay_in_order() {
     // The peer link has room again, but the outbox was not told yet.
     link.full.store(false, Ordering::Relaxed);
     apply(&mut outbox, 2);
-    outbox.on_peer_link_writable(2);
+    outbox.on_peer_link_writable(NodeId(2));
     apply(&mut outbox, 3);
     let sent = link.sent.lock().expect("one thread");
     let applied = sent.iter().map(|envelope| {
         let events = Events::decode(&envelope.payload.slice(8..)).expect("it was encoded");
-        events.applied
+        events.last_applied_seq
     });
     // The deferred `Applied` for sequence number 2 is merged into the `Applied` for 3.
     assert_eq!(applied.collect::<Vec<_>>(), [1, 3]);
@@ -79,13 +87,18 @@ fn sent(link: &PeerLink) -> Vec<u64> {
     let sent = std::mem::take(&mut *link.sent.lock().expect("one thread"));
     let sent = sent
         .iter()
-        .filter(|envelope| envelope.port == Port::SESSION);
+        .filter(|envelope| envelope.port == MailboxKind::SESSION);
     let events =
         sent.map(|envelope| Events::decode(&envelope.payload.slice(8..)).expect("it was encoded"));
     let mut numbers = Vec::new();
     for events in events {
-        numbers.extend(events.deliveries.iter().map(|delivery| delivery.seq));
-        numbers.extend((events.applied > 0).then_some(0));
+        numbers.extend(
+            events
+                .deliveries
+                .iter()
+                .map(|delivery| delivery.number.get()),
+        );
+        numbers.extend((events.last_applied_seq > 0).then_some(0));
     }
     numbers
 }
@@ -93,7 +106,7 @@ fn sent(link: &PeerLink) -> Vec<u64> {
 #[test]
 fn no_empty_message_follows_a_full_one() {
     let (link, mut outbox) = outbox();
-    outbox.add(deliver(4, 1, 1), 1, |_| {
+    outbox.add_effect(deliver(4, 1, 1), 1, |_| {
         Some(vec![0; EVENTS_BYTES_MAX + 1].into())
     });
     outbox.flush();
@@ -106,12 +119,12 @@ fn deliver(id: u64, consumer: u32, seq: u64) -> Effect {
         consumer,
         delivery_id: seq,
         get_seq: 0,
-        seq,
-        redelivered: false,
+        number: MessageNumber(seq),
+        is_redelivered: false,
         is_early: false,
-        modified: None,
-        acquired: 0,
-        failed: 0,
+        consumer_annotations: None,
+        acquired_count: 0,
+        failed_count: 0,
         log_ref: LogRef {
             index: seq,
             offset: 0,
@@ -139,11 +152,11 @@ fn deferred_messages_are_read_when_the_peer_link_has_room() {
         deliver(5, 1, 5),
         Effect::Applied {
             session: session(5),
-            upto: 9,
+            last_applied_seq: 9,
         },
         deliver(4, 1, 6),
     ] {
-        outbox.add(effect, 1, payload);
+        outbox.add_effect(effect, 1, payload);
     }
     assert!(outbox.flush().is_empty());
     assert_eq!(
@@ -151,14 +164,14 @@ fn deferred_messages_are_read_when_the_peer_link_has_room() {
         [1, 4],
         "only the first message and the basic.get are read"
     );
-    assert_eq!(outbox.stalled_nodes(), [2, 2]);
+    assert_eq!(outbox.stalled_nodes(), [2, 2].map(NodeId));
     outbox.send_deferred(payload);
     assert!(read.take().is_empty(), "the peer link is still full");
 
     // The resync repeats this session's deliveries.
     outbox.on_resync(&resync(4, 1));
     link.full.store(false, Ordering::Relaxed);
-    outbox.on_peer_link_writable(2);
+    outbox.on_peer_link_writable(NodeId(2));
     assert!(outbox.can_send_deferred());
     outbox.send_deferred(payload);
     assert!(outbox.flush().is_empty());
@@ -173,11 +186,11 @@ fn deferred_messages_are_read_when_the_peer_link_has_room() {
     // A peer link reset discards what was waiting for the peer link.
     link.full.store(true, Ordering::Relaxed);
     for seq in 10..12 {
-        outbox.add(deliver(4, 1, seq), 1, payload);
+        outbox.add_effect(deliver(4, 1, seq), 1, payload);
     }
-    outbox.on_peer_link_reset(2);
+    outbox.on_peer_link_reset(NodeId(2));
     link.full.store(false, Ordering::Relaxed);
-    outbox.on_peer_link_writable(2);
+    outbox.on_peer_link_writable(NodeId(2));
     outbox.send_deferred(payload);
     assert!(outbox.flush().is_empty() && sent(&link).is_empty());
 }
@@ -193,7 +206,7 @@ fn resync(id: u64, consumer: u32) -> Resync {
         ..Default::default()
     }];
     Resync {
-        node,
+        node: node.get(),
         incarnation,
         id,
         consumers,
@@ -215,7 +228,7 @@ fn a_message_that_is_being_fetched_holds_up_deliveries_but_no_other_sessions_con
     };
     let applied = |id| Effect::Applied {
         session: session(id),
-        upto: 9,
+        last_applied_seq: 9,
     };
     for effect in [
         deliver(4, 1, 1),
@@ -227,7 +240,7 @@ fn a_message_that_is_being_fetched_holds_up_deliveries_but_no_other_sessions_con
             session: session(6),
         },
     ] {
-        outbox.add(effect, 1, |_| Payload::Pending);
+        outbox.add_effect(effect, 1, |_| PayloadPoll::Pending);
     }
     // This resync repeats neither delivery.
     outbox.on_resync(&resync(4, 2));
@@ -242,7 +255,9 @@ fn a_message_that_is_being_fetched_holds_up_deliveries_but_no_other_sessions_con
 /// The terms in which this node has announced that it leads the queue.
 fn announced_terms(link: &PeerLink) -> Vec<u64> {
     let sent = std::mem::take(&mut *link.sent.lock().expect("one thread"));
-    let messages = sent.iter().filter(|envelope| envelope.port == Port::NODE);
+    let messages = sent
+        .iter()
+        .filter(|envelope| envelope.port == MailboxKind::NODE);
     let kinds = messages.map(|envelope| {
         NodeMessage::decode(envelope.payload.clone())
             .expect("it was encoded")
@@ -262,7 +277,7 @@ fn announced_terms(link: &PeerLink) -> Vec<u64> {
 #[test]
 fn leadership_is_announced_when_the_peer_link_has_room() {
     let (link, mut outbox) = outbox();
-    outbox.announce_to(2);
+    outbox.announce_leadership_to(NodeId(2));
     assert!(
         announced_terms(&link).is_empty(),
         "a follower announces nothing"
@@ -270,20 +285,20 @@ fn leadership_is_announced_when_the_peer_link_has_room() {
     link.full.store(true, Ordering::Relaxed);
     outbox.start_leading((0, 5));
     link.full.store(false, Ordering::Relaxed);
-    outbox.on_peer_link_writable(3);
+    outbox.on_peer_link_writable(NodeId(3));
     assert!(announced_terms(&link).is_empty());
-    outbox.on_peer_link_writable(2);
+    outbox.on_peer_link_writable(NodeId(2));
     assert_eq!(announced_terms(&link), [5]);
-    outbox.on_peer_link_writable(2);
+    outbox.on_peer_link_writable(NodeId(2));
     assert!(announced_terms(&link).is_empty());
     // After a peer link reset the announcement is repeated.
-    outbox.announce_to(2);
+    outbox.announce_leadership_to(NodeId(2));
     assert_eq!(announced_terms(&link), [5]);
     link.full.store(true, Ordering::Relaxed);
-    outbox.announce_to(2);
+    outbox.announce_leadership_to(NodeId(2));
     outbox.stop_leading();
     link.full.store(false, Ordering::Relaxed);
-    outbox.on_peer_link_writable(2);
+    outbox.on_peer_link_writable(NodeId(2));
     assert!(
         announced_terms(&link).is_empty(),
         "this replica no longer leads"
@@ -300,22 +315,25 @@ fn the_reply_to_a_deletion_is_sent_before_the_queue_disappears() {
             kind: Some(ReplyKind::Deleted(queue::Deleted { count: 5 })),
         },
     };
-    outbox.add(reply(), 1, |_| None);
-    outbox.add(Effect::QueueEnded, 1, |_| None);
-    assert!(!outbox.has_announced_end(), "the reply was not sent yet");
+    outbox.add_effect(reply(), 1, |_| None);
+    outbox.add_effect(Effect::QueueDeleted, 1, |_| None);
+    assert!(
+        !outbox.has_ended_and_flushed(),
+        "the reply was not sent yet"
+    );
     assert!(outbox.flush().is_empty());
     assert_eq!(link.sent.lock().expect("one thread").len(), 1);
-    assert!(outbox.has_announced_end());
+    assert!(outbox.has_ended_and_flushed());
 
     link.full.store(true, Ordering::Relaxed);
-    outbox.add(reply(), 1, |_| None);
-    outbox.add(Effect::QueueEnded, 1, |_| None);
+    outbox.add_effect(reply(), 1, |_| None);
+    outbox.add_effect(Effect::QueueDeleted, 1, |_| None);
     assert!(outbox.flush().is_empty());
     assert!(
-        !outbox.has_announced_end(),
+        !outbox.has_ended_and_flushed(),
         "the reply waits for the peer link"
     );
     link.full.store(false, Ordering::Relaxed);
-    outbox.on_peer_link_writable(2);
-    assert!(outbox.has_announced_end());
+    outbox.on_peer_link_writable(NodeId(2));
+    assert!(outbox.has_ended_and_flushed());
 }

@@ -1,3 +1,4 @@
+use warren_proto::NodeId;
 use warren_proto::queue;
 use warren_proto::record::{BatchWriter, Command, NumberRange, Outcome, Publish};
 
@@ -8,7 +9,7 @@ const ALL: usize = 10_000;
 
 fn session(id: u64) -> SessionId {
     SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id,
     }
@@ -23,7 +24,7 @@ fn publish(id: u64, first_seq: u64) -> Bytes {
         ttl_ms: None,
         origin: None,
         is_moved: false,
-        is_repeat: false,
+        is_possible_duplicate: false,
         format: warren_proto::record::Format::Amqp091,
         annotations: &[],
         bcc: &[],
@@ -49,10 +50,10 @@ fn consumers_go_before_publishers() {
         pending.push(batch.clone());
     }
     assert_eq!(
-        pending.take(ALL, None),
+        pending.take_for_entry(ALL, None),
         [batches[2].clone(), batches[0].clone(), batches[1].clone()]
     );
-    assert!(pending.is_empty() && pending.bytes() == 0);
+    assert!(pending.is_empty() && pending.total_bytes() == 0);
 }
 
 #[test]
@@ -63,7 +64,7 @@ fn a_session_that_publishes_keeps_its_order() {
         pending.push(batch.clone());
     }
     assert_eq!(
-        pending.take(ALL, None),
+        pending.take_for_entry(ALL, None),
         [batches[2].clone(), batches[0].clone(), batches[1].clone()]
     );
 }
@@ -94,7 +95,7 @@ fn commands_that_read_messages_wait_for_earlier_publishes() {
         pending.push(settle(3, 1));
         let mut taken = Vec::new();
         while !taken.contains(&request(&command)) {
-            let entry = pending.take(ALL, busy);
+            let entry = pending.take_for_entry(ALL, busy);
             assert!(!entry.is_empty(), "{command:?} is throttled");
             taken.extend(entry);
         }
@@ -112,9 +113,9 @@ fn commands_that_read_messages_wait_for_earlier_publishes() {
 fn system_commands_go_before_publishes() {
     let mut pending = PendingBatches::default();
     pending.push(publish(1, 1));
-    let down = record::system(&Command::SessionDown(session(9)));
+    let down = record::encode_system_batch(&Command::SessionDown(session(9)));
     pending.push(down.clone());
-    assert_eq!(pending.take(ALL, None)[0], down);
+    assert_eq!(pending.take_for_entry(ALL, None)[0], down);
 }
 
 #[test]
@@ -122,18 +123,22 @@ fn the_end_of_a_session_stays_behind_its_publishes() {
     let ends = [
         Command::SessionDown(session(1)),
         Command::NodeDown {
-            node: 1,
+            node: NodeId(1),
             incarnation: 1,
         },
     ];
     for end in ends {
         let mut pending = PendingBatches::default();
-        let batches = [publish(1, 1), record::system(&end), settle(3, 1)];
+        let batches = [
+            publish(1, 1),
+            record::encode_system_batch(&end),
+            settle(3, 1),
+        ];
         for batch in &batches {
             pending.push(batch.clone());
         }
         assert_eq!(
-            pending.take(ALL, None),
+            pending.take_for_entry(ALL, None),
             [batches[2].clone(), batches[0].clone(), batches[1].clone()]
         );
     }
@@ -143,15 +148,15 @@ fn the_end_of_a_session_stays_behind_its_publishes() {
 fn a_leader_over_its_budget_discards_the_publishes_of_a_session_that_ends() {
     let mut pending = PendingBatches::default();
     pending.push(publish(2, 1));
-    let count = (BUDGET_BYTES / publish(1, 1).len()) as u64 + 1;
+    let count = (UNAPPLIED_BUDGET_BYTES / publish(1, 1).len()) as u64 + 1;
     for seq in 1..=count {
         pending.push(publish(1, seq));
     }
-    let end = record::system(&Command::SessionDown(session(1)));
+    let end = record::encode_system_batch(&Command::SessionDown(session(1)));
     pending.push(end.clone());
     assert_eq!(pending.take_discarded().count() as u64, count);
-    assert_eq!(pending.take(ALL, None), [end, publish(2, 1)]);
-    assert_eq!(pending.bytes(), 0);
+    assert_eq!(pending.take_for_entry(ALL, None), [end, publish(2, 1)]);
+    assert_eq!(pending.total_bytes(), 0);
 }
 
 #[test]
@@ -160,25 +165,27 @@ fn publishes_are_throttled_while_dead_letters_pile_up() {
     for seq in 1..=100 {
         pending.push(publish(1, seq));
     }
-    assert_eq!(pending.take(ALL, Some(1_000)).len(), 10);
-    assert!(pending.take(ALL, Some(1_000)).is_empty());
+    assert_eq!(pending.take_for_entry(ALL, Some(1_000)).len(), 10);
+    assert!(pending.take_for_entry(ALL, Some(1_000)).is_empty());
     assert_eq!(
-        pending.take(ALL, Some(1_000 + pending.throttle_ms())).len(),
+        pending
+            .take_for_entry(ALL, Some(1_000 + pending.throttle_delay_ms()))
+            .len(),
         10
     );
     assert_eq!(
-        pending.take(ALL, Some(5)).len(),
+        pending.take_for_entry(ALL, Some(5)).len(),
         10,
         "the clock was set back"
     );
-    assert_eq!(pending.take(10 * ALL, None).len(), 70);
+    assert_eq!(pending.take_for_entry(10 * ALL, None).len(), 70);
 }
 
 #[test]
 fn settlements_and_incoming_dead_letters_pass_the_throttle() {
     let mut dead_letter = BatchWriter::new(session(3), 1);
     dead_letter.publish(&Publish {
-        origin: Some(record::Origin::default()),
+        origin: Some(record::MessageOrigin::default()),
         ..Publish::default()
     });
     let mut pending = PendingBatches::default();
@@ -190,5 +197,5 @@ fn settlements_and_incoming_dead_letters_pass_the_throttle() {
     {
         pending.push(batch);
     }
-    assert_eq!(pending.take(ALL, Some(1_000))[10..], passing);
+    assert_eq!(pending.take_for_entry(ALL, Some(1_000))[10..], passing);
 }

@@ -7,30 +7,30 @@
 
 use bytes::{Bytes, BytesMut};
 use warren_machines::base::Effect;
-use warren_machines::stream::Span;
+use warren_machines::stream::PublishSpan;
 use warren_model::message::bundle::{self, Entry};
 use warren_model::message::format::is_bundle;
-use warren_proto::record::{ChunkHead, MessageTimes, Stored};
+use warren_proto::record::{MessageTimestamps, StoredMessage, StreamChunkHeader};
 
-use super::{Cursor, DecodedEntry, MESSAGE_COST, Mode, Reader, Readers};
+use super::{DecodedEntry, EntryCursor, MESSAGE_OVERHEAD_BYTES, ReadMode, Reader, StreamReaders};
 
 /// The most that the times of a chunk's messages may differ from the chunk's time. Clients take the
 /// latter for the time of all its messages.
-const TIME_SPREAD_MS: u64 = 100;
+const CHUNK_TIME_DEVIATION_MS_MAX: u64 = 100;
 /// The most entries of a reader's first chunk. Each further chunk may have twice as many, as
 /// RabbitMQ's do under load. So a client that gives little credit gets few messages at first.
-const FIRST_ENTRIES_MAX: u16 = 64;
-/// After this many doublings, [`FIRST_ENTRIES_MAX`] has reached the limit of a `u16`.
-const DOUBLINGS_MAX: u64 = 10;
+const FIRST_CHUNK_ENTRIES_MAX: u16 = 64;
+/// After this many doublings, [`FIRST_CHUNK_ENTRIES_MAX`] has reached the limit of a `u16`.
+const CHUNK_SIZE_DOUBLINGS_MAX: u64 = 10;
 /// Copying this many bytes into a chunk costs as much of the read budget as reading one byte.
-const COPIES_PER_READ: usize = 8;
+const COPIED_BYTES_PER_READ_BYTE: usize = 8;
 
 /// A chunk that is being filled.
 #[derive(Default)]
 pub(super) struct Chunk {
-    head: ChunkHead,
+    head: StreamChunkHeader,
     /// The first offset that the reader wants. The chunk's first entry may begin before it.
-    first_wanted: u64,
+    first_wanted_offset: u64,
     /// The encoded chunk: room for its head, followed by its entries. Empty until the chunk is
     /// begun.
     payload: BytesMut,
@@ -42,106 +42,113 @@ impl Chunk {
     }
 
     /// Starts an empty chunk, with room for `capacity` bytes of entries.
-    fn begin(&mut self, head: ChunkHead, first_wanted: u64, capacity: usize) {
+    fn begin(&mut self, head: StreamChunkHeader, first_wanted: u64, capacity: usize) {
         self.head = head;
-        self.first_wanted = first_wanted;
-        self.payload.reserve(ChunkHead::LEN + capacity);
-        self.payload.resize(ChunkHead::LEN, 0);
+        self.first_wanted_offset = first_wanted;
+        self.payload
+            .reserve(StreamChunkHeader::ENCODED_LEN + capacity);
+        self.payload.resize(StreamChunkHeader::ENCODED_LEN, 0);
     }
 
     /// Whether an entry with this offset and time can be added to a chunk that is not empty.
     #[inline]
     fn has_room_for(&self, entry: &Entry<'_>, offset: u64, time_ms: u64, reader: &Reader) -> bool {
         // The stream's last bundle is not cut, because clients ask for it as "the last chunk".
-        let is_last_bundle = self.head.first >= self.head.last;
+        let is_last_bundle = self.head.first_offset >= self.head.latest_publish_offset;
         let doublings = if is_last_bundle {
-            DOUBLINGS_MAX
+            CHUNK_SIZE_DOUBLINGS_MAX
         } else {
-            reader.next_delivery.saturating_sub(1).min(DOUBLINGS_MAX)
+            reader
+                .next_delivery_id
+                .saturating_sub(1)
+                .min(CHUNK_SIZE_DOUBLINGS_MAX)
         };
-        let entries_max = FIRST_ENTRIES_MAX.saturating_mul(1 << doublings);
-        let bytes = self.payload.len() - ChunkHead::LEN + entry.encoded.len();
+        let entries_max = FIRST_CHUNK_ENTRIES_MAX.saturating_mul(1 << doublings);
+        let bytes = self.payload.len() - StreamChunkHeader::ENCODED_LEN + entry.encoded.len();
 
-        offset == self.head.end()
-            && self.head.entries < entries_max
-            && bytes <= reader.chunk_bytes
-            && time_ms.abs_diff(self.head.time_ms) <= TIME_SPREAD_MS
+        offset == self.head.end_offset()
+            && self.head.entry_count < entries_max
+            && bytes <= reader.chunk_bytes_max
+            && time_ms.abs_diff(self.head.first_timestamp_ms) <= CHUNK_TIME_DEVIATION_MS_MAX
     }
 
     #[inline]
     fn push(&mut self, entry: &Entry<'_>) {
         self.payload.extend_from_slice(entry.encoded);
-        self.head.entries += 1;
-        self.head.messages += entry.messages;
+        self.head.entry_count += 1;
+        self.head.message_count += entry.message_count;
     }
 }
 
-impl Readers {
+impl StreamReaders {
     /// Adds the messages of a log entry to `chunk`, from the reader's position on, and sends each
     /// chunk that is full. Stops when the reader's credit is used up. `last_publish` becomes
-    /// [`ChunkHead::last`].
+    /// [`StreamChunkHeader::latest_publish_offset`].
     pub(super) fn fill_chunks(
         &mut self,
         reader: &mut Reader,
         decoded: &DecodedEntry,
-        cursor: Cursor,
+        cursor: EntryCursor,
         chunk: &mut Chunk,
         last_publish: u64,
         deliver: &mut impl FnMut(Effect, Bytes),
     ) {
         let spans = self.spans_for_chunks(reader, decoded, cursor);
-        let times = MessageTimes::of(&decoded.payload, decoded.time_ms);
+        let times = MessageTimestamps::from_entry(&decoded.payload, decoded.time_ms);
         let mut converted = BytesMut::new();
         for span in spans.iter().filter(|span| span.len > 0) {
             let payload = span.payload(&decoded.payload);
-            let time_ms = times.at(span.start);
+            let first_timestamp_ms = times.timestamp_ms_at_offset(span.start_byte);
             let stored = if is_bundle(&payload) {
                 if let Some(filter) = &reader.filter
-                    && !filter.has_value_in(span, decoded)
+                    && !filter.matches_any_value_in_span(span, decoded)
                 {
                     continue;
                 }
-                Stored::decode(&payload).unwrap_or_default()
+                StoredMessage::decode(&payload).unwrap_or_default()
             } else {
                 converted.clear();
-                bundle::put_entry(&mut converted, &payload);
-                Stored {
+                bundle::put_message_as_entry(&mut converted, &payload);
+                StoredMessage {
                     body: &converted,
-                    ..Stored::default()
+                    ..StoredMessage::default()
                 }
             };
-            self.read_bytes += MESSAGE_COST + payload.len() / COPIES_PER_READ;
+            self.recently_read_bytes +=
+                MESSAGE_OVERHEAD_BYTES + payload.len() / COPIED_BYTES_PER_READ_BYTE;
 
-            let mut next_offset = cursor.first + span.before;
-            let span_end = cursor.first + span.after();
+            let mut next_offset = cursor.first_offset + span.offsets_before;
+            let span_end = cursor.first_offset + span.offsets_up_to_end();
             for entry in bundle::entries(&stored) {
                 let offset = next_offset;
-                next_offset += u64::from(entry.messages);
+                next_offset += u64::from(entry.message_count);
                 if next_offset <= reader.position || next_offset > span_end {
                     continue;
                 }
 
-                if !chunk.is_empty() && !chunk.has_room_for(&entry, offset, time_ms, reader) {
+                if !chunk.is_empty()
+                    && !chunk.has_room_for(&entry, offset, first_timestamp_ms, reader)
+                {
                     self.send_chunk(reader, chunk, deliver);
                     if !reader.has_credit() {
                         return;
                     }
                 }
                 if chunk.is_empty() {
-                    let head = ChunkHead {
-                        first: offset,
-                        time_ms,
-                        last: last_publish,
-                        ..ChunkHead::default()
+                    let head = StreamChunkHeader {
+                        first_offset: offset,
+                        first_timestamp_ms,
+                        latest_publish_offset: last_publish,
+                        ..StreamChunkHeader::default()
                     };
-                    let capacity = decoded.payload.len().min(reader.chunk_bytes);
+                    let capacity = decoded.payload.len().min(reader.chunk_bytes_max);
                     chunk.begin(head, reader.position.max(offset), capacity);
                 }
                 chunk.push(&entry);
                 reader.position = next_offset;
             }
         }
-        reader.position = reader.position.max(cursor.end);
+        reader.position = reader.position.max(cursor.end_offset);
     }
 
     /// The publishes (spans) of a log entry from the reader's position on, or none if the reader's
@@ -151,14 +158,17 @@ impl Readers {
         &mut self,
         reader: &Reader,
         decoded: &'a DecodedEntry,
-        cursor: Cursor,
-    ) -> &'a [Span] {
-        let spans = decoded.spans_from(reader.position - cursor.first);
+        cursor: EntryCursor,
+    ) -> &'a [PublishSpan] {
+        let spans = decoded.spans_from(reader.position - cursor.first_offset);
         let Some(filter) = &reader.filter else {
             return spans;
         };
-        self.read_bytes += decoded.payload.len() / COPIES_PER_READ + spans.len() * MESSAGE_COST;
-        let has_match = spans.iter().any(|span| filter.has_value_in(span, decoded));
+        self.recently_read_bytes += decoded.payload.len() / COPIED_BYTES_PER_READ_BYTE
+            + spans.len() * MESSAGE_OVERHEAD_BYTES;
+        let has_match = spans
+            .iter()
+            .any(|span| filter.matches_any_value_in_span(span, decoded));
         if has_match { spans } else { &[] }
     }
 
@@ -174,10 +184,10 @@ impl Readers {
             return;
         }
         chunk.head.write(&mut chunk.payload);
-        if reader.mode == Mode::Leader {
-            self.delivered += u64::from(chunk.head.messages);
+        if reader.mode == ReadMode::Leader {
+            self.unreported_delivery_count += u64::from(chunk.head.message_count);
         }
-        let offsets = chunk.first_wanted..chunk.head.end();
+        let offsets = chunk.first_wanted_offset..chunk.head.end_offset();
         let effect = reader.record_delivery(offsets, chunk.payload.len());
         deliver(effect, chunk.payload.freeze());
     }

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_machines::stream::Span;
-use warren_model::amqp10::filter::Expressions;
-use warren_model::message::format::{is_bundle, with_sections};
+use warren_machines::stream::PublishSpan;
+use warren_model::amqp10::filter::FilterExpressions;
+use warren_model::message::format::{is_bundle, with_amqp10_sections};
 use warren_model::message::{self, bundle};
 use warren_proto::queue::Attach;
-use warren_proto::record::Stored;
+use warren_proto::record::StoredMessage;
 
 use super::DecodedEntry;
 
@@ -21,7 +21,7 @@ pub(super) struct Filter {
     values: BTreeSet<Vec<u8>>,
     /// Whether messages without a filter value match as well.
     matches_unfiltered: bool,
-    expressions: Option<Expressions>,
+    expressions: Option<FilterExpressions>,
 }
 
 impl Filter {
@@ -31,7 +31,7 @@ impl Filter {
         let filter = Self {
             values: values.map(|value| value.clone().into_bytes()).collect(),
             matches_unfiltered: attach.match_unfiltered,
-            expressions: Expressions::parse(&attach.expressions),
+            expressions: FilterExpressions::parse(&attach.expressions),
         };
         if filter.values.is_empty() && !filter.has_expressions() {
             return None;
@@ -58,8 +58,8 @@ impl Filter {
     ) -> bool {
         if !self.values.is_empty() {
             let has_value = match bundled_value {
-                Some(value) => self.has_value(value),
-                None => self.has_value_of(payload),
+                Some(value) => self.accepts_value(value),
+                None => self.accepts_value_of_message(payload),
             };
             if !has_value {
                 return false;
@@ -69,7 +69,7 @@ impl Filter {
         let Some(expressions) = &self.expressions else {
             return true;
         };
-        let is_match = with_sections(payload, |sections, priority| {
+        let is_match = with_amqp10_sections(payload, |sections, priority| {
             expressions.matches(sections, priority, now_ms, cost)
         });
         // A message that cannot be read matches no expression.
@@ -77,27 +77,31 @@ impl Filter {
     }
 
     /// Whether any message of the publish at `span` in `entry` has one of the filter's values.
-    pub(super) fn has_value_in(&self, span: &Span, entry: &DecodedEntry) -> bool {
+    pub(super) fn matches_any_value_in_span(
+        &self,
+        span: &PublishSpan,
+        entry: &DecodedEntry,
+    ) -> bool {
         let payload = span.payload(&entry.payload);
-        let Ok(stored) = Stored::decode(&payload) else {
+        let Ok(stored) = StoredMessage::decode(&payload) else {
             return false;
         };
         if is_bundle(&payload) {
-            bundle::entries(&stored).any(|bundled| self.has_value(bundled.filter_value))
+            bundle::entries(&stored).any(|bundled| self.accepts_value(bundled.filter_value))
         } else {
-            self.has_value_of(&payload)
+            self.accepts_value_of_message(&payload)
         }
     }
 
     /// Whether the filter accepts this filter value. As in RabbitMQ, a missing value and an empty
     /// one are the same.
-    fn has_value(&self, value: &[u8]) -> bool {
+    fn accepts_value(&self, value: &[u8]) -> bool {
         self.values.contains(value) || (self.matches_unfiltered && value.is_empty())
     }
 
     /// Whether the filter accepts the filter value of the single message in this publish payload.
-    fn has_value_of(&self, payload: &Bytes) -> bool {
-        let value = message::filter_value(payload).unwrap_or_default();
-        self.has_value(value.as_bytes())
+    fn accepts_value_of_message(&self, payload: &Bytes) -> bool {
+        let value = message::stream_filter_value(payload).unwrap_or_default();
+        self.accepts_value(value.as_bytes())
     }
 }

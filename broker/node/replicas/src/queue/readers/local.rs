@@ -13,25 +13,25 @@ use warren_machines::base::Effect;
 use warren_proto::queue::reply::Kind as ReplyKind;
 use warren_proto::queue::{LocalReadEnded, Resync, ResyncConsumer};
 
-use super::{Reader, ReaderId, Readers, StreamLog, unsolicited_reply};
+use super::{Reader, ReaderId, StreamLog, StreamReaders, unsolicited_reply};
 
 /// A consumer with fewer messages than this left to read is served by the leader from the start,
 /// not by the replica on its own node.
-const BACKLOG_MIN: u64 = 8;
+const LOCAL_READ_BACKLOG_MIN: u64 = 8;
 /// How long a request to read locally waits for this replica to apply the command that starts its
 /// consumer. After that time the session has given up.
-pub(super) const WAIT_MS: u64 = 2_000;
+pub(super) const LOCAL_REQUEST_TIMEOUT_MS: u64 = 2_000;
 
 /// In which role a replica serves a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum ReadMode {
     /// The replica serves the reader as the stream's leader.
     Leader,
     /// The replica serves the reader because it is on the reader's node.
     Local,
-    /// The session was told to go to the leader. The reader is kept so that credit which is still
-    /// on its way does not start the local read again.
-    Ended,
+    /// The session was told to go to the leader. The reader is kept so that a late request with
+    /// more credit does not start the local read again.
+    RedirectedToLeader,
 }
 
 /// Each consumer's latest request to read locally that has not been applied yet.
@@ -44,8 +44,8 @@ pub(super) struct LocalRequests {
 struct LocalRequest {
     consumer: ResyncConsumer,
     /// The number of the session's request.
-    number: u64,
-    expires_ms: u64,
+    request_number: u64,
+    expires_at_ms: u64,
 }
 
 impl LocalRequests {
@@ -65,15 +65,15 @@ impl LocalRequests {
             }
             let request = LocalRequest {
                 consumer,
-                number: resync.number,
-                expires_ms: now_ms + WAIT_MS,
+                request_number: resync.number,
+                expires_at_ms: now_ms + LOCAL_REQUEST_TIMEOUT_MS,
             };
             self.requests.insert(id, request);
         }
     }
 }
 
-impl Readers {
+impl StreamReaders {
     /// Starts or updates the local readers whose requests are waiting, if this replica knows their
     /// consumers. A new reader with too small a backlog on this replica is redirected to the
     /// leader. The other requests go on waiting until they expire.
@@ -88,21 +88,29 @@ impl Readers {
         };
         let machine = log.machine();
         // The last offset that leaves a large enough backlog. `None` if the stream is too short.
-        let last_start = log.stream().next().checked_sub(BACKLOG_MIN);
+        let last_start = log
+            .stream()
+            .next_offset()
+            .checked_sub(LOCAL_READ_BACKLOG_MIN);
 
         waiting.requests.retain(|id, request| {
             let is_new = !self.readers.contains_key(id);
             if is_new && request.consumer.offset > last_start {
-                deliver(local_read_ended(*id), Bytes::new());
+                deliver(local_read_ended_reply(*id), Bytes::new());
                 return false;
             }
             let consumer = &request.consumer;
-            let is_applied =
-                self.apply_request(id.session, request.number, consumer, Mode::Local, machine);
-            !is_applied && now_ms < request.expires_ms
+            let is_applied = self.apply_request(
+                id.session,
+                request.request_number,
+                consumer,
+                ReadMode::Local,
+                machine,
+            );
+            !is_applied && now_ms < request.expires_at_ms
         });
         self.local_requests = Some(waiting);
-        self.forget_detached(machine);
+        self.remove_detached_readers(machine);
     }
 }
 
@@ -110,7 +118,7 @@ impl Reader {
     /// If this reader is served by the replica on its own node, ends that and tells its session to
     /// continue at the leader.
     pub(super) fn end_local_read(&mut self, deliver: &mut impl FnMut(Effect, Bytes)) {
-        if self.mode != Mode::Local {
+        if self.mode != ReadMode::Local {
             return;
         }
         tracing::debug!(
@@ -118,13 +126,13 @@ impl Reader {
             offset = self.position,
             "a local reader goes on at the leader"
         );
-        self.mode = Mode::Ended;
-        deliver(local_read_ended(self.id), Bytes::new());
+        self.mode = ReadMode::RedirectedToLeader;
+        deliver(local_read_ended_reply(self.id), Bytes::new());
     }
 }
 
 /// The message that tells a reader's session to go on at the leader.
-fn local_read_ended(id: ReaderId) -> Effect {
+fn local_read_ended_reply(id: ReaderId) -> Effect {
     let consumer = id.consumer;
     let kind = ReplyKind::LocalReadEnded(LocalReadEnded { consumer });
     unsolicited_reply(id.session, kind)

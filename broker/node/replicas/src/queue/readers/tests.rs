@@ -6,14 +6,18 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use proptest::prelude::*;
 use warren_cluster::machine::Meta;
-use warren_machines::base::{Arguments, Config, Kind, Rules as _};
+use warren_machines::base::{Arguments, Config, Kind, MachineRules as _};
 use warren_machines::client::{
-    Accepted, ChannelId, QueueClient, QueueNotice, ReaderShare, RequestKind,
+    ChannelId, DeliveryAction, QueueClient, QueueNotice, ReaderWindow, RequestKind,
 };
 use warren_model::types::{Properties, Table, Value};
+use warren_proto::GroupId;
+use warren_proto::MessageNumber;
 use warren_proto::queue;
 use warren_proto::queue::{StreamFrom, stream_from::At};
-use warren_proto::record::{BatchWriter, Command, Events, NumberRange, Outcome, Publish, system};
+use warren_proto::record::{
+    BatchWriter, Command, Events, NumberRange, Outcome, Publish, encode_system_batch,
+};
 
 use super::*;
 
@@ -26,7 +30,7 @@ const READER: SessionId = session(2);
 
 const fn session(id: u64) -> SessionId {
     SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id,
     }
@@ -46,7 +50,10 @@ impl StreamLog for Log {
     }
 
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
-        assert!(self.machine.is_live(index), "entry {index} is not live");
+        assert!(
+            self.machine.is_entry_live(index),
+            "entry {index} is not live"
+        );
         self.entries.get(&index).cloned()
     }
 }
@@ -70,7 +77,7 @@ impl Log {
         let meta = Meta {
             index: self.index,
             term: 1,
-            time_ms: self.time_ms,
+            timestamp_ms: self.time_ms,
             version: warren_proto::version::STREAM_PROTOCOL,
         };
         let mut effects = Vec::new();
@@ -82,7 +89,7 @@ impl Log {
     /// Publishes messages in one entry. Their filter value is the last digit of their offset; those
     /// ending in 9 have none.
     fn publish(&mut self, messages: u64, body: usize) {
-        let first = self.machine.base().last_seq(PUBLISHER) + 1;
+        let first = self.machine.base().last_applied_seq(PUBLISHER) + 1;
         let mut batch = BatchWriter::new(PUBLISHER, first);
         for number in first..first + messages {
             let body = [Bytes::from(vec![1; body])];
@@ -96,11 +103,11 @@ impl Log {
     }
 
     fn next(&self) -> u64 {
-        self.machine.stream.next()
+        self.machine.stream_index.next_offset()
     }
 
     fn first(&self) -> u64 {
-        self.machine.stream.first()
+        self.machine.stream_index.first_offset()
     }
 }
 
@@ -122,9 +129,9 @@ fn properties(offset: u64) -> Bytes {
 /// A leader, a session with one reader, and the messages between them.
 struct World {
     log: Log,
-    readers: Readers,
+    readers: StreamReaders,
     /// The readers of a follower on the session's node, if it has one.
-    follower: Option<Readers>,
+    follower: Option<StreamReaders>,
     client: QueueClient,
     filter: Vec<u64>,
     now_ms: u64,
@@ -157,7 +164,7 @@ impl World {
             log.publish(left.min(7), 5);
             left -= left.min(7);
         }
-        let mut client = QueueClient::new(READER, GROUP);
+        let mut client = QueueClient::new(READER, GroupId(GROUP));
         let attach = queue::Attach {
             consumer: 3,
             prefetch,
@@ -170,27 +177,27 @@ impl World {
             match_unfiltered: filter.contains(&9),
             ..queue::Attach::default()
         };
-        client.ask(
+        client.push_request(
             ChannelId::default(),
             RequestKind::Attach(3),
             &Command::Attach(attach),
             1,
         );
-        client.seal(1);
-        let batch = client.next_send().expect("an attach");
+        client.seal_pending_commands(1);
+        let batch = client.take_bytes_to_send().expect("an attach");
         let effects = log.apply(batch);
         let mut events = Events {
-            group: GROUP,
+            group: GroupId(GROUP),
             ..Events::default()
         };
         for effect in effects {
-            effect.add_to(&mut events, Bytes::new());
+            effect.add_to_events(&mut events, Bytes::new());
         }
-        client.apply(&events, 1, &mut Vec::new());
-        client.finish(&events, 1, &mut Vec::new());
+        client.handle_events_before_deliveries(&events, 1, &mut Vec::new());
+        client.handle_events_after_deliveries(&events, 1, &mut Vec::new());
         Self {
             log,
-            readers: Readers::default(),
+            readers: StreamReaders::default(),
             follower: None,
             client,
             filter: filter.to_vec(),
@@ -210,21 +217,22 @@ impl World {
 
     /// The session sends its request, if it has one. The request can be lost.
     fn flush(&mut self, is_lost: bool) {
-        self.client.seal(self.now_ms);
+        self.client.seal_pending_commands(self.now_ms);
         self.client.tick(self.now_ms, 1 << 40, &mut Vec::new());
-        self.client.place_readers(|| self.follower.is_some());
+        self.client
+            .choose_replicas_for_new_readers(|| self.follower.is_some());
         let request = self
             .client
-            .take_resync(ReaderShare::for_readers(1), self.now_ms);
+            .take_due_resync(ReaderWindow::for_reader_count(1), self.now_ms);
         let mut request = request.or_else(|| {
             self.client
-                .take_credit(ReaderShare::for_readers(1), self.now_ms)
+                .take_stream_credit_request(ReaderWindow::for_reader_count(1), self.now_ms)
         });
         if let (Some(local), Some(follower)) = (
-            request.as_mut().and_then(Resync::take_local),
+            request.as_mut().and_then(Resync::split_off_local_consumers),
             &mut self.follower,
         ) {
-            follower.read_locally(&local, self.now_ms);
+            follower.on_local_read_request(&local, self.now_ms);
         }
         self.requests.extend(request.filter(|_| !is_lost));
     }
@@ -236,11 +244,11 @@ impl World {
             return 0;
         };
         let mut events = Events {
-            group: GROUP,
+            group: GroupId(GROUP),
             ..Events::default()
         };
-        let add = |effect: Effect, payload| effect.add_to(&mut events, payload);
-        follower.deliver(log.unwrap_or(&mut self.log), self.now_ms, |_| false, add);
+        let add = |effect: Effect, payload| effect.add_to_events(&mut events, payload);
+        follower.serve_readers(log.unwrap_or(&mut self.log), self.now_ms, |_| false, add);
         let deliveries = events.deliveries.len();
         self.events.push_front(events);
         self.arrive();
@@ -257,22 +265,22 @@ impl World {
     /// The leader handles the requests and gives its readers one turn.
     fn work(&mut self, is_stalled: bool) {
         let mut events = Events {
-            group: GROUP,
+            group: GroupId(GROUP),
             term: self.term,
             ..Events::default()
         };
         for request in self.requests.drain(..) {
             self.readers.on_resync(&request, &self.log.machine);
             let mut effects = Vec::new();
-            self.log.machine.resync(&request, &mut effects);
+            self.log.machine.answer_resync(&request, &mut effects);
             for effect in effects {
-                effect.add_to(&mut events, Bytes::new());
+                effect.add_to_events(&mut events, Bytes::new());
             }
         }
         let stalls = |_| is_stalled;
         self.readers
-            .deliver(&mut self.log, self.now_ms, stalls, |effect, payload| {
-                effect.add_to(&mut events, payload);
+            .serve_readers(&mut self.log, self.now_ms, stalls, |effect, payload| {
+                effect.add_to_events(&mut events, payload);
             });
         assert!(!is_stalled || events.deliveries.is_empty());
         self.events.push_back(events);
@@ -283,30 +291,34 @@ impl World {
         let Some(events) = self.events.pop_front() else {
             return;
         };
-        self.client.apply(&events, self.now_ms, &mut Vec::new());
+        self.client
+            .handle_events_before_deliveries(&events, self.now_ms, &mut Vec::new());
         for delivery in &events.deliveries {
-            match self.client.accept(&events, delivery, self.now_ms) {
-                Accepted::Deliver => {
+            match self.client.accept_delivery(&events, delivery, self.now_ms) {
+                DeliveryAction::Deliver => {
                     assert!(
-                        self.got.last().is_none_or(|last| *last < delivery.seq),
+                        self.got
+                            .last()
+                            .is_none_or(|last| *last < delivery.number.get()),
                         "out of order"
                     );
-                    assert!(self.matches(delivery.seq));
-                    self.got.push(delivery.seq);
+                    assert!(self.matches(delivery.number.get()));
+                    self.got.push(delivery.number.get());
                     self.unsettled += 1;
-                    self.client.record_stream_write(3);
+                    self.client.record_stream_socket_write(3);
                     assert!(
                         self.unsettled <= self.prefetch || self.got.len() as u64 <= self.upto_max,
                         "over its credit"
                     );
                 }
-                Accepted::Drop => {}
+                DeliveryAction::Drop => {}
                 other => panic!("a stream's delivery is {other:?}"),
             }
         }
         let mut notices = Vec::new();
-        self.client.finish(&events, self.now_ms, &mut notices);
-        if let [QueueNotice::Granted(..)] = notices[..] {
+        self.client
+            .handle_events_after_deliveries(&events, self.now_ms, &mut notices);
+        if let [QueueNotice::GrantAnswered(..)] = notices[..] {
             let (drain, next) = self.asked.take().expect("a grant is answered once");
             if drain {
                 let got = self.got.len() as u64;
@@ -329,7 +341,8 @@ impl World {
             self.upto = self.got.len() as u64 + credit;
             self.upto_max = self.upto_max.max(self.upto);
             self.asked = (drain || echo).then(|| (drain, self.log.next()));
-            self.client.grant(3, self.upto, drain, echo, self.now_ms);
+            self.client
+                .set_link_credit(3, self.upto, drain, echo, self.now_ms);
         }
     }
 
@@ -341,12 +354,16 @@ impl World {
         }
         self.events.clear();
         self.requests.clear();
-        self.client.rewind(self.now_ms);
+        self.client.schedule_resend_and_resync(self.now_ms);
     }
 
     fn settle(&mut self, messages: u64) {
         for _ in 0..messages.min(self.unsettled) {
-            assert!(!self.client.settle(Outcome::Reject, 0, 3, self.now_ms));
+            assert!(
+                !self
+                    .client
+                    .settle(Outcome::Reject, MessageNumber(0), 3, self.now_ms)
+            );
             self.unsettled -= 1;
         }
     }
@@ -354,22 +371,22 @@ impl World {
     /// Another replica becomes the leader. It only knows the log. If `is_announced` is false, the
     /// session finds out only from the leader's messages.
     fn new_leader(&mut self, is_announced: bool) {
-        self.readers = Readers::default();
+        self.readers = StreamReaders::default();
         self.requests.clear();
         self.term += 1;
         let mut events = Events {
-            group: GROUP,
+            group: GroupId(GROUP),
             term: self.term,
             ..Events::default()
         };
         let mut effects = Vec::new();
-        self.log.machine.entered_leader(&mut effects);
+        self.log.machine.push_new_leader_effects(&mut effects);
         for effect in effects {
-            effect.add_to(&mut events, Bytes::new());
+            effect.add_to_events(&mut events, Bytes::new());
         }
         self.events.push_back(events);
         if is_announced {
-            self.client.rewind(self.now_ms);
+            self.client.schedule_resend_and_resync(self.now_ms);
         }
     }
 
@@ -487,7 +504,7 @@ proptest! {
         // treated as no filter.
         let filter = if filter.iter().all(|value| *value == 9) { Vec::new() } else { filter };
         let mut world = World::new(config, from, &filter, prefetch, before);
-        world.follower = has_follower.then(Readers::default);
+        world.follower = has_follower.then(StreamReaders::default);
         let first = world.log.first();
         let start = match from {
             At::First(_) => first,
@@ -507,7 +524,7 @@ proptest! {
                 Step::Flush { is_lost } => world.flush(is_lost),
                 Step::Work { is_stalled } => world.work(is_stalled),
                 Step::WorkLocally => drop(world.work_locally(None)),
-                Step::ForgetLocally => world.follower = has_follower.then(Readers::default),
+                Step::ForgetLocally => world.follower = has_follower.then(StreamReaders::default),
                 Step::Arrive => world.arrive(),
                 Step::Break { arriving } => world.peer_link_breaks(arriving),
                 Step::Settle(messages) => world.settle(messages),
@@ -548,7 +565,7 @@ fn a_turn_reads_a_limited_amount() {
     assert!(
         bytes
             .iter()
-            .all(|bytes| *bytes <= BYTES_PER_MS + (101 << 10))
+            .all(|bytes| *bytes <= READ_BYTES_PER_MS + (101 << 10))
     );
     assert!(turns > 10);
 }
@@ -560,7 +577,7 @@ fn messages_before_the_start_time_are_skipped() {
         world.log.publish(2, 10);
     }
     let (time_ms, _) = world.log.entries[&15];
-    let mut client = QueueClient::new(session(9), GROUP);
+    let mut client = QueueClient::new(session(9), GroupId(GROUP));
     let attach = queue::Attach {
         consumer: 1,
         prefetch: 100,
@@ -570,31 +587,37 @@ fn messages_before_the_start_time_are_skipped() {
         }),
         ..queue::Attach::default()
     };
-    client.ask(
+    client.push_request(
         ChannelId::default(),
         RequestKind::Attach(1),
         &Command::Attach(attach),
         1,
     );
-    client.seal(1);
-    let effects = world.log.apply(client.next_send().expect("an attach"));
+    client.seal_pending_commands(1);
+    let effects = world
+        .log
+        .apply(client.take_bytes_to_send().expect("an attach"));
     let mut events = Events::default();
     for effect in effects {
-        effect.add_to(&mut events, Bytes::new());
+        effect.add_to_events(&mut events, Bytes::new());
     }
-    client.apply(&events, 1, &mut Vec::new());
-    client.finish(&events, 1, &mut Vec::new());
+    client.handle_events_before_deliveries(&events, 1, &mut Vec::new());
+    client.handle_events_after_deliveries(&events, 1, &mut Vec::new());
     let request = client
-        .take_credit(ReaderShare::for_readers(1), 1)
+        .take_stream_credit_request(ReaderWindow::for_reader_count(1), 1)
         .expect("it has credit to give");
     world.readers.on_resync(&request, &world.log.machine);
     let mut offsets = Vec::new();
-    world.readers.deliver(
+    world.readers.serve_readers(
         &mut world.log,
         1_000,
         |_| false,
         |effect, _| {
-            if let Effect::Deliver { seq, .. } = effect {
+            if let Effect::Deliver {
+                number: MessageNumber(seq),
+                ..
+            } = effect
+            {
                 offsets.push(seq);
             }
         },
@@ -610,7 +633,7 @@ fn readers_of_ended_consumers_are_removed() {
     world.work(false);
     world.arrive();
     assert_eq!(world.got, [0, 1, 2, 3, 4]);
-    let down = warren_proto::record::system(&Command::SessionDown(READER));
+    let down = warren_proto::record::encode_system_batch(&Command::SessionDown(READER));
     world.log.apply(down);
     world.settle(5);
     world.flush(false);
@@ -623,7 +646,7 @@ fn readers_of_ended_consumers_are_removed() {
 /// A request for one message at this offset.
 fn request(session: SessionId, offset: u64, next: u64) -> Resync {
     Resync {
-        node: session.node,
+        node: session.node.get(),
         incarnation: session.incarnation,
         id: session.id,
         number: next,
@@ -668,10 +691,10 @@ fn many_readers_at_different_positions_share_one_limit() {
         .values()
         .map(|(_, payload)| payload.len())
         .max();
-    let cost = entry.expect("an entry") + MESSAGES as usize * SPAN_COST;
+    let cost = entry.expect("an entry") + MESSAGES as usize * SPAN_OVERHEAD_BYTES;
     let mut served = BTreeMap::new();
     let work = |world: &mut World, now_ms: u64, served: &mut BTreeMap<SessionId, u64>| {
-        world.readers.deliver(
+        world.readers.serve_readers(
             &mut world.log,
             now_ms,
             |_| false,
@@ -679,7 +702,9 @@ fn many_readers_at_different_positions_share_one_limit() {
                 assert!(payload.len() < 100);
                 // The payload is a copy, so it does not keep the whole entry in memory.
                 assert!(payload.try_into_mut().is_ok());
-                *served.entry(effect.session().expect("one")).or_default() += 1;
+                *served
+                    .entry(effect.recipient_session().expect("one"))
+                    .or_default() += 1;
             },
         );
     };
@@ -690,16 +715,18 @@ fn many_readers_at_different_positions_share_one_limit() {
             &world.log.machine,
         );
         work(&mut world, 1_000, &mut served);
-        assert!(world.readers.read_bytes <= BYTES_PER_MS + cost + READER_BYTES);
+        assert!(
+            world.readers.recently_read_bytes <= READ_BYTES_PER_MS + cost + BYTES_PER_READER_TURN
+        );
     }
     assert!(
         (1..READERS / 2).contains(&(served.len() as u64)),
         "{served:?}"
     );
-    assert!(world.readers.lines[PLAIN_LINE].needs_turn);
+    assert!(world.readers.ready_sets[PLAIN_READY_SET].has_waiting_reader);
     // As time passes, all readers get their turn.
     let mut now_ms = 1_000;
-    while world.readers.lines[PLAIN_LINE].needs_turn {
+    while world.readers.ready_sets[PLAIN_READY_SET].has_waiting_reader {
         now_ms += 1;
         work(&mut world, now_ms, &mut served);
         assert!(now_ms < 2_000);
@@ -707,7 +734,9 @@ fn many_readers_at_different_positions_share_one_limit() {
     assert_eq!(served.len() as u64, READERS);
     assert!(served.values().all(|count| *count == 1));
     assert!(
-        world.readers.lines[PLAIN_LINE].candidates.is_empty(),
+        world.readers.ready_sets[PLAIN_READY_SET]
+            .candidates
+            .is_empty(),
         "no reader has credit"
     );
 }
@@ -715,10 +744,10 @@ fn many_readers_at_different_positions_share_one_limit() {
 #[test]
 fn the_readers_of_a_session_share_its_turns() {
     let mut log = Log::new(Config::default());
-    let mut readers = Readers::default();
+    let mut readers = StreamReaders::default();
     let mut turns = Vec::new();
     for _ in 0..4 {
-        log.publish(1, READER_BYTES);
+        log.publish(1, BYTES_PER_READER_TURN);
     }
     for (id, consumers) in [(100, 3), (101, 1)] {
         for consumer in 1..=consumers {
@@ -744,7 +773,7 @@ fn the_readers_of_a_session_share_its_turns() {
         }
     };
     for now_ms in 1..10 {
-        readers.deliver(&mut log, now_ms, |_| false, &mut deliver);
+        readers.serve_readers(&mut log, now_ms, |_| false, &mut deliver);
     }
     let expected = [
         (100, 1),
@@ -761,7 +790,7 @@ fn the_readers_of_a_session_share_its_turns() {
 #[test]
 fn a_client_that_does_not_read_gets_only_its_share() {
     const READERS: usize = 100;
-    let share = ReaderShare::for_readers(READERS);
+    let share = ReaderWindow::for_reader_count(READERS);
     let mut world = World::new(Config::default(), At::First(true), &[], 60_000, 0);
     for _ in 0..40 {
         world.log.publish(10, 10_000);
@@ -770,32 +799,38 @@ fn a_client_that_does_not_read_gets_only_its_share() {
     let mut messages = 0;
     for _ in 0..1_000 {
         world.now_ms += 5;
-        let request = world.client.take_credit(share, world.now_ms);
+        let request = world.client.take_stream_credit_request(share, world.now_ms);
         world.requests.extend(request);
         world.work(false);
         let Some(events) = world.events.pop_front() else {
             break;
         };
-        world.client.apply(&events, world.now_ms, &mut Vec::new());
+        world
+            .client
+            .handle_events_before_deliveries(&events, world.now_ms, &mut Vec::new());
         for delivery in &events.deliveries {
             assert_eq!(
-                world.client.accept(&events, delivery, world.now_ms),
-                Accepted::Deliver
+                world
+                    .client
+                    .accept_delivery(&events, delivery, world.now_ms),
+                DeliveryAction::Deliver
             );
             // The client does not read, so the message is not reported as written to the socket.
             bytes += delivery.payload.len();
             messages += 1;
         }
-        world.client.finish(&events, world.now_ms, &mut Vec::new());
+        world
+            .client
+            .handle_events_after_deliveries(&events, world.now_ms, &mut Vec::new());
     }
     let most = (8 << 20) / READERS + 11_000;
     assert!((1..most).contains(&bytes), "{bytes}");
     for _ in 0..messages {
-        world.client.record_stream_write(3);
+        world.client.record_stream_socket_write(3);
     }
     world
         .requests
-        .extend(world.client.take_credit(share, world.now_ms));
+        .extend(world.client.take_stream_credit_request(share, world.now_ms));
     world.work(false);
     assert!(
         !world.events[0].deliveries.is_empty(),
@@ -814,7 +849,10 @@ fn a_missing_entry_ends_the_reader() {
     world.work(false);
     world.arrive();
     assert_eq!(world.got, (0..7).collect::<Vec<_>>());
-    assert!(world.readers.readers.is_empty() && !world.readers.lines[PLAIN_LINE].needs_turn);
+    assert!(
+        world.readers.readers.is_empty()
+            && !world.readers.ready_sets[PLAIN_READY_SET].has_waiting_reader
+    );
 }
 
 /// A new leader does not read messages again that the filter has skipped before.
@@ -822,7 +860,7 @@ fn a_missing_entry_ends_the_reader() {
 fn a_session_learns_which_messages_its_filter_has_skipped() {
     // The filter value 8 matches offsets 8, 18 and so on up to 98.
     let mut world = World::new(Config::default(), At::First(true), &[8], 100, 100);
-    let mut publisher = world.log.machine.base().last_seq(PUBLISHER) + 1;
+    let mut publisher = world.log.machine.base().last_applied_seq(PUBLISHER) + 1;
     let properties = properties(9);
     let publish = Publish {
         properties: &properties,
@@ -859,26 +897,30 @@ fn a_reader_skips_a_lost_entry_and_the_other_messages_keep_their_offsets() {
     for (index, from) in [(1, 0), (2, 0), (2, 9), (3, 0)] {
         let mut world = World::new(Config::default(), At::Offset(from), &[], 100, 21);
         world.log.entries.remove(&index);
-        let stream = &world.log.machine.stream;
+        let stream = &world.log.machine.stream_index;
         let counts =
-            stream.count_missing(&[index], |index| Some(world.log.entries[&index].1.clone()));
+            stream.count_lost_messages(&[index], |index| Some(world.log.entries[&index].1.clone()));
         // A new leader may repeat the command.
         for count in counts.repeat(2) {
-            world.log.apply(system(&Command::MessagesLost(count)));
+            world
+                .log
+                .apply(encode_system_batch(&Command::MessagesLost(count)));
         }
         assert_eq!(
             (
-                world.log.machine.stats().ready,
+                world.log.machine.stats().ready_count,
                 world.log.machine.base().losses.messages
             ),
             (14, 7)
         );
         world
             .log
-            .apply(system(&Command::EntriesLost(vec![NumberRange {
-                first: index,
-                len: 1,
-            }])));
+            .apply(encode_system_batch(&Command::EntriesLost(vec![
+                NumberRange {
+                    first: index,
+                    len: 1,
+                },
+            ])));
         world.log.publish(1, 5);
         world.flush(false);
         world.work(false);
@@ -900,10 +942,10 @@ fn a_drain_goes_on_beyond_the_window() {
 }
 
 /// Attaches a reader with these filters. An empty `sql` is no filter.
-fn attach(log: &mut Log, readers: &mut Readers, sql: &str, filter: &[&str]) -> SessionId {
+fn attach(log: &mut Log, readers: &mut StreamReaders, sql: &str, filter: &[&str]) -> SessionId {
     let reader = session(100 + log.index);
     let descriptor = [0, 0x80, 0, 0, 0, 0, 0, 0, 0x01, 0x20];
-    let text = warren_model::amqp10::Writer::collect(|out| out.put(sql));
+    let text = warren_model::amqp10::Writer::write_to_new_buffer(|out| out.put(sql));
     let mut batch = BatchWriter::new(reader, 1);
     batch.push(&Command::Attach(queue::Attach {
         consumer: 1,
@@ -920,22 +962,26 @@ fn attach(log: &mut Log, readers: &mut Readers, sql: &str, filter: &[&str]) -> S
 }
 
 /// The offsets that one call delivers, at the time 1,000.
-fn delivered(log: &mut Log, readers: &mut Readers) -> Vec<u64> {
+fn delivered(log: &mut Log, readers: &mut StreamReaders) -> Vec<u64> {
     let mut offsets = Vec::new();
     let deliver = |effect, _| {
-        if let Effect::Deliver { seq, .. } = effect {
+        if let Effect::Deliver {
+            number: MessageNumber(seq),
+            ..
+        } = effect
+        {
             offsets.push(seq);
         }
     };
-    readers.deliver(log, 1_000, |_| false, deliver);
+    readers.serve_readers(log, 1_000, |_| false, deliver);
     offsets
 }
 
 /// The offsets that a new leader delivers in its first turn to a reader with these filters.
 fn first_turn(log: &mut Log, sql: &str, filter: &[&str]) -> Vec<u64> {
-    let mut readers = Readers::default();
+    let mut readers = StreamReaders::default();
     attach(log, &mut readers, sql, filter);
-    readers.begin_slow_turn();
+    readers.grant_slow_work_slice();
     delivered(log, &mut readers)
 }
 
@@ -959,25 +1005,25 @@ fn a_late_copy_of_a_request_does_not_undo_later_credit() {
 #[test]
 fn expressions_run_only_in_their_turns_and_end_with_their_session() {
     let log = &mut Log::new(Config::default());
-    let readers = &mut Readers::default();
+    let readers = &mut StreamReaders::default();
     log.publish(500, 5);
     let costly = attach(log, readers, &format!("{}1 > 0", "1 + ".repeat(90)), &[]);
     assert!(
         delivered(log, readers).is_empty()
-            && readers.awaits_slow_turn()
-            && !readers.lines[PLAIN_LINE].needs_turn
+            && readers.needs_slow_work_slice()
+            && !readers.ready_sets[PLAIN_READY_SET].has_waiting_reader
     );
-    readers.begin_slow_turn();
-    assert!(!delivered(log, readers).is_empty() && readers.awaits_slow_turn());
+    readers.grant_slow_work_slice();
+    assert!(!delivered(log, readers).is_empty() && readers.needs_slow_work_slice());
     attach(log, readers, "", &[]);
     assert_eq!(
         delivered(log, readers),
         (0..500).collect::<Vec<_>>(),
         "another reader does not pay for the filter"
     );
-    log.apply(system(&Command::SessionDown(costly)));
-    readers.begin_slow_turn();
-    assert!(delivered(log, readers).is_empty() && !readers.awaits_slow_turn());
+    log.apply(encode_system_batch(&Command::SessionDown(costly)));
+    readers.grant_slow_work_slice();
+    assert!(delivered(log, readers).is_empty() && !readers.needs_slow_work_slice());
 }
 
 #[test]

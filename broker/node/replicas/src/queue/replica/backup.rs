@@ -8,20 +8,20 @@ use std::task::Poll;
 use bytes::Bytes;
 use prost::Message as _;
 use warren_cluster::group::{Error, Role};
-use warren_machines::backup::{Position, RENEW_MS, Step, StepResult};
+use warren_machines::backup::{Position, RENEW_INTERVAL_MS, Step, StepResult};
 use warren_machines::base::backup::BackupReader;
 use warren_proto::backup::{Part, Record, record::Kind};
 use warren_proto::queue::{ChangeBackup, change_backup::Change};
-use warren_proto::record::{Command, system};
+use warren_proto::record::{Command, encode_system_batch};
 
 use super::super::readers::StreamLog as _;
 use super::{LogReader, QueueReplica};
 
 /// What the leader keeps for one backup's snapshot of the queue.
 #[derive(Default)]
-pub(super) struct Backup {
+pub(super) struct BackupProgress {
     /// When to check whether the backup's lease has ended.
-    pub(super) check_ms: u64,
+    pub(super) lease_check_at_ms: u64,
     reader: Option<Box<dyn BackupReader>>,
     /// The part that was read last, in case its answer is lost.
     last_part: Option<EncodedPart>,
@@ -31,12 +31,12 @@ pub(super) struct Backup {
 struct EncodedPart {
     position: Position,
     /// The position of the next part. `None` if this is the last one.
-    next: Option<Position>,
-    record: Bytes,
+    next_position: Option<Position>,
+    encoded_record: Bytes,
 }
 
 /// How far the leader has come with one request of the backup tool.
-pub(super) enum StepProgress {
+pub(super) enum BackupStepProgress {
     /// The answer to the request, and the encoded part of the snapshot that was read. The bytes are
     /// empty if the answer has no part.
     Done(StepResult, Bytes),
@@ -45,22 +45,22 @@ pub(super) enum StepProgress {
 }
 
 impl EncodedPart {
-    fn new(part: Part, position: Position, next: Option<Position>) -> Self {
+    fn new(part: Part, position: Position, next_position: Option<Position>) -> Self {
         let record = Record {
             kind: Some(Kind::Part(part)),
         };
         Self {
             position,
-            next,
-            record: record.encode_to_vec().into(),
+            next_position,
+            encoded_record: record.encode_to_vec().into(),
         }
     }
 }
 
-/// Converts the deadlines of a backup part's messages from this queue's time to the cluster's
-/// agreed time, which is `offset_ms` ahead. The queue into which the messages are restored has a
-/// time of its own.
-fn convert_to_agreed_time(part: &mut Part, offset_ms: i64) {
+/// Converts the deadlines of a backup part's messages from this queue's time to the cluster time,
+/// which is `offset_ms` ahead. That is needed because the queue into which the messages are
+/// restored has a time of its own.
+fn convert_to_cluster_time(part: &mut Part, offset_ms: i64) {
     for message in &mut part.messages {
         let Some(state) = &mut message.state else {
             continue;
@@ -78,8 +78,8 @@ impl QueueReplica {
     /// Whether this replica answers the backup tool's requests. Only a leader does, and not if its
     /// queue is deleted: the backup learns of the deletion from the metadata.
     pub(super) fn serves_backups(&self) -> bool {
-        let is_deleted = self.machine().base().ended || self.queue.is_ended();
-        self.role == Role::Leader && !self.awaits_losses() && !is_deleted
+        let is_deleted = self.machine().base().is_deleted || self.queue.is_ended();
+        self.role == Role::Leader && !self.awaits_lost_message_removal() && !is_deleted
     }
 
     /// Handles one request of the backup `id`: opens, closes or releases its snapshot of the queue,
@@ -90,38 +90,38 @@ impl QueueReplica {
         id: u64,
         step: Step,
         now_ms: u64,
-    ) -> Result<StepProgress, Error> {
+    ) -> Result<BackupStepProgress, Error> {
         match step {
-            Step::Open => self.change_backup(id, Change::Open),
-            Step::Close => self.change_backup(id, Change::Close),
-            Step::Release => self.change_backup(id, Change::Release),
+            Step::Open => self.propose_backup_change(id, Change::Open),
+            Step::Close => self.propose_backup_change(id, Change::Close),
+            Step::Release => self.propose_backup_change(id, Change::Release),
             Step::Read { .. } | Step::Renew => {}
         }
-        self.watch_backups(now_ms);
+        self.update_tracked_backups(now_ms);
 
         let mut answer = StepResult {
             group: self.group(),
             node: self.io.node,
-            applied: self.shell.status().applied,
+            applied: self.shell.status().applied_index,
             snapshot: self.machine().base().backup_state(id),
             has_part: false,
             next: None,
         };
         let (Some(backup), Step::Read { from, bytes }) = (self.backups.get_mut(&id), step) else {
-            return Ok(StepProgress::Done(answer, Bytes::new()));
+            return Ok(BackupStepProgress::Done(answer, Bytes::new()));
         };
         if backup.reader.is_none() {
-            backup.reader = self.shell.core().machine().base().read_backup(id);
+            backup.reader = self.shell.core().machine().base().closed_backup_reader(id);
         }
 
-        // Until this node has an agreed time, the answer has no part, and the tool asks again.
-        if let Some(offset_ms) = self.shell.core_mut().to_agreed_time_ms(now_ms)
+        // Until this node knows the cluster time, the answer has no part, and the tool asks again.
+        if let Some(offset_ms) = self.shell.core_mut().offset_to_cluster_time_ms(now_ms)
             && let Some(reader) = &mut backup.reader
             && reader.seek(from)
         {
             let mut log = LogReader::new(&mut self.shell);
             let mut last_index = 0;
-            let part = reader.take_part(bytes, &mut |index| {
+            let part = reader.read_next_part(bytes, &mut |index| {
                 last_index = index;
                 if log.fetch(index) {
                     Poll::Ready(log.entry(index))
@@ -130,10 +130,10 @@ impl QueueReplica {
                 }
             });
             match part {
-                Poll::Pending => return Ok(StepProgress::AwaitsEntry(last_index)),
+                Poll::Pending => return Ok(BackupStepProgress::AwaitsEntry(last_index)),
                 Poll::Ready(None) => backup.reader = None,
                 Poll::Ready(Some((mut part, next))) => {
-                    convert_to_agreed_time(&mut part, offset_ms);
+                    convert_to_cluster_time(&mut part, offset_ms);
                     backup.last_part = Some(EncodedPart::new(part, from, next));
                 }
             }
@@ -145,60 +145,64 @@ impl QueueReplica {
             && part.position == from
         {
             answer.has_part = true;
-            answer.next = part.next;
-            record = part.record.clone();
+            answer.next = part.next_position;
+            record = part.encoded_record.clone();
         }
-        Ok(StepProgress::Done(answer, record))
+        Ok(BackupStepProgress::Done(answer, record))
     }
 
     /// Proposes a change of a backup's snapshot, unless it would have no effect.
-    fn change_backup(&mut self, backup: u64, change: Change) {
+    fn propose_backup_change(&mut self, backup: u64, change: Change) {
         let command = ChangeBackup {
             backup,
             change: change.into(),
         };
-        if self.machine().base().is_changed_by(command) {
-            self.pending.push(system(&Command::ChangeBackup(command)));
+        if self.machine().base().would_apply_backup_change(command) {
+            self.pending_batches
+                .push(encode_system_batch(&Command::ChangeBackup(command)));
         }
     }
 
-    /// Starts tracking the backup snapshots that are new to this leader, and forgets the released
-    /// ones.
-    pub(super) fn watch_backups(&mut self, now_ms: u64) {
+    /// Starts tracking the backup snapshots that are new to this leader, and stops tracking the
+    /// released ones.
+    pub(super) fn update_tracked_backups(&mut self, now_ms: u64) {
         let machine = self.shell.core().machine();
         self.backups
             .retain(|id, _| machine.base().backup_state(*id).is_some());
-        for id in machine.base().backups() {
-            self.backups.entry(id).or_insert_with(|| Backup {
-                check_ms: self.directory.check_backup(id, now_ms).unwrap_or(now_ms),
-                ..Backup::default()
+        for id in machine.base().backup_ids() {
+            self.backups.entry(id).or_insert_with(|| BackupProgress {
+                lease_check_at_ms: self
+                    .directory
+                    .check_backup_lease(id, now_ms)
+                    .unwrap_or(now_ms),
+                ..BackupProgress::default()
             });
         }
     }
 
     /// Releases the snapshots of the backups whose lease has ended.
-    pub(super) fn expire_backups(&mut self, now_ms: u64) {
+    pub(super) fn release_expired_backups(&mut self, now_ms: u64) {
         let mut abandoned = Vec::new();
         for (id, backup) in &mut self.backups {
-            if now_ms < backup.check_ms {
+            if now_ms < backup.lease_check_at_ms {
                 continue;
             }
-            match self.directory.check_backup(*id, now_ms) {
-                Some(next_check_ms) => backup.check_ms = next_check_ms,
+            match self.directory.check_backup_lease(*id, now_ms) {
+                Some(next_check_ms) => backup.lease_check_at_ms = next_check_ms,
                 None => {
                     abandoned.push(*id);
-                    backup.check_ms = now_ms + RENEW_MS;
+                    backup.lease_check_at_ms = now_ms + RENEW_INTERVAL_MS;
                 }
             }
         }
         for id in abandoned {
-            self.change_backup(id, Change::Release);
+            self.propose_backup_change(id, Change::Release);
         }
     }
 
     /// Whether a backup has begun to read this queue. The replica then must not fall dormant,
     /// because finding the backup's position again would take as long as all its reading so far.
-    pub(super) fn is_being_copied(&self) -> bool {
+    pub(super) fn is_being_backed_up(&self) -> bool {
         self.backups.values().any(|backup| backup.reader.is_some())
     }
 }

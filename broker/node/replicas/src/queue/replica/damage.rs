@@ -7,23 +7,23 @@ use std::ops::Range;
 
 use warren_cluster::group::{Error, Event, Role};
 use warren_directory::metrics::METRICS;
-use warren_proto::record::{Command, NumberRange, system};
+use warren_proto::record::{Command, NumberRange, encode_system_batch};
 
 use super::{LogReader, QueueReplica};
 
 impl QueueReplica {
     /// Begins a repair if `result` is a failed read that the group can repair. The replica drops
     /// what it was about to send, as in a crash: the sessions get it from the next leader.
-    pub(in crate::queue) fn repair_after(
+    pub(in crate::queue) fn repair_on_read_error(
         &mut self,
         mut result: Result<(), Error>,
         now_ms: u64,
     ) -> Result<(), Error> {
         while let Err(Error::Log(error)) = &result
-            && error.repairable_by().is_some()
+            && error.group_that_can_repair().is_some()
         {
-            self.outbox.discard();
-            self.shell.handle(Event::Damaged(error.clone().into()));
+            self.outbox.discard_buffers();
+            self.shell.handle(Event::ReadFailed(error.clone().into()));
             result = self.drive(now_ms);
         }
         result
@@ -31,8 +31,8 @@ impl QueueReplica {
 
     /// Tells the Raft group which nodes may hold copies of its log. A repair must have asked all
     /// those nodes before it declares an entry lost.
-    pub(super) fn set_repair_holders(&mut self) {
-        if !self.directory.is_up_to_date() {
+    pub(super) fn set_repair_source_nodes(&mut self) {
+        if !self.directory.is_metadata_caught_up() {
             return;
         }
         let catalog = self.metadata.view().catalog();
@@ -40,39 +40,43 @@ impl QueueReplica {
             return;
         };
         let replicas = queue.replicas().iter().copied();
-        let holders = replicas.filter(|node| !catalog.is_gone(*node)).collect();
-        self.shell.core_mut().set_holders(holders);
+        let holders = replicas
+            .filter(|node| !catalog.is_node_removed(*node))
+            .collect();
+        self.shell.core_mut().set_possible_replica_nodes(holders);
     }
 
-    /// Proposes that the machine removes the messages of which no replica has an intact copy. A new
-    /// leader calls this.
-    pub(super) fn propose_losses(&mut self) -> Result<(), Error> {
+    /// Proposes that the machine removes the messages of which no replica has an intact copy.
+    /// Called when this replica becomes the leader.
+    pub(super) fn propose_removing_lost_messages(&mut self) -> Result<(), Error> {
         let machine = self.shell.core().machine();
         let losses_before = machine.base().losses;
-        let salvage_since = machine.base().salvage_since;
-        let is_new = |index: &u64| !machine.is_lost(*index);
-        let mut lost: Vec<u64> = self.core().lost_entries().filter(is_new).collect();
+        let salvage_since = machine.base().salvage_start_index;
+        let is_new = |index: &u64| !machine.is_entry_marked_lost(*index);
+        let mut lost: Vec<u64> = self.core().lost_entry_indexes().filter(is_new).collect();
         if let Some(index) = salvage_since {
             lost.push(index);
         }
         lost.sort_unstable();
 
         // An entry that can still be read has only lost the messages in its holes.
-        self.find_partial_entries(&lost)?;
-        lost.retain(|index| !self.partial_entries.contains_key(index));
+        self.find_partly_lost_entries(&lost)?;
+        lost.retain(|index| !self.partly_lost_entries.contains_key(index));
         let mut partly_lost = Vec::new();
-        for (&index, holes) in &self.partial_entries {
-            if salvage_since == Some(index) || self.machine().has_messages_in(index, holes) {
+        for (&index, holes) in &self.partly_lost_entries {
+            if salvage_since == Some(index) || self.machine().has_messages_in_holes(index, holes) {
                 partly_lost.push((index, holes.clone()));
             }
         }
 
-        self.losses_before = (!lost.is_empty()).then_some(losses_before);
+        self.loss_counts_before_removal = (!lost.is_empty()).then_some(losses_before);
         if lost.is_empty() && partly_lost.is_empty() {
             return Ok(());
         }
-        self.with_driver(|driver, replica| driver.count_losses(replica, &lost, &partly_lost))?;
-        self.losses_before = Some(losses_before);
+        self.with_driver(|driver, replica| {
+            driver.count_lost_messages(replica, &lost, &partly_lost)
+        })?;
+        self.loss_counts_before_removal = Some(losses_before);
 
         let redelivers_settled = salvage_since.is_some();
         for (index, holes) in partly_lost {
@@ -84,16 +88,16 @@ impl QueueReplica {
         Ok(())
     }
 
-    /// Sets `partial_entries` to those of the `damaged` entries that can still be read, apart from
-    /// some lost byte ranges (holes).
-    fn find_partial_entries(&mut self, damaged: &[u64]) -> Result<(), Error> {
-        self.partial_entries.clear();
+    /// Records which of the `damaged` entries can still be read, apart from some lost byte ranges
+    /// (holes).
+    fn find_partly_lost_entries(&mut self, damaged: &[u64]) -> Result<(), Error> {
+        self.partly_lost_entries.clear();
         let mut log = LogReader::new(&mut self.shell);
         for &index in damaged {
             if let Some(entry) = log.entry_with_holes(index)
-                && !entry.holes.is_empty()
+                && !entry.lost_ranges.is_empty()
             {
-                self.partial_entries.insert(index, entry.holes);
+                self.partly_lost_entries.insert(index, entry.lost_ranges);
             }
         }
         log.finish()
@@ -114,8 +118,11 @@ impl QueueReplica {
             first: hole.start as u64,
             len: hole.len() as u32,
         });
-        self.pending
-            .push(system(&Command::PartsLost(index, ranges.collect())));
+        self.pending_batches
+            .push(encode_system_batch(&Command::PartsLost(
+                index,
+                ranges.collect(),
+            )));
     }
 
     /// Logs an error, and proposes the command that drops all messages of the lost entries at these
@@ -130,56 +137,60 @@ impl QueueReplica {
         );
         let mut ranges = Vec::new();
         for &index in indexes {
-            NumberRange::push(&mut ranges, index);
+            NumberRange::append_number(&mut ranges, index);
         }
-        self.pending.push(system(&Command::EntriesLost(ranges)));
+        self.pending_batches
+            .push(encode_system_batch(&Command::EntriesLost(ranges)));
     }
 
     /// Tells the operator and the machine if the queue's only replica has gone on with a store that
     /// may have lost entries.
-    pub(super) fn report_truncation(&mut self) {
-        if !self.may_be_truncated || !self.directory.is_up_to_date() {
+    pub(super) fn report_possible_log_loss(&mut self) {
+        if !self.has_unreported_log_loss || !self.directory.is_metadata_caught_up() {
             return;
         }
         if !self.is_only_replica() {
-            self.may_be_truncated = false;
+            self.has_unreported_log_loss = false;
             return;
         }
         if self.role != Role::Leader {
             return;
         }
 
-        self.may_be_truncated = false;
+        self.has_unreported_log_loss = false;
         tracing::error!(
             queue = %self.queue.resource(),
             "the queue may have lost messages: its only store was old or damaged"
         );
         METRICS.truncated_queues.inc();
-        self.pending.push(system(&Command::EntriesLost(Vec::new())));
+        self.pending_batches
+            .push(encode_system_batch(&Command::EntriesLost(Vec::new())));
     }
 
     /// Whether the state machine has yet to remove messages that this leader has found lost. Until
     /// then, nothing may be read from the log for delivery.
-    pub fn awaits_losses(&self) -> bool {
-        self.losses_before.is_some()
+    pub fn awaits_lost_message_removal(&self) -> bool {
+        self.loss_counts_before_removal.is_some()
     }
 
     /// Logs and counts the lost messages, once the machine has removed them all.
-    pub(super) fn count_lost_messages(&mut self) {
-        let Some(losses_before) = self.losses_before else {
+    pub(super) fn report_lost_messages_once_removed(&mut self) {
+        let Some(losses_before) = self.loss_counts_before_removal else {
             return;
         };
         let core = self.shell.core();
         let machine = core.machine();
-        let is_removed = |index| match self.partial_entries.get(&index) {
-            Some(holes) => !machine.has_messages_in(index, holes),
-            None => machine.is_lost(index),
+        let is_removed = |index| match self.partly_lost_entries.get(&index) {
+            Some(holes) => !machine.has_messages_in_holes(index, holes),
+            None => machine.is_entry_marked_lost(index),
         };
-        if machine.base().salvage_since.is_some() || !core.lost_entries().all(is_removed) {
+        if machine.base().salvage_start_index.is_some()
+            || !core.lost_entry_indexes().all(is_removed)
+        {
             return;
         }
 
-        self.losses_before = None;
+        self.loss_counts_before_removal = None;
         let messages = machine.base().losses.messages - losses_before.messages;
         if messages > 0 {
             tracing::error!(

@@ -2,25 +2,25 @@
 
 use warren_cluster::NodeId;
 use warren_cluster::group::{Error, Role};
-use warren_directory::directory::{Details, Replica};
+use warren_directory::directory::{Replica, ReplicaDetails};
 use warren_directory::statistics::QueueReport;
-use warren_machines::queue::Preview;
-use warren_model::message::timestamp;
+use warren_machines::queue::PreviewMachine;
+use warren_model::message::read_timestamp_property;
 
 use super::super::dead_letters::MessageSource as _;
 use super::super::readers::StreamLog as _;
-use super::super::report::{describe, lengths, report};
+use super::super::report::{build_queue_report, describe_machine, queue_lengths};
 use super::{LogReader, QueueReplica};
 
 /// How long an election is expected to take at most. A replica that reaches a majority reports its
 /// own counts only after this long without a leader, so that an election costs no report.
-const ELECTION_MS: u64 = 1_000;
+const ELECTION_GRACE_PERIOD_MS: u64 = 1_000;
 
 impl QueueReplica {
     /// Describes the replica for operators. With `in_detail`, it reads the head message.
     pub(super) fn describe(&mut self, in_detail: bool, now_ms: u64) -> Result<Replica, Error> {
         let details = if in_detail {
-            Some(self.details(now_ms)?)
+            Some(self.read_details(now_ms)?)
         } else {
             None
         };
@@ -37,15 +37,16 @@ impl QueueReplica {
             node: self.io.node,
             role: role.to_owned(),
             losses: machine.base().losses,
-            reads: self.shell.core().cache().reads,
+            reads: self.shell.core().cache_stats().disk_read_count,
             details,
-            counted_at: self.knows_counts().then_some(status.applied),
-            ..describe(&**machine, self.utilisation.share(now_ms)).in_group(&self.shell)
+            counted_at: self.has_reportable_counts().then_some(status.applied_index),
+            ..describe_machine(&**machine, self.utilisation.average_at(now_ms))
+                .with_group_state(&self.shell)
         })
     }
 
     /// Whether the group has no leader, and this replica expects the election to end soon.
-    pub(super) fn is_electing(&self, now_ms: u64) -> bool {
+    pub(super) fn expects_leader_soon(&self, now_ms: u64) -> bool {
         let core = self.core();
         let follows_peer = core.leader().is_some_and(|leader| leader != self.io.node);
         if self.role == Role::Leader || follows_peer {
@@ -53,49 +54,53 @@ impl QueueReplica {
         }
         let has_just_begun = self
             .leaderless_since_ms
-            .is_some_and(|since_ms| now_ms < since_ms + ELECTION_MS);
-        has_just_begun && core.reaches_majority() && core.is_active()
+            .is_some_and(|since_ms| now_ms < since_ms + ELECTION_GRACE_PERIOD_MS);
+        has_just_begun && core.can_reach_majority() && core.needs_ticks()
     }
 
-    /// Reads the `timestamp` property of the head message, if the last statistics report had to
-    /// fetch that message from the disk. This cannot wait for the next report, because the
-    /// message's entry may have left the cache again by then.
-    pub(super) fn read_awaited_head(&mut self) {
+    /// Reads the `read_timestamp_property` property of the head message, if the last statistics
+    /// report had to fetch that message from the disk. This cannot wait for the next report,
+    /// because the message's entry may have left the cache again by then.
+    pub(super) fn read_fetched_head_timestamp(&mut self) {
         if let Some(cache) = &mut self.head_timestamp
-            && let Some(head) = cache.awaited
+            && let Some(head) = cache.head_being_fetched
         {
-            cache.refresh(Some(head), |at| LogReader::new(&mut self.shell).poll(at));
+            cache.refresh(Some(head), |at| {
+                LogReader::new(&mut self.shell).poll_message(at)
+            });
         }
     }
 
     /// Reports the leader's statistics to the node, if the last report was long enough ago.
     pub(super) fn report_statistics(&mut self, now_ms: u64) {
         let mut has_read_log = false;
-        self.reporter.note(&self.queue, now_ms, || {
-            let mut head_timestamp = None;
-            if let Some(cache) = &mut self.head_timestamp {
-                let head = self.shell.core().machine().approximate_head();
-                head_timestamp = cache.refresh(head, |at| {
-                    has_read_log = true;
-                    // A read error is ignored: statistics must not stop the queue.
-                    LogReader::new(&mut self.shell).poll(at)
-                });
-            }
+        self.statistics_reporter
+            .report_if_due(&self.queue, now_ms, || {
+                let mut head_timestamp = None;
+                if let Some(cache) = &mut self.head_timestamp {
+                    let head = self.shell.core().machine().approximate_oldest_message();
+                    head_timestamp = cache.refresh(head, |at| {
+                        has_read_log = true;
+                        // A read error is ignored: statistics must not stop the queue.
+                        LogReader::new(&mut self.shell).poll_message(at)
+                    });
+                }
 
-            let core = self.shell.core();
-            let mut replica = QueueReport {
-                utilisation: self.utilisation.share(now_ms),
-                head_timestamp,
-                unapplied_bytes: self.credit.used_bytes() as u64,
-                replica_lag: core.replica_lag(),
-                raft: Some(self.shell.status()),
-                ..QueueReport::default()
-            };
-            replica.messages.deliver = self.outbox.stream_deliveries;
-            replica.gauges.memory = replica_memory(self.preview.as_deref()) + core.cache().bytes;
-            replica.disk.reads = core.cache().reads;
-            report(&**core.machine(), replica)
-        });
+                let core = self.shell.core();
+                let mut replica = QueueReport {
+                    utilisation: self.utilisation.average_at(now_ms),
+                    head_timestamp,
+                    unapplied_bytes: self.credit.used_bytes() as u64,
+                    replica_lag: core.slowest_member_lag_entries(),
+                    raft_status: Some(self.shell.status()),
+                    ..QueueReport::default()
+                };
+                replica.messages.deliver = self.outbox.stream_delivery_count;
+                replica.gauges.memory = replica_memory_bytes(self.preview_machine.as_deref())
+                    + core.cache_stats().bytes;
+                replica.disk_io.reads = core.cache_stats().disk_read_count;
+                build_queue_report(&**core.machine(), replica)
+            });
 
         // Reading the first message for its timestamp may have put its log entry into the cache.
         // The cache is emptied when a replica becomes idle, so one that is idle already must empty
@@ -108,11 +113,11 @@ impl QueueReplica {
     /// On a replica that does not lead, offers its message counts to the node's statistics while
     /// the queue has no leader. That needs no timer, because a replica without a leader gets Raft
     /// ticks.
-    pub(super) fn report_without_leader(&mut self, now_ms: u64) {
+    pub(super) fn report_statistics_if_leaderless(&mut self, now_ms: u64) {
         let core = self.shell.core();
         let status = core.status();
         let follows_peer = status.leader.is_some_and(|leader| leader != self.io.node);
-        if status.applied == status.last_index {
+        if status.applied_index == status.last_index {
             self.is_caught_up = true;
         } else if follows_peer {
             self.is_caught_up = false;
@@ -121,73 +126,79 @@ impl QueueReplica {
         if follows_peer {
             if self.leaderless_since_ms.is_some() {
                 self.leaderless_since_ms = None;
-                self.reporter.step_down(self.queue.group);
+                self.statistics_reporter.withdraw_report(self.queue.group);
             }
             return;
         }
         let since_ms = *self.leaderless_since_ms.get_or_insert(now_ms);
-        if now_ms < since_ms + ELECTION_MS && core.reaches_majority() {
+        if now_ms < since_ms + ELECTION_GRACE_PERIOD_MS && core.can_reach_majority() {
             return;
         }
 
         // Until its metadata are up to date, a node that has just started may not have reached its
         // peers yet.
         let is_self_or_down = |node: &NodeId| *node == self.io.node || core.is_down(*node);
-        let is_alone = self.directory.is_up_to_date() && core.members().iter().all(is_self_or_down);
+        let is_alone =
+            self.directory.is_metadata_caught_up() && core.voters().iter().all(is_self_or_down);
         match self.leaderless_report() {
-            Some(report) => self.reporter.offer(&self.queue, report, is_alone),
-            None => self.reporter.step_down(self.queue.group),
+            Some(report) => {
+                self.statistics_reporter
+                    .report_without_leader(&self.queue, report, is_alone)
+            }
+            None => self.statistics_reporter.withdraw_report(self.queue.group),
         }
     }
 
     /// The counts that this replica can report while the queue has no leader. `None` if they would
     /// mislead.
     pub(super) fn leaderless_report(&self) -> Option<QueueReport> {
-        if !self.knows_counts() {
+        if !self.has_reportable_counts() {
             return None;
         }
         let replica = QueueReport {
-            raft: Some(self.shell.status()),
+            raft_status: Some(self.shell.status()),
             ..QueueReport::default()
         };
-        Some(report(self.machine(), replica))
+        Some(build_queue_report(self.machine(), replica))
     }
 
     /// Whether this replica's message counts may be shown to operators. Counts that lag are better
     /// than none, but only a voter that has caught up may report the queue as empty.
-    fn knows_counts(&self) -> bool {
+    fn has_reportable_counts(&self) -> bool {
         let core = self.core();
         if core.may_have_lost_log() {
             return false;
         }
-        let is_complete = self.is_caught_up && core.members().contains(&self.io.node);
-        is_complete || lengths(&core.machine().stats()).messages > 0
+        let is_complete = self.is_caught_up && core.voters().contains(&self.io.node);
+        is_complete || queue_lengths(&core.machine().stats()).messages > 0
     }
 
     /// The part of the replica's description that needs its head message.
-    fn details(&mut self, now_ms: u64) -> Result<Details, Error> {
-        let cache = self.shell.core().cache();
-        let details = self.machine().details(cache.first_index);
+    fn read_details(&mut self, now_ms: u64) -> Result<ReplicaDetails, Error> {
+        let cache = self.shell.core().cache_stats();
+        let details = self.machine().scanned_stats(cache.first_index);
 
         let mut log = LogReader::new(&mut self.shell);
-        let head_message = details.head.and_then(|at| log.read(at));
-        let head_entry = details.head.and_then(|at| log.entry(at.index));
+        let head_message = details.oldest_message.and_then(|at| log.read(at));
+        let head_entry = details.oldest_message.and_then(|at| log.entry(at.index));
         log.finish()?;
 
-        let time_ms = self.group_time_ms(now_ms);
-        let machine_memory = self.machine().memory() as u64;
-        Ok(Details {
+        let time_ms = self.next_entry_timestamp_ms(now_ms);
+        let machine_memory = self.machine().memory_bytes() as u64;
+        Ok(ReplicaDetails {
             head_age_ms: head_entry.map(|(stored_ms, _)| time_ms.saturating_sub(stored_ms)),
-            head_timestamp: head_message.as_ref().and_then(timestamp),
-            cached: details.cached,
-            memory: machine_memory + replica_memory(self.preview.as_deref()) + cache.bytes,
+            head_timestamp: head_message.as_ref().and_then(read_timestamp_property),
+            cached: details.cached_counts,
+            memory: machine_memory
+                + replica_memory_bytes(self.preview_machine.as_deref())
+                + cache.bytes,
         })
     }
 }
 
 /// The memory of a replica in bytes, including its `preview` (the copy of its machine that runs
 /// ahead of the commit), but not the machine itself or the entry cache.
-fn replica_memory(preview: Option<&Preview>) -> u64 {
-    let preview_bytes = preview.map_or(0, Preview::memory);
+fn replica_memory_bytes(preview: Option<&PreviewMachine>) -> u64 {
+    let preview_bytes = preview.map_or(0, PreviewMachine::memory_bytes);
     (size_of::<QueueReplica>() + preview_bytes) as u64
 }

@@ -4,7 +4,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::group::shell::GroupShell;
-use warren_cluster::group::{Error, GroupCore, Payload};
+use warren_cluster::group::{EntryPayload, Error, GroupCore};
 use warren_machines::base::{AnyMachine, LogRef, MessageMachine};
 use warren_proto::record;
 
@@ -28,8 +28,8 @@ impl<'a> LogReader<'a> {
 
     /// Reads a message if its entry is in memory. Otherwise starts to fetch the entry from the
     /// disk, and returns `Pending`.
-    pub(super) fn poll(&mut self, at: LogRef) -> Poll<Option<Bytes>> {
-        if self.core.fetch(at.index) {
+    pub(super) fn poll_message(&mut self, at: LogRef) -> Poll<Option<Bytes>> {
+        if self.core.prefetch_entry(at.index) {
             Poll::Ready(self.read(at))
         } else {
             Poll::Pending
@@ -38,11 +38,11 @@ impl<'a> LogReader<'a> {
 
     /// Reads the entry at `index`: its time, its payload, and the byte ranges that the payload has
     /// lost. `None` if the entry is lost or cannot be read, or while the log is being repaired.
-    pub(in crate::queue) fn entry_with_holes(&mut self, index: u64) -> Option<Payload> {
-        if self.core.is_repairing() || self.core.machine().is_lost(index) {
+    pub(in crate::queue) fn entry_with_holes(&mut self, index: u64) -> Option<EntryPayload> {
+        if self.core.is_repairing() || self.core.machine().is_entry_marked_lost(index) {
             return None;
         }
-        match self.core.payload(index) {
+        match self.core.read_payload(index) {
             Ok(payload) => payload,
             Err(error) => {
                 self.first_error.get_or_insert(error);
@@ -70,13 +70,15 @@ impl MessageSource for LogReader<'_> {
     }
 
     fn fetch(&mut self, at: LogRef) -> bool {
-        self.core.fetch(at.index)
+        self.core.prefetch_entry(at.index)
     }
 
     fn read(&mut self, at: LogRef) -> Option<Bytes> {
-        let Payload { data, holes, .. } = self.entry_with_holes(at.index)?;
+        let EntryPayload {
+            data, lost_ranges, ..
+        } = self.entry_with_holes(at.index)?;
         let message = data.get(at.range())?;
-        if record::is_in_hole(&holes, at.range()) {
+        if record::overlaps_damaged_range(&lost_ranges, at.range()) {
             return None;
         }
         Some(data.slice_ref(message))
@@ -89,18 +91,23 @@ impl StreamLog for LogReader<'_> {
     }
 
     fn fetch(&mut self, index: u64) -> bool {
-        self.core.fetch(index)
+        self.core.prefetch_entry(index)
     }
 
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
-        let Payload {
+        let EntryPayload {
             time_ms,
             data,
-            holes,
+            lost_ranges,
         } = self.entry_with_holes(index)?;
         // The caller reads any message of the entry, so the queue must have removed those that are
         // lost.
-        if !holes.is_empty() && self.core.machine().has_messages_in(index, &holes) {
+        if !lost_ranges.is_empty()
+            && self
+                .core
+                .machine()
+                .has_messages_in_holes(index, &lost_ranges)
+        {
             return None;
         }
         Some((time_ms, data))

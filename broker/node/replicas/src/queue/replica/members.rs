@@ -2,7 +2,7 @@
 //! specifies.
 
 use warren_cluster::NodeId;
-use warren_cluster::group::{Error, Event, Reconfiguration, Role, TargetMembers};
+use warren_cluster::group::{Error, Event, ReconfigurationStatus, Role, TargetMembers};
 use warren_machines::metadata::Change;
 use warren_machines::metadata::arguments::LeaderLocator;
 use warren_proto::node::{ReplicaQuery, node_message::Kind};
@@ -13,24 +13,24 @@ use super::QueueReplica;
 
 impl QueueReplica {
     /// Schedules a check whether the group's members or its leader have to change.
-    pub(super) fn check_placement(&mut self, reason: TransferReason, now_ms: u64) {
+    pub(super) fn schedule_placement_check(&mut self, reason: TransferReason, now_ms: u64) {
         let this_node = self.io.node;
-        let avoids_leading = self.avoids_leading(this_node);
-        self.placement
+        let avoids_leading = self.should_avoid_leading(this_node);
+        self.placement_plan
             .schedule_check(&self.queue, this_node, avoids_leading, reason, now_ms);
     }
 
     /// Records that `session` has sent something. If its node alone keeps the queue busy, asks the
     /// metadata to make that node the preferred leader.
-    pub(super) fn follow_clients(&mut self, session: SessionId, now_ms: u64) {
-        let Some(affinity) = self.affinity else {
+    pub(super) fn move_leader_to_clients_if_due(&mut self, session: SessionId, now_ms: u64) {
+        let Some(affinity) = self.leader_affinity else {
             return;
         };
         if session == SessionId::SYSTEM {
             return;
         }
         let node = session.node;
-        let should_lead = self.streak.count(node, affinity, now_ms);
+        let should_lead = self.single_node_streak.record_batch(node, affinity, now_ms);
         if !should_lead || self.role != Role::Leader || !self.may_move_leader_to(node) {
             return;
         }
@@ -38,15 +38,15 @@ impl QueueReplica {
         let queue = &self.queue;
         tracing::info!(
             queue = %queue.name,
-            node = self.directory.name_of(node),
+            node = self.directory.node_name(node),
             "the queue's leader follows its clients"
         );
         // If this change is lost, the next period asks again.
-        self.metadata.submit_later(Change::PlaceQueue {
+        self.metadata.submit_without_reply(Change::PlaceQueue {
             group: queue.group,
-            replicas: queue.wanted().to_vec(),
+            replicas: queue.target_replicas().to_vec(),
             leader: node,
-            wish: queue.wish().clone(),
+            wish: queue.placement_constraints().clone(),
             expected: Some(Box::new(queue.placement.clone())),
         });
     }
@@ -56,22 +56,22 @@ impl QueueReplica {
     /// lead.
     fn may_move_leader_to(&self, node: NodeId) -> bool {
         let queue = &self.queue;
-        let is_placed_by_operator = queue.wish().is_pinned
+        let is_placed_by_operator = queue.placement_constraints().is_pinned
             || queue.settings.leader_locator == Some(LeaderLocator::Balanced);
         let may_move = !is_placed_by_operator
             && queue.move_epoch().is_none()
             && !self.metadata.view().catalog().is_reconciliation_paused();
-        let may_lead = queue.replicas().contains(&node) && !self.avoids_leading(node);
+        let may_lead = queue.replicas().contains(&node) && !self.should_avoid_leading(node);
         let is_change = node != self.io.node && node != queue.preferred_leader();
         may_move && may_lead && is_change
     }
 
     /// Whether the node should lead only if no other can: it is in maintenance mode, its clock is
     /// far off, or its disk is sick.
-    fn avoids_leading(&self, node: NodeId) -> bool {
+    fn should_avoid_leading(&self, node: NodeId) -> bool {
         self.is_in_maintenance(node)
-            || self.directory.is_skewed(node)
-            || self.directory.is_sick(node)
+            || self.directory.is_clock_skewed(node)
+            || self.directory.is_disk_sick(node)
     }
 
     fn is_in_maintenance(&self, node: NodeId) -> bool {
@@ -81,7 +81,7 @@ impl QueueReplica {
 
     /// Whether the latest metadata give the queue no replica on another node.
     pub(super) fn is_only_replica(&self) -> bool {
-        if !self.directory.is_up_to_date() {
+        if !self.directory.is_metadata_caught_up() {
             return false;
         }
         let latest = self.metadata.view().queue_by_group(self.group());
@@ -89,25 +89,25 @@ impl QueueReplica {
     }
 
     /// Changes the group's membership step by step, until it matches the queue's placement.
-    pub(super) fn reconfigure(&mut self, now_ms: u64) {
+    pub(super) fn reconfigure_members(&mut self, now_ms: u64) {
         if self.role != Role::Leader
-            || !self.placement.needs_reconfiguration()
-            || !self.directory.is_up_to_date()
+            || !self.placement_plan.needs_reconfiguration()
+            || !self.directory.is_metadata_caught_up()
         {
             return;
         }
         if self.has_target_members() {
-            self.placement.cancel_metadata_read();
+            self.placement_plan.cancel_metadata_read();
         } else if !self.knows_latest_placement(now_ms) {
-            self.placement.stop_asking();
+            self.placement_plan.cancel_replica_queries();
             return;
         }
 
-        // A new leader can see a forced recovery in the metadata before it gets `Inbound::Placed`.
-        // A membership change proposed now would survive the recovery, and bring back the voters
-        // that it abandoned.
+        // A new leader can see a forced recovery in the metadata before it gets
+        // `Inbound::PlacementChanged`. A membership change proposed now would survive the recovery,
+        // and bring back the voters that it abandoned.
         if self.core().recovery_epoch() < self.queue.recovery_epoch()
-            && self.queue.founders().contains(&self.io.node)
+            && self.queue.initial_voters().contains(&self.io.node)
         {
             tracing::debug!(
                 queue = %self.queue.name,
@@ -116,15 +116,15 @@ impl QueueReplica {
             return;
         }
 
-        self.ask_for_new_replicas(now_ms);
-        let created_replicas = self.placement.created_replicas(&self.queue);
+        self.query_joining_replicas(now_ms);
+        let created_replicas = self.placement_plan.nodes_with_created_replica(&self.queue);
         let target = TargetMembers {
-            voters: self.queue.wanted(),
+            voters: self.queue.target_replicas(),
             preferred_leader: self.queue.preferred_leader(),
             placement_epoch: self.queue.placement_epoch(),
         };
         let progress = self.shell.reconfigure(&target, &created_replicas);
-        if progress == Reconfiguration::InProgress {
+        if progress == ReconfigurationStatus::InProgress {
             return;
         }
 
@@ -134,31 +134,33 @@ impl QueueReplica {
             }
             self.report_move_done(placement_epoch);
         }
-        self.placement.finish_reconfiguration();
+        self.placement_plan.finish_reconfiguration();
     }
 
     /// Asks the reachable nodes that are to join the group whether they have created their
     /// replicas.
-    fn ask_for_new_replicas(&mut self, now_ms: u64) {
+    fn query_joining_replicas(&mut self, now_ms: u64) {
         let core = self.shell.core();
         let needs_no_query = |node| {
-            core.members().contains(&node) || core.learners().contains(&node) || core.is_down(node)
+            core.voters().contains(&node) || core.learners().contains(&node) || core.is_down(node)
         };
         let group = self.group();
-        let placement = &mut self.placement;
-        for node in placement.nodes_to_ask(&self.queue, needs_no_query, now_ms) {
-            self.directory
-                .tell(node, Kind::ReplicaQuery(ReplicaQuery { group }));
+        let placement = &mut self.placement_plan;
+        for node in placement.take_nodes_to_query(&self.queue, needs_no_query, now_ms) {
+            self.directory.send_node_message(
+                node,
+                Kind::ReplicaQuery(ReplicaQuery { group: group.get() }),
+            );
         }
     }
 
     /// Tells the metadata that the group has the members of the placement `placement_epoch`.
     fn report_move_done(&self, placement_epoch: u64) {
-        let nodes = self.queue.wanted().iter();
-        let names: Vec<_> = nodes.map(|node| self.directory.name_of(*node)).collect();
+        let nodes = self.queue.target_replicas().iter();
+        let names: Vec<_> = nodes.map(|node| self.directory.node_name(*node)).collect();
         let replicas = names.join(", ");
         tracing::info!(queue = %self.queue.name, replicas, "the queue's replicas have moved");
-        self.metadata.submit_later(Change::QueueMoved {
+        self.metadata.submit_without_reply(Change::QueueMoved {
             group: self.group(),
             placement_epoch,
         });
@@ -167,22 +169,23 @@ impl QueueReplica {
     /// Whether the group's members are those of the placement that this replica knows.
     fn has_target_members(&self) -> bool {
         let core = self.shell.core();
-        let wanted = self.queue.wanted();
+        let wanted = self.queue.target_replicas();
         core.learners().is_empty()
-            && core.members().len() == wanted.len()
-            && wanted.iter().all(|node| core.members().contains(node))
+            && core.voters().len() == wanted.len()
+            && wanted.iter().all(|node| core.voters().contains(node))
     }
 
     /// Whether this leader knows a placement of the queue's replicas that is at least as recent as
     /// the one that any earlier leader knew. Starts a linearizable read of the metadata if that is
     /// not certain yet.
     fn knows_latest_placement(&mut self, now_ms: u64) -> bool {
-        let start_read = || self.metadata.ask(Change::NoOp);
-        let has_read = self.placement.has_read_metadata(start_read, now_ms);
+        let start_read = || self.metadata.submit_with_receiver(Change::NoOp);
+        let has_read = self.placement_plan.poll_metadata_read(start_read, now_ms);
         if !has_read {
             return false;
         }
-        // If the metadata have a later placement, `Inbound::Placed` is on its way.
+        // If the metadata have a later placement, this replica will get it in an
+        // `Inbound::PlacementChanged`.
         let latest = self.metadata.view().queue_by_group(self.group());
         latest.is_some_and(|latest| latest.placement_epoch() <= self.queue.placement_epoch())
     }
@@ -193,16 +196,16 @@ impl QueueReplica {
     pub(super) fn must_step_down(&self) -> bool {
         self.role == Role::Leader
             && self.queue.settings.expires_ms.is_some()
-            && !self.shell.core().reaches_majority()
+            && !self.shell.core().can_reach_majority()
     }
 
     /// Transfers leadership if another replica should lead.
-    pub(super) fn transfer_leadership(&mut self, now_ms: u64) -> Result<(), Error> {
+    pub(super) fn transfer_leadership_if_due(&mut self, now_ms: u64) -> Result<(), Error> {
         let is_due = self
-            .placement
-            .next_check_ms()
+            .placement_plan
+            .next_check_at_ms()
             .is_some_and(|check_ms| check_ms <= now_ms);
-        if self.role != Role::Leader || !is_due || !self.directory.is_up_to_date() {
+        if self.role != Role::Leader || !is_due || !self.directory.is_metadata_caught_up() {
             return Ok(());
         }
 
@@ -212,23 +215,26 @@ impl QueueReplica {
             node: *node,
             is_up: !core.is_down(*node),
             has_caught_up: core.has_caught_up(*node),
-            avoids_leading: self.avoids_leading(*node),
+            should_avoid_leading: self.should_avoid_leading(*node),
         };
-        let voters: Vec<Voter> = core.members().iter().map(to_voter).collect();
-        let leaves_for_skew = self.directory.is_skewed(this_node)
-            && !self.placement.was_handed_back(self.term, now_ms);
+        let voters: Vec<Voter> = core.voters().iter().map(to_voter).collect();
+        let leaves_for_skew = self.directory.is_clock_skewed(this_node)
+            && !self
+                .placement_plan
+                .has_leadership_returned(self.term, now_ms);
         let must_leave =
-            leaves_for_skew || self.is_in_maintenance(this_node) || core.must_give_way();
-        let placement = &mut self.placement;
-        let target = placement.transfer_target(&self.queue, this_node, must_leave, &voters, now_ms);
+            leaves_for_skew || self.is_in_maintenance(this_node) || core.must_yield_leadership();
+        let placement = &mut self.placement_plan;
+        let target =
+            placement.choose_transfer_target(&self.queue, this_node, must_leave, &voters, now_ms);
         let Some(target) = target else {
             return Ok(());
         };
 
         if leaves_for_skew {
-            self.placement.record_skew_transfer(self.term, now_ms);
+            self.placement_plan.record_skew_transfer(self.term, now_ms);
         }
-        tracing::debug!(queue = %self.queue.name, target, "transferring leadership");
+        tracing::debug!(queue = %self.queue.name, target = target.get(), "transferring leadership");
         self.end_early_deliveries(now_ms)?;
         self.shell.handle(Event::TransferLeader(target));
         Ok(())

@@ -17,7 +17,7 @@ const WAITING_ANSWERS_MAX: usize = 4_096;
 pub(super) struct ReadAnswer {
     /// The number of the leadership check that a majority has to confirm before the answer is sent.
     /// 0 if the answer needs no confirmation.
-    round: u64,
+    leadership_check_number: u64,
     effect: Effect,
 }
 
@@ -25,35 +25,41 @@ impl QueueReplica {
     /// Computes the answer to a read, and keeps it until leadership is confirmed. If the answer
     /// would depend on commands that are not applied, the read is declined.
     pub(super) fn on_read(&mut self, session: SessionId, read: &queue::Read, now_ms: u64) {
-        let is_all_applied = !self.proposals.has_entry() && self.core().in_flight() == 0;
+        let is_all_applied =
+            !self.next_proposal.has_batches() && self.core().unapplied_entry_count() == 0;
         let core = self.shell.core_mut();
-        let time_ms = core.next_meta(now_ms).time_ms;
+        let time_ms = core.next_entry_meta(now_ms).timestamp_ms;
 
         // The answer must take into account all commands that have arrived before the read.
         let may_answer = self.role == Role::Leader
-            && self.pending.is_empty()
+            && self.pending_batches.is_empty()
             && self.read_answers.len() < WAITING_ANSWERS_MAX;
         let stats = if !may_answer {
             None
-        } else if let Some(preview) = &self.preview {
-            preview.read(core.machine().expect(), session, read, time_ms)
+        } else if let Some(preview) = &self.preview_machine {
+            preview.answer_without_log(core.machine().expect_kind(), session, read, time_ms)
         } else if is_all_applied {
-            core.machine().read(session, read, time_ms)
+            core.machine().answer_without_log(session, read, time_ms)
         } else {
             None
         };
 
-        let effect = Effect::answer(session, read, stats);
+        let effect = Effect::read_answer(session, read, stats);
         if stats.is_none() {
-            self.read_answers
-                .push_front(ReadAnswer { round: 0, effect });
+            self.read_answers.push_front(ReadAnswer {
+                leadership_check_number: 0,
+                effect,
+            });
             return;
         }
         if read.is_get {
-            core.machine_mut().base_mut().local_totals.got_empty += 1;
+            core.machine_mut().base_mut().local_totals.empty_gets += 1;
         }
-        let round = core.confirm_leadership();
-        self.read_answers.push_back(ReadAnswer { round, effect });
+        let leadership_check_number = core.start_leadership_check();
+        self.read_answers.push_back(ReadAnswer {
+            leadership_check_number,
+            effect,
+        });
     }
 
     /// Sends the waiting answers to reads, as far as a majority has confirmed that this replica
@@ -61,8 +67,10 @@ impl QueueReplica {
     pub(super) fn send_read_answers(&mut self) -> Result<(), Error> {
         loop {
             let core = self.shell.core();
-            let is_due =
-                |answer: &mut ReadAnswer| answer.round == 0 || core.is_confirmed(answer.round);
+            let is_due = |answer: &mut ReadAnswer| {
+                answer.leadership_check_number == 0
+                    || core.is_leadership_confirmed(answer.leadership_check_number)
+            };
             let Some(answer) = self.read_answers.pop_front_if(is_due) else {
                 return Ok(());
             };

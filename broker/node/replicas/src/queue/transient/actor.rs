@@ -5,8 +5,8 @@ use std::sync::Arc;
 use actix::prelude::*;
 use bytes::Bytes;
 use warren_cluster::group::panic_if_injected;
-use warren_directory::clock::own_ms;
-use warren_directory::contain::contain;
+use warren_directory::clock::node_time_ms;
+use warren_directory::contain::catch_panic;
 use warren_directory::directory::Inbound;
 use warren_directory::fairness::ActorTurn;
 use warren_directory::mailbox::start_registered;
@@ -20,7 +20,7 @@ pub struct TransientActor {
     core: TransientQueue,
     timer: QueueTimer,
     /// Limits how long the actor runs before it yields its thread.
-    turn: ActorTurn,
+    time_slice: ActorTurn,
     /// For tests: the queue panics on a batch that contains these bytes.
     panics_on: Option<Bytes>,
 }
@@ -36,11 +36,11 @@ impl TransientActor {
         register: impl FnOnce(Addr<Self>),
     ) {
         let capacity = crate::queue::mailbox_capacity(&queue);
-        let turn = crate::queue::actor_turn(&queue);
+        let time_slice = crate::queue::actor_time_slice(&queue);
         start_registered(arbiter, capacity, register, move |_| Self {
-            core: open(queue, own_ms()),
+            core: open(queue, node_time_ms()),
             timer: QueueTimer::default(),
-            turn,
+            time_slice,
             panics_on,
         });
     }
@@ -51,13 +51,14 @@ impl TransientActor {
         ctx: &mut Context<Self>,
         step: impl FnOnce(&mut Self, &mut Context<Self>, u64),
     ) {
-        let began_ms = own_ms();
-        if let Err(panic) = contain(|| step(self, ctx, began_ms)) {
-            self.core.crashed(&panic);
+        let began_ms = node_time_ms();
+        if let Err(panic) = catch_panic(|| step(self, ctx, began_ms)) {
+            self.core.delete_after_crash(&panic);
             ctx.stop();
         }
         if ctx.state().alive() {
-            self.turn.handled(ctx, began_ms, own_ms());
+            self.time_slice
+                .yield_if_overdue(ctx, began_ms, node_time_ms());
         }
     }
 
@@ -71,7 +72,7 @@ impl TransientActor {
 
     fn on_timer(&mut self, ctx: &mut Context<Self>, now_ms: u64) {
         let needs_entry = self.timer.on_fired(now_ms);
-        self.core.wake(needs_entry, now_ms);
+        self.core.on_timer(needs_entry, now_ms);
         self.set_timer(ctx, now_ms);
     }
 }
@@ -81,7 +82,7 @@ impl Actor for TransientActor {
 
     fn started(&mut self, ctx: &mut Self::Context) {
         self.run_step(ctx, |actor, ctx, now_ms| {
-            actor.core.begin(now_ms);
+            actor.core.start(now_ms);
             // Even an unused queue can have a deadline: its expiry.
             actor.set_timer(ctx, now_ms);
         });

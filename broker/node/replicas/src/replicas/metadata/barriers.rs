@@ -27,23 +27,23 @@ use warren_cluster::NodeId;
 use warren_machines::metadata::{Outcome, ReadLease};
 use warren_proto::node::{Barrier, BarrierPassed, Detour, OpenGrant, node_message::Kind};
 
-use super::{Answer, MetadataReplica, REPEAT_TICKS, REQUEST_TIMEOUT_TICKS};
+use super::{MetadataReplica, PendingAnswer, REQUEST_TIMEOUT_TICKS, RESEND_AFTER_TICKS};
 
 /// Ticks after which a barrier no longer waits for reachable nodes, and fails unless a majority has
 /// passed it.
-const BARRIER_TICKS: u32 = 50;
-/// After this node has been behind another node's barrier for this many ticks, it has missed that
-/// barrier and counts as lagging. It equals the time after which a request counts as lost.
-const MISSED_TICKS: usize = REPEAT_TICKS as usize;
+const BARRIER_TIMEOUT_TICKS: u32 = 50;
+/// This node counts as lagging once another node's barrier has waited this many ticks for it to
+/// apply an entry. Equal to the time after which a request is resent.
+const LAGGING_AFTER_TICKS: usize = RESEND_AFTER_TICKS as usize;
 /// After this node has been behind for this many ticks, it stops making its clients wait for the
 /// missing metadata: it serves them with outdated metadata, and confirms no route. It equals the
 /// time after which a request fails.
-const GIVE_UP_TICKS: usize = REQUEST_TIMEOUT_TICKS as usize;
+const SERVE_STALE_AFTER_TICKS: usize = REQUEST_TIMEOUT_TICKS as usize;
 
 /// Whether a lagging node may confirm a metadata change before it has applied it, and make its own
 /// clients wait for the change instead.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Deferral {
+pub(super) enum BarrierDeferral {
     Allowed,
     Forbidden,
 }
@@ -55,16 +55,16 @@ pub(super) struct Barriers {
     /// This node's barriers, by their request numbers.
     local: BTreeMap<u64, LocalBarrier>,
     /// Other nodes' barriers that this one has not passed, each with the node that sent it.
-    foreign: Vec<(NodeId, Barrier)>,
+    remote: Vec<(NodeId, Barrier)>,
     /// The highest log index that another node's barrier has asked this node to apply.
-    pub(super) highest_foreign_index: u64,
-    /// For each tick that this node has been behind: the value of `highest_foreign_index` at that
-    /// tick. A value is removed when its entry is published, so the length is this node's lag in
-    /// ticks.
-    unpublished: VecDeque<u64>,
-    /// The value of `highest_foreign_index` when this node last lagged. The node lags until it has
-    /// published that entry.
-    required_index: u64,
+    pub(super) highest_requested_index: u64,
+    /// One value for each tick in which this node was behind: the highest log index that other
+    /// nodes' barriers had requested by that tick. A value is removed once this node has published
+    /// that index, so the length is this node's lag in ticks.
+    awaited_index_per_tick: VecDeque<u64>,
+    /// The log index that this node must publish before it stops counting as lagging: the highest
+    /// index that barriers had requested when it last lagged.
+    catch_up_index: u64,
 }
 
 /// A barrier that this node has started. It holds back the answers to this node's requesters until
@@ -72,14 +72,14 @@ pub(super) struct Barriers {
 struct LocalBarrier {
     request: Barrier,
     /// The version of the bindings that all nodes are known to route by once the barrier has ended:
-    /// see [`ReadLease::is_in_force`].
+    /// see [`ReadLease::is_version_propagated`].
     routing_version: u64,
     /// The nodes that have passed the barrier, this one included.
     passed_by: BTreeSet<NodeId>,
-    /// For each holder of a read lease: until when the nodes in `passed_by` have granted it, on the
-    /// lease's clock.
-    granted_until_ms: BTreeMap<NodeId, u64>,
-    answers: Vec<Answer>,
+    /// For each node that holds a read lease: when the last grant expires that it has from the
+    /// nodes in `passed_by`, on the lease's clock.
+    lease_deadlines_ms: BTreeMap<NodeId, u64>,
+    answers: Vec<PendingAnswer>,
     age_ticks: u32,
 }
 
@@ -87,23 +87,23 @@ impl MetadataReplica {
     /// Asks the other nodes to confirm that they have applied the metadata up to this node's
     /// published index. `answers` are sent to their requesters once every peer with a read lease
     /// has confirmed that.
-    pub(super) fn start_barrier(&mut self, answers: Vec<Answer>, deferral: Deferral) {
+    pub(super) fn start_barrier(&mut self, answers: Vec<PendingAnswer>, deferral: BarrierDeferral) {
         if answers.is_empty() {
             return;
         }
-        let number = self.next_barrier;
-        self.next_barrier += 1;
+        let number = self.next_barrier_number;
+        self.next_barrier_number += 1;
 
         let barrier = LocalBarrier {
             request: Barrier {
                 index: self.published_index,
                 request: number,
-                may_defer: deferral == Deferral::Allowed,
+                may_defer: deferral == BarrierDeferral::Allowed,
                 ..Barrier::default()
             },
             routing_version: self.setup.client.view().routing_version(),
             passed_by: BTreeSet::new(),
-            granted_until_ms: BTreeMap::new(),
+            lease_deadlines_ms: BTreeMap::new(),
             answers,
             age_ticks: 0,
         };
@@ -111,14 +111,14 @@ impl MetadataReplica {
         let replaced = self.barriers.local.insert(number, barrier);
         assert!(replaced.is_none(), "barrier number {number} is used twice");
 
-        let grants = self.leases.open_grants(self.lease_clock_ms());
-        self.record_pass(self.setup.io.node, number, &grants);
+        let grants = self.leases.unexpired_grants(self.lease_clock_ms());
+        self.record_barrier_passed(self.setup.io.node, number, &grants);
     }
 
     /// Answers on `outcome_tx` once all nodes route by the bindings that this node has published.
     /// All requesters that ask for the same version of the bindings share one barrier.
-    pub(super) fn put_in_force(&mut self, outcome_tx: oneshot::Sender<Outcome>) {
-        let answer = Answer {
+    pub(super) fn await_bindings_on_all_nodes(&mut self, outcome_tx: oneshot::Sender<Outcome>) {
+        let answer = PendingAnswer {
             outcome_tx,
             outcome: Outcome::Done,
             is_topology: true,
@@ -130,13 +130,13 @@ impl MetadataReplica {
         {
             newest.answers.push(answer);
         } else {
-            self.start_barrier(vec![answer], Deferral::Allowed);
+            self.start_barrier(vec![answer], BarrierDeferral::Allowed);
         }
     }
 
     /// The peers to which this node's peer links are up.
     fn reachable_peers(&self) -> impl Iterator<Item = NodeId> {
-        self.peers
+        self.peer_states
             .keys()
             .copied()
             .filter(|node| self.is_reachable(*node))
@@ -147,7 +147,7 @@ impl MetadataReplica {
     fn awaited_nodes(&self, barrier: &LocalBarrier) -> impl Iterator<Item = NodeId> {
         self.reachable_peers()
             .filter(|node| !barrier.passed_by.contains(node))
-            .filter(|node| self.is_live(*node) || self.shell.core().members().contains(node))
+            .filter(|node| self.is_live(*node) || self.shell.core().voters().contains(node))
     }
 
     /// Sends `barrier` to the nodes that have not passed it. For a live node that this one cannot
@@ -155,7 +155,7 @@ impl MetadataReplica {
     fn send_barrier(&self, barrier: &LocalBarrier) {
         let directory = &self.setup.directory;
         for node in self.awaited_nodes(barrier) {
-            directory.tell(node, Kind::Barrier(barrier.request));
+            directory.send_node_message(node, Kind::Barrier(barrier.request));
         }
 
         let origin = self.setup.io.node;
@@ -164,18 +164,21 @@ impl MetadataReplica {
                 continue;
             }
             let request = Barrier {
-                detour: Some(Detour { origin, target }),
+                detour: Some(Detour {
+                    origin: origin.get(),
+                    target: target.get(),
+                }),
                 ..barrier.request
             };
             for peer in self.reachable_peers() {
-                directory.tell(peer, Kind::Barrier(request));
+                directory.send_node_message(peer, Kind::Barrier(request));
             }
         }
     }
 
     fn forward_if_reachable(&self, node: NodeId, message: Kind) {
         if self.is_reachable(node) {
-            self.setup.directory.tell(node, message);
+            self.setup.directory.send_node_message(node, message);
         }
     }
 
@@ -183,8 +186,8 @@ impl MetadataReplica {
     /// third node is forwarded.
     pub(super) fn on_barrier_answer(&mut self, from: NodeId, answer: BarrierPassed) {
         let node = match answer.detour {
-            Some(detour) if detour.origin != self.setup.io.node => {
-                self.forward_if_reachable(detour.origin, Kind::BarrierPassed(answer));
+            Some(detour) if NodeId(detour.origin) != self.setup.io.node => {
+                self.forward_if_reachable(NodeId(detour.origin), Kind::BarrierPassed(answer));
                 return;
             }
             Some(detour) => detour.target,
@@ -192,24 +195,27 @@ impl MetadataReplica {
                 // The answer may also be one to the leader's question whether a node is
                 // unreachable.
                 self.add_witness(from, answer.request);
-                from
+                from.get()
             }
         };
 
-        let is_lagging = answer.lags || self.shell.core().is_sick(node);
-        self.setup.client.view().set_lagging(node, is_lagging);
+        let is_lagging = answer.lags || self.shell.core().is_disk_sick(NodeId(node));
+        self.setup
+            .client
+            .view()
+            .set_peer_lagging(NodeId(node), is_lagging);
 
         // A forwarded answer may be for an earlier incarnation's request with this number.
         if let Some(barrier) = self.barriers.local.get(&answer.request)
             && barrier.request.index == answer.index
         {
-            self.record_pass(node, answer.request, &answer.grants);
+            self.record_barrier_passed(NodeId(node), answer.request, &answer.grants);
         }
     }
 
     /// Records that `node` has confirmed this node's barrier with `number`, and which read leases
     /// `node` had granted by then. Ends the barrier if it waits for nothing else.
-    fn record_pass(&mut self, node: NodeId, number: u64, grants: &[OpenGrant]) {
+    fn record_barrier_passed(&mut self, node: NodeId, number: u64, grants: &[OpenGrant]) {
         let now_ms = self.lease_clock_ms();
         let Some(barrier) = self.barriers.local.get_mut(&number) else {
             return;
@@ -220,43 +226,46 @@ impl MetadataReplica {
         }
 
         for grant in grants {
-            let end_ms = now_ms + grant.left_ms.min(ReadLease::LENGTH_MS_MAX);
-            let until_ms = barrier.granted_until_ms.entry(grant.node).or_default();
+            let end_ms = now_ms + grant.left_ms.min(ReadLease::DURATION_MS_MAX);
+            let until_ms = barrier
+                .lease_deadlines_ms
+                .entry(NodeId(grant.node))
+                .or_default();
             *until_ms = end_ms.max(*until_ms);
         }
-        self.check_barrier(number);
+        self.finish_barrier_if_ready(number);
     }
 
     /// Ends each barrier of this node that no longer has to wait for a node or a read lease.
-    pub(super) fn check_barriers(&mut self) {
+    pub(super) fn finish_ready_barriers(&mut self) {
         let numbers: Vec<u64> = self.barriers.local.keys().copied().collect();
         for number in numbers {
-            self.check_barrier(number);
+            self.finish_barrier_if_ready(number);
         }
     }
 
     /// Ends this node's barrier with `number` and sends its answers, unless it has to wait for a
     /// node or for a read lease to expire. A barrier that times out without a majority drops its
     /// answers.
-    fn check_barrier(&mut self, number: u64) {
+    fn finish_barrier_if_ready(&mut self, number: u64) {
         let barrier = &self.barriers.local[&number];
         let now_ms = self.lease_clock_ms();
         // A node that was removed from the cluster at its own request needs no majority: the others
         // have closed their peer links to it.
-        let has_majority = self.is_forgotten() || self.has_majority_passed(barrier);
+        let has_majority = self.is_removed_from_cluster() || self.has_majority_passed(barrier);
         let is_complete = has_majority && self.awaited_nodes(barrier).next().is_none();
-        let has_timed_out = barrier.age_ticks >= BARRIER_TICKS;
+        let has_timed_out = barrier.age_ticks >= BARRIER_TIMEOUT_TICKS;
         if !is_complete && !has_timed_out {
             return;
         }
-        if self.waits_for_lease(barrier, now_ms) {
+        if self.must_await_lease_expiry(barrier, now_ms) {
             return;
         }
 
         if !is_complete {
             let nodes: Vec<String> = self
                 .awaited_nodes(barrier)
-                .map(|node| self.name_of(node))
+                .map(|node| self.node_name(node))
                 .collect();
             tracing::warn!(
                 ?nodes,
@@ -277,8 +286,8 @@ impl MetadataReplica {
         self.setup
             .client
             .view()
-            .lease()
-            .put_in_force(barrier.routing_version);
+            .read_lease()
+            .record_version_propagated(barrier.routing_version);
         for answer in barrier.answers {
             // A failed send can be ignored: the requester has stopped waiting.
             let _ = answer.outcome_tx.send(answer.outcome);
@@ -287,7 +296,7 @@ impl MetadataReplica {
 
     /// Whether more than half of the voters have passed `barrier`.
     fn has_majority_passed(&self, barrier: &LocalBarrier) -> bool {
-        let voters = self.shell.core().members();
+        let voters = self.shell.core().voters();
         let missing = voters
             .iter()
             .filter(|voter| !barrier.passed_by.contains(voter))
@@ -296,73 +305,78 @@ impl MetadataReplica {
     }
 
     /// Whether a node that has not passed `barrier` may still hold a read lease at `now_ms`.
-    fn waits_for_lease(&self, barrier: &LocalBarrier, now_ms: u64) -> bool {
-        barrier.granted_until_ms.iter().any(|(&holder, &until_ms)| {
-            if until_ms < now_ms {
-                false
-            } else if holder == OpenGrant::ANY_NODE {
-                self.applied_catalog().nodes().any(|(node, record)| {
-                    record.process.incarnation > 0 && !barrier.passed_by.contains(&node)
-                })
-            } else {
-                !barrier.passed_by.contains(&holder)
-            }
-        })
+    fn must_await_lease_expiry(&self, barrier: &LocalBarrier, now_ms: u64) -> bool {
+        barrier
+            .lease_deadlines_ms
+            .iter()
+            .any(|(&holder, &until_ms)| {
+                if until_ms < now_ms {
+                    false
+                // A voter has restarted and no longer knows whom it granted leases, so any node
+                // that has ever run may hold one.
+                } else if holder == OpenGrant::ANY_NODE {
+                    self.applied_catalog().nodes().any(|(node, record)| {
+                        record.process.incarnation > 0 && !barrier.passed_by.contains(&node)
+                    })
+                } else {
+                    !barrier.passed_by.contains(&holder)
+                }
+            })
     }
 
     /// Handles a barrier that `sender` asks this node to pass. A barrier that is on a detour to a
     /// third node is forwarded.
     pub(super) fn on_barrier_request(&mut self, sender: NodeId, barrier: Barrier) {
         if let Some(detour) = barrier.detour
-            && detour.target != self.setup.io.node
+            && NodeId(detour.target) != self.setup.io.node
         {
-            self.forward_if_reachable(detour.target, Kind::Barrier(barrier));
+            self.forward_if_reachable(NodeId(detour.target), Kind::Barrier(barrier));
             return;
         }
 
         let barriers = &mut self.barriers;
-        barriers.foreign.retain(|(earlier_sender, earlier)| {
+        barriers.remote.retain(|(earlier_sender, earlier)| {
             // Only a node's latest question about a suspect needs an answer.
             let has_same_suspect = earlier.suspect != 0 && earlier.suspect == barrier.suspect;
             let is_replaced = *earlier == barrier || has_same_suspect;
             *earlier_sender != sender || !is_replaced
         });
-        barriers.highest_foreign_index = barriers.highest_foreign_index.max(barrier.index);
-        barriers.foreign.push((sender, barrier));
-        self.answer_barriers();
+        barriers.highest_requested_index = barriers.highest_requested_index.max(barrier.index);
+        barriers.remote.push((sender, barrier));
+        self.answer_remote_barriers();
     }
 
     /// Confirms the other nodes' barriers whose changes this node has published, or may confirm
     /// early because it lags. Before it confirms any early, it makes its own clients wait for those
     /// changes.
-    pub(super) fn answer_barriers(&mut self) {
-        let is_sick = self.shell.core().is_sick(self.setup.io.node);
-        let defers_all = is_sick && self.cut_off().is_some();
+    pub(super) fn answer_remote_barriers(&mut self) {
+        let is_sick = self.shell.core().is_disk_sick(self.setup.io.node);
+        let defers_all = is_sick && self.cut_off_reason().is_some();
         let barriers = &mut self.barriers;
         let published_index = self.published_index;
 
-        let has_missed_barrier = barriers.unpublished.len() >= MISSED_TICKS;
-        let is_catching_up = barriers.required_index > published_index;
+        let has_missed_barrier = barriers.awaited_index_per_tick.len() >= LAGGING_AFTER_TICKS;
+        let is_catching_up = barriers.catch_up_index > published_index;
         let is_lagging = is_sick || has_missed_barrier || is_catching_up;
         if is_lagging {
-            barriers.required_index = barriers.highest_foreign_index;
+            barriers.catch_up_index = barriers.highest_requested_index;
         }
         barriers
-            .unpublished
+            .awaited_index_per_tick
             .retain(|index| *index > published_index);
 
         let view = self.setup.client.view();
-        view.set_progress(barriers.required_index, published_index);
-        if barriers.unpublished.len() >= GIVE_UP_TICKS {
-            view.give_up();
+        view.set_log_indexes(barriers.catch_up_index, published_index);
+        if barriers.awaited_index_per_tick.len() >= SERVE_STALE_AFTER_TICKS {
+            view.abandon_catch_up_wait();
         }
 
-        let passable = barriers.foreign.extract_if(.., |(_, barrier)| {
+        let passable = barriers.remote.extract_if(.., |(_, barrier)| {
             // A barrier that names a suspect asks whether that node is unreachable, so it is
             // answered only while that is so.
             let reaches_suspect = self
-                .peers
-                .get(&barrier.suspect)
+                .peer_states
+                .get(&NodeId(barrier.suspect))
                 .is_some_and(|state| state.is_up());
             let is_deferred = defers_all || (is_lagging && barrier.may_defer);
             (barrier.index <= published_index || is_deferred) && !reaches_suspect
@@ -371,13 +385,13 @@ impl MetadataReplica {
             let answer = BarrierPassed {
                 request: barrier.request,
                 lags: is_lagging,
-                grants: self.leases.open_grants(view.lease().now_ms()),
+                grants: self.leases.unexpired_grants(view.read_lease().now_ms()),
                 index: barrier.index,
                 detour: barrier.detour,
             };
             self.setup
                 .directory
-                .tell(sender, Kind::BarrierPassed(answer));
+                .send_node_message(sender, Kind::BarrierPassed(answer));
         }
     }
 
@@ -387,11 +401,11 @@ impl MetadataReplica {
         for barrier in self.barriers.local.values_mut() {
             barrier.age_ticks += 1;
         }
-        self.check_barriers();
+        self.finish_ready_barriers();
 
         // A peer link may have lost the barrier or its answer.
         for barrier in self.barriers.local.values() {
-            if barrier.age_ticks > 0 && barrier.age_ticks.is_multiple_of(REPEAT_TICKS) {
+            if barrier.age_ticks > 0 && barrier.age_ticks.is_multiple_of(RESEND_AFTER_TICKS) {
                 self.send_barrier(barrier);
             }
         }
@@ -401,24 +415,24 @@ impl MetadataReplica {
     /// Counts a tick of lag if another node's barrier waits for an entry that is not published.
     fn tick_lag(&mut self) {
         let barriers = &mut self.barriers;
-        let is_behind = barriers.highest_foreign_index > self.published_index;
-        if !is_behind || barriers.unpublished.len() >= GIVE_UP_TICKS {
+        let is_behind = barriers.highest_requested_index > self.published_index;
+        if !is_behind || barriers.awaited_index_per_tick.len() >= SERVE_STALE_AFTER_TICKS {
             return;
         }
 
         barriers
-            .unpublished
-            .push_back(barriers.highest_foreign_index);
-        let lag_ticks = barriers.unpublished.len();
-        if lag_ticks == MISSED_TICKS {
+            .awaited_index_per_tick
+            .push_back(barriers.highest_requested_index);
+        let lag_ticks = barriers.awaited_index_per_tick.len();
+        if lag_ticks == LAGGING_AFTER_TICKS {
             tracing::info!(
                 "this node is slow to apply metadata changes; its clients wait for them"
             );
-        } else if lag_ticks == GIVE_UP_TICKS {
+        } else if lag_ticks == SERVE_STALE_AFTER_TICKS {
             tracing::warn!(
                 "this node is far behind, and serves its clients with outdated metadata"
             );
         }
-        self.answer_barriers();
+        self.answer_remote_barriers();
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A node without data cannot know whether a cluster exists that lists it as a member. Nor can the
 //! nodes from its configuration if they have no data either. So nodes introduce themselves on every
-//! new peer link ([`Introduction`]), and this module decides what follows:
+//! new peer link ([`PeerIntroduction`]), and this module decides what follows:
 //!
 //! ```text
 //! this node has ...           the other node lists it           the other node does not list it
@@ -23,21 +23,25 @@
 use std::fmt;
 
 use warren_cluster::NodeId;
-use warren_cluster::transport::{Introduction, MembershipView, Peer, PeerState, Relation};
-use warren_machines::metadata::{Catalog, EVENT_EXCHANGE, Vhost, predeclared, recovery_epoch_of};
+use warren_cluster::transport::{
+    ClusterRelation, MembershipView, Peer, PeerIntroduction, PeerState,
+};
+use warren_machines::metadata::{
+    Catalog, EVENT_EXCHANGE, Vhost, predeclared_exchange_kind, recovery_epoch_of,
+};
 
 use super::MetadataReplica;
 
 /// Ticks after which a node without data stops if no peer lists it as a member. It waits because a
 /// peer may not yet have applied the command that added this node.
-const UNLISTED_TICKS: u32 = 100;
+const UNLISTED_TIMEOUT_TICKS: u32 = 100;
 /// Maximum number of nodes whose introductions are kept.
 const INTRODUCTIONS_MAX: usize = 256;
 
 /// Why this node cannot be a member of the existing cluster. Only an operator can resolve the
 /// conflict. Each variant holds the name of the peer that reported the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Conflict {
+pub enum MembershipConflict {
     /// This node has no data, and the cluster does not list it.
     NotAMember(String),
     /// This node is a member of the existing cluster, but has bootstrapped a second cluster, which
@@ -47,7 +51,7 @@ pub enum Conflict {
     MissedRecovery(String),
 }
 
-impl fmt::Display for Conflict {
+impl fmt::Display for MembershipConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotAMember(peer) => write!(
@@ -75,7 +79,7 @@ impl fmt::Display for Conflict {
 
 /// The facts that decide whether a peer's introduction is a conflict, while this node has no
 /// cluster id.
-struct Clusterless {
+struct StateWithoutClusterId {
     /// Whether the node has no data, would bootstrap a cluster with the nodes of its configuration,
     /// and is not listed as a member by any peer.
     may_bootstrap: bool,
@@ -85,30 +89,34 @@ struct Clusterless {
     recovery_epoch: u64,
 }
 
-impl Clusterless {
+impl StateWithoutClusterId {
     /// The conflict, if any, when a member of a cluster does not list this node.
-    fn conflict_if_unlisted_by(&self, other: &Introduction) -> Option<Conflict> {
+    fn conflict_if_unlisted_by(&self, other: &PeerIntroduction) -> Option<MembershipConflict> {
         if self.may_bootstrap {
-            return Some(Conflict::NotAMember(other.name.clone()));
+            return Some(MembershipConflict::NotAMember(other.name.clone()));
         }
         // This node may be a founder of the cluster that a forced recovery left out before it had
         // applied the cluster's id. The surviving nodes ignore its messages, so it would wait
         // forever.
-        missed_recovery(other, self.may_have_lost_log, self.recovery_epoch)
-            .then(|| Conflict::MissedRecovery(other.name.clone()))
+        has_missed_recovery(other, self.may_have_lost_log, self.recovery_epoch)
+            .then(|| MembershipConflict::MissedRecovery(other.name.clone()))
     }
 }
 
 /// Whether the other node knows of a later forced recovery than this node's metadata replica. A
 /// replica that may have lost its log has missed nothing: it learns the epoch when the leader sends
 /// it the data.
-fn missed_recovery(other: &Introduction, may_have_lost_log: bool, recovery_epoch: u64) -> bool {
+fn has_missed_recovery(
+    other: &PeerIntroduction,
+    may_have_lost_log: bool,
+    recovery_epoch: u64,
+) -> bool {
     !may_have_lost_log && other.recovery_epoch > Some(recovery_epoch)
 }
 
 impl MetadataReplica {
     /// The membership conflict with the existing cluster that forces this node to stop, if any.
-    pub fn conflict(&self) -> Option<&Conflict> {
+    pub fn membership_conflict(&self) -> Option<&MembershipConflict> {
         self.conflict.as_ref()
     }
 
@@ -119,10 +127,10 @@ impl MetadataReplica {
     /// clock is behind or once was ahead, starts with a number that its cluster takes for outdated.
     /// The node has to start again with a higher one.
     pub fn later_incarnation(&self) -> Option<u64> {
-        if self.joined {
+        if self.has_joined {
             return None;
         }
-        let process = self.setup.announce.process;
+        let process = self.setup.announcement.process;
         let in_catalog = self
             .applied_catalog()
             .node(process.node)
@@ -130,21 +138,21 @@ impl MetadataReplica {
         let known_to_peers = self
             .introductions
             .values()
-            .filter(|other| !self.setup.membership.is_foreign(other))
-            .map(|other| other.our_incarnation);
+            .filter(|other| !self.setup.membership.is_from_other_cluster(other))
+            .map(|other| other.our_last_seen_incarnation);
         let latest = known_to_peers.chain(in_catalog).max()?;
         (latest > process.incarnation).then_some(latest)
     }
 
-    /// Tells the directory which nodes' clocks decide the cluster's agreed time: those of the
-    /// metadata's voters. Does nothing while this node has no cluster id, because it may not know
-    /// the voters yet.
+    /// Tells the directory which nodes' clocks decide the cluster time: those of the metadata's
+    /// voters. Does nothing while this node has no cluster id, because it may not know the voters
+    /// yet.
     pub(super) fn publish_clock_voters(&self) {
         let core = self.shell.core();
-        if !core.cluster_id().is_empty() && !core.members().is_empty() {
+        if !core.cluster_id().is_empty() && !core.voters().is_empty() {
             self.setup
                 .directory
-                .set_clock_voters(core.members(), self.now_ms);
+                .set_clock_voters(core.voters(), self.now_ms);
         }
     }
 
@@ -169,7 +177,8 @@ impl MetadataReplica {
         let view = self.membership_view(&catalog);
         let has_changed = self.setup.membership.set(view);
         if has_changed {
-            let introductions: Vec<Introduction> = self.introductions.values().cloned().collect();
+            let introductions: Vec<PeerIntroduction> =
+                self.introductions.values().cloned().collect();
             for other in &introductions {
                 self.compare_membership(other);
             }
@@ -181,46 +190,53 @@ impl MetadataReplica {
         let core = self.shell.core();
         // Include the Raft group's members, because a founding node may not have announced itself
         // yet.
-        let members = core.members().iter().chain(core.learners()).copied();
+        let members = core.voters().iter().chain(core.learners()).copied();
         let nodes = catalog
             .nodes()
             .map(|(node, _)| node)
             .chain(members)
-            .filter(|node| self.survives_recovery(catalog, *node) && !catalog.is_gone(*node));
-        let first_peers = if self.awaits_first_peer {
-            core.first_peers().to_vec()
+            .filter(|node| {
+                self.survives_recovery(catalog, *node) && !catalog.is_node_removed(*node)
+            });
+        let peers_met_before_cluster_id = if self.awaits_first_peer {
+            core.peers_met_before_cluster_id().to_vec()
         } else {
             Vec::new()
         };
         MembershipView {
             cluster_id: core.cluster_id().to_owned(),
-            first_peers,
+            peers_met_before_cluster_id,
             recovery_epoch: core.recovery_epoch(),
             nodes: nodes.collect(),
-            is_up_to_date: self.joined,
+            is_up_to_date: self.has_joined,
         }
     }
 
     /// Records what another node says about its cluster, and checks it for a membership conflict.
-    pub(super) fn on_introduction(&mut self, other: Introduction) {
-        if other.node == 0 || other.node == self.setup.directory.node() {
+    pub(super) fn on_introduction(&mut self, other: PeerIntroduction) {
+        if other.node == NodeId::NONE || other.node == self.setup.directory.node() {
             return;
         }
         if !self.awaits_first_peer {
-            self.shell.core_mut().add_first_peer(other.data_dir_id);
-        } else if !other.cluster_id.is_empty() && !self.setup.membership.is_foreign(&other) {
-            // A peer from before has named the cluster. From now on accept the other nodes too,
-            // because the leader may be a node that has joined since.
+            self.shell
+                .core_mut()
+                .record_peer_met_before_cluster_id(other.data_dir_id);
+        } else if !other.cluster_id.is_empty()
+            && !self.setup.membership.is_from_other_cluster(&other)
+        {
+            // A peer that this node had met before its restart has reported the cluster id. From
+            // now on accept the other nodes too, because the leader may be a node that has joined
+            // since.
             self.awaits_first_peer = false;
             self.publish_membership();
         }
 
-        let was_outnumbered = self.is_outnumbered();
+        let was_outnumbered = self.is_majority_in_other_cluster();
         let has_room = self.introductions.len() < INTRODUCTIONS_MAX;
         if has_room || self.introductions.contains_key(&other.node) {
             self.introductions.insert(other.node, other.clone());
         }
-        if !was_outnumbered && !self.joined && self.is_outnumbered() {
+        if !was_outnumbered && !self.has_joined && self.is_majority_in_other_cluster() {
             tracing::error!(
                 ours = self.shell.core().cluster_id(),
                 theirs = other.cluster_id,
@@ -234,17 +250,17 @@ impl MetadataReplica {
         let catalog = self.setup.client.view().catalog();
         if catalog.node(other.node).is_some() {
             // The other node's address may have changed.
-            self.update_peers();
+            self.update_transport_peers();
         }
     }
 
     /// The members that had the data of another cluster when they last connected.
-    pub(super) fn foreign_nodes(&self) -> Vec<NodeId> {
+    pub(super) fn nodes_of_other_cluster(&self) -> Vec<NodeId> {
         let membership = &self.setup.membership;
         let is_foreign = |node: &NodeId| {
             self.introductions
                 .get(node)
-                .is_some_and(|other| membership.is_foreign(other))
+                .is_some_and(|other| membership.is_from_other_cluster(other))
         };
         membership
             .view()
@@ -257,52 +273,54 @@ impl MetadataReplica {
 
     /// Whether most members of this node's cluster had the data of another cluster when they last
     /// connected.
-    fn is_outnumbered(&self) -> bool {
-        2 * self.foreign_nodes().len() > self.setup.membership.view().nodes.len()
+    fn is_majority_in_other_cluster(&self) -> bool {
+        2 * self.nodes_of_other_cluster().len() > self.setup.membership.view().nodes.len()
     }
 
     /// Compares this node's cluster with a peer's introduction, to find conflicts and unknown
     /// members.
-    fn compare_membership(&mut self, other: &Introduction) {
+    fn compare_membership(&mut self, other: &PeerIntroduction) {
         if other.cluster_id.is_empty() {
             return;
         }
         let our_view = self.setup.membership.view();
         if our_view.cluster_id.is_empty() {
-            self.compare_without_cluster(other);
+            self.compare_without_cluster_id(other);
             return;
         }
 
-        let lists_us = other.lists_us == Some(true);
+        let lists_us = other.lists_us_as_member == Some(true);
         let catalog = self.setup.client.view().catalog();
         match our_view.relation_to(other) {
-            Relation::OtherCluster if lists_us => {
+            ClusterRelation::OtherCluster if lists_us => {
                 // Only an up-to-date catalog can show that the cluster is unused.
-                let is_surely_unlisted = our_view.lists(other.node) == Some(false);
-                if is_surely_unlisted && is_unused(&catalog) {
-                    self.conflict = Some(Conflict::SecondCluster(other.name.clone()));
+                let is_surely_unlisted = our_view.is_member(other.node) == Some(false);
+                if is_surely_unlisted && is_cluster_unused(&catalog) {
+                    self.conflict = Some(MembershipConflict::SecondCluster(other.name.clone()));
                 }
             }
-            Relation::NewerEpoch => {
-                self.conflict = Some(Conflict::MissedRecovery(other.name.clone()));
+            ClusterRelation::NewerRecoveryEpoch => {
+                self.conflict = Some(MembershipConflict::MissedRecovery(other.name.clone()));
             }
-            Relation::Same if lists_us => {
+            ClusterRelation::SameCluster if lists_us => {
                 // An unknown node has joined while this one was down. It may be the leader now, and
                 // this node can only catch up if it is connected to the leader.
                 let is_known = catalog.node(other.node).is_some();
-                if !is_known && !catalog.is_forgotten(other.node, other.data_dir_id) {
-                    self.learn_peer(other);
+                if !is_known && !catalog.is_data_dir_banned(other.node, other.data_dir_id) {
+                    self.add_introduced_peer(other);
                 }
             }
             // The transport refuses peer links across different clusters or epochs, and logs it.
-            Relation::OtherCluster | Relation::Same | Relation::OlderEpoch => {}
+            ClusterRelation::OtherCluster
+            | ClusterRelation::SameCluster
+            | ClusterRelation::OlderRecoveryEpoch => {}
         }
     }
 
     /// Handles a cluster member's introduction while this node has no cluster id: waits for the
     /// cluster's data, or records a conflict.
-    fn compare_without_cluster(&mut self, other: &Introduction) {
-        match other.lists_us {
+    fn compare_without_cluster_id(&mut self, other: &PeerIntroduction) {
+        match other.lists_us_as_member {
             Some(true) => {
                 let recovery_epoch = other.recovery_epoch.unwrap_or(0);
                 let awaits_data = self.shell.core_mut().await_existing_group(recovery_epoch);
@@ -310,19 +328,19 @@ impl MetadataReplica {
                 // A replica with data waits for its leader. After a missed forced recovery it would
                 // wait forever, because it ignores messages from another recovery epoch.
                 if !awaits_data
-                    && missed_recovery(other, core.may_have_lost_log(), core.recovery_epoch())
+                    && has_missed_recovery(other, core.may_have_lost_log(), core.recovery_epoch())
                 {
-                    self.conflict = Some(Conflict::MissedRecovery(other.name.clone()));
+                    self.conflict = Some(MembershipConflict::MissedRecovery(other.name.clone()));
                 }
-                self.learn_peer(other);
+                self.add_introduced_peer(other);
             }
             Some(false) => {
                 let is_listed = self
                     .introductions
                     .values()
-                    .any(|other| other.lists_us == Some(true));
+                    .any(|other| other.lists_us_as_member == Some(true));
                 let core = self.shell.core();
-                let state = Clusterless {
+                let state = StateWithoutClusterId {
                     may_bootstrap: self.would_bootstrap() && !is_listed,
                     may_have_lost_log: core.may_have_lost_log(),
                     recovery_epoch: core.recovery_epoch(),
@@ -343,27 +361,30 @@ impl MetadataReplica {
 
     /// Records a conflict, which stops this node, if the node was added to a cluster but removed
     /// again before it received the cluster's data. Called on every tick.
-    pub(super) fn detect_removal(&mut self) {
+    pub(super) fn detect_removal_before_join(&mut self) {
         let unlisted_by = self
             .introductions
             .values()
-            .find(|other| other.lists_us == Some(false));
+            .find(|other| other.lists_us_as_member == Some(false));
         // Nodes that are down do not count: they may have missed the removal.
-        let is_up = |other: &Introduction| {
-            matches!(self.peers.get(&other.node), Some(PeerState::Up { .. }))
+        let is_up = |other: &PeerIntroduction| {
+            matches!(
+                self.peer_states.get(&other.node),
+                Some(PeerState::Up { .. })
+            )
         };
         let is_listed = self
             .introductions
             .values()
-            .any(|other| other.lists_us == Some(true) && is_up(other));
+            .any(|other| other.lists_us_as_member == Some(true) && is_up(other));
 
         if let Some(peer) = unlisted_by
             && self.has_no_data()
             && !is_listed
         {
             self.unlisted_ticks += 1;
-            if self.unlisted_ticks >= UNLISTED_TICKS {
-                self.conflict = Some(Conflict::NotAMember(peer.name.clone()));
+            if self.unlisted_ticks >= UNLISTED_TIMEOUT_TICKS {
+                self.conflict = Some(MembershipConflict::NotAMember(peer.name.clone()));
             }
         } else {
             self.unlisted_ticks = 0;
@@ -372,11 +393,11 @@ impl MetadataReplica {
 
     /// Whether this node would bootstrap a cluster with the nodes of its configuration.
     fn would_bootstrap(&self) -> bool {
-        self.has_no_data() && !self.setup.members.is_empty()
+        self.has_no_data() && !self.setup.initial_voters.is_empty()
     }
 
     /// Connects to a member of this node's cluster that is not in the local metadata yet.
-    fn learn_peer(&mut self, other: &Introduction) {
+    fn add_introduced_peer(&mut self, other: &PeerIntroduction) {
         if other.address.is_empty() {
             return;
         }
@@ -388,34 +409,34 @@ impl MetadataReplica {
         };
         let position = self
             .setup
-            .peers
+            .known_peers
             .iter()
             .position(|known| known.node == other.node);
         match position {
             Some(index) if has_rejoined(&self.setup.client.view().catalog(), other) => {
-                self.setup.peers[index] = peer;
+                self.setup.known_peers[index] = peer;
             }
             // An address from this node's configuration takes precedence: the other node may be
             // reached by a different one from here.
             Some(_) => {}
-            None => self.setup.peers.push(peer),
+            None => self.setup.known_peers.push(peer),
         }
         // Update the transport's peer list even if this peer was known: the transport does not
         // connect to a removed node until that node has rejoined.
-        self.update_peers();
+        self.update_transport_peers();
     }
 }
 
 /// Whether a node that was removed from the cluster has joined it again with a new data directory,
 /// and this node's metadata do not show that yet.
-pub(super) fn has_rejoined(catalog: &Catalog, other: &Introduction) -> bool {
-    other.lists_us == Some(true)
-        && catalog.is_gone(other.node)
-        && !catalog.is_forgotten(other.node, other.data_dir_id)
+pub(super) fn has_rejoined(catalog: &Catalog, other: &PeerIntroduction) -> bool {
+    other.lists_us_as_member == Some(true)
+        && catalog.is_node_removed(other.node)
+        && !catalog.is_data_dir_banned(other.node, other.data_dir_id)
 }
 
 /// Whether the cluster contains only the defaults that it was bootstrapped with.
-fn is_unused(catalog: &Catalog) -> bool {
+fn is_cluster_unused(catalog: &Catalog) -> bool {
     let mut vhosts = catalog.vhosts();
     let is_first_vhost_unused = vhosts
         .next()
@@ -433,7 +454,7 @@ fn is_unused(catalog: &Catalog) -> bool {
 fn is_vhost_unused(catalog: &Catalog, vhost: &Vhost) -> bool {
     let has_added_exchange = catalog.exchanges(&vhost.name).any(|exchange| {
         let name: &str = &exchange.name;
-        predeclared(name).is_none() && name != EVENT_EXCHANGE
+        predeclared_exchange_kind(name).is_none() && name != EVENT_EXCHANGE
     });
     let has_policy = [false, true]
         .into_iter()
@@ -447,14 +468,14 @@ mod tests {
 
     #[test]
     fn a_node_that_was_given_up_before_it_knew_the_cluster_id_stops() {
-        let other = |recovery_epoch| Introduction {
+        let other = |recovery_epoch| PeerIntroduction {
             name: "other".to_owned(),
-            lists_us: Some(false),
+            lists_us_as_member: Some(false),
             recovery_epoch,
-            ..Introduction::default()
+            ..PeerIntroduction::default()
         };
-        let missed = Some(Conflict::MissedRecovery("other".to_owned()));
-        let not_a_member = Some(Conflict::NotAMember("other".to_owned()));
+        let missed = Some(MembershipConflict::MissedRecovery("other".to_owned()));
+        let not_a_member = Some(MembershipConflict::NotAMember("other".to_owned()));
         for (may_bootstrap, may_have_lost_log, recovery_epoch, theirs, conflict) in [
             (false, false, 0, Some(1 << 56), &missed),
             (false, false, 1 << 56, Some(2 << 56), &missed),
@@ -466,7 +487,7 @@ mod tests {
             (true, true, 0, Some(1 << 56), &not_a_member),
             (true, true, 0, None, &not_a_member),
         ] {
-            let own = Clusterless {
+            let own = StateWithoutClusterId {
                 may_bootstrap,
                 may_have_lost_log,
                 recovery_epoch,

@@ -4,23 +4,24 @@
 
 use warren_cluster::NodeId;
 use warren_cluster::group::{Event, Role, TargetMembers};
-use warren_cluster::transport::{Peer, Relation};
-use warren_machines::metadata::reconciler::Facts;
+use warren_cluster::transport::{ClusterRelation, Peer};
+use warren_machines::metadata::reconciler::TickInput;
 use warren_machines::metadata::{Catalog, Change};
 
 use super::membership::has_rejoined;
-use super::{MetadataReplica, Recovery, TICK_MS};
+use super::{ForcedRecovery, MetadataReplica, TICK_INTERVAL_MS};
 
 impl MetadataReplica {
-    /// Makes this node's leaders write entries of `version` from now on.
-    pub(super) fn use_version(&self, version: u16) {
+    /// Raises the format version in which this node's Raft leaders write entries to `version`. Does
+    /// nothing if that version is not higher than the current one.
+    pub(super) fn raise_format_version(&self, version: u16) {
         let versions = &self.setup.io.versions;
-        if version > versions.agreed() {
+        if version > versions.cluster_version() {
             tracing::info!(
                 version,
                 "the cluster uses newer formats: older releases cannot join it"
             );
-            versions.agree(version);
+            versions.raise_cluster_version(version);
         }
     }
 
@@ -28,8 +29,11 @@ impl MetadataReplica {
     /// upgraded.
     pub(super) fn suggest_feature_flags(&self) {
         let catalog = self.applied_catalog();
-        let version = self.setup.io.versions.supported();
-        if self.joined && version > catalog.version() && catalog.nodes_behind(version).is_empty() {
+        let version = self.setup.io.versions.newest_supported();
+        if self.has_joined
+            && version > catalog.format_version()
+            && catalog.nodes_blocking_version(version).is_empty()
+        {
             tracing::info!(
                 "all nodes are upgraded. 'warrenctl enable_feature_flag all' enables the new \
                  features, and ends the way back"
@@ -38,15 +42,15 @@ impl MetadataReplica {
     }
 
     /// Whether the cluster has removed this node for good.
-    pub fn is_forgotten(&self) -> bool {
+    pub fn is_removed_from_cluster(&self) -> bool {
         let catalog = self.setup.client.view().catalog();
-        catalog.is_forgotten(self.setup.directory.node(), self.setup.io.data_dir_id)
+        catalog.is_data_dir_banned(self.setup.directory.node(), self.setup.io.data_dir_id)
     }
 
     /// The forced recovery that an operator ordered, if it has not been applied to the metadata
     /// yet.
-    pub(super) fn pending_recovery(&self, catalog: &Catalog) -> Option<&Recovery> {
-        let recovery = self.setup.recovery.as_ref();
+    pub(super) fn pending_recovery(&self, catalog: &Catalog) -> Option<&ForcedRecovery> {
+        let recovery = self.setup.forced_recovery.as_ref();
         recovery.filter(|recovery| recovery.cluster_id != catalog.cluster_id())
     }
 
@@ -59,10 +63,10 @@ impl MetadataReplica {
 
     /// Tells the transport which nodes to connect to: those in the metadata, and those that this
     /// node knows from its configuration, from joining or from their introductions.
-    pub(super) fn update_peers(&self) {
+    pub(super) fn update_transport_peers(&self) {
         let catalog = self.setup.client.view().catalog();
-        let mut peers = self.setup.peers.clone();
-        peers.retain(|peer| self.keeps_known_address(&catalog, peer.node));
+        let mut peers = self.setup.known_peers.clone();
+        peers.retain(|peer| self.should_use_known_address(&catalog, peer.node));
         for (node, record) in catalog.nodes() {
             if !peers.iter().any(|peer| peer.node == node) {
                 peers.push(Peer {
@@ -78,27 +82,28 @@ impl MetadataReplica {
         peers.retain(|peer| peer.node != this_node && self.survives_recovery(&catalog, peer.node));
 
         let forgotten = catalog
-            .forgotten()
+            .removed_nodes()
             .map(|(node, record)| (node, record.until));
         let transport = &self.setup.io.transport;
-        transport.set_forgotten(forgotten.collect());
+        transport.set_removed_nodes(forgotten.collect());
         transport.set_peers(peers);
     }
 
     /// Whether to connect to `node` at the address that this node knows from outside the metadata:
     /// from its configuration, from joining or from an introduction.
-    fn keeps_known_address(&self, catalog: &Catalog, node: NodeId) -> bool {
+    fn should_use_known_address(&self, catalog: &Catalog, node: NodeId) -> bool {
         // One of the cluster's first nodes is reached at its configured address. Any other node
         // that the metadata list is reached at the address in the metadata, which may be newer than
         // the one that this node learned when it joined.
-        let is_configured = self.setup.seeds.contains(&node) && !joined_later(catalog, node);
+        let is_configured =
+            self.setup.seeds.contains(&node) && !has_joined_after_bootstrap(catalog, node);
         let has_newer_address = catalog.node(node).is_some() && !is_configured;
 
         let is_back = self
             .introductions
             .get(&node)
             .is_some_and(|other| has_rejoined(catalog, other));
-        let is_removed = catalog.is_gone(node) && !is_back;
+        let is_removed = catalog.is_node_removed(node) && !is_back;
         !is_removed && !has_newer_address
     }
 
@@ -110,13 +115,15 @@ impl MetadataReplica {
         for peer in peers {
             // Between two founders the configuration wins, because it may name another route to
             // the node.
-            if !joined_later(catalog, peer.node) && !joined_later(catalog, this_node) {
+            if !has_joined_after_bootstrap(catalog, peer.node)
+                && !has_joined_after_bootstrap(catalog, this_node)
+            {
                 continue;
             }
             if let Some(other) = self.introductions.get(&peer.node)
-                && membership.relation_to(other) == Relation::Same
+                && membership.relation_to(other) == ClusterRelation::SameCluster
                 && !other.address.is_empty()
-                && !catalog.is_forgotten(other.node, other.data_dir_id)
+                && !catalog.is_data_dir_banned(other.node, other.data_dir_id)
             {
                 peer.address.clone_from(&other.address);
             }
@@ -126,7 +133,7 @@ impl MetadataReplica {
     /// If this replica leads the metadata's Raft group, adds the cluster's nodes to that group as
     /// voters, and removes those that are gone or leaving. Nodes that are down are not added yet:
     /// the group would wait for them, and others could not leave meanwhile.
-    pub(super) fn reconfigure(&mut self) {
+    pub(super) fn reconfigure_voters(&mut self) {
         if self.role != Role::Leader {
             return;
         }
@@ -137,42 +144,46 @@ impl MetadataReplica {
             .map(|(node, _)| node)
             .filter(|node| self.is_reachable(*node));
         let mut voters: Vec<NodeId> = core
-            .members()
+            .voters()
             .iter()
             .copied()
             .chain(reachable_nodes)
             .collect();
-        voters.retain(|node| !catalog.is_gone(*node) && !self.leaving.contains_key(node));
+        voters.retain(|node| {
+            !catalog.is_node_removed(*node) && !self.leaving_nodes.contains_key(node)
+        });
         voters.sort_unstable();
         voters.dedup();
 
         let target = TargetMembers {
             voters: &voters,
-            preferred_leader: 0,
+            preferred_leader: NodeId::NONE,
             placement_epoch: catalog.membership_epoch(),
         };
         self.shell.reconfigure(&target, &voters);
     }
 
     /// Runs the reconciler, which decides where queues should move, and submits its changes.
-    pub(super) fn reconcile(&mut self) {
-        let peers = &self.peers;
+    pub(super) fn run_reconciler(&mut self) {
+        let peers = &self.peer_states;
         let alarms = &self.setup.alarms;
         let this_node = self.setup.io.node;
         let is_short_of_disk = |node| {
             alarms
-                .nodes()
+                .nodes_with_alarms()
                 .iter()
                 .any(|(id, active)| *id == node && active.disk)
         };
-        let facts = Facts {
-            now_ms: self.ticks * TICK_MS,
-            leads_metadata: self.role == Role::Leader && self.joined,
+        let facts = TickInput {
+            now_ms: self.tick_count * TICK_INTERVAL_MS,
+            is_metadata_leader: self.role == Role::Leader && self.has_joined,
             is_reachable: &|node| {
                 node == this_node || peers.get(&node).is_some_and(|state| state.is_up())
             },
             // A new replica would not catch up on a sick disk either.
-            has_disk_alarm: &|node| is_short_of_disk(node) || self.setup.directory.is_sick(node),
+            has_disk_alarm: &|node| {
+                is_short_of_disk(node) || self.setup.directory.is_disk_sick(node)
+            },
         };
 
         let catalog = self.shell.core().machine().catalog();
@@ -186,24 +197,25 @@ impl MetadataReplica {
                 && let Some(queue) = catalog.queue_by_group(*group)
                 && let Some(reason) = reason
             {
-                let names: Vec<String> = replicas.iter().map(|node| self.name_of(*node)).collect();
+                let names: Vec<String> =
+                    replicas.iter().map(|node| self.node_name(*node)).collect();
                 tracing::info!(
                     queue = %queue.resource(),
                     nodes = names.join(", "),
-                    leader = self.name_of(*leader),
+                    leader = self.node_name(*leader),
                     "moving a queue: {reason}"
                 );
             }
-            self.setup.client.submit_later(change);
+            self.setup.client.submit_without_reply(change);
         }
     }
 
     /// The name of `node` for the log, or its id if the name is unknown.
-    pub(super) fn name_of(&self, node: NodeId) -> String {
+    pub(super) fn node_name(&self, node: NodeId) -> String {
         if let Some(record) = self.applied_catalog().node(node) {
             return record.name.clone();
         }
-        match self.setup.peers.iter().find(|peer| peer.node == node) {
+        match self.setup.known_peers.iter().find(|peer| peer.node == node) {
             Some(peer) => peer.name.clone(),
             None => node.to_string(),
         }
@@ -215,24 +227,24 @@ impl MetadataReplica {
         is_node_draining(&catalog, self.setup.directory.node())
     }
 
-    /// Passes the current set of nodes with sick (hung or slow) disks to the Raft group, and gives
-    /// up leadership if this node's disk requires that. Called when `node` has begun or ceased to
-    /// transfer its queue leaders to other nodes.
+    /// Passes the current set of nodes with sick (hung or slow) disks to the Raft group, and
+    /// transfers the leadership away if this node's own disk is sick. Called when `node` starts or
+    /// stops draining, which a sick disk also causes.
     pub(super) fn update_sick_nodes(&mut self, node: NodeId) {
-        let was_sick = self.shell.core().is_sick(node);
+        let was_sick = self.shell.core().is_disk_sick(node);
         self.shell.handle(self.setup.directory.sick_nodes_event());
 
         // Mark a sick node as lagging at once, so that new queues avoid it even before it is late
         // with a metadata change.
-        let is_sick = self.shell.core().is_sick(node);
+        let is_sick = self.shell.core().is_disk_sick(node);
         if node != self.setup.io.node && (is_sick || was_sick) {
-            self.setup.client.view().set_lagging(node, is_sick);
+            self.setup.client.view().set_peer_lagging(node, is_sick);
         }
 
-        if self.shell.core().must_give_way() {
+        if self.shell.core().must_yield_leadership() {
             self.transfer_leadership_if_unfit();
         }
-        self.answer_barriers();
+        self.answer_remote_barriers();
     }
 
     /// Transfers the leadership of the metadata's group away from this node if its disk is sick or
@@ -242,16 +254,16 @@ impl MetadataReplica {
             return;
         }
         let core = self.shell.core();
-        if !self.is_draining() && !core.must_give_way() {
+        if !self.is_draining() && !core.must_yield_leadership() {
             return;
         }
 
         let catalog = self.setup.client.view().catalog();
         let this_node = self.setup.directory.node();
-        let successor = core.members().iter().copied().find(|&node| {
+        let successor = core.voters().iter().copied().find(|&node| {
             node != this_node
                 && !is_node_draining(&catalog, node)
-                && !core.is_sick(node)
+                && !core.is_disk_sick(node)
                 && core.has_caught_up(node)
         });
         if let Some(successor) = successor {
@@ -261,7 +273,7 @@ impl MetadataReplica {
 }
 
 /// Whether `catalog` lists `node` as one that joined the existing cluster, and so is no founder.
-fn joined_later(catalog: &Catalog, node: NodeId) -> bool {
+fn has_joined_after_bootstrap(catalog: &Catalog, node: NodeId) -> bool {
     catalog.node(node).is_some_and(|record| record.joined > 0)
 }
 

@@ -5,32 +5,33 @@
 //! are kept so that an operator can adopt them, and a new queue with the same id would get their
 //! messages. So the log is filled with entries that change nothing, until it has passed those ids.
 
-use warren_cluster::group::shell::Io;
+use warren_cluster::group::shell::NodeIo;
 use warren_cluster::log;
-use warren_machines::metadata::{Change, IDS_MAX};
+use warren_machines::metadata::{COMMAND_IDS_PER_ENTRY_MAX, Change};
+use warren_proto::GroupId;
 
 use super::MetadataReplica;
 
 /// The index of the entry that has declared the newest queue in this node's store; 0 if there is no
 /// queue.
-pub(super) fn last_declaration(io: &Io) -> Result<u64, log::Error> {
-    let newest = io.stored_groups()?.pop().unwrap_or(0);
-    Ok(newest / IDS_MAX)
+pub(super) fn last_declaration_index(io: &NodeIo) -> Result<u64, log::Error> {
+    let newest = io.stored_groups()?.pop().unwrap_or(GroupId::NONE);
+    Ok(newest.get() / COMMAND_IDS_PER_ENTRY_MAX)
 }
 
 impl MetadataReplica {
     /// Whether the next entry could declare a queue with the id of a stored one. A leader then
     /// proposes an empty entry.
-    pub(super) fn may_reuse_id(&self) -> bool {
-        self.shell.core().status().last_index < self.last_declaration
+    pub(super) fn could_reuse_stored_queue_id(&self) -> bool {
+        self.shell.core().status().last_index < self.last_declaration_index
     }
 
     /// Requests a metadata entry that changes nothing, as long as a new queue could get the id of a
     /// queue in this node's store. This node has to ask for it, because the leader may have no
     /// replica of those queues, and so may not know their ids.
     pub(super) fn advance_log_past_stored_ids(&self) {
-        if self.joined && self.requests.is_empty() && self.may_reuse_id() {
-            self.setup.client.submit_later(Change::NoOp);
+        if self.has_joined && self.open_requests.is_empty() && self.could_reuse_stored_queue_id() {
+            self.setup.client.submit_without_reply(Change::NoOp);
         }
     }
 }

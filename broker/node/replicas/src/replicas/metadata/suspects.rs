@@ -18,34 +18,34 @@ use super::MetadataReplica;
 
 /// The interval in ticks at which the leader asks the voters again whether they can reach a node
 /// that it cannot reach. It asks until that node is reachable or marked as down.
-const ASK_AGAIN_TICKS: u32 = 10;
+const WITNESS_QUERY_INTERVAL_TICKS: u32 = 10;
 /// Ticks after which a leader transfers its leadership if it cannot reach a node that the others
 /// reach. That node learns of metadata changes only from the leader, and stops being ready for
 /// clients after 5 s without them.
-const DISPUTE_TICKS: u32 = 3 * ASK_AGAIN_TICKS;
+const LEADER_TRANSFER_AFTER_TICKS: u32 = 3 * WITNESS_QUERY_INTERVAL_TICKS;
 /// Ticks (five seconds) after which an unreachable node's inboxes are deleted. An inbox is the
 /// transient queue of a protocol's subscribers on one node. It cannot stay long, because every
 /// publish to it waits, and its bindings can match many messages.
-pub(super) const INBOX_TICKS: u32 = 50;
+pub(super) const DELETE_INBOXES_AFTER_TICKS: u32 = 50;
 
 /// A node that the metadata's leader cannot reach, and about which it is asking the other voters.
 pub(super) struct Suspect {
     process: NodeIncarnation,
     /// The number of the [`Barrier`] request by which the leader asks the other voters whether they
     /// can reach the node.
-    request: u64,
+    barrier_number: u64,
     /// The voters that have confirmed that they cannot reach the node.
     witnesses: BTreeSet<NodeId>,
     /// For how many ticks the leader has asked without a majority confirming that the node is
     /// unreachable.
-    ticks: u32,
+    unconfirmed_ticks: u32,
 }
 
 impl MetadataReplica {
     /// On the leader, tracks each node that the metadata record as alive but that is unreachable,
     /// including nodes that this leader has never reached. Regularly asks the other voters whether
     /// they can reach such a node. Called at each tick.
-    pub(super) fn watch_nodes(&mut self) {
+    pub(super) fn track_unreachable_nodes(&mut self) {
         if self.role != Role::Leader {
             self.suspects.clear();
             self.unreachable_ticks.clear();
@@ -71,27 +71,31 @@ impl MetadataReplica {
             self.unreachable_ticks.insert(node, ticks);
 
             if let Some(suspect) = self.suspects.get_mut(&node) {
-                suspect.ticks += 1;
-                if suspect.ticks.is_multiple_of(DISPUTE_TICKS) {
-                    self.transfer_leadership_to_reach(node);
+                suspect.unconfirmed_ticks += 1;
+                if suspect
+                    .unconfirmed_ticks
+                    .is_multiple_of(LEADER_TRANSFER_AFTER_TICKS)
+                {
+                    self.transfer_leadership_for_suspect(node);
                 }
             }
-            if ticks.is_multiple_of(ASK_AGAIN_TICKS) {
+            if ticks.is_multiple_of(WITNESS_QUERY_INTERVAL_TICKS) {
                 self.ask_for_witnesses(record.process);
             }
         }
     }
 
-    /// Transfers the leadership to a voter that seems to reach `suspect`, if there is one.
-    fn transfer_leadership_to_reach(&mut self, suspect: NodeId) {
+    /// Transfers the leadership to a caught-up voter that has not reported `suspect` as
+    /// unreachable, and so probably reaches it. Does nothing if there is no such voter.
+    fn transfer_leadership_for_suspect(&mut self, suspect: NodeId) {
         let core = self.shell.core();
         let witnesses = &self.suspects[&suspect].witnesses;
         let may_lead = |voter: &NodeId| {
             !witnesses.contains(voter) && self.is_reachable(*voter) && core.has_caught_up(*voter)
         };
-        if let Some(successor) = core.members().iter().copied().find(may_lead) {
+        if let Some(successor) = core.voters().iter().copied().find(may_lead) {
             tracing::warn!(
-                node = self.name_of(suspect),
+                node = self.node_name(suspect),
                 "other nodes hear a node that this one does not; one takes over"
             );
             self.shell.handle(Event::TransferLeader(successor));
@@ -107,7 +111,9 @@ impl MetadataReplica {
         if let Some(Suspect { process, .. }) = previous_suspect
             && process.incarnation < state.incarnation()
         {
-            self.setup.client.submit_later(Change::NodeDown { process });
+            self.setup
+                .client
+                .submit_without_reply(Change::NodeDown { process });
         }
 
         match state {
@@ -134,25 +140,27 @@ impl MetadataReplica {
         if is_new_suspect {
             let suspect = Suspect {
                 process,
-                request: self.next_barrier,
+                barrier_number: self.next_barrier_number,
                 witnesses: BTreeSet::new(),
-                ticks: 0,
+                unconfirmed_ticks: 0,
             };
             self.suspects.insert(process.node, suspect);
-            self.next_barrier += 1;
+            self.next_barrier_number += 1;
         }
 
-        let request = self.suspects[&process.node].request;
-        for voter in self.shell.core().members().to_vec() {
+        let request = self.suspects[&process.node].barrier_number;
+        for voter in self.shell.core().voters().to_vec() {
             if voter == self.setup.directory.node() {
                 self.add_witness(voter, request);
             } else if self.is_reachable(voter) {
                 let question = Barrier {
                     request,
-                    suspect: process.node,
+                    suspect: process.node.get(),
                     ..Barrier::default()
                 };
-                self.setup.directory.tell(voter, Kind::Barrier(question));
+                self.setup
+                    .directory
+                    .send_node_message(voter, Kind::Barrier(question));
             }
         }
     }
@@ -164,13 +172,13 @@ impl MetadataReplica {
         let Some(suspect) = self
             .suspects
             .values_mut()
-            .find(|suspect| suspect.request == request)
+            .find(|suspect| suspect.barrier_number == request)
         else {
             return;
         };
         suspect.witnesses.insert(voter);
 
-        let has_majority = 2 * suspect.witnesses.len() > self.shell.core().members().len();
+        let has_majority = 2 * suspect.witnesses.len() > self.shell.core().voters().len();
         if has_majority {
             let process = suspect.process;
             self.suspects.remove(&process.node);
@@ -180,7 +188,7 @@ impl MetadataReplica {
 
     /// Marks a process that a majority cannot reach as down, if it is dead or has been unreachable
     /// for [`super::Setup::down_after_ticks`]. Before that, only its inboxes (its subscribers'
-    /// transient queues) are deleted, after [`INBOX_TICKS`].
+    /// transient queues) are deleted, after [`DELETE_INBOXES_AFTER_TICKS`].
     fn act_on_confirmed_suspect(&self, process: NodeIncarnation) {
         let client = &self.setup.client;
         let unreachable_ticks = self
@@ -189,16 +197,16 @@ impl MetadataReplica {
             .copied()
             .unwrap_or(0);
         let is_dead = matches!(
-            self.peers.get(&process.node),
+            self.peer_states.get(&process.node),
             Some(PeerState::Dead { incarnation }) if *incarnation >= process.incarnation
         );
 
         if is_dead || unreachable_ticks >= self.setup.down_after_ticks {
-            client.submit_later(Change::NodeDown { process });
-        } else if unreachable_ticks >= INBOX_TICKS {
+            client.submit_without_reply(Change::NodeDown { process });
+        } else if unreachable_ticks >= DELETE_INBOXES_AFTER_TICKS {
             let catalog = client.view().catalog();
             for inbox in catalog.exclusive_queues(process.inbox_owner()) {
-                client.remove_queue(inbox.group);
+                client.submit_queue_deletion(inbox.group);
             }
         }
     }

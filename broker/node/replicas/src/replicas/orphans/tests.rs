@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 
 use warren_machines::metadata::{Change, DeclareQueue, Placement};
+use warren_proto::NodeId;
 
 use super::*;
 use crate::replicas::tests::catalog::{Node, declare, process, session};
@@ -27,11 +28,11 @@ fn deleting_orphaned_queues_is_retried() {
     }
     // The sweep ignores the sessions of other nodes, which clean up their own.
     let of_other = SessionId {
-        node: 2,
+        node: NodeId(2),
         ..session(3)
     };
     node.apply(&Change::NodeUp {
-        process: process(2, 1),
+        process: process(NodeId(2), 1),
         name: "two".into(),
         address: String::new(),
         zone: String::new(),
@@ -41,11 +42,11 @@ fn deleting_orphaned_queues_is_retried() {
     });
     node.apply(&declare_exclusive("d", of_other));
 
-    let mut orphans = Orphans::new(process(1, 1));
+    let mut orphans = OrphanedQueues::new(process(NodeId(1), 1));
     let open = RefCell::new(Vec::new());
     let mut sweep = |node: &Node, living: u64| {
         let lives = |session: SessionId| session.id == living;
-        orphans.sweep(node.catalog(), lives, |session| {
+        orphans.request_deletions(node.catalog(), lives, |session| {
             let (answer_tx, answer) = oneshot::channel();
             open.borrow_mut().push((session, answer_tx));
             answer

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use actix::prelude::*;
-use warren_directory::clock::own_ms;
+use warren_directory::clock::node_time_ms;
 
 use super::Sweep;
 use crate::queue::handle::SweepEvent;
@@ -13,19 +13,19 @@ use crate::queue::handle::SweepEvent;
 /// sent again later.
 pub(in crate::replicas) const MAILBOX_CAPACITY: usize = 4_096;
 /// The longest delay of the timer, because the node's clock may be corrected meanwhile.
-const DELAY_MAX_MS: u64 = 10_000;
+const TIMER_DELAY_MS_MAX: u64 = 10_000;
 
 /// Passes events to the [`Sweep`], and takes its steps when they are due.
 pub(in crate::replicas) struct SweepActor {
     sweep: Sweep,
-    timer: Option<Timer>,
+    timer: Option<StepTimer>,
 }
 
 /// The timer for the sweep's next step.
 #[derive(Clone, Copy)]
-struct Timer {
+struct StepTimer {
     handle: SpawnHandle,
-    due_ms: u64,
+    deadline_ms: u64,
 }
 
 impl SweepActor {
@@ -35,34 +35,37 @@ impl SweepActor {
 
     /// Runs the sweep's next step if it is due, and sets the timer for the one after it. This is
     /// called after each event too, so steps run even if the mailbox never empties.
-    fn advance(&mut self, ctx: &mut Context<Self>) {
-        let next_step_ms = self.sweep.next_step_ms(own_ms());
-        if next_step_ms.is_some_and(|due_ms| due_ms <= own_ms()) {
-            self.sweep.step(own_ms);
+    fn step_if_due(&mut self, ctx: &mut Context<Self>) {
+        let next_step_ms = self.sweep.next_step_at_ms(node_time_ms());
+        if next_step_ms.is_some_and(|due_ms| due_ms <= node_time_ms()) {
+            self.sweep.step(node_time_ms);
         }
         self.set_timer(ctx);
     }
 
     /// Sets the timer for the sweep's next step, unless it fires early enough already.
     fn set_timer(&mut self, ctx: &mut Context<Self>) {
-        let now_ms = own_ms();
-        let Some(next_step_ms) = self.sweep.next_step_ms(now_ms) else {
+        let now_ms = node_time_ms();
+        let Some(next_step_ms) = self.sweep.next_step_at_ms(now_ms) else {
             return;
         };
-        let due_ms = next_step_ms.min(now_ms + DELAY_MAX_MS);
+        let deadline_ms = next_step_ms.min(now_ms + TIMER_DELAY_MS_MAX);
         if let Some(timer) = self.timer {
-            if timer.due_ms <= due_ms {
+            if timer.deadline_ms <= deadline_ms {
                 return;
             }
             ctx.cancel_future(timer.handle);
         }
 
-        let delay = Duration::from_millis(due_ms.saturating_sub(now_ms));
+        let delay = Duration::from_millis(deadline_ms.saturating_sub(now_ms));
         let handle = ctx.run_later(delay, |actor, ctx| {
             actor.timer = None;
-            actor.advance(ctx);
+            actor.step_if_due(ctx);
         });
-        self.timer = Some(Timer { handle, due_ms });
+        self.timer = Some(StepTimer {
+            handle,
+            deadline_ms,
+        });
     }
 }
 
@@ -74,7 +77,7 @@ impl Handler<SweepEvent> for SweepActor {
     type Result = ();
 
     fn handle(&mut self, event: SweepEvent, ctx: &mut Self::Context) {
-        self.sweep.handle(event, own_ms());
-        self.advance(ctx);
+        self.sweep.handle(event, node_time_ms());
+        self.step_if_due(ctx);
     }
 }

@@ -4,9 +4,10 @@ use warren_cluster::machine::{Machine as _, Meta};
 use warren_cluster::version;
 use warren_machines::metadata::{
     AddUser, Bootstrap, Catalog, Change, DeclareQueue, Effect, MetadataMachine, NodeIncarnation,
-    Placement, Request,
+    Placement, RequestId,
 };
 use warren_model::types::Table;
+use warren_proto::NodeId;
 use warren_proto::record::SessionId;
 
 #[derive(Default)]
@@ -20,7 +21,7 @@ impl Node {
         let mut node = Self::default();
         node.apply(&bootstrap());
         node.apply(&Change::NodeUp {
-            process: process(1, 1),
+            process: process(NodeId(1), 1),
             name: "one".into(),
             address: String::new(),
             zone: String::new(),
@@ -40,11 +41,11 @@ impl Node {
         let meta = Meta {
             index: self.index,
             term: 1,
-            time_ms: 1,
+            timestamp_ms: 1,
             version: version::LATEST,
         };
-        let request = Request {
-            node: 1,
+        let request = RequestId {
+            node: NodeId(1),
             incarnation: 1,
             id: self.index,
         };
@@ -55,13 +56,13 @@ impl Node {
     }
 }
 
-pub(crate) fn process(node: u64, incarnation: u64) -> NodeIncarnation {
+pub(crate) fn process(node: NodeId, incarnation: u64) -> NodeIncarnation {
     NodeIncarnation { node, incarnation }
 }
 
 pub(crate) fn session(id: u64) -> SessionId {
     SessionId {
-        node: 1,
+        node: NodeId(1),
         incarnation: 1,
         id,
     }
@@ -91,6 +92,6 @@ pub(crate) fn declare(name: &str) -> DeclareQueue {
         auto_delete: false,
         exclusive_owner: None,
         arguments: Table::new(),
-        placement: Placement::on(vec![1, 2, 3], 1),
+        placement: Placement::replicated(vec![NodeId(1), NodeId(2), NodeId(3)], NodeId(1)),
     }
 }

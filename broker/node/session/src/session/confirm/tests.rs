@@ -2,6 +2,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
+use warren_proto::GroupId;
+
 use super::*;
 
 fn drained(confirms: &mut Confirms) -> Vec<Confirm> {
@@ -14,7 +16,7 @@ fn drained(confirms: &mut Confirms) -> Vec<Confirm> {
 fn one_ack_covers_contiguous_numbers() {
     let mut confirms = Confirms::default();
     for _ in 0..5 {
-        confirms.publish(1);
+        confirms.add_publish(1);
     }
     for tag in [3, 1, 2, 5] {
         confirms.on_confirmed(tag);
@@ -40,17 +42,17 @@ fn one_ack_covers_contiguous_numbers() {
             multiple: false
         }]
     );
-    assert_eq!(confirms.unfinished_len(), 0);
+    assert_eq!(confirms.unconfirmed_count(), 0);
 }
 
 #[test]
 fn a_nack_is_sent_once_and_before_the_ack_that_covers_its_number() {
     let mut confirms = Confirms::default();
     for _ in 0..3 {
-        confirms.publish(2);
+        confirms.add_publish(2);
     }
-    confirms.on_refused(2, NackCause::Full(7));
-    confirms.on_refused(2, NackCause::Unavailable(8));
+    confirms.on_refused(2, NackCause::Full(GroupId(7)));
+    confirms.on_refused(2, NackCause::Unavailable(GroupId(8)));
     for tag in [1, 1, 2, 2, 3, 3] {
         confirms.on_confirmed(tag);
     }
@@ -59,7 +61,7 @@ fn a_nack_is_sent_once_and_before_the_ack_that_covers_its_number() {
         [
             Confirm::Nack {
                 tag: 2,
-                cause: NackCause::Full(7)
+                cause: NackCause::Full(GroupId(7))
             },
             Confirm::Ack {
                 tag: 3,
@@ -74,10 +76,10 @@ fn a_nack_is_sent_once_and_before_the_ack_that_covers_its_number() {
 fn a_publish_is_nacked_if_all_its_queues_ended_without_an_answer() {
     let mut confirms = Confirms::default();
     for _ in 0..3 {
-        confirms.publish(2);
+        confirms.add_publish(2);
     }
     for tag in [1, 1, 2, 3] {
-        confirms.on_lost(tag);
+        confirms.on_queue_deleted(tag);
     }
     confirms.on_confirmed(2);
     assert_eq!(
@@ -106,7 +108,7 @@ fn a_publish_is_nacked_if_all_its_queues_ended_without_an_answer() {
 #[test]
 fn an_unroutable_publish_is_acknowledged_at_once() {
     let mut confirms = Confirms::default();
-    assert_eq!(confirms.publish(0), 1);
+    assert_eq!(confirms.add_publish(0), 1);
     assert_eq!(
         drained(&mut confirms),
         [Confirm::Ack {
@@ -181,7 +183,7 @@ proptest! {
             match step {
                 Step::Publish(queues) => {
                     published += 1;
-                    prop_assert_eq!(confirms.publish(queues), published);
+                    prop_assert_eq!(confirms.add_publish(queues), published);
                     client.open.insert(published);
                     if queues == 0 { acked.insert(published); } else { waiting.insert(published, queues); }
                 }
@@ -196,7 +198,7 @@ proptest! {
                     }
                 }
                 Step::Refused(tag) => {
-                    confirms.on_refused(tag, NackCause::Full(7));
+                    confirms.on_refused(tag, NackCause::Full(GroupId(7)));
                     if waiting.remove(&tag).is_some() {
                         nacked.insert(tag);
                     }

@@ -7,14 +7,16 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use warren_directory::alarms::ActiveAlarms;
 use warren_directory::statistics::ClientGauges;
-use warren_machines::auth::{Identity, Mechanism, PlainCredentials, Principal};
-use warren_machines::metadata::{AddUser, Bootstrap, Change, MetadataMachine, Request, View};
+use warren_machines::auth::{ClaimedIdentity, PlainCredentials, Principal, SaslMechanism};
+use warren_machines::metadata::{AddUser, Bootstrap, Change, MetadataMachine, RequestId, View};
+use warren_proto::NodeId;
 use warren_proto::machine::{Machine as _, Meta};
 
 use super::*;
-use crate::session::describe::Details;
+use crate::session::describe::ProtocolDetails;
 use crate::session::{
-    Buffered, ClientLogin, Completion, ConnectRequest, Drive, Endpoints, Name, Neighbours,
+    ClientLogin, Completion, ConnectRequest, DriveSession, Endpoints, ProtocolMemory, ProtocolName,
+    SharedRegistries,
 };
 
 /// `r` is a request that keeps the protocol busy, `a` an acknowledgement, `p` a publish, and `L`
@@ -27,7 +29,7 @@ struct Letters {
 }
 
 impl Protocol for Letters {
-    fn name(&self) -> &'static Name {
+    fn name(&self) -> &'static ProtocolName {
         unreachable!("nothing is listed")
     }
 
@@ -44,15 +46,16 @@ impl Protocol for Letters {
     }
 
     fn on_event(&mut self, event: Event) {
-        if let Event::Close(_) = event {
-            self.session.end(crate::session::End::AfterOutput);
+        if let Event::CloseWithError(_) = event {
+            self.session
+                .begin_close(crate::session::CloseMode::AfterOutput);
         }
         self.events.push(event);
     }
 
-    fn finish_work(&mut self) {}
+    fn run_deferred_work(&mut self) {}
 
-    fn has_work(&self) -> bool {
+    fn has_deferred_work(&self) -> bool {
         false
     }
 
@@ -60,19 +63,19 @@ impl Protocol for Letters {
         self.is_busy
     }
 
-    fn poll_ms(&self) -> Option<u64> {
+    fn poll_interval_ms(&self) -> Option<u64> {
         None
     }
 
-    fn buffered(&self) -> Buffered {
-        Buffered::default()
+    fn memory_usage(&self) -> ProtocolMemory {
+        ProtocolMemory::default()
     }
 
-    fn details(&self) -> Details {
-        Details::default()
+    fn listing_details(&self) -> ProtocolDetails {
+        ProtocolDetails::default()
     }
 
-    fn gauges(&self, _: u16) -> ClientGauges {
+    fn channel_gauges(&self, _: u16) -> ClientGauges {
         ClientGauges::default()
     }
 }
@@ -88,26 +91,26 @@ impl FrameReader for Letters {
         input[0] == b'a'
     }
 
-    fn must_await_alarm(&self, input: &[u8]) -> bool {
+    fn is_blocked_by_alarm(&self, input: &[u8]) -> bool {
         input[0] == b'p'
     }
 
-    fn measure(&mut self, input: &mut BytesMut) -> Measured<char> {
+    fn parse_frame(&mut self, input: &mut BytesMut) -> ParseOutcome<char> {
         match input[0] {
-            b'L' => Measured::Incomplete {
+            b'L' => ParseOutcome::Incomplete {
                 message_size: Some(u64::MAX),
             },
-            letter => Measured::complete(letter.into()),
+            letter => ParseOutcome::complete(letter.into()),
         }
     }
 
-    fn perform(&mut self, letter: char, input: &mut BytesMut) -> Performed {
+    fn execute_frame(&mut self, letter: char, input: &mut BytesMut) -> FrameOutcome {
         input.advance(1);
         self.performed.push(letter);
         if letter == 'r' {
             self.is_busy = true;
         }
-        Performed::Done
+        FrameOutcome::Done
     }
 }
 
@@ -126,15 +129,15 @@ fn metadata() -> View {
             tags: Vec::new(),
         },
     });
-    let request = Request {
-        node: 1,
+    let request = RequestId {
+        node: NodeId(1),
         incarnation: 1,
         id: 1,
     };
     let meta = Meta {
         index: 1,
         term: 1,
-        time_ms: 1,
+        timestamp_ms: 1,
         version: 1,
     };
     let mut machine = MetadataMachine::new();
@@ -154,7 +157,7 @@ fn connect(vhost: &str) -> Letters {
     };
     let session = Session::new(
         Arc::default(),
-        &Neighbours::default(),
+        &SharedRegistries::default(),
         Default::default(),
         endpoints,
         metadata(),
@@ -174,19 +177,19 @@ fn connect(vhost: &str) -> Letters {
     };
     let request = ConnectRequest {
         login: Some(ClientLogin {
-            identity: Identity::Password(Mechanism::Plain, credentials),
+            identity: ClaimedIdentity::Password(SaslMechanism::Plain, credentials),
             device: None,
-            heartbeat_ms: 3_000,
-            client_heartbeat_ms: 0,
+            incoming_heartbeat_ms: 3_000,
+            outgoing_heartbeat_ms: 0,
         }),
         vhost: vhost.into(),
         channel_number: 7,
-        client_kind: "test clients",
+        clients_label: "test clients",
     };
-    client.begin(1);
-    client.act(|session| session.connect(request));
-    let user = Arc::new(Principal::local("u".into()));
-    client.act(|session| session.complete(Completion::LogIn(Ok(user))));
+    client.begin_turn(1);
+    client.with_session(|session| session.connect(request));
+    let user = Arc::new(Principal::internal_user("u".into()));
+    client.with_session(|session| session.on_effect_completed(Completion::LogIn(Ok(user))));
     client
 }
 
@@ -194,7 +197,7 @@ fn connect(vhost: &str) -> Letters {
 fn connecting_is_answered_with_one_event() {
     let client = connect("v");
     assert!(matches!(client.events[..], [Event::Connected(Ok(channel))] if channel.number == 7));
-    assert_eq!(client.session.io.heartbeat_ms, 3_000);
+    assert_eq!(client.session.io.incoming_heartbeat_ms, 3_000);
 
     let client = connect("missing");
     assert!(matches!(client.events[..], [Event::Connected(Err(_))]));
@@ -204,14 +207,14 @@ fn connecting_is_answered_with_one_event() {
 fn frames_wait_for_a_busy_protocol_unless_they_may_overtake() {
     let mut client = connect("v");
     let mut input = BytesMut::from("rapa");
-    client.receive(&mut input, 4);
+    client.process_input(&mut input, 4);
     assert_eq!(client.performed, "ra");
     assert!(!client.session.wants_input() && !client.has_unfinished_work());
 
     client.is_busy = false;
-    client.act(|_| {});
+    client.with_session(|_| {});
     assert!(client.has_unfinished_work());
-    client.receive(&mut input, 0);
+    client.process_input(&mut input, 0);
     assert_eq!(client.performed, "rapa");
     assert_eq!(client.session.io.traffic.recv_cnt, 4);
 }
@@ -223,15 +226,15 @@ fn a_publish_waits_for_the_end_of_an_alarm() {
         memory: true,
         disk: false,
     };
-    client.act(|session| session.set_alarms(alarms));
+    client.with_session(|session| session.set_alarms(alarms));
     let mut input = BytesMut::from("apa");
-    client.receive(&mut input, 3);
+    client.process_input(&mut input, 3);
     assert_eq!(client.performed, "a");
-    assert!(client.session.has_input_left() && !client.has_unfinished_work());
+    assert!(client.session.has_pending_input() && !client.has_unfinished_work());
 
-    client.act(|session| session.set_alarms(ActiveAlarms::default()));
+    client.with_session(|session| session.set_alarms(ActiveAlarms::default()));
     assert!(client.has_unfinished_work());
-    client.receive(&mut input, 0);
+    client.process_input(&mut input, 0);
     assert_eq!(client.performed, "apa");
 }
 
@@ -239,10 +242,10 @@ fn a_publish_waits_for_the_end_of_an_alarm() {
 fn a_message_that_is_too_large_closes_the_connection_before_it_has_arrived() {
     let mut client = connect("v");
     let mut input = BytesMut::from("L");
-    client.receive(&mut input, 1);
+    client.process_input(&mut input, 1);
     assert!(matches!(
         client.events[1..],
-        [Event::Close(_), Event::Ended]
+        [Event::CloseWithError(_), Event::Ended]
     ));
     assert!(input.is_empty());
 }

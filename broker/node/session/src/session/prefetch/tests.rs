@@ -80,7 +80,7 @@ impl World {
         for number in 0..queues {
             let allowance = world
                 .prefetch
-                .add_consumer(number as u32 + 1, number as u64);
+                .add_consumer(number as u32 + 1, GroupId(number as u64));
             world.queues.push(Queue {
                 allowance,
                 ..Queue::default()
@@ -105,7 +105,7 @@ impl World {
             Some(Event::Granted) => {
                 self.queues[queue].unanswered -= 1;
                 if self.queues[queue].unanswered == 0 {
-                    self.prefetch.on_applied(id);
+                    self.prefetch.on_allowance_applied(id);
                 }
             }
             Some(Event::MoreWaits) => self.prefetch.on_backlog(id),
@@ -125,12 +125,13 @@ impl World {
     }
 
     fn balance(&mut self) {
-        if !self.prefetch.may_rebalance() {
+        if !self.prefetch.needs_rebalance() {
             return;
         }
         let queues = &self.queues;
-        let is_idle = |group: u64| {
-            queues[group as usize].commands.is_empty() && queues[group as usize].events.is_empty()
+        let is_idle = |group: GroupId| {
+            queues[group.get() as usize].commands.is_empty()
+                && queues[group.get() as usize].events.is_empty()
         };
         for (id, allowance) in self.prefetch.rebalance(is_idle) {
             self.queues[id as usize - 1]
@@ -166,10 +167,10 @@ fn a_single_consumer_gets_the_whole_limit() {
             .prefetch
             .set_limit(limit, std::iter::empty(), std::iter::empty());
         world.balance();
-        assert_eq!(world.prefetch.is_lowering(), limit == 2);
+        assert_eq!(world.prefetch.has_unconfirmed_decrease(), limit == 2);
         world.run_until_idle();
         assert_eq!(
-            (world.held.len(), world.prefetch.is_lowering()),
+            (world.held.len(), world.prefetch.has_unconfirmed_decrease()),
             (held, false),
             "{limit}"
         );
@@ -231,7 +232,7 @@ fn unsettled_messages_of_ended_consumers_count() {
     let mut world = World::new(3, 2);
     world.publish(0, 2);
     world.run_until_idle();
-    world.prefetch.remove(1);
+    world.prefetch.remove_consumer(1);
     world.publish(1, 9);
     world.run_until_idle();
     assert_eq!(world.held, [0, 0, 1]);
@@ -243,7 +244,7 @@ fn unsettled_messages_of_ended_consumers_count() {
 #[test]
 fn a_new_limit_applies_to_existing_consumers() {
     let mut prefetch = SharedPrefetch::default();
-    let existing = || [(7, 1), (8, 2)].into_iter();
+    let existing = || [(7, GroupId(1)), (8, GroupId(2))].into_iter();
     assert!(
         prefetch
             .set_limit(4, existing(), [7, 7, 7, 9].into_iter())
@@ -258,16 +259,16 @@ fn a_new_limit_applies_to_existing_consumers() {
         3,
         "one message of an ended consumer is unsettled"
     );
-    assert!(prefetch.is_lowering());
-    prefetch.on_applied(7);
-    assert!(prefetch.is_lowering());
-    prefetch.on_applied(8);
-    assert!(!prefetch.is_lowering());
+    assert!(prefetch.has_unconfirmed_decrease());
+    prefetch.on_allowance_applied(7);
+    assert!(prefetch.has_unconfirmed_decrease());
+    prefetch.on_allowance_applied(8);
+    assert!(!prefetch.has_unconfirmed_decrease());
     assert_eq!(
         prefetch.set_limit(0, existing(), std::iter::empty()),
         [7, 8]
     );
-    assert!(prefetch.limit() == 0 && !prefetch.may_rebalance());
+    assert!(prefetch.limit() == 0 && !prefetch.needs_rebalance());
 }
 
 proptest! {

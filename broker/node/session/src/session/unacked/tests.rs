@@ -2,6 +2,8 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
+use warren_proto::MessageNumber;
+
 use super::*;
 
 #[derive(Clone, Debug)]
@@ -13,9 +15,9 @@ enum Step {
     Restore,
 }
 
-fn take(unacked: &mut Unacked, tag: u64) -> Option<UnackedMessage> {
+fn take(unacked: &mut UnackedDeliveries, tag: u64) -> Option<UnackedMessage> {
     let mut taken = None;
-    unacked.take(Tags::One(tag), |_, message| taken = Some(message));
+    unacked.take(TagSelection::One(tag), |_, message| taken = Some(message));
     taken
 }
 
@@ -33,13 +35,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 #[test]
 fn restoring_only_compacts_or_sorts_if_the_holes_are_gone() {
     let message = UnackedMessage {
-        group: 1,
-        seq: 1,
+        group: GroupId(1),
+        number: MessageNumber(1),
         consumer: 1,
-        kind: Kind::Classic,
-        is_timed_out: false,
+        queue_kind: Kind::Classic,
+        is_requeued: false,
     };
-    let mut unacked = Unacked::default();
+    let mut unacked = UnackedDeliveries::default();
     for tag in 1..=200 {
         unacked.push(tag, message);
     }
@@ -47,28 +49,28 @@ fn restoring_only_compacts_or_sorts_if_the_holes_are_gone() {
         take(&mut unacked, tag);
     }
     unacked.restore([(1, message), (3, message)].into_iter());
-    assert_eq!((unacked.len(), unacked.holes), (199, 1));
+    assert_eq!((unacked.len(), unacked.hole_count), (199, 1));
     for tag in 2..190 {
         take(&mut unacked, tag);
     }
     assert!(unacked.entries.len() < 200, "holes were compacted");
     unacked.restore((2..190).map(|tag| (tag, message)));
     let mut tags = Vec::new();
-    unacked.take(Tags::All, |tag, _| tags.push(tag));
+    unacked.take(TagSelection::All, |tag, _| tags.push(tag));
     assert!(tags.into_iter().eq(1..200));
 }
 
 proptest! {
     #[test]
     fn agrees_with_a_map(steps in steps()) {
-        let mut unacked = Unacked::default();
+        let mut unacked = UnackedDeliveries::default();
         let mut model = BTreeMap::new();
         let mut tag = 0;
         for step in steps {
             match step {
                 Step::Push(skip) => {
                     tag += skip;
-                    let message = UnackedMessage { group: 1, seq: tag * 10, consumer: (tag % 2) as u32, kind: Kind::Classic, is_timed_out: false };
+                    let message = UnackedMessage { group: GroupId(1), number: MessageNumber(tag * 10), consumer: (tag % 2) as u32, queue_kind: Kind::Classic, is_requeued: false };
                     unacked.push(tag, message);
                     model.insert(tag, message);
                 }
@@ -77,7 +79,7 @@ proptest! {
                     let mut taken = Vec::new();
                     prop_assert_eq!(unacked.contains(tag), model.contains_key(&tag));
                     if model.contains_key(&tag) {
-                        unacked.take(Tags::Through(tag), |tag, message| taken.push((tag, message)));
+                        unacked.take(TagSelection::UpTo(tag), |tag, message| taken.push((tag, message)));
                         let later = model.split_off(&(tag + 1));
                         prop_assert!(taken.iter().copied().eq(model.iter().map(|(tag, message)| (*tag, *message))));
                         model = later;
@@ -85,7 +87,7 @@ proptest! {
                 }
                 Step::All => {
                     let mut taken = Vec::new();
-                    unacked.take(Tags::All, |tag, message| taken.push((tag, message)));
+                    unacked.take(TagSelection::All, |tag, message| taken.push((tag, message)));
                     prop_assert!(taken.iter().copied().eq(model.iter().map(|(tag, message)| (*tag, *message))));
                     model.clear();
                 }
@@ -99,7 +101,7 @@ proptest! {
             }
             prop_assert_eq!(unacked.len(), model.len());
             let consumed = model.values().filter(|message| message.consumer > 0).count();
-            prop_assert_eq!(unacked.consumers().count(), consumed);
+            prop_assert_eq!(unacked.consumer_ids().count(), consumed);
             let message = unacked.entries.iter().filter_map(|entry| entry.message.as_ref());
             prop_assert!(message.eq(model.values()));
         }
@@ -109,13 +111,13 @@ proptest! {
 #[test]
 fn a_range_skips_what_is_settled_and_visits_only_what_is_there() {
     let message = UnackedMessage {
-        group: 1,
-        seq: 1,
+        group: GroupId(1),
+        number: MessageNumber(1),
         consumer: 1,
-        kind: Kind::Classic,
-        is_timed_out: false,
+        queue_kind: Kind::Classic,
+        is_requeued: false,
     };
-    let mut unacked = Unacked::default();
+    let mut unacked = UnackedDeliveries::default();
     for tag in [1, 2, 4, 5, 7] {
         unacked.push(tag, message);
     }

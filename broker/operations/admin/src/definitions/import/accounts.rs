@@ -1,10 +1,10 @@
 //! Plans the import of users, vhosts, permissions and limits.
 
 use serde_json::{Map, Value};
-use warren_machines::auth::{Algorithm, PasswordHash};
+use warren_machines::auth::{HashAlgorithm, PasswordHash};
 use warren_machines::metadata::{
-    AddUser, Change, DescribeVhost, Kind, Limits, Permission, SetPermissions, SetTopicPermission,
-    TopicPermission, USER_LIMITS, VHOST_LIMITS, Vhost,
+    AddUser, Change, Kind, Limits, Permission, SetPermissions, SetTopicPermission, TopicPermission,
+    USER_LIMIT_NAMES, VHOST_LIMIT_NAMES, Vhost, VhostAttributes,
 };
 
 use super::{
@@ -146,7 +146,7 @@ impl Importer<'_> {
                 }
             }
         }
-        if let Some(limits) = entry.limits("limits", USER_LIMITS)? {
+        if let Some(limits) = entry.limits("limits", USER_LIMIT_NAMES)? {
             let user = name.into();
             self.phase(
                 Phase::UserLimits,
@@ -193,8 +193,8 @@ impl Importer<'_> {
             Ok(None)
         };
         let named = entry.text_or("hashing_algorithm", "")?;
-        let algorithm = match Algorithm::from_name(named) {
-            _ if named.is_empty() => self.is_before_3_6.then_some(Algorithm::Md5),
+        let algorithm = match HashAlgorithm::from_name(named) {
+            _ if named.is_empty() => self.is_before_3_6.then_some(HashAlgorithm::Md5),
             None => {
                 return unusable(&format!(
                     "'{named}' is no hashing algorithm that is known here"
@@ -202,7 +202,7 @@ impl Importer<'_> {
             }
             known => known,
         };
-        match PasswordHash::imported(algorithm, hash) {
+        match PasswordHash::from_definitions(algorithm, hash) {
             Ok(Some(hash)) => Ok(Some(hash)),
             Ok(None) => unusable("the password_hash is no salted hash"),
             Err(error) => entry.fault(format_args!("password_hash is {error}")),
@@ -239,13 +239,14 @@ impl Importer<'_> {
         if let Some(value) = field("default_queue_type") {
             let named = entry.convert("default_queue_type", value, TEXT)?;
             let mut kinds = [Kind::Classic, Kind::Quorum, Kind::Stream].into_iter();
-            vhost.default_queue_type =
-                match kinds.find(|kind| named == kind.name() || named == kind.module()) {
-                    Some(kind) => kind.name().to_owned(),
-                    // RabbitMQ writes `undefined` if there is no default.
-                    None if named.is_empty() || named == "undefined" => String::new(),
-                    None => return entry.fault(format_args!("unsupported queue type '{named}'")),
-                };
+            vhost.default_queue_type = match kinds
+                .find(|kind| named == kind.name() || named == kind.erlang_module_name())
+            {
+                Some(kind) => kind.name().to_owned(),
+                // RabbitMQ writes `undefined` if there is no default.
+                None if named.is_empty() || named == "undefined" => String::new(),
+                None => return entry.fault(format_args!("unsupported queue type '{named}'")),
+            };
         }
         if let Some(value) = field("description") {
             vhost.description = entry.convert("description", value, TEXT)?;
@@ -265,7 +266,7 @@ impl Importer<'_> {
             ..
         } = vhost;
         let defaults = self.target.rules.defaults(name);
-        let describe = DescribeVhost {
+        let describe = VhostAttributes {
             name: name.into(),
             description,
             tags,
@@ -289,7 +290,7 @@ impl Importer<'_> {
         } else if is_changed {
             self.phase(Phase::Vhosts, entry, Change::SetVhost(describe), false);
         }
-        match entry.limits("limits", VHOST_LIMITS) {
+        match entry.limits("limits", VHOST_LIMIT_NAMES) {
             Ok(limits) => self
                 .limits
                 .extend(limits.map(|limits| (name.to_owned(), (entry.label(), limits)))),
@@ -356,7 +357,9 @@ impl Importer<'_> {
             entry.text("read")?,
         );
         let permission = Permission::new(configure, write, read);
-        permission.check().or_else(|refusal| entry.fault(refusal))?;
+        permission
+            .check_patterns_compile()
+            .or_else(|refusal| entry.fault(refusal))?;
         if self
             .catalog
             .permission(&user, &vhost)
@@ -387,7 +390,9 @@ impl Importer<'_> {
             entry.text("read")?,
         );
         let permission = TopicPermission::new(&user, &vhost, write, read);
-        permission.check().or_else(|refusal| entry.fault(refusal))?;
+        permission
+            .check_patterns_compile()
+            .or_else(|refusal| entry.fault(refusal))?;
         let set = SetTopicPermission {
             user: user.into(),
             vhost: vhost.into(),

@@ -1,9 +1,9 @@
 //! Plans the import of policies and parameters.
 
 use serde_json::Value;
-use warren_bridge::definition::faults;
-use warren_machines::auth::Owner;
-use warren_machines::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};
+use warren_bridge::definition::validation_errors;
+use warren_machines::auth::BridgeOwner;
+use warren_machines::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMIT_NAMES, policy};
 
 use super::{Checked, Entry, INTEGER, Importer, OBJECT, Phase, Purpose};
 use crate::definitions::STATE;
@@ -38,7 +38,7 @@ impl Importer<'_> {
             .text_or("apply-to", "all")
             .or_else(|fault| entry.fault(fault))?;
         let Some(apply_to) = ApplyTo::from_name(apply_to) else {
-            return entry.fault(ApplyTo::unrecognised(apply_to));
+            return entry.fault(ApplyTo::unknown_value_error(apply_to));
         };
         let set = SetPolicy {
             vhost: vhost.as_str().into(),
@@ -49,11 +49,11 @@ impl Importer<'_> {
             priority: self.priority(value)?,
             definition: value.read("definition", OBJECT)?,
         };
-        set.check().or_else(|refusal| entry.fault(refusal))?;
+        set.validate().or_else(|refusal| entry.fault(refusal))?;
         let idle = set
             .definition
             .keys()
-            .filter(|key| policy::is_without_effect(key));
+            .filter(|key| policy::is_ignored_key(key));
         let idle: Vec<&str> = idle.map(String::as_str).collect();
         if !idle.is_empty() {
             let (name, idle) = (&set.name, idle.join(", "));
@@ -64,7 +64,7 @@ impl Importer<'_> {
             self.note(note);
         }
         let known = self.catalog.policies(&vhost, operator);
-        if !known.into_iter().any(|known| known.set == set) {
+        if !known.into_iter().any(|known| known.submitted == set) {
             self.phase(Phase::Settings, entry, Change::SetPolicy(set), false);
         }
         Ok(())
@@ -105,13 +105,13 @@ impl Importer<'_> {
                 )?;
             }
             "vhost-limits" => {
-                if let Some(limits) = entry.limits("value", VHOST_LIMITS)? {
+                if let Some(limits) = entry.limits("value", VHOST_LIMIT_NAMES)? {
                     self.limits.insert(vhost, (entry.label(), limits));
                 }
             }
             _ => {
                 let set_by = entry.fields.get("set_by").cloned().unwrap_or_default();
-                let Ok(owner) = serde_json::from_value::<Option<Owner>>(set_by) else {
+                let Ok(owner) = serde_json::from_value::<Option<BridgeOwner>>(set_by) else {
                     return entry.fault("set_by must be a user's name, or as it was exported");
                 };
                 let parameter = Parameter {
@@ -119,7 +119,7 @@ impl Importer<'_> {
                     component: component.to_owned(),
                     name: name.to_owned(),
                     value: value.to_string(),
-                    user: owner.map(|owner| Owner::of(&owner.principal())),
+                    user: owner.map(|owner| BridgeOwner::from_principal(&owner.principal())),
                     // A copy's shovels and links must not take the messages that are meant for the
                     // original.
                     is_stopped: self.target.purpose == Purpose::Restore,
@@ -141,7 +141,7 @@ impl Importer<'_> {
             ..
         } = &parameter;
         let kept = format!("{component} '{name}' in vhost '{vhost}' is kept, but");
-        match faults(&parameter) {
+        match validation_errors(&parameter) {
             None => self.note(format!(
                 "{kept} has no effect: nothing here reads such parameters"
             )),

@@ -1,11 +1,13 @@
 //! Plans the import of exchanges, queues and bindings.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use warren_machines::metadata::arguments::{since, validate_key_cache};
+use warren_machines::metadata::arguments::{
+    argument_format_version, validate_deduplication_arguments,
+};
 use warren_machines::metadata::{
     Bind, Change, DeclareExchange, DeclareQueue, Destination, EVENT_EXCHANGE, Kind, Placement,
-    Refusal, Resource, check_new_queue, fill_in_type, place_hidden_queue, predeclared,
-    validate_exchange,
+    Refusal, Resource, apply_default_queue_type, check_new_queue, place_hidden_queue,
+    predeclared_exchange_kind, validate_exchange_arguments,
 };
 use warren_model::exchange;
 use warren_model::types::{Table, Value};
@@ -55,7 +57,7 @@ impl Importer<'_> {
                 entry,
                 &resource,
                 known.kind.name(),
-                &known.arguments.unpack(),
+                &known.arguments.decode(),
             );
         }
         let kind = entry.text("type")?;
@@ -70,14 +72,15 @@ impl Importer<'_> {
         let mut arguments = self.arguments(entry)?;
         // The source has ignored such a value.
         while let Err(Refusal::InvalidArgument { key, term, .. }) =
-            validate_key_cache(parsed, name, &vhost, &arguments)
+            validate_deduplication_arguments(parsed, name, &vhost, &arguments)
         {
             arguments.remove(key.as_str());
             self.note(format!("argument {key} of {resource} left out: {term}"));
         }
-        validate_exchange(name, &vhost, &arguments).or_else(|refusal| entry.fault(refusal))?;
+        validate_exchange_arguments(name, &vhost, &arguments)
+            .or_else(|refusal| entry.fault(refusal))?;
         exchange::validate_arguments(parsed, &arguments).or_else(|error| entry.fault(error))?;
-        let matching = parsed.matching(&arguments);
+        let matching = parsed.routing_kind(&arguments);
         let Target {
             home,
             members,
@@ -87,7 +90,7 @@ impl Importer<'_> {
         } = *self.target;
         let declare = DeclareExchange {
             delays: parsed
-                .keeps_messages()
+                .stores_messages()
                 .then(|| place_hidden_queue(self.catalog, home.node, members, lagging, group_size)),
             vhost: vhost.as_str().into(),
             name: name.into(),
@@ -117,7 +120,7 @@ impl Importer<'_> {
                 entry,
                 &resource,
                 known.kind.name(),
-                &known.arguments.unpack(),
+                &known.arguments.decode(),
             );
         }
         if self.queues.contains(&key) {
@@ -149,17 +152,17 @@ impl Importer<'_> {
         // now.
         if self.target.purpose == Purpose::Import {
             let default = self.vhosts.get(&vhost).map_or("", String::as_str);
-            fill_in_type(default, self.target.default_queue_type, &mut declare);
+            apply_default_queue_type(default, self.target.default_queue_type, &mut declare);
         }
         match self.check_queue(&mut declare) {
             Ok(()) => {}
             // Skip a queue with an invalid property or size and continue, as RabbitMQ does.
-            Err(refusal @ (Refusal::InvalidProperty { .. } | Refusal::InvalidSize(_))) => {
+            Err(refusal @ (Refusal::InvalidProperty { .. } | Refusal::InvalidStreamSize(_))) => {
                 return self.leave_out(resource, refusal);
             }
             Err(refusal) => return entry.fault(refusal),
         }
-        if let Err(reason) = self.target.rules.queues.check_new(&declare) {
+        if let Err(reason) = self.target.rules.queues.check_queue_allowed(&declare) {
             return self.leave_out(resource, reason.to_string());
         }
         if !declare.is_transient() {
@@ -169,7 +172,9 @@ impl Importer<'_> {
                 group_size,
                 ..
             } = *self.target;
-            declare.placement = self.placer.place(home.node, members, group_size, &declare);
+            declare.placement = self
+                .placer
+                .place_queue(home.node, members, group_size, &declare);
         }
         *self.new_queues.entry(vhost).or_default() += 1;
         self.queues.insert(key);
@@ -183,7 +188,7 @@ impl Importer<'_> {
     fn check_queue(&mut self, declare: &mut DeclareQueue) -> Result<(), Refusal> {
         loop {
             let unsupported = |kind: Kind| format!("{} queues do not support it", kind.name());
-            let is_new = |key: &str| since(key) > version::FIRST;
+            let is_new = |key: &str| argument_format_version(key) > version::OLDEST_SUPPORTED;
             let (key, why) = match check_new_queue(declare) {
                 Err(Refusal::UnsupportedArgument { key, kind, .. })
                     if kind == Kind::Classic || is_new(&key) =>
@@ -229,7 +234,7 @@ impl Importer<'_> {
         }
         // The import may be what creates the exchange's vhost.
         if source == EVENT_EXCHANGE
-            && self.catalog.version() >= version::EVENTS
+            && self.catalog.format_version() >= version::EVENT_EXCHANGE
             && self.catalog.exchange(&vhost, source).is_none()
             && self
                 .exchanges
@@ -246,12 +251,12 @@ impl Importer<'_> {
             );
         }
         let exchange = |name: &str| match self.catalog.exchange(&vhost, name) {
-            Some(known) => Some(known.kind.matching(&known.arguments.unpack())),
+            Some(known) => Some(known.kind.routing_kind(&known.arguments.decode())),
             None => self
                 .exchanges
                 .get(&(vhost.clone(), name.to_owned()))
                 .copied()
-                .or_else(|| predeclared(name)),
+                .or_else(|| predeclared_exchange_kind(name)),
         };
         let has_queue = |name: &str| {
             self.catalog.queue(&vhost, name).is_some()

@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use warren_machines::auth::{BackendKind, BackendPair};
+use warren_machines::auth::{AuthBackendPair, BackendKind};
 use warren_proto::tls::Settings as TlsSettings;
 
 pub use self::query::{Operand, Piece, Query, Template};
@@ -33,7 +33,7 @@ sections! {
         use_ssl: bool => switch().rabbitmq("auth_ldap.use_ssl", Switch),
         /// Whether connections change to TLS before the first bind
         use_starttls: bool => switch().rabbitmq("auth_ldap.use_starttls", Switch),
-        tls: TlsSettings = TlsSettings::verifying() =>
+        tls: TlsSettings = TlsSettings::with_peer_verification() =>
             tls::options("tls_", &["fail_if_no_peer_cert", "honor_cipher_order", "dh_file"]),
         /// How long a server may take for a request
         timeout_ms: u64 = 8_000 =>
@@ -207,7 +207,7 @@ pub(crate) fn check(Config { auth, ldap, .. }: &Config) -> Result<(), Conflict> 
         "ldap.group_lookup_base",
         "in_group_nested needs it",
     )?;
-    let for_tokens = BackendPair {
+    let for_tokens = AuthBackendPair {
         authn: BackendKind::OAuth2,
         authz: BackendKind::Ldap,
     };

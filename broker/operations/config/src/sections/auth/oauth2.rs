@@ -59,7 +59,7 @@ sections! {
         /// The first of these claims that a token has is the user's name
         preferred_username_claims: Vec<String> = vec!["sub".into(), "client_id".into()] => texts("CLAIM,..."),
         /// For connections to the provider.
-        tls: TlsSettings = TlsSettings::verifying() =>
+        tls: TlsSettings = TlsSettings::with_peer_verification() =>
             tls::options("tls_", &["fail_if_no_peer_cert", "honor_cipher_order", "dh_file"]),
     }
 }

@@ -8,19 +8,19 @@ use warren_proto::buffer::Append;
 use super::frame::{self, FRAME_END, FRAME_MIN_SIZE, FRAME_OVERHEAD, Kind};
 
 /// The class of every method that carries content.
-pub const BASIC_CLASS: u16 = 60;
+pub const BASIC_CLASS_ID: u16 = 60;
 
 /// The size of class, weight and body size, which precede the properties.
-const HEAD_LEN: usize = 12;
+const FIXED_FIELDS_LEN: usize = 12;
 
 /// An upper bound for the framing overhead of a content header and a single body frame.
-pub(super) const HEADER_ROOM: usize = 2 * FRAME_OVERHEAD + HEAD_LEN;
+pub(super) const CONTENT_OVERHEAD_MAX: usize = 2 * FRAME_OVERHEAD + FIXED_FIELDS_LEN;
 
 /// A content header with undecoded properties.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
-    /// The class of the method that the content belongs to: [`BASIC_CLASS`] in a valid frame.
-    pub class: u16,
+    /// The class of the method that the content belongs to: [`BASIC_CLASS_ID`] in a valid frame.
+    pub class_id: u16,
     /// The total size in bytes of the payloads of the body frames that follow.
     pub body_size: u64,
     /// The property flags and values exactly as on the wire;
@@ -36,11 +36,11 @@ impl Header {
     #[inline]
     pub fn decode(payload: &Bytes) -> Result<Self, Error> {
         let mut reader = Reader::new(payload);
-        let class = reader.short()?;
+        let class_id = reader.short()?;
         let _weight = reader.short()?;
         let body_size = reader.long_long()?;
         Ok(Self {
-            class,
+            class_id,
             body_size,
             properties: payload.slice(reader.position()..),
         })
@@ -48,7 +48,7 @@ impl Header {
 
     /// Appends a header frame's payload.
     pub fn encode(&self, out: &mut BytesMut) {
-        put_header(out, self.class, self.body_size, &self.properties);
+        put_header(out, self.class_id, self.body_size, &self.properties);
     }
 }
 
@@ -72,16 +72,16 @@ pub fn put_content(
     body: &Bytes,
     frame_max: u32,
 ) {
-    frame::put_framed(out.buffer(), Kind::Header, channel, |out| {
-        put_header(out, BASIC_CLASS, body.len() as u64, properties);
+    frame::put_frame_with(out.buffer(), Kind::Header, channel, |out| {
+        put_header(out, BASIC_CLASS_ID, body.len() as u64, properties);
     });
 
     let payload_max = frame_max.max(FRAME_MIN_SIZE) as usize - FRAME_OVERHEAD;
     let mut start = 0;
     while start < body.len() {
         let end = body.len().min(start + payload_max);
-        frame::put_head(out.buffer(), Kind::Body, channel, end - start);
-        out.share(body.slice(start..end));
+        frame::put_frame_header(out.buffer(), Kind::Body, channel, end - start);
+        out.append_shared(body.slice(start..end));
         out.buffer().put_u8(FRAME_END);
         start = end;
     }

@@ -23,10 +23,11 @@ pub const FRAME_MIN_SIZE: u32 = 4096;
 pub const PROTOCOL_HEADER: [u8; 8] = *b"AMQP\x00\x00\x09\x01";
 
 /// A whole heartbeat frame: on channel 0, and without a payload.
-pub const HEARTBEAT: [u8; FRAME_OVERHEAD] = [Kind::Heartbeat as u8, 0, 0, 0, 0, 0, 0, FRAME_END];
+pub const HEARTBEAT_FRAME: [u8; FRAME_OVERHEAD] =
+    [Kind::Heartbeat as u8, 0, 0, 0, 0, 0, 0, FRAME_END];
 
 /// The size of what precedes the payload: kind, channel and size.
-const HEAD_LEN: usize = 7;
+const FRAME_HEADER_LEN: usize = 7;
 /// The position of the size in a frame.
 const SIZE_OFFSET: usize = 3;
 
@@ -89,13 +90,13 @@ pub enum Error {
     UnknownKind(u8),
     /// The frame ends with this octet instead of [`FRAME_END`].
     #[error("{{invalid_frame_end_marker,{0}}}")]
-    BadEnd(u8),
+    InvalidFrameEnd(u8),
 }
 
-/// Whether `input` begins with a method frame that may depend on the metadata. That is any method
-/// but basic.ack, basic.reject and basic.nack.
-pub fn is_request(input: &[u8]) -> bool {
-    let Some(method_id) = input.get(HEAD_LEN..HEAD_LEN + 4) else {
+/// Whether `input` begins with a method frame whose handling may depend on the cluster's metadata.
+/// That is any method but basic.ack, basic.reject and basic.nack.
+pub fn needs_metadata(input: &[u8]) -> bool {
+    let Some(method_id) = input.get(FRAME_HEADER_LEN..FRAME_HEADER_LEN + 4) else {
         return false;
     };
     let is_method = Kind::from_octet(input[0]) == Some(Kind::Method);
@@ -114,7 +115,7 @@ pub fn decode(buffer: &mut BytesMut, frame_max: u32) -> Result<Option<Frame>, Er
     };
     let size = payload.len();
     let mut payload = buffer.split_to(FRAME_OVERHEAD + size).freeze();
-    payload.advance(HEAD_LEN);
+    payload.advance(FRAME_HEADER_LEN);
     payload.truncate(size);
     Ok(Some(Frame {
         kind,
@@ -124,7 +125,7 @@ pub fn decode(buffer: &mut BytesMut, frame_max: u32) -> Result<Option<Frame>, Er
 }
 
 /// A frame in a buffer: its kind, channel and payload.
-pub type Peeked<'a> = (Kind, u16, &'a [u8]);
+pub type PeekedFrame<'a> = (Kind, u16, &'a [u8]);
 
 /// Returns the first frame in `buffer` without consuming it, or `None` if the frame is incomplete.
 ///
@@ -136,12 +137,12 @@ pub type Peeked<'a> = (Kind, u16, &'a [u8]);
 /// # Errors
 /// Fails if the frame has an unknown kind, is too large, or has the wrong end octet.
 #[inline]
-pub fn peek(buffer: &[u8], frame_max: u32) -> Result<Option<Peeked<'_>>, Error> {
+pub fn peek(buffer: &[u8], frame_max: u32) -> Result<Option<PeekedFrame<'_>>, Error> {
     let Some(&octet) = buffer.first() else {
         return Ok(None);
     };
     let kind = Kind::from_octet(octet).ok_or(Error::UnknownKind(octet))?;
-    let Some(mut head) = buffer.get(1..HEAD_LEN) else {
+    let Some(mut head) = buffer.get(1..FRAME_HEADER_LEN) else {
         return Ok(None);
     };
     let channel = head.get_u16();
@@ -152,20 +153,20 @@ pub fn peek(buffer: &[u8], frame_max: u32) -> Result<Option<Peeked<'_>>, Error> 
             max: frame_max.saturating_sub(FRAME_OVERHEAD as u32),
         });
     }
-    let end = HEAD_LEN + size as usize;
+    let end = FRAME_HEADER_LEN + size as usize;
     match buffer.get(end) {
         None => Ok(None),
-        Some(&FRAME_END) => Ok(Some((kind, channel, &buffer[HEAD_LEN..end]))),
-        Some(&other) => Err(Error::BadEnd(other)),
+        Some(&FRAME_END) => Ok(Some((kind, channel, &buffer[FRAME_HEADER_LEN..end]))),
+        Some(&other) => Err(Error::InvalidFrameEnd(other)),
     }
 }
 
 impl Frame {
-    /// Appends the frame. The payload fits a frame (`u32`) because frames are cut to `frame_max`
-    /// before they are built.
+    /// Appends the encoded frame to `out`. The payload's length must fit into a `u32`, which holds
+    /// because payloads are split at `frame_max`.
     pub fn encode(&self, out: &mut BytesMut) {
         out.reserve(FRAME_OVERHEAD + self.payload.len());
-        put_head(out, self.kind, self.channel, self.payload.len());
+        put_frame_header(out, self.kind, self.channel, self.payload.len());
         out.put_slice(&self.payload);
         out.put_u8(FRAME_END);
     }
@@ -173,30 +174,30 @@ impl Frame {
 
 /// Appends a heartbeat, which is always the same eight bytes.
 pub fn put_heartbeat(out: &mut BytesMut) {
-    out.put_slice(&HEARTBEAT);
+    out.put_slice(&HEARTBEAT_FRAME);
 }
 
 /// Appends the start of a frame whose payload has `size` bytes.
 #[inline]
-pub(super) fn put_head(out: &mut BytesMut, kind: Kind, channel: u16, size: usize) {
+pub(super) fn put_frame_header(out: &mut BytesMut, kind: Kind, channel: u16, size: usize) {
     let size = u32::try_from(size).expect("no payload is built near four gigabytes");
     out.put_u8(kind as u8);
     out.put_u16(channel);
     out.put_u32(size);
 }
 
-/// Appends a frame whose payload `fill` writes; its size is filled in afterwards.
-pub(super) fn put_framed(
+/// Appends a frame whose payload `write_payload` writes. The frame's size is filled in afterwards.
+pub(super) fn put_frame_with(
     out: &mut BytesMut,
     kind: Kind,
     channel: u16,
-    fill: impl FnOnce(&mut BytesMut),
+    write_payload: impl FnOnce(&mut BytesMut),
 ) {
     let start = out.len();
-    put_head(out, kind, channel, 0);
-    fill(out);
-    let size = u32::try_from(out.len() - start - HEAD_LEN)
+    put_frame_header(out, kind, channel, 0);
+    write_payload(out);
+    let size = u32::try_from(out.len() - start - FRAME_HEADER_LEN)
         .expect("no payload is built near four gigabytes");
-    out[start + SIZE_OFFSET..start + HEAD_LEN].copy_from_slice(&size.to_be_bytes());
+    out[start + SIZE_OFFSET..start + FRAME_HEADER_LEN].copy_from_slice(&size.to_be_bytes());
     out.put_u8(FRAME_END);
 }

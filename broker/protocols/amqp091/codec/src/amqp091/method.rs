@@ -30,7 +30,7 @@ pub enum Error {
     Truncated,
     /// The payload goes on after the last argument.
     #[error("cannot decode the arguments: bytes are left over after the last")]
-    Trailing,
+    TrailingBytes,
     /// A value in a table has this unknown type tag.
     #[error("cannot decode the arguments: unknown field type {0}")]
     UnknownFieldType(u8),
@@ -54,15 +54,16 @@ impl From<encoding::Error> for Error {
             encoding::Error::TooDeep => Self::TooDeep,
             encoding::Error::TooManyValues => Self::TooManyValues,
             // `UnknownFlags` only occurs in content headers.
-            encoding::Error::Trailing | encoding::Error::UnknownFlags => Self::Trailing,
+            encoding::Error::TrailingBytes | encoding::Error::UnknownFlags => Self::TrailingBytes,
         }
     }
 }
 
-/// Supplies arguments of one type to [`builders`].
-pub trait Source<T> {
+/// Supplies values of one type for the arguments of the methods that [`builders`] makes, as a
+/// fuzzer does.
+pub trait ArgumentSource<T> {
     /// Returns a value for the next argument of the AMQP method that is being built.
-    fn draw(&mut self) -> T;
+    fn next_value(&mut self) -> T;
 }
 
 /// Defines [`Method`] with its decoder and encoder, from a list of entries of the form
@@ -106,7 +107,7 @@ macro_rules! methods {
             /// # Errors
             /// Fails if the method is unknown, or its arguments are malformed or beyond the limit.
             pub fn decode_limited(payload: &Bytes) -> Result<Self, Error> {
-                Self::read(Reader::limited(payload))
+                Self::read(Reader::with_table_value_limit(payload))
             }
 
             fn read(mut reader: Reader<'_>) -> Result<Self, Error> {
@@ -121,7 +122,7 @@ macro_rules! methods {
                     })*
                     _ => return Err(Error::Unknown { class, method }),
                 };
-                reader.finish()?;
+                reader.expect_end()?;
                 Ok(decoded)
             }
 
@@ -168,10 +169,10 @@ macro_rules! methods {
         /// other crates.
         pub fn builders<S>() -> Vec<fn(&mut S) -> Method>
         where
-            S: Source<bool> + Source<u8> + Source<u16> + Source<u32> + Source<u64>,
-            S: Source<ShortStr> + Source<Bytes> + Source<Table>,
+            S: ArgumentSource<bool> + ArgumentSource<u8> + ArgumentSource<u16> + ArgumentSource<u32> + ArgumentSource<u64>,
+            S: ArgumentSource<ShortStr> + ArgumentSource<Bytes> + ArgumentSource<Table>,
         {
-            vec![$(|_source| Method::$name { $($field: Source::<$type>::draw(_source)),* }),*]
+            vec![$(|_source| Method::$name { $($field: ArgumentSource::<$type>::next_value(_source)),* }),*]
         }
 
         /// For each method its name and a strategy for instances of it.
@@ -367,12 +368,12 @@ methods! {
 /// The class and method id at the start of a payload, for reporting a method whose arguments cannot
 /// be decoded.
 #[inline]
-pub fn peek_id(mut payload: &[u8]) -> Option<(u16, u16)> {
+pub fn peek_method_id(mut payload: &[u8]) -> Option<(u16, u16)> {
     Some((payload.try_get_u16().ok()?, payload.try_get_u16().ok()?))
 }
 
 /// Appends a whole method frame.
 #[inline]
 pub fn put_method(out: &mut BytesMut, channel: u16, method: &Method) {
-    frame::put_framed(out, frame::Kind::Method, channel, |out| method.encode(out));
+    frame::put_frame_with(out, frame::Kind::Method, channel, |out| method.encode(out));
 }

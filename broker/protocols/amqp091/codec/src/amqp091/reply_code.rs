@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use warren_model::types::encoding;
-use warren_model::types::short_str::{LEN_MAX, ShortStr, cut_to};
+use warren_model::types::short_str::{LEN_MAX, ShortStr, truncate_at_char_boundary};
 
 use super::frame;
 use super::method::{self, Method};
@@ -84,36 +84,36 @@ reply_codes! {
 /// channel 0.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{} - {text}", code.name())]
-pub struct Fault {
+pub struct Exception {
     /// The kind of error.
     pub code: ReplyCode,
     /// The explanation alone, without the code's name.
     pub text: String,
     /// The class id of the method that failed; 0 if no method caused the error.
-    pub class: u16,
+    pub class_id: u16,
     /// The method id of the method that failed; 0 if no method caused the error.
-    pub method: u16,
+    pub method_id: u16,
 }
 
-impl Fault {
-    /// Creates a fault that is not attributed to a method.
+impl Exception {
+    /// Creates an exception that is not attributed to a method.
     pub fn new(code: ReplyCode, text: impl Into<String>) -> Self {
         Self {
             code,
             text: text.into(),
-            class: 0,
-            method: 0,
+            class_id: 0,
+            method_id: 0,
         }
     }
 
-    /// Attributes the fault to the method with this class id and method id.
+    /// Attributes the exception to the method with this class id and method id.
     #[must_use]
-    pub fn of(mut self, method_id: (u16, u16)) -> Self {
-        (self.class, self.method) = method_id;
+    pub fn caused_by_method(mut self, method_id: (u16, u16)) -> Self {
+        (self.class_id, self.method_id) = method_id;
         self
     }
 
-    /// Formats the fault as `NAME - explanation`. Text beyond 255 bytes is cut at a character
+    /// Formats the exception as `NAME - explanation`. Text beyond 255 bytes is cut at a character
     /// boundary and ends in `...`.
     pub fn reply_text(&self) -> ShortStr {
         const ELLIPSIS: &str = "...";
@@ -121,44 +121,45 @@ impl Fault {
         // Writing to a String cannot fail.
         let _ = write!(text, "{self}");
         if text.len() > LEN_MAX {
-            text.truncate(cut_to(&text, LEN_MAX - ELLIPSIS.len()).len());
+            text.truncate(truncate_at_char_boundary(&text, LEN_MAX - ELLIPSIS.len()).len());
             text.push_str(ELLIPSIS);
         }
-        ShortStr::cut(&text)
+        ShortStr::truncated(&text)
     }
 
-    /// The connection.close that reports this fault.
-    pub fn connection_close(&self) -> Method {
+    /// The connection.close that reports this exception.
+    pub fn to_connection_close(&self) -> Method {
         Method::ConnectionClose {
             reply_code: self.code.code(),
             reply_text: self.reply_text(),
-            class_id: self.class,
-            method_id: self.method,
+            class_id: self.class_id,
+            method_id: self.method_id,
         }
     }
 
-    /// The channel.close that reports this fault.
-    pub fn channel_close(&self) -> Method {
+    /// The channel.close that reports this exception.
+    pub fn to_channel_close(&self) -> Method {
         Method::ChannelClose {
             reply_code: self.code.code(),
             reply_text: self.reply_text(),
-            class_id: self.class,
-            method_id: self.method,
+            class_id: self.class_id,
+            method_id: self.method_id,
         }
     }
 }
 
-impl From<frame::Error> for Fault {
+impl From<frame::Error> for Exception {
     fn from(error: frame::Error) -> Self {
         Self::new(ReplyCode::FrameError, error.to_string())
     }
 }
 
-impl From<method::Error> for Fault {
+impl From<method::Error> for Exception {
     fn from(error: method::Error) -> Self {
         match error {
             method::Error::Unknown { class, method } => {
-                Self::new(ReplyCode::CommandInvalid, "unimplemented method").of((class, method))
+                Self::new(ReplyCode::CommandInvalid, "unimplemented method")
+                    .caused_by_method((class, method))
             }
             _ => Self::new(ReplyCode::FrameError, error.to_string()),
         }
@@ -166,7 +167,7 @@ impl From<method::Error> for Fault {
 }
 
 /// Malformed content headers and tables are frame errors, like malformed method arguments.
-impl From<encoding::Error> for Fault {
+impl From<encoding::Error> for Exception {
     fn from(error: encoding::Error) -> Self {
         match error {
             encoding::Error::MalformedUtf8 => Self::new(ReplyCode::FrameError, error.to_string()),

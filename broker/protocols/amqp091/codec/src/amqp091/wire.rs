@@ -10,29 +10,32 @@ use warren_proto::buffer::Append;
 pub(super) struct Writer<'a> {
     pub(super) out: &'a mut BytesMut,
     /// The mask of the next bit in the last octet of `out`; 0 if the next bit starts a new octet.
-    bit: u8,
+    next_bit_mask: u8,
 }
 
 impl<'a> Writer<'a> {
     pub(super) fn new(out: &'a mut BytesMut) -> Self {
-        Self { out, bit: 0 }
+        Self {
+            out,
+            next_bit_mask: 0,
+        }
     }
 
     /// Appends a bit argument. Up to eight consecutive ones share an octet, the lowest bit first.
     pub(super) fn put_bit(&mut self, set: bool) {
-        if self.bit == 0 {
+        if self.next_bit_mask == 0 {
             self.out.put_u8(0);
-            self.bit = 1;
+            self.next_bit_mask = 1;
         }
         if set && let Some(octet) = self.out.last_mut() {
-            *octet |= self.bit;
+            *octet |= self.next_bit_mask;
         }
-        self.bit <<= 1;
+        self.next_bit_mask <<= 1;
     }
 
     /// Ends the current run of bits, and returns the buffer for writing any other type.
-    pub(super) fn end_bits(&mut self) -> &mut BytesMut {
-        self.bit = 0;
+    pub(super) fn finish_bits(&mut self) -> &mut BytesMut {
+        self.next_bit_mask = 0;
         self.out
     }
 }
@@ -63,12 +66,12 @@ macro_rules! fields {
 
 fields! {
     bool: |reader| reader.bit(), |value, writer| writer.put_bit(*value);
-    u8: |reader| reader.octet(), |value, writer| writer.end_bits().put_u8(*value);
-    u16: |reader| reader.short(), |value, writer| writer.end_bits().put_u16(*value);
-    u32: |reader| reader.long(), |value, writer| writer.end_bits().put_u32(*value);
-    u64: |reader| reader.long_long(), |value, writer| writer.end_bits().put_u64(*value);
+    u8: |reader| reader.octet(), |value, writer| writer.finish_bits().put_u8(*value);
+    u16: |reader| reader.short(), |value, writer| writer.finish_bits().put_u16(*value);
+    u32: |reader| reader.long(), |value, writer| writer.finish_bits().put_u32(*value);
+    u64: |reader| reader.long_long(), |value, writer| writer.finish_bits().put_u64(*value);
     ShortStr: |reader| reader.short_str(),
-        |value, writer| put_short_bytes(writer.end_bits(), value.as_bytes());
-    Bytes: |reader| reader.long_str(), |value, writer| put_long_bytes(writer.end_bits(), value);
-    Table: |reader| Table::read(reader), |value, writer| value.encode(writer.end_bits());
+        |value, writer| put_short_bytes(writer.finish_bits(), value.as_bytes());
+    Bytes: |reader| reader.long_str(), |value, writer| put_long_bytes(writer.finish_bits(), value);
+    Table: |reader| Table::read(reader), |value, writer| value.encode(writer.finish_bits());
 }

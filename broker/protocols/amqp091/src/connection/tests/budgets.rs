@@ -3,8 +3,11 @@
 use bytes::{Bytes, BytesMut};
 use warren_codec::amqp091::{Method, Properties, Table, Value, frame, put_method};
 use warren_directory::budget::NodeMemory;
-use warren_session::session::limits::{FEW_DECLARATIONS, REQUESTS_MAX, SEND_TIMEOUT_MS};
-use warren_session::session::{Drive as _, Phase, Protocol as _};
+use warren_proto::GroupId;
+use warren_session::session::limits::{
+    HEAVY_DECLARER_THRESHOLD, REQUESTS_IN_FLIGHT_MAX, UNREAD_OUTPUT_TIMEOUT_MS,
+};
+use warren_session::session::{DriveSession as _, Phase, Protocol as _};
 
 use super::harness::{
     Broker, Received, ack, bind_to_fanout, consume, declare, publishes, put_publish, short,
@@ -87,9 +90,9 @@ fn unsettled_bytes(broker: &Broker, at: usize) -> usize {
 fn work_of(broker: &mut Broker, at: usize, mut input: BytesMut) -> u32 {
     let core = &mut broker.clients[at].core;
     let len = input.len();
-    core.begin(broker.now_ms);
-    core.receive(&mut input, len);
-    let work = core.client.session.work();
+    core.begin_turn(broker.now_ms);
+    core.process_input(&mut input, len);
+    let work = core.client.session.turn_work_steps();
     broker.run();
     work
 }
@@ -142,7 +145,10 @@ fn skipped_deliveries_of_a_cancelled_consumer_are_requeued() {
     );
     let received = read(&mut broker, at).len() as u64;
     let stats = broker.stats("q");
-    assert_eq!((stats.unacked, stats.ready), (received, 100 - received));
+    assert_eq!(
+        (stats.unacked_count, stats.ready_count),
+        (received, 100 - received)
+    );
 }
 
 #[test]
@@ -168,7 +174,10 @@ fn gets_on_many_channels_wait_until_the_client_reads() {
     }
     broker.clients[at].is_not_reading = true;
     broker.bytes(at, &gets);
-    assert_eq!(broker.stats("q").unacked, REQUESTS_MAX as u64);
+    assert_eq!(
+        broker.stats("q").unacked_count,
+        REQUESTS_IN_FLIGHT_MAX as u64
+    );
     assert_eq!(read(&mut broker, at).len(), 200);
 }
 
@@ -189,13 +198,13 @@ fn requests_with_large_arguments_go_one_at_a_time() {
     assert_eq!(broker.clients[at].core.describe().unapplied_commands, 1);
     broker.wire.is_full = false;
     broker.tick(20);
-    assert_eq!(broker.stats("q").consumers, 2);
+    assert_eq!(broker.stats("q").consumer_count, 2);
 }
 
 #[test]
 fn the_connection_with_too_many_consumers_is_closed() {
     let mut broker = Broker::new();
-    broker.limits.declared = NodeMemory::new(1 << 20);
+    broker.limits.connection_state_budget = NodeMemory::new(1 << 20);
     let greedy = broker.channel();
     let modest = broker.channel();
     broker.call(greedy, 1, &declare("q"));
@@ -214,7 +223,7 @@ fn the_connection_with_too_many_consumers_is_closed() {
 #[test]
 fn the_connection_with_too_many_unsettled_deliveries_is_closed() {
     let mut broker = Broker::new();
-    broker.limits.declared = NodeMemory::new(256 << 10);
+    broker.limits.connection_state_budget = NodeMemory::new(256 << 10);
     let at = with_unacked(&mut broker, 10);
     assert_eq!(broker.clients[at].core.describe().state, "closing");
     assert_eq!(unsettled_bytes(&broker, at), 0);
@@ -224,9 +233,9 @@ fn the_connection_with_too_many_unsettled_deliveries_is_closed() {
 fn a_small_node_has_room_for_a_million_unsettled_deliveries() {
     let mut broker = Broker::new();
     // 77 MiB is the default for this memory limit on a machine with 512 MiB.
-    broker.limits.declared = NodeMemory::new(77 << 20);
+    broker.limits.connection_state_budget = NodeMemory::new(77 << 20);
     let at = with_unacked(&mut broker, 1_000);
-    assert_eq!(broker.stats("q").unacked, 1_000_000);
+    assert_eq!(broker.stats("q").unacked_count, 1_000_000);
     assert!(unsettled_bytes(&broker, at) >= 32_000_000);
     assert_eq!(broker.call(at, 1, &ack_all()), []);
     assert!(unsettled_bytes(&broker, at) < 1 << 20);
@@ -338,7 +347,7 @@ fn the_connection_that_declares_most_is_refused_first() {
     });
     let (count, text) = refused.expect("it is refused");
     assert!(
-        count > FEW_DECLARATIONS && text.contains("limits.client_memory_max"),
+        count > HEAVY_DECLARER_THRESHOLD && text.contains("limits.client_memory_max"),
         "{count}: {text}"
     );
     assert_eq!(
@@ -358,7 +367,7 @@ fn the_connection_that_declares_most_is_refused_first() {
             },
         );
     }
-    assert_eq!(broker.view.catalog().topology_memory("/").total, 0);
+    assert_eq!(broker.view.catalog().topology_memory("/").total_bytes, 0);
 }
 
 #[test]
@@ -374,17 +383,20 @@ fn a_refused_client_stays_unauthenticated_while_its_connection_closes() {
 fn a_client_that_does_not_read_is_only_disconnected_if_the_node_needs_the_memory() {
     for (node_max, is_disconnected) in [(1 << 20, false), (150_000, true)] {
         let mut broker = Broker::new();
-        broker.limits.unread = NodeMemory::new(node_max);
+        broker.limits.output_budget = NodeMemory::new(node_max);
         let at = broker.channel();
         broker.call(at, 1, &declare("q"));
         broker.call(at, 1, &consume("q", "", false));
         broker.clients[at].is_not_reading = true;
         fill(&mut broker, "q", 200);
-        broker.tick(SEND_TIMEOUT_MS - 1);
-        assert_ne!(broker.clients[at].core.session().phase(), Phase::Lost);
+        broker.tick(UNREAD_OUTPUT_TIMEOUT_MS - 1);
+        assert_ne!(
+            broker.clients[at].core.session().phase(),
+            Phase::Disconnected
+        );
         broker.tick(1);
         assert_eq!(
-            broker.stats("q").ready,
+            broker.stats("q").ready_count,
             if is_disconnected { 200 } else { 0 }
         );
     }
@@ -423,7 +435,10 @@ fn a_close_does_not_overtake_publishes_that_wait_for_a_fan_out() {
     );
     broker.feed(at, &input);
     assert_eq!(broker.clients[at].methods(), [Method::ConnectionCloseOk {}]);
-    assert_eq!((broker.stats("a").ready, broker.stats("b").ready), (50, 50));
+    assert_eq!(
+        (broker.stats("a").ready_count, broker.stats("b").ready_count),
+        (50, 50)
+    );
 }
 
 /// Handles a client's input until the broker is idle. Batches for the queue named `down` are lost.
@@ -432,15 +447,15 @@ fn a_close_does_not_overtake_publishes_that_wait_for_a_fan_out() {
 fn feed_within_limit(broker: &mut Broker, at: usize, mut input: BytesMut, down: Option<&str>) {
     let down = down.map(|name| broker.view.queue("/", name).expect("it is declared").group);
     let read = input.len();
-    broker.clients[at].core.begin(broker.now_ms);
-    broker.clients[at].core.receive(&mut input, read);
+    broker.clients[at].core.begin_turn(broker.now_ms);
+    broker.clients[at].core.process_input(&mut input, read);
     while broker.turn() {
         let unapplied = broker.clients[at].core.describe().unapplied_bytes;
         assert!(unapplied < 8_000, "{unapplied}");
         broker
             .wire
             .batches
-            .retain(|(group, _)| Some(*group) != down);
+            .retain(|(group, _)| Some(*group) != down.map(GroupId::get));
         let mut messages = 0;
         broker.deliver(|events| {
             messages += events.deliveries.len();
@@ -507,7 +522,7 @@ fn histories_are_copied_a_few_messages_at_a_time() {
         answers.contains(&Method::QueueBindOk {}) && answers.contains(&Method::ExchangeBindOk {})
     );
     for queue in ["alone", "a", "b", "c"] {
-        assert_eq!(broker.stats(queue).ready, 20, "{queue}");
+        assert_eq!(broker.stats(queue).ready_count, 20, "{queue}");
     }
 }
 
@@ -522,7 +537,7 @@ fn a_bind_to_a_history_is_answered_even_if_its_queue_makes_no_room() {
     let timeout_ms = broker.limits.publish_timeout_ms;
     broker.tick(timeout_ms);
     assert_eq!(broker.clients[at].methods(), [Method::QueueBindOk {}]);
-    assert!(broker.stats("q").ready < 20);
+    assert!(broker.stats("q").ready_count < 20);
 }
 
 fn one_message(key: &str) -> BytesMut {
@@ -543,7 +558,7 @@ fn one_message(key: &str) -> BytesMut {
 fn the_firehose_sends_a_large_message_to_a_few_queues_at_a_time() {
     let mut broker = Broker::new();
     broker.limits.unapplied_bytes_max = 5 * BODY_LEN;
-    broker.limits.traces.set("/".into(), true);
+    broker.limits.traced_vhosts.set_traced("/".into(), true);
     let at = broker.channel();
     let queues: Vec<String> = (0..10).map(|number| format!("q{number}")).collect();
     for queue in &queues {
@@ -551,7 +566,11 @@ fn the_firehose_sends_a_large_message_to_a_few_queues_at_a_time() {
         broker.call(at, 1, &bind(queue, "amq.rabbitmq.trace", "#"));
     }
     feed_within_limit(&mut broker, at, one_message("nowhere"), None);
-    assert!(queues.iter().all(|queue| broker.stats(queue).ready == 1));
+    assert!(
+        queues
+            .iter()
+            .all(|queue| broker.stats(queue).ready_count == 1)
+    );
 }
 
 #[test]
@@ -559,7 +578,7 @@ fn the_firehose_leaves_out_deliveries_while_its_queues_are_far_behind() {
     let mut broker = Broker::new();
     broker.limits.unapplied_bytes_max = 5 * BODY_LEN;
     broker.limits.unread_bytes_max = 20 * BODY_LEN;
-    broker.limits.traces.set("/".into(), true);
+    broker.limits.traced_vhosts.set_traced("/".into(), true);
     let publisher = broker.channel();
     let consumer = broker.channel();
     broker.call(consumer, 1, &declare("q"));
@@ -575,6 +594,6 @@ fn the_firehose_leaves_out_deliveries_while_its_queues_are_far_behind() {
     }
     assert_eq!(broker.clients[consumer].methods().len(), 50);
     broker.tick(2_000);
-    let traced = broker.stats("trace").ready;
+    let traced = broker.stats("trace").ready_count;
     assert!((10..30).contains(&traced), "{traced}");
 }

@@ -2,11 +2,14 @@
 
 use bytes::{Bytes, BytesMut};
 use warren_codec::amqp091::{Method, Properties, Table, Value};
-use warren_directory::direct_reply::{QUEUE, Token};
+use warren_directory::direct_reply::{REPLY_TO_QUEUE, Token};
 use warren_machines::metadata::{Change, NodeIncarnation};
+use warren_proto::NodeId;
 use warren_proto::record::SessionId;
 use warren_session::session::Protocol as _;
-use warren_session::session::limits::{REPLY_BYTES_MAX, REPLY_POLL_MS, REPLY_STALLED_MS};
+use warren_session::session::limits::{
+    REPLY_BYTES_IN_TRANSIT_MAX, REPLY_POLL_INTERVAL_MS, REPLY_STALL_TIMEOUT_MS,
+};
 
 use super::harness::{Broker, PROCESS, Received, consume, declare, put_publish, short};
 
@@ -14,7 +17,7 @@ use super::harness::{Broker, PROCESS, Received, consume, declare, put_publish, s
 fn requester(broker: &mut Broker) -> usize {
     let at = broker.channel();
     assert_eq!(
-        broker.call(at, 1, &consume(QUEUE, "replies", true)),
+        broker.call(at, 1, &consume(REPLY_TO_QUEUE, "replies", true)),
         [Method::BasicConsumeOk {
             consumer_tag: short("replies")
         }]
@@ -39,7 +42,7 @@ fn publish(
 /// Sends a request and returns the reply-to name in it.
 fn requested(broker: &mut Broker, at: usize) -> String {
     let request = Properties {
-        reply_to: Some(short(QUEUE)),
+        reply_to: Some(short(REPLY_TO_QUEUE)),
         correlation_id: Some(short("c")),
         ..Properties::default()
     };
@@ -251,7 +254,7 @@ fn a_reply_to_a_cancelled_consumer_does_not_reach_the_next_one() {
     let name = requested(&mut broker, requester);
     publish(&mut broker, replier, &name, false, &Properties::default());
     broker.call(requester, 1, &cancel());
-    broker.call(requester, 1, &consume(QUEUE, "replies", true));
+    broker.call(requester, 1, &consume(REPLY_TO_QUEUE, "replies", true));
     broker.deliver_replies();
     assert_eq!(broker.clients[requester].received, []);
     assert_ne!(requested(&mut broker, requester), name);
@@ -279,7 +282,7 @@ fn replies_in_a_transaction_are_sent_at_its_commit() {
 fn with_other_node(broker: &mut Broker) -> String {
     broker.change(Change::NodeUp {
         process: NodeIncarnation {
-            node: 2,
+            node: NodeId(2),
             incarnation: 7,
         },
         name: "two".to_owned(),
@@ -289,10 +292,10 @@ fn with_other_node(broker: &mut Broker) -> String {
         version: warren_cluster::version::LATEST,
         sessions_from: 0,
     });
-    name_of_incarnation(2, 7)
+    name_of_incarnation(NodeId(2), 7)
 }
 
-fn name_of_incarnation(node: u64, incarnation: u64) -> String {
+fn name_of_incarnation(node: NodeId, incarnation: u64) -> String {
     let session = SessionId {
         node,
         incarnation,
@@ -303,7 +306,7 @@ fn name_of_incarnation(node: u64, incarnation: u64) -> String {
         channel: 1,
         secret: [1; 16],
     };
-    token.name()
+    token.to_reply_name()
 }
 
 #[test]
@@ -315,14 +318,14 @@ fn replies_are_only_sent_to_incarnations_that_may_be_alive() {
         (name, true),
         // A requester on a later incarnation of the other node, which the metadata do not contain
         // yet.
-        (name_of_incarnation(2, 8), true),
-        (name_of_incarnation(2, 6), false),
-        (name_of_incarnation(3, 1), false),
+        (name_of_incarnation(NodeId(2), 8), true),
+        (name_of_incarnation(NodeId(2), 6), false),
+        (name_of_incarnation(NodeId(3), 1), false),
         (
             name_of_incarnation(PROCESS.node, PROCESS.incarnation),
             false,
         ),
-        (format!("{QUEUE}.x"), false),
+        (format!("{REPLY_TO_QUEUE}.x"), false),
     ] {
         let received = publish(&mut broker, replier, &name, true, &Properties::default());
         assert_eq!(returned(&received), !is_sent, "{name}: {received:?}");
@@ -342,10 +345,10 @@ fn another_node_is_asked_whether_its_requester_exists() {
     assert_eq!(broker.call(replier, 1, &inspect(&name)), []);
     // The client's next method is held back until the other node answers whether the requester
     // exists.
-    assert_eq!(broker.call(replier, 1, &inspect(QUEUE)), []);
+    assert_eq!(broker.call(replier, 1, &inspect(REPLY_TO_QUEUE)), []);
     broker.answer_replies(true);
     let received = broker.clients[replier].methods();
-    assert_eq!(received, [found(&name), found(QUEUE)].concat());
+    assert_eq!(received, [found(&name), found(REPLY_TO_QUEUE)].concat());
     assert_eq!(broker.call(replier, 1, &inspect(&name)), []);
     broker.answer_replies(false);
     let received = broker.clients[replier].methods();
@@ -372,16 +375,16 @@ fn a_replier_is_not_read_until_its_replies_have_left_or_stalled() {
     let replier = broker.channel();
     let name = with_other_node(&mut broker);
     for is_link_down in [false, true] {
-        for _ in 0..=REPLY_BYTES_MAX / 2_000 {
+        for _ in 0..=REPLY_BYTES_IN_TRANSIT_MAX / 2_000 {
             broker.publish(replier, 1, "", &name, &[0; 2_000]);
         }
-        broker.tick(REPLY_POLL_MS);
+        broker.tick(REPLY_POLL_INTERVAL_MS);
         assert!(!broker.clients[replier].core.session().wants_input());
         if is_link_down {
-            broker.tick(REPLY_STALLED_MS);
+            broker.tick(REPLY_STALL_TIMEOUT_MS);
         } else {
             broker.sent_replies.clear();
-            broker.tick(REPLY_POLL_MS);
+            broker.tick(REPLY_POLL_INTERVAL_MS);
         }
         assert!(broker.clients[replier].core.session().wants_input());
     }
@@ -394,8 +397,8 @@ fn the_copies_of_a_reply_are_together_no_larger_than_a_message() {
     let replier = broker.channel();
     with_other_node(&mut broker);
     let copies = |count: u64| {
-        let names =
-            (0..count).map(|number| Value::LongStr(name_of_incarnation(2, 7 + number).into()));
+        let names = (0..count)
+            .map(|number| Value::LongStr(name_of_incarnation(NodeId(2), 7 + number).into()));
         let mut headers = Table::new();
         headers.insert("CC", Value::Array(names.collect()));
         Properties {

@@ -8,9 +8,9 @@ use proptest::prelude::*;
 use warren_codec::amqp091::frame::{Frame, Kind};
 use warren_codec::amqp091::{Method, Properties, Table, Value, put_method};
 use warren_directory::alarms::ActiveAlarms;
-use warren_session::session::consume::Consume;
-use warren_session::session::hold::Hold;
-use warren_session::session::{Drive as _, Protocol as _, Session};
+use warren_session::session::consume::ConsumeOptions;
+use warren_session::session::hold::PauseReason;
+use warren_session::session::{DriveSession as _, Protocol as _, Session};
 
 use super::harness::{
     Broker, Received, bind_to_fanout, consume, declare, get, publishes, put_publish, short,
@@ -85,12 +85,15 @@ fn a_large_message_is_sent_to_a_few_queues_at_a_time() {
     broker.feed(at, &bytes);
     let unapplied = broker.clients[at].core.describe().unapplied_bytes;
     assert!((200_000..350_000).contains(&unapplied), "{unapplied}");
-    assert_eq!(broker.clients[at].core.session().hold(), Some(Hold::Commit));
+    assert_eq!(
+        broker.clients[at].core.session().pause_reason(),
+        Some(PauseReason::Commit)
+    );
     broker.wire.is_full = false;
     broker.tick(20);
     broker.feed(at, &[]);
     for n in 1..QUEUES {
-        assert_eq!(broker.stats(&name(n)).ready, 2, "{n}");
+        assert_eq!(broker.stats(&name(n)).ready_count, 2, "{n}");
     }
     // Both publishes are confirmed. basic.get ran after both: it returns the first message and
     // reports one more.
@@ -125,9 +128,9 @@ fn a_large_message_reaches_all_queues_even_if_its_connection_closes() {
     broker.wire.is_full = false;
     broker.tick(20);
     for queue in ["a", "b", "c"] {
-        assert_eq!(broker.stats(queue).ready, 1);
+        assert_eq!(broker.stats(queue).ready_count, 1);
     }
-    assert!(broker.clients[at].core.session().is_over());
+    assert!(broker.clients[at].core.session().is_finished());
 }
 
 #[test]
@@ -162,7 +165,7 @@ fn partly_received_messages_are_bounded_over_all_channels() {
     };
     for (parts, len) in [(9, 9_000), (1_250, 1)] {
         let mut broker = Broker::new();
-        broker.limits.unfinished_bytes_max = 200_000;
+        broker.limits.partial_message_bytes_max = 200_000;
         let at = broker.client();
         for number in 1..=3 {
             broker.send(at, number, &Method::ChannelOpen {});
@@ -268,7 +271,7 @@ fn publishes_of_one_read_are_confirmed_together() {
             multiple: true
         }]
     );
-    assert_eq!(broker.stats("q").ready, 100);
+    assert_eq!(broker.stats("q").ready_count, 100);
 }
 
 #[test]
@@ -383,7 +386,10 @@ fn a_message_goes_once_to_each_queue_and_is_confirmed_by_all() {
             multiple: false
         }]
     );
-    assert_eq!((broker.stats("a").ready, broker.stats("b").ready), (1, 1));
+    assert_eq!(
+        (broker.stats("a").ready_count, broker.stats("b").ready_count),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -423,7 +429,7 @@ fn routes_by_headers_are_not_cached() {
         );
         broker.bytes(at, &bytes);
     }
-    assert_eq!(broker.stats("q").ready, 2);
+    assert_eq!(broker.stats("q").ready_count, 2);
 }
 
 #[test]
@@ -483,7 +489,7 @@ fn consumers_without_acknowledgement_never_stall() {
     broker.send(at, 1, &consume("q", "t", true));
     assert_eq!(delivered(&broker.clients[at].received).len(), 10_000);
     let stats = broker.stats("q");
-    assert_eq!((stats.ready, stats.unacked), (0, 0));
+    assert_eq!((stats.ready_count, stats.unacked_count), (0, 0));
 }
 
 #[test]
@@ -495,7 +501,7 @@ fn settlements_reach_the_queue() {
         broker.publish(at, 1, "", "q", &[n]);
     }
     broker.send(at, 1, &consume("q", "t", false));
-    assert_eq!(broker.stats("q").unacked, 10);
+    assert_eq!(broker.stats("q").unacked_count, 10);
     broker.send(
         at,
         1,
@@ -512,7 +518,7 @@ fn settlements_reach_the_queue() {
             requeue: false,
         },
     );
-    assert_eq!(broker.stats("q").unacked, 5);
+    assert_eq!(broker.stats("q").unacked_count, 5);
     broker.clients[at].received.clear();
     broker.send(
         at,
@@ -540,7 +546,7 @@ fn settlements_reach_the_queue() {
             multiple: true,
         },
     );
-    assert_eq!(broker.stats("q").unacked, 0);
+    assert_eq!(broker.stats("q").unacked_count, 0);
 }
 
 #[test]
@@ -559,7 +565,13 @@ fn messages_of_a_cancelled_consumer_can_still_be_acknowledged() {
         },
     );
     broker.publish(at, 1, "", "q", b"2");
-    assert_eq!((broker.stats("q").ready, broker.stats("q").unacked), (1, 1));
+    assert_eq!(
+        (
+            broker.stats("q").ready_count,
+            broker.stats("q").unacked_count
+        ),
+        (1, 1)
+    );
     assert_eq!(
         broker.call(
             at,
@@ -571,7 +583,13 @@ fn messages_of_a_cancelled_consumer_can_still_be_acknowledged() {
         ),
         []
     );
-    assert_eq!((broker.stats("q").ready, broker.stats("q").unacked), (1, 0));
+    assert_eq!(
+        (
+            broker.stats("q").ready_count,
+            broker.stats("q").unacked_count
+        ),
+        (1, 0)
+    );
 }
 
 #[test]
@@ -603,7 +621,7 @@ fn a_publish_that_no_leader_accepts_is_nacked_after_a_timeout() {
             multiple: false
         }]
     );
-    assert_eq!(broker.stats("q").ready, 2);
+    assert_eq!(broker.stats("q").ready_count, 2);
 }
 
 #[test]
@@ -617,11 +635,14 @@ fn too_many_unapplied_publishes_pause_the_reading() {
         assert!(broker.clients[at].core.session().wants_input());
         broker.publish(at, 1, "", "q", b"body");
     }
-    assert_eq!(broker.clients[at].core.session().hold(), Some(Hold::Commit));
+    assert_eq!(
+        broker.clients[at].core.session().pause_reason(),
+        Some(PauseReason::Commit)
+    );
     broker.wire.is_full = false;
     broker.tick(20);
     assert!(broker.clients[at].core.session().wants_input());
-    assert_eq!(broker.stats("q").ready, 100);
+    assert_eq!(broker.stats("q").ready_count, 100);
 }
 
 #[derive(Clone, Debug)]
@@ -655,9 +676,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 fn input(broker: &mut Broker, at: usize, bytes: &BytesMut) {
     let mut buffer = bytes.clone();
     let core = &mut broker.clients[at].core;
-    core.begin(broker.now_ms);
+    core.begin_turn(broker.now_ms);
     let len = buffer.len();
-    core.receive(&mut buffer, len);
+    core.process_input(&mut buffer, len);
     broker.turn();
 }
 
@@ -721,8 +742,8 @@ proptest! {
                 Step::Tick(ms) => {
                     broker.now_ms += u64::from(ms);
                     let core = &mut broker.clients[at].core;
-                    core.begin(broker.now_ms);
-                    core.act(Session::on_tick);
+                    core.begin_turn(broker.now_ms);
+                    core.with_session(Session::on_tick);
                     broker.turn();
                 }
             }
@@ -757,8 +778,8 @@ proptest! {
         prop_assert!(confirmed.iter().copied().eq(1..=u64::from(published)), "confirmed {:?}", confirmed);
         let delivered: Vec<_> = delivered(&received).into_iter().map(|(_, body)| body).collect();
         prop_assert_eq!(delivered, bodies);
-        prop_assert_eq!(broker.stats("q").ready, 0);
-        prop_assert_eq!(broker.stats("q").unacked, u64::from(published) - acked);
+        prop_assert_eq!(broker.stats("q").ready_count, 0);
+        prop_assert_eq!(broker.stats("q").unacked_count, u64::from(published) - acked);
     }
 }
 
@@ -772,7 +793,7 @@ fn the_end_of_a_consumer_is_not_taken_for_the_answer_to_the_next_request() {
     broker.permit(".*", ".*", "b");
     broker.clients[at]
         .core
-        .act(|session| session.renew(b"", false));
+        .with_session(|session| session.renew_token(b"", false));
     let answers = broker.call(at, 1, &consume("b", "b", false));
     assert!(
         matches!(
@@ -795,20 +816,20 @@ fn a_link_that_its_queue_cancels_gives_back_all_its_messages() {
         arguments.insert("x-consumer-timeout", Value::I64(60_000));
     }
     broker.call(at, 1, &quorum);
-    let wanted = Consume {
+    let wanted = ConsumeOptions {
         has_link_credit: true,
-        ..Consume::default()
+        ..ConsumeOptions::default()
     };
     let session = broker.clients[at].core.session_mut();
     let channel = session.open_channel(2, true).expect("a channel");
     let id = session
         .consume(channel, "q", "link", wanted)
         .expect("a valid consumer");
-    session.grant(id, 9, false, false);
+    session.set_link_credit(id, 9, false, false);
     for (passed_ms, ready) in [(0, 0), (60_000, 0), (10_000, 3)] {
         broker.now_ms += passed_ms;
         broker.bytes(at, &publishes(1, "q", 1));
-        assert_eq!(broker.stats("q").ready, ready);
+        assert_eq!(broker.stats("q").ready_count, ready);
     }
 }
 
@@ -819,7 +840,7 @@ fn on_a_lagging_node_requests_wait_for_earlier_changes_and_settlements_do_not() 
     broker.call(at, 1, &declare("jobs"));
     broker.publish(at, 1, "", "jobs", b"job");
     broker.call(at, 1, &get("jobs", false));
-    broker.view.set_progress(7, 6);
+    broker.view.set_log_indexes(7, 6);
     broker.send(
         at,
         1,
@@ -829,15 +850,15 @@ fn on_a_lagging_node_requests_wait_for_earlier_changes_and_settlements_do_not() 
         },
     );
     broker.feed(at, &publishes(1, "jobs", 10));
-    assert_eq!(broker.stats("jobs").ready, 1);
+    assert_eq!(broker.stats("jobs").ready_count, 1);
     assert_eq!(
-        broker.clients[at].core.session().hold(),
-        Some(Hold::Metadata)
+        broker.clients[at].core.session().pause_reason(),
+        Some(PauseReason::Metadata)
     );
     // A later change does not prolong the wait.
-    broker.view.set_progress(8, 7);
+    broker.view.set_log_indexes(8, 7);
     broker.tick(100);
     assert!(broker.clients[at].core.has_unfinished_work());
     broker.feed(at, &[]);
-    assert_eq!(broker.stats("jobs").ready, 2);
+    assert_eq!(broker.stats("jobs").ready_count, 2);
 }

@@ -15,9 +15,9 @@ use proptest::sample::select;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, TestRunner};
 use warren_codec::amqp091::frame::{self, Frame, Kind};
-use warren_codec::amqp091::method::{Source, builders};
+use warren_codec::amqp091::method::{ArgumentSource, builders};
 use warren_codec::amqp091::{Method, Properties, ShortStr, Table, Value, put_method};
-use warren_machines::auth::Denial;
+use warren_machines::auth::DenialReason;
 use warren_session::session::Protocol as _;
 
 use super::harness::{Broker, Received, declare, put_publish, remote, short, start_ok};
@@ -27,8 +27,8 @@ mod generate;
 
 struct RandomArguments(TestRunner);
 
-impl<T: generate::Generate + std::fmt::Debug> Source<T> for RandomArguments {
-    fn draw(&mut self) -> T {
+impl<T: generate::Generate + std::fmt::Debug> ArgumentSource<T> for RandomArguments {
+    fn next_value(&mut self) -> T {
         T::strategy()
             .new_tree(&mut self.0)
             .expect("nothing is filtered")
@@ -162,7 +162,7 @@ enum Step {
     /// Whether peer links to queues are full.
     Full(bool),
     /// What the last client's backend answers; `None`: it hangs.
-    Backend(Option<Result<(), Denial>>),
+    Backend(Option<Result<(), DenialReason>>),
 }
 
 fn value() -> BoxedStrategy<Value> {
@@ -382,8 +382,8 @@ fn step() -> BoxedStrategy<Step> {
     ]);
     let outages = vec![
         None,
-        Some(Err(Denial::Failed("down".into()))),
-        Some(Err(Denial::Refused("no".into()))),
+        Some(Err(DenialReason::NoUsableAnswer("down".into()))),
+        Some(Err(DenialReason::Refused("no".into()))),
     ];
     let renewal = Method::ConnectionUpdateSecret {
         new_secret: Bytes::new(),
@@ -491,7 +491,7 @@ impl Fuzzed {
                 Received::Method(..) | Received::Header(_) => {}
             }
         }
-        if is_closed || self.broker.clients[at].core.session().is_over() {
+        if is_closed || self.broker.clients[at].core.session().is_finished() {
             self.reconnect(client);
         } else if !answer.is_empty() {
             self.feed(client, &answer);
@@ -585,14 +585,18 @@ impl Fuzzed {
         }
         for connection in &self.broker.clients {
             assert!(
-                connection.core.session().is_over(),
+                connection.core.session().is_finished(),
                 "a connection did not end"
             );
         }
         for (queue, stats) in self.broker.all_stats() {
-            assert_eq!((stats.unacked, stats.consumers), (0, 0), "queue {queue}");
+            assert_eq!(
+                (stats.unacked_count, stats.consumer_count),
+                (0, 0),
+                "queue {queue}"
+            );
         }
-        let counted = self.broker.counts.count("/", "guest");
+        let counted = self.broker.counts.limit_usage("/", "guest");
         assert_eq!(
             (counted.vhost, counted.user),
             (0, 0),

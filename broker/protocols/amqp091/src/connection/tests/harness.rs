@@ -21,24 +21,26 @@ use warren_directory::alarms::ActiveAlarms;
 use warren_directory::direct_reply::{Registry, Reply, Token};
 use warren_directory::directory::{Leader, NotSent, SessionEvent};
 use warren_machines::auth::{
-    Algorithm, BackendKind, Denial, PasswordHash, Principal, Question, Remote, Rights,
+    BackendKind, DenialReason, ExternalAuthorization, HashAlgorithm, PasswordHash, PermissionCheck,
+    PermissionSource, Principal,
 };
 use warren_machines::base::{self as machine, MessageMachine as _};
 use warren_machines::client::ChannelId;
 use warren_machines::metadata::{
-    self, AddUser, Bootstrap, Change, MetadataMachine, NodeIncarnation, Outcome, Request,
+    self, AddUser, Bootstrap, Change, MetadataMachine, NodeIncarnation, Outcome, RequestId,
     SetPermissions, View,
 };
 use warren_machines::queue::QueueMachine;
 use warren_proto::queue::Resync;
-use warren_proto::record::{Command, Events, SessionId, system};
+use warren_proto::record::{Command, Events, SessionId, encode_system_batch};
+use warren_proto::{GroupId, NodeId};
 use warren_replicas::queue;
-use warren_session::logins::{LoginError, Logins};
+use warren_session::logins::{LoginBackends, LoginError};
 use warren_session::session::catch_up::PublishCounts;
 use warren_session::session::counts::{ConnectionCounts, LimitUsage};
 use warren_session::session::{
-    BatchSender, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Protocol as _,
-    Purpose, Session,
+    BatchSender, CheckPurpose, Completion, DriveSession as _, Effect, Endpoints, Limits,
+    Protocol as _, Session, SharedRegistries,
 };
 
 use crate::Connection;
@@ -58,7 +60,7 @@ struct Log {
 
 /// The events that a log entry causes, by session.
 struct Gathered {
-    group: u64,
+    group: GroupId,
     per_session: BTreeMap<SessionId, Events>,
 }
 
@@ -83,16 +85,16 @@ pub(super) struct Wire {
 }
 
 impl BatchSender for Wire {
-    fn send(&mut self, group: u64, batch: Bytes) -> Result<(), NotSent> {
+    fn send(&mut self, group: GroupId, batch: Bytes) -> Result<(), NotSent> {
         if self.is_full {
             return Err(NotSent::Full);
         }
-        self.batches.push((group, batch));
+        self.batches.push((group.get(), batch));
         Ok(())
     }
 
-    fn resync(&mut self, group: u64, request: Resync) {
-        self.resyncs.push((group, request));
+    fn resync(&mut self, group: GroupId, request: Resync) {
+        self.resyncs.push((group.get(), request));
     }
 }
 
@@ -136,7 +138,7 @@ impl Client {
         while !self.is_not_reading {
             let written = {
                 let mut slices = [std::io::IoSlice::new(&[]); 16];
-                let count = self.core.session().output().chunks(&mut slices);
+                let count = self.core.session().output().fill_io_slices(&mut slices);
                 if !self.discards {
                     for slice in &slices[..count] {
                         self.read.extend_from_slice(slice);
@@ -224,23 +226,23 @@ pub(super) struct Broker {
     /// The connection and channel counts that the other nodes report.
     pub(super) other_nodes: LimitUsage,
     /// Simulates a publish that is still unread in a socket, by client and queue. The broker
-    /// handles it at the next `Effect::CatchUp`.
+    /// handles it at the next `Effect::AwaitSocketReads`.
     pub(super) unread: Option<(usize, String)>,
     /// Questions to other nodes whether a requester still exists.
     pub(super) asked_replies: Vec<(usize, ChannelId, Token)>,
     /// Whom the backends take any login or token for; `None`: they refuse.
     pub(super) accepted: Option<Principal>,
     /// What they say to any question; `None`: nothing until [`Broker::answer_with`].
-    pub(super) answer: Option<Result<(), Denial>>,
+    pub(super) answer: Option<Result<(), DenialReason>>,
     unanswered: Vec<(usize, Effect)>,
     /// What they say in a review of the virtual host.
-    pub(super) admission: Result<(), Denial>,
+    pub(super) admission: Result<(), DenialReason>,
     /// All else that they have answered.
-    pub(super) questions: Vec<Question>,
+    pub(super) questions: Vec<PermissionCheck>,
 }
 
 pub(super) const PROCESS: NodeIncarnation = NodeIncarnation {
-    node: 1,
+    node: NodeId(1),
     incarnation: 1,
 };
 
@@ -255,7 +257,7 @@ impl Broker {
             wire: Wire::default(),
             now_ms: 1,
             limits: Limits {
-                wall_ms: || WALL_MS.get(),
+                wall_clock_ms: || WALL_MS.get(),
                 ..Limits::default()
             },
             holds_changes: false,
@@ -275,7 +277,7 @@ impl Broker {
             publish_counts: Arc::default(),
         };
         WALL_MS.set(broker.now_ms);
-        let password = Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest"));
+        let password = Some(PasswordHash::new(HashAlgorithm::Sha256, [1; 16], b"guest"));
         let user = AddUser {
             name: "guest".into(),
             password,
@@ -318,11 +320,11 @@ impl Broker {
         let meta = Meta {
             index: self.index,
             term: 1,
-            time_ms: self.now_ms,
+            timestamp_ms: self.now_ms,
             version: 1,
         };
-        let request = Request {
-            node: 1,
+        let request = RequestId {
+            node: NodeId(1),
             incarnation: 1,
             id: self.index,
         };
@@ -333,16 +335,16 @@ impl Broker {
         let mut outcome = Outcome::Done;
         for effect in effects {
             match effect {
-                metadata::Effect::Answer {
+                metadata::Effect::Reply {
                     outcome: answer, ..
                 } => outcome = answer,
                 metadata::Effect::Bound { exchange, binding } => {
                     let mut routes = (*exchange.routes()).clone();
                     routes.bind(
                         &binding.routing_key,
-                        &binding.arguments.unpack(),
+                        &binding.arguments.decode(),
                         &binding.target,
-                        binding.rank(exchange.matching()),
+                        binding.sort_key(exchange.routing_kind()),
                     );
                     exchange.publish_routes(Arc::new(routes));
                 }
@@ -350,9 +352,9 @@ impl Broker {
                     let mut routes = (*exchange.routes()).clone();
                     routes.unbind(
                         &binding.routing_key,
-                        &binding.arguments.unpack(),
+                        &binding.arguments.decode(),
                         &binding.target,
-                        binding.rank(exchange.matching()),
+                        binding.sort_key(exchange.routing_kind()),
                     );
                     exchange.publish_routes(Arc::new(routes));
                 }
@@ -361,14 +363,14 @@ impl Broker {
                         machine: QueueMachine::new(queue::declared_config(&queue)),
                         entries: BTreeMap::new(),
                     };
-                    self.queues.insert(queue.group, log);
+                    self.queues.insert(queue.group.get(), log);
                 }
                 metadata::Effect::QueueDeleted(queue) => {
-                    self.queues.remove(&queue.group);
+                    self.queues.remove(&queue.group.get());
                     for client in &mut self.clients {
-                        client.core.begin(self.now_ms);
-                        client.core.act(|session| {
-                            session.on_event(SessionEvent::QueueGone { group: queue.group });
+                        client.core.begin_turn(self.now_ms);
+                        client.core.with_session(|session| {
+                            session.on_event(SessionEvent::QueueDeleted { group: queue.group });
                         });
                     }
                 }
@@ -393,9 +395,9 @@ impl Broker {
             connected_at_ms: 0,
         };
         let rng = StdRng::seed_from_u64(at as u64);
-        let neighbours = Neighbours {
-            counts: Arc::clone(&self.counts),
-            replies: Arc::clone(&self.replies),
+        let neighbours = SharedRegistries {
+            connection_counts: Arc::clone(&self.counts),
+            direct_reply_registry: Arc::clone(&self.replies),
             publish_counts: Arc::clone(&self.publish_counts),
         };
         let limits = Arc::new(self.limits.clone());
@@ -469,8 +471,8 @@ impl Broker {
         let mut input = BytesMut::from(bytes);
         let client = &mut self.clients[at];
         client.expects_header = bytes.len() == 8 && bytes != frame::PROTOCOL_HEADER;
-        client.core.begin(self.now_ms);
-        client.core.receive(&mut input, bytes.len());
+        client.core.begin_turn(self.now_ms);
+        client.core.process_input(&mut input, bytes.len());
         assert!(input.is_empty(), "whole frames are consumed");
         self.run();
     }
@@ -484,8 +486,8 @@ impl Broker {
         loop {
             let before = input.len();
             let core = &mut self.clients[at].core;
-            core.begin(self.now_ms);
-            core.receive(&mut input, read);
+            core.begin_turn(self.now_ms);
+            core.process_input(&mut input, read);
             read = 0;
             self.run();
             if input.is_empty() || input.len() == before {
@@ -534,8 +536,8 @@ impl Broker {
         self.now_ms += ms;
         WALL_MS.set(self.now_ms);
         for client in &mut self.clients {
-            client.core.begin(self.now_ms);
-            client.core.act(Session::on_tick);
+            client.core.begin_turn(self.now_ms);
+            client.core.with_session(Session::on_tick);
         }
         self.run();
     }
@@ -545,11 +547,11 @@ impl Broker {
     pub(super) fn change_leaders(&mut self) {
         self.wire.batches.clear();
         for client in &mut self.clients {
-            client.core.begin(self.now_ms);
+            client.core.begin_turn(self.now_ms);
             for group in self.queues.keys() {
-                client.core.act(|session| {
-                    session.on_event(SessionEvent::Leader {
-                        group: *group,
+                client.core.with_session(|session| {
+                    session.on_event(SessionEvent::LeaderChanged {
+                        group: GroupId(*group),
                         leader: Leader::Unknown,
                     });
                 });
@@ -577,11 +579,11 @@ impl Broker {
         while std::mem::take(&mut again) {
             for at in 0..self.clients.len() {
                 let client = &mut self.clients[at];
-                client.core.begin(self.now_ms);
+                client.core.begin_turn(self.now_ms);
                 client.core.end_turn(&mut self.wire);
                 client.receive();
                 client.core.flush(&mut self.wire);
-                client.core.session_mut().decide_reading();
+                client.core.session_mut().update_read_pause();
                 for effect in self.clients[at].core.session_mut().take_effects() {
                     again = true;
                     self.perform(at, effect);
@@ -593,79 +595,87 @@ impl Broker {
 
     fn perform(&mut self, at: usize, effect: Effect) {
         match effect {
-            Effect::Submit(channel, change) if self.holds_changes => {
+            Effect::ProposeChange(channel, change) if self.holds_changes => {
                 self.held.push((at, channel, *change));
             }
-            Effect::Submit(channel, change) => self.submit(at, channel, *change),
-            Effect::PutInForce(_) => unreachable!("all routes of a default view are in force"),
+            Effect::ProposeChange(channel, change) => self.submit(at, channel, *change),
+            Effect::AwaitMetadataPropagation(_) => {
+                unreachable!("all routes of a default view are in force")
+            }
             Effect::EndSession(groups) => {
                 let session = self.clients[at].core.session().id();
                 for group in groups {
-                    self.wire
-                        .batches
-                        .push((group, system(&Command::SessionDown(session))));
+                    self.wire.batches.push((
+                        group.get(),
+                        encode_system_batch(&Command::SessionDown(session)),
+                    ));
                 }
             }
             Effect::CountConnections(channel) => {
                 self.complete(at, Completion::CountConnections(channel, self.other_nodes));
             }
             Effect::LogIn(_) => self.complete(at, Completion::LogIn(self.login())),
-            Effect::Renew(..) => self.complete(at, Completion::Renew(self.login())),
-            Effect::Ask(asking)
+            Effect::RenewToken(..) => self.complete(at, Completion::RenewToken(self.login())),
+            Effect::CheckPermission(asking)
                 if matches!(
-                    (asking.purpose, &asking.question),
-                    (Purpose::Review, Question::Vhost(_))
+                    (asking.purpose, &asking.permission),
+                    (CheckPurpose::Review, PermissionCheck::Vhost(_))
                 ) =>
             {
-                self.complete(at, Completion::Ask(asking, self.admission.clone(), TTL_MS));
+                self.complete(
+                    at,
+                    Completion::CheckPermission(asking, self.admission.clone(), TTL_MS),
+                );
             }
-            Effect::Ask(asking) => match self.answer.clone() {
+            Effect::CheckPermission(asking) => match self.answer.clone() {
                 Some(answer) => {
-                    self.questions.push(asking.question.clone());
-                    self.complete(at, Completion::Ask(asking, answer, TTL_MS));
+                    self.questions.push(asking.permission.clone());
+                    self.complete(at, Completion::CheckPermission(asking, answer, TTL_MS));
                 }
-                None => self.unanswered.push((at, Effect::Ask(asking))),
+                None => self.unanswered.push((at, Effect::CheckPermission(asking))),
             },
-            Effect::CatchUp(channel) => {
+            Effect::AwaitSocketReads(channel) => {
                 if let Some((other, queue)) = self.unread.take() {
                     self.publish(other, 1, "", &queue, b"unread");
                 }
-                self.complete(at, Completion::CatchUp(channel));
+                self.complete(at, Completion::AwaitSocketReads(channel));
             }
-            Effect::Reply(reply) => self.sent_replies.push(*reply),
-            Effect::AskReply(channel, token) => self.asked_replies.push((at, channel, token)),
-            Effect::EndExclusive => {
+            Effect::SendDirectReply(reply) => self.sent_replies.push(*reply),
+            Effect::FindRemoteRequester(channel, token) => {
+                self.asked_replies.push((at, channel, token))
+            }
+            Effect::DeleteExclusiveQueues => {
                 let session = self.clients[at].core.session().id();
                 self.change(Change::SessionEnded { session });
-                self.complete(at, Completion::EndExclusive);
+                self.complete(at, Completion::DeleteExclusiveQueues);
             }
         }
     }
 
     fn complete(&mut self, at: usize, completion: Completion) {
         let core = &mut self.clients[at].core;
-        core.begin(self.now_ms);
-        core.act(|session| session.complete(completion));
+        core.begin_turn(self.now_ms);
+        core.with_session(|session| session.on_effect_completed(completion));
     }
 
     fn login(&self) -> Result<Arc<Principal>, LoginError> {
         self.accepted
             .clone()
             .map(Arc::new)
-            .ok_or_else(|| LoginError::UserTable(Denial::Refused("refused".into())))
+            .ok_or_else(|| LoginError::UserTable(DenialReason::Refused("refused".into())))
     }
 
     /// Takes the user table out of the chain of backends.
     pub(super) fn accept(&mut self, principal: Principal) {
-        self.limits.logins = Arc::new(Logins {
+        self.limits.login_backends = Arc::new(LoginBackends {
             chain: vec![principal.authn.into()],
-            ..Logins::default()
+            ..LoginBackends::default()
         });
         self.accepted = Some(principal);
     }
 
     /// Answers the open questions and all later ones. The input that has waited is handled.
-    pub(super) fn answer_with(&mut self, answer: Result<(), Denial>) {
+    pub(super) fn answer_with(&mut self, answer: Result<(), DenialReason>) {
         self.answer = Some(answer);
         for (at, effect) in std::mem::take(&mut self.unanswered) {
             self.perform(at, effect);
@@ -676,7 +686,7 @@ impl Broker {
 
     fn submit(&mut self, at: usize, channel: ChannelId, change: Change) {
         let outcome = self.change(change);
-        self.complete(at, Completion::Submit(channel, Some(outcome)));
+        self.complete(at, Completion::ProposeChange(channel, Some(outcome)));
     }
 
     /// Applies the metadata changes that were held back.
@@ -691,8 +701,10 @@ impl Broker {
     /// Sets the cluster's alarms and notifies every connection.
     pub(super) fn set_alarms(&mut self, active: ActiveAlarms) {
         for client in &mut self.clients {
-            client.core.begin(self.now_ms);
-            client.core.act(|session| session.set_alarms(active));
+            client.core.begin_turn(self.now_ms);
+            client
+                .core
+                .with_session(|session| session.set_alarms(active));
         }
         self.run();
     }
@@ -700,10 +712,12 @@ impl Broker {
     /// Delivers the direct replies in transit to their requesters, if these still exist.
     pub(super) fn deliver_replies(&mut self) {
         for reply in std::mem::take(&mut self.sent_replies) {
-            if let Some(accepted) = self.replies.accept(reply) {
+            if let Some(accepted) = self.replies.accept_reply(reply) {
                 let core = &mut self.clients[accepted.reply.token.session.id as usize - 1].core;
-                core.begin(self.now_ms);
-                core.act(|session| session.on_event(SessionEvent::Reply(Box::new(accepted))));
+                core.begin_turn(self.now_ms);
+                core.with_session(|session| {
+                    session.on_event(SessionEvent::DirectReply(Box::new(accepted)))
+                });
             }
         }
         self.run();
@@ -713,9 +727,9 @@ impl Broker {
     pub(super) fn answer_replies(&mut self, exists: bool) {
         for (at, channel, token) in std::mem::take(&mut self.asked_replies) {
             let core = &mut self.clients[at].core;
-            core.begin(self.now_ms);
-            let queue = token.name();
-            core.act(|session| {
+            core.begin_turn(self.now_ms);
+            let queue = token.to_reply_name();
+            core.with_session(|session| {
                 session.on_event(SessionEvent::ReplyQueueStatus {
                     channel,
                     queue,
@@ -728,8 +742,10 @@ impl Broker {
 
     /// Closes a client's socket.
     pub(super) fn lose(&mut self, at: usize) {
-        self.clients[at].core.begin(self.now_ms);
-        self.clients[at].core.act(Session::on_lost);
+        self.clients[at].core.begin_turn(self.now_ms);
+        self.clients[at]
+            .core
+            .with_session(Session::on_connection_lost);
         self.run();
     }
 
@@ -745,35 +761,35 @@ impl Broker {
             let meta = Meta {
                 index: self.index,
                 term: 1,
-                time_ms: self.now_ms,
+                timestamp_ms: self.now_ms,
                 version: 1,
             };
             log.entries.insert(self.index, batch.clone());
             let mut effects = Vec::new();
-            match warren_proto::record::peek_read(&batch) {
-                Some((session, read)) => effects.push(machine::Effect::answer(
+            match warren_proto::record::peek_read_command(&batch) {
+                Some((session, read)) => effects.push(machine::Effect::read_answer(
                     session,
                     &read,
-                    log.machine.read(session, &read, self.now_ms),
+                    log.machine.answer_without_log(session, &read, self.now_ms),
                 )),
                 None => log.machine.apply(&meta, &batch, &mut effects),
             }
-            moved |= self.effects(group, effects, &mut keeps);
+            moved |= self.effects(GroupId(group), effects, &mut keeps);
         }
         for (group, request) in std::mem::take(&mut self.wire.resyncs) {
             let Some(log) = self.queues.get_mut(&group) else {
                 continue;
             };
             let mut effects = Vec::new();
-            log.machine.resync(&request, &mut effects);
-            moved |= self.effects(group, effects, &mut keeps);
+            log.machine.answer_resync(&request, &mut effects);
+            moved |= self.effects(GroupId(group), effects, &mut keeps);
         }
         moved
     }
 
     fn effects(
         &mut self,
-        group: u64,
+        group: GroupId,
         effects: Vec<machine::Effect>,
         keeps: &mut impl FnMut(&Events) -> bool,
     ) -> bool {
@@ -783,20 +799,20 @@ impl Broker {
             per_session: BTreeMap::new(),
         };
         let mut is_gone = false;
-        let Some(log) = self.queues.get_mut(&group) else {
+        let Some(log) = self.queues.get_mut(&group.get()) else {
             return false;
         };
         for effect in effects {
-            is_gone |= effect == Effect::QueueEnded;
+            is_gone |= effect == Effect::QueueDeleted;
             let payload = effect.log_ref().map_or_else(Bytes::new, |at| {
                 log.entries[&at.index].slice(at.offset as usize..(at.offset + at.len) as usize)
             });
-            if let Some(session) = effect.session() {
-                effect.add_to(gathered.of(session), payload);
+            if let Some(session) = effect.recipient_session() {
+                effect.add_to_events(gathered.of(session), payload);
             }
         }
         let mut freed = Vec::new();
-        log.machine.take_freed(&mut freed);
+        log.machine.take_freed_entries(&mut freed);
         for index in freed {
             log.entries.remove(&index);
         }
@@ -806,10 +822,10 @@ impl Broker {
                 continue;
             };
             if keeps(&events) {
-                client.core.begin(self.now_ms);
+                client.core.begin_turn(self.now_ms);
                 client
                     .core
-                    .act(|session| session.on_event(SessionEvent::Events(events)));
+                    .with_session(|session| session.on_event(SessionEvent::QueueEvents(events)));
                 moved = true;
             }
         }
@@ -822,7 +838,7 @@ impl Broker {
 
     pub(super) fn machine(&self, queue: &str) -> &QueueMachine {
         let queue = self.view.queue("/", queue).expect("the queue is declared");
-        &self.queues[&queue.group].machine
+        &self.queues[&queue.group.get()].machine
     }
 
     /// Every queue's group and statistics.
@@ -841,7 +857,7 @@ impl Broker {
 pub(super) fn remote() -> Principal {
     let backend = BackendKind::Http;
     let subject = String::new();
-    let remote = Remote {
+    let remote = ExternalAuthorization {
         backend,
         subject,
         password: None,
@@ -850,8 +866,8 @@ pub(super) fn remote() -> Principal {
     };
     Principal {
         authn: backend,
-        rights: Rights::Remote(remote),
-        ..Principal::local("guest".into())
+        rights: PermissionSource::Remote(remote),
+        ..Principal::internal_user("guest".into())
     }
 }
 

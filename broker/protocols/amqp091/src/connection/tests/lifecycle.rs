@@ -2,7 +2,8 @@
 
 use warren_codec::amqp091::{Method, Properties, Value, frame};
 use warren_machines::metadata::Change;
-use warren_session::session::{Drive as _, Limits, Protocol as _, Session};
+use warren_proto::NodeId;
+use warren_session::session::{DriveSession as _, Limits, Protocol as _, Session};
 
 use super::harness::{
     Broker, Received, bind_to_fanout, consume, declare, declare_exclusive, put_publish, short,
@@ -60,7 +61,7 @@ fn an_unknown_protocol_header_is_answered_with_the_supported_one() {
         broker.clients[at].received,
         [Received::Header(frame::PROTOCOL_HEADER)]
     );
-    assert!(broker.clients[at].core.session().is_over());
+    assert!(broker.clients[at].core.session().is_finished());
 }
 
 #[test]
@@ -77,7 +78,7 @@ fn a_wrong_password_closes_with_access_refused() {
 #[test]
 fn tune_ok_must_be_within_the_offered_limits() {
     let check = |channel_max, frame_max, expected: Result<(u16, u32), &str>| {
-        let tuned = handshake::tune(&Limits::default(), channel_max, frame_max);
+        let tuned = handshake::negotiate_limits(&Limits::default(), channel_max, frame_max);
         let tuned = tuned
             .map(|tuned| (tuned.channel_max, tuned.frame_max))
             .map_err(|fault| fault.text);
@@ -137,9 +138,9 @@ fn the_handshake_has_a_timeout() {
     let mut broker = Broker::new();
     let at = broker.connect();
     broker.tick(9_999);
-    assert!(!broker.clients[at].core.session().is_over());
+    assert!(!broker.clients[at].core.session().is_finished());
     broker.tick(1);
-    assert!(broker.clients[at].core.session().is_over());
+    assert!(broker.clients[at].core.session().is_finished());
 }
 
 #[test]
@@ -271,7 +272,7 @@ fn a_channel_that_was_never_opened_closes_the_connection() {
     );
     let methods = broker.call(at, 0, &Method::ConnectionCloseOk {});
     assert!(methods.is_empty());
-    assert!(broker.clients[at].core.session().is_over());
+    assert!(broker.clients[at].core.session().is_finished());
 }
 
 #[test]
@@ -308,7 +309,7 @@ fn closing_a_channel_requeues_its_messages() {
     for body in ["1", "2", "3"] {
         broker.publish(at, 1, "", "q", body.as_bytes());
     }
-    assert_eq!(broker.stats("q").unacked, 3);
+    assert_eq!(broker.stats("q").unacked_count, 3);
     let close = Method::ChannelClose {
         reply_code: 200,
         reply_text: short("bye"),
@@ -317,7 +318,10 @@ fn closing_a_channel_requeues_its_messages() {
     };
     assert_eq!(broker.call(at, 1, &close), [Method::ChannelCloseOk {}]);
     let stats = broker.stats("q");
-    assert_eq!((stats.ready, stats.unacked, stats.consumers), (3, 0, 0));
+    assert_eq!(
+        (stats.ready_count, stats.unacked_count, stats.consumer_count),
+        (3, 0, 0)
+    );
     // The channel number can be used again, and the messages are redelivered in their original
     // order.
     broker.send(at, 1, &Method::ChannelOpen {});
@@ -372,7 +376,7 @@ fn exclusive_queues_are_deleted_before_close_ok() {
     };
     assert_eq!(broker.call(at, 0, &close), [Method::ConnectionCloseOk {}]);
     assert!(broker.view.queue("/", queue).is_none());
-    assert!(broker.clients[at].core.session().is_over());
+    assert!(broker.clients[at].core.session().is_finished());
 }
 
 #[test]
@@ -382,15 +386,17 @@ fn publishes_of_a_lost_connection_still_reach_their_queue() {
     broker.send(at, 1, &declare("q"));
     broker.wire.is_full = true;
     broker.publish(at, 1, "", "q", b"late");
-    broker.clients[at].core.begin(broker.now_ms);
-    broker.clients[at].core.act(Session::on_lost);
+    broker.clients[at].core.begin_turn(broker.now_ms);
+    broker.clients[at]
+        .core
+        .with_session(Session::on_connection_lost);
     broker.run();
-    assert!(!broker.clients[at].core.session().is_over());
+    assert!(!broker.clients[at].core.session().is_finished());
     broker.wire.is_full = false;
     broker.tick(20);
-    assert_eq!(broker.stats("q").ready, 1);
-    assert_eq!(broker.stats("q").sessions, 0);
-    assert!(broker.clients[at].core.session().is_over());
+    assert_eq!(broker.stats("q").ready_count, 1);
+    assert_eq!(broker.stats("q").session_count, 0);
+    assert!(broker.clients[at].core.session().is_finished());
 }
 
 #[test]
@@ -401,12 +407,12 @@ fn an_exclusive_queue_is_deleted_even_if_its_connection_ends_during_the_declarat
     broker.send(at, 1, &declare_exclusive("q"));
     broker.lose(at);
     assert!(
-        !broker.clients[at].core.session().is_over(),
+        !broker.clients[at].core.session().is_finished(),
         "the declaration has no outcome"
     );
     broker.apply_held_changes();
     assert!(broker.view.queue("/", "q").is_none());
-    assert!(broker.clients[at].core.session().is_over());
+    assert!(broker.clients[at].core.session().is_finished());
 }
 
 #[test]
@@ -424,7 +430,7 @@ fn a_connection_does_not_wait_forever_for_the_outcome_of_a_change() {
     assert_eq!(broker.call(at, 0, &close), []);
     broker.tick(10_000);
     assert_eq!(broker.clients[at].methods(), [Method::ConnectionCloseOk {}]);
-    assert!(broker.clients[at].core.session().is_over());
+    assert!(broker.clients[at].core.session().is_finished());
 }
 
 #[test]
@@ -478,7 +484,7 @@ fn a_queue_that_is_deleted_during_its_redeclaration_is_created_again() {
     assert_eq!(broker.clients[at].methods(), [declared]);
     let queue = broker.view.queue("/", "q").expect("it is declared");
     assert_ne!(queue.group, old);
-    assert_eq!(queue.replicas(), [1]);
+    assert_eq!(queue.replicas(), [NodeId(1)]);
 }
 
 #[test]
@@ -640,10 +646,10 @@ fn a_client_that_does_not_read_its_output_counts_as_dead() {
         "its output is full"
     );
     broker.tick(19_000);
-    assert!(!broker.clients[at].core.session().is_over());
+    assert!(!broker.clients[at].core.session().is_finished());
     broker.tick(1_000);
-    assert!(broker.clients[at].core.session().is_over());
-    assert_eq!(broker.stats("q").ready, 3);
+    assert!(broker.clients[at].core.session().is_finished());
+    assert_eq!(broker.stats("q").ready_count, 3);
 }
 
 #[test]
@@ -658,17 +664,17 @@ fn heartbeats_are_not_missed_while_the_socket_is_not_read() {
     assert!(!broker.clients[at].core.session().wants_input());
     broker.tick(19_000);
     broker.tick(19_000);
-    assert!(!broker.clients[at].core.session().is_over());
+    assert!(!broker.clients[at].core.session().is_finished());
     broker.wire.is_full = false;
     broker.tick(100);
     assert!(broker.clients[at].core.session().wants_input());
     broker.tick(19_000);
     assert!(
-        !broker.clients[at].core.session().is_over(),
+        !broker.clients[at].core.session().is_finished(),
         "its socket was not read until now"
     );
     broker.tick(1_000);
-    assert!(broker.clients[at].core.session().is_over());
+    assert!(broker.clients[at].core.session().is_finished());
 }
 
 #[test]
@@ -676,10 +682,10 @@ fn missed_heartbeats_end_the_connection() {
     let mut broker = Broker::new();
     let at = broker.client_with(10);
     broker.tick(19_000);
-    assert!(!broker.clients[at].core.session().is_over());
+    assert!(!broker.clients[at].core.session().is_finished());
     broker.bytes(at, &[8, 0, 0, 0, 0, 0, 0, 0xCE]);
     broker.tick(19_000);
-    assert!(!broker.clients[at].core.session().is_over());
+    assert!(!broker.clients[at].core.session().is_finished());
     broker.tick(1_000);
-    assert!(broker.clients[at].core.session().is_over());
+    assert!(broker.clients[at].core.session().is_finished());
 }

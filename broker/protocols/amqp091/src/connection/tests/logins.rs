@@ -4,11 +4,13 @@
 use bytes::BytesMut;
 use warren_codec::amqp091::{Method, Properties, Table, Value, frame, put_method};
 use warren_directory::alarms::ActiveAlarms;
-use warren_directory::directory::{Deleted, SessionEvent};
+use warren_directory::directory::{DeletedObject, SessionEvent};
 use warren_machines::auth::scopes::Scopes;
-use warren_machines::auth::{BackendKind, Denial, Principal, Question, Rights};
+use warren_machines::auth::{
+    BackendKind, DenialReason, PermissionCheck, PermissionSource, Principal,
+};
 use warren_machines::metadata::Access::{Configure, Write};
-use warren_session::session::{Drive as _, Phase, Protocol as _};
+use warren_session::session::{DriveSession as _, Phase, Protocol as _};
 
 use super::harness::{
     Broker, TTL_MS, consume, declare, declare_exclusive, get, publishes, put_publish, remote,
@@ -17,7 +19,7 @@ use super::harness::{
 
 /// The namesake of the local user, who may do everything.
 fn token(scopes: &str, expires_ms: u64) -> Principal {
-    let rights = Rights::Scopes(Scopes::parse(scopes.split(' '), |_| None));
+    let rights = PermissionSource::Scopes(Scopes::parse(scopes.split(' '), |_| None));
     let expires_ms = Some(expires_ms);
     Principal {
         authn: BackendKind::OAuth2,
@@ -106,7 +108,7 @@ fn a_close_waits_behind_a_publish_that_waits_for_the_backend() {
     broker.feed(at, &bytes);
     let waiting = broker.clients[at].core.describe();
     assert_eq!(
-        (&*waiting.flow_reason, broker.stats("q").ready),
+        (&*waiting.flow_reason, broker.stats("q").ready_count),
         ("auth_backend", 0)
     );
     assert!(waiting.memory > 50_000 && !broker.clients[at].core.has_unfinished_work());
@@ -120,12 +122,12 @@ fn a_close_waits_behind_a_publish_that_waits_for_the_backend() {
     broker.clients[at].is_not_reading = false;
     broker.answer_with(Ok(()));
     assert_eq!(
-        (broker.stats("q").ready, broker.clients[at].methods()),
+        (broker.stats("q").ready_count, broker.clients[at].methods()),
         (3, vec![Method::ConnectionCloseOk {}])
     );
     assert_eq!(
         broker.questions,
-        [Question::Exchange(Write, "amq.default".into())]
+        [PermissionCheck::Exchange(Write, "amq.default".into())]
     );
 }
 
@@ -140,7 +142,7 @@ fn an_answer_after_the_end_does_nothing() {
     broker.tick(100);
     broker.answer_with(Ok(()));
     broker.send(at, 0, &Method::ConnectionCloseOk {});
-    assert!(broker.stats("q").ready == 0 && broker.clients[at].core.session().is_over());
+    assert!(broker.stats("q").ready_count == 0 && broker.clients[at].core.session().is_finished());
 }
 
 #[test]
@@ -152,20 +154,20 @@ fn a_generated_name_is_the_one_that_was_asked_for() {
     };
     assert_eq!(
         broker.questions,
-        [Question::Queue(Configure, queue.to_string())]
+        [PermissionCheck::Queue(Configure, queue.to_string())]
     );
 }
 
 #[test]
 fn only_a_disclosed_reason_reaches_the_client() {
     for (denial, end) in [
-        (Denial::Refused("why".into()), ""),
+        (DenialReason::Refused("why".into()), ""),
         (
-            Denial::Disclosed("why".into()),
+            DenialReason::RefusedWithPublicReason("why".into()),
             " by backend rabbit_auth_backend_http: why",
         ),
         (
-            Denial::Failed("why".into()),
+            DenialReason::NoUsableAnswer("why".into()),
             ", backend rabbit_auth_backend_http returned an error",
         ),
     ] {
@@ -175,7 +177,7 @@ fn only_a_disclosed_reason_reaches_the_client() {
         let text =
             "403 ACCESS_REFUSED - read access to queue 'q' in vhost '/' refused for user 'guest'";
         assert_eq!(
-            (closed(&mut broker, at), broker.stats("q").consumers),
+            (closed(&mut broker, at), broker.stats("q").consumer_count),
             (format!("{text}{end}"), 0)
         );
     }
@@ -208,7 +210,7 @@ fn a_message_with_more_keys_than_are_remembered_is_decided() {
     assert_eq!(broker.questions.len(), 4_002);
     assert!(broker.clients[at].core.describe().memory < 200_000);
     broker.publish(at, 1, "amq.topic", "k", b"");
-    broker.answer_with(Err(Denial::Failed("down".into())));
+    broker.answer_with(Err(DenialReason::NoUsableAnswer("down".into())));
     broker.feed(at, &with_copies(4_000));
     assert!(
         closed(&mut broker, at).contains("write access to topic") && broker.questions.len() < 4_020
@@ -220,24 +222,24 @@ fn an_outdated_grant_outlasts_an_outage_but_not_a_refusal() {
     let (mut broker, at) = start(remote());
     broker.publish(at, 1, "", "q", b"");
     for (denial, ready) in [
-        (Denial::Failed("down".into()), 3),
-        (Denial::Refused("no".into()), 5),
+        (DenialReason::NoUsableAnswer("down".into()), 3),
+        (DenialReason::Refused("no".into()), 5),
     ] {
         broker.tick(TTL_MS);
         broker.answer = None;
         broker.feed(at, &publishes(2, "q", 1));
-        assert_eq!(broker.stats("q").ready, ready);
+        assert_eq!(broker.stats("q").ready_count, ready);
         broker.answer_with(Err(denial));
     }
     assert_eq!(broker.questions.len(), 3);
     broker.publish(at, 1, "", "q", b"");
-    assert!(closed(&mut broker, at).starts_with("403") && broker.stats("q").ready == 5);
+    assert!(closed(&mut broker, at).starts_with("403") && broker.stats("q").ready_count == 5);
 }
 
 #[test]
 fn a_connection_that_holds_nothing_ends_with_its_access_to_the_virtual_host() {
     let (mut broker, at) = start(remote());
-    broker.admission = Err(Denial::Refused("no".into()));
+    broker.admission = Err(DenialReason::Refused("no".into()));
     broker.tick(2 * TTL_MS);
     assert!(closed(&mut broker, at).starts_with("530"));
 }
@@ -245,7 +247,7 @@ fn a_connection_that_holds_nothing_ends_with_its_access_to_the_virtual_host() {
 #[test]
 fn a_request_does_not_rely_on_a_grant_that_has_long_been_unused() {
     let (mut broker, at) = start(remote());
-    for answer in [Ok(()), Err(Denial::Failed("down".into()))] {
+    for answer in [Ok(()), Err(DenialReason::NoUsableAnswer("down".into()))] {
         broker.answer_with(answer);
         assert_eq!(
             broker.call(at, 1, &get("q", true)),
@@ -253,7 +255,7 @@ fn a_request_does_not_rely_on_a_grant_that_has_long_been_unused() {
         );
         broker.tick(2 * TTL_MS);
     }
-    broker.answer_with(Err(Denial::Refused("no".into())));
+    broker.answer_with(Err(DenialReason::Refused("no".into())));
     broker.send(at, 1, &get("q", true));
     assert!(closed(&mut broker, at).starts_with("403"));
 }
@@ -263,9 +265,9 @@ fn a_publish_does_not_rely_on_a_grant_that_has_long_been_unused() {
     let (mut broker, at) = start(remote());
     broker.publish(at, 1, "", "q", b"");
     broker.tick(2 * TTL_MS);
-    broker.answer_with(Err(Denial::Refused("no".into())));
+    broker.answer_with(Err(DenialReason::Refused("no".into())));
     broker.publish(at, 1, "", "q", b"");
-    assert!(closed(&mut broker, at).starts_with("403") && broker.stats("q").ready == 1);
+    assert!(closed(&mut broker, at).starts_with("403") && broker.stats("q").ready_count == 1);
 }
 
 #[test]
@@ -285,7 +287,7 @@ fn expiry_closes_idle_blocked_and_unopened_connections() {
     });
     broker.feed(blocked, &publishes(1, "q", 1));
     broker.tick(4_998);
-    assert_eq!(broker.clients[idle].core.next_tick_ms(), Some(5_000));
+    assert_eq!(broker.clients[idle].core.next_tick_at_ms(), Some(5_000));
     broker.tick(1);
     for at in [blocked, idle, unopened] {
         assert_eq!(
@@ -335,7 +337,7 @@ fn a_consumer_that_is_starting_does_not_outlive_its_token() {
             _
         ]
     ));
-    assert_eq!(broker.stats("q").consumers, 0);
+    assert_eq!(broker.stats("q").consumer_count, 0);
 }
 
 #[test]
@@ -366,14 +368,16 @@ fn a_token_that_does_not_fit_closes_the_connection() {
 #[test]
 fn a_namesake_shares_nothing_with_the_local_user() {
     let (mut broker, at) = start(token("read:*/r", 5_000));
-    let counted = broker.counts.count("/", "guest");
+    let counted = broker.counts.limit_usage("/", "guest");
     assert_eq!((counted.vhost, counted.user, counted.channels), (2, 1, 1));
     broker.send(at, 1, &get("q", true));
     assert!(closed(&mut broker, at).starts_with("403"));
     let after = broker.clients.iter_mut().map(|client| {
-        client
-            .core
-            .act(|session| session.on_event(SessionEvent::Deleted(Deleted::User("guest".into()))));
+        client.core.with_session(|session| {
+            session.on_event(SessionEvent::UserOrVhostDeleted(DeletedObject::User(
+                "guest".into(),
+            )))
+        });
         (client.core.describe().realm, client.core.session().phase())
     });
     assert_eq!(

@@ -115,7 +115,10 @@ fn messages_above_the_limit_stay_in_the_queue() {
     let idle = broker.channel();
     broker.publish(idle, 1, "", "second", b"m");
     assert_eq!(
-        (broker.stats("second").ready, broker.stats("second").unacked),
+        (
+            broker.stats("second").ready_count,
+            broker.stats("second").unacked_count
+        ),
         (1, 0)
     );
     // A cancelled consumer's allowance goes to the other consumer once the cancelled consumer's
@@ -128,7 +131,7 @@ fn messages_above_the_limit_stay_in_the_queue() {
             no_wait: true,
         },
     );
-    assert_eq!(broker.stats("second").ready, 1);
+    assert_eq!(broker.stats("second").ready_count, 1);
     broker.send(busy, 1, &ack(1));
     assert_eq!(delivered(&mut broker, busy), [(2, "second".to_owned())]);
 }

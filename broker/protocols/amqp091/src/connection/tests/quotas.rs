@@ -4,9 +4,9 @@ use bytes::BytesMut;
 use warren_codec::amqp091::frame::PROTOCOL_HEADER;
 use warren_codec::amqp091::{Method, put_method};
 use warren_machines::metadata::{Change, Limits};
-use warren_session::session::consume::Consume;
+use warren_session::session::consume::ConsumeOptions;
 use warren_session::session::counts::LimitUsage;
-use warren_session::session::{Completion, Drive as _, Protocol as _, Session};
+use warren_session::session::{Completion, DriveSession as _, Protocol as _, Session};
 
 use super::harness::{Broker, consume, declare, short, start_ok};
 use super::lifecycle::close_text;
@@ -57,7 +57,9 @@ fn the_connection_limit_includes_all_nodes() {
     let text = "NOT_ALLOWED - access to vhost '/' refused for user 'guest': connection limit (2) is reached";
     assert_eq!(close_text(&open(&mut broker).1), (530, text.to_owned()));
     // A closed connection no longer counts.
-    broker.clients[first].core.act(Session::on_lost);
+    broker.clients[first]
+        .core
+        .with_session(Session::on_connection_lost);
     broker.run();
     broker.other_nodes.vhost = 1;
     assert_eq!(close_text(&open(&mut broker).1), (530, text.to_owned()));
@@ -68,7 +70,7 @@ fn the_connection_limit_includes_all_nodes() {
     let text =
         "NOT_ALLOWED - connection refused for user 'guest': user connection limit (2) is reached";
     assert_eq!(close_text(&open(&mut broker).1), (530, text.to_owned()));
-    assert_eq!(broker.counts.count("/", "guest").user, 2);
+    assert_eq!(broker.counts.limit_usage("/", "guest").user, 2);
 }
 
 #[test]
@@ -91,12 +93,14 @@ fn input_waits_while_other_nodes_are_asked() {
     put_method(&mut input, 0, &open);
     put_method(&mut input, 1, &Method::ChannelOpen {});
     let core = &mut broker.clients[at].core;
-    core.begin(1);
-    core.receive(&mut input, 100);
+    core.begin_turn(1);
+    core.process_input(&mut input, 100);
     assert!(!input.is_empty() && !core.session().wants_input());
     assert_eq!(core.session_mut().take_effects().len(), 1);
-    core.act(|session| session.complete(Completion::CountConnections(None, LimitUsage::default())));
-    core.receive(&mut input, 0);
+    core.with_session(|session| {
+        session.on_effect_completed(Completion::CountConnections(None, LimitUsage::default()))
+    });
+    core.process_input(&mut input, 0);
     assert!(input.is_empty());
     broker.run();
     let received = broker.clients[at].methods();
@@ -119,13 +123,16 @@ fn the_channel_limit_includes_all_nodes() {
     let text = "NOT_ALLOWED - number of channels opened for user 'guest' has reached the maximum allowed user limit of 3";
     let received = broker.call(at, 3, &Method::ChannelOpen {});
     assert_eq!(close_text(&received), (530, text.to_owned()));
-    assert_eq!(broker.counts.count("/", "guest"), LimitUsage::default());
+    assert_eq!(
+        broker.counts.limit_usage("/", "guest"),
+        LimitUsage::default()
+    );
 }
 
 #[test]
 fn the_session_limits_the_consumers_of_each_channel() {
     let mut broker = Broker::new();
-    broker.limits.consumers_max = 2;
+    broker.limits.consumers_per_channel_max = 2;
     let at = broker.channel();
     broker.call(at, 2, &Method::ChannelOpen {});
     broker.call(at, 1, &declare("q"));
@@ -138,7 +145,7 @@ fn the_session_limits_the_consumers_of_each_channel() {
         let checked = core
             .client
             .session
-            .consume(channel, "q", "new", Consume::default());
+            .consume(channel, "q", "new", ConsumeOptions::default());
         checked.err().map(|refusal| refusal.text)
     };
     let text = "reached maximum (2) of consumers per channel";

@@ -3,16 +3,17 @@
 use bytes::BytesMut;
 use warren_codec::amqp091::{Method, Properties};
 use warren_directory::statistics::{ExchangeMessages, Messages, QueueReport, SessionReport};
-use warren_replicas::queue::report::report;
-use warren_session::session::Drive as _;
+use warren_replicas::queue::report::build_queue_report;
+use warren_session::session::DriveSession as _;
 
 use super::harness::{Broker, ack, consume, declare, get, put_publish, short};
 
 fn reported(broker: &mut Broker, at: usize) -> SessionReport {
     broker.now_ms += 1_000;
     let core = &mut broker.clients[at].core;
-    core.begin(broker.now_ms);
-    core.take_report().expect("there is something to report")
+    core.begin_turn(broker.now_ms);
+    core.take_statistics_report()
+        .expect("there is something to report")
 }
 
 fn requeue(delivery_tag: u64) -> Method {
@@ -76,7 +77,7 @@ fn connection_and_queue_count_the_same() {
         ..Messages::default()
     };
     assert_eq!(
-        report(broker.machine("q"), QueueReport::default()).messages,
+        build_queue_report(broker.machine("q"), QueueReport::default()).messages,
         expected
     );
     let first = reported(&mut broker, at);
@@ -87,7 +88,7 @@ fn connection_and_queue_count_the_same() {
         drop_unroutable: 1,
         ..expected
     };
-    assert_eq!(first.tally.messages, publisher);
+    assert_eq!(first.counters.messages, publisher);
     assert_eq!(
         (first.churn.channel_created, first.churn.queue_declared),
         (1, 1)
@@ -128,7 +129,7 @@ fn connection_and_queue_count_the_same() {
         (1, 1)
     );
     assert_eq!(
-        first.tally.messages.publish + second.tally.messages.publish,
+        first.counters.messages.publish + second.counters.messages.publish,
         9
     );
     assert_eq!(second.channels.len(), 1);
@@ -144,8 +145,8 @@ fn an_idle_connection_reports_nothing_and_needs_no_timer() {
     for _ in 0..3 {
         broker.now_ms += 5_000;
         let core = &mut broker.clients[at].core;
-        core.begin(broker.now_ms);
-        assert!(core.take_report().is_none());
-        assert_eq!(core.next_tick_ms(), None);
+        core.begin_turn(broker.now_ms);
+        assert!(core.take_statistics_report().is_none());
+        assert_eq!(core.next_tick_at_ms(), None);
     }
 }

@@ -1,6 +1,6 @@
 use bytes::{Bytes, BytesMut};
 use warren_codec::amqp091::{Method, Properties, Table, Value};
-use warren_session::session::{Drive as _, Session};
+use warren_session::session::{DriveSession as _, Session};
 
 use super::harness::{Broker, ack, bind_to_fanout, declare, get, put_publish};
 
@@ -35,7 +35,7 @@ fn commit_ok_waits_for_the_queue() {
     let mut broker = Broker::new();
     let at = with_transaction(&mut broker);
     broker.publish(at, 1, "", "q", b"1");
-    assert_eq!(broker.stats("q").ready, 0);
+    assert_eq!(broker.stats("q").ready_count, 0);
     broker.wire.is_full = true;
     assert_eq!(broker.call(at, 1, &Method::TxCommit {}), []);
     // Methods after tx.commit wait for its answer.
@@ -46,19 +46,19 @@ fn commit_ok_waits_for_the_queue() {
         broker.clients[at].methods(),
         [Method::TxCommitOk {}, Method::TxSelectOk {}]
     );
-    assert_eq!(broker.stats("q").ready, 1);
+    assert_eq!(broker.stats("q").ready_count, 1);
 }
 
 #[test]
 fn commit_ok_waits_for_settlements() {
     let (mut broker, at) = with_settlement();
-    assert_eq!(broker.stats("q").unacked, 1);
+    assert_eq!(broker.stats("q").unacked_count, 1);
     broker.wire.is_full = true;
     assert_eq!(broker.call(at, 1, &Method::TxCommit {}), []);
     broker.wire.is_full = false;
     broker.tick(20);
     assert_eq!(broker.clients[at].methods(), [Method::TxCommitOk {}]);
-    assert_eq!(broker.stats("q").unacked, 0);
+    assert_eq!(broker.stats("q").unacked_count, 0);
 }
 
 #[test]
@@ -70,13 +70,13 @@ fn a_commit_survives_changes_of_leaders() {
     broker.call(at, 1, &Method::TxCommit {});
     broker.wire.is_full = false;
     let core = &mut broker.clients[at].core;
-    core.begin(20);
-    core.act(Session::on_tick);
+    core.begin_turn(20);
+    core.with_session(Session::on_tick);
     assert!(broker.turn(), "the commit is on its way");
     broker.change_leaders();
     broker.run();
     assert_eq!(broker.clients[at].methods(), [Method::TxCommitOk {}]);
-    assert_eq!(broker.stats("q").ready, 1);
+    assert_eq!(broker.stats("q").ready_count, 1);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn a_commit_succeeds_without_a_deleted_queue_if_another_one_holds_its_messages()
     }
     broker.publish(at, 1, "amq.fanout", "", b"2");
     assert_eq!(commit_and_delete(&mut broker, at), [Method::TxCommitOk {}]);
-    assert_eq!(broker.stats("other").ready, 1);
+    assert_eq!(broker.stats("other").ready_count, 1);
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn the_size_of_open_transactions_is_limited() {
             [Method::TxCommitOk {} | Method::TxRollbackOk {}]
         ));
     }
-    assert_eq!(broker.stats("q").ready, 20);
+    assert_eq!(broker.stats("q").ready_count, 20);
     broker.bytes(at, &bytes);
     broker.publish(at, 1, "", "q", &body);
     let received = broker.clients[at].methods();
@@ -181,7 +181,7 @@ fn the_size_of_open_transactions_is_limited() {
         broker.call(at, 1, &Method::TxCommit {}),
         [Method::TxCommitOk {}]
     );
-    assert_eq!(broker.stats("q").ready, 30);
+    assert_eq!(broker.stats("q").ready_count, 30);
 }
 
 /// The frames of a message with this many empty routing keys in its CC header.
@@ -206,12 +206,12 @@ fn a_message_with_cc_does_not_keep_the_read_buffer() {
     input.extend_from_slice(b"rest");
     let rest = input.split_off(len).freeze();
     let core = &mut broker.clients[at].core;
-    core.begin(1);
-    core.receive(&mut input, len);
+    core.begin_turn(1);
+    core.process_input(&mut input, len);
     drop(input);
     assert!(rest.is_unique());
     broker.call(at, 1, &Method::TxCommit {});
-    assert_eq!(broker.stats("q").ready, 1);
+    assert_eq!(broker.stats("q").ready_count, 1);
 }
 
 #[test]
@@ -233,5 +233,11 @@ fn the_keys_of_cc_count_towards_the_size_of_a_transaction() {
 fn closing_a_channel_requeues_messages_with_uncommitted_settlements() {
     let (mut broker, at) = with_settlement();
     broker.call(at, 1, &ack(1));
-    assert_eq!((broker.stats("q").ready, broker.stats("q").unacked), (1, 0));
+    assert_eq!(
+        (
+            broker.stats("q").ready_count,
+            broker.stats("q").unacked_count
+        ),
+        (1, 0)
+    );
 }

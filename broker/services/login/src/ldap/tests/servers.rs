@@ -57,24 +57,24 @@ async fn serve(connections: Vec<Vec<Vec<u8>>>) -> String {
 }
 
 /// The trace of a login, and its outcome.
-async fn explained(ldap: &Ldap) -> String {
-    let peer = [127, 0, 0, 1].into();
+async fn explained(ldap: &LdapBackend) -> String {
+    let client_address = [127, 0, 0, 1].into();
     let password = Some(Password("hush".into()));
-    let trace = Trace::recording();
+    let trace = LoginTrace::recording();
     let outcome = ldap
         .authenticate(
             &Credentials {
-                peer,
+                client_address,
                 user: "ann".into(),
                 password,
-                is_http: false,
+                is_http_api_login: false,
                 vhost: None,
                 client_id: None,
             },
             &trace,
         )
         .await;
-    format!("{:?} {:?}", trace.take(), outcome.map(drop))
+    format!("{:?} {:?}", trace.take_steps(), outcome.map(drop))
 }
 
 #[tokio::test]

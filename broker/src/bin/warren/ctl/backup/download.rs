@@ -12,20 +12,24 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 use warren_admin_api::{BackupCall, Cause, Failure};
-use warren_broker::process::terminated;
-use warren_machines::backup::{Action, Backup, Error, Outcome, RENEW_MS, Reply, Step, WIDTH};
+use warren_broker::process::wait_for_termination_signal;
+use warren_machines::backup::{
+    Action, Backup, Error, Outcome, QUEUES_PER_STEP_MAX, RENEW_INTERVAL_MS, Reply, Step,
+};
+use warren_proto::GroupId;
 use warren_proto::backup::{End, Header, Queue, record::Kind};
 
-use super::file::{Writer, decode, encode};
-use super::nodes::{ANSWER_TIMEOUT, Nodes};
-use super::{Job, not_understood};
+use super::file::{Writer, decode_record, encode_record};
+use super::nodes::{ANSWER_TIMEOUT, FailoverClient};
+use super::{BackupJob, malformed_answer_failure};
 
 /// The size of one record of messages in a backup, which is that of a full log entry.
 const PART_BYTES: usize = 1 << 20;
 /// The pause before a step is repeated, about as long as a commit on a slow disk.
-const PAUSE: Duration = Duration::from_millis(50);
-/// How often a backup to a file is tried while it finds damage that cannot be repaired.
-const ATTEMPTS_MAX: u32 = 5;
+const STEP_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The most attempts at a backup to a file. A new attempt follows if a queue has lost its backup
+/// snapshot, as after damage that cannot be repaired.
+const BACKUP_ATTEMPTS_MAX: u32 = 5;
 
 /// What a backup is written to.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,7 +57,7 @@ impl From<Failure> for AttemptFailure {
     }
 }
 
-impl Job<'_> {
+impl BackupJob<'_> {
     /// Writes a backup to `out`, and returns a summary of its contents.
     ///
     /// A backup to a temporary file starts again if a backup snapshot is lost. All queues are
@@ -65,17 +69,17 @@ impl Job<'_> {
         destination: Destination,
     ) -> Result<String, Failure> {
         let is_temporary_file = destination == Destination::TemporaryFile;
-        let mut nodes = Nodes::open(self.invocation, self.invocation.request()).await?;
+        let mut nodes = FailoverClient::open(self.invocation, self.invocation.request()).await?;
         let mut attempts = 0;
         loop {
-            let backup = RefCell::new(Backup::new(rand::random(), PART_BYTES, WIDTH));
-            let nodes_for_renewal = nodes.fork();
+            let backup = RefCell::new(Backup::new(rand::random(), PART_BYTES, QUEUES_PER_STEP_MAX));
+            let nodes_for_renewal = nodes.clone_without_connection();
             let result = tokio::select! {
-                result = self.copy(&backup, &mut nodes, out) => result,
+                result = self.attempt_backup(&backup, &mut nodes, out) => result,
                 failure = renew_snapshots(&backup, nodes_for_renewal) => Err(failure.into()),
                 // With a stream, the signal is not caught and ends the process at once. Otherwise
                 // the process would wait for a write to a full pipe.
-                Ok(()) = terminated(), if is_temporary_file => {
+                Ok(()) = wait_for_termination_signal(), if is_temporary_file => {
                     Err(self.write_failure(&io::ErrorKind::Interrupted.into()).into())
                 }
             };
@@ -87,7 +91,7 @@ impl Job<'_> {
             send_to_all_queues(&backup, Step::Release, &mut nodes).await;
             attempts += 1;
             let can_retry = attempt.is_snapshot_lost && is_temporary_file;
-            if !can_retry || attempts >= ATTEMPTS_MAX {
+            if !can_retry || attempts >= BACKUP_ATTEMPTS_MAX {
                 return Err(attempt.failure);
             }
             out.set_len(0).map_err(|error| self.write_failure(&error))?;
@@ -97,17 +101,17 @@ impl Job<'_> {
 
     /// Makes one attempt at a backup: performs the actions of `backup` until it ends, and writes
     /// the resulting records to `out`. Returns a summary of the contents.
-    async fn copy(
+    async fn attempt_backup(
         &self,
         backup: &RefCell<Backup>,
-        nodes: &mut Nodes<'_>,
+        nodes: &mut FailoverClient<'_>,
         out: &File,
     ) -> Result<String, AttemptFailure> {
         let mut writer = out
             .try_clone()
             .and_then(Writer::new)
             .map_err(|error| self.write_failure(&error))?;
-        let mut progress = self.progress("Copying");
+        let mut progress = self.new_progress_bar("Copying");
         let started_at = Instant::now();
         let mut header = Header::default();
         // By group id: each listed queue, and its position in the file's header.
@@ -118,11 +122,11 @@ impl Job<'_> {
             let action = backup.borrow_mut().next_action();
             let mut records = Vec::new();
             match &action {
-                Action::List => {
+                Action::ListQueues => {
                     let (groups, record): (Vec<u64>, _) =
                         nodes.call(encode_call(&BackupCall::List)).await?;
-                    let Some(Kind::Header(listed)) = decode(&record) else {
-                        return Err(not_understood().into());
+                    let Some(Kind::Header(listed)) = decode_record(&record) else {
+                        return Err(malformed_answer_failure().into());
                     };
                     header = listed;
                     queues = groups
@@ -130,19 +134,21 @@ impl Job<'_> {
                         .copied()
                         .zip(header.queues.drain(..))
                         .collect();
-                    backup.borrow_mut().on_listing(groups);
+                    backup
+                        .borrow_mut()
+                        .on_queues_listed(GroupId::from_numbers(&groups));
                 }
-                Action::Header(snapshots) => {
+                Action::WriteHeader(snapshots) => {
                     for (&(group, messages), position) in snapshots.iter().zip(0..) {
                         header.queues.push(Queue {
                             messages,
-                            ..queues[&group].clone()
+                            ..queues[&group.get()].clone()
                         });
                         positions.insert(group, position);
                     }
-                    records.push(encode(Kind::Header(std::mem::take(&mut header))));
+                    records.push(encode_record(Kind::Header(std::mem::take(&mut header))));
                 }
-                Action::Ask(ask) => {
+                Action::SendStep(ask) => {
                     let (reply, part) = nodes
                         .call(encode_call(&BackupCall::Ask(ask.clone())))
                         .await?;
@@ -150,17 +156,17 @@ impl Job<'_> {
                     let outcome = backup.borrow_mut().on_reply(ask, &reply, elapsed_ms);
                     match outcome {
                         Ok(Outcome::Progress) => {}
-                        Ok(Outcome::Waiting) => sleep(PAUSE).await,
-                        Ok(Outcome::Stuck) => nodes.switch_to_next(),
-                        Ok(Outcome::Part { group, is_first }) => {
+                        Ok(Outcome::Waiting) => sleep(STEP_RETRY_DELAY).await,
+                        Ok(Outcome::TryAnotherNode) => nodes.switch_to_next_node(),
+                        Ok(Outcome::WritePart { group, is_first }) => {
                             if is_first {
-                                records.push(encode(Kind::Queue(positions[&group])));
+                                records.push(encode_record(Kind::Queue(positions[&group])));
                             }
                             records.push(part);
                         }
                         Err(error @ (Error::SnapshotLost(group) | Error::Stalled(group))) => {
                             let kind = Cause::Temporary;
-                            let text = format!("{} {error}", queues[&group]);
+                            let text = format!("{} {error}", queues[&group.get()]);
                             let is_snapshot_lost = matches!(error, Error::SnapshotLost(_));
                             return Err(AttemptFailure {
                                 failure: Failure { kind, text },
@@ -169,17 +175,19 @@ impl Job<'_> {
                         }
                     }
                 }
-                Action::End => records.push(encode(Kind::End(End {}))),
+                Action::WriteEndMarker => records.push(encode_record(Kind::End(End {}))),
             }
 
             for record in records {
-                let kind = decode(&record).ok_or_else(not_understood)?;
-                progress.count(&kind).map_err(|_| not_understood())?;
+                let kind = decode_record(&record).ok_or_else(malformed_answer_failure)?;
+                progress
+                    .check_and_count_record(&kind)
+                    .map_err(|_| malformed_answer_failure())?;
                 writer = write_on_other_thread(writer, record)
                     .await
                     .map_err(|error| self.write_failure(&error))?;
             }
-            if action == Action::End {
+            if action == Action::WriteEndMarker {
                 return Ok(progress.summary());
             }
         }
@@ -193,7 +201,7 @@ async fn write_on_other_thread(
     record: Bytes,
 ) -> io::Result<Writer<File>> {
     let write = tokio::task::spawn_blocking(move || {
-        writer.write(&record)?;
+        writer.write_record(&record)?;
         Ok(writer)
     });
     write.await.map_err(io::Error::other)?
@@ -201,9 +209,9 @@ async fn write_on_other_thread(
 
 /// Periodically tells the queues to go on keeping their messages for this backup: their backup
 /// snapshots would expire otherwise. Only returns if a node refuses that.
-async fn renew_snapshots(backup: &RefCell<Backup>, mut nodes: Nodes<'_>) -> Failure {
+async fn renew_snapshots(backup: &RefCell<Backup>, mut nodes: FailoverClient<'_>) -> Failure {
     loop {
-        sleep(Duration::from_millis(RENEW_MS)).await;
+        sleep(Duration::from_millis(RENEW_INTERVAL_MS)).await;
         if let Some(refusal) = send_to_all_queues(backup, Step::Renew, &mut nodes).await {
             return refusal;
         }
@@ -216,13 +224,13 @@ async fn renew_snapshots(backup: &RefCell<Backup>, mut nodes: Nodes<'_>) -> Fail
 async fn send_to_all_queues(
     backup: &RefCell<Backup>,
     step: Step,
-    nodes: &mut Nodes<'_>,
+    nodes: &mut FailoverClient<'_>,
 ) -> Option<Failure> {
-    let ask = backup.borrow().ask_all(step);
+    let ask = backup.borrow().request_for_all_nodes(step);
     let queue_count = ask.groups.len();
-    // Time out just before `Nodes::call` does. If both it and this function switched nodes, one
-    // node would be skipped.
-    let time_limit = ANSWER_TIMEOUT - PAUSE;
+    // Time out just before `FailoverClient::call` does. If both it and this function switched
+    // nodes, one node would be skipped.
+    let time_limit = ANSWER_TIMEOUT - STEP_RETRY_DELAY;
     let call = nodes.call::<Reply>(encode_call(&BackupCall::Ask(ask)));
     let has_reached_all = match timeout(time_limit, call).await {
         Ok(Ok((reply, _))) => reply.answers.len() + reply.deleted.len() >= queue_count,
@@ -231,7 +239,7 @@ async fn send_to_all_queues(
     };
 
     if !has_reached_all {
-        nodes.switch_to_next();
+        nodes.switch_to_next_node();
     }
     None
 }

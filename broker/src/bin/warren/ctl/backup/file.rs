@@ -38,34 +38,37 @@ pub(super) enum Error {
 
 /// Writes the frames of a backup file.
 pub(super) struct Writer<W> {
-    out: W,
-    checksum: Hasher,
+    output: W,
+    running_checksum: Hasher,
 }
 
 impl<W: Write> Writer<W> {
     /// Begins the file with its magic number and version.
-    pub(super) fn new(mut out: W) -> io::Result<Self> {
-        out.write_all(&MAGIC)?;
-        out.write_all(&VERSION.to_le_bytes())?;
-        let checksum = Hasher::new();
-        Ok(Self { out, checksum })
+    pub(super) fn new(mut output: W) -> io::Result<Self> {
+        output.write_all(&MAGIC)?;
+        output.write_all(&VERSION.to_le_bytes())?;
+        let running_checksum = Hasher::new();
+        Ok(Self {
+            output,
+            running_checksum,
+        })
     }
 
     /// Appends a frame with an encoded record.
-    pub(super) fn write(&mut self, record: &[u8]) -> io::Result<()> {
+    pub(super) fn write_record(&mut self, record: &[u8]) -> io::Result<()> {
         let len = u32::try_from(record.len()).map_err(io::Error::other)?;
-        self.checksum.update(record);
-        let head = [len, !len, self.checksum.clone().finalize()];
-        self.out
+        self.running_checksum.update(record);
+        let head = [len, !len, self.running_checksum.clone().finalize()];
+        self.output
             .write_all(head.map(u32::to_le_bytes).as_flattened())?;
-        self.out.write_all(record)
+        self.output.write_all(record)
     }
 }
 
 /// Reads and checks the frames of a backup file.
 pub(super) struct Reader<R> {
     input: R,
-    checksum: Hasher,
+    running_checksum: Hasher,
     /// How many bytes were read.
     position: u64,
 }
@@ -75,7 +78,7 @@ impl<R: Read> Reader<R> {
     pub(super) fn new(input: R) -> Result<Self, Error> {
         let mut reader = Self {
             input,
-            checksum: Hasher::new(),
+            running_checksum: Hasher::new(),
             position: 0,
         };
         if reader.read_bytes(MAGIC.len() as u32)? != MAGIC {
@@ -89,7 +92,7 @@ impl<R: Read> Reader<R> {
 
     /// Reads the next record, and returns it both decoded and encoded. Must not be called after the
     /// end mark.
-    pub(super) fn read(&mut self) -> Result<(Kind, Bytes), Error> {
+    pub(super) fn read_record(&mut self) -> Result<(Kind, Bytes), Error> {
         let start = self.position;
         let len = self.read_u32()?;
         let inverted = self.read_u32()?;
@@ -98,13 +101,13 @@ impl<R: Read> Reader<R> {
             return Err(Error::Damaged(start));
         }
         let record = Bytes::from(self.read_bytes(len)?);
-        self.checksum.update(&record);
-        if self.checksum.clone().finalize() != checksum {
+        self.running_checksum.update(&record);
+        if self.running_checksum.clone().finalize() != checksum {
             return Err(Error::Damaged(start));
         }
-        let kind = decode(&record).ok_or(Error::Damaged(start))?;
+        let kind = decode_record(&record).ok_or(Error::Damaged(start))?;
         if let Kind::Header(header) = &kind
-            && header.version > cluster_port::versions().supported().into()
+            && header.version > cluster_port::supported_versions().newest_supported().into()
         {
             return Err(Error::NewerRecords(header.version));
         }
@@ -141,10 +144,10 @@ impl<R: Read> Reader<R> {
 }
 
 /// Decodes a record; `None` if it is invalid or of an unknown kind.
-pub(super) fn decode(record: &Bytes) -> Option<Kind> {
+pub(super) fn decode_record(record: &Bytes) -> Option<Kind> {
     Record::decode(record.clone()).ok()?.kind
 }
 
-pub(super) fn encode(kind: Kind) -> Bytes {
+pub(super) fn encode_record(kind: Kind) -> Bytes {
     Record { kind: Some(kind) }.encode_to_vec().into()
 }

@@ -10,22 +10,23 @@ use tokio::time::{Instant, sleep, timeout};
 use warren_admin_api::{Cause, Failure, Request};
 use warren_cluster::transport::{AdminItem, AdminRows};
 use warren_ctl::Invocation;
-use warren_machines::backup::{PATIENCE_MS, RENEW_MS};
+use warren_machines::backup::{RENEW_INTERVAL_MS, STALL_TIMEOUT_MS};
 
-use super::super::{connect, find_node};
-use super::not_understood;
+use super::super::{resolve_node_address, start_call};
+use super::malformed_answer_failure;
 
 /// The initial time limit for a node's answer. It is short enough that a frozen node does not let
 /// the queues' backup snapshots expire.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(2 * RENEW_MS);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(2 * RENEW_INTERVAL_MS);
 /// The pause before the next node is tried, about as long as an election.
-const PAUSE: Duration = Duration::from_millis(200);
+const FAILOVER_DELAY: Duration = Duration::from_millis(200);
 
-/// The nodes of one cluster, and a connection to one of them.
-pub(super) struct Nodes<'a> {
+/// A client that is connected to one node of a cluster, and fails over to the next node if that one
+/// does not answer.
+pub(super) struct FailoverClient<'a> {
     invocation: &'a Invocation,
     /// The request with which each connection begins.
-    request: &'a Request,
+    opening_request: &'a Request,
     /// The cluster's id; empty until the first node has answered.
     cluster_id: String,
     /// The addresses of all known nodes. The first is that of the node in use.
@@ -36,17 +37,17 @@ pub(super) struct Nodes<'a> {
     attempt_timeout: Duration,
 }
 
-impl<'a> Nodes<'a> {
+impl<'a> FailoverClient<'a> {
     /// Connects to the node that the command names.
     pub(super) async fn open(
         invocation: &'a Invocation,
-        request: &'a Request,
+        opening_request: &'a Request,
     ) -> Result<Self, Failure> {
         let opened = async {
-            let addresses = [find_node(invocation).await?].into();
+            let addresses = [resolve_node_address(invocation).await?].into();
             let mut nodes = Self {
                 invocation,
-                request,
+                opening_request,
                 cluster_id: String::new(),
                 addresses,
                 connection: None,
@@ -61,7 +62,7 @@ impl<'a> Nodes<'a> {
     }
 
     /// Returns a second client for the same cluster, which opens its own connection when needed.
-    pub(super) fn fork(&self) -> Self {
+    pub(super) fn clone_without_connection(&self) -> Self {
         Self {
             cluster_id: self.cluster_id.clone(),
             addresses: self.addresses.clone(),
@@ -73,12 +74,13 @@ impl<'a> Nodes<'a> {
     /// Connects to the node in use, checks that it belongs to the same cluster as the earlier ones,
     /// and learns the addresses of the other nodes from it.
     async fn connect(&mut self) -> Result<AdminRows, Failure> {
-        let mut connection = connect(self.invocation, &self.addresses[0], self.request).await?;
-        let AdminItem::Row(row) = receive(&mut connection).await? else {
-            return Err(not_understood());
+        let mut connection =
+            start_call(self.invocation, &self.addresses[0], self.opening_request).await?;
+        let AdminItem::Row(row) = receive_item(&mut connection).await? else {
+            return Err(malformed_answer_failure());
         };
         let (cluster_id, mut others): (String, Vec<String>) =
-            serde_json::from_str(&row).map_err(|_| not_understood())?;
+            serde_json::from_str(&row).map_err(|_| malformed_answer_failure())?;
         if !self.cluster_id.is_empty() && self.cluster_id != cluster_id {
             return Err(Failure::new(
                 Cause::Unreachable,
@@ -92,7 +94,7 @@ impl<'a> Nodes<'a> {
     }
 
     /// Closes the connection, so that the next call goes to the next node.
-    pub(super) fn switch_to_next(&mut self) {
+    pub(super) fn switch_to_next_node(&mut self) {
         self.connection = None;
         self.addresses.rotate_left(1);
     }
@@ -104,13 +106,14 @@ impl<'a> Nodes<'a> {
         item: Bytes,
     ) -> Result<(T, Bytes), Failure> {
         let started_at = Instant::now();
-        let patience = Duration::from_millis(PATIENCE_MS);
-        // Why a node was unavailable, in its own words. That tells the operator more than the news
-        // that another node is down.
+        let patience = Duration::from_millis(STALL_TIMEOUT_MS);
+        // The reason that a node has given for being unavailable. It is reported in preference to a
+        // later connection error, which tells the operator less.
         let mut node_reason = None;
         loop {
             let time_limit = self.attempt_timeout.min(self.invocation.timeout);
-            let last_reason = match timeout(time_limit, self.attempt(item.clone())).await {
+            let last_reason = match timeout(time_limit, self.call_current_node(item.clone())).await
+            {
                 Ok(Err(failure)) if failure.kind == Cause::Unavailable => {
                     node_reason = Some(failure.text.clone());
                     failure.text
@@ -127,7 +130,7 @@ impl<'a> Nodes<'a> {
                         .to_owned()
                 }
             };
-            self.switch_to_next();
+            self.switch_to_next_node();
 
             let elapsed = started_at.elapsed();
             let is_unavailable_too_long = node_reason.is_some() && elapsed >= patience;
@@ -135,13 +138,13 @@ impl<'a> Nodes<'a> {
                 let reason = node_reason.unwrap_or(last_reason);
                 return Err(Failure::new(Cause::Temporary, reason));
             }
-            sleep(PAUSE).await;
+            sleep(FAILOVER_DELAY).await;
         }
     }
 
     /// Sends a request that may take long and should not run on two nodes at once. Unlike
-    /// [`Nodes::call`], gives one node the command's whole timeout to answer.
-    pub(super) async fn call_slow<T: DeserializeOwned>(
+    /// [`FailoverClient::call`], gives one node the command's whole timeout to answer.
+    pub(super) async fn call_with_full_timeout<T: DeserializeOwned>(
         &mut self,
         item: Bytes,
     ) -> Result<(T, Bytes), Failure> {
@@ -154,9 +157,12 @@ impl<'a> Nodes<'a> {
     /// Sends the request `item` once, to the node in use. The answer is a line of JSON, followed by
     /// a backup record.
     ///
-    /// If this fails or is cancelled, the connection is dropped, so that no answer is taken for
-    /// that of a later item.
-    async fn attempt<T: DeserializeOwned>(&mut self, item: Bytes) -> Result<(T, Bytes), Failure> {
+    /// If this fails or is cancelled, the connection is dropped, so that a late answer cannot be
+    /// mistaken for the answer to a later request.
+    async fn call_current_node<T: DeserializeOwned>(
+        &mut self,
+        item: Bytes,
+    ) -> Result<(T, Bytes), Failure> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             // On the tool's machine, a node's address may lead to something else, which refuses the
@@ -167,23 +173,24 @@ impl<'a> Nodes<'a> {
                 .map_err(|failure| Failure::new(Cause::Unreachable, failure.text))?,
         };
         connection.send_data(item).await;
-        let AdminItem::Data(data) = receive(&mut connection).await? else {
-            return Err(not_understood());
+        let AdminItem::Data(data) = receive_item(&mut connection).await? else {
+            return Err(malformed_answer_failure());
         };
         let end = data
             .iter()
             .position(|byte| *byte == b'\n')
-            .ok_or_else(not_understood)?;
-        let answer = serde_json::from_slice(&data[..end]).map_err(|_| not_understood())?;
+            .ok_or_else(malformed_answer_failure)?;
+        let answer =
+            serde_json::from_slice(&data[..end]).map_err(|_| malformed_answer_failure())?;
         self.connection = Some(connection);
         self.attempt_timeout = ANSWER_TIMEOUT.max(self.attempt_timeout - self.attempt_timeout / 8);
         Ok((answer, data.slice(end + 1..)))
     }
 }
 
-async fn receive(connection: &mut AdminRows) -> Result<AdminItem, Failure> {
+async fn receive_item(connection: &mut AdminRows) -> Result<AdminItem, Failure> {
     let item = connection.next_item().await.ok_or_else(|| {
         Failure::new(Cause::Unreachable, "the node has ended the call".to_owned())
     })?;
-    item.map_err(warren_broker::cluster_port::failure)
+    item.map_err(warren_broker::cluster_port::failure_from_admin_error)
 }

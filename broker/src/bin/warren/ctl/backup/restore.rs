@@ -6,31 +6,33 @@ use std::path::Path;
 
 use bytes::Bytes;
 use warren_admin_api::{Cause, Failure, PreparedRow, Request, RestoreCall};
-use warren_broker::process::terminated;
+use warren_broker::process::wait_for_termination_signal;
 use warren_cluster::GroupId;
 use warren_proto::backup::{Part, Queue, record::Kind};
 
-use super::file::{self, Reader, encode};
-use super::nodes::Nodes;
-use super::{Job, not_understood, open, rereadable, summary};
+use super::file::{self, Reader, encode_record};
+use super::nodes::FailoverClient;
+use super::{
+    BackupJob, copy_to_file_if_pipe, format_counts, malformed_answer_failure, open_file_or_stdin,
+};
 
 /// The mask for the low bits of a restore's id. Those bits are copied from the backup's timestamp,
 /// so that the restore cannot be resumed with another file.
-const BACKUP_BITS: u64 = (1 << 24) - 1;
+const BACKUP_TIMESTAMP_MASK: u64 = (1 << 24) - 1;
 
 /// A queue that is being restored.
-struct Target {
+struct RestoreTarget {
     queue: Queue,
     group: GroupId,
     /// How many of the queue's messages were sent to the cluster.
-    sent: u64,
+    sent_message_count: u64,
     /// How many of the sent messages are known to be committed.
-    restored: u64,
+    committed_message_count: u64,
     /// How many records hold the sent messages. A stream has many messages in one record.
-    records: u64,
+    sent_record_count: u64,
 }
 
-impl Job<'_> {
+impl BackupJob<'_> {
     /// Verifies the backup at `path`, or else on standard input, and then sends it to the cluster.
     /// Returns the text for the operator.
     pub(super) async fn restore(
@@ -38,22 +40,23 @@ impl Job<'_> {
         path: Option<&Path>,
         call: &RestoreCall,
     ) -> Result<String, Failure> {
-        let mut input = open(path)
-            .and_then(rereadable)
+        let mut input = open_file_or_stdin(path)
+            .and_then(copy_to_file_if_pipe)
             .map_err(|error| self.read_failure(error))?;
         self.verify(&input)?;
         input.rewind().map_err(|error| self.read_failure(error))?;
         let mut reader = Reader::new(input).map_err(|error| self.read_failure(error))?;
-        let (Kind::Header(header), record) =
-            reader.read().map_err(|error| self.read_failure(error))?
+        let (Kind::Header(header), record) = reader
+            .read_record()
+            .map_err(|error| self.read_failure(error))?
         else {
             return Err(self.read_failure(file::Error::NotABackup));
         };
 
-        let id = self.restore_id(call, header.time_ms)?;
+        let id = self.choose_or_check_restore_id(call, header.time_ms)?;
         let call_with_id = RestoreCall { id, ..call.clone() };
         let request = Request::new("restore").with("what", serde_json::json!(call_with_id));
-        let mut nodes = Nodes::open(self.invocation, &request).await?;
+        let mut nodes = FailoverClient::open(self.invocation, &request).await?;
         let row = send_header(&mut nodes, record).await?;
 
         let mut targets = Vec::new();
@@ -61,32 +64,40 @@ impl Job<'_> {
             if let Some(new_name) = &call.new_name {
                 queue.name = new_name.clone();
             }
-            targets.push(group.map(|group| Target::new(queue, group)));
+            targets.push(group.map(|group| RestoreTarget::new(queue, GroupId(group))));
         }
-        let result = or_interrupted(self.upload(reader, &mut nodes, &mut targets)).await;
-        let targets: Vec<Target> = targets.into_iter().flatten().collect();
+        let result = fail_on_signal(self.upload_messages(reader, &mut nodes, &mut targets)).await;
+        let targets: Vec<RestoreTarget> = targets.into_iter().flatten().collect();
 
         if let Err(mut failure) = result {
-            failure.text = incomplete_report(&failure.text, row.notes, &targets, &call_with_id);
+            failure.text =
+                incomplete_restore_report(&failure.text, row.notes, &targets, &call_with_id);
             return Err(failure);
         }
-        let messages = targets.iter().map(|target| target.restored).sum();
-        let text = format!("Restored {}", summary(messages, targets.len() as u64));
+        let messages = targets
+            .iter()
+            .map(|target| target.committed_message_count)
+            .sum();
+        let text = format!("Restored {}", format_counts(messages, targets.len() as u64));
         Ok(self.invocation.done(&row.notes, &text))
     }
 
     /// Chooses the id of a new restore, or checks that the id to resume belongs to the backup that
     /// was made at `backup_time_ms`.
-    fn restore_id(&self, call: &RestoreCall, backup_time_ms: u64) -> Result<u64, Failure> {
-        let backup_bits = backup_time_ms & BACKUP_BITS;
+    fn choose_or_check_restore_id(
+        &self,
+        call: &RestoreCall,
+        backup_time_ms: u64,
+    ) -> Result<u64, Failure> {
+        let backup_bits = backup_time_ms & BACKUP_TIMESTAMP_MASK;
         if !call.resumes {
-            return Ok((rand::random::<u64>() & !BACKUP_BITS) | backup_bits);
+            return Ok((rand::random::<u64>() & !BACKUP_TIMESTAMP_MASK) | backup_bits);
         }
 
-        if (call.id & BACKUP_BITS) != backup_bits {
+        if (call.id & BACKUP_TIMESTAMP_MASK) != backup_bits {
             let text = format!(
                 "{} is not the number of a restore of {}. Nothing was changed",
-                call.id, self.name
+                call.id, self.file_name
             );
             return Err(Failure::new(Cause::Invalid, text));
         }
@@ -95,41 +106,46 @@ impl Job<'_> {
 
     /// Sends the messages of the backup to the cluster. `targets` has an item for each queue of the
     /// header, in the same order; it is `None` for a queue that is not restored.
-    async fn upload(
+    async fn upload_messages(
         &self,
         mut reader: Reader<File>,
-        nodes: &mut Nodes<'_>,
-        targets: &mut [Option<Target>],
+        nodes: &mut FailoverClient<'_>,
+        targets: &mut [Option<RestoreTarget>],
     ) -> Result<(), Failure> {
-        let bar = self.progress("Restoring").bar;
+        let bar = self.new_progress_bar("Restoring").bar;
         let counts = targets.iter().flatten().map(|target| target.queue.messages);
         bar.set_length(counts.fold(0, u64::saturating_add));
 
         let mut position = 0;
         loop {
-            let (kind, _) = reader.read().map_err(|error| self.read_failure(error))?;
+            let (kind, _) = reader
+                .read_record()
+                .map_err(|error| self.read_failure(error))?;
             match kind {
                 Kind::Queue(next) => position = next as usize,
                 Kind::Part(part) => {
-                    let Some(target) = targets.get_mut(position).ok_or_else(not_understood)? else {
+                    let Some(target) = targets
+                        .get_mut(position)
+                        .ok_or_else(malformed_answer_failure)?
+                    else {
                         continue;
                     };
                     if part.messages.is_empty() {
                         continue;
                     }
 
-                    let first = target.records;
-                    target.sent += part.count();
-                    target.records = first + part.messages.len() as u64;
-                    let record = encode(Kind::Part(Part {
-                        group: target.group,
+                    let first = target.sent_record_count;
+                    target.sent_message_count += part.message_count();
+                    target.sent_record_count = first + part.messages.len() as u64;
+                    let record = encode_record(Kind::Part(Part {
+                        group: target.group.get(),
                         first,
                         ..part
                     }));
                     nodes.call::<()>(record).await?;
 
-                    bar.inc(target.sent - target.restored);
-                    target.restored = target.sent;
+                    bar.inc(target.sent_message_count - target.committed_message_count);
+                    target.committed_message_count = target.sent_message_count;
                 }
                 Kind::End(_) => return Ok(()),
                 Kind::Header(_) => return Err(self.read_failure(file::Error::NotABackup)),
@@ -138,14 +154,14 @@ impl Job<'_> {
     }
 }
 
-impl Target {
+impl RestoreTarget {
     fn new(queue: Queue, group: GroupId) -> Self {
         Self {
             queue,
             group,
-            sent: 0,
-            restored: 0,
-            records: 0,
+            sent_message_count: 0,
+            committed_message_count: 0,
+            sent_record_count: 0,
         }
     }
 
@@ -153,9 +169,9 @@ impl Target {
     fn progress_line(&self) -> String {
         let line = format!(
             "  {}: {} of {} messages restored",
-            self.queue, self.restored, self.queue.messages
+            self.queue, self.committed_message_count, self.queue.messages
         );
-        match self.sent - self.restored {
+        match self.sent_message_count - self.committed_message_count {
             0 => line,
             unknown => format!("{line}, and perhaps up to {unknown} more"),
         }
@@ -164,8 +180,11 @@ impl Target {
 
 /// Sends the backup's header record, upon which the cluster imports the definitions and prepares
 /// the queues.
-async fn send_header(nodes: &mut Nodes<'_>, record: Bytes) -> Result<PreparedRow, Failure> {
-    match or_interrupted(nodes.call_slow(record)).await {
+async fn send_header(
+    nodes: &mut FailoverClient<'_>,
+    record: Bytes,
+) -> Result<PreparedRow, Failure> {
+    match fail_on_signal(nodes.call_with_full_timeout(record)).await {
         Ok((row, _)) => Ok(row),
         Err(mut failure) => {
             if failure.kind != Cause::Invalid {
@@ -179,10 +198,10 @@ async fn send_header(nodes: &mut Nodes<'_>, record: Bytes) -> Result<PreparedRow
 }
 
 /// Tells the operator why a restore has failed, how far it has come, and how to resume it.
-fn incomplete_report(
+fn incomplete_restore_report(
     reason: &str,
     notes: Vec<String>,
-    targets: &[Target],
+    targets: &[RestoreTarget],
     call: &RestoreCall,
 ) -> String {
     let mut lines = vec![format!(
@@ -205,9 +224,9 @@ fn incomplete_report(
 }
 
 /// Awaits `work`, but fails at once if SIGTERM or SIGINT arrives first.
-async fn or_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+async fn fail_on_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::select! {
         result = work => result,
-        Ok(()) = terminated() => Err(Failure::new(Cause::Temporary, "the command was interrupted")),
+        Ok(()) = wait_for_termination_signal() => Err(Failure::new(Cause::Temporary, "the command was interrupted")),
     }
 }

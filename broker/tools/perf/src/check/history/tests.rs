@@ -1,17 +1,17 @@
-use super::Violation::{Duplicate, Lost, Order, Unknown};
+use super::Violation::{Duplicate, Lost, NeverPublished, OutOfOrder};
 use super::*;
 
 /// `"1 2? /3"`: messages 1 and 2 on a first channel, 2 unconfirmed, then 3 on a second one; the
 /// publisher is 0.
-fn sent(text: &str) -> BTreeMap<u32, Vec<Sending>> {
+fn sent(text: &str) -> BTreeMap<u32, Vec<PublishAttempt>> {
     let mut channel = 0;
     let sendings = text.split_whitespace().map(|word| {
         let rest = word.strip_prefix('/');
         channel += u32::from(rest.is_some());
         let rest = rest.unwrap_or(word);
         let number = rest.strip_suffix('?');
-        Sending {
-            message: number.unwrap_or(rest).parse().expect("a number"),
+        PublishAttempt {
+            message_number: number.unwrap_or(rest).parse().expect("a number"),
             channel,
             confirmed: number.is_none(),
         }
@@ -21,12 +21,12 @@ fn sent(text: &str) -> BTreeMap<u32, Vec<Sending>> {
 
 /// `"0 1r | 2"`: one consumer gets publish attempts 0 and 1 (redelivered), and another gets
 /// attempt 2.
-fn received(text: &str) -> Vec<Vec<Receipt>> {
+fn received(text: &str) -> Vec<Vec<DeliveryRecord>> {
     let receipt = |word: &str| {
         let number = word.strip_suffix('r');
-        let key = (0, number.unwrap_or(word).parse().expect("a number"));
-        Receipt {
-            key,
+        let attempt_id = (0, number.unwrap_or(word).parse().expect("a number"));
+        DeliveryRecord {
+            attempt_id,
             redelivered: number.is_some(),
         }
     };
@@ -36,15 +36,15 @@ fn received(text: &str) -> Vec<Vec<Receipt>> {
 }
 
 #[track_caller]
-fn good(sendings: &str, receipts: &str) -> Account {
+fn good(sendings: &str, receipts: &str) -> CheckReport {
     bad(sendings, receipts, &[])
 }
 
 #[track_caller]
-fn bad(sendings: &str, receipts: &str, expected: &[Violation]) -> Account {
-    let account = check(&History {
-        sendings: sent(sendings),
-        receipts: received(receipts),
+fn bad(sendings: &str, receipts: &str, expected: &[Violation]) -> CheckReport {
+    let account = check_history(&History {
+        publish_attempts: sent(sendings),
+        deliveries: received(receipts),
         ..History::default()
     });
     assert_eq!(account.violations, expected, "{sendings} / {receipts}");
@@ -53,10 +53,10 @@ fn bad(sendings: &str, receipts: &str, expected: &[Violation]) -> Account {
 
 #[test]
 fn an_undisturbed_run_is_good() {
-    let expected = Account {
+    let expected = CheckReport {
         confirmed: 3,
         delivered: 3,
-        ..Account::default()
+        ..CheckReport::default()
     };
     assert_eq!(good("1 2 3", "0 1 2"), expected);
     good("", "");
@@ -64,9 +64,9 @@ fn an_undisturbed_run_is_good() {
 
 #[test]
 fn the_account_counts_each_kind_of_violation() {
-    let account = check(&History {
-        sendings: sent("1 2 3 4 5?"),
-        receipts: received("2 1 4 | 2 3r 9"),
+    let account = check_history(&History {
+        publish_attempts: sent("1 2 3 4 5?"),
+        deliveries: received("2 1 4 | 2 3r 9"),
         ..History::default()
     });
     let expected = "\
@@ -112,7 +112,7 @@ fn a_duplicate_without_the_flag_is_seen() {
 
 #[test]
 fn order_violations_are_seen() {
-    let late = |consumer, late, after| Order {
+    let late = |consumer, late, after| OutOfOrder {
         consumer,
         late: (0, late),
         after: (0, after),
@@ -133,36 +133,39 @@ fn order_violations_are_seen() {
 
 #[test]
 fn what_was_never_sent_is_seen() {
-    bad("1", "0 1", &[Unknown((0, 1))]);
-    let stranger = Receipt {
-        key: (7, 0),
+    bad("1", "0 1", &[NeverPublished((0, 1))]);
+    let stranger = DeliveryRecord {
+        attempt_id: (7, 0),
         redelivered: false,
     };
     let history = History {
-        sendings: BTreeMap::new(),
-        receipts: vec![vec![stranger]],
+        publish_attempts: BTreeMap::new(),
+        deliveries: vec![vec![stranger]],
         ..History::default()
     };
-    assert_eq!(check(&history).violations, [Unknown((7, 0))]);
+    assert_eq!(check_history(&history).violations, [NeverPublished((7, 0))]);
 }
 
 #[test]
 fn with_message_groups_only_other_keys_may_pass_and_not_even_a_redelivery_goes_back() {
     let violations = |arrivals: &str| {
-        let receipts = received(arrivals);
-        let arrivals = receipts[0].iter().map(|receipt| (0, receipt.key)).collect();
-        check(&History {
-            sendings: sent("1 2 3 4"),
-            receipts,
-            message_groups: 2,
-            arrivals,
+        let deliveries = received(arrivals);
+        let deliveries_in_order = deliveries[0]
+            .iter()
+            .map(|receipt| (0, receipt.attempt_id))
+            .collect();
+        check_history(&History {
+            publish_attempts: sent("1 2 3 4"),
+            deliveries,
+            message_group_count: 2,
+            deliveries_in_order,
         })
         .violations
     };
     assert_eq!(violations("1 3 0 0r 2"), []);
     assert_eq!(
         violations("0 1 2 0r 3"),
-        [Order {
+        [OutOfOrder {
             consumer: 0,
             late: (0, 0),
             after: (0, 2)

@@ -167,7 +167,7 @@ impl InlineHandler<ModelMailbox> for ModelThread<'_> {
         self.model.is_handling.store(false, Ordering::SeqCst);
     }
 
-    fn lacks_timer(&self, state: &mut State) -> bool {
+    fn needs_new_timer(&self, state: &mut State) -> bool {
         state.lacks_timer
     }
 }
@@ -211,9 +211,9 @@ impl<'a> ModelThread<'a> {
                     }
                 }
                 Some(Bug::LocksInWrongOrder) => {
-                    let mut queues = Lock::lock(&bypass.queues);
+                    let mut queues = Lock::lock(&bypass.pending_messages);
                     let _state = bypass.lock_state();
-                    bypass.move_to_mailbox(&mut queues);
+                    bypass.move_inline_to_mailbox(&mut queues);
                 }
                 _ => bypass.run_job(self),
             }
@@ -259,7 +259,7 @@ impl<'a> ModelThread<'a> {
         let bypass = &self.model.bypass;
         match (envelope, self.model.bug) {
             (Envelope::Message(message), Some(Bug::CountsBeforeLocking)) => {
-                Lock::lock(&bypass.queues).in_mailbox -= 1;
+                Lock::lock(&bypass.pending_messages).mailbox_len -= 1;
                 self.act(&mut bypass.lock_state(), Some(message));
             }
             (Envelope::Message(message), _) => {
@@ -267,7 +267,7 @@ impl<'a> ModelThread<'a> {
             }
             (Envelope::SetTimers, Some(Bug::ClearsTimerRequestLate)) => {
                 self.act(&mut bypass.lock_state(), None);
-                Lock::lock(&bypass.queues).has_timer_request = false;
+                Lock::lock(&bypass.pending_messages).has_timer_request = false;
             }
             (Envelope::SetTimers, _) => self.act(&mut bypass.lock_for_timers(), None),
             (Envelope::End, _) => unreachable!("the end is sent once"),
@@ -320,7 +320,7 @@ fn run(scenario: Scenario, bug: Option<Bug>) {
     accepted[HANDLERS] = state.echoes;
     assert_eq!(state.handled, accepted, "a message is left unhandled");
     assert!(!state.lacks_timer, "a timer is left unset");
-    let in_mailbox = Lock::lock(&model.bypass.queues).in_mailbox;
+    let in_mailbox = Lock::lock(&model.bypass.pending_messages).mailbox_len;
     assert_eq!(in_mailbox, 0, "the bypass is left closed");
 }
 

@@ -1,7 +1,7 @@
 use warren_machines::base::LogRef;
 use warren_model::types::Properties;
 use warren_proto::record::{
-    BatchWriter, Command, Origin, Publish, SessionId, batches, put_short_string,
+    BatchWriter, Command, MessageOrigin, Publish, SessionId, decode_batches, put_short_string,
 };
 
 use super::*;
@@ -25,7 +25,7 @@ fn encode(publish: &Publish<'_>) -> Bytes {
 /// The payload that a target queue stores for `letter`, which was built from `payload`.
 fn sent(letter: &OutgoingMessage<'_>, exchange: &str, payload: &Bytes) -> Bytes {
     encode(&Publish {
-        origin: Some(Origin::default()),
+        origin: Some(MessageOrigin::default()),
         ..letter.to_publish(exchange.as_bytes(), payload).as_publish()
     })
 }
@@ -60,12 +60,12 @@ fn payload(
         routing_key: b"k",
         properties: &properties.to_bytes(),
         bcc: &hidden,
-        origin: origin.then_some(Origin::default()),
+        origin: origin.then_some(MessageOrigin::default()),
         body: &[Bytes::from_static(b"body")],
         ..Publish::default()
     });
     let bytes = batch.finish();
-    let batch = batches(&bytes)
+    let batch = decode_batches(&bytes)
         .next()
         .expect("a batch")
         .expect("as written");
@@ -76,32 +76,32 @@ fn payload(
 }
 
 /// A queue's name, and its route with this key.
-fn queue<'a>(name: &'a str, key: Option<&str>) -> (&'a str, Route) {
+fn queue<'a>(name: &'a str, key: Option<&str>) -> (&'a str, DeadLetterRoute) {
     (
         name,
-        Route {
+        DeadLetterRoute {
             routing_key: key.map(Into::into),
-            ..Route::default()
+            ..DeadLetterRoute::default()
         },
     )
 }
 
 fn outgoing<'a>(
-    (name, route): &(&str, Route),
+    (name, route): &(&str, DeadLetterRoute),
     dead: &DeadLetter,
     payload: &'a Bytes,
 ) -> Option<OutgoingMessage<'a>> {
     OutgoingMessage::from_dead_letter(name, dead, route, payload)
 }
 
-fn dead_letter(reason: Reason, time_ms: u64) -> DeadLetter {
+fn dead_letter(reason: DeadLetterReason, dead_lettered_at_ms: u64) -> DeadLetter {
     let log_ref = LogRef::default();
     DeadLetter {
-        failed: 0,
-        modified: None,
+        failed_count: 0,
+        consumer_annotations: None,
         log_ref,
         reason,
-        time_ms,
+        dead_lettered_at_ms,
     }
 }
 
@@ -128,7 +128,7 @@ fn the_first_dead_lettering_adds_the_headers() {
     );
     let letter = outgoing(
         &queue("q", None),
-        &dead_letter(Reason::Expired, 12_345),
+        &dead_letter(DeadLetterReason::Expired, 12_345),
         &payload,
     )
     .expect("a message");
@@ -168,7 +168,7 @@ fn the_first_dead_lettering_adds_the_headers() {
 fn all_keys_are_kept_but_bcc_is_not_visible() {
     let copied = || Some(table(vec![("CC", keys(&["cc"]))]));
     let shown = |letter: &OutgoingMessage<'_>| {
-        let Some(Value::Array(deaths)) = letter.headers().get(DEATHS).cloned() else {
+        let Some(Value::Array(deaths)) = letter.routing_headers().get(DEATHS).cloned() else {
             panic!("no history")
         };
         deaths[0]
@@ -177,25 +177,37 @@ fn all_keys_are_kept_but_bcc_is_not_visible() {
             .cloned()
     };
     let first = payload(copied(), None, &["bcc"], false);
-    let letter =
-        outgoing(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &first).expect("a message");
+    let letter = outgoing(
+        &queue("q", None),
+        &dead_letter(DeadLetterReason::MaxLen, 0),
+        &first,
+    )
+    .expect("a message");
     assert_eq!(letter.routing_keys, ["k", "cc", "bcc"]);
     assert_eq!(shown(&letter), Some(keys(&["k", "cc"])));
     // A dead letter stores all its routing keys.
     let second = payload(copied(), None, &["cc", "bcc"], true);
-    let letter =
-        outgoing(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &second).expect("a message");
+    let letter = outgoing(
+        &queue("q", None),
+        &dead_letter(DeadLetterReason::MaxLen, 0),
+        &second,
+    )
+    .expect("a message");
     assert_eq!(letter.routing_keys, ["k", "cc", "bcc"]);
     assert_eq!(shown(&letter), Some(keys(&["k", "cc"])));
     // A configured dead-letter routing key replaces all of the message's keys.
     let third = payload(copied(), None, &[], true);
-    let letter =
-        outgoing(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &third).expect("a message");
+    let letter = outgoing(
+        &queue("q", None),
+        &dead_letter(DeadLetterReason::MaxLen, 0),
+        &third,
+    )
+    .expect("a message");
     assert_eq!(letter.routing_keys, ["k"]);
     assert_eq!(shown(&letter), Some(keys(&["k"])));
     let letter = outgoing(
         &queue("q", Some("other")),
-        &dead_letter(Reason::MaxLen, 0),
+        &dead_letter(DeadLetterReason::MaxLen, 0),
         &first,
     )
     .expect("a message");
@@ -208,8 +220,8 @@ fn the_history_grows_and_reveals_cycles() {
         let payload = payload(headers, None, &[], origin);
         let queue = queue(name, None);
         let letter = outgoing(&queue, &dead_letter(reason, 1_000), &payload).expect("a message");
-        let cycles = ["a", "b", "c"].map(|target| letter.is_cycle(target));
-        (letter.headers(), cycles)
+        let cycles = ["a", "b", "c"].map(|target| letter.would_cycle_through(target));
+        (letter.routing_headers(), cycles)
     };
     let summary = |headers: &Table| -> Vec<String> {
         let deaths = headers
@@ -226,18 +238,18 @@ fn the_history_grows_and_reveals_cycles() {
         };
         deaths.iter().filter_map(Value::as_table).map(one).collect()
     };
-    let (headers, cycles) = die(None, false, "a", Reason::Expired);
+    let (headers, cycles) = die(None, false, "a", DeadLetterReason::Expired);
     assert_eq!(cycles, [true, false, false]);
-    let (headers, cycles) = die(Some(headers), true, "b", Reason::MaxLen);
+    let (headers, cycles) = die(Some(headers), true, "b", DeadLetterReason::MaxLen);
     assert_eq!(cycles, [true, true, false]);
     assert_eq!(summary(&headers), ["b maxlen 1", "a expired 1"]);
-    let (headers, cycles) = die(Some(headers), true, "a", Reason::Expired);
+    let (headers, cycles) = die(Some(headers), true, "a", DeadLetterReason::Expired);
     assert_eq!(cycles, [true, true, false]);
     assert_eq!(summary(&headers), ["a expired 2", "b maxlen 1"]);
     // A rejection breaks a cycle: neither it nor anything before it counts.
-    let (headers, cycles) = die(Some(headers), true, "c", Reason::Rejected);
+    let (headers, cycles) = die(Some(headers), true, "c", DeadLetterReason::Rejected);
     assert_eq!(cycles, [false; 3]);
-    let (headers, cycles) = die(Some(headers), true, "b", Reason::DeliveryLimit);
+    let (headers, cycles) = die(Some(headers), true, "b", DeadLetterReason::DeliveryLimit);
     assert_eq!(cycles, [false, true, false]);
     assert_eq!(
         summary(&headers),
@@ -252,7 +264,7 @@ fn the_history_grows_and_reveals_cycles() {
     let last = headers.get("x-last-death-queue").and_then(Value::as_str);
     assert_eq!((first, last), (Some("a"), Some("b")));
     // If a client publishes the dead letter again, it is a new message without a history.
-    let (headers, cycles) = die(Some(headers), false, "c", Reason::Expired);
+    let (headers, cycles) = die(Some(headers), false, "c", DeadLetterReason::Expired);
     assert_eq!(summary(&headers), ["c expired 1"]);
     assert_eq!(cycles, [false, false, true]);
     assert_eq!(
@@ -264,13 +276,13 @@ fn the_history_grows_and_reveals_cycles() {
 #[test]
 fn deaths_and_replays_leave_the_published_message_unchanged() {
     let die = |payload: &Bytes, name: &str, time_ms| {
-        let dead = dead_letter(Reason::Expired, time_ms);
+        let dead = dead_letter(DeadLetterReason::Expired, time_ms);
         let letter = outgoing(&queue(name, Some("other")), &dead, payload).expect("a message");
-        let cycles = ["a", "b"].map(|target| letter.is_cycle(target));
+        let cycles = ["a", "b"].map(|target| letter.would_cycle_through(target));
         let next = sent(&letter, &format!("{name}.dlx"), payload);
         assert_eq!(
             received(&next).headers,
-            Some(letter.headers()),
+            Some(letter.routing_headers()),
             "routing sees what consumers see"
         );
         (next, cycles)
@@ -313,14 +325,14 @@ fn deaths_and_replays_leave_the_published_message_unchanged() {
         .collect();
     assert_eq!(deaths, [("a", 2, 1_000, 3_000), ("b", 1, 2_000, 2_000)]);
 
-    let original = Stored::decode(&published).expect("a message");
+    let original = StoredMessage::decode(&published).expect("a message");
     for (target, expiration, ttl_ms) in [("a", Some("500"), Some(500)), ("b", None, None)] {
         let revived = encode(
-            &Revived::new(&thrice, target)
+            &ReplayedDeadLetter::new(&thrice, target)
                 .expect("a message")
                 .as_publish(),
         );
-        let stored = Stored::decode(&revived).expect("a message");
+        let stored = StoredMessage::decode(&revived).expect("a message");
         assert_eq!(
             (stored.properties, stored.body),
             (original.properties, original.body)
@@ -337,9 +349,9 @@ fn deaths_and_replays_leave_the_published_message_unchanged() {
 #[test]
 fn only_deaths_since_the_last_replay_form_a_cycle() {
     let die = |payload: &Bytes, name: &str| {
-        let dead = dead_letter(Reason::Expired, 1_000);
+        let dead = dead_letter(DeadLetterReason::Expired, 1_000);
         let letter = outgoing(&queue(name, None), &dead, payload).expect("a message");
-        let cycles = ["delay", "work"].map(|target| letter.is_cycle(target));
+        let cycles = ["delay", "work"].map(|target| letter.would_cycle_through(target));
         (sent(&letter, "dlx", payload), cycles)
     };
     let (delayed, _) = die(&payload(None, None, &[], false), "delay");
@@ -347,7 +359,7 @@ fn only_deaths_since_the_last_replay_form_a_cycle() {
     assert_eq!(cycles, [true, true]);
 
     let replayed = encode(
-        &Revived::new(&dead, "delay")
+        &ReplayedDeadLetter::new(&dead, "delay")
             .expect("a message")
             .as_publish(),
     );
@@ -360,7 +372,14 @@ fn only_deaths_since_the_last_replay_form_a_cycle() {
 #[test]
 fn invalid_payloads_are_refused() {
     let bytes = Bytes::from_static(&[0, 0, 200]);
-    assert!(outgoing(&queue("q", None), &dead_letter(Reason::Expired, 0), &bytes).is_none());
+    assert!(
+        outgoing(
+            &queue("q", None),
+            &dead_letter(DeadLetterReason::Expired, 0),
+            &bytes
+        )
+        .is_none()
+    );
 }
 
 #[test]
@@ -371,18 +390,21 @@ fn a_delayed_message_is_sent_as_published() {
         ("own", Value::I32(1)),
     ]);
     let payload = payload(Some(headers), Some("500"), &["b"], false);
-    let letter = OutgoingMessage::as_published(&payload, true).expect("a message");
+    let letter = OutgoingMessage::from_forwarded(&payload, true).expect("a message");
     assert_eq!(letter.routing_keys, ["k", "c", "b"]);
     assert_eq!(
         letter.ttl_ms,
         Some(500),
         "its own time begins where it arrives"
     );
-    assert_eq!(letter.headers().get("x-delay"), Some(&Value::I64(-5_000)));
-    assert_eq!(letter.headers().get("own"), Some(&Value::I32(1)));
-    assert!(letter.headers().get("x-death").is_none());
+    assert_eq!(
+        letter.routing_headers().get("x-delay"),
+        Some(&Value::I64(-5_000))
+    );
+    assert_eq!(letter.routing_headers().get("own"), Some(&Value::I32(1)));
+    assert!(letter.routing_headers().get("x-death").is_none());
     let properties = received(&sent(&letter, "x", &payload));
-    assert_eq!(properties.headers.as_ref(), Some(&letter.headers()));
+    assert_eq!(properties.headers.as_ref(), Some(&letter.routing_headers()));
     assert_eq!(properties.expiration.as_deref(), Some("500"));
     assert_eq!(properties.message_id.as_deref(), Some("id"));
 }
@@ -395,19 +417,22 @@ fn a_delay_applies_only_once() {
         Value::LongStr("x".into()),
     ] {
         let payload = payload(Some(table(vec![("x-delay", delay)])), None, &[], false);
-        let letter = OutgoingMessage::as_published(&payload, true).expect("a message");
-        let delay = letter.headers().get("x-delay").and_then(Value::as_i64);
+        let letter = OutgoingMessage::from_forwarded(&payload, true).expect("a message");
+        let delay = letter
+            .routing_headers()
+            .get("x-delay")
+            .and_then(Value::as_i64);
         assert!(delay.is_some_and(|delay| delay <= 0), "{delay:?}");
     }
-    assert!(OutgoingMessage::as_published(&Bytes::from_static(b"no message"), true).is_none());
+    assert!(OutgoingMessage::from_forwarded(&Bytes::from_static(b"no message"), true).is_none());
 }
 
 #[test]
 fn the_failed_deliveries_of_all_queues_add_up() {
     let mut payload = payload(None, None, &[], false);
     let dead = DeadLetter {
-        failed: 2,
-        ..dead_letter(Reason::Rejected, 1)
+        failed_count: 2,
+        ..dead_letter(DeadLetterReason::Rejected, 1)
     };
     for failed in [2, 4] {
         let queue = queue("q", None);
@@ -440,10 +465,10 @@ fn a_delayed_amqp10_message_keeps_its_sections_its_ttl_and_its_keys() {
         body: std::slice::from_ref(&body),
         ..Publish::default()
     });
-    let due = OutgoingMessage::as_published(&payload, true).expect("a message");
+    let due = OutgoingMessage::from_forwarded(&payload, true).expect("a message");
     assert_eq!(due.ttl_ms, Some(9));
     assert_eq!(due.routing_keys, ["k", "c"]);
-    let replayed = Revived::new(&sent(&due, "x", &payload), "q").expect("a message");
+    let replayed = ReplayedDeadLetter::new(&sent(&due, "x", &payload), "q").expect("a message");
     let copy = replayed.as_publish();
     assert_eq!(
         (copy.format, copy.properties, copy.body),

@@ -1,6 +1,6 @@
 //! Bundles, sub-entries and chunks.
 
-use warren_proto::record::ChunkHead;
+use warren_proto::record::StreamChunkHeader;
 
 use warren_model::message;
 
@@ -25,10 +25,12 @@ impl Log {
                 &data,
             ]
             .concat();
-            builder.push(&message::bundle::Entry::take(&mut &encoded[..]).expect("a whole entry"));
+            builder.push(
+                &message::bundle::Entry::take_from(&mut &encoded[..]).expect("a whole entry"),
+            );
         }
         let append = queue::Append {
-            messages: builder.messages,
+            messages: builder.message_count,
             ..queue::Append::default()
         };
         let (head, body) = builder.finish();
@@ -39,7 +41,10 @@ impl Log {
             ..Publish::default()
         }
         .encode(&mut payload);
-        let mut batch = BatchWriter::new(PUBLISHER, self.machine.base().last_seq(PUBLISHER) + 1);
+        let mut batch = BatchWriter::new(
+            PUBLISHER,
+            self.machine.base().last_applied_seq(PUBLISHER) + 1,
+        );
         batch.push(&Command::Append {
             offset: 0,
             payload: &payload,
@@ -58,10 +63,10 @@ fn a_reader_gets_an_ordinary_sub_entry_in_one_turn_and_waits_for_the_shell_at_a_
     world.now_ms += 10;
     world.exchange();
     assert_eq!(
-        (world.got.len(), world.readers.awaits_slow_turn()),
+        (world.got.len(), world.readers.needs_slow_work_slice()),
         (200, true)
     );
-    world.readers.begin_slow_turn();
+    world.readers.grant_slow_work_slice();
     world.exchange();
     assert_eq!(world.got.len(), 500);
 }
@@ -71,13 +76,13 @@ fn a_large_sub_entry_is_kept_between_turns_only_within_half_of_the_budget() {
     for (limit, is_kept) in [(1 << 20, true), (512 << 10, false), (100 << 10, false)] {
         let mut world = World::new(Config::default(), At::First(true), &[], 200, 0);
         let budget = NodeMemory::new(limit);
-        world.readers.budget = Some(budget.clone());
+        world.readers.memory_budget = Some(budget.clone());
         world.log.append_sub_entries(&[300], 1_000);
         for got in [200, 300] {
-            world.readers.begin_slow_turn();
+            world.readers.grant_slow_work_slice();
             world.exchange();
             assert_eq!(
-                (world.got.len(), budget.used() > 300_000),
+                (world.got.len(), budget.used_bytes() > 300_000),
                 (got, is_kept && got < 300)
             );
             world.settle(200);
@@ -100,15 +105,17 @@ fn chunks_grow_join_entries_and_keep_sub_entries_whole() {
     batch.push(&Command::Attach(attach));
     log.apply(batch.finish());
     let mut chunks_from = |offset| {
-        let mut readers = Readers::default();
+        let mut readers = StreamReaders::default();
         let mut asked = request(READER, offset, 1);
         let mut chunks = Vec::new();
         asked.consumers[0].delivery_max = 10;
         readers.on_resync(&asked, &log.machine);
         let add = |_, payload: Bytes| {
-            chunks.extend(ChunkHead::read(&payload).map(|head| head.first..head.end()));
+            chunks.extend(
+                StreamChunkHeader::read(&payload).map(|head| head.first_offset..head.end_offset()),
+            );
         };
-        readers.deliver(&mut log, 1, |_| false, add);
+        readers.serve_readers(&mut log, 1, |_| false, add);
         chunks
     };
     assert_eq!(chunks_from(0), [0..64, 64..192, 192..240]);

@@ -5,7 +5,7 @@ use super::*;
 /// A reader with a prefetch limit of 100 at the start of 30 messages, on a node with a follower.
 fn beside_follower(from: At) -> World {
     World {
-        follower: Some(Readers::default()),
+        follower: Some(StreamReaders::default()),
         ..World::new(Config::default(), from, &[], 100, 30)
     }
 }
@@ -37,7 +37,10 @@ fn a_follower_delivers_the_backlog_and_the_leader_the_rest() {
     world.exchange();
     assert_eq!(world.got, (0..35).collect::<Vec<_>>());
     assert_eq!(
-        (world.readers.delivered, world.client.needs_tick()),
+        (
+            world.readers.unreported_delivery_count,
+            world.client.needs_tick()
+        ),
         (5, false)
     );
 }
@@ -75,7 +78,7 @@ fn a_reader_goes_on_at_the_leader_where_the_follower_cannot_read() {
     assert_eq!(world.work_locally(Some(&mut log)), 14);
     world.exchange();
     assert_eq!(
-        (&world.got, world.readers.delivered),
+        (&world.got, world.readers.unreported_delivery_count),
         (&(0..30).collect::<Vec<_>>(), 16)
     );
 }
@@ -87,7 +90,7 @@ fn a_follower_forgets_a_request_whose_consumer_it_does_not_come_to_know_in_time(
     let attached = world.log.index;
     follow(&world.log, ..attached, &mut log);
     world.exchange();
-    world.now_ms += local::WAIT_MS;
+    world.now_ms += local::LOCAL_REQUEST_TIMEOUT_MS;
     world.work_locally(Some(&mut log));
     follow(&world.log, attached.., &mut log);
     assert_eq!(world.work_locally(Some(&mut log)), 0);

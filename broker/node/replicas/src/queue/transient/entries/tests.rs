@@ -2,13 +2,17 @@
 
 use proptest::prelude::*;
 use warren_directory::budget::NodeMemory;
-use warren_proto::record::{BatchWriter, Command, Publish, SessionId, publishes};
+use warren_proto::NodeId;
+use warren_proto::record::{BatchWriter, Command, Publish, SessionId, publish_offsets_and_lens};
 
-use super::super::pool::QUEUE_MEMORY_MAX;
+use super::super::pool::QUEUE_MEMORY_BYTES_MAX;
 use super::*;
 
-fn queues(count: usize, budget: usize) -> (Arc<Pool>, Vec<Entries>) {
-    let pool = Arc::new(Pool::new(std::env::temp_dir(), NodeMemory::new(budget)));
+fn queues(count: usize, budget: usize) -> (Arc<TransientMessagePool>, Vec<Entries>) {
+    let pool = Arc::new(TransientMessagePool::new(
+        std::env::temp_dir(),
+        NodeMemory::new(budget),
+    ));
     let queues = (0..count).map(|_| Entries::new(pool.clone())).collect();
     (pool, queues)
 }
@@ -16,7 +20,7 @@ fn queues(count: usize, budget: usize) -> (Arc<Pool>, Vec<Entries>) {
 fn writer(id: u64) -> BatchWriter {
     BatchWriter::new(
         SessionId {
-            node: 1,
+            node: NodeId(1),
             incarnation: 1,
             id,
         },
@@ -33,7 +37,7 @@ fn batch(number: u64, len: usize, is_broadcast: bool) -> Bytes {
         ..Publish::default()
     };
     if is_broadcast {
-        batch.broadcast(number, &message);
+        batch.push_broadcast(number, &message);
     } else {
         batch.publish(&message);
     }
@@ -45,36 +49,36 @@ fn batch(number: u64, len: usize, is_broadcast: bool) -> Bytes {
 fn check(queue: &Entries, index: u64, entry: &Bytes) -> Vec<Bytes> {
     let read = |(offset, len)| {
         let at = LogRef { index, offset, len };
-        let payload = queue.payload(at).expect("it is kept");
+        let payload = queue.read_payload_blocking(at).expect("it is kept");
         assert!(payload == payload_at(entry, at), "{at:?}");
         assert!(
-            payload == payload_at(&queue.entry(index).expect("it is kept"), at),
+            payload == payload_at(&queue.read_entry_blocking(index).expect("it is kept"), at),
             "{at:?}"
         );
         payload
     };
-    publishes(entry).map(read).collect()
+    publish_offsets_and_lens(entry).map(read).collect()
 }
 
 #[test]
 fn what_does_not_fit_into_memory_is_read_from_a_file() {
-    let (pool, mut queues) = queues(1, Pool::BUDGET_MAX);
+    let (pool, mut queues) = queues(1, TransientMessagePool::MEMORY_BUDGET_BYTES_MAX);
     let queue = &mut queues[0];
     for index in 1..=100 {
         queue.insert(index, 0, &batch(index, 100_000, false));
     }
     assert!(
-        (1_900_000..=QUEUE_MEMORY_MAX).contains(&queue.memory()),
+        (1_900_000..=QUEUE_MEMORY_BYTES_MAX).contains(&queue.memory_bytes()),
         "{}",
-        queue.memory()
+        queue.memory_bytes()
     );
     for index in (1..=100).rev() {
         check(queue, index, &batch(index, 100_000, false));
         queue.remove(index);
         assert_eq!(
             (
-                queue.entry(index),
-                queue.payload(LogRef {
+                queue.read_entry_blocking(index),
+                queue.read_payload_blocking(LogRef {
                     index,
                     offset: 50,
                     len: 1
@@ -84,12 +88,12 @@ fn what_does_not_fit_into_memory_is_read_from_a_file() {
         );
     }
     queue.end_turn();
-    assert_eq!((queue.memory(), pool.usage()), (0, (0, 0, 0)));
+    assert_eq!((queue.memory_bytes(), pool.usage()), (0, (0, 0, 0)));
 }
 
 #[test]
 fn a_message_for_one_queue_is_not_copied() {
-    let (_, mut queues) = queues(1, Pool::BUDGET_MAX);
+    let (_, mut queues) = queues(1, TransientMessagePool::MEMORY_BUDGET_BYTES_MAX);
     let entry = batch(1, 1_024, false);
     queues[0].insert(1, 0, &entry);
     assert!(
@@ -108,7 +112,7 @@ fn all_queues_have_one_budget_of_which_a_long_queue_leaves_half() {
         }
     }
     assert_eq!(
-        [0, 1, 19].map(|at| queues[at].memory()),
+        [0, 1, 19].map(|at| queues[at].memory_bytes()),
         [550_000, 100_000, 0]
     );
     assert_eq!(pool.usage().0, 1_000_000);
@@ -147,14 +151,20 @@ fn only_a_new_broadcast_waits_for_the_disk() {
     let _resume = pool.files.pause();
     let known = batch(1, 8 << 20, true);
     queues[0].insert(1, 0, &known);
-    assert!(!queues[1].must_wait(&known) && queues[1].must_wait(&batch(2, 10_000, true)));
+    assert!(
+        !queues[1].is_blocked_by_paging(&known)
+            && queues[1].is_blocked_by_paging(&batch(2, 10_000, true))
+    );
 }
 
 #[test]
 fn without_a_file_messages_stay_in_memory() {
-    let mut queue = Entries::new(Arc::new(Pool::new("/nowhere".into(), NodeMemory::new(0))));
+    let mut queue = Entries::new(Arc::new(TransientMessagePool::new(
+        "/nowhere".into(),
+        NodeMemory::new(0),
+    )));
     queue.insert(1, 0, &batch(1, 100_000, false));
-    assert_eq!(queue.memory(), 100_000);
+    assert_eq!(queue.memory_bytes(), 100_000);
     check(&queue, 1, &batch(1, 100_000, false));
 }
 
@@ -171,13 +181,13 @@ proptest! {
         let mut entries = Vec::new();
         for (session, commands) in batches {
             let mut batch = writer(session);
-            for (number, ttl_ms, is_repeat) in commands {
+            for (number, ttl_ms, is_possible_duplicate) in commands {
                 let body = [vec![(session * 10 + number) as u8; 600].into()];
-                let message = Publish { ttl_ms, is_repeat, body: &body, ..Publish::default() };
+                let message = Publish { ttl_ms, is_possible_duplicate, body: &body, ..Publish::default() };
                 match number {
                     0 => batch.push(&Command::Stat),
                     1 => batch.publish(&message),
-                    _ => batch.broadcast(number, &message),
+                    _ => batch.push_broadcast(number, &message),
                 }
             }
             entries.push(batch.finish());
@@ -207,7 +217,7 @@ fn a_message_that_has_left_the_page_cache_is_fetched() {
     let entry = batch(7, 8 << 20, false);
     queue.insert(1, 0, &entry);
     pool.files.evict();
-    let at = publishes(&entry)
+    let at = publish_offsets_and_lens(&entry)
         .map(|(offset, len)| LogRef {
             index: 1,
             offset,
@@ -215,10 +225,10 @@ fn a_message_that_has_left_the_page_cache_is_fetched() {
         })
         .next()
         .expect("a message");
-    while queue.poll(at).is_pending() {
-        assert_eq!(queue.next_poll_ms(10), Some(12));
+    while queue.poll_payload(at).is_pending() {
+        assert_eq!(queue.next_poll_at_ms(10), Some(12));
     }
     assert!(queue.try_payload(at) == Some(payload_at(&entry, at)));
-    queue.wake();
-    assert_eq!(queue.next_poll_ms(10), None);
+    queue.on_timer();
+    assert_eq!(queue.next_poll_at_ms(10), None);
 }

@@ -133,7 +133,7 @@ impl Template {
 
 /// Parses `[{Tag, Query}, ...]`.
 pub(super) fn tags(code: &str) -> Result<Vec<(String, Query)>, String> {
-    list(&term(code)?, |item| match item.parts() {
+    list(&term(code)?, |item| match item.tuple_elements() {
         [tag, condition] => Ok((text(tag)?.to_owned(), query(condition)?)),
         _ => Err(format!("{item} is not {{Tag, Query}}")),
     })
@@ -163,7 +163,7 @@ fn term(code: &str) -> Result<Term, String> {
 
 fn query(term: &Term) -> Result<Query, String> {
     let wrong = || format!("{term} is not a query");
-    let [Term::Atom(kind), arguments @ ..] = term.parts() else {
+    let [Term::Atom(kind), arguments @ ..] = term.tuple_elements() else {
         return Err(wrong());
     };
     let membership = || {
@@ -194,7 +194,7 @@ fn query(term: &Term) -> Result<Query, String> {
                 is_subtree,
             }
         }
-        ("for", [cases]) => Query::For(list(cases, |case| match case.parts() {
+        ("for", [cases]) => Query::For(list(cases, |case| match case.tuple_elements() {
             [name, value, then] => Ok((
                 variable(text(name)?, VARIABLES)?,
                 text(value)?.to_owned(),
@@ -219,7 +219,7 @@ fn query(term: &Term) -> Result<Query, String> {
 }
 
 fn operand(term: &Term) -> Result<Operand, String> {
-    match term.parts() {
+    match term.tuple_elements() {
         [Term::Atom(kind), text] if kind == "string" => template(text).map(Operand::Text),
         [Term::Atom(kind), dn, name] if kind == "attribute" => {
             Ok(Operand::Attribute(template(dn)?, attribute(name)?))

@@ -38,8 +38,8 @@ proptest! {
             prop_assert_eq!(Properties::decode(&bytes.slice(..len)), Err(Error::Truncated));
         }
         let longer = Bytes::from([&bytes[..], b"\0"].concat());
-        prop_assert_eq!(peek_properties(&longer), Err(Error::Trailing));
-        prop_assert_eq!(Properties::decode(&longer), Err(Error::Trailing));
+        prop_assert_eq!(peek_properties(&longer), Err(Error::TrailingBytes));
+        prop_assert_eq!(Properties::decode(&longer), Err(Error::TrailingBytes));
     }
 
     #[test]
@@ -75,9 +75,9 @@ proptest! {
 
     #[test]
     fn any_header_survives_the_round_trip(
-        class in any::<u16>(), body_size in any::<u64>(), properties in Properties::strategy(),
+        class_id in any::<u16>(), body_size in any::<u64>(), properties in Properties::strategy(),
     ) {
-        let header = Header { class, body_size, properties: properties.to_bytes() };
+        let header = Header { class_id, body_size, properties: properties.to_bytes() };
         let mut payload = BytesMut::new();
         header.encode(&mut payload);
         let payload = payload.freeze();

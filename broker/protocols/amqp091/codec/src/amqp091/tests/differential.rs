@@ -345,7 +345,7 @@ proptest! {
         properties.headers.iter_mut().for_each(plain);
         let content = AMQPContentHeader { class_id: 60, body_size, properties: their_properties(&properties) };
         let theirs = AMQPFrame::Header(channel, content);
-        let header = Header { class: 60, body_size, properties: properties.to_bytes() };
+        let header = Header { class_id: 60, body_size, properties: properties.to_bytes() };
         let mut payload = BytesMut::new();
         header.encode(&mut payload);
         let mut ours = BytesMut::new();
@@ -355,7 +355,7 @@ proptest! {
         let frame = our_frame(&their_bytes(&theirs));
         prop_assert_eq!((frame.kind, frame.channel), (Kind::Header, channel));
         let decoded = Header::decode(&frame.payload).expect("a header");
-        prop_assert_eq!((decoded.class, decoded.body_size), (60, body_size));
+        prop_assert_eq!((decoded.class_id, decoded.body_size), (60, body_size));
         prop_assert_eq!(Properties::decode(&decoded.properties), Ok(properties));
     }
 

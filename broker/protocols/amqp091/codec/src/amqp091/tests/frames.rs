@@ -158,11 +158,11 @@ fn a_wrong_end_octet_is_refused() {
     );
     check_decode(
         b"\x08\x00\x00\x00\x00\x00\x00\xcd",
-        Err(Error::BadEnd(0xcd)),
+        Err(Error::InvalidFrameEnd(0xcd)),
     );
     check_decode(
         b"\x03\x00\x01\x00\x00\x00\x01x\x00\xce",
-        Err(Error::BadEnd(0)),
+        Err(Error::InvalidFrameEnd(0)),
     );
 }
 
@@ -176,7 +176,10 @@ fn errors_have_rabbitmqs_texts() {
         .to_string(),
         "{frame_too_large,9000,4088}"
     );
-    assert_eq!(Error::BadEnd(7).to_string(), "{invalid_frame_end_marker,7}");
+    assert_eq!(
+        Error::InvalidFrameEnd(7).to_string(),
+        "{invalid_frame_end_marker,7}"
+    );
 }
 
 proptest! {

@@ -28,9 +28,9 @@ impl Generate for ShortStr {
         // Most strings are short. Some have multi-byte characters, and some have the maximum
         // length.
         prop_oneof![
-            8 => "[a-z.#*]{0,12}".prop_map(|text| ShortStr::cut(&text)),
-            2 => "\\PC{0,20}".prop_map(|text| ShortStr::cut(&text)),
-            1 => Just(ShortStr::cut(&"x".repeat(255))),
+            8 => "[a-z.#*]{0,12}".prop_map(|text| ShortStr::truncated(&text)),
+            2 => "\\PC{0,20}".prop_map(|text| ShortStr::truncated(&text)),
+            1 => Just(ShortStr::truncated(&"x".repeat(255))),
         ]
         .boxed()
     }

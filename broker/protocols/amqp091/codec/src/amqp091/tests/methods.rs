@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::strategy::Union;
 
 use super::generate::Generate;
-use crate::amqp091::method::{ALL, Error, Method, peek_id, put_method, strategies};
+use crate::amqp091::method::{ALL, Error, Method, peek_method_id, put_method, strategies};
 use crate::amqp091::{Table, Value, frame};
 
 /// A strategy that picks any AMQP method, each with the same probability.
@@ -48,7 +48,7 @@ fn every_method_survives_the_round_trip() {
         proptest!(ProptestConfig::with_cases(64), |(method in strategy)| {
             prop_assert_eq!(method.name(), name);
             let payload = encoded(&method);
-            prop_assert_eq!(peek_id(&payload), Some(method.id()));
+            prop_assert_eq!(peek_method_id(&payload), Some(method.id()));
             prop_assert_eq!(Method::decode(&payload), Ok(method));
         });
     }
@@ -64,7 +64,7 @@ fn a_method_cut_anywhere_or_with_more_after_it_is_refused() {
             }
             let mut longer = payload.to_vec();
             longer.push(0);
-            prop_assert_eq!(Method::decode(&longer.into()), Err(Error::Trailing));
+            prop_assert_eq!(Method::decode(&longer.into()), Err(Error::TrailingBytes));
         });
     }
 }
@@ -219,7 +219,7 @@ fn unknown_methods_are_named() {
         Method::decode(&Bytes::from_static(b"\x00\x3c\x00")),
         Err(Error::Truncated)
     );
-    assert_eq!(peek_id(b"\x00\x3c\x00"), None);
+    assert_eq!(peek_method_id(b"\x00\x3c\x00"), None);
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn only_four_methods_carry_content() {
 proptest! {
     #[test]
     fn any_short_string_is_cut_to_fit(text in "\\PC{0,300}") {
-        let cut = crate::amqp091::ShortStr::cut(&text);
+        let cut = crate::amqp091::ShortStr::truncated(&text);
         prop_assert!(cut.len() <= 255 && text.starts_with(cut.as_str()));
         prop_assert_eq!(text.len() <= 255, crate::amqp091::ShortStr::new(&text).is_ok());
         prop_assert!(text.len() <= 255 || cut.len() > 255 - 4);

@@ -4,7 +4,7 @@ use std::io::IoSlice;
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
-use warren_model::output::{Output, SHARE_MIN, Sink};
+use warren_model::output::{Output, Sink, ZERO_COPY_BYTES_MIN};
 use warren_model::types::Properties;
 
 use super::generate::Generate;
@@ -23,7 +23,7 @@ fn drain(output: &mut Output, slices: usize, takes: usize) -> BytesMut {
     while !output.is_empty() {
         let before = output.len();
         let mut offered = vec![IoSlice::new(&[]); slices];
-        let filled = output.chunks(&mut offered);
+        let filled = output.fill_io_slices(&mut offered);
         assert!(filled > 0 && offered[..filled].iter().all(|slice| !slice.is_empty()));
         let mut taken = 0;
         for slice in &offered[..filled] {
@@ -34,7 +34,7 @@ fn drain(output: &mut Output, slices: usize, takes: usize) -> BytesMut {
         output.advance(taken);
         assert_eq!(output.len(), before - taken);
     }
-    assert_eq!(output.chunks(&mut [IoSlice::new(&[])]), 0);
+    assert_eq!(output.fill_io_slices(&mut [IoSlice::new(&[])]), 0);
     written
 }
 
@@ -56,7 +56,7 @@ fn take_message(frames: &mut impl Iterator<Item = Frame>) -> (u16, Method, Bytes
     let header = frames.next().expect("a header frame");
     assert_eq!((header.kind, header.channel), (Kind::Header, first.channel));
     let header = Header::decode(&header.payload).expect("a header");
-    assert_eq!(header.class, 60);
+    assert_eq!(header.class_id, 60);
     let mut body = BytesMut::new();
     while (body.len() as u64) < header.body_size {
         let frame = frames.next().expect("a body frame");
@@ -73,10 +73,10 @@ fn any_body() -> impl Strategy<Value = Bytes> {
     let payload_max = FRAME_MAX as usize - frame::FRAME_OVERHEAD;
     let len = prop_oneof![
         0..64_usize,
-        SHARE_MIN - 2..SHARE_MIN + 2,
+        ZERO_COPY_BYTES_MIN - 2..ZERO_COPY_BYTES_MIN + 2,
         payload_max - 2..payload_max + 2,
         2 * payload_max - 2..2 * payload_max + 2,
-        2 * payload_max + SHARE_MIN - 2..2 * payload_max + SHARE_MIN + 2,
+        2 * payload_max + ZERO_COPY_BYTES_MIN - 2..2 * payload_max + ZERO_COPY_BYTES_MIN + 2,
         0..40_000_usize,
     ];
     len.prop_map(|len| {
@@ -186,7 +186,7 @@ proptest! {
 fn big_bodies_are_shared_and_small_ones_are_coalesced() {
     let mut output = Output::new();
     let small = Bytes::from(vec![1; 100]);
-    let big = Bytes::from(vec![2; SHARE_MIN]);
+    let big = Bytes::from(vec![2; ZERO_COPY_BYTES_MIN]);
     for body in [&small, &small, &big, &small] {
         put_deliver(
             &mut output,
@@ -202,7 +202,7 @@ fn big_bodies_are_shared_and_small_ones_are_coalesced() {
         );
     }
     let mut slices = [IoSlice::new(&[]); 8];
-    assert_eq!(output.chunks(&mut slices), 3);
+    assert_eq!(output.fill_io_slices(&mut slices), 3);
     assert_eq!(slices[1].as_ptr(), big.as_ptr());
     assert_eq!(slices[1].len(), big.len());
 }
@@ -271,7 +271,7 @@ fn a_drained_output_can_be_used_again() {
         output.advance(8);
     }
     output.put_slice(b"AMQP");
-    output.share(Bytes::from(vec![0; SHARE_MIN]));
+    output.append_shared(Bytes::from(vec![0; ZERO_COPY_BYTES_MIN]));
     output.clear();
     assert!(output.is_empty());
 }

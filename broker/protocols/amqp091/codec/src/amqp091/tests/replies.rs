@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use warren_model::types::encoding;
 
-use crate::amqp091::reply_code::{Fault, ReplyCode};
+use crate::amqp091::reply_code::{Exception, ReplyCode};
 use crate::amqp091::{Method, frame, method};
 
 #[test]
@@ -42,7 +42,8 @@ fn codes_are_those_of_the_specification() {
 
 #[test]
 fn a_reply_text_has_the_codes_name_and_the_reason() {
-    let fault = Fault::new(ReplyCode::NotFound, "no queue 'q' in vhost '/'").of((60, 20));
+    let fault =
+        Exception::new(ReplyCode::NotFound, "no queue 'q' in vhost '/'").caused_by_method((60, 20));
     assert_eq!(fault.to_string(), "NOT_FOUND - no queue 'q' in vhost '/'");
     let expected = Method::ChannelClose {
         reply_code: 404,
@@ -50,9 +51,9 @@ fn a_reply_text_has_the_codes_name_and_the_reason() {
         class_id: 60,
         method_id: 20,
     };
-    assert_eq!(fault.channel_close(), expected);
+    assert_eq!(fault.to_channel_close(), expected);
     assert!(matches!(
-        fault.connection_close(),
+        fault.to_connection_close(),
         Method::ConnectionClose {
             reply_code: 404,
             ..
@@ -63,7 +64,7 @@ fn a_reply_text_has_the_codes_name_and_the_reason() {
 proptest! {
     #[test]
     fn a_long_text_is_cut_between_characters(text in "\\PC{0,300}") {
-        let fault = Fault::new(ReplyCode::NotFound, text);
+        let fault = Exception::new(ReplyCode::NotFound, text);
         let whole = fault.to_string();
         let reply = fault.reply_text();
         if whole.len() <= 255 {
@@ -77,11 +78,11 @@ proptest! {
 
 #[test]
 fn undecodable_input_has_its_codes() {
-    let check = |fault: Fault, code, text: &str| {
+    let check = |fault: Exception, code, text: &str| {
         assert_eq!((fault.code, fault.text.as_str()), (code, text))
     };
     check(
-        frame::Error::BadEnd(1).into(),
+        frame::Error::InvalidFrameEnd(1).into(),
         ReplyCode::FrameError,
         "{invalid_frame_end_marker,1}",
     );
@@ -95,18 +96,18 @@ fn undecodable_input_has_its_codes() {
         ReplyCode::FrameError,
         "Malformed UTF-8 in shortstr",
     );
-    let unknown = Fault::from(method::Error::Unknown {
+    let unknown = Exception::from(method::Error::Unknown {
         class: 60,
         method: 41,
     });
-    assert_eq!((unknown.class, unknown.method), (60, 41));
+    assert_eq!((unknown.class_id, unknown.method_id), (60, 41));
     check(unknown, ReplyCode::CommandInvalid, "unimplemented method");
     for error in [
         method::Error::Truncated,
         method::Error::UnknownFieldType(0),
         method::Error::TooDeep,
     ] {
-        let fault = Fault::from(error);
+        let fault = Exception::from(error);
         assert_eq!(fault.code, ReplyCode::FrameError);
         assert!(fault.text.starts_with("cannot decode"), "{fault}");
     }

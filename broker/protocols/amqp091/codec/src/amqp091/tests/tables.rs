@@ -186,7 +186,7 @@ fn lengths_are_validated() {
     assert_eq!(Table::decode(&past), Err(Error::Truncated));
     assert_eq!(
         Table::decode(&Bytes::from_static(b"\x00\x00\x00\x00V")),
-        Err(Error::Trailing)
+        Err(Error::TrailingBytes)
     );
 }
 

@@ -8,17 +8,17 @@ use warren_session::session::Refusal;
 
 /// An error that is reported to the client in an ERROR frame.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Fault {
+pub(crate) struct StompError {
     /// The ERROR's header `message`: a short summary.
     pub(crate) message: Cow<'static, str>,
     /// The ERROR's body: the details.
-    pub(crate) text: String,
+    pub(crate) details: String,
     /// The id of the subscription that has ended, if the error is about one.
-    pub(crate) subscription: Option<String>,
+    pub(crate) subscription_id: Option<String>,
     pub(crate) severity: Severity,
 }
 
-/// What a [`Fault`] means for the connection.
+/// What a [`StompError`] means for the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Severity {
     /// Only one frame is refused, and the connection stays open.
@@ -32,15 +32,15 @@ pub(crate) enum Severity {
     ClosedByBroker,
 }
 
-impl Fault {
-    /// Creates a fault for a mistake in one frame, after which the connection stays open. The
-    /// standard would close the connection, but Spring sends the frames of all its users on a
-    /// single one.
+impl StompError {
+    /// Creates the error for a mistake in one frame, after which the connection stays open. The
+    /// standard would close the connection, but the Spring framework sends the frames of all its
+    /// users on a single one.
     pub(crate) fn non_closing(message: &'static str, text: impl Into<String>) -> Self {
         Self {
             message: message.into(),
-            text: text.into(),
-            subscription: None,
+            details: text.into(),
+            subscription_id: None,
             severity: Severity::FrameRefused,
         }
     }
@@ -69,18 +69,18 @@ impl Fault {
 
 /// A refusal by the session closes the connection. The ERROR has the name of the reply code, and
 /// the reply text, that an AMQP 0-9-1 client would get.
-impl From<Refusal> for Fault {
+impl From<Refusal> for StompError {
     fn from(refusal: Refusal) -> Self {
-        let fault = amqp091::Fault::from(refusal);
-        let severity = if fault.code == ReplyCode::ConnectionForced {
+        let error = amqp091::Exception::from(refusal);
+        let severity = if error.code == ReplyCode::ConnectionForced {
             Severity::ClosedByBroker
         } else {
             Severity::Fatal
         };
         Self {
-            message: fault.code.name().to_lowercase().into(),
-            text: fault.to_string(),
-            subscription: None,
+            message: error.code.name().to_lowercase().into(),
+            details: error.to_string(),
+            subscription_id: None,
             severity,
         }
     }
@@ -91,19 +91,22 @@ pub(crate) fn parse_header<T: std::str::FromStr>(
     name: &str,
     value: Option<&str>,
     expected: &str,
-) -> Result<Option<T>, Fault> {
+) -> Result<Option<T>, StompError> {
     let Some(value) = value else {
         return Ok(None);
     };
     match value.parse() {
         Ok(value) => Ok(Some(value)),
-        Err(_) => Err(Fault::invalid_header(name, expected)),
+        Err(_) => Err(StompError::invalid_header(name, expected)),
     }
 }
 
 /// Parses the value of the optional boolean header `name`. Case is ignored, because Python's
 /// clients write `True`.
-pub(crate) fn parse_flag(name: &str, value: Option<&str>) -> Result<Option<bool>, Fault> {
+pub(crate) fn parse_bool_header(
+    name: &str,
+    value: Option<&str>,
+) -> Result<Option<bool>, StompError> {
     let lowercase = value.map(str::to_lowercase);
     parse_header(name, lowercase.as_deref(), "true or false")
 }

@@ -10,8 +10,8 @@ use super::*;
 fn read(cursor: &mut Cursor, stream: &str) -> String {
     let mut forwarded = String::new();
     loop {
-        let mut consumer = Consumer::default();
-        cursor.place(&mut consumer);
+        let mut consumer = ConsumerSettings::default();
+        cursor.set_start_offset(&mut consumer);
         let start = consumer
             .arguments
             .get(STREAM_OFFSET)
@@ -30,7 +30,9 @@ fn read(cursor: &mut Cursor, stream: &str) -> String {
             message
                 .edit_headers(|headers| headers.insert(STREAM_OFFSET, offset))
                 .expect("valid properties");
-            if let Verdict::Forward(position) = cursor.examine(&message).expect("valid properties")
+            if let DeliveryAction::Forward(position) = cursor
+                .classify_delivery(&message)
+                .expect("valid properties")
             {
                 cursor.advance(
                     forwarded.len() as u64,
@@ -45,14 +47,14 @@ fn read(cursor: &mut Cursor, stream: &str) -> String {
     }
 }
 
-/// The cursor of a pump whose predecessor has read `stream`, and has got confirms for `confirmed`
-/// messages.
+/// The cursor of a forwarder whose predecessor has read `stream`, and has got confirms for
+/// `confirmed` messages.
 fn successor(stream: &str, confirmed: u64) -> Cursor {
-    let mut memory = Memory::default();
+    let mut memory = ResumeState::default();
     let mut cursor = Cursor::new(&memory, true);
     assert_eq!(read(&mut cursor, stream), stream.trim_start_matches('.'));
-    cursor.finish_before(confirmed);
-    cursor.save(&mut memory.checkpoint);
+    cursor.mark_confirmed_before(confirmed);
+    cursor.save_position(&mut memory.checkpoint);
     Cursor::new(&memory, true)
 }
 
@@ -127,7 +129,7 @@ fn a_shorter_stream_that_begins_alike_is_read_once_it_reaches_the_landmark() {
 
 #[test]
 fn a_checkpoint_of_the_first_release_has_no_landmarks_and_is_trusted() {
-    let mut memory = Memory::default();
+    let mut memory = ResumeState::default();
     memory.checkpoint.offset = Some(2);
     assert_eq!(read(&mut Cursor::new(&memory, true), "abcd"), "cd");
 }

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use warren_codec::amqp091::ReplyCode;
-use warren_directory::contain::contain_future;
+use warren_directory::contain::catch_future_panic;
 
 use crate::context::Context;
-use crate::definition::{Bridge, Job, Kind};
-use crate::end::Dial;
-use crate::owner::OwnerAccess;
+use crate::definition::{Bridge, BridgeKind, LinkKind};
+use crate::end::Connector;
+use crate::forwarder::ResumeState;
+use crate::owner::OwnerAccessMonitor;
 use crate::port::{Error, Result};
-use crate::pump::Memory;
-use crate::run::{CLOSE_TIMEOUT, Run};
+use crate::run::{CLOSE_TIMEOUT, RunningBridge};
 use crate::status::State;
 use crate::{federation, shovel};
 
@@ -25,27 +25,27 @@ const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// or reconnecting after a broker has closed the connection for a shutdown.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-impl Run {
+impl RunningBridge {
     /// Runs the bridge until it is stopped or has done its work, and stores its checkpoints.
     pub(crate) async fn run(self) {
-        if let Some(reason) = &self.assignment.bridge.halt {
-            self.report.enter(State::Failed, reason);
-            return self.stopped().await;
+        if let Some(reason) = &self.assignment.bridge.disabled_reason {
+            self.status.set_state(State::Failed, reason);
+            return self.wait_for_stop().await;
         }
-        self.report.enter(State::Starting, "");
+        self.status.set_state(State::Starting, "");
         let attempts = async {
-            self.make_attempts().await;
+            self.run_with_reconnects().await;
 
             // The last checkpoint should be stored, but a stopped bridge does not wait long for it.
-            let last_checkpoint = self.memory.borrow().checkpoint;
-            let mut recorded = self.recorded.subscribe();
-            let given_up = async {
-                self.stopped().await;
+            let last_checkpoint = self.resume_state.borrow().checkpoint;
+            let mut recorded = self.stored_checkpoint.subscribe();
+            let stop_timeout = async {
+                self.wait_for_stop().await;
                 sleep(CLOSE_TIMEOUT).await;
             };
             tokio::select! {
                 _ = recorded.wait_for(|recorded| *recorded == last_checkpoint) => {}
-                () = given_up => {}
+                () = stop_timeout => {}
             }
         };
         tokio::select! {
@@ -56,115 +56,128 @@ impl Run {
 
     /// Stores each new checkpoint in the metadata, and retries if that fails.
     async fn store_checkpoints(&self) {
-        let mut memory_rx = self.memory.subscribe();
-        let is_new = |memory: &Memory| memory.checkpoint != *self.recorded.borrow();
+        let mut memory_rx = self.resume_state.subscribe();
+        let is_new = |memory: &ResumeState| memory.checkpoint != *self.stored_checkpoint.borrow();
         loop {
             let checkpoint = match memory_rx.wait_for(is_new).await {
                 Ok(memory) => memory.checkpoint,
                 Err(_) => return,
             };
 
-            let format_version = self.context.catalog().version();
-            if let Some(change) = self.assignment.record(checkpoint, format_version) {
+            let format_version = self.context.catalog().format_version();
+            if let Some(change) = self
+                .assignment
+                .checkpoint_change(checkpoint, format_version)
+            {
                 let result = self.context.shared.metadata.submit(change).await;
                 if result.is_err() {
                     sleep(RETRY_PAUSE).await;
                     continue;
                 }
             }
-            self.recorded.send_replace(checkpoint);
+            self.stored_checkpoint.send_replace(checkpoint);
         }
     }
 
     /// Connects the bridge and moves messages, and reconnects after each failure, until the bridge
     /// is stopped or has done its work.
-    async fn make_attempts(&self) {
+    async fn run_with_reconnects(&self) {
         let bridge = &self.assignment.bridge;
         let name = bridge.connection_name();
-        let dial = Dial::new(&self.context, bridge, &name);
-        let mut access = OwnerAccess::new(&self.context.shared, bridge);
+        let dial = Connector::new(&self.context, bridge, &name);
+        let mut access = OwnerAccessMonitor::new(&self.context.shared, bridge);
         loop {
             let began = Instant::now();
-            let has_skipped_first = self.memory.borrow().skips_first_landmark;
-            let error = match contain_future(Box::pin(self.attempt(dial, &mut access))).await {
-                Ok(Ok(())) => return,
-                Ok(Err(error)) => error,
-                Err(panic) => Error::new(format!("it has crashed: {panic}")),
-            };
-            if self.stop.borrow().is_some() {
+            let has_skipped_first = self.resume_state.borrow().skips_first_landmark;
+            let error =
+                match catch_future_panic(Box::pin(self.connect_and_forward(dial, &mut access)))
+                    .await
+                {
+                    Ok(Ok(())) => return,
+                    Ok(Err(error)) => error,
+                    Err(panic) => Error::new(format!("it has crashed: {panic}")),
+                };
+            if self.stop_rx.borrow().is_some() {
                 return;
             }
-            if self.memory.borrow().skips_first_landmark && !has_skipped_first {
+            if self.resume_state.borrow().skips_first_landmark && !has_skipped_first {
                 // The attempt has failed on the stream's first message, which the shovel only reads
                 // to recognize the stream. The next attempt does without it, and starts at once.
                 continue;
             }
 
             let has_poison_message = error.is_caused_by_message() && bridge.has_remote_source();
-            if self.memory.borrow().caution.gives_up() || has_poison_message {
+            if self.resume_state.borrow().failure_history.should_give_up() || has_poison_message {
                 self.report_giving_up(&name, &error);
-                return self.stopped().await;
+                return self.wait_for_stop().await;
             }
 
             let pause = self.report_failure(&name, &error, began);
-            let reconnects = bridge.flow().reconnect_delay_ms > 0;
+            let reconnects = bridge.flow_settings().reconnect_delay_ms > 0;
             tokio::select! {
-                () = self.stopped() => return,
-                () = sleep(pause), if reconnects => self.report.status().reconnects += 1,
+                () = self.wait_for_stop() => return,
+                () = sleep(pause), if reconnects => self.status.lock().reconnects += 1,
             }
         }
     }
 
     /// Connects the bridge and moves messages, for as long as the user who owns the bridge has
     /// access to its vhost.
-    async fn attempt(&self, dial: Dial<'_>, access: &mut OwnerAccess<'_>) -> Result<()> {
-        access.renew().await?;
+    async fn connect_and_forward(
+        &self,
+        dial: Connector<'_>,
+        access: &mut OwnerAccessMonitor<'_>,
+    ) -> Result<()> {
+        access.check_access().await?;
         let work = async {
-            match &self.assignment.bridge.job {
-                Job::Shovel(shovel) => shovel::attempt(self, dial, shovel).await,
-                Job::Link(link) if link.kind == Kind::Exchange => {
-                    federation::attempt_exchange(self, dial, link).await
+            match &self.assignment.bridge.kind {
+                BridgeKind::Shovel(shovel) => shovel::connect_and_forward(self, dial, shovel).await,
+                BridgeKind::Link(link) if link.kind == LinkKind::Exchange => {
+                    federation::run_exchange_link(self, dial, link).await
                 }
-                Job::Link(link) => federation::attempt_queue(self, dial, link).await,
+                BridgeKind::Link(link) => federation::run_queue_link(self, dial, link).await,
             }
         };
         tokio::select! {
             result = work => result,
-            error = access.wait_until_lost() => Err(error),
+            error = access.wait_until_access_lost() => Err(error),
         }
     }
 
     /// Tells operators that the bridge makes no further attempt until they restart it.
     fn report_giving_up(&self, name: &str, error: &Error) {
         let bridge = &self.assignment.bridge;
-        let restart = match bridge.job {
-            Job::Shovel(_) => format!("restart_shovel -p '{}' '{}'", bridge.vhost, bridge.name),
-            Job::Link(_) => format!("restart_federation_link {}", bridge.id()),
+        let restart = match bridge.kind {
+            BridgeKind::Shovel(_) => {
+                format!("restart_shovel -p '{}' '{}'", bridge.vhost, bridge.name)
+            }
+            BridgeKind::Link(_) => format!("restart_federation_link {}", bridge.short_id()),
         };
         let reason = format!(
             "{}; attempts could use up a delivery limit, so it waits for `warrenctl {restart}`",
             error.text
         );
         tracing::warn!(vhost = %bridge.vhost, bridge = name, reason, "a bridge has failed");
-        self.report.enter(State::Failed, &reason);
+        self.status.set_state(State::Failed, &reason);
     }
 
     /// Shows in the bridge's status why the connection attempt that started at `began` has ended.
     /// Returns the pause before the next attempt.
-    fn report_failure(&self, name: &str, error: &Error, began: Instant) -> Duration {
+    fn report_failure(&self, name: &str, error: &Error, attempt_started_at: Instant) -> Duration {
         let bridge = &self.assignment.bridge;
-        let delay = Duration::from_millis(bridge.flow().reconnect_delay_ms);
+        let delay = Duration::from_millis(bridge.flow_settings().reconnect_delay_ms);
 
-        // A node that drains or shuts down sends its clients to the others, which is no failure.
-        let is_sent_away = error.is(ReplyCode::ConnectionForced)
-            && self.report.status().state != State::Failed
+        // A broker that drains or shuts down closes its connections with CONNECTION_FORCED. The
+        // bridge then reconnects soon, and does not count as failed.
+        let is_peer_shutting_down = error.has_code(ReplyCode::ConnectionForced)
+            && self.status.lock().state != State::Failed
             && !delay.is_zero();
-        if is_sent_away {
-            self.report.enter(State::Starting, &error.text);
-            return RETRY_PAUSE.saturating_sub(began.elapsed());
+        if is_peer_shutting_down {
+            self.status.set_state(State::Starting, &error.text);
+            return RETRY_PAUSE.saturating_sub(attempt_started_at.elapsed());
         }
 
-        let is_new_failure = self.report.enter(State::Failed, &error.text);
+        let is_new_failure = self.status.set_state(State::Failed, &error.text);
         if is_new_failure {
             tracing::warn!(
                 vhost = %bridge.vhost,
@@ -178,15 +191,19 @@ impl Run {
 }
 
 /// Deletes what a bridge has declared for itself at its source, unless its `successor` uses it.
-pub(crate) async fn clean_up(context: Rc<Context>, bridge: Bridge, successor: Option<Box<Bridge>>) {
+pub(crate) async fn clean_up_source(
+    context: Rc<Context>,
+    bridge: Bridge,
+    successor: Option<Box<Bridge>>,
+) {
     let name = bridge.connection_name();
-    let dial = Dial::new(&context, &bridge, &name);
+    let dial = Connector::new(&context, &bridge, &name);
     let delete = async {
-        match &bridge.job {
-            Job::Shovel(shovel) => {
-                shovel::clean_up(dial, &bridge, shovel, successor.as_deref()).await
+        match &bridge.kind {
+            BridgeKind::Shovel(shovel) => {
+                shovel::clean_up_source(dial, &bridge, shovel, successor.as_deref()).await
             }
-            Job::Link(link) => federation::clean_up(dial, link).await,
+            BridgeKind::Link(link) => federation::clean_up_upstream(dial, link).await,
         }
     };
     let error = match timeout(CLEAN_UP_TIMEOUT, Box::pin(delete)).await {

@@ -1,61 +1,61 @@
 //! The shell of [`Replicas`]: looks up stored replicas, starts queue actors, passes metadata
 //! changes on to them, and deletes the data of removed replicas.
 //!
-//! The [`Owner`] is so called because it alone starts and ends this node's queue replicas. To
-//! *retire* a replica is to end it and delete its messages, because it is no longer a member of its
-//! Raft group.
+//! Only the [`ReplicaManager`] starts and ends this node's queue replicas. To *retire* a replica is
+//! to end it and delete its messages, because it is no longer a member of its Raft group.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use actix::Message;
 use warren_cluster::GroupId;
-use warren_cluster::log::writer::Persisted;
+use warren_cluster::log::writer::PersistedListener;
 use warren_directory::directory::Inbound;
 use warren_directory::mailbox::MailboxRef;
 use warren_machines::metadata::{NodeIncarnation, Queue};
 use warren_proto::node::{ReplicaStatus, node_message::Kind};
 
-use super::metadata::Decision;
-use super::{Effect, Event, Leftover, Record, Replicas, Stored};
+use super::metadata::QueueDecision;
+use super::{Effect, Event, LeftoverContent, LeftoverGroup, Replicas, StoredEpochs};
 use crate::queue::environment::Environment;
-use crate::queue::handle::Handle;
+use crate::queue::handle::ReplicaHandle;
 
-/// What other threads report to the `Owner` of this node's queue replicas.
+/// What other threads report to the `ReplicaManager` of this node's queue replicas.
 #[derive(Clone, Debug, Message)]
 #[rtype(result = "()")]
-pub enum OwnerEvent {
+pub enum ReplicaManagerEvent {
     /// The data of a removed replica is deleted.
     Retired(GroupId),
 }
 
-/// Sends `OwnerEvent::Retired` when the log writer has deleted a removed replica's data.
-struct RetirementListener(MailboxRef<OwnerEvent>);
+/// Sends `ReplicaManagerEvent::Retired` when the log writer has deleted a removed replica's data.
+struct RetirementListener(MailboxRef<ReplicaManagerEvent>);
 
-impl Persisted for RetirementListener {
-    fn persisted(&self, group: GroupId, _: u64) {
+impl PersistedListener for RetirementListener {
+    fn on_persisted(&self, group: GroupId, _: u64) {
         // The mailbox bound can be ignored: one message per removed replica.
-        self.0.force_send(OwnerEvent::Retired(group));
+        self.0.force_send(ReplicaManagerEvent::Retired(group));
     }
 }
 
 /// The shell of [`Replicas`]: starts and notifies queue actors, and deletes the data of removed
 /// replicas.
-pub struct Owner {
+pub struct ReplicaManager {
     replicas: Replicas,
     environment: Arc<Environment>,
-    retirement_listener: Arc<dyn Persisted>,
+    retirement_listener: Arc<dyn PersistedListener>,
     /// Whether the configuration names entries of the metadata that are to be skipped.
-    skips_entries: bool,
+    is_configured_to_skip_entries: bool,
 }
 
-impl Owner {
+impl ReplicaManager {
     /// Creates the manager of this node's queue replicas, with no replicas yet. The caller must
-    /// pass the messages that arrive in `notices` to [`Owner::notice`]. `skipped_entries` are the
-    /// entries of the metadata's log that an operator has ordered to skip.
+    /// pass the messages that arrive in `notices` to [`ReplicaManager::on_notice`].
+    /// `skipped_entries` are the entries of the metadata's log that an operator has ordered to
+    /// skip.
     pub fn new(
         environment: Arc<Environment>,
-        notices: MailboxRef<OwnerEvent>,
+        notices: MailboxRef<ReplicaManagerEvent>,
         skipped_entries: &[u64],
     ) -> Self {
         let process = NodeIncarnation {
@@ -66,7 +66,7 @@ impl Owner {
             replicas: Replicas::new(process),
             environment,
             retirement_listener: Arc::new(RetirementListener(notices)),
-            skips_entries: !skipped_entries.is_empty(),
+            is_configured_to_skip_entries: !skipped_entries.is_empty(),
         }
     }
 
@@ -77,13 +77,13 @@ impl Owner {
 
     /// Applies the metadata's decisions to this node's queue replicas. The catalog that contains
     /// these decisions must already be published.
-    pub fn reconcile(&mut self, mut decisions: Vec<Decision>) {
+    pub fn apply_decisions(&mut self, mut decisions: Vec<QueueDecision>) {
         // Handle `Joined` last. After a snapshot install, deletions that happened before this node
         // joined can come after `Joined` in the list.
-        decisions.sort_by_key(|decision| matches!(decision, Decision::Joined));
+        decisions.sort_by_key(|decision| matches!(decision, QueueDecision::Joined));
         let mut deleted_groups = BTreeSet::new();
         for decision in &decisions {
-            if let Decision::Deleted(group) = decision {
+            if let QueueDecision::Deleted(group) = decision {
                 deleted_groups.insert(*group);
             }
         }
@@ -92,26 +92,26 @@ impl Owner {
             let event = match decision {
                 // A queue that is declared and deleted within the same list of decisions never
                 // starts.
-                Decision::Placed(queue) | Decision::Configured(queue)
+                QueueDecision::Placed(queue) | QueueDecision::Configured(queue)
                     if deleted_groups.contains(&queue.group) =>
                 {
                     continue;
                 }
-                Decision::Placed(queue) => {
-                    self.count_if_created(&queue);
+                QueueDecision::Placed(queue) => {
+                    self.record_creation_if_new(&queue);
                     Event::Placed {
                         stored: self.stored_epochs(&queue),
                         queue,
                     }
                 }
-                Decision::Configured(queue) => {
+                QueueDecision::Configured(queue) => {
                     if queue.is_ended() {
-                        self.environment.directory.queue_ended(queue.group);
+                        self.environment.directory.notify_queue_deleted(queue.group);
                     }
                     Event::Configured(queue)
                 }
-                Decision::Deleted(group) => Event::Deleted(group),
-                Decision::Joined => self.joined_event(),
+                QueueDecision::Deleted(group) => Event::Deleted(group),
+                QueueDecision::Joined => self.joined_event(),
             };
             self.handle(event);
         }
@@ -119,20 +119,23 @@ impl Owner {
 
     /// Counts the creation of `queue` in the statistics, if it is new and this node is its first
     /// leader.
-    fn count_if_created(&self, queue: &Queue) {
+    fn record_creation_if_new(&self, queue: &Queue) {
         let directory = &self.environment.directory;
         let is_new = queue.placement_epoch() == 0 && self.replicas.state(queue.group).is_none();
         // A node that is not up to date yet is replaying old declarations, which must not be
         // counted again.
-        if is_new && directory.is_up_to_date() && queue.first_leader() == Some(directory.node()) {
+        if is_new
+            && directory.is_metadata_caught_up()
+            && queue.initial_leader() == Some(directory.node())
+        {
             directory.statistics().queue_created(queue);
         }
     }
 
     /// Handles a notice from another thread, such as the log writer's.
-    pub fn notice(&mut self, notice: OwnerEvent) {
+    pub fn on_notice(&mut self, notice: ReplicaManagerEvent) {
         match notice {
-            OwnerEvent::Retired(group) => self.handle(Event::Retired(group)),
+            ReplicaManagerEvent::Retired(group) => self.handle(Event::Retired(group)),
         }
     }
 
@@ -144,7 +147,7 @@ impl Owner {
         while let Some(event) = events.pop_front() {
             self.replicas.handle(event, &mut effects);
             for effect in effects.drain(..) {
-                if let Some(follow_up) = self.perform(effect) {
+                if let Some(follow_up) = self.perform_effect(effect) {
                     events.push_back(follow_up);
                 }
             }
@@ -153,7 +156,7 @@ impl Owner {
 
     /// Carries out one effect of `Replicas`, such as starting a queue's actor. Returns an event if
     /// one results immediately.
-    fn perform(&mut self, effect: Effect) -> Option<Event> {
+    fn perform_effect(&mut self, effect: Effect) -> Option<Event> {
         // The mailbox bound can be ignored: one message per metadata decision, and those depend on
         // operators and nodes, not on client traffic.
         let Environment { directory, io, .. } = &*self.environment;
@@ -161,23 +164,29 @@ impl Owner {
             Effect::Start(queue) if queue.is_transient() => {
                 let group = queue.group;
                 self.environment
-                    .start
-                    .transient(queue, &mut |mailbox| directory.register(group, mailbox));
+                    .actor_starter
+                    .start_transient(queue, &mut |mailbox| {
+                        directory.register_actor(group, mailbox)
+                    });
             }
-            Effect::Start(queue) => Handle::register(queue, &self.environment),
-            Effect::Place(queue) => directory.deliver_always(queue.group, Inbound::Placed(queue)),
+            Effect::Start(queue) => ReplicaHandle::register(queue, &self.environment),
+            Effect::Place(queue) => {
+                directory.force_send_to_group(queue.group, Inbound::PlacementChanged(queue))
+            }
             Effect::Configure(queue) => {
-                directory.deliver_always(queue.group, Inbound::Configured(queue));
+                directory.force_send_to_group(queue.group, Inbound::SettingsChanged(queue));
             }
             Effect::Retire(group) => {
-                if let Some(mailbox) = directory.replica_removed(group) {
+                if let Some(mailbox) = directory.unregister_replica(group) {
                     mailbox.force_send(Inbound::Retire(self.retirement_listener.clone()));
                 }
             }
             Effect::RetireStored(group) => {
-                if let Err(error) = io.retire_stored(group, self.retirement_listener.clone()) {
+                if let Err(error) =
+                    io.retire_stored_replica(group, self.retirement_listener.clone())
+                {
                     tracing::warn!(
-                        group,
+                        group = group.get(),
                         %error,
                         "the remaining state of a removed replica cannot be read"
                     );
@@ -185,55 +194,60 @@ impl Owner {
                 }
             }
             Effect::Delete(group) => {
-                if let Some(mailbox) = directory.queue_gone(group) {
+                if let Some(mailbox) = directory.unregister_deleted_queue(group) {
                     mailbox.force_send(Inbound::Stop { delete: true });
                 }
             }
             Effect::DeleteStored(group) => {
                 // Avoids a needless write: most deleted queues never had a replica on this node.
                 if io.is_stored(group).unwrap_or(true) {
-                    io.delete_stored(group);
+                    io.delete_stored_group(group);
                 }
             }
-            Effect::ReportUndeclared(group) => {
+            Effect::ReportUndeclaredReplica(group) => {
                 let known = self.environment.metadata.view().queue_by_group(group);
                 tracing::error!(
                     moved = known.map(|queue| queue.resource().to_string()),
-                    id = group,
+                    id = group.get(),
                     "this node stores a queue whose declaration or move is lost, and keeps its \
                      messages: see `warrenctl adopt_queue` in the guide on recovery"
                 );
             }
-            Effect::AnnounceAbandoned(queue) => self.announce_abandoned(&queue),
+            Effect::AnnounceAbandonedReplica(queue) => self.announce_abandoned_replica(&queue),
         }
         None
     }
 
     /// Tells the other replicas of `queue` that a forced recovery has abandoned this node's
     /// replica. A status with placement epoch 0 means that.
-    fn announce_abandoned(&self, queue: &Queue) {
+    fn announce_abandoned_replica(&self, queue: &Queue) {
         for &node in queue.replicas() {
             if node == self.environment.io.node {
                 continue;
             }
             let status = ReplicaStatus {
-                group: queue.group,
+                group: queue.group.get(),
                 placement_epoch: 0,
             };
             self.environment
                 .directory
-                .tell(node, Kind::ReplicaStatus(status));
+                .send_node_message(node, Kind::ReplicaStatus(status));
         }
     }
 
     /// The epochs of the queue's replica in this node's store; `None` if the store has none.
-    fn stored_epochs(&self, queue: &Queue) -> Option<Stored> {
+    fn stored_epochs(&self, queue: &Queue) -> Option<StoredEpochs> {
         if queue.is_transient() {
             return None;
         }
         // A read error is ignored here. It is reported when the replica is opened.
-        let state = self.environment.io.stored(queue.group).ok().flatten()?;
-        Some(Stored {
+        let state = self
+            .environment
+            .io
+            .stored_replica_state(queue.group)
+            .ok()
+            .flatten()?;
+        Some(StoredEpochs {
             placement_epoch: state.placement_epoch,
             recovery_epoch: state.recovery_epoch,
         })
@@ -244,8 +258,9 @@ impl Owner {
     fn joined_event(&self) -> Event {
         let mut leftovers = Vec::new();
         for group in self.environment.io.stored_groups().unwrap_or_default() {
-            if group != warren_machines::metadata::GROUP && self.replicas.state(group).is_none() {
-                leftovers.push(self.leftover(group));
+            if group != warren_machines::metadata::GROUP_ID && self.replicas.state(group).is_none()
+            {
+                leftovers.push(self.look_up_leftover(group));
             }
         }
         Event::Joined {
@@ -255,27 +270,33 @@ impl Owner {
     }
 
     /// Looks up what the store and the metadata have of `group`.
-    fn leftover(&self, group: GroupId) -> Leftover {
-        let record = match self.environment.io.stored(group) {
-            Ok(Some(state)) => Record::Replica {
+    fn look_up_leftover(&self, group: GroupId) -> LeftoverGroup {
+        let content = match self.environment.io.stored_replica_state(group) {
+            Ok(Some(state)) => LeftoverContent::Replica {
                 placement_epoch: state.placement_epoch,
                 is_salvaged: state.is_salvaged,
             },
-            Ok(None) => Record::Tombstone,
-            Err(_) => Record::Unreadable,
+            Ok(None) => LeftoverContent::Tombstone,
+            Err(_) => LeftoverContent::Unreadable,
         };
-        Leftover {
+        LeftoverGroup {
             group,
             queue: self.environment.metadata.view().queue_by_group(group),
-            record,
+            content,
         }
     }
 
-    /// Whether the metadata's log may lack entries. The store remembers that entries were given up,
-    /// even after the configuration has stopped listing them as skipped.
+    /// Whether the metadata's log may lack entries: the configuration lists entries to skip, or the
+    /// store records that entries were skipped or lost earlier, or the store cannot be read.
     fn has_skipped_entries(&self) -> bool {
-        match self.environment.io.stored(warren_machines::metadata::GROUP) {
-            Ok(state) => self.skips_entries || state.is_some_and(|state| state.has_given_up),
+        match self
+            .environment
+            .io
+            .stored_replica_state(warren_machines::metadata::GROUP_ID)
+        {
+            Ok(state) => {
+                self.is_configured_to_skip_entries || state.is_some_and(|state| state.has_given_up)
+            }
             Err(_) => true,
         }
     }

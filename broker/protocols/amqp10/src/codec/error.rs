@@ -2,7 +2,7 @@
 
 use warren_model::amqp10::value;
 use warren_model::refusal::{Reason, Refusal};
-use warren_model::types::short_str::cut_to;
+use warren_model::types::short_str::truncate_at_char_boundary;
 
 use super::performative::{Error, Symbol};
 
@@ -48,27 +48,27 @@ pub const TRANSFER_LIMIT_EXCEEDED: &str = "amqp:link:transfer-limit-exceeded";
 
 /// The maximum length of an error's description in bytes. With it, the error fits into the smallest
 /// frame size that a peer may set.
-const TEXT_LEN_MAX: usize = 380;
+const DESCRIPTION_LEN_MAX: usize = 380;
 
 /// Why a delivery is rejected, or a link, session or connection ends.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{condition}: {text}")]
-pub struct Fault {
+pub struct AmqpError {
     /// The error condition: one of this module's constants.
     pub condition: &'static str,
     /// The description for the client.
     pub text: String,
 }
 
-impl Fault {
-    /// Creates a fault. A `text` that would not fit into the smallest frame is cut.
+impl AmqpError {
+    /// Creates an error. A `text` that would not fit into the smallest frame is cut.
     pub fn new(condition: &'static str, text: impl AsRef<str>) -> Self {
-        let text = cut_to(text.as_ref(), TEXT_LEN_MAX).to_owned();
+        let text = truncate_at_char_boundary(text.as_ref(), DESCRIPTION_LEN_MAX).to_owned();
         Self { condition, text }
     }
 
-    /// Converts the fault to the `error` field of a performative such as detach, end or close.
-    pub fn error(&self) -> Error<'_> {
+    /// Builds the `error` field of a performative such as detach, end or close.
+    pub fn to_error_field(&self) -> Error<'_> {
         Error {
             condition: Symbol(self.condition),
             description: Some(&self.text),
@@ -77,13 +77,13 @@ impl Fault {
     }
 }
 
-impl From<value::Error> for Fault {
+impl From<value::Error> for AmqpError {
     fn from(error: value::Error) -> Self {
         Self::new(DECODE_ERROR, error.to_string())
     }
 }
 
-impl From<Refusal> for Fault {
+impl From<Refusal> for AmqpError {
     fn from(refusal: Refusal) -> Self {
         let Refusal { reason, text } = refusal;
         let condition = match reason {
@@ -96,7 +96,7 @@ impl From<Refusal> for Fault {
             Reason::NoVhost | Reason::NoVhostAccess | Reason::ClientLimit => NOT_ALLOWED,
             Reason::NotSupported => NOT_IMPLEMENTED,
             Reason::Exhausted => RESOURCE_LIMIT_EXCEEDED,
-            Reason::InternalError | Reason::Undecided => INTERNAL_ERROR,
+            Reason::InternalError | Reason::AuthorizationPending => INTERNAL_ERROR,
             // RabbitMQ's clients reconnect if they see this text.
             Reason::Forced | Reason::Shutdown => {
                 return Self::new(INTERNAL_ERROR, format!("Connection forced: \"{text}\""));

@@ -2,18 +2,18 @@
 
 /// How far a publisher may fall behind its schedule and still catch up, by exceeding its rate for a
 /// while.
-const CATCH_UP_NS: u64 = 1_000_000_000;
+const CATCH_UP_NS_MAX: u64 = 1_000_000_000;
 
 /// A rate limiter. Times are nanoseconds on any monotonic clock.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct RateLimiter {
     ns_per_message: f64,
     /// When the first message was due. It moves forward when a delay is too long to make up for.
     start_ns: u64,
     sent_count: u64,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Creates a limiter for `rate` messages per second, of which the first is due at `start_ns`.
     pub(super) fn new(rate: f64, start_ns: u64) -> Self {
         Self {
@@ -26,8 +26,8 @@ impl Pace {
     /// How many messages are due and not yet sent. Those overdue by more than a second are skipped.
     pub(super) fn due_count(&mut self, now_ns: u64) -> u64 {
         let delay_ns = now_ns.saturating_sub(self.next_due_ns());
-        if delay_ns > CATCH_UP_NS {
-            self.start_ns += delay_ns - CATCH_UP_NS;
+        if delay_ns > CATCH_UP_NS_MAX {
+            self.start_ns += delay_ns - CATCH_UP_NS_MAX;
         }
 
         let elapsed_ns = now_ns.saturating_sub(self.start_ns) as f64;

@@ -11,35 +11,36 @@ use prost::Message as _;
 use warren_model::amqp10::Value;
 use warren_model::amqp10::message::merge_annotations;
 use warren_proto::queue::Annotations;
-use warren_proto::record::{Publish, Stored};
+use warren_proto::record::{Publish, StoredMessage};
 
-use super::TREE_ENTRY;
+use super::BTREE_ENTRY_OVERHEAD_BYTES;
 
 /// The annotations that consumers of this queue have added to a message: an encoded AMQP 1.0 map.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Modified(pub(crate) Arc<[u8]>);
+pub struct ConsumerAnnotations(pub(crate) Arc<[u8]>);
 
-impl serde::Serialize for Modified {
+impl serde::Serialize for ConsumerAnnotations {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)
     }
 }
 
-impl<'de> serde::Deserialize<'de> for Modified {
+impl<'de> serde::Deserialize<'de> for ConsumerAnnotations {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         <&[u8]>::deserialize(deserializer).map(|annotations| Self(annotations.into()))
     }
 }
 
-impl Modified {
+impl ConsumerAnnotations {
     /// The size limit for the annotations that consumers add to one message.
     pub const BYTES_MAX: usize = 16 << 10;
     /// The highest number of annotations that consumers may add to one message. It is low because
     /// one small command makes every replica merge them for thousands of messages.
     pub const ENTRIES_MAX: usize = 32;
 
-    /// Whether an encoded map is within [`Modified::BYTES_MAX`] and [`Modified::ENTRIES_MAX`].
-    pub fn fits(map: &[u8]) -> bool {
+    /// Whether an encoded map is within [`ConsumerAnnotations::BYTES_MAX`] and
+    /// [`ConsumerAnnotations::ENTRIES_MAX`].
+    pub fn is_within_limits(map: &[u8]) -> bool {
         if map.len() > Self::BYTES_MAX {
             return false;
         }
@@ -51,17 +52,17 @@ impl Modified {
     }
 
     /// Merges these annotations into those that the message has brought from earlier queues.
-    pub fn add_to(&self, annotations: &mut Annotations) {
+    pub fn merge_into(&self, annotations: &mut Annotations) {
         annotations.modified = merge_within_limits(&annotations.modified, &self.0).into();
     }
 
     /// Returns a copy of a publish payload with these annotations added; `None` if the payload is
     /// malformed.
     #[cold]
-    pub(crate) fn annotate(&self, payload: &Bytes) -> Option<Bytes> {
-        let stored = Stored::decode(payload).ok()?;
+    pub(crate) fn annotate_payload(&self, payload: &Bytes) -> Option<Bytes> {
+        let stored = StoredMessage::decode(payload).ok()?;
         let mut annotations = Annotations::decode(stored.annotations).ok()?;
-        self.add_to(&mut annotations);
+        self.merge_into(&mut annotations);
         let body = [payload.slice_ref(stored.body)];
         let message = Publish {
             annotations: &annotations.encode_to_vec(),
@@ -73,8 +74,8 @@ impl Modified {
     }
 
     /// Approximate memory use in bytes. The same on every platform, because a limit depends on it.
-    pub(crate) fn memory(&self) -> usize {
-        self.0.len() + 2 * TREE_ENTRY
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.0.len() + 2 * BTREE_ENTRY_OVERHEAD_BYTES
     }
 }
 
@@ -82,7 +83,7 @@ impl Modified {
 pub(crate) fn merge_within_limits(old: &[u8], new: &[u8]) -> Vec<u8> {
     if !old.is_empty() {
         let both = merge_annotations(old, new);
-        if Modified::fits(&both) {
+        if ConsumerAnnotations::is_within_limits(&both) {
             return both;
         }
     }

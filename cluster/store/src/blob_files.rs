@@ -13,9 +13,10 @@
 //! The writer appends to the files with even numbers, which are also its [journal](crate::journal).
 //! Garbage collection and rebuilds make those with odd numbers.
 //!
-//! A *guard* tells what is left of a damaged payload: it has a checksum for each block, and a spare
-//! copy of the bytes that are needed to make sense of the rest. There is one at each end, so a run
-//! of damage leaves a guard if it leaves a block.
+//! A *guard* shows which parts of a damaged payload are intact. It has a checksum for each block of
+//! the payload, and *spare* bytes: a second copy of what is needed to interpret the payload. A
+//! record has one guard at each end, so a contiguous damaged range that spares a block also spares
+//! a guard.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -28,30 +29,30 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
-use warren_host::files::{evict, read_cached};
+use warren_host::files::{evict_from_page_cache, read_from_page_cache};
 
-use super::keys::{self, CRC_LEN, Protection};
+use super::keys::{self, CRC_LEN, ChecksumAndParity};
 use super::parity;
 
 /// The prefix of a blob file's name. RocksDB ignores files with this prefix.
-const PREFIX: &str = "bodies-";
-pub(super) const SUFFIX: &str = ".blob";
+const BLOB_FILE_PREFIX: &str = "bodies-";
+pub(super) const BLOB_FILE_SUFFIX: &str = ".blob";
 /// The length of a record's `key_len` and `value_len`, which precede its key.
-pub(super) const HEADER_LEN: usize = 5;
+pub(super) const RECORD_HEADER_LEN: usize = 5;
 /// A blob record's payload is checksummed in blocks of this many bytes, so that damage can be
 /// located.
-const BLOCK_LEN: usize = 1 << 10;
+const CHECKSUM_BLOCK_LEN: usize = 1 << 10;
 /// The unit in which a device fails to read, in bytes.
-pub(super) const PAGE_LEN: u32 = 4 << 10;
+pub(super) const DEVICE_PAGE_LEN: u32 = 4 << 10;
 /// The number of the writer's latest files that stay open and in the page cache. Older ones are
 /// read much later or never: they would displace other data, and touching a page for the first time
 /// is expensive on a virtual machine.
-const RECENT_FILES: usize = 8;
+const RECENT_FILES_MAX: usize = 8;
 
 /// In a damage map: the byte lies in a block with the right checksum.
-const INTACT: u8 = 0;
+const BYTE_INTACT: u8 = 0;
 /// In a damage map: the byte lies in a block with a wrong checksum.
-pub(super) const DAMAGED: u8 = 1;
+pub(super) const BYTE_DAMAGED: u8 = 1;
 
 /// Where a record's value lies in the blob files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,13 +66,13 @@ pub(super) struct BlobLocation {
 }
 
 const _: () = assert!(
-    BlobLocation::LEN < keys::ENTRY_HEADER_LEN,
+    BlobLocation::ENCODED_LEN < keys::ENTRY_HEADER_LEN,
     "the length of a payload tells a location from an entry"
 );
 
 impl BlobLocation {
     /// The length of an encoded location. No entry is as short as this.
-    const LEN: usize = 12;
+    const ENCODED_LEN: usize = 12;
 
     pub(super) fn encode(self) -> Vec<u8> {
         [self.file, self.offset, self.len]
@@ -81,7 +82,7 @@ impl BlobLocation {
 
     /// Decodes a payload from RocksDB; `None` if it is no location, but the entry itself.
     pub(super) fn decode(mut payload: &[u8]) -> Option<Self> {
-        if payload.len() != Self::LEN {
+        if payload.len() != Self::ENCODED_LEN {
             return None;
         }
         Some(Self {
@@ -95,8 +96,8 @@ impl BlobLocation {
 /// The blob files of one directory.
 pub(super) struct BlobFiles {
     pub(super) directory: PathBuf,
-    /// The writer's latest files with their numbers, oldest first; at most [`RECENT_FILES`].
-    recent: Mutex<VecDeque<(u32, Arc<File>)>>,
+    /// The writer's latest files with their numbers, oldest first; at most [`RECENT_FILES_MAX`].
+    recent_files: Mutex<VecDeque<(u32, Arc<File>)>>,
     deletion_count: AtomicU64,
 }
 
@@ -104,17 +105,18 @@ impl BlobFiles {
     pub(super) fn new(directory: &Path) -> Self {
         Self {
             directory: directory.to_path_buf(),
-            recent: Mutex::default(),
+            recent_files: Mutex::default(),
             deletion_count: AtomicU64::new(0),
         }
     }
 
     pub(super) fn path(&self, number: u32) -> PathBuf {
-        self.directory.join(format!("{PREFIX}{number:06}{SUFFIX}"))
+        self.directory
+            .join(format!("{BLOB_FILE_PREFIX}{number:06}{BLOB_FILE_SUFFIX}"))
     }
 
     /// Lists the blob files in the directory: the length of each, by its number.
-    pub(super) fn list(&self) -> io::Result<BTreeMap<u32, u64>> {
+    pub(super) fn list_file_lens(&self) -> io::Result<BTreeMap<u32, u64>> {
         let mut lens = BTreeMap::new();
         for file in fs::read_dir(&self.directory)? {
             let file = file?;
@@ -143,21 +145,21 @@ impl BlobFiles {
             }
         };
 
-        let mut recent = self.recent.lock();
+        let mut recent = self.recent_files.lock();
         recent.push_back((number, file.clone()));
-        if recent.len() > RECENT_FILES
+        if recent.len() > RECENT_FILES_MAX
             && let Some((_, oldest)) = recent.pop_front()
         {
             // Readers need not wait for the system call.
             drop(recent);
-            evict(&oldest);
+            evict_from_page_cache(&oldest);
         }
         Ok(file)
     }
 
     /// The open handle of a file, if it is one of the writer's latest.
     fn recent_file(&self, number: u32) -> Option<Arc<File>> {
-        let recent = self.recent.lock();
+        let recent = self.recent_files.lock();
         let (_, file) = recent.iter().find(|(other, _)| *other == number)?;
         Some(file.clone())
     }
@@ -185,7 +187,7 @@ impl BlobFiles {
             return Err(io::ErrorKind::WouldBlock.into());
         };
         let mut value = vec![0; location.len as usize];
-        let read_len = read_cached(&file, &mut value, location.offset.into())?;
+        let read_len = read_from_page_cache(&file, &mut value, location.offset.into())?;
         if read_len != value.len() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -193,12 +195,12 @@ impl BlobFiles {
     }
 
     /// Reads a value page by page. A page that the device cannot read is filled with zeros.
-    pub(super) fn read_readable_pages(&self, location: BlobLocation) -> Vec<u8> {
+    pub(super) fn read_zeroing_unreadable_pages(&self, location: BlobLocation) -> Vec<u8> {
         let mut value = Vec::new();
         let end = location.offset + location.len;
         let mut offset = location.offset;
         while offset < end {
-            let len = (PAGE_LEN - offset % PAGE_LEN).min(end - offset);
+            let len = (DEVICE_PAGE_LEN - offset % DEVICE_PAGE_LEN).min(end - offset);
             match self.read(BlobLocation {
                 offset,
                 len,
@@ -216,7 +218,9 @@ impl BlobFiles {
     pub(super) fn delete(&self, number: u32) -> io::Result<()> {
         self.deletion_count.fetch_add(1, Ordering::SeqCst);
         // An open file would keep its blocks.
-        self.recent.lock().retain(|(other, _)| *other != number);
+        self.recent_files
+            .lock()
+            .retain(|(other, _)| *other != number);
         fs::remove_file(self.path(number))
     }
 
@@ -229,34 +233,34 @@ impl BlobFiles {
 
 /// The number in the name of a blob file; `None` for any other name.
 fn parse_file_number(name: &str) -> Option<u32> {
-    name.strip_prefix(PREFIX)?
-        .strip_suffix(SUFFIX)?
+    name.strip_prefix(BLOB_FILE_PREFIX)?
+        .strip_suffix(BLOB_FILE_SUFFIX)?
         .parse()
         .ok()
 }
 
 /// Appends records to a blob file, through a buffer.
-pub(super) struct Appender<W: Write> {
-    out: io::BufWriter<W>,
+pub(super) struct BlobAppender<W: Write> {
+    writer: io::BufWriter<W>,
     file_number: u32,
     /// The length of the file, including what is still buffered.
     file_len: u32,
 }
 
-impl<W: Write> Appender<W> {
+impl<W: Write> BlobAppender<W> {
     /// The size of the buffer. A longer piece goes to the kernel without a copy.
     const BUFFER_LEN: usize = 64 << 10;
 
     /// Begins to append to `file`, which has this number and already has `file_len` bytes.
     pub(super) fn new(file: W, file_number: u32, file_len: u32) -> Self {
         Self {
-            out: io::BufWriter::with_capacity(Self::BUFFER_LEN, file),
+            writer: io::BufWriter::with_capacity(Self::BUFFER_LEN, file),
             file_number,
             file_len,
         }
     }
 
-    /// The length that the file has after [`Appender::finish`].
+    /// The length that the file has after [`BlobAppender::finish`].
     pub(super) fn file_len(&self) -> u32 {
         self.file_len
     }
@@ -276,7 +280,7 @@ impl<W: Write> Appender<W> {
         let mut block_crcs = block_crcs(key, pieces);
         let damaged_blocks: BTreeSet<usize> = holes
             .iter()
-            .flat_map(|hole| hole.start / BLOCK_LEN..hole.end.div_ceil(BLOCK_LEN))
+            .flat_map(|hole| hole.start / CHECKSUM_BLOCK_LEN..hole.end.div_ceil(CHECKSUM_BLOCK_LEN))
             .collect();
         for block in damaged_blocks {
             block_crcs[block * CRC_LEN] ^= u8::MAX;
@@ -288,31 +292,31 @@ impl<W: Write> Appender<W> {
         let guard_len_field: &[&[u8]] = &[&guard_len];
         let guarded_payload = [guard_len_field, guard, pieces, guard, guard_len_field].concat();
 
-        let mut protection = Protection::compute(key, &guarded_payload);
+        let mut protection = ChecksumAndParity::compute(key, &guarded_payload);
         if !holes.is_empty() {
             protection.crc = protection.crc.map(|byte| !byte);
         }
-        self.append_value(key, &protection.surround(&guarded_payload))
+        self.append_encoded_value(key, &protection.surround_payload(&guarded_payload))
     }
 
     /// Appends a record whose value, with its checksum, guards and parity, consists of `pieces`.
-    pub(super) fn append_value(
+    pub(super) fn append_encoded_value(
         &mut self,
         key: &[u8],
         pieces: &[&[u8]],
     ) -> io::Result<BlobLocation> {
         let key_len = u8::try_from(key.len()).expect("the store's keys are shorter than 256 bytes");
-        let value_offset = self.file_len as usize + HEADER_LEN + key.len();
+        let value_offset = self.file_len as usize + RECORD_HEADER_LEN + key.len();
         let value_len = keys::total_len(pieces);
         // With this check, the casts below lose nothing.
         self.file_len =
             u32::try_from(value_offset + value_len).map_err(|_| io::ErrorKind::FileTooLarge)?;
 
-        self.out.write_all(&[key_len])?;
-        self.out.write_all(&(value_len as u32).to_le_bytes())?;
-        self.out.write_all(key)?;
+        self.writer.write_all(&[key_len])?;
+        self.writer.write_all(&(value_len as u32).to_le_bytes())?;
+        self.writer.write_all(key)?;
         for piece in pieces {
-            self.out.write_all(piece)?;
+            self.writer.write_all(piece)?;
         }
 
         Ok(BlobLocation {
@@ -324,7 +328,7 @@ impl<W: Write> Appender<W> {
 
     /// Writes what is buffered, and returns the file. The caller syncs it.
     pub(super) fn finish(self) -> io::Result<W> {
-        self.out
+        self.writer
             .into_inner()
             .map_err(io::IntoInnerError::into_error)
     }
@@ -333,7 +337,7 @@ impl<W: Write> Appender<W> {
 /// Takes a record's key and value from the bytes that follow its `header`. `None` if those are
 /// fewer than the header says. Verifies nothing.
 pub(super) fn split_record(
-    header: [u8; HEADER_LEN],
+    header: [u8; RECORD_HEADER_LEN],
     mut after_header: &[u8],
 ) -> Option<(&[u8], &[u8])> {
     let [key_len, value_len @ ..] = header;
@@ -380,18 +384,18 @@ fn split_value(value: &[u8], side: GuardSide) -> Option<GuardedPayload<'_>> {
 }
 
 /// The payload of a blob file's value, which the caller has verified.
-pub(super) fn payload(value: &[u8]) -> &[u8] {
+pub(super) fn payload_of_verified_value(value: &[u8]) -> &[u8] {
     split_value(value, GuardSide::Front).map_or(&[], |parts| parts.payload)
 }
 
 /// A payload that may be damaged, with what is known about the damage.
 pub(super) struct InspectedPayload {
     pub(super) payload: Bytes,
-    /// One byte for each byte of the payload: [`DAMAGED`] or [`INTACT`].
+    /// One byte for each byte of the payload: [`BYTE_DAMAGED`] or [`BYTE_INTACT`].
     pub(super) damage_map: Bytes,
     /// The spare bytes from an intact guard: for an entry, a copy of its header and of its data
     /// without the message bodies. `None` if the whole value is intact.
-    pub(super) spare: Option<Bytes>,
+    pub(super) spare_bytes: Option<Bytes>,
 }
 
 impl InspectedPayload {
@@ -399,8 +403,8 @@ impl InspectedPayload {
     pub(super) fn intact(payload: &[u8]) -> Self {
         Self {
             payload: Bytes::copy_from_slice(payload),
-            damage_map: vec![INTACT; payload.len()].into(),
-            spare: None,
+            damage_map: vec![BYTE_INTACT; payload.len()].into(),
+            spare_bytes: None,
         }
     }
 }
@@ -425,8 +429,12 @@ fn inspect_with_guard(key: &[u8], value: &Bytes, side: GuardSide) -> Option<Insp
     let (stored_crcs, spare) = guard.split_at_checked(actual_crcs.len())?;
     let mut damage_map = Vec::new();
     for (actual, stored) in actual_crcs.chunks(CRC_LEN).zip(stored_crcs.chunks(CRC_LEN)) {
-        let condition = if actual == stored { INTACT } else { DAMAGED };
-        damage_map.extend([condition; BLOCK_LEN]);
+        let condition = if actual == stored {
+            BYTE_INTACT
+        } else {
+            BYTE_DAMAGED
+        };
+        damage_map.extend([condition; CHECKSUM_BLOCK_LEN]);
     }
     assert!(
         damage_map.len() >= payload.len(),
@@ -437,7 +445,7 @@ fn inspect_with_guard(key: &[u8], value: &Bytes, side: GuardSide) -> Option<Insp
     Some(InspectedPayload {
         payload: value.slice_ref(payload),
         damage_map: damage_map.into(),
-        spare: Some(value.slice_ref(spare)),
+        spare_bytes: Some(value.slice_ref(spare)),
     })
 }
 
@@ -448,20 +456,20 @@ fn inspect_with_guard(key: &[u8], value: &Bytes, side: GuardSide) -> Option<Insp
 fn block_crcs(key: &[u8], pieces: &[&[u8]]) -> Vec<u8> {
     let seed = crc32fast::hash(key);
     let payload_len = keys::total_len(pieces);
-    let crcs_len = payload_len.div_ceil(BLOCK_LEN) * CRC_LEN;
+    let crcs_len = payload_len.div_ceil(CHECKSUM_BLOCK_LEN) * CRC_LEN;
 
     let mut crcs = Vec::with_capacity(crcs_len);
     let mut offset = 0;
     let mut hasher = crc32fast::Hasher::new_with_initial(seed);
     for mut piece in pieces.iter().copied() {
         while !piece.is_empty() {
-            let left_in_block = BLOCK_LEN - offset % BLOCK_LEN;
+            let left_in_block = CHECKSUM_BLOCK_LEN - offset % CHECKSUM_BLOCK_LEN;
             let (part, after_part) = piece.split_at(piece.len().min(left_in_block));
             hasher.update(part);
             offset += part.len();
             piece = after_part;
 
-            let is_block_complete = offset % BLOCK_LEN == 0 || offset == payload_len;
+            let is_block_complete = offset % CHECKSUM_BLOCK_LEN == 0 || offset == payload_len;
             if is_block_complete {
                 crcs.extend(hasher.finalize().to_le_bytes());
                 hasher = crc32fast::Hasher::new_with_initial(seed ^ offset as u32);

@@ -15,69 +15,76 @@ use warren_model::message::Message;
 use warren_proto::queue::{Annotations, DeduplicationKey};
 use warren_proto::version;
 
-use super::snapshot::{Error, Reader, Writer, ensure};
-use super::{Arrival, Base, Effect, Rules, Verdict};
+use super::snapshot::{Error, Reader, Writer, ensure_valid};
+use super::{ArrivingMessage, Base, CommandVerdict, Effect, MachineRules, SessionSlot};
 
 /// The most de-duplication caches that one queue keeps, because each log entry looks at all of
-/// them. Beyond this number, the cache whose last key expires first is forgotten.
+/// them. Beyond this number, the cache whose last key expires first is evicted.
 const CACHES_MAX: usize = 256;
 /// The approximate memory for one key in the two trees of a cache, in bytes.
-const KEY_BYTES: usize = 90;
+const MEMORY_BYTES_PER_KEY: usize = 90;
 /// The id of the cache that the queue's own arguments configure. No exchange has this id.
 const QUEUE_CACHE_ID: u64 = 0;
 
 /// A queue's caches of de-duplication keys.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RecentKeys {
+pub(crate) struct DeduplicationCaches {
     /// The caches by their ids. None is empty.
     caches: BTreeMap<u64, Cache>,
 }
 
-/// The digests of the recent keys from one exchange, or for the queue's own arguments.
+/// One de-duplication cache: the digests of the recent keys that one exchange has added, or that
+/// the queue's own arguments have selected.
 #[derive(Clone, Debug, Default)]
 struct Cache {
     keys: BTreeSet<u128>,
-    /// The keys in the order in which they are forgotten.
-    by_expiry: BTreeMap<Expiry, u128>,
+    /// The keys in the order in which they expire.
+    by_expiry: BTreeMap<KeyExpiry, u128>,
     /// How many keys were ever added.
-    added: u64,
+    added_count: u64,
 }
 
-/// When a key is forgotten. Keys with the same time are ordered as they were added.
+/// When a key expires. Keys with the same time are ordered as they were added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Expiry {
+struct KeyExpiry {
     /// In milliseconds since 1970; `u64::MAX`: never.
-    until_ms: u64,
-    /// Orders keys with the same time: the value of [`Cache::added`] when this key was added.
-    serial: u64,
+    expires_at_ms: u64,
+    /// Orders keys with the same time: the value of [`Cache::added_count`] when this key was added.
+    insertion_order: u64,
 }
 
 impl Cache {
-    /// Adds a key that is remembered until `until_ms`. Returns whether the key is new.
-    fn insert(&mut self, until_ms: u64, digest: u128) -> bool {
-        self.added += 1;
-        let serial = self.added;
-        self.by_expiry.insert(Expiry { until_ms, serial }, digest);
+    /// Adds a key that expires at the time `until_ms`. Returns whether the key is new.
+    fn insert(&mut self, expires_at_ms: u64, digest: u128) -> bool {
+        self.added_count += 1;
+        let insertion_order = self.added_count;
+        self.by_expiry.insert(
+            KeyExpiry {
+                expires_at_ms,
+                insertion_order,
+            },
+            digest,
+        );
         self.keys.insert(digest)
     }
 
-    /// Forgets the keys whose time has passed.
-    fn expire(&mut self, now_ms: u64) {
+    /// Removes the keys that have expired.
+    fn remove_expired_keys(&mut self, now_ms: u64) {
         while let Some(first) = self.by_expiry.first_entry()
-            && first.key().until_ms <= now_ms
+            && first.key().expires_at_ms <= now_ms
         {
             self.keys.remove(&first.remove());
         }
     }
 
-    /// Forgets keys until there are fewer than `len_max`, for a new key that lasts until
-    /// `until_ms`.
+    /// Evicts keys until there are fewer than `len_max`, to make room for a new key that expires at
+    /// the time `until_ms`.
     fn make_room(&mut self, len_max: usize, until_ms: u64) {
         // A key that would outlast the new one goes first. Otherwise keys with very long times
         // could fill the cache for good.
         if self.keys.len() >= len_max
             && let Some(last) = self.by_expiry.last_entry()
-            && last.key().until_ms > until_ms
+            && last.key().expires_at_ms > until_ms
         {
             self.keys.remove(&last.remove());
         }
@@ -89,54 +96,55 @@ impl Cache {
         }
     }
 
-    /// When the cache's last key is forgotten, in milliseconds since 1970; 0 if it is empty.
-    fn end_ms(&self) -> u64 {
+    /// When the cache's last key expires, in milliseconds since 1970; 0 if the cache is empty.
+    fn last_key_expires_at_ms(&self) -> u64 {
         let last = self.by_expiry.last_key_value();
-        last.map_or(0, |(expiry, _)| expiry.until_ms)
+        last.map_or(0, |(expiry, _)| expiry.expires_at_ms)
     }
 }
 
 /// The two halves of a key's digest as one number.
-fn digest(key: &DeduplicationKey) -> u128 {
+fn key_digest(key: &DeduplicationKey) -> u128 {
     u128::from(key.high) << 64 | u128::from(key.low)
 }
 
-impl RecentKeys {
+impl DeduplicationCaches {
     pub(crate) fn is_empty(&self) -> bool {
         self.caches.is_empty()
     }
 
     /// The number of keys in all caches.
-    pub(crate) fn len(&self) -> usize {
+    pub(crate) fn key_count(&self) -> usize {
         self.caches.values().map(|cache| cache.keys.len()).sum()
     }
 
     /// Approximate memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
-        self.len() * KEY_BYTES
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.key_count() * MEMORY_BYTES_PER_KEY
     }
 
     /// The next time at which a cache has no keys left, in milliseconds since 1970. An idle queue
     /// needs a log entry then, to free the cache.
-    pub(crate) fn next_end_ms(&self) -> Option<u64> {
+    pub(crate) fn next_cache_empty_at_ms(&self) -> Option<u64> {
         self.caches
             .values()
-            .map(Cache::end_ms)
+            .map(Cache::last_key_expires_at_ms)
             .filter(|end_ms| *end_ms < u64::MAX)
             .min()
     }
 
-    /// Forgets the keys whose time has passed.
-    pub(super) fn expire(&mut self, now_ms: u64) {
-        self.caches.retain(|_, cache| cache.end_ms() > now_ms);
+    /// Removes the keys that have expired, and the caches that are empty then.
+    pub(super) fn remove_expired_keys(&mut self, now_ms: u64) {
+        self.caches
+            .retain(|_, cache| cache.last_key_expires_at_ms() > now_ms);
         for cache in self.caches.values_mut() {
-            cache.expire(now_ms);
+            cache.remove_expired_keys(now_ms);
         }
     }
 
     fn contains(&self, key: &DeduplicationKey) -> bool {
         let cache = self.caches.get(&key.cache);
-        cache.is_some_and(|cache| cache.keys.contains(&digest(key)))
+        cache.is_some_and(|cache| cache.keys.contains(&key_digest(key)))
     }
 
     /// Remembers a de-duplication key for its TTL, in the cache that the key names. A key that is
@@ -155,41 +163,42 @@ impl RecentKeys {
         };
         let cache = self.caches.entry(key.cache).or_default();
         cache.make_room(key.len_max as usize, until_ms);
-        let is_new = cache.insert(until_ms, digest(key));
+        let is_new = cache.insert(until_ms, key_digest(key));
         assert!(is_new, "a cache has each key once");
     }
 
-    /// Forgets one whole cache: of the exchanges' caches, the one whose last key expires first. The
+    /// Evicts one whole cache: of the exchanges' caches, the one whose last key expires first. The
     /// queue's own cache is only chosen if there is no other.
     fn evict_cache(&mut self) {
         let caches = self.caches.iter();
-        let victim = caches.min_by_key(|(id, cache)| (**id == QUEUE_CACHE_ID, cache.end_ms()));
+        let victim = caches
+            .min_by_key(|(id, cache)| (**id == QUEUE_CACHE_ID, cache.last_key_expires_at_ms()));
         if let Some((&id, _)) = victim {
             self.caches.remove(&id);
         }
     }
 
     /// Writes all caches to a snapshot.
-    pub(super) fn write(&self, out: &mut Writer) {
+    pub(super) fn write_snapshot(&self, out: &mut Writer) {
         out.put(self.caches.len());
         for (id, cache) in &self.caches {
             out.put(id);
             let keys = cache.by_expiry.iter();
-            out.list(keys.map(|(expiry, digest)| (expiry.until_ms, digest.to_le_bytes())));
+            out.put_list(keys.map(|(expiry, digest)| (expiry.expires_at_ms, digest.to_le_bytes())));
         }
     }
 
-    /// Reads what [`RecentKeys::write`] has written.
-    pub(super) fn read(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+    /// Reads what [`DeduplicationCaches::write_snapshot`] has written.
+    pub(super) fn read_snapshot(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         let cache_count: usize = input.take()?;
         for _ in 0..cache_count {
             let id = input.take()?;
             let cache = self.caches.entry(id).or_default();
-            while let Some((until_ms, digest)) = input.item()? {
+            while let Some((until_ms, digest)) = input.take_list_item()? {
                 let is_new = cache.insert(until_ms, u128::from_le_bytes(digest));
-                ensure(is_new, "de-duplication key")?;
+                ensure_valid(is_new, "de-duplication key")?;
             }
-            ensure(cache.added > 0, "de-duplication keys")?;
+            ensure_valid(cache.added_count > 0, "de-duplication keys")?;
         }
         Ok(())
     }
@@ -198,7 +207,7 @@ impl RecentKeys {
 impl Base {
     /// The de-duplication keys of a message: the one that an exchange has added, and the one that
     /// the queue's own arguments select.
-    fn deduplication_keys(&self, message: &Arrival<'_>) -> [Option<DeduplicationKey>; 2] {
+    fn deduplication_keys(&self, message: &ArrivingMessage<'_>) -> [Option<DeduplicationKey>; 2] {
         let stored = &message.stored;
         // No exchange adds a key to a dead letter: its annotations are from its first publish.
         let is_dead_letter = stored.origin.is_some_and(|origin| origin.is_dead_letter());
@@ -209,18 +218,21 @@ impl Base {
         };
 
         let is_migrated = annotations.note.is_some_and(|note| note.is_migrated);
-        if stored.is_moved || is_migrated || self.is_repeat(stored) {
+        if stored.is_moved || is_migrated || self.was_already_received(stored) {
             return [None, None];
         }
-        [annotations.deduplication, self.queue_key(message.payload)]
+        [
+            annotations.deduplication,
+            self.key_from_queue_arguments(message.payload),
+        ]
     }
 
     /// The de-duplication key that the queue's own arguments select from a message's headers.
-    fn queue_key(&self, payload: &[u8]) -> Option<DeduplicationKey> {
+    fn key_from_queue_arguments(&self, payload: &[u8]) -> Option<DeduplicationKey> {
         let cache = self.config.settings.key_cache.as_ref()?;
         let message = Message::read(payload).ok()?;
         let headers = message.properties()?.headers?;
-        cache.key(QUEUE_CACHE_ID, &headers)
+        cache.key_from_headers(QUEUE_CACHE_ID, &headers)
     }
 }
 
@@ -228,11 +240,11 @@ impl Base {
 /// recently. A duplicate is dropped, but confirmed.
 #[inline]
 pub(super) fn publish_unless_duplicate(
-    machine: &mut impl Rules,
-    slot: u32,
-    message: &Arrival<'_>,
+    machine: &mut impl MachineRules,
+    slot: SessionSlot,
+    message: &ArrivingMessage<'_>,
     out: &mut Vec<Effect>,
-) -> Verdict {
+) -> CommandVerdict {
     let base = machine.base_mut();
     if message.stored.annotations.is_empty() && base.config.settings.key_cache.is_none() {
         return machine.publish(slot, message, out);
@@ -242,20 +254,20 @@ pub(super) fn publish_unless_duplicate(
     let is_duplicate = keys
         .iter()
         .flatten()
-        .any(|key| base.recent_keys.contains(key));
+        .any(|key| base.deduplication_caches.contains(key));
     if is_duplicate {
         base.received_origins
             .record(message.stored.origin, message.log_ref.index);
-        base.count_duplicate();
-        return Verdict::Accepted;
+        base.count_dropped_duplicate();
+        return CommandVerdict::Accepted;
     }
 
     let verdict = machine.publish(slot, message, out);
-    if verdict == Verdict::Accepted {
+    if verdict == CommandVerdict::Accepted {
         let base = machine.base_mut();
         for key in keys.iter().flatten() {
-            base.require_version(version::MESSAGE_GROUPS);
-            base.recent_keys.insert(key, base.now_ms);
+            base.raise_format_version(version::MESSAGE_GROUPS);
+            base.deduplication_caches.insert(key, base.now_ms);
         }
     }
     verdict

@@ -1,5 +1,5 @@
-//! A *round* is a batch of messages that an inbox hands to its node's sessions at one time. An
-//! *inbox* is the transient queue through which a node's clean MQTT sessions get their messages.
+//! The batch of messages that an inbox hands to its node's sessions at one time. An *inbox* is the
+//! transient queue through which a node's clean MQTT sessions get their messages.
 
 use std::sync::Arc;
 
@@ -8,37 +8,37 @@ use warren_cluster::GroupId;
 
 /// A batch of messages that a node's MQTT inbox (a transient queue) hands to the node's sessions.
 /// The sessions share the batch, and must drop it at once, because the inbox waits for that.
-pub struct Round {
+pub struct InboxBatch {
     /// The group id of the inbox.
     pub group: GroupId,
     /// The messages, as publish payloads.
     pub messages: Vec<Bytes>,
-    on_taken: Box<dyn Fn() + Send + Sync>,
+    on_dropped: Box<dyn Fn() + Send + Sync>,
 }
 
-impl Round {
-    /// Creates a batch of messages from the inbox `group`. `on_taken` is called when the last
+impl InboxBatch {
+    /// Creates a batch of messages from the inbox `group`. `on_dropped` is called when the last
     /// session has dropped the batch.
     pub fn new(
         group: GroupId,
         messages: Vec<Bytes>,
-        on_taken: impl Fn() + Send + Sync + 'static,
+        on_dropped: impl Fn() + Send + Sync + 'static,
     ) -> Arc<Self> {
         Arc::new(Self {
             group,
             messages,
-            on_taken: Box::new(on_taken),
+            on_dropped: Box::new(on_dropped),
         })
     }
 }
 
-impl Drop for Round {
+impl Drop for InboxBatch {
     fn drop(&mut self) {
-        (self.on_taken)();
+        (self.on_dropped)();
     }
 }
 
-impl std::fmt::Debug for Round {
+impl std::fmt::Debug for InboxBatch {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "a round of {} messages", self.messages.len())
     }

@@ -12,10 +12,10 @@ const STEPS_MAX: u32 = 100_000;
 
 /// After this many routing steps, a connection or queue stops routing messages and yields to other
 /// actors.
-pub const TURN_STEPS_MAX: u32 = 100_000;
+pub const STEPS_BEFORE_YIELD_MAX: u32 = 100_000;
 
 /// Copying this many targets takes as long as one step.
-const TARGETS_PER_STEP: usize = 8;
+const TARGET_COPIES_PER_STEP: usize = 8;
 
 /// A message is refused if its routing takes more comparisons than this. Each argument of a headers
 /// binding and each term of a selector counts, and so does the text that a selector scans. The
@@ -26,25 +26,25 @@ const COMPARISONS_MAX: u32 = 1_000_000;
 /// Counts the cost of routing one message, so that it can be limited. Each visited routing key,
 /// node of the topic trie and exchange is a step. Comparisons of headers are counted separately.
 #[derive(Clone, Debug, Default)]
-pub struct Work {
-    steps: Cell<u32>,
-    comparisons: Cell<u32>,
+pub struct RoutingCost {
+    step_count: Cell<u32>,
+    comparison_count: Cell<u32>,
 }
 
-impl Work {
+impl RoutingCost {
     /// Counts routing steps. Returns whether routing may continue.
     pub fn charge_steps(&self, steps: usize) -> bool {
-        self.charge(&self.steps, steps)
+        self.charge(&self.step_count, steps)
     }
 
     /// Counts header comparisons. Returns whether routing may continue.
     pub fn charge_comparisons(&self, comparisons: usize) -> bool {
-        self.charge(&self.comparisons, comparisons)
+        self.charge(&self.comparison_count, comparisons)
     }
 
     /// Counts the steps that copying this many targets takes. Returns whether routing may continue.
-    pub fn charge_copies(&self, targets: usize) -> bool {
-        self.charge_steps(targets / TARGETS_PER_STEP)
+    pub fn charge_target_copies(&self, targets: usize) -> bool {
+        self.charge_steps(targets / TARGET_COPIES_PER_STEP)
     }
 
     /// Adds `amount` to one of the counters. Returns whether both are still within their limits.
@@ -56,13 +56,15 @@ impl Work {
 
     /// The cost of routing this message so far: search steps plus header and selector comparisons.
     #[inline]
-    pub fn steps(&self) -> u32 {
-        self.steps.get().saturating_add(self.comparisons.get())
+    pub fn steps_and_comparisons(&self) -> u32 {
+        self.step_count
+            .get()
+            .saturating_add(self.comparison_count.get())
     }
 
     /// Whether routing exceeded its limit on steps or comparisons, so that not all targets were
     /// found.
     pub fn is_over_limit(&self) -> bool {
-        self.steps.get() > STEPS_MAX || self.comparisons.get() > COMPARISONS_MAX
+        self.step_count.get() > STEPS_MAX || self.comparison_count.get() > COMPARISONS_MAX
     }
 }

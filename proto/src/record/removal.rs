@@ -5,7 +5,7 @@
 /// operator has asked for. The order of the variants is stored, and never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum Exit {
+pub enum RemovalReason {
     /// A consumer has acknowledged the message, or has taken it without acknowledgement.
     Acknowledged,
     /// A consumer has rejected the message without requeue, and the queue had no dead-letter
@@ -38,7 +38,7 @@ pub enum Exit {
     Lost,
 }
 
-impl Exit {
+impl RemovalReason {
     /// All reasons, each at the position of its stored number.
     pub const ALL: [Self; 13] = [
         Self::Acknowledged,

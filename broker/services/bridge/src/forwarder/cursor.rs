@@ -1,5 +1,5 @@
 //! A shovel's position in its source stream. A *landmark* is a message's offset and hash, by which
-//! the shovel recognizes the stream. The *pump* is the part that moves the messages.
+//! the shovel recognizes the stream. The *forwarder* is the part that moves the messages.
 //!
 //! A stream that is deleted and declared again counts its offsets from 0. A local stream then has
 //! another group id, but AMQP does not tell one remote stream from another of the same name. So the
@@ -14,30 +14,30 @@
 //!    stream is deleted later.
 //!
 //! If either message differs, the cursor goes back to offset 0. It never moves past a message that
-//! the pump has not taken.
+//! the forwarder has not taken.
 
 use std::collections::VecDeque;
 
-use warren_machines::metadata::{Checkpoint, Landmark, Landmarks};
+use warren_machines::metadata::{Landmark, Landmarks, ShovelCheckpoint};
 
-use super::{Memory, STREAM_OFFSET, offset_of};
-use crate::port::{Consumer, Message, Result};
+use super::{ResumeState, STREAM_OFFSET, stream_offset_of};
+use crate::port::{ConsumerSettings, Message, Result};
 
 /// Decides where each consumer of a stream starts, and which of its deliveries are forwarded.
 pub(super) struct Cursor {
     is_remote: bool,
-    phase: Phase,
+    phase: ConsumerPhase,
     /// The offset and hash of the stream's first message, when the shovel last read it.
-    first: Option<Landmark>,
+    first_landmark: Option<Landmark>,
     /// Whether the stream's first message has yet to be read and compared since the last connect.
-    is_first_unchecked: bool,
+    is_first_message_unchecked: bool,
     /// The delivery tag and the position of each delivery, from the oldest one that the destination
     /// has not confirmed.
-    unfinished: VecDeque<(u64, Position)>,
+    unconfirmed_positions: VecDeque<(u64, Position)>,
     /// The position after the last delivery. `None` while the shovel's arguments say where to
     /// start.
-    next: Option<Position>,
-    /// Set when the cursor goes back to offset 0. The pump clears it.
+    next_position: Option<Position>,
+    /// Set when the cursor goes back to offset 0. The forwarder clears it.
     pub(super) has_rewound: bool,
 }
 
@@ -50,38 +50,39 @@ pub(super) struct Position {
     landmark: Option<Landmark>,
 }
 
-/// What the pump does with a delivery.
-pub(super) enum Verdict {
-    /// Acknowledge it without forwarding it. An acknowledgement removes nothing from a stream.
+/// What the forwarder does with a delivery.
+pub(super) enum DeliveryAction {
+    /// Acknowledge the delivery without forwarding it. An acknowledgement removes nothing from a
+    /// stream.
     Skip,
-    /// Forward it, and pass its position to [`Cursor::advance`], if it has one.
+    /// Forward the delivery. If it has a position in the stream, pass that to [`Cursor::advance`].
     Forward(Option<Position>),
 }
 
 /// What the present consumer of the stream is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum ConsumerPhase {
     /// The consumer reads the stream's first message, to compare it with the remembered one.
-    AwaitsFirst,
+    AwaitsFirstMessage,
     /// The consumer has to deliver this message first, or else the stream counts as a new one.
     AwaitsLandmark(Landmark),
     /// The consumer's deliveries are forwarded.
-    Reading,
+    Forwarding,
     /// The consumer reads at the wrong place, and has to be replaced.
-    Misplaced,
+    AtWrongOffset,
 }
 
 impl Cursor {
-    pub(super) fn new(memory: &Memory, is_remote: bool) -> Self {
+    pub(super) fn new(memory: &ResumeState, is_remote: bool) -> Self {
         let Landmarks { first, latest } = memory.checkpoint.landmarks;
         let uses_first = is_remote && !memory.skips_first_landmark;
         Self {
             is_remote,
-            phase: Phase::Reading,
-            first: if uses_first { first } else { None },
-            is_first_unchecked: uses_first,
-            unfinished: VecDeque::new(),
-            next: memory.checkpoint.offset.map(|offset| Position {
+            phase: ConsumerPhase::Forwarding,
+            first_landmark: if uses_first { first } else { None },
+            is_first_message_unchecked: uses_first,
+            unconfirmed_positions: VecDeque::new(),
+            next_position: memory.checkpoint.offset.map(|offset| Position {
                 offset,
                 landmark: latest,
             }),
@@ -91,19 +92,21 @@ impl Cursor {
 
     /// Sets the offset at which a new consumer of the stream starts. The source must have confirmed
     /// the end of the previous consumer.
-    pub(super) fn place(&mut self, consumer: &mut Consumer) {
-        if self.must_check_first() {
-            self.phase = Phase::AwaitsFirst;
+    pub(super) fn set_start_offset(&mut self, consumer: &mut ConsumerSettings) {
+        if self.must_check_first_message() {
+            self.phase = ConsumerPhase::AwaitsFirstMessage;
             consumer.arguments.insert(STREAM_OFFSET, "first");
             consumer.prefetch = 1;
             return;
         }
 
-        self.phase = Phase::Reading;
-        let Some(next) = self.next else { return };
+        self.phase = ConsumerPhase::Forwarding;
+        let Some(next) = self.next_position else {
+            return;
+        };
         let mut start = next.offset;
         if let Some(landmark) = next.landmark {
-            self.phase = Phase::AwaitsLandmark(landmark);
+            self.phase = ConsumerPhase::AwaitsLandmark(landmark);
             start = landmark.offset;
         }
         consumer
@@ -111,34 +114,39 @@ impl Cursor {
             .insert(STREAM_OFFSET, start.cast_signed());
     }
 
-    /// Whether the pump must cancel its consumer and start another one.
+    /// Whether the forwarder must cancel its consumer and start another one.
     pub(super) fn needs_new_consumer(&self) -> bool {
         match self.phase {
-            Phase::Misplaced => true,
-            Phase::Reading => self.must_check_first(),
-            Phase::AwaitsFirst | Phase::AwaitsLandmark(_) => false,
+            ConsumerPhase::AtWrongOffset => true,
+            ConsumerPhase::Forwarding => self.must_check_first_message(),
+            ConsumerPhase::AwaitsFirstMessage | ConsumerPhase::AwaitsLandmark(_) => false,
         }
     }
 
-    /// Whether the stream's first message has to be checked now. A new shovel first waits for a
-    /// delivery. Otherwise the end of the stream, where it may have to start, would move on during
-    /// the check.
-    fn must_check_first(&self) -> bool {
-        let has_read_before = self.next.is_some() || self.first.is_some();
-        self.is_first_unchecked && has_read_before
+    /// Whether the stream's first message has to be read and compared now. A shovel that has never
+    /// read the stream postpones that until its first delivery: it may have to start at the
+    /// stream's end, and would miss the messages that arrive during the check.
+    fn must_check_first_message(&self) -> bool {
+        let has_read_before = self.next_position.is_some() || self.first_landmark.is_some();
+        self.is_first_message_unchecked && has_read_before
     }
 
-    /// Whether nothing that the present consumer gets is forwarded.
+    /// Whether all deliveries to the present consumer are skipped instead of forwarded.
     pub(super) fn skips_deliveries(&self) -> bool {
-        matches!(self.phase, Phase::AwaitsFirst | Phase::Misplaced)
+        matches!(
+            self.phase,
+            ConsumerPhase::AwaitsFirstMessage | ConsumerPhase::AtWrongOffset
+        )
     }
 
     /// The offset of the remembered message that the source has been asked to deliver again, if it
     /// has not done so yet.
     pub(super) fn awaited_offset(&self) -> Option<u64> {
         match self.phase {
-            Phase::AwaitsLandmark(landmark) => Some(landmark.offset),
-            Phase::AwaitsFirst | Phase::Reading | Phase::Misplaced => None,
+            ConsumerPhase::AwaitsLandmark(landmark) => Some(landmark.offset),
+            ConsumerPhase::AwaitsFirstMessage
+            | ConsumerPhase::Forwarding
+            | ConsumerPhase::AtWrongOffset => None,
         }
     }
 
@@ -148,13 +156,13 @@ impl Cursor {
     ///
     /// # Errors
     /// If the message's properties cannot be decoded.
-    pub(super) fn examine(&mut self, message: &Message) -> Result<Verdict> {
-        let Some(offset) = offset_of(message)? else {
+    pub(super) fn classify_delivery(&mut self, message: &Message) -> Result<DeliveryAction> {
+        let Some(offset) = stream_offset_of(message)? else {
             // The source is no stream after all, so a skipped message would be lost.
-            return Ok(Verdict::Forward(None));
+            return Ok(DeliveryAction::Forward(None));
         };
         if !self.is_remote {
-            return Ok(Verdict::Forward(Some(Position {
+            return Ok(DeliveryAction::Forward(Some(Position {
                 offset,
                 landmark: None,
             })));
@@ -164,23 +172,25 @@ impl Cursor {
             offset,
             fingerprint: message.fingerprint()?,
         };
-        let was_taken = self.next.is_some_and(|next| offset < next.offset);
+        let was_taken = self.next_position.is_some_and(|next| offset < next.offset);
         match self.phase {
-            Phase::AwaitsFirst => self.check_first(found),
-            Phase::AwaitsLandmark(expected) if found == expected => self.phase = Phase::Reading,
+            ConsumerPhase::AwaitsFirstMessage => self.rewind_if_first_message_differs(found),
+            ConsumerPhase::AwaitsLandmark(expected) if found == expected => {
+                self.phase = ConsumerPhase::Forwarding
+            }
             // Another message has come than the remembered one. If the stream is the same, and the
             // retention has removed that message, reading from offset 0 begins at the first unread
             // message, so nothing is repeated.
-            Phase::AwaitsLandmark(_) => self.rewind(),
+            ConsumerPhase::AwaitsLandmark(_) => self.rewind(),
             // Without a landmark, an offset that goes back is the only sign of a new stream.
-            Phase::Reading if was_taken => self.rewind(),
-            Phase::Reading | Phase::Misplaced => {}
+            ConsumerPhase::Forwarding if was_taken => self.rewind(),
+            ConsumerPhase::Forwarding | ConsumerPhase::AtWrongOffset => {}
         }
 
-        if self.phase != Phase::Reading || was_taken {
-            return Ok(Verdict::Skip);
+        if self.phase != ConsumerPhase::Forwarding || was_taken {
+            return Ok(DeliveryAction::Skip);
         }
-        Ok(Verdict::Forward(Some(Position {
+        Ok(DeliveryAction::Forward(Some(Position {
             offset,
             landmark: Some(found),
         })))
@@ -188,10 +198,10 @@ impl Cursor {
 
     /// Compares the stream's first message with the remembered one, and rewinds if it shows that
     /// the stream is a new one.
-    fn check_first(&mut self, found: Landmark) {
+    fn rewind_if_first_message_differs(&mut self, found: Landmark) {
         // Other offsets prove nothing: the retention moves the first one, and each of RabbitMQ's
         // replicas has its own.
-        let is_new_stream = self.first.is_some_and(|known| {
+        let is_new_stream = self.first_landmark.is_some_and(|known| {
             let is_comparable = found.offset == known.offset || found.offset == 0;
             is_comparable && found != known
         });
@@ -199,54 +209,57 @@ impl Cursor {
             self.rewind();
         }
 
-        self.first = Some(found);
-        self.is_first_unchecked = false;
-        self.phase = Phase::Misplaced;
+        self.first_landmark = Some(found);
+        self.is_first_message_unchecked = false;
+        self.phase = ConsumerPhase::AtWrongOffset;
     }
 
     /// Goes back to offset 0, which needs a new consumer.
     fn rewind(&mut self) {
         self.has_rewound = true;
-        self.unfinished.clear();
-        self.next = Some(Position {
+        self.unconfirmed_positions.clear();
+        self.next_position = Some(Position {
             offset: 0,
             landmark: None,
         });
-        self.phase = Phase::Misplaced;
+        self.phase = ConsumerPhase::AtWrongOffset;
     }
 
-    /// Moves past the delivery with this tag, which the pump has taken.
+    /// Moves past the delivery with this tag, which the forwarder has taken.
     pub(super) fn advance(&mut self, tag: u64, position: Position) {
-        self.unfinished.push_back((tag, position));
-        self.next = Some(Position {
+        self.unconfirmed_positions.push_back((tag, position));
+        self.next_position = Some(Position {
             offset: position.offset + 1,
             ..position
         });
     }
 
-    /// Records that the destination has all deliveries with a lower tag.
-    pub(super) fn finish_before(&mut self, tag: u64) {
+    /// Records that the destination has confirmed all deliveries whose tags are below `tag`.
+    pub(super) fn mark_confirmed_before(&mut self, tag: u64) {
         let finished = self
-            .unfinished
+            .unconfirmed_positions
             .partition_point(|(unfinished_tag, _)| *unfinished_tag < tag);
-        self.unfinished.drain(..finished);
+        self.unconfirmed_positions.drain(..finished);
     }
 
     /// Whether the checkpoint has to be updated at once, because it lacks the offset at which the
     /// shovel has started, or the first message by which the stream is recognized.
-    pub(super) fn has_news_for(&self, checkpoint: &Checkpoint) -> bool {
-        let lacks_start = checkpoint.offset.is_none() && self.next.is_some();
-        lacks_start || checkpoint.landmarks.first != self.first
+    pub(super) fn needs_immediate_save(&self, checkpoint: &ShovelCheckpoint) -> bool {
+        let lacks_start = checkpoint.offset.is_none() && self.next_position.is_some();
+        lacks_start || checkpoint.landmarks.first != self.first_landmark
     }
 
     /// Writes into the checkpoint where the shovel has to resume: at the oldest unconfirmed
     /// delivery, or else after the last one.
-    pub(super) fn save(&self, checkpoint: &mut Checkpoint) {
-        let oldest_unfinished = self.unfinished.front().map(|(_, position)| *position);
-        let position = oldest_unfinished.or(self.next);
+    pub(super) fn save_position(&self, checkpoint: &mut ShovelCheckpoint) {
+        let oldest_unfinished = self
+            .unconfirmed_positions
+            .front()
+            .map(|(_, position)| *position);
+        let position = oldest_unfinished.or(self.next_position);
         checkpoint.offset = position.map(|position| position.offset);
         checkpoint.landmarks = Landmarks {
-            first: self.first,
+            first: self.first_landmark,
             latest: position.and_then(|position| position.landmark),
         };
     }

@@ -209,7 +209,7 @@ impl Backends {
         match question {
             PermissionCheck::Queue(Access::Read, _) => self.may_read = true,
             PermissionCheck::Queue(Access::Configure, name) => {
-                drop(self.may_declare.insert(name.clone()))
+                self.may_declare.insert(name.clone());
             }
             PermissionCheck::Exchange(Access::Write, _) => self.may_write = true,
             _ => {}

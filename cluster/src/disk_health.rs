@@ -25,6 +25,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use warren_proto::Backoff;
 use warren_proto::group::DiskReport;
 
 pub use self::write_times::{WriteLatencySample, WriteTimes};
@@ -48,14 +49,13 @@ const DISK_SUSPECT_AFTER_MS: u64 = 3 * TICK_INTERVAL_MS;
 /// leaderships. Including that transfer, clients wait little longer for a hung disk than for a node
 /// that stops answering.
 const DISK_SICK_AFTER_MS: u64 = 1_500;
-/// The shortest recovery period: the time for which a sick (hung or slow) disk's writes must be
-/// quick before it counts as healthy again. The period doubles each time the disk becomes sick
-/// again.
-const RECOVERY_PERIOD_MS_MIN: u64 = 10_000;
-/// The longest recovery period: the time for which a sick (hung or slow) disk's writes must be
-/// quick before it counts as healthy again. Once a disk has been healthy for twice this time, its
-/// next recovery period is the shortest again.
-const RECOVERY_PERIOD_MS_MAX: u64 = 32 * RECOVERY_PERIOD_MS_MIN;
+/// The recovery period: the time for which a sick (hung or slow) disk's writes must be quick before
+/// it counts as healthy again. It doubles each time the disk becomes sick again, and starts over
+/// once the disk has been healthy for twice the longest period.
+const RECOVERY_PERIOD_MS: Backoff = Backoff {
+    first: 10_000,
+    max: 320_000,
+};
 /// While a sick disk has to prove that it is quick again, one tick with slow writes cancels this
 /// many ticks with quick ones. So a disk near the limit does not flap between the states.
 const SLOW_TICK_PENALTY_TICKS: u64 = 4;
@@ -338,7 +338,7 @@ impl DiskHealth {
         slow_for_ms: u64,
         healthy_for_ms: u64,
     ) -> DiskState {
-        if healthy_for_ms >= 2 * RECOVERY_PERIOD_MS_MAX {
+        if healthy_for_ms >= 2 * RECOVERY_PERIOD_MS.max {
             self.recovery_period_ms = 0;
         }
 
@@ -361,8 +361,7 @@ impl DiskHealth {
                 healthy_for_ms,
             };
         };
-        self.recovery_period_ms =
-            (2 * self.recovery_period_ms).clamp(RECOVERY_PERIOD_MS_MIN, RECOVERY_PERIOD_MS_MAX);
+        self.recovery_period_ms = RECOVERY_PERIOD_MS.delay_after(self.recovery_period_ms);
         DiskState::Sick {
             recovery_left_ms: self.recovery_period_ms,
             majority_latency_ms,

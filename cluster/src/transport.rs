@@ -42,7 +42,7 @@ pub use self::admin::{
 };
 pub use self::grpc::{BoundTransport, GrpcTransport, TransportHandle};
 pub use self::membership::{
-    ClusterRelation, MembershipView, PeerIntroduction, SharedMembershipView,
+    ClusterRelation, Listing, MembershipView, PeerIntroduction, SharedMembershipView,
 };
 pub use self::send_queue::OrderedFlow;
 pub use crate::liveness::PeerState;

@@ -1,12 +1,13 @@
 //! The binary formats that nodes exchange or store, and the interface between a log and its state
 //! machine. The settings of TLS are here too, because the configuration and the cluster share no
-//! other crate.
+//! other crate. So is [`Backoff`], which the cluster and the state machines both use.
 //!
 //! This crate only encodes and decodes: it does no IO and has no async code. Stored formats may
 //! gain fields, but existing fields never change.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
+mod backoff;
 pub mod buffer;
 #[cfg(feature = "grpc")]
 mod grpc;
@@ -17,6 +18,7 @@ pub mod record;
 pub mod tls;
 pub mod version;
 
+pub use self::backoff::Backoff;
 pub use self::message_number::MessageNumber;
 
 pub use id::{GroupId, NodeId};

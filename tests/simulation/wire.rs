@@ -91,7 +91,7 @@ impl Net {
             data_dir_id: self.data_dir_id,
             cluster_id: standing.cluster_id.clone(),
             recovery_epoch: is_of_one.then_some(standing.recovery_epoch),
-            lists_us_as_member: standing.is_member(node),
+            our_listing: standing.listing_of(node),
             sent_at_ms: 0,
             clock_offset_report: Default::default(),
             our_last_seen_incarnation: 0,

@@ -36,7 +36,7 @@ use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{
     BatchWriter, Command, Events, NumberRange, Outcome, Publish, SessionId, Speculation,
 };
-use warren_proto::{GroupId, MessageNumber};
+use warren_proto::{Backoff, GroupId, MessageNumber};
 
 use self::credit::Credit;
 use self::reads::ReadRequests;
@@ -63,9 +63,12 @@ const BATCH_COMMANDS_MAX: u32 = 256;
 /// How long the client waits for any answer from the queue before it sends all unapplied batches
 /// again.
 const RESPONSE_TIMEOUT_MS: u64 = 1_000;
-/// How often [`RESPONSE_TIMEOUT_MS`] may double. It doubles with each retransmission that has had
-/// no effect, because a queue that is merely slow would otherwise get more work the slower it is.
-const BACKOFF_DOUBLINGS_MAX: u8 = 3;
+/// The backoff of [`RESPONSE_TIMEOUT_MS`]. It doubles with each retransmission that has had no
+/// effect, because a queue that is merely slow would otherwise get more work the slower it is.
+const RESPONSE_BACKOFF_MS: Backoff = Backoff {
+    first: RESPONSE_TIMEOUT_MS,
+    max: 8 * RESPONSE_TIMEOUT_MS,
+};
 /// How much longer the session waits for an answer while deliveries keep arriving, before it asks
 /// for deliveries again. The queue's confirms and replies may be delayed behind these deliveries.
 const TIMEOUT_EXTENSION_MAX_MS: u64 = 5_000;
@@ -932,7 +935,7 @@ impl QueueClient {
 
     /// How long to wait for the queue before repeating something, with exponential back-off.
     fn response_timeout_with_backoff_ms(&self) -> u64 {
-        RESPONSE_TIMEOUT_MS << self.backoff_exponent.min(BACKOFF_DOUBLINGS_MAX)
+        RESPONSE_BACKOFF_MS.nth_delay(self.backoff_exponent.into())
     }
 
     /// Gives up all publishes that the queue has not applied: frees their memory, and reports the

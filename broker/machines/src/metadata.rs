@@ -78,6 +78,7 @@ pub use self::placement::{BulkPlacer, choose_replica_nodes, place_hidden_queue, 
 pub use self::policy::{
     ApplyTo, ClassicQueuePolicies, EffectivePolicies, Policy, PolicyDefinition, SetPolicy,
 };
+pub use self::principals::LocalDecision;
 pub use self::queue_rules::{QueueNotAllowed, QueueRules};
 pub use self::refusal::{Reason, Refusal};
 pub use self::requests::RequestId;

@@ -27,7 +27,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use warren_admin::Admin;
 use warren_admin::copies::Verification;
-use warren_cluster::group::salvage::{self, CopyOutcome, EntryFilter};
+use warren_cluster::group::salvage::{self, CopyOutcome, EntryFilter, StoredVoters};
 use warren_cluster::group::{DiskSpace, Event};
 use warren_cluster::log::scrub::{Scrub, ScrubProgress};
 use warren_cluster::log::{self, LogStore, ReplicaState, StoreIdentity, Write};
@@ -341,14 +341,16 @@ impl StoreReplacement<'_> {
         let own_name = &self.config.node.name;
         let seeds = &self.config.cluster.seeds;
         let has_other_seeds = seeds.iter().any(|seed| seed.name != *own_name);
-        let is_sole_voter =
-            salvage::is_sole_voter(new_store, GROUP_ID, node_id_from_name(own_name))?;
+        let voters = salvage::classify_voters(new_store, GROUP_ID, node_id_from_name(own_name))?;
         let metadata_state = new_store.replica_state(GROUP_ID)?;
 
         // If the store does not know the voters, the seeds and the join record show whether the
         // cluster has other nodes.
-        let is_alone = is_sole_voter
-            .unwrap_or_else(|| !has_other_seeds && !self.dir.join(JOIN_REPLY_FILE).exists());
+        let is_alone = match voters {
+            StoredVoters::OnlyThisNode => true,
+            StoredVoters::Other => false,
+            StoredVoters::NoReplica => !has_other_seeds && !self.dir.join(JOIN_REPLY_FILE).exists(),
+        };
         let may_have_lost_metadata = metadata_state
             .as_ref()
             .is_none_or(|state| state.may_have_lost_log);

@@ -5,16 +5,12 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use procfs_core::FromRead as _;
+use procfs_core::process::Stat;
+
 /// The length of a clock tick, the unit of processor times in `/proc`. It is the same on all
 /// machines.
 const CLOCK_TICK_LENGTH_MS: u64 = 10;
-
-// The numbers of the fields in `/proc/<pid>/stat`, counted from 1 as in proc(5).
-const STATE_FIELD: usize = 3;
-const USER_TIME_FIELD: usize = 14;
-const SYSTEM_TIME_FIELD: usize = 15;
-const THREAD_COUNT_FIELD: usize = 20;
-const START_TIME_FIELD: usize = 22;
 
 /// A thread or a process, with the processor time that it has used.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
@@ -38,13 +34,12 @@ impl TaskCpuUsage {
 
     /// Parses the content of a `stat` file in `/proc`.
     fn parse_stat(stat: &str) -> Option<Self> {
-        let (id, after_id) = stat.split_once(" (")?;
-        let (name, _) = after_id.rsplit_once(") ")?;
+        let stat = Stat::from_read(stat.as_bytes()).ok()?;
         Some(Self {
-            id: id.parse().ok()?,
-            name: name.to_owned(),
-            user_ms: stat_number(stat, USER_TIME_FIELD)? * CLOCK_TICK_LENGTH_MS,
-            system_ms: stat_number(stat, SYSTEM_TIME_FIELD)? * CLOCK_TICK_LENGTH_MS,
+            id: u64::try_from(stat.pid).ok()?,
+            name: stat.comm,
+            user_ms: stat.utime * CLOCK_TICK_LENGTH_MS,
+            system_ms: stat.stime * CLOCK_TICK_LENGTH_MS,
         })
     }
 }
@@ -107,42 +102,36 @@ fn read_stat(pid: u32) -> Option<String> {
 
 /// Returns the start time in the content of a `stat` file, or `None` if the process has ended.
 fn parse_start_time(stat: &str) -> Option<u64> {
-    let is_zombie_or_dead = matches!(stat_field(stat, STATE_FIELD)?, "Z" | "X" | "x");
-    let thread_count = stat_number(stat, THREAD_COUNT_FIELD)?;
+    let stat = Stat::from_read(stat.as_bytes()).ok()?;
+    let is_zombie_or_dead = matches!(stat.state, 'Z' | 'X' | 'x');
     // The main thread is a zombie while the others are still ending, and hold the process's ports
     // and locks.
-    if is_zombie_or_dead && thread_count <= 1 {
+    if is_zombie_or_dead && stat.num_threads <= 1 {
         return None;
     }
-    stat_number(stat, START_TIME_FIELD)
-}
-
-/// Returns a field in the content of a `stat` file. `field` is [`STATE_FIELD`] or a later one.
-fn stat_field(stat: &str, field: usize) -> Option<&str> {
-    // The process name, in parentheses, may contain any character, so split at the last `)`.
-    let (_, after_name) = stat.rsplit_once(')')?;
-    after_name.split_whitespace().nth(field - STATE_FIELD)
-}
-
-/// Parses a numeric field in the content of a `stat` file.
-fn stat_number(stat: &str, field: usize) -> Option<u64> {
-    stat_field(stat, field)?.parse().ok()
+    Some(stat.starttime)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// The fields 24 to 52 of a `stat` file, which this module does not use.
+    const UNUSED_FIELDS: &str = "0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0";
+
     #[test]
     fn a_task_is_read_from_its_line() {
-        let line = "4711 (log) writer) S 1 1 1 0 -1 4194560 100 0 0 0 250 30 0 0 20 0 9 0 100 0 0";
+        let line = format!(
+            "4711 (log) writer) S 1 1 1 0 -1 4194560 100 0 0 0 250 30 0 0 20 0 9 0 100 0 \
+             {UNUSED_FIELDS}"
+        );
         let task = TaskCpuUsage {
             name: "log) writer".into(),
             id: 4_711,
             user_ms: 2_500,
             system_ms: 300,
         };
-        assert_eq!(TaskCpuUsage::parse_stat(line), Some(task));
+        assert_eq!(TaskCpuUsage::parse_stat(&line), Some(task));
         assert_eq!(TaskCpuUsage::parse_stat("4711 (cut off) S 1"), None);
     }
 
@@ -152,7 +141,10 @@ mod tests {
         assert!(own.is_some_and(|at| at > 0));
         assert_eq!(own, start_time_ticks(std::process::id()));
         let line = |state: &str, threads: u8| {
-            format!("7 (a ) b) {state} 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 {threads} 18 4711 20")
+            format!(
+                "7 (a ) b) {state} 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 {threads} 18 4711 20 \
+                 {UNUSED_FIELDS}"
+            )
         };
         assert_eq!(parse_start_time(&line("S", 1)), Some(4_711));
         assert_eq!(parse_start_time(&line("Z", 2)), Some(4_711));

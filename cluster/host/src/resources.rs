@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use procfs_core::{FromRead as _, LoadAverage, ProcessCGroups};
+
 /// A memory limit, relative or absolute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemoryWatermark {
@@ -87,11 +89,8 @@ fn thread_count() -> Option<u64> {
 
 /// The number of threads on this machine that run or wait for a processor.
 fn runnable_thread_count() -> Option<u64> {
-    // The file reads like `0.20 0.18 0.12 1/80 11206`, where 1 of 80 threads is runnable.
-    let load_average = fs::read_to_string("/proc/loadavg").ok()?;
-    let thread_counts = load_average.split_whitespace().nth(3)?;
-    let runnable_count = thread_counts.split('/').next()?;
-    runnable_count.parse().ok()
+    let load_average = LoadAverage::from_file("/proc/loadavg").ok()?;
+    Some(u64::from(load_average.cur))
 }
 
 /// The memory available to this process, in bytes: the machine's, or the limit of its control group
@@ -138,23 +137,23 @@ pub fn disk_written_bytes() -> Option<u64> {
 ///
 /// A container may see its own group as the root, so some of the files need not exist.
 fn memory_limit_files(control_groups: &str) -> Vec<PathBuf> {
+    let Ok(groups) = ProcessCGroups::from_read(control_groups.as_bytes()) else {
+        return Vec::new();
+    };
+
     let mut files = Vec::new();
-    for line in control_groups.lines() {
-        // A line reads `id:controllers:path`. Version 2 lists no controllers.
-        let fields: Vec<&str> = line.splitn(3, ':').collect();
-        let [_id, controllers, path] = fields[..] else {
-            continue;
-        };
-        let (mount_point, file_name) = if controllers.is_empty() {
+    for group in groups {
+        // Version 2 lists no controllers.
+        let (mount_point, file_name) = if group.controllers.is_empty() {
             ("/sys/fs/cgroup", "memory.max")
-        } else if controllers.split(',').any(|name| name == "memory") {
+        } else if group.controllers.iter().any(|name| name == "memory") {
             ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
         } else {
             continue;
         };
 
-        let group = Path::new(path.trim_start_matches('/'));
-        for ancestor in group.ancestors() {
+        let path = Path::new(group.pathname.trim_start_matches('/'));
+        for ancestor in path.ancestors() {
             files.push(Path::new(mount_point).join(ancestor).join(file_name));
         }
     }
@@ -167,6 +166,9 @@ fn read_number(path: &Path) -> Option<u64> {
 }
 
 /// Finds the first line that begins with `label`, and returns the rest of it, trimmed.
+///
+/// `procfs_core` refuses a whole `status` or `meminfo` file if it lacks any of the many fields that
+/// the crate expects. The memory alarm must not depend on fields that it does not use.
 fn labeled_value<'a>(text: &'a str, label: &str) -> Option<&'a str> {
     let value = text.lines().find_map(|line| line.strip_prefix(label))?;
     Some(value.trim())

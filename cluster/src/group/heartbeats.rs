@@ -1,18 +1,20 @@
 //! When a leader sends heartbeats.
 
+use warren_proto::Backoff;
+
 /// A leader's heartbeat timer: fires on every tick while any follower answers, otherwise with
 /// exponential backoff.
 #[derive(Debug, Default)]
 pub(super) struct HeartbeatTimer {
     /// The ticks to skip before the next heartbeat.
-    ticks_until_heartbeat: u32,
+    ticks_until_heartbeat: u64,
     /// The number of heartbeats since a follower last answered.
     unanswered_count: u32,
 }
 
 impl HeartbeatTimer {
-    /// How many times the pause between heartbeats may double. The longest pause is 3.2 s.
-    const BACKOFF_DOUBLINGS_MAX: u32 = 5;
+    /// The pause between heartbeats. The longest pause is 3.2 s.
+    const BACKOFF_TICKS: Backoff = Backoff { first: 1, max: 32 };
 
     /// Advances the timer. Returns whether a heartbeat is due.
     pub(super) fn tick(&mut self) -> bool {
@@ -21,7 +23,7 @@ impl HeartbeatTimer {
             return false;
         }
 
-        let interval_ticks = 1 << self.unanswered_count.min(Self::BACKOFF_DOUBLINGS_MAX);
+        let interval_ticks = Self::BACKOFF_TICKS.nth_delay(self.unanswered_count);
         self.ticks_until_heartbeat = interval_ticks - 1;
         self.unanswered_count += 1;
         true

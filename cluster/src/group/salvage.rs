@@ -43,21 +43,35 @@ pub(super) fn must_store_term_starts_again(appends_in_term: u64) -> bool {
     appends_in_term <= TERM_START_REPEAT_COUNT || appends_in_term.is_power_of_two()
 }
 
-/// Whether `node` is the only voter of the group, according to the stored log. `None` if the store
-/// has no replica.
+/// What a store says about the voters of a group, as seen from one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoredVoters {
+    /// The node is the only voter.
+    OnlyThisNode,
+    /// The node is not the only voter, or is no voter.
+    Other,
+    /// The store has no replica of the group.
+    NoReplica,
+}
+
+/// Finds out whether `node` is the only voter of the group, according to the stored log.
 ///
 /// # Errors
 /// Fails if the replica's state, or the entries after its snapshot, cannot be read.
-pub fn is_sole_voter(
+pub fn classify_voters(
     store: &dyn LogStore,
     group: GroupId,
     node: NodeId,
-) -> Result<Option<bool>, Error> {
+) -> Result<StoredVoters, Error> {
     let Some(state) = store.replica_state(group)?.filter(|state| !state.removed) else {
-        return Ok(None);
+        return Ok(StoredVoters::NoReplica);
     };
     let voters = stored_voters(store, group, &state)?;
-    Ok(Some(voters == [node]))
+    Ok(if voters == [node] {
+        StoredVoters::OnlyThisNode
+    } else {
+        StoredVoters::Other
+    })
 }
 
 /// Reads the group's voters as of the last stored entry of the replica with this `state`.

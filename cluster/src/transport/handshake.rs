@@ -18,7 +18,7 @@ use sha2::Sha256;
 use warren_proto::transport::Hello;
 
 pub(super) use self::stream::{HandshakeError, hello_request, run_as_callee, run_as_caller};
-use super::{ClusterRelation, NodeIdentity, PeerIntroduction, Secret};
+use super::{ClusterRelation, Listing, NodeIdentity, PeerIntroduction, Secret};
 use crate::NodeId;
 use crate::liveness::StaleIncarnation;
 use crate::version::{LATEST, OLDEST_SUPPORTED};
@@ -447,7 +447,7 @@ impl AuthenticatedPeer {
             data_dir_id: hello.data_dir_id,
             cluster_id: hello.cluster_id,
             recovery_epoch: hello.recovery_epoch,
-            lists_us_as_member: hello.lists_you,
+            our_listing: Listing::from_wire(hello.lists_you),
             sent_at_ms: hello.time_ms,
             clock_offset_report: hello.clock_opinion.unwrap_or_default(),
             our_last_seen_incarnation: hello.your_incarnation,
@@ -530,7 +530,7 @@ fn build_hello(identity: &NodeIdentity, receiver: NodeId) -> Hello {
         data_dir_id: identity.data_dir_id,
         cluster_id: view.cluster_id.clone(),
         recovery_epoch,
-        lists_you: view.is_member(receiver),
+        lists_you: view.listing_of(receiver).to_wire(),
         address: identity.address.clone(),
         time_ms: (identity.now_ms)(),
         your_incarnation: 0,

@@ -44,20 +44,52 @@ pub enum ClusterRelation {
     NewerRecoveryEpoch,
 }
 
+/// Whether a view lists a node as a member of the cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Listing {
+    /// The view lists the node.
+    Member,
+    /// The view is up to date, and does not list the node.
+    NotMember,
+    /// The view cannot tell: it knows of no cluster, or may be stale.
+    #[default]
+    Unknown,
+}
+
+impl Listing {
+    /// Reads the field `lists_you` of a hello.
+    pub(super) fn from_wire(lists_you: Option<bool>) -> Self {
+        match lists_you {
+            Some(true) => Self::Member,
+            Some(false) => Self::NotMember,
+            None => Self::Unknown,
+        }
+    }
+
+    /// The value for the field `lists_you` of a hello.
+    pub(super) fn to_wire(self) -> Option<bool> {
+        match self {
+            Self::Member => Some(true),
+            Self::NotMember => Some(false),
+            Self::Unknown => None,
+        }
+    }
+}
+
 impl MembershipView {
-    /// Whether the given node is a member of the cluster; `None` if this view cannot tell.
-    pub fn is_member(&self, node: NodeId) -> Option<bool> {
+    /// Whether this view lists the given node as a member of the cluster.
+    pub fn listing_of(&self, node: NodeId) -> Listing {
         if self.cluster_id.is_empty() {
-            return None;
+            return Listing::Unknown;
         }
         if self.nodes.contains(&node) {
-            return Some(true);
+            return Listing::Member;
         }
         // A stale view may lack a node that has joined lately.
         if self.is_up_to_date {
-            Some(false)
+            Listing::NotMember
         } else {
-            None
+            Listing::Unknown
         }
     }
 
@@ -133,9 +165,8 @@ pub struct PeerIntroduction {
     /// The epoch of the latest forced recovery of the reporting node's cluster; 0 if there was
     /// none, `None` if not reported.
     pub recovery_epoch: Option<u64>,
-    /// Whether the reporting node lists this node as a member of its cluster; `None` if not
-    /// reported.
-    pub lists_us_as_member: Option<bool>,
+    /// Whether the reporting node lists this node as a member of its cluster.
+    pub our_listing: Listing,
     /// The reporting node's clock at the handshake, in milliseconds since 1970; 0 if not reported.
     pub sent_at_ms: u64,
     /// The reporting node's offset to the time that most nodes agree on, and the latest forward
@@ -210,17 +241,20 @@ mod tests {
     fn only_an_up_to_date_view_denies_membership() {
         let own = view("id", 0);
         assert_eq!(
-            (own.is_member(NodeId(1)), own.is_member(NodeId(3))),
-            (Some(true), None)
+            (own.listing_of(NodeId(1)), own.listing_of(NodeId(3))),
+            (Listing::Member, Listing::Unknown)
         );
         let current = MembershipView {
             is_up_to_date: true,
             ..own
         };
         assert_eq!(
-            (current.is_member(NodeId(1)), current.is_member(NodeId(3))),
-            (Some(true), Some(false))
+            (current.listing_of(NodeId(1)), current.listing_of(NodeId(3))),
+            (Listing::Member, Listing::NotMember)
         );
-        assert_eq!(MembershipView::default().is_member(NodeId(1)), None);
+        assert_eq!(
+            MembershipView::default().listing_of(NodeId(1)),
+            Listing::Unknown
+        );
     }
 }

@@ -11,6 +11,28 @@ use super::catalog::Catalog;
 use super::objects::User;
 use crate::auth::{Access, HttpCaller, PermissionCheck, PermissionSource, Principal};
 
+/// What this node can tell about a permission without asking a backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LocalDecision {
+    /// The principal has the permission.
+    Allowed,
+    /// The principal lacks the permission.
+    Denied,
+    /// Only the principal's remote backend can decide.
+    AskBackend,
+}
+
+impl LocalDecision {
+    /// `Allowed` if `is_allowed`, otherwise `Denied`.
+    pub fn allowed_if(is_allowed: bool) -> Self {
+        if is_allowed {
+            Self::Allowed
+        } else {
+            Self::Denied
+        }
+    }
+}
+
 impl Principal {
     /// The principal's entry in the user table. A principal from another backend has none, even if
     /// a user of the same name exists.
@@ -41,18 +63,21 @@ impl Principal {
     }
 
     /// Decides whether the principal has a permission in `vhost`, as far as this node can tell.
-    /// Returns `None` if the principal's backend has to be asked. The caller checks whether the
-    /// login has expired.
+    /// The caller checks whether the login has expired.
     pub fn decide_permission_locally(
         &self,
         catalog: &Catalog,
         vhost: &str,
         check: PermissionCheck<&str>,
-    ) -> Option<bool> {
+    ) -> LocalDecision {
         match &self.rights {
-            PermissionSource::All => Some(true),
-            PermissionSource::Scopes(scopes) => Some(scopes.allows(vhost, check)),
-            PermissionSource::Local => Some(self.is_allowed_by_user_table(catalog, vhost, check)),
+            PermissionSource::All => LocalDecision::Allowed,
+            PermissionSource::Scopes(scopes) => {
+                LocalDecision::allowed_if(scopes.allows(vhost, check))
+            }
+            PermissionSource::Local => {
+                LocalDecision::allowed_if(self.is_allowed_by_user_table(catalog, vhost, check))
+            }
             PermissionSource::Remote(remote) => {
                 let is_always_allowed = match check {
                     PermissionCheck::Vhost(_) => false,
@@ -61,7 +86,11 @@ impl Principal {
                     }
                     PermissionCheck::Topic(..) => remote.allows_topics,
                 };
-                is_always_allowed.then_some(true)
+                if is_always_allowed {
+                    LocalDecision::Allowed
+                } else {
+                    LocalDecision::AskBackend
+                }
             }
         }
     }
@@ -129,8 +158,9 @@ impl HttpCaller {
             vhost,
             PermissionCheck::Vhost(self.client_address),
         ) {
-            Some(is_allowed) => is_allowed,
-            None => self.allowed_vhosts.contains(vhost),
+            LocalDecision::Allowed => true,
+            LocalDecision::Denied => false,
+            LocalDecision::AskBackend => self.allowed_vhosts.contains(vhost),
         }
     }
 }

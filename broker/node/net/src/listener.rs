@@ -12,6 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use warren_directory::clock;
 use warren_directory::files::SocketLimits;
+use warren_proto::Backoff;
 use warren_session::session::host::NodeServices;
 use warren_session::session::{Endpoints, Reason, Refusal};
 
@@ -20,9 +21,11 @@ use crate::proxy;
 
 /// How long the HTTP API waits for a session while all are in use.
 const INTERNAL_SESSION_TIMEOUT: Duration = Duration::from_secs(30);
-/// The shortest and the longest back-off after a failed accept.
-const ACCEPT_BACKOFF_MIN: Duration = Duration::from_millis(50);
-const ACCEPT_BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// The pause after a failed accept.
+const ACCEPT_BACKOFF_MS: Backoff = Backoff {
+    first: 50,
+    max: 1_000,
+};
 
 /// Admission control for the sessions that the HTTP API opens, which have no socket. Listings of
 /// connections do not show these sessions, but limits count them.
@@ -172,7 +175,7 @@ async fn rebind_when_resumed(
             Ok(socket) => return Some(socket),
             Err(error) => {
                 tracing::warn!(%address, %error, "cannot listen for clients again yet");
-                sleep(ACCEPT_BACKOFF_MAX).await;
+                sleep(Duration::from_millis(ACCEPT_BACKOFF_MS.max)).await;
             }
         }
     }
@@ -210,7 +213,7 @@ impl Acceptor {
         socket: TcpListener,
         desired_state: &mut watch::Receiver<DesiredState>,
     ) {
-        let mut back_off = ACCEPT_BACKOFF_MIN;
+        let mut pause_ms = 0;
         loop {
             let result = tokio::select! {
                 _ = desired_state.wait_for(|state| *state != DesiredState::Accept) => return,
@@ -222,13 +225,13 @@ impl Acceptor {
                 // backlog until the next attempt.
                 Err(error) => {
                     tracing::warn!(%error, "a connection could not be accepted");
-                    sleep(back_off).await;
-                    back_off = (back_off * 2).min(ACCEPT_BACKOFF_MAX);
+                    pause_ms = ACCEPT_BACKOFF_MS.delay_after(pause_ms);
+                    sleep(Duration::from_millis(pause_ms)).await;
                     continue;
                 }
             };
 
-            back_off = ACCEPT_BACKOFF_MIN;
+            pause_ms = 0;
             match stream.local_addr() {
                 Ok(local) if self.config.expects_proxy_header => {
                     self.start_after_proxy_header(stream, peer, local, desired_state.clone())

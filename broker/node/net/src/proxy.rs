@@ -2,29 +2,26 @@
 //! address.
 //!
 //! The format is that of HAProxy's `proxy-protocol.txt`. The header comes before everything else,
-//! also before TLS.
+//! also before TLS. This module finds the end of the header, and the crate `ppp` parses it.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use ppp::{v1, v2};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::time::timeout;
 
 /// The first bytes of a header of version 1, which is a line of text.
 const V1_PREFIX: &[u8; 6] = b"PROXY ";
+/// The first bytes of a header of version 1 whose further text the receiver must ignore.
+const V1_UNKNOWN_PREFIX: &[u8] = b"PROXY UNKNOWN ";
 const V1_HEADER_LEN_MAX: usize = 107;
 
-/// The first bytes of a header of version 2, which is binary.
-const V2_SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 /// The size of a binary header's fixed part: signature, command, transport, and length.
 const V2_FIXED_HEADER_LEN: usize = 16;
 /// Version 2 with the command LOCAL: the proxy has connected for itself.
 const COMMAND_LOCAL: u8 = 0x20;
-/// Version 2 with the command PROXY: the proxy has connected for a client.
-const COMMAND_PROXY: u8 = 0x21;
-const TCP_OVER_IPV4: u8 = 0x11;
-const TCP_OVER_IPV6: u8 = 0x21;
 
 /// How long to wait for the PROXY header. A proxy sends it as soon as it has connected.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,6 +35,22 @@ enum Header {
     Forwarded(ConnectionAddresses),
     /// The proxy has connected for itself, or does not know its client's addresses.
     WithoutAddresses,
+}
+
+impl Header {
+    fn from_ipv4(addresses: v1::IPv4) -> Self {
+        let source = SocketAddr::from((addresses.source_address, addresses.source_port));
+        let destination =
+            SocketAddr::from((addresses.destination_address, addresses.destination_port));
+        Self::Forwarded((source, destination))
+    }
+
+    fn from_ipv6(addresses: v1::IPv6) -> Self {
+        let source = SocketAddr::from((addresses.source_address, addresses.source_port));
+        let destination =
+            SocketAddr::from((addresses.destination_address, addresses.destination_port));
+        Self::Forwarded((source, destination))
+    }
 }
 
 /// Reads the PROXY header from `stream`, and not a byte more. Returns the addresses that the header
@@ -74,22 +87,28 @@ async fn read_header(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Header
     stream.read_exact(&mut fixed[..V1_PREFIX.len()]).await?;
 
     if fixed.starts_with(V1_PREFIX) {
-        let mut line = Vec::new();
-        while !line.ends_with(b"\r\n") && V1_PREFIX.len() + line.len() < V1_HEADER_LEN_MAX {
+        let mut line = V1_PREFIX.to_vec();
+        while !line.ends_with(b"\r\n") && line.len() < V1_HEADER_LEN_MAX {
             line.push(stream.read_u8().await?);
         }
         return parse_v1_header(&line)
             .ok_or_else(|| invalid_data("its PROXY header of version 1 is malformed"));
     }
-    if !fixed.starts_with(&V2_SIGNATURE[..V1_PREFIX.len()]) {
+    if !fixed.starts_with(&v2::PROTOCOL_PREFIX[..V1_PREFIX.len()]) {
         return Err(invalid_data("it does not begin with a PROXY header"));
     }
 
     stream.read_exact(&mut fixed[V1_PREFIX.len()..]).await?;
     let [.., len_high, len_low] = fixed;
-    let mut addresses = vec![0; usize::from(u16::from_be_bytes([len_high, len_low]))];
-    stream.read_exact(&mut addresses).await?;
-    parse_v2_header(&fixed, &addresses)
+    let mut header = fixed.to_vec();
+    header.resize(
+        V2_FIXED_HEADER_LEN + usize::from(u16::from_be_bytes([len_high, len_low])),
+        0,
+    );
+    stream
+        .read_exact(&mut header[V2_FIXED_HEADER_LEN..])
+        .await?;
+    parse_v2_header(&header)
         .ok_or_else(|| invalid_data("its PROXY header of version 2 is malformed"))
 }
 
@@ -97,49 +116,45 @@ fn invalid_data(text: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, text)
 }
 
-/// Parses what follows `PROXY ` in a header of version 1. `None` if it is malformed.
+/// Parses a whole header of version 1. `None` if it is malformed.
 fn parse_v1_header(line: &[u8]) -> Option<Header> {
-    let line = std::str::from_utf8(line).ok()?.strip_suffix("\r\n")?;
-    let words: Vec<&str> = line.split(' ').collect();
-    match words[..] {
-        ["UNKNOWN", ..] => Some(Header::WithoutAddresses),
-        ["TCP4" | "TCP6", from_ip, to_ip, from_port, to_port] => {
-            let from = SocketAddr::new(from_ip.parse().ok()?, from_port.parse().ok()?);
-            let to = SocketAddr::new(to_ip.parse().ok()?, to_port.parse().ok()?);
-            Some(Header::Forwarded((from, to)))
-        }
-        _ => None,
-    }
-}
-
-/// Parses a header of version 2 from its fixed part and the bytes after it. `None` if it is
-/// malformed.
-fn parse_v2_header(fixed: &[u8; V2_FIXED_HEADER_LEN], addresses: &[u8]) -> Option<Header> {
-    if !fixed.starts_with(V2_SIGNATURE) {
+    if !line.ends_with(b"\r\n") {
         return None;
     }
-    let [.., command, transport, _len_high, _len_low] = *fixed;
-    match (command, transport) {
-        (COMMAND_PROXY, TCP_OVER_IPV4) => parse_addresses::<4>(addresses).map(Header::Forwarded),
-        (COMMAND_PROXY, TCP_OVER_IPV6) => parse_addresses::<16>(addresses).map(Header::Forwarded),
-        (COMMAND_LOCAL | COMMAND_PROXY, _) => Some(Header::WithoutAddresses),
-        _ => None,
+    // `ppp` refuses more than four words after `UNKNOWN`.
+    if line.starts_with(V1_UNKNOWN_PREFIX) {
+        return Some(Header::WithoutAddresses);
     }
+
+    // Pass bytes: the parser for `&str` panics if a multi-byte character follows a carriage return.
+    let header = v1::Header::try_from(line).ok()?;
+    // `ppp` stops one byte after the first carriage return, even if the line goes on.
+    if header.header.len() != line.len() {
+        return None;
+    }
+    Some(match header.addresses {
+        v1::Addresses::Tcp4(addresses) => Header::from_ipv4(addresses),
+        v1::Addresses::Tcp6(addresses) => Header::from_ipv6(addresses),
+        v1::Addresses::Unknown => Header::WithoutAddresses,
+    })
 }
 
-/// Reads two IP addresses of `N` bytes and two ports. Ignores the optional fields after them.
-fn parse_addresses<const N: usize>(bytes: &[u8]) -> Option<ConnectionAddresses>
-where
-    IpAddr: From<[u8; N]>,
-{
-    let (from_ip, bytes) = bytes.split_first_chunk::<N>()?;
-    let (to_ip, bytes) = bytes.split_first_chunk::<N>()?;
-    let (from_port, bytes) = bytes.split_first_chunk()?;
-    let to_port = bytes.first_chunk()?;
+/// Parses a whole header of version 2. `None` if it is malformed.
+fn parse_v2_header(bytes: &[u8]) -> Option<Header> {
+    // With LOCAL, the receiver must ignore the transport and the addresses, but `ppp` checks them.
+    if bytes
+        .strip_prefix(v2::PROTOCOL_PREFIX)?
+        .starts_with(&[COMMAND_LOCAL])
+    {
+        return Some(Header::WithoutAddresses);
+    }
 
-    let from = SocketAddr::new((*from_ip).into(), u16::from_be_bytes(*from_port));
-    let to = SocketAddr::new((*to_ip).into(), u16::from_be_bytes(*to_port));
-    Some((from, to))
+    let header = v2::Header::try_from(bytes).ok()?;
+    Some(match (header.protocol, header.addresses) {
+        (v2::Protocol::Stream, v2::Addresses::IPv4(addresses)) => Header::from_ipv4(addresses),
+        (v2::Protocol::Stream, v2::Addresses::IPv6(addresses)) => Header::from_ipv6(addresses),
+        _ => Header::WithoutAddresses,
+    })
 }
 
 #[cfg(test)]
@@ -148,7 +163,7 @@ mod tests {
 
     #[tokio::test]
     async fn headers_are_read_exactly() {
-        let binary = |rest: &[u8]| [V2_SIGNATURE, rest].concat();
+        let binary = |rest: &[u8]| [v2::PROTOCOL_PREFIX, rest].concat();
         let localhost = std::net::Ipv6Addr::LOCALHOST.octets();
         let own: SocketAddr = "10.0.0.1:9".parse().expect("an address");
         for (header, expected) in [
@@ -166,6 +181,10 @@ mod tests {
                 None,
             ),
             ([V1_PREFIX, &[b'x'; 200][..]].concat(), None),
+            (b"PROXY UNKNOWN a b c d e\r\n".to_vec(), Some("10.0.0.1:9")),
+            (b"PROXY UNKNOWN\r\xc3\xa4\r\n".to_vec(), None),
+            (b"PROXY TCP4 ::1 ::1 4 5672\r\n".to_vec(), None),
+            (binary(b"\x20\x11\0\0"), Some("10.0.0.1:9")),
             (b"AMQP\0\0\x09\x01".to_vec(), None),
             (
                 binary(b"\x21\x11\0\x0f\xc0\0\x02\x02\xc0\0\x02\x09\0\x04\0\x05\x04\0\0"),

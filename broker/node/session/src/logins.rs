@@ -21,7 +21,7 @@ use warren_machines::auth::{
     AuthBackendPair, BackendKind, Credentials, DenialReason, PermissionCheck, PermissionSource,
     Principal, looks_like_jwt,
 };
-use warren_machines::metadata::{Catalog, View};
+use warren_machines::metadata::{Catalog, LocalDecision, View};
 
 pub use self::gate::{BackendGate, CachePolicy};
 pub use self::names::is_same_ldap_name;
@@ -437,10 +437,10 @@ impl LoginBackends {
         urgency: CheckPriority,
         trace: &LoginTrace,
     ) -> Result<(), DenialReason> {
-        let is_allowed = principal.decide_permission_locally(&view.catalog(), vhost, question);
-        match (is_allowed, &principal.rights) {
-            (Some(true), _) => Ok(()),
-            (None, PermissionSource::Remote(remote)) => {
+        let decision = principal.decide_permission_locally(&view.catalog(), vhost, question);
+        match (decision, &principal.rights) {
+            (LocalDecision::Allowed, _) => Ok(()),
+            (LocalDecision::AskBackend, PermissionSource::Remote(remote)) => {
                 let inquiry = PermissionRequest {
                     user: principal.name.to_string(),
                     tags: principal.tags(&view.catalog()).map(str::to_owned).collect(),

@@ -23,6 +23,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 use warren_client::Socket;
 use warren_mqtt::codec::{Packet, Publish, Qos};
+use warren_proto::Backoff;
 
 use crate::mqtt::Client;
 use crate::{Error, Options, connection::try_each_node, report::format_thousands};
@@ -30,10 +31,11 @@ use crate::{Error, Options, connection::try_each_node, report::format_thousands}
 /// The keep alive that most client libraries have by default.
 const KEEP_ALIVE_S: u16 = 60;
 
-/// The bounds of a device's back-off after a failed attempt to connect. The longest wait starts at
-/// `RETRY_DELAY_MIN`, and doubles with each failure up to `RETRY_DELAY_MAX`.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(4);
+/// A device's longest wait after a failed attempt to connect.
+const RETRY_BACKOFF_MS: Backoff = Backoff {
+    first: 250,
+    max: 4_000,
+};
 
 /// How many devices share one local source address when they connect to a loopback address. An
 /// address has fewer than 30,000 ephemeral ports, and Linux is slow to find a free one when most
@@ -312,7 +314,7 @@ impl Fleet {
         let mut client = self.device_client(number);
         let node_count = self.broker_addresses.len();
         let mut node = number as usize % node_count;
-        let mut retry_delay = RETRY_DELAY_MIN;
+        let mut retry_delay_ms = RETRY_BACKOFF_MS.first;
         // Devices that fail together try again at different times, and at different nodes. The
         // multiples of an irrational number spread their fractional parts evenly over 0 to 1.
         let jitter = (f64::from(number) * std::f64::consts::LN_2).fract();
@@ -325,10 +327,10 @@ impl Fleet {
             self.record_failure(&error, has_subscribed);
 
             if has_subscribed {
-                retry_delay = RETRY_DELAY_MIN;
+                retry_delay_ms = RETRY_BACKOFF_MS.first;
             } else {
-                sleep(retry_delay.mul_f64(jitter.max(0.1))).await;
-                retry_delay = RETRY_DELAY_MAX.min(2 * retry_delay);
+                sleep(Duration::from_millis(retry_delay_ms).mul_f64(jitter.max(0.1))).await;
+                retry_delay_ms = RETRY_BACKOFF_MS.delay_after(retry_delay_ms);
             }
             let other_node_count = (node_count - 1).max(1);
             node = (node + 1 + step % other_node_count) % node_count;

@@ -453,7 +453,7 @@ fn an_authenticated_non_member_exchanges_membership_views() {
         data_dir_id: member.data_dir_id,
         cluster_id: "id".to_owned(),
         recovery_epoch: Some(7),
-        lists_us_as_member: Some(true),
+        our_listing: Listing::Member,
         sent_at_ms: 1_000,
         clock_offset_report: Default::default(),
         our_last_seen_incarnation: 0,
@@ -474,19 +474,19 @@ fn an_authenticated_non_member_exchanges_membership_views() {
     let proven = from.verify_proof(&decision.proof).expect("same secret");
     assert_eq!(
         (
-            proven.introduction.lists_us_as_member,
+            proven.introduction.our_listing,
             proven.introduction.recovery_epoch
         ),
-        (Some(false), Some(0))
+        (Listing::NotMember, Some(0))
     );
     // A node that knows of no cluster omits these fields.
     let (caller, _) = both(&empty, &other).expect("it is known by name");
     assert_eq!(
         (
-            caller.introduction.lists_us_as_member,
+            caller.introduction.our_listing,
             caller.introduction.recovery_epoch
         ),
-        (None, None)
+        (Listing::Unknown, None)
     );
     assert_eq!(check_same_cluster_and_epoch(&other, &caller), Ok(()));
 }

@@ -9,6 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tonic::Streaming;
 use tonic::transport::Channel;
+use warren_proto::Backoff;
 use warren_proto::transport as wire;
 use wire::peer_link_request;
 use wire::transport_client::TransportClient;
@@ -27,8 +28,6 @@ use crate::transport::send_queue::StreamToken;
 
 /// A stream that was open for at least this long reconnects without backoff when it breaks.
 const STREAM_STABLE_AFTER_MS: u64 = 500;
-/// The reconnect backoff doubles at most this often, so that computing it cannot overflow.
-const BACKOFF_DOUBLINGS_MAX: u32 = 16;
 
 /// An outgoing stream that has completed its handshake, and sends no envelopes yet.
 struct AuthenticatedStream {
@@ -60,7 +59,7 @@ pub(in crate::transport) async fn keep_stream_open(
 
 /// Opens a stream, sends on it until it breaks, and begins again after a backoff.
 async fn reconnect_forever(shared: &Arc<TransportState>, link: &Arc<PeerLink>) {
-    let mut backoff = Backoff::default();
+    let mut backoff = ReconnectBackoff::default();
     loop {
         let outcome = timeout(shared.handshake_timeout(), open_stream(shared, link))
             .await
@@ -71,7 +70,7 @@ async fn reconnect_forever(shared: &Arc<TransportState>, link: &Arc<PeerLink>) {
                 send_until_broken(shared, link, stream).await;
                 let lifetime_ms = shared.clock.now_ms().saturating_sub(opened_ms);
                 if lifetime_ms >= STREAM_STABLE_AFTER_MS {
-                    backoff = Backoff::default();
+                    backoff = ReconnectBackoff::default();
                     continue;
                 }
             }
@@ -301,16 +300,19 @@ impl RequestSource {
 
 /// Exponential backoff with jitter.
 #[derive(Debug, Default)]
-struct Backoff {
+struct ReconnectBackoff {
     failed_attempt_count: u32,
 }
 
-impl Backoff {
+impl ReconnectBackoff {
     /// Counts a failed try, and returns the delay before the next one: a random time between half
     /// of the current backoff and all of it. The backoff doubles from `min_ms` up to `max_ms`.
     fn next_delay(&mut self, min_ms: u64, max_ms: u64, random: u32) -> Duration {
-        let doublings = self.failed_attempt_count.min(BACKOFF_DOUBLINGS_MAX);
-        let backoff_ms = min_ms.saturating_mul(1 << doublings).min(max_ms);
+        let backoff_ms = Backoff {
+            first: min_ms,
+            max: max_ms,
+        }
+        .nth_delay(self.failed_attempt_count);
         self.failed_attempt_count = self.failed_attempt_count.saturating_add(1);
 
         let half_ms = backoff_ms / 2;
@@ -325,12 +327,12 @@ mod tests {
 
     #[test]
     fn the_reconnect_backoff_doubles_up_to_its_maximum() {
-        let mut backoff = Backoff::default();
+        let mut backoff = ReconnectBackoff::default();
         let longest: Vec<u128> = (0..7)
             .map(|_| backoff.next_delay(20, 500, 0).as_millis())
             .collect();
         assert_eq!(longest, [10, 20, 40, 80, 160, 250, 250]);
-        let mut backoff = Backoff {
+        let mut backoff = ReconnectBackoff {
             failed_attempt_count: 40,
         };
         for random in [0, 1, 250, 251, u32::MAX] {

@@ -26,6 +26,7 @@ use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::Inbound;
 use warren_directory::mailbox::{Mailbox, MailboxRef, Refused};
 use warren_directory::metrics::METRICS;
+use warren_proto::Backoff;
 use warren_proto::node::{Digests, node_message::Kind};
 
 use crate::queue::dormant::{ClusterFacts, WakeUrgency};
@@ -38,11 +39,11 @@ pub mod actor;
 /// busy replicas, so the sweep may wake another. The slow replica may be waiting for a node that is
 /// down.
 const BUSY_REPLICA_TIMEOUT_MS: u64 = 2_000;
-/// The pause before the sweep first resends the log digests that a peer has not answered. It
-/// doubles with each retry.
-const DIGEST_RETRY_DELAY_MS_MIN: u64 = 1_000;
-/// The longest pause before the sweep resends the log digests that a peer has not answered.
-const DIGEST_RETRY_DELAY_MS_MAX: u64 = 32_000;
+/// The pause before the sweep resends the log digests that a peer has not answered.
+const DIGEST_BACKOFF_MS: Backoff = Backoff {
+    first: 1_000,
+    max: 32_000,
+};
 /// The pseudo group id under which the sweep registers among the running actors, so that it is
 /// notified when a node's state changes. No group has this id, and as the highest id it is notified
 /// last.
@@ -104,12 +105,11 @@ impl DigestExchange {
             return;
         }
 
-        let was_clock_set_back = self.retry_at_ms > now_ms + DIGEST_RETRY_DELAY_MS_MAX;
+        let was_clock_set_back = self.retry_at_ms > now_ms + DIGEST_BACKOFF_MS.max;
         let is_due = now_ms >= self.retry_at_ms || was_clock_set_back;
         // With nothing unanswered, the pause begins with the digests that are about to be sent.
         if is_due || self.unanswered_groups.is_empty() {
-            self.retry_delay_ms = (2 * self.retry_delay_ms)
-                .clamp(DIGEST_RETRY_DELAY_MS_MIN, DIGEST_RETRY_DELAY_MS_MAX);
+            self.retry_delay_ms = DIGEST_BACKOFF_MS.delay_after(self.retry_delay_ms);
             self.retry_at_ms = now_ms + self.retry_delay_ms;
             self.unsent_groups.append(&mut self.unanswered_groups);
         }

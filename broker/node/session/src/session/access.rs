@@ -11,7 +11,7 @@ use std::sync::Arc;
 use warren_directory::direct_reply::is_reply_name;
 use warren_machines::auth::{DenialReason, IdentifiedClient, PermissionCheck, PermissionSource};
 use warren_machines::metadata::{
-    Access, Destination, Permission, TopicPermissions, check_exchange_name,
+    Access, Destination, LocalDecision, Permission, TopicPermissions, check_exchange_name,
 };
 use warren_model::exchange;
 
@@ -341,18 +341,18 @@ impl Session {
         let catalog = self
             .catalog
             .get_or_insert_with(|| self.metadata_view.catalog());
-        let is_allowed = match (&self.permissions.device_topic_permissions, question) {
+        let decision = match (&self.permissions.device_topic_permissions, question) {
             (Some(topics), PermissionCheck::Topic(access, exchange, key)) => {
-                Some(topics.allows(access, exchange, key))
+                LocalDecision::allowed_if(topics.allows(access, exchange, key))
             }
             _ => self
                 .principal
                 .decide_permission_locally(catalog, &self.vhost, question),
         };
-        match is_allowed {
-            Some(true) => Decision::Allowed,
-            Some(false) => Decision::refused(),
-            None => self.decide_by_backend(question),
+        match decision {
+            LocalDecision::Allowed => Decision::Allowed,
+            LocalDecision::Denied => Decision::refused(),
+            LocalDecision::AskBackend => self.decide_by_backend(question),
         }
     }
 

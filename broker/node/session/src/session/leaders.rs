@@ -13,6 +13,7 @@ use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::{Directory, Inbound, Leader, NotSent, SessionEvent};
 use warren_directory::metrics::METRICS;
 use warren_machines::metadata::View;
+use warren_proto::Backoff;
 use warren_proto::queue::Resync;
 use warren_proto::record::SessionId;
 
@@ -21,9 +22,8 @@ use super::BatchSender;
 /// The minimum time between two requests to the other nodes for a queue's unknown leader. An
 /// interval of this length is called a round.
 const LOOKUP_ROUND_DURATION_MS: u64 = 250;
-/// The pause between two requests for a queue's unknown leader doubles each time, up to this many
-/// times `LOOKUP_ROUND_DURATION_MS`.
-const BACKOFF_ROUNDS_MAX: u64 = 8;
+/// The pause between two requests for a queue's unknown leader, in rounds.
+const LOOKUP_BACKOFF_ROUNDS: Backoff = Backoff { first: 1, max: 8 };
 
 /// The leaders of the queues that a session uses, as far as this node knows them.
 pub struct LeaderCache {
@@ -56,7 +56,7 @@ impl LeaderSearch {
     fn starting_in_round(due_round: u64) -> Self {
         Self {
             due_round,
-            backoff_rounds: 1,
+            backoff_rounds: LOOKUP_BACKOFF_ROUNDS.first,
         }
     }
 }
@@ -157,7 +157,7 @@ impl BatchSender for LeaderCache {
             .or_insert_with(|| LeaderSearch::starting_in_round(0));
         if search.due_round <= self.lookup_round {
             search.due_round = self.lookup_round + search.backoff_rounds;
-            search.backoff_rounds = BACKOFF_ROUNDS_MAX.min(2 * search.backoff_rounds);
+            search.backoff_rounds = LOOKUP_BACKOFF_ROUNDS.delay_after(search.backoff_rounds);
             directory.query_leader(group, false);
         }
         Err(NotSent::NoLeader)

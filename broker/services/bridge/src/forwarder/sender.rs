@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
 use warren_machines::metadata::View;
-use warren_proto::GroupId;
+use warren_proto::{Backoff, GroupId};
 use warren_session::internal::QueueFilter;
 use warren_session::session::NackCause;
 
@@ -320,8 +320,11 @@ impl Sender {
             } else {
                 RETRY_DELAY_MS
             };
-            retry_list.retry_delay_ms =
-                (2 * retry_list.retry_delay_ms).clamp(RETRY_DELAY_MS, pause_ms_max);
+            let backoff_ms = Backoff {
+                first: RETRY_DELAY_MS,
+                max: pause_ms_max,
+            };
+            retry_list.retry_delay_ms = backoff_ms.delay_after(retry_list.retry_delay_ms);
             retry_list.in_flight_max = 1;
             retry_list.retry_at_ms = now_ms + retry_list.retry_delay_ms;
         }

@@ -14,13 +14,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use rangemap::RangeSet;
 use warren_cluster::GroupId;
 use warren_machines::base::InternalLimits;
+use warren_proto::Backoff;
 use warren_proto::record::{NumberRange, RemovalReason};
 
-/// The first pause before dead letters are resent to a target queue that has not accepted them.
-/// Each further pause is twice as long.
-const RESEND_BACKOFF_MS_MIN: u64 = 10;
-/// The longest pause before dead letters are resent to a target queue that has not accepted them.
-const RESEND_BACKOFF_MS_MAX: u64 = 1_000;
+/// The pause before dead letters are resent to a target queue that has not accepted them.
+const RESEND_BACKOFF_MS: Backoff = Backoff {
+    first: 10,
+    max: 1_000,
+};
 /// The shortest time that a target queue gets to answer its copies of dead letters, while other
 /// targets wait for the memory that those copies take.
 pub(super) const ANSWER_TIMEOUT_MS_MIN: u64 = 1_000;
@@ -115,7 +116,7 @@ impl TargetOutbox {
     /// ends.
     fn pause(&mut self, now_ms: u64) -> u64 {
         self.is_paused = true;
-        self.backoff_ms = (2 * self.backoff_ms).clamp(RESEND_BACKOFF_MS_MIN, RESEND_BACKOFF_MS_MAX);
+        self.backoff_ms = RESEND_BACKOFF_MS.delay_after(self.backoff_ms);
         now_ms + self.backoff_ms
     }
 

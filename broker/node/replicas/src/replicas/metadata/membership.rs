@@ -24,7 +24,7 @@ use std::fmt;
 
 use warren_cluster::NodeId;
 use warren_cluster::transport::{
-    ClusterRelation, MembershipView, Peer, PeerIntroduction, PeerState,
+    ClusterRelation, Listing, MembershipView, Peer, PeerIntroduction, PeerState,
 };
 use warren_machines::metadata::{
     Catalog, EVENT_EXCHANGE, Vhost, predeclared_exchange_kind, recovery_epoch_of,
@@ -289,12 +289,12 @@ impl MetadataReplica {
             return;
         }
 
-        let lists_us = other.lists_us_as_member == Some(true);
+        let lists_us = other.our_listing == Listing::Member;
         let catalog = self.setup.client.view().catalog();
         match our_view.relation_to(other) {
             ClusterRelation::OtherCluster if lists_us => {
                 // Only an up-to-date catalog can show that the cluster is unused.
-                let is_surely_unlisted = our_view.is_member(other.node) == Some(false);
+                let is_surely_unlisted = our_view.listing_of(other.node) == Listing::NotMember;
                 if is_surely_unlisted && is_cluster_unused(&catalog) {
                     self.conflict = Some(MembershipConflict::SecondCluster(other.name.clone()));
                 }
@@ -320,8 +320,8 @@ impl MetadataReplica {
     /// Handles a cluster member's introduction while this node has no cluster id: waits for the
     /// cluster's data, or records a conflict.
     fn compare_without_cluster_id(&mut self, other: &PeerIntroduction) {
-        match other.lists_us_as_member {
-            Some(true) => {
+        match other.our_listing {
+            Listing::Member => {
                 let recovery_epoch = other.recovery_epoch.unwrap_or(0);
                 let awaits_data = self.shell.core_mut().await_existing_group(recovery_epoch);
                 let core = self.shell.core();
@@ -334,11 +334,11 @@ impl MetadataReplica {
                 }
                 self.add_introduced_peer(other);
             }
-            Some(false) => {
+            Listing::NotMember => {
                 let is_listed = self
                     .introductions
                     .values()
-                    .any(|other| other.lists_us_as_member == Some(true));
+                    .any(|other| other.our_listing == Listing::Member);
                 let core = self.shell.core();
                 let state = StateWithoutClusterId {
                     may_bootstrap: self.would_bootstrap() && !is_listed,
@@ -349,7 +349,7 @@ impl MetadataReplica {
                     self.conflict = Some(conflict);
                 }
             }
-            None => {}
+            Listing::Unknown => {}
         }
     }
 
@@ -365,7 +365,7 @@ impl MetadataReplica {
         let unlisted_by = self
             .introductions
             .values()
-            .find(|other| other.lists_us_as_member == Some(false));
+            .find(|other| other.our_listing == Listing::NotMember);
         // Nodes that are down do not count: they may have missed the removal.
         let is_up = |other: &PeerIntroduction| {
             matches!(
@@ -376,7 +376,7 @@ impl MetadataReplica {
         let is_listed = self
             .introductions
             .values()
-            .any(|other| other.lists_us_as_member == Some(true) && is_up(other));
+            .any(|other| other.our_listing == Listing::Member && is_up(other));
 
         if let Some(peer) = unlisted_by
             && self.has_no_data()
@@ -430,7 +430,7 @@ impl MetadataReplica {
 /// Whether a node that was removed from the cluster has joined it again with a new data directory,
 /// and this node's metadata do not show that yet.
 pub(super) fn has_rejoined(catalog: &Catalog, other: &PeerIntroduction) -> bool {
-    other.lists_us_as_member == Some(true)
+    other.our_listing == Listing::Member
         && catalog.is_node_removed(other.node)
         && !catalog.is_data_dir_banned(other.node, other.data_dir_id)
 }
@@ -470,7 +470,7 @@ mod tests {
     fn a_node_that_was_given_up_before_it_knew_the_cluster_id_stops() {
         let other = |recovery_epoch| PeerIntroduction {
             name: "other".to_owned(),
-            lists_us_as_member: Some(false),
+            our_listing: Listing::NotMember,
             recovery_epoch,
             ..PeerIntroduction::default()
         };

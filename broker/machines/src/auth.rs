@@ -310,8 +310,8 @@ pub enum SanType {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CertUserNameSettings {
     /// The part of the certificate that gives the name.
-    pub name_source: CertUserNameSource,
-    /// The type of alternative name to use, if `name_source` selects such a name.
+    pub from: CertUserNameSource,
+    /// The type of alternative name to use, if `from` selects such a name.
     pub san_type: SanType,
     /// Which of the certificate's alternative names of type `san_type` to use, counted from 0.
     pub san_index: usize,

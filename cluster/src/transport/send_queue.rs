@@ -48,10 +48,10 @@ const ENVELOPE_OVERHEAD_BYTES: usize = 64;
 /// The longest payload that may take the express lane, in which short envelopes overtake the other
 /// queued ones.
 const EXPRESS_PAYLOAD_BYTES_MAX: usize = 16 << 10;
-/// The size limit for the express lane, in which short envelopes overtake the others, including the
-/// overhead. Further envelopes take the ordinary (bulk) lane. The limit applies to Raft messages
-/// and to other envelopes separately, so that clients cannot push votes and heartbeats out of the
-/// express lane.
+/// The most bytes, with each envelope's overhead, that wait in the express lane. In that lane,
+/// short envelopes overtake the others. Further envelopes take the ordinary (bulk) lane. The limit
+/// applies to Raft messages and to other envelopes separately, so that clients cannot push votes
+/// and heartbeats out of the express lane.
 const EXPRESS_LANE_BYTES_MAX: usize = 128 << 10;
 /// Limits the share of the send queue that long deliveries to client sessions may fill: the queue's
 /// size limit divided by this number. Further deliveries are refused, so that room is left for

@@ -412,8 +412,8 @@ impl NextEntryLimits {
 }
 
 /// Which commands a leader may propose. A machine can fall behind with its own work, such as
-/// expiring messages. It then catches up in entries with a [`Command::Tick`], and the leader holds
-/// commands back meanwhile.
+/// expiring messages. The leader then holds commands back, and proposes entries with only a
+/// [`Command::Tick`] until that work is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AllowedCommands {
     /// All commands may be proposed, because the machine is not behind with its own work.

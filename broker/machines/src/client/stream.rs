@@ -97,7 +97,7 @@ pub(super) struct StreamReader {
     /// How many of the accepted deliveries the client has settled.
     settled_count: u64,
     /// The number of the last delivery that the leader was allowed to send.
-    granted_deliveries: u64,
+    last_granted_delivery: u64,
     /// The total size in bytes that the leader was allowed to send.
     granted_bytes: u64,
     /// Whether the leader has not confirmed the latest credit yet.
@@ -125,7 +125,7 @@ impl StreamReader {
             unwritten_delivery_sizes: VecDeque::new(),
             unwritten_bytes: 0,
             settled_count: 0,
-            granted_deliveries: 0,
+            last_granted_delivery: 0,
             granted_bytes: 0,
             is_credit_unconfirmed: false,
         }
@@ -135,7 +135,7 @@ impl StreamReader {
     pub(super) fn set_link_credit(&mut self, grant: queue::Grant) {
         self.link_credit = Some(grant);
         self.has_unsent_change = true;
-        self.granted_deliveries = self.granted_deliveries.min(grant.upto);
+        self.last_granted_delivery = self.last_granted_delivery.min(grant.upto);
         // Only the leader knows whether credit is drained, and how many messages are left.
         if grant.echo > 0 {
             self.delivering_replica = DeliveringReplica::Leader;
@@ -207,7 +207,7 @@ impl StreamReader {
     /// replica has credit. If the replica had no more messages, it would notify the session.
     fn awaits_local_replica(&self) -> bool {
         self.reads_from_local_follower()
-            && self.granted_deliveries > self.accepted_count
+            && self.last_granted_delivery > self.accepted_count
             && self.granted_bytes > self.accepted_bytes
     }
 
@@ -244,7 +244,7 @@ impl StreamReader {
         };
         wanted
             .min(written + share.messages)
-            .max(self.granted_deliveries)
+            .max(self.last_granted_delivery)
     }
 
     /// The total size in bytes after which the leader must stop; no less than was granted already.
@@ -261,9 +261,9 @@ impl StreamReader {
             return true;
         }
 
-        let new_deliveries = self.grantable_deliveries(share) - self.granted_deliveries;
+        let new_deliveries = self.grantable_deliveries(share) - self.last_granted_delivery;
         let new_bytes = self.grantable_bytes(share) - self.granted_bytes;
-        let has_deliveries_left = self.granted_deliveries > self.accepted_count;
+        let has_deliveries_left = self.last_granted_delivery > self.accepted_count;
         let has_bytes_left = self.granted_bytes > self.accepted_bytes;
 
         let delivery_window = self.prefetch.min(share.messages);
@@ -287,13 +287,13 @@ impl StreamReader {
             "only accepted deliveries count as settled"
         );
         self.has_unsent_change = false;
-        self.granted_deliveries = self.grantable_deliveries(share);
+        self.last_granted_delivery = self.grantable_deliveries(share);
         self.granted_bytes = self.grantable_bytes(share);
         queue::ResyncConsumer {
             consumer,
             next,
             offset: Some(self.next_offset),
-            delivery_max: self.granted_deliveries,
+            delivery_max: self.last_granted_delivery,
             credit_only: true,
             bytes: self.accepted_bytes,
             bytes_max: self.granted_bytes,

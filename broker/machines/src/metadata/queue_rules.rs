@@ -23,17 +23,17 @@ const RELAXED_REDECLARATION_ARGUMENTS: [&str; 7] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueRules {
     /// The types that new queues may have.
-    pub allowed_types: Vec<Kind>,
+    pub types: Vec<Kind>,
     /// Whether a new queue may be neither durable nor exclusive.
-    pub allows_transient_nonexclusive: bool,
+    pub transient_nonexclusive: bool,
     /// Whether an existing quorum queue may be redeclared as a classic queue.
-    pub allows_relaxed_redeclaration: bool,
+    pub relaxed_redeclaration: bool,
 }
 
 /// Why the node's configuration forbids a new queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QueueNotAllowed {
-    /// The type is not among [`QueueRules::allowed_types`].
+    /// The type is not among [`QueueRules::types`].
     #[error("queue type {} is not enabled", .0.name())]
     Type(Kind),
     /// The queue is neither durable nor exclusive.
@@ -45,11 +45,11 @@ pub enum QueueNotAllowed {
 
 impl Default for QueueRules {
     fn default() -> Self {
-        let allowed_types = vec![Kind::Classic, Kind::Quorum, Kind::Stream];
+        let types = vec![Kind::Classic, Kind::Quorum, Kind::Stream];
         Self {
-            allowed_types,
-            allows_transient_nonexclusive: true,
-            allows_relaxed_redeclaration: false,
+            types,
+            transient_nonexclusive: true,
+            relaxed_redeclaration: false,
         }
     }
 }
@@ -63,12 +63,12 @@ impl QueueRules {
     /// queue.
     pub fn check_queue_allowed(&self, declare: &DeclareQueue) -> Result<(), QueueNotAllowed> {
         let kind = Kind::from_arguments(&declare.arguments);
-        if !self.allowed_types.contains(&kind) {
+        if !self.types.contains(&kind) {
             return Err(QueueNotAllowed::Type(kind));
         }
 
         let is_transient_nonexclusive = !declare.durable && declare.exclusive_owner.is_none();
-        if is_transient_nonexclusive && !self.allows_transient_nonexclusive {
+        if is_transient_nonexclusive && !self.transient_nonexclusive {
             return Err(QueueNotAllowed::TransientNonexclusive);
         }
         Ok(())
@@ -82,7 +82,7 @@ impl QueueRules {
         existing: &Queue,
         declare: &DeclareQueue,
     ) -> Option<DeclareQueue> {
-        if !self.allows_relaxed_redeclaration {
+        if !self.relaxed_redeclaration {
             return None;
         }
         if existing.kind != Kind::Quorum

@@ -182,7 +182,8 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     writer.finish()
 }
 
-/// Writes the nodes' applied requests, the members and the removed nodes.
+/// Writes the nodes' applied requests, the members and the removed nodes. The names in a [`Row`]
+/// are part of the format, and so differ from those in the catalog.
 fn write_nodes(catalog: &Catalog, writer: &mut Writer) {
     for (node, applied) in &catalog.applied_requests.by_node {
         writer.push(Row::Requests {

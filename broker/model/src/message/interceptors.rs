@@ -24,7 +24,7 @@ pub struct Interceptors {
     /// Records at which node a message arrived.
     pub routing_node: Mode,
     /// Whether each delivery carries the time at which it was sent.
-    pub adds_sent_time: bool,
+    pub sent_time: bool,
 }
 
 /// Whether an interceptor sets its value, and whether that replaces the publisher's.

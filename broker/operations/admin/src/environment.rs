@@ -23,7 +23,7 @@ pub fn of(config: &Config) -> Value {
             json!(max)
         }
     };
-    let cert_login_from = match config.tls.cert_name.name_source {
+    let cert_login_from = match config.tls.cert_name.from {
         warren_machines::auth::CertUserNameSource::DistinguishedName => "distinguished_name",
         warren_machines::auth::CertUserNameSource::CommonName => "common_name",
         warren_machines::auth::CertUserNameSource::SubjectAlternativeName => {
@@ -63,7 +63,7 @@ pub fn of(config: &Config) -> Value {
                 "amqp_address_v1": config.amqp.address_v1,
                 "global_qos": config.amqp.global_prefetch,
                 "management_metrics_collection": true,
-                "transient_nonexcl_queues": config.queues.allows_transient_nonexclusive,
+                "transient_nonexcl_queues": config.queues.transient_nonexclusive,
             },
             "quorum_cluster_size": config.cluster.group_size,
             "ssl_cert_login_from": cert_login_from,

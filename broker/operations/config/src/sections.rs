@@ -438,7 +438,7 @@ sections! {
 fn cert_name() -> Vec<Opt<CertUserNameSettings>> {
     fields!(CertUserNameSettings {
         /// The client certificate field that holds the user name for EXTERNAL
-        name_source => one_of(CERT_LOGINS).rabbitmq("ssl_cert_login_from", Same),
+        from => one_of(CERT_LOGINS).rabbitmq("ssl_cert_login_from", Same),
         /// The type of subject alternative name that holds the user name
         san_type => one_of(SAN_TYPES).rabbitmq("ssl_cert_login_san_type", Same),
         /// Which one of that type, from 0
@@ -449,11 +449,11 @@ fn cert_name() -> Vec<Opt<CertUserNameSettings>> {
 fn queue_rules() -> Vec<Opt<QueueRules>> {
     fields!(QueueRules {
         /// The types that new queues may have
-        allowed_types => list("TYPE,...", queue_type),
+        types => list("TYPE,...", queue_type),
         /// Whether queues may be neither durable nor exclusive
-        allows_transient_nonexclusive => switch().rabbitmq("deprecated_features.permit.transient_nonexcl_queues", Switch),
+        transient_nonexclusive => switch().rabbitmq("deprecated_features.permit.transient_nonexcl_queues", Switch),
         /// Whether a quorum queue may be redeclared as classic
-        allows_relaxed_redeclaration => switch().rabbitmq(
+        relaxed_redeclaration => switch().rabbitmq(
             "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration \
              quorum_relaxed_checks_on_redeclaration",
             Switch,
@@ -468,7 +468,7 @@ fn interceptors() -> Vec<Opt<Interceptors>> {
         /// Whether messages get this node's name
         routing_node => one_of(MODES),
         /// Whether deliveries get their time of sending
-        adds_sent_time => switch(),
+        sent_time => switch(),
     })
 }
 

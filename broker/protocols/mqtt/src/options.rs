@@ -127,13 +127,11 @@ impl Mqtt {
     pub(crate) fn settings(&self, limits: &Limits) -> Settings {
         let san_type = self.cert_client_id_san_type;
         let san_index = self.cert_client_id_san_index;
-        let cert_client_id = self
-            .cert_client_id_from
-            .map(|name_source| CertUserNameSettings {
-                name_source,
-                san_type,
-                san_index,
-            });
+        let cert_client_id = self.cert_client_id_from.map(|from| CertUserNameSettings {
+            from,
+            san_type,
+            san_index,
+        });
         Settings {
             cert_client_id,
             store_memory_max: limits.client_bytes_max() as u64 / 4,

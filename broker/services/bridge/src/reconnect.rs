@@ -113,6 +113,7 @@ impl RunningBridge {
             }
 
             let pause = self.report_failure(&name, &error, began);
+            // As in RabbitMQ, a reconnect delay of 0 means that the bridge never reconnects.
             let reconnects = bridge.flow_settings().reconnect_delay_ms > 0;
             tokio::select! {
                 () = self.wait_for_stop() => return,

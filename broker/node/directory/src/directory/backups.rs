@@ -86,7 +86,7 @@ impl Directory {
     /// Checks whether the backup `id` is still running, so that queues must keep their snapshots
     /// for it. Returns the time at which to check again, or `None` if the backup is abandoned. A
     /// backup that this node does not know gets a new lease.
-    pub fn check_backup_lease(&self, id: u64, now_ms: u64) -> Option<u64> {
+    pub fn next_backup_lease_check(&self, id: u64, now_ms: u64) -> Option<u64> {
         self.backup_leases
             .expiry_with_grace(id, self.running_actors.peer_changes().count, now_ms)
     }

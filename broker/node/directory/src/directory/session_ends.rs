@@ -136,7 +136,8 @@ impl PendingSessionEnds {
             .is_some()
     }
 
-    /// Makes the next retry repeat all "session ended" notices, because some may have been lost.
+    /// Resets the backoff of all "session ended" notices, so that the next retry repeats each of
+    /// them. Some may have been lost.
     pub(super) fn reset_backoff(&self) {
         let mut notices = self.0.lock();
         for notice in notices.sent.values_mut() {

@@ -276,7 +276,7 @@ impl DormantRecord {
         let lease_ends = self
             .backup_ids
             .iter()
-            .filter_map(|id| facts.directory.check_backup_lease(*id, facts.now_ms));
+            .filter_map(|id| facts.directory.next_backup_lease_check(*id, facts.now_ms));
         lease_ends
             .chain([self.deadline_ms])
             .filter(|at_ms| *at_ms > facts.now_ms && *at_ms != NO_DEADLINE)
@@ -389,7 +389,7 @@ impl DormantRecord {
         self.backup_ids.iter().any(|id| {
             facts
                 .directory
-                .check_backup_lease(*id, facts.now_ms)
+                .next_backup_lease_check(*id, facts.now_ms)
                 .is_none()
         })
     }

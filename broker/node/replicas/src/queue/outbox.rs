@@ -411,7 +411,7 @@ impl Outbox {
         });
     }
 
-    /// Removes the deferred deliveries whose messages were not read yet, and for which
+    /// Removes the deferred deliveries whose messages were not yet read from the log, and for which
     /// `is_needless` returns true. `is_needless` gets the delivery's session, its consumer and its
     /// message's place in the log.
     pub(super) fn drop_unread_deliveries(

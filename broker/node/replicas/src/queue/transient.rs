@@ -82,6 +82,7 @@ pub trait FanOut {
 /// A queue on one node, without a Raft log.
 pub struct TransientQueue {
     queue: Arc<Queue>,
+    /// This node's knowledge of where queues, sessions and leaders are.
     directory: Arc<Directory>,
     metadata: MetadataClient,
     machine: AnyMachine,

@@ -71,7 +71,7 @@ impl Certificate {
 
     /// The user name for a login with SASL EXTERNAL; `None`: the certificate has no such name.
     pub fn login_name(&self, wanted: CertUserNameSettings) -> Option<&str> {
-        let name = match wanted.name_source {
+        let name = match wanted.from {
             CertUserNameSource::DistinguishedName => &self.subject,
             CertUserNameSource::CommonName => &self.common_name,
             CertUserNameSource::SubjectAlternativeName => {
@@ -203,9 +203,9 @@ mod tests {
         Ok(Certificate::parse(&made.build().to_der()?).expect("it is well-formed"))
     }
 
-    fn from(name_source: CertUserNameSource) -> CertUserNameSettings {
+    fn from(from: CertUserNameSource) -> CertUserNameSettings {
         CertUserNameSettings {
-            name_source,
+            from,
             ..CertUserNameSettings::default()
         }
     }
@@ -225,7 +225,7 @@ mod tests {
         .expect("a certificate");
         let check = |san_type, san_index, expected| {
             let wanted = CertUserNameSettings {
-                name_source: CertUserNameSource::SubjectAlternativeName,
+                from: CertUserNameSource::SubjectAlternativeName,
                 san_type,
                 san_index,
             };

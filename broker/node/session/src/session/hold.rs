@@ -79,12 +79,15 @@ pub(crate) struct PauseTracker {
 
 impl Default for PauseTracker {
     fn default() -> Self {
-        // A rate needs a series that starts at 0.
+        // Publish each reason's metrics with the value 0. Prometheus's `rate` would miss the first
+        // increase of a series that appears only then.
         static SERIES: Once = Once::new();
         SERIES.call_once(|| {
-            for hold in PauseReason::ALL {
-                METRICS.paused_connections.with_label_values(&[hold.name()]);
-                METRICS.paused_seconds.with_label_values(&[hold.name()]);
+            for reason in PauseReason::ALL {
+                METRICS
+                    .paused_connections
+                    .with_label_values(&[reason.name()]);
+                METRICS.paused_seconds.with_label_values(&[reason.name()]);
             }
         });
         Self {
@@ -101,17 +104,17 @@ impl PauseTracker {
 
     /// Sets the reason why the client's socket is not read, or `None` if it is read. Adds the time
     /// since the last call to the metric of the previous reason.
-    pub(crate) fn set_reason(&mut self, hold: Option<PauseReason>, now_ms: u64) {
-        let held_ms = now_ms.saturating_sub(self.metric_updated_at_ms);
+    pub(crate) fn set_reason(&mut self, reason: Option<PauseReason>, now_ms: u64) {
+        let paused_ms = now_ms.saturating_sub(self.metric_updated_at_ms);
         self.metric_updated_at_ms = now_ms;
         if let Some(previous) = self.reason
-            && held_ms > 0
+            && paused_ms > 0
         {
             let seconds = METRICS.paused_seconds.with_label_values(&[previous.name()]);
-            seconds.inc_by(held_ms as f64 / 1_000.0);
+            seconds.inc_by(paused_ms as f64 / 1_000.0);
         }
 
-        if hold == self.reason {
+        if reason == self.reason {
             return;
         }
         if let Some(previous) = self.reason {
@@ -120,7 +123,7 @@ impl PauseTracker {
                 .with_label_values(&[previous.name()])
                 .dec();
         }
-        if let Some(new) = hold {
+        if let Some(new) = reason {
             METRICS
                 .paused_connections
                 .with_label_values(&[new.name()])

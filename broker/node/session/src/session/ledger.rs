@@ -178,7 +178,7 @@ impl Session {
         let sent_ms = self
             .limits
             .interceptors
-            .adds_sent_time
+            .sent_time
             .then(self.limits.wall_clock_ms);
         let (delivery, source) = match parcel {
             Deliverable::Delivery(delivery) => {

@@ -83,8 +83,7 @@ impl AddressV1 {
                 link.is_last_declaration_requested = true;
                 // RabbitMQ creates this queue even if transient non-exclusive queues are forbidden.
                 // In that case it is made durable here.
-                let durable =
-                    is_durable || !session.limits().queue_rules.allows_transient_nonexclusive;
+                let durable = is_durable || !session.limits().queue_rules.transient_nonexclusive;
                 Request::DeclareQueue {
                     new: QueueDeclaration {
                         name,

@@ -212,6 +212,8 @@ impl Bindings {
     /// Whether another subscription may get a binding with its exact key. That depends on the
     /// number of bindings, their rate, and the number of those that subscribers wait for.
     fn may_add_exact_binding(&self, now_ms: u64) -> bool {
+        // A token bucket: it gains a token in each interval, and holds enough to create all allowed
+        // bindings at once.
         let spent_until_ms = self.rate_bucket_empty_at_ms.max(now_ms) + EXACT_BINDING_INTERVAL_MS;
         let is_within_rate =
             spent_until_ms <= now_ms + EXACT_BINDINGS_MAX * EXACT_BINDING_INTERVAL_MS;

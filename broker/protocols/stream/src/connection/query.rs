@@ -287,8 +287,8 @@ impl Connection {
             .put_u64(offset);
     }
 
-    /// Starts a probe, the consumer that finds the offset at a time, for the next query that needs
-    /// one. Does nothing while a probe runs, or the connection waits for an answer from the
+    /// Starts a probe, a consumer that looks up the offset for a timestamp, for the next query that
+    /// needs one. Does nothing while a probe runs, or the connection waits for an answer from the
     /// session.
     pub(super) fn start_next_probe(&mut self) {
         while self.awaited_answer.is_none()

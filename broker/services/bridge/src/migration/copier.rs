@@ -723,7 +723,7 @@ impl CopyTask {
         Ok(())
     }
 
-    /// Counts the destination's confirms. Fails if a queue here has not taken a message.
+    /// Counts the destination's confirms. Fails if a queue of this cluster has not taken a message.
     fn handle_confirms(&mut self) -> Result<()> {
         while let Some((client, local)) = &mut self.destination {
             client.check_failure().map_err(Error::from_refusal)?;

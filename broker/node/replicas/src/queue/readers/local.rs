@@ -95,6 +95,7 @@ impl StreamReaders {
 
         waiting.requests.retain(|id, request| {
             let is_new = !self.readers.contains_key(id);
+            // `None` is less than any offset, so a stream that is too short admits no reader.
             if is_new && request.consumer.offset > last_start {
                 deliver(local_read_ended_reply(*id), Bytes::new());
                 return false;

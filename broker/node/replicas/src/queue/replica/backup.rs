@@ -173,7 +173,7 @@ impl QueueReplica {
             self.backups.entry(id).or_insert_with(|| BackupProgress {
                 lease_check_at_ms: self
                     .directory
-                    .check_backup_lease(id, now_ms)
+                    .next_backup_lease_check(id, now_ms)
                     .unwrap_or(now_ms),
                 ..BackupProgress::default()
             });
@@ -187,7 +187,7 @@ impl QueueReplica {
             if now_ms < backup.lease_check_at_ms {
                 continue;
             }
-            match self.directory.check_backup_lease(*id, now_ms) {
+            match self.directory.next_backup_lease_check(*id, now_ms) {
                 Some(next_check_ms) => backup.lease_check_at_ms = next_check_ms,
                 None => {
                     abandoned.push(*id);

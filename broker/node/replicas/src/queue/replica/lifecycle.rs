@@ -446,7 +446,7 @@ impl QueueReplica {
 }
 
 impl DormantExtras {
-    /// Whether the dormant replica has any such extra state to keep.
+    /// Whether the dormant replica has a driver, a delivery count or a cached timestamp to keep.
     fn has_content(&self) -> bool {
         let head_timestamp = self.head_timestamp.as_ref();
         self.driver.is_some()

@@ -108,7 +108,7 @@ async fn odd_and_hostile_answers() {
             "account is locked",
         ),
         (vec![result(1, BIND, 49, "hush is wrong")], "Err(Refused"),
-        (vec![result(1, BIND, 10, "")], "Err(Failed"),
+        (vec![result(1, BIND, 10, "")], "Err(NoUsableAnswer"),
         (vec![result(0, 0x78, 52, ""), vec![]], "closed"),
         (vec![deep], "malformed"),
         (vec![vec![0x30, 0]], "malformed"),

@@ -129,7 +129,7 @@ impl PauseTracker {
                 .with_label_values(&[new.name()])
                 .inc();
         }
-        self.reason = hold;
+        self.reason = reason;
     }
 }
 

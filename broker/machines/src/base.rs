@@ -149,6 +149,7 @@ impl Config {
     pub(crate) fn publish_depends_on_ready_messages(&self) -> bool {
         self.settings.len_max.is_some()
             || self.settings.bytes_max.is_some()
+            || self.settings.message_group_len_max().is_some()
             || self.settings.requires_unique_keys()
     }
 

@@ -25,7 +25,7 @@
 //!   messages that have expired at once, which are removed in steps.
 //! - Within a priority, messages that were never delivered have higher numbers than those that
 //!   were, unless the latter come from a backup, or their publishes were lost with a leader. With
-//!   message groups, that holds within each.
+//!   message groups, that holds within each of them, for the messages of one priority.
 
 mod attribute_index;
 mod background_drop;
@@ -54,7 +54,7 @@ use warren_proto::record::{Command, Outcome, SessionId};
 use self::attribute_index::AttributeIndex;
 use self::delayed::DelayedMessages;
 use self::handover::Handover;
-pub use self::message_groups::{ListedMessageGroup, MessageGroupList};
+pub use self::message_groups::{ListedMessageGroup, MessageGroupList, PassedOverGroup};
 pub use self::preview::{EarlyDelivery, PreviewMachine};
 use self::ready::{QueuedMessage, ReadyMessages};
 use crate::base::backup::BackupReader;

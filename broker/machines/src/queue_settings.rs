@@ -82,6 +82,12 @@ impl Arguments {
             && self.overflow == Overflow::RejectPublish
     }
 
+    /// The limit for the number of ready messages with one key (`x-message-group-max-length`).
+    #[inline]
+    pub fn message_group_len_max(&self) -> Option<u64> {
+        self.grouping.as_ref()?.len_max
+    }
+
     /// Whether no two messages in the queue may have the same de-duplication key.
     #[inline]
     pub fn requires_unique_keys(&self) -> bool {
@@ -97,6 +103,54 @@ pub struct MessageGroupSettings {
     pub by: GroupBy,
     /// How many messages of one message group may be unsettled at once; 0: any number.
     pub concurrency: u32,
+    /// What the message groups get equal shares of.
+    #[serde(default, skip_serializing_if = "Fairness::is_default")]
+    pub fairness: Fairness,
+    /// The number of ready messages with one key beyond which its publishes are refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub len_max: Option<u64>,
+}
+
+impl MessageGroupSettings {
+    /// Message groups with this key and concurrency, and the defaults of all other settings.
+    pub fn new(by: GroupBy, concurrency: u32) -> Self {
+        Self {
+            by,
+            concurrency,
+            fairness: Fairness::default(),
+            len_max: None,
+        }
+    }
+
+    /// Whether the messages of one key are delivered one at a time, in the order of their arrival.
+    #[inline]
+    pub fn has_strict_order(&self) -> bool {
+        self.concurrency == 1
+    }
+}
+
+/// What a queue's message groups get equal shares of (`x-message-group-fairness`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fairness {
+    /// The message groups take turns, so each gets the same number of deliveries.
+    #[default]
+    Jobs,
+    /// The message group with the fewest messages at consumers is next.
+    Workers,
+}
+
+impl Fairness {
+    /// The value of the argument that asks for this fairness.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Jobs => "jobs",
+            Self::Workers => "workers",
+        }
+    }
+
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// What the queue does when it exceeds a length limit (`x-overflow`).
@@ -169,7 +223,7 @@ mod tests {
             r#"{"key_cache": {"ttl_ms": 1, "len_max": 2, "header": "h"}, "grouping": {"by": {"Header": "h"}, "concurrency": 3}}"#,
             r#"{"grouping": {"by": "RoutingKey", "concurrency": 0}}"#,
             r#"{"grouping": {"by": "CorrelationId", "concurrency": 0}}"#,
-            r#"{"grouping": {"by": "UserId", "concurrency": 0}}"#,
+            r#"{"grouping": {"by": "UserId", "concurrency": 0, "fairness": "Workers", "len_max": 4}}"#,
             r#"{"grouping": {"by": "GroupId", "concurrency": 0}}"#,
         ] {
             let settings: Arguments = serde_json::from_str(text).expect("valid settings");

@@ -3,7 +3,8 @@
 //! A consumer has *credit* while its limits allow another delivery. Consumers with credit are in a
 //! *rotation*: a round-robin list, one for each consumer priority. The first consumer in the
 //! rotation with the highest priority gets the next message. If it still has credit, it moves to
-//! the end of its rotation; otherwise it leaves the rotation.
+//! the end of its rotation; otherwise it leaves the rotation. A queue with message groups first
+//! moves the consumer with the fewest unsettled deliveries to the front.
 //!
 //! A cancelled consumer that still has unsettled deliveries remains here, so that its session can
 //! ask for deliveries that it has missed. It is removed when its last delivery is settled. Its
@@ -716,6 +717,27 @@ impl Consumers {
         self.rotations
             .iter()
             .position(|rotation| !rotation.consumer_slots.is_empty())
+    }
+
+    /// Moves the consumer with the fewest unsettled deliveries to the front of the round-robin list
+    /// at the position `rotation`. Among equals, the one that is nearest to the front wins.
+    pub(crate) fn move_least_loaded_to_front(&mut self, rotation: usize) {
+        let slots = &mut self.rotations[rotation].consumer_slots;
+        let mut best_position = 0;
+        let mut fewest = u64::MAX;
+        for (position, slot) in slots.iter().enumerate() {
+            let unsettled_count = self.by_slot[*slot].unsettled_count;
+            if unsettled_count < fewest {
+                best_position = position;
+                fewest = unsettled_count;
+            }
+            if fewest == 0 {
+                break;
+            }
+        }
+        if let Some(slot) = slots.remove(best_position) {
+            slots.push_front(slot);
+        }
     }
 
     /// Finds a *mover* (an operator's hidden consumer for moving messages) that has credit, and

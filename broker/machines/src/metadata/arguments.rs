@@ -21,7 +21,7 @@ use self::keys::KEY_RULES;
 use super::refusal::Refusal;
 use super::resource::Resource;
 pub use crate::queue_settings::{
-    Arguments, DeadLetterStrategy, DelayedRetry, Kind, LeaderLocator, MessageGroupSettings,
+    Arguments, DeadLetterStrategy, DelayedRetry, Fairness, Kind, LeaderLocator, MessageGroupSettings,
     Overflow,
 };
 

@@ -8,7 +8,7 @@ use std::mem::{size_of, take};
 use warren_proto::MessageNumber;
 
 use super::background_drop::drop_in_background_if_large;
-use super::message_groups::{GroupedMessageState, MessageGroups};
+use super::message_groups::MessageGroups;
 use crate::base::block_map::BlockMap;
 use crate::base::{BTREE_ENTRY_OVERHEAD_BYTES, ConsumerAnnotations, MessageGroupSettings};
 
@@ -125,11 +125,15 @@ impl AttributeIndex {
         self.mark_not_ready(number);
     }
 
+    /// Records that an unacked message begins to wait for a delayed retry.
+    pub(super) fn mark_delayed(&mut self, number: MessageNumber) {
+        if let Some(groups) = &mut self.message_groups {
+            groups.mark_delayed(number);
+        }
+    }
+
     /// Removes the attributes of a ready message that leaves the queue. Returns its annotations.
     pub(super) fn remove_ready(&mut self, number: MessageNumber) -> Option<ConsumerAnnotations> {
-        if let Some(groups) = &mut self.message_groups {
-            groups.remove_message(number, GroupedMessageState::Ready);
-        }
         self.mark_not_ready(number);
         self.remove_unsettled(number)
     }
@@ -161,7 +165,7 @@ impl AttributeIndex {
         number: MessageNumber,
     ) -> Option<ConsumerAnnotations> {
         if let Some(groups) = &mut self.message_groups {
-            groups.remove_message(number, GroupedMessageState::Unsettled);
+            groups.remove_message(number);
         }
 
         // Most queues have no attributes or annotations, and save the searches.

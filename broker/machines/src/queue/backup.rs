@@ -156,7 +156,7 @@ impl QueueMachine {
                     message,
                 },
             );
-            GroupedMessageState::Unsettled
+            GroupedMessageState::Delayed
         } else {
             self.ready.requeue(number, message);
             self.attribute_index.mark_ready(number);

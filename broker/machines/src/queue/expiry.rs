@@ -135,7 +135,8 @@ impl QueueMachine {
                 .has_expired_ready_messages(self.base.now_ms)
     }
 
-    /// Removes messages from the head of a `drop-head` queue while it exceeds a length limit.
+    /// Removes messages from the head of a `drop-head` queue, or of its longest message group,
+    /// while the queue exceeds a length limit.
     #[inline]
     pub(super) fn drop_head_while_over_limit(&mut self) {
         let settings = &self.base.config.settings;
@@ -154,8 +155,7 @@ impl QueueMachine {
         while len_max.is_some_and(|max| self.ready.len() as u64 > max)
             || bytes_max.is_some_and(|max| self.attribute_index.ready_counted_bytes() > max)
         {
-            let Some((number, message)) = self.take_next_ungrouped().or_else(|| self.ready.pop())
-            else {
+            let Some((number, message)) = self.take_next_to_drop() else {
                 return;
             };
             self.dead_letter_ready_message(number, message, DeadLetterReason::MaxLen);

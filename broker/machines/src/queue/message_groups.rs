@@ -4,7 +4,14 @@
 //! message, and fewer unsettled ones than its concurrency allows; otherwise its ready messages are
 //! *blocked*. The eligible groups wait in a *ring*, a circular list, for each [`DeliveryRank`]. The
 //! next delivery is the first ready message of the first message group in the best ring. A message
-//! group whose rank changes goes to the end of its new ring, so groups with equal ranks alternate.
+//! group goes to the end of a ring after each of its deliveries, and when its rank changes. So
+//! groups with equal ranks take turns.
+//!
+//! In *strict order*, which is a concurrency of 1, a message group's first ready message is its
+//! oldest, priorities rank the groups, and a delayed retry counts against the concurrency.
+//! Otherwise the first ready message is the oldest of the group's highest priority, and neither
+//! priorities nor delayed retries affect a group's turn. The messages without a key are never in
+//! strict order among themselves.
 //!
 //! The messages in message groups are all numbered as if they had the default priority. So their
 //! numbers are in the order of their arrival. Messages from before the queue had message groups are
@@ -13,23 +20,27 @@
 //!
 //! This is only an index: the queue keeps the messages, and says when one changes its state.
 
+mod length_limits;
 mod listing;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 use warren_proto::MessageNumber;
 use warren_proto::record::RemovalReason;
 
-pub use self::listing::{ListedMessageGroup, MessageGroupList};
+use self::length_limits::GroupLength;
+pub use self::listing::{ListedMessageGroup, MessageGroupList, PassedOverGroup};
 use super::QueueMachine;
 use super::ready::QueuedMessage;
 use crate::base::block_map::BlockMap;
 use crate::base::slab::{MessageGroupSlot, Slab, Slot};
 use crate::base::snapshot::{Error, Reader, Writer, ensure_valid};
 use crate::base::{BTREE_ENTRY_OVERHEAD_BYTES, MessageGroupSettings, MessagesToRemove};
+use crate::queue_settings::Fairness;
 
 /// The name of the message groups in errors about a snapshot.
 const SNAPSHOT_PART: &str = "message groups";
@@ -50,13 +61,18 @@ pub(super) struct MessageGroups {
     key_bytes: usize,
     /// The messages that are in a message group, by message number.
     grouped_messages: BlockMap<MessageNumber, GroupedMessage>,
-    /// `(slot, message number)` of each ready message other than the first of its message group.
-    ready_behind_first: BTreeSet<(MessageGroupSlot, MessageNumber)>,
+    /// Each ready message other than the first of its message group.
+    ready_behind_first: BTreeSet<ReadyPosition>,
     /// The number of ready messages in all message groups.
     ready_count: usize,
     /// The slot of the first message group of each ring. A *ring* is the circular list of the
     /// message groups that have the same rank and may deliver now.
     ring_heads_by_rank: BTreeMap<DeliveryRank, MessageGroupSlot>,
+    /// The message groups that have ready messages, by their length. `None` until the queue first
+    /// drops a message for its length limit, so that other queues do not pay for this index.
+    groups_by_length: Option<BTreeSet<GroupLength>>,
+    /// Counts the deliveries, and wraps around. Only for operators: it differs between replicas.
+    delivery_clock: u32,
 }
 
 /// The messages that have the same key, and arrived under the same `x-message-group-by` setting.
@@ -68,8 +84,12 @@ struct MessageGroup {
     key_generation: u32,
     /// The number of the group's messages that are ready.
     ready_count: u32,
-    /// The number of the group's messages that are delivered, or wait for a delayed retry.
+    /// The number of the group's messages that are delivered and not settled.
     unsettled_count: u32,
+    /// The number of the group's messages that wait for a delayed retry.
+    delayed_count: u32,
+    /// The [`MessageGroups::delivery_clock`] at which the group last went to the end of a ring.
+    joined_ring_at: u32,
     /// The number of the group's first ready message, if there is one.
     first_ready_number: MessageNumber,
     /// The priority of the group's first ready message, if there is one.
@@ -82,13 +102,54 @@ struct MessageGroup {
     next_in_ring: MessageGroupSlot,
 }
 
+impl MessageGroup {
+    /// The number of the group's messages that were delivered and may be delivered again.
+    fn in_flight_count(&self) -> u32 {
+        self.unsettled_count + self.delayed_count
+    }
+}
+
 /// Decides which message group delivers first: the one with the lowest rank. That is the oldest key
 /// generation, then the highest priority, then the fewest unsettled messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct DeliveryRank {
     key_generation: u32,
+    /// The priority of the first ready message in strict order; otherwise 0.
     priority: Reverse<u8>,
+    /// 0 unless the fairness is [`Fairness::Workers`].
     unsettled_count: u32,
+}
+
+/// The place of a ready message in its message group. Within a group, the lowest leaves first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ReadyPosition {
+    group_slot: MessageGroupSlot,
+    /// The message's priority; 0 if its message group is in strict order.
+    precedence: Reverse<u8>,
+    number: MessageNumber,
+    /// The message's priority. It never decides the order, because numbers are unique.
+    priority: u8,
+}
+
+impl ReadyPosition {
+    /// A bound that comes before all positions with this precedence in the message group.
+    fn before(group_slot: MessageGroupSlot, precedence: u8) -> Self {
+        Self {
+            group_slot,
+            precedence: Reverse(precedence),
+            number: MessageNumber::MIN,
+            priority: 0,
+        }
+    }
+
+    /// All positions of the message group whose precedence is at most `precedence_max`.
+    fn range(group_slot: MessageGroupSlot, precedence_max: u8) -> RangeInclusive<Self> {
+        let last = Self {
+            number: MessageNumber::MAX,
+            ..Self::before(group_slot, 0)
+        };
+        Self::before(group_slot, precedence_max)..=last
+    }
 }
 
 /// A message in a message group.
@@ -99,15 +160,18 @@ struct GroupedMessage {
     /// When the message arrived, in seconds since 1970.
     arrived_at_s: u32,
     priority: u8,
+    state: GroupedMessageState,
 }
 
-/// Whether a message in a message group waits for delivery, or counts against the group's
-/// concurrency limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Where a message of a message group is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum GroupedMessageState {
+    #[default]
     Ready,
-    /// Delivered and not settled, or waiting for a delayed retry.
+    /// Delivered and not settled.
     Unsettled,
+    /// Waiting for a delayed retry.
+    Delayed,
 }
 
 /// A message of a message group, as a snapshot stores it. The order of the fields is part of the
@@ -146,6 +210,8 @@ impl MessageGroups {
             ready_behind_first: BTreeSet::new(),
             ready_count: 0,
             ring_heads_by_rank: BTreeMap::new(),
+            groups_by_length: None,
+            delivery_clock: 0,
         }
     }
 
@@ -177,7 +243,9 @@ impl MessageGroups {
             + self.key_bytes
             + self.grouped_messages.memory_bytes()
             + self.ready_behind_first.len()
-                * (size_of::<(MessageGroupSlot, MessageNumber)>() + BTREE_ENTRY_OVERHEAD_BYTES)
+                * (size_of::<ReadyPosition>() + BTREE_ENTRY_OVERHEAD_BYTES)
+            + self.groups_by_length.as_ref().map_or(0, BTreeSet::len)
+                * (size_of::<GroupLength>() + BTREE_ENTRY_OVERHEAD_BYTES)
     }
 
     /// Adds a message that has just arrived. Its `number` must be the highest so far.
@@ -197,50 +265,64 @@ impl MessageGroups {
             group_slot,
             arrived_at_s: u32::try_from(now_ms / 1_000).unwrap_or(u32::MAX),
             priority,
+            state,
         };
         let old_rank = self.rank_if_eligible(group_slot);
-        self.insert_into_group(number, member, state);
+        self.insert_into_group(number, member);
         self.update_ring(group_slot, old_rank);
     }
 
-    /// Records that an unsettled message is ready again. Ignores a message that is in no message
-    /// group.
+    /// Records that an unsettled or a delayed message is ready again. Ignores a message that is in
+    /// no message group.
     pub(super) fn mark_ready(&mut self, number: MessageNumber) {
-        let Some(&member) = self.grouped_messages.get(number) else {
-            return;
-        };
-        let old_rank = self.rank_if_eligible(member.group_slot);
-        self.groups[member.group_slot].unsettled_count -= 1;
-        self.add_to_group_ready(number, member);
-        self.update_ring(member.group_slot, old_rank);
+        self.change_state(number, GroupedMessageState::Ready);
     }
 
     /// Records that a ready message is delivered. Ignores a message that is in no message group.
     pub(super) fn mark_unsettled(&mut self, number: MessageNumber) {
-        let Some(&GroupedMessage { group_slot, .. }) = self.grouped_messages.get(number) else {
-            return;
-        };
-        let old_rank = self.rank_if_eligible(group_slot);
-        self.groups[group_slot].unsettled_count += 1;
-        self.remove_from_group_ready(number, group_slot);
-        self.update_ring(group_slot, old_rank);
+        self.delivery_clock = self.delivery_clock.wrapping_add(1);
+        self.change_state(number, GroupedMessageState::Unsettled);
     }
 
-    /// Removes a message that leaves the queue from the given state, and its message group if that
-    /// is empty then. Ignores a message that is in no message group.
-    pub(super) fn remove_message(&mut self, number: MessageNumber, state: GroupedMessageState) {
-        let Some(GroupedMessage { group_slot, .. }) = self.grouped_messages.remove(number) else {
+    /// Records that an unsettled message waits for a delayed retry. Ignores a message that is in no
+    /// message group.
+    pub(super) fn mark_delayed(&mut self, number: MessageNumber) {
+        self.change_state(number, GroupedMessageState::Delayed);
+    }
+
+    /// Moves a message to another state, and updates its message group's place in the rings.
+    fn change_state(&mut self, number: MessageNumber, state: GroupedMessageState) {
+        let Some(stored) = self.grouped_messages.get_mut(number) else {
             return;
         };
-        let old_rank = self.rank_if_eligible(group_slot);
-        match state {
-            GroupedMessageState::Ready => self.remove_from_group_ready(number, group_slot),
-            GroupedMessageState::Unsettled => self.groups[group_slot].unsettled_count -= 1,
+        let old = *stored;
+        stored.state = state;
+
+        let slot = old.group_slot;
+        let old_rank = self.rank_if_eligible(slot);
+        self.uncount_in_group(number, old);
+        self.count_in_group(number, GroupedMessage { state, ..old });
+        if state == GroupedMessageState::Unsettled {
+            // A delivery uses up the group's turn, even if its rank stays the same.
+            self.move_to_end_of_ring(slot, old_rank);
+        } else {
+            self.update_ring(slot, old_rank);
         }
+    }
+
+    /// Removes a message that leaves the queue, and its message group if that is empty then.
+    /// Ignores a message that is in no message group.
+    pub(super) fn remove_message(&mut self, number: MessageNumber) {
+        let Some(member) = self.grouped_messages.remove(number) else {
+            return;
+        };
+        let group_slot = member.group_slot;
+        let old_rank = self.rank_if_eligible(group_slot);
+        self.uncount_in_group(number, member);
         self.update_ring(group_slot, old_rank);
 
         let group = &self.groups[group_slot];
-        if group.ready_count == 0 && group.unsettled_count == 0 {
+        if group.ready_count == 0 && group.in_flight_count() == 0 {
             let key = self.groups.remove(group_slot).key;
             let was_indexed = self.slots_by_key_hash.remove(&(hash_key(&key), group_slot));
             assert!(was_indexed, "each message group can be found by its key");
@@ -267,60 +349,72 @@ impl MessageGroups {
                 number,
                 GroupedMessage {
                     group_slot,
+                    state: GroupedMessageState::Unsettled,
                     ..member
                 },
-                GroupedMessageState::Unsettled,
             );
         }
         copy
     }
 
-    /// Changes the settings of the message groups. Groups that a higher concurrency unblocks line
-    /// up for delivery in the order of their first messages.
+    /// Changes the settings of the message groups. With another concurrency or fairness, the
+    /// eligible groups line up anew, in the order of their first ready messages.
     pub(super) fn change_settings(&mut self, settings: MessageGroupSettings) {
-        if settings.by != self.settings.by {
+        let old = std::mem::replace(&mut self.settings, settings);
+        if old.by != self.settings.by {
             self.key_generation += 1;
         }
-        if settings.concurrency == self.settings.concurrency {
-            self.settings = settings;
+        if old.has_strict_order() != self.settings.has_strict_order() {
+            self.sort_ready_messages();
+        }
+        if old.concurrency == self.settings.concurrency && old.fairness == self.settings.fairness {
             return;
         }
 
-        // Rebuild the rings. The message groups that are eligible now keep their order.
-        let mut held_up = BTreeMap::new();
-        for (slot, group) in self.groups.iter() {
-            if group.ready_count > 0 && self.rank_if_eligible(slot).is_none() {
-                held_up.insert(group.first_ready_number, slot);
-            }
-        }
-        let order: Vec<MessageGroupSlot> = self
-            .eligible_group_slots()
-            .chain(held_up.into_values())
+        let mut order: Vec<(MessageNumber, MessageGroupSlot)> = self
+            .groups
+            .iter()
+            .map(|(slot, group)| (group.first_ready_number, slot))
             .collect();
-        self.settings = settings;
+        order.sort_unstable();
         self.ring_heads_by_rank = BTreeMap::new();
-        for slot in order {
+        for (_, slot) in order {
             self.join_ring(slot);
         }
     }
 
-    /// Whether a message can be delivered without waiting for any settlement: it is in no message
-    /// group, or is the first of a message group that has no unsettled message.
-    pub(super) fn is_independent_of_settlements(&self, number: MessageNumber) -> bool {
-        let group = self.group_of(number);
-        group.is_none_or(|group| group.unsettled_count == 0 && group.first_ready_number == number)
+    /// Sorts the ready messages of each message group again, after strict order has begun or ended.
+    /// Does not update the rings.
+    fn sort_ready_messages(&mut self) {
+        self.ready_behind_first = BTreeSet::new();
+        self.groups_by_length = None;
+        self.ready_count = 0;
+        for group in self.groups.values_mut() {
+            group.ready_count = 0;
+        }
+        // The clone shares the map's blocks.
+        for (number, member) in self.grouped_messages.clone().iter() {
+            if member.state == GroupedMessageState::Ready {
+                self.add_to_group_ready(number, *member);
+            }
+        }
     }
 
-    /// The numbers of the first messages of the message groups without an unsettled message, the
-    /// best ranked first. Their order changes only if a message is taken from one of them.
+    /// Whether a message can be delivered without waiting for any settlement: it is in no message
+    /// group, or is the first of a message group that has no unsettled or delayed message.
+    pub(super) fn is_independent_of_settlements(&self, number: MessageNumber) -> bool {
+        let group = self.group_of(number);
+        group.is_none_or(|group| group.in_flight_count() == 0 && group.first_ready_number == number)
+    }
+
+    /// The numbers of the first messages of the message groups without an unsettled or delayed
+    /// message, in the order of their turns. None of them is delivered before a message was taken
+    /// from each group ahead of it, unless its own group gets another first message.
     pub(super) fn independent_message_seqs(&self) -> impl Iterator<Item = MessageNumber> {
-        let rings = self
-            .ring_heads_by_rank
-            .iter()
-            .filter(|(rank, _)| rank.unsettled_count == 0);
-        rings
-            .flat_map(|(_, first)| self.ring_slots(*first))
-            .map(|slot| self.groups[slot].first_ready_number)
+        self.eligible_group_slots()
+            .map(|slot| &self.groups[slot])
+            .filter(|group| group.in_flight_count() == 0)
+            .map(|group| group.first_ready_number)
     }
 
     /// The number of the message that the message groups deliver next; `None` if all their ready
@@ -350,8 +444,16 @@ impl MessageGroups {
 
     /// Whether the concurrency limit allows another delivery from this message group.
     fn is_below_concurrency_limit(&self, group: &MessageGroup) -> bool {
+        if self.is_in_strict_order(group) {
+            return group.in_flight_count() == 0;
+        }
         let is_unlimited = self.settings.concurrency == 0 || group.key.is_empty();
         is_unlimited || group.unsettled_count < self.settings.concurrency
+    }
+
+    /// Whether this message group delivers one message at a time, in the order of arrival.
+    fn is_in_strict_order(&self, group: &MessageGroup) -> bool {
+        self.settings.has_strict_order() && !group.key.is_empty()
     }
 
     /// The slots of the message groups with this key: at most one for each generation of the
@@ -383,74 +485,126 @@ impl MessageGroups {
         slot
     }
 
-    /// Adds a message to its message group. Does not update the delivery order of the groups
-    /// (`rings`).
-    fn insert_into_group(
-        &mut self,
-        number: MessageNumber,
-        member: GroupedMessage,
-        state: GroupedMessageState,
-    ) {
+    /// Adds a message to its message group. Does not update the rings.
+    fn insert_into_group(&mut self, number: MessageNumber, member: GroupedMessage) {
         self.grouped_messages.insert(number, member);
-        match state {
+        self.count_in_group(number, member);
+    }
+
+    /// Adds a message to those of its message group that are in its state. Does not update the
+    /// rings.
+    fn count_in_group(&mut self, number: MessageNumber, member: GroupedMessage) {
+        match member.state {
             GroupedMessageState::Ready => self.add_to_group_ready(number, member),
             GroupedMessageState::Unsettled => self.groups[member.group_slot].unsettled_count += 1,
+            GroupedMessageState::Delayed => self.groups[member.group_slot].delayed_count += 1,
         }
     }
 
-    /// Adds a message to the ready ones of its message group. Does not update the delivery order of
-    /// the groups (`rings`).
+    /// Removes a message from those of its message group that are in its state. Does not update the
+    /// rings.
+    fn uncount_in_group(&mut self, number: MessageNumber, member: GroupedMessage) {
+        match member.state {
+            GroupedMessageState::Ready => self.remove_from_group_ready(number, member),
+            GroupedMessageState::Unsettled => self.groups[member.group_slot].unsettled_count -= 1,
+            GroupedMessageState::Delayed => self.groups[member.group_slot].delayed_count -= 1,
+        }
+    }
+
+    /// The place of a message with this number and priority in the message group in `group_slot`.
+    fn ready_position(
+        &self,
+        group_slot: MessageGroupSlot,
+        number: MessageNumber,
+        priority: u8,
+    ) -> ReadyPosition {
+        let is_strict = self.is_in_strict_order(&self.groups[group_slot]);
+        ReadyPosition {
+            group_slot,
+            precedence: Reverse(if is_strict { 0 } else { priority }),
+            number,
+            priority,
+        }
+    }
+
+    /// Adds a message to the ready ones of its message group. Does not update the rings.
     fn add_to_group_ready(&mut self, number: MessageNumber, member: GroupedMessage) {
-        let group = &mut self.groups[member.group_slot];
-        // The lower of the two numbers becomes the group's first ready message, and the higher one
-        // waits behind it.
+        let slot = member.group_slot;
+        self.remove_from_length_index(slot);
+
+        let mut first = self.ready_position(slot, number, member.priority);
+        let group = &self.groups[slot];
         if group.ready_count > 0 {
-            self.ready_behind_first
-                .insert((member.group_slot, number.max(group.first_ready_number)));
+            let old_first =
+                self.ready_position(slot, group.first_ready_number, group.first_ready_priority);
+            self.ready_behind_first.insert(first.max(old_first));
+            first = first.min(old_first);
         }
-        if group.ready_count == 0 || number < group.first_ready_number {
-            group.first_ready_number = number;
-            group.first_ready_priority = member.priority;
-        }
+
+        let group = &mut self.groups[slot];
+        group.first_ready_number = first.number;
+        group.first_ready_priority = first.priority;
         group.ready_count += 1;
         self.ready_count += 1;
+        self.add_to_length_index(slot);
     }
 
-    /// Removes a message from the ready ones of the message group in `slot`. Does not update the
-    /// delivery order of the groups (`rings`).
-    fn remove_from_group_ready(&mut self, number: MessageNumber, slot: MessageGroupSlot) {
+    /// Removes a message from the ready ones of its message group. Does not update the rings.
+    fn remove_from_group_ready(&mut self, number: MessageNumber, member: GroupedMessage) {
+        let slot = member.group_slot;
+        self.remove_from_length_index(slot);
+
+        let position = self.ready_position(slot, number, member.priority);
         let group = &mut self.groups[slot];
         group.ready_count -= 1;
         self.ready_count -= 1;
-
         if number != group.first_ready_number {
-            let was_ready = self.ready_behind_first.remove(&(slot, number));
+            let was_ready = self.ready_behind_first.remove(&position);
             assert!(was_ready, "message {number} was not ready");
         } else if group.ready_count > 0 {
             // The group's next ready message becomes its first.
-            let of_group = (slot, MessageNumber::MIN)..=(slot, MessageNumber::MAX);
-            let lowest = self
+            let next = self
                 .ready_behind_first
-                .extract_if(of_group, |_| true)
+                .extract_if(ReadyPosition::range(slot, u8::MAX), |_| true)
                 .next();
-            let (_, first) = lowest.expect("the message group has counted it");
-            group.first_ready_number = first;
-            group.first_ready_priority = self
-                .grouped_messages
-                .get(first)
-                .expect("it is a member")
-                .priority;
+            let next = next.expect("the message group has counted it");
+            group.first_ready_number = next.number;
+            group.first_ready_priority = next.priority;
         }
+        self.add_to_length_index(slot);
     }
 
-    /// The numbers of a message group's ready messages, ascending.
+    /// The numbers of a message group's ready messages, in the order of delivery.
     fn ready_seqs(&self, slot: MessageGroupSlot) -> impl Iterator<Item = MessageNumber> {
         let group = &self.groups[slot];
         let first = (group.ready_count > 0).then_some(group.first_ready_number);
         let later = self
             .ready_behind_first
-            .range((slot, MessageNumber::MIN)..=(slot, MessageNumber::MAX));
-        first.into_iter().chain(later.map(|(_, number)| *number))
+            .range(ReadyPosition::range(slot, u8::MAX));
+        first
+            .into_iter()
+            .chain(later.map(|position| position.number))
+    }
+
+    /// The number of a message group's oldest ready message, if it has any. Takes one search for
+    /// each priority that the group's ready messages have.
+    fn oldest_ready_number(&self, slot: MessageGroupSlot) -> Option<MessageNumber> {
+        let group = &self.groups[slot];
+        if group.ready_count == 0 {
+            return None;
+        }
+        let mut oldest = group.first_ready_number;
+        let mut precedence_max = Some(u8::MAX);
+        while let Some(precedence) = precedence_max
+            && let Some(position) = self
+                .ready_behind_first
+                .range(ReadyPosition::range(slot, precedence))
+                .next()
+        {
+            oldest = oldest.min(position.number);
+            precedence_max = position.precedence.0.checked_sub(1);
+        }
+        Some(oldest)
     }
 
     /// The rank of the message group in `slot`; `None` if it cannot deliver, because it has no
@@ -460,19 +614,33 @@ impl MessageGroups {
         if group.ready_count == 0 || !self.is_below_concurrency_limit(group) {
             return None;
         }
+        let priority = if self.settings.has_strict_order() {
+            group.first_ready_priority
+        } else {
+            0
+        };
+        let unsettled_count = match self.settings.fairness {
+            Fairness::Jobs => 0,
+            Fairness::Workers => group.unsettled_count,
+        };
         Some(DeliveryRank {
             key_generation: group.key_generation,
-            priority: Reverse(group.first_ready_priority),
-            unsettled_count: group.unsettled_count,
+            priority: Reverse(priority),
+            unsettled_count,
         })
     }
 
     /// Updates a changed message group's place in the delivery order: moves it to the end of the
     /// circular list for its new rank. If it still has `old_rank`, it keeps its position.
     fn update_ring(&mut self, slot: MessageGroupSlot, old_rank: Option<DeliveryRank>) {
-        if self.rank_if_eligible(slot) == old_rank {
-            return;
+        if self.rank_if_eligible(slot) != old_rank {
+            self.move_to_end_of_ring(slot, old_rank);
         }
+    }
+
+    /// Takes a message group out of the circular list for `old_rank`, if it had one, and puts it at
+    /// the end of the list for its current rank, if it is eligible.
+    fn move_to_end_of_ring(&mut self, slot: MessageGroupSlot, old_rank: Option<DeliveryRank>) {
         if let Some(old_rank) = old_rank {
             self.leave_ring(slot, old_rank);
         }
@@ -485,6 +653,7 @@ impl MessageGroups {
         let Some(rank) = self.rank_if_eligible(slot) else {
             return;
         };
+        self.groups[slot].joined_ring_at = self.delivery_clock;
         let first = *self.ring_heads_by_rank.entry(rank).or_insert(slot);
         let last = if first == slot {
             slot
@@ -619,8 +788,9 @@ impl MessageGroups {
                 group_slot: MessageGroupSlot::restored(stored.group_position),
                 arrived_at_s: stored.arrived_at_s,
                 priority: stored.priority,
+                state,
             };
-            self.insert_into_group(stored.number, member, state);
+            self.insert_into_group(stored.number, member);
             last_number = stored.number;
             last_key_generation = keying;
         }

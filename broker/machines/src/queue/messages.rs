@@ -169,6 +169,7 @@ impl SettlementDestinations<'_> {
             },
         );
         assert!(is_new, "message {number} was both unacked and delayed");
+        self.attribute_index.mark_delayed(number);
     }
 }
 
@@ -310,6 +311,11 @@ impl QueueMachine {
             if let Some((number, message)) = self.take_next_deliverable() {
                 let rotation = self.base.consumers.next_rotation_position();
                 let rotation = rotation.expect("a consumer has credit");
+                // A prefetched message holds up its whole message group, so it should not wait at a
+                // consumer that is busy.
+                if self.message_groups().is_some() {
+                    self.base.consumers.move_least_loaded_to_front(rotation);
+                }
                 self.deliver_in_rotation(rotation, number, message, out);
                 continue;
             }

@@ -12,6 +12,8 @@
 //! - it is within the lease;
 //! - no message of its message group comes before it or is unsettled, so none of them can be
 //!   delivered again after it;
+//! - if it is in a message group, no uncommitted command before the delivery removes a message
+//!   undelivered. That message could have a higher priority, and be the group's first for a while;
 //! - the consumer, or the session of a basic.get, is known.
 //!
 //! A classic queue also *speculates*: it sends a consumer a message whose publish is not committed,
@@ -62,6 +64,8 @@ struct UncommittedDelivery {
     /// delivery. Subtracting the committed machine's total gives the message's distance from the
     /// head of the committed queue.
     dequeued_total_after: u64,
+    /// An upper bound for the preview machine's [`QueueMachine::dropped_total`] at this delivery.
+    dropped_total_after: u64,
     /// How many messages were still ready, for the reply to a basic.get.
     ready_count: u64,
     /// The version of the queue's settings when the delivery was made. The settings decide the
@@ -237,6 +241,7 @@ impl PreviewMachine {
     /// the other effects.
     fn record_deliveries(&mut self) {
         let dequeued_total_after = self.machine.dequeued_total();
+        let dropped_total_after = self.machine.dropped_total();
         let ready_count = self.machine.backlog_len();
         let mut effects = std::mem::take(&mut self.effect_buffer);
         for effect in effects.drain(..) {
@@ -250,6 +255,7 @@ impl PreviewMachine {
                 is_in_publish_entry,
                 needs_demand_sample: !is_in_publish_entry,
                 dequeued_total_after,
+                dropped_total_after,
                 ready_count,
                 config_version: self.machine.base.config_version,
             });
@@ -539,9 +545,10 @@ impl UncommittedDelivery {
         else {
             return None;
         };
-        let is_independent = committed
-            .message_groups()
-            .is_none_or(|groups| groups.is_independent_of_settlements(*number));
+        let is_independent = committed.message_groups().is_none_or(|groups| {
+            groups.is_independent_of_settlements(*number)
+                && self.dropped_total_after == committed.dropped_total()
+        });
         if !is_independent || self.config_version != committed.base.config_version {
             return None;
         }
@@ -589,8 +596,14 @@ impl QueueMachine {
     /// created. It is not exact, because some of the expired and purged messages were not ready.
     #[inline]
     fn dequeued_total(&self) -> u64 {
-        self.base.delivered_total()
-            + self.base.totals.expired
+        self.base.delivered_total() + self.dropped_total()
+    }
+
+    /// An upper bound for how often a ready message was removed without a delivery since the queue
+    /// was created.
+    #[inline]
+    fn dropped_total(&self) -> u64 {
+        self.base.totals.expired
             + self.base.totals.over_length_limit
             + self.base.totals.removed[RemovalReason::Purged]
             + self.base.totals.removed[RemovalReason::Lost]

@@ -63,6 +63,13 @@ fn deduplication_origin(message: &StoredMessage<'_>) -> Option<MessageOrigin> {
     }
 }
 
+/// Whether a message with this origin is a dead letter from a protocol's store, which sends it
+/// again until it is accepted.
+fn is_retried_from_protocol_store(origin: Option<MessageOrigin>) -> bool {
+    const FLAGS: u64 = MessageOrigin::AT_LEAST_ONCE_FLAG | MessageOrigin::FROM_HIDDEN_QUEUE_FLAG;
+    origin.is_some_and(|origin| origin.is_dead_letter() && origin.source_group & FLAGS == FLAGS)
+}
+
 impl QueueMachine {
     /// Adds a published message to the ready ones, drops it as a duplicate, or refuses it.
     #[inline]
@@ -117,11 +124,9 @@ impl QueueMachine {
         // perhaps beyond the limit. A queue that refuses when it is full accepts it. A queue that
         // drops its head refuses it, because it must not push another message out.
         let may_refuse = self.base.config.settings.refuses_when_full() != flags.is_migrated;
-        if !is_salvage
-            && may_refuse
-            && !self.would_deliver_at_once(group_key.as_deref())
-            && self.would_exceed_length_limit(counted_bytes, origin)
-        {
+        let is_over_limit = (may_refuse && self.would_exceed_length_limit(counted_bytes, origin))
+            || (!flags.is_migrated && self.is_message_group_full(group_key.as_deref(), origin));
+        if is_over_limit && !is_salvage && !self.would_deliver_at_once(group_key.as_deref()) {
             return self.refuse_over_limit(arrival, flags);
         }
 
@@ -156,7 +161,7 @@ impl QueueMachine {
                 .has_expired_ready_messages(self.base.now_ms)
     }
 
-    /// Refuses a message because the queue is full. With `reject-publish-dlx`, the message also
+    /// Refuses a message because the queue or its message group is full. With `reject-publish-dlx`, the message also
     /// becomes a dead letter.
     fn refuse_over_limit(
         &mut self,
@@ -325,6 +330,22 @@ impl QueueMachine {
                 >= config.internal_limits.pending_dead_letters_max.into()
     }
 
+    /// Whether the message group with this key is at `x-message-group-max-length`. `key` is `None`
+    /// in a queue without message groups. `origin` is the new message's origin if it comes from
+    /// another queue.
+    #[inline]
+    fn is_message_group_full(&self, key: Option<&str>, origin: Option<MessageOrigin>) -> bool {
+        let (Some(groups), Some(key)) = (self.message_groups(), key) else {
+            return false;
+        };
+        let extra_len = if is_retried_from_protocol_store(origin) {
+            PROTOCOL_STORE_EXTRA_MESSAGES
+        } else {
+            0
+        };
+        groups.is_group_full(key, extra_len)
+    }
+
     /// Whether a new message of `size` bytes would exceed a length limit if it is not delivered at
     /// once. `origin` is the message's origin if it comes from another queue.
     pub(super) fn would_exceed_length_limit(
@@ -338,8 +359,6 @@ impl QueueMachine {
         let dead_letter = origin.filter(MessageOrigin::is_dead_letter);
         let is_retried = dead_letter
             .is_some_and(|origin| origin.source_group & MessageOrigin::AT_LEAST_ONCE_FLAG != 0);
-        let is_from_store = dead_letter
-            .is_some_and(|origin| origin.source_group & MessageOrigin::FROM_HIDDEN_QUEUE_FLAG != 0);
 
         // As in RabbitMQ, at-least-once dead letters count as part of the queue. They do not if the
         // new message is itself a dead letter: it may be one of this queue's own that is routed
@@ -357,7 +376,7 @@ impl QueueMachine {
             self.attribute_index.ready_counted_bytes() + u64::from(size)
         };
 
-        let (extra_len, extra_bytes) = if is_from_store && is_retried {
+        let (extra_len, extra_bytes) = if is_retried_from_protocol_store(origin) {
             (PROTOCOL_STORE_EXTRA_MESSAGES, PROTOCOL_STORE_EXTRA_BYTES)
         } else {
             (0, 0)

@@ -121,6 +121,8 @@ impl QueueMachine {
             None
         } else if self.ready.contains(number) {
             Some(GroupedMessageState::Ready)
+        } else if self.delayed.contains(number) {
+            Some(GroupedMessageState::Delayed)
         } else {
             Some(GroupedMessageState::Unsettled)
         }

@@ -27,6 +27,7 @@ const PRIORITY_MAX: i128 = 255;
 
 pub(super) const DEAD_LETTER_STRATEGIES: &[&str] = &["at-most-once", "at-least-once"];
 pub(super) const OVERFLOW_MODES: &[&str] = &["drop-head", "reject-publish", "reject-publish-dlx"];
+pub(super) const GROUP_FAIRNESS_MODES: &[&str] = &["jobs", "workers"];
 pub(super) const LEADER_LOCATORS: &[&str] = &[
     "client-local",
     "balanced",
@@ -74,7 +75,9 @@ pub(super) enum InvalidValue {
     #[error("expected a positive integer, or 0 for no limit")]
     GroupConcurrency,
     #[error("it needs {}: {}", GROUP_BY_ARGUMENT, UnknownGroupBy)]
-    ConcurrencyWithoutGroups,
+    WithoutGroups,
+    #[error("expected one of: {}", GROUP_FAIRNESS_MODES.join(", "))]
+    GroupFairness,
     /// A de-duplication argument is invalid, for the reason that [`KeyCache::validate_argument`]
     /// gives.
     #[error("{0}")]
@@ -287,8 +290,26 @@ pub(super) fn check_group_concurrency(value: &Value, table: &Table) -> Result<()
     if require_non_negative(value).is_err() {
         return Err(InvalidValue::GroupConcurrency);
     }
+    require_message_groups(table)
+}
+
+/// Accepts what message groups get equal shares of, if the queue has such groups.
+pub(super) fn check_group_fairness(value: &Value, table: &Table) -> Result<(), InvalidValue> {
+    check_one_of(value, GROUP_FAIRNESS_MODES, InvalidValue::GroupFairness)
+        .map_err(|_| InvalidValue::GroupFairness)?;
+    require_message_groups(table)
+}
+
+/// Accepts a limit on the ready messages of a message group, if the queue has such groups.
+pub(super) fn check_group_length(value: &Value, table: &Table) -> Result<(), InvalidValue> {
+    check_non_negative(value, table)?;
+    require_message_groups(table)
+}
+
+/// Refuses a setting of message groups if the queue's arguments ask for none.
+fn require_message_groups(table: &Table) -> Result<(), InvalidValue> {
     if !table.contains(GROUP_BY_ARGUMENT) {
-        return Err(InvalidValue::ConcurrencyWithoutGroups);
+        return Err(InvalidValue::WithoutGroups);
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use warren_proto::version;
 use super::argument_values::{self as values, InvalidValue};
 use super::policy_values;
 use crate::queue_settings::{
-    Arguments, DeadLetterStrategy, DelayedRetry, Kind, LeaderLocator, MessageGroupSettings,
+    Arguments, DeadLetterStrategy, DelayedRetry, Fairness, Kind, LeaderLocator, MessageGroupSettings,
     Overflow,
 };
 
@@ -341,6 +341,28 @@ pub(super) static KEY_RULES: &[KeyRule] = &[
         .show_at(28, |settings, _| {
             Some(settings.grouping.as_ref()?.concurrency.into())
         }),
+    key_rule(GROUP_FAIRNESS_ARGUMENT)
+        .since_version(version::MESSAGE_GROUPS)
+        .allow_argument(ALL_KINDS, values::check_group_fairness)
+        .allow_in_policy(
+            CLASSIC_AND_QUORUM,
+            policy_values::is_group_fairness,
+            "message group fairness. Must be one of: jobs, workers",
+        )
+        .show_at(40, |settings, _| {
+            Some(settings.grouping.as_ref()?.fairness.name().into())
+        }),
+    key_rule(GROUP_LENGTH_ARGUMENT)
+        .since_version(version::MESSAGE_GROUPS)
+        .allow_argument(ALL_KINDS, values::check_group_length)
+        .allow_in_policy(
+            CLASSIC_AND_QUORUM,
+            policy_values::is_non_negative,
+            "message group length limit. Must be a non-negative integer",
+        )
+        .show_at(41, |settings, _| {
+            settings.message_group_len_max().map(Json::from)
+        }),
     key_rule("x-queue-leader-locator")
         .allow_argument(ALL_KINDS, values::check_leader_locator)
         .allow_in_policy(
@@ -431,6 +453,8 @@ pub(super) static KEY_RULES: &[KeyRule] = &[
 ];
 
 const GROUP_CONCURRENCY_ARGUMENT: &str = "x-message-group-concurrency";
+const GROUP_FAIRNESS_ARGUMENT: &str = "x-message-group-fairness";
+const GROUP_LENGTH_ARGUMENT: &str = "x-message-group-max-length";
 /// The default delivery limit of quorum queues.
 const DELIVERY_LIMIT_DEFAULT: u32 = 20;
 
@@ -812,9 +836,18 @@ impl<'a> ConfiguredValues<'a> {
             .for_key(GROUP_CONCURRENCY_ARGUMENT)
             .argument_or_policy_number()
             .unwrap_or(1);
+        let fairness = match self
+            .for_key(GROUP_FAIRNESS_ARGUMENT)
+            .argument_or_policy_text()
+        {
+            Some("workers") => Fairness::Workers,
+            _ => Fairness::Jobs,
+        };
         Some(Box::new(MessageGroupSettings {
             by,
             concurrency: concurrency.try_into().unwrap_or(u32::MAX),
+            fairness,
+            len_max: self.for_key(GROUP_LENGTH_ARGUMENT).lower_number(),
         }))
     }
 

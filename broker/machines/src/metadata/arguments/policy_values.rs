@@ -5,7 +5,7 @@ use warren_model::message::group_key::GroupBy;
 use warren_model::types::short_str::LEN_MAX;
 
 use super::argument_values::{
-    DEAD_LETTER_STRATEGIES, LEADER_LOCATORS, OVERFLOW_MODES, SEGMENT_BYTES_MAX,
+    DEAD_LETTER_STRATEGIES, GROUP_FAIRNESS_MODES, LEADER_LOCATORS, OVERFLOW_MODES, SEGMENT_BYTES_MAX,
     STREAM_FILTER_BYTES_RANGE, parse_age_ms,
 };
 
@@ -63,6 +63,10 @@ pub(super) fn is_message_group_key(value: &Value) -> bool {
     value
         .as_str()
         .is_some_and(|text| text.parse::<GroupBy>().is_ok())
+}
+
+pub(super) fn is_group_fairness(value: &Value) -> bool {
+    is_one_of(value, GROUP_FAIRNESS_MODES)
 }
 
 pub(super) fn is_retry_type(value: &Value) -> bool {

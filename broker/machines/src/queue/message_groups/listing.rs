@@ -5,9 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::MessageGroups;
+use super::{MessageGroup, MessageGroups};
 use crate::base::slab::MessageGroupSlot;
 use crate::queue::QueueMachine;
+use crate::queue_settings::Fairness;
+
+/// A message group counts as passed over once the queue has made this many deliveries for each
+/// message group, and none from this one. With equal turns it would have had as many as this.
+const MISSED_TURNS_MIN: usize = 20;
 
 /// What operators see of a queue's message groups.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -17,6 +22,25 @@ pub struct MessageGroupList {
     pub is_held_up: bool,
     /// The message groups with the most messages, the largest first.
     pub largest: Vec<ListedMessageGroup>,
+    /// The number of ready and delayed messages that arrived before `x-message-group-by` got its
+    /// current value. The queue does not know which key they have by that value.
+    pub waiting_with_unknown_key: u64,
+    /// The message group that `x-message-group-fairness: workers` has passed over for the longest
+    /// time, if that is long.
+    pub passed_over: Option<PassedOverGroup>,
+}
+
+/// A message group that is eligible, but gets no turn because consumers hold more of its messages
+/// than of other groups'.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PassedOverGroup {
+    /// The key that the messages share; empty for the messages without a key.
+    pub key: String,
+    /// The number of the group's messages that consumers hold.
+    pub unsettled: u64,
+    /// The number of deliveries from other message groups since this one began to wait.
+    pub missed_deliveries: u64,
 }
 
 /// What operators see of one message group.
@@ -44,7 +68,7 @@ impl MessageGroups {
         }
         let mut largest = BTreeSet::new();
         for (slot, group) in self.groups.iter() {
-            let len = u64::from(group.ready_count) + u64::from(group.unsettled_count);
+            let len = u64::from(group.ready_count) + u64::from(group.in_flight_count());
             let candidate = (Reverse(len), group.first_ready_number, slot);
             if largest.len() < count || largest.last().is_some_and(|last| candidate < *last) {
                 largest.insert(candidate);
@@ -60,17 +84,48 @@ impl MessageGroups {
     /// consumer is left out.
     fn describe_group(&self, slot: MessageGroupSlot) -> ListedMessageGroup {
         let group = &self.groups[slot];
-        let oldest_s = match self.grouped_messages.get(group.first_ready_number) {
-            Some(first) if group.ready_count > 0 => first.arrived_at_s.into(),
-            _ => u64::MAX,
-        };
+        let oldest = self
+            .oldest_ready_number(slot)
+            .and_then(|number| self.grouped_messages.get(number));
+        let oldest_s = oldest.map_or(u64::MAX, |oldest| oldest.arrived_at_s.into());
         ListedMessageGroup {
             key: group.key.to_string(),
             ready: group.ready_count.into(),
-            unsettled: group.unsettled_count.into(),
+            unsettled: group.in_flight_count().into(),
             oldest_s,
             consumer: None,
         }
+    }
+
+    /// The number of ready and delayed messages that have their keys from the current
+    /// `x-message-group-by`.
+    fn waiting_count_of_current_generation(&self) -> u64 {
+        self.groups
+            .iter()
+            .filter(|(_, group)| group.key_generation == self.key_generation)
+            .map(|(_, group)| u64::from(group.ready_count) + u64::from(group.delayed_count))
+            .sum()
+    }
+
+    /// Finds the message group that has missed the most turns because of its unsettled messages.
+    fn longest_passed_over(&self) -> Option<PassedOverGroup> {
+        if self.settings.fairness != Fairness::Workers {
+            return None;
+        }
+        let missed = |group: &MessageGroup| self.delivery_clock.wrapping_sub(group.joined_ring_at);
+        let group = self
+            .eligible_group_slots()
+            .map(|slot| &self.groups[slot])
+            .filter(|group| group.unsettled_count > 0)
+            .max_by_key(|group| missed(group))?;
+        if (missed(group) as usize) < MISSED_TURNS_MIN * self.groups.len() {
+            return None;
+        }
+        Some(PassedOverGroup {
+            key: group.key.to_string(),
+            unsettled: group.unsettled_count.into(),
+            missed_deliveries: missed(group).into(),
+        })
     }
 }
 
@@ -104,8 +159,11 @@ impl QueueMachine {
             }
         }
 
+        let waiting = (self.ready.len() + self.delayed.len()) as u64;
         MessageGroupList {
             is_held_up: self.is_blocked_by_groups(),
+            waiting_with_unknown_key: waiting - groups.waiting_count_of_current_generation(),
+            passed_over: groups.longest_passed_over(),
             largest: slots.iter().filter_map(|slot| rows.remove(slot)).collect(),
         }
     }

@@ -682,10 +682,7 @@ fn a_link_with_credit_for_one_message_waits_for_no_commit() {
 fn a_successor_waits_for_the_commit_of_its_predecessors_acknowledgement_and_other_keys_do_not() {
     for (second, is_early) in [("a", false), ("b", true)] {
         let mut config = Config::default();
-        config.settings.grouping = Some(Box::new(MessageGroupSettings {
-            by: "routing-key".parse().expect("valid"),
-            concurrency: 1,
-        }));
+        config.settings.grouping = Some(Box::new(MessageGroupSettings::new("routing-key".parse().expect("valid"), 1)));
         let mut world = World::new(config);
         for (exchange, key) in [(b"1", "a"), (b"2", second)] {
             world.clients[1].core.publish(
@@ -715,6 +712,49 @@ fn a_successor_waits_for_the_commit_of_its_predecessors_acknowledgement_and_othe
         world.step(2, &Step::Attach(2, 0));
         world.finish();
     }
+}
+
+/// An urgent message is its key's first for a while, and expires undelivered. A new leader that
+/// has only its publish would not ask for the message behind it.
+#[test]
+fn a_message_is_not_sent_early_past_an_uncommitted_one_that_has_expired() {
+    let mut config = Config::default();
+    config.settings.priority_max = Some(9);
+    let by = "routing-key".parse().expect("valid");
+    config.settings.grouping = Some(Box::new(MessageGroupSettings::new(by, 0)));
+    let mut world = World::new(config);
+    for routing_key in [b"a", b"b"] {
+        let publish = Publish {
+            exchange: routing_key,
+            routing_key,
+            ..table::MESSAGE
+        };
+        world.clients[1].core.publish(&publish, None, 0);
+    }
+    world.step(0, &Step::Attach(1, 0));
+    world.finish();
+    world.propose(&encode_system_batch(&Command::Lease(queue::Lease {
+        messages: 8,
+        speculates: false,
+    })));
+    world.preview = None;
+    world.commit();
+
+    let urgent = Publish {
+        exchange: b"urgent",
+        routing_key: b"b",
+        priority: Some(9),
+        ttl_ms: Some(0),
+        ..table::MESSAGE
+    };
+    world.clients[1].core.publish(&urgent, None, 0);
+    world.step(1, &Step::Receive);
+    for step in [Step::Settle(Outcome::Ack), Step::Receive] {
+        world.step(0, &step);
+    }
+    assert_eq!(world.delivered.len(), 1);
+    world.fail(1, true);
+    world.finish();
 }
 
 /// A queue with a consumer of session 0 that has a prefetch limit of 1, and has waited for long.

@@ -5,6 +5,7 @@ use warren_model::message::group_key::GroupBy;
 use warren_proto::record::MessageOrigin;
 
 use super::*;
+use crate::queue_settings::Fairness;
 
 /// One step of a test: a session's action, or an event that affects the session or the queue.
 /// Numeric fields select among existing items, such as the unacked messages.
@@ -198,10 +199,11 @@ pub(super) fn config() -> impl Strategy<Value = Config> {
     );
     // No message has a correlation id.
     let by = prop_oneof![5 => Just(GroupBy::RoutingKey), 1 => Just(GroupBy::CorrelationId)];
+    let fairness = prop_oneof![Just(Fairness::Jobs), Just(Fairness::Workers)];
     let grouping = weighted(
         0.5,
-        (by, prop_oneof![Just(1), 0..4u32])
-            .prop_map(|(by, concurrency)| Box::new(MessageGroupSettings { by, concurrency })),
+        (by, prop_oneof![Just(1), 0..4u32], fairness, weighted(0.3, 0..6u64))
+            .prop_map(|(by, concurrency, fairness, len_max)| Box::new(MessageGroupSettings { fairness, len_max, ..MessageGroupSettings::new(by, concurrency) })),
     );
     (first, second, grouping).prop_map(|(first, second, grouping)| {
         let (kind, delivery_limit, auto_delete, message_ttl_ms, expires_ms, len_max) = first;

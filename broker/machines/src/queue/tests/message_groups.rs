@@ -6,6 +6,7 @@ use warren_proto::record::encode_system_batch;
 
 use super::table::MESSAGE;
 use super::*;
+use crate::queue_settings::Fairness;
 
 const SESSION: SessionId = SessionId {
     node: NodeId(1),
@@ -43,10 +44,7 @@ fn apply(machine: &mut QueueMachine, index: u64, fill: impl FnOnce(&mut BatchWri
 fn grouped(concurrency: u32) -> QueueMachine {
     let mut machine = QueueMachine::new(Config::default());
     let mut config = Config::default();
-    config.settings.grouping = Some(Box::new(MessageGroupSettings {
-        by: GroupBy::RoutingKey,
-        concurrency,
-    }));
+    config.settings.grouping = Some(Box::new(MessageGroupSettings::new(GroupBy::RoutingKey, concurrency)));
     let configure = encode_system_batch(&Command::Configure(config.to_configure_command(1)));
     machine.apply(
         &Meta {
@@ -64,7 +62,7 @@ fn restored(machine: &QueueMachine) -> QueueMachine {
 }
 
 #[test]
-fn one_job_behind_a_flood_is_the_next() {
+fn one_job_behind_a_flood_waits_for_one_turn() {
     const FLOOD: u64 = 200_000;
     let mut machine = grouped(0);
     apply(&mut machine, 2, |batch| {
@@ -85,9 +83,73 @@ fn one_job_behind_a_flood_is_the_next() {
         });
     });
     let next = apply(&mut restored(&machine), 3, |batch| {
-        batch.settle(Outcome::Ack, &[NumberRange { first: 1, len: 1 }]);
+        batch.settle(Outcome::Ack, &[NumberRange { first: 1, len: 2 }]);
     });
-    assert_eq!(next, [FLOOD + 1]);
+    assert_eq!(next, [5, FLOOD + 1]);
+}
+
+/// Publishes `count` messages with this key.
+fn publish_with_key(batch: &mut BatchWriter, key: &str, count: u64) {
+    for _ in 0..count {
+        batch.publish(&Publish {
+            routing_key: key.as_bytes(),
+            ..MESSAGE
+        });
+    }
+}
+
+#[test]
+fn a_flood_at_the_length_limit_pushes_out_none_of_many_other_keys() {
+    const KEYS: u64 = 20_000;
+    let mut machine = grouped(0);
+    machine.base.config.settings.len_max = Some(KEYS + 10);
+    apply(&mut machine, 2, |batch| {
+        for key in 0..KEYS {
+            publish_with_key(batch, &key.to_string(), 1);
+        }
+        publish_with_key(batch, "flood", KEYS);
+    });
+    assert_eq!(machine.stats().message_group_count, KEYS + 1);
+    assert_eq!(machine.list_message_groups(1).largest[0].ready, 10);
+}
+
+#[test]
+fn operators_learn_of_a_key_that_is_passed_over_and_of_unknown_keys() {
+    let mut machine = QueueMachine::new(Config::default());
+    apply(&mut machine, 1, |batch| publish_with_key(batch, "old", 2));
+    let settings = MessageGroupSettings {
+        fairness: Fairness::Workers,
+        ..MessageGroupSettings::new(GroupBy::RoutingKey, 0)
+    };
+    machine.attribute_index.set_grouping(Some(&settings));
+    apply(&mut machine, 2, |batch| {
+        publish_with_key(batch, "parked", 2);
+        publish_with_key(batch, "quick", 100);
+    });
+    assert_eq!(machine.list_message_groups(0).waiting_with_unknown_key, 2);
+
+    let get = |batch: &mut BatchWriter, no_ack: bool, count: u64| {
+        for _ in 0..count {
+            batch.push(&Command::Get(queue::Get {
+                no_ack,
+                ..Default::default()
+            }));
+        }
+    };
+    apply(&mut machine, 3, |batch| {
+        get(batch, true, 2);
+        get(batch, false, 1);
+        get(batch, true, 39);
+    });
+    let list = machine.list_message_groups(0);
+    assert_eq!(list.waiting_with_unknown_key, 0);
+    assert!(list.passed_over.is_none());
+
+    apply(&mut machine, 4, |batch| get(batch, true, 1));
+    let passed_over = machine.list_message_groups(0).passed_over;
+    let passed_over = passed_over.expect("it has missed 20 turns");
+    assert_eq!(passed_over.key, "parked");
+    assert_eq!(passed_over.missed_deliveries, 40);
 }
 
 #[test]

@@ -382,7 +382,7 @@ impl Model {
         self.deliver_ready();
     }
 
-    /// The message that a length limit drops.
+    /// The first ready message, if message groups had no turns.
     fn first_ready(&self) -> Option<u64> {
         let ready = self
             .messages
@@ -433,7 +433,7 @@ impl Model {
                 .bytes_max
                 .is_some_and(|max| self.ready_size() > max)
         {
-            let next = self.first_ready().expect("there are ready messages");
+            let next = self.next_to_drop().expect("there are ready messages");
             self.remove_dead(next, DeadLetterReason::MaxLen);
         }
     }
@@ -500,8 +500,9 @@ impl Model {
                 .settings
                 .bytes_max
                 .is_some_and(|max| self.ready_size() + size > max);
-        let overflows =
-            is_full && !credit_available && self.config.settings.overflow != Overflow::DropHead;
+        let is_refused = (is_full && self.config.settings.overflow != Overflow::DropHead)
+            || group.as_ref().is_some_and(|group| self.is_group_full(group));
+        let overflows = is_refused && !credit_available;
         let dies = overflows
             && self.config.settings.overflow == Overflow::RejectPublishDlx
             && self.config.settings.dead_letter_exchange.is_some();
@@ -717,6 +718,9 @@ impl Model {
             delivery,
             delivered_ms: self.time_ms,
         });
+        if let Some(group) = &message.group {
+            self.turns.remove(group);
+        }
         self.effects.push(self.deliver_effect(seq));
         self.update_turns();
         Some(seq)
@@ -757,15 +761,17 @@ impl Model {
     fn deliver_to_consumers(&mut self) {
         loop {
             self.update_rotation();
-            let turn = |consumer: &&mut ModelConsumer| {
+            let turn = |consumer: &&ModelConsumer| {
+                let has_groups = self.config.settings.grouping.is_some();
                 (
                     std::cmp::Reverse(consumer.attach.priority),
+                    if has_groups { self.unsettled(consumer) } else { 0 },
                     consumer.joined_rotation.expect("it is in the rotation"),
                 )
             };
             let candidates = self
                 .consumers
-                .iter_mut()
+                .iter()
                 .filter(|consumer| consumer.joined_rotation.is_some());
             let Some(next) = candidates.min_by_key(turn) else {
                 return;

@@ -8,6 +8,7 @@
 //!                                      max-priority=N, retry=MS [retry-max=MS] [retry-failed] [retry-returned],
 //!                                      deduplicates, at-least-once, dead-letters-max=N, expired-max=N,
 //!                                      groups=CONCURRENCY [by-key] (by `group`, or else by `key`),
+//!                                      fair-workers, group-len=N,
 //!                                      cache-ttl=MS [cache-size=N],
 //!                                      policy=DEFINITION (for all parts of a store)
 //! A COMMAND[; COMMAND]...            session A sends a batch, which becomes a log entry. Commands:
@@ -54,6 +55,7 @@ use warren_proto::NodeId;
 use warren_proto::record::{BatchWriter, MessageOrigin, Publish};
 
 use super::*;
+use crate::queue_settings::Fairness;
 
 /// `name` is a path below `src`.
 pub(super) fn check_file(name: &str) {
@@ -183,7 +185,9 @@ fn config(words: &[&str]) -> Config {
             }),
             grouping: option(words, "groups").map(|concurrency| {
                 let by = if words.contains(&"by-key") { GroupBy::Header(DEFAULT_KEY_HEADER.into()) } else { GroupBy::RoutingKey };
-                Box::new(MessageGroupSettings { by, concurrency })
+                let fairness = if words.contains(&"fair-workers") { Fairness::Workers } else { Fairness::Jobs };
+                let len_max = option(words, "group-len");
+                Box::new(MessageGroupSettings { fairness, len_max, ..MessageGroupSettings::new(by, concurrency) })
             }),
             delayed_retry: option(words, "retry").map(|min_ms: u64| DelayedRetry {
                 failed: !words.contains(&"retry-returned"),

@@ -11,6 +11,8 @@ pub const OLDEST_SUPPORTED: u16 = 1;
 /// The format version that adds message groups (messages with the same key), and de-duplication
 /// within a time window.
 pub const MESSAGE_GROUPS: u16 = 2;
+/// The format version that adds limits for the rate of a queue's deliveries.
+pub const RATE_LIMITS: u16 = 2;
 /// The format version that adds the event exchange, and the connections that are tracked for it.
 pub const EVENT_EXCHANGE: u16 = 2;
 /// The format version that adds what the stream protocol needs: bundles of messages, names and

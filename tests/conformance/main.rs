@@ -46,6 +46,7 @@ mod policy_rules;
 mod priorities;
 mod queues;
 mod quotas;
+mod rate_limits;
 mod retries;
 mod rights;
 mod routing;

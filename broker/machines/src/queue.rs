@@ -20,7 +20,7 @@
 //! - A message is in exactly one state: ready, delayed (a retry that waits), unacked, dead letter,
 //!   or removed.
 //! - While a consumer has credit, no message is ready, other than those that their message groups
-//!   block. No ready message has expired, and the ready messages do not exceed the queue's limits.
+//!   block or a rate limit holds back. No ready message has expired, and the ready messages do not exceed the queue's limits.
 //!   There are two exceptions, during which no message is delivered: a handover, and very many
 //!   messages that have expired at once, which are removed in steps.
 //! - Within a priority, messages that were never delivered have higher numbers than those that
@@ -40,6 +40,7 @@ mod message_groups;
 mod messages;
 mod preview;
 mod publish;
+mod rate_limit;
 mod ready;
 mod snapshot;
 mod timeouts;
@@ -56,6 +57,8 @@ use self::delayed::DelayedMessages;
 use self::handover::Handover;
 pub use self::message_groups::{ListedMessageGroup, MessageGroupList, PassedOverGroup};
 pub use self::preview::{EarlyDelivery, PreviewMachine};
+pub use self::rate_limit::LimitingRate;
+use self::rate_limit::RateCount;
 use self::ready::{QueuedMessage, ReadyMessages};
 use crate::base::backup::BackupReader;
 use crate::base::block_map::BlockMap;
@@ -201,6 +204,8 @@ pub struct QueueMachine {
     /// The earliest time at which an acknowledgement timeout can pass, in milliseconds since 1970;
     /// 0 if no delivery has a timeout.
     next_ack_deadline_ms: u64,
+    /// How far the deliveries have used `x-delivery-rate`.
+    delivery_rate_count: RateCount,
     /// How many more expired messages the log entry that is being applied may remove.
     entry_expiry_budget: usize,
     /// The numbers of the unacked messages from a no-ack basic.get, which the session acknowledges
@@ -221,7 +226,7 @@ impl QueueMachine {
     /// message group to be settled.
     #[inline]
     fn is_blocked_by_groups(&self) -> bool {
-        !self.ready.is_empty() && !self.has_deliverable_message()
+        !self.ready.is_empty() && !self.has_deliverable_message() && !self.is_at_rate_limit()
     }
 
     /// Whether the leader must hold commands back, and first remove expired messages in log entries
@@ -302,6 +307,7 @@ impl MachineRules for QueueMachine {
             resends_redelivered_before_term: 0,
             handover: None,
             next_ack_deadline_ms: 0,
+            delivery_rate_count: RateCount::default(),
             entry_expiry_budget: 0,
             unacked_no_ack_gets: BTreeSet::new(),
         }
@@ -372,6 +378,7 @@ impl MachineRules for QueueMachine {
             timeout_ms,
             self.next_idle_check_at_ms(),
             self.delayed.next_ready_at_ms(),
+            self.next_rate_deadline_ms(),
             self.base.deduplication_caches.next_cache_empty_at_ms(),
         ];
         deadlines.into_iter().flatten().min()
@@ -381,6 +388,7 @@ impl MachineRules for QueueMachine {
         // During a handover, `next_deadline_ms` hides the deadlines.
         self.handover.is_none()
             && self.next_deadline_ms().is_none()
+            && !self.has_running_rate_count()
             && self.base.has_no_time_dependent_state()
     }
 
@@ -550,6 +558,7 @@ impl MachineRules for QueueMachine {
         self.expire_all_due_messages();
 
         let new = &config.settings;
+        self.adapt_rate_counts(new);
         self.attribute_index.set_grouping(new.grouping.as_deref());
         let had_size_limit = self.base.config.settings.bytes_max.is_some();
         if new.bytes_max.is_some() != had_size_limit {
@@ -730,7 +739,11 @@ impl MachineRules for QueueMachine {
     /// answer is a [`MessageGroupList`] as JSON.
     fn answer_operator_query(&self, question: &str) -> Option<String> {
         let count = question.parse().ok()?;
-        serde_json::to_string(&self.list_message_groups(count)).ok()
+        let list = MessageGroupList {
+            limiting_rate: self.limiting_rate(),
+            ..self.list_message_groups(count)
+        };
+        serde_json::to_string(&list).ok()
     }
 
     fn remove_lost_data(&mut self, lost: LostData<'_>, out: &mut Vec<Effect>) {

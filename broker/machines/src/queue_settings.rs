@@ -4,6 +4,10 @@
 //! `metadata/arguments/keys.rs` reads them from arguments and policies. A queue's log and snapshots
 //! store [`Arguments`] as JSON, so the names of its fields and variants must not change.
 
+use std::fmt;
+use std::num::NonZeroU32;
+use std::str::FromStr;
+
 use serde::{Deserialize, Serialize};
 use warren_model::message::deduplication::KeyCacheSettings;
 use warren_model::message::group_key::GroupBy;
@@ -64,6 +68,9 @@ pub struct Arguments {
     /// How the queue forms message groups; `None`: it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grouping: Option<Box<MessageGroupSettings>>,
+    /// The most deliveries of the queue, to all consumers together; `None`: no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delivery_rate: Option<Rate>,
     /// How long a stream keeps a message at least.
     pub age_max_ms: Option<u64>,
     /// The size at which a stream starts a new segment; `None`: the default.
@@ -86,6 +93,12 @@ impl Arguments {
     #[inline]
     pub fn message_group_len_max(&self) -> Option<u64> {
         self.grouping.as_ref()?.len_max
+    }
+
+    /// Whether the rate of the queue's deliveries is limited.
+    #[inline]
+    pub fn has_rate_limit(&self) -> bool {
+        self.delivery_rate.is_some()
     }
 
     /// Whether no two messages in the queue may have the same de-duplication key.
@@ -153,6 +166,76 @@ impl Fairness {
     }
 }
 
+/// A number of deliveries in a period, written as `50/s`, `100/m` or `1000/h`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rate {
+    count: NonZeroU32,
+    period: RatePeriod,
+}
+
+/// The time to which the count of a [`Rate`] refers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum RatePeriod {
+    Second,
+    Minute,
+    Hour,
+}
+
+/// The error for a text that is no [`Rate`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "expected a text such as 50/s, 100/m or 1000/h, with a whole number from 1 to {}",
+    Rate::COUNT_MAX
+)]
+pub struct InvalidRate;
+
+impl Rate {
+    /// The highest count: one delivery in each nanosecond of a second.
+    const COUNT_MAX: u32 = 1_000_000_000;
+
+    /// The time from one delivery to the next, in nanoseconds, rounded up.
+    #[inline]
+    pub(crate) fn interval_ns(self) -> u64 {
+        let period_s: u64 = match self.period {
+            RatePeriod::Second => 1,
+            RatePeriod::Minute => 60,
+            RatePeriod::Hour => 3_600,
+        };
+        (period_s * 1_000_000_000).div_ceil(self.count.get().into())
+    }
+}
+
+impl FromStr for Rate {
+    type Err = InvalidRate;
+
+    fn from_str(text: &str) -> Result<Self, InvalidRate> {
+        let (digits, unit) = text.split_once('/').ok_or(InvalidRate)?;
+        let period = match unit {
+            "s" => RatePeriod::Second,
+            "m" => RatePeriod::Minute,
+            "h" => RatePeriod::Hour,
+            _ => return Err(InvalidRate),
+        };
+        let count: NonZeroU32 = digits.parse().map_err(|_| InvalidRate)?;
+        // A sign or a leading zero is refused, so that a rate is shown as it was written.
+        if count.get() > Self::COUNT_MAX || digits.starts_with(['+', '0']) {
+            return Err(InvalidRate);
+        }
+        Ok(Self { count, period })
+    }
+}
+
+impl fmt::Display for Rate {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let unit = match self.period {
+            RatePeriod::Second => 's',
+            RatePeriod::Minute => 'm',
+            RatePeriod::Hour => 'h',
+        };
+        write!(formatter, "{}/{unit}", self.count)
+    }
+}
+
 /// What the queue does when it exceeds a length limit (`x-overflow`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Overflow {
@@ -215,11 +298,37 @@ mod tests {
     }"#;
 
     #[test]
+    fn a_rate_is_shown_as_it_was_written() {
+        for text in ["1/s", "100/m", "1000/h", "1000000000/s"] {
+            let rate: Rate = text.parse().expect("a rate");
+            assert_eq!(rate.to_string(), text);
+        }
+        for text in [
+            "",
+            "5",
+            "/s",
+            "0/s",
+            "05/s",
+            "+5/s",
+            "-5/s",
+            "0.5/s",
+            "5/d",
+            "5/s ",
+            "1000000001/s",
+        ] {
+            assert_eq!(text.parse::<Rate>(), Err(InvalidRate), "{text}");
+        }
+    }
+
+    #[test]
     fn stored_settings_keep_their_meaning() {
         for text in [
             STORED,
             r#"{"dead_letter_strategy": "AtMostOnce", "overflow": "DropHead", "leader_locator": "ClientLocal"}"#,
             r#"{"overflow": "RejectPublishDlx"}"#,
+            r#"{"delivery_rate": {"count": 1, "period": "Second"}}"#,
+            r#"{"delivery_rate": {"count": 2, "period": "Minute"}}"#,
+            r#"{"delivery_rate": {"count": 3, "period": "Hour"}}"#,
             r#"{"key_cache": {"ttl_ms": 1, "len_max": 2, "header": "h"}, "grouping": {"by": {"Header": "h"}, "concurrency": 3}}"#,
             r#"{"grouping": {"by": "RoutingKey", "concurrency": 0}}"#,
             r#"{"grouping": {"by": "CorrelationId", "concurrency": 0}}"#,

@@ -60,6 +60,9 @@ pub(crate) fn apply_configure(machine: &mut impl MachineRules, configure: &Confi
     if config.settings.grouping.is_some() {
         base.raise_format_version(version::MESSAGE_GROUPS);
     }
+    if config.settings.has_rate_limit() {
+        base.raise_format_version(version::RATE_LIMITS);
+    }
     base.config = config;
     base.config_version = configure.version;
 }

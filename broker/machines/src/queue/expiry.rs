@@ -25,7 +25,8 @@ impl QueueMachine {
         } else if self.next_ack_deadline_ms > 0 && self.next_ack_deadline_ms <= self.base.now_ms {
             self.handle_ack_timeouts(out);
         }
-        if requeued > 0 {
+        // A rate limit allows more deliveries as time passes.
+        if requeued > 0 || self.has_rate_limit() {
             self.after_command(out);
         }
         self.delete_if_idle(out);

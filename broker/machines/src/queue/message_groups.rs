@@ -825,10 +825,13 @@ impl QueueMachine {
         self.attribute_index.message_groups.as_deref()
     }
 
-    /// Whether a message can be delivered now: it is ready, and is not blocked by its message
-    /// group.
+    /// Whether a message can be delivered now: it is ready, and neither its message group nor a
+    /// rate limit holds it back.
     #[inline]
     pub(super) fn has_deliverable_message(&self) -> bool {
+        if self.is_at_rate_limit() {
+            return false;
+        }
         let Some(groups) = self.message_groups() else {
             return !self.ready.is_empty();
         };
@@ -842,6 +845,9 @@ impl QueueMachine {
     /// Takes the message to deliver next from the ready ones. Returns it with its number.
     #[inline]
     pub(super) fn take_next_deliverable(&mut self) -> Option<(MessageNumber, QueuedMessage)> {
+        if self.is_at_rate_limit() {
+            return None;
+        }
         if let Some(ungrouped) = self.take_next_ungrouped() {
             return Some(ungrouped);
         }
@@ -881,7 +887,7 @@ impl QueueMachine {
     /// Whether a new message would go to a consumer at once. `key` is the message's key if the
     /// queue has message groups, and the message is known.
     pub(super) fn would_deliver_at_once(&self, key: Option<&str>) -> bool {
-        if !self.base.consumers.any_has_credit() || self.handover.is_some() {
+        if !self.base.consumers.any_has_credit() || self.handover.is_some() || self.is_at_rate_limit() {
             return false;
         }
         let Some(groups) = self.message_groups() else {

@@ -323,7 +323,7 @@ impl QueueMachine {
                 return;
             }
 
-            // Message groups block all ready messages. A mover, the consumer with which an operator
+            // Message groups or a rate limit hold all ready messages back. A mover, the consumer with which an operator
             // moves messages, gets them anyway; otherwise the operator could not pick out a single
             // message.
             let Some(rotation) = self.base.consumers.rotate_mover_to_front() else {
@@ -354,6 +354,9 @@ impl QueueMachine {
             slot,
             consumer.last_delivery_id,
         );
+        if !consumer.attach.is_mover {
+            self.count_delivery_for_rates();
+        }
         out.push(self.delivery_effect(number, &unacked));
         self.record_consumer_delivery(number, unacked);
     }

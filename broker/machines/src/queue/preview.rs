@@ -14,7 +14,8 @@
 //!   delivered again after it;
 //! - if it is in a message group, no uncommitted command before the delivery removes a message
 //!   undelivered. That message could have a higher priority, and be the group's first for a while;
-//! - the consumer, or the session of a basic.get, is known.
+//! - the consumer, or the session of a basic.get, is known;
+//! - the queue has no rate limit, whose count would lack the delivery.
 //!
 //! A classic queue also *speculates*: it sends a consumer a message whose publish is not committed,
 //! if both sessions allow that. If publish and delivery are in the same entry, the next leader has
@@ -552,6 +553,9 @@ impl UncommittedDelivery {
         if !is_independent || self.config_version != committed.base.config_version {
             return None;
         }
+        if committed.has_rate_limit() {
+            return None;
+        }
         *is_early = true;
 
         // If the publish is not committed, the delivery is speculative. That is only allowed for a
@@ -617,6 +621,7 @@ impl QueueMachine {
     ///   message.
     /// - It has a time-limited de-duplication cache. A lost publish leaves no key there, so a
     ///   consumer could get the publisher's repeat too.
+    /// - It has a rate limit. The next leader could not count the delivery.
     #[inline]
     fn allows_speculation(&self) -> bool {
         let config = &self.base.config;
@@ -624,6 +629,7 @@ impl QueueMachine {
             && !config.settings.refuses_when_full()
             && config.settings.grouping.is_none()
             && config.settings.key_cache.is_none()
+            && !config.settings.has_rate_limit()
             && self.base.deduplication_caches.is_empty()
     }
 

@@ -37,6 +37,9 @@ impl QueueMachine {
                 groups.write_snapshot(out);
             }
         }
+        if self.base.stamp().version >= version::RATE_LIMITS {
+            out.put(self.delivery_rate_count);
+        }
     }
 
     /// Reads and checks what [`QueueMachine::write_snapshot`] has written.
@@ -54,6 +57,9 @@ impl QueueMachine {
         self.read_attributes(input)?;
         if self.base.stamp().version >= version::MESSAGE_GROUPS {
             self.read_message_groups(input)?;
+        }
+        if self.base.stamp().version >= version::RATE_LIMITS {
+            self.delivery_rate_count = input.take()?;
         }
 
         // An orphan's publish was lost with a leader, so it is in no log entry.

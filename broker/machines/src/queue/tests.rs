@@ -6,6 +6,7 @@ mod message_groups;
 mod model;
 mod modified;
 mod properties;
+mod rate_limit;
 pub(crate) mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +37,7 @@ const EXPIRED_MAX: usize = InternalLimits::DEFAULT.expiries_per_entry_max;
 fn the_machine_answers_as_the_scripts_say() {
     let files = "deliver settle sessions end limits outcomes retry expiry dead_letters \
                  priorities single_active timeouts configure allowances link_credit handover \
-                 message_groups recent_keys";
+                 message_groups recent_keys rate_limit";
     files
         .split(' ')
         .for_each(|name| table::check_file(&format!("queue/tests/cases/{name}.txt")));

@@ -7,7 +7,7 @@ use warren_directory::statistics::{QueueMetrics, RowKind, SampleRanges};
 use warren_machines::base::{Losses, MessageBalance};
 use warren_machines::metadata::arguments::{Arguments, Overflow};
 use warren_machines::metadata::{Kind, Queue};
-use warren_machines::queue::ListedMessageGroup;
+use warren_machines::queue::{LimitingRate, ListedMessageGroup};
 use warren_proto::NodeId;
 use warren_proto::record::RemovalReason;
 
@@ -69,6 +69,8 @@ struct QueueDiagnostics {
     /// If all ready messages wait behind unsettled ones: the largest message groups that do, as far
     /// as the caller may know.
     held_up: Option<Vec<ListedMessageGroup>>,
+    /// The rate limit that keeps ready messages from consumers with credit, if one does.
+    limiting_rate: Option<LimitingRate>,
 }
 
 /// Formats a number with thousands separators: 1,234,567.
@@ -343,6 +345,10 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
             ),
             "Start a consumer, or look why it lost its connection",
         ),
+        (_, _) if let Some(limit) = diagnostics.limiting_rate => {
+            let row = rate_limit_finding(diagnostics, limit);
+            add(row.severity, row.finding, &row.advice);
+        }
         (ready, _) if let Some(held_up) = &diagnostics.held_up => add(
             if is_moving {
                 Severity::Info
@@ -451,6 +457,28 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
             format!("Single active consumer: only {who} is served, {waiting} wait for it to end"),
             "",
         );
+    }
+}
+
+/// The finding for a queue whose consumers would take more than this rate limit lets through.
+fn rate_limit_finding(diagnostics: &QueueDiagnostics, limit: LimitingRate) -> FindingRow {
+    let (setting, rate) = match limit {
+        LimitingRate::Queue => ("delivery-rate", diagnostics.settings.delivery_rate),
+    };
+    let rate = rate.map_or_else(String::new, |rate| format!(" {rate}"));
+    let mut finding = format!(
+        "{} for the rate limit ({setting}{rate})",
+        messages(diagnostics.ready, "wait")
+    );
+    let mut severity = Severity::Info;
+    if diagnostics.rate_in > diagnostics.rate_out {
+        severity = Severity::Warning;
+        finding.push_str(": more arrive than leave");
+    }
+    FindingRow {
+        severity,
+        finding,
+        advice: format!("More consumers would not help: see the setting {setting}"),
     }
 }
 
@@ -634,11 +662,15 @@ impl Admin {
         ] {
             let Some(queue) = queue else { continue };
             let mut diagnostics = self.diagnostics_of(queue).await;
+            let may_hold_back =
+                queue.settings.grouping.is_some() || queue.settings.has_rate_limit();
             if diagnostics.ready > 0
+                && may_hold_back
                 && let Ok(list) = self
                     .message_groups(queue, if shows_keys { 20 } else { 0 })
                     .await
             {
+                diagnostics.limiting_rate = list.limiting_rate;
                 diagnostics.held_up = list.is_held_up.then_some(list.largest);
             }
             // The findings about consumers do not apply to a hidden queue.

@@ -22,6 +22,7 @@ impl Admin {
                 "count must be at most {LISTED_MAX}, not {count}"
             )));
         }
+        check_grouped(&queue)?;
         let now_s = clock::now_ms() / 1_000;
         let row = |ListedMessageGroup {
                        key,
@@ -55,13 +56,13 @@ impl Admin {
             .collect())
     }
 
-    /// Asks the queue's leader for its `count` largest message groups.
+    /// Asks the queue's leader for its `count` largest message groups, and what holds its messages
+    /// back.
     pub(super) async fn message_groups(
         &self,
         queue: &Queue,
         count: usize,
     ) -> Result<MessageGroupList, Failure> {
-        check_grouped(queue)?;
         let found = self
             .read_all(Question::MessageGroups {
                 group: queue.group,

@@ -11,7 +11,7 @@ use warren_model::message::group_key::{GroupBy, UnknownGroupBy};
 use warren_model::types::short_str::LEN_MAX;
 use warren_model::types::{Table, Value};
 
-use crate::queue_settings::Kind;
+use crate::queue_settings::{InvalidRate, Kind, Rate};
 
 pub(super) const GROUP_BY_ARGUMENT: &str = "x-message-group-by";
 
@@ -68,6 +68,10 @@ pub(super) enum InvalidValue {
     Overflow,
     #[error("invalid_queue_locator_arg")]
     LeaderLocator,
+    #[error("only classic and quorum queues have rate limits")]
+    RateInStream,
+    #[error("{}", InvalidRate)]
+    Rate,
     #[error("only classic and quorum queues have message groups")]
     GroupsInStream,
     #[error("{}", UnknownGroupBy)]
@@ -270,6 +274,18 @@ pub(super) fn check_overflow(value: &Value, _: &Table) -> Result<(), InvalidValu
 
 pub(super) fn check_leader_locator(value: &Value, _: &Table) -> Result<(), InvalidValue> {
     check_one_of(value, LEADER_LOCATORS, InvalidValue::LeaderLocator)
+}
+
+/// Accepts a rate such as `50/s`, unless the queue is a stream.
+pub(super) fn check_rate(value: &Value, table: &Table) -> Result<(), InvalidValue> {
+    if Kind::from_arguments(table) == Kind::Stream {
+        return Err(InvalidValue::RateInStream);
+    }
+    let bytes = require_string(value).map_err(|_| InvalidValue::Rate)?;
+    if String::from_utf8_lossy(bytes).parse::<Rate>().is_err() {
+        return Err(InvalidValue::Rate);
+    }
+    Ok(())
 }
 
 /// Accepts the key by which a queue forms message groups, unless the queue is a stream.

@@ -14,7 +14,7 @@ use super::argument_values::{self as values, InvalidValue};
 use super::policy_values;
 use crate::queue_settings::{
     Arguments, DeadLetterStrategy, DelayedRetry, Fairness, Kind, LeaderLocator, MessageGroupSettings,
-    Overflow,
+    Overflow, Rate,
 };
 
 /// The keys and values of a policy, as a JSON object.
@@ -362,6 +362,20 @@ pub(super) static KEY_RULES: &[KeyRule] = &[
         )
         .show_at(41, |settings, _| {
             settings.message_group_len_max().map(Json::from)
+        }),
+    key_rule("x-delivery-rate")
+        .since_version(version::RATE_LIMITS)
+        .allow_argument(ALL_KINDS, values::check_rate)
+        .allow_in_policy(
+            CLASSIC_AND_QUORUM,
+            policy_values::is_rate,
+            "delivery rate. Must be a text such as 50/s, 100/m or 1000/h",
+        )
+        .read_with(CLASSIC_AND_QUORUM, |settings, given| {
+            settings.delivery_rate = given.lower_rate();
+        })
+        .show_at(50, |settings, _| {
+            Some(settings.delivery_rate?.to_string().into())
         }),
     key_rule("x-queue-leader-locator")
         .allow_argument(ALL_KINDS, values::check_leader_locator)
@@ -732,6 +746,18 @@ impl<'a> ConfiguredValues<'a> {
     fn lower_number(self) -> Option<u64> {
         let numbers: [Option<u64>; 2] = [self.argument_number(), self.policy_number()];
         numbers.into_iter().flatten().min()
+    }
+
+    /// The lower of the argument's and the policies' rate, or the only one that is given.
+    fn lower_rate(self) -> Option<Rate> {
+        let texts = [
+            values::text_argument(self.arguments, self.name),
+            self.policy_text(),
+        ];
+        texts
+            .into_iter()
+            .filter_map(|text| text?.parse::<Rate>().ok())
+            .max_by_key(|rate| rate.interval_ns())
     }
 
     fn policy_text(self) -> Option<&'a str> {

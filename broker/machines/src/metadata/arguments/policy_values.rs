@@ -8,6 +8,7 @@ use super::argument_values::{
     DEAD_LETTER_STRATEGIES, GROUP_FAIRNESS_MODES, LEADER_LOCATORS, OVERFLOW_MODES, SEGMENT_BYTES_MAX,
     STREAM_FILTER_BYTES_RANGE, parse_age_ms,
 };
+use crate::queue_settings::Rate;
 
 pub(super) fn accept_any(_: &Value) -> bool {
     true
@@ -67,6 +68,12 @@ pub(super) fn is_message_group_key(value: &Value) -> bool {
 
 pub(super) fn is_group_fairness(value: &Value) -> bool {
     is_one_of(value, GROUP_FAIRNESS_MODES)
+}
+
+pub(super) fn is_rate(value: &Value) -> bool {
+    value
+        .as_str()
+        .is_some_and(|text| text.parse::<Rate>().is_ok())
 }
 
 pub(super) fn is_retry_type(value: &Value) -> bool {

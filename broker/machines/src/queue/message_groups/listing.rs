@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{MessageGroup, MessageGroups};
 use crate::base::slab::MessageGroupSlot;
-use crate::queue::QueueMachine;
+use crate::queue::{LimitingRate, QueueMachine};
 use crate::queue_settings::Fairness;
 
 /// A message group counts as passed over once the queue has made this many deliveries for each
@@ -20,6 +20,8 @@ const MISSED_TURNS_MIN: usize = 20;
 pub struct MessageGroupList {
     /// Whether messages are ready, and all of them wait behind unsettled ones.
     pub is_held_up: bool,
+    /// The rate limit that keeps ready messages from consumers with credit, if one does.
+    pub limiting_rate: Option<LimitingRate>,
     /// The message groups with the most messages, the largest first.
     pub largest: Vec<ListedMessageGroup>,
     /// The number of ready and delayed messages that arrived before `x-message-group-by` got its
@@ -165,6 +167,7 @@ impl QueueMachine {
             waiting_with_unknown_key: waiting - groups.waiting_count_of_current_generation(),
             passed_over: groups.longest_passed_over(),
             largest: slots.iter().filter_map(|slot| rows.remove(slot)).collect(),
+            ..MessageGroupList::default()
         }
     }
 }

@@ -616,6 +616,7 @@ fn a_client_keeps_what_it_got_early_when_the_leader_fails() {
         config.settings.expires_ms = None;
         // Consumers that keep up are there for speculation, which message groups rule out.
         config.settings.grouping.take_if(|_| keeps_up);
+        config.settings.delivery_rate.take_if(|_| keeps_up);
         let mut world = World::new(config);
         if keeps_up {
             (0..2).for_each(|who| world.step(who, &Step::Attach(20, 1)));
@@ -784,6 +785,30 @@ fn a_delivered_publish_that_is_lost_comes_again_when_its_consumer_has_room() {
         (world.repeated, world.machine.base.totals.redelivered),
         (1, 1)
     );
+}
+
+#[test]
+fn a_queue_with_a_rate_limit_delivers_only_what_the_next_leader_can_count() {
+    let mut config = Config::default();
+    config.settings.delivery_rate = "1000/s".parse().ok();
+    let mut world = with_idle_consumer(config);
+    world.step(0, &Step::Receive);
+    assert_eq!(world.delivered.len(), 0);
+
+    // Not even a lease from before the limit lets a backlog leave early.
+    let lease = queue::Lease {
+        messages: 100,
+        speculates: true,
+    };
+    world.propose(&encode_system_batch(&Command::Lease(lease)));
+    world.step(1, &Step::Publish(None, None));
+    world.finish();
+    world.step(0, &Step::Settle(Outcome::Ack));
+    world.flush(0);
+    world.step(0, &Step::Receive);
+    assert_eq!(world.delivered.len(), 1);
+    world.finish();
+    assert_eq!(world.delivered.len(), 2);
 }
 
 #[test]

@@ -169,7 +169,20 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// Sometimes a rate that the tests' entries, 300 ms apart, can exceed.
+fn rate() -> impl Strategy<Value = Option<Rate>> {
+    let texts = proptest::sample::select(&["20/m", "1/s", "7/s", "15/s", "30/s"][..]);
+    proptest::option::weighted(0.25, texts.prop_map(|text| text.parse().expect("a rate")))
+}
+
 pub(super) fn config() -> impl Strategy<Value = Config> {
+    (config_without_rates(), rate()).prop_map(|(mut config, delivery_rate)| {
+        config.settings.delivery_rate = delivery_rate;
+        config
+    })
+}
+
+fn config_without_rates() -> impl Strategy<Value = Config> {
     use proptest::option::weighted;
     let overflow = prop_oneof![
         Just(Overflow::DropHead),

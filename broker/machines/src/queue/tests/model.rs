@@ -8,10 +8,12 @@ use super::*;
 
 mod commands;
 mod message_groups;
+mod rate_limit;
 mod replies;
 mod sessions;
 
 use self::message_groups::{MessageGroup, Rank};
+use self::rate_limit::Bucket;
 
 #[derive(Clone, Debug)]
 struct Message {
@@ -85,6 +87,7 @@ pub(super) struct Model {
     /// The rank of each eligible message group, and the logical time since when it has had it.
     turns: BTreeMap<MessageGroup, (Rank, u64)>,
     has_had_message_groups: bool,
+    queue_bucket: Bucket,
 }
 
 impl Model {
@@ -227,6 +230,7 @@ impl Model {
         let was_frozen = self
             .next_idle_check()
             .is_some_and(|due_ms| time_ms > due_ms + 2_000);
+        self.drain_buckets(time_ms - self.time_ms);
         self.time_ms = time_ms;
         if was_frozen {
             self.record_use();
@@ -375,6 +379,7 @@ impl Model {
             if self.config.settings.expires_ms != config.settings.expires_ms {
                 self.record_use();
             }
+            self.resize_buckets(config);
             self.regroup(config);
             self.config = config.clone();
             self.update_turns();
@@ -479,6 +484,7 @@ impl Model {
         };
         let group = self.group_of(&stored);
         let credit_available = group.as_ref().is_none_or(|group| self.has_room(group))
+            && self.is_below_queue_rate()
             && self
                 .consumers
                 .iter()
@@ -721,6 +727,7 @@ impl Model {
         if let Some(group) = &message.group {
             self.turns.remove(group);
         }
+        self.fill_buckets();
         self.effects.push(self.deliver_effect(seq));
         self.update_turns();
         Some(seq)

@@ -486,6 +486,12 @@ impl World {
                 "{deadline:?} is after {due}"
             );
         }
+        if let Some(due) = self.model.next_rate_due() {
+            assert!(
+                deadline.is_some_and(|deadline| deadline <= due.max(self.time_ms + 5)),
+                "{deadline:?} is after {due}, when a rate allows a delivery"
+            );
+        }
         assert!(deadline.is_none_or(|deadline| deadline == 0 || deadline > self.time_ms));
     }
 

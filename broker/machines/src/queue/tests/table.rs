@@ -9,7 +9,7 @@
 //!                                      deduplicates, at-least-once, dead-letters-max=N, expired-max=N,
 //!                                      groups=CONCURRENCY [by-key] (by `group`, or else by `key`),
 //!                                      fair-workers, group-len=N,
-//!                                      cache-ttl=MS [cache-size=N],
+//!                                      cache-ttl=MS [cache-size=N], rate=RATE,
 //!                                      policy=DEFINITION (for all parts of a store)
 //! A COMMAND[; COMMAND]...            session A sends a batch, which becomes a log entry. Commands:
 //!                                      publish N [ttl=MS] [priority=N] [body=BYTES] [origin=GROUP:ID:FLOOR] [key=N]
@@ -176,6 +176,7 @@ fn config(words: &[&str]) -> Config {
             single_active_consumer: words.contains(&"single"),
             priority_max: option(words, "max-priority"),
             deduplicates: words.contains(&"deduplicates"),
+            delivery_rate: option(words, "rate"),
             key_cache: option(words, "cache-ttl").map(|ttl_ms| {
                 Box::new(KeyCacheSettings {
                     ttl_ms: Some(ttl_ms),

@@ -39,6 +39,7 @@ const BADGES = [
     (ms, all) =>
       `Delayed retry: after ${duration(ms)}, at most ${duration(all["delayed-retry-max"])}`,
   ],
+  ["rate", ["delivery-rate"], (rate) => `Rate limit: ${rate}`],
   ["timeout", ["consumer-timeout"], (ms) => `Consumer timeout: ${duration(ms)}`],
   [
     "dedup",

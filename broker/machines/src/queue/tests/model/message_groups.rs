@@ -142,6 +142,9 @@ impl Model {
 
     /// The message to deliver next.
     pub(super) fn next_ready(&self) -> Option<u64> {
+        if !self.is_below_queue_rate() {
+            return None;
+        }
         self.first_ready()
             .filter(|seq| self.messages[seq].group.is_none())
             .or_else(|| {

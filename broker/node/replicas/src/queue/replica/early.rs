@@ -246,7 +246,7 @@ impl EarlyDeliveries {
         let is_needed = if is_leaving {
             machine.has_early_delivery_lease()
         } else {
-            is_backlog_draining || speculates
+            (is_backlog_draining && !machine.has_rate_limit()) || speculates
         };
         if !is_needed {
             return Ok(false);

@@ -1,0 +1,130 @@
+//! Rate limits: decides when the next delivery may leave, if the queue has `x-delivery-rate`.
+//!
+//! This is the generic cell rate algorithm (GCRA). Each delivery takes one *interval*, the rate's
+//! period divided by its count. A [`RateCount`] is the time up to which the deliveries so far have
+//! used the rate. A delivery may leave while that time is at most a *tolerance* ahead of the log's
+//! time. The count is replicated state, so a new leader goes on with it.
+//!
+//! Time passes only with log entries. So each entry first delivers what the rates allow by then,
+//! and the machine's deadline asks for an entry while a limit holds messages back.
+//!
+//! A queue with a rate limit makes no early deliveries (see `preview.rs`), because the next leader
+//! could not count those that the log lacks. An operator's *mover* is neither limited nor counted.
+
+use serde::{Deserialize, Serialize};
+
+use super::QueueMachine;
+use crate::base::{Arguments, Rate};
+
+const NS_PER_MS: u64 = 1_000_000;
+/// After a rest, the deliveries of this much time may leave at once. A leader that is late by less
+/// than this catches up, so a high rate does not depend on the timer's precision.
+const BURST_NS: u64 = 100 * NS_PER_MS;
+/// The shortest time from a log entry to one that only a rate limit asks for. At a high rate, one
+/// entry so delivers many messages. It is a twentieth of [`BURST_NS`], which leaves the rest for a
+/// late timer and a slow commit.
+const WAKE_INTERVAL_MIN_MS: u64 = BURST_NS / NS_PER_MS / 20;
+
+/// The time up to which deliveries have used a rate, in nanoseconds since 1970: GCRA's theoretical
+/// arrival time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RateCount(u64);
+
+/// The rate limit that keeps ready messages from consumers that have credit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LimitingRate {
+    /// `x-delivery-rate`.
+    Queue,
+}
+
+impl RateCount {
+    /// The time from which `rate` allows the next delivery, in milliseconds since 1970.
+    pub(super) fn next_delivery_at_ms(self, rate: Rate) -> u64 {
+        let tolerance_ns = BURST_NS.saturating_sub(rate.interval_ns());
+        self.0.saturating_sub(tolerance_ns).div_ceil(NS_PER_MS)
+    }
+
+    /// The time from which the count is as good as a new one, in milliseconds since 1970.
+    pub(super) fn rested_at_ms(self) -> u64 {
+        self.0.div_ceil(NS_PER_MS)
+    }
+
+    /// Counts a delivery at `now_ms`.
+    pub(super) fn add_delivery(&mut self, rate: Rate, now_ms: u64) {
+        let start_ns = self.0.max(now_ms.saturating_mul(NS_PER_MS));
+        self.0 = start_ns.saturating_add(rate.interval_ns());
+    }
+
+    /// Adapts the count to a changed rate, so that the next delivery waits for at most one interval
+    /// of the new `rate`.
+    pub(super) fn adapt_to(&mut self, rate: Rate, now_ms: u64) {
+        let ahead_max_ns = BURST_NS.max(rate.interval_ns());
+        let now_ns = now_ms.saturating_mul(NS_PER_MS);
+        self.0 = self.0.min(now_ns.saturating_add(ahead_max_ns));
+    }
+}
+
+impl QueueMachine {
+    /// Whether the queue's settings limit the rate of its deliveries.
+    #[inline]
+    pub fn has_rate_limit(&self) -> bool {
+        self.base.config.settings.has_rate_limit()
+    }
+
+    /// The time until which the queue may deliver no message at all; `None` if it may deliver now.
+    #[inline]
+    fn rate_limited_until_ms(&self) -> Option<u64> {
+        let rate = self.base.config.settings.delivery_rate?;
+        let allowed_ms = self.delivery_rate_count.next_delivery_at_ms(rate);
+        (allowed_ms > self.base.now_ms).then_some(allowed_ms)
+    }
+
+    /// Whether a rate limit forbids every delivery now.
+    #[inline]
+    pub(super) fn is_at_rate_limit(&self) -> bool {
+        self.rate_limited_until_ms().is_some()
+    }
+
+    /// Counts a delivery against the rate limits.
+    #[inline]
+    pub(super) fn count_delivery_for_rates(&mut self) {
+        if let Some(rate) = self.base.config.settings.delivery_rate {
+            self.delivery_rate_count
+                .add_delivery(rate, self.base.now_ms);
+        }
+    }
+
+    /// Adapts the counts to the `new` settings, just before these take effect.
+    pub(super) fn adapt_rate_counts(&mut self, new: &Arguments) {
+        match new.delivery_rate {
+            Some(rate) => self.delivery_rate_count.adapt_to(rate, self.base.now_ms),
+            None => self.delivery_rate_count = RateCount::default(),
+        }
+    }
+
+    /// When the rate limits need the next log entry. Without consumers they need none: a basic.get
+    /// brings its own.
+    #[inline]
+    pub(super) fn next_rate_deadline_ms(&self) -> Option<u64> {
+        let allowed_ms = self.rate_limited_until_ms()?;
+        // A consumer without credit counts too. It may be waiting for the notice that a message is
+        // deliverable, to get a share of its channel's prefetch limit.
+        if self.ready.is_empty() || self.base.consumers.visible_count() == 0 {
+            return None;
+        }
+        Some(allowed_ms.max(self.base.now_ms.saturating_add(WAKE_INTERVAL_MIN_MS)))
+    }
+
+    /// Whether a forward jump of the queue's time would let a delivery leave too early.
+    pub(super) fn has_running_rate_count(&self) -> bool {
+        self.delivery_rate_count.rested_at_ms() > self.base.now_ms
+    }
+
+    /// The rate limit that keeps ready messages from a consumer with credit, if one does.
+    pub(super) fn limiting_rate(&self) -> Option<LimitingRate> {
+        let is_limited = self.base.consumers.any_has_credit()
+            && !self.ready.is_empty()
+            && self.is_at_rate_limit();
+        is_limited.then_some(LimitingRate::Queue)
+    }
+}

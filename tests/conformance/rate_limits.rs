@@ -9,6 +9,7 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 use crate::case::{Case, consume, ctl, differs, exclusive, since, with};
 
 const QUEUE_RATE: &str = "x-delivery-rate";
+const KEY_RATE: &str = "x-message-group-rate";
 
 /// A client with a channel in confirm mode. `None` if the broker under test has no rate limits.
 fn begin() -> Option<(Client, u16)> {
@@ -87,6 +88,44 @@ fn a_policy_sets_and_lifts_a_rate_and_explain_queue_names_it() {
 }
 
 #[test]
+fn a_key_at_its_limit_holds_up_no_other() {
+    let case = Case::new();
+    let Some((mut client, channel)) = begin() else {
+        return;
+    };
+    let queue = case.queue("calls");
+    let arguments = Table::from([("x-message-group-by", "correlation-id")]);
+    client.call(channel, &with(&queue, "quorum", arguments));
+    let set_rate = |rate| {
+        ctl(&format!(
+            r#"set_policy {queue} ^{queue}$ '{{"message-group-concurrency":0,"message-group-rate":"{rate}"}}'"#
+        ))
+    };
+    set_rate("1/h");
+    client.call(channel, &consume(&queue, "worker"));
+    for body in ["a1", "a2", "a3", "b1"] {
+        let properties = Properties {
+            correlation_id: Some(body[..1].into()),
+            ..Properties::persistent()
+        };
+        client.publish(channel, "", &queue, &properties, body.as_bytes());
+    }
+    client.confirmed(channel);
+    assert_eq!(client.delivery(channel).text(), "a1");
+    assert_eq!(client.delivery(channel).text(), "b1");
+
+    let findings = ctl(&format!("explain_queue {queue}"));
+    let expected = "2 messages wait for the rate limit of their keys (message-group-rate 1/h)";
+    assert!(findings.contains(expected), "{findings}");
+
+    set_rate("10/s");
+    assert_eq!(client.delivery(channel).text(), "a2");
+    assert_eq!(client.delivery(channel).text(), "a3");
+    ctl(&format!("clear_policy {queue}"));
+    client.close();
+}
+
+#[test]
 fn an_invalid_rate_is_refused_with_the_valid_values() {
     let case = Case::new();
     let Some((mut client, _)) = begin() else {
@@ -98,6 +137,8 @@ fn an_invalid_rate_is_refused_with_the_valid_values() {
         ("quorum", QUEUE_RATE, "0/s".into(), examples),
         ("quorum", QUEUE_RATE, "5/d".into(), examples),
         ("stream", QUEUE_RATE, "5/s".into(), "classic and quorum"),
+        ("quorum", KEY_RATE, "fast".into(), examples),
+        ("quorum", KEY_RATE, "5/s".into(), "needs x-message-group-by"),
     ] {
         let channel = client.channel();
         let arguments = Table::from([(name, value)]);

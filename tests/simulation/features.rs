@@ -71,6 +71,8 @@ pub(crate) struct Settings {
     pub(crate) at_least_once: bool,
     /// The header with the key of the message groups, and their concurrency.
     grouping: Option<(&'static str, u64)>,
+    /// The key and the value of a rate limit.
+    rate: Option<(&'static str, &'static str)>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -156,8 +158,21 @@ impl QueuePlan {
             .for_each(|settings| settings.grouping = *random.pick(choices));
     }
 
+    /// Adds rate limits, which hold bursts back and still let the queue drain in time.
+    pub(crate) fn draw_rates(&mut self, random: &mut Random) {
+        let rates = [("delivery-rate", "100/s"), ("message-group-rate", "40/s")];
+        for settings in &mut self.settings {
+            let choices = if settings.grouping.is_some() {
+                &rates[..]
+            } else {
+                &rates[..1]
+            };
+            settings.rate = sometimes(random, 6, choices);
+        }
+    }
+
     pub(crate) fn needs_switch(&self) -> bool {
-        self.remembers || self.ever(|settings| settings.grouping.is_some())
+        self.remembers || self.ever(|settings| settings.grouping.is_some() || settings.rate.is_some())
     }
 
     /// The key under which the queue keeps this message in order, and whether priorities may
@@ -265,6 +280,7 @@ impl Settings {
             dead_letters,
             at_least_once,
             grouping: None,
+            rate: None,
         }
     }
 
@@ -308,6 +324,7 @@ impl Settings {
             ),
         ];
         definition.extend(self.limit.map(|(key, limit)| (key, json!(limit))));
+        definition.extend(self.rate.map(|(key, rate)| (key, json!(rate))));
         definition.retain(|(_, value)| !value.is_null());
         definition
     }

@@ -223,7 +223,7 @@ impl QueueMachine {
     }
 
     /// Whether messages are ready, but none can be delivered because each waits for others of its
-    /// message group to be settled.
+    /// message group to be settled, or for the rate of its key.
     #[inline]
     fn is_blocked_by_groups(&self) -> bool {
         !self.ready.is_empty() && !self.has_deliverable_message() && !self.is_at_rate_limit()
@@ -762,6 +762,11 @@ impl MachineRules for QueueMachine {
 
     fn read_state(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         self.read_snapshot(input)
+    }
+
+    fn snapshot_bytes(&self) -> u64 {
+        self.key_counts()
+            .map_or(0, |counts| counts.snapshot_bytes() as u64)
     }
 
     fn open_backup_snapshot(&self, base: Base) -> AnyMachine {

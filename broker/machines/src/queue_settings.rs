@@ -95,10 +95,16 @@ impl Arguments {
         self.grouping.as_ref()?.len_max
     }
 
-    /// Whether the rate of the queue's deliveries is limited.
+    /// Whether the rate of the queue's deliveries is limited, for all together or for each key.
     #[inline]
     pub fn has_rate_limit(&self) -> bool {
-        self.delivery_rate.is_some()
+        self.delivery_rate.is_some() || self.message_group_rate().is_some()
+    }
+
+    /// The most deliveries with one key (`x-message-group-rate`).
+    #[inline]
+    pub fn message_group_rate(&self) -> Option<Rate> {
+        self.grouping.as_ref()?.rate
     }
 
     /// Whether no two messages in the queue may have the same de-duplication key.
@@ -122,6 +128,9 @@ pub struct MessageGroupSettings {
     /// The number of ready messages with one key beyond which its publishes are refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub len_max: Option<u64>,
+    /// The most deliveries with one key; `None`: no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate: Option<Rate>,
 }
 
 impl MessageGroupSettings {
@@ -132,6 +141,7 @@ impl MessageGroupSettings {
             concurrency,
             fairness: Fairness::default(),
             len_max: None,
+            rate: None,
         }
     }
 
@@ -328,7 +338,7 @@ mod tests {
             r#"{"overflow": "RejectPublishDlx"}"#,
             r#"{"delivery_rate": {"count": 1, "period": "Second"}}"#,
             r#"{"delivery_rate": {"count": 2, "period": "Minute"}}"#,
-            r#"{"delivery_rate": {"count": 3, "period": "Hour"}}"#,
+            r#"{"grouping": {"by": "UserId", "concurrency": 0, "rate": {"count": 3, "period": "Hour"}}}"#,
             r#"{"key_cache": {"ttl_ms": 1, "len_max": 2, "header": "h"}, "grouping": {"by": {"Header": "h"}, "concurrency": 3}}"#,
             r#"{"grouping": {"by": "RoutingKey", "concurrency": 0}}"#,
             r#"{"grouping": {"by": "CorrelationId", "concurrency": 0}}"#,

@@ -23,6 +23,10 @@ pub(super) fn draw_options(seed: u64, random: &mut Random) -> Options {
         .features
         .iter_mut()
         .for_each(|plan| plan.draw_newer(newer));
+    let rates = &mut Random::new(seed, 172);
+    for plan in &mut options.features {
+        plan.draw_rates(rates);
+    }
     (
         options.queues,
         options.publishers,
@@ -44,6 +48,8 @@ pub(super) fn draw_options(seed: u64, random: &mut Random) -> Options {
     let mut shrink = |bound, small: [u32; 2]| *random.pick(&[bound, small[0], small[1]]);
     options.bounds = InternalLimits {
         stream_names_max: InternalLimits::DEFAULT.stream_names_max,
+        // The workload's messages have up to eight keys.
+        rate_counted_keys_max: 6,
         expiries_per_entry_max: shrink(options.bounds.expiries_per_entry_max as u32, [2, 10])
             as usize,
         dead_letter_throttle_threshold: shrink(

@@ -25,6 +25,9 @@ pub struct InternalLimits {
     /// The most named producers that a stream keeps, and the most stored offsets. Beyond that, it
     /// evicts those that were written longest ago.
     pub stream_names_max: usize,
+    /// The most keys whose deliveries a queue counts for `x-message-group-rate`. With that many,
+    /// its deliveries wait until a count ends.
+    pub rate_counted_keys_max: usize,
 }
 
 impl InternalLimits {
@@ -36,6 +39,7 @@ impl InternalLimits {
         dead_letters_in_flight_max: 8_192,
         dead_letter_bytes_in_flight_max: 4 << 20,
         stream_names_max: 100_000,
+        rate_counted_keys_max: 1_000_000,
     };
 }
 

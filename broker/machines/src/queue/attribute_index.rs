@@ -76,7 +76,8 @@ impl AttributeIndex {
     pub(super) fn set_grouping(&mut self, settings: Option<&MessageGroupSettings>) {
         let Some(settings) = settings else {
             if let Some(groups) = self.message_groups.take() {
-                drop_in_background_if_large(groups.message_count(), groups);
+                let len = groups.message_count() + groups.key_counts().len();
+                drop_in_background_if_large(len, groups);
             }
             return;
         };
@@ -224,9 +225,9 @@ impl AttributeIndex {
         {
             return;
         }
-        let before = take(self);
+        let mut before = take(self);
         let kept: Vec<MessageNumber> = kept.collect();
-        if let Some(groups) = &before.message_groups {
+        if let Some(groups) = &mut before.message_groups {
             self.message_groups = Some(Box::new(groups.copy_as_unsettled(&kept)));
         }
         for number in kept {

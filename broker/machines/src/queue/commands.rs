@@ -122,7 +122,7 @@ impl QueueMachine {
             return;
         };
 
-        self.count_delivery_for_rates();
+        self.count_delivery_for_rates(number);
         let unacked = UnackedMessage::new(message, slot, UnackedMessage::BASIC_GET_SLOT, seq);
         out.push(self.delivery_effect(number, &unacked));
         self.record_get_delivery(number, unacked, get.no_ack);

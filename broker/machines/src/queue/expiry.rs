@@ -15,6 +15,7 @@ impl QueueMachine {
     /// `had_expiry_backlog` says whether the previous entry left expired messages behind.
     #[inline]
     pub(super) fn handle_due_timers(&mut self, had_expiry_backlog: bool, out: &mut Vec<Effect>) {
+        self.update_due_key_counts();
         let requeued = self.requeue_due_delayed_messages();
         self.expire_within_entry_budget();
 

@@ -1,7 +1,7 @@
 //! Message groups: decides which message is delivered next, if the queue has `x-message-group-by`.
 //!
 //! A *message group* is the messages that have the same key. It is *eligible* if it has a ready
-//! message, and fewer unsettled ones than its concurrency allows; otherwise its ready messages are
+//! message, fewer unsettled ones than its concurrency allows, and is below its rate; otherwise its ready messages are
 //! *blocked*. The eligible groups wait in a *ring*, a circular list, for each [`DeliveryRank`]. The
 //! next delivery is the first ready message of the first message group in the best ring. A message
 //! group goes to the end of a ring after each of its deliveries, and when its rank changes. So
@@ -20,6 +20,7 @@
 //!
 //! This is only an index: the queue keeps the messages, and says when one changes its state.
 
+mod key_rates;
 mod length_limits;
 mod listing;
 
@@ -32,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use warren_proto::MessageNumber;
 use warren_proto::record::RemovalReason;
 
+pub(super) use self::key_rates::KeyCounts;
 use self::length_limits::GroupLength;
 pub use self::listing::{ListedMessageGroup, MessageGroupList, PassedOverGroup};
 use super::QueueMachine;
@@ -71,6 +73,8 @@ pub(super) struct MessageGroups {
     /// The message groups that have ready messages, by their length. `None` until the queue first
     /// drops a message for its length limit, so that other queues do not pay for this index.
     groups_by_length: Option<BTreeSet<GroupLength>>,
+    /// How far the keys have used `x-message-group-rate`.
+    key_counts: KeyCounts,
     /// Counts the deliveries, and wraps around. Only for operators: it differs between replicas.
     delivery_clock: u32,
 }
@@ -211,6 +215,7 @@ impl MessageGroups {
             ready_count: 0,
             ring_heads_by_rank: BTreeMap::new(),
             groups_by_length: None,
+            key_counts: KeyCounts::default(),
             delivery_clock: 0,
         }
     }
@@ -241,6 +246,7 @@ impl MessageGroups {
         self.groups.slot_upper_bound() * size_of::<MessageGroup>()
             + self.groups.len() * (KEY_ALLOCATION_BYTES + BTREE_ENTRY_OVERHEAD_BYTES)
             + self.key_bytes
+            + self.key_counts.memory_bytes()
             + self.grouped_messages.memory_bytes()
             + self.ready_behind_first.len()
                 * (size_of::<ReadyPosition>() + BTREE_ENTRY_OVERHEAD_BYTES)
@@ -330,10 +336,12 @@ impl MessageGroups {
         }
     }
 
-    /// Returns a copy that has only the messages with these numbers, all of them unsettled.
-    pub(super) fn copy_as_unsettled(&self, kept: &[MessageNumber]) -> Self {
+    /// Returns a copy that has only the messages with these numbers, all of them unsettled. The
+    /// counts of the keys' rates move to the copy.
+    pub(super) fn copy_as_unsettled(&mut self, kept: &[MessageNumber]) -> Self {
         let mut copy = Self {
             key_generation: self.key_generation,
+            key_counts: std::mem::take(&mut self.key_counts),
             ..Self::new(self.settings.clone())
         };
         for &number in kept {
@@ -608,10 +616,13 @@ impl MessageGroups {
     }
 
     /// The rank of the message group in `slot`; `None` if it cannot deliver, because it has no
-    /// ready message or is at its concurrency limit.
+    /// ready message, or is at its concurrency limit or its rate limit.
     fn rank_if_eligible(&self, slot: MessageGroupSlot) -> Option<DeliveryRank> {
         let group = &self.groups[slot];
-        if group.ready_count == 0 || !self.is_below_concurrency_limit(group) {
+        if group.ready_count == 0
+            || !self.is_below_concurrency_limit(group)
+            || self.key_counts.is_at_limit(&group.key)
+        {
             return None;
         }
         let priority = if self.settings.has_strict_order() {
@@ -708,6 +719,7 @@ impl MessageGroups {
     /// groups deliver.
     pub(super) fn write_snapshot(&self, out: &mut Writer) {
         out.put(self.key_generation);
+        self.key_counts.write_snapshot(out);
 
         // The position of each message group in the snapshot, by slot.
         let mut positions = vec![None; self.groups.slot_upper_bound()];
@@ -750,6 +762,7 @@ impl MessageGroups {
     ) -> Result<Self, Error> {
         let mut groups = Self::new(settings);
         groups.key_generation = input.take()?;
+        groups.key_counts = KeyCounts::read_snapshot(groups.settings.rate, input)?;
         groups.read_grouped_messages(input, state_of)?;
         groups.read_rings(input)?;
         Ok(groups)
@@ -906,7 +919,7 @@ impl QueueMachine {
         let own_slot = groups.find_group(key, groups.key_generation);
         let is_below_limit =
             own_slot.is_none_or(|slot| groups.is_below_concurrency_limit(&groups.groups[slot]));
-        !waits_for_older_generation && is_below_limit
+        !waits_for_older_generation && is_below_limit && !groups.key_counts.is_at_limit(key)
     }
 
     /// Removes the ready and delayed messages of the message groups with this key, up to the limit

@@ -355,7 +355,7 @@ impl QueueMachine {
             consumer.last_delivery_id,
         );
         if !consumer.attach.is_mover {
-            self.count_delivery_for_rates();
+            self.count_delivery_for_rates(number);
         }
         out.push(self.delivery_effect(number, &unacked));
         self.record_consumer_delivery(number, unacked);

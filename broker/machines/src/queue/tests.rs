@@ -74,7 +74,11 @@ fn summary(machine: &QueueMachine) -> String {
     let keys = Some(machine.base.deduplication_caches.key_count())
         .filter(|len| *len > 0)
         .map(|len| format!(", keys {len}"));
-    groups.chain(keys).collect()
+    let rate_counts = machine
+        .key_counts()
+        .filter(|counts| counts.len() > 0)
+        .map(|counts| format!(", rate counts {}", counts.len()));
+    groups.chain(keys).chain(rate_counts).collect()
 }
 
 #[test]

@@ -462,12 +462,21 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
 
 /// The finding for a queue whose consumers would take more than this rate limit lets through.
 fn rate_limit_finding(diagnostics: &QueueDiagnostics, limit: LimitingRate) -> FindingRow {
+    let settings = &diagnostics.settings;
     let (setting, rate) = match limit {
-        LimitingRate::Queue => ("delivery-rate", diagnostics.settings.delivery_rate),
+        LimitingRate::Queue => ("delivery-rate", settings.delivery_rate),
+        LimitingRate::Key | LimitingRate::CountedKeys => {
+            ("message-group-rate", settings.message_group_rate())
+        }
+    };
+    let cause = match limit {
+        LimitingRate::Queue => "for the rate limit",
+        LimitingRate::Key => "for the rate limit of their keys",
+        LimitingRate::CountedKeys => "because the queue counts the rates of too many keys",
     };
     let rate = rate.map_or_else(String::new, |rate| format!(" {rate}"));
     let mut finding = format!(
-        "{} for the rate limit ({setting}{rate})",
+        "{} {cause} ({setting}{rate})",
         messages(diagnostics.ready, "wait")
     );
     let mut severity = Severity::Info;

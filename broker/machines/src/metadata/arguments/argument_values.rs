@@ -322,6 +322,12 @@ pub(super) fn check_group_length(value: &Value, table: &Table) -> Result<(), Inv
     require_message_groups(table)
 }
 
+/// Accepts a rate for each key, if the queue has message groups.
+pub(super) fn check_group_rate(value: &Value, table: &Table) -> Result<(), InvalidValue> {
+    check_rate(value, table)?;
+    require_message_groups(table)
+}
+
 /// Refuses a setting of message groups if the queue's arguments ask for none.
 fn require_message_groups(table: &Table) -> Result<(), InvalidValue> {
     if !table.contains(GROUP_BY_ARGUMENT) {

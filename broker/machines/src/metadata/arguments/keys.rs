@@ -377,6 +377,17 @@ pub(super) static KEY_RULES: &[KeyRule] = &[
         .show_at(50, |settings, _| {
             Some(settings.delivery_rate?.to_string().into())
         }),
+    key_rule(GROUP_RATE_ARGUMENT)
+        .since_version(version::RATE_LIMITS)
+        .allow_argument(ALL_KINDS, values::check_group_rate)
+        .allow_in_policy(
+            CLASSIC_AND_QUORUM,
+            policy_values::is_rate,
+            "message group rate. Must be a text such as 50/s, 100/m or 1000/h",
+        )
+        .show_at(51, |settings, _| {
+            Some(settings.message_group_rate()?.to_string().into())
+        }),
     key_rule("x-queue-leader-locator")
         .allow_argument(ALL_KINDS, values::check_leader_locator)
         .allow_in_policy(
@@ -469,6 +480,7 @@ pub(super) static KEY_RULES: &[KeyRule] = &[
 const GROUP_CONCURRENCY_ARGUMENT: &str = "x-message-group-concurrency";
 const GROUP_FAIRNESS_ARGUMENT: &str = "x-message-group-fairness";
 const GROUP_LENGTH_ARGUMENT: &str = "x-message-group-max-length";
+const GROUP_RATE_ARGUMENT: &str = "x-message-group-rate";
 /// The default delivery limit of quorum queues.
 const DELIVERY_LIMIT_DEFAULT: u32 = 20;
 
@@ -874,6 +886,7 @@ impl<'a> ConfiguredValues<'a> {
             concurrency: concurrency.try_into().unwrap_or(u32::MAX),
             fairness,
             len_max: self.for_key(GROUP_LENGTH_ARGUMENT).lower_number(),
+            rate: self.for_key(GROUP_RATE_ARGUMENT).lower_rate(),
         }))
     }
 

@@ -176,8 +176,11 @@ fn rate() -> impl Strategy<Value = Option<Rate>> {
 }
 
 pub(super) fn config() -> impl Strategy<Value = Config> {
-    (config_without_rates(), rate()).prop_map(|(mut config, delivery_rate)| {
+    (config_without_rates(), rate(), rate()).prop_map(|(mut config, delivery_rate, key_rate)| {
         config.settings.delivery_rate = delivery_rate;
+        if let Some(grouping) = &mut config.settings.grouping {
+            grouping.rate = key_rate;
+        }
         config
     })
 }

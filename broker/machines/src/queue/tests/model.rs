@@ -88,6 +88,10 @@ pub(super) struct Model {
     turns: BTreeMap<MessageGroup, (Rank, u64)>,
     has_had_message_groups: bool,
     queue_bucket: Bucket,
+    /// The bucket of each key that has had a delivery.
+    key_buckets: BTreeMap<Vec<u8>, Bucket>,
+    /// The keys whose buckets are full.
+    keys_at_limit: BTreeSet<Vec<u8>>,
 }
 
 impl Model {
@@ -727,7 +731,7 @@ impl Model {
         if let Some(group) = &message.group {
             self.turns.remove(group);
         }
-        self.fill_buckets();
+        self.fill_buckets(seq);
         self.effects.push(self.deliver_effect(seq));
         self.update_turns();
         Some(seq)

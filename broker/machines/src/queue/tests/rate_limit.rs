@@ -1,5 +1,6 @@
 //! Rate limits over time, with a leader that writes an entry only for the machine's deadline.
 
+use warren_model::message::group_key::GroupBy;
 use warren_proto::record::encode_system_batch;
 
 use super::table::MESSAGE;
@@ -41,6 +42,17 @@ impl Leader {
     fn with_queue_rate(rate: &str) -> Self {
         Self::new(Arguments {
             delivery_rate: rate.parse().ok(),
+            ..Arguments::default()
+        })
+    }
+
+    fn with_key_rate(rate: &str) -> Self {
+        let grouping = MessageGroupSettings {
+            rate: rate.parse().ok(),
+            ..MessageGroupSettings::new(GroupBy::RoutingKey, 0)
+        };
+        Self::new(Arguments {
+            grouping: Some(Box::new(grouping)),
             ..Arguments::default()
         })
     }
@@ -121,6 +133,39 @@ fn deliveries_are_spread_evenly_also_across_a_restart() {
         leader.follow_deadlines(0);
         assert_eq!(leader.delivery_times_ms, expected_ms, "{rate}");
     }
+}
+
+#[test]
+fn one_key_reaches_a_high_rate() {
+    let mut leader = Leader::with_key_rate("10000/s");
+    leader.publish_and_consume(std::iter::repeat_n(7, 6_000));
+    leader.follow_deadlines(0);
+    assert_eq!(leader.delivery_times_ms.len(), 6_000);
+    assert_eq!(leader.delivery_times_ms.last(), Some(&500));
+    assert!(leader.entry_count <= 103, "{}", leader.entry_count);
+}
+
+#[test]
+fn many_keys_resume_in_steps_and_their_counts_take_memory_until_they_end() {
+    let keys = EXPIRED_MAX as u32 + 1;
+    let mut leader = Leader::with_key_rate("1/m");
+    leader.publish_and_consume((0..keys).chain(0..keys));
+    leader.restart();
+    assert_eq!(leader.machine.limiting_rate(), Some(LimitingRate::Key));
+    let memory_bytes = leader.machine.memory_bytes();
+
+    leader.follow_deadlines(0);
+    let counts: Vec<(u64, usize)> = leader
+        .delivery_times_ms
+        .chunk_by(|one, next| one == next)
+        .map(|equal| (equal[0], equal.len()))
+        .collect();
+    assert_eq!(
+        counts,
+        [(0, EXPIRED_MAX + 1), (60_000, EXPIRED_MAX), (60_005, 1)]
+    );
+    assert_eq!(leader.machine.snapshot_bytes(), 0);
+    assert!(leader.machine.memory_bytes() < memory_bytes);
 }
 
 #[test]

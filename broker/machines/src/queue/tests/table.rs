@@ -9,7 +9,7 @@
 //!                                      deduplicates, at-least-once, dead-letters-max=N, expired-max=N,
 //!                                      groups=CONCURRENCY [by-key] (by `group`, or else by `key`),
 //!                                      fair-workers, group-len=N,
-//!                                      cache-ttl=MS [cache-size=N], rate=RATE,
+//!                                      cache-ttl=MS [cache-size=N], rate=RATE, group-rate=RATE, rate-keys-max=N,
 //!                                      policy=DEFINITION (for all parts of a store)
 //! A COMMAND[; COMMAND]...            session A sends a batch, which becomes a log entry. Commands:
 //!                                      publish N [ttl=MS] [priority=N] [body=BYTES] [origin=GROUP:ID:FLOOR] [key=N]
@@ -162,6 +162,7 @@ fn config(words: &[&str]) -> Config {
         internal_limits: InternalLimits {
             pending_dead_letters_max: option(words, "dead-letters-max").unwrap_or(u32::MAX),
             expiries_per_entry_max: option(words, "expired-max").unwrap_or(InternalLimits::DEFAULT.expiries_per_entry_max),
+            rate_counted_keys_max: option(words, "rate-keys-max").unwrap_or(usize::MAX),
             ..InternalLimits::DEFAULT
         },
         settings: Arguments {
@@ -188,7 +189,7 @@ fn config(words: &[&str]) -> Config {
                 let by = if words.contains(&"by-key") { GroupBy::Header(DEFAULT_KEY_HEADER.into()) } else { GroupBy::RoutingKey };
                 let fairness = if words.contains(&"fair-workers") { Fairness::Workers } else { Fairness::Jobs };
                 let len_max = option(words, "group-len");
-                Box::new(MessageGroupSettings { fairness, len_max, ..MessageGroupSettings::new(by, concurrency) })
+                Box::new(MessageGroupSettings { fairness, len_max, rate: option(words, "group-rate"), ..MessageGroupSettings::new(by, concurrency) })
             }),
             delayed_retry: option(words, "retry").map(|min_ms: u64| DelayedRetry {
                 failed: !words.contains(&"retry-returned"),

@@ -40,6 +40,7 @@ const BADGES = [
       `Delayed retry: after ${duration(ms)}, at most ${duration(all["delayed-retry-max"])}`,
   ],
   ["rate", ["delivery-rate"], (rate) => `Rate limit: ${rate}`],
+  ["key rate", ["message-group-rate"], (rate) => `Rate limit for each key: ${rate}`],
   ["timeout", ["consumer-timeout"], (ms) => `Consumer timeout: ${duration(ms)}`],
   [
     "dedup",

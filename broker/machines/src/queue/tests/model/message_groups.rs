@@ -70,6 +70,7 @@ impl Model {
     fn is_below_limit(&self, group: &MessageGroup) -> bool {
         match self.concurrency() {
             _ if group.1.is_empty() => true,
+            _ if self.keys_at_limit.contains(&group.1) => false,
             0 => true,
             1 => self.members(group).all(|(_, message)| message.is_ready()),
             limit => self.unsettled_in(group) < limit,

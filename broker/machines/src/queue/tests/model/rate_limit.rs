@@ -45,24 +45,64 @@ impl Model {
         self.queue_wait_ms() == 0
     }
 
-    /// Counts a delivery.
-    pub(super) fn fill_buckets(&mut self) {
+    /// Counts the delivery of a message.
+    pub(super) fn fill_buckets(&mut self, seq: u64) {
         self.queue_bucket.fill(self.config.settings.delivery_rate);
+        if let Some((_, key)) = self.messages[&seq].group.clone()
+            && !key.is_empty()
+        {
+            let rate = self.config.settings.message_group_rate();
+            self.key_buckets.entry(key.clone()).or_default().fill(rate);
+            self.update_key_limit(key, rate);
+        }
     }
 
+    /// Lets time pass. Keys get their turns in the order in which their buckets have room again.
     pub(super) fn drain_buckets(&mut self, elapsed_ms: u64) {
         self.queue_bucket.drain(elapsed_ms);
+        let rate = self.config.settings.message_group_rate();
+        let mut keys_by_wait = BTreeSet::new();
+        for (key, bucket) in &mut self.key_buckets {
+            keys_by_wait.insert((bucket.wait_ms(rate), key.clone()));
+            bucket.drain(elapsed_ms);
+        }
+        for (_, key) in keys_by_wait {
+            self.update_key_limit(key, rate);
+        }
     }
 
     /// Precedes a change of the settings.
     pub(super) fn resize_buckets(&mut self, config: &Config) {
         self.queue_bucket.resize(config.settings.delivery_rate);
+        let rate = config.settings.message_group_rate();
+        for (key, mut bucket) in self.key_buckets.clone() {
+            bucket.resize(rate);
+            self.key_buckets.insert(key.clone(), bucket);
+            self.update_key_limit(key, rate);
+        }
     }
 
-    /// When a rate next allows the delivery of a message that it holds back from a consumer.
+    fn update_key_limit(&mut self, key: Vec<u8>, rate: Option<Rate>) {
+        if self.key_buckets[&key].wait_ms(rate) > 0 {
+            self.keys_at_limit.insert(key);
+        } else {
+            self.keys_at_limit.remove(&key);
+        }
+        self.update_turns();
+    }
+
+    /// When a rate may next allow the delivery of a message that it holds back from a consumer.
     pub(in crate::queue::tests) fn next_rate_due(&self) -> Option<u64> {
-        let wait_ms = self.queue_wait_ms();
-        let is_waiting = wait_ms > 0 && self.ready() > 0 && self.attached().count() > 0;
-        is_waiting.then_some(self.time_ms + wait_ms)
+        if self.ready() == 0 || self.attached().count() == 0 || self.next_ready().is_some() {
+            return None;
+        }
+        if !self.is_below_queue_rate() {
+            return Some(self.time_ms + self.queue_wait_ms());
+        }
+        let rate = self.config.settings.message_group_rate();
+        self.keys_at_limit
+            .iter()
+            .map(|key| self.time_ms + self.key_buckets[key].wait_ms(rate))
+            .min()
     }
 }

@@ -299,9 +299,13 @@ fn bad_input_changes_nothing_and_an_aborted_migration_goes_on_relaying() {
     own.close();
     refused(&new, &start, "it has 1 messages");
     ctl(&new, 0, &["purge_queue", "own"]);
-    assert!(
-        ctl(&new, 0, &["migrate", "plan", &url, "-p", "/"]).contains("queue 'own' is deleted here")
-    );
+    for name in ["b", "a"] {
+        let definition = r#"{"alternate-exchange":"rest"}"#;
+        ctl(&old, 0, &["set_policy", name, "^amq.match$", definition]);
+    }
+    let plan = ctl(&new, 0, &["migrate", "plan", &url, "-p", "/"]);
+    assert!(plan.contains("queue 'own' is deleted here"), "{plan}");
+    assert!(plan.contains("'a' ties with 'b' at priority 0"), "{plan}");
     assert!(!ctl(&new, 0, &["list_users"]).contains("app"));
 
     ctl(&new, 0, &start);

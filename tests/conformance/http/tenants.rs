@@ -405,3 +405,62 @@ fn every_connection_is_listed_and_only_an_administrator_closes_it() {
     assert_eq!(get(&listed).as_array().map(Vec::len), Some(2));
     assert_eq!(close(vhost, &monitor).status, 204);
 }
+
+#[test]
+fn a_second_policy_says_what_it_displaces_or_that_it_has_no_effect() {
+    let case = Case::new();
+    let Some((mut client, vhost)) = begin(&case) else {
+        return;
+    };
+    client.call(1, &durable("celery"));
+    let set_policy = |arguments: &str| ctl(&format!("set_policy -p {vhost} {arguments}"));
+    let dead_letters = r#"retries ^celery '{"dead-letter-exchange":"dead"}'"#;
+    assert_eq!(set_policy(&format!("-q {dead_letters}")), "");
+    assert!(set_policy(dead_letters).contains("note: The policy 'retries' applies to 1 queue"));
+
+    // The names decide the tie, so this one does not apply.
+    let fair = r#"^celery$ '{"message-group-by":"header:tenant"}'"#;
+    let said = set_policy(&format!("tenants {fair}"));
+    let tie = "'retries' ties with 'tenants'";
+    assert!(
+        said.contains("has no effect") && said.contains(tie),
+        "{said}"
+    );
+    assert!(ctl(&format!("explain_queue -p {vhost} celery")).contains(tie));
+
+    let said = set_policy(&format!("-q --priority 1 tenants {fair}"));
+    let loss =
+        "from the policy 'retries', so these keys no longer apply there: dead-letter-exchange";
+    assert!(said.contains(loss), "{said}");
+
+    // Over HTTP, only a request that asks for the findings gets a body.
+    let both = json!({"pattern": "^celery$", "priority": 1,
+        "definition": {"message-group-by": "header:tenant", "dead-letter-exchange": "dead"}});
+    let path = format!("/policies/{vhost}/tenants");
+    assert_eq!(ask("PUT", &path, &both.to_string()).status, 204);
+    let explained = ask("PUT", &format!("{path}?explain=true"), &both.to_string());
+    let finding = "The policy 'tenants' applies to 1 queue ('celery')";
+    assert_eq!(
+        explained.json(),
+        json!([{"severity": "info", "finding": finding, "advice": ""}])
+    );
+
+    // A policymaker gets no findings about another virtual host, nor sets operator policies so.
+    ctl(&format!("set_user_tags {vhost} policymaker"));
+    let login = format!(
+        "authorization: Basic {}\r\n",
+        base64(&format!("{vhost}:secret"))
+    );
+    for (path, status) in [
+        (path, 200),
+        ("/policies/%2F/foreign".to_owned(), 404),
+        (format!("/operator-policies/{vhost}/cap"), 401),
+    ] {
+        let path = format!("/api{path}?explain=true");
+        assert_eq!(
+            send("PUT", &path, &login, &both.to_string()).status,
+            status,
+            "{path}"
+        );
+    }
+}

@@ -142,6 +142,32 @@ export default {
     assert.deepEqual(await policies(), []);
   },
 
+  async "a policy says what it takes away, or that it has no effect"(stage) {
+    const vhost = await stage.vhost();
+    await (await stage.channel(vhost)).assertQueue("<b>jobs", { durable: true });
+    await stage.api("PUT", `policies/${encodeURIComponent(vhost)}/retries`, {
+      pattern: "jobs",
+      definition: { "dead-letter-exchange": "dead" },
+    });
+    const page = await stage.open({ at: "#/admin/policies" });
+    const form = card(page, "Set a policy");
+    const notice = (text) => form.getByRole("status").getByText(text);
+    const short = {
+      Name$: "short",
+      "Virtual host": vhost,
+      "Name pattern": "jobs",
+      Settings: "max-length: 3",
+    };
+    await submit(form, short);
+    await notice("'short' has no effect").waitFor();
+    await notice("'retries' ties with 'short'").waitFor();
+    await submit(form, { ...short, Priority: "1" });
+    await notice("'short' applies to 1 queue ('<b>jobs')").waitFor();
+    await notice(/from the policy 'retries'.*: dead-letter-exchange/).waitFor();
+    assert.equal(await notice("has no effect").count(), 0);
+    await stage.accessible(page, "what a policy does");
+  },
+
   async "declare, bind, unbind and delete an exchange"(stage) {
     const vhost = await stage.vhost();
     const of = encodeURIComponent(vhost);

@@ -159,13 +159,14 @@ pub struct EventRow {
 pub enum Severity {
     /// Messages are stuck until somebody intervenes.
     Problem,
-    /// Messages move slower than they could, or publishers are held back.
+    /// Messages move slower than they could, publishers are held back, or a setting may not do what
+    /// the operator has intended.
     Warning,
     #[default]
     Info,
 }
 
-/// One result of a queue's diagnosis.
+/// One result of a queue's diagnosis, or one thing that setting a policy has done.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FindingRow {

@@ -32,7 +32,7 @@ pub(super) mod export;
 mod import;
 mod mirror;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use document::confine_to_vhost;
 pub use import::DefaultAccount;
@@ -125,7 +125,7 @@ impl Admin {
         } else {
             Purpose::Import
         };
-        let plan = self
+        let (plan, _) = self
             .plan_import(
                 Catalog::clone(&self.view.catalog()),
                 vhost,
@@ -149,7 +149,8 @@ impl Admin {
         })
     }
 
-    /// The changes that a document asks for, if `catalog` would take them all.
+    /// The changes that a document asks for, if `catalog` would take them all, and the catalog as
+    /// it would be after them.
     async fn plan_import(
         &self,
         catalog: Catalog,
@@ -157,7 +158,7 @@ impl Admin {
         text: String,
         first: Option<&DefaultAccount>,
         purpose: Purpose,
-    ) -> Result<Plan, Failure> {
+    ) -> Result<(Plan, Catalog), Failure> {
         let refused = |text: String| Failure::new(Cause::Invalid, text);
         let (vhost, first) = (vhost.map(str::to_owned), first.cloned());
         let home = NodeIncarnation {
@@ -196,7 +197,8 @@ impl Admin {
                 event_vhost: events.is_enabled.then_some(&events.vhost),
             };
             let plan = import::plan(&catalog, &document, &target).map_err(refused)?;
-            dry_run(&catalog, &plan.phases).map(|()| plan)
+            let planned = dry_run(&catalog, &plan.phases)?;
+            Ok((plan, planned))
         };
         // A large document, or one with plaintext passwords to hash, would block the metadata's
         // thread for too long.
@@ -292,13 +294,18 @@ impl Admin {
 }
 
 /// Dry-runs all changes on a copy of the metadata, so that a refusal does not leave a partial
-/// import.
-fn dry_run(catalog: &Catalog, phases: &BTreeMap<Phase, Vec<PlannedChange>>) -> Result<(), Failure> {
+/// import. Returns that copy.
+fn dry_run(
+    catalog: &Catalog,
+    phases: &BTreeMap<Phase, Vec<PlannedChange>>,
+) -> Result<Catalog, Failure> {
     let mut changes: Vec<&PlannedChange> = phases.values().flatten().collect();
-    while let Err(refused) = catalog.dry_run(changes.iter().map(|planned| &planned.change)) {
-        changes.remove(refused.position).refused(refused.refusal)?;
+    loop {
+        match catalog.dry_run(changes.iter().map(|planned| &planned.change)) {
+            Ok(changed) => return Ok(changed),
+            Err(refused) => changes.remove(refused.position).refused(refused.refusal)?,
+        }
     }
-    Ok(())
 }
 
 impl PlannedChange {

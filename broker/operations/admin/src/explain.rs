@@ -14,6 +14,7 @@ use warren_proto::record::RemovalReason;
 use super::definitions::arguments::to_json;
 use super::local::Replica;
 use super::members::{counted_by, leader_of};
+use super::policy_effect::ties;
 use super::votes::QuorumLoss;
 use super::{Admin, Rows, json};
 
@@ -74,7 +75,7 @@ struct QueueDiagnostics {
 }
 
 /// Formats a number with thousands separators: 1,234,567.
-fn grouped(number: u64) -> String {
+pub(super) fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (place, digit) in digits.chars().enumerate() {
@@ -694,6 +695,9 @@ impl Admin {
                     advice: advice.to_owned(),
                 }]));
             }
+        }
+        if let Some(queue) = catalog.queue(vhost, name) {
+            found.extend(ties::of_queue(&catalog, queue));
         }
         if found.is_empty() {
             self.queue(vhost, name, Cause::Invalid)?;

@@ -72,6 +72,7 @@ mod node;
 mod nodes;
 mod partitions;
 mod peek;
+mod policy_effect;
 pub mod protocols;
 pub mod queue_row;
 mod queues;

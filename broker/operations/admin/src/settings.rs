@@ -130,7 +130,12 @@ impl Admin {
             .collect())
     }
 
-    pub(super) fn set_policy(&self, request: &Request, operator: bool) -> Result<Change, Failure> {
+    /// The policy that a request wants to set, if it is valid and there is room for it.
+    pub(super) fn requested_policy(
+        &self,
+        request: &Request,
+        operator: bool,
+    ) -> Result<SetPolicy, Failure> {
         let apply_to = match (request.front, request.text("apply-to")?) {
             (Front::Tool, _) => request.name("apply_to"),
             (Front::Http, "") => "all",
@@ -153,7 +158,7 @@ impl Admin {
         set.validate()
             .map_err(|refusal| Failure::refused(refusal.to_string()))?;
         self.check_room_for(&set)?;
-        Ok(Change::SetPolicy(set))
+        Ok(set)
     }
 
     pub(super) fn clear_policy(

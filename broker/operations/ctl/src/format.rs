@@ -39,7 +39,7 @@ pub(super) struct Style {
     formatter: Option<Formatter>,
     pub(super) banner: bool,
     headings: bool,
-    quiet: bool,
+    pub(super) quiet: bool,
 }
 
 impl Style {
@@ -379,7 +379,7 @@ pub(super) fn plain_lines(text: &str) -> String {
 
 /// Escapes control characters, so that a name with a newline, a tab or a terminal escape sequence
 /// cannot break a row.
-fn plain(text: &str) -> String {
+pub(super) fn plain(text: &str) -> String {
     if text.contains(char::is_control) {
         text.chars()
             .flat_map(|c| {

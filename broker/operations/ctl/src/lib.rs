@@ -16,7 +16,6 @@ use serde_json::Value;
 use warren_admin_api::naming;
 use warren_admin_api::{Cause, Failure, MemberRow, ProcessRow, Request};
 use warren_config::{self as config, Address, Config};
-use warren_machines::metadata::policy::{PolicyDefinition, is_ignored_key};
 
 mod checks;
 pub mod command;
@@ -427,19 +426,11 @@ impl Invocation {
     }
 
     /// What to write to standard error after the node has answered with `rows`, also with `-q`:
-    /// what was accepted but has no effect.
+    /// what was accepted but has no effect, and what a policy does.
     pub fn warning(&self, rows: &[Value]) -> Option<String> {
         let text = match self.plan.name {
             "set_policy" | "set_operator_policy" => {
-                let definition: PolicyDefinition =
-                    serde_json::from_str(self.request().name("definition")).ok()?;
-                let idle = definition
-                    .keys()
-                    .map(String::as_str)
-                    .filter(|key| is_ignored_key(key));
-                let idle =
-                    Some(idle.collect::<Vec<_>>().join(", ")).filter(|idle| !idle.is_empty())?;
-                format!("the policy is kept, but these of its keys have no effect: {idle}")
+                return Some(output::policy_findings(self.plan.style, rows));
             }
             "export_definitions" => {
                 let text: String = rows.iter().filter_map(Value::as_str).collect();

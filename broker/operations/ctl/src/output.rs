@@ -1,11 +1,11 @@
 //! The output of commands whose request has succeeded.
 
 use serde_json::{Value, json};
-use warren_admin_api::{Cause, Request};
+use warren_admin_api::{Cause, FindingRow, Request, Severity};
 use warren_machines::auth::{HashAlgorithm, PasswordHash};
 
 use super::checks::CheckResult;
-use super::format::{Columns, Style, entries, items, line, text, texts};
+use super::format::{Columns, Style, entries, items, line, plain, text, texts};
 use super::plan::Plan;
 use super::report::{self, ByteUnit};
 use super::{Exit, Invocation, expressions};
@@ -38,6 +38,28 @@ pub(super) fn result(shown: &Shown<'_>) -> Printed {
 
 pub(super) fn rows(shown: &Shown<'_>) -> Printed {
     Ok(shown.style.rows(&shown.plan.columns, shown.rows))
+}
+
+/// What a policy does, for standard error, with a line for each finding. `-q` leaves only the
+/// warnings.
+pub(super) fn policy_findings(style: Style, rows: &[Value]) -> String {
+    let mut lines = String::new();
+    for row in rows {
+        let Ok(row) = serde_json::from_value::<FindingRow>(row.clone()) else {
+            continue;
+        };
+        let label = match row.severity {
+            Severity::Info if style.quiet => continue,
+            Severity::Info => "note",
+            Severity::Warning | Severity::Problem => "warning",
+        };
+        lines += &format!("{label}: {}.", plain(&row.finding));
+        if !row.advice.is_empty() {
+            lines += &format!(" {}.", plain(&row.advice));
+        }
+        lines.push('\n');
+    }
+    lines
 }
 
 /// Prints queues. With a banner, it also says if some counts do not come from leaders.

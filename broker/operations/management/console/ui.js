@@ -70,6 +70,20 @@ export const Named = ({ kind, vhost, name }) =>
     vhost !== "/" && vhost !== chosenVhost.value && [" ", h("span", { class: "vhost" }, vhost)],
   );
 
+const MARKS = { problem: ["bad", "Problem"], warning: ["warn", "Warning"], info: ["", "Note"] };
+
+/** The node's findings about a queue or a policy, each with its severity and its advice. */
+export const FindingList = ({ findings }) =>
+  html`<ul class="findings">
+    ${findings.map(({ severity, finding, advice }) => {
+      const [tone, word] = MARKS[severity];
+      return html`<li key=${finding} class=${tone}>
+        <${Badge} tone=${tone}>${word}<//>
+        <p>${finding}.${advice && html`<small>${advice}.</small>`}</p>
+      </li>`;
+    })}
+  </ul>`;
+
 export const Failure = ({ error }) =>
   error && html`<p class="failure" role="alert">${error.message}</p>`;
 

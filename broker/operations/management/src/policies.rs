@@ -10,7 +10,7 @@ use super::request::Call;
 use super::response::{Handled, Response};
 use super::{Api, list, queues, verbs};
 
-pub(super) const BODY: &str = "pattern definition [apply-to] [priority]";
+const BODY: &str = "pattern definition [apply-to] [priority]";
 
 /// Any user may ask for this list without a permit, so its rows are rendered one at a time.
 pub(super) async fn list(api: Rc<Api>, call: Call, operator: bool) -> Handled {
@@ -27,6 +27,17 @@ pub(super) async fn list(api: Rc<Api>, call: Call, operator: bool) -> Handled {
         |policy| policy_row(policy, Front::Http),
     )
     .await
+}
+
+/// Sets a policy. RabbitMQ's response has no body, so only a request with `?explain=true` gets the
+/// findings that say what the policy does.
+pub(super) async fn put(api: Rc<Api>, call: Call, verb: &str, listing: &str) -> Handled {
+    if !call.is_set("explain") {
+        return verbs::put(api, call, verb, listing, BODY).await;
+    }
+    let request = call.request_with(verb, BODY)?.with("explain", true);
+    let findings = api.rows(&call, request).await?;
+    Ok(Response::json(&findings.into()))
 }
 
 /// A policymaker may neither lift a vhost's limits, nor have the next start bring back the

@@ -206,12 +206,12 @@ static ROUTES: &[Route] = routes! {
     small GET "/policies" Management policies::list(false) "Policies";
     small GET "/policies/{vhost}" Vhost policies::list(false) "Policies of a virtual host";
     small GET "/policies/{vhost}/{policy}" Vhost verbs::one("list_policies") "One policy";
-    heavy PUT "/policies/{vhost}/{policy}" Policymaker verbs::put("set_policy", "list_policies", policies::BODY) "Set a policy";
+    heavy PUT "/policies/{vhost}/{policy}" Policymaker policies::put("set_policy", "list_policies") "Set a policy";
     heavy DELETE "/policies/{vhost}/{policy}" Policymaker verbs::delete("clear_policy", "list_policies") "Delete a policy";
     small GET "/operator-policies" Management policies::list(true) "Operator policies";
     small GET "/operator-policies/{vhost}" Vhost policies::list(true) "Operator policies of a virtual host";
     small GET "/operator-policies/{vhost}/{policy}" Vhost verbs::one("list_operator_policies") "One operator policy";
-    small PUT "/operator-policies/{vhost}/{policy}" Administrator verbs::put("set_operator_policy", "list_operator_policies", policies::BODY) "Set an operator policy";
+    small PUT "/operator-policies/{vhost}/{policy}" Administrator policies::put("set_operator_policy", "list_operator_policies") "Set an operator policy";
     small DELETE "/operator-policies/{vhost}/{policy}" Administrator verbs::delete("clear_operator_policy", "list_operator_policies") "Delete an operator policy";
     small GET "/parameters" Policymaker verbs::list("list_parameters", "name") "Parameters of components";
     small GET "/parameters/{component}" Policymaker verbs::list("list_parameters", "name") "Parameters of a component";

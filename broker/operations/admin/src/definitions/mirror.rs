@@ -14,6 +14,7 @@ use super::{HASH, PlannedChange, Purpose};
 use crate::migration::refused;
 use crate::migration::source::{items, text};
 use crate::migration::survey::{Listing, setting};
+use crate::policy_effect::ties;
 use crate::{Admin, Failure};
 
 /// The global parameters that describe the source itself.
@@ -22,7 +23,7 @@ const OF_SOURCE: [&str; 4] = ["cluster_name", "cluster_tags", "internal_cluster_
 impl Admin {
     /// Copies the vhost's part of the source's `export`, as a step of the migration that has the
     /// record's revision. Notes the users in the record. Returns what is left out or replaced. With
-    /// `is_trial`, changes nothing in the metadata.
+    /// `is_trial`, changes nothing in the metadata, and also reports ties between policies.
     pub(crate) async fn copy_definitions(
         &self,
         (vhost, record): (&VhostName, &mut Migration),
@@ -80,7 +81,7 @@ impl Admin {
         let catalog = latest
             .dry_run(before.collect::<Vec<_>>().iter())
             .map_err(|error| refused(error.refusal.to_string()))?;
-        let mut plan = self
+        let (mut plan, planned_catalog) = self
             .plan_import(
                 catalog,
                 None,
@@ -108,8 +109,14 @@ impl Admin {
         }
         notes.dedup();
         if is_trial {
+            let vhost = vhost.clone();
+            let finding_ties = tokio::task::spawn_blocking(move || {
+                ties::notes_for_vhost(&planned_catalog, &vhost)
+            });
+            notes.extend(finding_ties.await.map_err(|_| Failure::unavailable())?);
             return Ok(notes);
         }
+        drop(planned_catalog);
         // A node that lagged at the start may have let a client in.
         let deleted = deletions.iter().filter_map(|planned| match planned.change {
             Change::DeleteQueue { group } => Some(group),

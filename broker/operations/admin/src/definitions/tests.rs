@@ -14,13 +14,13 @@ const HOME: NodeIncarnation = NodeIncarnation {
 };
 
 /// A new cluster's metadata machine, to which tests apply changes.
-struct World {
+pub(crate) struct World {
     machine: MetadataMachine,
     index: u64,
 }
 
 impl World {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::new_with(Some("guest"))
     }
 
@@ -60,11 +60,11 @@ impl World {
         world
     }
 
-    fn catalog(&self) -> &Catalog {
+    pub(crate) fn catalog(&self) -> &Catalog {
         self.machine.catalog()
     }
 
-    fn apply(&mut self, change: &Change) {
+    pub(crate) fn apply(&mut self, change: &Change) {
         self.index += 1;
         let meta = Meta {
             index: self.index,
@@ -118,7 +118,7 @@ impl World {
         Ok(plan)
     }
 
-    fn import(&mut self, document: &Value, vhost: Option<&str>) -> usize {
+    pub(crate) fn import(&mut self, document: &Value, vhost: Option<&str>) -> usize {
         let changes = self.plan(document, vhost).expect("every entry does");
         for change in changes.iter() {
             self.apply(change);

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 use warren_admin_api::Request;
 
-use super::{check, parse};
+use super::{check, parse, shown};
 use crate::{Cause, Exit, Failure, Next};
 
 /// Command lines that need no call to a node.
@@ -521,4 +521,22 @@ fn an_unknown_node_is_looked_up() {
         (seed.node.as_str(), seed.node_lookup()),
         ("10.0.0.2:7101", None)
     );
+}
+
+#[test]
+fn what_a_policy_does_goes_to_standard_error_only() {
+    let rows = [
+        json!({"severity": "info", "finding": "It applies to 'a\nb'"}),
+        json!({"severity": "warning", "finding": "It ties", "advice": "Decide"}),
+    ];
+    for command in ["set_policy", "set_operator_policy"] {
+        let warning = "warning: It ties. Decide.\n";
+        let all = format!("note: It applies to 'a\\nb'.\n{warning}");
+        for (option, expected) in [("--formatter=json", &*all), ("-q", warning)] {
+            let line = [command, option, "p", "^q", "{}"];
+            assert_eq!(shown(&line, &json!(rows)), shown(&line, &json!([])));
+            let invocation = parse(&line, &[]).expect("the line means something");
+            assert_eq!(invocation.warning(&rows).as_deref(), Some(expected));
+        }
+    }
 }

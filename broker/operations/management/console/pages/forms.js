@@ -8,14 +8,15 @@ import { Same } from "../actions.js";
 /**
  * A form that sends a change to the node. `fields`: `{ name, label, type, hint, options, start, isWide, isRequired }`.
  * `request` and `ctl` turn the entered values into the API request and the `warrenctl` command, which `Same` shows. The
- * input is kept if the node refuses the change.
+ * input is kept if the node refuses the change. `result` renders the node's answer, which stays until the next submission.
  */
-export function Form({ title, fields, start = {}, button, request, ctl, done, children }) {
+export function Form({ title, fields, start = {}, button, request, ctl, done, result, children }) {
   const empty = Object.fromEntries(
     fields.map((field) => [field.name, start[field.name] ?? field.start ?? ""]),
   );
   const values = useSignal(empty);
   const error = useSignal(null);
+  const answer = useSignal(null);
   const set = (name) => (event) => (values.value = { ...values.value, [name]: event.target.value });
   let line;
   try {
@@ -25,9 +26,10 @@ export function Form({ title, fields, start = {}, button, request, ctl, done, ch
   }
   const submit = async (event) => {
     event.preventDefault();
+    answer.value = null;
     try {
       if (line instanceof Error) throw line;
-      await send(...line);
+      answer.value = await send(...line);
       error.value = null;
       values.value = empty;
       tell(done);
@@ -58,6 +60,7 @@ export function Form({ title, fields, start = {}, button, request, ctl, done, ch
         <button class="main">${button}</button>
       </footer>
     </form>
+    ${result && html`<div class="result" role="status">${answer.value && result(answer.value)}</div>`}
   <//>`;
 }
 

@@ -4,7 +4,7 @@ import { get, path, usePoll } from "../api.js";
 import { many } from "../format.js";
 import { isAdministrator } from "../sign_in.js";
 import { Table } from "../table.js";
-import { Awaiting, Badge, Link } from "../ui.js";
+import { Awaiting, Badge, FindingList, Link } from "../ui.js";
 import { isShown, vhosts } from "../vhosts.js";
 import { ask } from "../actions.js";
 import { Form, settingsFrom, vhostField } from "./forms.js";
@@ -124,6 +124,7 @@ export function Policies() {
       title="Set a policy"
       button="Set the policy"
       done="The policy was set."
+      result=${(findings) => html`<${FindingList} findings=${findings} />`}
       start=${{ applies: "queues", priority: "0", kind: "user" }}
       fields=${[
         { name: "name", label: "Name", isRequired: true },
@@ -170,7 +171,7 @@ export function Policies() {
       ]}
       request=${({ name, vhost, pattern, applies, priority, kind, definition }) => [
         "PUT",
-        path([of({ kind }), vhost, name]),
+        path([of({ kind }), vhost, name], { explain: true }),
         {
           pattern,
           "apply-to": applies,

@@ -7,7 +7,18 @@ import { may } from "../rights.js";
 import { go } from "../route.js";
 import { isAdministrator } from "../sign_in.js";
 import { Table } from "../table.js";
-import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page, usePainted } from "../ui.js";
+import {
+  Awaiting,
+  Badge,
+  Card,
+  Empty,
+  Facts,
+  Failure,
+  FindingList,
+  Link,
+  Page,
+  usePainted,
+} from "../ui.js";
 import { ask, bindingCommand } from "../actions.js";
 import { Balance } from "./balance.js";
 import { consumerKey, useConsumerColumns } from "./consumers.js";
@@ -15,23 +26,10 @@ import { badges } from "./features.js";
 import { spans, useEvents } from "./overview.js";
 import { QueueTail } from "./tail.js";
 
-const MARKS = { problem: ["bad", "Problem"], warning: ["warn", "Warning"], info: ["", "Note"] };
-
 function Findings({ state }) {
+  const { data } = state.value;
   return html`<${Card} title="Diagnosis">
-    ${
-      state.value.data
-        ? html`<ul class="findings">
-          ${state.value.data.map(({ severity, finding, advice }) => {
-            const [tone, word] = MARKS[severity];
-            return html`<li key=${finding} class=${tone}>
-              <${Badge} tone=${tone}>${word}<//>
-              <p>${finding}.${advice && html`<small>${advice}.</small>`}</p>
-            </li>`;
-          })}
-        </ul>`
-        : html`<${Awaiting} state=${state} />`
-    }
+    ${data ? html`<${FindingList} findings=${data} />` : html`<${Awaiting} state=${state} />`}
   <//>`;
 }
 

@@ -215,8 +215,7 @@ pub enum Outcome {
     /// basic.reject without requeue: the queue drops or dead-letters the message, and the delivery
     /// counts as failed.
     Discard = 2,
-    /// basic.reject with requeue, or a channel that closed: the message is requeued, and the
-    /// delivery counts as failed.
+    /// basic.reject with requeue: the message is requeued, and the delivery counts as failed.
     Reject = 3,
     /// basic.nack with requeue, or basic.recover: the message is requeued, and the delivery does
     /// not count as failed.
@@ -224,6 +223,9 @@ pub enum Outcome {
     /// basic.nack without requeue: the queue drops or dead-letters the message, and the delivery
     /// does not count as failed.
     Decline = 5,
+    /// The message's channel or connection was closed in order. Like [`Outcome::Reject`], except
+    /// that a queue with message groups applies no retry delay. Release 0.1.0 cannot decode it.
+    Abandon = 6,
 }
 
 impl Outcome {
@@ -245,7 +247,30 @@ impl Outcome {
             3 => Ok(Self::Reject),
             4 => Ok(Self::Release),
             5 => Ok(Self::Decline),
+            6 => Ok(Self::Abandon),
             _ => Err(Error::Invalid("outcome")),
+        }
+    }
+}
+
+/// How a session has ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SessionEnd {
+    /// Its node has not said how, or no longer knows.
+    #[default]
+    Unknown = 0,
+    /// The client or the broker has closed the connection.
+    Closed = 1,
+    /// The connection has ended without a close handshake, or the client has missed its heartbeats.
+    Crashed = 2,
+}
+
+impl SessionEnd {
+    fn decode(number: u32) -> Self {
+        match number {
+            1 => Self::Closed,
+            2 => Self::Crashed,
+            _ => Self::Unknown,
         }
     }
 }
@@ -662,7 +687,7 @@ pub enum Command<'a> {
     /// record of which publishes up to that number it refused.
     RepliesReceived(queue::RepliesReceived),
     /// A session has ended (system command).
-    SessionDown(SessionId),
+    SessionDown(SessionId, SessionEnd),
     /// All processes of a node up to an incarnation have ended, and their sessions with them
     /// (system command).
     NodeDown {
@@ -1036,12 +1061,14 @@ impl<'a> Command<'a> {
                     node,
                     incarnation,
                     id,
+                    end,
                 } = decode_protobuf(payload, "session down")?;
-                Self::SessionDown(SessionId {
+                let session = SessionId {
                     node: NodeId(node),
                     incarnation,
                     id,
-                })
+                };
+                Self::SessionDown(session, SessionEnd::decode(end))
             }
             KIND_NODE_DOWN => {
                 let queue::NodeDown { node, incarnation } = decode_protobuf(payload, "node down")?;

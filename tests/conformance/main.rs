@@ -41,6 +41,7 @@ mod message_groups;
 mod mqtt;
 mod negotiation;
 mod operators;
+mod poison;
 mod policies;
 mod policy_rules;
 mod priorities;

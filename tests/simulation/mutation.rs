@@ -16,7 +16,7 @@ use warren_proto::GroupId;
 use warren_proto::queue::ClockLag;
 use warren_proto::record::{
     BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, NumberRange, Outcome, RemovalReason,
-    SessionId, decode_batches, encode_system_batch,
+    SessionEnd, SessionId, decode_batches, encode_system_batch,
 };
 use warren_proto::transport::{RepairMessage, repair_message};
 use warren_replicas::queue::transient::TransientQueue;
@@ -936,7 +936,9 @@ impl Mutation {
         let sessions: Vec<_> = machine.base().session_ids().collect();
         for session in sessions {
             let entry = match self {
-                Self::ForgetsSessions => encode_system_batch(&Command::SessionDown(session)),
+                Self::ForgetsSessions => {
+                    encode_system_batch(&Command::SessionDown(session, SessionEnd::Unknown))
+                }
                 Self::DropsHeld => {
                     let mut batch =
                         BatchWriter::new(session, machine.base().last_applied_seq(session) + 1);

@@ -43,6 +43,7 @@ mod publish;
 mod rate_limit;
 mod ready;
 mod snapshot;
+mod suspects;
 mod timeouts;
 
 use std::collections::BTreeSet;
@@ -50,7 +51,7 @@ use std::ops::{Index, IndexMut, Range};
 
 use warren_proto::MessageNumber;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::{Command, Outcome, SessionId};
+use warren_proto::record::{Command, SessionId};
 
 use self::attribute_index::AttributeIndex;
 use self::delayed::DelayedMessages;
@@ -60,6 +61,7 @@ pub use self::preview::{EarlyDelivery, PreviewMachine};
 pub use self::rate_limit::LimitingRate;
 use self::rate_limit::RateCount;
 use self::ready::{QueuedMessage, ReadyMessages};
+use self::suspects::Probations;
 use crate::base::backup::BackupReader;
 use crate::base::block_map::BlockMap;
 use crate::base::commands::apply_shared_command;
@@ -189,6 +191,7 @@ pub struct QueueMachine {
     unacked_bytes: u64,
     delayed: DelayedMessages,
     receivers: ReceiverStates,
+    probations: Probations,
     attribute_index: AttributeIndex,
     /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if
     /// the queue does not expire.
@@ -301,6 +304,7 @@ impl MachineRules for QueueMachine {
             unacked_bytes: 0,
             delayed: DelayedMessages::default(),
             receivers: ReceiverStates::default(),
+            probations: Probations::default(),
             attribute_index,
             last_used_at_ms: 0,
             early_delivery_lease: queue::Lease::default(),
@@ -379,6 +383,7 @@ impl MachineRules for QueueMachine {
             self.next_idle_check_at_ms(),
             self.delayed.next_ready_at_ms(),
             self.next_rate_deadline_ms(),
+            self.probations.next_end_ms(),
             self.base.deduplication_caches.next_cache_empty_at_ms(),
         ];
         deadlines.into_iter().flatten().min()
@@ -586,6 +591,7 @@ impl MachineRules for QueueMachine {
             receiver.unacked_count = 0;
         }
         self.attribute_index = AttributeIndex::default();
+        self.probations = Probations::default();
         self.next_ack_deadline_ms = 0;
         self.unacked = BlockMap::new();
         self.unacked_bytes = 0;
@@ -597,6 +603,7 @@ impl MachineRules for QueueMachine {
             self.restart_idle_time();
         }
         attach.is_suspended = self.receivers[slot].unanswered_handover_term > 0;
+        attach.is_paused_by_probation = self.probations.is_paused(self.base.session_id(slot));
         // Only a stream has a start position.
         attach.from = None;
         self.receivers[slot].has_asked_for_messages = true;
@@ -618,10 +625,7 @@ impl MachineRules for QueueMachine {
             ReclaimedMessages::Nothing => {}
             ReclaimedMessages::FromConsumer(slot) => {
                 if self.base.consumers.contains(slot) {
-                    self.settle_all_matching(
-                        |unacked| unacked.consumer_slot == slot,
-                        Outcome::Release,
-                    );
+                    self.release_messages_of_closed_consumer(slot);
                 }
             }
             ReclaimedMessages::FromSessions { slots, outcome } => {
@@ -638,7 +642,12 @@ impl MachineRules for QueueMachine {
         }
     }
 
+    fn on_session_crashed(&mut self, slot: SessionSlot) {
+        self.record_crash(slot);
+    }
+
     fn on_session_ended(&mut self, slot: SessionSlot, session: SessionId) {
+        self.probations.on_session_ended(session);
         let receiver = std::mem::take(&mut self.receivers[slot]);
         assert_eq!(
             receiver.unacked_count, 0,
@@ -688,6 +697,7 @@ impl MachineRules for QueueMachine {
             message_group_count: self
                 .message_groups()
                 .map_or(0, |groups| groups.group_count() as u64),
+            probation_count: self.probations.len() as u64,
             ready_bytes: self.ready.payload_bytes(),
             unacked_bytes: self.unacked_bytes,
             ..Stats::default()
@@ -732,6 +742,7 @@ impl MachineRules for QueueMachine {
             + self.unacked.memory_bytes()
             + self.delayed.len() * (2 * size_of::<UnackedMessage>() + BTREE_ENTRY_OVERHEAD_BYTES)
             + self.attribute_index.memory_bytes()
+            + self.probations.memory_bytes()
             + self.receivers.0.len() * size_of::<ReceiverState>()
     }
 

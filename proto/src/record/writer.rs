@@ -169,15 +169,12 @@ impl BatchWriter {
                 self.put_command_with_ranges(KIND_PARTS_LOST, &index.to_le_bytes(), holes);
             }
             Command::Configure(configure) => self.put_protobuf_command(KIND_CONFIGURE, configure),
-            &Command::SessionDown(SessionId {
-                node,
-                incarnation,
-                id,
-            }) => {
+            &Command::SessionDown(session, end) => {
                 let down = queue::SessionDown {
-                    node: node.get(),
-                    incarnation,
-                    id,
+                    node: session.node.get(),
+                    incarnation: session.incarnation,
+                    id: session.id,
+                    end: end as u32,
                 };
                 self.put_protobuf_command(KIND_SESSION_DOWN, &down);
             }

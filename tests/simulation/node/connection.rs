@@ -100,8 +100,8 @@ impl Session {
                         &token,
                     );
                 }
-                Effect::EndSession(groups) => {
-                    directory.end_session(groups, self.core.session().id())
+                Effect::EndSession(groups, end) => {
+                    directory.end_session(groups, self.core.session().id(), end)
                 }
                 Effect::DeleteExclusiveQueues => {
                     let session = self.core.session().id();

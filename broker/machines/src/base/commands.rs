@@ -212,6 +212,7 @@ fn start_consumer(
     // These fields are the queue's state, so a session cannot set them.
     attach.more_waits_sent = false;
     attach.is_suspended = false;
+    attach.is_paused_by_probation = false;
     machine.prepare_consumer(slot, &mut attach);
 
     let base = machine.base_mut();

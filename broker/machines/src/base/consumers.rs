@@ -111,6 +111,7 @@ impl Consumer {
     pub(crate) fn has_credit(&self) -> bool {
         let is_stopped = self.is_cancelled || self.is_standby || self.attach.is_suspended;
         !is_stopped
+            && !self.attach.is_paused_by_probation
             && !self.is_allowance_used_up()
             && self.has_link_credit()
             && self.has_prefetch_credit()
@@ -559,6 +560,22 @@ impl Consumers {
         }
     }
 
+    /// Pauses or resumes the consumers of a session that is on probation (`queue/suspects.rs`).
+    /// They resume in the order of their attachment.
+    pub(crate) fn set_paused_by_probation(
+        &mut self,
+        mut slots: Vec<ConsumerSlot>,
+        is_paused: bool,
+    ) {
+        slots.sort_unstable_by_key(|slot| self.by_slot[*slot].attach_order);
+        for &slot in &slots {
+            self.by_slot[slot].attach.is_paused_by_probation = is_paused;
+        }
+        for slot in slots {
+            self.update_rotation(slot);
+        }
+    }
+
     /// Whether a consumer that shares its channel's prefetch limit may still have to be told that
     /// more messages are ready.
     #[inline]
@@ -578,6 +595,7 @@ impl Consumers {
                 continue;
             };
             let lacks_only_allowance = !consumer.is_standby
+                && !consumer.attach.is_paused_by_probation
                 && consumer.is_allowance_used_up()
                 && consumer.has_prefetch_credit();
             if consumer.needs_backlog_notice() && lacks_only_allowance {

@@ -312,8 +312,8 @@ pub fn apply_shared_system_command(
     out: &mut Vec<Effect>,
 ) -> Result<(), MalformedCommand> {
     match command {
-        Command::SessionDown(session) if session != SessionId::SYSTEM => {
-            sessions::end_session(machine, session, out);
+        Command::SessionDown(session, end) if session != SessionId::SYSTEM => {
+            sessions::end_session(machine, session, end, out);
         }
         Command::NodeDown { node, incarnation } => {
             sessions::end_node_sessions(machine, node, incarnation, out);

@@ -190,6 +190,10 @@ pub trait MachineRules: Any + Debug + Send + Sync {
         self.base_mut().consumers.cancel(consumer_slots);
     }
 
+    /// Notes that the client of the session in `slot` has crashed. The session still has its
+    /// consumers and messages, and is removed next.
+    fn on_session_crashed(&mut self, slot: SessionSlot) {}
+
     /// Drops the machine's own state for a session that the base has just removed from `slot`.
     fn on_session_ended(&mut self, slot: SessionSlot, session: SessionId) {}
 

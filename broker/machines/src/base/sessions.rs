@@ -9,7 +9,7 @@
 
 use warren_proto::NodeId;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::{Outcome, SessionId};
+use warren_proto::record::{Outcome, SessionEnd, SessionId};
 
 use super::commands::delete_queue_if_no_consumers;
 use super::{
@@ -60,16 +60,26 @@ impl Base {
 pub(crate) fn end_session(
     machine: &mut impl MachineRules,
     session: SessionId,
+    end: SessionEnd,
     out: &mut Vec<Effect>,
 ) {
     machine.base_mut().remember_ended_session(session);
     out.push(Effect::SessionEnded { session });
     let slot = machine.base().session_slots.get(&session).copied();
-    remove_sessions(machine, slot.as_slice(), out);
+    if let Some(slot) = slot
+        && end == SessionEnd::Crashed
+    {
+        machine.on_session_crashed(slot);
+    }
+    let outcome = match end {
+        SessionEnd::Closed => Outcome::Abandon,
+        SessionEnd::Crashed | SessionEnd::Unknown => Outcome::Reject,
+    };
+    remove_sessions(machine, slot.as_slice(), outcome, out);
 }
 
 /// Ends all sessions of a node's processes up to this incarnation, and notifies each session that
-/// the queue has ended it.
+/// the queue has ended it. That is no crash of their clients, so it makes no message a suspect.
 pub(crate) fn end_node_sessions(
     machine: &mut impl MachineRules,
     node: NodeId,
@@ -86,12 +96,16 @@ pub(crate) fn end_node_sessions(
     for &slot in &slots {
         out.push(session_lost_notice(base.session_id(slot)));
     }
-    remove_sessions(machine, &slots, out);
+    remove_sessions(machine, &slots, Outcome::Reject, out);
 }
 
-/// Removes sessions and their consumers, and requeues their unacked messages. Each of these
-/// deliveries counts as failed.
-fn remove_sessions(machine: &mut impl MachineRules, slots: &[SessionSlot], out: &mut Vec<Effect>) {
+/// Removes sessions and their consumers, and requeues their unacked messages with `outcome`.
+fn remove_sessions(
+    machine: &mut impl MachineRules,
+    slots: &[SessionSlot],
+    outcome: Outcome,
+    out: &mut Vec<Effect>,
+) {
     let base = machine.base();
     let may_auto_delete = base.is_auto_delete_armed();
     let mut consumer_slots = Vec::new();
@@ -102,7 +116,7 @@ fn remove_sessions(machine: &mut impl MachineRules, slots: &[SessionSlot], out: 
     sorted_slots.sort_unstable();
     let take_back = ReclaimedMessages::FromSessions {
         slots: &sorted_slots,
-        outcome: Outcome::Reject,
+        outcome,
     };
     machine.cancel_consumers(&consumer_slots, take_back);
 

@@ -26,6 +26,9 @@ pub struct Stats {
     pub dead_letter_bytes: u64,
     /// The number of message groups (`x-message-group-by`) that have at least one message.
     pub message_group_count: u64,
+    /// The number of sessions that are on probation, because they have just got messages that are
+    /// suspected of crashing their consumers.
+    pub probation_count: u64,
     /// For a stream: the offsets of its oldest message and of its next one.
     pub first_and_next_offset: Option<(u64, u64)>,
     /// Consumers that are not cancelled.

@@ -1,6 +1,6 @@
 //! Attributes that only some messages have: an expiry time, a size that counts against a length
-//! limit, a deduplication key, a message group, consumers' annotations. A queue whose messages have
-//! none of these uses no memory for them.
+//! limit, a deduplication key, a message group, consumers' annotations, crashes. A queue whose
+//! messages have none of these uses no memory for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{size_of, take};
@@ -9,6 +9,7 @@ use warren_proto::MessageNumber;
 
 use super::background_drop::drop_in_background_if_large;
 use super::message_groups::MessageGroups;
+use super::suspects::CrashRecord;
 use crate::base::block_map::BlockMap;
 use crate::base::{BTREE_ENTRY_OVERHEAD_BYTES, ConsumerAnnotations, MessageGroupSettings};
 
@@ -40,6 +41,9 @@ pub(super) struct AttributeIndex {
     annotations_by_number: BTreeMap<MessageNumber, ConsumerAnnotations>,
     /// The memory that `modified` takes, in bytes.
     annotation_bytes: usize,
+    /// The records of the messages that were unsettled in a consumer's crash. The queue adds them
+    /// directly, and this index removes each with its message.
+    pub(super) crash_records: BlockMap<MessageNumber, CrashRecord>,
     /// The message groups, if the queue has them. The queue adds messages to them directly, and
     /// this index passes each later change of a message's state on to them.
     pub(super) message_groups: Option<Box<MessageGroups>>,
@@ -177,6 +181,9 @@ impl AttributeIndex {
                     .remove(&attributes.deduplication_key);
             }
         }
+        if !self.crash_records.is_empty() {
+            self.crash_records.remove(number);
+        }
         if self.annotations_by_number.is_empty() {
             return None;
         }
@@ -221,6 +228,7 @@ impl AttributeIndex {
     pub(super) fn keep_only(&mut self, kept: impl Iterator<Item = MessageNumber>) {
         if self.by_number.is_empty()
             && self.annotations_by_number.is_empty()
+            && self.crash_records.is_empty()
             && self.message_groups.is_none()
         {
             return;
@@ -232,6 +240,9 @@ impl AttributeIndex {
         }
         for number in kept {
             self.add(number, before.get(number));
+            if let Some(record) = before.crash_records.get(number) {
+                self.crash_records.insert(number, *record);
+            }
             if let Some(modified) = before.consumer_annotations(number) {
                 self.set_consumer_annotations(number, modified.clone());
             }
@@ -321,6 +332,7 @@ impl AttributeIndex {
     pub(super) fn memory_bytes(&self) -> usize {
         self.by_number.memory_bytes()
             + self.annotation_bytes
+            + self.crash_records.memory_bytes()
             + self
                 .message_groups
                 .as_ref()

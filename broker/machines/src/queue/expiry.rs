@@ -11,12 +11,13 @@ use crate::base::{DeadLetterReason, Effect, MachineRules as _, Overflow};
 
 impl QueueMachine {
     /// Handles all timers that are due at the time of a new log entry, before its commands are
-    /// applied: retry delays, message expiry, acknowledgement timeouts and `x-expires`.
+    /// applied: retry delays, probations, message expiry, acknowledgement timeouts and `x-expires`.
     /// `had_expiry_backlog` says whether the previous entry left expired messages behind.
     #[inline]
     pub(super) fn handle_due_timers(&mut self, had_expiry_backlog: bool, out: &mut Vec<Effect>) {
         self.update_due_key_counts();
         let requeued = self.requeue_due_delayed_messages();
+        let survived = self.end_due_probations();
         self.expire_within_entry_budget();
 
         // While a backlog of messages expires over several entries, the leader may hold clients'
@@ -27,7 +28,7 @@ impl QueueMachine {
             self.handle_ack_timeouts(out);
         }
         // A rate limit allows more deliveries as time passes.
-        if requeued > 0 || self.has_rate_limit() {
+        if requeued > 0 || survived > 0 || self.has_rate_limit() {
             self.after_command(out);
         }
         self.delete_if_idle(out);

@@ -14,7 +14,8 @@ use super::ready::{QueuedMessage, ReadyMessages};
 use super::{QueueMachine, UnackedMessage};
 use crate::base::consumer_annotations::merge_within_limits;
 use crate::base::{
-    Base, ConsumerAnnotations, DeadLetterReason, Effect, LogRef, MessagesToRemove, SessionSlot,
+    Base, ConsumerAnnotations, ConsumerSlot, DeadLetterReason, Effect, LogRef, MessagesToRemove,
+    SessionSlot,
 };
 
 /// The most memory for the annotations that consumers add to the messages of one queue, in bytes.
@@ -31,6 +32,9 @@ struct Settlement {
     /// If this time is in the future, a requeued message is delayed until then, instead of for the
     /// queue's retry delay. In milliseconds since 1970.
     redeliver_at_ms: u64,
+    /// Whether the messages return because their consumer, channel or connection was closed in
+    /// order.
+    is_orderly_close: bool,
 }
 
 impl Settlement {
@@ -40,13 +44,17 @@ impl Settlement {
         Self {
             outcome,
             redeliver_at_ms: 0,
+            is_orderly_close: outcome == Outcome::Abandon,
         }
     }
 
     /// Whether the delivery counts as failed.
     #[inline]
     fn is_failed_delivery(self) -> bool {
-        matches!(self.outcome, Outcome::Discard | Outcome::Reject)
+        matches!(
+            self.outcome,
+            Outcome::Discard | Outcome::Reject | Outcome::Abandon
+        )
     }
 }
 
@@ -89,7 +97,7 @@ impl SettlementDestinations<'_> {
                 return;
             }
             Outcome::Discard | Outcome::Decline => Some(DeadLetterReason::Rejected),
-            Outcome::Reject | Outcome::Release => {
+            Outcome::Reject | Outcome::Release | Outcome::Abandon => {
                 self.reason_to_dead_letter(number, settlement, failed_count)
             }
         };
@@ -146,6 +154,10 @@ impl SettlementDestinations<'_> {
         let now_ms = self.base.now_ms;
         let delay_ms = if settlement.redeliver_at_ms > now_ms {
             settlement.redeliver_at_ms - now_ms
+        } else if settlement.is_orderly_close && self.attribute_index.message_groups.is_some() {
+            // The worker had most likely only prefetched the message, and a delay would hold up its
+            // whole message group.
+            0
         } else if let Some(retry) = self.base.config.settings.delayed_retry {
             retry.delay_ms(settlement.is_failed_delivery(), message.failed_count)
         } else {
@@ -204,6 +216,7 @@ impl QueueMachine {
             outcome: Outcome::from_modified_flags(modify.is_failed, modify.is_undeliverable),
             redeliver_at_ms: requested_ms
                 .min(self.base.now_ms.saturating_add(REDELIVERY_DELAY_MAX_MS)),
+            is_orderly_close: false,
         };
         // Merging into an empty map removes repeated keys once, and not for each message.
         let annotations = merge_annotations(&[], &modify.annotations);
@@ -247,6 +260,21 @@ impl QueueMachine {
         );
     }
 
+    /// Requeues the messages of a consumer that its session has ended. Their deliveries do not
+    /// count as failed.
+    pub(super) fn release_messages_of_closed_consumer(&mut self, slot: ConsumerSlot) {
+        let settlement = Settlement {
+            is_orderly_close: true,
+            ..Settlement::new(Outcome::Release)
+        };
+        self.settle_matching_in_range(
+            MessageNumber::MIN,
+            MessageNumber::MAX,
+            |unacked| unacked.consumer_slot == slot,
+            settlement,
+        );
+    }
+
     /// Settles the unacked messages in `first..=last` for which `should_settle` returns true:
     /// removes, dead-letters, delays or requeues them, as `settlement` and the queue's settings
     /// say.
@@ -281,6 +309,10 @@ impl QueueMachine {
                             .consumer_slots
                             .remove(&consumer);
                     }
+                }
+                if unacked.failed_count > 0 {
+                    self.probations
+                        .on_settled(destinations.base, unacked.session_slot, number);
                 }
                 destinations.settle(number, unacked, settlement, no_ack);
             });
@@ -386,6 +418,9 @@ impl QueueMachine {
         self.base.totals.delivered += 1;
         if unacked.acquired_count > 0 {
             self.base.totals.redelivered += 1;
+        }
+        if unacked.failed_count > 0 {
+            self.put_on_probation_if_suspect(number, &unacked);
         }
         self.add_unacked(number, unacked);
     }

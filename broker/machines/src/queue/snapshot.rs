@@ -40,6 +40,9 @@ impl QueueMachine {
         if self.base.stamp().version >= version::RATE_LIMITS {
             out.put(self.delivery_rate_count);
         }
+        if self.base.stamp().version >= version::POISON_SUSPECTS {
+            self.write_suspects(out);
+        }
     }
 
     /// Reads and checks what [`QueueMachine::write_snapshot`] has written.
@@ -60,6 +63,9 @@ impl QueueMachine {
         }
         if self.base.stamp().version >= version::RATE_LIMITS {
             self.delivery_rate_count = input.take()?;
+        }
+        if self.base.stamp().version >= version::POISON_SUSPECTS {
+            self.read_suspects(input)?;
         }
 
         // An orphan's publish was lost with a leader, so it is in no log entry.
@@ -273,7 +279,7 @@ impl QueueMachine {
     }
 
     /// Whether the message with this number is ready, unacked or delayed.
-    fn has_message(&self, number: MessageNumber) -> bool {
+    pub(super) fn has_message(&self, number: MessageNumber) -> bool {
         self.ready.contains(number)
             || self.unacked.get(number).is_some()
             || self.delayed.contains(number)

@@ -7,6 +7,7 @@ mod model;
 mod modified;
 mod properties;
 mod rate_limit;
+mod suspects;
 pub(crate) mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,7 @@ use warren_proto::MessageNumber;
 use warren_proto::NodeId;
 use warren_proto::machine::Meta;
 use warren_proto::record::{
-    BatchWriter, NumberRange, Outcome, Publish, RemovalReason, StoredMessage,
+    BatchWriter, NumberRange, Outcome, Publish, RemovalReason, SessionEnd, StoredMessage,
 };
 use warren_proto::version;
 
@@ -37,7 +38,7 @@ const EXPIRED_MAX: usize = InternalLimits::DEFAULT.expiries_per_entry_max;
 fn the_machine_answers_as_the_scripts_say() {
     let files = "deliver settle sessions end limits outcomes retry expiry dead_letters \
                  priorities single_active timeouts configure allowances link_credit handover \
-                 message_groups recent_keys rate_limit";
+                 message_groups recent_keys rate_limit suspects";
     files
         .split(' ')
         .for_each(|name| table::check_file(&format!("queue/tests/cases/{name}.txt")));
@@ -295,6 +296,11 @@ fn check_limits(machine: &QueueMachine, numbers: &BTreeSet<MessageNumber>) {
             .iter()
             .all(|(number, _)| numbers.contains(&number)),
         "attributes without a message"
+    );
+    let mut crashed = attribute_index.crash_records.iter();
+    assert!(
+        crashed.all(|(number, _)| numbers.contains(&number)),
+        "a crash record without a message"
     );
     let ready = || {
         attribute_index

@@ -8,8 +8,8 @@ use proptest::prelude::*;
 use warren_proto::NodeId;
 use warren_proto::queue::{StreamFrom, stream_from::At};
 use warren_proto::record::{
-    BATCH_HEADER_LEN, BatchWriter, MessageOrigin, Publish, SessionId, encode_system_batch,
-    publish_offsets_and_lens,
+    BATCH_HEADER_LEN, BatchWriter, MessageOrigin, Publish, SessionEnd, SessionId,
+    encode_system_batch, publish_offsets_and_lens,
 };
 
 use warren_proto::machine::Meta;
@@ -210,7 +210,10 @@ impl World {
                 self.finish();
                 let id = self.sent[*who].0;
                 self.entry
-                    .extend_from_slice(&encode_system_batch(&Command::SessionDown(id)));
+                    .extend_from_slice(&encode_system_batch(&Command::SessionDown(
+                        id,
+                        SessionEnd::Unknown,
+                    )));
                 self.replace(*who);
             }
             Step::Configure(config) => {

@@ -26,7 +26,7 @@ use warren_proto::node::{
     AdminForward, AdminRows, ClockReading, NoReplica, NodeMessage, ReplicaCrashed, SessionCheck,
     SessionGone, node_message::Kind,
 };
-use warren_proto::record::{Command, SessionId, encode_system_batch};
+use warren_proto::record::{Command, SessionEnd, SessionId, encode_system_batch};
 use warren_proto::{METADATA_GROUP, queue, record};
 
 use crate::disk_watch::DiskWatch;
@@ -167,7 +167,7 @@ impl NodeInbox {
             incarnation: report.incarnation,
             id: report.id,
         };
-        let command = encode_system_batch(&Command::SessionDown(session));
+        let command = encode_system_batch(&Command::SessionDown(session, SessionEnd::Unknown));
         let batch = Inbound::batch(self.directory.node(), command);
         self.directory
             .try_send_to_group(GroupId(report.group), batch);

@@ -53,7 +53,7 @@ use warren_machines::metadata::{Catalog, Change, Queue, View};
 use warren_model::name::{UserName, VhostName};
 pub use warren_model::refusal::{Reason, Refusal};
 use warren_proto::queue::Get;
-use warren_proto::record::{Command, SessionId};
+use warren_proto::record::{Command, SessionEnd, SessionId};
 
 pub use self::access::RequiredPermission;
 pub use self::calls::{ExpectedResult, MachineCall};
@@ -176,9 +176,9 @@ pub enum Effect {
     /// Wait until all nodes have applied the metadata changes that this node has applied, and route
     /// by them. The result arrives as [`Completion::ProposeChange`].
     AwaitMetadataPropagation(ChannelId),
-    /// Tell these queues (by group id) that the session has ended. Nothing may be sent to those
-    /// queues afterwards.
-    EndSession(Vec<GroupId>),
+    /// Tell these queues (by group id) that the session has ended, and how. Nothing may be sent to
+    /// those queues afterwards.
+    EndSession(Vec<GroupId>, SessionEnd),
     /// Delete the session's exclusive queues.
     DeleteExclusiveQueues,
     /// Send a direct reply (RabbitMQ's direct reply-to) to the client that has made the request.
@@ -211,6 +211,8 @@ pub struct Session {
     /// `None` if there is no such deadline.
     phase_deadline_ms: Option<u64>,
     shutdown_stage: lifecycle::ShutdownStage,
+    /// What the session's queues are told about its end.
+    end: SessionEnd,
     login: opening::LoginState,
     /// Set while the session takes the steps of [`Session::connect`].
     pending_connect: Option<Box<connect::PendingConnect>>,
@@ -325,6 +327,7 @@ impl Session {
             now_ms,
             phase: Phase::Starting,
             shutdown_stage: lifecycle::ShutdownStage::NotStarted,
+            end: SessionEnd::Closed,
             login: opening::LoginState::default(),
             pending_connect: None,
             relay_close_reason: None,

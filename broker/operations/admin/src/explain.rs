@@ -50,6 +50,8 @@ struct QueueDiagnostics {
     unacked: u64,
     /// Requeued messages that wait for their retry delay.
     delayed: u64,
+    /// Connections that have just got messages which are suspected of crashing consumers.
+    probations: u64,
     /// Messages on their way to the dead-letter exchange.
     dead: u64,
     consumers: Vec<ConsumerFacts>,
@@ -294,6 +296,21 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
                 messages(diagnostics.delayed, "wait")
             ),
             "The setting delayed-retry-min says for how long",
+        );
+    }
+    if diagnostics.probations > 0 {
+        let who = match diagnostics.probations {
+            1 => "1 connection gets".to_owned(),
+            many => format!("{} connections get", grouped(many)),
+        };
+        add(
+            Severity::Warning,
+            format!(
+                "Consumers have crashed with the same messages, so {who} these suspects a few at \
+                 a time"
+            ),
+            "Look in the workers' logs for a message that crashes them, and stop workers with an \
+             orderly close",
         );
     }
     add_pace(diagnostics, &mut findings);
@@ -781,6 +798,7 @@ impl Admin {
         diagnostics.ready_bytes = leader.gauges.message_bytes_ready;
         diagnostics.unacked = leader.lengths.messages_unacknowledged;
         diagnostics.delayed = leader.gauges.messages_delayed;
+        diagnostics.probations = leader.gauges.probations;
         diagnostics.dead = leader.gauges.messages_dlx;
         diagnostics.losses = leader.losses;
         diagnostics.cut_off = partitions

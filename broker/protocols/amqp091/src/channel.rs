@@ -574,7 +574,7 @@ impl Channel {
         self.consumer_ids_by_tag.clear();
         // Messages that the client has received return to their queues with a higher delivery
         // count, as when a RabbitMQ channel process ends.
-        client.session.close_channel(self.id, Settlement::Reject);
+        client.session.close_channel(self.id, Settlement::Abandon);
     }
 
     /// The channel's state, for listings.

@@ -413,7 +413,7 @@ impl Channel {
         tracing::debug!(%peer, channel = self.id.number, ?fault, "session ended");
         self.send_due_dispositions(client);
 
-        client.session.close_channel(self.id, Outcome::Reject);
+        client.session.close_channel(self.id, Outcome::Abandon);
         for link in self.links.values() {
             if let Some(queue) = &link.temporary_queue {
                 let request = Request::DeleteTemporaryQueue(queue);

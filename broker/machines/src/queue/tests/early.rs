@@ -247,7 +247,10 @@ impl World {
             Step::End => {
                 let ended = std::mem::replace(client, Client::new(self.next_id.into())).id;
                 self.ended.push(ended);
-                self.propose(&encode_system_batch(&Command::SessionDown(ended)));
+                self.propose(&encode_system_batch(&Command::SessionDown(
+                    ended,
+                    SessionEnd::Crashed,
+                )));
             }
             Step::Commit => (0..3).for_each(|_| self.commit()),
             Step::Wait(wait_ms) => self.meta.timestamp_ms += wait_ms,
@@ -385,7 +388,10 @@ impl World {
         self.send(effects);
         self.propose(&encode_system_batch(&Command::Tick));
         for ended in self.ended.clone() {
-            self.propose(&encode_system_batch(&Command::SessionDown(ended)));
+            self.propose(&encode_system_batch(&Command::SessionDown(
+                ended,
+                SessionEnd::Crashed,
+            )));
         }
     }
 
@@ -683,7 +689,10 @@ fn a_link_with_credit_for_one_message_waits_for_no_commit() {
 fn a_successor_waits_for_the_commit_of_its_predecessors_acknowledgement_and_other_keys_do_not() {
     for (second, is_early) in [("a", false), ("b", true)] {
         let mut config = Config::default();
-        config.settings.grouping = Some(Box::new(MessageGroupSettings::new("routing-key".parse().expect("valid"), 1)));
+        config.settings.grouping = Some(Box::new(MessageGroupSettings::new(
+            "routing-key".parse().expect("valid"),
+            1,
+        )));
         let mut world = World::new(config);
         for (exchange, key) in [(b"1", "a"), (b"2", second)] {
             world.clients[1].core.publish(

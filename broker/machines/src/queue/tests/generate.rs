@@ -62,7 +62,7 @@ pub(super) enum Step {
     },
     /// Causes a sequence gap: sends all unsent commands except the first, which stays unsent.
     SendGap,
-    SessionDown,
+    SessionDown(SessionEnd),
     NodeUnreachable {
         incarnation: u64,
     },
@@ -133,7 +133,8 @@ fn allowance(chance: f64) -> impl Strategy<Value = Option<u32>> {
 
 fn step() -> impl Strategy<Value = Step> {
     let outcome = prop_oneof![
-        3 => Just(Outcome::Ack), 1 => Just(Outcome::Discard), 2 => Just(Outcome::Reject), 2 => Just(Outcome::Release)
+        3 => Just(Outcome::Ack), 1 => Just(Outcome::Discard), 2 => Just(Outcome::Reject), 2 => Just(Outcome::Release),
+        1 => Just(Outcome::Abandon)
     ];
     let picks = proptest::collection::vec(any::<u8>(), 1..8);
     prop_oneof![
@@ -157,7 +158,8 @@ fn step() -> impl Strategy<Value = Step> {
         24 => (0..4u8).prop_map(|repeat| Step::Send { repeat }),
         2 => (any::<u8>(), 1..4u8).prop_map(|(from, len)| Step::SendOld { from, len }),
         1 => Just(Step::SendGap),
-        1 => Just(Step::SessionDown),
+        1 => prop_oneof![Just(SessionEnd::Unknown), Just(SessionEnd::Closed)].prop_map(Step::SessionDown),
+        3 => Just(Step::SessionDown(SessionEnd::Crashed)),
         1 => (0..3u64).prop_map(|incarnation| Step::NodeDown { incarnation }),
         1 => (0..3u64).prop_map(|incarnation| Step::NodeUnreachable { incarnation }),
         2 => (0..8u64).prop_map(|next| Step::Resync { next }),
@@ -218,8 +220,19 @@ fn config_without_rates() -> impl Strategy<Value = Config> {
     let fairness = prop_oneof![Just(Fairness::Jobs), Just(Fairness::Workers)];
     let grouping = weighted(
         0.5,
-        (by, prop_oneof![Just(1), 0..4u32], fairness, weighted(0.3, 0..6u64))
-            .prop_map(|(by, concurrency, fairness, len_max)| Box::new(MessageGroupSettings { fairness, len_max, ..MessageGroupSettings::new(by, concurrency) })),
+        (
+            by,
+            prop_oneof![Just(1), 0..4u32],
+            fairness,
+            weighted(0.3, 0..6u64),
+        )
+            .prop_map(|(by, concurrency, fairness, len_max)| {
+                Box::new(MessageGroupSettings {
+                    fairness,
+                    len_max,
+                    ..MessageGroupSettings::new(by, concurrency)
+                })
+            }),
     );
     (first, second, grouping).prop_map(|(first, second, grouping)| {
         let (kind, delivery_limit, auto_delete, message_ttl_ms, expires_ms, len_max) = first;
@@ -275,6 +288,28 @@ pub(super) fn plain() -> impl Strategy<Value = Config> {
             },
         },
     )
+}
+
+/// Steps in which workers crash again and again with the same messages, and seldom settle them.
+pub(super) fn crashing_steps(len: usize) -> impl Strategy<Value = Vec<(usize, Step)>> {
+    let attach = (1..3u32, 0..12u32).prop_map(|(number, prefetch)| Step::Attach {
+        number,
+        prefetch,
+        priority: 0,
+        no_ack: false,
+        exclusive: false,
+        timeout_ms: 0,
+        allowance: None,
+    });
+    let step = prop_oneof![
+        6 => step(),
+        1 => (5..20u8, options()).prop_map(|(messages, options)| Step::Publish { messages, body: 1, options }),
+        3 => attach,
+        4 => Just(Step::Send { repeat: 0 }),
+        2 => Just(Step::SessionDown(SessionEnd::Crashed)),
+        2 => (0..4_000u64).prop_map(|wait_ms| Step::Tick { wait_ms }),
+    ];
+    proptest::collection::vec((0..2usize, step), 1..len)
 }
 
 pub(super) fn steps(len: usize) -> impl Strategy<Value = Vec<(usize, Step)>> {

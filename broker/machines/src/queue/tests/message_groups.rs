@@ -44,7 +44,10 @@ fn apply(machine: &mut QueueMachine, index: u64, fill: impl FnOnce(&mut BatchWri
 fn grouped(concurrency: u32) -> QueueMachine {
     let mut machine = QueueMachine::new(Config::default());
     let mut config = Config::default();
-    config.settings.grouping = Some(Box::new(MessageGroupSettings::new(GroupBy::RoutingKey, concurrency)));
+    config.settings.grouping = Some(Box::new(MessageGroupSettings::new(
+        GroupBy::RoutingKey,
+        concurrency,
+    )));
     let configure = encode_system_batch(&Command::Configure(config.to_configure_command(1)));
     machine.apply(
         &Meta {

@@ -11,15 +11,18 @@ mod message_groups;
 mod rate_limit;
 mod replies;
 mod sessions;
+mod suspects;
 
 use self::message_groups::{MessageGroup, Rank};
 use self::rate_limit::Bucket;
+use self::suspects::{Probation, Suspicion};
 
 #[derive(Clone, Debug)]
 struct Message {
     log_ref: LogRef,
     acquired: u32,
     failed: u32,
+    suspicion: Suspicion,
     holder: Option<Holder>,
     delayed_until_ms: Option<u64>,
     /// The message's deduplication key, if any, represented by its whole encoded properties. That
@@ -38,6 +41,15 @@ impl Message {
     fn is_ready(&self) -> bool {
         self.holder.is_none() && self.delayed_until_ms.is_none()
     }
+}
+
+/// Why a message comes back from its holder.
+#[derive(Clone, Copy, Debug)]
+enum Return {
+    Rejected,
+    Released,
+    Abandoned,
+    ConsumerClosed,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -92,6 +104,9 @@ pub(super) struct Model {
     key_buckets: BTreeMap<Vec<u8>, Bucket>,
     /// The keys whose buckets are full.
     keys_at_limit: BTreeSet<Vec<u8>>,
+    probations: BTreeMap<SessionId, Probation>,
+    /// How many probations each session has sat out with paused consumers.
+    survived_probations: BTreeMap<SessionId, u32>,
 }
 
 impl Model {
@@ -199,6 +214,7 @@ impl Model {
         expires
             .chain(rested)
             .chain(late)
+            .chain(self.next_probation_end_ms())
             .chain(self.next_idle_check())
             .min()
     }
@@ -252,6 +268,7 @@ impl Model {
                 .and_modify(|message| message.delayed_until_ms = None);
             self.update_turns();
         }
+        self.end_due_probations();
         self.expire();
         let late: Vec<(SessionId, u32)> = self
             .consumers
@@ -315,7 +332,7 @@ impl Model {
             .map(|(seq, _)| *seq)
             .collect();
         for seq in late {
-            self.requeue(seq, false);
+            self.requeue(seq, Return::Released);
         }
         self.update_rotation();
         if !was_cancelled {
@@ -511,7 +528,9 @@ impl Model {
                 .bytes_max
                 .is_some_and(|max| self.ready_size() + size > max);
         let is_refused = (is_full && self.config.settings.overflow != Overflow::DropHead)
-            || group.as_ref().is_some_and(|group| self.is_group_full(group));
+            || group
+                .as_ref()
+                .is_some_and(|group| self.is_group_full(group));
         let overflows = is_refused && !credit_available;
         let dies = overflows
             && self.config.settings.overflow == Overflow::RejectPublishDlx
@@ -558,6 +577,7 @@ impl Model {
             log_ref,
             acquired: 0,
             failed: 0,
+            suspicion: Suspicion::default(),
             holder: None,
             delayed_until_ms: None,
             key,
@@ -640,6 +660,7 @@ impl Model {
         let limit = u64::from(consumer.attach.prefetch);
         !consumer.cancelled
             && !self.is_standby(consumer)
+            && !self.is_paused(consumer.session)
             && !self.is_allowance_used_up(consumer)
             && if unlimited {
                 unwritten < UNWRITTEN_DELIVERIES_MAX
@@ -656,6 +677,7 @@ impl Model {
     /// Removes cancelled consumers without unsettled deliveries, and updates which consumers are in
     /// the rotation.
     fn update_rotation(&mut self) {
+        self.end_settled_probations();
         self.update_turns();
         self.choose_active();
         let gone: Vec<bool> = self
@@ -776,7 +798,11 @@ impl Model {
                 let has_groups = self.config.settings.grouping.is_some();
                 (
                     std::cmp::Reverse(consumer.attach.priority),
-                    if has_groups { self.unsettled(consumer) } else { 0 },
+                    if has_groups {
+                        self.unsettled(consumer)
+                    } else {
+                        0
+                    },
                     consumer.joined_rotation.expect("it is in the rotation"),
                 )
             };
@@ -801,12 +827,17 @@ impl Model {
             next.last_id = delivery;
             self.now += 1;
             next.joined_rotation = Some(self.now);
-            self.add_unacked(session, number, delivery);
+            if let Some(seq) = self.add_unacked(session, number, delivery) {
+                self.put_on_probation_if_suspect(session, seq);
+            }
         }
     }
 
     /// Requeues an unacked message, or removes it if it exceeds the delivery limit or has expired.
-    fn requeue(&mut self, seq: u64, failed: bool) {
+    fn requeue(&mut self, seq: u64, how: Return) {
+        let failed = matches!(how, Return::Rejected | Return::Abandoned);
+        let is_orderly_close = matches!(how, Return::Abandoned | Return::ConsumerClosed);
+        let may_wait = !is_orderly_close || self.config.settings.grouping.is_none();
         let message = self.messages.get_mut(&seq).expect("a held message");
         message.holder = None;
         message.acquired += 1;
@@ -824,6 +855,7 @@ impl Model {
         {
             self.remove_dead(seq, DeadLetterReason::Expired);
         } else if let Some(delayed_retry) = self.config.settings.delayed_retry
+            && may_wait
             && (if failed {
                 delayed_retry.failed
             } else {
@@ -846,6 +878,7 @@ impl Model {
         self.messages.clear();
         self.active = None;
         self.consumers.clear();
+        self.probations.clear();
         self.effects.push(Effect::QueueDeleted);
     }
 

@@ -10,7 +10,7 @@ use warren_proto::MessageNumber;
 use warren_proto::NodeId;
 use warren_proto::record::{BatchWriter, Publish, decode_batches, encode_system_batch};
 
-use super::generate::{Options, Step, config, plain, steps};
+use super::generate::{Options, Step, config, crashing_steps, plain, steps};
 use super::model::Model;
 use super::*;
 
@@ -218,11 +218,11 @@ impl World {
                     self.send(session, beyond);
                 }
             }
-            Step::SessionDown => {
+            &Step::SessionDown(end) => {
                 self.start_entry();
-                self.model.session_down(session);
+                self.model.session_down(session, end);
                 self.entry
-                    .extend_from_slice(&encode_system_batch(&Command::SessionDown(session)));
+                    .extend_from_slice(&encode_system_batch(&Command::SessionDown(session, end)));
                 self.apply();
                 // All commands that the session had sent arrive again after it has ended.
                 let sent = self.sessions.get(&session).map_or(0, |(_, sent)| *sent);
@@ -572,6 +572,15 @@ proptest! {
     }
 
     #[test]
+    fn a_queue_whose_workers_crash_does_what_the_model_does(
+        mut config in prop_oneof![config(), plain()], limit in 1..9u32, steps in crashing_steps(150)
+    ) {
+        config.auto_delete = false;
+        config.settings.delivery_limit = Some(limit);
+        machine_after(config, &steps);
+    }
+
+    #[test]
     fn a_corrupt_entry_does_not_break_the_machine(
         config in config(), steps in steps(40), flips in proptest::collection::vec((any::<usize>(), any::<u8>()), 0..6)
     ) {
@@ -621,7 +630,7 @@ proptest! {
             // entries without a panic.
             let mut effects = Vec::new();
             for session in world.current.clone() {
-                machine.apply(&meta(world.index + 1), &encode_system_batch(&Command::SessionDown(session)), &mut effects);
+                machine.apply(&meta(world.index + 1), &encode_system_batch(&Command::SessionDown(session, SessionEnd::Crashed)), &mut effects);
                 world.index += 1;
             }
         }

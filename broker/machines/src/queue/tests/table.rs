@@ -21,7 +21,7 @@
 //!                                      cancel C [requeue]
 //!                                      receipt C DELIVERY RANGE [acquired=N] [settled] · fenced TERM
 //!                                      received N (the replies to all commands up to number N)
-//!                                      ack|discard|reject|release RANGE[,RANGE]...
+//!                                      ack|discard|reject|release|abandon RANGE[,RANGE]...
 //!                                      modify RANGE [failed] [undeliverable] [at=MS]
 //!                                      garbage (a command that cannot be decoded) · skip (leaves out one number)
 //! A again FROM [TO]                  session A sends its commands from number FROM on (up to TO) again
@@ -30,7 +30,7 @@
 //! balance                            shows how many messages were taken in, and why they are gone
 //! configure VERSION [OPTION]...      new settings, with the options of `new`
 //! wait MS                            lets time pass before the next entry; each entry also takes a second
-//! down A                             session A has ended
+//! down A [closed|crashed]            session A has ended
 //! node-down NODE INCARNATION         a node's processes up to this incarnation have ended
 //! node-unreachable NODE INCARNATION  a node has been unreachable for too long
 //! resync A [C=NEXT]...               session A asks for deliveries to its consumers C from number NEXT on
@@ -52,7 +52,7 @@ use bytes::Bytes;
 use warren_model::message::deduplication::{DEFAULT_KEY_HEADER, KeyCacheSettings};
 use warren_model::message::group_key::GroupBy;
 use warren_proto::NodeId;
-use warren_proto::record::{BatchWriter, MessageOrigin, Publish};
+use warren_proto::record::{BatchWriter, MessageOrigin, Publish, SessionEnd};
 
 use super::*;
 use crate::queue_settings::Fairness;
@@ -269,9 +269,15 @@ impl World {
                 self.time_ms += ms;
                 return String::new();
             }
-            ["down", who] => self.apply(&warren_proto::record::encode_system_batch(
-                &Command::SessionDown(session(who)),
-            )),
+            ["down", who, ref how @ ..] => {
+                let end = match how {
+                    ["closed"] => SessionEnd::Closed,
+                    ["crashed"] => SessionEnd::Crashed,
+                    _ => SessionEnd::Unknown,
+                };
+                let command = Command::SessionDown(session(who), end);
+                self.apply(&warren_proto::record::encode_system_batch(&command));
+            }
             ["node-down", node, incarnation] => {
                 let command = Command::NodeDown {
                     node: number(node),
@@ -475,6 +481,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
         "ack" => settle(batch, Outcome::Ack),
         "discard" => settle(batch, Outcome::Discard),
         "reject" => settle(batch, Outcome::Reject),
+        "abandon" => settle(batch, Outcome::Abandon),
         "release" => settle(batch, Outcome::Release),
         "get" => batch.push(&Command::Get(queue::Get {
             no_ack: flag("no-ack"),
@@ -547,7 +554,10 @@ fn push(batch: &mut BatchWriter, command: &str) {
                 written: number(words[2]),
             }));
         }
-        "down" => batch.push(&Command::SessionDown(session(words[1]))),
+        "down" => batch.push(&Command::SessionDown(
+            session(words[1]),
+            SessionEnd::Unknown,
+        )),
         _ => push_own(batch, &words),
     }
 }

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use parking_lot::Mutex;
 use warren_cluster::GroupId;
 use warren_proto::node::{SessionEnded, node_message::Kind};
-use warren_proto::record::{Command, SessionId, encode_system_batch};
+use warren_proto::record::{Command, SessionEnd, SessionId, encode_system_batch};
 
 use super::{Directory, QUEUES_IN_FLIGHT_MAX, SessionEvent};
 
@@ -48,12 +48,21 @@ struct SessionEndNotices {
     sent: BTreeMap<NoticeKey, SentNotice>,
     /// For each ended session that has used more than [`NOTICES_IN_FLIGHT_MAX`] queues: the queues
     /// that were not told of its end yet. No list is empty.
-    unsent_by_session: BTreeMap<SessionId, VecDeque<GroupId>>,
+    unsent_by_session: BTreeMap<SessionId, VecDeque<UnsentNotice>>,
+}
+
+/// A "session ended" notice that was not sent yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct UnsentNotice {
+    group: GroupId,
+    end: SessionEnd,
 }
 
 /// How long a "session ended" notice has waited for the queue's acknowledgement.
 #[derive(Default)]
 struct SentNotice {
+    /// How the session has ended.
+    end: SessionEnd,
     /// The number of retries since the notice was first sent, or since a connection between nodes
     /// was last reset.
     retries_since_reset: u32,
@@ -81,7 +90,7 @@ struct AcknowledgedNotice {
     was_last_of_queue: bool,
     /// The next queue to tell of the session's end, now that the acknowledged notice has left the
     /// window.
-    next_queue: Option<GroupId>,
+    next_queue: Option<UnsentNotice>,
 }
 
 /// The "session ended" notices that one periodic retry has to send.
@@ -90,7 +99,7 @@ struct NoticesToSend {
     /// The notices to send again, sorted by queue.
     to_resend: Vec<NoticeKey>,
     /// The notices to send for the first time, for which their sessions' windows have room now.
-    to_send_first_time: Vec<NoticeKey>,
+    to_send_first_time: Vec<(SessionId, UnsentNotice)>,
 }
 
 impl SessionEndNotices {
@@ -103,7 +112,7 @@ impl SessionEndNotices {
     }
 
     /// Removes and returns the next queue that has yet to be told of the end of `session`.
-    fn pop_unnotified_queue(&mut self, session: SessionId) -> Option<GroupId> {
+    fn pop_unnotified_queue(&mut self, session: SessionId) -> Option<UnsentNotice> {
         let groups = self.unsent_by_session.get_mut(&session)?;
         let next = groups.pop_front();
         assert!(
@@ -120,11 +129,22 @@ impl SessionEndNotices {
 impl PendingSessionEnds {
     /// Records that a queue has yet to acknowledge the end of a session, unless
     /// [`PENDING_NOTICES_MAX`] such notices are pending already.
-    fn insert(&self, group: GroupId, session: SessionId) {
+    fn insert(&self, session: SessionId, notice: UnsentNotice) {
         let mut notices = self.0.lock();
         if notices.sent.len() < PENDING_NOTICES_MAX {
-            notices.sent.insert((group, session), SentNotice::default());
+            let sent = SentNotice {
+                end: notice.end,
+                ..SentNotice::default()
+            };
+            notices.sent.insert((notice.group, session), sent);
         }
+    }
+
+    /// How a session has ended, according to its pending notice for the queue `group`.
+    fn end_of(&self, group: GroupId, session: SessionId) -> SessionEnd {
+        let notices = self.0.lock();
+        let notice = notices.sent.get(&(group, session));
+        notice.map_or(SessionEnd::Unknown, |notice| notice.end)
     }
 
     /// Whether the queue has yet to acknowledge the end of any session.
@@ -186,10 +206,10 @@ impl PendingSessionEnds {
 
         for (session, room) in window_room {
             for _ in 0..room {
-                let Some(group) = notices.pop_unnotified_queue(session) else {
+                let Some(notice) = notices.pop_unnotified_queue(session) else {
                     break;
                 };
-                retry.to_send_first_time.push((group, session));
+                retry.to_send_first_time.push((session, notice));
             }
         }
         retry
@@ -199,31 +219,42 @@ impl PendingSessionEnds {
 impl Directory {
     /// Tells the queues `groups` that a session of this node has ended. A few are told at once, and
     /// each of the others when an earlier one has acknowledged the end or has stalled.
-    pub fn end_session(&self, groups: impl IntoIterator<Item = GroupId>, session: SessionId) {
-        let mut groups: VecDeque<GroupId> = groups.into_iter().collect();
-        if groups.len() > NOTICES_IN_FLIGHT_MAX {
-            let later_groups = groups.split_off(NOTICES_IN_FLIGHT_MAX);
+    pub fn end_session(
+        &self,
+        groups: impl IntoIterator<Item = GroupId>,
+        session: SessionId,
+        end: SessionEnd,
+    ) {
+        let notices = groups.into_iter().map(|group| UnsentNotice { group, end });
+        let mut notices: VecDeque<UnsentNotice> = notices.collect();
+        if notices.len() > NOTICES_IN_FLIGHT_MAX {
+            let later_notices = notices.split_off(NOTICES_IN_FLIGHT_MAX);
             self.pending_session_ends
                 .0
                 .lock()
                 .unsent_by_session
-                .insert(session, later_groups);
+                .insert(session, later_notices);
         }
-        for group in groups {
-            self.end_session_in_queue(group, session);
+        for notice in notices {
+            self.send_first_notice(session, notice);
         }
     }
 
-    /// Tells a queue that a session of this node has ended, and unsubscribes the session from its
-    /// leader changes.
+    /// Tells a queue that a session of this node has ended, without saying how, and unsubscribes
+    /// the session from its leader changes.
     ///
     /// The notice is resent until the queue acknowledges it. If too many notices are pending
     /// already, the queue's leader finds the ended session when it next compares its sessions with
     /// this node.
     pub fn end_session_in_queue(&self, group: GroupId, session: SessionId) {
-        self.pending_session_ends.insert(group, session);
-        self.send_session_ends(group, &[session]);
-        self.unwatch_leader(group, session);
+        self.end_session([group], session, SessionEnd::Unknown);
+    }
+
+    /// Sends a "session ended" notice for the first time, and keeps it for resending.
+    fn send_first_notice(&self, session: SessionId, notice: UnsentNotice) {
+        self.pending_session_ends.insert(session, notice);
+        self.send_session_ends(notice.group, &[session]);
+        self.unwatch_leader(notice.group, session);
     }
 
     /// Sends a queue's unacknowledged "session ended" notices again, to its new leader.
@@ -250,10 +281,11 @@ impl Directory {
         drop(groups);
 
         for session in sessions {
+            let end = self.pending_session_ends.end_of(group, *session);
             let sent = self.send_batch(
                 group,
                 &leader,
-                encode_system_batch(&Command::SessionDown(*session)),
+                encode_system_batch(&Command::SessionDown(*session, end)),
             );
             if let Err(error) = sent {
                 tracing::debug!(group = group.get(), ?session, %error, "the end of a session was not sent");
@@ -265,8 +297,8 @@ impl Directory {
     /// Tells queues again which sessions of this node have ended. To be called about once a second.
     pub fn retry_session_ends(&self) {
         let retry = self.pending_session_ends.advance_retries();
-        for (group, session) in retry.to_send_first_time {
-            self.end_session_in_queue(group, session);
+        for (session, notice) in retry.to_send_first_time {
+            self.send_first_notice(session, notice);
         }
 
         for notices in retry
@@ -310,7 +342,7 @@ impl Directory {
             self.remove_record_if_unused(group);
         }
         if let Some(next_queue) = removal.next_queue {
-            self.end_session_in_queue(next_queue, session);
+            self.send_first_notice(session, next_queue);
         }
     }
 
@@ -325,7 +357,7 @@ impl Directory {
             .filter(|(_, entry)| entry.watchers.contains(&session))
             .map(|(group, _)| *group)
             .collect();
-        self.end_session(watched_groups, session);
+        self.end_session(watched_groups, session, SessionEnd::Unknown);
     }
 
     /// Tells the sessions of this node that use the queue to close.
@@ -356,19 +388,24 @@ mod tests {
             id: 1,
         };
         let window = NOTICES_IN_FLIGHT_MAX as u64;
+        let notice = |group| UnsentNotice {
+            group: GroupId(group),
+            end: SessionEnd::Crashed,
+        };
         for group in 0..window {
-            ends.insert(GroupId(group), session);
+            ends.insert(session, notice(group));
         }
         ends.0
             .lock()
             .unsent_by_session
-            .insert(session, (window..100 * window).map(GroupId).collect());
+            .insert(session, (window..100 * window).map(notice).collect());
         assert_eq!(ends.advance_retries().to_send_first_time, []);
         let next = ends.advance_retries().to_send_first_time;
         assert_eq!(next.len(), NOTICES_IN_FLIGHT_MAX);
-        for (group, session) in next {
-            ends.insert(group, session);
+        for (session, notice) in next {
+            ends.insert(session, notice);
         }
+        assert_eq!(ends.end_of(GroupId(window), session), SessionEnd::Crashed);
         assert_eq!(
             ends.remove(GroupId::NONE, session),
             Some(AcknowledgedNotice {
@@ -382,7 +419,7 @@ mod tests {
             ends.remove(GroupId(window), session),
             Some(AcknowledgedNotice {
                 was_last_of_queue: true,
-                next_queue: Some(GroupId(2 * window))
+                next_queue: Some(notice(2 * window))
             })
         );
     }

@@ -211,6 +211,8 @@ metrics! {
         message_bytes_dlx,
         /// Message groups that have a message.
         message_groups,
+        /// Connections that have just got messages which are suspected of crashing consumers.
+        probations,
     }
 
     /// The disk IO of a queue's log.

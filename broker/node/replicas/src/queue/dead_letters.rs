@@ -38,7 +38,7 @@ use warren_machines::metadata::arguments::DeadLetterStrategy;
 use warren_machines::metadata::{Catalog, Queue, QueuePurpose, ReadLease, View};
 use warren_model::exchange::STEPS_BEFORE_YIELD_MAX;
 use warren_proto::record::{
-    BatchWriter, Command, MessageOrigin, NumberRange, RemovalReason, SessionId,
+    BatchWriter, Command, MessageOrigin, NumberRange, RemovalReason, SessionEnd, SessionId,
 };
 use warren_session::session::{CrashImpact, LeaderCache, OutputBacklog, QueueClients};
 
@@ -442,7 +442,7 @@ impl DeadLetterPublisher {
         };
         self.directory.close_session(session.id);
         self.directory
-            .end_session(session.outboxes.targets(), session.id);
+            .end_session(session.outboxes.targets(), session.id, SessionEnd::Closed);
     }
 }
 

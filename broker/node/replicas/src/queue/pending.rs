@@ -263,7 +263,7 @@ fn ends_session(batch: &Bytes, session: SessionId) -> bool {
         .flatten()
         .flat_map(|batch| batch.commands().flatten());
     commands.any(|command| match command {
-        Command::SessionDown(ended) => ended == session,
+        Command::SessionDown(ended, _) => ended == session,
         Command::NodeDown { node, incarnation } => {
             session.node == node && session.incarnation <= incarnation
         }

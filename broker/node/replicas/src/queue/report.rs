@@ -115,6 +115,7 @@ fn queue_gauges(stats: &Stats) -> QueueGauges {
         messages_dlx: stats.dead_letter_count,
         message_bytes_dlx: stats.dead_letter_bytes,
         message_groups: stats.message_group_count,
+        probations: stats.probation_count,
         ..QueueGauges::default()
     }
 }

@@ -27,7 +27,7 @@ use warren_model::message::read_timestamp_property;
 use warren_proto::node::{SessionCheck, node_message::Kind};
 use warren_proto::queue::Resync;
 use warren_proto::record::{
-    self, Command, SessionId, decode_batches, encode_system_batch, split_batches,
+    self, Command, SessionEnd, SessionId, decode_batches, encode_system_batch, split_batches,
 };
 
 use self::deferred::DeferredBatches;
@@ -514,7 +514,10 @@ impl TransientQueue {
                 return;
             }
             for session in ended_sessions {
-                self.apply_entry(encode_system_batch(&Command::SessionDown(session)), now_ms);
+                self.apply_entry(
+                    encode_system_batch(&Command::SessionDown(session, SessionEnd::Unknown)),
+                    now_ms,
+                );
             }
         }
     }

@@ -749,7 +749,7 @@ mod tests {
             state.end_turn(&mut Discard);
             assert!(state.session.is_finished());
             assert!(
-                matches!(&state.session.take_effects()[..], [Effect::EndSession(groups)] if *groups == [GROUP])
+                matches!(&state.session.take_effects()[..], [Effect::EndSession(groups, _)] if *groups == [GROUP])
             );
             let report = state
                 .take_statistics_report()

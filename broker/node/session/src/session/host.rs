@@ -181,8 +181,8 @@ impl SessionHost {
                     .query_reply_consumer(self.id, channel, &session.vhost, &token);
                 None
             }
-            Effect::EndSession(groups) => {
-                shared.directory.end_session(groups, self.id);
+            Effect::EndSession(groups, end) => {
+                shared.directory.end_session(groups, self.id, end);
                 None
             }
         }

@@ -19,6 +19,7 @@ use warren_machines::metadata::Kind;
 use warren_model::message::content::DeliveryContent;
 use warren_model::output::Output;
 use warren_proto::record::{Delivery, NumberRange, Outcome, StreamChunkHeader};
+use warren_proto::version;
 
 use super::activity::Activity;
 use super::confirm::{Confirm, Confirms};
@@ -423,8 +424,9 @@ impl Session {
     }
 
     /// Ends the channel's consumers, rolls its transaction back, settles its unsettled deliveries
-    /// with `outcome`, and discards its unconfirmed publishes and its pending request. The channel
-    /// counts towards the channel limits until `remove_channel` removes it.
+    /// with `outcome`, and discards its unconfirmed publishes and its pending request. A queue that
+    /// may not know [`Outcome::Abandon`] gets [`Outcome::Reject`] instead. The channel counts
+    /// towards the channel limits until `remove_channel` removes it.
     pub fn close_channel(&mut self, channel: ChannelId, outcome: Outcome) {
         if let Some(transaction) = self.take_transaction(channel) {
             self.undo_transaction(channel, transaction);
@@ -445,6 +447,13 @@ impl Session {
             for consumer in &consumers {
                 self.set_allowance(*consumer, Some(0));
             }
+            let is_outcome_known = outcome != Outcome::Abandon
+                || self.catalog().format_version() >= version::POISON_SUSPECTS;
+            let outcome = if is_outcome_known {
+                outcome
+            } else {
+                Outcome::Reject
+            };
             unacked.take(TagSelection::All, |_, message| {
                 if !message.is_requeued {
                     self.queues.settle_unacked(outcome, &message, self.now_ms);

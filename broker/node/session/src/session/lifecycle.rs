@@ -9,6 +9,7 @@
 //! the *switch* is the pause in which this cluster takes it over.
 
 use warren_cluster::GroupId;
+use warren_proto::record::SessionEnd;
 
 use super::activity::Activity;
 use super::events::Event;
@@ -224,6 +225,7 @@ impl Session {
             let user = &self.display_user_name;
             let vhost = &self.vhost;
             tracing::warn!(%peer, %user, %vhost, "connection lost: its client did not close it");
+            self.end = SessionEnd::Crashed;
         }
         self.begin_close(CloseMode::HangUp);
     }
@@ -309,7 +311,7 @@ impl Session {
         let mut groups: Vec<GroupId> = self.queues.groups().collect();
         groups.sort_unstable();
         if !groups.is_empty() {
-            self.effects.push(Effect::EndSession(groups));
+            self.effects.push(Effect::EndSession(groups, self.end));
         }
 
         let deadline_ms = self.now_ms + SHUTDOWN_STAGE_TIMEOUT_MS;
@@ -401,6 +403,7 @@ impl Session {
         let heartbeat_ms = self.io.incoming_heartbeat_ms;
         if heartbeat_ms > 0 && self.now_ms >= self.last_alive_at_ms() + 2 * heartbeat_ms {
             tracing::warn!(peer = %self.endpoints.peer, "missed heartbeats from the client");
+            self.end = SessionEnd::Crashed;
             self.pending_events.push_back(Event::HeartbeatTimeout);
             return;
         }

@@ -75,9 +75,9 @@ impl Model {
                             self.remove_dead(number, DeadLetterReason::Rejected);
                             self.update_rotation();
                         }
-                        Outcome::Reject | Outcome::Release => {
-                            self.requeue(number, *outcome == Outcome::Reject);
-                        }
+                        Outcome::Reject => self.requeue(number, Return::Rejected),
+                        Outcome::Release => self.requeue(number, Return::Released),
+                        Outcome::Abandon => self.requeue(number, Return::Abandoned),
                     }
                 }
             }
@@ -111,7 +111,7 @@ impl Model {
                     };
                     let unacked = self.messages.iter().filter(|(_, message)| of(message));
                     for number in unacked.map(|(number, _)| *number).collect::<Vec<_>>() {
-                        self.requeue(number, false);
+                        self.requeue(number, Return::ConsumerClosed);
                     }
                 }
                 self.update_rotation();
@@ -181,7 +181,7 @@ impl Model {
                         std::mem::replace(&mut consumer.attach.echo, grant.echo) != grant.echo;
                 }
             }
-            Command::SessionDown(_)
+            Command::SessionDown(..)
             | Command::NodeDown { .. }
             | Command::NodeUnreachable { .. }
             | Command::ClockLag(_)

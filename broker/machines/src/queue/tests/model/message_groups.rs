@@ -58,7 +58,8 @@ impl Model {
     }
 
     fn ready_in(&self, group: &MessageGroup) -> impl Iterator<Item = (&u64, &Message)> {
-        self.members(group).filter(|(_, message)| message.is_ready())
+        self.members(group)
+            .filter(|(_, message)| message.is_ready())
     }
 
     fn unsettled_in(&self, group: &MessageGroup) -> usize {
@@ -123,7 +124,8 @@ impl Model {
     pub(super) fn update_turns(&mut self) {
         let mut turns = BTreeMap::new();
         let grouping = self.config.settings.grouping.as_ref();
-        let counts_workers = grouping.is_some_and(|grouping| grouping.fairness == Fairness::Workers);
+        let counts_workers =
+            grouping.is_some_and(|grouping| grouping.fairness == Fairness::Workers);
         for (seq, message) in &self.messages {
             let Some(group) = &message.group else {
                 continue;
@@ -131,8 +133,16 @@ impl Model {
             if self.first_in(group) != Some(*seq) || !self.is_below_limit(group) {
                 continue;
             }
-            let priority = if self.concurrency() == 1 { message.own_priority } else { 0 };
-            let unsettled = if counts_workers { self.unsettled_in(group) } else { 0 };
+            let priority = if self.concurrency() == 1 {
+                message.own_priority
+            } else {
+                0
+            };
+            let unsettled = if counts_workers {
+                self.unsettled_in(group)
+            } else {
+                0
+            };
             let rank = (Reverse(priority), unsettled);
             self.now += 1;
             let kept = self.turns.get(group).filter(|(old, _)| *old == rank);

@@ -68,7 +68,7 @@ impl Model {
                 let not_empty = not_empty || neither && !delete.if_unused;
                 ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty })
             }
-            Command::SessionDown(_)
+            Command::SessionDown(..)
             | Command::NodeDown { .. }
             | Command::NodeUnreachable { .. }
             | Command::ClockLag(_)

@@ -38,12 +38,20 @@ impl Model {
         ReplyKind::Attached(queue::Attached { offset: None })
     }
 
-    pub(in crate::queue::tests) fn session_down(&mut self, session: SessionId) {
+    pub(in crate::queue::tests) fn session_down(&mut self, session: SessionId, end: SessionEnd) {
         if !self.ended_sessions.contains(&session) {
             self.ended_sessions.push(session);
         }
         self.effects.push(Effect::SessionEnded { session });
-        self.end_sessions(|other| other == session);
+        if end == SessionEnd::Crashed {
+            self.record_crash(session);
+        }
+        let how = if end == SessionEnd::Closed {
+            Return::Abandoned
+        } else {
+            Return::Rejected
+        };
+        self.end_sessions(|other| other == session, how);
     }
 
     pub(in crate::queue::tests) fn node_down(&mut self, node: NodeId, incarnation: u64) {
@@ -52,7 +60,7 @@ impl Model {
         self.effects
             .extend(ended.clone().copied().map(session_lost_notice));
         self.ended_with_node.extend(ended);
-        self.end_sessions(ends);
+        self.end_sessions(ends, Return::Rejected);
     }
 
     pub(super) fn is_forgotten(&self, session: SessionId) -> bool {
@@ -110,7 +118,7 @@ impl Model {
         // The machine requeues in the order of message numbers, whatever the session.
         unacked.sort_unstable();
         for seq in unacked {
-            self.requeue(seq, false);
+            self.requeue(seq, Return::Released);
         }
         self.update_rotation();
         if has_ended {
@@ -120,7 +128,7 @@ impl Model {
         self.deliver_ready();
     }
 
-    fn end_sessions(&mut self, ends: impl Fn(SessionId) -> bool) {
+    fn end_sessions(&mut self, ends: impl Fn(SessionId) -> bool, how: Return) {
         let attached = self.attached().count();
         for consumer in self
             .consumers
@@ -136,9 +144,11 @@ impl Model {
             .filter(|(_, message)| unacked(message))
             .map(|(number, _)| *number);
         for number in numbers.collect::<Vec<_>>() {
-            self.requeue(number, true);
+            self.requeue(number, how);
         }
         self.last_seqs.retain(|session, _| !ends(*session));
+        self.survived_probations
+            .retain(|session, _| !ends(*session));
         self.refused.retain(|session, _| !ends(*session));
         self.update_rotation();
         if self.attached().count() < attached {

@@ -1,6 +1,6 @@
 use warren_proto::NodeId;
 use warren_proto::queue;
-use warren_proto::record::{BatchWriter, Command, NumberRange, Outcome, Publish};
+use warren_proto::record::{BatchWriter, Command, NumberRange, Outcome, Publish, SessionEnd};
 
 use super::*;
 
@@ -113,7 +113,7 @@ fn commands_that_read_messages_wait_for_earlier_publishes() {
 fn system_commands_go_before_publishes() {
     let mut pending = PendingBatches::default();
     pending.push(publish(1, 1));
-    let down = record::encode_system_batch(&Command::SessionDown(session(9)));
+    let down = record::encode_system_batch(&Command::SessionDown(session(9), SessionEnd::Unknown));
     pending.push(down.clone());
     assert_eq!(pending.take_for_entry(ALL, None)[0], down);
 }
@@ -121,7 +121,7 @@ fn system_commands_go_before_publishes() {
 #[test]
 fn the_end_of_a_session_stays_behind_its_publishes() {
     let ends = [
-        Command::SessionDown(session(1)),
+        Command::SessionDown(session(1), SessionEnd::Unknown),
         Command::NodeDown {
             node: NodeId(1),
             incarnation: 1,
@@ -152,7 +152,7 @@ fn a_leader_over_its_budget_discards_the_publishes_of_a_session_that_ends() {
     for seq in 1..=count {
         pending.push(publish(1, seq));
     }
-    let end = record::encode_system_batch(&Command::SessionDown(session(1)));
+    let end = record::encode_system_batch(&Command::SessionDown(session(1), SessionEnd::Unknown));
     pending.push(end.clone());
     assert_eq!(pending.take_discarded().count() as u64, count);
     assert_eq!(pending.take_for_entry(ALL, None), [end, publish(2, 1)]);

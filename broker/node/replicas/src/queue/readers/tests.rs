@@ -16,7 +16,7 @@ use warren_proto::MessageNumber;
 use warren_proto::queue;
 use warren_proto::queue::{StreamFrom, stream_from::At};
 use warren_proto::record::{
-    BatchWriter, Command, Events, NumberRange, Outcome, Publish, encode_system_batch,
+    BatchWriter, Command, Events, NumberRange, Outcome, Publish, SessionEnd, encode_system_batch,
 };
 
 use super::*;
@@ -633,7 +633,10 @@ fn readers_of_ended_consumers_are_removed() {
     world.work(false);
     world.arrive();
     assert_eq!(world.got, [0, 1, 2, 3, 4]);
-    let down = warren_proto::record::encode_system_batch(&Command::SessionDown(READER));
+    let down = warren_proto::record::encode_system_batch(&Command::SessionDown(
+        READER,
+        SessionEnd::Unknown,
+    ));
     world.log.apply(down);
     world.settle(5);
     world.flush(false);
@@ -1021,7 +1024,10 @@ fn expressions_run_only_in_their_turns_and_end_with_their_session() {
         (0..500).collect::<Vec<_>>(),
         "another reader does not pay for the filter"
     );
-    log.apply(encode_system_batch(&Command::SessionDown(costly)));
+    log.apply(encode_system_batch(&Command::SessionDown(
+        costly,
+        SessionEnd::Unknown,
+    )));
     readers.grant_slow_work_slice();
     assert!(delivered(log, readers).is_empty() && !readers.needs_slow_work_slice());
 }

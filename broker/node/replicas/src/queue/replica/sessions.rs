@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use warren_cluster::NodeId;
 use warren_cluster::group::Role;
 use warren_proto::node::{SessionCheck, node_message::Kind};
-use warren_proto::record::{Command, SessionId, encode_system_batch};
+use warren_proto::record::{Command, SessionEnd, SessionId, encode_system_batch};
 
 use super::QueueReplica;
 
@@ -34,7 +34,10 @@ impl QueueReplica {
                 remote_sessions.entry(process).or_default().push(session.id);
             } else if !self.directory.has_session(session) {
                 self.pending_batches
-                    .push(encode_system_batch(&Command::SessionDown(session)));
+                    .push(encode_system_batch(&Command::SessionDown(
+                        session,
+                        SessionEnd::Unknown,
+                    )));
             }
         }
 

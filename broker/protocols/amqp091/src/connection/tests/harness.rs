@@ -602,12 +602,12 @@ impl Broker {
             Effect::AwaitMetadataPropagation(_) => {
                 unreachable!("all routes of a default view are in force")
             }
-            Effect::EndSession(groups) => {
+            Effect::EndSession(groups, end) => {
                 let session = self.clients[at].core.session().id();
                 for group in groups {
                     self.wire.batches.push((
                         group.get(),
-                        encode_system_batch(&Command::SessionDown(session)),
+                        encode_system_batch(&Command::SessionDown(session, end)),
                     ));
                 }
             }

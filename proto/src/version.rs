@@ -21,6 +21,9 @@ pub const STREAM_PROTOCOL: u16 = 2;
 /// From this version on, a queue that de-duplicates by key accepts a replayed message even if it
 /// has another one with the same key.
 pub const REPLAY_SKIPS_DEDUPLICATION: u16 = 2;
+/// From this version on, a delivery that has passed a de-duplication carries a mark, by which its
+/// retry is told from a repeat.
+pub const DEDUPLICATION_MARKS: u16 = 2;
 /// From this version on, a queue remembers the number of each message that was restored into it
 /// from a backup, and not only the highest number.
 pub const PER_MESSAGE_RESTORE_TRACKING: u16 = 2;

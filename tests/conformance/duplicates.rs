@@ -1,11 +1,13 @@
 //! Queues and exchanges with `x-message-deduplication`, which detect duplicates by the header
 //! `x-deduplication-header`.
 
-use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table, Value};
+use warren_tests::amqp::{Client, Delivery};
 
-use crate::case::{Case, ack, bind, counts, differs, drain, exchange, with};
+use crate::case::{
+    Case, ack, bind, consume, counts, ctl, differs, drain, exchange, prefetch, with,
+};
 
 fn keyed(key: impl Into<Value>) -> Properties {
     Properties {
@@ -213,12 +215,140 @@ fn an_exchange_drops_a_repeat_only_for_the_queues_that_have_the_first_copy() {
         client.confirmed(channel);
         let (delivery, _) = client.get(channel, &early, true).expect("the first copy");
         assert_eq!(
-            delivery.content.properties(),
+            without_mark(&delivery),
             keyed("a"),
-            "the exchange leaves no trace"
+            "the exchange adds only its mark"
         );
+        let (delivery, _) = client.get(channel, &beside, true).expect("the first copy");
+        assert_eq!(delivery.content.properties(), keyed("a"));
         let left = [early, late, beside].map(|queue| drain(&mut client, channel, &queue).concat());
-        assert_eq!(left, ["", "2", "12"], "{kind}");
+        assert_eq!(left, ["", "2", "2"], "{kind}");
+    }
+    client.close();
+}
+
+/// The properties of a delivery, which must have a mark, without it.
+#[track_caller]
+fn without_mark(delivery: &Delivery) -> Properties {
+    let mut properties = delivery.content.properties();
+    let headers = properties.headers.as_mut().expect("headers");
+    assert!(headers.get("deduplication-mark").is_some(), "{headers:?}");
+    headers.0.retain(|(name, _)| name != "deduplication-mark");
+    properties
+}
+
+/// Waits for a message of `queue`, and leaves it unsettled.
+#[track_caller]
+fn next(client: &mut Client, channel: u16, queue: &str) -> Delivery {
+    client
+        .until("a message", |client| client.get(channel, queue, false))
+        .0
+}
+
+#[test]
+fn a_retry_is_no_repeat_and_counts_once_although_two_workers_publish_it() {
+    let case = Case::new();
+    let Some((mut client, channel, untimed)) = begin(&case, "classic") else {
+        return;
+    };
+    let timed = case.queue("timed");
+    client.call(channel, &with(&timed, "quorum", for_an_hour()));
+    for queue in [untimed, timed] {
+        client.publish(channel, "", &queue, &keyed("a"), b"job");
+        client.confirmed(channel);
+        for _ in 0..3 {
+            // The first worker publishes its retry, and dies before it acknowledges.
+            let mut dying = Client::connect(1);
+            let other = dying.channel();
+            dying.confirm(other);
+            dying.call(other, &prefetch(1));
+            dying.call(other, &consume(&queue, "worker"));
+            let first = dying.delivery(other);
+            assert_eq!(without_mark(&first), keyed("a"));
+            dying.publish(other, "", &queue, &first.content.properties(), b"retry");
+            dying.confirmed(other);
+            dying.close();
+
+            client.until("the job is back beside its retry", |client| {
+                (counts(client, channel, &queue).0 == 2).then_some(())
+            });
+            let again = next(&mut client, channel, &queue);
+            client.publish(channel, "", &queue, &again.content.properties(), b"twice");
+            client.send(channel, &ack(again.tag));
+            client.publish(channel, "", &queue, &keyed("a"), b"repeat");
+            client.confirmed(channel);
+        }
+        assert_eq!(drain(&mut client, channel, &queue), ["retry"]);
+        let findings = ctl(&format!("explain_queue {queue}"));
+        assert!(
+            findings.contains("6 messages are gone because de-duplication"),
+            "{findings}"
+        );
+    }
+    client.close();
+}
+
+#[test]
+fn a_retry_from_a_deleted_queue_is_not_that_of_a_message_of_its_successor() {
+    let case = Case::new();
+    let Some((mut client, channel, _)) = begin(&case, "classic") else {
+        return;
+    };
+    let queue = case.queue("timed");
+    let mut retries = Vec::new();
+    for _ in 0..2 {
+        let delete = QueueDelete {
+            queue: queue.clone(),
+            ..Default::default()
+        };
+        client.call(channel, &delete);
+        client.call(channel, &with(&queue, "quorum", for_an_hour()));
+        client.publish(channel, "", &queue, &keyed("a"), b"job");
+        client.confirmed(channel);
+        let (delivery, _) = client.get(channel, &queue, true).expect("the job");
+        retries.push(delivery.content.properties());
+    }
+    for retry in &retries {
+        client.publish(channel, "", &queue, retry, b"retry");
+    }
+    client.confirmed(channel);
+    assert_eq!(drain(&mut client, channel, &queue), ["retry"; 2]);
+    client.close();
+}
+
+#[test]
+fn a_retry_passes_a_delayed_exchange_that_de_duplicates_and_the_queues_behind_it() {
+    let case = Case::new();
+    let Some((mut client, channel, _)) = begin(&case, "classic") else {
+        return;
+    };
+    for (label, queue_arguments) in [("plain", Table::default()), ("timed", for_an_hour())] {
+        let delayed = case.exchange(label);
+        let mut arguments = for_an_hour();
+        arguments.0.push(("x-delayed-type".into(), "fanout".into()));
+        let declare = ExchangeDeclare {
+            arguments,
+            ..exchange(&delayed, "x-delayed-message")
+        };
+        client.call(channel, &declare);
+        let queue = case.queue(label);
+        client.call(channel, &with(&queue, "quorum", queue_arguments));
+        client.call(channel, &bind(&queue, &delayed, ""));
+
+        let mut properties = keyed("a");
+        for body in ["job", "first retry", "second retry"] {
+            let headers = properties.headers.as_mut().expect("headers");
+            headers.0.retain(|(name, _)| name != "x-delay");
+            headers.0.push(("x-delay".into(), 1.into()));
+            for _ in 0..2 {
+                client.publish(channel, &delayed, "", &properties, body.as_bytes());
+            }
+            client.confirmed(channel);
+            let delivery = next(&mut client, channel, &queue);
+            assert_eq!(delivery.text(), body, "{label}");
+            client.send(channel, &ack(delivery.tag));
+            properties = delivery.content.properties();
+        }
     }
     client.close();
 }

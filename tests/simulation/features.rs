@@ -175,6 +175,12 @@ impl QueuePlan {
         self.remembers || self.ever(|settings| settings.grouping.is_some() || settings.rate.is_some())
     }
 
+    /// Whether its workers publish some of their messages again. That is only safe once the cluster
+    /// has switched to the format version with marks.
+    pub(crate) fn has_retrying_workers(&self) -> bool {
+        (self.deduplicates || self.remembers) && self.needs_switch()
+    }
+
     /// The key under which the queue keeps this message in order, and whether priorities may
     /// reorder it. `None` if that changes during the run.
     pub(crate) fn order_of(&self, id: MessageId) -> Option<(u64, bool)> {

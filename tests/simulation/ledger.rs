@@ -9,6 +9,8 @@
 //! - No more messages need an exit than the queue has counted for it. So a purge excuses only as
 //!   many as it removed.
 //! - Of two [twins](twin), a queue that remembers keys delivers one at most, and drops one at most.
+//! - A worker's retry is a message of its own. It is only a repeat of the other retry of the same
+//!   delivered message, which is its twin.
 //!
 //! The queues' counters only ever narrow what the clients' view allows.
 
@@ -25,6 +27,8 @@ use super::features::{DeadLetters, Deletion, Kind, QueuePlan, Settings, queue_in
 
 /// The default delivery limit of a quorum queue.
 const DELIVERY_LIMIT: u64 = 20;
+/// The publisher in the ids of all retries, whichever worker publishes them.
+const RETRY_PUBLISHER: u64 = u32::MAX as u64;
 const REASONS: [&str; 4] = ["rejected", "expired", "maxlen", "delivery_limit"];
 
 /// How a message's path ends.
@@ -88,6 +92,8 @@ pub(crate) struct Stay {
     pub(crate) is_committed: bool,
     /// How often clients have requeued it with basic.reject.
     pub(crate) failures: u64,
+    /// The latest retry that a worker has published for it.
+    last_retry: Option<MessageId>,
 }
 
 /// What has happened to the queues of one name.
@@ -129,10 +135,12 @@ pub(crate) struct Ledger {
     pub(crate) messages: BTreeMap<MessageId, Message>,
     pub(crate) histories: Vec<History>,
     groups: BTreeMap<GroupId, Group>,
+    /// How many stays have had a retry.
+    retried_stays: u64,
 }
 
 /// The message that has the same key for de-duplication, if it is published. Its publisher sends it
-/// right before or after.
+/// right before or after. The twin of a retry is the other retry of the same message.
 pub(crate) fn twin(id: MessageId) -> MessageId {
     MessageId {
         number: id.number ^ 1,
@@ -159,6 +167,24 @@ impl Ledger {
             .stays
             .get_mut(&deaths)
             .expect("it was delivered")
+    }
+
+    /// The id for a retry of a delivered message; `None` if it has had two already.
+    pub(crate) fn next_retry_id(&mut self, id: MessageId, deaths: usize) -> Option<MessageId> {
+        let retry = match self.stay(id, deaths).last_retry {
+            Some(first) if first.number.is_multiple_of(2) => twin(first),
+            Some(_) => return None,
+            None => {
+                self.retried_stays += 1;
+                MessageId {
+                    queue: self.stay(id, deaths).queue,
+                    publisher: RETRY_PUBLISHER,
+                    number: 2 * self.retried_stays,
+                }
+            }
+        };
+        self.stay(id, deaths).last_retry = Some(retry);
+        Some(retry)
     }
 
     /// Checks a delivery from `queue`, or the audit queue's copy of a message for it. `death` is
@@ -517,14 +543,15 @@ impl Ledger {
         let is_cycle = deaths
             .take_while(|(_, reason)| *reason != "rejected")
             .any(|(from, _)| from == stay.queue);
+        let has_twin = self
+            .messages
+            .get(&twin(id))
+            .is_some_and(|twin| !twin.is_void);
         let may_be_repeat = if plan.remembers {
-            stay.death.is_none()
-                && self
-                    .messages
-                    .get(&twin(id))
-                    .is_some_and(|twin| !twin.is_void)
+            stay.death.is_none() && has_twin
         } else {
-            plan.deduplicates && message.has_key
+            let is_retry = id.publisher == RETRY_PUBLISHER && stay.death.is_none();
+            plan.deduplicates && message.has_key && (has_twin || !is_retry)
         };
         // A classic queue may deliver a publish that is then lost with its leader, and a duplicate
         // for the next one.

@@ -259,6 +259,8 @@ pub(crate) enum Mutation {
     ForgetsKeys,
     /// A queue takes messages for repeats that have another key.
     ConfusesKeys,
+    /// A queue takes a worker's retry for a repeat, because the retry lacks its mark.
+    SwallowsRetry,
     /// STOMP's COMMIT has its receipt before its messages are confirmed.
     AnswersCommitAtOnce,
     /// STOMP's ABORT performs its transaction.
@@ -273,7 +275,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 117] = [
+pub(crate) const ALL: [Mutation; 118] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -385,6 +387,7 @@ pub(crate) const ALL: [Mutation; 117] = [
     Mutation::ReleasesSuccessor,
     Mutation::ForgetsKeys,
     Mutation::ConfusesKeys,
+    Mutation::SwallowsRetry,
     Mutation::AnswersCommitAtOnce,
     Mutation::CommitsAbort,
     Mutation::ForgetsProducer,
@@ -566,6 +569,7 @@ impl Mutation {
                 | Self::ReleasesSuccessor
                 | Self::ForgetsKeys
                 | Self::ConfusesKeys
+                | Self::SwallowsRetry
         )
     }
 

@@ -9,8 +9,10 @@ use std::num::NonZeroU32;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use warren_model::message::deduplication::KeyCacheSettings;
+use warren_model::message::content::QueueDeduplication;
+use warren_model::message::deduplication::{DEFAULT_KEY_HEADER, KeyCacheSettings};
 use warren_model::message::group_key::GroupBy;
+use warren_model::message::marks::Scope;
 use warren_model::name::{ExchangeName, RoutingKey};
 pub use warren_model::queue_type::Kind;
 
@@ -65,6 +67,10 @@ pub struct Arguments {
     /// some time after the first one with its key, even if that one has left the queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_cache: Option<Box<KeyCacheSettings>>,
+    /// Where the marks count by which the queue tells a retry from a repeat. `None` if the queue
+    /// does not de-duplicate, or the cluster's format version has no marks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mark_scope: Option<Scope>,
     /// How the queue forms message groups; `None`: it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grouping: Option<Box<MessageGroupSettings>>,
@@ -111,6 +117,18 @@ impl Arguments {
     #[inline]
     pub fn requires_unique_keys(&self) -> bool {
         self.deduplicates && self.key_cache.is_none()
+    }
+
+    /// What the queue's deliveries need for their marks; `None` if the queue gives them none.
+    pub fn deduplication_for_marks(&self) -> Option<QueueDeduplication<'_>> {
+        let key_header = match &self.key_cache {
+            Some(cache) => &cache.header,
+            None => DEFAULT_KEY_HEADER,
+        };
+        Some(QueueDeduplication {
+            scope: self.mark_scope?,
+            key_header,
+        })
     }
 }
 
@@ -339,6 +357,7 @@ mod tests {
             r#"{"delivery_rate": {"count": 1, "period": "Second"}}"#,
             r#"{"delivery_rate": {"count": 2, "period": "Minute"}}"#,
             r#"{"grouping": {"by": "UserId", "concurrency": 0, "rate": {"count": 3, "period": "Hour"}}}"#,
+            r#"{"mark_scope": 18446744073709551615}"#,
             r#"{"key_cache": {"ttl_ms": 1, "len_max": 2, "header": "h"}, "grouping": {"by": {"Header": "h"}, "concurrency": 3}}"#,
             r#"{"grouping": {"by": "RoutingKey", "concurrency": 0}}"#,
             r#"{"grouping": {"by": "CorrelationId", "concurrency": 0}}"#,

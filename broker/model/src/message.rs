@@ -18,7 +18,8 @@ use warren_proto::queue::{Annotations, BridgeNote};
 use warren_proto::record::{self, MessageOrigin, StoredMessage, put_short_string};
 
 use self::annotations::DeliveryAnnotation;
-pub use self::deduplication::{deduplication_key_digest, may_have_deduplication_key};
+pub use self::deduplication::may_have_deduplication_key;
+use self::marks::Marks;
 use crate::types::properties::with_properties_replaced;
 use crate::types::short_str::LEN_MAX;
 use crate::types::{Properties, PropertySummary, Table, Value, encoding, with_headers};
@@ -30,6 +31,7 @@ pub mod deduplication;
 pub mod format;
 pub mod group_key;
 pub mod interceptors;
+pub mod marks;
 
 /// The header with a message's delay in milliseconds, for delayed exchanges.
 pub const DELAY_HEADER: &str = "x-delay";
@@ -52,6 +54,8 @@ pub struct Message<'a> {
     pub annotations: Annotations,
     /// The time of this delivery in milliseconds since 1970, if the consumer gets it as a header.
     pub sent_at_ms: Option<u64>,
+    /// The marks of this delivery, which replace those that the message was published with.
+    pub(crate) marks: Option<Marks>,
 }
 
 impl<'a> Message<'a> {
@@ -59,7 +63,8 @@ impl<'a> Message<'a> {
     ///
     /// Drops what a shovel, a federation link or an exchange has attached only for the queue that
     /// stores the message: its origin, bridge note and de-duplication key. These must not follow
-    /// the message to the next queue. The origin of a dead letter is kept.
+    /// the message to the next queue. The origin of a dead letter is kept, and so is the tag of
+    /// the exchange's mark.
     ///
     /// # Errors
     ///
@@ -78,7 +83,9 @@ impl<'a> Message<'a> {
         };
         let had_notes = annotations.note.is_some() || annotations.deduplication.is_some();
         annotations.note = None;
-        annotations.deduplication = None;
+        if let Some(key) = annotations.deduplication.take() {
+            annotations.exchange_mark_tag = key.mark_tag;
+        }
         if had_notes && annotations == Annotations::default() {
             stored.annotations = &[];
         }
@@ -87,6 +94,7 @@ impl<'a> Message<'a> {
             stored,
             annotations,
             sent_at_ms: None,
+            marks: None,
         })
     }
 
@@ -140,6 +148,9 @@ impl<'a> Message<'a> {
             headers.remove(interceptors::SENT_TIME_HEADER);
             headers.insert(interceptors::SENT_TIME_HEADER, sent_ms.cast_signed());
         }
+        if let Some(marks) = &self.marks {
+            marks.write_header(properties.headers.get_or_insert_default());
+        }
         if let Some(delivery) = delivery {
             delivery.write_headers(properties.headers.get_or_insert_default());
         }
@@ -152,8 +163,10 @@ impl<'a> Message<'a> {
     #[inline]
     pub fn encoded_properties(&self, delivery: Option<DeliveryAnnotation>) -> Cow<'a, [u8]> {
         let stored = &self.stored;
-        let is_plain =
-            stored.annotations.is_empty() && delivery.is_none() && self.sent_at_ms.is_none();
+        let is_plain = stored.annotations.is_empty()
+            && delivery.is_none()
+            && self.sent_at_ms.is_none()
+            && self.marks.is_none();
         if !format::needs_conversion(stored.format) && is_plain {
             return Cow::Borrowed(stored.properties);
         }
@@ -202,10 +215,15 @@ impl<'a> Message<'a> {
     /// The value of a header that the publisher has set. Decodes nothing if the name is nowhere in
     /// the properties.
     fn header(&self, name: &str) -> Option<Value> {
+        self.headers_if_named(name)?.remove(name)
+    }
+
+    /// All headers, unless `name` is nowhere in the properties. Then nothing is decoded.
+    fn headers_if_named(&self, name: &str) -> Option<Table> {
         if !may_have_header(self.stored.properties, name) {
             return None;
         }
-        self.properties()?.headers?.remove(name)
+        self.properties()?.headers
     }
 }
 

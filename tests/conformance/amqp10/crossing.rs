@@ -51,6 +51,38 @@ fn the_bare_message_passes_queues_streams_and_dead_lettering_byte_for_byte() {
 }
 
 #[test]
+fn the_mark_of_a_delivery_is_an_annotation_and_lets_retries_cross_between_the_protocols() {
+    if differs("deduplication") {
+        return;
+    }
+    let (mut stage, mut client) = begin();
+    let arguments = Table::from([
+        ("x-message-deduplication", Old::from(true)),
+        ("x-cache-ttl", 3_600_000.into()),
+        ("x-deduplication-header", "job".into()),
+    ]);
+    let queue = stage.queue_with("timed", "quorum", arguments);
+    let sender = client.sender(&*queue);
+    let link = client.receiver(&queue);
+    let key = application(map! { "job" => "a" });
+    client.publish(sender, &[key.clone(), data("job")]);
+    let mut delivery = client.take(link);
+    assert_eq!(delivery.bare, encode(&[key, data("job")]));
+
+    for _ in 0..2 {
+        let retry = [annotations(delivery.annotations), Raw(delivery.bare)];
+        client.publish(sender, &retry);
+        client.publish(sender, &retry);
+        let properties = stage.get(&queue).properties();
+        stage
+            .old
+            .publish(1, "", name(&queue), &properties, b"again");
+        delivery = client.take(link);
+        assert_eq!(delivery.body, binary("again"));
+    }
+}
+
+#[test]
 fn the_bare_message_passes_delays_and_histories_byte_for_byte() {
     if differs("delayed-exchange") {
         return;

@@ -733,3 +733,47 @@ fn a_remote_stream_that_is_made_anew_while_its_shovel_is_down_is_read_from_its_s
         );
     }
 }
+
+/// Declares a queue that de-duplicates: for an hour if it `is_timed`.
+fn declare_deduplicating(vhost: &mut Vhost, queue: &str, is_timed: bool) {
+    let mut arguments = Table::from([("x-message-deduplication", true)]);
+    if is_timed {
+        arguments.0.push(("x-cache-ttl".into(), 3_600_000.into()));
+    }
+    vhost.call(&crate::case::with(queue, "quorum", arguments));
+}
+
+#[test]
+fn a_shovel_brings_a_retry_back_and_does_not_turn_two_copies_into_two_messages() {
+    if differs("deduplication") {
+        return;
+    }
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
+    let keyed = |key: &str| with_headers(Table::from([("x-deduplication-header", key)]));
+    // The queues at both ends have the same name.
+    for (name, ends) in all_ends(&from, &to) {
+        declare_deduplicating(&mut from, name, false);
+        declare_deduplicating(&mut to, name, true);
+        from.shovel(name, &to, merged(queues(name), ends));
+    }
+    for (name, _) in all_ends(&from, &to) {
+        from.publish("", name, &keyed("a"), "job");
+        let job = to.take(name, 1).remove(0);
+
+        // The source takes the second copy once the first has left it.
+        let path = format!("/shovels/{}", from.name);
+        await_some("the second copy is forwarded", PATIENCE, || {
+            let rows = api("GET", &path, &Json::Null);
+            let mut shovels = rows.as_array().expect("a list").iter();
+            if shovels.any(|row| row["name"] == name && row["forwarded"].as_u64() > Some(1)) {
+                return Ok(());
+            }
+            from.publish("", name, &keyed("a"), "repeat");
+            Err(rows.to_string())
+        });
+
+        from.publish("", name, &job.content.properties(), "retry");
+        assert_eq!(texts(&to.take(name, 1)), ["retry"], "{name}");
+    }
+}

@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use warren_codec::amqp091::{Header, Method, Properties, Table, Value, put_content};
+use warren_model::message::marks::MARKS_HEADER;
 
 use super::{Client, Phase, short, text};
 use crate::checker::{Checker, MessageId, body, name};
 use crate::features::{
-    AUDIT, DELAYED, Deletion, KEYS, Kind, TWINS, declare_audit, group_keys, queue_index,
+    AUDIT, DELAYED, Deletion, KEYS, Kind, QueuePlan, TWINS, declare_audit, group_keys, queue_index,
     queue_name, sometimes,
 };
 use crate::ledger::{Message, twin};
+use crate::mutation::Mutation;
 use crate::options::Options;
 use crate::random::Random;
 
@@ -33,6 +35,8 @@ pub(super) struct State {
     uses_transactions: bool,
     /// The unsettled deliveries by their tags, each with its number of deaths.
     held: BTreeMap<u64, (MessageId, usize)>,
+    /// The headers of the unsettled deliveries that the worker is going to retry, by their tags.
+    headers_for_retry: BTreeMap<u64, Table>,
     /// The deliveries that the pending commit settles for good.
     committing: Vec<(MessageId, usize)>,
     /// The queue that the pending request purges or deletes.
@@ -188,6 +192,9 @@ impl Client {
                 } else {
                     *random.pick(&options.prefetch)
                 };
+                if self.retries(&options.features[queue]) {
+                    methods.push(Method::ConfirmSelect { no_wait: false });
+                }
                 methods.extend(options.features[queue].declare(queue));
                 methods.push(Method::BasicQos {
                     prefetch_size: 0,
@@ -199,6 +206,11 @@ impl Client {
             Role::Audit => methods.push(consume(AUDIT)),
         }
         self.request(&methods, checker.ledger.now_ms);
+    }
+
+    /// Whether this worker of a queue publishes some of its messages again.
+    fn retries(&self, plan: &QueuePlan) -> bool {
+        plan.has_retrying_workers() && !self.features.uses_transactions
     }
 
     /// Checks a delivered or returned message.
@@ -267,6 +279,10 @@ impl Client {
             return Ok(());
         }
         let plan = &options.features[queue];
+        if self.retries(plan) && id.number.is_multiple_of(3) {
+            let for_retry = &mut self.features.headers_for_retry;
+            for_retry.insert(delivery_tag, headers.clone());
+        }
         let message = checker.ledger.message(id);
         let is_direct = deaths == 0 && message.delay_ms.is_none();
         if let Some((group, has_priorities)) =
@@ -486,6 +502,60 @@ impl Client {
         }
     }
 
+    /// Publishes a delivered message to its queue again, with the key and the marks from the
+    /// `delivered` headers. Like Celery, it leaves out `x-death`.
+    fn publish_retry(
+        &mut self,
+        retried: MessageId,
+        deaths: usize,
+        delivered: &Table,
+        checker: &mut Checker,
+    ) {
+        let Some(id) = checker.ledger.next_retry_id(retried, deaths) else {
+            return;
+        };
+        let message = Message {
+            published_ms: checker.ledger.now_ms,
+            // Retries come from several workers, so no order is promised between them.
+            connection: id.number,
+            priority: 1,
+            has_key: checker.ledger.message(retried).has_key,
+            ..Message::default()
+        };
+        checker.say(|| format!("client {} retries {retried:?} as {id:?}", self.id));
+        checker.ledger.messages.insert(id, message);
+
+        let mut headers = delivered.clone();
+        let kept = [TWINS, "x-deduplication-header", MARKS_HEADER];
+        headers.0.retain(|(name, _)| kept.contains(&name.as_str()));
+        if self.mutation == Some(Mutation::SwallowsRetry) {
+            headers.remove(MARKS_HEADER);
+        }
+        for (header, key) in KEYS.into_iter().zip(group_keys(id)) {
+            if key > 0 {
+                headers.insert(header, Value::I64(key as i64));
+            }
+        }
+        let properties = Properties {
+            delivery_mode: Some(2),
+            priority: Some(1),
+            headers: Some(headers),
+            ..Properties::default()
+        };
+
+        let publish = Method::BasicPublish {
+            exchange: short(""),
+            routing_key: short(&queue_name(id.queue)),
+            mandatory: true,
+            immediate: false,
+        };
+        self.put(1, &publish);
+        let body = Bytes::from(body(id, 0));
+        put_content(&mut self.out, 1, &properties.to_bytes(), &body, 4_096);
+        self.unconfirmed.insert(self.next_tag, id);
+        self.next_tag += 1;
+    }
+
     fn work(
         &mut self,
         queue: usize,
@@ -516,6 +586,15 @@ impl Client {
         for _ in 0..count {
             let (delivery_tag, (id, deaths)) =
                 self.features.held.pop_first().expect("they were counted");
+            // However the worker then answers: after a requeue, the next one may retry it too.
+            if let Some(headers) = self.features.headers_for_retry.remove(&delivery_tag)
+                && !self.draining
+            {
+                let is_sent_twice = random.below(4) == 0;
+                for _ in 0..=u8::from(is_sent_twice) {
+                    self.publish_retry(id, deaths, &headers, checker);
+                }
+            }
             let stay = checker.ledger.stay(id, deaths);
             let mix = options.mix;
             let drawn = if self.draining {

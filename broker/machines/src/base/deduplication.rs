@@ -6,7 +6,8 @@
 //! reaches a queue that has missed the first copy.
 //!
 //! A message that is dead-lettered, moved by an operator or migrated does not count as a duplicate,
-//! although it still carries the key of its first publish.
+//! although it still carries the key of its first publish. A retry has a key of its own: see
+//! [`warren_model::message::marks`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -229,10 +230,11 @@ impl Base {
 
     /// The de-duplication key that the queue's own arguments select from a message's headers.
     fn key_from_queue_arguments(&self, payload: &[u8]) -> Option<DeduplicationKey> {
-        let cache = self.config.settings.key_cache.as_ref()?;
+        let settings = &self.config.settings;
+        let cache = settings.key_cache.as_ref()?;
         let message = Message::read(payload).ok()?;
         let headers = message.properties()?.headers?;
-        cache.key_from_headers(QUEUE_CACHE_ID, &headers)
+        cache.key_from_headers(QUEUE_CACHE_ID, settings.mark_scope, &headers)
     }
 }
 

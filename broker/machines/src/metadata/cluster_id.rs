@@ -20,10 +20,15 @@ pub fn recovery_epoch_of(cluster_id: &str) -> u64 {
 /// surviving nodes, so all of them compute the same cluster id, and a different set computes a
 /// different one.
 pub fn recovered_cluster_id(cluster_id: &str, survivor_set_id: u64) -> (String, u64) {
-    let original_id = cluster_id.split('.').next().unwrap_or_default();
+    let original_id = original_cluster_id(cluster_id);
     let count = recovery_count(cluster_id) + 1;
     let new_id = format!("{original_id}.{count}.{survivor_set_id:016x}");
     (new_id, nth_recovery_epoch(count))
+}
+
+/// The id that the cluster had before any forced recovery.
+pub(super) fn original_cluster_id(cluster_id: &str) -> &str {
+    cluster_id.split('.').next().unwrap_or_default()
 }
 
 /// The number of forced recoveries in the cluster id's history.

@@ -14,14 +14,17 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use warren_model::exchange::{self, Matcher, Target};
+use warren_model::message::marks::Scope;
 use warren_model::name::{ExchangeName, QueueName, UserName, VhostName};
 use warren_model::types::table::EncodedTable;
 use warren_proto::record::SessionId;
+use warren_proto::version;
 use warren_proto::{GroupId, NodeId};
 
 use super::arguments::{self, Arguments, Kind};
 use super::catalog::{Catalog, VhostContents};
 use super::change::{Bind, Change, DeclareExchange, DeclareQueue};
+use super::cluster_id::original_cluster_id;
 use super::effect::Effect;
 use super::filters::ChangeFilters;
 use super::memory;
@@ -207,6 +210,7 @@ impl CatalogEditor<'_> {
         let version = self.catalog.format_version();
         for (old, policies) in outdated {
             let settings = policies.queue_settings(old.kind, &old.arguments.decode(), version);
+            let settings = self.with_mark_scope(settings, &old.vhost, &old.name);
             let settings_changed = settings != old.settings;
             let has_dead_letter_exchange = settings.dead_letter_exchange.is_some();
 
@@ -245,6 +249,7 @@ impl CatalogEditor<'_> {
             let settings = queue
                 .policies
                 .queue_settings(queue.kind, &arguments, version);
+            let settings = self.with_mark_scope(settings, &queue.vhost, &queue.name);
             if queue.settings_epoch > 0 || settings != Arguments::from_table(queue.kind, &arguments)
             {
                 self.configure_queue(&queue, settings);
@@ -253,6 +258,16 @@ impl CatalogEditor<'_> {
 
         // Exchanges may read more of their arguments now.
         self.invalidate_routes();
+    }
+
+    /// Adds the scope of its marks to the settings of a queue that de-duplicates. Its machine knows
+    /// neither the cluster nor its own name.
+    fn with_mark_scope(&self, mut settings: Arguments, vhost: &str, name: &str) -> Arguments {
+        if settings.deduplicates && self.catalog.format_version() >= version::DEDUPLICATION_MARKS {
+            let cluster_id = original_cluster_id(self.catalog.cluster_id());
+            settings.mark_scope = Some(Scope::of_queue(cluster_id, vhost, name));
+        }
+        settings
     }
 
     /// Replaces a queue's settings, and tells its replicas.
@@ -472,6 +487,7 @@ impl CatalogEditor<'_> {
                 .policies_of_queue(&declare.vhost, kind, &declare.name);
             settings =
                 policies.queue_settings(kind, &declare.arguments, self.catalog.format_version());
+            settings = self.with_mark_scope(settings, &declare.vhost, &declare.name);
             // The queue's state machine starts with the settings from its arguments alone. A
             // non-zero settings epoch means that it must be sent the effective settings.
             if settings != Arguments::from_table(kind, &declare.arguments) {

@@ -12,10 +12,12 @@ use std::sync::Arc;
 
 use rustc_hash::{FxHashMap, FxHashSet};
 use warren_model::exchange::{Matcher, RoutingInput, Target};
+use warren_model::message::marks::Scope;
 use warren_proto::queue::DeduplicationKey;
 use warren_proto::{GroupId, version};
 
 use super::catalog::{Catalog, VhostContents};
+use super::cluster_id::original_cluster_id;
 use super::filters::TopicFilters;
 use super::objects::{Exchange, Queue};
 
@@ -171,7 +173,9 @@ impl Catalog {
         if self.format_version() < version::MESSAGE_GROUPS {
             return None;
         }
-        cache.key_from_headers(exchange.id, message.headers?)
+        let cluster_id = original_cluster_id(self.cluster_id());
+        let scope = Scope::of_exchange(cluster_id, &exchange.vhost, &exchange.name);
+        cache.key_from_headers(exchange.id, Some(scope), message.headers?)
     }
 
     /// Fills the empty `targets` with the queues and exchanges to which one exchange passes the

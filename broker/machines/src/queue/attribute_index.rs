@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{size_of, take};
 
+use warren_model::message::deduplication::UniqueKey;
 use warren_proto::MessageNumber;
 
 use super::background_drop::drop_in_background_if_large;
@@ -320,6 +321,12 @@ impl AttributeIndex {
     /// Whether a message in the queue has this deduplication key.
     pub(super) fn has_deduplication_key(&self, key: u128) -> bool {
         self.deduplication_keys.contains(&key)
+    }
+
+    /// Whether a message with this key is a repeat of one in the queue.
+    pub(super) fn is_repeat(&self, key: &UniqueKey) -> bool {
+        let mut repeated = self.deduplication_keys.range(key.repeat_of.clone());
+        repeated.next().is_some()
     }
 
     /// The number of messages that have a deduplication key.

@@ -2,6 +2,7 @@
 //!
 //! In a backup snapshot, unacked messages are ready. `base/backup.rs` explains these snapshots.
 
+use warren_model::message::deduplication::UniqueKey;
 use warren_proto::queue::Restore;
 
 use super::QueueMachine;
@@ -108,12 +109,12 @@ impl QueueMachine {
     /// Adds a message from a backup, unless another message in the queue has its de-duplication
     /// key. Length limits do not refuse it, because the queue has accepted it before.
     pub(super) fn add_restored_message(&mut self, arrival: &ArrivingMessage<'_>, state: &Restore) {
-        let deduplication_key = self.enforced_deduplication_key(arrival);
-        if deduplication_key > 0
-            && self
-                .attribute_index
-                .has_deduplication_key(deduplication_key)
-        {
+        let settings = &self.base.config.settings;
+        let mut unique_key = None;
+        if settings.requires_unique_keys() {
+            unique_key = UniqueKey::of_restored(arrival.payload, settings.mark_scope);
+        }
+        if self.must_drop_as_repeat(&mut unique_key, &arrival.stored) {
             self.base.count_dropped_duplicate();
             return;
         }
@@ -135,7 +136,7 @@ impl QueueMachine {
             Attributes {
                 expires_at_ms,
                 counted_bytes,
-                deduplication_key,
+                deduplication_key: unique_key.map_or(0, |key| key.digest),
             },
         );
 

@@ -5,7 +5,8 @@
 //! after a lost entry, makes only the first check. It ignores settlements, so settled messages are
 //! still in the queue, and they must not keep out a message that was confirmed.
 
-use warren_model::message::{self, deduplication_key_digest};
+use warren_model::message;
+use warren_model::message::deduplication::UniqueKey;
 use warren_proto::MessageNumber;
 use warren_proto::record::{MessageOrigin, Speculation, StoredMessage};
 use warren_proto::version;
@@ -83,18 +84,14 @@ impl QueueMachine {
         let is_salvage = self.base.salvage_start_index.is_some();
         let is_dead_letter = message.dead_letter_origin().is_some();
 
-        let mut deduplication_key = if is_salvage {
-            0
-        } else {
-            self.enforced_deduplication_key(arrival)
-        };
+        let settings = &self.base.config.settings;
+        let mut unique_key = None;
+        if settings.requires_unique_keys() && !is_salvage {
+            unique_key = UniqueKey::of_published(arrival.payload, settings.mark_scope);
+        }
         // Another message in the queue has the same de-duplication key, so this one is dropped and
         // confirmed. If that other message may in fact be gone, this one is refused instead.
-        if deduplication_key > 0
-            && self
-                .attribute_index
-                .has_deduplication_key(deduplication_key)
-        {
+        if self.must_drop_as_repeat(&mut unique_key, message) {
             if !self.may_have_stale_deduplication_keys() {
                 self.base
                     .received_origins
@@ -106,7 +103,7 @@ impl QueueMachine {
                 return self.count_and_refuse();
             }
             // A refusal could drop a dead letter for good, so it is accepted without its key.
-            deduplication_key = 0;
+            unique_key = None;
         }
 
         if !is_salvage {
@@ -136,7 +133,7 @@ impl QueueMachine {
         let attributes = Attributes {
             expires_at_ms: self.new_message_expires_at_ms(message),
             counted_bytes,
-            deduplication_key,
+            deduplication_key: unique_key.map_or(0, |key| key.digest),
         };
         self.add_published_message(arrival, attributes, group_key);
         CommandVerdict::Accepted
@@ -244,20 +241,27 @@ impl QueueMachine {
         }
     }
 
-    /// The de-duplication key that must be unique in the queue for an arriving message; 0 if the
-    /// message has none, or the queue does not require unique keys. Also 0 for a message that an
-    /// operator replays and whose key is already in the queue: dropping it as a duplicate would
-    /// lose it, because its original is removed once this queue has confirmed it.
+    /// Whether a message with this `key` must be dropped as a repeat of one in the queue. A message
+    /// that an operator replays loses its key instead: its original is removed once this queue has
+    /// confirmed it, so dropping it would lose it.
     #[inline]
-    pub(super) fn enforced_deduplication_key(&self, arrival: &ArrivingMessage<'_>) -> u128 {
-        if !self.base.config.settings.requires_unique_keys() {
-            return 0;
+    pub(super) fn must_drop_as_repeat(
+        &self,
+        key: &mut Option<UniqueKey>,
+        message: &StoredMessage<'_>,
+    ) -> bool {
+        if !key
+            .as_ref()
+            .is_some_and(|key| self.attribute_index.is_repeat(key))
+        {
+            return false;
         }
-        let key = deduplication_key_digest(arrival.payload);
-        let is_exempt = self.attribute_index.has_deduplication_key(key)
-            && self.base.stamp().version >= version::REPLAY_SKIPS_DEDUPLICATION
-            && message::is_replayed(&arrival.stored);
-        if is_exempt { 0 } else { key }
+        let is_exempt = self.base.stamp().version >= version::REPLAY_SKIPS_DEDUPLICATION
+            && message::is_replayed(message);
+        if is_exempt {
+            *key = None;
+        }
+        !is_exempt
     }
 
     /// The priority level from whose range of numbers a new message gets its number; `None` for the

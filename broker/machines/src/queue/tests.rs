@@ -38,7 +38,7 @@ const EXPIRED_MAX: usize = InternalLimits::DEFAULT.expiries_per_entry_max;
 fn the_machine_answers_as_the_scripts_say() {
     let files = "deliver settle sessions end limits outcomes retry expiry dead_letters \
                  priorities single_active timeouts configure allowances link_credit handover \
-                 message_groups recent_keys rate_limit suspects";
+                 message_groups recent_keys rate_limit suspects marks";
     files
         .split(' ')
         .for_each(|name| table::check_file(&format!("queue/tests/cases/{name}.txt")));

@@ -22,6 +22,7 @@ pub use crate::message::content::DeliveryAttempt;
 use crate::message::content::DeliveryContent;
 use crate::message::format::{self, MessageHead};
 use crate::message::interceptors::{RECEIVED_TIME_ANNOTATION, ROUTED_BY_HEADER, SENT_TIME_HEADER};
+use crate::message::marks::MARKS_ANNOTATION;
 use crate::message::{
     CONVERTED_PROPERTIES_LEN_MAX, CarbonCopies, DELAY_HEADER, Message, MessageAttributes,
     parse_expiration_ms,
@@ -201,6 +202,7 @@ fn put_annotations(
         stored,
         annotations,
         sent_at_ms,
+        marks,
     } = message;
     map.put_symbol_key("x-exchange")
         .put(&*String::from_utf8_lossy(stored.exchange));
@@ -217,6 +219,11 @@ fn put_annotations(
         map.put_symbol_key(SENT_TIME_HEADER)
             .put(sent_ms.cast_signed());
         written.insert(SENT_TIME_HEADER);
+    }
+    if let Some(marks) = marks {
+        map.put_symbol_key(MARKS_ANNOTATION)
+            .put(&*marks.to_string());
+        written.insert(MARKS_ANNOTATION);
     }
     if !annotations.deaths.is_empty() {
         map.put_symbol_key("x-opt-deaths")

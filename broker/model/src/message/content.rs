@@ -10,6 +10,8 @@ use warren_proto::record::{self, Delivery};
 
 use super::Message;
 use super::annotations::DeliveryAnnotation;
+use super::deduplication::key_digest;
+use super::marks::{Marks, MessageName, Scope};
 use crate::queue_type::Kind;
 use crate::types::Properties;
 
@@ -23,6 +25,15 @@ pub struct DeliveryAttempt {
     /// What the queue adds to this delivery: a quorum queue's delivery counts, or the message's
     /// offset in a stream.
     pub annotation: Option<DeliveryAnnotation>,
+}
+
+/// How the queue that delivers a message de-duplicates.
+#[derive(Clone, Copy, Debug)]
+pub struct QueueDeduplication<'a> {
+    /// Where the queue's marks count.
+    pub scope: Scope,
+    /// The name of the header that holds a message's key.
+    pub key_header: &'a str,
 }
 
 /// A stored message as a consumer is to get it. It has the message's own annotations, and those
@@ -102,6 +113,48 @@ impl<'a> DeliveryContent<'a> {
             },
             ..content
         })
+    }
+
+    /// Whether a de-duplicating exchange has routed the message, to this queue or an earlier one.
+    #[inline]
+    pub fn has_passed_deduplicating_exchange(&self) -> bool {
+        self.message.annotations.exchange_mark_tag.is_some()
+    }
+
+    /// Gives the delivery a [mark](super::marks) with this `name` for each de-duplication that the
+    /// message has passed: that of an exchange, and that of its `queue`. A message without a key
+    /// stays as it is.
+    pub fn add_marks(&mut self, name: MessageName, queue: Option<QueueDeduplication<'_>>) {
+        let properties = self.message.properties();
+        let Some(headers) = properties.and_then(|properties| properties.headers) else {
+            return;
+        };
+        let exchange_tag = self.message.annotations.exchange_mark_tag;
+        let queue_tag = queue.and_then(|queue| {
+            let key = headers.get(queue.key_header)?;
+            Some(queue.scope.tag(key_digest(key)))
+        });
+        if exchange_tag.is_none() && queue_tag.is_none() {
+            return;
+        }
+
+        let mut marks = Marks::from_headers(&headers);
+        for tag in [exchange_tag, queue_tag].into_iter().flatten() {
+            marks.replace(tag, name);
+        }
+        self.message.marks = Some(marks);
+    }
+
+    /// The marks that [`DeliveryContent::add_marks`] has given the delivery, if any.
+    pub fn marks(&self) -> Option<&Marks> {
+        self.message.marks.as_ref()
+    }
+
+    /// Gives the delivery the [`marks`](DeliveryContent::marks) that it had when it was decoded
+    /// before.
+    pub fn with_marks(mut self, marks: Option<Marks>) -> Self {
+        self.message.marks = marks;
+        self
     }
 
     /// The properties for an AMQP 0-9-1 consumer, encoded as in

@@ -2,12 +2,18 @@
 //!
 //! The arguments are those of LavinMQ and of RabbitMQ's de-duplication plugin. Queues compute keys
 //! while they apply their logs, so a key must be the same in every build.
+//!
+//! A *digest* stands for a key. The digest of a retry also has the name from its
+//! [mark](super::marks), in place of its lowest bits.
+
+use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use warren_proto::queue::DeduplicationKey;
 
+use super::marks::{Marks, MessageName, Scope};
 use super::{Message, may_have_header};
 use crate::types::{Table, Value, short_str};
 
@@ -30,6 +36,10 @@ const CACHE_SIZE_MAX: u32 = 10_000_000;
 /// The default cache size if keys have no TTL, as in LavinMQ.
 const DEFAULT_CACHE_SIZE_WITHOUT_TTL: u32 = 128;
 
+/// The bits of a retry's digest that name the message whose retry it is. The other 80 bits are
+/// those of the key.
+const RETRY_BITS: u128 = (1 << 48) - 1;
+
 /// The settings of a queue's or an exchange's cache of de-duplication keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyCacheSettings {
@@ -39,6 +49,15 @@ pub struct KeyCacheSettings {
     pub len_max: u32,
     /// The name of the header that holds a message's key.
     pub header: Box<str>,
+}
+
+/// A message's key in a queue that holds one message for each key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UniqueKey {
+    /// The digest under which the queue holds the message. It is never 0.
+    pub digest: u128,
+    /// The message is a repeat if the queue holds another one with a digest in this range.
+    pub repeat_of: RangeInclusive<u128>,
 }
 
 /// Why the value of a de-duplication argument is invalid.
@@ -95,8 +114,13 @@ impl KeyCacheSettings {
 
     /// The entry that a message with these headers gets in the cache with the id `cache`. Returns
     /// `None` if the message is not de-duplicated: its key is missing or empty, or it has been
-    /// dead-lettered.
-    pub fn key_from_headers(&self, cache: u64, headers: &Table) -> Option<DeduplicationKey> {
+    /// dead-lettered. Without a `scope`, marks do not count.
+    pub fn key_from_headers(
+        &self,
+        cache: u64,
+        scope: Option<Scope>,
+        headers: &Table,
+    ) -> Option<DeduplicationKey> {
         let key = headers.get(&self.header)?;
         if *key == Value::Void || key.as_str() == Some("") {
             return None;
@@ -106,7 +130,13 @@ impl KeyCacheSettings {
             return None;
         }
 
-        let digest = key_digest(key);
+        let mut digest = key_digest(key);
+        let mark_tag = scope.map(|scope| scope.tag(digest));
+        if let Some(tag) = mark_tag
+            && let Some(retried) = Marks::from_headers(headers).find(tag)
+        {
+            digest = retry_digest(digest, retried);
+        }
         let ttl_ms = headers
             .get(CACHE_TTL_ARGUMENT)
             .and_then(as_unsigned)
@@ -117,7 +147,57 @@ impl KeyCacheSettings {
             low: digest as u64,
             ttl_ms,
             len_max: self.len_max,
+            mark_tag,
         })
+    }
+}
+
+impl UniqueKey {
+    /// The key of the message in a publish payload; `None` if it has none. Without a `scope`, marks
+    /// do not count.
+    ///
+    /// A retry only repeats another retry of the same message. A first publish repeats every
+    /// message with its key, also a retry.
+    pub fn of_published(payload: &[u8], scope: Option<Scope>) -> Option<Self> {
+        let (digest, headers) = read_default_key(payload)?;
+        let Some(scope) = scope else {
+            return Some(Self::exactly(digest));
+        };
+        Some(
+            match Marks::from_headers(&headers).find(scope.tag(digest)) {
+                Some(retried) => Self::exactly(retry_digest(digest, retried)),
+                None => Self {
+                    digest,
+                    repeat_of: (digest & !RETRY_BITS)..=(digest | RETRY_BITS),
+                },
+            },
+        )
+    }
+
+    /// The key of a message that is restored from a backup; `None` if it has none. Without a
+    /// `scope`, marks do not count.
+    ///
+    /// A backup can have a message together with its retries, in any order. It may be from another
+    /// cluster, whose marks have other tags. So a message only repeats one with the same marks.
+    pub fn of_restored(payload: &[u8], scope: Option<Scope>) -> Option<Self> {
+        let (digest, headers) = read_default_key(payload)?;
+        let Some(scope) = scope else {
+            return Some(Self::exactly(digest));
+        };
+        let marks = Marks::from_headers(&headers);
+        let own_mark = marks.find(scope.tag(digest));
+        Some(match own_mark.or_else(|| marks.combined_name()) {
+            Some(retried) => Self::exactly(retry_digest(digest, retried)),
+            None => Self::exactly(digest),
+        })
+    }
+
+    /// A key that only repeats the same digest.
+    fn exactly(digest: u128) -> Self {
+        Self {
+            digest,
+            repeat_of: digest..=digest,
+        }
     }
 }
 
@@ -147,17 +227,22 @@ pub fn may_have_deduplication_key(properties: &[u8]) -> bool {
     may_have_header(properties, DEFAULT_KEY_HEADER)
 }
 
-/// A digest of the deduplication key in a publish payload; 0 if it has none.
-pub fn deduplication_key_digest(payload: &[u8]) -> u128 {
-    Message::read(payload)
-        .ok()
-        .and_then(|message| message.header(DEFAULT_KEY_HEADER))
-        .map_or(0, |value| key_digest(&value))
+/// The digest of the key in a publish payload's [`DEFAULT_KEY_HEADER`], and all its headers; `None`
+/// if it has no key.
+fn read_default_key(payload: &[u8]) -> Option<(u128, Table)> {
+    let message = Message::read(payload).ok()?;
+    let headers = message.headers_if_named(DEFAULT_KEY_HEADER)?;
+    Some((key_digest(headers.get(DEFAULT_KEY_HEADER)?), headers))
+}
+
+/// The digest of a retry of the message `retried`, whose key has the digest `key`. It is never 0.
+fn retry_digest(key: u128, retried: MessageName) -> u128 {
+    ((key & !RETRY_BITS) | (u128::from(retried.0) & RETRY_BITS)).max(1)
 }
 
 /// Hashes a de-duplication key to a number that is never 0. Equal integers have the same digest,
 /// whatever their type.
-fn key_digest(value: &Value) -> u128 {
+pub(super) fn key_digest(value: &Value) -> u128 {
     let hasher = match (value.as_i64(), value.as_str()) {
         (Some(number), _) => Sha256::new_with_prefix("number").chain_update(number.to_le_bytes()),
         (None, Some(text)) => Sha256::new_with_prefix("text").chain_update(text),

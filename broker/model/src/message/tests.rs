@@ -66,6 +66,84 @@ fn annotations_change_only_headers_and_expiration() {
     assert!(headers.contains("x-death"));
 }
 
+/// The digest of a payload's de-duplication key; 0 if it has none.
+fn digest(payload: &[u8]) -> u128 {
+    deduplication::UniqueKey::of_published(payload, None).map_or(0, |key| key.digest)
+}
+
+/// Delivers a message with these properties as number `number` of a queue with this scope. Returns
+/// the payload of its retry.
+fn retry(properties: &Bytes, scope: marks::Scope, number: u64) -> bytes::BytesMut {
+    let stored = payload(properties, &[]).freeze();
+    let mut content = content::DeliveryContent::read(&stored, None).expect("a message");
+    let name = marks::MessageName::new(
+        warren_proto::GroupId(1),
+        0,
+        warren_proto::MessageNumber(number),
+    );
+    let queue = content::QueueDeduplication {
+        scope,
+        key_header: deduplication::DEFAULT_KEY_HEADER,
+    };
+    content.add_marks(name, Some(queue));
+    payload(&content.encoded_properties(), &[])
+}
+
+fn with_key(key: &'static str, mut headers: Table) -> Bytes {
+    headers.insert(deduplication::DEFAULT_KEY_HEADER, key);
+    let properties = Properties {
+        headers: Some(headers),
+        ..Properties::default()
+    };
+    properties.to_bytes()
+}
+
+#[test]
+fn a_mark_counts_only_for_the_key_of_its_delivery() {
+    let scope = marks::Scope::of_queue("c", "/", "q");
+    let retried = retry(&with_key("a", Table::new()), scope, 1);
+    let headers = Message::read(&retried)
+        .ok()
+        .and_then(|message| message.properties()?.headers)
+        .expect("headers");
+    let key = |properties: Bytes| {
+        deduplication::UniqueKey::of_published(&payload(&properties, &[]), Some(scope))
+    };
+    assert_ne!(
+        key(with_key("a", headers.clone())),
+        key(with_key("a", Table::new()))
+    );
+    assert_eq!(
+        key(with_key("b", headers)),
+        key(with_key("b", Table::new()))
+    );
+
+    let keyless = Properties::default().to_bytes();
+    assert_eq!(retry(&keyless, scope, 1), payload(&keyless, &[]));
+}
+
+#[test]
+fn a_message_and_its_retries_are_all_restored_in_any_cluster() {
+    let scope = marks::Scope::of_queue("c", "/", "q");
+    let first = with_key("a", Table::new());
+    let saved = [
+        payload(&first, &[]),
+        retry(&first, scope, 1),
+        retry(&first, scope, 2),
+    ];
+    for target in [scope, marks::Scope::of_queue("another", "/", "q")] {
+        let keys = saved.each_ref().map(|payload| {
+            deduplication::UniqueKey::of_restored(payload, Some(target)).expect("a key")
+        });
+        for key in &keys {
+            let repeated = keys
+                .iter()
+                .filter(|other| key.repeat_of.contains(&other.digest));
+            assert_eq!(repeated.count(), 1);
+        }
+    }
+}
+
 #[test]
 fn different_deduplication_headers_have_different_keys() {
     let key = |value: Option<Value>| {
@@ -74,7 +152,7 @@ fn different_deduplication_headers_have_different_keys() {
             headers,
             ..Properties::default()
         };
-        deduplication_key_digest(&payload(&properties.to_bytes(), &[]))
+        digest(&payload(&properties.to_bytes(), &[]))
     };
     let text = |text: &'static str| Some(Value::LongStr(text.into()));
     assert_eq!(key(None), 0);
@@ -93,7 +171,7 @@ fn different_deduplication_headers_have_different_keys() {
     assert_eq!(distinct.len(), different.len());
     assert!(!distinct.contains(&0));
     assert_eq!(
-        deduplication_key_digest(b"x-deduplication-header"),
+        digest(b"x-deduplication-header"),
         0,
         "the name alone is not a header"
     );

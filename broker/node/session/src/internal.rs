@@ -26,6 +26,7 @@ use warren_directory::alarms::Alarms;
 use warren_machines::auth::Principal;
 use warren_machines::metadata::Kind;
 use warren_model::message::content::DeliveryContent;
+use warren_model::message::marks::Marks;
 use warren_model::types::ShortStr;
 use warren_proto::queue::BridgeNote;
 use warren_proto::record::{Delivery, MessageOrigin, Outcome as Settlement, Publish};
@@ -59,6 +60,8 @@ pub struct ReceivedMessage {
     pub message_count: u64,
     pub delivery: Delivery,
     queue_kind: Kind,
+    /// The marks that the session has given the delivery.
+    marks: Option<Marks>,
 }
 
 impl ReceivedMessage {
@@ -66,6 +69,7 @@ impl ReceivedMessage {
     pub fn content(&self) -> DeliveryContent<'_> {
         DeliveryContent::from_delivery(&self.delivery, self.queue_kind, None)
             .expect("the ledger has read it")
+            .with_marks(self.marks.clone())
     }
 }
 

@@ -23,6 +23,7 @@ use warren_directory::directory::Inbound;
 use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPage, MessageState};
 use warren_model::message::Message;
 use warren_model::message::format::published_amqp10_sections;
+use warren_model::message::marks::{MARKS_ANNOTATION, MARKS_HEADER};
 use warren_model::types::{Properties, Table, Value};
 use warren_proto::GroupId;
 use warren_proto::MessageNumber;
@@ -145,7 +146,10 @@ impl Contents {
         let mut properties = properties_to_json(&self.properties);
         if let Some(Json::Object(headers)) = properties.get_mut("headers") {
             headers.retain(|name, _| {
-                !matches!(name.as_str(), "x-delivery-count" | "x-acquired-count")
+                !matches!(
+                    name.as_str(),
+                    "x-delivery-count" | "x-acquired-count" | MARKS_HEADER | MARKS_ANNOTATION
+                )
             });
             if headers.is_empty() {
                 properties.remove("headers");

@@ -8,6 +8,7 @@ use warren_machines::base::{Losses, MessageBalance};
 use warren_machines::metadata::arguments::{Arguments, Overflow};
 use warren_machines::metadata::{Kind, Queue};
 use warren_machines::queue::{LimitingRate, ListedMessageGroup};
+use warren_model::message::marks::MARKS_HEADER;
 use warren_proto::NodeId;
 use warren_proto::record::RemovalReason;
 
@@ -565,6 +566,25 @@ fn sum_up(
     )
 }
 
+/// The finding about the messages that de-duplication has dropped, if there are any.
+fn dropped_repeats(balance: &MessageBalance) -> Option<FindingRow> {
+    let count = balance.gone[RemovalReason::Duplicate];
+    if count == 0 {
+        return None;
+    }
+    Some(FindingRow {
+        severity: Severity::Info,
+        finding: format!(
+            "{} gone because de-duplication has confirmed and dropped repeats",
+            messages(count, "are")
+        ),
+        advice: format!(
+            "If jobs are missing, look whether different jobs share a key, and whether retries \
+             keep the header {MARKS_HEADER} of their delivery"
+        ),
+    })
+}
+
 /// Warnings about the messages that were dropped for a reason that their users may not expect.
 fn surprises(balance: MessageBalance) -> impl Iterator<Item = FindingRow> {
     let reasons = [
@@ -706,6 +726,7 @@ impl Admin {
             }
             if let Some(balance) = diagnostics.balance {
                 let finding = format!("{subject}: {}", sum_up(&balance));
+                found.extend(dropped_repeats(&balance));
                 found.extend(surprises(balance).chain([FindingRow {
                     severity,
                     finding,

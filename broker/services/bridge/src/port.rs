@@ -7,6 +7,7 @@ use warren_client::Error as ClientError;
 use warren_codec::amqp091::{Exception, ReplyCode, ShortStr, Table, Value};
 use warren_codec::uri::Uri;
 use warren_machines::metadata::View;
+use warren_model::message::marks::MARKS_HEADER;
 use warren_model::types::properties::{find_raw_ids, with_properties_replaced};
 use warren_model::types::{Properties, peek_properties, with_headers};
 use warren_proto::queue::{BridgeNote, LeaseHolder};
@@ -302,7 +303,9 @@ impl Message {
             ..
         } = Properties::decode(&self.properties)?;
         let mut headers = headers.unwrap_or_default();
-        headers.0.retain(|(name, _)| !name.starts_with("x-"));
+        headers
+            .0
+            .retain(|(name, _)| !name.starts_with("x-") && name.as_str() != MARKS_HEADER);
         headers.0.sort();
         let stable = Properties {
             headers: Some(headers),
@@ -442,7 +445,12 @@ mod tests {
             "stored fingerprints must stay valid"
         );
 
-        let redelivered = [("x-delivery-count", 1), ("b", 2), ("a", 1)];
+        let redelivered = [
+            ("x-delivery-count", 1),
+            (MARKS_HEADER, 3),
+            ("b", 2),
+            ("a", 1),
+        ];
         assert_eq!(
             fingerprint(&redelivered, Properties::default(), "job"),
             original

@@ -186,3 +186,25 @@ fn changes_that_older_nodes_do_not_know_are_refused_until_the_switch_is_in_the_l
         .apply(&Meta { index: 101, ..old }, &payload, &mut effects);
     assert!(node.catalog().queue("/", "q").is_some());
 }
+
+#[test]
+fn a_queue_that_de_duplicates_gets_the_scope_of_its_marks_at_the_switch() {
+    let mut node = of_the_first_release();
+    let mut unique = declare("unique");
+    unique.arguments.insert("x-message-deduplication", true);
+    node.apply(&Change::DeclareQueue(unique));
+    node.apply(&Change::DeclareQueue(declare("plain")));
+    let scope = |node: &Node, name| {
+        let queue = node.catalog().queue("/", name).expect("declared");
+        queue.settings.mark_scope
+    };
+    assert_eq!(scope(&node, "unique"), None);
+
+    let effects = node.apply(&Change::RaiseVersion {
+        version: version::DEDUPLICATION_MARKS,
+    });
+    assert_eq!(configured(&effects).len(), 1);
+    assert!(scope(&node, "unique").is_some());
+    assert_eq!(scope(&node.restored(), "unique"), scope(&node, "unique"));
+    assert_eq!(scope(&node, "plain"), None);
+}

@@ -100,7 +100,20 @@ pub(super) struct Options {
     pub(super) priority: Option<u8>,
     pub(super) origin: Option<MessageOrigin>,
     pub(super) key: Option<u8>,
+    /// The number of the message whose mark it has, if it has a key.
+    pub(super) retry_of: Option<u64>,
     pub(super) routing_key: &'static str,
+}
+
+impl Options {
+    /// The message's encoded properties.
+    pub(super) fn properties(&self) -> bytes::Bytes {
+        let published = keyed_properties(self.key);
+        match self.retry_of {
+            Some(number) => table::delivered_properties(&published, "here", number),
+            None => published,
+        }
+    }
 }
 
 fn options() -> impl Strategy<Value = Options> {
@@ -115,15 +128,19 @@ fn options() -> impl Strategy<Value = Options> {
         weighted(0.3, prop_oneof![0..8u8, 28..40u8]),
         weighted(0.1, origin),
         weighted(0.3, 0..6u8),
+        weighted(0.4, 1..3u64),
         proptest::sample::select(&["", "a", "b", "c"][..]),
     )
-        .prop_map(|(ttl_ms, priority, origin, key, routing_key)| Options {
-            ttl_ms,
-            priority,
-            origin,
-            key,
-            routing_key,
-        })
+        .prop_map(
+            |(ttl_ms, priority, origin, key, retry_of, routing_key)| Options {
+                ttl_ms,
+                priority,
+                origin,
+                key,
+                retry_of,
+                routing_key,
+            },
+        )
 }
 
 /// Generates an allowance with probability `chance`, otherwise `None`.
@@ -260,6 +277,7 @@ fn config_without_rates() -> impl Strategy<Value = Config> {
                 single_active_consumer,
                 priority_max,
                 deduplicates,
+                mark_scope: Some(table::scope("here")),
                 grouping,
                 delayed_retry: delayed_retry.map(|(failed, returned, min_ms, max_ms)| {
                     DelayedRetry {

@@ -244,7 +244,7 @@ fn keys_with_endless_times_do_not_keep_a_cache_for_themselves() {
                 low,
                 ttl_ms: Some(ttl_ms),
                 len_max: 2,
-                high: 0,
+                ..Default::default()
             };
             let annotations = queue::Annotations {
                 deduplication: Some(key),

@@ -25,9 +25,8 @@ struct Message {
     suspicion: Suspicion,
     holder: Option<Holder>,
     delayed_until_ms: Option<u64>,
-    /// The message's deduplication key, if any, represented by its whole encoded properties. That
-    /// works because the properties of such test messages differ only in the key.
-    key: Option<Vec<u8>>,
+    /// The message's headers if it has a deduplication key: the key, and then the mark of a retry.
+    key: Option<warren_model::types::Table>,
     priority: u8,
     expires_ms: Option<u64>,
     size: u64,
@@ -481,9 +480,21 @@ impl Model {
         {
             return;
         }
-        let key = (self.config.settings.deduplicates && stored.properties.len() > 2)
-            .then(|| stored.properties.to_vec());
-        if key.is_some() && self.messages.values().any(|message| message.key == key) {
+        let mut key = None;
+        if self.config.settings.deduplicates {
+            let encoded = bytes::Bytes::copy_from_slice(stored.properties);
+            let properties = warren_model::types::Properties::decode(&encoded);
+            key = properties.expect("valid properties").headers;
+        }
+        // A first publish repeats every message with its key, a retry only one with its mark too.
+        let mut held_keys = self
+            .messages
+            .values()
+            .filter_map(|message| message.key.as_ref());
+        if key
+            .as_ref()
+            .is_some_and(|key| held_keys.any(|held| held.0.starts_with(&key.0)))
+        {
             if let Some(MessageOrigin {
                 source_group,
                 message_number,

@@ -391,7 +391,7 @@ impl World {
                         bcc: &[],
                         exchange: b"x",
                         routing_key: options.routing_key.as_bytes(),
-                        properties: &keyed_properties(options.key),
+                        properties: &options.properties(),
                         body: &body,
                     });
                 }
@@ -586,7 +586,7 @@ proptest! {
     ) {
         let mut world = machine_after(config, &steps);
         let session = world.current[0];
-        let options = Options { ttl_ms: Some(900), priority: Some(6), origin: None, key: Some(1), routing_key: "a" };
+        let options = Options { ttl_ms: Some(900), priority: Some(6), origin: None, key: Some(1), retry_of: None, routing_key: "a" };
         world.queue(session, Sent::Publish(3, options));
         world.queue(session, Sent::Other(Command::Settle { outcome: Outcome::Reject, ranges: vec![NumberRange { first: 1, len: 9 }] }));
         world.queue(session, Sent::Other(Command::Get(queue::Get { no_ack: false, peek_position: 0, is_acked_by_session: false })));

@@ -10,10 +10,12 @@
 //!                                      groups=CONCURRENCY [by-key] (by `group`, or else by `key`),
 //!                                      fair-workers, group-len=N,
 //!                                      cache-ttl=MS [cache-size=N], rate=RATE, group-rate=RATE, rate-keys-max=N,
+//!                                      marks (retries are told from repeats),
 //!                                      policy=DEFINITION (for all parts of a store)
 //! A COMMAND[; COMMAND]...            session A sends a batch, which becomes a log entry. Commands:
 //!                                      publish N [ttl=MS] [priority=N] [body=BYTES] [origin=GROUP:ID:FLOOR] [key=N]
 //!                                                [group=KEY] [exchange=ID (which has the key, and remembers it for 5 s)]
+//!                                                [retry-of=NUMBER [elsewhere] (has the mark of that message's delivery)]
 //!                                      get [no-ack] · peek POSITION · purge · stat · delete [if-unused] [if-empty]
 //!                                      attach C [prefetch=N] [priority=N] [no-ack] [exclusive] [timeout=MS]
 //!                                               [allowance=N] [link] [mover]
@@ -49,8 +51,10 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
+use warren_model::message::content::{DeliveryContent, QueueDeduplication};
 use warren_model::message::deduplication::{DEFAULT_KEY_HEADER, KeyCacheSettings};
 use warren_model::message::group_key::GroupBy;
+use warren_model::message::marks::{MessageName, Scope};
 use warren_proto::NodeId;
 use warren_proto::record::{BatchWriter, MessageOrigin, Publish, SessionEnd};
 
@@ -178,6 +182,7 @@ fn config(words: &[&str]) -> Config {
             priority_max: option(words, "max-priority"),
             deduplicates: words.contains(&"deduplicates"),
             delivery_rate: option(words, "rate"),
+            mark_scope: words.contains(&"marks").then(|| scope("here")),
             key_cache: option(words, "cache-ttl").map(|ttl_ms| {
                 Box::new(KeyCacheSettings {
                     ttl_ms: Some(ttl_ms),
@@ -446,7 +451,17 @@ fn push(batch: &mut BatchWriter, command: &str) {
                 ttl_ms: Some(5_000),
                 len_max: 9,
                 high: 0,
+                mark_tag: None,
             });
+            let mut properties = keyed_properties(option(&words, "key"));
+            if let Some(number) = option(&words, "retry-of") {
+                let queue = if flag("elsewhere") {
+                    "elsewhere"
+                } else {
+                    "here"
+                };
+                properties = delivered_properties(&properties, queue, number);
+            }
             batch.publish(&Publish {
                 annotations: &prost::Message::encode_to_vec(&queue::Annotations {
                     deduplication,
@@ -458,7 +473,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
                 ttl_ms: option(&words, "ttl"),
                 priority: option(&words, "priority"),
                 origin,
-                properties: &keyed_properties(option(&words, "key")),
+                properties: &properties,
                 body: &body,
                 ..MESSAGE
             });
@@ -711,6 +726,35 @@ pub(super) fn keyed_properties(key: Option<u8>) -> Bytes {
         ..warren_model::types::Properties::default()
     };
     properties.to_bytes()
+}
+
+/// The scope of the queue with this name. The queue under test is called `here`.
+pub(super) fn scope(queue: &str) -> Scope {
+    Scope::of_queue("cluster", "/", queue)
+}
+
+/// The properties with which a de-duplicating `queue` delivers its message with this `number`.
+pub(super) fn delivered_properties(published: &[u8], queue: &str, number: u64) -> Bytes {
+    let mut payload = bytes::BytesMut::new();
+    let message = Publish {
+        properties: published,
+        ..MESSAGE
+    };
+    message.encode(&mut payload);
+    let payload = payload.freeze();
+
+    let mut content = DeliveryContent::read(&payload, None).expect("a message");
+    let name = MessageName::new(
+        warren_proto::GroupId(1),
+        0,
+        warren_proto::MessageNumber(number),
+    );
+    let deduplication = QueueDeduplication {
+        scope: scope(queue),
+        key_header: DEFAULT_KEY_HEADER,
+    };
+    content.add_marks(name, Some(deduplication));
+    content.encoded_properties().to_vec().into()
 }
 
 pub(crate) fn meta(index: u64) -> Meta {

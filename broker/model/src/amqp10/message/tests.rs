@@ -4,7 +4,8 @@ use warren_proto::record::{Format, Publish};
 
 use super::*;
 use crate::amqp10::sections::{APPLICATION_PROPERTIES, Body, PROPERTIES};
-use crate::message::{CONVERTED_PROPERTIES_LEN_MAX, deduplication_key_digest, stream_filter_value};
+use crate::message::deduplication::UniqueKey;
+use crate::message::{CONVERTED_PROPERTIES_LEN_MAX, stream_filter_value};
 use crate::types::{Properties, Table, Value as Field, table};
 
 const DATA: &[u8] = b"\0\x53\x75\xa0\x02ab";
@@ -366,10 +367,10 @@ fn queues_read_the_same_keys_in_both_protocols() {
         ..Publish::default()
     });
     let new = store(&[&from_091(properties, b"")], &Annotations::default());
-    assert_ne!(deduplication_key_digest(&new), 0);
+    assert!(UniqueKey::of_published(&new, None).is_some());
     assert_eq!(
-        deduplication_key_digest(&new),
-        deduplication_key_digest(&old)
+        UniqueKey::of_published(&new, None),
+        UniqueKey::of_published(&old, None)
     );
     assert_eq!(stream_filter_value(&new).as_deref(), Some("red"));
 }

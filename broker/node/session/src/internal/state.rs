@@ -512,6 +512,7 @@ impl State {
                 message_count: 0,
                 delivery: delivery.clone(),
                 queue_kind: self.consumer?.queue_kind,
+                marks: None,
             },
             Deliverable::GetOk {
                 delivery,
@@ -523,12 +524,16 @@ impl State {
                 message_count: *ready_count,
                 delivery: delivery.clone(),
                 queue_kind: *kind,
+                marks: None,
             },
             Deliverable::DirectReply(_) => return None,
         };
-        received.delivery_tag = self
-            .session
-            .deliver(self.channel?, parcel, |_, _, tag, _| tag)?;
+        received.delivery_tag =
+            self.session
+                .deliver(self.channel?, parcel, |_, _, tag, content| {
+                    received.marks = content.marks().cloned();
+                    tag
+                })?;
         Some(received)
     }
 

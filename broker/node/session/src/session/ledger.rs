@@ -15,8 +15,9 @@ use warren_cluster::GroupId;
 use warren_directory::direct_reply::AcceptedReply;
 use warren_directory::statistics::{ChannelCounters, ClientGauges, SessionCounters};
 use warren_machines::client::ChannelId;
-use warren_machines::metadata::Kind;
+use warren_machines::metadata::{Catalog, Kind};
 use warren_model::message::content::DeliveryContent;
+use warren_model::message::marks::MessageName;
 use warren_model::output::Output;
 use warren_proto::record::{Delivery, NumberRange, Outcome, StreamChunkHeader};
 use warren_proto::version;
@@ -159,6 +160,25 @@ struct DeliverySource<'a> {
     group: GroupId,
     kind: Kind,
     no_ack: bool,
+    /// False if the queue is known not to de-duplicate.
+    may_deduplicate: bool,
+}
+
+/// Gives a delivery from the queue `group` the marks by which de-duplication knows its retry.
+fn add_marks(
+    content: &mut DeliveryContent<'_>,
+    delivery: &Delivery,
+    group: GroupId,
+    catalog: &Catalog,
+) {
+    // A message of a deleted queue still needs the mark of its exchange.
+    let queue = catalog.queue_by_group(group);
+    let deduplication = queue.and_then(|queue| queue.settings.deduplication_for_marks());
+    if deduplication.is_some() || content.has_passed_deduplicating_exchange() {
+        let recovery_epoch = queue.map_or(0, |queue| queue.recovery_epoch());
+        let name = MessageName::new(group, recovery_epoch, delivery.number);
+        content.add_marks(name, deduplication);
+    }
 }
 
 impl Session {
@@ -189,6 +209,7 @@ impl Session {
                     group: consumer.group,
                     kind: consumer.queue_kind,
                     no_ack: consumer.no_ack,
+                    may_deduplicate: consumer.queue_deduplicates,
                 };
                 (delivery, source)
             }
@@ -204,6 +225,7 @@ impl Session {
                     group,
                     kind,
                     no_ack,
+                    may_deduplicate: true,
                 };
                 (delivery, source)
             }
@@ -222,7 +244,7 @@ impl Session {
         let group = source.group;
         let kind = source.kind;
 
-        let content = match DeliveryContent::from_delivery(&delivery, kind, sent_ms) {
+        let mut content = match DeliveryContent::from_delivery(&delivery, kind, sent_ms) {
             Ok(content) => content,
             Err(error) => {
                 // Queues only store valid messages, so this is a bug of the node that wrote it.
@@ -231,6 +253,11 @@ impl Session {
                 return None;
             }
         };
+        if source.may_deduplicate || content.has_passed_deduplicating_exchange() {
+            let view = &self.metadata_view;
+            let catalog = self.catalog.get_or_insert_with(|| view.catalog());
+            add_marks(&mut content, &delivery, group, catalog);
+        }
         let tag = ledger.next_delivery_tag();
         let written = write(&mut self.io.output, source.consumer_tag, tag, &content);
         ledger.record_delivery(tag, &delivery, &source, &mut self.statistics);

@@ -12,7 +12,8 @@
 #   cluster.sh drill S amqp10 the same over AMQP 1.0
 #   cluster.sh drill S mqtt   the same with persistent MQTT sessions and QoS 2
 #   cluster.sh drill S stomp  the same over STOMP, with receipts
-#   cluster.sh drill S groups the same with message groups, whose strict order is checked
+#   cluster.sh drill S groups the same with message groups, whose strict order is checked. Its queues take a silent
+#                             node's messages back after 5 s, although a worker there may still be at work
 #   cluster.sh drill growth   the same while a lone node grows to six, a zone is killed and a node is replaced;
 #                          begin with WARREN_NODES=1 WARREN_ZONES=3 cluster.sh up
 #   cluster.sh join        start one more node, which joins the cluster

@@ -66,7 +66,7 @@ class Publisher:
                 pass  # every publish that has returned is confirmed
 
 
-def consume(urls, queue, handle, stop):
+def consume(urls, queue, handle, stop, prefetch=10):
     """Calls handle(message_id, body) for each message of the queue, until the threading.Event `stop` is set.
 
     If `handle` raises an exception, so does this function, and the message goes back to the queue.
@@ -77,9 +77,8 @@ def consume(urls, queue, handle, stop):
         try:
             with connection:
                 channel = connection.channel()
-                channel.basic_qos(
-                    prefetch_count=10
-                )  # without a limit, one consumer takes the whole backlog
+                # Without a limit, one consumer takes the whole backlog.
+                channel.basic_qos(prefetch_count=prefetch)
                 for delivery, properties, body in channel.consume(queue, inactivity_timeout=0.1):
                     if delivery is not None:
                         handle(properties.message_id, body)

@@ -18,6 +18,9 @@ QUEUE = Queue(
     queue_arguments={
         "x-message-group-by": "header:tenant",
         "x-message-group-concurrency": 0,  # no limit: a tenant that is alone gets all workers
+        # If a worker's node freezes, its jobs go to other workers after 5 s, and not after a minute.
+        # The price: a worker that is only cut off may still be at work on a job that another one gets.
+        "x-consumer-disconnected-timeout": 5_000,
     },
 )
 
@@ -27,7 +30,7 @@ app = Celery(
 app.conf.update(
     task_queues=[QUEUE],
     task_default_queue=QUEUE.name,
-    # The queue can only choose among the jobs that it still has, and counts a job as running until it is acknowledged.
+    # The queue can only choose among the jobs that it still has, so the worker takes no more than it can start.
     worker_prefetch_multiplier=1,
     task_acks_late=True,
     broker_transport_options={"confirm_publish": True},

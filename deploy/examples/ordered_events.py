@@ -5,6 +5,7 @@ import sys
 import time
 from collections import Counter
 from contextlib import closing
+from functools import partial
 
 from client import Publisher, connect, consume
 from demo import Demo, Tally
@@ -36,6 +37,9 @@ with Demo(queues=[QUEUE]) as demo:
             arguments={
                 "x-queue-type": "quorum",
                 "x-message-group-by": "header:account",
+                # If a worker's node freezes, its accounts go to other workers after 5 s, and not after a minute.
+                # The price: a worker that is only cut off may still be at work on an event that another one gets.
+                "x-consumer-disconnected-timeout": 5_000,
                 # A publisher that has lost a confirm sends its event again. For ten minutes, the queue drops that repeat.
                 "x-message-deduplication": True,
                 "x-cache-ttl": 600_000,
@@ -43,8 +47,9 @@ with Demo(queues=[QUEUE]) as demo:
         )
 
     # A worker whose node dies goes on with the events that it holds, beside the one that gets them next. These stay connected.
+    # Each prefetches only one event, so that a slow one holds up no other account.
     for node in 2, 3, 2:
-        demo.in_background(consume, demo.urls(first=node), QUEUE, apply_event)
+        demo.in_background(partial(consume, prefetch=1), demo.urls(first=node), QUEUE, apply_event)
     print(
         f"Publishing {STEPS} events for each of {ACCOUNTS} accounts through node 1, for three workers"
     )

@@ -317,17 +317,32 @@ fn a_consumer_does_not_notice_that_the_leader_was_frozen() {
 /// A frozen node is presumed dead after a minute; a queue can set a shorter timeout.
 #[test]
 fn unacked_messages_of_a_consumer_on_an_unreachable_node_are_redelivered_after_the_timeout() {
+    check_disconnected_timeout(Table::from([
+        ("x-queue-type", Value::from("quorum")),
+        ("x-consumer-disconnected-timeout", 1_000.into()),
+        // With a delivery limit of 0, a message is dropped if the frozen consumer's timeout counts
+        // as a failed delivery.
+        ("x-delivery-limit", 0.into()),
+    ]));
+}
+
+#[test]
+fn a_classic_queue_with_message_groups_obeys_the_disconnected_timeout() {
+    check_disconnected_timeout(Table::from([
+        ("x-queue-type", Value::from("classic")),
+        ("x-consumer-disconnected-timeout", 1_000.into()),
+        ("x-message-group-by", "routing-key".into()),
+        ("x-message-group-concurrency", 0.into()),
+    ]));
+}
+
+/// Freezes the node of a consumer, whose queue has these arguments and a timeout of a second.
+fn check_disconnected_timeout(arguments: Table) {
     let mut cluster = Cluster::start();
     let declare = QueueDeclare {
         queue: QUEUE.into(),
         durable: true,
-        arguments: Table::from([
-            ("x-queue-type", Value::from("quorum")),
-            ("x-consumer-disconnected-timeout", 1_000.into()),
-            // With a delivery limit of 0, a message is dropped if the frozen consumer's timeout
-            // counts as a failed delivery.
-            ("x-delivery-limit", 0.into()),
-        ]),
+        arguments,
         ..Default::default()
     };
     open(&cluster, 0)

@@ -338,6 +338,7 @@ impl Checker {
             message.confirmed = true;
         } else if let Some(message) = self.ledger.messages.get_mut(&id) {
             message.is_confirmed = true;
+            message.confirmed_ms = self.ledger.now_ms;
         } else {
             return;
         }

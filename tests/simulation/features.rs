@@ -39,6 +39,9 @@ pub(crate) struct QueuePlan {
     pub(crate) settings: Vec<Settings>,
     /// Its consumers before the drain phase.
     pub(crate) consumers: u64,
+    /// Whether its workers stay for long, and keep some messages unsettled all that time, as Celery
+    /// does with tasks that are not due yet.
+    pub(crate) workers_park: bool,
     pub(crate) is_purged: bool,
     pub(crate) deletion: Option<Deletion>,
 }
@@ -73,6 +76,9 @@ pub(crate) struct Settings {
     grouping: Option<(&'static str, u64)>,
     /// The key and the value of a rate limit.
     rate: Option<(&'static str, &'static str)>,
+    /// Whether the message groups have the fairness `workers`.
+    shares_workers: bool,
+    group_len_max: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -132,6 +138,7 @@ impl QueuePlan {
             remembers: false,
             settings,
             consumers: random.below(3),
+            workers_park: false,
             is_purged: random.below(5) == 0,
             deletion: sometimes(
                 random,
@@ -171,6 +178,48 @@ impl QueuePlan {
         }
     }
 
+    /// Makes some queues without message groups fair, and draws the other settings of message
+    /// groups.
+    pub(crate) fn draw_fairness(&mut self, random: &mut Random) {
+        if !self.ever(|settings| settings.grouping.is_some()) {
+            let Some(by) = sometimes(random, 3, &KEYS) else {
+                return;
+            };
+            for settings in &mut self.settings {
+                settings.grouping = Some((by, 0));
+            }
+        }
+        self.workers_park = random.below(3) > 0;
+        for settings in &mut self.settings {
+            if settings.grouping.is_some() {
+                settings.shares_workers = random.below(4) == 0;
+                // The ledger expects dead letters for a length only with the queue's own limit.
+                if settings.overflow != Some("reject-publish-dlx") {
+                    settings.group_len_max = sometimes(random, 5, &[1, 5]);
+                }
+            }
+        }
+    }
+
+    /// The key under which this message takes turns, if all keys with a ready message do so for the
+    /// whole run.
+    pub(crate) fn turn_key(&self, id: MessageId) -> Option<u64> {
+        let [settings] = &self.settings[..] else {
+            return None;
+        };
+        let (by, 0) = settings.grouping? else {
+            return None;
+        };
+        let has_key_rate = matches!(settings.rate, Some(("message-group-rate", _)));
+        // In a quorum queue, a key also waits while its first message is a suspect.
+        let may_hold_back = has_key_rate || self.kind == Kind::Quorum;
+        if settings.shares_workers || may_hold_back || self.may_end() {
+            return None;
+        }
+        let position = KEYS.iter().position(|header| *header == by)?;
+        Some(group_keys(id)[position])
+    }
+
     pub(crate) fn needs_switch(&self) -> bool {
         self.remembers || self.ever(|settings| settings.grouping.is_some() || settings.rate.is_some())
     }
@@ -185,9 +234,12 @@ impl QueuePlan {
     /// reorder it. `None` if that changes during the run.
     pub(crate) fn order_of(&self, id: MessageId) -> Option<(u64, bool)> {
         let is_by = |header| !self.ever(|settings| settings.grouping.map(|(by, _)| by) != header);
-        is_by(None)
-            .then_some((0, self.has_priorities))
-            .or_else(|| is_by(Some(KEYS[0])).then(|| (group_keys(id)[0], false)))
+        if is_by(None) {
+            return Some((0, self.has_priorities));
+        }
+        let key = group_keys(id)[0];
+        let is_ever_unordered = key == 0 || self.ever(|settings| settings.grouping != Some((KEYS[0], 1)));
+        is_by(Some(KEYS[0])).then_some((key, self.has_priorities && is_ever_unordered))
     }
 
     /// Whether one queue keeps strict order for the whole run.
@@ -287,6 +339,8 @@ impl Settings {
             at_least_once,
             grouping: None,
             rate: None,
+            shares_workers: false,
+            group_len_max: None,
         }
     }
 
@@ -296,7 +350,7 @@ impl Settings {
     }
 
     pub(crate) fn refuses(&self) -> bool {
-        self.limit.is_some() && !self.overflows_by("drop-head")
+        self.group_len_max.is_some() || (self.limit.is_some() && !self.overflows_by("drop-head"))
     }
 
     /// The keys and values of a policy.
@@ -306,6 +360,7 @@ impl Settings {
             DeadLetters::Unroutable => (Some("missing"), None),
             DeadLetters::To(queue) => (Some(DEAD_LETTERS), Some(queue_name(queue))),
         };
+        let fairness = if self.shares_workers { "workers" } else { "jobs" };
         let mut definition = vec![
             ("overflow", json!(self.overflow)),
             ("message-ttl", json!(self.ttl_ms)),
@@ -328,6 +383,8 @@ impl Settings {
                 "message-group-concurrency",
                 json!(self.grouping.map(|(_, concurrency)| concurrency)),
             ),
+            ("message-group-fairness", json!(self.grouping.map(|_| fairness))),
+            ("message-group-max-length", json!(self.group_len_max)),
         ];
         definition.extend(self.limit.map(|(key, limit)| (key, json!(limit))));
         definition.extend(self.rate.map(|(key, rate)| (key, json!(rate))));

@@ -66,6 +66,7 @@ pub(crate) struct Message {
     /// Whether it has the de-duplication header. All such messages have the same value.
     pub(crate) has_key: bool,
     pub(crate) is_confirmed: bool,
+    pub(crate) confirmed_ms: u64,
     /// Whether it was returned or rolled back, and so must not appear.
     pub(crate) is_void: bool,
     /// Whether two [copies](Ledger::may_have_copies) of it have taken different paths.
@@ -149,6 +150,12 @@ pub(crate) fn twin(id: MessageId) -> MessageId {
 }
 
 impl Ledger {
+    /// How many deliveries to consumers the queues with this index have committed.
+    pub(crate) fn committed_deliveries(&self, queue: usize) -> u64 {
+        let groups = self.groups.values().filter(|group| group.queue == queue);
+        groups.map(|group| group.stats.totals.delivered).sum()
+    }
+
     pub(crate) fn new(plans: Vec<QueuePlan>, clock_error_ms: u64) -> Self {
         Self {
             histories: plans.iter().map(|_| History::default()).collect(),

@@ -46,6 +46,7 @@ mod random;
 mod rest;
 mod routing;
 mod summary;
+mod turns;
 mod volume;
 mod wire;
 mod world;

@@ -16,6 +16,10 @@ use crate::ledger::{Message, twin};
 use crate::mutation::Mutation;
 use crate::options::Options;
 use crate::random::Random;
+use crate::turns::{Turn, Turns};
+
+/// The most messages that a worker parks.
+const PARKED_MAX: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
@@ -37,6 +41,9 @@ pub(super) struct State {
     held: BTreeMap<u64, (MessageId, usize)>,
     /// The headers of the unsettled deliveries that the worker is going to retry, by their tags.
     headers_for_retry: BTreeMap<u64, Table>,
+    /// The tags of the unsettled deliveries that the worker keeps until it leaves.
+    parked: Vec<u64>,
+    turns: Turns,
     /// The deliveries that the pending commit settles for good.
     committing: Vec<(MessageId, usize)>,
     /// The queue that the pending request purges or deletes.
@@ -307,8 +314,30 @@ impl Client {
             }
             self.features.last.insert(key, id.number);
         }
+        let confirmed_ms = message.is_confirmed.then_some(message.confirmed_ms);
         let may_be_early =
             is_direct && plan.kind == Kind::Classic && !message.is_confirmed && !plan.is_strict();
+        if let Some(key) = plan.turn_key(id) {
+            let turn = Turn {
+                key,
+                received_ms: checker.ledger.now_ms,
+                committed_deliveries: checker.ledger.committed_deliveries(queue),
+            };
+            let is_first = is_direct && !redelivered && !may_be_copy;
+            if let Some(confirmed_ms) = confirmed_ms
+                && is_first
+                && !checker.is_doubted(self.id)
+            {
+                self.features.turns.check_wait(turn, confirmed_ms, self.prefetch)?;
+            }
+            self.features.turns.record(turn);
+        }
+        // A worker keeps room for other messages than those that it parks.
+        let parked_count = self.features.parked.len();
+        let has_room = self.prefetch == 0 || parked_count + 1 < usize::from(self.prefetch);
+        if plan.workers_park && id.number.is_multiple_of(5) && parked_count < PARKED_MAX && has_room {
+            self.features.parked.push(delivery_tag);
+        }
         if let key @ 1.. = group_keys(id)[0]
             && plan.is_strict()
             && !may_be_copy
@@ -571,21 +600,29 @@ impl Client {
             return;
         }
         // A worker that leaves first rejects all that it holds.
-        let leaves = !self.draining
-            && random.chance(if self.features.held.is_empty() {
-                30
-            } else {
-                200
-            });
+        let leaving_chance = if options.features[queue].workers_park {
+            5
+        } else if self.features.held.is_empty() {
+            30
+        } else {
+            200
+        };
+        let leaves = !self.draining && random.chance(leaving_chance);
         let count = if leaves || self.draining {
+            self.features.parked.clear();
             usize::MAX
         } else {
             random.below(5) as usize
         };
-        let count = count.min(self.features.held.len());
-        for _ in 0..count {
-            let (delivery_tag, (id, deaths)) =
-                self.features.held.pop_first().expect("they were counted");
+        let parked = &self.features.parked;
+        let answered: Vec<_> = self
+            .features
+            .held
+            .extract_if(.., |tag, _| !parked.contains(tag))
+            .take(count)
+            .collect();
+        let count = answered.len();
+        for (delivery_tag, (id, deaths)) in answered {
             // However the worker then answers: after a requeue, the next one may retry it too.
             if let Some(headers) = self.features.headers_for_retry.remove(&delivery_tag)
                 && !self.draining

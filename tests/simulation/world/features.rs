@@ -23,6 +23,10 @@ pub(super) fn draw_options(seed: u64, random: &mut Random) -> Options {
         .features
         .iter_mut()
         .for_each(|plan| plan.draw_newer(newer));
+    let fairness = &mut Random::new(seed, 173);
+    for plan in &mut options.features {
+        plan.draw_fairness(fairness);
+    }
     let rates = &mut Random::new(seed, 172);
     for plan in &mut options.features {
         plan.draw_rates(rates);

@@ -51,7 +51,7 @@ pub fn validate_queue_arguments(
     check_exchange_name_type("x-dead-letter-exchange", table, resource)?;
 
     for key in KEY_RULES {
-        if let Some(check) = key.argument_check(kind)
+        if let Some(check) = key.argument_check(kind, table)
             && let Some(value) = table.get(key.name)
             && let Err(error) = check(value, table)
         {
@@ -64,7 +64,7 @@ pub fn validate_queue_arguments(
     }
 
     for key in KEY_RULES {
-        if key.is_only_for_other_kinds(kind) && table.contains(key.name) {
+        if key.is_only_for_other_kinds(kind, table) && table.contains(key.name) {
             return Err(Refusal::UnsupportedArgument {
                 key: key.name.to_owned(),
                 resource: resource(),
@@ -197,8 +197,11 @@ pub(super) fn check_queue_arguments_equivalent(
     received: &Table,
     resource: impl Fn() -> Resource,
 ) -> Result<(), Refusal> {
+    // In the first format version, `x-message-group-by` allows no other argument.
+    let none = Table::new();
+    let grouping_arguments = if version >= warren_proto::version::MESSAGE_GROUPS { current } else { &none };
     for key in KEY_RULES {
-        if key.argument_check(kind).is_some() && key.since_version <= version {
+        if key.argument_check(kind, grouping_arguments).is_some() && key.since_version <= version {
             check_argument_equivalent(key.name, current, received, &resource)?;
         }
     }

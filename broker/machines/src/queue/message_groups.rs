@@ -922,7 +922,7 @@ impl QueueMachine {
         !waits_for_older_generation && is_below_limit && !groups.key_counts.is_at_limit(key)
     }
 
-    /// Removes the ready and delayed messages of the message groups with this key, up to the limit
+    /// Removes the ready and delayed messages of the message group with this key, up to the limit
     /// for one log entry. Spares those that the previous leader may have delivered before the
     /// commit.
     pub(super) fn purge_message_group(&mut self, key: &str) {
@@ -946,23 +946,23 @@ impl QueueMachine {
     }
 
     /// The numbers of the messages with this message group key that no client holds: the ready
-    /// ones, oldest generation of keys first, and then the delayed ones.
+    /// ones, and then the delayed ones. Leaves out older generations of keys, in which the same text
+    /// means something else.
     pub(super) fn waiting_seqs_with_key(&self, key: &str) -> impl Iterator<Item = MessageNumber> {
-        self.message_groups().into_iter().flat_map(move |groups| {
-            let mut slots: Vec<MessageGroupSlot> = groups.slots_with_key(key).collect();
-            slots.sort_by_key(|slot| groups.groups[*slot].key_generation);
-            let ready = slots.into_iter().flat_map(|slot| groups.ready_seqs(slot));
-
-            let has_key = move |number: &MessageNumber| {
-                groups
-                    .group_of(*number)
-                    .is_some_and(|group| *group.key == *key)
+        let found = self
+            .message_groups()
+            .and_then(|groups| Some((groups, groups.find_group(key, groups.key_generation)?)));
+        found.into_iter().flat_map(move |(groups, slot)| {
+            let is_in_group = move |number: &MessageNumber| {
+                let member = groups.grouped_messages.get(*number);
+                member.is_some_and(|member| member.group_slot == slot)
             };
             let delayed = self
                 .delayed
                 .iter()
                 .map(|(number, _)| number)
-                .filter(has_key);
+                .filter(is_in_group);
+            let ready = groups.ready_seqs(slot);
             ready.chain(delayed)
         })
     }

@@ -182,11 +182,14 @@ pub struct FindingRow {
 pub struct MessageGroupRow {
     /// Empty for the messages without a key.
     pub key: String,
+    /// Set in a last row that stands for no message group. Its `ready` counts the waiting messages
+    /// that arrived before the queue's key was set or changed.
+    pub is_key_unknown: bool,
     pub ready: u64,
-    /// Delivered, or waiting for a delayed retry.
-    pub unsettled: u64,
-    /// The age of its oldest message, in seconds.
-    pub oldest_age_s: u64,
+    /// Delivered, or waiting for a delayed retry. `None` if the key is unknown.
+    pub unsettled: Option<u64>,
+    /// The age of its oldest message, in seconds. `None` if the key is unknown.
+    pub oldest_age_s: Option<u64>,
     /// The tag of the consumer that holds its oldest unacknowledged message, `basic.get`, or
     /// nothing.
     pub consumer: String,

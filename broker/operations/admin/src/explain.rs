@@ -7,7 +7,7 @@ use warren_directory::statistics::{QueueMetrics, RowKind, SampleRanges};
 use warren_machines::base::{Losses, MessageBalance};
 use warren_machines::metadata::arguments::{Arguments, Overflow};
 use warren_machines::metadata::{Kind, Queue};
-use warren_machines::queue::{LimitingRate, ListedMessageGroup};
+use warren_machines::queue::{LimitingRate, ListedMessageGroup, MessageGroupList};
 use warren_model::message::marks::MARKS_HEADER;
 use warren_proto::NodeId;
 use warren_proto::record::RemovalReason;
@@ -255,6 +255,14 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
     {
         let max = grouped(max);
         match diagnostics.settings.overflow {
+            Overflow::DropHead if diagnostics.settings.grouping.is_some() => add(
+                Severity::Warning,
+                format!(
+                    "The queue is full ({limit} {max}): each new message pushes out the oldest one \
+                     of the longest message group"
+                ),
+                "",
+            ),
             Overflow::DropHead => add(
                 Severity::Warning,
                 format!(
@@ -379,7 +387,8 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
                 messages(ready, "wait"),
                 holders(held_up)
             ),
-            "More consumers would not help: see list_message_groups, and the setting \
+            "More consumers would not help. A slow job holds up all keys that its worker has \
+             prefetched, so keep the prefetch limit low. See list_message_groups, and the setting \
              message-group-concurrency",
         ),
         (ready, _)
@@ -508,6 +517,64 @@ fn rate_limit_finding(diagnostics: &QueueDiagnostics, limit: LimitingRate) -> Fi
         finding,
         advice: format!("More consumers would not help: see the setting {setting}"),
     }
+}
+
+/// The findings about single message groups, and about messages that are in none. They name keys
+/// only if `shows_keys` is set.
+fn message_group_findings(
+    list: &MessageGroupList,
+    settings: &Arguments,
+    shows_keys: bool,
+) -> Vec<FindingRow> {
+    let name = |key: &str| {
+        if shows_keys {
+            format!("Message group '{key}'")
+        } else {
+            "A message group".to_owned()
+        }
+    };
+    let mut findings = Vec::new();
+    if let Some(group) = &list.passed_over {
+        findings.push(FindingRow {
+            severity: Severity::Warning,
+            finding: format!(
+                "{} was passed over for the last {} deliveries, because consumers hold {} of its \
+                 messages",
+                name(&group.key),
+                grouped(group.missed_deliveries),
+                grouped(group.unsettled)
+            ),
+            advice: "If workers prefetch or park jobs, set message-group-fairness to jobs"
+                .to_owned(),
+        });
+    }
+    if let Some(len_max) = settings.message_group_len_max()
+        && let Some(group) = list.largest.iter().find(|group| {
+            group.ready >= len_max && !group.key.is_empty() && !group.has_outdated_key
+        })
+    {
+        findings.push(FindingRow {
+            severity: Severity::Warning,
+            finding: format!(
+                "{} is full (message-group-max-length {}) and refuses new messages",
+                name(&group.key),
+                grouped(len_max)
+            ),
+            advice: "See list_message_groups for other full ones".to_owned(),
+        });
+    }
+    if list.waiting_with_unknown_key > 0 {
+        findings.push(FindingRow {
+            severity: Severity::Info,
+            finding: format!(
+                "{} from before the queue's key was set or changed. Such messages leave first, and \
+                 their keys are unknown",
+                messages(list.waiting_with_unknown_key, "are")
+            ),
+            advice: String::new(),
+        });
+    }
+    findings
 }
 
 /// What the first few of these message groups wait for, as the end of a sentence.
@@ -718,6 +785,7 @@ impl Admin {
                     .await
             {
                 diagnostics.limiting_rate = list.limiting_rate;
+                found.extend(message_group_findings(&list, &queue.settings, shows_keys));
                 diagnostics.held_up = list.is_held_up.then_some(list.largest);
             }
             // The findings about consumers do not apply to a hidden queue.

@@ -24,36 +24,22 @@ impl Admin {
         }
         check_grouped(&queue)?;
         let now_s = clock::now_ms() / 1_000;
-        let row = |ListedMessageGroup {
-                       key,
-                       ready,
-                       unsettled,
-                       oldest_s,
-                       consumer,
-                   }| {
-            let consumer = consumer.map(|tag| {
-                if tag.is_empty() {
-                    "basic.get".to_owned()
-                } else {
-                    tag
-                }
-            });
-            let oldest_age_s = now_s.saturating_sub(oldest_s);
-            json(&MessageGroupRow {
-                key,
-                ready,
-                unsettled,
-                oldest_age_s,
-                consumer: consumer.unwrap_or_default(),
-            })
-        };
-        Ok(self
-            .message_groups(&queue, count)
-            .await?
+        let list = self.message_groups(&queue, count).await?;
+        let mut rows: Vec<_> = list
             .largest
             .into_iter()
-            .map(row)
-            .collect())
+            .filter(|group| !group.has_outdated_key)
+            .map(|group| json(&group_row(group, now_s)))
+            .collect();
+        if list.waiting_with_unknown_key > 0 {
+            rows.push(json(&MessageGroupRow {
+                key: "(unknown)".to_owned(),
+                is_key_unknown: true,
+                ready: list.waiting_with_unknown_key,
+                ..MessageGroupRow::default()
+            }));
+        }
+        Ok(rows)
     }
 
     /// Asks the queue's leader for its `count` largest message groups, and what holds its messages
@@ -78,12 +64,41 @@ impl Admin {
         })
     }
 
-    /// The queue removes the messages in steps, between which it does its other work.
+    /// The queue removes the messages in steps, between which it does its other work. Fails
+    /// afterwards if messages wait whose keys the queue does not know, because some may have this
+    /// key.
     pub(super) async fn purge_message_group(&self, queue: &Queue, key: &str) -> Rows {
         check_grouped(queue)?;
         let key = normalize_group_key(key.as_bytes());
         while *self.call_machine(queue.group, key.as_bytes()).await? != [0] {}
+
+        let list = self.message_groups(queue, 0).await?;
+        if list.waiting_with_unknown_key > 0 {
+            return Err(Failure::refused(format!(
+                "the message group is purged, but the keys of {} other waiting messages are \
+                 unknown, because they arrived before the queue's key was set or changed. They \
+                 stay: replay_messages can pick them out",
+                list.waiting_with_unknown_key
+            )));
+        }
         Ok(Vec::new())
+    }
+}
+
+/// The row for a message group. `now_s` is the time in seconds since 1970.
+fn group_row(group: ListedMessageGroup, now_s: u64) -> MessageGroupRow {
+    let consumer = match group.consumer {
+        Some(tag) if tag.is_empty() => "basic.get".to_owned(),
+        Some(tag) => tag,
+        None => String::new(),
+    };
+    MessageGroupRow {
+        key: group.key,
+        is_key_unknown: false,
+        ready: group.ready,
+        unsettled: Some(group.unsettled),
+        oldest_age_s: Some(now_s.saturating_sub(group.oldest_s)),
+        consumer,
     }
 }
 

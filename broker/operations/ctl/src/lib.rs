@@ -438,6 +438,14 @@ impl Invocation {
                     .ok()?
                     .warning
             }
+            "list_message_groups" => {
+                let unknown = rows.iter().find(|row| row["is_key_unknown"] == true)?;
+                format!(
+                    "the keys of {} waiting messages are unknown, because they arrived before the \
+                     queue's key was set or changed",
+                    unknown["ready"]
+                )
+            }
             "rotate_logs" | "force_gc" | "sync_queue" => {
                 "this command has no effect: what it is for is absent or automatic in Warren"
                     .to_owned()

@@ -109,6 +109,10 @@ pub(super) async fn declare_queues(
     Ok(ready_count)
 }
 
+/// How long a queue with message groups waits for the consumers of an unreachable node, whose keys
+/// stand still meanwhile. It is the value of the guide's examples.
+const DISCONNECTED_TIMEOUT_MS: i32 = 5_000;
+
 /// The arguments with which the run's queues are declared.
 fn queue_arguments(options: &Options) -> Table {
     let mut arguments = Table::new();
@@ -117,6 +121,7 @@ fn queue_arguments(options: &Options) -> Table {
     }
     if options.message_groups {
         arguments.insert("x-message-group-by", format!("header:{KEY_HEADER}"));
+        arguments.insert("x-consumer-disconnected-timeout", DISCONNECTED_TIMEOUT_MS);
     }
     if options.hashed {
         arguments.insert("x-single-active-consumer", true);

@@ -196,8 +196,9 @@ pub(super) static KEY_RULES: &[KeyRule] = &[
         .show_at(10, |settings, _| {
             settings.consumer_timeout_ms.map(Json::from)
         }),
-    key_rule("x-consumer-disconnected-timeout")
+    key_rule(DISCONNECTED_TIMEOUT_ARGUMENT)
         .allow_argument(QUORUM, values::check_non_negative)
+        .allow_argument_with_message_groups()
         .allow_in_policy(
             ALL_KINDS,
             policy_values::is_non_negative,
@@ -326,6 +327,13 @@ pub(super) static KEY_RULES: &[KeyRule] = &[
         )
         .read_with(CLASSIC_AND_QUORUM, |settings, given| {
             settings.grouping = given.message_grouping();
+            // The messages of an unreachable consumer hold up their message groups, so this timeout
+            // also applies to a classic queue that has such groups.
+            if settings.grouping.is_some() {
+                settings.disconnected_timeout_ms = given
+                    .for_key(DISCONNECTED_TIMEOUT_ARGUMENT)
+                    .argument_or_policy_number();
+            }
         })
         .show_at(27, |settings, _| {
             Some(settings.grouping.as_ref()?.by.to_string().into())
@@ -477,6 +485,7 @@ pub(super) static KEY_RULES: &[KeyRule] = &[
         .show_at(23, |settings, _| settings.target_group_size.map(Json::from)),
 ];
 
+const DISCONNECTED_TIMEOUT_ARGUMENT: &str = "x-consumer-disconnected-timeout";
 const GROUP_CONCURRENCY_ARGUMENT: &str = "x-message-group-concurrency";
 const GROUP_FAIRNESS_ARGUMENT: &str = "x-message-group-fairness";
 const GROUP_LENGTH_ARGUMENT: &str = "x-message-group-max-length";
@@ -514,6 +523,8 @@ pub(super) struct KeyRule {
     /// The format version that introduced the key. With an older version the key has no effect.
     pub(super) since_version: u16,
     argument_rule: Option<(QueueKinds, ArgumentCheck)>,
+    /// Whether a queue of any type accepts the argument together with `x-message-group-by`.
+    is_allowed_with_message_groups: bool,
     policy_rule: Option<PolicyRule>,
     operator_merge: Option<OperatorMerge>,
     setting_reader: Option<(QueueKinds, SettingReader)>,
@@ -538,6 +549,7 @@ const fn key_rule(name: &'static str) -> KeyRule {
         name,
         since_version: version::OLDEST_SUPPORTED,
         argument_rule: None,
+        is_allowed_with_message_groups: false,
         policy_rule: None,
         operator_merge: None,
         setting_reader: None,
@@ -557,6 +569,12 @@ impl KeyRule {
     /// refuse it.
     const fn allow_argument(mut self, kinds: QueueKinds, check: ArgumentCheck) -> Self {
         self.argument_rule = Some((kinds, check));
+        self
+    }
+
+    /// Allows the argument for other queue types too, if they are declared with message groups.
+    const fn allow_argument_with_message_groups(mut self) -> Self {
+        self.is_allowed_with_message_groups = true;
         self
     }
 
@@ -599,17 +617,18 @@ impl KeyRule {
         self
     }
 
-    /// The function that validates this argument; `None` if queues of type `kind` do not accept the
-    /// argument.
-    pub(super) fn argument_check(&self, kind: Kind) -> Option<ArgumentCheck> {
+    /// The function that validates this argument; `None` if a queue of type `kind` with these
+    /// `arguments` does not accept it.
+    pub(super) fn argument_check(&self, kind: Kind, arguments: &Table) -> Option<ArgumentCheck> {
         let (kinds, check) = self.argument_rule?;
-        kinds.contains(&kind).then_some(check)
+        let is_allowed = kinds.contains(&kind)
+            || (self.is_allowed_with_message_groups && arguments.contains(values::GROUP_BY_ARGUMENT));
+        is_allowed.then_some(check)
     }
 
-    /// Whether only queues of other types accept the argument.
-    pub(super) fn is_only_for_other_kinds(&self, kind: Kind) -> bool {
-        self.argument_rule
-            .is_some_and(|(kinds, _)| !kinds.contains(&kind))
+    /// Whether the key is an argument that only queues of other types accept.
+    pub(super) fn is_only_for_other_kinds(&self, kind: Kind, arguments: &Table) -> bool {
+        self.argument_rule.is_some() && self.argument_check(kind, arguments).is_none()
     }
 }
 

@@ -51,6 +51,8 @@ pub struct PassedOverGroup {
 pub struct ListedMessageGroup {
     /// The key that the messages share; empty for the messages without a key.
     pub key: String,
+    /// Whether the key comes from an earlier value of `x-message-group-by`.
+    pub has_outdated_key: bool,
     /// The number of ready messages.
     pub ready: u64,
     /// The number of messages that are delivered and not settled, or wait for a delayed retry.
@@ -92,6 +94,7 @@ impl MessageGroups {
         let oldest_s = oldest.map_or(u64::MAX, |oldest| oldest.arrived_at_s.into());
         ListedMessageGroup {
             key: group.key.to_string(),
+            has_outdated_key: group.key_generation != self.key_generation,
             ready: group.ready_count.into(),
             unsettled: group.in_flight_count().into(),
             oldest_s,

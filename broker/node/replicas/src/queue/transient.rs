@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
+use warren_cluster::group::Event;
 use warren_cluster::machine::Meta;
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::contain::Panic;
@@ -42,6 +43,7 @@ use super::readers::StreamLog;
 use super::report::{HeadTimestampCache, build_queue_report, describe_machine};
 use super::schedule::{Deadline, NextWake, earliest};
 use super::tail::LiveTail;
+use super::unreachable::UnreachableNodes;
 use super::utilisation::Utilisation;
 use super::{MachineKind, browse};
 
@@ -111,6 +113,7 @@ pub struct TransientQueue {
     live_tail: LiveTail,
     demand_watchers: DemandWatchers,
     deletion: DeletionProgress,
+    unreachable_nodes: UnreachableNodes,
 }
 
 impl TransientQueue {
@@ -154,6 +157,7 @@ impl TransientQueue {
             live_tail: LiveTail::default(),
             demand_watchers: DemandWatchers::default(),
             deletion: DeletionProgress::default(),
+            unreachable_nodes: UnreachableNodes::default(),
         }
     }
 
@@ -186,6 +190,8 @@ impl TransientQueue {
             Inbound::IncarnationEnded { node, incarnation } => {
                 self.end_sessions_of(node, incarnation, now_ms);
             }
+            Inbound::Group(Event::PeerUp(node)) => self.unreachable_nodes.remove(node),
+            Inbound::Group(Event::PeerDown(node)) => self.unreachable_nodes.insert(node, now_ms),
             Inbound::PeerLinkReset(node) => {
                 self.outbox.on_peer_link_reset(node);
                 self.check_session_liveness(node);
@@ -253,7 +259,10 @@ impl TransientQueue {
             local_time_ms: log_time_ms,
         });
         let has_throttled = !self.throttled_batches.is_empty();
+        let disconnected_timeout_ms = self.queue.settings.disconnected_timeout_ms;
         let other_work_at_ms = earliest([
+            disconnected_timeout_ms
+                .and_then(|timeout_ms| self.unreachable_nodes.next_deadline_ms(timeout_ms)),
             self.outbox.are_local_deliveries_paused().then_some(now_ms),
             self.entries.next_poll_at_ms(now_ms),
             self.deferred_batches.next_retry_at_ms(),
@@ -280,6 +289,7 @@ impl TransientQueue {
         if needs_entry {
             self.apply_entry(encode_system_batch(&Command::Tick), now_ms);
         }
+        self.requeue_from_unreachable_nodes(now_ms);
         self.dead_letters.tick(now_ms);
         self.end_turn(now_ms);
     }
@@ -325,6 +335,25 @@ impl TransientQueue {
                 encode_system_batch(&Command::NodeDown { node, incarnation }),
                 now_ms,
             );
+        }
+    }
+
+    /// Takes back the messages of the sessions whose nodes have been unreachable for longer than
+    /// `x-consumer-disconnected-timeout`.
+    fn requeue_from_unreachable_nodes(&mut self, now_ms: u64) {
+        let Some(timeout_ms) = self.queue.settings.disconnected_timeout_ms else {
+            return;
+        };
+        for node in self.unreachable_nodes.take_timed_out(timeout_ms, now_ms) {
+            let sessions = self.machine.base().session_ids();
+            let latest = sessions
+                .filter(|session| session.node == node)
+                .map(|session| session.incarnation)
+                .max();
+            if let Some(incarnation) = latest {
+                let command = Command::NodeUnreachable { node, incarnation };
+                self.apply_entry(encode_system_batch(&command), now_ms);
+            }
         }
     }
 

@@ -2,6 +2,15 @@
 import { h } from "../lib.js";
 import { bytes, count, duration, many } from "../format.js";
 
+function messageGroups(by, all) {
+  const most = all["message-group-concurrency"];
+  const length = all["message-group-max-length"];
+  const parts = [`${most ? count(most) : "any number"} of each at a time`];
+  if (all["message-group-fairness"] === "workers") parts.push("equal shares of the workers");
+  if (length !== undefined) parts.push(`at most ${count(length)} of each ready`);
+  return `Message groups by ${by}: ${parts.join(", ")}`;
+}
+
 const lengthLimit = ({ "max-length": length, "max-length-bytes": size, overflow }) =>
   `Length limit: ${[length >= 0 && many(length, "message"), size >= 0 && bytes(size), overflow].filter(Boolean).join(", ")}`;
 
@@ -50,8 +59,7 @@ const BADGES = [
   [
     "groups",
     ["message-group-by"],
-    (by, { "message-group-concurrency": most }) =>
-      `Message groups by ${by}: ${most ? count(most) : "any number"} of each at a time`,
+    (by, all) => messageGroups(by, all),
   ],
 ];
 

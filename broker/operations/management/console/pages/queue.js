@@ -101,8 +101,10 @@ const MESSAGE_GROUPS = [
     name: "key",
     title: "Key",
     value: (group) => group.key,
-    cell: ({ key }) =>
-      key ? html`<code>${key}</code>` : html`<span class="muted">(no key)</span>`,
+    cell: ({ key, is_key_unknown }) => {
+      if (is_key_unknown) return html`<span class="muted">(from before the key was set)</span>`;
+      return key ? html`<code>${key}</code>` : html`<span class="muted">(no key)</span>`;
+    },
   },
   {
     name: "ready",
@@ -116,14 +118,14 @@ const MESSAGE_GROUPS = [
     title: "Unsettled",
     isNumber: true,
     value: (group) => group.unsettled,
-    cell: (group) => count(group.unsettled),
+    cell: (group) => (group.is_key_unknown ? "" : count(group.unsettled)),
   },
   {
     name: "age",
     title: "Oldest message",
     isNumber: true,
     value: (group) => group.oldest_age_s,
-    cell: (group) => duration(1000 * group.oldest_age_s),
+    cell: (group) => (group.is_key_unknown ? "" : duration(1000 * group.oldest_age_s)),
   },
   {
     name: "consumer",
@@ -135,7 +137,7 @@ const MESSAGE_GROUPS = [
 
 function MessageGroups({ place, total }) {
   const state = usePoll(path(["warren", ...place, "message-groups"]));
-  // Two rows have the same key if the queue's key has changed while messages waited.
+  // A message group may have the same key as the row for unknown keys.
   const rows = state.value.data?.map((group, at) => ({ ...group, at }));
   return html`<${Card} title=${`Message groups (${count(total ?? 0)})`}>
     ${

@@ -159,6 +159,10 @@ def ansible():
     return python(requirements), {"ANSIBLE_COLLECTIONS_PATH": str(collections)}
 
 
+def old_celery_python():
+    return python(HERE / "python" / "requirements-celery.txt")
+
+
 def oslo_python():
     return python(HERE / "python" / "requirements-oslo.txt")
 
@@ -389,7 +393,8 @@ def prometheus():
 class Case:
     """One program: how to get its command line, and how long it may take."""
 
-    def __init__(self, name, command, limit=120, environment=None):
+    def __init__(self, name, command, limit=120, environment=None, prints_figures=False):
+        self.prints_figures = prints_figures
         self.name, self.command, self.limit, self.environment = (
             name,
             command,
@@ -413,12 +418,7 @@ def cases(ctl):
     yield Case("rabbitpy", script("python/rabbitpy_client.py"))
     yield Case("aio-pika", script("python/aio_pika_client.py"))
     yield Case("celery", script("python/celery_client.py"))
-    yield Case(
-        "celery 5.6",
-        script(
-            "python/celery_client.py", lambda: python(HERE / "python" / "requirements-celery.txt")
-        ),
-    )
+    yield Case("celery 5.6", script("python/celery_client.py", old_celery_python))
     yield Case("celery example fair_tenants", script("../../deploy/examples/fair_tenants.py"))
     yield Case("amqplib", lambda: ["node", node() / "client.js"])
     yield Case("amqplib direct-reply-to", lambda: ["node", node() / "client.js", "direct-reply-to"])
@@ -688,6 +688,26 @@ def cases(ctl):
             )
         return with_ctl()
 
+    def spring():
+        return {"CLASSPATH": "{0}/classes:{0}/dependency/*".format(java() / "target")}
+
+    def workers(framework, subject, interpreter=new_python, variables=dict):
+        return Case(
+            "scenario workers %s %s" % (framework, subject),
+            lambda: [interpreter(), HERE / "workers" / "cases.py", framework, subject],
+            limit=400,
+            environment=lambda: dict(nodes(), **http(), **variables()),
+            prints_figures=True,
+        )
+
+    for subject in ("order", "fairness", "deduplication", "poison", "rates", "failover"):
+        yield workers("celery", subject)
+        yield workers("spring", subject, variables=spring)
+    yield workers("spring", "parking", variables=spring)
+    yield workers("celery", "countdowns")
+    # A later Celery holds no more countdown tasks than its prefetch limit, and then stands still in any queue.
+    yield workers("celery", "parking", old_celery_python)
+
     def table(name):
         return lambda: [
             sys.executable,
@@ -798,7 +818,8 @@ def run(case, environment):
             process.wait()
         output.seek(0)
         text = output.read().decode(errors="replace")
-    return status == 0, "%s\n    %s" % (tail(text), ending), time.monotonic() - started
+    shown = tail(text) if status == 0 else "%s\n    %s" % (tail(text), ending)
+    return status == 0, shown, time.monotonic() - started
 
 
 def main():
@@ -859,7 +880,8 @@ def main():
         passed, output, seconds = run(case, environment)
         outcomes.append("passed" if passed else "failed")
         if passed:
-            print("ok %s %.1fs" % (case.name, seconds), flush=True)
+            figures = "\n" + output if case.prints_figures else ""
+            print("ok %s %.1fs%s" % (case.name, seconds, figures), flush=True)
         else:
             print("FAIL %s %.1fs\n%s" % (case.name, seconds, output), flush=True)
 

@@ -216,7 +216,10 @@ fn a_tenant_keeps_its_turns_while_one_job_waits_for_a_retry_and_one_is_parked() 
         requeue: true,
     };
     client.send(channel, &reject);
-    assert_eq!(drain(&mut client, channel, &queue), ["ann", "bob", "ann", "bob"]);
+    assert_eq!(
+        drain(&mut client, channel, &queue),
+        ["ann", "bob", "ann", "bob"]
+    );
     client.close();
 }
 
@@ -237,7 +240,10 @@ fn an_urgent_job_passes_only_those_of_its_own_key() {
         client.publish(channel, "", &queue, &properties, body.as_bytes());
     }
     client.confirmed(channel);
-    assert_eq!(drain(&mut client, channel, &queue), ["ann1", "bob9", "9", "bob1", "1"]);
+    assert_eq!(
+        drain(&mut client, channel, &queue),
+        ["ann1", "bob9", "9", "bob1", "1"]
+    );
     client.close();
 }
 
@@ -249,11 +255,18 @@ fn a_flood_pays_for_either_length_limit() {
     let channel = client.channel();
     for (limit, length) in [("x-max-length", 4), ("x-message-group-max-length", 2)] {
         let queue = case.queue(limit);
-        client.call(channel, &with(&queue, "quorum", fair(&[(limit, length.into())])));
+        client.call(
+            channel,
+            &with(&queue, "quorum", fair(&[(limit, length.into())])),
+        );
         for tenant in ["ann", "flood", "flood", "flood", "flood", "flood", "bob"] {
             publish_for(&mut client, channel, &queue, tenant);
         }
-        assert_eq!(drain(&mut client, channel, &queue), ["ann", "flood", "bob", "flood"], "{limit}");
+        assert_eq!(
+            drain(&mut client, channel, &queue),
+            ["ann", "flood", "bob", "flood"],
+            "{limit}"
+        );
     }
     client.close();
 }
@@ -274,7 +287,10 @@ fn commands_say_that_they_cannot_see_the_keys_from_before_a_policy() {
 
     let listed = ctl(&format!("-q list_message_groups {queue}"));
     assert!(listed.contains("(unknown)"), "{listed}");
-    assert!(listed.contains("warning: the keys of 1 waiting"), "{listed}");
+    assert!(
+        listed.contains("warning: the keys of 1 waiting"),
+        "{listed}"
+    );
     let findings = ctl(&format!("explain_queue {queue}"));
     assert!(findings.contains("1 message is from before"), "{findings}");
     let refusal = ctl_refused(&format!("purge_queue {queue} --message-group flood"));
@@ -303,10 +319,17 @@ fn invalid_arguments_are_refused_with_the_valid_values() {
         ),
         (
             "classic",
-            vec![by("user-id".into()), ("x-message-group-fairness", "equal".into())],
+            vec![
+                by("user-id".into()),
+                ("x-message-group-fairness", "equal".into()),
+            ],
             "jobs, workers",
         ),
-        ("classic", vec![("x-message-group-max-length", 1.into())], values),
+        (
+            "classic",
+            vec![("x-message-group-max-length", 1.into())],
+            values,
+        ),
         (
             "stream",
             vec![by("user-id".into())],

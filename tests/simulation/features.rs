@@ -221,7 +221,8 @@ impl QueuePlan {
     }
 
     pub(crate) fn needs_switch(&self) -> bool {
-        self.remembers || self.ever(|settings| settings.grouping.is_some() || settings.rate.is_some())
+        self.remembers
+            || self.ever(|settings| settings.grouping.is_some() || settings.rate.is_some())
     }
 
     /// Whether its workers publish some of their messages again. That is only safe once the cluster
@@ -238,7 +239,8 @@ impl QueuePlan {
             return Some((0, self.has_priorities));
         }
         let key = group_keys(id)[0];
-        let is_ever_unordered = key == 0 || self.ever(|settings| settings.grouping != Some((KEYS[0], 1)));
+        let is_ever_unordered =
+            key == 0 || self.ever(|settings| settings.grouping != Some((KEYS[0], 1)));
         is_by(Some(KEYS[0])).then_some((key, self.has_priorities && is_ever_unordered))
     }
 
@@ -360,7 +362,11 @@ impl Settings {
             DeadLetters::Unroutable => (Some("missing"), None),
             DeadLetters::To(queue) => (Some(DEAD_LETTERS), Some(queue_name(queue))),
         };
-        let fairness = if self.shares_workers { "workers" } else { "jobs" };
+        let fairness = if self.shares_workers {
+            "workers"
+        } else {
+            "jobs"
+        };
         let mut definition = vec![
             ("overflow", json!(self.overflow)),
             ("message-ttl", json!(self.ttl_ms)),
@@ -383,7 +389,10 @@ impl Settings {
                 "message-group-concurrency",
                 json!(self.grouping.map(|(_, concurrency)| concurrency)),
             ),
-            ("message-group-fairness", json!(self.grouping.map(|_| fairness))),
+            (
+                "message-group-fairness",
+                json!(self.grouping.map(|_| fairness)),
+            ),
             ("message-group-max-length", json!(self.group_len_max)),
         ];
         definition.extend(self.limit.map(|(key, limit)| (key, json!(limit))));

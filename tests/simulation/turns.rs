@@ -31,10 +31,17 @@ impl Turns {
 
     /// Checks the first delivery of a message that was confirmed at `confirmed_ms`, before that
     /// delivery is recorded.
-    pub(crate) fn check_wait(&self, turn: Turn, confirmed_ms: u64, prefetch: u16) -> Result<(), String> {
+    pub(crate) fn check_wait(
+        &self,
+        turn: Turn,
+        confirmed_ms: u64,
+        prefetch: u16,
+    ) -> Result<(), String> {
         // The queue has made a delivery after the confirm if it needed credit that the consumer
         // gave later. Without a prefetch limit, nothing shows that.
-        let start = self.0.partition_point(|earlier| earlier.received_ms <= confirmed_ms);
+        let start = self
+            .0
+            .partition_point(|earlier| earlier.received_ms <= confirmed_ms);
         let Some(window) = self.0.get(start + usize::from(prefetch)..) else {
             return Ok(());
         };
@@ -50,7 +57,10 @@ impl Turns {
         let own_turns_max = all
             .saturating_sub(self.0[start].committed_deliveries)
             .saturating_sub(counts_by_key.values().sum());
-        match counts_by_key.iter().find(|(_, count)| **count > own_turns_max + 1) {
+        match counts_by_key
+            .iter()
+            .find(|(_, count)| **count > own_turns_max + 1)
+        {
             Some((other, count)) => Err(format!(
                 "key {other} had {count} turns while key {} waited and had at most {own_turns_max}",
                 turn.key

@@ -84,7 +84,9 @@ pub use self::slab::{ConsumerSlot, SessionSlot};
 pub use self::stats::{
     CachedMessageCounts, ConsumerRow, LocalTotals, ScanDepth, ScannedStats, Stats, Totals,
 };
-pub use crate::queue_settings::{Arguments, DelayedRetry, Kind, MessageGroupSettings, Overflow, Rate};
+pub use crate::queue_settings::{
+    Arguments, DelayedRetry, Fairness, Kind, MessageGroupSettings, Overflow, Rate,
+};
 
 /// How many ended sessions the machine remembers. It ignores batches of these sessions that arrive
 /// late; otherwise such a batch would create the session again.

@@ -20,9 +20,9 @@
 //! - A message is in exactly one state: ready, delayed (a retry that waits), unacked, dead letter,
 //!   or removed.
 //! - While a consumer has credit, no message is ready, other than those that their message groups
-//!   block or a rate limit holds back. No ready message has expired, and the ready messages do not exceed the queue's limits.
-//!   There are two exceptions, during which no message is delivered: a handover, and very many
-//!   messages that have expired at once, which are removed in steps.
+//!   block or a rate limit holds back. No ready message has expired, and the ready messages do not
+//!   exceed the queue's limits. There are two exceptions, during which no message is delivered: a
+//!   handover, and very many messages that have expired at once, which are removed in steps.
 //! - Within a priority, messages that were never delivered have higher numbers than those that
 //!   were, unless the latter come from a backup, or their publishes were lost with a leader. With
 //!   message groups, that holds within each of them, for the messages of one priority.

@@ -328,14 +328,17 @@ impl Client {
                 && is_first
                 && !checker.is_doubted(self.id)
             {
-                self.features.turns.check_wait(turn, confirmed_ms, self.prefetch)?;
+                self.features
+                    .turns
+                    .check_wait(turn, confirmed_ms, self.prefetch)?;
             }
             self.features.turns.record(turn);
         }
         // A worker keeps room for other messages than those that it parks.
         let parked_count = self.features.parked.len();
         let has_room = self.prefetch == 0 || parked_count + 1 < usize::from(self.prefetch);
-        if plan.workers_park && id.number.is_multiple_of(5) && parked_count < PARKED_MAX && has_room {
+        if plan.workers_park && id.number.is_multiple_of(5) && parked_count < PARKED_MAX && has_room
+        {
             self.features.parked.push(delivery_tag);
         }
         if let key @ 1.. = group_keys(id)[0]

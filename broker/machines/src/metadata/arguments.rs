@@ -21,8 +21,8 @@ use self::keys::KEY_RULES;
 use super::refusal::Refusal;
 use super::resource::Resource;
 pub use crate::queue_settings::{
-    Arguments, DeadLetterStrategy, DelayedRetry, Fairness, Kind, LeaderLocator, MessageGroupSettings,
-    Overflow,
+    Arguments, DeadLetterStrategy, DelayedRetry, Fairness, Kind, LeaderLocator,
+    MessageGroupSettings, Overflow,
 };
 
 mod argument_values;
@@ -199,7 +199,11 @@ pub(super) fn check_queue_arguments_equivalent(
 ) -> Result<(), Refusal> {
     // In the first format version, `x-message-group-by` allows no other argument.
     let none = Table::new();
-    let grouping_arguments = if version >= warren_proto::version::MESSAGE_GROUPS { current } else { &none };
+    let grouping_arguments = if version >= warren_proto::version::MESSAGE_GROUPS {
+        current
+    } else {
+        &none
+    };
     for key in KEY_RULES {
         if key.argument_check(kind, grouping_arguments).is_some() && key.since_version <= version {
             check_argument_equivalent(key.name, current, received, &resource)?;

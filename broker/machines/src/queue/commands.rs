@@ -175,7 +175,7 @@ impl QueueMachine {
         key: &str,
         out: &mut Vec<Effect>,
     ) {
-        let has_more = self.waiting_seqs_with_key(key).next().is_some();
+        let has_more = self.waiting_numbers_with_key(key).next().is_some();
         let reply = ReplyKind::Answer(vec![u8::from(has_more)].into());
         self.base.push_reply(slot, seq, reply, out);
     }

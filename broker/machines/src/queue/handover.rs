@@ -151,7 +151,7 @@ impl QueueMachine {
         let mut leased = BTreeMap::new();
         if let Some(groups) = self.message_groups() {
             for number in groups
-                .independent_message_seqs()
+                .independent_message_numbers()
                 .take(count - ungrouped.len())
             {
                 leased.insert(number, false);

@@ -1,11 +1,11 @@
 //! Message groups: decides which message is delivered next, if the queue has `x-message-group-by`.
 //!
 //! A *message group* is the messages that have the same key. It is *eligible* if it has a ready
-//! message, fewer unsettled ones than its concurrency allows, and is below its rate; otherwise its ready messages are
-//! *blocked*. The eligible groups wait in a *ring*, a circular list, for each [`DeliveryRank`]. The
-//! next delivery is the first ready message of the first message group in the best ring. A message
-//! group goes to the end of a ring after each of its deliveries, and when its rank changes. So
-//! groups with equal ranks take turns.
+//! message, fewer unsettled ones than its concurrency allows, and is below its rate; otherwise its
+//! ready messages are *blocked*. The eligible groups wait in a *ring*, a circular list, for each
+//! [`DeliveryRank`]. The next delivery is the first ready message of the first message group in the
+//! best ring. A message group goes to the end of a ring after each of its deliveries, and when its
+//! rank changes. So groups with equal ranks take turns.
 //!
 //! In *strict order*, which is a concurrency of 1, a message group's first ready message is its
 //! oldest, priorities rank the groups, and a delayed retry counts against the concurrency.
@@ -418,7 +418,7 @@ impl MessageGroups {
     /// The numbers of the first messages of the message groups without an unsettled or delayed
     /// message, in the order of their turns. None of them is delivered before a message was taken
     /// from each group ahead of it, unless its own group gets another first message.
-    pub(super) fn independent_message_seqs(&self) -> impl Iterator<Item = MessageNumber> {
+    pub(super) fn independent_message_numbers(&self) -> impl Iterator<Item = MessageNumber> {
         self.eligible_group_slots()
             .map(|slot| &self.groups[slot])
             .filter(|group| group.in_flight_count() == 0)
@@ -583,7 +583,7 @@ impl MessageGroups {
     }
 
     /// The numbers of a message group's ready messages, in the order of delivery.
-    fn ready_seqs(&self, slot: MessageGroupSlot) -> impl Iterator<Item = MessageNumber> {
+    fn ready_numbers(&self, slot: MessageGroupSlot) -> impl Iterator<Item = MessageNumber> {
         let group = &self.groups[slot];
         let first = (group.ready_count > 0).then_some(group.first_ready_number);
         let later = self
@@ -778,9 +778,12 @@ impl MessageGroups {
         let mut last_number = MessageNumber::MIN;
         let mut last_key_generation = 0;
         while let Some(stored) = input.take_list_item::<StoredGroupedMessage<'_>>()? {
-            if let Some((key, keying)) = stored.key_and_generation {
-                ensure_valid(self.find_group(key, keying).is_none(), SNAPSHOT_PART)?;
-                let slot = self.insert_group(key.into(), keying);
+            if let Some((key, key_generation)) = stored.key_and_generation {
+                ensure_valid(
+                    self.find_group(key, key_generation).is_none(),
+                    SNAPSHOT_PART,
+                )?;
+                let slot = self.insert_group(key.into(), key_generation);
                 ensure_valid(
                     slot == MessageGroupSlot::restored(stored.group_position),
                     SNAPSHOT_PART,
@@ -789,10 +792,10 @@ impl MessageGroups {
             let group = self
                 .groups
                 .get(MessageGroupSlot::restored(stored.group_position));
-            let keying = group.ok_or(Error::Invalid(SNAPSHOT_PART))?.key_generation;
+            let key_generation = group.ok_or(Error::Invalid(SNAPSHOT_PART))?.key_generation;
             ensure_valid(stored.number > last_number, SNAPSHOT_PART)?;
             ensure_valid(
-                (last_key_generation..=self.key_generation).contains(&keying),
+                (last_key_generation..=self.key_generation).contains(&key_generation),
                 SNAPSHOT_PART,
             )?;
             let state = state_of(stored.number).ok_or(Error::Invalid(SNAPSHOT_PART))?;
@@ -805,7 +808,7 @@ impl MessageGroups {
             };
             self.insert_into_group(stored.number, member);
             last_number = stored.number;
-            last_key_generation = keying;
+            last_key_generation = key_generation;
         }
         Ok(())
     }
@@ -900,7 +903,10 @@ impl QueueMachine {
     /// Whether a new message would go to a consumer at once. `key` is the message's key if the
     /// queue has message groups, and the message is known.
     pub(super) fn would_deliver_at_once(&self, key: Option<&str>) -> bool {
-        if !self.base.consumers.any_has_credit() || self.handover.is_some() || self.is_at_rate_limit() {
+        if !self.base.consumers.any_has_credit()
+            || self.handover.is_some()
+            || self.is_at_rate_limit()
+        {
             return false;
         }
         let Some(groups) = self.message_groups() else {
@@ -932,7 +938,7 @@ impl QueueMachine {
             .as_ref()
             .map(|handover| &handover.has_receipt_by_leased_number);
         let purged: Vec<MessageNumber> = self
-            .waiting_seqs_with_key(key)
+            .waiting_numbers_with_key(key)
             .filter(|number| !leased.is_some_and(|leased| leased.contains_key(number)))
             .take(self.base.config.internal_limits.expiries_per_entry_max)
             .collect();
@@ -946,9 +952,12 @@ impl QueueMachine {
     }
 
     /// The numbers of the messages with this message group key that no client holds: the ready
-    /// ones, and then the delayed ones. Leaves out older generations of keys, in which the same text
-    /// means something else.
-    pub(super) fn waiting_seqs_with_key(&self, key: &str) -> impl Iterator<Item = MessageNumber> {
+    /// ones, and then the delayed ones. Leaves out older generations of keys, in which the same
+    /// text means something else.
+    pub(super) fn waiting_numbers_with_key(
+        &self,
+        key: &str,
+    ) -> impl Iterator<Item = MessageNumber> {
         let found = self
             .message_groups()
             .and_then(|groups| Some((groups, groups.find_group(key, groups.key_generation)?)));
@@ -962,7 +971,7 @@ impl QueueMachine {
                 .iter()
                 .map(|(number, _)| number)
                 .filter(is_in_group);
-            let ready = groups.ready_seqs(slot);
+            let ready = groups.ready_numbers(slot);
             ready.chain(delayed)
         })
     }

@@ -355,9 +355,9 @@ impl QueueMachine {
                 return;
             }
 
-            // Message groups or a rate limit hold all ready messages back. A mover, the consumer with which an operator
-            // moves messages, gets them anyway; otherwise the operator could not pick out a single
-            // message.
+            // Message groups or a rate limit hold all ready messages back. A mover, the consumer
+            // with which an operator moves messages, gets them anyway; otherwise the operator could
+            // not pick out a single message.
             let Some(rotation) = self.base.consumers.rotate_mover_to_front() else {
                 return;
             };

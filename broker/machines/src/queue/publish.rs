@@ -158,8 +158,8 @@ impl QueueMachine {
                 .has_expired_ready_messages(self.base.now_ms)
     }
 
-    /// Refuses a message because the queue or its message group is full. With `reject-publish-dlx`, the message also
-    /// becomes a dead letter.
+    /// Refuses a message because the queue or its message group is full. With `reject-publish-dlx`,
+    /// the message also becomes a dead letter.
     fn refuse_over_limit(
         &mut self,
         arrival: &ArrivingMessage<'_>,

@@ -13,8 +13,8 @@ use warren_proto::version;
 use super::argument_values::{self as values, InvalidValue};
 use super::policy_values;
 use crate::queue_settings::{
-    Arguments, DeadLetterStrategy, DelayedRetry, Fairness, Kind, LeaderLocator, MessageGroupSettings,
-    Overflow, Rate,
+    Arguments, DeadLetterStrategy, DelayedRetry, Fairness, Kind, LeaderLocator,
+    MessageGroupSettings, Overflow, Rate,
 };
 
 /// The keys and values of a policy, as a JSON object.
@@ -622,7 +622,8 @@ impl KeyRule {
     pub(super) fn argument_check(&self, kind: Kind, arguments: &Table) -> Option<ArgumentCheck> {
         let (kinds, check) = self.argument_rule?;
         let is_allowed = kinds.contains(&kind)
-            || (self.is_allowed_with_message_groups && arguments.contains(values::GROUP_BY_ARGUMENT));
+            || (self.is_allowed_with_message_groups
+                && arguments.contains(values::GROUP_BY_ARGUMENT));
         is_allowed.then_some(check)
     }
 

@@ -5,8 +5,8 @@ use warren_model::message::group_key::GroupBy;
 use warren_model::types::short_str::LEN_MAX;
 
 use super::argument_values::{
-    DEAD_LETTER_STRATEGIES, GROUP_FAIRNESS_MODES, LEADER_LOCATORS, OVERFLOW_MODES, SEGMENT_BYTES_MAX,
-    STREAM_FILTER_BYTES_RANGE, parse_age_ms,
+    DEAD_LETTER_STRATEGIES, GROUP_FAIRNESS_MODES, LEADER_LOCATORS, OVERFLOW_MODES,
+    SEGMENT_BYTES_MAX, STREAM_FILTER_BYTES_RANGE, parse_age_ms,
 };
 use crate::queue_settings::Rate;
 

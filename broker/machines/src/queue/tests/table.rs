@@ -59,7 +59,6 @@ use warren_proto::NodeId;
 use warren_proto::record::{BatchWriter, MessageOrigin, Publish, SessionEnd};
 
 use super::*;
-use crate::queue_settings::Fairness;
 
 /// `name` is a path below `src`.
 pub(super) fn check_file(name: &str) {

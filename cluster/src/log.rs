@@ -372,8 +372,9 @@ pub trait LogStore: Send + Sync + 'static {
             .collect())
     }
 
-    /// Reads what is intact of a corrupt entry. Its [outline](remains::outline), the bytes around
-    /// its message bodies, is restored from a spare copy. `None` if no part is known to be intact.
+    /// Reads what is intact of a corrupt entry. Its [outline](remains::encode_entry_outline), the
+    /// bytes around its message bodies, is restored from a spare copy. `None` if no part is known
+    /// to be intact.
     ///
     /// # Errors
     /// Only if the device fails.

@@ -124,7 +124,7 @@ impl Client {
         Self::connect_with(login, of!(open))
     }
 
-    /// Like [`Client::connect_packet`], with further fields of open.
+    /// Like [`Client::connect`], with further fields of open.
     #[track_caller]
     pub fn connect_with(login: &Login, open: Value) -> Self {
         let socket = login.address.as_deref().map(Socket::dial_to);

@@ -183,7 +183,7 @@ impl Client {
     }
 
     /// The next packet that is no PUBLISH. Messages before it are kept for
-    /// [`Client::receive_deliveries`].
+    /// [`Client::receive`].
     #[track_caller]
     pub fn answer(&mut self) -> Packet {
         loop {

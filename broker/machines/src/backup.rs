@@ -120,7 +120,7 @@ pub struct StepResult {
     pub next: Option<Position>,
 }
 
-/// Everything that came back for an [`Ask`], which may be nothing.
+/// Everything that came back for an [`StepRequest`], which may be nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
     /// The answers of the leaders that were reached.

@@ -425,7 +425,7 @@ pub struct QueueClient {
     /// Whether the queue is known to be a stream. Then settlements only give credit.
     is_stream: bool,
     /// How many stream messages this node's replica has delivered since the last resync request.
-    /// The next request reports them as [`queue::Resync::unreported_local_deliveries`].
+    /// The next request reports them as [`queue::Resync::delivered_locally`].
     unreported_local_deliveries: u64,
 
     /// The receipts for the uncommitted deliveries that were accepted since the last command. They

@@ -7,10 +7,10 @@
 //! ```
 //!
 //! A single damaged entry needs none of this. The new store shares the old one's blob files, and
-//! [`room`] decides what happens if the rest does not fit. [`salvage::copy`] decides which replicas
-//! keep their votes. A store is *outdated* if it may have lost writes that it had synced. A cluster
-//! of one cannot tell what its store has lost, so only an operator can make it go on with such a
-//! store.
+//! [`room`] decides what happens if the rest does not fit. [`salvage::copy_store`] decides which
+//! replicas keep their votes. A store is *outdated* if it may have lost writes that it had synced.
+//! A cluster of one cannot tell what its store has lost, so only an operator can make it go on with
+//! such a store.
 //!
 //! A *set-aside* store is a replaced one that is kept until the node has caught up. The *scrub*
 //! reads the whole store in the background to find damage early.

@@ -9,7 +9,7 @@
 //! entries. [`GroupCore::request_space_reclaim`] leaves only the snapshot and the live entries.
 //!
 //! The entries that a member lacks stay for as long as they are cheaper to send than a snapshot
-//! with all live entries, and the node can [spare](super::spare_entries) their space.
+//! with all live entries, and the node can [spare](super::spare) their space.
 
 use std::ops::Range;
 

@@ -148,7 +148,7 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Whether the caller must now call
-    /// [`GroupShell::discard_log_writes`](super::shell::GroupShell::discard_log_writes), to make
+    /// [`GroupShell::discard_log`](super::shell::GroupShell::discard_log), to make
     /// room on the disk for an incoming snapshot. Call this only after `GroupCore::poll`.
     pub fn must_discard_log(&self) -> bool {
         self.oversized_snapshot.is_some_and(|snapshot| {

@@ -57,9 +57,9 @@ impl DamagedEntry {
         self.damaged_ranges.is_empty().then_some(self.entry)
     }
 
-    /// Overwrites the bytes around the message bodies from a spare copy, the entry's [`outline`],
-    /// and shrinks each damaged range to the bodies in it. `None` if the outline does not fit the
-    /// entry.
+    /// Overwrites the bytes around the message bodies from a spare copy, the entry's
+    /// [`encode_entry_outline`], and shrinks each damaged range to the bodies in it. `None` if the
+    /// outline does not fit the entry.
     pub fn restore_from_outline(mut self, mut outline: &[u8]) -> Option<Self> {
         let mut data = self.entry.data.to_vec();
         let mut bodies = Vec::new();

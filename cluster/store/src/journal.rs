@@ -70,7 +70,7 @@ pub(super) struct Journal {
     /// The RocksDB batches since the last sync, encoded as in a journal record. `None` if they are
     /// not kept, so that the next sync must sync RocksDB's write-ahead log.
     unsynced_batches: Option<Vec<u8>>,
-    /// The file [`SYNCED`].
+    /// The file [`LAST_SYNCED_WRITE_FILE`].
     last_synced_write_file: File,
     /// The file in which writes without blob records are synced. It is overwritten in place.
     ring_file: File,
@@ -336,8 +336,8 @@ impl Journal {
     }
 }
 
-/// Decodes the number of the last synced write from the `content` of the file [`SYNCED`]; 0 if that
-/// is not intact.
+/// Decodes the number of the last synced write from the `content` of the file
+/// [`LAST_SYNCED_WRITE_FILE`]; 0 if that is not intact.
 pub(super) fn decode_last_synced_write(content: &[u8]) -> u64 {
     let ([number, complement, ..], _) = content.as_chunks() else {
         return 0;

@@ -171,7 +171,7 @@ pub(crate) fn all_holder_keys() -> Range<Vec<u8>> {
     prefix_range([&NON_ENTRY_KEY_PREFIX[..], &[TAG_HOLDER]].concat())
 }
 
-/// Extracts the entry and the body from a key that [`holder`] has made; `None` if its length is
+/// Extracts the entry and the body from a key that [`holder_key`] has made; `None` if its length is
 /// wrong.
 pub(crate) fn decode_holder_key(key: &[u8]) -> Option<(EntryId, BodyKey)> {
     let after_tag = key.get(NON_ENTRY_KEY_PREFIX.len() + TAG_LEN..)?;

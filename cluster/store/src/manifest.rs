@@ -76,7 +76,7 @@ fn decode_name_and_length(content: &[u8]) -> Option<(&str, usize)> {
     Some((name, len.parse().ok()?))
 }
 
-/// Repairs the file [`CURRENT`]: unless it names an existing manifest, it gets the name of the
+/// Repairs the file [`CURRENT_FILE`]: unless it names an existing manifest, it gets the name of the
 /// latest one.
 pub(super) fn repair_current_file(directory: &Path) -> io::Result<()> {
     let mut manifests = Vec::new();

@@ -43,7 +43,7 @@ pub struct Delivery {
     pub earlier_delivery_count: u32,
     /// How many earlier deliveries of the message failed.
     pub failed_delivery_count: u32,
-    /// A publish payload, which [`Stored::decode`](super::Stored::decode) reads, or a
+    /// A publish payload, which [`StoredMessage::decode`](super::StoredMessage::decode) reads, or a
     /// [chunk](super::StreamChunkHeader) of a stream.
     pub payload: Bytes,
 }

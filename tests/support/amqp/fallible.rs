@@ -163,7 +163,7 @@ impl Connection {
         self.publish_to("", queue, &Properties::persistent(), body)
     }
 
-    /// Like [`Connection::continue_send`], with the given exchange and properties.
+    /// Like [`Connection::publish`], with the given exchange and properties.
     pub fn publish_to(
         &mut self,
         exchange: &str,

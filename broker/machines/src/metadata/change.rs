@@ -113,8 +113,8 @@ pub enum Change {
         /// The store's replicas, if it is new.
         placement: Placement,
     },
-    /// Removes a queue with all that it holds, even an [ended](super::Purpose::Ended) one. Also
-    /// succeeds if it does not exist.
+    /// Removes a queue with all that it holds, even an [ended](super::QueuePurpose::Ended) one.
+    /// Also succeeds if it does not exist.
     DiscardQueue {
         /// The queue's group.
         group: GroupId,

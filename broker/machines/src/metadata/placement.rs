@@ -53,7 +53,7 @@ pub fn choose_replica_nodes(
 }
 
 /// Picks up to `group_size` of the sorted `candidates`, one by one, by the preferences of
-/// [`place`]. A zone has room while it has fewer than `zone_max` of the replicas.
+/// [`choose_replica_nodes`]. A zone has room while it has fewer than `zone_max` of the replicas.
 fn choose_with_zone_limit(
     catalog: &Catalog,
     candidates: &[NodeId],

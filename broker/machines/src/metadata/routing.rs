@@ -27,7 +27,8 @@ pub enum Unroutable {
     /// There is no exchange of that name.
     #[error("no exchange")]
     NoExchange,
-    /// Routing the message exceeded the cost limit: see [`Work`](warren_model::exchange::Work).
+    /// Routing the message exceeded the cost limit: see
+    /// [`RoutingCost`](warren_model::exchange::RoutingCost).
     #[error("too many routing keys and patterns to compare")]
     TooMuchWork,
     /// The message has reached an exchange whose matcher is [`Matcher::Failed`].

@@ -54,7 +54,7 @@ impl QueueMachine {
         messages
     }
 
-    /// The tag of the consumer in this slot; empty for [`Unacked::BASIC_GET_SLOT`].
+    /// The tag of the consumer in this slot; empty for [`UnackedMessage::BASIC_GET_SLOT`].
     pub(super) fn consumer_tag(&self, slot: ConsumerSlot) -> String {
         if slot == UnackedMessage::BASIC_GET_SLOT {
             String::new()

@@ -27,7 +27,7 @@ pub enum Query {
     /// Asks for the producers' highest publishing ids after this name, or from the first. The
     /// answer is a [`NamesPage`].
     Sequences(Option<String>),
-    /// Asks for the consumer groups. The answer is [`Groups`].
+    /// Asks for the consumer groups. The answer is [`ConsumerGroupsByName`].
     Groups,
 }
 

@@ -13,7 +13,8 @@ use crate::name::RoutingKey;
 /// by prefix.
 const LINEAR_SEARCH_PATTERNS_MAX: usize = 8;
 
-/// The cost of a search among the patterns, in the steps of [`Work`](crate::exchange::Work).
+/// The cost of a search among the patterns, in the steps of
+/// [`RoutingCost`](crate::exchange::RoutingCost).
 pub const STEPS_PER_MAP_SEARCH: usize = 4;
 /// Comparing this many bytes of a pattern costs one step.
 const BYTES_PER_STEP: usize = 16;

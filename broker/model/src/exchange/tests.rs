@@ -12,7 +12,7 @@ fn queue(number: u64) -> Target {
     Target::Queue(GroupId(number))
 }
 
-/// The commands are `new KIND [SPECULATION_FIELD_RANGE]...`, `bind QUEUE KEY
+/// The commands are `new KIND [FIELD]...`, `bind QUEUE KEY
 /// [SPECULATION_FIELD_RANGE]...`, `unbind QUEUE KEY [SPECULATION_FIELD_RANGE]...` and `route KEY
 /// [SPECULATION_FIELD_RANGE]...`. The key `-` is the empty key.
 #[test]

@@ -477,7 +477,7 @@ fn range_within(whole: &[u8], part: &[u8]) -> Range<usize> {
     }
 }
 
-/// One message of a publish payload, as [`messages`] returns it.
+/// One message of a publish payload, as [`unbundle_messages`] returns it.
 #[derive(Debug)]
 pub struct UnbundledMessage {
     /// The message's number within its bundle, from 0.

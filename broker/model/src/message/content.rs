@@ -158,7 +158,7 @@ impl<'a> DeliveryContent<'a> {
     }
 
     /// The properties for an AMQP 0-9-1 consumer, encoded as in
-    /// [`crate::types::encoded_properties`].
+    /// [`crate::types::properties`].
     #[inline]
     pub fn encoded_properties(&self) -> Cow<'a, [u8]> {
         self.message.encoded_properties(self.attempt.annotation)

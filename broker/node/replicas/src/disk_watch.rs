@@ -45,8 +45,8 @@ impl DiskWatch {
 
     /// Decides which nodes' disks are sick (hung or slow), probes this node's disk and reports to
     /// the peers as needed, and publishes the sick nodes. Must be called every
-    /// [`TICK_MS`](warren_cluster::disk_health::TICK_MS), with a `sample` of the writes since the
-    /// last call.
+    /// [`TICK_INTERVAL_MS`](warren_cluster::disk_health::TICK_INTERVAL_MS), with a `sample` of the
+    /// writes since the last call.
     pub fn tick(&self, sample: WriteLatencySample) {
         let mut reachable = self.directory.reachable_nodes();
         reachable.retain(|node| *node != self.directory.node());

@@ -92,7 +92,7 @@ pub struct ForwardingOptions {
     pub target_queue: Option<ShortStr>,
     /// Becomes the message's [`Publish::origin`].
     pub origin: Option<MessageOrigin>,
-    /// Becomes the message's [`Publish::is_repeat`].
+    /// Becomes the message's [`Publish::is_possible_duplicate`].
     pub is_repeat: bool,
     /// What the shovel or federation link adds to the message's annotations.
     pub bridge_note: Option<Box<BridgeNote>>,

@@ -264,8 +264,8 @@ pub struct Session {
     /// The session has declared at least one exclusive queue, which must be deleted when it ends.
     has_exclusive_queues: bool,
     /// An estimate of the processor time that this turn has used, in *work steps*. The sum has the
-    /// routing steps of [`Work`](warren_model::exchange::Work), one step for each queue that a
-    /// message went to, and one for each delivery or consumer that a request visited.
+    /// routing steps of [`RoutingCost`](warren_model::exchange::RoutingCost), one step for each
+    /// queue that a message went to, and one for each delivery or consumer that a request visited.
     turn_work_steps: u32,
     /// Whether RabbitMQ's firehose tracer is on for the virtual host, see [`trace`]. Read once per
     /// turn.

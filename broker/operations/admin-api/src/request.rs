@@ -53,7 +53,7 @@ impl Request {
     }
 
     /// A text that the front has put in, such as a name from the path. A client's body is read with
-    /// [`Fields::read_short_str`].
+    /// [`Fields::text`].
     pub fn optional(&self, key: &str) -> Option<&str> {
         self.get(key)?.as_str()
     }

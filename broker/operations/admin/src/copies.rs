@@ -43,8 +43,8 @@ impl Admin {
         }
     }
 
-    /// The rows are `null` and the [`copies::Copies`]. There are none while a verification runs:
-    /// the caller then asks again with the same id.
+    /// The rows are `null` and the [`copies::RemoteCopies`]. There are none while a verification
+    /// runs: the caller then asks again with the same id.
     pub(super) async fn verify_copies(&self, request: &Request) -> Rows {
         let (asking, id) = (
             node_id_from_name(request.text("node")?),

@@ -1,6 +1,6 @@
 //! Signing in to the console, which exchanges the user's password for a bearer token.
 //!
-//! A local user's token is `ID.EXPIRY.USER.V2_SIGNATURE`, signed with a key in the metadata. So
+//! A local user's token is `ID.EXPIRY.USER.SIGNATURE`, signed with a key in the metadata. So
 //! every node accepts it, also after a restart, and signing in needs no majority. Signing out adds
 //! the id to the user's revoked tokens in the metadata.
 //!

@@ -2,8 +2,8 @@
 //! failures with the standard's reason codes.
 //!
 //! CONNECT, SUBSCRIBE, UNSUBSCRIBE and some publishes have to wait for the cluster. Such a packet
-//! is the connection's [pending packet](job). Acknowledgements and pings overtake it, and all other
-//! packets stay in the input until it is done.
+//! is the connection's [pending packet](pending_packet). Acknowledgements and pings overtake it,
+//! and all other packets stay in the input until it is done.
 //!
 //! The *store* is the hidden queue with the virtual host's MQTT sessions and retained messages. The
 //! *inbox* is the queue through which this node's clean sessions get their messages.

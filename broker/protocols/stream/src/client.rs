@@ -290,8 +290,8 @@ pub fn encode_entry(body: &[u8]) -> Vec<u8> {
     .concat()
 }
 
-/// Returns the body of a message that [`entry`] has built, or `None` if the message does not begin
-/// with such a data section.
+/// Returns the body of a message that [`encode_entry`] has built, or `None` if the message does not
+/// begin with such a data section.
 #[inline]
 pub fn message_body(message: &[u8]) -> Option<&[u8]> {
     message.strip_prefix(&DATA_SECTION_PREFIX)?.get(4..)

@@ -519,7 +519,7 @@ impl<'a> FieldReader<'a> {
         self.take(len.try_into().unwrap_or(0))
     }
 
-    /// Reads a list of at most [`ITEMS_MAX`] items, each with `read_item`.
+    /// Reads a list of at most [`LIST_ITEMS_MAX`] items, each with `read_item`.
     pub fn read_list<T>(
         &mut self,
         mut read_item: impl FnMut(&mut Self) -> Result<T, FieldError>,

@@ -57,7 +57,7 @@ pub trait Port {
 }
 
 /// What a bridge tells its source. `Consume`, `Cancel` and `QueryQueueCounts` get an
-/// [`Event::RequestAnswered`], and only one of them may be unanswered at a time.
+/// [`Event::Answered`], and only one of them may be unanswered at a time.
 #[derive(Debug)]
 pub enum Command {
     Consume(ConsumerSettings),

@@ -38,7 +38,7 @@ pub(super) struct Client {
     awaiting_pubrel: BTreeSet<u16>,
 }
 
-/// A packet from the server that [`Client::next_frame`] does not handle itself, but returns to its
+/// A packet from the server that [`Client::next`] does not handle itself, but returns to its
 /// caller.
 pub(super) enum ServerPacket {
     /// PUBACK, PUBREC or PUBCOMP: the packet's [`kind`], its packet id, and whether it reports
@@ -273,7 +273,7 @@ impl Client {
         Ok(None)
     }
 
-    /// Handles the deliveries that the socket has read, as [`Client::next_frame`] does. Fails at a
+    /// Handles the deliveries that the socket has read, as [`Client::next`] does. Fails at a
     /// packet that answers a request, because the client awaits none.
     pub(super) fn receive_deliveries(
         &mut self,

@@ -82,8 +82,8 @@ pub(super) enum InvalidValue {
     WithoutGroups,
     #[error("expected one of: {}", GROUP_FAIRNESS_MODES.join(", "))]
     GroupFairness,
-    /// A de-duplication argument is invalid, for the reason that [`KeyCache::validate_argument`]
-    /// gives.
+    /// A de-duplication argument is invalid, for the reason that
+    /// [`KeyCacheSettings::validate_argument`] gives.
     #[error("{0}")]
     KeyCache(String),
     /// The argument is only valid together with the named one.

@@ -167,7 +167,7 @@ fn parse_session(word: &str) -> SessionId {
 }
 
 /// Parses a queue declaration. The flags are `transient`, `auto-delete`, `exclusive:SESSION` and
-/// `home:INCARNATION_FILE`.
+/// `home:INCARNATION`.
 fn parse_queue(name: &str, flags: &[&str]) -> DeclareQueue {
     let owner = flags
         .iter()

@@ -46,7 +46,7 @@
 //! The tests of a protocol's machine include this file too. The module above it has `Subject`,
 //! `check`, `summary`, `push_own` and `describe_own`.
 //!
-//! A session is a letter, followed by `@NODE.INCARNATION_FILE` unless that is 1.1.
+//! A session is a letter, followed by `@NODE.INCARNATION` unless that is 1.1.
 
 use std::fmt::Write as _;
 

@@ -104,7 +104,7 @@ pub enum Inbound {
     ResumeAfterCrash,
     /// Describe the replica for operators.
     Describe {
-        /// Whether to include [`Details`](super::Details).
+        /// Whether to include [`ReplicaDetails`](super::ReplicaDetails).
         in_detail: bool,
         /// Receives the description.
         answer: oneshot::Sender<Replica>,
@@ -117,8 +117,8 @@ pub enum Inbound {
         answer: oneshot::Sender<BrowsedPage>,
     },
     /// A query for a protocol's own state machine, such as the MQTT store: see
-    /// [`Rules::answer_operator_query`](warren_machines::base::Rules::answer_operator_query). Only
-    /// the leader answers.
+    /// [`MachineRules::answer_operator_query`](warren_machines::base::MachineRules::answer_operator_query).
+    /// Only the leader answers.
     Query {
         question: String,
         answer: oneshot::Sender<String>,

@@ -50,7 +50,7 @@ pub enum RowKind {
     /// The entries of [`Statistics::login_counts`].
     Logins,
     /// For each protocol, the number of published messages in each bucket of
-    /// [`SIZES`](super::SIZES).
+    /// [`SIZE_BUCKET_BOUNDS`](super::SIZE_BUCKET_BOUNDS).
     Sizes,
 }
 

@@ -38,7 +38,7 @@ pub enum MachineCall<'a> {
     CheckRoom(u32),
 }
 
-/// How the protocol learns the result of a [`Call`].
+/// How the protocol learns the result of a [`MachineCall`].
 #[derive(Clone, Copy)]
 pub enum ExpectedResult {
     /// The call gets the channel's next sequence number, and a confirm.

@@ -39,7 +39,7 @@ pub enum Event {
     /// [`Session::log_in`] has succeeded. The fields are the highest limits that the protocol may
     /// offer, if its clients can be relayed to another broker during a migration.
     LoggedIn { channel_max: u16, frame_max: u32 },
-    /// [`Session::log_in`] has failed, and the session is [refused](super::End::Refuse).
+    /// [`Session::log_in`] has failed, and the session is [refused](super::CloseMode::Refuse).
     LoginRefused(Refusal),
     /// The result of [`Session::open_vhost`]. After a refusal the protocol closes the connection.
     VhostOpened(Result<(), Refusal>),
@@ -100,7 +100,7 @@ pub enum Event {
     HeartbeatTimeout,
     /// The queue with this group id, which the session has used, was deleted.
     QueueDeleted(GroupId),
-    /// The protocol must [close](super::End::WithError) the connection with this error.
+    /// The protocol must [close](super::CloseMode::WithError) the connection with this error.
     CloseWithError(Refusal),
     /// The session is ending, and has dropped all channels.
     Ended,

@@ -166,7 +166,7 @@ impl Session {
     }
 
     /// Begins to close the connection in the given way, and to shut the session down.
-    /// [`Event::IncarnationEnded`] follows, unless the shutdown has begun already.
+    /// [`Event::Ended`] follows, unless the shutdown has begun already.
     pub fn begin_close(&mut self, how: CloseMode<'_>) {
         match how {
             CloseMode::WithError => {

@@ -456,7 +456,7 @@ impl<'a> Reader<'a> {
         Ok(ReasonCode(code))
     }
 
-    /// Reads the properties of a packet of this type, or of a [`WILL`].
+    /// Reads the properties of a packet of this type, or of a [`WILL_PSEUDO_PACKET_TYPE`].
     fn read_properties(&mut self, kind: u8) -> Result<Properties> {
         let mut properties = Properties::default();
         let len = if self.version == Version::V5 {

@@ -119,8 +119,8 @@ impl RetainedLookups {
 
 impl Connection {
     /// Makes a SUBACK wait until the store has named the [message
-    /// number](Lookup::end_message_number) at which the new subscriptions' searches for retained
-    /// messages end. Otherwise a message that is retained later could arrive twice.
+    /// number](RetainedLookup::end_message_number) at which the new subscriptions' searches for
+    /// retained messages end. Otherwise a message that is retained later could arrive twice.
     pub(super) fn await_lookup_end_numbers(&mut self) -> Result<(), Interruption> {
         let last = self.retained.lookups.back();
         if last.is_none_or(|lookup| lookup.end_message_number > 0) {

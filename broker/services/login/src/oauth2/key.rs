@@ -30,7 +30,8 @@ const ED25519_ORDER_8_Y_HEX: [&str; 2] = [
     "7a03ac9277fdc74ec6cc392cfa53202a0f67100d760b3cba4fd84d3d706a17c7",
 ];
 
-/// The cryptography behind `jsonwebtoken`: OpenSSL, with [`Hmac`] to verify with symmetric keys.
+/// The cryptography behind `jsonwebtoken`: OpenSSL, with [`HmacVerifier`] to verify with symmetric
+/// keys.
 static CRYPTO_PROVIDER: LazyLock<CryptoProvider> = LazyLock::new(|| CryptoProvider {
     verifier_factory: |algorithm, key| match key.family() {
         AlgorithmFamily::Hmac => {

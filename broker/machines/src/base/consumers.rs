@@ -189,7 +189,8 @@ impl Consumer {
             return true;
         }
         // An AMQP 1.0 drain is answered only when the consumer can get no further message.
-        let is_paused = self.is_standby || self.is_allowance_used_up();
+        let is_paused =
+            self.is_standby || self.is_allowance_used_up() || self.attach.is_paused_by_probation;
         self.attach.drain && has_deliverable && self.has_link_credit() && !is_paused
     }
 }

@@ -166,7 +166,7 @@ impl QueueMachine {
 
         if let Some(groups) = self.message_groups() {
             let group_key = groups.group_key_of(arrival.payload);
-            self.add_to_message_group(number, group_key, &arrival.stored, member_state);
+            self.add_to_message_group(number, group_key, arrival, member_state);
         }
         self.add_message_to_open_backups(log_ref, priority, expires_at_ms);
     }

@@ -4,6 +4,7 @@
 use warren_proto::MessageNumber;
 use warren_proto::record::{Command, encode_system_batch};
 
+use super::message_groups::LengthUnit;
 use super::ready::QueuedMessage;
 use super::{IDLE_CHECK_INTERVAL_MIN_MS, QueueMachine};
 use crate::base::commands::delete_queue;
@@ -155,10 +156,16 @@ impl QueueMachine {
             return;
         }
 
-        while len_max.is_some_and(|max| self.ready.len() as u64 > max)
-            || bytes_max.is_some_and(|max| self.attribute_index.ready_counted_bytes() > max)
-        {
-            let Some((number, message)) = self.take_next_to_drop() else {
+        loop {
+            let ready_bytes = self.attribute_index.ready_counted_bytes();
+            let unit = if len_max.is_some_and(|max| self.ready.len() as u64 > max) {
+                LengthUnit::Messages
+            } else if bytes_max.is_some_and(|max| ready_bytes > max) {
+                LengthUnit::Bytes
+            } else {
+                return;
+            };
+            let Some((number, message)) = self.take_next_to_drop(unit) else {
                 return;
             };
             self.dead_letter_ready_message(number, message, DeadLetterReason::MaxLen);

@@ -34,7 +34,8 @@ use warren_proto::MessageNumber;
 use warren_proto::record::RemovalReason;
 
 pub(super) use self::key_rates::KeyCounts;
-use self::length_limits::GroupLength;
+use self::length_limits::LengthIndexes;
+pub(super) use self::length_limits::LengthUnit;
 pub use self::listing::{ListedMessageGroup, MessageGroupList, PassedOverGroup};
 use super::QueueMachine;
 use super::ready::QueuedMessage;
@@ -70,9 +71,8 @@ pub(super) struct MessageGroups {
     /// The slot of the first message group of each ring. A *ring* is the circular list of the
     /// message groups that have the same rank and may deliver now.
     ring_heads_by_rank: BTreeMap<DeliveryRank, MessageGroupSlot>,
-    /// The message groups that have ready messages, by their length. `None` until the queue first
-    /// drops a message for its length limit, so that other queues do not pay for this index.
-    groups_by_length: Option<BTreeSet<GroupLength>>,
+    /// The message groups that have ready messages, by their length.
+    groups_by_length: LengthIndexes,
     /// How far the keys have used `x-message-group-rate`.
     key_counts: KeyCounts,
     /// Counts the deliveries, and wraps around. Only for operators: it differs between replicas.
@@ -88,6 +88,8 @@ struct MessageGroup {
     key_generation: u32,
     /// The number of the group's messages that are ready.
     ready_count: u32,
+    /// The total size of the publish payloads of the group's ready messages.
+    ready_bytes: u64,
     /// The number of the group's messages that are delivered and not settled.
     unsettled_count: u32,
     /// The number of the group's messages that wait for a delayed retry.
@@ -163,6 +165,8 @@ struct GroupedMessage {
     group_slot: MessageGroupSlot,
     /// When the message arrived, in seconds since 1970.
     arrived_at_s: u32,
+    /// The size of the message's publish payload, in bytes.
+    payload_len: u32,
     priority: u8,
     state: GroupedMessageState,
 }
@@ -184,6 +188,7 @@ pub(super) enum GroupedMessageState {
 struct StoredGroupedMessage<'a> {
     number: MessageNumber,
     arrived_at_s: u32,
+    payload_len: u32,
     priority: u8,
     /// The position of the message group in the snapshot, which is its slot once it is restored.
     group_position: u32,
@@ -214,7 +219,7 @@ impl MessageGroups {
             ready_behind_first: BTreeSet::new(),
             ready_count: 0,
             ring_heads_by_rank: BTreeMap::new(),
-            groups_by_length: None,
+            groups_by_length: LengthIndexes::default(),
             key_counts: KeyCounts::default(),
             delivery_clock: 0,
         }
@@ -250,8 +255,7 @@ impl MessageGroups {
             + self.grouped_messages.memory_bytes()
             + self.ready_behind_first.len()
                 * (size_of::<ReadyPosition>() + BTREE_ENTRY_OVERHEAD_BYTES)
-            + self.groups_by_length.as_ref().map_or(0, BTreeSet::len)
-                * (size_of::<GroupLength>() + BTREE_ENTRY_OVERHEAD_BYTES)
+            + self.groups_by_length.memory_bytes()
     }
 
     /// Adds a message that has just arrived. Its `number` must be the highest so far.
@@ -260,6 +264,7 @@ impl MessageGroups {
         number: MessageNumber,
         key: Box<str>,
         priority: u8,
+        payload_len: u32,
         now_ms: u64,
         state: GroupedMessageState,
     ) {
@@ -270,6 +275,7 @@ impl MessageGroups {
         let member = GroupedMessage {
             group_slot,
             arrived_at_s: u32::try_from(now_ms / 1_000).unwrap_or(u32::MAX),
+            payload_len,
             priority,
             state,
         };
@@ -395,7 +401,7 @@ impl MessageGroups {
     /// Does not update the rings.
     fn sort_ready_messages(&mut self) {
         self.ready_behind_first = BTreeSet::new();
-        self.groups_by_length = None;
+        self.groups_by_length = LengthIndexes::default();
         self.ready_count = 0;
         for group in self.groups.values_mut() {
             group.ready_count = 0;
@@ -553,6 +559,7 @@ impl MessageGroups {
         group.first_ready_number = first.number;
         group.first_ready_priority = first.priority;
         group.ready_count += 1;
+        group.ready_bytes += u64::from(member.payload_len);
         self.ready_count += 1;
         self.add_to_length_index(slot);
     }
@@ -565,6 +572,7 @@ impl MessageGroups {
         let position = self.ready_position(slot, number, member.priority);
         let group = &mut self.groups[slot];
         group.ready_count -= 1;
+        group.ready_bytes -= u64::from(member.payload_len);
         self.ready_count -= 1;
         if number != group.first_ready_number {
             let was_ready = self.ready_behind_first.remove(&position);
@@ -740,6 +748,7 @@ impl MessageGroups {
             out.put(Some(StoredGroupedMessage {
                 number,
                 arrived_at_s: member.arrived_at_s,
+                payload_len: member.payload_len,
                 priority: member.priority,
                 group_position: position,
                 key_and_generation,
@@ -803,6 +812,7 @@ impl MessageGroups {
             let member = GroupedMessage {
                 group_slot: MessageGroupSlot::restored(stored.group_position),
                 arrived_at_s: stored.arrived_at_s,
+                payload_len: stored.payload_len,
                 priority: stored.priority,
                 state,
             };

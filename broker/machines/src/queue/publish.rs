@@ -121,8 +121,13 @@ impl QueueMachine {
         // perhaps beyond the limit. A queue that refuses when it is full accepts it. A queue that
         // drops its head refuses it, because it must not push another message out.
         let may_refuse = self.base.config.settings.refuses_when_full() != flags.is_migrated;
+        // A message that another queue passes on is confirmed already, so the limit of its key
+        // spares it. A refusal would drop it, or hold up the other keys' messages behind it.
+        let is_over_group_limit = !flags.is_migrated
+            && !is_dead_letter
+            && self.is_message_group_full(group_key.as_deref());
         let is_over_limit = (may_refuse && self.would_exceed_length_limit(counted_bytes, origin))
-            || (!flags.is_migrated && self.is_message_group_full(group_key.as_deref(), origin));
+            || is_over_group_limit;
         if is_over_limit && !is_salvage && !self.would_deliver_at_once(group_key.as_deref()) {
             return self.refuse_over_limit(arrival, flags);
         }
@@ -234,7 +239,7 @@ impl QueueMachine {
             self.attribute_index.mark_ready(number);
         }
         if let Some(key) = group_key {
-            self.add_to_message_group(number, key, &arrival.stored, GroupedMessageState::Ready);
+            self.add_to_message_group(number, key, arrival, GroupedMessageState::Ready);
         }
         if !self.base.backup_snapshots.is_empty() {
             self.add_message_to_open_backups(log_ref, priority, attributes.expires_at_ms);
@@ -280,18 +285,19 @@ impl QueueMachine {
         &mut self,
         number: MessageNumber,
         key: Box<str>,
-        message: &StoredMessage<'_>,
+        arrival: &ArrivingMessage<'_>,
         state: GroupedMessageState,
     ) {
         let config = &self.base.config;
         let priority = config
-            .priority_level(message.priority)
+            .priority_level(arrival.stored.priority)
             .unwrap_or_else(|| config.default_priority());
         // Messages in message groups are not delivered in the order of their numbers, which only
         // the sparse part of `ready` allows.
         self.ready.make_default_level_sparse();
         if let Some(groups) = &mut self.attribute_index.message_groups {
-            groups.add_new_message(number, key, priority, self.base.now_ms, state);
+            let payload_len = arrival.log_ref.len;
+            groups.add_new_message(number, key, priority, payload_len, self.base.now_ms, state);
         }
     }
 
@@ -335,19 +341,13 @@ impl QueueMachine {
     }
 
     /// Whether the message group with this key is at `x-message-group-max-length`. `key` is `None`
-    /// in a queue without message groups. `origin` is the new message's origin if it comes from
-    /// another queue.
+    /// in a queue without message groups.
     #[inline]
-    fn is_message_group_full(&self, key: Option<&str>, origin: Option<MessageOrigin>) -> bool {
+    fn is_message_group_full(&self, key: Option<&str>) -> bool {
         let (Some(groups), Some(key)) = (self.message_groups(), key) else {
             return false;
         };
-        let extra_len = if is_retried_from_protocol_store(origin) {
-            PROTOCOL_STORE_EXTRA_MESSAGES
-        } else {
-            0
-        };
-        groups.is_group_full(key, extra_len)
+        groups.is_group_full(key)
     }
 
     /// Whether a new message of `size` bytes would exceed a length limit if it is not delivered at

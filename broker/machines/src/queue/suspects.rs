@@ -254,7 +254,8 @@ impl QueueMachine {
             return;
         }
 
-        // `(delivery number, message number)` of the messages on their last attempt.
+        // `(delivery number, message number)` of the messages on their last attempt. Those beyond
+        // the limit are among them, because a policy may have lowered it.
         let mut last_attempts = Vec::new();
         let records = &mut self.attribute_index.crash_records;
         for (number, unacked) in self.unacked.iter() {
@@ -265,7 +266,7 @@ impl QueueMachine {
             record.crash_count = record.crash_count.saturating_add(1);
             record.probation_factor = 1;
             records.insert(number, record);
-            if unacked.failed_count == limit {
+            if unacked.failed_count >= limit {
                 last_attempts.push((unacked.delivery_id, number));
             }
         }
@@ -275,7 +276,7 @@ impl QueueMachine {
             if Some(number) != culprit
                 && let Some(unacked) = self.unacked.get_mut(number)
             {
-                unacked.failed_count -= 1;
+                unacked.failed_count = limit - 1;
             }
         }
     }

@@ -458,7 +458,11 @@ impl Model {
                 .bytes_max
                 .is_some_and(|max| self.ready_size() > max)
         {
-            let next = self.next_to_drop().expect("there are ready messages");
+            let len_max = self.config.settings.len_max;
+            let is_too_long = len_max.is_some_and(|max| self.ready() > max);
+            let next = self
+                .next_to_drop(!is_too_long)
+                .expect("there are ready messages");
             self.remove_dead(next, DeadLetterReason::MaxLen);
         }
     }
@@ -538,10 +542,11 @@ impl Model {
                 .settings
                 .bytes_max
                 .is_some_and(|max| self.ready_size() + size > max);
+        let is_passed_on = stored.origin.is_some_and(|origin| origin.is_dead_letter());
         let is_refused = (is_full && self.config.settings.overflow != Overflow::DropHead)
             || group
                 .as_ref()
-                .is_some_and(|group| self.is_group_full(group));
+                .is_some_and(|group| !is_passed_on && self.is_group_full(group));
         let overflows = is_refused && !credit_available;
         let dies = overflows
             && self.config.settings.overflow == Overflow::RejectPublishDlx

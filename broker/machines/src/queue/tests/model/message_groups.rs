@@ -94,17 +94,27 @@ impl Model {
         !group.1.is_empty() && len_max.is_some_and(|max| self.ready_in(group).count() as u64 >= max)
     }
 
-    /// The message that a length limit drops.
-    pub(super) fn next_to_drop(&self) -> Option<u64> {
+    /// The message that a length limit drops, which counts bytes if `counts_bytes`.
+    pub(super) fn next_to_drop(&self, counts_bytes: bool) -> Option<u64> {
         let first = self.first_ready()?;
         if self.messages[&first].group.is_none() {
             return Some(first);
         }
+        let length = |group: &MessageGroup| -> u64 {
+            let size = |message: &Message| {
+                if counts_bytes {
+                    message.log_ref.len.into()
+                } else {
+                    1u64
+                }
+            };
+            self.ready_in(group).map(|(_, message)| size(message)).sum()
+        };
         let longest = self
             .messages
             .values()
             .filter_map(|message| message.group.as_ref())
-            .min_by_key(|group| (Reverse(self.ready_in(group).count()), self.first_in(group)))?;
+            .min_by_key(|group| (Reverse(length(group)), self.first_in(group)))?;
         self.ready_in(longest).map(|(seq, _)| *seq).min()
     }
 

@@ -43,7 +43,7 @@ impl Model {
             return;
         }
         let survived = self.survived_probations.get(&session).copied().unwrap_or(0);
-        let probation = self.probations.entry(session).or_insert(Probation {
+        let probation = self.probations.entry(session).or_insert_with(|| Probation {
             suspects: Vec::new(),
             room: 8u64.saturating_pow(survived),
             ends_at_ms: 0,
@@ -92,7 +92,7 @@ impl Model {
         };
         let held = self.unacked_by(session);
         let mut last_attempts = held.clone();
-        last_attempts.retain(|seq| self.messages[seq].failed == limit);
+        last_attempts.retain(|seq| self.messages[seq].failed >= limit);
         last_attempts.sort_by_key(|seq| self.holder(*seq).delivery);
 
         for seq in held {
@@ -125,7 +125,7 @@ impl Model {
 
         for seq in last_attempts {
             if culprit != Some(seq) {
-                self.messages.get_mut(&seq).expect("a held message").failed -= 1;
+                self.messages.get_mut(&seq).expect("a held message").failed = limit - 1;
             }
         }
     }

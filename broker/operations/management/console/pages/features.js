@@ -56,11 +56,7 @@ const BADGES = [
     ["message-deduplication"],
     (_, { "cache-ttl": ms }) => `Duplicate messages are dropped${ms ? ` for ${duration(ms)}` : ""}`,
   ],
-  [
-    "groups",
-    ["message-group-by"],
-    (by, all) => messageGroups(by, all),
-  ],
+  ["groups", ["message-group-by"], (by, all) => messageGroups(by, all)],
 ];
 
 /** The badges for a queue's `features`. Screen readers read the description instead of the label. */

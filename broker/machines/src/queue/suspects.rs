@@ -13,7 +13,9 @@
 //! A probation only takes credit away. It never chooses a message, so it changes no order of
 //! delivery, and message groups, leases and handovers need not know about it.
 //!
-//! A crash takes at most one message beyond the limit: see [`QueueMachine::choose_culprit`].
+//! A crash takes at most one message beyond the limit: see [`QueueMachine::choose_culprit`]. That
+//! message explains the earlier crashes too, so the session's other messages are *acquitted*: they
+//! get those attempts back, and are no suspects any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +46,9 @@ const ROOM_FACTOR: u32 = 8;
 /// The most crashes that it takes to find one poison among suspects on their last attempt: one for
 /// the long probation of the oldest, and those that shrink the room from two million to 1.
 const SEARCH_CRASHES_MAX: u32 = 8;
+/// How many crashes beyond the limit a suspect outlasts while another message may have caused them.
+/// That is enough for two new poisons to become suspects.
+const DOUBTFUL_CRASHES_MAX: u32 = 2 * SUSPECT_CRASH_COUNT;
 
 /// What a queue remembers of a message that was unsettled in a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -254,31 +259,64 @@ impl QueueMachine {
             return;
         }
 
+        let mut held = Vec::new();
+        let mut unsuspected = Vec::new();
         // `(delivery number, message number)` of the messages on their last attempt. Those beyond
         // the limit are among them, because a policy may have lowered it.
         let mut last_attempts = Vec::new();
-        let records = &mut self.attribute_index.crash_records;
         for (number, unacked) in self.unacked.iter() {
             if unacked.session_slot != slot {
                 continue;
             }
-            let mut record = records.remove(number).unwrap_or_default();
-            record.crash_count = record.crash_count.saturating_add(1);
-            record.probation_factor = 1;
-            records.insert(number, record);
+            held.push(number);
+            if self
+                .record_if_suspect(number, unacked.failed_count)
+                .is_none()
+            {
+                unsuspected.push(number);
+            }
             if unacked.failed_count >= limit {
                 last_attempts.push((unacked.delivery_id, number));
             }
         }
 
-        let culprit = self.choose_culprit(self.base.session_id(slot), &last_attempts, limit);
-        for (_, number) in last_attempts {
-            if Some(number) != culprit
-                && let Some(unacked) = self.unacked.get_mut(number)
-            {
-                unacked.failed_count = limit - 1;
-            }
+        let records = &mut self.attribute_index.crash_records;
+        for &number in &held {
+            let mut record = records.remove(number).unwrap_or_default();
+            record.crash_count = record.crash_count.saturating_add(1);
+            record.probation_factor = 1;
+            records.insert(number, record);
         }
+
+        let culprit = self
+            .choose_culprit(self.base.session_id(slot), &last_attempts, limit)
+            .filter(|culprit| !self.is_in_doubt(*culprit, &unsuspected, limit));
+        for number in held {
+            if Some(number) == culprit {
+                continue;
+            }
+            let unacked = self.unacked.get_mut(number).expect("the session holds it");
+            if culprit.is_some() {
+                let record = self.attribute_index.crash_records.remove(number);
+                let earlier_crashes = record.expect("this crash is recorded").crash_count - 1;
+                unacked.failed_count = unacked.failed_count.saturating_sub(earlier_crashes);
+            }
+            unacked.failed_count = unacked.failed_count.min(limit - 1);
+        }
+    }
+
+    /// Whether a crash should not be blamed on `culprit` yet, because the session also held one of
+    /// the `unsuspected` messages. No probation has tested those, so any may be a new poison.
+    fn is_in_doubt(
+        &self,
+        culprit: MessageNumber,
+        unsuspected: &[MessageNumber],
+        limit: u32,
+    ) -> bool {
+        let record = self.attribute_index.crash_records.get(culprit);
+        let crash_count = record.expect("this crash is recorded").crash_count;
+        crash_count <= limit.saturating_add(DOUBTFUL_CRASHES_MAX)
+            && unsuspected.iter().any(|number| *number != culprit)
     }
 
     /// Ends the probation of a crashed session, and chooses which of its `last_attempts` exceeds

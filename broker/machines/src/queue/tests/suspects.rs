@@ -184,6 +184,38 @@ fn parked_messages_outlast_a_poison_that_has_more_attempts_left() {
 }
 
 #[test]
+fn parked_messages_outlast_one_poison_after_another_and_orderly_restarts() {
+    let mut incident = Incident::new(20, 100, version::LATEST);
+    for poison in 101..=103 {
+        incident.send(1, |batch| batch.publish(&table::MESSAGE));
+        let done = incident.work(1_000, usize::MAX, &[poison]);
+        assert!(done.into_iter().eq(1..=100), "poison {poison}");
+    }
+}
+
+#[test]
+fn messages_on_their_last_attempt_outlast_a_new_poison() {
+    for limit in [1, 3, 20] {
+        let mut incident = Incident::new(limit, 100, version::LATEST);
+        incident.restart(SessionEnd::Closed, 1_000);
+        for _ in 0..limit {
+            incident.restart(SessionEnd::Crashed, 1_000);
+            incident.wait(60_000);
+        }
+
+        incident.send(1, |batch| batch.publish(&table::MESSAGE));
+        while incident.inbox.contains(&101) {
+            assert!(incident.session.id < 100, "the poison never leaves");
+            incident.restart(SessionEnd::Crashed, 1_000);
+            while !incident.inbox.contains(&101) && incident.machine.stats().ready_count > 0 {
+                incident.wait(100);
+            }
+        }
+        assert!(incident.inbox.iter().copied().eq(1..=100), "limit {limit}");
+    }
+}
+
+#[test]
 fn a_killed_worker_soon_has_its_parked_messages_back() {
     for (count, within_ms) in [(1_000, 14_000), (30_000, 17_000)] {
         let mut incident = Incident::new(20, count, version::LATEST);

@@ -39,7 +39,7 @@ impl Model {
             room,
             long_probation,
         } = message.suspicion;
-        if crashes == 0 || (crashes < 3 && 2 * message.failed < limit) {
+        if !self.is_suspect(seq, limit) {
             return;
         }
         let survived = self.survived_probations.get(&session).copied().unwrap_or(0);
@@ -95,7 +95,10 @@ impl Model {
         last_attempts.retain(|seq| self.messages[seq].failed >= limit);
         last_attempts.sort_by_key(|seq| self.holder(*seq).delivery);
 
-        for seq in held {
+        let mut unsuspected = held.clone();
+        unsuspected.retain(|seq| !self.is_suspect(*seq, limit));
+
+        for &seq in &held {
             self.suspicion(seq).crashes += 1;
         }
 
@@ -123,11 +126,27 @@ impl Model {
             }
         }
 
-        for seq in last_attempts {
-            if culprit != Some(seq) {
-                self.messages.get_mut(&seq).expect("a held message").failed = limit - 1;
-            }
+        if let Some(seq) = culprit
+            && self.suspicion(seq).crashes <= limit + 6
+            && unsuspected.iter().any(|other| *other != seq)
+        {
+            culprit = None;
         }
+
+        for seq in held.into_iter().filter(|seq| culprit != Some(*seq)) {
+            let message = self.messages.get_mut(&seq).expect("a held message");
+            if culprit.is_some() {
+                let crashes = std::mem::take(&mut message.suspicion).crashes;
+                message.failed = message.failed.saturating_sub(crashes - 1);
+            }
+            message.failed = message.failed.min(limit - 1);
+        }
+    }
+
+    fn is_suspect(&self, seq: u64, limit: u32) -> bool {
+        let message = &self.messages[&seq];
+        let crashes = message.suspicion.crashes;
+        crashes >= 3 || (crashes > 0 && 2 * message.failed >= limit)
     }
 
     fn suspicion(&mut self, seq: u64) -> &mut Suspicion {

@@ -27,7 +27,6 @@ mod listing;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
-use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 use warren_proto::MessageNumber;
@@ -64,8 +63,8 @@ pub(super) struct MessageGroups {
     key_bytes: usize,
     /// The messages that are in a message group, by message number.
     grouped_messages: BlockMap<MessageNumber, GroupedMessage>,
-    /// Each ready message other than the first of its message group.
-    ready_behind_first: BTreeSet<ReadyPosition>,
+    /// The number of message groups that have a [`MessageGroup::ready_behind_first`].
+    groups_with_backlog_count: usize,
     /// The number of ready messages in all message groups.
     ready_count: usize,
     /// The slot of the first message group of each ring. A *ring* is the circular list of the
@@ -100,6 +99,13 @@ struct MessageGroup {
     first_ready_number: MessageNumber,
     /// The priority of the group's first ready message, if there is one.
     first_ready_priority: u8,
+    /// The group's other ready messages; never an empty set. One set for all groups would be
+    /// smaller, but each delivery would search a part of it that is not in the processor's cache.
+    #[expect(
+        clippy::box_collection,
+        reason = "it keeps a group of one message small"
+    )]
+    ready_behind_first: Option<Box<BTreeSet<ReadyPosition>>>,
     /// The slot of the previous message group in the circular list of this one's rank. Only valid
     /// while this group may deliver.
     previous_in_ring: MessageGroupSlot,
@@ -129,7 +135,6 @@ struct DeliveryRank {
 /// The place of a ready message in its message group. Within a group, the lowest leaves first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ReadyPosition {
-    group_slot: MessageGroupSlot,
     /// The message's priority; 0 if its message group is in strict order.
     precedence: Reverse<u8>,
     number: MessageNumber,
@@ -138,23 +143,13 @@ struct ReadyPosition {
 }
 
 impl ReadyPosition {
-    /// A bound that comes before all positions with this precedence in the message group.
-    fn before(group_slot: MessageGroupSlot, precedence: u8) -> Self {
+    /// A bound that comes before all positions with this precedence.
+    fn before(precedence: u8) -> Self {
         Self {
-            group_slot,
             precedence: Reverse(precedence),
             number: MessageNumber::MIN,
             priority: 0,
         }
-    }
-
-    /// All positions of the message group whose precedence is at most `precedence_max`.
-    fn range(group_slot: MessageGroupSlot, precedence_max: u8) -> RangeInclusive<Self> {
-        let last = Self {
-            number: MessageNumber::MAX,
-            ..Self::before(group_slot, 0)
-        };
-        Self::before(group_slot, precedence_max)..=last
     }
 }
 
@@ -216,7 +211,7 @@ impl MessageGroups {
             slots_by_key_hash: BTreeSet::new(),
             key_bytes: 0,
             grouped_messages: BlockMap::new(),
-            ready_behind_first: BTreeSet::new(),
+            groups_with_backlog_count: 0,
             ready_count: 0,
             ring_heads_by_rank: BTreeMap::new(),
             groups_by_length: LengthIndexes::default(),
@@ -248,13 +243,17 @@ impl MessageGroups {
     /// Approximate memory use in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         const KEY_ALLOCATION_BYTES: usize = 8;
+        /// A boxed `BTreeSet` with one node, which has room for 11 elements.
+        const SMALLEST_SET_BYTES: usize = 48 + 11 * size_of::<ReadyPosition>();
+        // A group whose messages are all at consumers makes this too low, by one.
+        let behind_first_count = self.ready_count.saturating_sub(self.groups.len());
         self.groups.slot_upper_bound() * size_of::<MessageGroup>()
             + self.groups.len() * (KEY_ALLOCATION_BYTES + BTREE_ENTRY_OVERHEAD_BYTES)
             + self.key_bytes
             + self.key_counts.memory_bytes()
             + self.grouped_messages.memory_bytes()
-            + self.ready_behind_first.len()
-                * (size_of::<ReadyPosition>() + BTREE_ENTRY_OVERHEAD_BYTES)
+            + self.groups_with_backlog_count * SMALLEST_SET_BYTES
+            + behind_first_count * (size_of::<ReadyPosition>() + BTREE_ENTRY_OVERHEAD_BYTES)
             + self.groups_by_length.memory_bytes()
     }
 
@@ -400,11 +399,13 @@ impl MessageGroups {
     /// Sorts the ready messages of each message group again, after strict order has begun or ended.
     /// Does not update the rings.
     fn sort_ready_messages(&mut self) {
-        self.ready_behind_first = BTreeSet::new();
+        self.groups_with_backlog_count = 0;
         self.groups_by_length = LengthIndexes::default();
         self.ready_count = 0;
         for group in self.groups.values_mut() {
             group.ready_count = 0;
+            group.ready_bytes = 0;
+            group.ready_behind_first = None;
         }
         // The clone shares the map's blocks.
         for (number, member) in self.grouped_messages.clone().iter() {
@@ -534,7 +535,6 @@ impl MessageGroups {
     ) -> ReadyPosition {
         let is_strict = self.is_in_strict_order(&self.groups[group_slot]);
         ReadyPosition {
-            group_slot,
             precedence: Reverse(if is_strict { 0 } else { priority }),
             number,
             priority,
@@ -551,7 +551,13 @@ impl MessageGroups {
         if group.ready_count > 0 {
             let old_first =
                 self.ready_position(slot, group.first_ready_number, group.first_ready_priority);
-            self.ready_behind_first.insert(first.max(old_first));
+            let behind_first = &mut self.groups[slot].ready_behind_first;
+            if behind_first.is_none() {
+                self.groups_with_backlog_count += 1;
+            }
+            behind_first
+                .get_or_insert_default()
+                .insert(first.max(old_first));
             first = first.min(old_first);
         }
 
@@ -574,18 +580,22 @@ impl MessageGroups {
         group.ready_count -= 1;
         group.ready_bytes -= u64::from(member.payload_len);
         self.ready_count -= 1;
-        if number != group.first_ready_number {
-            let was_ready = self.ready_behind_first.remove(&position);
-            assert!(was_ready, "message {number} was not ready");
-        } else if group.ready_count > 0 {
-            // The group's next ready message becomes its first.
-            let next = self
-                .ready_behind_first
-                .extract_if(ReadyPosition::range(slot, u8::MAX), |_| true)
-                .next();
-            let next = next.expect("the message group has counted it");
-            group.first_ready_number = next.number;
-            group.first_ready_priority = next.priority;
+
+        if let Some(behind_first) = &mut group.ready_behind_first {
+            if number == group.first_ready_number {
+                let next = behind_first.pop_first().expect("the set is never empty");
+                group.first_ready_number = next.number;
+                group.first_ready_priority = next.priority;
+            } else {
+                let was_ready = behind_first.remove(&position);
+                assert!(was_ready, "message {number} was not ready");
+            }
+            if behind_first.is_empty() {
+                group.ready_behind_first = None;
+                self.groups_with_backlog_count -= 1;
+            }
+        } else {
+            assert_eq!(number, group.first_ready_number, "the message was ready");
         }
         self.add_to_length_index(slot);
     }
@@ -594,9 +604,7 @@ impl MessageGroups {
     fn ready_numbers(&self, slot: MessageGroupSlot) -> impl Iterator<Item = MessageNumber> {
         let group = &self.groups[slot];
         let first = (group.ready_count > 0).then_some(group.first_ready_number);
-        let later = self
-            .ready_behind_first
-            .range(ReadyPosition::range(slot, u8::MAX));
+        let later = group.ready_behind_first.as_deref().into_iter().flatten();
         first
             .into_iter()
             .chain(later.map(|position| position.number))
@@ -610,11 +618,13 @@ impl MessageGroups {
             return None;
         }
         let mut oldest = group.first_ready_number;
+        let Some(behind_first) = &group.ready_behind_first else {
+            return Some(oldest);
+        };
         let mut precedence_max = Some(u8::MAX);
         while let Some(precedence) = precedence_max
-            && let Some(position) = self
-                .ready_behind_first
-                .range(ReadyPosition::range(slot, precedence))
+            && let Some(position) = behind_first
+                .range(ReadyPosition::before(precedence)..)
                 .next()
         {
             oldest = oldest.min(position.number);

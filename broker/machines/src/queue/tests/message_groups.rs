@@ -169,7 +169,7 @@ fn a_key_takes_little_memory_and_none_once_its_messages_are_gone() {
         });
     });
     assert!(
-        machine.memory_bytes() < 150 * KEYS,
+        machine.memory_bytes() < 160 * KEYS,
         "{} bytes",
         machine.memory_bytes()
     );

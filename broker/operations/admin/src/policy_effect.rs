@@ -57,6 +57,8 @@ enum Caveat {
         queue_type: &'static str,
         keys: Vec<String>,
     },
+    /// This key is a setting of message groups, which these queues do not have.
+    LacksMessageGroups { key: String },
     /// An argument of the objects overrides this key.
     OverriddenByArgument { key: String },
     /// The value of the policy's counterpart is in force for this key.
@@ -117,6 +119,10 @@ impl PolicyEffect {
 
         for (key, value) in &set.definition {
             if !object.uses_key(key) {
+                continue;
+            }
+            if object.lacks_message_groups_for(key) {
+                self.add(Caveat::LacksMessageGroups { key: key.clone() }, object);
                 continue;
             }
             if object.has_overriding_argument(&arguments, key, format_version) {

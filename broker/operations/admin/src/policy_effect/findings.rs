@@ -101,6 +101,10 @@ impl Caveat {
                 ),
                 "A queue ignores the whole policy if its type does not support one of the keys",
             ),
+            Self::LacksMessageGroups { key } => warning(
+                format!("Its {key} has no effect in {objects} without message groups"),
+                "Add message-group-by to the policy",
+            ),
             Self::OverriddenByArgument { key } => {
                 warning(format!("An argument overrides its {key} in {objects}"), "")
             }

@@ -104,6 +104,12 @@ impl<'a> Object<'a> {
         }
     }
 
+    /// Whether `key` is a setting of message groups, and the object is a queue without them.
+    pub(super) fn lacks_message_groups_for(self, key: &str) -> bool {
+        let has_none = matches!(self, Self::Queue(queue) if queue.settings.grouping.is_none());
+        has_none && key.starts_with("message-group-") && key != "message-group-by"
+    }
+
     /// The values that the object obeys, by policy key, wherever they come from.
     pub(super) fn values_in_force(self) -> PolicyDefinition {
         let mut values = self.policies().merged_definition();

@@ -300,3 +300,18 @@ fn the_effect_of_a_policy_that_was_replaced_meanwhile_is_unknown() {
         None
     );
 }
+
+#[test]
+fn a_setting_of_message_groups_needs_message_groups() {
+    let mut world = with_queues(&[("q", json!({}))]);
+    let limit = policy("p", "^q$", 0, json!({"message-group-max-length": 5}));
+    check(
+        &mut world,
+        &limit,
+        &[
+            "Warning: The policy 'p' applies to 1 queue ('q'), but its keys have no effect there",
+            "Warning: Its message-group-max-length has no effect in 1 queue ('q') without message \
+             groups",
+        ],
+    );
+}

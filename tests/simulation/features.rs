@@ -42,6 +42,8 @@ pub(crate) struct QueuePlan {
     /// Whether its workers stay for long, and keep some messages unsettled all that time, as Celery
     /// does with tasks that are not due yet.
     pub(crate) workers_park: bool,
+    /// Whether its workers crash at each [poison](is_poison), and never fail another message.
+    pub(crate) has_poisons: bool,
     pub(crate) is_purged: bool,
     pub(crate) deletion: Option<Deletion>,
 }
@@ -74,11 +76,17 @@ pub(crate) struct Settings {
     pub(crate) at_least_once: bool,
     /// The header with the key of the message groups, and their concurrency.
     grouping: Option<(&'static str, u64)>,
-    /// The key and the value of a rate limit.
-    rate: Option<(&'static str, &'static str)>,
+    rate: Option<RateLimit>,
     /// Whether the message groups have the fairness `workers`.
     shares_workers: bool,
     group_len_max: Option<u64>,
+}
+
+/// A limit for the deliveries in a second.
+#[derive(Clone, Copy, Debug)]
+enum RateLimit {
+    Queue(u64),
+    EachKey(u64),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -99,6 +107,17 @@ pub(crate) fn sometimes<T: Copy>(random: &mut Random, odds: u64, choices: &[T]) 
 /// A message's values for the headers [`KEYS`]. 0 means that it lacks the header.
 pub(crate) fn group_keys(id: MessageId) -> [u64; 2] {
     [id.number * 2 / 3 % 9, id.publisher]
+}
+
+/// A message's value for one of the headers [`KEYS`].
+fn group_key(id: MessageId, header: &str) -> u64 {
+    let position = KEYS.iter().position(|known| *known == header);
+    group_keys(id)[position.expect("one of the keys")]
+}
+
+/// Whether this message crashes each worker of a queue that [has poisons](QueuePlan::has_poisons).
+pub(crate) fn is_poison(id: MessageId) -> bool {
+    [20, 150, 151].contains(&id.number)
 }
 
 pub(crate) fn queue_name(queue: usize) -> String {
@@ -139,6 +158,7 @@ impl QueuePlan {
             settings,
             consumers: random.below(3),
             workers_park: false,
+            has_poisons: false,
             is_purged: random.below(5) == 0,
             deletion: sometimes(
                 random,
@@ -167,14 +187,15 @@ impl QueuePlan {
 
     /// Adds rate limits, which hold bursts back and still let the queue drain in time.
     pub(crate) fn draw_rates(&mut self, random: &mut Random) {
-        let rates = [("delivery-rate", "100/s"), ("message-group-rate", "40/s")];
         for settings in &mut self.settings {
-            let choices = if settings.grouping.is_some() {
-                &rates[..]
-            } else {
-                &rates[..1]
-            };
-            settings.rate = sometimes(random, 6, choices);
+            let mut choices = vec![RateLimit::Queue(100)];
+            match settings.grouping {
+                // Nine accounts share a queue's messages, but only two tenants.
+                Some((by, _)) if by == KEYS[0] => choices.push(RateLimit::EachKey(10)),
+                Some(_) => choices.push(RateLimit::EachKey(40)),
+                None => {}
+            }
+            settings.rate = sometimes(random, 4, &choices);
         }
     }
 
@@ -210,18 +231,61 @@ impl QueuePlan {
         let (by, 0) = settings.grouping? else {
             return None;
         };
-        let has_key_rate = matches!(settings.rate, Some(("message-group-rate", _)));
-        // In a quorum queue, a key also waits while its first message is a suspect.
-        let may_hold_back = has_key_rate || self.kind == Kind::Quorum;
-        if settings.shares_workers || may_hold_back || self.may_end() {
+        let has_key_rate = matches!(settings.rate, Some(RateLimit::EachKey(_)));
+        if settings.shares_workers || has_key_rate || self.may_end() {
             return None;
         }
-        let position = KEYS.iter().position(|header| *header == by)?;
-        Some(group_keys(id)[position])
+        Some(group_key(id, by))
+    }
+
+    /// The key under which this message's deliveries are counted, and how many that key may have in
+    /// a second. A limit for the whole queue has the key 0. `None` unless one limit holds for the
+    /// whole run.
+    pub(crate) fn rate_limit(&self, id: MessageId) -> Option<(u64, u64)> {
+        let [settings] = &self.settings[..] else {
+            return None;
+        };
+        if self.may_end() {
+            return None;
+        }
+        match settings.rate? {
+            RateLimit::Queue(per_second) => Some((0, per_second)),
+            RateLimit::EachKey(per_second) => {
+                let key = group_key(id, settings.grouping?.0);
+                (key > 0).then_some((key, per_second))
+            }
+        }
+    }
+
+    /// A quorum queue with a delivery limit and poison messages. Its dead letters go only to the
+    /// audit queue.
+    pub(crate) fn draw_with_poisons(random: &mut Random) -> Self {
+        let settings = Settings {
+            delivery_limit: Some(*random.pick(&[1, 1, 2, 3, 6])),
+            retry: sometimes(random, 3, &["failed"]),
+            dead_letters: DeadLetters::To(1),
+            grouping: sometimes(random, 2, &[(KEYS[0], 1), (KEYS[0], 2)]),
+            ..Settings::default()
+        };
+        Self {
+            kind: Kind::Quorum,
+            auto_delete: false,
+            has_priorities: true,
+            has_single_consumer: random.below(4) == 0,
+            deduplicates: false,
+            remembers: false,
+            settings: vec![settings],
+            consumers: 1 + random.below(3),
+            workers_park: false,
+            has_poisons: true,
+            is_purged: false,
+            deletion: None,
+        }
     }
 
     pub(crate) fn needs_switch(&self) -> bool {
         self.remembers
+            || self.has_poisons
             || self.ever(|settings| settings.grouping.is_some() || settings.rate.is_some())
     }
 
@@ -396,7 +460,13 @@ impl Settings {
             ("message-group-max-length", json!(self.group_len_max)),
         ];
         definition.extend(self.limit.map(|(key, limit)| (key, json!(limit))));
-        definition.extend(self.rate.map(|(key, rate)| (key, json!(rate))));
+        if let Some(rate) = self.rate {
+            let (key, per_second) = match rate {
+                RateLimit::Queue(per_second) => ("delivery-rate", per_second),
+                RateLimit::EachKey(per_second) => ("message-group-rate", per_second),
+            };
+            definition.push((key, json!(format!("{per_second}/s"))));
+        }
         definition.retain(|(_, value)| !value.is_null());
         definition
     }

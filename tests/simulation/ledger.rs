@@ -11,6 +11,7 @@
 //! - Of two [twins](twin), a queue that remembers keys delivers one at most, and drops one at most.
 //! - A worker's retry is a message of its own. It is only a repeat of the other retry of the same
 //!   delivered message, which is its twin.
+//! - If only crashes of workers fail deliveries, only poison messages reach the delivery limit.
 //!
 //! The queues' counters only ever narrow what the clients' view allows.
 
@@ -23,7 +24,8 @@ use warren_proto::NodeId;
 use warren_proto::record::RemovalReason as Counter;
 
 use super::checker::MessageId;
-use super::features::{DeadLetters, Deletion, Kind, QueuePlan, Settings, queue_index};
+use super::features::{DeadLetters, Deletion, Kind, QueuePlan, Settings, is_poison, queue_index};
+use super::rates::{CountedDeliveries, CountedDelivery};
 
 /// The default delivery limit of a quorum queue.
 const DELIVERY_LIMIT: u64 = 20;
@@ -53,6 +55,8 @@ enum Exit {
 /// each of [`REASONS`].
 pub(crate) type Coverage = [u64; EXITS + REASONS.len()];
 const EXITS: usize = Exit::Cycle as usize + 1;
+/// The position in a [`Coverage`] of the deaths at a delivery limit.
+pub(crate) const DEATHS_AT_DELIVERY_LIMIT: usize = EXITS + REASONS.len() - 1;
 
 #[derive(Debug, Default)]
 pub(crate) struct Message {
@@ -138,6 +142,8 @@ pub(crate) struct Ledger {
     groups: BTreeMap<GroupId, Group>,
     /// How many stays have had a retry.
     retried_stays: u64,
+    /// The deliveries that count against rate limits, by queue and key.
+    counted_deliveries: BTreeMap<(usize, u64), CountedDeliveries>,
 }
 
 /// The message that has the same key for de-duplication, if it is published. Its publisher sends it
@@ -176,6 +182,19 @@ impl Ledger {
             .expect("it was delivered")
     }
 
+    /// Counts a delivery from `queue` against its rate limit, if it has one.
+    pub(crate) fn check_rate(&mut self, id: MessageId, queue: usize) -> Result<(), String> {
+        let Some((key, per_second)) = self.plans[queue].rate_limit(id) else {
+            return Ok(());
+        };
+        let delivery = CountedDelivery {
+            published_ms: self.messages[&id].published_ms,
+            received_ms: self.now_ms,
+        };
+        let counted = self.counted_deliveries.entry((queue, key)).or_default();
+        counted.check(delivery, per_second, self.clock_error_ms)
+    }
+
     /// The id for a retry of a delivered message; `None` if it has had two already.
     pub(crate) fn next_retry_id(&mut self, id: MessageId, deaths: usize) -> Option<MessageId> {
         let retry = match self.stay(id, deaths).last_retry {
@@ -208,6 +227,12 @@ impl Ledger {
         let death = death.and_then(|(from, reason)| {
             Some((from, REASONS.into_iter().find(|known| *known == reason)?))
         });
+        if let Some((from, "delivery_limit")) = death
+            && self.plans[from].has_poisons
+            && !is_poison(id)
+        {
+            return Err(format!("a poison has taken {id:?} to the delivery limit"));
+        }
         let may_be_copy = self.may_have_copies(id, deaths + usize::from(!is_audit), seen_ms);
         let is_first =
             deaths == 0 && !is_audit && self.plans[queue].remembers && !self.plans[queue].may_end();

@@ -43,6 +43,7 @@ mod operator;
 mod options;
 mod peer_links;
 mod random;
+mod rates;
 mod rest;
 mod routing;
 mod summary;
@@ -374,6 +375,21 @@ fn random_seeds_with_a_lost_declaration_violate_no_invariant() {
     println!("with a lost declaration: {done} runs");
     assert!(violations.is_empty(), "{violations:?}");
     assert!(sum.gaps > 0, "no store has lost a write");
+}
+
+/// Runs a tenth as many seeds, or for a twentieth of the time.
+#[test]
+fn random_seeds_with_crashing_workers_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(
+        world::crashing_workers::SEEDS.start + first,
+        count.div_ceil(10),
+        limit / 20,
+    );
+    let poisons = sum.features[ledger::DEATHS_AT_DELIVERY_LIMIT];
+    println!("with crashing workers: {done} runs, {poisons} poison messages");
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(poisons > 0, "no poison has reached its limit");
 }
 
 /// Runs a tenth as many seeds, or for a tenth of the time.

@@ -261,6 +261,14 @@ pub(crate) enum Mutation {
     ConfusesKeys,
     /// A queue takes a worker's retry for a repeat, because the retry lacks its mark.
     SwallowsRetry,
+    /// A fair queue does not tell its keys apart, and delivers in the order of arrival.
+    TakesNoTurns,
+    /// A queue delivers ten times as fast as its rate limit allows.
+    ExceedsRate,
+    /// A key gets deliveries ten times as fast as its rate limit allows.
+    ExceedsKeyRate,
+    /// A session does not tell its queues that its client has crashed.
+    HidesCrash,
     /// STOMP's COMMIT has its receipt before its messages are confirmed.
     AnswersCommitAtOnce,
     /// STOMP's ABORT performs its transaction.
@@ -275,7 +283,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 118] = [
+pub(crate) const ALL: [Mutation; 122] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -388,6 +396,10 @@ pub(crate) const ALL: [Mutation; 118] = [
     Mutation::ForgetsKeys,
     Mutation::ConfusesKeys,
     Mutation::SwallowsRetry,
+    Mutation::TakesNoTurns,
+    Mutation::ExceedsRate,
+    Mutation::ExceedsKeyRate,
+    Mutation::HidesCrash,
     Mutation::AnswersCommitAtOnce,
     Mutation::CommitsAbort,
     Mutation::ForgetsProducer,
@@ -516,6 +528,10 @@ impl Mutation {
             Self::TrustsStoredTerms => crate::world::gaps::SEEDS.start + 48,
             Self::NeverRepeatsTerms => crate::world::gaps::SEEDS.start + 5,
             Self::HidesSalvage => crate::world::lost_declaration::SEEDS.start,
+            Self::TakesNoTurns => 24,
+            Self::ExceedsRate => 37,
+            Self::ExceedsKeyRate => 475,
+            Self::HidesCrash => crate::world::crashing_workers::SEEDS.start,
             Self::FailsSingleIds => crate::client::stream::FIRST_SEED + 22,
             Self::ForgetsProducer | Self::SkipsStepDown | Self::SkipsLocally => {
                 crate::client::stream::FIRST_SEED
@@ -570,6 +586,9 @@ impl Mutation {
                 | Self::ForgetsKeys
                 | Self::ConfusesKeys
                 | Self::SwallowsRetry
+                | Self::TakesNoTurns
+                | Self::ExceedsRate
+                | Self::ExceedsKeyRate
         )
     }
 
@@ -606,6 +625,15 @@ impl Mutation {
             },
             (Self::ReleasesSuccessor, _) => {
                 with_argument(method, "x-message-group-concurrency", Value::I64(2))?
+            }
+            (Self::TakesNoTurns, Method::QueueDeclare { arguments, .. })
+                if arguments.get("x-message-group-concurrency") == Some(&Value::I64(0)) =>
+            {
+                with_argument(method, "x-message-group-by", "header:missing".into())?
+            }
+            (Self::ExceedsRate, _) => with_argument(method, "x-delivery-rate", "1000/s".into())?,
+            (Self::ExceedsKeyRate, _) => {
+                with_argument(method, "x-message-group-rate", "400/s".into())?
             }
             (Self::ForgetsKeys, _) => with_argument(method, "x-cache-ttl", Value::I64(1))?,
             (Self::ConfusesKeys, _) => with_argument(

@@ -165,6 +165,7 @@ pub(crate) struct Session {
     backends: Option<Backends>,
     /// Set if the connection has that injected bug.
     single_failures: Option<SingleFailures>,
+    mutation: Option<Mutation>,
 }
 
 /// The output of one turn of a session.
@@ -955,6 +956,7 @@ impl NodeProcess {
             begun_us: now_us,
             backends,
             single_failures: None,
+            mutation: self.mutation,
         };
         self.sessions.insert(key, session);
     }

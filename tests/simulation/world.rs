@@ -35,6 +35,7 @@ mod backup;
 pub(crate) mod bridges;
 mod clocks;
 mod counts;
+pub(crate) mod crashing_workers;
 mod dormancy;
 mod features;
 mod foreign;

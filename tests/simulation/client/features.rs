@@ -9,8 +9,8 @@ use warren_model::message::marks::MARKS_HEADER;
 use super::{Client, Phase, short, text};
 use crate::checker::{Checker, MessageId, body, name};
 use crate::features::{
-    AUDIT, DELAYED, Deletion, KEYS, Kind, QueuePlan, TWINS, declare_audit, group_keys, queue_index,
-    queue_name, sometimes,
+    AUDIT, DELAYED, Deletion, KEYS, Kind, QueuePlan, TWINS, declare_audit, group_keys, is_poison,
+    queue_index, queue_name, sometimes,
 };
 use crate::ledger::{Message, twin};
 use crate::mutation::Mutation;
@@ -163,8 +163,12 @@ impl Client {
         random: &mut Random,
         checker: &mut Checker,
     ) {
-        self.features.uses_transactions =
-            matches!(role, Role::Publish | Role::Work(_)) && random.below(3) == 0;
+        let may_use_transactions = match role {
+            Role::Publish => true,
+            Role::Work(queue) => !options.features[queue].has_poisons,
+            Role::Manage | Role::Audit => false,
+        };
+        self.features.uses_transactions = may_use_transactions && random.below(3) == 0;
         let mut methods = Vec::from_iter(
             self.features
                 .uses_transactions
@@ -285,6 +289,7 @@ impl Client {
             checker.check_delivery(self.id, stay_id(id, deaths), redelivered, true, false);
             return Ok(());
         }
+        checker.ledger.check_rate(id, queue)?;
         let plan = &options.features[queue];
         if self.retries(plan) && id.number.is_multiple_of(3) {
             let for_retry = &mut self.features.headers_for_retry;
@@ -388,6 +393,9 @@ impl Client {
             }
             Role::Manage => {}
             Role::Publish => self.publish_burst(options, random, checker),
+            Role::Work(queue) if options.features[queue].has_poisons => {
+                self.work_until_poison(queue, random, checker)
+            }
             Role::Work(queue) => self.work(queue, options, random, checker),
             Role::Audit => {
                 if let Some((delivery_tag, _)) = std::mem::take(&mut self.features.held).pop_last()
@@ -586,6 +594,29 @@ impl Client {
         put_content(&mut self.out, 1, &properties.to_bytes(), &body, 4_096);
         self.unconfirmed.insert(self.next_tag, id);
         self.next_tag += 1;
+    }
+
+    /// Acknowledges a few deliveries in their order. At a poison message, the worker crashes.
+    fn work_until_poison(&mut self, queue: usize, random: &mut Random, checker: &mut Checker) {
+        let count = if self.draining { 50 } else { random.below(5) };
+        for _ in 0..count {
+            let Some((delivery_tag, (id, deaths))) = self.features.held.pop_first() else {
+                return;
+            };
+            if is_poison(id) {
+                checker.say(|| format!("client {} crashes at {id:?}", self.id));
+                self.enter(Phase::Closed, checker.ledger.now_ms);
+                return;
+            }
+
+            checker.ledger.stay(id, deaths).is_acknowledged = true;
+            let ack = Method::BasicAck {
+                delivery_tag,
+                multiple: false,
+            };
+            self.put(1, &ack);
+            checker.answered((queue, group_keys(id)[0]), stay_id(id, deaths));
+        }
     }
 
     fn work(

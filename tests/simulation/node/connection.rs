@@ -5,10 +5,12 @@ use tokio::sync::oneshot;
 use warren_cluster::GroupId;
 use warren_machines::auth::DenialReason;
 use warren_machines::metadata::Change;
+use warren_proto::record::SessionEnd;
 use warren_session::logins::LoginError;
 use warren_session::session::DriveSession as _;
 
 use super::{Completion, Effect, LimitUsage, Session};
+use crate::mutation::Mutation;
 
 impl Session {
     /// Whether the outcome of one of this session's metadata changes has arrived.
@@ -100,7 +102,10 @@ impl Session {
                         &token,
                     );
                 }
-                Effect::EndSession(groups, end) => {
+                Effect::EndSession(groups, mut end) => {
+                    if self.mutation == Some(Mutation::HidesCrash) {
+                        end = SessionEnd::Unknown;
+                    }
                     directory.end_session(groups, self.core.session().id(), end)
                 }
                 Effect::DeleteExclusiveQueues => {

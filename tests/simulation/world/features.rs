@@ -70,6 +70,22 @@ pub(super) fn draw_options(seed: u64, random: &mut Random) -> Options {
     options
 }
 
+/// Takes all faults out of the options, and lets leaders move instead.
+pub(super) fn make_ordinary(options: &mut Options) {
+    options.is_ordinary = true;
+    // The short timeout is for reaching faults. It is shorter than a lease, so a node that lags
+    // would lose its clients.
+    options.down_after_ticks = 600;
+    options.faults = Faults {
+        moves: 60,
+        ..Faults::default()
+    };
+    options.panics = 0;
+    options.loses_node = false;
+    options.workers = Default::default();
+    options.skew_ms = 0;
+}
+
 pub(super) fn run(
     seed: u64,
     mutation: Option<Mutation>,
@@ -77,21 +93,8 @@ pub(super) fn run(
 ) -> Result<Summary, Violation> {
     let random = &mut Random::new(seed, 71);
     let mut options = draw_options(seed, random);
-    options.is_ordinary = random.below(3) == 0;
-    if options.is_ordinary {
-        // The short timeout is for reaching faults. It is shorter than a lease, so a node that lags
-        // would lose its clients.
-        options.down_after_ticks = 600;
-        options.faults = Faults {
-            moves: 60,
-            ..Faults::default()
-        };
-        (
-            options.panics,
-            options.loses_node,
-            options.workers,
-            options.skew_ms,
-        ) = Default::default();
+    if random.below(3) == 0 {
+        make_ordinary(&mut options);
     }
     let clock_error_ms = if options.faults.clock_jumps > 0 {
         u32::MAX.into()

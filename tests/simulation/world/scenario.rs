@@ -54,6 +54,8 @@ pub(crate) enum Scenario {
     StreamShovel,
     /// Clients use all features of queues, and each message must be accounted for.
     Features,
+    /// Poison messages crash their workers. They must take no other message along.
+    CrashingWorkers,
     /// One node grows to six in three zones, a zone fails, and a node is replaced. Nobody moves a
     /// replica by hand.
     Growth,
@@ -89,6 +91,7 @@ impl Scenario {
             _ if seed >= Self::FIRST_CLOCKS_SEED => Some(Self::Clocks),
             _ if seed >= crate::logins::FIRST_SEED => None,
             _ if super::space::SEEDS.contains(&seed) => Some(Self::Space),
+            _ if super::crashing_workers::SEEDS.contains(&seed) => Some(Self::CrashingWorkers),
             _ if super::gaps::SEEDS.contains(&seed) => Some(Self::Gaps),
             _ if super::lost_declaration::SEEDS.contains(&seed) => Some(Self::LostDeclaration),
             _ if super::bridges::streams::SEEDS.contains(&seed) => Some(Self::StreamShovel),
@@ -155,6 +158,9 @@ impl Scenario {
     ) -> Result<Summary, Violation> {
         if matches!(self, Self::Features) {
             return super::features::run(seed, mutation, verbose);
+        }
+        if matches!(self, Self::CrashingWorkers) {
+            return super::crashing_workers::run(seed, mutation, verbose);
         }
         if matches!(self, Self::Gaps) {
             return super::gaps::run(seed, mutation, verbose);

@@ -232,8 +232,8 @@ fn an_exchange_drops_a_repeat_only_for_the_queues_that_have_the_first_copy() {
 fn without_mark(delivery: &Delivery) -> Properties {
     let mut properties = delivery.content.properties();
     let headers = properties.headers.as_mut().expect("headers");
-    assert!(headers.get("deduplication-mark").is_some(), "{headers:?}");
-    headers.0.retain(|(name, _)| name != "deduplication-mark");
+    assert!(headers.get("delivery-mark").is_some(), "{headers:?}");
+    headers.0.retain(|(name, _)| name != "delivery-mark");
     properties
 }
 

@@ -9,7 +9,7 @@ use std::num::NonZeroU32;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use warren_model::message::content::QueueDeduplication;
+use warren_model::message::content::QueueMarking;
 use warren_model::message::deduplication::{DEFAULT_KEY_HEADER, KeyCacheSettings};
 use warren_model::message::group_key::GroupBy;
 use warren_model::message::marks::Scope;
@@ -67,8 +67,8 @@ pub struct Arguments {
     /// some time after the first one with its key, even if that one has left the queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_cache: Option<Box<KeyCacheSettings>>,
-    /// Where the marks count by which the queue tells a retry from a repeat. `None` if the queue
-    /// does not de-duplicate, or the cluster's format version has no marks.
+    /// Where the marks count by which the queue knows a worker's retry. `None` unless
+    /// [`Arguments::needs_marks`], and the cluster's format version has marks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mark_scope: Option<Scope>,
     /// How the queue forms message groups; `None`: it has none.
@@ -119,15 +119,23 @@ impl Arguments {
         self.deduplicates && self.key_cache.is_none()
     }
 
-    /// What the queue's deliveries need for their marks; `None` if the queue gives them none.
-    pub fn deduplication_for_marks(&self) -> Option<QueueDeduplication<'_>> {
+    /// Whether the queue would drop or refuse a worker's retry if it took that for a new publish.
+    pub fn needs_marks(&self) -> bool {
+        self.deduplicates || self.message_group_len_max().is_some()
+    }
+
+    /// Which marks the queue gives its deliveries; `None` if it gives them none.
+    #[inline]
+    pub fn marking(&self) -> Option<QueueMarking<'_>> {
+        let scope = self.mark_scope?;
         let key_header = match &self.key_cache {
             Some(cache) => &cache.header,
             None => DEFAULT_KEY_HEADER,
         };
-        Some(QueueDeduplication {
-            scope: self.mark_scope?,
-            key_header,
+        Some(QueueMarking {
+            scope,
+            key_header: self.deduplicates.then_some(key_header),
+            limits_message_groups: self.message_group_len_max().is_some(),
         })
     }
 }

@@ -248,6 +248,19 @@ def fairness_with_parked_jobs(trial):
     return check_share(trial, "key0")
 
 
+def fairness_with_retries_of_a_full_key(trial):
+    """jobs done, of 21 that fill their key's length limit and are each retried twice"""
+    trial.declare(FAIR | {"x-message-group-max-length": 20})
+    jobs = [Job("flood", step, retries=2) for step in range(20)]
+    first = Job("flood", 20, retries=2, gate="full")
+    trial.send([first])
+    trial.start_worker()
+    until_begun(trial, first)
+    trial.send(jobs)
+    trial.open_gate("full")
+    return check_done_once(trial, [first, *jobs])
+
+
 # De-duplication
 
 
@@ -482,7 +495,7 @@ def key_rate_with_a_killed_node(trial):
 SUBJECTS = {
     "order": [order_with_a_slow_job, order_with_retries, order_with_scaling_and_a_crash],
     "fairness": [fairness_with_a_crash_and_scaling, fairness_with_a_slow_job],
-    "parking": [fairness_with_parked_jobs],
+    "parking": [fairness_with_parked_jobs, fairness_with_retries_of_a_full_key],
     "deduplication": [
         deduplication_with_retries,
         deduplication_for_a_time_with_retries,

@@ -260,10 +260,10 @@ impl CatalogEditor<'_> {
         self.invalidate_routes();
     }
 
-    /// Adds the scope of its marks to the settings of a queue that de-duplicates. Its machine knows
+    /// Adds the scope of its marks to the settings of a queue that needs marks. Its machine knows
     /// neither the cluster nor its own name.
     fn with_mark_scope(&self, mut settings: Arguments, vhost: &str, name: &str) -> Arguments {
-        if settings.deduplicates && self.catalog.format_version() >= version::DEDUPLICATION_MARKS {
+        if settings.needs_marks() && self.catalog.format_version() >= version::DEDUPLICATION_MARKS {
             let cluster_id = original_cluster_id(self.catalog.cluster_id());
             settings.mark_scope = Some(Scope::of_queue(cluster_id, vhost, name));
         }

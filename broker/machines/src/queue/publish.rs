@@ -125,7 +125,8 @@ impl QueueMachine {
         // spares it. A refusal would drop it, or hold up the other keys' messages behind it.
         let is_over_group_limit = !flags.is_migrated
             && !is_dead_letter
-            && self.is_message_group_full(group_key.as_deref());
+            && self.is_message_group_full(group_key.as_deref())
+            && !self.is_workers_retry(arrival.payload);
         let is_over_limit = (may_refuse && self.would_exceed_length_limit(counted_bytes, origin))
             || is_over_group_limit;
         if is_over_limit && !is_salvage && !self.would_deliver_at_once(group_key.as_deref()) {
@@ -348,6 +349,13 @@ impl QueueMachine {
             return false;
         };
         groups.is_group_full(key)
+    }
+
+    /// Whether a worker has published this payload with the mark of a delivery from this queue. It
+    /// takes the delivered message's place, so it is no part of a flood.
+    fn is_workers_retry(&self, payload: &[u8]) -> bool {
+        let scope = self.base.config.settings.mark_scope;
+        scope.is_some_and(|scope| scope.has_delivered(payload))
     }
 
     /// Whether a new message of `size` bytes would exceed a length limit if it is not delivered at

@@ -27,13 +27,15 @@ pub struct DeliveryAttempt {
     pub annotation: Option<DeliveryAnnotation>,
 }
 
-/// How the queue that delivers a message de-duplicates.
+/// Which marks a queue gives its deliveries.
 #[derive(Clone, Copy, Debug)]
-pub struct QueueDeduplication<'a> {
+pub struct QueueMarking<'a> {
     /// Where the queue's marks count.
     pub scope: Scope,
-    /// The name of the header that holds a message's key.
-    pub key_header: &'a str,
+    /// The name of the header that holds a message's key, if the queue de-duplicates.
+    pub key_header: Option<&'a str>,
+    /// Whether the queue has `x-message-group-max-length`.
+    pub limits_message_groups: bool,
 }
 
 /// A stored message as a consumer is to get it. It has the message's own annotations, and those
@@ -121,25 +123,30 @@ impl<'a> DeliveryContent<'a> {
         self.message.annotations.exchange_mark_tag.is_some()
     }
 
-    /// Gives the delivery a [mark](super::marks) with this `name` for each de-duplication that the
-    /// message has passed: that of an exchange, and that of its `queue`. A message without a key
-    /// stays as it is.
-    pub fn add_marks(&mut self, name: MessageName, queue: Option<QueueDeduplication<'_>>) {
-        let properties = self.message.properties();
-        let Some(headers) = properties.and_then(|properties| properties.headers) else {
+    /// Gives the delivery a [mark](super::marks) with this `name` for each place that must know its
+    /// retry: the de-duplicating exchange that the message has passed, and its `queue`.
+    /// De-duplication marks only a message that has a key.
+    pub fn add_marks(&mut self, name: MessageName, queue: Option<QueueMarking<'_>>) {
+        let Some(properties) = self.message.properties() else {
             return;
         };
-        let exchange_tag = self.message.annotations.exchange_mark_tag;
-        let queue_tag = queue.and_then(|queue| {
-            let key = headers.get(queue.key_header)?;
-            Some(queue.scope.tag(key_digest(key)))
-        });
-        if exchange_tag.is_none() && queue_tag.is_none() {
+        let headers = properties.headers.unwrap_or_default();
+
+        let mut tags = Vec::from_iter(self.message.annotations.exchange_mark_tag);
+        if let Some(queue) = queue {
+            if let Some(key) = queue.key_header.and_then(|header| headers.get(header)) {
+                tags.push(queue.scope.tag(key_digest(key)));
+            }
+            if queue.limits_message_groups {
+                tags.push(queue.scope.length_limit_tag());
+            }
+        }
+        if tags.is_empty() {
             return;
         }
 
         let mut marks = Marks::from_headers(&headers);
-        for tag in [exchange_tag, queue_tag].into_iter().flatten() {
+        for tag in tags {
             marks.replace(tag, name);
         }
         self.message.marks = Some(marks);

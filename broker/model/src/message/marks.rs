@@ -1,4 +1,4 @@
-//! Marks, by which de-duplication tells a retry from a repeat.
+//! Marks, by which a queue or an exchange knows a worker's retry.
 //!
 //! A *repeat* is the same publish, sent again. A *retry* is a message that was delivered, and is
 //! published again with its headers. Both have the key of the first copy. So a delivery carries a
@@ -12,6 +12,9 @@
 //! - A delivery replaces the marks with its own tags, and keeps the others. So a retry can come
 //!   back through other queues that de-duplicate.
 //!
+//! A queue with `x-message-group-max-length` marks its deliveries too, under a tag of its own. It
+//! takes a retry in although its key is full, because a worker drops a job whose retry is refused.
+//!
 //! Queues read marks while they apply their logs, so their form must be the same in every build.
 
 use std::fmt;
@@ -20,19 +23,20 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use warren_proto::{GroupId, MessageNumber};
 
+use super::Message;
 use crate::types::Table;
 
 /// The header with a message's marks. It is a text, which every client can copy. Its name does not
 /// begin with `x-`, because Spring Integration leaves such headers out when it publishes.
-pub const MARKS_HEADER: &str = "deduplication-mark";
+pub const MARKS_HEADER: &str = "delivery-mark";
 /// The message annotation that stands for [`MARKS_HEADER`] in AMQP 1.0, where a broker must not
 /// change a message's application properties. If a message has both, this is the newer one.
-pub const MARKS_ANNOTATION: &str = "x-opt-deduplication-mark";
+pub const MARKS_ANNOTATION: &str = "x-opt-delivery-mark";
 
 /// The most marks that a message carries. Beyond it, the oldest one goes.
 const MARKS_MAX: usize = 8;
 
-/// Identifies a de-duplicating queue or exchange among those of all clusters. It follows from the
+/// Identifies a queue or an exchange that reads marks, among those of all clusters. It follows from the
 /// name, so it stays the same if the queue or exchange is deleted and declared again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope(u64);
@@ -41,7 +45,7 @@ pub struct Scope(u64);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Marks(Vec<Mark>);
 
-/// Says that a message was delivered after it had passed one de-duplication.
+/// Says that a message was delivered after it had passed one de-duplication or length limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Mark {
     /// Where the mark counts, and for which key: see [`Scope::tag`].
@@ -70,6 +74,25 @@ impl Scope {
     /// because a worker may copy a message's headers to another job, which is no retry.
     pub(super) fn tag(self, key_digest: u128) -> u64 {
         self.0 ^ key_digest as u64
+    }
+
+    /// The tag of the marks that exempt a retry from this queue's `x-message-group-max-length`.
+    pub(super) fn length_limit_tag(self) -> u64 {
+        self.0
+    }
+
+    /// Whether the message in this publish payload has the mark that the queue gives its deliveries
+    /// while it has `x-message-group-max-length`.
+    pub fn has_delivered(self, payload: &[u8]) -> bool {
+        let Ok(message) = Message::read(payload) else {
+            return false;
+        };
+        // The annotation's name contains the header's.
+        let Some(headers) = message.headers_if_named(MARKS_HEADER) else {
+            return false;
+        };
+        let marks = Marks::from_headers(&headers);
+        marks.find(self.length_limit_tag()).is_some()
     }
 }
 

@@ -81,9 +81,10 @@ fn retry(properties: &Bytes, scope: marks::Scope, number: u64) -> bytes::BytesMu
         0,
         warren_proto::MessageNumber(number),
     );
-    let queue = content::QueueDeduplication {
+    let queue = content::QueueMarking {
         scope,
-        key_header: deduplication::DEFAULT_KEY_HEADER,
+        key_header: Some(deduplication::DEFAULT_KEY_HEADER),
+        limits_message_groups: false,
     };
     content.add_marks(name, Some(queue));
     payload(&content.encoded_properties(), &[])

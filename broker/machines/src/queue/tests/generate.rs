@@ -109,9 +109,9 @@ impl Options {
     /// The message's encoded properties.
     pub(super) fn properties(&self) -> bytes::Bytes {
         let published = keyed_properties(self.key);
-        match self.retry_of {
-            Some(number) => table::delivered_properties(&published, "here", number),
-            None => published,
+        match (self.key, self.retry_of) {
+            (Some(_), Some(number)) => table::delivered_properties(&published, "here", number),
+            _ => published,
         }
     }
 }

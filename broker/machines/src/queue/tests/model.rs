@@ -543,10 +543,11 @@ impl Model {
                 .bytes_max
                 .is_some_and(|max| self.ready_size() + size > max);
         let is_passed_on = stored.origin.is_some_and(|origin| origin.is_dead_letter());
+        let is_retry = String::from_utf8_lossy(stored.properties).contains("delivery-mark");
         let is_refused = (is_full && self.config.settings.overflow != Overflow::DropHead)
             || group
                 .as_ref()
-                .is_some_and(|group| !is_passed_on && self.is_group_full(group));
+                .is_some_and(|group| !is_passed_on && !is_retry && self.is_group_full(group));
         let overflows = is_refused && !credit_available;
         let dies = overflows
             && self.config.settings.overflow == Overflow::RejectPublishDlx

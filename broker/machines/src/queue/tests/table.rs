@@ -51,7 +51,7 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use warren_model::message::content::{DeliveryContent, QueueDeduplication};
+use warren_model::message::content::{DeliveryContent, QueueMarking};
 use warren_model::message::deduplication::{DEFAULT_KEY_HEADER, KeyCacheSettings};
 use warren_model::message::group_key::GroupBy;
 use warren_model::message::marks::{MessageName, Scope};
@@ -732,7 +732,8 @@ pub(super) fn scope(queue: &str) -> Scope {
     Scope::of_queue("cluster", "/", queue)
 }
 
-/// The properties with which a de-duplicating `queue` delivers its message with this `number`.
+/// The properties with which `queue` delivers its message with this `number`, if it de-duplicates
+/// and limits its message groups.
 pub(super) fn delivered_properties(published: &[u8], queue: &str, number: u64) -> Bytes {
     let mut payload = bytes::BytesMut::new();
     let message = Publish {
@@ -748,11 +749,12 @@ pub(super) fn delivered_properties(published: &[u8], queue: &str, number: u64) -
         0,
         warren_proto::MessageNumber(number),
     );
-    let deduplication = QueueDeduplication {
+    let marking = QueueMarking {
         scope: scope(queue),
-        key_header: DEFAULT_KEY_HEADER,
+        key_header: Some(DEFAULT_KEY_HEADER),
+        limits_message_groups: true,
     };
-    content.add_marks(name, Some(deduplication));
+    content.add_marks(name, Some(marking));
     content.encoded_properties().to_vec().into()
 }
 

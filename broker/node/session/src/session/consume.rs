@@ -81,8 +81,6 @@ pub(super) struct Consumer {
     /// Group id of its queue.
     pub(super) group: GroupId,
     pub(super) queue_kind: Kind,
-    /// Whether its queue de-duplicates, so that its deliveries may need marks.
-    pub(super) queue_deduplicates: bool,
     /// A message counts as acknowledged as soon as it is written to the client's socket.
     pub(super) no_ack: bool,
     /// Whether the consumer has link credit, as in AMQP 1.0. Its client can then settle nothing
@@ -278,7 +276,6 @@ impl Session {
             tag: attach.tag.clone(),
             group: queue.group,
             queue_kind: queue.kind,
-            queue_deduplicates: queue.settings.deduplicates,
             no_ack: consume.no_ack,
             has_link_credit: consume.has_link_credit,
             prefetch: consume.prefetch,

@@ -160,11 +160,9 @@ struct DeliverySource<'a> {
     group: GroupId,
     kind: Kind,
     no_ack: bool,
-    /// False if the queue is known not to de-duplicate.
-    may_deduplicate: bool,
 }
 
-/// Gives a delivery from the queue `group` the marks by which de-duplication knows its retry.
+/// Gives a delivery from the queue `group` the marks by which its retry is known, if it needs any.
 fn add_marks(
     content: &mut DeliveryContent<'_>,
     delivery: &Delivery,
@@ -173,11 +171,11 @@ fn add_marks(
 ) {
     // A message of a deleted queue still needs the mark of its exchange.
     let queue = catalog.queue_by_group(group);
-    let deduplication = queue.and_then(|queue| queue.settings.deduplication_for_marks());
-    if deduplication.is_some() || content.has_passed_deduplicating_exchange() {
+    let marking = queue.and_then(|queue| queue.settings.marking());
+    if marking.is_some() || content.has_passed_deduplicating_exchange() {
         let recovery_epoch = queue.map_or(0, |queue| queue.recovery_epoch());
         let name = MessageName::new(group, recovery_epoch, delivery.number);
-        content.add_marks(name, deduplication);
+        content.add_marks(name, marking);
     }
 }
 
@@ -209,7 +207,6 @@ impl Session {
                     group: consumer.group,
                     kind: consumer.queue_kind,
                     no_ack: consumer.no_ack,
-                    may_deduplicate: consumer.queue_deduplicates,
                 };
                 (delivery, source)
             }
@@ -225,7 +222,6 @@ impl Session {
                     group,
                     kind,
                     no_ack,
-                    may_deduplicate: true,
                 };
                 (delivery, source)
             }
@@ -253,11 +249,9 @@ impl Session {
                 return None;
             }
         };
-        if source.may_deduplicate || content.has_passed_deduplicating_exchange() {
-            let view = &self.metadata_view;
-            let catalog = self.catalog.get_or_insert_with(|| view.catalog());
-            add_marks(&mut content, &delivery, group, catalog);
-        }
+        let view = &self.metadata_view;
+        let catalog = self.catalog.get_or_insert_with(|| view.catalog());
+        add_marks(&mut content, &delivery, group, catalog);
         let tag = ledger.next_delivery_tag();
         let written = write(&mut self.io.output, source.consumer_tag, tag, &content);
         ledger.record_delivery(tag, &delivery, &source, &mut self.statistics);

@@ -35,6 +35,9 @@ struct Settlement {
     /// Whether the messages return because their consumer, channel or connection was closed in
     /// order.
     is_orderly_close: bool,
+    /// Whether the messages return because their channel or session has ended in any way. That says
+    /// nothing about a single one of them.
+    is_collective: bool,
 }
 
 impl Settlement {
@@ -45,6 +48,7 @@ impl Settlement {
             outcome,
             redeliver_at_ms: 0,
             is_orderly_close: outcome == Outcome::Abandon,
+            is_collective: outcome == Outcome::Abandon,
         }
     }
 
@@ -74,7 +78,7 @@ impl SettlementDestinations<'_> {
     fn settle(
         &mut self,
         number: MessageNumber,
-        unacked: UnackedMessage,
+        mut unacked: UnackedMessage,
         settlement: Settlement,
         no_ack: bool,
     ) {
@@ -84,6 +88,9 @@ impl SettlementDestinations<'_> {
             return;
         }
 
+        if settlement.is_collective && settlement.is_failed_delivery() {
+            self.excuse_last_attempt(number, &mut unacked);
+        }
         let mut failed_count = unacked.failed_count;
         if settlement.is_failed_delivery() {
             failed_count = failed_count.saturating_add(1);
@@ -117,6 +124,19 @@ impl SettlementDestinations<'_> {
                 failed_count,
             };
             self.requeue(number, message, settlement);
+        }
+    }
+
+    /// Gives a message on its last attempt another one, if it has an excuse (see `suspects.rs`).
+    fn excuse_last_attempt(&mut self, number: MessageNumber, unacked: &mut UnackedMessage) {
+        let Some(limit @ 1..) = self.base.config.settings.delivery_limit else {
+            return;
+        };
+        if unacked.failed_count >= limit
+            && let Some(record) = self.attribute_index.crash_records.get_mut(number)
+            && record.take_excuse()
+        {
+            unacked.failed_count = limit - 1;
         }
     }
 
@@ -217,6 +237,7 @@ impl QueueMachine {
             redeliver_at_ms: requested_ms
                 .min(self.base.now_ms.saturating_add(REDELIVERY_DELAY_MAX_MS)),
             is_orderly_close: false,
+            is_collective: false,
         };
         // Merging into an empty map removes repeated keys once, and not for each message.
         let annotations = merge_annotations(&[], &modify.annotations);
@@ -246,17 +267,22 @@ impl QueueMachine {
             .set_consumer_annotations(number, ConsumerAnnotations(merged.into()));
     }
 
-    /// Settles all unacked messages for which `should_settle` returns true.
+    /// Settles all unacked messages for which `should_settle` returns true, because their sessions
+    /// have lost them.
     pub(super) fn settle_all_matching(
         &mut self,
         should_settle: impl Fn(&UnackedMessage) -> bool,
         outcome: Outcome,
     ) {
+        let settlement = Settlement {
+            is_collective: true,
+            ..Settlement::new(outcome)
+        };
         self.settle_matching_in_range(
             MessageNumber::MIN,
             MessageNumber::MAX,
             should_settle,
-            Settlement::new(outcome),
+            settlement,
         );
     }
 

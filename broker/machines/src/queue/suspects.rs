@@ -15,7 +15,8 @@
 //!
 //! A crash takes at most one message beyond the limit: see [`QueueMachine::choose_culprit`]. That
 //! message explains the earlier crashes too, so the session's other messages are *acquitted*: they
-//! get those attempts back, and are no suspects any more.
+//! get those attempts back. Until then, a crash that a message has shared with others *excuses* one
+//! close of a channel or loss of a node that would take it beyond the limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,6 +55,10 @@ const DOUBTFUL_CRASHES_MAX: u32 = 2 * SUSPECT_CRASH_COUNT;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CrashRecord {
     crash_count: u32,
+    /// One for each crash in which the session held other messages too, less those used up.
+    excuse_count: u32,
+    /// How often a crash was not blamed on the message, because a new poison may have caused it.
+    doubt_count: u32,
     /// How many suspects a probation may take from this one on, including it. At least 1.
     room_max: u32,
     /// By how much the message's probations are lengthened until the next crash. At least 1.
@@ -66,10 +71,32 @@ impl Default for CrashRecord {
     fn default() -> Self {
         Self {
             crash_count: 0,
+            excuse_count: 0,
+            doubt_count: 0,
             room_max: u32::MAX,
             probation_factor: 1,
             has_had_long_probation: false,
         }
+    }
+}
+
+impl CrashRecord {
+    /// The record of a message that was acquitted: only the latest crash is left of it.
+    fn acquitted() -> Self {
+        Self {
+            crash_count: 1,
+            excuse_count: 1,
+            ..Self::default()
+        }
+    }
+
+    /// Uses up one of the message's excuses. Returns false if it has none.
+    pub(super) fn take_excuse(&mut self) -> bool {
+        if self.excuse_count == 0 {
+            return false;
+        }
+        self.excuse_count -= 1;
+        true
     }
 }
 
@@ -285,38 +312,38 @@ impl QueueMachine {
             let mut record = records.remove(number).unwrap_or_default();
             record.crash_count = record.crash_count.saturating_add(1);
             record.probation_factor = 1;
+            if held.len() > 1 {
+                record.excuse_count = record.excuse_count.saturating_add(1);
+            }
             records.insert(number, record);
         }
 
-        let culprit = self
-            .choose_culprit(self.base.session_id(slot), &last_attempts, limit)
-            .filter(|culprit| !self.is_in_doubt(*culprit, &unsuspected, limit));
+        let mut culprit = self.choose_culprit(self.base.session_id(slot), &last_attempts, limit);
+        let records = &mut self.attribute_index.crash_records;
+        if let Some(number) = culprit {
+            let record = records.get_mut(number).expect("this crash is recorded");
+            // No probation has tested the unsuspected messages, so any of them may be a new poison.
+            let is_in_doubt = unsuspected.iter().any(|other| *other != number);
+            if is_in_doubt && record.doubt_count < DOUBTFUL_CRASHES_MAX {
+                record.doubt_count += 1;
+                culprit = None;
+            } else {
+                record.excuse_count = 0;
+            }
+        }
+
         for number in held {
             if Some(number) == culprit {
                 continue;
             }
             let unacked = self.unacked.get_mut(number).expect("the session holds it");
             if culprit.is_some() {
-                let record = self.attribute_index.crash_records.remove(number);
-                let earlier_crashes = record.expect("this crash is recorded").crash_count - 1;
-                unacked.failed_count = unacked.failed_count.saturating_sub(earlier_crashes);
+                let record = records.get_mut(number).expect("this crash is recorded");
+                unacked.failed_count = unacked.failed_count.saturating_sub(record.crash_count - 1);
+                *record = CrashRecord::acquitted();
             }
             unacked.failed_count = unacked.failed_count.min(limit - 1);
         }
-    }
-
-    /// Whether a crash should not be blamed on `culprit` yet, because the session also held one of
-    /// the `unsuspected` messages. No probation has tested those, so any may be a new poison.
-    fn is_in_doubt(
-        &self,
-        culprit: MessageNumber,
-        unsuspected: &[MessageNumber],
-        limit: u32,
-    ) -> bool {
-        let record = self.attribute_index.crash_records.get(culprit);
-        let crash_count = record.expect("this crash is recorded").crash_count;
-        crash_count <= limit.saturating_add(DOUBTFUL_CRASHES_MAX)
-            && unsuspected.iter().any(|number| *number != culprit)
     }
 
     /// Ends the probation of a crashed session, and chooses which of its `last_attempts` exceeds
@@ -349,10 +376,11 @@ impl QueueMachine {
         }
 
         // The suspects may use up their own attempts first. That is bounded, so that a poison which
-        // hides among the older deliveries leaves in the end too.
+        // hides among the older deliveries leaves in the end too. The bound allows for the crashes
+        // of one earlier poison, after which the oldest delivery was not acquitted.
         let mut numbers = last_attempts.iter().map(|(_, number)| number);
         if !numbers.any(|number| suspects.contains(number)) {
-            let crashes_max = limit.saturating_mul(2).saturating_add(SEARCH_CRASHES_MAX);
+            let crashes_max = limit.saturating_add(SEARCH_CRASHES_MAX).saturating_mul(2);
             return (oldest_record.crash_count > crashes_max).then_some(oldest);
         }
         if suspects.len() == 1 {

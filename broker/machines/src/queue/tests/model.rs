@@ -48,6 +48,8 @@ enum Return {
     Rejected,
     Released,
     Abandoned,
+    /// Its session has ended without an orderly close.
+    SessionLost,
     ConsumerClosed,
 }
 
@@ -852,12 +854,23 @@ impl Model {
 
     /// Requeues an unacked message, or removes it if it exceeds the delivery limit or has expired.
     fn requeue(&mut self, seq: u64, how: Return) {
-        let failed = matches!(how, Return::Rejected | Return::Abandoned);
+        let failed = matches!(
+            how,
+            Return::Rejected | Return::Abandoned | Return::SessionLost
+        );
         let is_orderly_close = matches!(how, Return::Abandoned | Return::ConsumerClosed);
         let may_wait = !is_orderly_close || self.config.settings.grouping.is_none();
         let message = self.messages.get_mut(&seq).expect("a held message");
         message.holder = None;
         message.acquired += 1;
+        if matches!(how, Return::Abandoned | Return::SessionLost)
+            && let Some(limit @ 1..) = self.config.settings.delivery_limit
+            && message.failed >= limit
+            && message.suspicion.excuses > 0
+        {
+            message.suspicion.excuses -= 1;
+            message.failed = limit - 1;
+        }
         message.failed += u32::from(failed);
         if self
             .config

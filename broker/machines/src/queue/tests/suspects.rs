@@ -111,9 +111,24 @@ impl Incident {
     /// Runs a worker that acknowledges after each `batch_len` messages and when nothing more comes,
     /// and that the `poisons` crash. Returns the acknowledged messages in their order.
     fn work(&mut self, prefetch: u32, batch_len: usize, poisons: &[u64]) -> Vec<u64> {
+        self.restart(SessionEnd::Closed, prefetch);
+        self.work_on(prefetch, batch_len, poisons)
+    }
+
+    /// Lets the worker park messages until it gets this poison, if that is still in the queue.
+    fn crash_at(&mut self, poison: u64) {
+        while let Some(number) = self.next_message() {
+            if number == poison {
+                self.restart(SessionEnd::Crashed, 50);
+                return;
+            }
+        }
+    }
+
+    /// Does what [`Incident::work`] does, but begins with the worker that is running.
+    fn work_on(&mut self, prefetch: u32, batch_len: usize, poisons: &[u64]) -> Vec<u64> {
         let mut done = Vec::new();
         let mut unacked = Vec::new();
-        self.restart(SessionEnd::Closed, prefetch);
         while let Some(number) = self.next_message() {
             assert!(self.session.id < 100, "the poison never leaves");
             if poisons.contains(&number) {
@@ -190,6 +205,32 @@ fn parked_messages_outlast_one_poison_after_another_and_orderly_restarts() {
         incident.send(1, |batch| batch.publish(&table::MESSAGE));
         let done = incident.work(1_000, usize::MAX, &[poison]);
         assert!(done.into_iter().eq(1..=100), "poison {poison}");
+    }
+}
+
+#[test]
+fn no_restart_during_or_after_a_poison_drops_a_parked_message() {
+    const POISON: u64 = 3;
+    for limit in [1, 2, 5, 20] {
+        for end in [SessionEnd::Closed, SessionEnd::Unknown] {
+            // The last of these restarts come after the poison has left.
+            for crashes_before_restart in 1..limit + 6 {
+                let mut incident = Incident::new(limit, 5, version::LATEST);
+                incident.restart(SessionEnd::Closed, 50);
+                for _ in 0..crashes_before_restart {
+                    incident.crash_at(POISON);
+                }
+                incident.wait(60_000);
+                incident.restart(end, 50);
+
+                let done = incident.work_on(50, usize::MAX, &[POISON]);
+                assert_eq!(
+                    done,
+                    [1, 2, 4, 5],
+                    "limit {limit}, {end:?} after {crashes_before_restart} crashes"
+                );
+            }
+        }
     }
 }
 

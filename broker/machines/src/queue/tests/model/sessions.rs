@@ -49,7 +49,7 @@ impl Model {
         let how = if end == SessionEnd::Closed {
             Return::Abandoned
         } else {
-            Return::Rejected
+            Return::SessionLost
         };
         self.end_sessions(|other| other == session, how);
     }
@@ -60,7 +60,7 @@ impl Model {
         self.effects
             .extend(ended.clone().copied().map(session_lost_notice));
         self.ended_with_node.extend(ended);
-        self.end_sessions(ends, Return::Rejected);
+        self.end_sessions(ends, Return::SessionLost);
     }
 
     pub(super) fn is_forgotten(&self, session: SessionId) -> bool {

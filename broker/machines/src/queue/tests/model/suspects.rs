@@ -5,6 +5,8 @@ use super::*;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Suspicion {
     crashes: u32,
+    pub(super) excuses: u32,
+    doubts: u32,
     /// How many suspects a probation may take from this one on; `None`: any number.
     room: Option<u64>,
     /// If the message has got a long probation: at which crash, and how many times as long.
@@ -38,6 +40,7 @@ impl Model {
             crashes,
             room,
             long_probation,
+            ..
         } = message.suspicion;
         if !self.is_suspect(seq, limit) {
             return;
@@ -100,6 +103,7 @@ impl Model {
 
         for &seq in &held {
             self.suspicion(seq).crashes += 1;
+            self.suspicion(seq).excuses += u32::from(held.len() > 1);
         }
 
         let probation = self.probations.remove(&session);
@@ -116,7 +120,7 @@ impl Model {
             of_oldest.long_probation = Some((of_oldest.crashes, u64::from(survived) + 2));
             of_oldest.room = Some(1);
         } else if !suspects.iter().any(|seq| last_attempts.contains(seq)) {
-            culprit = (of_oldest.crashes > 2 * limit + 8).then_some(oldest);
+            culprit = (of_oldest.crashes > 2 * limit + 16).then_some(oldest);
         } else if let [only] = suspects[..] {
             culprit = Some(only);
         } else {
@@ -127,10 +131,14 @@ impl Model {
         }
 
         if let Some(seq) = culprit
-            && self.suspicion(seq).crashes <= limit + 6
+            && self.suspicion(seq).doubts < 6
             && unsuspected.iter().any(|other| *other != seq)
         {
+            self.suspicion(seq).doubts += 1;
             culprit = None;
+        }
+        if let Some(seq) = culprit {
+            self.suspicion(seq).excuses = 0;
         }
 
         for seq in held.into_iter().filter(|seq| culprit != Some(*seq)) {
@@ -138,6 +146,8 @@ impl Model {
             if culprit.is_some() {
                 let crashes = std::mem::take(&mut message.suspicion).crashes;
                 message.failed = message.failed.saturating_sub(crashes - 1);
+                message.suspicion.crashes = 1;
+                message.suspicion.excuses = 1;
             }
             message.failed = message.failed.min(limit - 1);
         }

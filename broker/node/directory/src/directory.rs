@@ -702,16 +702,27 @@ impl Directory {
             return;
         };
         entry.crashed_replicas.insert(node);
-        if entry.leader == Some(node) {
+        let has_majority_crashed = 2 * entry.crashed_replicas.len() > queue.replicas().len();
+        let can_still_lead = |leader: NodeId| leader != node && !has_majority_crashed;
+        if entry.leader.is_some_and(|leader| !can_still_lead(leader)) {
             // Clearing the leader makes the sessions ask who leads now, and every replica answers
             // that query.
             self.clear_leader(group, entry);
         }
 
-        if 2 * entry.crashed_replicas.len() > queue.replicas().len() {
+        if has_majority_crashed {
             // The mailbox bound can be ignored: replicas only report a crash when it happens and
             // when they are asked.
             self.force_send_to_watchers(&entry.watchers, || SessionEvent::QueueCrashed { group });
+        }
+    }
+
+    /// Forgets the group's leader, so that the sessions ask for it again. Must be called when this
+    /// node's replica has crashed and stays down: the leader that it has reported last may never
+    /// get a majority, and the replica can no longer report that.
+    pub fn forget_leader(&self, group: GroupId) {
+        if let Some(entry) = self.groups.lock().get_mut(&group) {
+            self.clear_leader(group, entry);
         }
     }
 

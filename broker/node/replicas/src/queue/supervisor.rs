@@ -503,6 +503,7 @@ impl SupervisedReplica {
                     let stays_down = DownReplicaReport::new(&self.queue, directory, last_counts);
                     self.down_report = Some(Box::new(stays_down));
                 }
+                directory.forget_leader(self.queue.group);
                 self.announce_down(None);
             }
         }

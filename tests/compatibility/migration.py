@@ -474,11 +474,17 @@ def move(source, undo, options, stage):
             lambda: time.sleep(0.5) or not any(row["messages"] for row in queues()),
         )
         expect("queues out of order", shop.unordered - shovelled if not stage else set(), set())
-    expect(
-        "refusals",
-        [refusal for application in applications for refusal in application.refusals],
-        [],
-    )
+    refusals = [refusal for application in applications for refusal in application.refusals]
+    if source.tree == "rabbitmq3":
+        # RabbitMQ 3.10 can crash a classic queue whose single active consumer leaves
+        # (rabbitmq-server, issue 5460). A crash in Warren fails the suite by its log.
+        refusals = [refusal for refusal in refusals if not is_crash_of(SINGLE, refusal)]
+    expect("refusals", refusals, [])
+
+
+def is_crash_of(queue, refusal):
+    text = getattr(refusal, "reply_text", "")
+    return "queue '%s'" % queue in text and "has crashed and failed to restart" in text
 
 
 def undone(source, undo, _):

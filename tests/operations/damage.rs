@@ -205,6 +205,12 @@ pub(crate) fn undeclared_id(cluster: &Cluster) -> String {
 fn adopt_after_lost_end(mut cluster: Cluster) {
     const USERS: usize = 12;
     let members = cluster.members().to_vec();
+    let start_members = |cluster: &mut Cluster| {
+        for &node in &members {
+            cluster.spawn(node);
+        }
+        cluster.await_healthy();
+    };
     let log_of = |cluster: &Cluster, node| newest(cluster, node, "log").expect("a store has a log");
     let ends = |cluster: &Cluster| -> Vec<usize> {
         let len = |node: &usize| {
@@ -237,7 +243,7 @@ fn adopt_after_lost_end(mut cluster: Cluster) {
         fs::write(&log, bytes).expect("the store can be written");
         fs::write(cluster.data(node).join("rebuild"), "").expect("the directory can be written");
     }
-    cluster.start_all();
+    start_members(&mut cluster);
     let id = undeclared_id(&cluster);
 
     let mut connection =
@@ -254,7 +260,7 @@ fn adopt_after_lost_end(mut cluster: Cluster) {
     connection.close(PATIENCE).expect("a whole cluster serves");
 
     cluster.stop_all();
-    cluster.start_all();
+    start_members(&mut cluster);
     let adopted = cluster.ctl(
         0,
         &[

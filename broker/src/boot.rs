@@ -20,12 +20,12 @@ use std::time::Duration;
 
 use actix_rt::System;
 use anyhow::Context as _;
-use warren_admin::{Admin, Order, actions};
 use warren_cluster::tls::Credentials;
 use warren_config::Config;
 use warren_config::listeners::Listener;
 use warren_directory::stage::Stage;
 use warren_host::data_dir::{CLUSTER_SIZE_FILE, FORMAT_VERSION_FILE};
+use warren_operations::{Admin, Order, actions};
 use warren_session::logins::LoginBackends;
 
 use self::data::OpenDataDir;

@@ -1,6 +1,6 @@
 //! How nodes and the command line authenticate on a cluster port, and send requests to it.
 
-use warren_admin_api::{Cause, Failure, Request};
+use warren_api::{Cause, Failure, Request};
 use warren_cluster::tls::{self, Credentials};
 use warren_cluster::transport::{
     AdminError, AdminRows, NodeIdentity, Secret, SharedMembershipView, admin_call,

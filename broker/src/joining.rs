@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use warren_admin_api::{Cause, Failure, JoinedRow, MemberRow, NoAddress, Request};
+use warren_api::{Cause, Failure, JoinedRow, MemberRow, NoAddress, Request};
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::Peer;
 use warren_config::{Config, Member};

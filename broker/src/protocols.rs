@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
-use warren_admin::protocols::Protocols;
 use warren_machines::metadata::{Catalog, QueuePurpose};
+use warren_operations::protocols::Protocols;
 use warren_protocol::ProtocolDescriptor;
 use warren_replicas::queue::MachineKinds;
 use warren_session::session::ListenerOffer;
@@ -50,7 +50,7 @@ pub fn register() {
     let http_extensions = ALL_PROTOCOLS
         .iter()
         .filter_map(|protocol| protocol.http_extension);
-    warren_management::protocols::register(http_extensions.collect());
+    warren_http::protocols::register(http_extensions.collect());
 }
 
 /// The kinds of state machines that the protocols add, such as the MQTT store. Tests can switch

@@ -18,7 +18,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use warren_admin_api::{Cause, Request};
+use warren_api::{Cause, Request};
 use warren_cluster::offline::OfflineStore;
 use warren_cluster::tls::Credentials;
 use warren_cluster::{GroupId, NodeId};

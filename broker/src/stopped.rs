@@ -3,8 +3,7 @@
 
 use serde_json::json;
 use tokio::sync::mpsc;
-use warren_admin::{environment, send_rows};
-use warren_admin_api::{Cause, Failure, MemberRow, ProcessRow, Request, Rows, naming};
+use warren_api::{Cause, Failure, MemberRow, ProcessRow, Request, Rows, naming};
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::AdminAnswer;
 use warren_config::Config;
@@ -12,6 +11,7 @@ use warren_directory::reset;
 use warren_directory::stage::Stage;
 use warren_host::data_dir::{INCARNATION_FILE, store_next_incarnation};
 use warren_machines::metadata::{GROUP_ID, MetadataMachine};
+use warren_operations::{environment, send_rows};
 
 use crate::joining;
 use crate::process::wait_for_termination_signal;

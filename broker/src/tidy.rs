@@ -246,13 +246,9 @@ fn cycle<'a>(
 
 #[test]
 fn modules_do_not_use_each_other_in_cycles() {
-    for name in [
-        CORES,
-        NODE,
-        ". ../cluster services/bridge operations/config",
-    ]
-    .join(" ")
-    .split(' ')
+    for name in [CORES, NODE, ". ../cluster services/bridge config"]
+        .join(" ")
+        .split(' ')
     {
         let uses = uses(name);
         let mut done = BTreeSet::new();

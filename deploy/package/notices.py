@@ -168,7 +168,7 @@ if subject == "warren":
     standard_library()
     add(
         "The web console's libraries",
-        read(TOP / "broker/operations/management/console/vendor/LICENSES.txt"),
+        read(TOP / "broker/frontends/console/vendor/LICENSES.txt"),
     )
 elif subject == "image":
     title = "The image also contains the following. Debian's packages have their notices in /usr/share/doc/*/copyright."

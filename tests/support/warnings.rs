@@ -23,9 +23,9 @@ const LEGITIMATE: &[&str] = &[
     "warren_session::session::opening",
     // Clients and operators get what they have asked for.
     "an operator ",
-    "WARN warren_admin",
+    "WARN warren_operations",
     "WARN warren_bridge",
-    "WARN warren_management",
+    "WARN warren_http",
     "WARN warren_directory::alarms:",
     "dead letters go at most once",
     "reason=cycle",

@@ -10,8 +10,6 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use tokio::sync::watch;
-use warren_admin::definitions::DefaultAccount;
-use warren_admin::{Admin, Parts, actions};
 use warren_cluster::group::shell::NodeIo;
 use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::group::{DiskSpace, Event, Options, SharedCacheBudget};
@@ -32,6 +30,8 @@ use warren_machines::auth::PasswordHash;
 use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use warren_model::name::node_id_from_name;
+use warren_operations::definitions::DefaultAccount;
+use warren_operations::{Admin, Parts, actions};
 use warren_proto::node::{ClockQuery, node_message::Kind};
 use warren_replicas::disk_watch::DiskWatch;
 use warren_replicas::node::{CompletionForwarder, NodeInbox, broadcast_ranges};
@@ -644,7 +644,7 @@ async fn query_clocks(directory: Arc<Directory>, transport: Arc<dyn Transport>) 
 fn initial_metadata(config: &Config) -> Bootstrap {
     let users = &config.users;
     let imports_definitions = config.definitions.path.is_some();
-    let mut defaults = warren_admin::Rules::of(config).defaults(&users.default_vhost);
+    let mut defaults = warren_operations::Rules::of(config).defaults(&users.default_vhost);
     let mut default_user = AddUser {
         name: users.default_user.as_str().into(),
         password: None,

@@ -25,8 +25,6 @@ use anyhow::Context as _;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use warren_admin::Admin;
-use warren_admin::copies::Verification;
 use warren_cluster::group::salvage::{self, CopyOutcome, EntryFilter, StoredVoters};
 use warren_cluster::group::{DiskSpace, Event};
 use warren_cluster::log::scrub::{Scrub, ScrubProgress};
@@ -43,6 +41,8 @@ use warren_host::data_dir::{
 };
 use warren_machines::metadata::{GROUP_ID, View};
 use warren_model::name::node_id_from_name;
+use warren_operations::Admin;
+use warren_operations::copies::Verification;
 use warren_replicas::queue::bodies::find_bodies;
 use warren_store::{DamagedStore, RocksStore, UnreadablePolicy};
 

@@ -7,8 +7,6 @@ use std::time::Duration;
 use actix::Arbiter;
 use anyhow::Context as _;
 use tokio::sync::{Semaphore, watch};
-use warren_admin::listeners::Suspension;
-use warren_admin::{Admin, actions};
 use warren_cluster::admission::AdmissionControl;
 use warren_config::Config;
 use warren_config::listeners::{Serves, WebSocket};
@@ -21,6 +19,8 @@ use warren_directory::stage::{self, Stage};
 use warren_net::connection::registry::Registry;
 use warren_net::connection::{ListenerConfig, Service, SharedConnectionLimit, tls, websocket};
 use warren_net::listener::{InternalSessions, Listener};
+use warren_operations::listeners::Suspension;
+use warren_operations::{Admin, actions};
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
 use warren_protocol::DedicatedPorts;
@@ -127,7 +127,7 @@ impl Node {
         management: &Arbiter,
     ) -> anyhow::Result<()> {
         let admin = &self.admin;
-        warren_management::start(
+        warren_http::start(
             config,
             &certificates.listeners,
             admin,

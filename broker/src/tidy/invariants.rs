@@ -20,7 +20,7 @@ struct Rule {
 const BROKER: &[&str] = &[
     CORES,
     NODE,
-    ". operations/admin operations/config operations/ctl operations/management",
+    ". services/operations config frontends/ctl frontends/http",
 ];
 const ALL: &[&str] = &[BROKER[0], BROKER[1], BROKER[2], CLUSTER];
 

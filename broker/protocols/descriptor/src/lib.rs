@@ -1,11 +1,11 @@
 //! The interface through which a client protocol plugs into the broker. Each protocol's crate
 //! exports one [`ProtocolDescriptor`], and `broker/src/protocols.rs` lists the descriptors.
 
-use warren_admin::protocols::Verb;
 use warren_config::Config;
 use warren_config::protocols::Section;
 use warren_ctl::command::Command;
-use warren_management::protocols::Extension;
+use warren_http::protocols::Extension;
+use warren_operations::protocols::Verb;
 use warren_replicas::queue::MachineKind;
 use warren_session::session::{Limits, ListenerOffer, ProtocolName};
 

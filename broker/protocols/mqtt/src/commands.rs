@@ -1,7 +1,7 @@
 //! The command-line commands for MQTT's connections, sessions and retained messages.
 
 use clap::value_parser;
-use warren_admin_api::listed::{self, names};
+use warren_api::listed::{self, names};
 use warren_ctl::command::{Command, command};
 use warren_ctl::output;
 

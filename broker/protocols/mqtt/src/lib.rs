@@ -16,8 +16,8 @@
 use std::sync::{Arc, LazyLock};
 
 use warren_config::Config;
+use warren_http::protocols::Extension;
 use warren_machines::auth::SaslMechanism;
-use warren_management::protocols::Extension;
 use warren_protocol::{DedicatedPorts, ProtocolDescriptor};
 use warren_replicas::queue::MachineKind;
 use warren_session::session::{Limits, ListenerOffer, ProtocolName};

@@ -4,9 +4,9 @@ use std::sync::LazyLock;
 
 use futures_util::future::join_all;
 use prometheus::IntCounter;
-use warren_admin::Admin;
 use warren_cluster::metrics::register;
-use warren_management::protocols::VhostMetric;
+use warren_http::protocols::VhostMetric;
+use warren_operations::Admin;
 
 use crate::names::STORE_QUEUE_NAME;
 use crate::store::{StorePage, StoreQuery, UsageKind};

@@ -3,14 +3,14 @@
 
 use std::rc::Rc;
 
+use warren_http::access::user_of;
+use warren_http::console::messages::{COUNT, ask, number};
+use warren_http::request::Call;
+use warren_http::response::{Handled, Response};
+use warren_http::routes::Route;
+use warren_http::{Api, routes, verbs};
 use warren_machines::auth::PermissionCheck;
 use warren_machines::metadata::Access;
-use warren_management::access::user_of;
-use warren_management::console::messages::{COUNT, ask, number};
-use warren_management::request::Call;
-use warren_management::response::{Handled, Response};
-use warren_management::routes::Route;
-use warren_management::{Api, routes, verbs};
 use warren_model::mqtt::Qos;
 
 use crate::names::{normalize_client_id, session_queue_name};

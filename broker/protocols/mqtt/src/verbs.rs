@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use warren_admin::Admin;
-use warren_admin::clients::map_in_turns;
-use warren_admin::protocols::Verb;
-use warren_admin::verb;
-use warren_admin_api::{Arguments, Cause, Failure, Request, Rows};
+use warren_api::{Arguments, Cause, Failure, Request, Rows};
+use warren_operations::Admin;
+use warren_operations::clients::map_in_turns;
+use warren_operations::protocols::Verb;
+use warren_operations::verb;
 use warren_proto::GroupId;
 use warren_proto::record::SessionId;
 use warren_session::session::describe::ConnectionInfo;
@@ -263,7 +263,7 @@ pub(crate) fn routing_key(admin: &Admin, topic: &str) -> Result<String, Failure>
 }
 
 /// Reads a topic's retained message. The only row is a
-/// [`MessageRow`](warren_admin_api::MessageRow).
+/// [`MessageRow`](warren_api::MessageRow).
 async fn get_retained_message(admin: &Admin, request: &Request) -> Rows {
     let topic = request.name("topic");
     let group =

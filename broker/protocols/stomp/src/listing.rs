@@ -1,11 +1,11 @@
 //! The command `list_stomp_connections`.
 
-use warren_admin::Admin;
-use warren_admin::clients::map_in_turns;
-use warren_admin::protocols::Verb;
-use warren_admin_api::Rows;
-use warren_admin_api::listed::{self, names};
+use warren_api::Rows;
+use warren_api::listed::{self, names};
 use warren_ctl::command::{Command, command};
+use warren_operations::Admin;
+use warren_operations::clients::map_in_turns;
+use warren_operations::protocols::Verb;
 use warren_session::session::Endpoints;
 use warren_session::session::describe::ConnectionInfo;
 

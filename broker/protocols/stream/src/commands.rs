@@ -2,7 +2,7 @@
 //! `truncate_stream`, which drops a stream's oldest messages.
 
 use clap::value_parser;
-use warren_admin_api::listed::{self, names};
+use warren_api::listed::{self, names};
 use warren_ctl::command::{Command, command};
 
 /// The columns that stream connections have in addition to [`listed::CONNECTIONS`].

@@ -16,7 +16,7 @@
 use std::sync::Arc;
 
 use warren_config::Config;
-use warren_management::protocols::Extension;
+use warren_http::protocols::Extension;
 use warren_protocol::{DedicatedPorts, ProtocolDescriptor};
 use warren_session::session::{Limits, ListenerOffer, ProtocolName};
 

@@ -4,15 +4,15 @@
 use std::rc::Rc;
 
 use serde_json::{Value, json};
-use warren_admin_api::Fields;
+use warren_api::Fields;
+use warren_http::access::user_of;
+use warren_http::connections::{self, connection_row, visible};
+use warren_http::request::Call;
+use warren_http::response::{Handled, Response};
+use warren_http::routes::Route;
+use warren_http::{Api, routes, verbs};
 use warren_machines::auth::PermissionCheck;
 use warren_machines::metadata::Access;
-use warren_management::access::user_of;
-use warren_management::connections::{self, connection_row, visible};
-use warren_management::request::Call;
-use warren_management::response::{Handled, Response};
-use warren_management::routes::Route;
-use warren_management::{Api, routes, verbs};
 
 use crate::verbs::{
     StreamClient, consumer_rows, partition_binding_keys, publisher_rows, select_stream_clients,

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use prost::Message as _;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use warren_admin::Admin;
-use warren_admin::clients::map_in_turns;
-use warren_admin::protocols::Verb;
-use warren_admin::verb;
-use warren_admin_api::{Cause, Failure, Request, Rows};
+use warren_api::{Cause, Failure, Request, Rows};
 use warren_config::rabbitmq_size;
 use warren_machines::metadata::{Kind, PartitionPlacementInput, Queue, SuperStream};
 use warren_machines::stream::{ConsumerGroupsByName, NamesPage, Query};
+use warren_operations::Admin;
+use warren_operations::clients::map_in_turns;
+use warren_operations::protocols::Verb;
+use warren_operations::verb;
 use warren_proto::GroupId;
 use warren_proto::queue::{StreamAnswer, StreamRequest, stream_request};
 use warren_proto::version;
@@ -342,8 +342,8 @@ async fn list_group_members(admin: &Admin, request: &Request) -> Rows {
                 .iter()
                 .find(|subscription| subscription.consumer == *consumer)
         });
-        let is_connected =
-            client.is_some_and(|(connection, _)| connection.state != warren_admin::clients::DOWN);
+        let is_connected = client
+            .is_some_and(|(connection, _)| connection.state != warren_operations::clients::DOWN);
         let connectivity = if is_connected {
             "connected"
         } else {

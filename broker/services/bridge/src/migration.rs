@@ -4,7 +4,7 @@
 //! to the source.
 //!
 //! [`warren_machines::metadata::migration`] has the migration's stored record and its stages.
-//! `warren_admin` carries out the steps.
+//! `warren_operations` carries out the steps.
 
 use serde_json::json;
 use warren_client::Connection;

@@ -12,12 +12,12 @@ use std::{
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use warren_admin::diagnostics;
-use warren_admin_api::{Cause, Failure, ProcessRow, Request, json};
+use warren_api::{Cause, Failure, ProcessRow, Request, json};
 use warren_broker::{boot, cluster_port, joining, recovery};
 use warren_cluster::transport::AdminRows;
 use warren_config::process_env;
 use warren_ctl::{Exit, Invocation, Next, PluginChange};
+use warren_operations::diagnostics;
 
 mod backup;
 mod order;

@@ -3,11 +3,11 @@
 use std::io::{Write as _, stderr, stdout};
 use std::process::ExitCode;
 
-use warren_admin::log_level;
 use warren_broker::{boot, startup};
 use warren_config::{Config, EXIT_CONFIG};
 use warren_directory::fatal::{EXIT_INTERNAL_ERROR, EXIT_STORE_FAILED, EXIT_VERSION_TOO_OLD};
 use warren_directory::stage::Stage;
+use warren_operations::log_level;
 
 pub(super) fn main() -> ExitCode {
     let config = match Config::of_process() {

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use warren_admin_api::Request;
+use warren_api::Request;
 use warren_cluster::group::salvage::{CopyOutcome, EntryFilter};
 use warren_cluster::log;
 use warren_cluster::log::bodies::{SHARED_BODY_BYTES_MIN, StrippedEntry};

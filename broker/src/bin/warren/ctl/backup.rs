@@ -12,7 +12,7 @@ use std::os::fd::AsFd as _;
 use std::path::Path;
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use warren_admin_api::{Cause, Failure};
+use warren_api::{Cause, Failure};
 use warren_ctl::Invocation;
 use warren_proto::backup::record::Kind;
 

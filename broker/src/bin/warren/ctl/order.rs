@@ -5,7 +5,7 @@
 //! confirms completion.
 
 use tokio::time::{Instant, sleep, timeout_at};
-use warren_admin_api::{Cause, Failure, ProcessRow, Request};
+use warren_api::{Cause, Failure, ProcessRow, Request};
 use warren_ctl::{Exit, Invocation, Next};
 
 use super::{CallResult, RETRY_INTERVAL, call_and_collect_rows, print_banner_once};

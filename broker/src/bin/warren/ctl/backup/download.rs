@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
-use warren_admin_api::{BackupCall, Cause, Failure};
+use warren_api::{BackupCall, Cause, Failure};
 use warren_broker::process::wait_for_termination_signal;
 use warren_machines::backup::{
     Action, Backup, Error, Outcome, QUEUES_PER_STEP_MAX, RENEW_INTERVAL_MS, Reply, Step,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
-use warren_admin_api::{Cause, Failure, Request};
+use warren_api::{Cause, Failure, Request};
 use warren_cluster::transport::{AdminItem, AdminRows};
 use warren_ctl::Invocation;
 use warren_machines::backup::{RENEW_INTERVAL_MS, STALL_TIMEOUT_MS};

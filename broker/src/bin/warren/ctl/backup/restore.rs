@@ -5,7 +5,7 @@ use std::io::Seek as _;
 use std::path::Path;
 
 use bytes::Bytes;
-use warren_admin_api::{Cause, Failure, PreparedRow, Request, RestoreCall};
+use warren_api::{Cause, Failure, PreparedRow, Request, RestoreCall};
 use warren_broker::process::wait_for_termination_signal;
 use warren_cluster::GroupId;
 use warren_proto::backup::{Part, Queue, record::Kind};

@@ -1,0 +1,56 @@
+//! Handles requests while nodes are unreachable. A request waits for each such node at most once,
+//! and a 503 response names the unreachable nodes.
+
+use std::rc::Rc;
+
+use futures_util::future::LocalBoxFuture;
+use warren_model::name::UserName;
+use warren_operations::{on_behalf_of, with_one_timeout};
+
+use super::Api;
+use super::response::{Handled, Response};
+
+/// Runs a handler for this user. If it answers `Response::unavailable` while nodes are
+/// unreachable, the reason names them.
+pub async fn run(
+    api: Rc<Api>,
+    user: UserName,
+    handler: LocalBoxFuture<'static, Handled>,
+) -> Handled {
+    let reason = match on_behalf_of(user, with_one_timeout(handler)).await {
+        Err(Response {
+            failure: Some(failure),
+            ..
+        }) if failure.is_retryable() => failure.text,
+        other => return other,
+    };
+    let missing = unreachable(&api).join(", ");
+    if missing.is_empty() {
+        return Err(Response::unavailable(reason));
+    }
+    let consequence = if api.admin.has_majority() {
+        ""
+    } else {
+        ", so it has no majority"
+    };
+    Err(Response::unavailable(format!(
+        "{reason}; this node cannot reach {missing}{consequence}"
+    )))
+}
+
+/// Fails with 503 if this node cannot reach a majority. Bulk changes need this check, because their
+/// response does not report the outcome for each queue.
+pub(super) fn need_majority(api: &Api) -> Result<(), Response> {
+    if api.admin.has_majority() {
+        return Ok(());
+    }
+    Err(Response::unavailable("no queue was changed"))
+}
+
+fn unreachable(api: &Api) -> Vec<String> {
+    let running = api.admin.running();
+    let mut names: Vec<String> = api.admin.nodes().into_values().collect();
+    names.retain(|name| !running.contains(name));
+    names.sort_unstable();
+    names
+}

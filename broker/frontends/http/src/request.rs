@@ -1,0 +1,267 @@
+//! A request as handlers see it: path, query and body, read as leniently as RabbitMQ reads them.
+//!
+//! A path is split at `/` before it is decoded, so that names may hold any character. One empty
+//! segment at its end is dropped; others stay, because an empty segment names the default exchange.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use serde_json::Value;
+pub(super) use warren_api::Fields;
+use warren_model::name::UserName;
+use warren_model::name::percent_decode;
+
+use super::body::ChunkSink;
+use super::login::Login;
+use super::response::Response;
+
+/// Limits for the values in a body, and for the arrays and objects among them. Parsed JSON can take
+/// a hundred times as much memory as its text, so a limit on the body's size is not enough.
+const VALUES_MAX: usize = 10_000;
+const CONTAINERS_MAX: usize = 1_000;
+
+/// An HTTP request as handlers see it: path, query and body.
+#[derive(Clone)]
+pub struct Call {
+    pub(super) peer: IpAddr,
+    pub(super) headers: hyper::HeaderMap,
+    /// The path parameters, keyed by their names in the route.
+    pub(super) names: Vec<(&'static str, String)>,
+    pub(super) query: Vec<(String, String)>,
+    pub(super) body: Bytes,
+    /// The authenticated user; `None` only on routes that need no credentials.
+    pub(super) login: Option<Login>,
+    /// The sink for streaming a response that is too large to buffer.
+    pub(super) outlet: ChunkSink,
+}
+
+impl Call {
+    /// The name of the authenticated user; empty on routes that need no credentials.
+    pub fn author(&self) -> UserName {
+        self.login
+            .as_ref()
+            .map(|login| login.user.principal.name.clone())
+            .unwrap_or_default()
+    }
+
+    /// The path parameter `key`, or empty if the route has no such parameter.
+    pub fn name(&self, key: &str) -> &str {
+        let found = self.names.iter().find(|(name, _)| *name == key);
+        found.map_or("", |(_, value)| value)
+    }
+
+    /// Like [`Self::name`], but maps `amq.default` to the empty name of the default exchange.
+    pub(super) fn exchange(&self, key: &str) -> &str {
+        match self.name(key) {
+            "amq.default" => "",
+            name => name,
+        }
+    }
+
+    pub fn query(&self, key: &str) -> Option<&str> {
+        let found = self.query.iter().find(|(name, _)| name == key);
+        found.map(|(_, value)| value.as_str())
+    }
+
+    pub(super) fn is_set(&self, key: &str) -> bool {
+        self.query(key)
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    }
+
+    /// Fails unless the query has only these flags, each at most once, and true or false.
+    pub(super) fn check_flags(&self, known: &[&str]) -> Result<(), Response> {
+        for (name, value) in &self.query {
+            let text = if !known.contains(&name.as_str()) {
+                let known = if known.is_empty() {
+                    "none".to_owned()
+                } else {
+                    known.join(" and ")
+                };
+                format!("unknown parameter '{name}'; this request takes {known}")
+            } else if !["true", "false"]
+                .iter()
+                .any(|flag| value.eq_ignore_ascii_case(flag))
+            {
+                format!("{name} must be true or false, not '{value}'")
+            } else if self.query(name) != Some(value) {
+                format!("{name} is given twice")
+            } else {
+                continue;
+            };
+            return Err(Response::bad_request(text));
+        }
+        Ok(())
+    }
+
+    /// Fails if the body of a deletion or a purge asks for anything else. Some of RabbitMQ's tools
+    /// repeat the path there.
+    pub(super) fn check_body(&self, mode: &str) -> Result<(), Response> {
+        let mut fields = self.fields()?;
+        // A condition changes nothing if the query agrees with it.
+        for key in ["if-empty", "if-unused"] {
+            if fields.flag(key)? && !self.is_set(key) {
+                return Err(Response::bad_request(format!(
+                    "{key} belongs in the query, not in the body"
+                )));
+            }
+            fields.0.remove(key);
+        }
+        fields.only(&["vhost", "name", "mode"])?;
+        match fields.text("mode")? {
+            given if given.is_empty() || given == mode => Ok(()),
+            given => Err(Response::bad_request(format!(
+                "mode must be {mode} for this path, not '{given}'"
+            ))),
+        }
+    }
+
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    /// The body's fields; none if it is empty or `null`.
+    pub fn fields(&self) -> Result<Fields, Response> {
+        let not_json = || Response::bad_request("not_json");
+        let text = std::str::from_utf8(&self.body).map_err(|_| not_json())?;
+        if text.trim().is_empty() {
+            return Ok(Fields::default());
+        }
+        let shape = warren_api::json::shape(text);
+        if shape.values > VALUES_MAX || shape.containers > CONTAINERS_MAX {
+            let text = format!(
+                "a body may have {VALUES_MAX} values, and {CONTAINERS_MAX} arrays and objects"
+            );
+            return Err(Response::bad_request(text));
+        }
+        match warren_api::json::read(text).map_err(|_| not_json())? {
+            Value::Object(fields) => Ok(Fields(fields)),
+            Value::Null => Ok(Fields::default()),
+            _ => Err(not_json()),
+        }
+    }
+}
+
+/// The decoded segments of a path, or `None` if one has invalid UTF-8 or a malformed `%` escape.
+pub(super) fn segments(path: &str) -> Option<Vec<String>> {
+    let mut parts: Vec<&str> = path.strip_prefix('/').unwrap_or(path).split('/').collect();
+    if parts.last() == Some(&"") {
+        parts.pop();
+    }
+    parts.into_iter().map(percent_decode).collect()
+}
+
+/// The parameters of a query, in order. What cannot be decoded stays as it is, so that no condition
+/// vanishes.
+pub(super) fn parameters(query: &str) -> Vec<(String, String)> {
+    let decode =
+        |text: &str| percent_decode(&text.replace('+', " ")).unwrap_or_else(|| text.to_owned());
+    let pairs = query.split('&').filter(|pair| !pair.is_empty());
+    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs
+        .map(|(name, value)| (decode(name), decode(value)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_split_before_they_are_decoded() {
+        let cases: [(&str, Option<&[&str]>); 10] = [
+            ("/queues/%2F/a%2Fb", Some(&["queues", "/", "a/b"])),
+            ("/queues/", Some(&["queues"])),
+            (
+                "/exchanges/%2f//publish",
+                Some(&["exchanges", "/", "", "publish"]),
+            ),
+            ("/queues//", Some(&["queues", ""])),
+            ("/queues/v/a+b", Some(&["queues", "v", "a+b"])),
+            ("/queues/v/%c3%a4", Some(&["queues", "v", "ä"])),
+            ("/queues/v/%2561", Some(&["queues", "v", "%61"])),
+            ("/queues/v/%FF", None),
+            ("/queues/v/%4", None),
+            ("/queues/v/%+4", None),
+        ];
+        for (path, expected) in cases {
+            let found = segments(path);
+            let found: Option<Vec<&str>> = found
+                .as_ref()
+                .map(|found| found.iter().map(String::as_str).collect());
+            assert_eq!(found.as_deref(), expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn query_strings_are_form_decoded() {
+        let expected = [("name", "a b&"), ("x", ""), ("y", "1=2"), ("bad", "%4")];
+        let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        assert_eq!(parameters("name=a+b%26&x&&y=1=2&bad=%4"), expected);
+    }
+
+    fn call(body: &str) -> Call {
+        Call {
+            peer: IpAddr::from([127, 0, 0, 1]),
+            headers: hyper::HeaderMap::new(),
+            names: Vec::new(),
+            query: Vec::new(),
+            body: Bytes::copy_from_slice(body.as_bytes()),
+            login: None,
+            outlet: ChunkSink::default(),
+        }
+    }
+
+    #[test]
+    fn bodies_with_too_many_values_are_refused() {
+        for (item, count, is_accepted) in [
+            ("0", VALUES_MAX - 1, true),
+            ("0", VALUES_MAX, false),
+            ("[0]", CONTAINERS_MAX - 2, true),
+            ("[0]", CONTAINERS_MAX - 1, false),
+            (r#""[,{,""#, VALUES_MAX - 1, true),
+        ] {
+            let body = format!(r#"{{"a":[{}]}}"#, vec![item; count].join(","));
+            assert_eq!(
+                call(&body).fields().is_ok(),
+                is_accepted,
+                "{count} times {item}"
+            );
+        }
+    }
+
+    #[test]
+    fn fields_are_read_leniently() {
+        for body in ["", " ", "null", "{}"] {
+            assert!(
+                call(body).fields().expect("no fields").0.is_empty(),
+                "{body}"
+            );
+        }
+        for body in ["[1]", "{\"a\":", "1", "\"a\""] {
+            assert_eq!(
+                call(body).fields().expect_err("no object").status,
+                400,
+                "{body}"
+            );
+        }
+        let fields = call(r#"{"a":"true","b":"12","c":[],"d":"x, y,","e":["x"],"f":null,"g":1.5}"#);
+        let fields = fields.fields().expect("an object");
+        assert!(fields.flag("a").expect("text will do"));
+        assert!(!fields.flag("f").expect("null is nothing"));
+        assert_eq!(fields.integer("b").expect("text will do"), Some(12));
+        assert!(fields.integer("g").is_err());
+        assert!(
+            fields
+                .object("c")
+                .expect("an empty list will do")
+                .is_empty()
+        );
+        assert_eq!(fields.list("d").expect("text will do"), ["x", "y"]);
+        assert_eq!(fields.list("e").expect("a list"), ["x"]);
+        let missing = fields.need(&["a", "x", "y"]).expect_err("two are missing");
+        assert_eq!(
+            Response::from(missing).body,
+            r#"{"error":"bad_request","reason":"[{key_missing,x},{key_missing,y}]"}"#
+        );
+    }
+}

@@ -1,0 +1,173 @@
+//! HTTP responses, including all error responses.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+use warren_api::{Cause, Failure};
+use warren_codec::amqp091::Exception;
+use warren_session::session::{Reason, Refusal};
+
+use super::body::Rest;
+use super::permits::Permit;
+
+/// A response before it is encoded as HTTP.
+#[derive(Debug)]
+pub struct Response {
+    pub(super) status: u16,
+    pub(super) body: Bytes,
+    /// Whether the response is streamed or compressed; `None` if `body` is the whole document as
+    /// plain text.
+    pub(super) rest: Option<Rest>,
+    pub(super) headers: Vec<(&'static str, String)>,
+    /// The semaphore permit that limits concurrent expensive responses. It is held until this
+    /// response is written.
+    pub(super) permit: Option<Rc<Permit>>,
+    /// What an error response reports.
+    pub(super) failure: Option<Box<Failure>>,
+}
+
+/// A handler's result. The error is a response too, so that `?` returns it to the client.
+pub type Handled = Result<Response, Response>;
+
+impl Response {
+    /// 200 with a document, written without spaces: scripts compare the text.
+    pub fn json(value: &Value) -> Self {
+        Self::text(value.to_string())
+    }
+
+    /// 200 with an already serialized document.
+    pub(super) fn text(body: impl Into<Bytes>) -> Self {
+        Self {
+            status: 200,
+            body: body.into(),
+            rest: None,
+            headers: Vec::new(),
+            permit: None,
+            failure: None,
+        }
+    }
+
+    /// 200 with a document in gzip format.
+    pub(super) fn compressed(gzip: Bytes) -> Self {
+        Self {
+            rest: Some(Rest::Compressed),
+            ..Self::text(gzip)
+        }
+    }
+
+    fn empty(status: u16) -> Self {
+        Self {
+            status,
+            ..Self::text(Bytes::new())
+        }
+    }
+
+    /// 201 if the resource was created, otherwise 204.
+    pub fn put(is_new: bool) -> Self {
+        if is_new {
+            Self::empty(201)
+        } else {
+            Self::done()
+        }
+    }
+
+    /// 204: success, without a body.
+    pub(super) fn done() -> Self {
+        Self::empty(204)
+    }
+
+    pub(super) fn with_status(mut self, status: u16) -> Self {
+        self.status = status;
+        self
+    }
+
+    pub(super) fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
+        self.headers.push((name, value.into()));
+        self
+    }
+
+    /// An error response. Its JSON always has the strings `error` and `reason`, because clients
+    /// decode every error.
+    pub(super) fn error(status: u16, error: &str, reason: impl AsRef<str>) -> Self {
+        let failure = Some(Box::new(Failure::invalid(reason.as_ref())));
+        Self {
+            status,
+            failure,
+            ..Self::json(&json!({"error": error, "reason": reason.as_ref()}))
+        }
+    }
+
+    pub fn bad_request(reason: impl AsRef<str>) -> Self {
+        Self::error(400, "bad_request", reason)
+    }
+
+    /// 404: the object to read or delete does not exist.
+    pub fn not_found() -> Self {
+        Self::error(404, "Object Not Found", "Not Found")
+    }
+
+    /// 404: the object to change or use does not exist.
+    pub(super) fn missing(reason: impl AsRef<str>) -> Self {
+        Self::error(404, "not_found", reason)
+    }
+
+    /// 401: the user is not allowed to make the request.
+    pub(super) fn not_authorised(reason: &str) -> Self {
+        Self::error(401, "not_authorised", reason)
+    }
+
+    /// The cluster does not answer in time, or has no majority.
+    pub(super) fn unavailable(reason: impl AsRef<str>) -> Self {
+        let failure = Some(Box::new(Failure::new(Cause::Unavailable, reason.as_ref())));
+        Self {
+            failure,
+            ..Self::error(503, "unavailable", reason)
+        }
+    }
+
+    /// Converts a session's refusal to an error response. With `in_full`, every refusal except
+    /// denied access and internal errors becomes a 400 whose text starts with the AMQP reply code
+    /// and its name, as in RabbitMQ's publish and get endpoints.
+    pub(super) fn of_refusal(refusal: Refusal, in_full: bool) -> Self {
+        match refusal.reason {
+            Reason::AccessRefused
+            | Reason::Expired
+            | Reason::Forbidden
+            | Reason::NoVhost
+            | Reason::NoVhostAccess
+            | Reason::ClientLimit => Self::not_authorised("Access refused."),
+            Reason::InternalError
+            | Reason::Exhausted
+            | Reason::Forced
+            | Reason::Shutdown
+            | Reason::AuthorizationPending => Self::unavailable(refusal.text),
+            _ if in_full => {
+                let fault = Exception::from(refusal);
+                Self::bad_request(format!("{} {fault}", fault.code.code()))
+            }
+            Reason::NotFound => Self::missing(refusal.text),
+            Reason::Locked
+            | Reason::PreconditionFailed
+            | Reason::Conflict
+            | Reason::LimitReached
+            | Reason::NotSupported => Self::bad_request(refusal.text),
+        }
+    }
+}
+
+impl From<Failure> for Response {
+    fn from(failure: Failure) -> Self {
+        match failure.kind {
+            Cause::NotFound => Self::not_found(),
+            _ if failure.is_retryable() => Self::unavailable(failure.text),
+            _ => Self::bad_request(failure.text),
+        }
+    }
+}
+
+impl From<Refusal> for Response {
+    fn from(refusal: Refusal) -> Self {
+        Self::of_refusal(refusal, false)
+    }
+}

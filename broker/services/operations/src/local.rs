@@ -1,0 +1,269 @@
+//! Queries for this node's local state: the replicas it runs and the connections it serves.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use warren_api::{ReplayRow, Request, Scan};
+use warren_directory::directory::Inbound;
+pub use warren_directory::directory::Replica;
+use warren_directory::statistics::{RowKind, SampleRanges};
+use warren_machines::backup::StepRequest;
+use warren_machines::queue::MessageGroupList;
+use warren_proto::record::SessionId;
+use warren_proto::{GroupId, NodeId};
+
+use super::browse::Projection;
+use super::closing::ConnectionFilter;
+use super::{Admin, NODES_TIMEOUT, json, log_line, sessions};
+
+/// The replicas of so many queues are described at a time. A node does that well within its time
+/// limit, and its answer delays little else on the peer link.
+pub(super) const REPLICAS_PER_QUESTION: usize = 1_024;
+
+/// A question from one node to another.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Question {
+    /// Asks for a [`Replica`] for each of these groups that runs on the node.
+    Replicas {
+        groups: Vec<GroupId>,
+        /// Whether to include the statistics that require a scan of the queue's messages.
+        #[serde(default)]
+        in_detail: bool,
+    },
+    /// Announces that `node` is about to leave the cluster. The answer has no rows.
+    Leaves { node: NodeId },
+    /// Asks whether the node's metadata show `node` in this maintenance state: one row if they do,
+    /// otherwise none.
+    Drains { node: NodeId, draining: bool },
+    /// Tells the node to restart its crashed replica of `group`. The answer has no rows.
+    Resume { group: GroupId },
+    /// Tells the node to read its whole store, unless it has for this id. One row: null until it is
+    /// done, then whether it could.
+    Verify { id: u64 },
+    /// Asks for the node's status and resource usage: one row of [`NodeFacts`](super::NodeFacts).
+    Node,
+    /// Asks which peers the node hears: one row, its part of [`Partitions`](super::Partitions).
+    Peers,
+    /// Asks for the node's client connections, with the samples of their statistics that `spans`
+    /// selects.
+    Connections {
+        with_channels: bool,
+        spans: SampleRanges,
+    },
+    /// Asks for the AMQP 1.0 sessions of this connection, or of all the node's connections.
+    Sessions { connection: Option<SessionId> },
+    /// Asks for the node's AMQP 1.0 links.
+    Links,
+    /// Tells the node to close the matching connections. The answer has a row for each.
+    Close {
+        meant: ConnectionFilter,
+        reason: String,
+    },
+    /// Tells the node to start or stop tracing `vhost`. The answer has no rows.
+    Trace { vhost: String, on: bool },
+    /// Tells the node to forget what its login backends have answered. The answer has no rows.
+    ClearLoginCache,
+    /// Asks for the cluster events that the node has recorded, as
+    /// [`EventRow`](warren_api::EventRow)s.
+    Events,
+    /// Asks for the latest warnings and errors in the node's log: one row, with the node's name.
+    Warnings,
+    /// Asks for the progress of the dead-letter replays that the node knows of, as [`ReplayRow`]s.
+    Replays,
+    /// Tells the node to stop the dead-letter replay with this id. The answer has no rows.
+    StopReplay { id: u32 },
+    /// Tells the node to keep a copy of a dead-letter replay's progress. The answer has no rows.
+    ReplayProgress { row: Box<ReplayRow> },
+    /// Asks for the [`Status`](warren_bridge::Status) of each shovel and federation link that the
+    /// node runs.
+    Bridges,
+    /// Tells the node to restart this shovel or federation link, if it runs it. The answer has no
+    /// rows.
+    RestartBridge { key: String },
+    /// Asks for the progress of this vhost's migration: one row, which is null unless the node
+    /// drives it.
+    Migration { vhost: String },
+    /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the
+    /// kind of result.
+    Browse {
+        group: GroupId,
+        scan: Scan,
+        projection: Projection,
+    },
+    /// Asks for the largest message groups of a queue: one row if the node leads it.
+    MessageGroups { group: GroupId, count: usize },
+    /// Tells the node to perform this encoded request with a protocol's verb. A failure has no
+    /// rows.
+    Protocol { request: String },
+    /// Asks those of these queues that the node leads to perform a step of a backup: one row for
+    /// each.
+    Backup(StepRequest),
+    /// Asks for the part of the node's statistics that [`RowKind`] selects.
+    Statistics(RowKind, SampleRanges),
+    /// Tells `node` to reset its counters of login attempts. The answer has no rows.
+    ForgetLogins { node: NodeId },
+    /// Asks what counts towards the limits of this vhost and user on the node: one row of
+    /// [`LimitUsage`](warren_session::session::counts::LimitUsage).
+    Count { vhost: String, user: String },
+}
+
+impl Admin {
+    /// The rows that answer a question, and the record that a backup has asked for.
+    pub(super) async fn answer_with_data(&self, question: &Question) -> (Vec<String>, Bytes) {
+        match question {
+            Question::Backup(ask) => self.back_up_here(ask).await,
+            _ => (self.answer_locally(question).await, Bytes::new()),
+        }
+    }
+
+    pub(super) async fn answer_locally(&self, question: &Question) -> Vec<String> {
+        match question {
+            Question::Replicas { groups, in_detail } => self
+                .own_replicas(groups, *in_detail)
+                .await
+                .iter()
+                .map(json)
+                .collect(),
+            Question::Leaves { node } => {
+                self.note_leaving(*node);
+                Vec::new()
+            }
+            Question::Drains { node, draining } => {
+                let is_shown = self
+                    .view
+                    .catalog()
+                    .node(*node)
+                    .is_some_and(|known| known.draining == *draining);
+                if is_shown {
+                    vec![json(draining)]
+                } else {
+                    Vec::new()
+                }
+            }
+            Question::Resume { group } => {
+                // The mailbox bound can be ignored: one message per admin call.
+                self.directory
+                    .force_send_to_group(*group, Inbound::ResumeAfterCrash);
+                Vec::new()
+            }
+            Question::Verify { id } => vec![json(&self.verify_here(*id))],
+            Question::Peers => vec![self.heard_peers()],
+            Question::Node => vec![json(&self.own_facts())],
+            Question::Connections {
+                with_channels,
+                spans,
+            } => self.own_connections(*with_channels, *spans).await,
+            Question::Close { meant, reason } => self.close_here(meant, reason).await,
+            Question::Trace { vhost, on } => {
+                self.info.traces.set_traced(vhost.as_str().into(), *on);
+                Vec::new()
+            }
+            Question::ClearLoginCache => {
+                self.logins.clear_cache();
+                Vec::new()
+            }
+            Question::Events => self.own_events(),
+            Question::Warnings => {
+                vec![json(
+                    &serde_json::json!({"node": self.info.name, "warnings": log_line::warnings()}),
+                )]
+            }
+            Question::Replays => self.replays.rows(),
+            Question::ReplayProgress { row } => {
+                if row.node != self.info.name {
+                    self.replays.insert_copy((**row).clone());
+                }
+                Vec::new()
+            }
+            Question::StopReplay { id } => {
+                self.replays.stop(*id);
+                Vec::new()
+            }
+            Question::Migration { vhost } => vec![json(&self.migrations.progress().get(vhost))],
+            Question::Bridges => self.bridges.statuses().iter().map(json).collect(),
+            Question::RestartBridge { key } => {
+                self.bridges.restart(key);
+                Vec::new()
+            }
+            Question::Browse {
+                group,
+                scan,
+                projection,
+            } => self.browse_here(*group, scan, *projection).await,
+            Question::MessageGroups { group, count } => self
+                .query_here::<MessageGroupList>(*group, count)
+                .await
+                .iter()
+                .map(json)
+                .collect(),
+            Question::Protocol { request } => {
+                let Ok(request) = Request::decode(request) else {
+                    return Vec::new();
+                };
+                let Some(Ok(handling)) = self.handle_for_protocol(&request) else {
+                    return Vec::new();
+                };
+                handling.await.unwrap_or_default()
+            }
+            Question::Backup(ask) => self.back_up_here(ask).await.0,
+            Question::ForgetLogins { node } => {
+                if *node == self.directory.node() {
+                    self.directory.statistics().reset_login_counts();
+                }
+                Vec::new()
+            }
+            Question::Statistics(kind, spans) => {
+                self.directory.statistics().json_rows(kind, *spans)
+            }
+            Question::Count { vhost, user } => vec![json(&self.counts.limit_usage(vhost, user))],
+            Question::Sessions { connection } => {
+                let mut described = self.registry.describe_all().await;
+                described
+                    .retain(|one| connection.is_none_or(|connection| connection == one.session));
+                described.iter().flat_map(sessions::sessions).collect()
+            }
+            Question::Links => self
+                .registry
+                .describe_all()
+                .await
+                .iter()
+                .flat_map(sessions::links)
+                .collect(),
+        }
+    }
+
+    pub(super) async fn own_replicas(&self, groups: &[GroupId], in_detail: bool) -> Vec<Replica> {
+        if groups.len() > REPLICAS_PER_QUESTION {
+            let mut replicas = Vec::new();
+            for part in groups.chunks(REPLICAS_PER_QUESTION) {
+                replicas.extend(Box::pin(self.own_replicas(part, in_detail)).await);
+            }
+            return replicas;
+        }
+        let mailboxes = Vec::from_iter(
+            groups
+                .iter()
+                .filter_map(|group| self.directory.group_mailbox(*group)),
+        );
+        let mut waiting = Vec::with_capacity(mailboxes.len());
+        for mailbox in mailboxes {
+            let (answer_tx, answer) = oneshot::channel();
+            // The mailbox bound can be ignored: one message per group and admin call, and few calls
+            // run concurrently.
+            mailbox.force_send(Inbound::Describe {
+                in_detail,
+                answer: answer_tx,
+            });
+            waiting.push(answer);
+        }
+        let deadline = tokio::time::Instant::now() + NODES_TIMEOUT / 2;
+        let mut replicas = Vec::with_capacity(waiting.len());
+        for answer in waiting {
+            if let Ok(Ok(description)) = tokio::time::timeout_at(deadline, answer).await {
+                replicas.push(description);
+            }
+        }
+        replicas
+    }
+}

@@ -1,0 +1,391 @@
+//! Virtual hosts, their limits, policies and parameters: set, cleared and listed.
+
+use serde_json::{Value, json};
+use warren_api::{Cause, Front, Request};
+use warren_bridge::definition::{SHOVEL_COMPONENT, validation_errors};
+use warren_bridge::owner::parameter_refusals;
+use warren_machines::auth::{BridgeOwner, HttpCaller};
+use warren_machines::metadata::{
+    ApplyTo, Change, Limits, Parameter, Policy, SetPolicy, VHOST_LIMIT_NAMES, VhostAttributes,
+    VhostDefaults,
+};
+use warren_model::name::VhostName;
+
+use super::{Admin, Failure, Rows, json};
+
+/// Component and name of the runtime parameter that holds a vhost's limits in RabbitMQ.
+const LIMITS_OF_VHOST: (&str, &str) = ("vhost-limits", "limits");
+
+impl Admin {
+    /// Succeeds whether or not the vhost is new.
+    pub(super) async fn add_vhost(&self, request: &Request) -> Rows {
+        let vhost = request.name("vhost");
+        if self.view.vhost_exists(vhost) {
+            return Ok(Vec::new());
+        }
+        check_queue_type(request.name("default_queue_type"))?;
+        let room = self
+            .view
+            .catalog()
+            .check_cluster_vhost_limit(vhost, self.info.vhosts_max);
+        room.map_err(|refusal| Failure::new(Cause::Usage, refusal.to_string()))?;
+        let describe = VhostAttributes {
+            name: vhost.into(),
+            description: request.name("description").to_owned(),
+            tags: request.names("tags"),
+            default_queue_type: request.name("default_queue_type").to_owned(),
+            is_protected: false,
+            defaults: self.info.rules.defaults(vhost),
+        };
+        self.submit(Change::AddVhost(describe)).await
+    }
+
+    /// What the request does not name stays unchanged.
+    pub(super) fn update_vhost(&self, request: &Request) -> Result<Change, Failure> {
+        let known = self
+            .view
+            .vhost(request.name("vhost"))
+            .ok_or_else(|| no_vhost(request.name("vhost")))?;
+        let default_queue_type = request
+            .optional("default_queue_type")
+            .unwrap_or(&known.default_queue_type);
+        check_queue_type(default_queue_type)?;
+        Ok(Change::SetVhost(VhostAttributes {
+            defaults: VhostDefaults::default(),
+            name: known.name.clone(),
+            description: request
+                .optional("description")
+                .unwrap_or(&known.description)
+                .to_owned(),
+            tags: request
+                .parse::<Option<_>>("tags")?
+                .unwrap_or_else(|| known.tags.clone()),
+            default_queue_type: default_queue_type.to_owned(),
+            is_protected: request
+                .parse::<Option<_>>("protected_from_deletion")?
+                .unwrap_or(known.is_protected),
+        }))
+    }
+
+    pub(super) fn delete_vhost(&self, vhost: &str) -> Result<Change, Failure> {
+        let missing = |_| Failure::invalid(format!("virtual host '{vhost}' does not exist"));
+        Ok(Change::DeleteVhost {
+            name: self.known_vhost(vhost).map_err(missing)?,
+        })
+    }
+
+    pub(super) fn list_vhost_limits(&self, request: &Request) -> Rows {
+        self.check_named(request)?;
+        Ok(self
+            .view
+            .catalog()
+            .vhosts()
+            .filter_map(|of| limits_row(request, "vhost", &of.name, &of.limits))
+            .collect())
+    }
+
+    /// Replaces all limits of the vhost with those in the field `key`.
+    pub(super) fn set_vhost_limits(&self, request: &Request, key: &str) -> Result<Change, Failure> {
+        let vhost = self.known_vhost(request.name("vhost"))?;
+        Ok(Change::SetVhostLimits {
+            vhost,
+            limits: limits_of(request, key, VHOST_LIMIT_NAMES)?,
+        })
+    }
+
+    pub(super) fn list_policies(&self, request: &Request, operator: bool) -> Rows {
+        let (vhost, catalog) = (
+            self.known_vhost(request.name("vhost"))?,
+            self.view.catalog(),
+        );
+        let mut policies: Vec<_> = catalog.policies(&vhost, operator).collect();
+        policies.retain(|policy| request.selects("policy", &policy.submitted.name));
+        policies.sort_by_key(|policy| policy.submitted.priority);
+        Ok(policies
+            .iter()
+            .map(|policy| json(&policy_row(policy, request.front)))
+            .collect())
+    }
+
+    /// The policies that match a queue or an exchange, the effective one first.
+    pub(super) fn matching_policies(&self, request: &Request) -> Rows {
+        let (vhost, name, catalog) = (
+            request.name("vhost"),
+            request.name("name"),
+            self.view.catalog(),
+        );
+        let mut policies: Vec<_> = catalog.policies(vhost, false).collect();
+        if request.name("object_type") == "exchange" {
+            let missing = || Failure::invalid(format!("no exchange '{name}' in vhost '{vhost}'"));
+            catalog.exchange(vhost, name).ok_or_else(missing)?;
+            policies.retain(|policy| policy.matches_exchange(name));
+        } else {
+            let kind = self.queue(vhost, name, Cause::Invalid)?.kind;
+            policies.retain(|policy| policy.matches_queue(kind, name));
+        }
+        policies.sort_by_key(|policy| std::cmp::Reverse(policy.submitted.priority));
+        Ok(policies
+            .iter()
+            .map(|policy| json(&policy_row(policy, request.front)))
+            .collect())
+    }
+
+    /// The policy that a request wants to set, if it is valid and there is room for it.
+    pub(super) fn requested_policy(
+        &self,
+        request: &Request,
+        operator: bool,
+    ) -> Result<SetPolicy, Failure> {
+        let apply_to = match (request.front, request.text("apply-to")?) {
+            (Front::Tool, _) => request.name("apply_to"),
+            (Front::Http, "") => "all",
+            (Front::Http, named) => named,
+        };
+        let set = SetPolicy {
+            name: request.name("policy").to_owned(),
+            operator,
+            pattern: request.text("pattern")?.to_owned(),
+            priority: request.integer("priority")?.unwrap_or(0),
+            definition: match document(request, "definition")? {
+                Value::Object(definition) => definition,
+                _ if request.front == Front::Http => request.object("definition")?,
+                other => return Err(invalid(format!("definition must be a dictionary: {other}"))),
+            },
+            apply_to: ApplyTo::from_name(apply_to)
+                .ok_or_else(|| invalid(ApplyTo::unknown_value_error(apply_to)))?,
+            vhost: self.known_vhost(request.name("vhost"))?,
+        };
+        set.validate()
+            .map_err(|refusal| Failure::refused(refusal.to_string()))?;
+        self.check_room_for(&set)?;
+        Ok(set)
+    }
+
+    pub(super) fn clear_policy(
+        &self,
+        request: &Request,
+        operator: bool,
+    ) -> Result<Change, Failure> {
+        let vhost = self.known_vhost(request.name("vhost"))?;
+        Ok(Change::ClearPolicy {
+            vhost,
+            name: request.name("policy").to_owned(),
+            operator,
+        })
+    }
+
+    /// The parameters of vhosts. As in RabbitMQ, a vhost's limits appear as a parameter.
+    pub(super) fn list_parameters(&self, request: &Request) -> Rows {
+        self.check_named(request)?;
+        let catalog = self.view.catalog();
+        // Values can be large, so those that the caller may not see are not even parsed.
+        let row = |vhost: &str, (component, name): (&str, &str), value: &str| {
+            let names = [("vhost", vhost), ("component", component), ("name", name)];
+            let is_visible = request
+                .caller
+                .as_ref()
+                .is_none_or(|caller| caller.may_see_vhost(vhost, &catalog));
+            (is_visible && names.iter().all(|(key, name)| request.selects(key, name))).then(|| {
+                json(&json!({"vhost": vhost, "component": component, "name": name, "value": shown(request, value)}))
+            })
+        };
+        let kept = catalog.parameters().filter(|(vhost, ..)| !vhost.is_empty());
+        let kept =
+            kept.filter_map(|(vhost, component, name, value)| row(vhost, (component, name), value));
+        let limited = catalog.vhosts().filter(|vhost| !vhost.limits.0.is_empty());
+        Ok(kept
+            .chain(
+                limited
+                    .filter_map(|vhost| row(&vhost.name, LIMITS_OF_VHOST, &json(&vhost.limits.0))),
+            )
+            .collect())
+    }
+
+    /// The HTTP API also shows the cluster's id, as a read-only parameter.
+    pub(super) fn list_global_parameters(&self, request: &Request) -> Vec<String> {
+        let catalog = self.view.catalog();
+        let id = json(&format!("rabbitmq-cluster-id-{}", catalog.cluster_id()));
+        let id = (request.front == Front::Http).then_some(("internal_cluster_id", id.as_str()));
+        let kept = catalog
+            .parameters()
+            .filter(|(vhost, component, ..)| vhost.is_empty() && component.is_empty());
+        let all = kept.map(|(.., name, value)| (name, value)).chain(id);
+        let selected = all.filter(|(name, _)| request.selects("name", name));
+        selected
+            .map(|(name, value)| json(&json!({"name": name, "value": shown(request, value)})))
+            .collect()
+    }
+
+    /// A global parameter has neither vhost nor component.
+    pub(super) async fn set_parameter(&self, request: &Request) -> Rows {
+        let [vhost, component, name] =
+            ["vhost", "component", "name"].map(|key| request.name(key).to_owned());
+        if (&*component, &*name) == LIMITS_OF_VHOST {
+            return self.submit(self.set_vhost_limits(request, "value")?).await;
+        }
+        let value = document(request, "value")?.to_string();
+        let mut parameter = Parameter {
+            vhost: vhost.into(),
+            component,
+            name,
+            value,
+            ..Parameter::default()
+        };
+        if !(parameter.component.is_empty() && parameter.vhost.is_empty()) {
+            self.check_bridge(&mut parameter, request.caller.as_ref())
+                .await?;
+        }
+        self.submit(Change::SetParameter(parameter)).await
+    }
+
+    pub(super) fn clear_parameter(&self, request: &Request) -> Result<Change, Failure> {
+        let [vhost, component, name] =
+            ["vhost", "component", "name"].map(|key| request.name(key).to_owned());
+        let has_limits = self
+            .view
+            .vhost(&vhost)
+            .is_some_and(|vhost| !vhost.limits.0.is_empty());
+        if (&*component, &*name) == LIMITS_OF_VHOST && has_limits {
+            return Ok(Change::SetVhostLimits {
+                vhost: vhost.into(),
+                limits: Limits::default(),
+            });
+        }
+        if component == SHOVEL_COMPONENT {
+            self.check_not_internal(&vhost, &name)?;
+        }
+        Ok(Change::ClearParameter {
+            vhost: vhost.into(),
+            component,
+            name,
+        })
+    }
+
+    /// Validates a shovel, an upstream or a set of upstreams, and limits it to the permissions of
+    /// an `owner` who is no administrator. Refuses other components, because nothing would read
+    /// their parameters.
+    async fn check_bridge(
+        &self,
+        parameter: &mut Parameter,
+        owner: Option<&HttpCaller>,
+    ) -> Result<(), Failure> {
+        self.known_vhost(&parameter.vhost)?;
+        let unknown = || invalid(format!("component {} not found", parameter.component));
+        let mut faults = validation_errors(parameter).ok_or_else(unknown)?;
+        if let Some(tenant) = owner.filter(|owner| !owner.has_tag("administrator")) {
+            parameter.user = Some(BridgeOwner::from_principal(&tenant.principal));
+            faults.extend(parameter_refusals(&self.logins(), &self.view, parameter, tenant).await);
+        }
+        if faults.is_empty() {
+            Ok(())
+        } else {
+            Err(invalid(faults.join("\n")))
+        }
+    }
+
+    /// Refuses a new policy if its virtual host has used up its share of the memory for declared
+    /// objects.
+    fn check_room_for(&self, set: &SetPolicy) -> Result<(), Failure> {
+        let (catalog, max) = (self.view.catalog(), self.info.topology_bytes_max);
+        let mut known = catalog.policies(&set.vhost, set.operator);
+        if known.any(|known| known.submitted.name == set.name)
+            || catalog.topology_memory(&set.vhost).has_room(max)
+        {
+            return Ok(());
+        }
+        let text = format!(
+            "queues, exchanges, bindings and policies take all of limits.client_memory_max ({max} \
+             bytes)"
+        );
+        Err(Failure::invalid(text))
+    }
+
+    pub(super) fn known_vhost(&self, vhost: &str) -> Result<VhostName, Failure> {
+        let known = self.view.vhost(vhost);
+        known
+            .map(|vhost| vhost.name.clone())
+            .ok_or_else(|| no_vhost(vhost))
+    }
+}
+
+pub fn policy_row(Policy { submitted, .. }: &Policy, front: Front) -> Value {
+    json!({
+        "vhost": submitted.vhost.as_str(),
+        "name": submitted.name,
+        "pattern": submitted.pattern,
+        "apply-to": submitted.apply_to.name(),
+        "definition": front.document(submitted.definition.clone().into()),
+        "priority": submitted.priority,
+    })
+}
+
+/// The row of the `owner` (a vhost or a user) called `name`, if the request selects it and it has
+/// limits.
+pub(super) fn limits_row(
+    request: &Request,
+    owner: &str,
+    name: &str,
+    limits: &Limits,
+) -> Option<String> {
+    let column = if request.front == Front::Tool {
+        "limits"
+    } else {
+        "value"
+    };
+    let row = || json(&json!({owner: name, column: request.front.document(json!(limits.0))}));
+    (request.selects(owner, name) && !limits.0.is_empty()).then(row)
+}
+
+/// A parameter's stored value, as the field of a row.
+fn shown(request: &Request, value: &str) -> Value {
+    if request.front == Front::Tool {
+        value.into()
+    } else {
+        serde_json::from_str(value).unwrap_or_default()
+    }
+}
+
+/// A field that holds a JSON document. The tools send its text.
+fn document(request: &Request, key: &str) -> Result<Value, Failure> {
+    let parsed = match request.front {
+        Front::Tool => serde_json::from_str(request.name(key)),
+        // A body may be nested deeper than what is stored can be, so it passes the same parser.
+        Front::Http => serde_json::from_str(&json(&request.get(key))),
+    };
+    parsed.map_err(|error| Failure::refused(format!("Could not parse JSON document: {error}")))
+}
+
+/// Validates a vhost's default queue type.
+fn check_queue_type(name: &str) -> Result<(), Failure> {
+    if name.is_empty() || warren_machines::metadata::Kind::from_name(name).is_some() {
+        return Ok(());
+    }
+    Err(Failure::invalid(format!(
+        "unsupported queue type '{name}': there are classic, quorum and stream"
+    )))
+}
+
+fn invalid(reason: String) -> Failure {
+    Failure::refused(format!("Validation failed\n\n{reason}"))
+}
+
+pub(super) fn no_vhost(vhost: &str) -> Failure {
+    Failure::invalid(format!("Virtual host '{vhost}' does not exist"))
+}
+
+pub(super) fn limits_of(request: &Request, key: &str, known: &[&str]) -> Result<Limits, Failure> {
+    let Value::Object(fields) = document(request, key)? else {
+        return Err(invalid("limits must be a dictionary".to_owned()));
+    };
+    let number = |(name, value): (String, Value)| match value.as_i64() {
+        Some(number) => Ok((name, number)),
+        None => Err(invalid(format!(
+            "{name} should be an integer, actually was {value}"
+        ))),
+    };
+    let limits: Limits = fields.into_iter().map(number).collect::<Result<_, _>>()?;
+    limits
+        .check_names(known)
+        .map_err(|refusal| Failure::refused(refusal.to_string()))?;
+    Ok(limits)
+}

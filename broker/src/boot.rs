@@ -25,13 +25,14 @@ use warren_config::Config;
 use warren_config::listeners::Listener;
 use warren_directory::stage::Stage;
 use warren_host::data_dir::{CLUSTER_SIZE_FILE, FORMAT_VERSION_FILE};
-use warren_operations::{Admin, Order, actions};
+use warren_operations::{Broker, Order, actions};
 use warren_session::logins::LoginBackends;
 
 use self::data::OpenDataDir;
 use self::node::{JoinOutcome, Node};
 use crate::process::wait_for_termination_signal;
 use crate::{cluster_port, protocols, renewal, startup};
+use warren_operations::cluster::votes;
 
 mod corrections;
 mod data;
@@ -89,10 +90,10 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
     let node = Node::start(&config, &certificates, data, actions_tx)?;
     let mut shutdown = ShutdownSignal {
         signal,
-        admin: node.admin.clone(),
+        broker: node.broker.clone(),
     };
 
-    let quorum_reporter = actix::spawn(report_quorum_loss(node.admin.clone()));
+    let quorum_reporter = actix::spawn(report_quorum_loss(node.broker.clone()));
     let is_leaving = stage == Stage::Leaves;
     let after_start = tokio::select! {
         outcome = node.join_and_import_definitions(&config), if !is_leaving => match outcome? {
@@ -110,12 +111,12 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
     let next_stage = match after_start {
         AfterStart::Stop { next_stage } => next_stage,
         AfterStart::Serve => {
-            if let Err(error) = protocols::ensure_store_machines_exist(&node.admin.catalog()) {
+            if let Err(error) = protocols::ensure_store_machines_exist(&node.broker.catalog()) {
                 node.stop().await?;
                 return Err(error.into());
             }
             // The next start reads these two numbers before it opens the store.
-            keep_cluster_size_and_format_stored(&config.node.data_dir, &node.admin);
+            keep_cluster_size_and_format_stored(&config.node.data_dir, &node.broker);
             node.serve(&config, &certificates, actions_rx, &mut shutdown)
                 .await?
         }
@@ -134,26 +135,26 @@ enum AfterStart {
 
 /// Keeps the cluster's size and format version in files of the data directory, because the next
 /// start needs them before it opens the store.
-fn keep_cluster_size_and_format_stored(data_dir: &Path, admin: &Admin) {
+fn keep_cluster_size_and_format_stored(data_dir: &Path, broker: &Broker) {
     let cluster_size = {
-        let admin = admin.clone();
-        move || admin.nodes().len() as u64
+        let broker = broker.clone();
+        move || broker.nodes().len() as u64
     };
     data::keep_number_stored(data_dir.join(CLUSTER_SIZE_FILE), cluster_size);
 
     let format_version = {
-        let admin = admin.clone();
-        move || u64::from(admin.catalog().format_version())
+        let broker = broker.clone();
+        move || u64::from(broker.catalog().format_version())
     };
     data::keep_number_stored(data_dir.join(FORMAT_VERSION_FILE), format_version);
 }
 
 /// Logs why the metadata group has no quorum, and again whenever the reason has changed.
-async fn report_quorum_loss(admin: Admin) {
+async fn report_quorum_loss(broker: Broker) {
     let mut previous_loss = None;
     loop {
         tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
-        let loss = admin.metadata_quorum_loss().await;
+        let loss = votes::metadata_quorum_loss(&broker).await;
         if loss != previous_loss
             && let Some(reason) = loss.as_deref()
         {
@@ -215,7 +216,7 @@ impl Certificates {
 /// The sources of a request to stop the node: signals, and operators' commands.
 struct ShutdownSignal {
     signal: Pin<Box<dyn Future<Output = anyhow::Result<()>>>>,
-    admin: Admin,
+    broker: Broker,
 }
 
 impl ShutdownSignal {
@@ -224,7 +225,7 @@ impl ShutdownSignal {
     async fn wait(&mut self) -> anyhow::Result<Option<Stage>> {
         tokio::select! {
             signal = &mut self.signal => signal.map(|()| None),
-            order = self.admin.order() => Ok(match order {
+            order = self.broker.order() => Ok(match order {
                 Order::End => None,
                 Order::Stop => Some(Stage::Stopped { failed: None }),
             }),

@@ -7,7 +7,7 @@ use std::time::Instant;
 use sd_notify::NotifyState;
 use warren_config::plugins::BUILT_IN;
 use warren_config::{Config, Note};
-use warren_operations::log_level::STARTUP_TARGET;
+use warren_operations::node::log_level::STARTUP_TARGET;
 
 /// When [`record_start_and_log_config_notes`] was called.
 static STARTED_AT: LazyLock<Instant> = LazyLock::new(Instant::now);

@@ -11,7 +11,7 @@ use warren_directory::reset;
 use warren_directory::stage::Stage;
 use warren_host::data_dir::{INCARNATION_FILE, store_next_incarnation};
 use warren_machines::metadata::{GROUP_ID, MetadataMachine};
-use warren_operations::{environment, send_rows};
+use warren_operations::{node::environment, send_rows};
 
 use crate::joining;
 use crate::process::wait_for_termination_signal;

@@ -18,8 +18,14 @@ pub enum Cause {
     Unreachable = 2,
     /// The caller has stopped waiting.
     TimedOut = 3,
-    /// There is no such shovel or federation link.
+    /// The object to read or delete does not exist. The HTTP API does not show the text.
     NotFound = 4,
+    /// The object to change or use does not exist, or the caller must not know of it.
+    Missing = 5,
+    /// The caller lacks a tag or a permission.
+    NotAuthorised = 6,
+    /// The parameters that ask for samples of statistics are invalid.
+    InvalidRange = 7,
     /// The request is malformed, or does not suit the node's state.
     Usage = 64,
     /// A named object does not exist, or the input is invalid.
@@ -40,16 +46,18 @@ pub enum Cause {
 impl Cause {
     /// The cause of a failure that a node has sent.
     pub fn from_code(code: u32) -> Self {
-        use Cause::{Denied, Invalid, NoUser, NotFound, Refused, Temporary, Unavailable, Usage};
         let sent = [
-            Refused,
-            NotFound,
-            Usage,
-            Invalid,
-            NoUser,
-            Unavailable,
-            Temporary,
-            Denied,
+            Self::Refused,
+            Self::NotFound,
+            Self::Missing,
+            Self::NotAuthorised,
+            Self::InvalidRange,
+            Self::Usage,
+            Self::Invalid,
+            Self::NoUser,
+            Self::Unavailable,
+            Self::Temporary,
+            Self::Denied,
         ];
         sent.into_iter()
             .find(|cause| *cause as u32 == code)
@@ -71,6 +79,18 @@ impl Failure {
 
     pub fn refused(text: impl Into<String>) -> Self {
         Self::new(Cause::Refused, text)
+    }
+
+    pub fn not_found() -> Self {
+        Self::new(Cause::NotFound, "Not Found")
+    }
+
+    pub fn missing(text: impl Into<String>) -> Self {
+        Self::new(Cause::Missing, text)
+    }
+
+    pub fn not_authorised(text: impl Into<String>) -> Self {
+        Self::new(Cause::NotAuthorised, text)
     }
 
     /// The failure of a request that needs a majority and does not get one.

@@ -1,5 +1,6 @@
 //! Parses JSON with client data, which may be nested deeper than `serde_json` allows by default.
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Deserializer;
 use warren_model::types::table::DEPTH_MAX;
@@ -19,6 +20,11 @@ pub fn read<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
     let value = T::deserialize(&mut reader)?;
     reader.end()?;
     Ok(value)
+}
+
+/// Writes a row, a document or a query, without spaces.
+pub fn write(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("the keys of its maps are texts or numbers")
 }
 
 /// The properties of a JSON text that determine how much stack and memory parsing it takes.

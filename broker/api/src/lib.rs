@@ -1,33 +1,39 @@
-//! What the command line, the HTTP API and a node's handlers share: a [`Request`], its rows, and a
-//! [`Failure`].
+//! What an operation is, and the one place through which all operations pass.
 //!
-//! ```text
-//! warrenctl -> node   ["list_queues",{"vhost":"/","columns":["name","messages"]}]
-//! node -> warrenctl   {"name":"orders","durable":true,...,"messages":17,...}       one document per row
-//!                     ...
-//! node -> warrenctl   done, or a failure: the code of its cause, and a text
-//! ```
+//! An [`Operation`] is a struct: its request, with its reply, who may call it and whether it changes
+//! something. Services implement operations, and add them to a node's [`Handlers`]. The command
+//! line, the HTTP API and the console only translate. A [`Query`] is what one node asks the others
+//! for an operation.
 //!
-//! `admin/src/dispatch.rs` lists the verbs. Fields of rows have the names of RabbitMQ's columns.
-//! Fields are only ever added: a reader ignores unknown ones and uses defaults for missing ones, so
-//! the tool and the node may have different versions. Only a request that destroys something must
-//! be understood completely: see [`Request::check`].
+//! Fields of requests and replies are only ever added. A reader ignores unknown ones and uses
+//! defaults for missing ones, so the tool and the nodes may have different versions.
 
 use serde::Serialize;
 use serde_json::Value;
 
+mod access;
 pub mod arguments;
+mod audit;
 mod backup;
+pub mod caller;
 pub mod columns;
 mod deprecated;
 mod failure;
+mod form;
+mod handlers;
 mod inspect;
 mod join;
 pub mod json;
 pub mod listed;
+pub mod listing;
+pub mod log_limit;
 mod migration;
 pub mod naming;
 mod node;
+mod operation;
+pub mod pacing;
+mod query;
+mod reply;
 mod request;
 mod signatures;
 #[cfg(test)]
@@ -35,18 +41,27 @@ mod tests;
 pub mod time;
 pub mod topology;
 
+pub use self::access::{Access, Authority, Scope, backend_failed};
 pub use self::arguments::{Argument, Arguments};
+pub use self::audit::Details;
 pub use self::backup::{BackupCall, ImportedRow, PreparedRow, RestoreCall};
+pub use self::caller::Caller;
 pub use self::columns::Front;
 pub use self::deprecated::{deprecated, is_permitted};
 pub use self::failure::{Cause, Failure};
+pub use self::form::{Field, FieldKind, Form};
+pub use self::handlers::{AnyOperation, Handlers, Performing};
 pub use self::inspect::{
     BrowsedRow, DeadLetterGroup, DeadLettersRow, EventRow, FindingRow, FirstDeath, MessageGroupRow,
     MessageRow, OverruledRow, ReplayRow, ReplayState, Scan, SettingRow, Severity,
 };
 pub use self::join::{JoinedRow, MemberRow, NoAddress};
+pub use self::listing::{Columns, Listing, Row, RowSource, SortKey};
 pub use self::migration::{MigrationRow, MovedRow, PAUSE_MS_DEFAULT};
 pub use self::node::{FeatureFlag, Listener, MemoryPart, ProcessRow, expiring};
+pub use self::operation::{Effect, Operation};
+pub use self::query::{EncodedAnswer, Query, encode_query};
+pub use self::reply::{Answer, Document, Removal, Reply, ReplyShape, Written};
 pub use self::request::{Fields, Request};
 
 /// The result of a request. Each row is one JSON document, as text, which takes a fraction of the
@@ -55,7 +70,7 @@ pub type Rows = Result<Vec<String>, Failure>;
 
 /// A row type of a listing. Its field names, in declaration order, are the columns that an operator
 /// can ask for.
-pub trait Row: Default + Serialize {
+pub trait ColumnNames: Default + Serialize {
     fn columns() -> Vec<String> {
         match serde_json::to_value(Self::default()) {
             Ok(Value::Object(fields)) => fields.into_iter().map(|(name, _)| name).collect(),
@@ -64,5 +79,5 @@ pub trait Row: Default + Serialize {
     }
 }
 
-impl Row for FeatureFlag {}
-impl Row for ReplayRow {}
+impl ColumnNames for FeatureFlag {}
+impl ColumnNames for ReplayRow {}

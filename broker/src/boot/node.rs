@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use tokio::sync::watch;
+use warren_api::Handlers;
 use warren_cluster::group::shell::NodeIo;
 use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::group::{DiskSpace, Event, Options, SharedCacheBudget};
@@ -31,7 +32,7 @@ use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use warren_model::name::node_id_from_name;
 use warren_operations::definitions::DefaultAccount;
-use warren_operations::{Admin, Parts, actions};
+use warren_operations::{Broker, Parts, actions};
 use warren_proto::node::{ClockQuery, node_message::Kind};
 use warren_replicas::disk_watch::DiskWatch;
 use warren_replicas::node::{CompletionForwarder, NodeInbox, broadcast_ranges};
@@ -48,6 +49,7 @@ use super::data::OpenDataDir;
 use super::rebuild::StoreMaintenance;
 use crate::joining;
 use crate::process::test_only_env_var;
+use warren_operations::events::publisher;
 
 /// How long a leaving node tries to reach its cluster.
 const LEAVE_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -84,7 +86,7 @@ pub(super) struct Node {
     pub(super) metadata: MetadataClient,
     pub(super) alarms: Arc<Alarms>,
     pub(super) connection_counts: Arc<ConnectionCounts>,
-    pub(super) admin: Admin,
+    pub(super) broker: Broker,
     /// The nodes that bootstrapped the cluster together; none if this one joined it later.
     pub(super) bootstrap_nodes: Vec<NodeId>,
     /// Whether an operator has drained the node, so that it must not serve clients.
@@ -348,7 +350,10 @@ impl Node {
             actions_tx,
             io,
         };
-        let admin = Admin::new(config, parts);
+        let broker = Broker::new(config, parts);
+        let mut handlers = Handlers::new(broker.authority.clone());
+        warren_operations::register(&mut handlers, &broker);
+        broker.install_handlers(handlers);
         let maintenance = StoreMaintenance {
             data_dir: config.node.data_dir.clone(),
             node,
@@ -356,7 +361,7 @@ impl Node {
             disk_space: disk_space.clone(),
             view,
             directory: directory.clone(),
-            admin: admin.clone(),
+            broker: broker.clone(),
         };
         actix::spawn(maintenance.run(ready_rx.clone()));
 
@@ -365,7 +370,7 @@ impl Node {
             directory: directory.clone(),
             metadata: Arc::new(replicas.recipient::<PeerEvent>()),
             sweep,
-            admin_handler: Arc::new(admin.clone()),
+            admin_handler: Arc::new(broker.clone()),
             alarms: alarms.clone(),
             snapshot_stager: SnapshotStager::new(
                 data.store,
@@ -375,7 +380,7 @@ impl Node {
             ),
             disk_watch,
         };
-        let peer_links = peer_links.open(Arc::new(inbox), Arc::new(admin.clone()));
+        let peer_links = peer_links.open(Arc::new(inbox), Arc::new(broker.clone()));
         tracing::info!(
             node = name,
             incarnation = data.incarnation,
@@ -393,7 +398,7 @@ impl Node {
             metadata,
             alarms,
             connection_counts,
-            admin,
+            broker,
             bootstrap_nodes: initial_peers.bootstrap_nodes,
             draining_rx,
             cut_off_rx,
@@ -450,17 +455,19 @@ impl Node {
                 user: config.users.default_user.clone(),
                 vhost: config.users.default_vhost.clone(),
             };
-            self.admin
-                .import_file(path, &default_account, config.definitions.skip_if_unchanged)
-                .await?;
+            warren_operations::definitions::import_file(
+                &self.broker,
+                path,
+                &default_account,
+                config.definitions.skip_if_unchanged,
+            )
+            .await?;
         } else {
             self.report_rejected_default_password(config);
         }
 
         let has_configured_vhost = !config.events.vhost.is_empty();
-        self.admin
-            .declare_event_exchange(has_configured_vhost)
-            .await;
+        publisher::declare_event_exchange(&self.broker, has_configured_vhost).await;
         if config.events.enabled
             && self.metadata.view().catalog().format_version()
                 < warren_proto::version::EVENT_EXCHANGE

@@ -41,8 +41,10 @@ use warren_host::data_dir::{
 };
 use warren_machines::metadata::{GROUP_ID, View};
 use warren_model::name::node_id_from_name;
-use warren_operations::Admin;
-use warren_operations::copies::Verification;
+use warren_operations::Broker;
+use warren_operations::cluster::copies;
+use warren_operations::cluster::copies::Verification;
+use warren_operations::node::facts;
 use warren_replicas::queue::bodies::find_bodies;
 use warren_store::{DamagedStore, RocksStore, UnreadablePolicy};
 
@@ -505,7 +507,7 @@ pub(super) struct StoreMaintenance {
     pub(super) disk_space: Arc<DiskSpace>,
     pub(super) view: View,
     pub(super) directory: Arc<Directory>,
-    pub(super) admin: Admin,
+    pub(super) broker: Broker,
 }
 
 impl StoreMaintenance {
@@ -525,7 +527,7 @@ impl StoreMaintenance {
     /// node asks if it has no [`room`] to copy all of its own damaged store, and must rely on the
     /// copies here.
     async fn verify_on_request(&self) {
-        let mut requests = self.admin.verification().subscribe();
+        let mut requests = copies::verification(&self.broker).subscribe();
         let is_unanswered = |request: &Verification| request.id > 0 && request.is_intact.is_none();
         loop {
             let id = match requests.wait_for(is_unanswered).await {
@@ -538,7 +540,7 @@ impl StoreMaintenance {
             let outcome = self.scan_store_for_damage(Duration::ZERO).await;
             let is_intact = matches!(outcome, Ok(ScrubOutcome::Intact));
 
-            self.admin.verification().send_if_modified(|latest| {
+            copies::verification(&self.broker).send_if_modified(|latest| {
                 // A request that has arrived meanwhile needs a pass of its own.
                 if latest.id != id {
                     return false;
@@ -684,7 +686,7 @@ impl StoreMaintenance {
         );
         loop {
             sleep(RESTART_JITTER_MAX.mul_f64(rand::random())).await;
-            if self.admin.can_all_replicas_vote().await {
+            if facts::can_all_replicas_vote(&self.broker).await {
                 fatal::stop_for_log_error(&error);
             }
         }

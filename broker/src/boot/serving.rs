@@ -19,8 +19,9 @@ use warren_directory::stage::{self, Stage};
 use warren_net::connection::registry::Registry;
 use warren_net::connection::{ListenerConfig, Service, SharedConnectionLimit, tls, websocket};
 use warren_net::listener::{InternalSessions, Listener};
-use warren_operations::listeners::Suspension;
-use warren_operations::{Admin, actions};
+use warren_operations::node::listeners::Suspension;
+use warren_operations::user_sessions::UserSessions;
+use warren_operations::{Broker, actions};
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
 use warren_protocol::DedicatedPorts;
@@ -34,6 +35,9 @@ use super::node::Node;
 use super::{Certificates, ShutdownSignal};
 use crate::process::test_only_env_var;
 use crate::{protocols, startup};
+use warren_operations::cluster::members;
+use warren_operations::events::publisher;
+use warren_operations::migration;
 
 /// The number of sockets that are reserved for AMQP clients, but at most a quarter of all client
 /// sockets. A protocol with a configured connection limit may use the reserved sockets too.
@@ -62,7 +66,7 @@ impl Node {
     ) -> anyhow::Result<Option<Stage>> {
         let service = self.amqp_service(config);
         let services = listener_services(config, &service);
-        let admin = &self.admin;
+        let broker = &self.broker;
         let connections = &service.connections;
         let mut drains = self.draining_rx.clone();
         // Management has its own thread, so that it does not slow down queues and connections.
@@ -72,8 +76,8 @@ impl Node {
         let mut actions_rx = Some(actions_rx);
 
         loop {
-            listen_for_clients(certificates, &services, admin)?;
-            admin.mark_started();
+            listen_for_clients(certificates, &services, broker)?;
+            broker.mark_started();
             if let Some(actions_rx) = actions_rx.take() {
                 self.start_management(config, certificates, &service, actions_rx, &management)?;
                 startup::announce_startup_complete(config);
@@ -85,7 +89,7 @@ impl Node {
                 connections.clone(),
             ));
             let cut_off = self.cut_off_rx.clone();
-            let cut_off_watcher = actix::spawn(suspend_while_cut_off(cut_off, admin.clone()));
+            let cut_off_watcher = actix::spawn(suspend_while_cut_off(cut_off, broker.clone()));
             stage::mark_serving();
             reset::mark_joined(&config.node.data_dir);
             tracing::info!(node = config.node.name, "ready");
@@ -94,7 +98,7 @@ impl Node {
             let is_drained = matches!(transition, ServingTransition::DrainChanged);
             tracing::info!(drains = is_drained, "no longer serving clients");
             cut_off_watcher.abort();
-            admin.listeners().stop_for_clients().await;
+            broker.listeners().stop_for_clients().await;
             connections
                 .shut_down_all(is_drained, SHUTDOWN_TIMEOUT)
                 .await;
@@ -105,12 +109,14 @@ impl Node {
             alarm_reporter.abort();
 
             if let ServingTransition::Stop { next_stage } = transition {
-                admin.bridges().stop(SHUTDOWN_TIMEOUT).await;
+                warren_operations::bridges::bridges(broker)
+                    .stop(SHUTDOWN_TIMEOUT)
+                    .await;
                 if is_drained {
                     connections.shut_down_all(false, SHUTDOWN_TIMEOUT).await;
                 }
-                admin.flush_events(SHUTDOWN_TIMEOUT).await;
-                admin.await_transient_dead_letters(SHUTDOWN_TIMEOUT).await;
+                publisher::flush_events(broker, SHUTDOWN_TIMEOUT).await;
+                members::await_transient_dead_letters(broker, SHUTDOWN_TIMEOUT).await;
                 return Ok(next_stage);
             }
         }
@@ -126,27 +132,32 @@ impl Node {
         actions_rx: actions::Receiver,
         management: &Arbiter,
     ) -> anyhow::Result<()> {
-        let admin = &self.admin;
+        let broker = &self.broker;
+        broker.allow_user_sessions(UserSessions::new(
+            InternalSessions::new(service),
+            management.handle(),
+        ));
         warren_http::start(
             config,
             &certificates.listeners,
-            admin,
+            broker,
             actions_rx,
-            InternalSessions::new(service),
             &management.handle(),
         )?;
-        admin.bridges().start(
+        warren_operations::bridges::bridges(broker).start(
             Arc::clone(&service.shared),
             config.shovel.predeclared,
             config.bridge.tls.clone(),
         );
-        admin.start_migrations(&management.handle(), Arc::clone(&service.shared));
+        migration::start_migrations(broker, &management.handle(), Arc::clone(&service.shared));
 
-        let publisher = admin.clone();
+        let publisher = broker.clone();
         let shared = Arc::clone(&service.shared);
         let protocol = config.events.protocol;
         management.spawn_fn(move || {
-            actix::spawn(publisher.publish_events(shared, protocol));
+            actix::spawn(warren_operations::events::publisher::publish_events(
+                publisher, shared, protocol,
+            ));
         });
         Ok(())
     }
@@ -181,7 +192,7 @@ impl Node {
             exchanges_max: config.cluster.exchanges_max,
             message_size_max: config.amqp.message_size_max,
             handshake_timeout_ms: config.amqp.handshake_timeout_ms,
-            consumer_timeout_ms: self.admin.consumer_timeout_ms(),
+            consumer_timeout_ms: self.broker.consumer_timeout_ms(),
             publish_timeout_ms: config.amqp.publish_timeout_ms,
             unapplied_bytes_max: usize::try_from(config.limits.unapplied_bytes_max)
                 .unwrap_or(usize::MAX),
@@ -211,12 +222,12 @@ impl Node {
             loopback_users: config.users.loopback_users.clone(),
             sasl_mechanisms: config.amqp.auth_mechanisms.clone(),
             anonymous_login: config.users.anonymous(),
-            login_backends: self.admin.logins(),
+            login_backends: self.broker.logins(),
             tls_handshake_timeout_ms: config.tls.handshake_timeout_ms,
             cert_login_name: config.tls.cert_name,
             cluster_name: config.cluster.shown_name(),
             node_name: config.node.name.clone(),
-            traced_vhosts: self.admin.traces(),
+            traced_vhosts: self.broker.traces(),
             publishes_events: config.events.enabled,
             panic_trigger_secret: test_only_env_var("WARREN_TEST_PANICS_ON"),
             ..Limits::default()
@@ -239,9 +250,9 @@ impl Node {
             connections_max,
             admission: AdmissionControl::new(unauthenticated_connections_max(connections_max)),
             linger_permits: Arc::new(Semaphore::new(sockets.lingering)),
-            connections: self.admin.registry(),
+            connections: self.broker.registry(),
             shared_limits: Vec::new(),
-            relay: Arc::new(self.admin.relays()),
+            relay: Arc::new(migration::relays(&self.broker)),
             shared: Arc::new(host::NodeServices {
                 directory: self.directory.clone(),
                 metadata: self.metadata.clone(),
@@ -252,7 +263,7 @@ impl Node {
                     direct_reply_registry: Arc::clone(self.directory.reply_registry()),
                     publish_counts: Arc::default(),
                 },
-                remote_counts: Arc::new(self.admin.clone()),
+                remote_counts: Arc::new(self.broker.clone()),
                 connection_threads: self.worker_threads.clone().into(),
             }),
         }
@@ -372,7 +383,7 @@ fn protocol_service(
 fn listen_for_clients(
     certificates: &Certificates,
     services: &[ListenerService],
-    admin: &Admin,
+    broker: &Broker,
 ) -> anyhow::Result<()> {
     for (kind, credentials) in &certificates.listeners {
         // Listeners that are not for clients, such as the HTTP API's, have no service.
@@ -419,7 +430,7 @@ fn listen_for_clients(
                 tls = credentials.is_some(),
                 "listening for {web}{title} clients"
             );
-            admin.listeners().add(
+            broker.listeners().add(
                 kind,
                 socket_address.ip(),
                 socket_address.port(),
@@ -441,16 +452,16 @@ fn websocket_settings(options: WebSocket) -> websocket::Settings {
 
 /// Closes the client ports and all client connections whenever the node is cut off: it cannot reach
 /// a majority, or its disk is too slow. Opens the ports again afterwards.
-async fn suspend_while_cut_off(mut cut_off: watch::Receiver<Option<CutOffReason>>, admin: Admin) {
+async fn suspend_while_cut_off(mut cut_off: watch::Receiver<Option<CutOffReason>>, broker: Broker) {
     cut_off.mark_changed();
     while cut_off.changed().await.is_ok() {
         let cause = *cut_off.borrow_and_update();
-        admin
+        broker
             .listeners()
             .suspend(Suspension::CutOff, cause.is_some())
             .await;
         if let Some(cause) = cause {
-            admin
+            broker
                 .registry()
                 .close_all_without_waiting(cause.close_text());
         }

@@ -41,7 +41,7 @@ async fn perform(api: Rc<Api>, request: Request) -> Rows {
     let name = request.name("user");
     let no_user = || Failure::new(Cause::NoUser, format!("User \"{name}\" does not exist"));
     let named = |key| Some((key, request.optional(key)?.to_owned()));
-    let (catalog, peer) = (api.admin.catalog(), Ipv4Addr::LOCALHOST.into());
+    let (catalog, peer) = (api.broker.catalog(), Ipv4Addr::LOCALHOST.into());
     let user = HttpCaller::new(
         Principal::internal_user(catalog.user(name).ok_or_else(no_user)?.name.clone()),
         peer,
@@ -61,6 +61,7 @@ async fn perform(api: Rc<Api>, request: Request) -> Rows {
             account: None,
         }),
         outlet: ChunkSink::default(),
+        options: Default::default(),
     };
     let mut replay_rx = None;
     let handler: LocalBoxFuture<'static, Handled> = match request.name("action") {

@@ -79,7 +79,7 @@ async fn answer(call: &Call, rows: Vec<Bound>) -> Handled {
 }
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let rows = queues::vhosts(&catalog, &call)?
         .iter()
         .flat_map(|vhost| Bound::all(&catalog, vhost))
@@ -88,7 +88,7 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn of_queue(api: Rc<Api>, call: Call) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     // RabbitMQ answers 200 for a missing queue, and `rabbitmqadmin bindings delete --idempotently`
     // relies on that.
     let Ok(queue) = queues::known(&catalog, &call) else {
@@ -102,7 +102,7 @@ pub(super) async fn of_queue(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn of_source(api: Rc<Api>, call: Call) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let (vhost, exchange) = (call.name("vhost"), call.exchange("exchange"));
     let rows = match exchange {
         "" => catalog.queues(vhost).cloned().map(Bound::Implied).collect(),
@@ -116,7 +116,7 @@ pub(super) async fn of_source(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn of_exchange(api: Rc<Api>, call: Call) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let destination = Destination::Exchange(ExchangeName::from(call.exchange("exchange")));
     let rows = catalog.bindings_to(call.name("vhost"), &destination);
     answer(&call, rows.cloned().map(Bound::Declared).collect()).await
@@ -133,7 +133,7 @@ fn destination(call: &Call) -> Destination {
 
 /// The bindings between the source and the destination in the path.
 fn found(api: &Api, call: &Call) -> Vec<Bound> {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let (vhost, source) = (call.name("vhost"), call.exchange("source"));
     let destination = destination(call);
     if source.is_empty() {
@@ -192,7 +192,7 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn bind(api: Rc<Api>, call: Call) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let vhost = catalog.vhost(call.name("vhost"));
     vhost.ok_or_else(|| Response::missing("vhost_not_found"))?;
     let fields = call.fields()?;

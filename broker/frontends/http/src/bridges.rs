@@ -8,9 +8,14 @@ use warren_bridge::definition::{SHOVEL_COMPONENT, without_secrets};
 use super::Api;
 use super::request::Call;
 use super::response::{Handled, Response};
+use warren_operations::dispatch;
 
 pub(super) async fn shovel(api: Rc<Api>, call: Call) -> Handled {
-    let (catalog, vhost, name) = (api.admin.catalog(), call.name("vhost"), call.name("shovel"));
+    let (catalog, vhost, name) = (
+        api.broker.catalog(),
+        call.name("vhost"),
+        call.name("shovel"),
+    );
     let parameter = catalog
         .parameter(vhost, SHOVEL_COMPONENT, name)
         .ok_or_else(Response::not_found)?;
@@ -22,12 +27,12 @@ pub(super) async fn shovel(api: Rc<Api>, call: Call) -> Handled {
 /// As in RabbitMQ, deleting a missing shovel succeeds.
 pub(super) async fn delete_shovel(api: Rc<Api>, call: Call) -> Handled {
     if api
-        .admin
+        .broker
         .catalog()
         .parameter(call.name("vhost"), SHOVEL_COMPONENT, call.name("shovel"))
         .is_some()
     {
-        api.admin.perform(call.request("delete_shovel")).await?;
+        dispatch::perform(&api.broker, call.request("delete_shovel")).await?;
     }
     Ok(Response::done())
 }

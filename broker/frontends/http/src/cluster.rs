@@ -24,6 +24,9 @@ use super::outage::need_majority;
 use super::request::Call;
 use super::response::{Handled, Response};
 use super::{Api, list, statistics};
+use warren_operations::clients;
+use warren_operations::dispatch;
+use warren_operations::node::facts;
 
 /// A placeholder, because clients parse Erlang's major version.
 pub(super) const ERLANG_VERSION: &str = "27";
@@ -77,7 +80,7 @@ fn listener(listener: &Listener) -> Value {
 /// With the parameter `vhost`, which RabbitMQ does not have, the totals are those of one virtual
 /// host.
 pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
-    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let (user, catalog) = (user_of(&call)?, api.broker.catalog());
     let spans = statistics::spans(&call)?;
     let only = call.query("vhost").filter(|vhost| !vhost.is_empty());
     let is_meant = |vhost: &str| only.is_none_or(|only| only == vhost);
@@ -93,11 +96,18 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
         .iter()
         .map(|vhost| catalog.exchange_count(&vhost.name))
         .sum();
-    let nodes = api.caches.node_facts.get(api.admin.node_facts());
+    let nodes = api
+        .broker
+        .caches
+        .node_facts
+        .get(facts::node_facts(&api.broker));
     let (nodes, metrics) = join(
         nodes,
-        api.admin
-            .statistics::<StatisticsTotals>(RowKind::Node, spans),
+        warren_operations::statistics::statistics::<StatisticsTotals>(
+            &api.broker,
+            RowKind::Node,
+            spans,
+        ),
     )
     .await;
     let mut totals = StatisticsTotals::default();
@@ -105,7 +115,7 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
         totals.add(node);
     }
     if !is_monitor(user) || only.is_some() {
-        let vhosts = api.vhost_metrics(spans).await;
+        let vhosts = warren_operations::statistics::vhost_metrics(&api.broker, spans).await;
         totals = StatisticsTotals {
             churn: totals.churn,
             ..StatisticsTotals::default()
@@ -116,7 +126,7 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
     }
     if !is_monitor(user) {
         // Count only the connections that the user may see.
-        let mut own = api.admin.connections(false, SampleRanges::default()).await;
+        let mut own = clients::connections(&api.broker, false, SampleRanges::default()).await;
         own.retain(|connection| {
             is_meant(connection.vhost.as_str()) && user.is_user(connection.realm, &connection.user)
         });
@@ -135,11 +145,11 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
         "erlang_version": ERLANG_VERSION,
         "erlang_full_version": ERLANG_FULL_VERSION,
         "crypto_lib_version": CRYPTO,
-        "cluster_name": api.admin.cluster_name(),
+        "cluster_name": warren_operations::node::cluster_name(&api.broker, ),
         "cluster_tags": tags.unwrap_or_else(|| json!({})),
         "node_tags": {},
         "rates_mode": "basic",
-        "default_queue_type": api.admin.default_queue_type(),
+        "default_queue_type": api.broker.default_queue_type(),
         "exchange_types": exchange_types(),
         "sample_retention_policies": {"global": RETENTION, "basic": RETENTION, "detailed": RETENTION},
         "disable_stats": call.is_set("disable_stats"),
@@ -163,7 +173,7 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
             .iter()
             .flat_map(|node| node.listeners.clone())
             .collect();
-        overview.insert("node".to_owned(), api.admin.own_name().into());
+        overview.insert("node".to_owned(), api.broker.own_name().into());
         overview.insert(
             "listeners".to_owned(),
             listeners.iter().map(listener).collect(),
@@ -171,7 +181,7 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
         overview.insert("contexts".to_owned(), contexts(&listeners));
     }
     Ok(Response::json(
-        &list::Columns::of(&call).of_row(Value::Object(overview)),
+        &call.columns().select(Value::Object(overview)),
     ))
 }
 
@@ -181,13 +191,16 @@ type Node = (String, Option<(NodeFacts, StatisticsTotals)>);
 async fn all_nodes(api: &Api, call: &Call) -> Result<Vec<Node>, Response> {
     let spans = statistics::spans(call)?;
     let (facts, metrics) = join(
-        api.admin.node_facts(),
-        api.admin
-            .statistics::<StatisticsTotals>(RowKind::Node, spans),
+        facts::node_facts(&api.broker),
+        warren_operations::statistics::statistics::<StatisticsTotals>(
+            &api.broker,
+            RowKind::Node,
+            spans,
+        ),
     )
     .await;
     let by_name: BTreeMap<_, _> = api
-        .admin
+        .broker
         .nodes()
         .into_iter()
         .map(|(node, name)| (name, node))
@@ -295,9 +308,7 @@ pub(super) async fn node(api: Rc<Api>, call: Call) -> Handled {
     if call.is_set("memory") {
         row.insert("memory".to_owned(), memory_of(&node));
     }
-    Ok(Response::json(
-        &list::Columns::of(&call).of_row(Value::Object(row)),
-    ))
+    Ok(Response::json(&call.columns().select(Value::Object(row))))
 }
 
 /// RabbitMQ's memory breakdown. The categories that Warren does not measure are 0.
@@ -372,7 +383,9 @@ pub(super) async fn whoami(_: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn name(api: Rc<Api>, _: Call) -> Handled {
-    Ok(Response::json(&json!({"name": api.admin.cluster_name()})))
+    Ok(Response::json(
+        &json!({"name": warren_operations::node::cluster_name(&api.broker, )}),
+    ))
 }
 
 pub(super) async fn version(_: Rc<Api>, _: Call) -> Handled {
@@ -382,7 +395,7 @@ pub(super) async fn version(_: Rc<Api>, _: Call) -> Handled {
 /// What the console's header shows. It asks no other node.
 pub(super) async fn about(api: Rc<Api>, _: Call) -> Handled {
     Ok(Response::json(
-        &json!({"cluster_name": api.admin.cluster_name(), "version": env!("CARGO_PKG_VERSION")}),
+        &json!({"cluster_name": warren_operations::node::cluster_name(&api.broker, ), "version": env!("CARGO_PKG_VERSION")}),
     ))
 }
 
@@ -395,7 +408,7 @@ pub(super) async fn extensions(_: Rc<Api>, _: Call) -> Handled {
 pub(super) async fn nothing(api: Rc<Api>, call: Call) -> Handled {
     let vhost = call.name("vhost");
     if !vhost.is_empty() {
-        api.admin
+        api.broker
             .catalog()
             .vhost(vhost)
             .ok_or_else(Response::not_found)?;
@@ -404,9 +417,7 @@ pub(super) async fn nothing(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn deprecated_features(api: Rc<Api>, call: Call) -> Handled {
-    let environment = api
-        .admin
-        .perform(call.request("environment"))
+    let environment = dispatch::perform(&api.broker, call.request("environment"))
         .await?
         .pop()
         .unwrap_or_default();
@@ -422,7 +433,7 @@ pub(super) async fn deprecated_features(api: Rc<Api>, call: Call) -> Handled {
 
 /// The id of the node named in the request's path.
 fn node_id(api: &Api, call: &Call) -> Result<NodeId, Response> {
-    let nodes = api.admin.nodes();
+    let nodes = api.broker.nodes();
     let named = nodes
         .into_iter()
         .find(|(_, name)| name == call.name("node"));
@@ -432,9 +443,12 @@ fn node_id(api: &Api, call: &Call) -> Result<NodeId, Response> {
 async fn logins(api: &Api, call: &Call) -> Result<Vec<(LoginSource, Logins)>, Response> {
     let (node, rows) = (
         node_id(api, call)?,
-        api.admin
-            .statistics(RowKind::Logins, SampleRanges::default())
-            .await,
+        warren_operations::statistics::statistics(
+            &api.broker,
+            RowKind::Logins,
+            SampleRanges::default(),
+        )
+        .await,
     );
     Ok(rows
         .into_iter()
@@ -446,7 +460,7 @@ pub(super) async fn auth_attempts(api: Rc<Api>, call: Call) -> Handled {
     let sources = logins(&api, &call).await?;
     let row = |protocol| login_row(protocol, None, Logins::sum_for_protocol(protocol, &sources));
     let served = api
-        .admin
+        .broker
         .own_statistics()
         .protocol_totals()
         .into_iter()
@@ -470,7 +484,7 @@ pub(super) async fn auth_attempts_by_source(api: Rc<Api>, call: Call) -> Handled
 
 pub(super) async fn reset_auth_attempts(api: Rc<Api>, call: Call) -> Handled {
     let node = node_id(&api, &call)?;
-    api.admin.reset_login_counts(node).await;
+    warren_operations::statistics::reset_login_counts(&api.broker, node).await;
     Ok(Response::done())
 }
 
@@ -495,7 +509,7 @@ pub(super) async fn reset(api: Rc<Api>, call: Call) -> Handled {
 pub(super) async fn rebalance(api: Rc<Api>, _: Call) -> Handled {
     need_majority(&api)?;
     actix_rt::spawn(async move {
-        match catch_future_panic(api.admin.perform(Request::new("rebalance"))).await {
+        match catch_future_panic(dispatch::perform(&api.broker, Request::new("rebalance"))).await {
             Ok(Ok(_)) => {}
             Ok(Err(failure)) => tracing::warn!(
                 reason = failure.text,

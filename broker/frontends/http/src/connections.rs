@@ -16,7 +16,7 @@ use warren_operations::clients::{
     DOWN, channel_fields, channel_name, connection_fields, consumer_fields, pid,
 };
 use warren_operations::definitions::arguments::to_json;
-use warren_operations::queue_row::{QueueRow, Replicas};
+use warren_operations::queues::row::{QueueRow, Replicas};
 use warren_proto::GroupId;
 use warren_proto::record::SessionId;
 use warren_session::session::describe::{ChannelInfo, ConnectionInfo};
@@ -27,6 +27,8 @@ use super::request::Call;
 use super::response::{Handled, Response};
 use super::statistics::spans;
 use super::{Api, list, queues};
+use warren_operations::clients;
+use warren_operations::dispatch;
 
 /// The close reason if the request has no `X-Reason` header.
 const REASON: &str = "Closed via management plugin";
@@ -35,8 +37,7 @@ const REASON: &str = "Closed via management plugin";
 pub(super) type Clients = BTreeMap<SessionId, ConnectionInfo>;
 
 pub(super) async fn clients(api: &Api) -> Clients {
-    api.admin
-        .connections(false, SampleRanges::default())
+    clients::connections(&api.broker, false, SampleRanges::default())
         .await
         .into_iter()
         .map(|one| (one.session, one))
@@ -68,12 +69,12 @@ pub async fn visible(
 ) -> Result<Vec<ConnectionInfo>, Response> {
     let (vhost, user) = (call.name("vhost"), user_of(call)?);
     if !vhost.is_empty() {
-        api.admin
+        api.broker
             .catalog()
             .vhost(vhost)
             .ok_or_else(Response::not_found)?;
     }
-    let mut all = api.admin.connections(with_channels, spans(call)?).await;
+    let mut all = clients::connections(&api.broker, with_channels, spans(call)?).await;
     // A connection that has not logged in yet has no owner.
     all.retain(|one| {
         (vhost.is_empty() || one.vhost == vhost)
@@ -89,9 +90,7 @@ async fn named(
     with_channels: bool,
     spans: SampleRanges,
 ) -> Result<ConnectionInfo, Response> {
-    let mut all = api
-        .admin
-        .connections(with_channels, spans)
+    let mut all = clients::connections(&api.broker, with_channels, spans)
         .await
         .into_iter();
     let found = all
@@ -129,7 +128,7 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
     let row = connection_row(&named(&api, &call, false, spans(&call)?).await?);
-    Ok(Response::json(&list::Columns::of(&call).of_row(row)))
+    Ok(Response::json(&call.columns().select(row)))
 }
 
 pub(super) async fn of_user(api: Rc<Api>, call: Call) -> Handled {
@@ -162,7 +161,7 @@ pub async fn close(api: Rc<Api>, call: Call) -> Handled {
         .with("pid", pid(&row.node, row.session.id))
         .with("reason", reason(&call));
     // The connection may have closed meanwhile.
-    let _closed = api.admin.perform(request).await;
+    let _closed = dispatch::perform(&api.broker, request).await;
     Ok(Response::done())
 }
 
@@ -173,25 +172,24 @@ pub(super) async fn close_of_user(api: Rc<Api>, call: Call) -> Handled {
         call.name("user"),
         is_administrator,
     )?;
-    api.admin
-        .perform(
-            call.request("close_connections")
-                .with("reason", reason(&call)),
-        )
-        .await?;
+    dispatch::perform(
+        &api.broker,
+        call.request("close_connections")
+            .with("reason", reason(&call)),
+    )
+    .await?;
     Ok(Response::done())
 }
 
 /// A connection's AMQP 1.0 sessions, with their links.
 pub(super) async fn sessions(api: Rc<Api>, call: Call) -> Handled {
-    let rows = api
-        .admin
-        .sessions(
-            named(&api, &call, false, SampleRanges::default())
-                .await?
-                .session,
-        )
-        .await;
+    let rows = clients::sessions(
+        &api.broker,
+        named(&api, &call, false, SampleRanges::default())
+            .await?
+            .session,
+    )
+    .await;
     list::answer(
         &call,
         rows,
@@ -238,14 +236,14 @@ pub(super) async fn channels(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn channel(api: Rc<Api>, call: Call) -> Handled {
-    let connections = api.admin.connections(true, spans(&call)?).await;
+    let connections = clients::connections(&api.broker, true, spans(&call)?).await;
     let found = connections
         .iter()
         .flat_map(channels_of)
         .find(|(name, ..)| name == call.name("channel"));
     let found @ (_, connection, channel) = &found.ok_or_else(Response::not_found)?;
     check_access(&call, connection.realm, &connection.user, is_monitor)?;
-    let (mut row, catalog) = (channel_row(found), api.admin.catalog());
+    let (mut row, catalog) = (channel_row(found), api.broker.catalog());
     [row["publishes"], row["deliveries"]] = items(&api, &catalog, connection, channel.number)
         .await
         .map(Value::Array);
@@ -268,16 +266,15 @@ async fn items(
     number: u16,
 ) -> [Vec<Value>; 2] {
     let (session, vhost) = (connection.session, &connection.vhost);
-    let rows = api
-        .admin
-        .statistics(
-            RowKind::Channel {
-                session: session.id,
-                number,
-            },
-            SampleRanges::default(),
-        )
-        .await;
+    let rows = warren_operations::statistics::statistics(
+        &api.broker,
+        RowKind::Channel {
+            session: session.id,
+            number,
+        },
+        SampleRanges::default(),
+    )
+    .await;
     let own = rows
         .into_iter()
         .filter_map(|(node, row)| (node == session.node).then_some(row));
@@ -312,7 +309,7 @@ pub(super) fn consumer(
             warren_model::types::Value::I32(timeout_ms) => u64::try_from(*timeout_ms).ok(),
             _ => None,
         });
-    let of_node = api.admin.consumer_timeout_ms().load(Ordering::Relaxed);
+    let of_node = api.broker.consumer_timeout_ms().load(Ordering::Relaxed);
     row["consumer_timeout"] = own
         .or(queue.settings.consumer_timeout_ms)
         .unwrap_or(of_node)
@@ -340,22 +337,27 @@ async fn consumed_replicas(
     api: &Rc<Api>,
     call: &Call,
     queues: &[&Arc<Queue>],
-) -> Result<Rc<Replicas>, Response> {
-    let leaders = api.leaders_of(call, queues).await?;
+) -> Result<std::sync::Arc<Replicas>, Response> {
+    let leaders = warren_operations::statistics::leaders_of(
+        &api.broker,
+        crate::statistics::spans(call)?,
+        queues,
+    )
+    .await;
     let is_consumed = |group: &GroupId| {
         leaders
             .get(group)
             .is_none_or(|(_, metrics)| metrics.gauges.consumers > 0)
     };
-    Ok(api
-        .query_replicas(
-            queues
-                .iter()
-                .map(|queue| queue.group)
-                .filter(is_consumed)
-                .collect(),
-        )
-        .await)
+    Ok(warren_operations::statistics::query_replicas(
+        &api.broker,
+        queues
+            .iter()
+            .map(|queue| queue.group)
+            .filter(is_consumed)
+            .collect(),
+    )
+    .await)
 }
 
 fn consumers_of<'a>(
@@ -370,7 +372,7 @@ fn consumers_of<'a>(
 }
 
 pub(super) async fn consumers(api: Rc<Api>, call: Call) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let (vhosts, user) = (queues::vhosts(&catalog, &call)?, user_of(&call)?);
     let seen = vhosts
         .iter()

@@ -194,7 +194,7 @@ mod tests {
     /// parallel.
     #[test]
     fn the_first_view_is_small() {
-        let page = include_str!("../console/index.html");
+        let page = include_str!("../../console/index.html");
         let is_first = |file: &&File| {
             file.path == "index.html" || page.contains(&format!("\"{}\"", file.path))
         };

@@ -8,12 +8,13 @@ use warren_operations::definitions::confine_to_vhost;
 use super::Api;
 use super::request::Call;
 use super::response::{Handled, Response};
+use warren_operations::dispatch;
 
 fn vhost(api: &Api, call: &Call) -> Result<Option<String>, Response> {
     let vhost =
         Some(call.name("vhost")).filter(|_| call.names.iter().any(|(key, _)| *key == "vhost"));
     match vhost {
-        Some(vhost) if !api.admin.view().vhost_exists(vhost) => {
+        Some(vhost) if !api.broker.view().vhost_exists(vhost) => {
             Err(Response::bad_request("vhost_not_found"))
         }
         vhost => Ok(vhost.map(str::to_owned)),
@@ -22,10 +23,11 @@ fn vhost(api: &Api, call: &Call) -> Result<Option<String>, Response> {
 
 pub(super) async fn export(api: Rc<Api>, call: Call) -> Handled {
     let vhost = vhost(&api, &call)?;
-    let pieces = api
-        .admin
-        .perform(Request::new("export_definitions").with("vhost", vhost))
-        .await?;
+    let pieces = dispatch::perform(
+        &api.broker,
+        Request::new("export_definitions").with("vhost", vhost),
+    )
+    .await?;
     let text: String = pieces.iter().filter_map(|piece| piece.as_str()).collect();
     let answer = Response::text(text);
     let Some(name) = call.query("download") else {
@@ -55,10 +57,12 @@ pub(super) async fn import(api: Rc<Api>, call: Call) -> Handled {
     } else {
         text.to_owned()
     };
-    api.admin
-        .perform(call.request("import_definitions").with("text", definitions))
-        .await?;
-    api.caches.invalidate();
+    dispatch::perform(
+        &api.broker,
+        call.request("import_definitions").with("text", definitions),
+    )
+    .await?;
+    api.broker.caches.invalidate();
     Ok(Response::done())
 }
 

@@ -9,7 +9,8 @@ use super::Api;
 use super::access::Access;
 use super::request::Call;
 use super::response::{Handled, Response};
-use super::routes::{self, Route};
+use super::route::Route;
+use super::routes;
 
 pub(super) async fn get(api: Rc<Api>, _: Call) -> Handled {
     Ok(Response::json(&description(&api.path_prefix)))
@@ -38,10 +39,7 @@ fn description(prefix: &str) -> Value {
 }
 
 fn operation(route: &Route) -> Value {
-    let names = route
-        .path
-        .split('/')
-        .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+    let names = route.placeholders();
     let parameters = names.map(
         |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}),
     );

@@ -15,43 +15,51 @@ use super::objects::fields;
 use super::request::Call;
 use super::response::{Handled, Response};
 use super::{Api, list, queues, statistics};
+use warren_operations::queues::hidden;
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let vhosts = queues::vhosts(&catalog, &call)?;
     let exchanges: Vec<&Arc<Exchange>> = vhosts
         .iter()
         .flat_map(|vhost| catalog.exchanges(vhost))
         .collect();
     let vhost = Some(call.name("vhost")).filter(|vhost| !vhost.is_empty());
-    let metrics = api
-        .exchange_metrics(vhost, None, statistics::spans(&call)?)
-        .await;
+    let metrics = warren_operations::statistics::exchange_metrics(
+        &api.broker,
+        vhost,
+        None,
+        statistics::spans(&call)?,
+    )
+    .await;
     let row = |exchange: &&Arc<Exchange>| row(exchange, &metrics);
     list::answer(&call, exchanges, |exchange| exchange.name.as_str(), row).await
 }
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let (vhost, name) = (call.name("vhost"), call.exchange("exchange"));
     let exchange = catalog
         .exchange(vhost, name)
         .ok_or_else(Response::not_found)?;
     let spans = statistics::spans(&call)?;
-    let metrics = api.exchange_metrics(Some(vhost), Some(name), spans).await;
+    let metrics = warren_operations::statistics::exchange_metrics(
+        &api.broker,
+        Some(vhost),
+        Some(name),
+        spans,
+    )
+    .await;
     let mut row = fields(row(exchange, &metrics));
     row.extend(
-        api.admin
-            .delayed_counts(exchange)
+        hidden::delayed_counts(&api.broker, exchange)
             .await
             .map(fields)
             .unwrap_or_default(),
     );
     row.insert("incoming".to_owned(), json!([]));
     row.insert("outgoing".to_owned(), json!([]));
-    Ok(Response::json(
-        &list::Columns::of(&call).of_row(Value::Object(row)),
-    ))
+    Ok(Response::json(&call.columns().select(Value::Object(row))))
 }
 
 fn row(exchange: &Arc<Exchange>, metrics: &statistics::Exchanges) -> Value {
@@ -73,7 +81,7 @@ fn row(exchange: &Arc<Exchange>, metrics: &statistics::Exchanges) -> Value {
 pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, name) = (call.name("vhost"), call.exchange("exchange"));
     let fields = call.fields()?;
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     catalog
         .vhost(vhost)
         .ok_or_else(|| Response::missing("vhost_not_found"))?;
@@ -97,7 +105,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
 
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
     let name = call.exchange("exchange");
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     catalog
         .exchange(call.name("vhost"), name)
         .ok_or_else(Response::not_found)?;

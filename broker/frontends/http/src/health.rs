@@ -7,12 +7,15 @@ use serde_json::{Value, json};
 use warren_config::listeners;
 use warren_machines::metadata::Queue;
 use warren_model::pattern::Pattern;
-use warren_operations::queue_row::QueueRow;
+use warren_operations::queues::row::QueueRow;
 
 use super::objects::fields;
 use super::request::Call;
 use super::response::{Handled, Response};
 use super::{Api, list};
+use warren_operations::cluster::members;
+use warren_operations::dispatch;
+use warren_operations::node::facts;
 
 fn ok() -> Handled {
     Ok(Response::text(r#"{"status":"ok"}"#))
@@ -36,7 +39,7 @@ fn queue_row(queue: &Queue) -> Value {
 /// Fails while nothing can be declared through this node: it has no majority, or is stuck in an
 /// entry.
 fn check_metadata(api: &Api) -> Handled {
-    if api.admin.is_metadata_stalled() {
+    if facts::is_metadata_stalled(&api.broker) {
         return failed("The metadata do not advance on this node", json!({}));
     }
     ok()
@@ -47,16 +50,16 @@ async fn check_alarms(api: &Api, node: Option<&str>) -> Handled {
     check_metadata(api)?;
     let mut alarms = Vec::new();
     let facts = match node {
-        Some(node) if node == api.admin.own_name() => vec![api.admin.own_facts()],
+        Some(node) if node == api.broker.own_name() => vec![facts::own_facts(&api.broker)],
         Some(node) => {
-            let mut facts = api.admin.node_facts().await;
+            let mut facts = facts::node_facts(&api.broker).await;
             facts.retain(|facts| facts.name == node);
             if facts.is_empty() {
                 return failed("The node does not answer", json!({}));
             }
             facts
         }
-        None => api.admin.node_facts().await,
+        None => facts::node_facts(&api.broker).await,
     };
     for facts in facts {
         let resources = [(facts.memory_alarm, "memory"), (facts.disk_alarm, "disk")];
@@ -82,11 +85,11 @@ pub(super) async fn alarms(api: Rc<Api>, _: Call) -> Handled {
 }
 
 pub(super) async fn local_alarms(api: Rc<Api>, _: Call) -> Handled {
-    check_alarms(&api, Some(api.admin.own_name())).await
+    check_alarms(&api, Some(api.broker.own_name())).await
 }
 
 pub(super) async fn is_in_service(api: Rc<Api>, _: Call) -> Handled {
-    let facts = api.admin.own_facts();
+    let facts = facts::own_facts(&api.broker);
     if facts.has_started && !facts.is_draining {
         return check_metadata(&api);
     }
@@ -94,11 +97,11 @@ pub(super) async fn is_in_service(api: Rc<Api>, _: Call) -> Handled {
 }
 
 pub(super) async fn is_ready(api: Rc<Api>, call: Call) -> Handled {
-    if api.admin.listeners().for_clients().is_empty() {
+    if api.broker.listeners().for_clients().is_empty() {
         return failed("The node does not listen for clients", json!({}));
     }
     // The node may still serve its clients, but new ones are better off elsewhere.
-    if let Some(sickness) = api.admin.own_facts().disk_sickness {
+    if let Some(sickness) = facts::own_facts(&api.broker).disk_sickness {
         return failed(sickness, json!({}));
     }
     is_in_service(api.clone(), call.clone()).await?;
@@ -106,7 +109,7 @@ pub(super) async fn is_ready(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn has_room(api: Rc<Api>, _: Call) -> Handled {
-    let facts = api.admin.own_facts();
+    let facts = facts::own_facts(&api.broker);
     if facts.connections < facts.connections_max {
         return ok();
     }
@@ -117,13 +120,13 @@ pub(super) async fn has_room(api: Rc<Api>, _: Call) -> Handled {
 }
 
 pub(super) async fn is_complete(api: Rc<Api>, _: Call) -> Handled {
-    let (size, target) = api.admin.size_and_target();
+    let (size, target) = facts::size_and_target(&api.broker);
     if size >= target {
         return ok();
     }
     failed(
         "Not all nodes have joined the cluster",
-        json!({"online": api.admin.running().len(), "size": size, "target": target}),
+        json!({"online": api.broker.running().len(), "size": size, "target": target}),
     )
 }
 
@@ -132,9 +135,7 @@ pub(super) async fn port(api: Rc<Api>, call: Call) -> Handled {
         .name("port")
         .parse()
         .map_err(|_| Response::bad_request("Invalid port"))?;
-    let ports: Vec<u16> = api
-        .admin
-        .own_facts()
+    let ports: Vec<u16> = facts::own_facts(&api.broker)
         .listeners
         .iter()
         .map(|listener| listener.port)
@@ -157,7 +158,7 @@ fn protocol(name: &str) -> &str {
 }
 
 pub(super) async fn protocols(api: Rc<Api>, call: Call) -> Handled {
-    let listeners = api.admin.own_facts().listeners;
+    let listeners = facts::own_facts(&api.broker).listeners;
     let active: Vec<&str> = listeners
         .iter()
         .map(|listener| listener.protocol.as_str())
@@ -188,12 +189,12 @@ pub(super) async fn always(_: Rc<Api>, _: Call) -> Handled {
 }
 
 pub(super) async fn is_critical(api: Rc<Api>, _: Call) -> Handled {
-    if api.admin.nodes().len() == 1 {
+    if api.broker.nodes().len() == 1 {
         return Ok(Response::text(
             r#"{"status":"ok","reason":"single node cluster"}"#,
         ));
     }
-    let critical = api.admin.critical_queues().await;
+    let critical = members::critical_queues(&api.broker).await;
     if critical.is_empty() {
         return ok();
     }
@@ -207,7 +208,7 @@ pub(super) async fn is_critical(api: Rc<Api>, _: Call) -> Handled {
 pub(super) async fn certificates(api: Rc<Api>, call: Call) -> Handled {
     let within = call.name("within").parse::<i64>();
     let within = within.map_err(|_| Response::bad_request("Invalid expiration value."))?;
-    let certificates = api.admin.perform(call.request("certificates")).await?;
+    let certificates = dispatch::perform(&api.broker, call.request("certificates")).await?;
     let expired = warren_api::expiring(&certificates, within, call.name("unit"))?;
     if expired.is_empty() {
         return ok();
@@ -217,7 +218,7 @@ pub(super) async fn certificates(api: Rc<Api>, call: Call) -> Handled {
 
 /// Passes once the metadata are bootstrapped, while they advance.
 pub(super) async fn metadata(api: Rc<Api>, _: Call) -> Handled {
-    if api.admin.catalog().is_bootstrapped() {
+    if api.broker.catalog().is_bootstrapped() {
         return check_metadata(&api);
     }
     failed("Metadata store has not yet been initialized", json!({}))
@@ -225,7 +226,7 @@ pub(super) async fn metadata(api: Rc<Api>, _: Call) -> Handled {
 
 pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Handled {
     let vhost = Some(call.name("vhost")).filter(|vhost| !vhost.is_empty());
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let is_meant = |queue: &&Arc<Queue>| {
         queue.kind == warren_machines::metadata::Kind::Quorum
             && !queue.is_hidden()
@@ -241,8 +242,14 @@ pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Handled {
         })
         .await?;
     }
-    let leaders = api.leaders_of(&call, &meant).await?;
-    let replicas = api.replicas_of(&meant, &leaders, |_| false).await;
+    let leaders = warren_operations::statistics::leaders_of(
+        &api.broker,
+        crate::statistics::spans(&call)?,
+        &meant,
+    )
+    .await;
+    let replicas =
+        warren_operations::statistics::replicas_of(&api.broker, &meant, &leaders, |_| false).await;
     let queues: Vec<Value> = meant
         .into_iter()
         .filter(|queue| {
@@ -265,14 +272,14 @@ pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Handled {
 pub(super) async fn node(api: Rc<Api>, call: Call) -> Handled {
     let node = call.name("node");
     let node = if node.is_empty() {
-        api.admin.own_name()
+        api.broker.own_name()
     } else {
         node
     };
-    if !api.admin.nodes().values().any(|known| known == node) {
+    if !api.broker.nodes().values().any(|known| known == node) {
         return Err(Response::not_found());
     }
-    if !api.admin.running().iter().any(|running| running == node) {
+    if !api.broker.running().iter().any(|running| running == node) {
         return failed("The node does not run", json!({}));
     }
     check_alarms(&api, Some(node)).await
@@ -280,7 +287,7 @@ pub(super) async fn node(api: Rc<Api>, call: Call) -> Handled {
 
 pub(super) async fn aliveness(api: Rc<Api>, call: Call) -> Handled {
     let vhost = call.name("vhost");
-    api.admin
+    api.broker
         .catalog()
         .vhost(vhost)
         .ok_or_else(Response::not_found)?;

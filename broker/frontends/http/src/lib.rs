@@ -5,7 +5,7 @@
 //!                                                      └── client: a session of the requesting user
 //! ```
 //!
-//! Every node answers for the whole cluster. [`Admin`] queries the other nodes in parallel; if one
+//! Every node answers for the whole cluster. [`Broker`] queries the other nodes in parallel; if one
 //! does not answer in time, its rows have no statistics. The API runs on its own thread, so that
 //! monitoring does not slow down messaging.
 //!
@@ -19,11 +19,10 @@
 use warren_config::{Config, HttpRules};
 use warren_machines::auth::HttpCaller;
 use warren_model::types::Table;
-use warren_net::listener::InternalSessions;
-use warren_operations::Admin;
-use warren_operations::definitions::arguments::table_from_json;
+use warren_operations::Broker;
+use warren_operations::user_sessions as client;
 use warren_session::internal::Client;
-use warren_session::session::{Limits, Reason, Refusal, Request};
+use warren_session::session::{Limits, Refusal, Request};
 
 use self::cache::Caches;
 use self::permits::Budget;
@@ -32,13 +31,11 @@ use self::response::Response;
 use self::sign_in::provider::Provider;
 
 pub mod access;
-mod accounts;
 mod actions;
 mod bindings;
 mod body;
 mod bridges;
 mod cache;
-mod client;
 mod cluster;
 pub mod connections;
 pub mod console;
@@ -46,6 +43,7 @@ mod definitions;
 mod description;
 mod exchanges;
 mod health;
+mod legacy_routes;
 mod list;
 mod login;
 mod messages;
@@ -60,6 +58,7 @@ mod queues;
 mod replicas;
 pub mod request;
 pub mod response;
+pub mod route;
 pub mod routes;
 mod server;
 mod sign_in;
@@ -72,7 +71,7 @@ pub use server::start;
 
 /// The state shared by all handlers.
 pub struct Api {
-    pub admin: Admin,
+    pub broker: Broker,
     path_prefix: String,
     rules: HttpRules,
     caches: Caches,
@@ -84,60 +83,47 @@ pub struct Api {
 }
 
 impl Api {
-    fn new(
-        config: &Config,
-        admin: Admin,
-        sessions: InternalSessions,
-        provider: Option<Provider>,
-    ) -> Self {
+    fn new(config: &Config, broker: Broker, provider: Option<Provider>) -> Self {
         let rules = config.management.rules.clone();
         Self {
-            admin,
+            caches: Caches::new(&broker),
+            broker,
             path_prefix: config.management.path_prefix.clone(),
-            caches: Caches::new(),
-            remote_budget: Budget::new(sessions.with_own_permits(), rules.body_size_max),
-            budget: Budget::new(sessions, rules.body_size_max),
+            remote_budget: Budget::new(rules.body_size_max),
+            budget: Budget::new(rules.body_size_max),
             rules,
             provider,
         }
     }
 
     fn budget_of(&self, user: &HttpCaller) -> &Budget {
-        if access::is_remote(user) {
+        if warren_api::caller::has_remote_permissions(user) {
             &self.remote_budget
         } else {
             &self.budget
         }
     }
 
+    // LEGACY: all below goes. Operations use `user_sessions`.
     fn limits(&self) -> &Limits {
-        &self.budget.sessions.shared().limits
+        self.broker
+            .user_sessions()
+            .expect("the node serves")
+            .limits()
     }
 
-    /// Converts the `arguments` field of a request to declare or bind into an AMQP table, and
-    /// checks its size.
     fn arguments(&self, fields: &Fields) -> Result<Table, Response> {
-        let arguments = table_from_json(&fields.object("arguments")?)
-            .map_err(|error| Response::bad_request(error.to_string()))?;
-        client::check_arguments(&arguments, self.limits())?;
-        Ok(arguments)
+        Ok(client::arguments_of(
+            &self.broker,
+            &fields.object("arguments")?,
+        )?)
     }
 
-    /// Opens a session as the requesting user.
     async fn client(&self, call: &Call, vhost: &str) -> Result<Client, Refusal> {
-        let login = call
-            .login
-            .as_ref()
-            .ok_or_else(|| Refusal::new(Reason::AccessRefused, "nobody is logged in"))?;
-        client::open(self, &login.user, vhost).await
+        client::open(&self.broker, &call.caller(), vhost).await
     }
 
-    /// Executes one request as the requesting user, in the virtual host from the path.
-    async fn ask(&self, call: &Call, request: Request<'_>) -> Result<(), Refusal> {
-        let mut client = self.client(call, call.name("vhost")).await?;
-        client.request(request).await?;
-        client.close().await?;
-        self.caches.invalidate();
-        Ok(())
+    async fn ask(&self, call: &Call, request: Request<'_>) -> Result<(), Response> {
+        Ok(client::execute(&self.broker, &call.caller(), call.name("vhost"), request).await?)
     }
 }

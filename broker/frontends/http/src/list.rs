@@ -2,10 +2,11 @@
 //!
 //! Rows are rendered one at a time and streamed, so that a long list takes little memory.
 
-use std::cmp::Ordering;
-
 use serde_json::{Map, Value, json};
-use tokio::time::{Duration, Instant};
+use warren_api::listing::Rows;
+pub(super) use warren_api::listing::sorted;
+pub(super) use warren_api::pacing::{Slice, matching, try_match};
+pub(super) use warren_api::{Columns, SortKey as Key};
 use warren_model::pattern::Pattern;
 
 use super::body::CHUNK_LEN;
@@ -15,13 +16,6 @@ use super::response::{Handled, Response};
 
 const PAGE_SIZE: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
-/// The total time that one request may spend matching its regular expression.
-const MATCH_BUDGET: Duration = Duration::from_secs(1);
-/// The steps that it may spend on one name, during which it cannot yield.
-const MATCH_STEPS_MAX: usize = 64 << 10;
-/// How long a request works before yielding to other requests.
-const SLICE: Duration = Duration::from_millis(2);
-
 /// The name of the row at each position. Rows are known by their positions, so that all lists share
 /// one compiled copy of this module.
 type Names<'a, 'name> = &'a dyn Fn(usize) -> &'name str;
@@ -95,142 +89,26 @@ pub(super) async fn search(
     let pattern = pattern.map_err(|error| {
         Response::bad_request(format!("name is no regular expression: {error}"))
     })?;
-    matching("name", items, |item| try_match(&pattern, name(*item))).await
+    Ok(matching("name", items, |item| try_match(&pattern, name(*item))).await?)
 }
 
-/// Matches a client's expression against one name; `None` if that takes too long.
-pub(super) fn try_match(pattern: &Pattern, name: &str) -> Option<bool> {
-    pattern
-        .match_within_budget(name, MATCH_STEPS_MAX)
-        .map(|result| result.is_match)
+/// Responds with the rows that the query selects, sorted and paginated as it says.
+pub(super) async fn paged(call: &Call, rows: &Rows) -> Handled {
+    answer_sorted(
+        call,
+        rows.len(),
+        &|position| rows.name(position),
+        &|position, path| rows.sort_key(position, path),
+        &|position, columns| Row::Json(rows.json(position, columns)),
+    )
+    .await
 }
 
-/// Keeps the items that match the client's regular expression in `parameter`. Yields to other
-/// requests meanwhile, and fails after [`MATCH_BUDGET`] or when `is_match` gives up.
-pub(super) async fn matching<T>(
-    parameter: &str,
-    items: Vec<T>,
-    is_match: impl Fn(&T) -> Option<bool>,
-) -> Result<Vec<T>, Response> {
-    let too_slow = || {
-        Response::bad_request(format!(
-            "the regular expression in {parameter} takes too long"
-        ))
-    };
-    let mut kept = Vec::new();
-    let (mut spent, mut resumed) = (Duration::ZERO, Instant::now());
-    for item in items {
-        if is_match(&item).ok_or_else(too_slow)? {
-            kept.push(item);
-        }
-        let slice = resumed.elapsed();
-        if slice >= SLICE {
-            spent += slice;
-            if spent > MATCH_BUDGET {
-                return Err(too_slow());
-            }
-            tokio::task::yield_now().await;
-            resumed = Instant::now();
-        }
-    }
-    Ok(kept)
-}
-
-/// The requested columns, each a path into the row. `None` selects all.
-#[derive(Clone, Debug)]
-pub(super) struct Columns(Option<Vec<Vec<String>>>);
-
-impl Columns {
-    pub(super) fn of(call: &Call) -> Self {
-        let text = call.query("columns").filter(|text| !text.is_empty());
-        let path = |column: &str| column.split('.').map(str::to_owned).collect();
-        Self(text.map(|text| {
-            // Each column copies its value, so one that repeats or lies within another must go.
-            let mut paths: Vec<(usize, Vec<String>)> =
-                text.split(',').map(path).enumerate().collect();
-            paths.sort_by(|one, other| one.1.cmp(&other.1));
-            paths.dedup_by(|later, earlier| later.1.starts_with(&earlier.1));
-            paths.sort_unstable_by_key(|(at, _)| *at);
-            paths.into_iter().map(|(_, path)| path).collect()
-        }))
-    }
-
-    /// Whether the top-level field `name`, or a part of it, is wanted.
-    pub(super) fn has(&self, name: &str) -> bool {
-        let starts_there = |path: &Vec<String>| path.first().is_some_and(|first| first == name);
-        self.0
-            .as_ref()
-            .is_none_or(|columns| columns.iter().any(starts_there))
-    }
-
-    pub(super) fn of_row(&self, row: Value) -> Value {
-        let Some(columns) = &self.0 else { return row };
-        let mut kept = Map::new();
-        for path in columns.iter() {
-            if let Some(value) = at(&row, path) {
-                put(&mut kept, path, value.clone());
-            }
-        }
-        Value::Object(kept)
-    }
-}
-
-fn at<'a>(row: &'a Value, path: &[String]) -> Option<&'a Value> {
-    path.iter().try_fold(row, |value, key| value.get(key))
-}
-
-fn put(kept: &mut Map<String, Value>, path: &[String], value: Value) {
-    match path {
-        [] => {}
-        [last] => drop(kept.insert(last.clone(), value)),
-        [first, rest @ ..] => {
-            let inner = kept
-                .entry(first.clone())
-                .or_insert_with(|| Value::Object(Map::new()));
-            if let Value::Object(inner) = inner {
-                put(inner, rest, value);
-            }
-        }
-    }
-}
-
-/// A sort key. Numbers sort before text, and a missing value counts as 0.
-#[derive(Debug, PartialEq)]
-pub(super) enum Key {
-    Number(f64),
-    Text(String),
-}
-
-impl Key {
-    pub(super) fn of(row: &Value, path: &[String]) -> Self {
-        match at(row, path) {
-            Some(Value::String(text)) => Self::Text(text.clone()),
-            Some(Value::Bool(flag)) => Self::Number(f64::from(u8::from(*flag))),
-            Some(value) => Self::Number(value.as_f64().unwrap_or(0.0)),
-            None => Self::Number(0.0),
-        }
-    }
-
-    fn compare(&self, other: &Self) -> Ordering {
-        match (self, other) {
-            (Self::Number(one), Self::Number(other)) => one.total_cmp(other),
-            (Self::Text(one), Self::Text(other)) => one.cmp(other),
-            (Self::Number(_), Self::Text(_)) => Ordering::Less,
-            (Self::Text(_), Self::Number(_)) => Ordering::Greater,
-        }
-    }
-}
-
-/// The positions, sorted by their keys. Those with equal keys keep their order.
-pub(super) fn sorted(mut keyed: Vec<(Key, usize)>, is_reversed: bool) -> Vec<usize> {
-    keyed.sort_by(|(one, _), (other, _)| {
-        if is_reversed {
-            other.compare(one)
-        } else {
-            one.compare(other)
-        }
-    });
-    keyed.into_iter().map(|(_, at)| at).collect()
+/// Responds with all rows, whatever the query says.
+pub(super) async fn all(call: &Call, all: &Rows) -> Response {
+    let positions = Vec::from_iter(0..all.len());
+    let render = |position, columns: &Columns| Row::Json(all.json(position, columns));
+    Response::text(rows(call, Vec::new(), &positions, &Columns::ALL, &render).await)
 }
 
 /// Responds with `items`, in the given order unless the query sorts them. The name filter applies
@@ -271,9 +149,9 @@ pub(super) async fn answer_sorted(
         None => {}
         Some(sort) => {
             let path: Vec<String> = sort.split('.').map(str::to_owned).collect();
-            let column = Columns(Some([path.clone()].into()));
+            let column = Columns::only(path.clone());
             let mut keyed = Vec::with_capacity(items.len());
-            let mut slice = Slice::new();
+            let mut slice = Slice::begin();
             for item in items {
                 slice.pause().await;
                 let key = key(item, &path)
@@ -283,7 +161,7 @@ pub(super) async fn answer_sorted(
             items = sorted(keyed, is_reversed);
         }
     }
-    let columns = Columns::of(call);
+    let columns = call.columns();
     let Some(Page { number, size }) = page else {
         return Ok(Response::text(
             rows(call, Vec::new(), &items, &columns, row).await,
@@ -315,7 +193,7 @@ pub(super) async fn answer_nested<T>(
     row: impl Fn(&T) -> Value,
 ) -> Handled {
     object.insert(field.to_owned(), json!([]));
-    let mut object = fields(Columns::of(call).of_row(Value::Object(object)));
+    let mut object = fields(call.columns().select(Value::Object(object)));
     let is_wanted = object.shift_remove(field).is_some();
     let comma = if object.is_empty() { "" } else { "," };
     let mut head = Value::Object(object).to_string();
@@ -326,7 +204,7 @@ pub(super) async fn answer_nested<T>(
     head.pop();
     let head = format!(r#"{head}{comma}"{field}":"#);
     let all = Vec::from_iter(0..items.len());
-    let mut text = rows(call, head.into_bytes(), &all, &Columns(None), &|at, _| {
+    let mut text = rows(call, head.into_bytes(), &all, &Columns::ALL, &|at, _| {
         Row::Value(row(&items[at]))
     })
     .await;
@@ -344,7 +222,7 @@ async fn rows(
     row: Render<'_>,
 ) -> Vec<u8> {
     text.push(b'[');
-    let mut slice = Slice::new();
+    let mut slice = Slice::begin();
     for (at, item) in items.iter().enumerate() {
         slice.pause().await;
         if text.len() >= CHUNK_LEN {
@@ -357,31 +235,13 @@ async fn rows(
             text.push(b',');
         }
         match row(*item, columns) {
-            Row::Json(row) if columns.0.is_none() => text.extend_from_slice(row.as_bytes()),
-            row => serde_json::to_writer(&mut text, &columns.of_row(row.into_value()))
+            Row::Json(row) if columns.is_all() => text.extend_from_slice(row.as_bytes()),
+            row => serde_json::to_writer(&mut text, &columns.select(row.into_value()))
                 .expect("it writes to memory"),
         }
     }
     text.push(b']');
     text
-}
-
-/// The time since a request last yielded to the others. Rows differ too much in size to count them
-/// instead.
-pub(super) struct Slice(Instant);
-
-impl Slice {
-    pub(super) fn new() -> Self {
-        Self(Instant::now())
-    }
-
-    /// Yields to other requests if [`SLICE`] has passed.
-    pub(super) async fn pause(&mut self) {
-        if self.0.elapsed() >= SLICE {
-            tokio::task::yield_now().await;
-            self.0 = Instant::now();
-        }
-    }
 }
 
 #[cfg(test)]

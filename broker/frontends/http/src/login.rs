@@ -3,12 +3,12 @@
 //! Every request logs in anew. The chain caches what is expensive, and slows down guessing, as for
 //! AMQP.
 
-use std::cell::Cell;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+pub(super) use warren_api::log_limit::may_log;
 use warren_directory::clock;
 use warren_machines::auth::{
     BackendKind, Credentials, DenialReason, HttpCaller, Password, Principal, may_connect_from,
@@ -59,19 +59,19 @@ impl Api {
                 "HTTP access denied: basic auth disabled",
             ));
         }
-        let account = self.admin.view().user(&name);
+        let account = self.broker.view().user(&name);
         let outcome = self
-            .admin
+            .broker
             .logins()
             .log_in(
-                self.admin.view(),
+                self.broker.view(),
                 &credentials(peer, vhost, &name, &password),
             )
             .await;
         let counted = outcome
             .as_ref()
             .map_or(name.as_str(), |principal| principal.name.as_str());
-        self.admin
+        self.broker
             .own_statistics()
             .count_http_login(peer, counted, outcome.is_ok());
         let principal = outcome.map_err(|error| refused_because(peer, &error.to_string()))?;
@@ -87,10 +87,10 @@ impl Api {
         vhost: Option<&str>,
         token: &str,
     ) -> Result<Principal, Response> {
-        let catalog = self.admin.catalog();
+        let catalog = self.broker.catalog();
         if let Some((user, _)) = sign_in::verify(&catalog, token, clock::now_ms()) {
             let is_in_chain = self
-                .admin
+                .broker
                 .logins()
                 .http_chain
                 .contains(&BackendKind::Internal.into());
@@ -121,7 +121,7 @@ impl Api {
         let counted = outcome
             .as_ref()
             .map_or("", |principal| principal.name.as_str());
-        self.admin
+        self.broker
             .own_statistics()
             .count_http_login(peer, counted, outcome.is_ok());
         outcome
@@ -134,11 +134,11 @@ impl Api {
         authn: BackendKind,
         credentials: &Credentials,
     ) -> Result<Principal, Response> {
-        let (logins, mut last) = (self.admin.logins(), None);
+        let (logins, mut last) = (self.broker.logins(), None);
         for pair in logins.http_chain.iter().filter(|pair| pair.authn == authn) {
             match logins
                 .try_backend_pair(
-                    self.admin.view(),
+                    self.broker.view(),
                     *pair,
                     credentials,
                     &LoginTrace::default(),
@@ -167,7 +167,7 @@ impl Api {
                 "User can only log in via localhost",
             ));
         }
-        Ok(HttpCaller::new(principal, peer, &self.admin.catalog()))
+        Ok(HttpCaller::new(principal, peer, &self.broker.catalog()))
     }
 }
 
@@ -192,16 +192,6 @@ pub(super) fn refused() -> Response {
     Response::error(401, "not_authorized", "Not_Authorized")
 }
 
-/// Limits the lines that strangers can cause.
-pub(super) fn may_log() -> bool {
-    const LINES_PER_S_MAX: u64 = 20;
-    thread_local!(static LOGGED: Cell<(u64, u64)> = const { Cell::new((0, 0)) });
-    let (now_s, (second, lines)) = (clock::now_ms() / 1_000, LOGGED.get());
-    let lines = if second == now_s { lines + 1 } else { 1 };
-    LOGGED.set((now_s, lines));
-    lines <= LINES_PER_S_MAX
-}
-
 fn refused_because(peer: IpAddr, reason: &str) -> Response {
     if may_log() {
         tracing::info!(%peer, %reason, "a login to the HTTP API was refused");
@@ -212,10 +202,7 @@ fn refused_because(peer: IpAddr, reason: &str) -> Response {
 /// 503, for a user who has proved who it is. The reason may name internal servers, so only the log
 /// has it.
 pub(super) fn backend_failed(reason: &str) -> Response {
-    if may_log() {
-        tracing::warn!(%reason, "a login backend has failed a request to the HTTP API");
-    }
-    Response::unavailable("the login backend gave no usable answer")
+    warren_api::backend_failed(reason).into()
 }
 
 /// The value of an `Authorization` header that has this scheme.

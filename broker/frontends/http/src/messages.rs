@@ -8,9 +8,9 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use warren_directory::budget::{HeldMemory, NodeMemory};
 use warren_model::types::Properties;
-use warren_operations::browse::Contents;
 use warren_operations::definitions::arguments::{properties_to_json, table_from_json};
-use warren_operations::sections;
+use warren_operations::queues::browse::Contents;
+use warren_operations::queues::sections;
 use warren_proto::record::Outcome as Settlement;
 use warren_session::internal::OutgoingMessage;
 use warren_session::session::{Confirm, Reason, Refusal, TagSelection};
@@ -34,7 +34,7 @@ fn in_full(refusal: Refusal) -> Response {
 pub(super) async fn publish(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, exchange) = (call.name("vhost"), call.exchange("exchange"));
     let fields = call.fields()?;
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     catalog
         .vhost(vhost)
         .ok_or_else(|| Response::missing("vhost_not_found"))?;
@@ -86,7 +86,7 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Handled {
     };
     let routed = client.publish(&message).await.map_err(in_full)?;
     if let Confirm::Nack { .. } = client.next_confirm().await.map_err(in_full)? {
-        return Err(if api.admin.has_majority() {
+        return Err(if api.broker.has_majority() {
             in_full(Refusal::new(
                 Reason::PreconditionFailed,
                 "a queue refused the message",
@@ -96,7 +96,7 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Handled {
         });
     }
     client.close().await.map_err(in_full)?;
-    api.caches.invalidate();
+    api.broker.caches.invalidate();
     Ok(Response::json(&json!({"routed": routed})))
 }
 
@@ -167,7 +167,7 @@ fn settlement(fields: &Fields) -> Result<Option<Settlement>, Response> {
 pub(super) async fn get(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, queue) = (call.name("vhost"), call.name("queue"));
     let fields = call.fields()?;
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     catalog
         .vhost(vhost)
         .ok_or_else(|| Response::missing("vhost_not_found"))?;
@@ -215,7 +215,7 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Handled {
         client.settle(TagSelection::All, outcome).map_err(in_full)?;
     }
     client.close().await.map_err(in_full)?;
-    api.caches.invalidate();
+    api.broker.caches.invalidate();
     fetched.write(&call.outlet).await
 }
 

@@ -38,6 +38,8 @@ use super::cache::UNCACHED_QUEUES_MAX;
 use super::protocols::VhostMetric;
 use super::response::{Handled, Response};
 use super::{Api, list};
+use warren_operations::cluster::redundancy;
+use warren_operations::node::facts;
 
 mod families;
 mod text;
@@ -207,7 +209,7 @@ fn enables_unicode(text: &str) -> bool {
 /// Renders the selected metrics. Per-object scrapes of many queues are cached and rendered one at a
 /// time.
 pub(super) async fn write(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) -> Handled {
-    let queues = api.admin.own_statistics().queue_totals().gauges.queues;
+    let queues = api.broker.own_statistics().queue_totals().gauges.queues;
     if !wanted.per_object || queues <= UNCACHED_QUEUES_MAX as u64 {
         return render(api, wanted, outlet).await;
     }
@@ -220,17 +222,20 @@ pub(super) async fn write(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) ->
 }
 
 async fn render(api: Rc<Api>, mut wanted: Selection, outlet: ChunkSink) -> Handled {
-    let (admin, catalog, statistics) =
-        (&api.admin, api.admin.catalog(), api.admin.own_statistics());
+    let (broker, catalog, statistics) = (
+        &api.broker,
+        api.broker.catalog(),
+        api.broker.own_statistics(),
+    );
     wanted.find_queues(&catalog).await?;
     let (sums, queues) = (
         statistics.node_totals(SampleRanges::default()),
         statistics.queue_totals(),
     );
     let node = Node {
-        admin: admin.clone(),
-        facts: admin.own_facts(),
-        redundancy: admin.redundancy(),
+        broker: broker.clone(),
+        facts: facts::own_facts(broker),
+        redundancy: redundancy::redundancy(broker),
         sums,
         queues,
     };
@@ -355,7 +360,7 @@ impl Scrape<'_> {
                 help,
                 values,
                 combine,
-            } in (protocol.metrics)(&self.node.admin).await
+            } in (protocol.metrics)(&self.node.broker).await
             {
                 self.text.metric(name, help);
                 if self.wanted.per_object {
@@ -373,13 +378,16 @@ impl Scrape<'_> {
     /// Writes `identity_info` and `build_info`. Every dashboard joins on them, so each must appear
     /// exactly once.
     fn identity(&mut self) {
-        let admin = &self.node.admin;
+        let broker = &self.node.broker;
         let identity = labels(&[
-            ("rabbitmq_node", admin.own_name()),
-            ("rabbitmq_cluster", &admin.cluster_name()),
+            ("rabbitmq_node", broker.own_name()),
+            (
+                "rabbitmq_cluster",
+                &warren_operations::node::cluster_name(broker),
+            ),
             (
                 "rabbitmq_cluster_permanent_id",
-                admin.catalog().cluster_id(),
+                broker.catalog().cluster_id(),
             ),
             ("rabbitmq_endpoint", self.wanted.endpoint),
         ]);
@@ -427,7 +435,7 @@ impl Scrape<'_> {
         );
         for peer in self
             .node
-            .admin
+            .broker
             .running()
             .iter()
             .filter(|peer| **peer != self.node.facts.name)
@@ -471,7 +479,7 @@ impl Scrape<'_> {
 
     /// Writes the metrics of the shovels and federation links that this node runs.
     async fn bridges(&mut self) {
-        let mut listed = self.node.admin.list_own_bridges();
+        let mut listed = warren_operations::bridges::list_own_bridges(&self.node.broker);
         for (name, is_shovel, states) in [
             (
                 "shovel_dynamic",
@@ -547,10 +555,7 @@ impl Scrape<'_> {
         let queues: Vec<_> = reports.into_iter().map(labelled).collect();
         self.put_or_combine(QUEUE_WAITS, &queues, u64::max).await;
         self.put_or_sum(QUEUES, &queues, self.node.queues).await;
-        let metadata = self
-            .node
-            .admin
-            .own_metadata_replica()
+        let metadata = facts::own_metadata_replica(&self.node.broker)
             .await
             .and_then(|replica| replica.raft);
         let mut groups =

@@ -4,8 +4,9 @@
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
+use warren_api::caller::on_behalf_of;
 use warren_model::name::UserName;
-use warren_operations::{on_behalf_of, with_one_timeout};
+use warren_operations::peers::with_one_timeout;
 
 use super::Api;
 use super::response::{Handled, Response};
@@ -28,7 +29,7 @@ pub async fn run(
     if missing.is_empty() {
         return Err(Response::unavailable(reason));
     }
-    let consequence = if api.admin.has_majority() {
+    let consequence = if api.broker.has_majority() {
         ""
     } else {
         ", so it has no majority"
@@ -41,15 +42,15 @@ pub async fn run(
 /// Fails with 503 if this node cannot reach a majority. Bulk changes need this check, because their
 /// response does not report the outcome for each queue.
 pub(super) fn need_majority(api: &Api) -> Result<(), Response> {
-    if api.admin.has_majority() {
+    if api.broker.has_majority() {
         return Ok(());
     }
     Err(Response::unavailable("no queue was changed"))
 }
 
 fn unreachable(api: &Api) -> Vec<String> {
-    let running = api.admin.running();
-    let mut names: Vec<String> = api.admin.nodes().into_values().collect();
+    let running = api.broker.running();
+    let mut names: Vec<String> = api.broker.nodes().into_values().collect();
     names.retain(|name| !running.contains(name));
     names.sort_unstable();
     names

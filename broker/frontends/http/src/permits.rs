@@ -12,7 +12,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use warren_directory::contain::catch_future_panic;
 use warren_directory::files::SocketLimits;
 use warren_machines::auth::UserKey;
-use warren_net::listener::InternalSessions;
 
 use super::console::replay;
 use super::response::{Handled, Response};
@@ -25,7 +24,6 @@ const HEAVY_PER_USER_MAX: usize = 3;
 
 /// Everything that the requests of authenticated users wait for.
 pub(super) struct Budget {
-    pub(super) sessions: InternalSessions,
     /// A permit is one byte.
     pub(super) large_bodies: Permits<UserKey>,
     pub(super) heavy: Permits<UserKey>,
@@ -34,9 +32,8 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    pub(super) fn new(sessions: InternalSessions, body_size_max: usize) -> Self {
+    pub(super) fn new(body_size_max: usize) -> Self {
         Self {
-            sessions,
             large_bodies: Permits::new(LARGE_BODIES * body_size_max, body_size_max),
             heavy: Permits::new(HEAVY_MAX, HEAVY_PER_USER_MAX),
             replays: replay::permits(SocketLimits::of_process().internal_sessions),

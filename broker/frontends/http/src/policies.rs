@@ -5,7 +5,7 @@ use std::rc::Rc;
 use warren_api::Front;
 use warren_operations::{definitions, policy_row};
 
-use super::access::{Access, user_of};
+use super::access::Access;
 use super::request::Call;
 use super::response::{Handled, Response};
 use super::{Api, list, queues, verbs};
@@ -14,7 +14,7 @@ const BODY: &str = "pattern definition [apply-to] [priority]";
 
 /// Any user may ask for this list without a permit, so its rows are rendered one at a time.
 pub(super) async fn list(api: Rc<Api>, call: Call, operator: bool) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let vhosts = queues::vhosts(&catalog, &call)?;
     let policies: Vec<_> = vhosts
         .iter()
@@ -45,7 +45,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call, verb: &str, listing: &str) -> 
 fn check_change(call: &Call) -> Result<(), Response> {
     match (call.name("component"), call.name("name")) {
         ("vhost-limits", _) | ("", definitions::HASH) => {
-            Access::Administrator.check_tags(user_of(call)?)
+            Ok(Access::Administrator.check_tags(&call.caller())?)
         }
         _ => Ok(()),
     }

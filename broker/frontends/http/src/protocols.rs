@@ -4,9 +4,9 @@ use std::sync::OnceLock;
 
 use futures_util::future::LocalBoxFuture;
 use warren_model::name::VhostName;
-use warren_operations::Admin;
+use warren_operations::Broker;
 
-use super::routes::Route;
+use super::routes::LegacyRoute;
 
 static PROTOCOLS: OnceLock<Vec<Extension>> = OnceLock::new();
 
@@ -14,9 +14,9 @@ static PROTOCOLS: OnceLock<Vec<Extension>> = OnceLock::new();
 #[derive(Clone, Copy)]
 pub struct Extension {
     /// See [`routes!`](crate::routes!).
-    pub routes: &'static [Route],
+    pub routes: &'static [LegacyRoute],
     /// Reads the metrics for a scrape.
-    pub metrics: for<'a> fn(&'a Admin) -> LocalBoxFuture<'a, Vec<VhostMetric>>,
+    pub metrics: for<'a> fn(&'a Broker) -> LocalBoxFuture<'a, Vec<VhostMetric>>,
 }
 
 /// A metric with a value for each virtual host.

@@ -11,7 +11,7 @@ use warren_directory::statistics::QueueMetrics;
 use warren_machines::metadata::{Arguments, Catalog, Queue};
 use warren_model::types::Table;
 use warren_operations::leader_of;
-use warren_operations::queue_row::{DETAIL_FIELDS, Extent, Nodes, QueueRow, Replicas};
+use warren_operations::queues::row::{DETAIL_FIELDS, Extent, Nodes, QueueRow, Replicas};
 use warren_proto::queue::Delete;
 use warren_session::session;
 use warren_session::session::topology::{QueueDeclaration, without_line_breaks};
@@ -23,12 +23,16 @@ use super::objects::fields;
 use super::request::Call;
 use super::response::{Handled, Response};
 use super::{Api, access, connections};
+use warren_operations::cluster::listings;
+use warren_operations::dispatch;
 
 /// What a cached list of queues depends on, apart from statistics.
 pub(super) struct ListKey {
     /// The catalog that the list was built from. Compared by address, so any metadata change
     /// invalidates the list.
     catalog: Weak<Catalog>,
+    /// The count of changes that operations have made to queues.
+    changes: u64,
     running: Vec<String>,
     vhosts: Vec<String>,
     query: Vec<(String, String)>,
@@ -37,6 +41,7 @@ pub(super) struct ListKey {
 impl PartialEq for ListKey {
     fn eq(&self, other: &Self) -> bool {
         self.catalog.ptr_eq(&other.catalog)
+            && self.changes == other.changes
             && self.running == other.running
             && self.vhosts == other.vhosts
             && self.query == other.query
@@ -64,7 +69,7 @@ pub(super) fn vhosts(catalog: &Catalog, call: &Call) -> Result<Vec<String>, Resp
 }
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let vhosts = vhosts(&catalog, &call)?;
     let render = render_list(&api, &call, &catalog, &vhosts);
     if vhosts
@@ -77,7 +82,8 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
     }
     let key = ListKey {
         catalog: Arc::downgrade(&catalog),
-        running: api.admin.running(),
+        changes: api.broker.caches.changes().get(),
+        running: api.broker.running(),
         vhosts: vhosts.clone(),
         query: call.query.clone(),
     };
@@ -92,11 +98,18 @@ async fn render_list(api: &Rc<Api>, call: &Call, catalog: &Catalog, vhosts: &[St
         .iter()
         .flat_map(|vhost| catalog.queues(vhost))
         .collect();
-    let leaders = api.leaders_of(call, &queues).await?;
+    let leaders = warren_operations::statistics::leaders_of(
+        &api.broker,
+        crate::statistics::spans(call)?,
+        &queues,
+    )
+    .await;
     // Only a replica knows which consumer is active.
     let has_active = |queue: &Queue| queue.settings.single_active_consumer;
-    let mut replicas = api.replicas_of(&queues, &leaders, has_active).await;
-    let (nodes, extent) = (Nodes::query(&api.admin).await, extent(call));
+    let mut replicas =
+        warren_operations::statistics::replicas_of(&api.broker, &queues, &leaders, has_active)
+            .await;
+    let (nodes, extent) = (Nodes::query(&api.broker).await, extent(call));
     let (name, reported) = (
         |at: usize| queues[at].name.as_str(),
         |at: usize| leaders.get(&queues[at].group),
@@ -111,8 +124,14 @@ async fn render_list(api: &Rc<Api>, call: &Call, catalog: &Catalog, vhosts: &[St
         let unknown = list::search(call, unknown.collect(), &name).await?;
         if !unknown.is_empty() {
             // The cached answers may be older than a new queue's replicas.
-            api.caches.replicas.forget();
-            replicas = api.replicas_of(&queues, &leaders, has_active).await;
+            api.broker.caches.invalidate();
+            replicas = warren_operations::statistics::replicas_of(
+                &api.broker,
+                &queues,
+                &leaders,
+                has_active,
+            )
+            .await;
             unknown
                 .into_iter()
                 .try_for_each(|at| check(at, &replicas))?;
@@ -196,11 +215,17 @@ pub(super) fn features(queue: &Queue) -> Value {
 }
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
-    let queue = known(&api.admin.catalog(), &call)?;
-    let leaders = api
-        .admin
-        .queue_metrics(vec![queue.group], super::statistics::spans(&call)?);
-    let (replicas, leaders) = join(api.admin.replicas(vec![queue.group], true), leaders).await;
+    let queue = known(&api.broker.catalog(), &call)?;
+    let leaders = warren_operations::statistics::queue_metrics(
+        &api.broker,
+        vec![queue.group],
+        super::statistics::spans(&call)?,
+    );
+    let (replicas, leaders) = join(
+        listings::replicas(&api.broker, vec![queue.group], true),
+        leaders,
+    )
+    .await;
     // The replicas were just queried: if none has answered, ignore the statistics of the former
     // leader.
     let mut row = QueueRow::new(
@@ -215,7 +240,7 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
         // message.
         metrics.to_mut().head_timestamp = details.head_timestamp;
     }
-    let nodes = Nodes::query(&api.admin).await;
+    let nodes = Nodes::query(&api.broker).await;
     let mut object = Row::Json(row.to_json(&nodes, extent(&call), true, &|_| true)).into_value();
     for (name, value) in DETAIL_FIELDS
         .iter()
@@ -252,12 +277,12 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
 pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, name) = (call.name("vhost"), call.name("queue"));
     let fields = call.fields()?;
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     catalog
         .vhost(vhost)
         .ok_or_else(|| Response::missing("vhost_not_found"))?;
     let node = fields.text("node")?;
-    if !node.is_empty() && !api.admin.nodes().values().any(|known| known == node) {
+    if !node.is_empty() && !api.broker.nodes().values().any(|known| known == node) {
         return Err(Response::bad_request(format!(
             "Node {node} is not a cluster member"
         )));
@@ -286,7 +311,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
             .with("queue", name)
             .with("node", node);
         // The queue exists even if the leader transfer fails, so the request still succeeds.
-        if let Err(failure) = api.admin.perform(request).await {
+        if let Err(failure) = dispatch::perform(&api.broker, request).await {
             tracing::info!(
                 vhost,
                 queue = name,
@@ -296,12 +321,12 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
             );
         }
     }
-    api.caches.invalidate();
+    api.broker.caches.invalidate();
     Ok(Response::put(is_new))
 }
 
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
-    let queue = known(&api.admin.catalog(), &call)?;
+    let queue = known(&api.broker.catalog(), &call)?;
     call.check_body("delete")?;
     let delete = Delete {
         if_unused: call.is_set("if-unused"),
@@ -314,7 +339,7 @@ pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn purge(api: Rc<Api>, call: Call) -> Handled {
-    let queue = known(&api.admin.catalog(), &call)?;
+    let queue = known(&api.broker.catalog(), &call)?;
     call.check_body("purge")?;
     api.ask(&call, session::Request::Purge(&queue.name)).await?;
     Ok(Response::done())

@@ -6,9 +6,10 @@ use super::Api;
 use super::outage::need_majority;
 use super::request::Call;
 use super::response::{Handled, Response};
+use warren_operations::dispatch;
 
 fn is_member(api: &Api, node: &str) -> bool {
-    api.admin.nodes().values().any(|known| known == node)
+    api.broker.nodes().values().any(|known| known == node)
 }
 
 /// Adds or removes a queue's replica on the node that the body names.
@@ -28,7 +29,7 @@ pub(super) async fn change_many(api: Rc<Api>, call: Call, verb: &str, body: &str
         return Err(Response::not_found());
     }
     need_majority(&api)?;
-    let failures = api.admin.perform(request).await?;
+    let failures = dispatch::perform(&api.broker, request).await?;
     if let Some(first) = failures.first() {
         tracing::warn!(queues = failures.len(), %first, "the replicas of some queues were not changed");
     }

@@ -8,12 +8,13 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use serde_json::Value;
 pub(super) use warren_api::Fields;
-use warren_model::name::UserName;
+use warren_api::{Caller, Columns};
 use warren_model::name::percent_decode;
 
 use super::body::ChunkSink;
 use super::login::Login;
 use super::response::Response;
+use super::route::Options;
 
 /// Limits for the values in a body, and for the arrays and objects among them. Parsed JSON can take
 /// a hundred times as much memory as its text, so a limit on the body's size is not enough.
@@ -33,15 +34,26 @@ pub struct Call {
     pub(super) login: Option<Login>,
     /// The sink for streaming a response that is too large to buffer.
     pub(super) outlet: ChunkSink,
+    /// The options of the call's route.
+    pub(super) options: Options,
 }
 
 impl Call {
-    /// The name of the authenticated user; empty on routes that need no credentials.
-    pub fn author(&self) -> UserName {
-        self.login
-            .as_ref()
-            .map(|login| login.user.principal.name.clone())
-            .unwrap_or_default()
+    pub fn caller(&self) -> Caller {
+        match &self.login {
+            Some(login) => Caller::User(login.user.clone()),
+            None => Caller::Anonymous(self.peer),
+        }
+    }
+
+    /// Whether the route has the path parameter `key`.
+    pub fn has_name(&self, key: &str) -> bool {
+        self.names.iter().any(|(name, _)| *name == key)
+    }
+
+    /// The fields that the query's parameter `columns` selects.
+    pub fn columns(&self) -> Columns {
+        Columns::parse(self.query("columns").unwrap_or_default())
     }
 
     /// The path parameter `key`, or empty if the route has no such parameter.
@@ -208,6 +220,7 @@ mod tests {
             body: Bytes::copy_from_slice(body.as_bytes()),
             login: None,
             outlet: ChunkSink::default(),
+            options: Default::default(),
         }
     }
 

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use warren_api::{Cause, Failure};
-use warren_codec::amqp091::Exception;
-use warren_session::session::{Reason, Refusal};
+use warren_operations::user_sessions;
+use warren_session::session::Refusal;
 
 use super::body::Rest;
 use super::permits::Permit;
@@ -126,32 +126,12 @@ impl Response {
         }
     }
 
-    /// Converts a session's refusal to an error response. With `in_full`, every refusal except
-    /// denied access and internal errors becomes a 400 whose text starts with the AMQP reply code
-    /// and its name, as in RabbitMQ's publish and get endpoints.
+    /// LEGACY: see `warren_operations::user_sessions`.
     pub(super) fn of_refusal(refusal: Refusal, in_full: bool) -> Self {
-        match refusal.reason {
-            Reason::AccessRefused
-            | Reason::Expired
-            | Reason::Forbidden
-            | Reason::NoVhost
-            | Reason::NoVhostAccess
-            | Reason::ClientLimit => Self::not_authorised("Access refused."),
-            Reason::InternalError
-            | Reason::Exhausted
-            | Reason::Forced
-            | Reason::Shutdown
-            | Reason::AuthorizationPending => Self::unavailable(refusal.text),
-            _ if in_full => {
-                let fault = Exception::from(refusal);
-                Self::bad_request(format!("{} {fault}", fault.code.code()))
-            }
-            Reason::NotFound => Self::missing(refusal.text),
-            Reason::Locked
-            | Reason::PreconditionFailed
-            | Reason::Conflict
-            | Reason::LimitReached
-            | Reason::NotSupported => Self::bad_request(refusal.text),
+        if in_full {
+            user_sessions::failure_with_reply_code(refusal).into()
+        } else {
+            user_sessions::failure_of(refusal).into()
         }
     }
 }
@@ -160,6 +140,9 @@ impl From<Failure> for Response {
     fn from(failure: Failure) -> Self {
         match failure.kind {
             Cause::NotFound => Self::not_found(),
+            Cause::Missing => Self::missing(failure.text),
+            Cause::NotAuthorised => Self::not_authorised(&failure.text),
+            Cause::InvalidRange => Self::error(400, "invalid_range_parameters", failure.text),
             _ if failure.is_retryable() => Self::unavailable(failure.text),
             _ => Self::bad_request(failure.text),
         }

@@ -32,9 +32,8 @@ use warren_directory::clock;
 use warren_directory::contain::catch_future_panic;
 use warren_directory::files::SocketLimits;
 use warren_machines::auth::HttpCaller;
-use warren_net::listener::InternalSessions;
 use warren_net::proxy;
-use warren_operations::Admin;
+use warren_operations::Broker;
 
 use super::access::{Access, is_monitor};
 use super::body::{self, Body, ChunkSink};
@@ -42,10 +41,12 @@ use super::login::refused;
 use super::permits::{self, Permit, Permits};
 use super::request::{Call, parameters, segments};
 use super::response::{Handled, Response};
-use super::routes::{self, Found, Route};
+use super::route::Route;
+use super::routes::{self, Found};
 use super::sign_in::provider::{self, Provider};
 use super::stream::{self, Repair};
 use super::{Api, actions, console, metrics, origins};
+use warren_operations::events;
 
 /// The size limit for the request line and all headers together. A larger request gets 431.
 const HEADER_BYTES_MAX: usize = 64 << 10;
@@ -87,11 +88,18 @@ struct Listener {
 pub fn start(
     config: &Config,
     configured: &[(listeners::Listener, Option<Credentials>)],
-    admin: &Admin,
+    broker: &Broker,
     actions_rx: warren_operations::actions::Receiver,
-    internal_sessions: InternalSessions,
     arbiter: &ArbiterHandle,
 ) -> anyhow::Result<()> {
+    for operation in routes::all().filter_map(|route| route.operation.as_ref()) {
+        let name = operation.name;
+        assert!(
+            broker.handlers().by_name(name).is_some(),
+            "the operation {name} has no handler"
+        );
+    }
+
     let mut listeners = Vec::new();
     for (kind, tls) in configured {
         let site = match kind.serves {
@@ -104,7 +112,7 @@ pub fn start(
             let socket = StdListener::bind(address.resolve()?).with_context(failed)?;
             socket.set_nonblocking(true)?;
             let bound = socket.local_addr()?;
-            admin.listeners().add(kind, bound.ip(), bound.port(), None);
+            broker.listeners().add(kind, bound.ip(), bound.port(), None);
             tracing::info!(address = %bound, tls = tls.is_some(), "serving the {}", kind.purpose);
             listeners.push(Listener {
                 site,
@@ -120,15 +128,15 @@ pub fn start(
         .enabled
         .then(|| warren_login::oauth2::provider_http_client(&config.oauth2))
         .transpose()?;
-    let (config, admin) = (config.clone(), admin.clone());
+    let (config, broker) = (config.clone(), broker.clone());
     arbiter.spawn_fn(move || {
-        actix_rt::spawn(admin.clone().watch_events());
+        actix_rt::spawn(events::watch_events(broker.clone()));
         let (sockets, provider) = (
             SocketLimits::of_process(),
             client.map(|client| Provider::new(&config, client)),
         );
         let server = Rc::new(Server {
-            api: Rc::new(Api::new(&config, admin, internal_sessions, provider)),
+            api: Rc::new(Api::new(&config, broker, provider)),
             anonymous: AdmissionControl::new(sockets.http_anonymous),
             authenticated: Arc::new(Semaphore::new(sockets.http_authenticated)),
             scrapes: Permits::new(SCRAPES_MAX, SCRAPES_PER_ADDRESS_MAX),
@@ -425,6 +433,7 @@ impl Server {
             body: Bytes::new(),
             login: None,
             outlet: ChunkSink::default(),
+            options: route.options,
         };
         self.name_default_vhost(&mut call);
         let form_names = form_segments.and_then(|segments| match routes::find(method, &segments) {
@@ -437,7 +446,7 @@ impl Server {
         let needs_login = route.access != Access::Anybody || route.is_hidden_by(&self.api.rules);
         // The changes that a lagging node waits for may revoke this user's access.
         if needs_login && !route.path.starts_with("/health/") {
-            self.api.admin.catch_up().await;
+            self.api.broker.catch_up().await;
         }
         if needs_login {
             let vhost = call
@@ -500,7 +509,9 @@ impl Server {
             .map_or(Ok(()), |known| call.check_flags(known))?;
         let run = |call: Call| {
             let outlet = call.outlet.clone();
+            let author = call.caller().name();
             let handler = (route.handler)(self.api.clone(), call);
+            let handler = Box::pin(super::outage::run(self.api.clone(), author, handler));
             permits::run(permit.clone(), body::run_until_first_chunk(handler, outlet))
         };
         let answer = run(call.clone()).await;
@@ -525,7 +536,7 @@ impl Server {
         call: &mut Call,
         form_names: &[(&'static str, String)],
     ) {
-        let catalog = self.api.admin.catalog();
+        let catalog = self.api.broker.catalog();
         let creates_vhost = route.method == Method::PUT && route.path == "/vhosts/{vhost}";
         for (key, spaced) in form_names {
             let exists = |name: &str| match *key {
@@ -551,7 +562,7 @@ impl Server {
             .iter_mut()
             .find(|(key, name)| *key == "vhost" && name.is_empty());
         if let Some((_, name)) = vhost
-            && !self.api.admin.view().vhost_exists("")
+            && !self.api.broker.view().vhost_exists("")
         {
             "/".clone_into(name);
         }

@@ -91,7 +91,7 @@ pub(super) async fn begin(api: Rc<Api>, call: Call) -> Handled {
     let longest_s = 60 * api.rules.session_timeout_min;
     let lifetime_s = call.fields()?.integer("expires_in")?.unwrap_or(longest_s);
     let lifetime_s = lifetime_s.clamp(1, longest_s).unsigned_abs();
-    let (catalog, now_ms, principal) = (api.admin.catalog(), clock::now_ms(), &user.principal);
+    let (catalog, now_ms, principal) = (api.broker.catalog(), clock::now_ms(), &user.principal);
     let lifetime_s = lifetime_s.min(
         principal
             .expires_ms
@@ -126,14 +126,14 @@ fn secret_json(body: &serde_json::Value) -> Response {
 /// Asks no backend, so that a user can sign out who has lost all tags, or whose backend is down.
 pub(super) async fn end(api: Rc<Api>, call: Call) -> Handled {
     let (catalog, token) = (
-        api.admin.catalog(),
+        api.broker.catalog(),
         call.header("authorization")
             .and_then(bearer)
             .ok_or_else(refused)?,
     );
     if let Some((user, token)) = verify(&catalog, token, clock::now_ms()) {
-        api.admin
-            .submit(Change::RevokeToken {
+        api.broker
+            .submit_rows(Change::RevokeToken {
                 user: user.name.clone(),
                 token,
             })
@@ -142,7 +142,7 @@ pub(super) async fn end(api: Rc<Api>, call: Call) -> Handled {
     }
     let Token { sign_in, .. } = sealed::open(&catalog, token).ok_or_else(refused)?;
     sign_in.check(&catalog, clock::now_ms())?;
-    api.admin.submit(sign_in.revocation()).await?;
+    api.broker.submit_rows(sign_in.revocation()).await?;
     let url = provider::sign_out_url(&api, &call, &sign_in).await;
     Ok(url.map_or_else(Response::done, |url| secret_json(&json!({"url": url}))))
 }

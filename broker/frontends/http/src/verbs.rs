@@ -14,6 +14,7 @@ use super::access::user_of;
 use super::request::Call;
 use super::response::{Handled, Response};
 use super::{Api, list};
+use warren_operations::dispatch;
 
 impl Call {
     /// A request with the names in the path, and with the authenticated user as its `caller`.
@@ -75,26 +76,10 @@ fn letters(key: &str) -> impl Iterator<Item = u8> {
 }
 
 impl Api {
-    /// Fails with 404 if the path names a virtual host, a user or a queue that does not exist.
-    pub fn check_path(&self, call: &Call) -> Result<(), Response> {
-        let catalog = self.admin.catalog();
-        let exists = |(key, name): &(&str, String)| match *key {
-            "vhost" => catalog.vhost(name).is_some(),
-            "user" => catalog.user(name).is_some(),
-            "queue" => catalog.queue(call.name("vhost"), name).is_some(),
-            _ => true,
-        };
-        call.names
-            .iter()
-            .all(exists)
-            .then_some(())
-            .ok_or_else(Response::not_found)
-    }
-
     /// The rows of a request about what the path names.
     pub(super) async fn rows(&self, call: &Call, request: Request) -> Result<Vec<Value>, Response> {
         self.check_path(call)?;
-        Ok(self.admin.perform(request).await?)
+        Ok(dispatch::perform(&self.broker, request).await?)
     }
 
     /// Performs a request about what the path names, and responds with 204.
@@ -135,7 +120,7 @@ pub(super) async fn list_only(
         .0
         .extend(flag.map(|flag| (flag.to_owned(), true.into())));
     let mut rows = api.rows(&call, request).await?;
-    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let (user, catalog) = (user_of(&call)?, api.broker.catalog());
     rows.retain(|row| {
         row["vhost"]
             .as_str()
@@ -181,8 +166,10 @@ pub(super) async fn put(
             Response::missing("vhost_not_found")
         }
     })?;
-    let is_new = api.admin.perform(call.request(listing)).await?.is_empty();
-    api.admin.perform(call.request_with(verb, body)?).await?;
+    let is_new = dispatch::perform(&api.broker, call.request(listing))
+        .await?
+        .is_empty();
+    dispatch::perform(&api.broker, call.request_with(verb, body)?).await?;
     Ok(Response::put(is_new))
 }
 

@@ -12,6 +12,9 @@ use super::access::{may_list, user_of};
 use super::request::Call;
 use super::response::{Handled, Response};
 use super::{Api, list, statistics, verbs};
+use warren_operations::cluster::listings;
+use warren_operations::dispatch;
+use warren_operations::node::facts;
 
 fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Vhost>, Response> {
     catalog
@@ -21,12 +24,12 @@ fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Vhost>, Response> {
 }
 
 fn row(api: &Api, vhost: &Arc<Vhost>, metrics: Option<&StatisticsTotals>) -> Value {
-    let mut row = Front::Http.row(VHOSTS, &api.admin.listed_vhost(vhost));
+    let mut row = Front::Http.row(VHOSTS, &listings::listed_vhost(&api.broker, vhost));
     let metrics = metrics.cloned().unwrap_or_default();
     row.extend(statistics::queue_totals(
         api,
         &metrics,
-        api.admin.catalog().queue_count(&vhost.name),
+        api.broker.catalog().queue_count(&vhost.name),
     ));
     row.extend(metrics.traffic.to_json());
     row.insert(
@@ -39,29 +42,31 @@ fn row(api: &Api, vhost: &Arc<Vhost>, metrics: Option<&StatisticsTotals>) -> Val
 }
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let user = user_of(&call)?;
     let seen = catalog
         .vhosts()
         .filter(|vhost| may_list(user, &vhost.name, &catalog));
     let vhosts: Vec<&Arc<Vhost>> = seen.collect();
-    let metrics = api.vhost_metrics(statistics::spans(&call)?).await;
+    let metrics =
+        warren_operations::statistics::vhost_metrics(&api.broker, statistics::spans(&call)?).await;
     let row = |vhost: &&Arc<Vhost>| row(&api, vhost, metrics.get(vhost.name.as_str()));
     list::answer(&call, vhosts, |vhost| vhost.name.as_str(), row).await
 }
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let vhost = known(&catalog, &call)?;
-    let metrics = api.vhost_metrics(statistics::spans(&call)?).await;
+    let metrics =
+        warren_operations::statistics::vhost_metrics(&api.broker, statistics::spans(&call)?).await;
     let row = row(&api, &vhost, metrics.get(vhost.name.as_str()));
-    Ok(Response::json(&list::Columns::of(&call).of_row(row)))
+    Ok(Response::json(&call.columns().select(row)))
 }
 
 pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
     let fields = call.fields()?;
     let vhost = call.name("vhost").to_owned();
-    let is_new = !api.admin.view().vhost_exists(&vhost);
+    let is_new = !api.broker.view().vhost_exists(&vhost);
     let queue_type = match (
         fields.text("default_queue_type")?,
         fields.text("defaultqueuetype")?,
@@ -96,7 +101,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
             .into_iter()
             .any(is_given)
     {
-        api.admin.perform(request).await?;
+        dispatch::perform(&api.broker, request).await?;
     }
     let creator = &user_of(&call)?.principal;
     if is_new && creator.is_internal_user() {
@@ -104,23 +109,23 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
         let request = call
             .request("set_permissions")
             .with("user", creator.name.as_str());
-        api.admin
-            .perform(
-                request
-                    .with("configure", ".*")
-                    .with("write", ".*")
-                    .with("read", ".*"),
-            )
-            .await?;
+        dispatch::perform(
+            &api.broker,
+            request
+                .with("configure", ".*")
+                .with("write", ".*")
+                .with("read", ".*"),
+        )
+        .await?;
     }
     if is_given("tracing") {
-        api.admin.trace(&vhost, fields.flag("tracing")?).await;
+        facts::trace(&api.broker, &vhost, fields.flag("tracing")?).await;
     }
     Ok(Response::put(is_new))
 }
 
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
-    let vhost = known(&api.admin.catalog(), &call)?;
+    let vhost = known(&api.broker.catalog(), &call)?;
     call.check_body("delete")?;
     if vhost.is_protected {
         let name = &vhost.name;
@@ -133,7 +138,7 @@ pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn protection(api: Rc<Api>, call: Call) -> Handled {
-    let vhost = known(&api.admin.catalog(), &call)?;
+    let vhost = known(&api.broker.catalog(), &call)?;
     Ok(Response::json(
         &json!({"protected_from_deletion": vhost.is_protected}),
     ))
@@ -151,9 +156,9 @@ pub(super) async fn protect(api: Rc<Api>, call: Call, is_protected: bool) -> Han
 /// Only checks that the virtual host and the node exist: every virtual host already runs on every
 /// node.
 pub(super) async fn start(api: Rc<Api>, call: Call) -> Handled {
-    known(&api.admin.catalog(), &call)?;
+    known(&api.broker.catalog(), &call)?;
     let is_known = api
-        .admin
+        .broker
         .nodes()
         .values()
         .any(|node| node == call.name("node"));
@@ -165,14 +170,14 @@ pub(super) async fn start(api: Rc<Api>, call: Call) -> Handled {
 /// A monitor sees the limits of all virtual hosts.
 pub(super) async fn limits(api: Rc<Api>, call: Call) -> Handled {
     let mut rows = api.rows(&call, call.request("list_vhost_limits")).await?;
-    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let (user, catalog) = (user_of(&call)?, api.broker.catalog());
     rows.retain(|row| may_list(user, row["vhost"].as_str().unwrap_or_default(), &catalog));
     verbs::listed(&call, rows, "vhost").await
 }
 
 /// Sets one limit, or clears it if `value` is `None`.
 async fn change_limit(api: &Api, call: &Call, value: Option<i64>) -> Handled {
-    let vhost = known(&api.admin.catalog(), call)?;
+    let vhost = known(&api.broker.catalog(), call)?;
     let mut limits = vhost.limits.0.clone();
     let limit = call.name("limit").to_owned();
     match value {

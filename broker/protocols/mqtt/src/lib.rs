@@ -51,7 +51,7 @@ pub const DESCRIPTOR: ProtocolDescriptor = ProtocolDescriptor {
     admin_verbs: verbs::VERBS,
     http_extension: Some(Extension {
         routes: routes::ROUTES,
-        metrics: |admin| Box::pin(metrics::store_metrics(admin)),
+        metrics: |broker| Box::pin(metrics::store_metrics(broker)),
     }),
 };
 

@@ -6,10 +6,11 @@ use futures_util::future::join_all;
 use prometheus::IntCounter;
 use warren_cluster::metrics::register;
 use warren_http::protocols::VhostMetric;
-use warren_operations::Admin;
+use warren_operations::Broker;
 
 use crate::names::STORE_QUEUE_NAME;
 use crate::store::{StorePage, StoreQuery, UsageKind};
+use warren_operations::protocols;
 
 /// MQTT's counters, which count for the whole process.
 pub(crate) struct Metrics {
@@ -39,8 +40,8 @@ pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
 
 /// The metrics of the MQTT stores that this node leads, by virtual host. Memory is not summed: each
 /// store has its own limit.
-pub(crate) async fn store_metrics(admin: &Admin) -> Vec<VhostMetric> {
-    let catalog = admin.catalog();
+pub(crate) async fn store_metrics(broker: &Broker) -> Vec<VhostMetric> {
+    let catalog = broker.catalog();
     let query = StoreQuery::default();
     let asked = catalog
         .vhosts()
@@ -48,7 +49,7 @@ pub(crate) async fn store_metrics(admin: &Admin) -> Vec<VhostMetric> {
         .map(|store| async {
             Some((
                 store.vhost.clone(),
-                admin.query_here::<StorePage>(store.group, &query).await?,
+                protocols::query_here::<StorePage>(broker, store.group, &query).await?,
             ))
         });
     let stores: Vec<_> = join_all(asked).await.into_iter().flatten().collect();

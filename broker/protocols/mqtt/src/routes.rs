@@ -7,7 +7,7 @@ use warren_http::access::user_of;
 use warren_http::console::messages::{COUNT, ask, number};
 use warren_http::request::Call;
 use warren_http::response::{Handled, Response};
-use warren_http::routes::Route;
+use warren_http::routes::LegacyRoute;
 use warren_http::{Api, routes, verbs};
 use warren_machines::auth::PermissionCheck;
 use warren_machines::metadata::Access;
@@ -17,12 +17,12 @@ use crate::names::{normalize_client_id, session_queue_name};
 use crate::verbs::{mqtt_settings, routing_key};
 
 #[rustfmt::skip]
-pub(crate) const ROUTES: &[Route] = routes! {
-    heavy GET "/warren/mqtt/{vhost}/sessions" Vhost self::list_page("list_mqtt_sessions") "One page of the MQTT sessions, with their subscriptions";
-    small DELETE "/warren/mqtt/{vhost}/sessions/{client_id}" Vhost self::delete_session "End an MQTT session";
-    heavy GET "/warren/mqtt/{vhost}/retained" Vhost self::list_page("list_retained_messages") "One page of the retained messages, without payloads";
-    heavy GET "/warren/mqtt/{vhost}/retained/{topic}" Vhost self::get_retained "A topic's retained message";
-    small DELETE "/warren/mqtt/{vhost}/retained/{topic}" Vhost self::delete_retained "Delete it";
+pub(crate) const ROUTES: &[LegacyRoute] = routes! {
+    heavy GET "/warren/mqtt/{vhost}/sessions" Management self::list_page("list_mqtt_sessions") "One page of the MQTT sessions, with their subscriptions";
+    small DELETE "/warren/mqtt/{vhost}/sessions/{client_id}" Management self::delete_session "End an MQTT session";
+    heavy GET "/warren/mqtt/{vhost}/retained" Management self::list_page("list_retained_messages") "One page of the retained messages, without payloads";
+    heavy GET "/warren/mqtt/{vhost}/retained/{topic}" Management self::get_retained "A topic's retained message";
+    small DELETE "/warren/mqtt/{vhost}/retained/{topic}" Management self::delete_retained "Delete it";
 };
 
 /// One page of a listing, which the query's `prefix`, `from` and `count` select.
@@ -65,8 +65,8 @@ async fn delete_retained(api: Rc<Api>, call: Call) -> Handled {
 
 /// Checks that the user has this access to MQTT's exchange, and to the topic in the path.
 async fn check_topic_permissions(api: &Api, call: &Call, access: Access) -> Result<(), Response> {
-    let exchange = mqtt_settings(&api.admin).exchange.as_str();
-    let key = routing_key(&api.admin, call.name("topic"))?;
+    let exchange = mqtt_settings(&api.broker).exchange.as_str();
+    let key = routing_key(&api.broker, call.name("topic"))?;
     let questions = [
         PermissionCheck::Exchange(access, exchange),
         PermissionCheck::Topic(access, exchange, &key),

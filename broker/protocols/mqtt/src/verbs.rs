@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use warren_api::{Arguments, Cause, Failure, Request, Rows};
-use warren_operations::Admin;
+use warren_operations::Broker;
 use warren_operations::clients::map_in_turns;
 use warren_operations::protocols::Verb;
 use warren_operations::verb;
@@ -18,15 +18,17 @@ use crate::options::Mqtt;
 use crate::settings::Settings;
 use crate::store::{SessionRow, StorePage, StoreQuery};
 use crate::wire::{Status, answer::Kind as Answer, request::Kind};
+use warren_operations::clients;
+use warren_operations::protocols;
 
 /// The operations that MQTT adds. A node answers those whose names end with `_here` from what only
 /// it knows.
 pub(crate) const VERBS: &[Verb] = &[
-    verb!("list_mqtt_connections", |admin, _| list_connections(
-        admin, "MQTT"
+    verb!("list_mqtt_connections", |broker, _| list_connections(
+        broker, "MQTT"
     )),
-    verb!("list_web_mqtt_connections", |admin, _| list_connections(
-        admin, "Web MQTT"
+    verb!("list_web_mqtt_connections", |broker, _| list_connections(
+        broker, "Web MQTT"
     )),
     verb!("list_mqtt_sessions", list_mqtt_sessions),
     verb!(
@@ -72,13 +74,13 @@ fn no_retained_message_failure(topic: &str) -> Failure {
 
 /// MQTT's settings as the options give them, for the exchange and the mapping of topics. Only
 /// [`Mqtt::settings`] fills in those that depend on other options.
-pub(crate) fn mqtt_settings(admin: &Admin) -> &Settings {
-    &admin.section::<Mqtt>().protocol
+pub(crate) fn mqtt_settings(broker: &Broker) -> &Settings {
+    &broker.section::<Mqtt>().protocol
 }
 
 /// The connections that have sent CONNECT, and whose protocol's title begins with `title`.
-async fn list_connections(admin: &Admin, title: &str) -> Rows {
-    let mut connections = admin.reachable_connections(false).await;
+async fn list_connections(broker: &Broker, title: &str) -> Rows {
+    let mut connections = clients::reachable_connections(broker, false).await;
     connections.retain(|connection| {
         let device = connection.device.as_ref();
         connection.protocol_title.starts_with(title)
@@ -96,7 +98,7 @@ async fn list_connections(admin: &Admin, title: &str) -> Rows {
             json!("none")
         };
 
-        let mut row = admin.connection_row(connection);
+        let mut row = clients::connection_row(broker, connection);
         row["user_property"] = user_property;
         row["ssl_login_name"] = login_name;
         row["conn_name"] = row["name"].clone();
@@ -108,8 +110,8 @@ async fn list_connections(admin: &Admin, title: &str) -> Rows {
 
 /// The group id of the MQTT store of the request's virtual host; `None` if the virtual host has no
 /// store, because no MQTT client has connected to it yet.
-fn store_group_of(admin: &Admin, request: &Request) -> Result<Option<u64>, Failure> {
-    let catalog = admin.catalog();
+fn store_group_of(broker: &Broker, request: &Request) -> Result<Option<u64>, Failure> {
+    let catalog = broker.catalog();
     let vhost = request.name("vhost");
     catalog
         .vhost(vhost)
@@ -130,12 +132,12 @@ enum PageKind {
 /// Asks the leader of the virtual host's MQTT store for one page of the sessions or retained
 /// messages whose names begin with `prefix`. The request's `from` and `count` select the page.
 async fn fetch_store_page(
-    admin: &Admin,
+    broker: &Broker,
     request: &Request,
     listing: PageKind,
     prefix: &str,
 ) -> Result<StorePage, Failure> {
-    let Some(group) = store_group_of(admin, request)? else {
+    let Some(group) = store_group_of(broker, request)? else {
         return Ok(StorePage::default());
     };
     let query = StoreQuery {
@@ -149,14 +151,15 @@ async fn fetch_store_page(
     let question = Request::new("mqtt_page_here")
         .with("group", group)
         .with("query", json!(query));
-    let mut pages = admin.perform_everywhere(&question).await;
+    let mut pages = protocols::perform_everywhere(broker, &question).await;
     pages.pop().ok_or_else(no_leader_failure)
 }
 
 /// Lists a virtual host's sessions. The only row is a page: `items`, the `from` of the `next` page,
 /// and the `total` in the virtual host.
-async fn list_mqtt_sessions(admin: &Admin, request: &Request) -> Rows {
-    let page = fetch_store_page(admin, request, PageKind::Sessions, request.name("prefix")).await?;
+async fn list_mqtt_sessions(broker: &Broker, request: &Request) -> Rows {
+    let page =
+        fetch_store_page(broker, request, PageKind::Sessions, request.name("prefix")).await?;
     let each_max = StorePage::subscriptions_per_row_max(page.sessions.len());
     // Only its connection knows the subscriptions of a clean session.
     let sessions: Vec<_> = page
@@ -167,15 +170,15 @@ async fn list_mqtt_sessions(admin: &Admin, request: &Request) -> Rows {
     let question = Request::new("mqtt_subscriptions_here")
         .with("sessions", json!(sessions))
         .with("each_max", each_max);
-    let answers = admin.perform_everywhere(&question).await;
+    let answers = protocols::perform_everywhere(broker, &question).await;
     let mut of_connections: BTreeMap<SessionId, SubscriptionSummary> =
         answers.into_iter().collect();
 
     let mut items = Vec::new();
     for client in &page.sessions {
         let of_connection = client.owner.and_then(|owner| of_connections.remove(&owner));
-        let subscriptions = of_connection.unwrap_or_else(|| stored_subscriptions(admin, client));
-        items.push(session_to_json(admin, client, subscriptions));
+        let subscriptions = of_connection.unwrap_or_else(|| stored_subscriptions(broker, client));
+        items.push(session_to_json(broker, client, subscriptions));
     }
     let row = json!({"items": items, "next": page.next, "total": page.sessions_len});
     Ok(vec![row.to_string()])
@@ -183,7 +186,7 @@ async fn list_mqtt_sessions(admin: &Admin, request: &Request) -> Rows {
 
 /// Describes one session for `list_mqtt_sessions`.
 fn session_to_json(
-    admin: &Admin,
+    broker: &Broker,
     client: &SessionRow,
     subscriptions: SubscriptionSummary,
 ) -> Value {
@@ -197,8 +200,8 @@ fn session_to_json(
     json!({
         "client_id": client.client_id,
         "connected": client.owner.is_some(),
-        "node": client.owner.map(|owner| admin.name_of(owner.node)),
-        "connection": client.owner.map(|owner| admin.pid(owner)),
+        "node": client.owner.map(|owner| broker.name_of(owner.node)),
+        "connection": client.owner.map(|owner| clients::session_pid(broker, owner)),
         "disconnected_at": client.owner.is_none().then_some(client.left_ms),
         "expiry_s": client.expiry_s,
         "expires_at": client.ends_ms,
@@ -215,9 +218,9 @@ fn session_to_json(
 }
 
 /// The subscriptions of a session that the store has: those that outlive a connection.
-fn stored_subscriptions(admin: &Admin, client: &SessionRow) -> SubscriptionSummary {
+fn stored_subscriptions(broker: &Broker, client: &SessionRow) -> SubscriptionSummary {
     let (mut count, ref keys) = client.subscriptions;
-    let topics = mqtt_settings(admin).topics;
+    let topics = mqtt_settings(broker).topics;
     let mut shown: Vec<_> = keys
         .iter()
         .map(|(key, qos)| (topics.to_topic_filter(key), *qos))
@@ -233,14 +236,14 @@ fn stored_subscriptions(admin: &Admin, client: &SessionRow) -> SubscriptionSumma
 
 /// Lists a virtual host's retained messages, without their payloads. The only row is a page:
 /// `items`, the `from` of the `next` page, and the `total` in the virtual host.
-async fn list_retained_messages(admin: &Admin, request: &Request) -> Rows {
-    let prefix = routing_key(admin, request.name("prefix"))?;
-    let page = fetch_store_page(admin, request, PageKind::Retained, &prefix).await?;
+async fn list_retained_messages(broker: &Broker, request: &Request) -> Rows {
+    let prefix = routing_key(broker, request.name("prefix"))?;
+    let page = fetch_store_page(broker, request, PageKind::Retained, &prefix).await?;
 
     let mut items = Vec::new();
     for retained in &page.retained {
         let mut topic = String::new();
-        mqtt_settings(admin)
+        mqtt_settings(broker)
             .topics
             .write_topic(&retained.key, &mut topic);
         items.push(json!({
@@ -255,8 +258,8 @@ async fn list_retained_messages(admin: &Admin, request: &Request) -> Rows {
 }
 
 /// The routing key of an MQTT topic.
-pub(crate) fn routing_key(admin: &Admin, topic: &str) -> Result<String, Failure> {
-    mqtt_settings(admin)
+pub(crate) fn routing_key(broker: &Broker, topic: &str) -> Result<String, Failure> {
+    mqtt_settings(broker)
         .topics
         .to_routing_key(topic)
         .ok_or_else(|| Failure::invalid("the topic is too long"))
@@ -264,48 +267,46 @@ pub(crate) fn routing_key(admin: &Admin, topic: &str) -> Result<String, Failure>
 
 /// Reads a topic's retained message. The only row is a
 /// [`MessageRow`](warren_api::MessageRow).
-async fn get_retained_message(admin: &Admin, request: &Request) -> Rows {
+async fn get_retained_message(broker: &Broker, request: &Request) -> Rows {
     let topic = request.name("topic");
     let group =
-        store_group_of(admin, request)?.ok_or_else(|| no_retained_message_failure(topic))?;
-    let key = routing_key(admin, topic)?;
+        store_group_of(broker, request)?.ok_or_else(|| no_retained_message_failure(topic))?;
+    let key = routing_key(broker, topic)?;
     let question = Request::new("mqtt_retained_here")
         .with("group", group)
         .with("key", key);
-    let mut answers = admin.perform_everywhere(&question).await;
+    let mut answers = protocols::perform_everywhere(broker, &question).await;
     let found: Option<Value> = answers.pop().ok_or_else(no_leader_failure)?;
     let message = found.ok_or_else(|| no_retained_message_failure(topic))?;
     Ok(vec![message.to_string()])
 }
 
-async fn delete_retained_message(admin: &Admin, request: &Request) -> Rows {
+async fn delete_retained_message(broker: &Broker, request: &Request) -> Rows {
     let topic = request.name("topic");
-    let change = Kind::DeleteRetained(routing_key(admin, topic)?);
-    delete_from_store(admin, request, change, no_retained_message_failure(topic)).await
+    let change = Kind::DeleteRetained(routing_key(broker, topic)?);
+    delete_from_store(broker, request, change, no_retained_message_failure(topic)).await
 }
 
 /// Closes the session's connection, publishes its will, and drops its messages.
-async fn delete_mqtt_session(admin: &Admin, request: &Request) -> Rows {
+async fn delete_mqtt_session(broker: &Broker, request: &Request) -> Rows {
     let id = normalize_client_id(request.name("client_id"));
     let missing = Failure::new(Cause::NotFound, format!("client id '{id}' has no session"));
-    delete_from_store(admin, request, Kind::EndSession((&id).into()), missing).await
+    delete_from_store(broker, request, Kind::EndSession((&id).into()), missing).await
 }
 
 /// Asks the virtual host's MQTT store to delete a session or a retained message. Fails with
 /// `missing` if there is no store, or nothing to delete.
 async fn delete_from_store(
-    admin: &Admin,
+    broker: &Broker,
     request: &Request,
     change: Kind,
     missing: Failure,
 ) -> Rows {
-    let Some(group) = store_group_of(admin, request)? else {
+    let Some(group) = store_group_of(broker, request)? else {
         return Err(missing);
     };
     let answer = Answer::from_bytes(
-        &admin
-            .call_machine(GroupId(group), &change.to_bytes())
-            .await?,
+        &protocols::call_machine(broker, GroupId(group), &change.to_bytes()).await?,
     );
     if answer == Some(Status::NotFound.into()) {
         Err(missing)
@@ -316,16 +317,16 @@ async fn delete_from_store(
 
 /// Answers a query for sessions or retained messages with one row, a [`StorePage`], if this node
 /// leads the MQTT store, and else with none.
-async fn read_local_page(admin: &Admin, request: &Request) -> Rows {
+async fn read_local_page(broker: &Broker, request: &Request) -> Rows {
     let group = request.parse("group")?;
     let query: StoreQuery = request.parse("query")?;
-    let page = admin.query_here::<Value>(group, &query).await;
+    let page = protocols::query_here::<Value>(broker, group, &query).await;
     Ok(page.iter().map(Value::to_string).collect())
 }
 
 /// Answers with one row: the retained message with the request's routing key, or null if there is
 /// none. Fails unless this node leads the store.
-async fn read_local_retained_message(admin: &Admin, request: &Request) -> Rows {
+async fn read_local_retained_message(broker: &Broker, request: &Request) -> Rows {
     let group = request.parse("group")?;
     let key = request.name("key");
     for _ in 0..RETAINED_READ_ATTEMPTS_MAX {
@@ -335,15 +336,14 @@ async fn read_local_retained_message(admin: &Admin, request: &Request) -> Rows {
             count: 1,
             ..StoreQuery::default()
         };
-        let page = admin.query_here::<StorePage>(group, &query).await;
+        let page = protocols::query_here::<StorePage>(broker, group, &query).await;
         let mut page = page.ok_or_else(no_leader_failure)?;
         let number = match page.retained.pop() {
             Some(found) if *found.key == *key => found.number,
             _ => return Ok(vec![Value::Null.to_string()]),
         };
 
-        let message = admin
-            .message_here(group, number.get(), PAYLOAD_BYTES_MAX)
+        let message = protocols::message_here(broker, group, number.get(), PAYLOAD_BYTES_MAX)
             .await
             .ok_or_else(no_leader_failure)?;
         // Otherwise the message was replaced since the query.
@@ -358,17 +358,17 @@ async fn read_local_retained_message(admin: &Admin, request: &Request) -> Rows {
 
 /// Returns a row for each of the request's `sessions` that is connected to this node: its id, the
 /// number of its subscriptions, and the first `each_max` of them.
-async fn list_local_subscriptions(admin: &Admin, request: &Request) -> Rows {
+async fn list_local_subscriptions(broker: &Broker, request: &Request) -> Rows {
     let sessions: Vec<SessionId> = request.parse("sessions")?;
     let each_max: usize = request.parse("each_max")?;
     let local_ids = sessions
         .iter()
-        .filter(|session| session.node == admin.own_id())
+        .filter(|session| session.node == broker.own_id())
         .map(|session| session.id)
         .collect();
 
     let mut rows = Vec::new();
-    for connection in admin.registry().describe_sessions(local_ids).await {
+    for connection in broker.registry().describe_sessions(local_ids).await {
         let Some(device) = connection.device else {
             continue;
         };

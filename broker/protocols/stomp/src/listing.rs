@@ -3,13 +3,14 @@
 use warren_api::Rows;
 use warren_api::listed::{self, names};
 use warren_ctl::command::{Command, command};
-use warren_operations::Admin;
+use warren_operations::Broker;
 use warren_operations::clients::map_in_turns;
 use warren_operations::protocols::Verb;
 use warren_session::session::Endpoints;
 use warren_session::session::describe::ConnectionInfo;
 
 use crate::connection::session_name;
+use warren_operations::clients;
 
 const COMMAND_NAME: &str = "list_stomp_connections";
 /// The columns that STOMP connections have in addition to [`listed::CONNECTIONS`].
@@ -19,7 +20,7 @@ const EXTRA_COLUMNS: &str =
 pub(crate) const VERBS: &[Verb] = &[Verb {
     name: COMMAND_NAME,
     signature: None,
-    handle: |admin, _| Box::pin(list_connections(admin)),
+    handle: |broker, _| Box::pin(list_connections(broker)),
 }];
 
 /// The commands that STOMP adds to the command line.
@@ -37,14 +38,14 @@ fn all_columns() -> Vec<String> {
 }
 
 /// Lists the STOMP connections of all reachable nodes.
-async fn list_connections(admin: &Admin) -> Rows {
-    let mut connections = admin.reachable_connections(false).await;
+async fn list_connections(broker: &Broker) -> Rows {
+    let mut connections = clients::reachable_connections(broker, false).await;
     connections.retain(|connection| connection.protocol_title.contains("STOMP"));
-    Ok(map_in_turns(connections, |connection| connection_row(admin, connection)).await)
+    Ok(map_in_turns(connections, |connection| connection_row(broker, connection)).await)
 }
 
 /// One connection as a JSON row, with the extra columns of RabbitMQ's STOMP plugin.
-fn connection_row(admin: &Admin, connection: ConnectionInfo) -> String {
+fn connection_row(broker: &Broker, connection: ConnectionInfo) -> String {
     // The title is, for example, "STOMP 1.2".
     let version = connection.protocol_title.rsplit(' ').next();
     let version = version.unwrap_or_default().to_owned();
@@ -55,7 +56,7 @@ fn connection_row(admin: &Admin, connection: ConnectionInfo) -> String {
     });
     let has_certificate_login = connection.auth_mechanism == "EXTERNAL";
 
-    let mut row = admin.connection_row(connection);
+    let mut row = clients::connection_row(broker, connection);
     row["session_id"] = session_id.into();
     row["version"] = version.into();
     row["conn_name"] = row["name"].clone();

@@ -9,7 +9,7 @@ use warren_http::access::user_of;
 use warren_http::connections::{self, connection_row, visible};
 use warren_http::request::Call;
 use warren_http::response::{Handled, Response};
-use warren_http::routes::Route;
+use warren_http::routes::LegacyRoute;
 use warren_http::{Api, routes, verbs};
 use warren_machines::auth::PermissionCheck;
 use warren_machines::metadata::Access;
@@ -17,22 +17,23 @@ use warren_machines::metadata::Access;
 use crate::verbs::{
     StreamClient, consumer_rows, partition_binding_keys, publisher_rows, select_stream_clients,
 };
+use warren_operations::dispatch;
 
 #[rustfmt::skip]
-pub(crate) const ROUTES: &[Route] = routes! {
+pub(crate) const ROUTES: &[LegacyRoute] = routes! {
     heavy GET "/stream/connections" Management self::list_connections "Connections of the stream protocol";
-    heavy GET "/stream/connections/{vhost}" Vhost self::list_connections "The same in a virtual host";
-    heavy GET "/stream/connections/{vhost}/{connection}" Vhost self::get_connection "One of them";
-    heavy DELETE "/stream/connections/{vhost}/{connection}" Vhost self::close_connection "Close it";
-    heavy GET "/stream/connections/{vhost}/{connection}/publishers" Vhost self::list_publishers "Its publishers";
-    heavy GET "/stream/connections/{vhost}/{connection}/consumers" Vhost self::list_consumers "Its subscriptions";
+    heavy GET "/stream/connections/{vhost}" Management self::list_connections "The same in a virtual host";
+    heavy GET "/stream/connections/{vhost}/{connection}" Management self::get_connection "One of them";
+    heavy DELETE "/stream/connections/{vhost}/{connection}" Management self::close_connection "Close it";
+    heavy GET "/stream/connections/{vhost}/{connection}/publishers" Management self::list_publishers "Its publishers";
+    heavy GET "/stream/connections/{vhost}/{connection}/consumers" Management self::list_consumers "Its subscriptions";
     heavy GET "/stream/publishers" Management self::list_publishers "Publishers of the stream protocol";
-    heavy GET "/stream/publishers/{vhost}" Vhost self::list_publishers "The same in a virtual host";
-    heavy GET "/stream/publishers/{vhost}/{queue}" Vhost self::list_publishers "The same for one stream";
+    heavy GET "/stream/publishers/{vhost}" Management self::list_publishers "The same in a virtual host";
+    heavy GET "/stream/publishers/{vhost}/{queue}" Management self::list_publishers "The same for one stream";
     heavy GET "/stream/consumers" Management self::list_consumers "Subscriptions of the stream protocol";
-    heavy GET "/stream/consumers/{vhost}" Vhost self::list_consumers "The same in a virtual host";
-    heavy GET "/stream/{vhost}/{queue}/tracking" Vhost self::get_offsets_and_sequences "A stream's stored offsets and its producers' sequences";
-    heavy PUT "/stream/super-streams/{vhost}/{name}" Vhost self::add_super_stream "Declare a super stream";
+    heavy GET "/stream/consumers/{vhost}" Management self::list_consumers "The same in a virtual host";
+    heavy GET "/stream/{vhost}/{queue}/tracking" Management self::get_offsets_and_sequences "A stream's stored offsets and its producers' sequences";
+    heavy PUT "/stream/super-streams/{vhost}/{name}" Management self::add_super_stream "Declare a super stream";
 };
 
 /// The stream clients that the user may see. If the path names a connection, only that one, which
@@ -77,7 +78,7 @@ async fn list_publishers(api: Rc<Api>, call: Call) -> Handled {
 
 async fn list_consumers(api: Rc<Api>, call: Call) -> Handled {
     let clients = selected_clients(&api, &call).await?;
-    let rows = consumer_rows(&api.admin, &clients).await;
+    let rows = consumer_rows(&api.broker, &clients).await;
     let rows = to_http_rows(&call, &clients, rows);
     verbs::listed(&call, rows, "stream").await
 }
@@ -126,10 +127,7 @@ async fn get_offsets_and_sequences(api: Rc<Api>, call: Call) -> Handled {
     for kind in &kinds {
         request = request.with(kind, true);
     }
-    let rows = api
-        .admin
-        .perform(request.with("stream", call.name("queue")))
-        .await?;
+    let rows = dispatch::perform(&api.broker, request.with("stream", call.name("queue"))).await?;
 
     let mut body = serde_json::Map::new();
     for kind in kinds {
@@ -169,7 +167,7 @@ async fn add_super_stream(api: Rc<Api>, call: Call) -> Handled {
         );
     }
 
-    let keys = partition_binding_keys(&api.admin, &request)?;
+    let keys = partition_binding_keys(&api.broker, &request)?;
     let streams: Vec<String> = keys.iter().map(|key| format!("{name}-{key}")).collect();
     let mut questions = vec![
         PermissionCheck::Exchange(Access::Configure, name),
@@ -182,6 +180,6 @@ async fn add_super_stream(api: Rc<Api>, call: Call) -> Handled {
     api.check_all(user_of(&call)?, call.name("vhost"), &questions)
         .await?;
 
-    api.admin.perform(request).await?;
+    dispatch::perform(&api.broker, request).await?;
     Ok(Response::put(true))
 }

@@ -14,7 +14,7 @@ use warren_api::{Cause, Failure, Request, Rows};
 use warren_config::rabbitmq_size;
 use warren_machines::metadata::{Kind, PartitionPlacementInput, Queue, SuperStream};
 use warren_machines::stream::{ConsumerGroupsByName, NamesPage, Query};
-use warren_operations::Admin;
+use warren_operations::Broker;
 use warren_operations::clients::map_in_turns;
 use warren_operations::protocols::Verb;
 use warren_operations::verb;
@@ -28,12 +28,16 @@ use crate::arguments::{ArgumentType, STREAM_ARGUMENTS, stream_arguments};
 use crate::connection::ConnectionListing;
 use crate::connection::listed::SubscriptionInfo;
 use crate::options::Stream;
+use warren_operations::clients;
+use warren_operations::cluster::sickness;
+use warren_operations::protocols;
+use warren_operations::queues::removal;
 
 /// The admin operations that the stream protocol adds. `stream_query_here` is internal: nodes send
 /// it to each other, and each node answers it for the streams that it leads.
 pub(crate) const VERBS: &[Verb] = &[
-    verb!("list_stream_connections", |admin, _| list_connections(
-        admin
+    verb!("list_stream_connections", |broker, _| list_connections(
+        broker
     )),
     verb!("list_stream_publishers", list_publishers),
     verb!("list_stream_consumers", list_consumers),
@@ -75,18 +79,18 @@ pub(crate) fn select_stream_clients(connections: Vec<ConnectionInfo>) -> Vec<Str
 /// The stream connections in the request's virtual host. For a node that does not answer, its last
 /// known connections are included.
 async fn stream_clients_in_vhost(
-    admin: &Admin,
+    broker: &Broker,
     request: &Request,
 ) -> Result<Vec<StreamClient>, Failure> {
-    let vhost = require_existing_vhost(admin, request)?;
-    let mut all = admin.connections(false, Default::default()).await;
+    let vhost = require_existing_vhost(broker, request)?;
+    let mut all = clients::connections(broker, false, Default::default()).await;
     all.retain(|connection| connection.vhost == vhost);
     Ok(select_stream_clients(all))
 }
 
-fn require_existing_vhost<'a>(admin: &Admin, request: &'a Request) -> Result<&'a str, Failure> {
+fn require_existing_vhost<'a>(broker: &Broker, request: &'a Request) -> Result<&'a str, Failure> {
     let vhost = request.name("vhost");
-    admin
+    broker
         .catalog()
         .vhost(vhost)
         .map(|_| vhost)
@@ -99,10 +103,10 @@ fn required_argument<'a>(request: &'a Request, key: &str) -> Result<&'a str, Fai
         .ok_or_else(|| Failure::invalid(format!("--{key} must be given")))
 }
 
-fn requested_stream(admin: &Admin, request: &Request) -> Result<Arc<Queue>, Failure> {
-    let vhost = require_existing_vhost(admin, request)?;
+fn requested_stream(broker: &Broker, request: &Request) -> Result<Arc<Queue>, Failure> {
+    let vhost = require_existing_vhost(broker, request)?;
     let name = required_argument(request, "stream")?;
-    let stream = admin
+    let stream = broker
         .catalog()
         .queue(vhost, name)
         .filter(|queue| queue.kind == Kind::Stream)
@@ -115,9 +119,9 @@ fn requested_stream(admin: &Admin, request: &Request) -> Result<Arc<Queue>, Fail
     })
 }
 
-async fn list_connections(admin: &Admin) -> Rows {
+async fn list_connections(broker: &Broker) -> Rows {
     let row = |(connection, listed): StreamClient| {
-        let mut row = admin.connection_row(connection);
+        let mut row = clients::connection_row(broker, connection);
         row["conn_name"] = row["name"].clone();
         row["connection_state"] = row["state"].clone();
         row["heartbeat"] = row["timeout"].clone();
@@ -125,7 +129,7 @@ async fn list_connections(admin: &Admin) -> Rows {
         row.to_string()
     };
     Ok(map_in_turns(
-        select_stream_clients(admin.reachable_connections(false).await),
+        select_stream_clients(clients::reachable_connections(broker, false).await),
         row,
     )
     .await)
@@ -144,8 +148,11 @@ pub(crate) fn publisher_rows(clients: &[StreamClient]) -> Vec<(usize, Value)> {
 
 /// Builds a JSON row for each subscription, paired with the index of its connection in `clients`.
 /// Asks the streams for their next offsets, to compute each subscription's lag.
-pub(crate) async fn consumer_rows(admin: &Admin, clients: &[StreamClient]) -> Vec<(usize, Value)> {
-    let catalog = admin.catalog();
+pub(crate) async fn consumer_rows(
+    broker: &Broker,
+    clients: &[StreamClient],
+) -> Vec<(usize, Value)> {
+    let catalog = broker.catalog();
     let mut subscriptions = Vec::new();
     let mut streams = BTreeSet::new();
     for (index, (connection, listing)) in clients.iter().enumerate() {
@@ -157,7 +164,7 @@ pub(crate) async fn consumer_rows(admin: &Admin, clients: &[StreamClient]) -> Ve
         }
     }
 
-    let next_offsets: BTreeMap<_, u64> = query_stream_leaders(admin, streams, &Query::Next).await;
+    let next_offsets: BTreeMap<_, u64> = query_stream_leaders(broker, streams, &Query::Next).await;
     let mut rows = Vec::new();
     for (index, subscription, group) in subscriptions {
         let next_offset = next_offsets.get(&group).copied();
@@ -198,7 +205,7 @@ fn consumer_row(subscription: &SubscriptionInfo, next_offset: Option<u64>) -> Va
 /// connection's pid and node to each row, and puts `messages_` before each field name that is in
 /// `counts`.
 fn to_cli_rows(
-    admin: &Admin,
+    broker: &Broker,
     clients: &[StreamClient],
     rows: Vec<(usize, Value)>,
     counts: &[&str],
@@ -206,7 +213,7 @@ fn to_cli_rows(
     let mut lines = Vec::new();
     for (index, mut row) in rows {
         let (connection, _) = &clients[index];
-        row["connection_pid"] = admin.pid(connection.session).into();
+        row["connection_pid"] = clients::session_pid(broker, connection.session).into();
         row["node"] = connection.node.as_str().into();
         for count in counts {
             row[format!("messages_{count}")] = row[count].take();
@@ -216,22 +223,22 @@ fn to_cli_rows(
     Ok(lines)
 }
 
-async fn list_publishers(admin: &Admin, request: &Request) -> Rows {
-    let clients = stream_clients_in_vhost(admin, request).await?;
+async fn list_publishers(broker: &Broker, request: &Request) -> Rows {
+    let clients = stream_clients_in_vhost(broker, request).await?;
     to_cli_rows(
-        admin,
+        broker,
         &clients,
         publisher_rows(&clients),
         &["published", "confirmed", "errored"],
     )
 }
 
-async fn list_consumers(admin: &Admin, request: &Request) -> Rows {
-    let clients = stream_clients_in_vhost(admin, request).await?;
+async fn list_consumers(broker: &Broker, request: &Request) -> Rows {
+    let clients = stream_clients_in_vhost(broker, request).await?;
     to_cli_rows(
-        admin,
+        broker,
         &clients,
-        consumer_rows(admin, &clients).await,
+        consumer_rows(broker, &clients).await,
         &["consumed"],
     )
 }
@@ -239,15 +246,14 @@ async fn list_consumers(admin: &Admin, request: &Request) -> Rows {
 /// Sends `query` to the leaders of the streams with these group ids, and returns the answers by
 /// group id. A stream without a reachable leader is missing from the result.
 async fn query_stream_leaders<T: DeserializeOwned + Send + 'static>(
-    admin: &Admin,
+    broker: &Broker,
     streams: BTreeSet<GroupId>,
     query: &Query,
 ) -> BTreeMap<GroupId, T> {
     let request = Request::new("stream_query_here")
         .with("streams", json!(streams))
         .with("query", json!(query));
-    admin
-        .perform_everywhere::<(GroupId, T)>(&request)
+    protocols::perform_everywhere::<(GroupId, T)>(broker, &request)
         .await
         .into_iter()
         .collect()
@@ -255,7 +261,7 @@ async fn query_stream_leaders<T: DeserializeOwned + Send + 'static>(
 
 /// Asks one stream's leader a question. Fails if it does not answer in time.
 async fn query_stream_leader<T: DeserializeOwned + Send + 'static>(
-    admin: &Admin,
+    broker: &Broker,
     stream: &Queue,
     question: &Query,
 ) -> Result<T, Failure> {
@@ -265,7 +271,7 @@ async fn query_stream_leader<T: DeserializeOwned + Send + 'static>(
             format!("the leader of {} did not answer in time", stream.resource()),
         )
     };
-    query_stream_leaders(admin, [stream.group].into(), question)
+    query_stream_leaders(broker, [stream.group].into(), question)
         .await
         .remove(&stream.group)
         .ok_or_else(silent)
@@ -273,20 +279,20 @@ async fn query_stream_leader<T: DeserializeOwned + Send + 'static>(
 
 /// Answers the request's `query` for those of its `streams` that this node leads. Each row is a
 /// group id with its answer.
-async fn query_local_leaders(admin: &Admin, request: &Request) -> Rows {
+async fn query_local_leaders(broker: &Broker, request: &Request) -> Rows {
     let query = request.parse::<Query>("query")?;
     let mut rows = Vec::new();
     for stream in request.parse::<Vec<GroupId>>("streams")? {
-        if let Some(answer) = admin.query_here::<Value>(stream, &query).await {
+        if let Some(answer) = protocols::query_here::<Value>(broker, stream, &query).await {
             rows.push(json!((stream, answer)).to_string());
         }
     }
     Ok(rows)
 }
 
-async fn list_consumer_groups(admin: &Admin, request: &Request) -> Rows {
-    let clients = stream_clients_in_vhost(admin, request).await?;
-    let catalog = admin.catalog();
+async fn list_consumer_groups(broker: &Broker, request: &Request) -> Rows {
+    let clients = stream_clients_in_vhost(broker, request).await?;
+    let catalog = broker.catalog();
     let members = clients
         .iter()
         .flat_map(|(_, listed)| &listed.subscriptions)
@@ -295,7 +301,8 @@ async fn list_consumer_groups(admin: &Admin, request: &Request) -> Rows {
         .filter_map(|member| Some(catalog.queue(request.name("vhost"), &member.stream)?.group));
     let mut rows = Vec::new();
     for (stream, groups) in
-        query_stream_leaders::<ConsumerGroupsByName>(admin, streams.collect(), &Query::Groups).await
+        query_stream_leaders::<ConsumerGroupsByName>(broker, streams.collect(), &Query::Groups)
+            .await
     {
         let stream = catalog.queue_by_group(stream).map(|queue| &queue.name);
         for (name, group) in groups {
@@ -320,15 +327,15 @@ fn no_consumer_group_failure(request: &Request) -> Failure {
     )
 }
 
-async fn list_group_members(admin: &Admin, request: &Request) -> Rows {
-    let stream = requested_stream(admin, request)?;
+async fn list_group_members(broker: &Broker, request: &Request) -> Rows {
+    let stream = requested_stream(broker, request)?;
     let name = required_argument(request, "reference")?;
-    let group = query_stream_leader::<ConsumerGroupsByName>(admin, &stream, &Query::Groups)
+    let group = query_stream_leader::<ConsumerGroupsByName>(broker, &stream, &Query::Groups)
         .await?
         .remove(name)
         .ok_or_else(|| no_consumer_group_failure(request))?;
     let mut clients_by_session = BTreeMap::new();
-    for (connection, listing) in stream_clients_in_vhost(admin, request).await? {
+    for (connection, listing) in stream_clients_in_vhost(broker, request).await? {
         clients_by_session.insert(connection.session, (connection, listing));
     }
 
@@ -367,17 +374,17 @@ async fn list_group_members(admin: &Admin, request: &Request) -> Rows {
 
 /// Lists a stream's stored offsets (type `offset`) and its producers' sequences (type `writer`).
 /// Without either flag in the request it lists both.
-async fn list_offsets_and_sequences(admin: &Admin, request: &Request) -> Rows {
-    let stream = requested_stream(admin, request)?;
+async fn list_offsets_and_sequences(broker: &Broker, request: &Request) -> Rows {
+    let stream = requested_stream(broker, request)?;
     let wants_offsets = request.is_set("offset");
     let wants_sequences = request.is_set("writer");
 
     let mut rows = Vec::new();
     if wants_offsets || !wants_sequences {
-        rows.extend(tracking_rows(admin, &stream, "offset", Query::Offsets).await?);
+        rows.extend(tracking_rows(broker, &stream, "offset", Query::Offsets).await?);
     }
     if wants_sequences || !wants_offsets {
-        rows.extend(tracking_rows(admin, &stream, "writer", Query::Sequences).await?);
+        rows.extend(tracking_rows(broker, &stream, "writer", Query::Sequences).await?);
     }
     Ok(rows)
 }
@@ -386,7 +393,7 @@ async fn list_offsets_and_sequences(admin: &Admin, request: &Request) -> Rows {
 /// stream returns them in pages: `page_after` builds the query for the page after a given name. If
 /// the stream has had to drop names, a last row of the type `dropped` says how many.
 async fn tracking_rows(
-    admin: &Admin,
+    broker: &Broker,
     stream: &Queue,
     kind: &str,
     page_after: fn(Option<String>) -> Query,
@@ -399,7 +406,7 @@ async fn tracking_rows(
     let mut last_name = None;
     loop {
         let NamesPage { mut names, dropped } =
-            query_stream_leader(admin, stream, &page_after(last_name)).await?;
+            query_stream_leader(broker, stream, &page_after(last_name)).await?;
         rows.extend(names.iter().map(|(name, value)| row(kind, name, *value)));
 
         last_name = names.pop().map(|(name, _)| name);
@@ -413,8 +420,8 @@ async fn tracking_rows(
 }
 
 /// Fails unless the cluster's format version supports the stream protocol.
-fn check_format_version(admin: &Admin) -> Result<(), Failure> {
-    if admin.catalog().format_version() < version::STREAM_PROTOCOL {
+fn check_format_version(broker: &Broker) -> Result<(), Failure> {
+    if broker.catalog().format_version() < version::STREAM_PROTOCOL {
         return Err(Failure::invalid(
             "this needs the cluster's newer formats: run 'warrenctl enable_feature_flag all'",
         ));
@@ -425,31 +432,31 @@ fn check_format_version(admin: &Admin) -> Result<(), Failure> {
 /// Proposes the command `kind` to the Raft log of the stream that `request` names, and returns the
 /// stream's answer.
 async fn propose_to_stream(
-    admin: &Admin,
+    broker: &Broker,
     request: &Request,
     kind: stream_request::Kind,
 ) -> Result<StreamAnswer, Failure> {
-    check_format_version(admin)?;
-    let stream = requested_stream(admin, request)?;
-    admin.check_moved(&stream.vhost)?;
-    let answer = admin
-        .call_machine(
-            stream.group,
-            &StreamRequest {
-                kind: Some(kind),
-                ..StreamRequest::default()
-            }
-            .encode_to_vec(),
-        )
-        .await?;
+    check_format_version(broker)?;
+    let stream = requested_stream(broker, request)?;
+    removal::check_moved(broker, &stream.vhost)?;
+    let answer = protocols::call_machine(
+        broker,
+        stream.group,
+        &StreamRequest {
+            kind: Some(kind),
+            ..StreamRequest::default()
+        }
+        .encode_to_vec(),
+    )
+    .await?;
     StreamAnswer::decode(answer).map_err(|_| Failure::unavailable())
 }
 
 /// Executes `activate_stream_consumer`: has the stream notify a consumer group's active member
 /// again that it is active.
-async fn activate_consumer(admin: &Admin, request: &Request) -> Rows {
+async fn activate_consumer(broker: &Broker, request: &Request) -> Rows {
     let answer = propose_to_stream(
-        admin,
+        broker,
         request,
         stream_request::Kind::Activate(required_argument(request, "reference")?.into()),
     )
@@ -460,7 +467,7 @@ async fn activate_consumer(admin: &Admin, request: &Request) -> Rows {
         .ok_or_else(|| no_consumer_group_failure(request))
 }
 
-async fn reset_offset(admin: &Admin, request: &Request) -> Rows {
+async fn reset_offset(broker: &Broker, request: &Request) -> Rows {
     let name = required_argument(request, "reference")?;
     let missing = || {
         Failure::new(
@@ -472,7 +479,7 @@ async fn reset_offset(admin: &Admin, request: &Request) -> Rows {
         )
     };
     propose_to_stream(
-        admin,
+        broker,
         request,
         stream_request::Kind::ResetOffset(name.into()),
     )
@@ -482,12 +489,12 @@ async fn reset_offset(admin: &Admin, request: &Request) -> Rows {
     .ok_or_else(missing)
 }
 
-async fn truncate_stream(admin: &Admin, request: &Request) -> Rows {
+async fn truncate_stream(broker: &Broker, request: &Request) -> Rows {
     let before = request
         .parse::<Option<u64>>("before")?
         .ok_or_else(|| Failure::invalid("--before must be given"))?;
     let StreamAnswer { first, next, .. } =
-        propose_to_stream(admin, request, stream_request::Kind::Truncate(before)).await?;
+        propose_to_stream(broker, request, stream_request::Kind::Truncate(before)).await?;
     Ok(vec![
         json!({"first_offset": first, "next_offset": next}).to_string(),
     ])
@@ -496,10 +503,10 @@ async fn truncate_stream(admin: &Admin, request: &Request) -> Rows {
 /// The binding keys for the partitions of a new super stream: those that the request lists, or else
 /// the numbers from 0, as many as the request asks for (3 by default).
 pub(crate) fn partition_binding_keys(
-    admin: &Admin,
+    broker: &Broker,
     request: &Request,
 ) -> Result<Vec<String>, Failure> {
-    let max = admin.section::<Stream>().protocol.partitions_max;
+    let max = broker.section::<Stream>().protocol.partitions_max;
     let keys: Vec<String> = match (
         request.parse::<Option<String>>("binding_keys")?,
         request.parse::<Option<usize>>("partitions")?,
@@ -530,11 +537,11 @@ pub(crate) fn request_field_name(key: &str) -> String {
         .replace('-', "_")
 }
 
-async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
-    check_format_version(admin)?;
-    let vhost = require_existing_vhost(admin, request)?;
+async fn add_super_stream(broker: &Broker, request: &Request) -> Rows {
+    check_format_version(broker)?;
+    let vhost = require_existing_vhost(broker, request)?;
     let name = request.name("name");
-    let keys = partition_binding_keys(admin, request)?;
+    let keys = partition_binding_keys(broker, request)?;
 
     // Operators may write sizes with a unit, and ages as durations of ISO 8601.
     let mut given = BTreeMap::new();
@@ -554,10 +561,10 @@ async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
         .into_iter()
         .map(|key| (format!("{name}-{key}"), key))
         .collect();
-    let (members, group_size) = admin.places();
-    let lagging = admin.lagging_peers();
+    let (members, group_size) = protocols::places(broker);
+    let lagging = sickness::lagging_peers(broker);
     let placing = PartitionPlacementInput {
-        local_node: admin.own_id(),
+        local_node: broker.own_id(),
         members: &members,
         lagging_nodes: &lagging,
         group_size,
@@ -567,9 +574,9 @@ async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
         partitions,
         arguments,
     };
-    let change = super_stream.declaration_change(&admin.catalog(), &vhost.into(), placing, 0);
-    admin
-        .submit(change.map_err(|refusal| Failure::invalid(refusal.text))?)
+    let change = super_stream.declaration_change(&broker.catalog(), &vhost.into(), placing, 0);
+    broker
+        .submit_rows(change.map_err(|refusal| Failure::invalid(refusal.text))?)
         .await
 }
 
@@ -597,14 +604,14 @@ fn iso_duration_to_age(text: &str) -> Option<String> {
     unparsed.is_empty().then(|| format!("{seconds}s"))
 }
 
-async fn delete_super_stream(admin: &Admin, request: &Request) -> Rows {
-    check_format_version(admin)?;
-    let change = admin.catalog().super_stream_deletion(
-        &require_existing_vhost(admin, request)?.into(),
+async fn delete_super_stream(broker: &Broker, request: &Request) -> Rows {
+    check_format_version(broker)?;
+    let change = broker.catalog().super_stream_deletion(
+        &require_existing_vhost(broker, request)?.into(),
         request.name("name"),
     );
-    admin
-        .submit(change.map_err(|refusal| Failure::new(Cause::NotFound, refusal.text))?)
+    broker
+        .submit_rows(change.map_err(|refusal| Failure::new(Cause::NotFound, refusal.text))?)
         .await
 }
 

@@ -14,8 +14,10 @@ use warren_bridge::{Bridges, State, Status};
 use warren_directory::clock;
 use warren_machines::metadata::{Change, Parameter};
 
-use super::local::Question;
-use super::{Admin, Failure, Rows, utc};
+use crate::local::Question;
+use crate::{Broker, Failure, Rows, utc};
+
+pub(crate) fn register(_handlers: &mut warren_api::Handlers, _broker: &crate::Broker) {}
 
 const NO_SHOVEL: &str =
     "Shovel with the given name was not found on the target node and/or virtual host";
@@ -204,119 +206,113 @@ fn join(bridges: Vec<Bridge>, mut reports: Vec<(String, Status)>) -> Vec<Listed>
     bridges.into_iter().map(listed).collect()
 }
 
-impl Admin {
-    /// Lists the shovels, or else the federation links.
-    pub(super) async fn bridge_status(&self, request: &Request, of_shovels: bool) -> Rows {
-        let mut listed = self.list_bridges().await;
-        listed.retain(|one| {
-            one.is_shovel() == of_shovels && request.selects("vhost", &one.bridge.vhost)
-        });
-        listed.retain(|one| one.is_down() || !request.is_set("only_down"));
-        let row = |one: &Listed| match request.front {
-            Front::Tool => one.line(if of_shovels {
-                SHOVEL_COLUMNS
-            } else {
-                LINK_COLUMNS
-            }),
-            Front::Http => one.row().to_string(),
-        };
-        Ok(listed.iter().map(row).collect())
-    }
+/// Lists the shovels, or else the federation links.
+pub(crate) async fn bridge_status(broker: &Broker, request: &Request, of_shovels: bool) -> Rows {
+    let mut listed = list_bridges(broker).await;
+    listed
+        .retain(|one| one.is_shovel() == of_shovels && request.selects("vhost", &one.bridge.vhost));
+    listed.retain(|one| one.is_down() || !request.is_set("only_down"));
+    let row = |one: &Listed| match request.front {
+        Front::Tool => one.line(if of_shovels {
+            SHOVEL_COLUMNS
+        } else {
+            LINK_COLUMNS
+        }),
+        Front::Http => one.row().to_string(),
+    };
+    Ok(listed.iter().map(row).collect())
+}
 
-    /// The shovel that the request names, or else the federation link with its `id`.
-    pub(super) fn bridge(&self, request: &Request) -> Result<Bridge, Failure> {
-        let shovel = request.optional("shovel");
-        let is_named = |bridge: &Bridge| match shovel {
-            Some(name) => bridge.component() == SHOVEL_COMPONENT && bridge.name == name,
-            None => {
-                bridge.component() != SHOVEL_COMPONENT && bridge.short_id() == request.name("id")
-            }
-        };
-        let mut all = defined_bridges(&self.view.catalog()).into_iter();
-        let found = all.find(|bridge| request.selects("vhost", &bridge.vhost) && is_named(bridge));
-        found.ok_or_else(|| {
-            Failure::new(
-                Cause::NotFound,
-                if shovel.is_some() { NO_SHOVEL } else { NO_LINK },
-            )
-        })
-    }
+/// The shovel that the request names, or else the federation link with its `id`.
+pub(crate) fn bridge(broker: &Broker, request: &Request) -> Result<Bridge, Failure> {
+    let shovel = request.optional("shovel");
+    let is_named = |bridge: &Bridge| match shovel {
+        Some(name) => bridge.component() == SHOVEL_COMPONENT && bridge.name == name,
+        None => bridge.component() != SHOVEL_COMPONENT && bridge.short_id() == request.name("id"),
+    };
+    let mut all = defined_bridges(&broker.view.catalog()).into_iter();
+    let found = all.find(|bridge| request.selects("vhost", &bridge.vhost) && is_named(bridge));
+    found.ok_or_else(|| {
+        Failure::new(
+            Cause::NotFound,
+            if shovel.is_some() { NO_SHOVEL } else { NO_LINK },
+        )
+    })
+}
 
-    /// With `force`, an internal shovel is deleted too.
-    pub(super) fn delete_shovel(&self, request: &Request) -> Result<Change, Failure> {
-        let Bridge { vhost, name, .. } = self.bridge(request)?;
-        if !request.is_set("force") {
-            self.check_not_internal(&vhost, &name)?;
-        }
-        Ok(Change::ClearParameter {
-            vhost,
-            component: SHOVEL_COMPONENT.to_owned(),
-            name,
-        })
+/// With `force`, an internal shovel is deleted too.
+pub(crate) fn delete_shovel(broker: &Broker, request: &Request) -> Result<Change, Failure> {
+    let Bridge { vhost, name, .. } = self::bridge(broker, request)?;
+    if !request.is_set("force") {
+        check_not_internal(broker, &vhost, &name)?;
     }
+    Ok(Change::ClearParameter {
+        vhost,
+        component: SHOVEL_COMPONENT.to_owned(),
+        name,
+    })
+}
 
-    /// Refuses the deletion of a shovel that is marked as internal.
-    pub(super) fn check_not_internal(&self, vhost: &str, name: &str) -> Result<(), Failure> {
-        let catalog = self.view.catalog();
-        let value = catalog
-            .parameter(vhost, SHOVEL_COMPONENT, name)
-            .map_or("", |set| &set.value);
-        if serde_json::from_str::<Value>(value).is_ok_and(|value| value["internal"] == true) {
-            let text =
-                format!("shovel '{name}' is internal: only delete_shovel --force deletes it");
-            return Err(Failure::refused(text));
-        }
-        Ok(())
+/// Refuses the deletion of a shovel that is marked as internal.
+pub(crate) fn check_not_internal(broker: &Broker, vhost: &str, name: &str) -> Result<(), Failure> {
+    let catalog = broker.view.catalog();
+    let value = catalog
+        .parameter(vhost, SHOVEL_COMPONENT, name)
+        .map_or("", |set| &set.value);
+    if serde_json::from_str::<Value>(value).is_ok_and(|value| value["internal"] == true) {
+        let text = format!("shovel '{name}' is internal: only delete_shovel --force deletes it");
+        return Err(Failure::refused(text));
     }
+    Ok(())
+}
 
-    /// All bridges of the cluster.
-    pub async fn list_bridges(&self) -> Vec<Listed> {
-        let bridges = defined_bridges(&self.view.catalog());
-        let mut reports = Vec::new();
-        if !bridges.is_empty() {
-            for (node, rows) in self.ask_all(Question::Bridges).await {
-                let name = self.name_of(node);
-                let statuses = rows
-                    .iter()
-                    .filter_map(|row| serde_json::from_str::<Status>(row).ok());
-                reports.extend(statuses.map(|status| (name.clone(), status)));
-            }
-        }
-        join(bridges, reports)
-    }
-
-    /// Restarts a bridge, or starts it if it comes from a backup.
-    pub(super) async fn restart_bridge(&self, request: &Request) -> Rows {
-        let (bridge, catalog) = (self.bridge(request)?, self.view.catalog());
-        match catalog.parameter(&bridge.vhost, bridge.component(), &bridge.name) {
-            Some(parameter) if parameter.is_stopped => {
-                let mut parameter = Parameter::clone(parameter);
-                parameter.is_stopped = false;
-                self.submit(Change::SetParameter(parameter)).await
-            }
-            _ => {
-                let key = bridge.key.clone();
-                Ok(self.rows_of_all(Question::RestartBridge { key }).await)
-            }
+/// All bridges of the cluster.
+pub async fn list_bridges(broker: &Broker) -> Vec<Listed> {
+    let bridges = defined_bridges(&broker.view.catalog());
+    let mut reports = Vec::new();
+    if !bridges.is_empty() {
+        for (node, rows) in broker.ask_all(Question::Bridges).await {
+            let name = broker.name_of(node);
+            let statuses = rows
+                .iter()
+                .filter_map(|row| serde_json::from_str::<Status>(row).ok());
+            reports.extend(statuses.map(|status| (name.clone(), status)));
         }
     }
+    join(bridges, reports)
+}
 
-    /// The bridges that this node runs.
-    pub fn bridges(&self) -> &Bridges {
-        &self.bridges
-    }
-
-    /// The bridges that this node runs, without asking other nodes.
-    pub fn list_own_bridges(&self) -> Vec<Listed> {
-        let statuses = self.bridges().statuses();
-        if statuses.is_empty() {
-            return Vec::new();
+/// Restarts a bridge, or starts it if it comes from a backup.
+pub(crate) async fn restart_bridge(broker: &Broker, request: &Request) -> Rows {
+    let (bridge, catalog) = (self::bridge(broker, request)?, broker.view.catalog());
+    match catalog.parameter(&bridge.vhost, bridge.component(), &bridge.name) {
+        Some(parameter) if parameter.is_stopped => {
+            let mut parameter = Parameter::clone(parameter);
+            parameter.is_stopped = false;
+            broker.submit_rows(Change::SetParameter(parameter)).await
         }
-        let reports = statuses
-            .into_iter()
-            .map(|status| (self.own_name().to_owned(), status));
-        let mut listed = join(defined_bridges(&self.catalog()), reports.collect());
-        listed.retain(|listed| !listed.node.is_empty());
-        listed
+        _ => {
+            let key = bridge.key.clone();
+            Ok(broker.rows_of_all(Question::RestartBridge { key }).await)
+        }
     }
+}
+
+/// The bridges that this node runs.
+pub fn bridges(broker: &Broker) -> &Bridges {
+    &broker.bridges
+}
+
+/// The bridges that this node runs, without asking other nodes.
+pub fn list_own_bridges(broker: &Broker) -> Vec<Listed> {
+    let statuses = self::bridges(broker).statuses();
+    if statuses.is_empty() {
+        return Vec::new();
+    }
+    let reports = statuses
+        .into_iter()
+        .map(|status| (broker.own_name().to_owned(), status));
+    let mut listed = join(defined_bridges(&broker.catalog()), reports.collect());
+    listed.retain(|listed| !listed.node.is_empty());
+    listed
 }

@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::LocalBoxFuture;
 use serde_json::{Map, Value, json};
 use warren_api::Arguments;
 use warren_directory::directory::Consumer;
@@ -14,9 +14,19 @@ use warren_model::types::Table;
 use warren_proto::record::SessionId;
 use warren_session::session::describe::{ChannelInfo, ConnectionInfo};
 
-use super::local::Question;
-use super::members::leader_of;
-use super::{Admin, Rows, json};
+use crate::cluster::listings;
+use crate::cluster::members::leader_of;
+use crate::local::Question;
+use crate::{Broker, Rows, json};
+
+pub mod closing;
+pub mod last_seen;
+pub mod sessions;
+mod usage;
+
+pub(crate) fn register(handlers: &mut warren_api::Handlers, broker: &Broker) {
+    handlers.add_query::<usage::CountUsage>(broker);
+}
 
 /// A connection's `state` in the HTTP API while its node does not answer.
 pub const DOWN: &str = "down";
@@ -130,196 +140,197 @@ pub async fn map_in_turns<T, U>(items: Vec<T>, convert: impl Fn(T) -> U) -> Vec<
     converted
 }
 
-impl Admin {
-    pub fn pid(&self, session: SessionId) -> String {
-        pid(&self.name_of(session.node), session.id)
-    }
+pub fn session_pid(broker: &Broker, session: SessionId) -> String {
+    pid(&broker.name_of(session.node), session.id)
+}
 
-    pub(super) fn consumer_pid(&self, consumer: &Consumer) -> String {
-        channel_pid(
-            &self.name_of(consumer.session.node),
-            consumer.session.id,
-            consumer.channel,
-        )
-    }
+pub(crate) fn consumer_pid(broker: &Broker, consumer: &Consumer) -> String {
+    channel_pid(
+        &broker.name_of(consumer.session.node),
+        consumer.session.id,
+        consumer.channel,
+    )
+}
 
-    /// The answer to [`Question::Connections`]. AMQP 1.0 sessions are not listed as channels.
-    pub(super) async fn own_connections(
-        &self,
-        with_channels: bool,
-        spans: SampleRanges,
-    ) -> Vec<String> {
-        let (connections, statistics) = (
-            self.registry.describe_all().await,
-            self.directory.statistics(),
-        );
-        let spans = spans.limited_for_rows(
-            connections
-                .iter()
-                .map(|connection| 1 + connection.channels.len())
-                .sum(),
-        );
-        let row = |mut connection: ConnectionInfo| {
-            let (id, now) = (connection.session.id, connection.traffic.now);
-            connection.traffic = Reading {
-                now,
-                ..statistics.connection_traffic(id, spans).unwrap_or_default()
-            };
-            connection
-                .channels
-                .retain(|channel| with_channels && channel.amqp10.is_none());
-            connection
-                .device
-                .iter_mut()
-                .for_each(|device| device.subscriptions.clear());
-            for channel in &mut connection.channels {
-                (channel.messages, channel.idle_since_ms) = statistics
-                    .channel_metrics(id, channel.number, spans)
-                    .unwrap_or_default();
-            }
-            json(&connection)
+/// The answer to [`Question::Connections`]. AMQP 1.0 sessions are not listed as channels.
+pub(crate) async fn own_connections(
+    broker: &Broker,
+    with_channels: bool,
+    spans: SampleRanges,
+) -> Vec<String> {
+    let (connections, statistics) = (
+        broker.registry.describe_all().await,
+        broker.directory.statistics(),
+    );
+    let spans = spans.limited_for_rows(
+        connections
+            .iter()
+            .map(|connection| 1 + connection.channels.len())
+            .sum(),
+    );
+    let row = |mut connection: ConnectionInfo| {
+        let (id, now) = (connection.session.id, connection.traffic.now);
+        connection.traffic = Reading {
+            now,
+            ..statistics.connection_traffic(id, spans).unwrap_or_default()
         };
-        map_in_turns(connections, row).await
-    }
+        connection
+            .channels
+            .retain(|channel| with_channels && channel.amqp10.is_none());
+        connection
+            .device
+            .iter_mut()
+            .for_each(|device| device.subscriptions.clear());
+        for channel in &mut connection.channels {
+            (channel.messages, channel.idle_since_ms) = statistics
+                .channel_metrics(id, channel.number, spans)
+                .unwrap_or_default();
+        }
+        json(&connection)
+    };
+    map_in_turns(connections, row).await
+}
 
-    /// The connections of the nodes that answer.
-    pub async fn reachable_connections(&self, with_channels: bool) -> Vec<ConnectionInfo> {
-        self.read_all(Question::Connections {
+/// The connections of the nodes that answer.
+pub async fn reachable_connections(broker: &Broker, with_channels: bool) -> Vec<ConnectionInfo> {
+    broker
+        .read_all(Question::Connections {
             with_channels,
             spans: SampleRanges::default(),
         })
         .await
-    }
+}
 
-    /// A connection in listings.
-    pub fn connection_row(&self, connection: ConnectionInfo) -> Value {
-        let mut fields = connection_fields(&connection);
-        fields
-            .values_mut()
-            .filter(|value| value.is_null())
-            .for_each(|value| *value = "".into());
-        let mut row = Value::Object(fields);
-        row["pid"] = self.pid(connection.session).into();
-        row["protocol"] = connection.protocol_version.into();
-        row["protocol_title"] = connection.protocol_title.into();
-        row["client_properties"] = json!(Arguments::from(&connection.client_properties));
-        row["memory"] = connection.memory.into();
-        for (column, value) in connection
-            .device
-            .into_iter()
-            .flat_map(|device| device.columns)
-        {
-            row[column] = value;
-        }
-        row
+/// A connection in listings.
+pub fn connection_row(broker: &Broker, connection: ConnectionInfo) -> Value {
+    let mut fields = connection_fields(&connection);
+    fields
+        .values_mut()
+        .filter(|value| value.is_null())
+        .for_each(|value| *value = "".into());
+    let mut row = Value::Object(fields);
+    row["pid"] = session_pid(broker, connection.session).into();
+    row["protocol"] = connection.protocol_version.into();
+    row["protocol_title"] = connection.protocol_title.into();
+    row["client_properties"] = json!(Arguments::from(&connection.client_properties));
+    row["memory"] = connection.memory.into();
+    for (column, value) in connection
+        .device
+        .into_iter()
+        .flat_map(|device| device.columns)
+    {
+        row[column] = value;
     }
+    row
+}
 
-    pub(super) async fn list_connections(&self) -> Rows {
-        Ok(
-            map_in_turns(self.reachable_connections(false).await, |connection| {
-                self.connection_row(connection).to_string()
-            })
-            .await,
-        )
-    }
-
-    pub(super) async fn list_amqp10_connections(&self) -> Rows {
-        let is_amqp10 = |row: &String| {
-            warren_api::json::read(row).is_ok_and(|row: Value| row["protocol"] == "{1, 0}")
-        };
-        Ok(self
-            .list_connections()
-            .await?
-            .into_iter()
-            .filter(is_amqp10)
-            .collect())
-    }
-
-    pub(super) async fn list_channels(&self) -> Rows {
-        let mut rows = Vec::new();
-        for connection in self.reachable_connections(true).await {
-            for channel in &connection.channels {
-                let mut row = channel_fields(&connection, channel);
-                row["pid"] = channel_pid(
-                    &connection.node,
-                    connection.session.id,
-                    channel.number.into(),
-                )
-                .into();
-                row["connection"] = self.pid(connection.session).into();
-                rows.push(row.to_string());
-            }
-        }
-        Ok(rows)
-    }
-
-    pub(super) async fn list_consumers(&self, vhost: &str) -> Rows {
-        let (catalog, replicas) = (self.view.catalog(), self.replicas_of(Vec::new()).await);
-        let mut rows = Vec::new();
-        for queue in catalog.queues(vhost) {
-            let Some(leader) = replicas
-                .get(&queue.group)
-                .and_then(|found| leader_of(found))
-            else {
-                continue;
-            };
-            for consumer in &leader.consumers {
-                let (mut row, arguments) = consumer_fields(queue, consumer);
-                row["queue_name"] = queue.name.as_str().into();
-                row["channel_pid"] = self.consumer_pid(consumer).into();
-                row["arguments"] = json!(Arguments::from(&arguments));
-                rows.push(row.to_string());
-            }
-        }
-        Ok(rows)
-    }
-
-    /// The cluster's connections. Includes the last known connections of nodes that do not answer,
-    /// in the state [`DOWN`] and without statistics.
-    pub fn connections(
-        &self,
-        with_channels: bool,
-        spans: SampleRanges,
-    ) -> BoxFuture<'_, Vec<ConnectionInfo>> {
-        Box::pin(async move {
-            let mut answers = self
-                .ask_all(Question::Connections {
-                    with_channels,
-                    spans,
-                })
-                .await;
-            let read = |row: &String| warren_api::json::read::<ConnectionInfo>(row).ok();
-            let mut all: Vec<_> = answers
-                .iter()
-                .flat_map(|(_, rows)| rows)
-                .filter_map(read)
-                .collect();
-            answers.retain(|(node, _)| *node != self.directory.node());
-            let (catalog, now) = (self.view.catalog(), Instant::now());
-            let is_live = |node| catalog.node(node).is_some_and(|known| known.live);
-            let stale_channels =
-                with_channels.then(|| self.last_channels.update(answers.clone(), is_live, now));
-            let stale = self.last_connections.update(answers, is_live, now);
-            for mut connection in stale_channels.unwrap_or(stale).iter().filter_map(read) {
-                for channel in &mut connection.channels {
-                    (channel.messages, channel.idle_since_ms) = Default::default();
-                }
-                let traffic = Reading::from_values(connection.traffic.now);
-                all.push(ConnectionInfo {
-                    state: DOWN.to_owned(),
-                    flow_reason: String::new(),
-                    traffic,
-                    ..connection
-                });
-            }
-            all
+pub(crate) async fn list_connections(broker: &Broker) -> Rows {
+    Ok(
+        map_in_turns(reachable_connections(broker, false).await, |connection| {
+            connection_row(broker, connection).to_string()
         })
-    }
+        .await,
+    )
+}
 
-    /// The AMQP 1.0 sessions of a connection.
-    pub fn sessions(&self, connection: SessionId) -> BoxFuture<'_, Vec<Value>> {
-        Box::pin(self.read_all(Question::Sessions {
-            connection: Some(connection),
-        }))
+pub(crate) async fn list_amqp10_connections(broker: &Broker) -> Rows {
+    let is_amqp10 = |row: &String| {
+        warren_api::json::read(row).is_ok_and(|row: Value| row["protocol"] == "{1, 0}")
+    };
+    Ok(list_connections(broker)
+        .await?
+        .into_iter()
+        .filter(is_amqp10)
+        .collect())
+}
+
+pub(crate) async fn list_channels(broker: &Broker) -> Rows {
+    let mut rows = Vec::new();
+    for connection in reachable_connections(broker, true).await {
+        for channel in &connection.channels {
+            let mut row = channel_fields(&connection, channel);
+            row["pid"] = channel_pid(
+                &connection.node,
+                connection.session.id,
+                channel.number.into(),
+            )
+            .into();
+            row["connection"] = session_pid(broker, connection.session).into();
+            rows.push(row.to_string());
+        }
     }
+    Ok(rows)
+}
+
+pub(crate) async fn list_consumers(broker: &Broker, vhost: &str) -> Rows {
+    let (catalog, replicas) = (
+        broker.view.catalog(),
+        listings::replicas_of(broker, Vec::new()).await,
+    );
+    let mut rows = Vec::new();
+    for queue in catalog.queues(vhost) {
+        let Some(leader) = replicas
+            .get(&queue.group)
+            .and_then(|found| leader_of(found))
+        else {
+            continue;
+        };
+        for consumer in &leader.consumers {
+            let (mut row, arguments) = consumer_fields(queue, consumer);
+            row["queue_name"] = queue.name.as_str().into();
+            row["channel_pid"] = consumer_pid(broker, consumer).into();
+            row["arguments"] = json!(Arguments::from(&arguments));
+            rows.push(row.to_string());
+        }
+    }
+    Ok(rows)
+}
+
+/// The cluster's connections. Includes the last known connections of nodes that do not answer,
+/// in the state [`DOWN`] and without statistics.
+pub fn connections(
+    broker: &Broker,
+    with_channels: bool,
+    spans: SampleRanges,
+) -> LocalBoxFuture<'_, Vec<ConnectionInfo>> {
+    Box::pin(async move {
+        let mut answers = broker
+            .ask_all(Question::Connections {
+                with_channels,
+                spans,
+            })
+            .await;
+        let read = |row: &String| warren_api::json::read::<ConnectionInfo>(row).ok();
+        let mut all: Vec<_> = answers
+            .iter()
+            .flat_map(|(_, rows)| rows)
+            .filter_map(read)
+            .collect();
+        answers.retain(|(node, _)| *node != broker.directory.node());
+        let (catalog, now) = (broker.view.catalog(), Instant::now());
+        let is_live = |node| catalog.node(node).is_some_and(|known| known.live);
+        let stale_channels =
+            with_channels.then(|| broker.last_channels.update(answers.clone(), is_live, now));
+        let stale = broker.last_connections.update(answers, is_live, now);
+        for mut connection in stale_channels.unwrap_or(stale).iter().filter_map(read) {
+            for channel in &mut connection.channels {
+                (channel.messages, channel.idle_since_ms) = Default::default();
+            }
+            let traffic = Reading::from_values(connection.traffic.now);
+            all.push(ConnectionInfo {
+                state: DOWN.to_owned(),
+                flow_reason: String::new(),
+                traffic,
+                ..connection
+            });
+        }
+        all
+    })
+}
+
+/// The AMQP 1.0 sessions of a connection.
+pub fn sessions(broker: &Broker, connection: SessionId) -> LocalBoxFuture<'_, Vec<Value>> {
+    Box::pin(broker.read_all(Question::Sessions {
+        connection: Some(connection),
+    }))
 }

@@ -23,20 +23,22 @@ use warren_api::{Cause, ImportedRow};
 use warren_directory::contain::catch_panic;
 use warren_machines::metadata::{Catalog, Change, NodeIncarnation, Outcome, Parameter, Refusal};
 
-use super::settings::no_vhost;
-use super::{Admin, Failure, Rows, Rules, json};
+use crate::topology::settings::no_vhost;
+use crate::{Broker, Failure, Rows, Rules, json};
 
 mod document;
 mod entry;
-pub(super) mod export;
+pub(crate) mod export;
 mod import;
-mod mirror;
+pub(crate) mod mirror;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub use document::confine_to_vhost;
 pub use import::DefaultAccount;
 use import::{Plan, Purpose, Target};
+
+pub(crate) fn register(_handlers: &mut warren_api::Handlers, _broker: &crate::Broker) {}
 
 /// An exported document is sent in chunks of this many characters, one per row.
 const CHUNK_LEN: usize = 1 << 18;
@@ -51,7 +53,7 @@ const CONCURRENT_CHANGES_MAX: usize = 256;
 
 /// The phases of an import, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Phase {
+pub(crate) enum Phase {
     /// Removes a new cluster's default user and vhost, unless the document wants them.
     First,
     /// Before the vhosts, so that the document's users win over default users of the same names.
@@ -73,7 +75,7 @@ pub(super) enum Phase {
 
 /// A change that an entry of the document asks for.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct PlannedChange {
+pub(crate) struct PlannedChange {
     change: Change,
     /// The entry's label, for error messages.
     entry: String,
@@ -82,215 +84,217 @@ pub(super) struct PlannedChange {
     may_exist: bool,
 }
 
-impl Admin {
-    pub(super) fn export_definitions(&self, vhost: Option<&str>) -> Rows {
-        let catalog = self.view.catalog();
-        let document = match vhost {
-            Some(vhost) => export::vhost(&catalog, vhost).ok_or_else(|| no_vhost(vhost))?,
-            None => export::cluster(&catalog, &self.info.cluster),
-        };
-        let text = document.to_string();
-        let characters: Vec<char> = text.chars().collect();
-        let pieces = characters.chunks(CHUNK_LEN);
-        Ok(pieces
-            .map(|piece| json(&piece.iter().collect::<String>()))
-            .collect())
-    }
+pub(crate) fn export_definitions(broker: &Broker, vhost: Option<&str>) -> Rows {
+    let catalog = broker.view.catalog();
+    let document = match vhost {
+        Some(vhost) => export::vhost(&catalog, vhost).ok_or_else(|| no_vhost(vhost))?,
+        None => export::cluster(&catalog, &broker.info.cluster),
+    };
+    let text = document.to_string();
+    let characters: Vec<char> = text.chars().collect();
+    let pieces = characters.chunks(CHUNK_LEN);
+    Ok(pieces
+        .map(|piece| json(&piece.iter().collect::<String>()))
+        .collect())
+}
 
-    pub(super) async fn import_definitions(&self, vhost: Option<&str>, text: &str) -> Rows {
-        // Refuse empty input, as rabbitmqctl does. Only at boot does an empty file count as an
-        // empty document.
-        if text.is_empty() {
-            return Err(Failure::new(Cause::Invalid, "the definitions are empty"));
-        }
-        let row = self.import(vhost, text, None, false).await?;
-        // Log the import's notes, because the HTTP API's response has no body to carry them.
-        for note in &row.notes {
-            tracing::warn!("definitions import: {note}");
-        }
-        Ok(vec![json(&row)])
+pub(crate) async fn import_definitions(broker: &Broker, vhost: Option<&str>, text: &str) -> Rows {
+    // Refuse empty input, as rabbitmqctl does. Only at boot does an empty file count as an
+    // empty document.
+    if text.is_empty() {
+        return Err(Failure::new(Cause::Invalid, "the definitions are empty"));
     }
+    let row = import(broker, vhost, text, None, false).await?;
+    // Log the import's notes, because the HTTP API's response has no body to carry them.
+    for note in &row.notes {
+        tracing::warn!("definitions import: {note}");
+    }
+    Ok(vec![json(&row)])
+}
 
-    /// Imports the whole document or nothing. `first` holds the default user and vhost, if this
-    /// import may be a new cluster's first change.
-    pub(super) async fn import(
-        &self,
-        vhost: Option<&str>,
-        text: &str,
-        first: Option<&DefaultAccount>,
-        is_restore: bool,
-    ) -> Result<ImportedRow, Failure> {
-        let purpose = if is_restore {
-            Purpose::Restore
-        } else {
-            Purpose::Import
+/// Imports the whole document or nothing. `first` holds the default user and vhost, if this
+/// import may be a new cluster's first change.
+pub(crate) async fn import(
+    broker: &Broker,
+    vhost: Option<&str>,
+    text: &str,
+    first: Option<&DefaultAccount>,
+    is_restore: bool,
+) -> Result<ImportedRow, Failure> {
+    let purpose = if is_restore {
+        Purpose::Restore
+    } else {
+        Purpose::Import
+    };
+    let (plan, _) = plan_import(
+        broker,
+        Catalog::clone(&broker.view.catalog()),
+        vhost,
+        text.to_owned(),
+        first,
+        purpose,
+    )
+    .await?;
+    for changes in plan.phases.values() {
+        make(broker, changes).await?;
+    }
+    // What existed already may have been made by a request that still waits for the other
+    // nodes.
+    broker
+        .metadata
+        .request_routing_barrier()
+        .await
+        .map_err(|_| Failure::unavailable())?;
+    Ok(ImportedRow {
+        changed: plan.phases.values().flatten().count() as u64,
+        notes: plan.notes,
+    })
+}
+
+/// The changes that a document asks for, if `catalog` would take them all, and the catalog as
+/// it would be after them.
+async fn plan_import(
+    broker: &Broker,
+    catalog: Catalog,
+    vhost: Option<&str>,
+    text: String,
+    first: Option<&DefaultAccount>,
+    purpose: Purpose,
+) -> Result<(Plan, Catalog), Failure> {
+    let refused = |text: String| Failure::new(Cause::Invalid, text);
+    let (vhost, first) = (vhost.map(str::to_owned), first.cloned());
+    let home = NodeIncarnation {
+        node: broker.directory.node(),
+        incarnation: broker.directory.incarnation(),
+    };
+    let members: Vec<_> = broker.nodes().into_keys().collect();
+    let lagging = broker.view.lagging_peers();
+    let (group_size, default_queue_type) = (
+        broker.info.reconciler.default_group_size,
+        broker.info.default_queue_type,
+    );
+    let password_hashing = broker.info.password_hashing;
+    // A backup is restored as it was: a default length limit, for example, would drop its
+    // messages.
+    let rules = if purpose == Purpose::Restore {
+        Rules::default()
+    } else {
+        broker.info.rules.clone()
+    };
+    let events = broker.directory.events().settings().clone();
+    let plan = move || {
+        let document = document::read(&text)
+            .map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
+        let target = Target {
+            vhost: vhost.as_deref(),
+            home,
+            members: &members,
+            lagging: &lagging,
+            group_size,
+            default_queue_type,
+            password_hashing,
+            rules: &rules,
+            first: first.as_ref(),
+            purpose,
+            event_vhost: events.is_enabled.then_some(&events.vhost),
         };
-        let (plan, _) = self
-            .plan_import(
-                Catalog::clone(&self.view.catalog()),
-                vhost,
-                text.to_owned(),
-                first,
-                purpose,
-            )
-            .await?;
-        for changes in plan.phases.values() {
-            self.make(changes).await?;
+        let plan = import::plan(&catalog, &document, &target).map_err(refused)?;
+        let planned = dry_run(&catalog, &plan.phases)?;
+        Ok((plan, planned))
+    };
+    // A large document, or one with plaintext passwords to hash, would block the metadata's
+    // thread for too long.
+    let planning = tokio::task::spawn_blocking(move || catch_panic(plan));
+    planning
+        .await
+        .map_err(|_| Failure::unavailable())?
+        .map_err(|panic| {
+            tracing::error!(%panic, "an import of definitions has crashed");
+            Failure::new(Cause::Failed, format!("the import has crashed: {panic}"))
+        })?
+}
+
+/// Submits independent changes concurrently.
+async fn make(broker: &Broker, changes: &[PlannedChange]) -> Result<(), Failure> {
+    let metadata = broker.metadata.on_behalf_of(&crate::author());
+    for changes in changes.chunks(CONCURRENT_CHANGES_MAX) {
+        let asked = changes
+            .iter()
+            .map(|planned| metadata.submit(planned.change.clone()));
+        for (planned, outcome) in changes.iter().zip(join_all(asked).await) {
+            match outcome {
+                Ok(Outcome::Done | Outcome::Queue(_)) => {}
+                Ok(Outcome::Refused(refusal)) => planned.refused(refusal)?,
+                Err(_) => return Err(Failure::unavailable()),
+            }
         }
-        // What existed already may have been made by a request that still waits for the other
-        // nodes.
-        self.metadata
-            .request_routing_barrier()
-            .await
-            .map_err(|_| Failure::unavailable())?;
-        Ok(ImportedRow {
-            changed: plan.phases.values().flatten().count() as u64,
-            notes: plan.notes,
+    }
+    Ok(())
+}
+
+/// Imports a file, or a directory's JSON files in name order, at boot before clients are
+/// accepted. Retries while there is no majority. `first` holds a new cluster's default user and
+/// vhost.
+pub async fn import_file(
+    broker: &Broker,
+    path: &Path,
+    first: &DefaultAccount,
+    skip_if_unchanged: bool,
+) -> anyhow::Result<()> {
+    let (mut documents, mut hash) = (Vec::new(), Sha256::new());
+    for path in files(path).map_err(|error| failed(path, &error))? {
+        let text = std::fs::read_to_string(&path).map_err(|error| failed(&path, &error))?;
+        hash.update(&text);
+        documents.push((path, text));
+    }
+    let value = format!("\"{}\"", BASE64_STANDARD.encode(hash.finalize()));
+    let is_unchanged = || {
+        broker
+            .view
+            .catalog()
+            .parameter("", "", HASH)
+            .is_some_and(|known| known.value == value)
+    };
+    for (path, text) in &documents {
+        // Each attempt compares anew, because another node may have finished the import and
+        // serve operators by now.
+        let attempt = || async {
+            if skip_if_unchanged && is_unchanged() {
+                Ok(None)
+            } else {
+                import(broker, None, text, Some(first), false)
+                    .await
+                    .map(Some)
+            }
+        };
+        let Some(row) = retry(path, attempt).await? else {
+            tracing::info!("the definitions are unchanged, and are not imported again");
+            return Ok(());
+        };
+        for note in row.notes {
+            tracing::warn!(path = %path.display(), "{note}");
+        }
+        tracing::info!(path = %path.display(), changed = row.changed, "definitions imported");
+    }
+    if skip_if_unchanged {
+        let parameter = Parameter {
+            name: HASH.to_owned(),
+            value,
+            ..Parameter::default()
+        };
+        retry(path, || {
+            broker.submit_rows(Change::SetParameter(parameter.clone()))
         })
+        .await?;
     }
-
-    /// The changes that a document asks for, if `catalog` would take them all, and the catalog as
-    /// it would be after them.
-    async fn plan_import(
-        &self,
-        catalog: Catalog,
-        vhost: Option<&str>,
-        text: String,
-        first: Option<&DefaultAccount>,
-        purpose: Purpose,
-    ) -> Result<(Plan, Catalog), Failure> {
-        let refused = |text: String| Failure::new(Cause::Invalid, text);
-        let (vhost, first) = (vhost.map(str::to_owned), first.cloned());
-        let home = NodeIncarnation {
-            node: self.directory.node(),
-            incarnation: self.directory.incarnation(),
-        };
-        let members: Vec<_> = self.nodes().into_keys().collect();
-        let lagging = self.view.lagging_peers();
-        let (group_size, default_queue_type) = (
-            self.info.reconciler.default_group_size,
-            self.info.default_queue_type,
+    let catalog = broker.view.catalog();
+    if catalog.users().all(|user| user.password.is_none()) {
+        tracing::warn!(
+            "no user can log in with a password: with definitions.path there is no default \
+             user, so add one to the definitions or with `warrenctl add_user`"
         );
-        let password_hashing = self.info.password_hashing;
-        // A backup is restored as it was: a default length limit, for example, would drop its
-        // messages.
-        let rules = if purpose == Purpose::Restore {
-            Rules::default()
-        } else {
-            self.info.rules.clone()
-        };
-        let events = self.directory.events().settings().clone();
-        let plan = move || {
-            let document = document::read(&text)
-                .map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
-            let target = Target {
-                vhost: vhost.as_deref(),
-                home,
-                members: &members,
-                lagging: &lagging,
-                group_size,
-                default_queue_type,
-                password_hashing,
-                rules: &rules,
-                first: first.as_ref(),
-                purpose,
-                event_vhost: events.is_enabled.then_some(&events.vhost),
-            };
-            let plan = import::plan(&catalog, &document, &target).map_err(refused)?;
-            let planned = dry_run(&catalog, &plan.phases)?;
-            Ok((plan, planned))
-        };
-        // A large document, or one with plaintext passwords to hash, would block the metadata's
-        // thread for too long.
-        let planning = tokio::task::spawn_blocking(move || catch_panic(plan));
-        planning
-            .await
-            .map_err(|_| Failure::unavailable())?
-            .map_err(|panic| {
-                tracing::error!(%panic, "an import of definitions has crashed");
-                Failure::new(Cause::Failed, format!("the import has crashed: {panic}"))
-            })?
     }
-
-    /// Submits independent changes concurrently.
-    async fn make(&self, changes: &[PlannedChange]) -> Result<(), Failure> {
-        let metadata = self.metadata.on_behalf_of(&crate::author());
-        for changes in changes.chunks(CONCURRENT_CHANGES_MAX) {
-            let asked = changes
-                .iter()
-                .map(|planned| metadata.submit(planned.change.clone()));
-            for (planned, outcome) in changes.iter().zip(join_all(asked).await) {
-                match outcome {
-                    Ok(Outcome::Done | Outcome::Queue(_)) => {}
-                    Ok(Outcome::Refused(refusal)) => planned.refused(refusal)?,
-                    Err(_) => return Err(Failure::unavailable()),
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Imports a file, or a directory's JSON files in name order, at boot before clients are
-    /// accepted. Retries while there is no majority. `first` holds a new cluster's default user and
-    /// vhost.
-    pub async fn import_file(
-        &self,
-        path: &Path,
-        first: &DefaultAccount,
-        skip_if_unchanged: bool,
-    ) -> anyhow::Result<()> {
-        let (mut documents, mut hash) = (Vec::new(), Sha256::new());
-        for path in files(path).map_err(|error| failed(path, &error))? {
-            let text = std::fs::read_to_string(&path).map_err(|error| failed(&path, &error))?;
-            hash.update(&text);
-            documents.push((path, text));
-        }
-        let value = format!("\"{}\"", BASE64_STANDARD.encode(hash.finalize()));
-        let is_unchanged = || {
-            self.view
-                .catalog()
-                .parameter("", "", HASH)
-                .is_some_and(|known| known.value == value)
-        };
-        for (path, text) in &documents {
-            // Each attempt compares anew, because another node may have finished the import and
-            // serve operators by now.
-            let attempt = || async {
-                if skip_if_unchanged && is_unchanged() {
-                    Ok(None)
-                } else {
-                    self.import(None, text, Some(first), false).await.map(Some)
-                }
-            };
-            let Some(row) = retry(path, attempt).await? else {
-                tracing::info!("the definitions are unchanged, and are not imported again");
-                return Ok(());
-            };
-            for note in row.notes {
-                tracing::warn!(path = %path.display(), "{note}");
-            }
-            tracing::info!(path = %path.display(), changed = row.changed, "definitions imported");
-        }
-        if skip_if_unchanged {
-            let parameter = Parameter {
-                name: HASH.to_owned(),
-                value,
-                ..Parameter::default()
-            };
-            retry(path, || {
-                self.submit(Change::SetParameter(parameter.clone()))
-            })
-            .await?;
-        }
-        let catalog = self.view.catalog();
-        if catalog.users().all(|user| user.password.is_none()) {
-            tracing::warn!(
-                "no user can log in with a password: with definitions.path there is no default \
-                 user, so add one to the definitions or with `warrenctl add_user`"
-            );
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Dry-runs all changes on a copy of the metadata, so that a refusal does not leave a partial

@@ -14,12 +14,17 @@ use warren_directory::events::{Summary, fields_from_json};
 use warren_directory::statistics::SampleRanges;
 use warren_machines::metadata::Catalog;
 
-use super::local::Question;
-use super::redundancy::Warnings;
-use super::{Admin, Rows, json};
+use crate::bridges;
+use crate::cluster::redundancy;
+use crate::cluster::redundancy::Warnings;
+use crate::local::Question;
+use crate::statistics;
+use crate::{Broker, Rows, json};
 
 mod message;
-mod publisher;
+pub mod publisher;
+
+pub(crate) fn register(_handlers: &mut warren_api::Handlers, _broker: &crate::Broker) {}
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Equal events that different nodes record within this time count as one.
@@ -230,187 +235,187 @@ fn merge(histories: Vec<(NodeId, Vec<EventRow>)>) -> Vec<EventRow> {
     merged.into_iter().map(|(_, event)| event).collect()
 }
 
-impl Admin {
-    fn observe(&self, catalog: &Catalog) -> Observation {
-        let version = if catalog.is_bootstrapped() {
-            catalog.format_version()
-        } else {
-            0
-        };
-        let mut seen = Observation {
-            running: self.running().into_iter().collect(),
-            version,
-            ..Default::default()
-        };
-        for (id, node) in catalog.nodes() {
-            seen.members.insert(node.name.clone());
-            if self.directory.is_disk_sick(id) {
-                seen.sick_disks.insert(node.name.clone());
-            }
-            seen.draining
-                .extend(node.draining.then(|| node.name.clone()));
+fn observe(broker: &Broker, catalog: &Catalog) -> Observation {
+    let version = if catalog.is_bootstrapped() {
+        catalog.format_version()
+    } else {
+        0
+    };
+    let mut seen = Observation {
+        running: broker.running().into_iter().collect(),
+        version,
+        ..Default::default()
+    };
+    for (id, node) in catalog.nodes() {
+        seen.members.insert(node.name.clone());
+        if broker.directory.is_disk_sick(id) {
+            seen.sick_disks.insert(node.name.clone());
         }
-        for (node, active) in self.alarms.nodes_with_alarms() {
-            seen.memory_alarms
-                .extend(active.memory.then(|| self.name_of(node)));
-            seen.disk_alarms
-                .extend(active.disk.then(|| self.name_of(node)));
-        }
-        seen
+        seen.draining
+            .extend(node.draining.then(|| node.name.clone()));
     }
-
-    /// `speaks`: whether this node publishes it.
-    fn report_event(&self, event: Happening, speaks: bool) {
-        let events = self.directory.events();
-        events.add_to_history(event.kind, event.text);
-        if speaks {
-            events.publish(&event.key, || fields_from_json(event.fields));
-        }
+    for (node, active) in broker.alarms.nodes_with_alarms() {
+        seen.memory_alarms
+            .extend(active.memory.then(|| broker.name_of(node)));
+        seen.disk_alarms
+            .extend(active.disk.then(|| broker.name_of(node)));
     }
+    seen
+}
 
-    /// Reports events, and chooses stand-ins, for as long as the node runs.
-    pub async fn watch_events(self) {
-        let mut seen = self.observe(&self.view.catalog());
-        let (mut warnings, mut bridges) = (Warnings::default(), BTreeMap::new());
-        self.directory.statistics().take_queue_changes();
-        // The last group at each of the latest polls, oldest first.
-        let mut last_groups =
-            VecDeque::from([self.view.catalog().highest_group_id(); NEW_QUEUE_POLLS]);
-        loop {
-            tokio::time::sleep(INTERVAL).await;
-            let current = self.view.catalog();
-            let now = self.observe(&current);
-            let speaks = spokesman(&seen, &now) == Some(&self.info.name);
-            for event in differences(&seen, &now) {
-                self.report_event(event, speaks);
-            }
-            for (kind, text) in
-                warnings.poll(&self.redundancy(), &self.names_of(self.running_ids()))
-            {
-                tracing::warn!("{text}");
-                self.report_event(Happening::own(kind, text), speaks);
-            }
-            let changes = self.directory.statistics().take_queue_changes();
-            // A new queue's first election, which may take some seconds, is not reported.
-            last_groups.push_back(current.highest_group_id());
-            let last_settled = last_groups.pop_front().unwrap_or(GroupId::NONE);
-            let taken = changes
-                .newly_led
-                .iter()
-                .filter(|group| **group <= last_settled);
-            let taken = taken.filter_map(|group| current.queue_by_group(*group));
-            let taken = taken.map(|queue| queue.resource().to_string()).collect();
-            if let Some(text) = took_over(&self.info.name, taken) {
-                self.report_event(Happening::own("leader", text), true);
-            }
-            self.note_lost_consumers(&changes.lost_last_consumer, &current);
-            bridges = self.report_bridges(bridges, &current);
-            seen = now;
-            self.choose_stand_ins().await;
-        }
+/// `speaks`: whether this node publishes it.
+fn report_event(broker: &Broker, event: Happening, speaks: bool) {
+    let events = broker.directory.events();
+    events.add_to_history(event.kind, event.text);
+    if speaks {
+        events.publish(&event.key, || fields_from_json(event.fields));
     }
+}
 
-    /// Publishes how this node's bridges differ from `before`, and returns them: each by its key,
-    /// with the keys and the fields of its events.
-    fn report_bridges(
-        &self,
-        mut before: BTreeMap<String, ([&'static str; 2], Value)>,
-        catalog: &Catalog,
-    ) -> BTreeMap<String, ([&'static str; 2], Value)> {
-        let (events, mut now) = (self.directory.events(), BTreeMap::new());
-        if !BRIDGE_KEYS
-            .as_flattened()
+/// Reports events, and chooses stand-ins, for as long as the node runs.
+pub async fn watch_events(broker: Broker) {
+    let mut seen = observe(&broker, &broker.view.catalog());
+    let (mut warnings, mut bridges) = (Warnings::default(), BTreeMap::new());
+    broker.directory.statistics().take_queue_changes();
+    // The last group at each of the latest polls, oldest first.
+    let mut last_groups =
+        VecDeque::from([broker.view.catalog().highest_group_id(); NEW_QUEUE_POLLS]);
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let current = broker.view.catalog();
+        let now = observe(&broker, &current);
+        let speaks = spokesman(&seen, &now) == Some(&broker.info.name);
+        for event in differences(&seen, &now) {
+            report_event(&broker, event, speaks);
+        }
+        for (kind, text) in warnings.poll(
+            &redundancy::redundancy(&broker),
+            &redundancy::names_of(&broker, broker.running_ids()),
+        ) {
+            tracing::warn!("{text}");
+            report_event(&broker, Happening::own(kind, text), speaks);
+        }
+        let changes = broker.directory.statistics().take_queue_changes();
+        // A new queue's first election, which may take some seconds, is not reported.
+        last_groups.push_back(current.highest_group_id());
+        let last_settled = last_groups.pop_front().unwrap_or(GroupId::NONE);
+        let taken = changes
+            .newly_led
             .iter()
-            .any(|key| events.should_publish(key))
-        {
-            return now;
+            .filter(|group| **group <= last_settled);
+        let taken = taken.filter_map(|group| current.queue_by_group(*group));
+        let taken = taken.map(|queue| queue.resource().to_string()).collect();
+        if let Some(text) = took_over(&broker.info.name, taken) {
+            report_event(&broker, Happening::own("leader", text), true);
         }
-        for listed in self.list_own_bridges() {
-            let (keys, mut row) = (BRIDGE_KEYS[usize::from(!listed.is_shovel())], listed.row());
-            row["status"] = listed.state().into();
-            let mut own: Value = BRIDGE_FIELDS
-                .iter()
-                .map(|field| (*field, row[field].take()))
-                .collect();
-            if !listed.is_shovel() {
-                own["error"] = own["reason"].take();
-            }
-            if before
-                .remove(&listed.bridge.key)
-                .is_none_or(|(_, known)| known != own)
-            {
-                events.publish(keys[0], || fields_from_json(own.clone()));
-            }
-            now.insert(listed.bridge.key, (keys, own));
-        }
-        if !before.is_empty() {
-            // Another node runs these now.
-            for bridge in warren_bridge::definition::defined_bridges(catalog).iter() {
-                drop(before.remove(&bridge.key));
-            }
-        }
-        for ([_, key], mut own) in before.into_values() {
-            for field in ["status", "reason", "error"].iter() {
-                own[field] = Value::Null;
-            }
-            events.publish(key, || fields_from_json(own));
-        }
-        now
+        note_lost_consumers(&broker, &changes.lost_last_consumer, &current);
+        bridges = report_bridges(&broker, bridges, &current);
+        seen = now;
+        statistics::choose_stand_ins(&broker).await;
     }
+}
 
-    /// The answer to [`Question::Events`].
-    pub(super) fn own_events(&self) -> Vec<String> {
-        let row = |Summary { at_ms, kind, text }| {
-            json(&EventRow {
-                at: at_ms,
-                kind: kind.to_owned(),
-                text,
-            })
-        };
-        self.directory
-            .events()
-            .history()
-            .into_iter()
-            .map(row)
-            .collect()
+/// Publishes how this node's bridges differ from `before`, and returns them: each by its key,
+/// with the keys and the fields of its events.
+fn report_bridges(
+    broker: &Broker,
+    mut before: BTreeMap<String, ([&'static str; 2], Value)>,
+    catalog: &Catalog,
+) -> BTreeMap<String, ([&'static str; 2], Value)> {
+    let (events, mut now) = (broker.directory.events(), BTreeMap::new());
+    if !BRIDGE_KEYS
+        .as_flattened()
+        .iter()
+        .any(|key| events.should_publish(key))
+    {
+        return now;
     }
-
-    /// Records that these queues have lost their last consumer. Empty queues are left out: clients
-    /// leave them routinely.
-    fn note_lost_consumers(&self, groups: &[GroupId], catalog: &Catalog) {
-        if groups.is_empty() {
-            return;
-        }
-        let rows = self
-            .directory
-            .statistics()
-            .queue_metrics(groups, SampleRanges::default());
-        let backlogged = rows.iter().filter(|row| row.lengths.now.messages_ready > 0);
-        let mut queues = backlogged.filter_map(|row| catalog.queue_by_group(row.group));
-        let Some(first) = queues.next() else { return };
-        let text = match queues.count() {
-            0 => format!("The last consumer has left {}", first.resource()),
-            more => format!(
-                "The last consumer has left {} and {more} more",
-                first.resource()
-            ),
-        };
-        self.report_event(Happening::own("consumers_lost", text), true);
-    }
-
-    pub(super) async fn list_events(&self) -> Rows {
-        let read = |rows: Vec<String>| {
-            rows.iter()
-                .filter_map(|row| warren_api::json::read(row).ok())
-                .collect()
-        };
-        let histories = self.ask_all(Question::Events).await;
-        let histories = histories
-            .into_iter()
-            .map(|(node, rows)| (node, read(rows)))
+    for listed in bridges::list_own_bridges(broker) {
+        let (keys, mut row) = (BRIDGE_KEYS[usize::from(!listed.is_shovel())], listed.row());
+        row["status"] = listed.state().into();
+        let mut own: Value = BRIDGE_FIELDS
+            .iter()
+            .map(|field| (*field, row[field].take()))
             .collect();
-        Ok(merge(histories).iter().map(json).collect())
+        if !listed.is_shovel() {
+            own["error"] = own["reason"].take();
+        }
+        if before
+            .remove(&listed.bridge.key)
+            .is_none_or(|(_, known)| known != own)
+        {
+            events.publish(keys[0], || fields_from_json(own.clone()));
+        }
+        now.insert(listed.bridge.key, (keys, own));
     }
+    if !before.is_empty() {
+        // Another node runs these now.
+        for bridge in warren_bridge::definition::defined_bridges(catalog).iter() {
+            drop(before.remove(&bridge.key));
+        }
+    }
+    for ([_, key], mut own) in before.into_values() {
+        for field in ["status", "reason", "error"].iter() {
+            own[field] = Value::Null;
+        }
+        events.publish(key, || fields_from_json(own));
+    }
+    now
+}
+
+/// The answer to [`Question::Events`].
+pub(crate) fn own_events(broker: &Broker) -> Vec<String> {
+    let row = |Summary { at_ms, kind, text }| {
+        json(&EventRow {
+            at: at_ms,
+            kind: kind.to_owned(),
+            text,
+        })
+    };
+    broker
+        .directory
+        .events()
+        .history()
+        .into_iter()
+        .map(row)
+        .collect()
+}
+
+/// Records that these queues have lost their last consumer. Empty queues are left out: clients
+/// leave them routinely.
+fn note_lost_consumers(broker: &Broker, groups: &[GroupId], catalog: &Catalog) {
+    if groups.is_empty() {
+        return;
+    }
+    let rows = broker
+        .directory
+        .statistics()
+        .queue_metrics(groups, SampleRanges::default());
+    let backlogged = rows.iter().filter(|row| row.lengths.now.messages_ready > 0);
+    let mut queues = backlogged.filter_map(|row| catalog.queue_by_group(row.group));
+    let Some(first) = queues.next() else { return };
+    let text = match queues.count() {
+        0 => format!("The last consumer has left {}", first.resource()),
+        more => format!(
+            "The last consumer has left {} and {more} more",
+            first.resource()
+        ),
+    };
+    report_event(broker, Happening::own("consumers_lost", text), true);
+}
+
+pub(crate) async fn list_events(broker: &Broker) -> Rows {
+    let read = |rows: Vec<String>| {
+        rows.iter()
+            .filter_map(|row| warren_api::json::read(row).ok())
+            .collect()
+    };
+    let histories = broker.ask_all(Question::Events).await;
+    let histories = histories
+        .into_iter()
+        .map(|(node, rows)| (node, read(rows)))
+        .collect();
+    Ok(merge(histories).iter().map(json).collect())
 }
 
 #[cfg(test)]

@@ -12,18 +12,28 @@ use warren_machines::queue::MessageGroupList;
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId};
 
-use super::browse::Projection;
-use super::closing::ConnectionFilter;
-use super::{Admin, NODES_TIMEOUT, json, log_line, sessions};
+use crate::backup;
+use crate::clients;
+use crate::clients::closing;
+use crate::clients::closing::ConnectionFilter;
+use crate::cluster::copies;
+use crate::cluster::leaving;
+use crate::cluster::partitions;
+use crate::events;
+use crate::node::facts;
+use crate::protocols;
+use crate::queues::browse;
+use crate::queues::browse::Projection;
+use crate::{Broker, NODES_TIMEOUT, clients::sessions, json, node::log_line};
 
 /// The replicas of so many queues are described at a time. A node does that well within its time
 /// limit, and its answer delays little else on the peer link.
-pub(super) const REPLICAS_PER_QUESTION: usize = 1_024;
+pub(crate) const REPLICAS_PER_QUESTION: usize = 1_024;
 
 /// A question from one node to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Question {
+pub(crate) enum Question {
     /// Asks for a [`Replica`] for each of these groups that runs on the node.
     Replicas {
         groups: Vec<GroupId>,
@@ -41,9 +51,9 @@ pub(super) enum Question {
     /// Tells the node to read its whole store, unless it has for this id. One row: null until it is
     /// done, then whether it could.
     Verify { id: u64 },
-    /// Asks for the node's status and resource usage: one row of [`NodeFacts`](super::NodeFacts).
+    /// Asks for the node's status and resource usage: one row of [`NodeFacts`](crate::NodeFacts).
     Node,
-    /// Asks which peers the node hears: one row, its part of [`Partitions`](super::Partitions).
+    /// Asks which peers the node hears: one row, its part of [`Partitions`](crate::Partitions).
     Peers,
     /// Asks for the node's client connections, with the samples of their statistics that `spans`
     /// selects.
@@ -103,167 +113,163 @@ pub(super) enum Question {
     Statistics(RowKind, SampleRanges),
     /// Tells `node` to reset its counters of login attempts. The answer has no rows.
     ForgetLogins { node: NodeId },
-    /// Asks what counts towards the limits of this vhost and user on the node: one row of
-    /// [`LimitUsage`](warren_session::session::counts::LimitUsage).
-    Count { vhost: String, user: String },
 }
 
-impl Admin {
-    /// The rows that answer a question, and the record that a backup has asked for.
-    pub(super) async fn answer_with_data(&self, question: &Question) -> (Vec<String>, Bytes) {
-        match question {
-            Question::Backup(ask) => self.back_up_here(ask).await,
-            _ => (self.answer_locally(question).await, Bytes::new()),
-        }
+/// The rows that answer a question, and the record that a backup has asked for.
+pub(crate) async fn answer_with_data(broker: &Broker, question: &Question) -> (Vec<String>, Bytes) {
+    match question {
+        Question::Backup(ask) => backup::back_up_here(broker, ask).await,
+        _ => (answer_locally(broker, question).await, Bytes::new()),
     }
+}
 
-    pub(super) async fn answer_locally(&self, question: &Question) -> Vec<String> {
-        match question {
-            Question::Replicas { groups, in_detail } => self
-                .own_replicas(groups, *in_detail)
+pub(crate) async fn answer_locally(broker: &Broker, question: &Question) -> Vec<String> {
+    match question {
+        Question::Replicas { groups, in_detail } => own_replicas(broker, groups, *in_detail)
+            .await
+            .iter()
+            .map(json)
+            .collect(),
+        Question::Leaves { node } => {
+            leaving::note_leaving(broker, *node);
+            Vec::new()
+        }
+        Question::Drains { node, draining } => {
+            let is_shown = broker
+                .view
+                .catalog()
+                .node(*node)
+                .is_some_and(|known| known.draining == *draining);
+            if is_shown {
+                vec![json(draining)]
+            } else {
+                Vec::new()
+            }
+        }
+        Question::Resume { group } => {
+            // The mailbox bound can be ignored: one message per admin call.
+            broker
+                .directory
+                .force_send_to_group(*group, Inbound::ResumeAfterCrash);
+            Vec::new()
+        }
+        Question::Verify { id } => vec![json(&copies::verify_here(broker, *id))],
+        Question::Peers => vec![partitions::heard_peers(broker)],
+        Question::Node => vec![json(&facts::own_facts(broker))],
+        Question::Connections {
+            with_channels,
+            spans,
+        } => clients::own_connections(broker, *with_channels, *spans).await,
+        Question::Close { meant, reason } => closing::close_here(broker, meant, reason).await,
+        Question::Trace { vhost, on } => {
+            broker.info.traces.set_traced(vhost.as_str().into(), *on);
+            Vec::new()
+        }
+        Question::ClearLoginCache => {
+            broker.logins.clear_cache();
+            Vec::new()
+        }
+        Question::Events => events::own_events(broker),
+        Question::Warnings => {
+            vec![json(
+                &serde_json::json!({"node": broker.info.name, "warnings": log_line::warnings()}),
+            )]
+        }
+        Question::Replays => broker.replays.rows(),
+        Question::ReplayProgress { row } => {
+            if row.node != broker.info.name {
+                broker.replays.insert_copy((**row).clone());
+            }
+            Vec::new()
+        }
+        Question::StopReplay { id } => {
+            broker.replays.stop(*id);
+            Vec::new()
+        }
+        Question::Migration { vhost } => vec![json(&broker.migrations.progress().get(vhost))],
+        Question::Bridges => broker.bridges.statuses().iter().map(json).collect(),
+        Question::RestartBridge { key } => {
+            broker.bridges.restart(key);
+            Vec::new()
+        }
+        Question::Browse {
+            group,
+            scan,
+            projection,
+        } => browse::browse_here(broker, *group, scan, *projection).await,
+        Question::MessageGroups { group, count } => {
+            protocols::query_here::<MessageGroupList>(broker, *group, count)
                 .await
                 .iter()
                 .map(json)
-                .collect(),
-            Question::Leaves { node } => {
-                self.note_leaving(*node);
-                Vec::new()
-            }
-            Question::Drains { node, draining } => {
-                let is_shown = self
-                    .view
-                    .catalog()
-                    .node(*node)
-                    .is_some_and(|known| known.draining == *draining);
-                if is_shown {
-                    vec![json(draining)]
-                } else {
-                    Vec::new()
-                }
-            }
-            Question::Resume { group } => {
-                // The mailbox bound can be ignored: one message per admin call.
-                self.directory
-                    .force_send_to_group(*group, Inbound::ResumeAfterCrash);
-                Vec::new()
-            }
-            Question::Verify { id } => vec![json(&self.verify_here(*id))],
-            Question::Peers => vec![self.heard_peers()],
-            Question::Node => vec![json(&self.own_facts())],
-            Question::Connections {
-                with_channels,
-                spans,
-            } => self.own_connections(*with_channels, *spans).await,
-            Question::Close { meant, reason } => self.close_here(meant, reason).await,
-            Question::Trace { vhost, on } => {
-                self.info.traces.set_traced(vhost.as_str().into(), *on);
-                Vec::new()
-            }
-            Question::ClearLoginCache => {
-                self.logins.clear_cache();
-                Vec::new()
-            }
-            Question::Events => self.own_events(),
-            Question::Warnings => {
-                vec![json(
-                    &serde_json::json!({"node": self.info.name, "warnings": log_line::warnings()}),
-                )]
-            }
-            Question::Replays => self.replays.rows(),
-            Question::ReplayProgress { row } => {
-                if row.node != self.info.name {
-                    self.replays.insert_copy((**row).clone());
-                }
-                Vec::new()
-            }
-            Question::StopReplay { id } => {
-                self.replays.stop(*id);
-                Vec::new()
-            }
-            Question::Migration { vhost } => vec![json(&self.migrations.progress().get(vhost))],
-            Question::Bridges => self.bridges.statuses().iter().map(json).collect(),
-            Question::RestartBridge { key } => {
-                self.bridges.restart(key);
-                Vec::new()
-            }
-            Question::Browse {
-                group,
-                scan,
-                projection,
-            } => self.browse_here(*group, scan, *projection).await,
-            Question::MessageGroups { group, count } => self
-                .query_here::<MessageGroupList>(*group, count)
-                .await
-                .iter()
-                .map(json)
-                .collect(),
-            Question::Protocol { request } => {
-                let Ok(request) = Request::decode(request) else {
-                    return Vec::new();
-                };
-                let Some(Ok(handling)) = self.handle_for_protocol(&request) else {
-                    return Vec::new();
-                };
-                handling.await.unwrap_or_default()
-            }
-            Question::Backup(ask) => self.back_up_here(ask).await.0,
-            Question::ForgetLogins { node } => {
-                if *node == self.directory.node() {
-                    self.directory.statistics().reset_login_counts();
-                }
-                Vec::new()
-            }
-            Question::Statistics(kind, spans) => {
-                self.directory.statistics().json_rows(kind, *spans)
-            }
-            Question::Count { vhost, user } => vec![json(&self.counts.limit_usage(vhost, user))],
-            Question::Sessions { connection } => {
-                let mut described = self.registry.describe_all().await;
-                described
-                    .retain(|one| connection.is_none_or(|connection| connection == one.session));
-                described.iter().flat_map(sessions::sessions).collect()
-            }
-            Question::Links => self
-                .registry
-                .describe_all()
-                .await
-                .iter()
-                .flat_map(sessions::links)
-                .collect(),
+                .collect()
         }
+        Question::Protocol { request } => {
+            let Ok(request) = Request::decode(request) else {
+                return Vec::new();
+            };
+            let Some(Ok(handling)) = protocols::handle_for_protocol(broker, &request) else {
+                return Vec::new();
+            };
+            handling.await.unwrap_or_default()
+        }
+        Question::Backup(ask) => backup::back_up_here(broker, ask).await.0,
+        Question::ForgetLogins { node } => {
+            if *node == broker.directory.node() {
+                broker.directory.statistics().reset_login_counts();
+            }
+            Vec::new()
+        }
+        Question::Statistics(kind, spans) => broker.directory.statistics().json_rows(kind, *spans),
+        Question::Sessions { connection } => {
+            let mut described = broker.registry.describe_all().await;
+            described.retain(|one| connection.is_none_or(|connection| connection == one.session));
+            described.iter().flat_map(sessions::sessions).collect()
+        }
+        Question::Links => broker
+            .registry
+            .describe_all()
+            .await
+            .iter()
+            .flat_map(sessions::links)
+            .collect(),
     }
+}
 
-    pub(super) async fn own_replicas(&self, groups: &[GroupId], in_detail: bool) -> Vec<Replica> {
-        if groups.len() > REPLICAS_PER_QUESTION {
-            let mut replicas = Vec::new();
-            for part in groups.chunks(REPLICAS_PER_QUESTION) {
-                replicas.extend(Box::pin(self.own_replicas(part, in_detail)).await);
-            }
-            return replicas;
+pub(crate) async fn own_replicas(
+    broker: &Broker,
+    groups: &[GroupId],
+    in_detail: bool,
+) -> Vec<Replica> {
+    if groups.len() > REPLICAS_PER_QUESTION {
+        let mut replicas = Vec::new();
+        for part in groups.chunks(REPLICAS_PER_QUESTION) {
+            replicas.extend(Box::pin(own_replicas(broker, part, in_detail)).await);
         }
-        let mailboxes = Vec::from_iter(
-            groups
-                .iter()
-                .filter_map(|group| self.directory.group_mailbox(*group)),
-        );
-        let mut waiting = Vec::with_capacity(mailboxes.len());
-        for mailbox in mailboxes {
-            let (answer_tx, answer) = oneshot::channel();
-            // The mailbox bound can be ignored: one message per group and admin call, and few calls
-            // run concurrently.
-            mailbox.force_send(Inbound::Describe {
-                in_detail,
-                answer: answer_tx,
-            });
-            waiting.push(answer);
-        }
-        let deadline = tokio::time::Instant::now() + NODES_TIMEOUT / 2;
-        let mut replicas = Vec::with_capacity(waiting.len());
-        for answer in waiting {
-            if let Ok(Ok(description)) = tokio::time::timeout_at(deadline, answer).await {
-                replicas.push(description);
-            }
-        }
-        replicas
+        return replicas;
     }
+    let mailboxes = Vec::from_iter(
+        groups
+            .iter()
+            .filter_map(|group| broker.directory.group_mailbox(*group)),
+    );
+    let mut waiting = Vec::with_capacity(mailboxes.len());
+    for mailbox in mailboxes {
+        let (answer_tx, answer) = oneshot::channel();
+        // The mailbox bound can be ignored: one message per group and admin call, and few calls
+        // run concurrently.
+        mailbox.force_send(Inbound::Describe {
+            in_detail,
+            answer: answer_tx,
+        });
+        waiting.push(answer);
+    }
+    let deadline = tokio::time::Instant::now() + NODES_TIMEOUT / 2;
+    let mut replicas = Vec::with_capacity(waiting.len());
+    for answer in waiting {
+        if let Ok(Ok(description)) = tokio::time::timeout_at(deadline, answer).await {
+            replicas.push(description);
+        }
+    }
+    replicas
 }

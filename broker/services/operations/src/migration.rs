@@ -40,15 +40,20 @@ use warren_session::session::host::NodeServices;
 use self::seal::Seal;
 use self::source::{Api, items, shown, text};
 use self::survey::{Listing, describe_own, setting};
-use super::local::Question;
-use super::members::leader_of;
-use super::{Admin, Failure, NodeFacts, Rows, json};
+use crate::bridges;
+use crate::clients;
+use crate::clients::closing;
+use crate::cluster::listings;
+use crate::cluster::members::leader_of;
+use crate::definitions::mirror;
+use crate::local::Question;
+use crate::{Broker, Failure, NodeFacts, Rows, json};
 
 mod findings;
 mod seal;
 mod shell;
-pub(super) mod source;
-pub(super) mod survey;
+pub(crate) mod source;
+pub(crate) mod survey;
 mod ways;
 
 /// How often the record and the source are looked at while somebody waits.
@@ -59,26 +64,26 @@ const WAIT: Duration = Duration::from_secs(45);
 const ABANDONED: &str = "it was abandoned: the source may not be locked, and its queues may have messages that are missing here";
 
 /// A node's part in migrations.
-pub(super) struct Migrations {
+pub(crate) struct Migrations {
     relays: Relays,
     tls: Settings,
     seal: Seal,
     /// Where they run, once the node has started.
-    thread: OnceLock<(ArbiterHandle, Weak<super::State>)>,
+    thread: OnceLock<(ArbiterHandle, Weak<crate::broker::State>)>,
     /// Those that this node drives, by vhost.
     progress: Mutex<BTreeMap<String, Progress>>,
 }
 
 /// What a driver knows beyond the record.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Progress {
+pub(crate) struct Progress {
     stage: Stage,
     accounts: BTreeMap<String, QueueTransfer>,
     notes: Vec<String>,
 }
 
 impl Migrations {
-    pub(super) fn new(view: View, config: &Config) -> Self {
+    pub(crate) fn new(view: View, config: &Config) -> Self {
         let (tls, seal) = (
             config.bridge.tls.clone(),
             Seal::new(config.cluster.shared_secret()),
@@ -106,620 +111,619 @@ impl Migrations {
         Ok(Api::new(record.source.clone(), password, &self.tls))
     }
 
-    pub(super) fn progress(&self) -> MutexGuard<'_, BTreeMap<String, Progress>> {
+    pub(crate) fn progress(&self) -> MutexGuard<'_, BTreeMap<String, Progress>> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Admin {
-    pub fn relays(&self) -> Relays {
-        self.migrations.relays.clone()
-    }
+pub fn relays(broker: &Broker) -> Relays {
+    broker.migrations.relays.clone()
+}
 
-    /// Lets migrations go on, on this thread.
-    pub fn start_migrations(&self, thread: &ArbiterHandle, shared: Arc<NodeServices>) {
-        let node = self.clone();
-        node.migrations
-            .thread
-            .get_or_init(|| (thread.clone(), Arc::downgrade(&self.state)));
-        thread.spawn_fn(|| drop(actix_rt::spawn(shell::supervise(node, shared))));
-    }
+/// Lets migrations go on, on this thread.
+pub fn start_migrations(broker: &Broker, thread: &ArbiterHandle, shared: Arc<NodeServices>) {
+    let node = broker.clone();
+    node.migrations
+        .thread
+        .get_or_init(|| (thread.clone(), Arc::downgrade(&broker.state)));
+    thread.spawn_fn(|| drop(actix_rt::spawn(shell::supervise(node, shared))));
+}
 
-    /// Without a `vhost`, the call is about all of them.
-    pub(super) async fn migrate(&self, request: Request) -> Rows {
-        let started = self.migrations.thread.get().and_then(|(thread, node)| {
-            Some((
-                thread,
-                Self {
-                    state: node.upgrade()?,
-                },
-            ))
-        });
-        let (thread, node) = started
-            .ok_or_else(|| Failure::new(Cause::Temporary, "the node has not started yet"))?;
-        let (rows_tx, rows_rx) = oneshot::channel();
-        thread.spawn_fn(|| {
-            drop(actix_rt::spawn(async move {
-                rows_tx.send(Box::pin(node.command(&request)).await)
-            }))
-        });
-        let rows = rows_rx
-            .await
-            .map_err(|_| Failure::new(Cause::Failed, "the request has crashed"))??;
-        Ok(rows.iter().map(json).collect())
-    }
+/// Without a `vhost`, the call is about all of them.
+pub(crate) async fn migrate(broker: &Broker, request: Request) -> Rows {
+    let started = broker.migrations.thread.get().and_then(|(thread, node)| {
+        Some((
+            thread,
+            Broker {
+                state: node.upgrade()?,
+            },
+        ))
+    });
+    let (thread, node) =
+        started.ok_or_else(|| Failure::new(Cause::Temporary, "the node has not started yet"))?;
+    let (rows_tx, rows_rx) = oneshot::channel();
+    thread.spawn_fn(|| {
+        drop(actix_rt::spawn(async move {
+            rows_tx.send(Box::pin(command(&node, &request)).await)
+        }))
+    });
+    let rows = rows_rx
+        .await
+        .map_err(|_| Failure::new(Cause::Failed, "the request has crashed"))??;
+    Ok(rows.iter().map(json).collect())
+}
 
-    async fn command(&self, request: &Request) -> Result<Vec<MigrationRow>, Failure> {
-        let (named, force) = (
-            request.optional("vhost").map(str::to_owned),
-            request.is_set("force"),
-        );
-        let follow = request.names("follow");
-        // The named vhost, or all whose stage the command is for.
-        let select = |suits: fn(Stage) -> bool, otherwise: &str| {
-            let catalog = self.view.catalog();
-            let all = catalog
-                .migrations()
-                .filter(|(vhost, _)| named.as_deref().is_none_or(|named| named == vhost.as_str()));
-            let (chosen, others): (Vec<_>, Vec<_>) =
-                all.partition(|(_, record)| suits(record.stage));
-            match (chosen.is_empty(), others.first(), &named) {
-                (false, ..) => Ok(chosen
-                    .into_iter()
-                    .map(|(vhost, record)| (vhost.clone(), record.clone()))
-                    .collect()),
-                (_, Some((vhost, record)), _) => Err(refused(format!(
-                    "the migration of vhost '{vhost}' is {}: {otherwise}",
-                    record.stage.name()
-                ))),
-                (_, _, Some(named)) => {
-                    Err(refused(format!("vhost '{named}' is not being migrated")))
-                }
-                _ if otherwise.is_empty() => Ok(Vec::new()),
-                _ => Err(refused("no vhost is being migrated")),
-            }
-        };
-        let chosen = match request.name("step") {
-            step @ ("plan" | "start") => {
-                let api = Api::log_in(
-                    request.name("url"),
-                    request.name("password"),
-                    &self.migrations.tls,
-                )
-                .await?;
-                return self
-                    .start(
-                        api,
-                        (&request.names("amqp"), &follow),
-                        named,
-                        step == "plan",
-                    )
-                    .await;
-            }
-            "switch" => {
-                let suits = |stage| {
-                    !matches!(
-                        stage,
-                        Stage::Aborted | Stage::Unlocking { is_aborted: true }
-                    )
-                };
-                let chosen = select(suits, "`migrate start` begins it again")?;
-                self.switch(
-                    &chosen,
-                    (force, &follow),
-                    request.parse::<u64>("max_pause")?.saturating_mul(1_000),
-                )
-                .await?;
-                chosen
-            }
-            "abandon" if named.is_none() => {
-                return Err(Failure::new(
-                    Cause::Usage,
-                    "`abandon` leaves messages behind, so it needs -p VHOST",
-                ));
-            }
-            "abandon" => {
-                let chosen = select(|stage| stage != Stage::Done, "nothing is left to do")?;
-                for (vhost, _) in &chosen {
-                    self.update(vhost, |record| {
-                        let mut next = record.with_stage(Stage::Done);
-                        next.switch
-                            .queues
-                            .retain(|_, _| record.stage.is_switch_committed());
-                        next.switch
-                            .queues
-                            .values_mut()
-                            .for_each(|account| account.way = TransferMode::Copied);
-                        next.switch.failure = ABANDONED.to_owned();
-                        Ok(next)
-                    })
-                    .await?;
-                }
-                chosen
-            }
-            "abort" => {
-                let too_late = "its switch is committed, so it cannot be aborted";
-                let chosen = select(|stage| !stage.is_switch_committed(), too_late)?;
-                for (vhost, _) in &chosen {
-                    self.update(vhost, |record| match record.stage {
-                        stage if stage.is_switch_committed() => {
-                            Err(refused(format!("vhost '{vhost}': {too_late}")))
-                        }
-                        stage if stage.is_served_by_source() => {
-                            Ok(record.with_stage(Stage::Aborted))
-                        }
-                        _ => Ok(record.with_stage(Stage::Unlocking { is_aborted: true })),
-                    })
-                    .await?;
-                }
-                self.await_stage(&chosen, |stage| stage == Stage::Aborted, WAIT)
-                    .await?;
-                chosen
-            }
-            _ => select(|_| true, "")?,
-        };
-        Ok(self.migration_rows(&chosen).await)
-    }
-
-    async fn start(
-        &self,
-        mut api: Api,
-        (amqp, follow): (&[String], &[String]),
-        named: Option<String>,
-        is_plan: bool,
-    ) -> Result<Vec<MigrationRow>, Failure> {
-        let (catalog, began) = (self.view.catalog(), Instant::now());
-        if api.source.cluster_id.ends_with(catalog.cluster_id()) {
-            return Err(refused(format!(
-                "{} is this cluster itself",
-                shown(&api.source)
-            )));
-        }
-        let (export, export_ms) = (
-            api.get("definitions").await?,
-            began.elapsed().as_millis() as u64,
-        );
-        let all = items(&export["vhosts"])
-            .iter()
-            .map(|vhost| text(vhost, "name"));
-        let is_over = |vhost| {
-            catalog
-                .migration(vhost)
-                .is_some_and(|record| record.stage == Stage::Done)
-        };
-        let vhosts: Vec<&str> = all
-            .filter(|vhost| {
-                named
-                    .as_deref()
-                    .map_or_else(|| !is_over(vhost), |named| named == *vhost)
-            })
-            .collect();
-        let Some(first) = vhosts.first() else {
-            let which = named.map_or_else(
-                || "that has not moved".to_owned(),
-                |named| format!("'{named}'"),
-            );
-            return Err(refused(format!(
-                "{} has no vhost {which}",
-                shown(&api.source)
-            )));
-        };
-        vhosts
-            .iter()
-            .try_for_each(|vhost| check_rights(&export, vhost, &api.source.user))?;
-        api.discover(amqp, first).await?;
-        api.source.sealed_password = self.migrations.seal.close(&api.password);
-        let (mut chosen, mut rows, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for vhost in vhosts.into_iter().map(VhostName::from) {
-            let (known, clients) = (catalog.migration(&vhost), self.clients_of(&vhost).await);
-            let mut record = known.cloned().unwrap_or_default();
-            if known.is_none() {
-                if let Some(client) = clients.first() {
-                    return Err(refused(format!(
-                        "vhost '{vhost}' is in use here, by {}",
-                        describe_own(client)
-                    )));
-                }
-                self.check_empty(
-                    catalog
-                        .all_queues()
-                        .filter(|queue| queue.vhost == vhost)
-                        .map(|queue| queue.group)
-                        .collect(),
-                )
-                .await?;
-            }
-            if known.is_some_and(|known| known.stage == Stage::Done) {
-                return Err(refused(format!("vhost '{vhost}' has moved here already")));
-            } else if known.is_some_and(|known| known.source.cluster_id != api.source.cluster_id) {
-                return Err(refused(format!(
-                    "vhost '{vhost}' moves in from another cluster, {}",
-                    shown(&record.source)
-                )));
-            }
-            // In later stages, the command only renews the source's addresses and password.
-            record.source = api.source.clone();
-            if record.stage.is_served_by_source() {
-                (record.stage, record.is_whole, record.switch) =
-                    (Stage::Copying, named.is_none(), SwitchAttempt::default());
-                let mut listing = Listing::of(&api, &vhost, &record)
-                    .await?
-                    .with_bindings(&api, &vhost)
-                    .await?;
-                count(&api, &vhost, &mut listing).await?;
-                let switch = ways::of(&vhost, &record, (&listing, &export), follow);
-                let (pause_ms, mut notes) =
-                    findings::of(&vhost, &listing, (&export, export_ms), &api.source, &switch);
-                notes.extend(
-                    self.copy_definitions((&vhost, &mut record.clone()), &export, &listing, true)
-                        .await?,
-                );
-                bytes += findings::bytes(&listing);
-                let mut row = row_of(&vhost, &record.with_stage(Stage::Relaying), &clients);
-                (row.notes, row.direct, row.queues) = (
-                    notes,
-                    listing.direct_clients(&record.source, &clients),
-                    backlogs(&listing),
-                );
-                if is_plan {
-                    (row.state, row.pause_ms) = ("planned".to_owned(), Some(pause_ms));
-                    "Nothing was changed. Next: `warrenctl migrate start`."
-                        .clone_into(&mut row.next);
-                }
-                rows.push(row);
-            } else {
-                rows.push(row_of(&vhost, &record, &clients));
-            }
-            chosen.push((vhost, record));
-        }
-        self.check_disks(bytes).await?;
-        if !is_plan {
-            for (vhost, record) in &chosen {
-                self.store_migration(vhost, record.clone()).await?;
-                // A client may have come in since the check.
-                if catalog.migration(vhost).is_none() {
-                    let close = Request::new("close_connections").with("vhost", vhost.as_str());
-                    self.close_connections(&close.with("reason", "a migration begins"))
-                        .await?;
-                }
-            }
-            self.await_stage(&chosen, |stage| stage != Stage::Copying, WAIT)
-                .await?;
-        }
-        Ok(rows)
-    }
-
-    async fn switch(
-        &self,
-        chosen: &[(VhostName, Migration)],
-        (force, follow): (bool, &[String]),
-        pause_ms_max: u64,
-    ) -> Result<(), Failure> {
-        let is_at_rest = |stage| !matches!(stage, Stage::Copying | Stage::Unlocking { .. });
-        self.await_stage(chosen, is_at_rest, WAIT).await?;
-        let (mut prepared, mut bytes) = (Vec::new(), 0);
-        for (vhost, _) in chosen {
-            if let Some(mut record) = self
-                .migration(vhost)
-                .filter(|record| record.stage == Stage::Relaying)
-            {
-                bytes += self
-                    .prepare_switch(vhost, &mut record, (force, follow))
-                    .await?;
-                prepared.push((vhost, record));
-            }
-        }
-        let is_known = |name: &&String| {
-            prepared
-                .iter()
-                .any(|(_, record)| record.switch.queues.contains_key(*name))
-        };
-        if let Some(name) = follow
-            .iter()
-            .find(|name| !is_known(name) && prepared.len() == chosen.len())
-        {
-            return Err(refused(format!(
-                "--follow: the source has no queue '{name}'"
-            )));
-        }
-        self.check_disks(bytes).await?;
-        for (vhost, mut record) in prepared {
-            (record.switch.began_ms, record.switch.pause_ms_max) = (clock::now_ms(), pause_ms_max);
-            self.store_migration(vhost, record.with_stage(Stage::Locking))
-                .await?;
-        }
-        let has_ended = |stage| !matches!(stage, Stage::Locking | Stage::Moving | Stage::Opening);
-        self.await_stage(
-            chosen,
-            has_ended,
-            WAIT + Duration::from_millis(pause_ms_max),
-        )
-        .await?;
-        // What follows may take longer than the command waits, and the report then says what it
-        // waits for.
-        drop(
-            self.await_stage(chosen, |stage| !Driver::is_needed(stage), WAIT / 2)
-                .await,
-        );
-        let is_abandoned = |vhost| {
-            self.migration(vhost)
-                .is_some_and(|record| record.switch.failure == ABANDONED)
-        };
-        match chosen.iter().find(|(vhost, _)| is_abandoned(vhost)) {
-            Some((vhost, _)) => Err(refused(format!(
-                "the migration of vhost '{vhost}' has ended: {ABANDONED}"
-            ))),
-            None => {
-                self.await_stage(chosen, Stage::is_served_here, Duration::ZERO)
-                    .await
-            }
-        }
-    }
-
-    /// Does and checks all that can be done before the pause, and notes in the record who is
-    /// connected, and which way each queue's messages take. Returns the size of the backlog.
-    async fn prepare_switch(
-        &self,
-        vhost: &VhostName,
-        record: &mut Migration,
-        (force, follow): (bool, &[String]),
-    ) -> Result<u64, Failure> {
-        let api = self.migrations.api(record)?;
-        let mut tries = 0..5;
-        // A client that connects between the two lists looks like a direct one.
-        let (listing, relayed, direct) = loop {
-            let (listing, relayed) = (
-                Listing::of(&api, vhost, record).await?,
-                self.clients_of(vhost).await,
-            );
-            match listing.direct_clients(&record.source, &relayed) {
-                direct if force || direct.is_empty() => break (listing, relayed, direct),
-                _ if tries.next().is_some() => sleep(TICK).await,
-                direct => {
-                    return Err(refused(format!(
-                        "clients of vhost '{vhost}' still connect to the source directly; --force \
-                         locks them out:\n  {}",
-                        direct.join("\n  ")
-                    )));
-                }
-            }
-        };
-        let export = api.get("definitions").await?;
-        check_rights(&export, vhost, &api.source.user)?;
-        let mut listing = listing.with_bindings(&api, vhost).await?;
-        count(&api, vhost, &mut listing).await?;
-        let switch = ways::of(vhost, record, (&listing, &export), follow);
-        let switch = switch.map_err(|reason| refused(format!("vhost '{vhost}': {reason}")))?;
-        self.copy_definitions((vhost, &mut record.clone()), &export, &listing, true)
-            .await?;
-        self.copy_definitions((vhost, record), &export, &listing, false)
-            .await?;
-        record.switch = SwitchAttempt {
-            clients: relayed.iter().map(describe_own).chain(direct).collect(),
-            ..switch
-        };
-        Ok(findings::bytes(&listing))
-    }
-
-    /// Refuses if one of these queues has messages, or does not say.
-    pub(super) async fn check_empty(&self, groups: Vec<GroupId>) -> Result<(), Failure> {
-        if groups.is_empty() {
-            return Ok(());
-        }
-        // A leader that has just committed a command has applied every confirmed publish.
-        let stats = join_all(
-            groups
-                .iter()
-                .map(|group| ask_queue(self.directory.clone(), *group, &Command::Stat)),
-        )
-        .await;
-        let (catalog, replicas) = (self.view.catalog(), self.replicas_of(groups.clone()).await);
-        for (group, stat) in groups.iter().zip(stats) {
-            let Some(queue) = catalog.queue_by_group(*group) else {
-                continue;
-            };
-            match stat
-                .ok()
-                .and_then(|_| leader_of(replicas.get(group)?))
-                .map(|leader| leader.lengths.messages)
-            {
-                Some(0) => {}
-                Some(count) => {
-                    return Err(refused(format!(
-                        "{} is in use here: it has {count} messages",
-                        queue.resource()
-                    )));
-                }
-                None => {
-                    return Err(Failure::new(
-                        Cause::Temporary,
-                        format!("{} does not answer", queue.resource()),
-                    ));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Refuses unless each node has room for its share of a backlog of this size.
-    async fn check_disks(&self, bytes: u64) -> Result<(), Failure> {
-        let nodes = self.nodes().len();
-        // A message is in the write-ahead log and in a table for a while.
-        let needed =
-            2 * bytes * self.info.reconciler.default_group_size.min(nodes) as u64 / nodes as u64;
-        for NodeFacts {
-            name,
-            disk_free,
-            disk_free_min,
-            disk_alarm,
-            memory_alarm,
-            ..
-        } in self.read_all(Question::Node).await
-        {
-            let room = disk_free.saturating_sub(disk_free_min);
-            if room < needed || disk_alarm {
-                let (room, needed) = (room >> 20, needed.div_ceil(1 << 20));
-                return Err(refused(format!(
-                    "node {name} has too little disk space: {room} MiB above its limit, and the \
-                     messages need {needed} MiB"
-                )));
-            } else if memory_alarm {
-                return Err(refused(format!(
-                    "node {name} has a memory alarm, and would take no messages"
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    fn migration(&self, vhost: &str) -> Option<Migration> {
-        self.view.catalog().migration(vhost).cloned()
-    }
-
-    async fn store_migration(&self, vhost: &VhostName, record: Migration) -> Result<(), Failure> {
-        let (before, stage) = (self.view.catalog().migration_stage(vhost), record.stage);
-        self.submit(record.into_set_change(vhost)).await?;
-        if stage != before {
-            tracing::info!(%vhost, ?stage, "a migration has entered a stage");
-        }
-        Ok(())
-    }
-
-    /// Changes the record, whatever its driver stores meanwhile.
-    async fn update(
-        &self,
-        vhost: &VhostName,
-        edit: impl Fn(&Migration) -> Result<Migration, Failure>,
-    ) -> Result<(), Failure> {
-        while let Some(record) = self.migration(vhost) {
-            let stored = self.store_migration(vhost, edit(&record)?).await;
-            if stored.is_ok() || self.migration(vhost) == Some(record) {
-                return stored;
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails with what holds a migration up, unless all reach such a stage in time.
-    async fn await_stage(
-        &self,
-        chosen: &[(VhostName, Migration)],
-        is_reached: fn(Stage) -> bool,
-        within: Duration,
-    ) -> Result<(), Failure> {
-        let began = Instant::now();
-        while let Some(late) = chosen
-            .iter()
-            .find(|(vhost, _)| !is_reached(self.view.catalog().migration_stage(vhost)))
-        {
-            if began.elapsed() >= within
-                && let Some(MigrationRow {
-                    vhost,
-                    state,
-                    notes,
-                    ..
-                }) = self.migration_rows(std::slice::from_ref(late)).await.pop()
-            {
-                let lines = [
-                    vec![format!("the migration of vhost '{vhost}' is {state}")],
-                    notes,
-                ]
-                .concat();
-                return Err(Failure::new(Cause::Temporary, lines.join("\n  ")));
-            } else if self.migration(&late.0).is_none() {
-                return Err(refused(format!("vhost '{}' was deleted", late.0)));
-            }
-            sleep(TICK).await;
-        }
-        Ok(())
-    }
-
-    async fn clients_of(&self, vhost: &str) -> Vec<ConnectionInfo> {
-        let mut rows = self.reachable_connections(false).await;
-        rows.retain(|row| {
-            row.vhost == vhost && !["closing", "closed"].contains(&row.state.as_str())
-        });
-        rows
-    }
-
-    async fn migration_rows(&self, chosen: &[(VhostName, Migration)]) -> Vec<MigrationRow> {
-        let mut rows = Vec::new();
-        for (vhost, _) in chosen {
-            let progress: Vec<Option<Progress>> = self
-                .read_all(Question::Migration {
-                    vhost: vhost.to_string(),
-                })
-                .await;
-            let (Some(mut record), clients) = (self.migration(vhost), self.clients_of(vhost).await)
-            else {
-                continue;
-            };
-            let mut notes = Vec::new();
-            if let Some(progress) = progress
+async fn command(broker: &Broker, request: &Request) -> Result<Vec<MigrationRow>, Failure> {
+    let (named, force) = (
+        request.optional("vhost").map(str::to_owned),
+        request.is_set("force"),
+    );
+    let follow = request.names("follow");
+    // The named vhost, or all whose stage the command is for.
+    let select = |suits: fn(Stage) -> bool, otherwise: &str| {
+        let catalog = broker.view.catalog();
+        let all = catalog
+            .migrations()
+            .filter(|(vhost, _)| named.as_deref().is_none_or(|named| named == vhost.as_str()));
+        let (chosen, others): (Vec<_>, Vec<_>) = all.partition(|(_, record)| suits(record.stage));
+        match (chosen.is_empty(), others.first(), &named) {
+            (false, ..) => Ok(chosen
                 .into_iter()
-                .flatten()
-                .find(|progress| progress.stage == record.stage)
-            {
-                (record.switch.queues, notes) = (progress.accounts, progress.notes);
-            }
-            if matches!(record.stage, Stage::Unlocking { .. }) {
-                notes.extend(
-                    record
-                        .switch
-                        .permissions
-                        .values()
-                        .map(|set| format!("is being put back: {}", json(set))),
-                );
-            }
-            if record.switch.pause_ms.is_some() {
-                let failed = self
-                    .list_bridges()
-                    .await
-                    .into_iter()
-                    .filter(|one| one.bridge.vhost == *vhost && one.is_down());
-                notes.extend(failed.map(|one| {
-                    format!(
-                        "{} '{}' fails here: {}",
-                        one.bridge.component(),
-                        one.bridge.name,
-                        one.status.reason
-                    )
-                }));
-                for queue in self
-                    .view
-                    .catalog()
-                    .queues(vhost)
-                    .filter(|queue| queue.exclusive_owner.is_none())
-                {
-                    record
-                        .switch
+                .map(|(vhost, record)| (vhost.clone(), record.clone()))
+                .collect()),
+            (_, Some((vhost, record)), _) => Err(refused(format!(
+                "the migration of vhost '{vhost}' is {}: {otherwise}",
+                record.stage.name()
+            ))),
+            (_, _, Some(named)) => Err(refused(format!("vhost '{named}' is not being migrated"))),
+            _ if otherwise.is_empty() => Ok(Vec::new()),
+            _ => Err(refused("no vhost is being migrated")),
+        }
+    };
+    let chosen = match request.name("step") {
+        step @ ("plan" | "start") => {
+            let api = Api::log_in(
+                request.name("url"),
+                request.name("password"),
+                &broker.migrations.tls,
+            )
+            .await?;
+            return start(
+                broker,
+                api,
+                (&request.names("amqp"), &follow),
+                named,
+                step == "plan",
+            )
+            .await;
+        }
+        "switch" => {
+            let suits = |stage| {
+                !matches!(
+                    stage,
+                    Stage::Aborted | Stage::Unlocking { is_aborted: true }
+                )
+            };
+            let chosen = select(suits, "`migrate start` begins it again")?;
+            self::switch(
+                broker,
+                &chosen,
+                (force, &follow),
+                request.parse::<u64>("max_pause")?.saturating_mul(1_000),
+            )
+            .await?;
+            chosen
+        }
+        "abandon" if named.is_none() => {
+            return Err(Failure::new(
+                Cause::Usage,
+                "`abandon` leaves messages behind, so it needs -p VHOST",
+            ));
+        }
+        "abandon" => {
+            let chosen = select(|stage| stage != Stage::Done, "nothing is left to do")?;
+            for (vhost, _) in &chosen {
+                update(broker, vhost, |record| {
+                    let mut next = record.with_stage(Stage::Done);
+                    next.switch
                         .queues
-                        .entry(queue.name.to_string())
-                        .or_default();
-                }
+                        .retain(|_, _| record.stage.is_switch_committed());
+                    next.switch
+                        .queues
+                        .values_mut()
+                        .for_each(|account| account.way = TransferMode::Copied);
+                    next.switch.failure = ABANDONED.to_owned();
+                    Ok(next)
+                })
+                .await?;
             }
-            let mut row = row_of(vhost, &record, &clients);
-            row.notes.extend(notes);
-            if record.stage == Stage::Relaying {
-                match async { Listing::of(&self.migrations.api(&record)?, vhost, &record).await }
-                    .await
-                {
-                    Ok(listing) => {
-                        (row.direct, row.queues) = (
-                            listing.direct_clients(&record.source, &clients),
-                            backlogs(&listing),
-                        )
+            chosen
+        }
+        "abort" => {
+            let too_late = "its switch is committed, so it cannot be aborted";
+            let chosen = select(|stage| !stage.is_switch_committed(), too_late)?;
+            for (vhost, _) in &chosen {
+                update(broker, vhost, |record| match record.stage {
+                    stage if stage.is_switch_committed() => {
+                        Err(refused(format!("vhost '{vhost}': {too_late}")))
                     }
-                    Err(failure) => row.notes.push(failure.text),
-                }
+                    stage if stage.is_served_by_source() => Ok(record.with_stage(Stage::Aborted)),
+                    _ => Ok(record.with_stage(Stage::Unlocking { is_aborted: true })),
+                })
+                .await?;
+            }
+            await_stage(broker, &chosen, |stage| stage == Stage::Aborted, WAIT).await?;
+            chosen
+        }
+        _ => select(|_| true, "")?,
+    };
+    Ok(migration_rows(broker, &chosen).await)
+}
+
+async fn start(
+    broker: &Broker,
+    mut api: Api,
+    (amqp, follow): (&[String], &[String]),
+    named: Option<String>,
+    is_plan: bool,
+) -> Result<Vec<MigrationRow>, Failure> {
+    let (catalog, began) = (broker.view.catalog(), Instant::now());
+    if api.source.cluster_id.ends_with(catalog.cluster_id()) {
+        return Err(refused(format!(
+            "{} is this cluster itself",
+            shown(&api.source)
+        )));
+    }
+    let (export, export_ms) = (
+        api.get("definitions").await?,
+        began.elapsed().as_millis() as u64,
+    );
+    let all = items(&export["vhosts"])
+        .iter()
+        .map(|vhost| text(vhost, "name"));
+    let is_over = |vhost| {
+        catalog
+            .migration(vhost)
+            .is_some_and(|record| record.stage == Stage::Done)
+    };
+    let vhosts: Vec<&str> = all
+        .filter(|vhost| {
+            named
+                .as_deref()
+                .map_or_else(|| !is_over(vhost), |named| named == *vhost)
+        })
+        .collect();
+    let Some(first) = vhosts.first() else {
+        let which = named.map_or_else(
+            || "that has not moved".to_owned(),
+            |named| format!("'{named}'"),
+        );
+        return Err(refused(format!(
+            "{} has no vhost {which}",
+            shown(&api.source)
+        )));
+    };
+    vhosts
+        .iter()
+        .try_for_each(|vhost| check_rights(&export, vhost, &api.source.user))?;
+    api.discover(amqp, first).await?;
+    api.source.sealed_password = broker.migrations.seal.close(&api.password);
+    let (mut chosen, mut rows, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for vhost in vhosts.into_iter().map(VhostName::from) {
+        let (known, clients) = (catalog.migration(&vhost), clients_of(broker, &vhost).await);
+        let mut record = known.cloned().unwrap_or_default();
+        if known.is_none() {
+            if let Some(client) = clients.first() {
+                return Err(refused(format!(
+                    "vhost '{vhost}' is in use here, by {}",
+                    describe_own(client)
+                )));
+            }
+            check_empty(
+                broker,
+                catalog
+                    .all_queues()
+                    .filter(|queue| queue.vhost == vhost)
+                    .map(|queue| queue.group)
+                    .collect(),
+            )
+            .await?;
+        }
+        if known.is_some_and(|known| known.stage == Stage::Done) {
+            return Err(refused(format!("vhost '{vhost}' has moved here already")));
+        } else if known.is_some_and(|known| known.source.cluster_id != api.source.cluster_id) {
+            return Err(refused(format!(
+                "vhost '{vhost}' moves in from another cluster, {}",
+                shown(&record.source)
+            )));
+        }
+        // In later stages, the command only renews the source's addresses and password.
+        record.source = api.source.clone();
+        if record.stage.is_served_by_source() {
+            (record.stage, record.is_whole, record.switch) =
+                (Stage::Copying, named.is_none(), SwitchAttempt::default());
+            let mut listing = Listing::of(&api, &vhost, &record)
+                .await?
+                .with_bindings(&api, &vhost)
+                .await?;
+            count(&api, &vhost, &mut listing).await?;
+            let switch = ways::of(&vhost, &record, (&listing, &export), follow);
+            let (pause_ms, mut notes) =
+                findings::of(&vhost, &listing, (&export, export_ms), &api.source, &switch);
+            notes.extend(
+                mirror::copy_definitions(
+                    broker,
+                    (&vhost, &mut record.clone()),
+                    &export,
+                    &listing,
+                    true,
+                )
+                .await?,
+            );
+            bytes += findings::bytes(&listing);
+            let mut row = row_of(&vhost, &record.with_stage(Stage::Relaying), &clients);
+            (row.notes, row.direct, row.queues) = (
+                notes,
+                listing.direct_clients(&record.source, &clients),
+                backlogs(&listing),
+            );
+            if is_plan {
+                (row.state, row.pause_ms) = ("planned".to_owned(), Some(pause_ms));
+                "Nothing was changed. Next: `warrenctl migrate start`.".clone_into(&mut row.next);
             }
             rows.push(row);
+        } else {
+            rows.push(row_of(&vhost, &record, &clients));
         }
-        rows
+        chosen.push((vhost, record));
+    }
+    check_disks(broker, bytes).await?;
+    if !is_plan {
+        for (vhost, record) in &chosen {
+            store_migration(broker, vhost, record.clone()).await?;
+            // A client may have come in since the check.
+            if catalog.migration(vhost).is_none() {
+                let close = Request::new("close_connections").with("vhost", vhost.as_str());
+                closing::close_connections(broker, &close.with("reason", "a migration begins"))
+                    .await?;
+            }
+        }
+        await_stage(broker, &chosen, |stage| stage != Stage::Copying, WAIT).await?;
+    }
+    Ok(rows)
+}
+
+async fn switch(
+    broker: &Broker,
+    chosen: &[(VhostName, Migration)],
+    (force, follow): (bool, &[String]),
+    pause_ms_max: u64,
+) -> Result<(), Failure> {
+    let is_at_rest = |stage| !matches!(stage, Stage::Copying | Stage::Unlocking { .. });
+    await_stage(broker, chosen, is_at_rest, WAIT).await?;
+    let (mut prepared, mut bytes) = (Vec::new(), 0);
+    for (vhost, _) in chosen {
+        if let Some(mut record) =
+            migration(broker, vhost).filter(|record| record.stage == Stage::Relaying)
+        {
+            bytes += prepare_switch(broker, vhost, &mut record, (force, follow)).await?;
+            prepared.push((vhost, record));
+        }
+    }
+    let is_known = |name: &&String| {
+        prepared
+            .iter()
+            .any(|(_, record)| record.switch.queues.contains_key(*name))
+    };
+    if let Some(name) = follow
+        .iter()
+        .find(|name| !is_known(name) && prepared.len() == chosen.len())
+    {
+        return Err(refused(format!(
+            "--follow: the source has no queue '{name}'"
+        )));
+    }
+    check_disks(broker, bytes).await?;
+    for (vhost, mut record) in prepared {
+        (record.switch.began_ms, record.switch.pause_ms_max) = (clock::now_ms(), pause_ms_max);
+        store_migration(broker, vhost, record.with_stage(Stage::Locking)).await?;
+    }
+    let has_ended = |stage| !matches!(stage, Stage::Locking | Stage::Moving | Stage::Opening);
+    await_stage(
+        broker,
+        chosen,
+        has_ended,
+        WAIT + Duration::from_millis(pause_ms_max),
+    )
+    .await?;
+    // What follows may take longer than the command waits, and the report then says what it
+    // waits for.
+    drop(await_stage(broker, chosen, |stage| !Driver::is_needed(stage), WAIT / 2).await);
+    let is_abandoned =
+        |vhost| migration(broker, vhost).is_some_and(|record| record.switch.failure == ABANDONED);
+    match chosen.iter().find(|(vhost, _)| is_abandoned(vhost)) {
+        Some((vhost, _)) => Err(refused(format!(
+            "the migration of vhost '{vhost}' has ended: {ABANDONED}"
+        ))),
+        None => await_stage(broker, chosen, Stage::is_served_here, Duration::ZERO).await,
     }
 }
 
-pub(super) fn refused(text: impl Into<String>) -> Failure {
+/// Does and checks all that can be done before the pause, and notes in the record who is
+/// connected, and which way each queue's messages take. Returns the size of the backlog.
+async fn prepare_switch(
+    broker: &Broker,
+    vhost: &VhostName,
+    record: &mut Migration,
+    (force, follow): (bool, &[String]),
+) -> Result<u64, Failure> {
+    let api = broker.migrations.api(record)?;
+    let mut tries = 0..5;
+    // A client that connects between the two lists looks like a direct one.
+    let (listing, relayed, direct) = loop {
+        let (listing, relayed) = (
+            Listing::of(&api, vhost, record).await?,
+            clients_of(broker, vhost).await,
+        );
+        match listing.direct_clients(&record.source, &relayed) {
+            direct if force || direct.is_empty() => break (listing, relayed, direct),
+            _ if tries.next().is_some() => sleep(TICK).await,
+            direct => {
+                return Err(refused(format!(
+                    "clients of vhost '{vhost}' still connect to the source directly; --force \
+                     locks them out:\n  {}",
+                    direct.join("\n  ")
+                )));
+            }
+        }
+    };
+    let export = api.get("definitions").await?;
+    check_rights(&export, vhost, &api.source.user)?;
+    let mut listing = listing.with_bindings(&api, vhost).await?;
+    count(&api, vhost, &mut listing).await?;
+    let switch = ways::of(vhost, record, (&listing, &export), follow);
+    let switch = switch.map_err(|reason| refused(format!("vhost '{vhost}': {reason}")))?;
+    mirror::copy_definitions(
+        broker,
+        (vhost, &mut record.clone()),
+        &export,
+        &listing,
+        true,
+    )
+    .await?;
+    mirror::copy_definitions(broker, (vhost, record), &export, &listing, false).await?;
+    record.switch = SwitchAttempt {
+        clients: relayed.iter().map(describe_own).chain(direct).collect(),
+        ..switch
+    };
+    Ok(findings::bytes(&listing))
+}
+
+/// Refuses if one of these queues has messages, or does not say.
+pub(crate) async fn check_empty(broker: &Broker, groups: Vec<GroupId>) -> Result<(), Failure> {
+    if groups.is_empty() {
+        return Ok(());
+    }
+    // A leader that has just committed a command has applied every confirmed publish.
+    let stats = join_all(
+        groups
+            .iter()
+            .map(|group| ask_queue(broker.directory.clone(), *group, &Command::Stat)),
+    )
+    .await;
+    let (catalog, replicas) = (
+        broker.view.catalog(),
+        listings::replicas_of(broker, groups.clone()).await,
+    );
+    for (group, stat) in groups.iter().zip(stats) {
+        let Some(queue) = catalog.queue_by_group(*group) else {
+            continue;
+        };
+        match stat
+            .ok()
+            .and_then(|_| leader_of(replicas.get(group)?))
+            .map(|leader| leader.lengths.messages)
+        {
+            Some(0) => {}
+            Some(count) => {
+                return Err(refused(format!(
+                    "{} is in use here: it has {count} messages",
+                    queue.resource()
+                )));
+            }
+            None => {
+                return Err(Failure::new(
+                    Cause::Temporary,
+                    format!("{} does not answer", queue.resource()),
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Refuses unless each node has room for its share of a backlog of this size.
+async fn check_disks(broker: &Broker, bytes: u64) -> Result<(), Failure> {
+    let nodes = broker.nodes().len();
+    // A message is in the write-ahead log and in a table for a while.
+    let needed =
+        2 * bytes * broker.info.reconciler.default_group_size.min(nodes) as u64 / nodes as u64;
+    for NodeFacts {
+        name,
+        disk_free,
+        disk_free_min,
+        disk_alarm,
+        memory_alarm,
+        ..
+    } in broker.read_all(Question::Node).await
+    {
+        let room = disk_free.saturating_sub(disk_free_min);
+        if room < needed || disk_alarm {
+            let (room, needed) = (room >> 20, needed.div_ceil(1 << 20));
+            return Err(refused(format!(
+                "node {name} has too little disk space: {room} MiB above its limit, and the \
+                 messages need {needed} MiB"
+            )));
+        } else if memory_alarm {
+            return Err(refused(format!(
+                "node {name} has a memory alarm, and would take no messages"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn migration(broker: &Broker, vhost: &str) -> Option<Migration> {
+    broker.view.catalog().migration(vhost).cloned()
+}
+
+async fn store_migration(
+    broker: &Broker,
+    vhost: &VhostName,
+    record: Migration,
+) -> Result<(), Failure> {
+    let (before, stage) = (broker.view.catalog().migration_stage(vhost), record.stage);
+    broker.submit_rows(record.into_set_change(vhost)).await?;
+    if stage != before {
+        tracing::info!(%vhost, ?stage, "a migration has entered a stage");
+    }
+    Ok(())
+}
+
+/// Changes the record, whatever its driver stores meanwhile.
+async fn update(
+    broker: &Broker,
+    vhost: &VhostName,
+    edit: impl Fn(&Migration) -> Result<Migration, Failure>,
+) -> Result<(), Failure> {
+    while let Some(record) = migration(broker, vhost) {
+        let stored = store_migration(broker, vhost, edit(&record)?).await;
+        if stored.is_ok() || migration(broker, vhost) == Some(record) {
+            return stored;
+        }
+    }
+    Ok(())
+}
+
+/// Fails with what holds a migration up, unless all reach such a stage in time.
+async fn await_stage(
+    broker: &Broker,
+    chosen: &[(VhostName, Migration)],
+    is_reached: fn(Stage) -> bool,
+    within: Duration,
+) -> Result<(), Failure> {
+    let began = Instant::now();
+    while let Some(late) = chosen
+        .iter()
+        .find(|(vhost, _)| !is_reached(broker.view.catalog().migration_stage(vhost)))
+    {
+        if began.elapsed() >= within
+            && let Some(MigrationRow {
+                vhost,
+                state,
+                notes,
+                ..
+            }) = migration_rows(broker, std::slice::from_ref(late))
+                .await
+                .pop()
+        {
+            let lines = [
+                vec![format!("the migration of vhost '{vhost}' is {state}")],
+                notes,
+            ]
+            .concat();
+            return Err(Failure::new(Cause::Temporary, lines.join("\n  ")));
+        } else if migration(broker, &late.0).is_none() {
+            return Err(refused(format!("vhost '{}' was deleted", late.0)));
+        }
+        sleep(TICK).await;
+    }
+    Ok(())
+}
+
+async fn clients_of(broker: &Broker, vhost: &str) -> Vec<ConnectionInfo> {
+    let mut rows = clients::reachable_connections(broker, false).await;
+    rows.retain(|row| row.vhost == vhost && !["closing", "closed"].contains(&row.state.as_str()));
+    rows
+}
+
+async fn migration_rows(broker: &Broker, chosen: &[(VhostName, Migration)]) -> Vec<MigrationRow> {
+    let mut rows = Vec::new();
+    for (vhost, _) in chosen {
+        let progress: Vec<Option<Progress>> = broker
+            .read_all(Question::Migration {
+                vhost: vhost.to_string(),
+            })
+            .await;
+        let (Some(mut record), clients) =
+            (migration(broker, vhost), clients_of(broker, vhost).await)
+        else {
+            continue;
+        };
+        let mut notes = Vec::new();
+        if let Some(progress) = progress
+            .into_iter()
+            .flatten()
+            .find(|progress| progress.stage == record.stage)
+        {
+            (record.switch.queues, notes) = (progress.accounts, progress.notes);
+        }
+        if matches!(record.stage, Stage::Unlocking { .. }) {
+            notes.extend(
+                record
+                    .switch
+                    .permissions
+                    .values()
+                    .map(|set| format!("is being put back: {}", json(set))),
+            );
+        }
+        if record.switch.pause_ms.is_some() {
+            let failed = bridges::list_bridges(broker)
+                .await
+                .into_iter()
+                .filter(|one| one.bridge.vhost == *vhost && one.is_down());
+            notes.extend(failed.map(|one| {
+                format!(
+                    "{} '{}' fails here: {}",
+                    one.bridge.component(),
+                    one.bridge.name,
+                    one.status.reason
+                )
+            }));
+            for queue in broker
+                .view
+                .catalog()
+                .queues(vhost)
+                .filter(|queue| queue.exclusive_owner.is_none())
+            {
+                record
+                    .switch
+                    .queues
+                    .entry(queue.name.to_string())
+                    .or_default();
+            }
+        }
+        let mut row = row_of(vhost, &record, &clients);
+        row.notes.extend(notes);
+        if record.stage == Stage::Relaying {
+            match async { Listing::of(&broker.migrations.api(&record)?, vhost, &record).await }
+                .await
+            {
+                Ok(listing) => {
+                    (row.direct, row.queues) = (
+                        listing.direct_clients(&record.source, &clients),
+                        backlogs(&listing),
+                    )
+                }
+                Err(failure) => row.notes.push(failure.text),
+            }
+        }
+        rows.push(row);
+    }
+    rows
+}
+
+pub(crate) fn refused(text: impl Into<String>) -> Failure {
     Failure::new(Cause::Invalid, text)
 }
 

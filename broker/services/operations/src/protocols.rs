@@ -1,11 +1,10 @@
 //! The verbs that protocols add, and what their handlers need of the node.
 
-use futures_util::future::BoxFuture;
+use futures_util::future::LocalBoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use warren_api::{BrowsedRow, Failure, MessageRow, Request, Rows, Scan};
-use warren_config::protocols::Section;
 use warren_directory::directory::Inbound;
 use warren_directory::one_shot::ask_queue;
 use warren_proto::queue::reply::Kind as Reply;
@@ -13,9 +12,10 @@ use warren_proto::record::Command;
 use warren_proto::{GroupId, NodeId};
 use warren_replicas::queue::MachineKinds;
 
-use super::browse::Projection;
-use super::local::Question;
-use super::{Admin, NODES_TIMEOUT, json};
+use crate::local::Question;
+use crate::queues::browse;
+use crate::queues::browse::Projection;
+use crate::{Broker, NODES_TIMEOUT, json};
 
 /// What the node's protocols add.
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub struct Verb {
     pub name: &'static str,
     /// For a verb that destroys something: see [`Request::check_fields`].
     pub signature: Option<&'static str>,
-    pub handle: for<'a> fn(&'a Admin, &'a Request) -> BoxFuture<'a, Rows>,
+    pub handle: for<'a> fn(&'a Broker, &'a Request) -> LocalBoxFuture<'a, Rows>,
 }
 
 /// A [`Verb`] with a name, an async function of the node and the request, and perhaps a signature.
@@ -42,126 +42,120 @@ macro_rules! verb {
         Verb {
             name: $name,
             signature: $signature,
-            handle: |admin, request| Box::pin($handler(admin, request)),
+            handle: |broker, request| Box::pin($handler(broker, request)),
         }
     };
 }
 
-impl Admin {
-    /// `None` if no protocol has the request's verb.
-    pub(super) fn handle_for_protocol<'a>(
-        &'a self,
-        request: &'a Request,
-    ) -> Option<Result<BoxFuture<'a, Rows>, Failure>> {
-        let verb = self
-            .info
-            .protocols
-            .verbs
-            .iter()
-            .find(|verb| verb.name == request.verb)?;
-        let checked = verb
-            .signature
-            .map_or(Ok(()), |signature| request.check_fields(signature));
-        Some(checked.map(|()| (verb.handle)(self, request)))
-    }
+/// `None` if no protocol has the request's verb.
+pub(crate) fn handle_for_protocol<'a>(
+    broker: &'a Broker,
+    request: &'a Request,
+) -> Option<Result<LocalBoxFuture<'a, Rows>, Failure>> {
+    let verb = broker
+        .info
+        .protocols
+        .verbs
+        .iter()
+        .find(|verb| verb.name == request.verb)?;
+    let checked = verb
+        .signature
+        .map_or(Ok(()), |signature| request.check_fields(signature));
+    Some(checked.map(|()| (verb.handle)(broker, request)))
+}
 
-    /// A protocol's section of the configuration.
-    pub fn section<S: Section>(&self) -> &S {
-        self.info.sections.get()
-    }
-
-    /// Has every reachable node perform a protocol's verb. Returns the rows of those that succeed
-    /// in time.
-    pub async fn perform_everywhere<T: DeserializeOwned + Send + 'static>(
-        &self,
-        request: &Request,
-    ) -> Vec<T> {
-        self.read_all(Question::Protocol {
+/// Has every reachable node perform a protocol's verb. Returns the rows of those that succeed
+/// in time.
+pub async fn perform_everywhere<T: DeserializeOwned + Send + 'static>(
+    broker: &Broker,
+    request: &Request,
+) -> Vec<T> {
+    broker
+        .read_all(Question::Protocol {
             request: request.encode(),
         })
         .await
-    }
+}
 
-    /// Asks a queue's machine. `None` unless this node leads its queue.
-    pub async fn query_here<T: DeserializeOwned>(
-        &self,
-        group: GroupId,
-        question: &(impl Serialize + Sync),
-    ) -> Option<T> {
-        let (answer_tx, answer) = oneshot::channel();
-        // The mailbox bound can be ignored: one message per admin call.
-        self.directory
-            .group_mailbox(group)?
-            .force_send(Inbound::Query {
-                question: json(question),
-                answer: answer_tx,
-            });
-        serde_json::from_str(
-            &tokio::time::timeout(NODES_TIMEOUT / 2, answer)
-                .await
-                .ok()?
-                .ok()?,
-        )
-        .ok()
-    }
+/// Asks a queue's machine. `None` unless this node leads its queue.
+pub async fn query_here<T: DeserializeOwned>(
+    broker: &Broker,
+    group: GroupId,
+    question: &(impl Serialize + Sync),
+) -> Option<T> {
+    let (answer_tx, answer) = oneshot::channel();
+    // The mailbox bound can be ignored: one message per admin call.
+    broker
+        .directory
+        .group_mailbox(group)?
+        .force_send(Inbound::Query {
+            question: json(question),
+            answer: answer_tx,
+        });
+    serde_json::from_str(
+        &tokio::time::timeout(NODES_TIMEOUT / 2, answer)
+            .await
+            .ok()?
+            .ok()?,
+    )
+    .ok()
+}
 
-    /// The first message from this number on, with at most `body_max` bytes of its body. `None`
-    /// unless this node leads the queue.
-    pub async fn message_here(
-        &self,
-        group: GroupId,
-        number: u64,
-        body_max: u64,
-    ) -> Option<Option<MessageRow>> {
-        let scan = Scan {
-            from: Some(number),
-            ..Scan::default()
-        };
-        let rows = self
-            .browse_here(group, &scan, Projection::Messages { count: 1, body_max })
-            .await;
-        Some(
-            warren_api::json::read::<BrowsedRow>(rows.first()?)
-                .ok()?
-                .messages
-                .into_iter()
-                .next(),
-        )
-    }
+/// The first message from this number on, with at most `body_max` bytes of its body. `None`
+/// unless this node leads the queue.
+pub async fn message_here(
+    broker: &Broker,
+    group: GroupId,
+    number: u64,
+    body_max: u64,
+) -> Option<Option<MessageRow>> {
+    let scan = Scan {
+        from: Some(number),
+        ..Scan::default()
+    };
+    let rows = browse::browse_here(
+        broker,
+        group,
+        &scan,
+        Projection::Messages { count: 1, body_max },
+    )
+    .await;
+    Some(
+        warren_api::json::read::<BrowsedRow>(rows.first()?)
+            .ok()?
+            .messages
+            .into_iter()
+            .next(),
+    )
+}
 
-    /// Calls a queue's machine on any node, and returns its answer.
-    pub async fn call_machine(
-        &self,
-        group: GroupId,
-        request: &[u8],
-    ) -> Result<bytes::Bytes, Failure> {
-        match ask_queue(
-            self.directory.clone(),
-            group,
-            &Command::Call {
-                offset: 0,
-                payload: &[],
-                request,
-            },
-        )
-        .await
-        .map_err(crate::changes::unanswered)?
-        {
-            Reply::Answer(answer) => Ok(answer),
-            _ => Err(Failure::unavailable()),
-        }
+/// Calls a queue's machine on any node, and returns its answer.
+pub async fn call_machine(
+    broker: &Broker,
+    group: GroupId,
+    request: &[u8],
+) -> Result<bytes::Bytes, Failure> {
+    match ask_queue(
+        broker.directory.clone(),
+        group,
+        &Command::Call {
+            offset: 0,
+            payload: &[],
+            request,
+        },
+    )
+    .await
+    .map_err(crate::queues::removal::unanswered)?
+    {
+        Reply::Answer(answer) => Ok(answer),
+        _ => Err(Failure::unavailable()),
     }
+}
 
-    /// The nodes that a new queue may be placed on, and its usual number of replicas.
-    pub fn places(&self) -> (Vec<NodeId>, usize) {
-        (
-            self.nodes().into_keys().collect(),
-            self.info.reconciler.default_group_size,
-        )
-    }
-
-    /// This node's id.
-    pub fn own_id(&self) -> NodeId {
-        self.directory.node()
-    }
+/// The nodes that a new queue may be placed on, and its usual number of replicas.
+pub fn places(broker: &Broker) -> (Vec<NodeId>, usize) {
+    (
+        broker.nodes().into_keys().collect(),
+        broker.info.reconciler.default_group_size,
+    )
 }

@@ -17,7 +17,7 @@ use warren_broker::{boot, cluster_port, joining, recovery};
 use warren_cluster::transport::AdminRows;
 use warren_config::process_env;
 use warren_ctl::{Exit, Invocation, Next, PluginChange};
-use warren_operations::diagnostics;
+use warren_operations::node::diagnostics;
 
 mod backup;
 mod order;

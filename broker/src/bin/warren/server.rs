@@ -7,7 +7,7 @@ use warren_broker::{boot, startup};
 use warren_config::{Config, EXIT_CONFIG};
 use warren_directory::fatal::{EXIT_INTERNAL_ERROR, EXIT_STORE_FAILED, EXIT_VERSION_TOO_OLD};
 use warren_directory::stage::Stage;
-use warren_operations::log_level;
+use warren_operations::node::log_level;
 
 pub(super) fn main() -> ExitCode {
     let config = match Config::of_process() {

@@ -2,7 +2,7 @@
 
 use clap::{ArgAction, value_parser};
 use warren_api::topology::{BINDINGS, EXCHANGES, VHOSTS};
-use warren_api::{Cause, FeatureFlag, Front, Row as _, listed};
+use warren_api::{Cause, ColumnNames as _, FeatureFlag, Front, listed};
 
 use crate::command::{Command, arg, command};
 use crate::plan::Plan;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, value_parser};
 use serde_json::{Value, json};
-use warren_api::{ReplayRow, RestoreCall, Row as _, listed};
+use warren_api::{ColumnNames as _, ReplayRow, RestoreCall, listed};
 
 use crate::Exit;
 use crate::command::{Command, arg, command};

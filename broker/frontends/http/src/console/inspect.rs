@@ -11,15 +11,16 @@ use crate::access::user_of;
 use crate::request::Call;
 use crate::response::{Handled, Response};
 use crate::{Api, verbs};
+use warren_operations::dispatch;
 
 /// Drains or revives a node. A drained node transfers its leaderships, disconnects its clients and
 /// accepts no new ones.
 pub(crate) async fn drain(api: Rc<Api>, call: Call, draining: bool) -> Handled {
-    let nodes = api.admin.nodes();
+    let nodes = api.broker.nodes();
     let node = nodes.iter().find(|(_, name)| **name == *call.name("node"));
     let (node, _) = node.ok_or_else(Response::not_found)?;
-    api.admin
-        .submit(Change::DrainNode {
+    api.broker
+        .submit_rows(Change::DrainNode {
             node: *node,
             draining,
         })
@@ -30,20 +31,22 @@ pub(crate) async fn drain(api: Rc<Api>, call: Call, draining: bool) -> Handled {
 /// Transfers a queue's leadership to another replica.
 pub(crate) async fn lead(api: Rc<Api>, call: Call) -> Handled {
     verbs::run(api.clone(), call, "transfer_leadership", "node").await?;
-    api.caches.invalidate();
+    api.broker.caches.invalidate();
     Ok(Response::done())
 }
 
 /// Shows where a message with the given routing key and headers would be routed.
 pub(crate) async fn route(api: Rc<Api>, call: Call) -> Handled {
     let request = call.request_with("route_message", "[routing_key] [headers]")?;
-    Ok(Response::json(&api.admin.perform(request).await?.into()))
+    Ok(Response::json(
+        &dispatch::perform(&api.broker, request).await?.into(),
+    ))
 }
 
 /// The user's permission patterns, by virtual host. They are hints for hiding buttons: other
 /// backends have no such patterns, so their users may be offered too much.
 pub(crate) async fn rights(api: Rc<Api>, call: Call) -> Handled {
-    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let (user, catalog) = (user_of(&call)?, api.broker.catalog());
     let row = |vhost: &Arc<Vhost>| {
         let permission = match user.principal.rights {
             PermissionSource::Local => Some(catalog.permission(&user.principal.name, &vhost.name)?),

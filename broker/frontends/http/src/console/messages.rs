@@ -9,7 +9,7 @@ use warren_api::{FirstDeath, Request, Scan};
 use warren_machines::metadata::{Catalog, Destination};
 use warren_model::exchange::{RoutingCost, RoutingInput};
 use warren_model::name::QueueName;
-use warren_operations::browse::check_search;
+use warren_operations::queues::browse::check_search;
 use warren_proto::NodeId;
 use warren_proto::record::SessionId;
 use warren_session::session::Refusal;
@@ -18,6 +18,7 @@ use crate::access::user_of;
 use crate::request::Call;
 use crate::response::{Handled, Response};
 use crate::{Api, list, queues};
+use warren_operations::dispatch;
 
 pub const COUNT: u64 = 50;
 /// How many source queues are listed for a dead-letter queue.
@@ -37,7 +38,7 @@ pub fn number(call: &Call, key: &str) -> Result<Option<u64>, Response> {
 
 /// Fails unless the user may read the queue in the path, and no connection has it for itself.
 async fn check_readable(api: &Api, call: &Call) -> Result<(), Response> {
-    let queue = queues::known(&api.admin.catalog(), call)?;
+    let queue = queues::known(&api.broker.catalog(), call)?;
     api.check_read(user_of(call)?, &queue.vhost, &queue.name)
         .await?;
     Ok(queue
@@ -64,7 +65,7 @@ fn scan(call: &Call) -> Result<Scan, Response> {
 
 pub async fn findings(api: Rc<Api>, call: Call) -> Handled {
     let mut request = call.request("explain_queue");
-    let is_grouped = queues::known(&api.admin.catalog(), &call)?
+    let is_grouped = queues::known(&api.broker.catalog(), &call)?
         .settings
         .grouping
         .is_some();
@@ -83,7 +84,7 @@ pub async fn message_groups(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub async fn ask(api: &Api, request: Request) -> Handled {
-    let rows = api.admin.perform(request).await?;
+    let rows = dispatch::perform(&api.broker, request).await?;
     let row = rows.into_iter().next();
     row.map(|row| Response::json(&row))
         .ok_or_else(|| Response::unavailable("the queue's leader did not answer"))
@@ -170,7 +171,7 @@ impl<'a> Sources<'a> {
 
 /// Lists the dead-letter queues, each with its source queues.
 pub(crate) async fn dead_letter_queues(api: Rc<Api>, call: Call) -> Handled {
-    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let (user, catalog) = (user_of(&call)?, api.broker.catalog());
     let seen = catalog
         .vhosts()
         .filter(|vhost| user.may_see_vhost(&vhost.name, &catalog));

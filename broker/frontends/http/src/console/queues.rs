@@ -20,13 +20,14 @@ use warren_directory::clock;
 use warren_directory::statistics::{Lengths, QueueMetrics, SampleRange, SampleRanges};
 use warren_machines::metadata::{Binding, Catalog, Destination, Kind, Queue};
 use warren_operations::leader_of;
-use warren_operations::queue_row::Nodes;
+use warren_operations::queues::row::Nodes;
 use warren_proto::GroupId;
 
 use crate::access::user_of;
 use crate::request::Call;
 use crate::response::{Handled, Response};
 use crate::{Api, list};
+use warren_operations::cluster::listings;
 
 /// The maximum number of rows in a response.
 const COUNT_MAX: usize = 500;
@@ -237,7 +238,7 @@ pub(crate) struct Snapshot {
 type ResponseKey = (Vec<(String, String)>, Vec<String>);
 
 impl Snapshot {
-    async fn get(api: &Rc<Api>) -> Rc<Self> {
+    async fn get(api: &Rc<Api>) -> std::sync::Arc<Self> {
         let will_do = |last: &Self, _| last.lines.len() > SMALL && last.made.elapsed() <= AGE_MAX;
         api.caches
             .console
@@ -264,11 +265,12 @@ impl Snapshot {
             ..SampleRanges::default()
         };
         let (leaders, nodes) = join(
-            api.admin.queue_metrics(Vec::new(), spans),
-            Nodes::query(&api.admin),
+            warren_operations::statistics::queue_metrics(&api.broker, Vec::new(), spans),
+            Nodes::query(&api.broker),
         )
         .await;
-        let (catalog, mut lines, mut slice) = (api.admin.catalog(), Vec::new(), list::Slice::new());
+        let (catalog, mut lines, mut slice) =
+            (api.broker.catalog(), Vec::new(), list::Slice::begin());
         for queue in catalog
             .vhosts()
             .flat_map(|vhost| catalog.queues(&vhost.name))
@@ -316,7 +318,7 @@ pub(crate) async fn queues(api: Rc<Api>, call: Call) -> Handled {
     let search = call.query("search").unwrap_or_default().to_lowercase();
     let words: Vec<&str> = search.split_whitespace().collect();
     let vhost = call.query("vhost").filter(|vhost| !vhost.is_empty());
-    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let (user, catalog) = (user_of(&call)?, api.broker.catalog());
     let seen = catalog
         .vhosts()
         .filter(|known| user.may_see_vhost(&known.name, &catalog));
@@ -402,7 +404,8 @@ async fn add_curves(api: &Api, all: &Snapshot, shown: &[&Line], items: &mut [Val
             lengths: CURVE,
             ..SampleRanges::default()
         };
-        let rows = api.admin.queue_metrics(missing.clone(), spans).await;
+        let rows =
+            warren_operations::statistics::queue_metrics(&api.broker, missing.clone(), spans).await;
         for group in missing {
             let samples = rows
                 .get(&group)
@@ -425,7 +428,7 @@ async fn add_replicas(api: &Api, shown: &[&Line], items: &mut [Value]) {
         return;
     }
     let groups = shown.iter().map(|line| line.queue.group).collect();
-    let replicas = api.admin.replicas(groups, false).await;
+    let replicas = listings::replicas(&api.broker, groups, false).await;
     for (line, item) in shown.iter().zip(items) {
         let found = replicas
             .get(&line.queue.group)
@@ -435,7 +438,7 @@ async fn add_replicas(api: &Api, shown: &[&Line], items: &mut [Value]) {
             let replica = found.iter().find(|replica| replica.node == node);
             let role = replica.map_or("down", |replica| replica.role.as_str());
             let lag = replica.and_then(|replica| Some(commit?.saturating_sub(replica.last_index?)));
-            (api.admin.name_of(node), json!({"role": role, "lag": lag}))
+            (api.broker.name_of(node), json!({"role": role, "lag": lag}))
         };
         item["replicas"] =
             Value::Object(line.queue.nodes().iter().copied().map(describe).collect());
@@ -455,7 +458,7 @@ fn count_by_node(api: &Api, lines: &[&Line]) -> Map<String, Value> {
             .count();
         (name, json!({"leaders": leaders, "replicas": replicas}))
     };
-    api.admin.nodes().into_iter().map(count).collect()
+    api.broker.nodes().into_iter().map(count).collect()
 }
 
 /// The bindings to the shown queues and between exchanges, for the console's topology view.

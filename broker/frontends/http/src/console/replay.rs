@@ -25,7 +25,7 @@ use warren_api::{Cause, Failure, ReplayRow, ReplayState, Scan};
 use warren_directory::clock;
 use warren_directory::contain::catch_future_panic;
 use warren_machines::auth::{HttpCaller, Principal};
-use warren_operations::browse::{Contents, check_search, words};
+use warren_operations::queues::browse::{Contents, check_search, words};
 use warren_proto::record::Outcome as Settlement;
 use warren_proto::version;
 use warren_replicas::queue::ReplayedDeadLetter;
@@ -37,6 +37,8 @@ use crate::permits::Permits;
 use crate::request::{Call, Fields};
 use crate::response::{Handled, Response};
 use crate::{Api, client, queues};
+use warren_operations::dispatch;
+use warren_operations::queues::replays;
 
 /// How many republished messages may wait for their confirms at a time.
 const UNCONFIRMED_MAX: usize = 256;
@@ -226,7 +228,7 @@ pub(crate) async fn begin_and_report(
     call: Call,
     ended_tx: oneshot::Sender<ReplayRow>,
 ) -> Handled {
-    let catalog = api.admin.catalog();
+    let catalog = api.broker.catalog();
     let queue = queues::known(&catalog, &call)?;
     let fields = call.fields()?;
     let plan = Plan::read(&fields)?;
@@ -260,7 +262,7 @@ pub(crate) async fn begin_and_report(
     .await;
     let permit = permit.map_err(|_| Response::unavailable("too many replays are running"))?;
     let (vhost, name) = (queue.vhost.to_string(), queue.name.to_string());
-    let mut source = client::open(&api, user, &vhost).await?;
+    let mut source = client::open(&api.broker, &call.caller(), &vhost).await?;
     let counts = source.request(session::Request::InspectQueue {
         name: &queue.name,
         wants_counts: true,
@@ -268,11 +270,11 @@ pub(crate) async fn begin_and_report(
     let session::Answer::Queue { ready_count, .. } = counts.await? else {
         return Err(Response::unavailable("the queue did not answer"));
     };
-    let target = client::open(&api, user, &vhost).await?;
+    let target = client::open(&api.broker, &call.caller(), &vhost).await?;
     source.consume(&name, CONSUMER_TAG).await?;
     let row = ReplayRow {
         id: rand::random::<u32>(),
-        node: api.admin.own_name().to_owned(),
+        node: api.broker.own_name().to_owned(),
         vhost,
         queue: name,
         target: match &plan.target {
@@ -286,7 +288,7 @@ pub(crate) async fn begin_and_report(
         ..ReplayRow::default()
     };
     let id = row.id;
-    api.admin.add_replay(row.clone());
+    replays::add_replay(&api.broker, row.clone());
     actix_rt::spawn(async move {
         let replay = Replay {
             api: api.clone(),
@@ -300,8 +302,8 @@ pub(crate) async fn begin_and_report(
         };
         let row = replay.run().await;
         drop(permit);
-        api.admin.note_replay(&row);
-        api.caches.invalidate();
+        replays::note_replay(&api.broker, &row);
+        api.broker.caches.invalidate();
         // The send fails if nobody waits for the end.
         drop(ended_tx.send(row));
     });
@@ -383,7 +385,7 @@ impl Replay {
             self.settle_confirmed(UNCONFIRMED_MAX - 1).await?;
             if noted.elapsed() > PROGRESS {
                 noted = Instant::now();
-                if !self.api.admin.note_replay(&self.row) {
+                if !replays::note_replay(&self.api.broker, &self.row) {
                     return Ok(ReplayState::Stopped);
                 }
             }
@@ -422,7 +424,7 @@ impl Replay {
         if name.is_empty() {
             return Some("Some messages have no original queue".to_owned());
         }
-        let view = self.api.admin.view();
+        let view = self.api.broker.view();
         let Some(queue) = view.queue(&self.row.vhost, name) else {
             return Some(format!("The queue '{name:.255}' does not exist any more"));
         };
@@ -477,8 +479,8 @@ impl Replay {
 
 /// The replays of virtual hosts that the user may see.
 async fn visible(api: &Api, call: &Call) -> Result<Vec<Value>, Response> {
-    let (user, catalog) = (user_of(call)?, api.admin.catalog());
-    let mut rows = api.admin.perform(call.request("list_replays")).await?;
+    let (user, catalog) = (user_of(call)?, api.broker.catalog());
+    let mut rows = dispatch::perform(&api.broker, call.request("list_replays")).await?;
     rows.retain(|row| user.may_see_vhost(row["vhost"].as_str().unwrap_or_default(), &catalog));
     Ok(rows)
 }
@@ -505,9 +507,7 @@ pub(crate) async fn stop(api: Rc<Api>, call: Call) -> Handled {
     if !is_administrator(user) {
         api.check_read(user, vhost, queue).await?;
     }
-    api.admin
-        .perform(call.request("stop_replay").with("id", id))
-        .await?;
+    dispatch::perform(&api.broker, call.request("stop_replay").with("id", id)).await?;
     Ok(Response::done())
 }
 

@@ -37,7 +37,7 @@ fn best<'a>(
 /// may see them.
 pub(crate) async fn search(api: Rc<Api>, call: Call) -> Handled {
     let text = call.query("text").unwrap_or_default().trim().to_lowercase();
-    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
+    let (user, catalog) = (user_of(&call)?, api.broker.catalog());
     let seen: Vec<_> = catalog
         .vhosts()
         .filter(|vhost| user.may_see_vhost(&vhost.name, &catalog))
@@ -71,7 +71,7 @@ pub(crate) async fn search(api: Rc<Api>, call: Call) -> Handled {
             best(&text, catalog.users().map(|user| ("", user.name.as_str()))),
         );
     }
-    let nodes = api.admin.nodes();
+    let nodes = api.broker.nodes();
     if is_monitor(user) {
         add(
             "node",

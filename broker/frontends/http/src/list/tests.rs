@@ -16,6 +16,7 @@ fn call(query: &str) -> Call {
         body: Bytes::new(),
         login: None,
         outlet: crate::body::ChunkSink::default(),
+        options: Default::default(),
     }
 }
 

@@ -19,10 +19,13 @@ use warren_directory::statistics::{
     StatisticsTotals, Traffic,
 };
 use warren_machines::base::MessageBalance;
-use warren_operations::redundancy::{Findings, Kind};
-use warren_operations::{Admin, NodeFacts};
+use warren_operations::cluster::redundancy::{Findings, Kind};
+use warren_operations::{Broker, NodeFacts};
 
 use super::text::Number;
+use warren_operations::cluster::sickness;
+use warren_operations::node::facts;
+use warren_operations::queues::hidden;
 
 /// Groups of metrics, each with the names of its families.
 pub(super) type Table<T> = &'static [(&'static [&'static str], &'static [Metric<T>])];
@@ -44,7 +47,7 @@ macro_rules! table {
 
 /// The data from which this node's own metrics are read.
 pub(super) struct Node {
-    pub(super) admin: Admin,
+    pub(super) broker: Broker,
     pub(super) facts: NodeFacts,
     pub(super) redundancy: Findings,
     pub(super) sums: StatisticsTotals,
@@ -61,7 +64,7 @@ pub(super) const NODE: Table<Node> = table!(|of| {
         consumers "Consumers of the node's clients" = of.sums.clients.consumers;
         queues "Queues that the node leads or stands in for" = of.queues.gauges.queues;
         unreachable_cluster_peers_count "Nodes of the cluster that this one does not hear"
-            = of.admin.nodes().len().saturating_sub(of.admin.running().len()) as u64;
+            = of.broker.nodes().len().saturating_sub(of.broker.running().len()) as u64;
         alarms_memory_used_watermark "Whether the node is short of memory" = u64::from(of.facts.memory_alarm);
         alarms_free_disk_space_watermark "Whether the node is short of disk space" = u64::from(of.facts.disk_alarm);
         alarms_file_descriptor_limit "Always 0: there is no such alarm" = 0;
@@ -78,13 +81,13 @@ pub(super) const NODE: Table<Node> = table!(|of| {
             = of.redundancy.count(Kind::Moving);
         warren_reconciliation_paused "Whether an operator has paused the reconciler" = of.redundancy.count(Kind::Paused);
         warren_queues_unreachable "Queues of whose nodes this one reaches none, so that their messages are not counted"
-            = of.admin.unreachable_queues() as u64;
+            = warren_operations::statistics::unreachable_queues(&of.broker, ) as u64;
         warren_ended_queues "Deleted queues of the cluster that still hand on dead letters"
-            = of.admin.ended_queues().len() as u64;
+            = hidden::ended_queues(&of.broker, ).len() as u64;
         warren_disk_sick "Whether this node's disk hangs or is far slower than those of a majority"
-            = u64::from(of.admin.is_disk_sick());
+            = u64::from(sickness::is_disk_sick(&of.broker, ));
         warren_clock_skewed "Whether this node's clock is 10 s or more off from most others"
-            = u64::from(of.admin.is_clock_skewed());
+            = u64::from(facts::is_clock_skewed(&of.broker, ));
     [connection_churn_metrics]
         connections_opened_total "Clients that logged in" = of.sums.churn.now.connection_created;
         connections_closed_total "Connections that ended" = of.sums.churn.now.connection_closed;

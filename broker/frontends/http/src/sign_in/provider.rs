@@ -347,7 +347,7 @@ pub(crate) async fn start(api: Rc<Api>, call: Call) -> Handled {
         ends_ms: clock::now_ms() + FLOW_MS,
     };
     Ok(secret_json(
-        &json!({"url": url, "flow": seal(&api.admin.catalog(), &flow)?}),
+        &json!({"url": url, "flow": seal(&api.broker.catalog(), &flow)?}),
     ))
 }
 
@@ -363,7 +363,7 @@ pub(crate) fn callback(query: &str) -> Response {
 pub(crate) async fn finish(api: Rc<Api>, call: Call) -> Handled {
     let provider = Provider::of(&api)?;
     let [flow, state, code] = texts(&call, ["flow", "state", "code"])?;
-    let flow = open::<Flow>(&api.admin.catalog(), &flow)
+    let flow = open::<Flow>(&api.broker.catalog(), &flow)
         .filter(|flow| flow.state == state && clock::now_ms() < flow.ends_ms);
     let foreign = || {
         Response::not_authorised(
@@ -396,7 +396,7 @@ pub(crate) async fn renew(api: Rc<Api>, call: Call) -> Handled {
         Provider::of(&api)?,
         renewal_of(&api, &call).ok_or_else(refused)?,
     );
-    old.sign_in.check(&api.admin.catalog(), clock::now_ms())?;
+    old.sign_in.check(&api.broker.catalog(), clock::now_ms())?;
     let form = [
         ("grant_type", "refresh_token"),
         (
@@ -432,7 +432,7 @@ fn texts<const N: usize>(call: &Call, keys: [&str; N]) -> Result<[String; N], Re
 
 fn renewal_of(api: &Api, call: &Call) -> Option<Renewal> {
     open(
-        &api.admin.catalog(),
+        &api.broker.catalog(),
         call.fields().ok()?.text("renewal").ok()?,
     )
 }
@@ -458,7 +458,7 @@ async fn accept(
             .await?,
         peer,
     )?;
-    let (catalog, now_ms, principal) = (api.admin.catalog(), clock::now_ms(), &user.principal);
+    let (catalog, now_ms, principal) = (api.broker.catalog(), clock::now_ms(), &user.principal);
     let sign_in = match renewed {
         Some(sign_in) if sign_in.user_key != principal.user_key() => return Err(refused()),
         Some(sign_in) => sign_in,
@@ -481,7 +481,10 @@ async fn accept(
         refresh_token,
         id_token,
     };
-    if Access::Management.check_tags(&user).is_err() {
+    if Access::Management
+        .check_tags(&warren_api::Caller::User(user.clone()))
+        .is_err()
+    {
         // The provider would sign the same user in again without asking, so the page offers to sign
         // out there.
         let url = renewal.sign_out_url(Provider::of(api)?).await;

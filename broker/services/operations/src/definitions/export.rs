@@ -3,16 +3,19 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
+use warren_api::Front;
 use warren_api::topology::{BINDINGS, Bound, EXCHANGES, ListedExchange};
-use warren_api::{Front, Request};
 use warren_machines::auth::{HashAlgorithm, PasswordHash};
 use warren_machines::metadata::{Catalog, Destination, Vhost};
 use warren_model::exchange::Kind::FederationUpstream;
 use warren_model::types::Table;
 
 use super::arguments::to_json;
-use crate::accounts::{USERS, permission_rows, topic_permission_rows};
-use crate::settings::policy_row;
+use crate::accounts::Selection;
+use crate::accounts::permissions::permission_rows;
+use crate::accounts::topic_permissions::topic_permission_rows;
+use crate::accounts::users::UserRow;
+use crate::topology::settings::policy_row;
 
 const EXPLANATION: &str =
     "Definitions of a Warren cluster, in the form of RabbitMQ's. Passwords are salted hashes.";
@@ -70,11 +73,11 @@ fn whole(catalog: &Catalog, name: &str, write: WriteArguments) -> Value {
     document["explanation"] = EXPLANATION.into();
     document["users"] = catalog
         .users()
-        .map(|user| Front::Http.row(USERS, user))
+        .map(|user| json!(UserRow::of(user)))
         .collect();
     document["vhosts"] = vhosts.collect();
-    document["permissions"] = permission_rows(catalog, &Request::default()).collect();
-    document["topic_permissions"] = topic_permission_rows(catalog, &Request::default()).collect();
+    document["permissions"] = json!(permission_rows(catalog, Selection::default()));
+    document["topic_permissions"] = json!(topic_permission_rows(catalog, Selection::default()));
     document["parameters"] = all(&|vhost| parameters(catalog, vhost));
     document["global_parameters"] = global.collect();
     document["policies"] = all(&|vhost| policies(catalog, vhost));

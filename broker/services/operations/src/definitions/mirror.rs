@@ -11,156 +11,157 @@ use warren_model::types::Table;
 
 use super::arguments::to_json;
 use super::{HASH, PlannedChange, Purpose};
+use crate::definitions;
+use crate::migration;
 use crate::migration::refused;
 use crate::migration::source::{items, text};
 use crate::migration::survey::{Listing, setting};
-use crate::policy_effect::ties;
-use crate::{Admin, Failure};
+use crate::topology::policy_effect::ties;
+use crate::{Broker, Failure};
 
 /// The global parameters that describe the source itself.
 const OF_SOURCE: [&str; 4] = ["cluster_name", "cluster_tags", "internal_cluster_id", HASH];
 
-impl Admin {
-    /// Copies the vhost's part of the source's `export`, as a step of the migration that has the
-    /// record's revision. Notes the users in the record. Returns what is left out or replaced. With
-    /// `is_trial`, changes nothing in the metadata, and also reports ties between policies.
-    pub(crate) async fn copy_definitions(
-        &self,
-        (vhost, record): (&VhostName, &mut Migration),
-        export: &Value,
-        listing: &Listing,
-        is_trial: bool,
-    ) -> Result<Vec<String>, Failure> {
-        let mut document = document(
-            vhost,
-            record,
-            export,
-            listing,
-            is_trial || record.stage == Stage::Moving,
-        );
-        // The plan is made for a vhost that exists and takes changes.
-        let latest = self.view.catalog();
-        let revision = latest.migration(vhost).map_or(0, |known| known.revision);
-        let open = Migration {
-            revision,
-            stage: Stage::Done,
-            ..Migration::default()
-        };
-        let mut deletions = deletions(&latest, vhost, record, (&document, export));
-        let mut notes = Vec::new();
-        record.users.extend(
-            items(&document["users"])
-                .iter()
-                .map(|user| text(user, "name").to_owned()),
-        );
-        document["users"]
-            .as_array_mut()
-            .expect("it is a list")
-            .retain(|user| {
-                let Some(known) = latest
-                    .user(text(user, "name"))
-                    .filter(|known| has_moved(&latest, &known.name))
-                else {
-                    return true;
-                };
-                if known
-                    .password
-                    .as_ref()
-                    .is_some_and(|hash| hash.to_base64() != text(user, "password_hash"))
-                {
-                    notes.push(format!(
-                    "user '{}' has moved with another vhost, and keeps the password that it has \
-                     here",
-                    known.name
-                ));
-                }
-                false
-            });
-        let before = std::iter::once(open.into_set_change(vhost))
-            .chain(deletions.iter().map(|planned| planned.change.clone()));
-        let catalog = latest
-            .dry_run(before.collect::<Vec<_>>().iter())
-            .map_err(|error| refused(error.refusal.to_string()))?;
-        let (mut plan, planned_catalog) = self
-            .plan_import(
-                catalog,
-                None,
-                document.to_string(),
-                None,
-                Purpose::Migration,
-            )
-            .await?;
-        notes.append(&mut plan.notes);
-        notes.extend(deletions.iter().map(|planned| {
-            format!(
-                "{} is deleted here: the source has none like it",
-                planned.entry
-            )
-        }));
-        for planned in plan.phases.values().flatten() {
-            if let Change::ChangePassword { name, .. } | Change::SetTags { name, .. } =
-                &planned.change
+/// Copies the vhost's part of the source's `export`, as a step of the migration that has the
+/// record's revision. Notes the users in the record. Returns what is left out or replaced. With
+/// `is_trial`, changes nothing in the metadata, and also reports ties between policies.
+pub(crate) async fn copy_definitions(
+    broker: &Broker,
+    (vhost, record): (&VhostName, &mut Migration),
+    export: &Value,
+    listing: &Listing,
+    is_trial: bool,
+) -> Result<Vec<String>, Failure> {
+    let mut document = document(
+        vhost,
+        record,
+        export,
+        listing,
+        is_trial || record.stage == Stage::Moving,
+    );
+    // The plan is made for a vhost that exists and takes changes.
+    let latest = broker.view.catalog();
+    let revision = latest.migration(vhost).map_or(0, |known| known.revision);
+    let open = Migration {
+        revision,
+        stage: Stage::Done,
+        ..Migration::default()
+    };
+    let mut deletions = deletions(&latest, vhost, record, (&document, export));
+    let mut notes = Vec::new();
+    record.users.extend(
+        items(&document["users"])
+            .iter()
+            .map(|user| text(user, "name").to_owned()),
+    );
+    document["users"]
+        .as_array_mut()
+        .expect("it is a list")
+        .retain(|user| {
+            let Some(known) = latest
+                .user(text(user, "name"))
+                .filter(|known| has_moved(&latest, &known.name))
+            else {
+                return true;
+            };
+            if known
+                .password
+                .as_ref()
+                .is_some_and(|hash| hash.to_base64() != text(user, "password_hash"))
             {
                 notes.push(format!(
-                    "user '{name}' exists here, and gets the password and the tags that it has at \
-                     the source"
+                    "user '{}' has moved with another vhost, and keeps the password that it has \
+                 here",
+                    known.name
                 ));
             }
-        }
-        notes.dedup();
-        if is_trial {
-            let vhost = vhost.clone();
-            let finding_ties = tokio::task::spawn_blocking(move || {
-                ties::notes_for_vhost(&planned_catalog, &vhost)
-            });
-            notes.extend(finding_ties.await.map_err(|_| Failure::unavailable())?);
-            return Ok(notes);
-        }
-        drop(planned_catalog);
-        // A node that lagged at the start may have let a client in.
-        let deleted = deletions.iter().filter_map(|planned| match planned.change {
-            Change::DeleteQueue { group } => Some(group),
-            _ => None,
+            false
         });
-        self.check_empty(deleted.collect()).await?;
-        for phase in std::iter::once(&mut deletions).chain(plan.phases.values_mut()) {
-            for planned in phase.iter_mut() {
-                planned.change = record.fence_change(vhost, planned.change.clone());
-            }
-            self.make(phase).await?;
+    let before = std::iter::once(open.into_set_change(vhost))
+        .chain(deletions.iter().map(|planned| planned.change.clone()));
+    let catalog = latest
+        .dry_run(before.collect::<Vec<_>>().iter())
+        .map_err(|error| refused(error.refusal.to_string()))?;
+    let (mut plan, planned_catalog) = definitions::plan_import(
+        broker,
+        catalog,
+        None,
+        document.to_string(),
+        None,
+        Purpose::Migration,
+    )
+    .await?;
+    notes.append(&mut plan.notes);
+    notes.extend(deletions.iter().map(|planned| {
+        format!(
+            "{} is deleted here: the source has none like it",
+            planned.entry
+        )
+    }));
+    for planned in plan.phases.values().flatten() {
+        if let Change::ChangePassword { name, .. } | Change::SetTags { name, .. } = &planned.change
+        {
+            notes.push(format!(
+                "user '{name}' exists here, and gets the password and the tags that it has at \
+                 the source"
+            ));
         }
-        Ok(notes)
     }
+    notes.dedup();
+    if is_trial {
+        let vhost = vhost.clone();
+        let finding_ties =
+            tokio::task::spawn_blocking(move || ties::notes_for_vhost(&planned_catalog, &vhost));
+        notes.extend(finding_ties.await.map_err(|_| Failure::unavailable())?);
+        return Ok(notes);
+    }
+    drop(planned_catalog);
+    // A node that lagged at the start may have let a client in.
+    let deleted = deletions.iter().filter_map(|planned| match planned.change {
+        Change::DeleteQueue { group } => Some(group),
+        _ => None,
+    });
+    migration::check_empty(broker, deleted.collect()).await?;
+    for phase in std::iter::once(&mut deletions).chain(plan.phases.values_mut()) {
+        for planned in phase.iter_mut() {
+            planned.change = record.fence_change(vhost, planned.change.clone());
+        }
+        definitions::make(broker, phase).await?;
+    }
+    Ok(notes)
+}
 
-    /// Deletes all that can have messages in a vhost whose switch is undone, as a step of the
-    /// migration.
-    pub(crate) async fn delete_copies(
-        &self,
-        vhost: &VhostName,
-        record: &Migration,
-    ) -> Result<(), Failure> {
-        let catalog = self.view.catalog();
-        let queues = catalog
-            .queues(vhost)
-            .map(|queue| Change::DeleteQueue { group: queue.group });
-        let exchanges = catalog
-            .exchanges(vhost)
-            .filter(|exchange| exchange.hidden_queue_group().is_some())
-            .map(|exchange| {
-                Change::DeleteExchange(DeleteExchange {
-                    vhost: vhost.clone(),
-                    name: exchange.name.clone(),
-                    if_unused: false,
-                })
-            });
-        let planned = |change| PlannedChange {
-            change: record.fence_change(vhost, change),
-            entry: "a copy".to_owned(),
-            may_exist: true,
-        };
-        self.make(&Vec::from_iter(exchanges.chain(queues).map(planned)))
-            .await
-    }
+/// Deletes all that can have messages in a vhost whose switch is undone, as a step of the
+/// migration.
+pub(crate) async fn delete_copies(
+    broker: &Broker,
+    vhost: &VhostName,
+    record: &Migration,
+) -> Result<(), Failure> {
+    let catalog = broker.view.catalog();
+    let queues = catalog
+        .queues(vhost)
+        .map(|queue| Change::DeleteQueue { group: queue.group });
+    let exchanges = catalog
+        .exchanges(vhost)
+        .filter(|exchange| exchange.hidden_queue_group().is_some())
+        .map(|exchange| {
+            Change::DeleteExchange(DeleteExchange {
+                vhost: vhost.clone(),
+                name: exchange.name.clone(),
+                if_unused: false,
+            })
+        });
+    let planned = |change| PlannedChange {
+        change: record.fence_change(vhost, change),
+        entry: "a copy".to_owned(),
+        may_exist: true,
+    };
+    definitions::make(
+        broker,
+        &Vec::from_iter(exchanges.chain(queues).map(planned)),
+    )
+    .await
 }
 
 /// Whether the user has come with a vhost that this cluster serves by now. The source no longer

@@ -32,13 +32,13 @@ use warren_session::session::host::NodeServices;
 use warren_session::session::{Confirm, NackCause};
 
 use super::{INTERVAL, message};
-use crate::Admin;
+use crate::Broker;
 
 /// How often a node that stops checks whether its events are published.
 const FLUSH_POLL: Duration = Duration::from_millis(20);
 
 struct Publisher {
-    admin: Admin,
+    broker: Broker,
     shared: Arc<NodeServices>,
     protocol: EventProtocol,
     process: NodeIncarnation,
@@ -57,111 +57,111 @@ struct Publisher {
     stuck: BTreeSet<GroupId>,
 }
 
-impl Admin {
-    /// Creates the event exchange if this node publishes events, and its vhost if `creates_vhost`.
-    /// If that is not possible now, [`Admin::publish_events`] does it later.
-    pub async fn declare_event_exchange(&self, creates_vhost: bool) {
-        let (settings, catalog) = (self.directory.events().settings(), self.view.catalog());
-        let vhost = &settings.vhost;
-        if !settings.is_enabled || catalog.exchange(vhost, EVENT_EXCHANGE).is_some() {
-            return;
-        }
-        if creates_vhost && catalog.vhost(vhost).is_none() {
-            let defaults = self.info.rules.defaults(vhost);
-            let vhost = VhostAttributes {
-                name: vhost.clone(),
-                defaults,
-                ..VhostAttributes::default()
-            };
-            // Another node may have been quicker.
-            drop(self.submit(Change::AddVhost(vhost)).await);
-        }
-        if self.view.vhost_exists(vhost) && catalog.format_version() >= version::EVENT_EXCHANGE {
-            drop(
-                self.submit(Change::DeclareEventExchange {
+/// Creates the event exchange if this node publishes events, and its vhost if `creates_vhost`.
+/// If that is not possible now, [`Broker::publish_events`] does it later.
+pub async fn declare_event_exchange(broker: &Broker, creates_vhost: bool) {
+    let (settings, catalog) = (broker.directory.events().settings(), broker.view.catalog());
+    let vhost = &settings.vhost;
+    if !settings.is_enabled || catalog.exchange(vhost, EVENT_EXCHANGE).is_some() {
+        return;
+    }
+    if creates_vhost && catalog.vhost(vhost).is_none() {
+        let defaults = broker.info.rules.defaults(vhost);
+        let vhost = VhostAttributes {
+            name: vhost.clone(),
+            defaults,
+            ..VhostAttributes::default()
+        };
+        // Another node may have been quicker.
+        drop(broker.submit_rows(Change::AddVhost(vhost)).await);
+    }
+    if broker.view.vhost_exists(vhost) && catalog.format_version() >= version::EVENT_EXCHANGE {
+        drop(
+            broker
+                .submit_rows(Change::DeclareEventExchange {
                     vhost: vhost.clone(),
                 })
                 .await,
-            );
+        );
+    }
+}
+
+/// Runs for as long as the node does. Even a node that publishes no events of its own reports
+/// the connections of dead nodes.
+pub async fn publish_events(broker: Broker, shared: Arc<NodeServices>, protocol: EventProtocol) {
+    let process = NodeIncarnation {
+        node: broker.directory.node(),
+        incarnation: broker.directory.incarnation(),
+    };
+    let mut publisher = Publisher {
+        broker: broker.clone(),
+        shared,
+        protocol,
+        process,
+        tracker: ConnectionTracker::new(process),
+        knows_connections: false,
+        client: None,
+        published: 0,
+        unconfirmed: BTreeSet::new(),
+        silent: Rc::default(),
+        stuck: BTreeSet::new(),
+    };
+    let (events, mut sweep_at) = (broker.directory.events(), Instant::now());
+    loop {
+        let sweeps = Instant::now() >= sweep_at;
+        if sweeps {
+            sweep_at = Instant::now() + INTERVAL;
+        }
+        broker.is_publishing_events.store(true, Ordering::Relaxed);
+        publisher.take_confirms();
+        // Until the node is marked alive again, the metadata cannot tell its new sessions from
+        // those that were given up.
+        if broker.view.read_lease().is_held()
+            && broker
+                .view
+                .catalog()
+                .node(process.node)
+                .is_some_and(|node| node.live)
+        {
+            publisher.round(sweeps).await;
+        }
+        broker
+            .is_publishing_events
+            .store(!publisher.unconfirmed.is_empty(), Ordering::Relaxed);
+        tokio::select! {
+            () = events.event_queued.notified() => {}
+            () = sleep_until(sweep_at) => {}
+            Some(()) = OptionFuture::from(publisher.client.as_ref().map(Client::wait_for_next_turn)) => {}
         }
     }
+}
 
-    /// Runs for as long as the node does. Even a node that publishes no events of its own reports
-    /// the connections of dead nodes.
-    pub async fn publish_events(self, shared: Arc<NodeServices>, protocol: EventProtocol) {
-        let process = NodeIncarnation {
-            node: self.directory.node(),
-            incarnation: self.directory.incarnation(),
-        };
-        let mut publisher = Publisher {
-            admin: self.clone(),
-            shared,
-            protocol,
-            process,
-            tracker: ConnectionTracker::new(process),
-            knows_connections: false,
-            client: None,
-            published: 0,
-            unconfirmed: BTreeSet::new(),
-            silent: Rc::default(),
-            stuck: BTreeSet::new(),
-        };
-        let (events, mut sweep_at) = (self.directory.events(), Instant::now());
-        loop {
-            let sweeps = Instant::now() >= sweep_at;
-            if sweeps {
-                sweep_at = Instant::now() + INTERVAL;
-            }
-            self.is_publishing_events.store(true, Ordering::Relaxed);
-            publisher.take_confirms();
-            // Until the node is marked alive again, the metadata cannot tell its new sessions from
-            // those that were given up.
-            if self.view.read_lease().is_held()
-                && self
-                    .view
-                    .catalog()
-                    .node(process.node)
-                    .is_some_and(|node| node.live)
-            {
-                publisher.round(sweeps).await;
-            }
-            self.is_publishing_events
-                .store(!publisher.unconfirmed.is_empty(), Ordering::Relaxed);
-            tokio::select! {
-                () = events.event_queued.notified() => {}
-                () = sleep_until(sweep_at) => {}
-                Some(()) = OptionFuture::from(publisher.client.as_ref().map(Client::wait_for_next_turn)) => {}
-            }
+/// Waits for a limited time until the events so far are confirmed.
+pub async fn flush_events(broker: &Broker, within: Duration) {
+    let can_publish =
+        || broker.view.read_lease().is_held() && !broker.alarms.cluster_alarms().is_any_active();
+    let is_busy = || {
+        !broker.directory.events().is_backlog_empty()
+            || broker.is_publishing_events.load(Ordering::Relaxed)
+    };
+    let flushed = async {
+        while is_busy() && can_publish() {
+            sleep(FLUSH_POLL).await;
         }
-    }
-
-    /// Waits for a limited time until the events so far are confirmed.
-    pub async fn flush_events(&self, within: Duration) {
-        let can_publish =
-            || self.view.read_lease().is_held() && !self.alarms.cluster_alarms().is_any_active();
-        let is_busy = || {
-            !self.directory.events().is_backlog_empty()
-                || self.is_publishing_events.load(Ordering::Relaxed)
-        };
-        let flushed = async {
-            while is_busy() && can_publish() {
-                sleep(FLUSH_POLL).await;
-            }
-        };
-        drop(timeout(within, flushed).await);
-    }
+    };
+    drop(timeout(within, flushed).await);
 }
 
 impl Publisher {
     /// `sweeps`: also looks for connections that have ended unreported, or are not tracked.
     async fn round(&mut self, sweeps: bool) {
-        let admin = self.admin.clone();
-        let (directory, events) = (&admin.directory, admin.directory.events());
+        let broker = self.broker.clone();
+        let (directory, events) = (&broker.directory, broker.directory.events());
         if sweeps {
-            admin.declare_event_exchange(false).await;
+            declare_event_exchange(&broker, false).await;
         }
-        let is_alarmed = admin.alarms.cluster_alarms().is_any_active();
-        let catalog = admin.view.catalog();
+        let is_alarmed = broker.alarms.cluster_alarms().is_any_active();
+        let catalog = broker.view.catalog();
         METRICS
             .tracked_connections
             .set(catalog.tracked_connection_count() as i64);
@@ -197,7 +197,7 @@ impl Publisher {
         } else if !is_idle {
             self.open().await;
         }
-        let catalog = &admin.view.catalog();
+        let catalog = &broker.view.catalog();
         let TrackerPlan {
             changes,
             events: planned,
@@ -205,14 +205,14 @@ impl Publisher {
             catalog,
             now_ms: clock::wall_clock_ms(),
             has_closed_binding: events.has_matching_binding(catalog, CONNECTION_CLOSED),
-            is_metadata_leader: sweeps && admin.metadata.is_leader(),
+            is_metadata_leader: sweeps && broker.metadata.is_leader(),
             ended_sessions,
             open_connections,
             events: taken,
         });
         join_all(changes.iter().map(|change| async {
             while !matches!(
-                admin.metadata.submit(change.clone()).await,
+                broker.metadata.submit(change.clone()).await,
                 Ok(Outcome::Done | Outcome::Refused(_))
             ) {
                 sleep(INTERVAL).await;
@@ -227,7 +227,7 @@ impl Publisher {
         &mut self,
         catalog: &Catalog,
     ) -> Vec<(SessionId, TrackedConnection)> {
-        let mut untracked = self.admin.registry.session_ids();
+        let mut untracked = self.broker.registry.session_ids();
         untracked.retain(|id| {
             catalog
                 .tracked_connection(SessionId {
@@ -237,7 +237,7 @@ impl Publisher {
                 .is_none()
         });
         let described = self
-            .admin
+            .broker
             .registry
             .describe_sessions(untracked.clone())
             .await;
@@ -254,7 +254,7 @@ impl Publisher {
         if self.client.is_none() {
             self.client = Client::open_for_events(
                 &self.shared,
-                &self.admin.directory.events().settings().vhost,
+                &self.broker.directory.events().settings().vhost,
             )
             .await
             .ok();
@@ -383,22 +383,22 @@ impl Publisher {
         self.stuck.insert(group);
         if !self.silent.borrow().contains_key(&group) {
             self.silent.borrow_mut().insert(group, false);
-            actix::spawn(probe(self.admin.clone(), group, Rc::clone(&self.silent)));
+            actix::spawn(probe(self.broker.clone(), group, Rc::clone(&self.silent)));
         }
     }
 }
 
 /// Asks a silent queue until it answers. It is only left out while the fault is its own, and not
 /// this node's.
-async fn probe(admin: Admin, group: GroupId, silent: Rc<RefCell<BTreeMap<GroupId, bool>>>) {
-    let has_lease = || admin.view.read_lease().is_held();
-    while let Some(queue) = admin
+async fn probe(broker: Broker, group: GroupId, silent: Rc<RefCell<BTreeMap<GroupId, bool>>>) {
+    let has_lease = || broker.view.read_lease().is_held();
+    while let Some(queue) = broker
         .view
         .queue_by_group(group)
         .filter(|queue| !queue.is_ended())
     {
         let had_lease = has_lease();
-        if ask_queue(Arc::clone(&admin.directory), group, &Command::Stat)
+        if ask_queue(Arc::clone(&broker.directory), group, &Command::Stat)
             .await
             .is_ok()
         {

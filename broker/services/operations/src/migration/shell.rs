@@ -21,14 +21,14 @@ use warren_session::session::host::NodeServices;
 use super::source::{Api, TIMEOUT, all, path};
 use super::survey::{Listing, SHOVEL_USER};
 use super::{Progress, TICK};
-use crate::{Admin, Failure};
+use crate::{Broker, Failure};
 
 /// The pause between surveys while no client waits, and after a failure.
 const SLOW_TICK: Duration = Duration::from_millis(500);
 /// After this time a copier that gives its messages back is closed like a frozen one.
 const GIVE_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn supervise(node: Admin, shared: Arc<NodeServices>) {
+pub(super) async fn supervise(node: Broker, shared: Arc<NodeServices>) {
     let (mut tasks, mut known) = (BTreeMap::<VhostName, JoinHandle<()>>::new(), Vec::new());
     loop {
         let stages: Vec<_> = node
@@ -77,7 +77,7 @@ pub(super) async fn supervise(node: Admin, shared: Arc<NodeServices>) {
 }
 
 struct Shell {
-    node: Admin,
+    node: Broker,
     shared: Arc<NodeServices>,
     vhost: VhostName,
     /// See [`Driver::id`].
@@ -92,7 +92,7 @@ struct Shell {
 impl Shell {
     async fn run(mut self) {
         let (mut driver, node) = (Driver::new(self.id), self.node.clone());
-        while let Some(record) = node.migration(&self.vhost)
+        while let Some(record) = super::migration(&node, &self.vhost)
             && Driver::is_needed(record.stage)
             && node.metadata.is_leader()
         {
@@ -180,10 +180,13 @@ impl Shell {
             None => Listing::of(&self.api, &self.vhost, record).await?,
         };
         let copier = self.copier.as_ref().map(|(copier, _)| copier);
-        let survey = self
-            .node
-            .survey((&self.vhost, record), &mut listing, (&mut probe, copier))
-            .await?;
+        let survey = super::survey::survey(
+            &self.node,
+            (&self.vhost, record),
+            &mut listing,
+            (&mut probe, copier),
+        )
+        .await?;
         (self.probe, self.listing) = (Some(probe), Some(listing));
         Ok(survey)
     }
@@ -212,7 +215,7 @@ impl Shell {
         while self.node.submit(Change::NoOp).await.is_err() {
             sleep(SLOW_TICK).await;
         }
-        self.node.migration(&self.vhost)
+        super::migration(&self.node, &self.vhost)
     }
 
     async fn perform(&mut self, record: &Migration, step: &Step) -> Result<(), Failure> {
@@ -224,14 +227,22 @@ impl Shell {
         } = &*self;
         let delete = async |path: String| api.call(Method::DELETE, &path, None).await;
         match step {
-            Step::StoreRecord(next) => node.store_migration(vhost, Migration::clone(next)).await,
+            Step::StoreRecord(next) => {
+                super::store_migration(node, vhost, Migration::clone(next)).await
+            }
             Step::CopyDefinitions(next) => {
                 let export = api.get("definitions").await?;
                 let listing = self.listing.as_ref().expect("a copy follows its survey");
                 let mut next = Migration::clone(next);
-                node.copy_definitions((vhost, &mut next), &export, listing, false)
-                    .await?;
-                node.store_migration(vhost, next).await
+                crate::definitions::mirror::copy_definitions(
+                    node,
+                    (vhost, &mut next),
+                    &export,
+                    listing,
+                    false,
+                )
+                .await?;
+                super::store_migration(node, vhost, next).await
             }
             Step::SetAccess {
                 permissions,
@@ -282,12 +293,12 @@ impl Shell {
                 Ok(())
             }
             Step::DeleteCopiedMessages(next) => {
-                node.delete_copies(vhost, record).await?;
-                node.store_migration(vhost, Migration::clone(next)).await
+                crate::definitions::mirror::delete_copies(node, vhost, record).await?;
+                super::store_migration(node, vhost, Migration::clone(next)).await
             }
             Step::CreateShovels(next) => {
                 self.set_shovels(record, next).await?;
-                node.store_migration(vhost, Migration::clone(next)).await
+                super::store_migration(node, vhost, Migration::clone(next)).await
             }
             Step::RemoveSourceBridge(bridge) => delete(path(
                 "parameters",

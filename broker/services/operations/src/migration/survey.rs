@@ -19,7 +19,9 @@ use warren_proto::record::Command;
 use warren_session::session::describe::ConnectionInfo;
 
 use super::source::{Api, TIMEOUT, all, items, path, text};
-use crate::{Admin, Failure};
+use crate::bridges;
+use crate::cluster::listings;
+use crate::{Broker, Failure};
 
 /// How the name of the source's user for a migration's shovels begins.
 pub(super) const SHOVEL_USER: &str = "warren-shovel-";
@@ -301,102 +303,99 @@ impl Listing {
     }
 }
 
-impl Admin {
-    /// `probe` was opened before the `listing` was made.
-    pub(super) async fn survey(
-        &self,
-        (vhost, record): (&str, &Migration),
-        listing: &mut Listing,
-        (probe, copier): (&mut Probe, Option<&Copier>),
-    ) -> Result<SourceState, Failure> {
-        let (catalog, before) = (self.view.catalog(), copier.map(Copier::progress));
-        let (is_moving, has_moved) = (
-            record.stage == Stage::Moving,
-            record.stage.is_switch_committed(),
-        );
-        let copied = before
-            .iter()
-            .flat_map(|holding| holding.queues.keys())
-            .filter_map(|name| catalog.queue(vhost, name));
-        let groups: Vec<GroupId> = copied.map(|queue| queue.group).collect();
-        // A queue must not expire here while its clients wait. Asking it counts as a use.
-        let expiring = catalog
-            .queues(vhost)
-            .filter(|queue| is_moving && queue.settings.expires_ms.is_some());
-        let (counted, replicas, mut bridges, _) = join4(
-            listing.count(probe, |_| true),
-            async {
-                if is_moving && !groups.is_empty() {
-                    self.replicas_of(groups).await
-                } else {
-                    BTreeMap::new()
-                }
-            },
-            async {
-                if has_moved {
-                    self.list_bridges().await
-                } else {
-                    Vec::new()
-                }
-            },
-            join_all(
-                expiring
-                    .map(|queue| ask_queue(self.directory.clone(), queue.group, &Command::Stat)),
-            ),
-        )
-        .await;
-        counted?;
-        bridges.retain(|listed| *listed.bridge.vhost == *vhost);
-        let mut survey = listing.begin_survey(&record.source);
-        survey.copier_progress = before
-            .zip(copier)
-            .map(|(before, copier)| [before, copier.progress()]);
-        survey.has_starting_bridge = bridges
-            .iter()
-            .any(|one| one.is_shovel() && one.status.state == State::Starting);
-        for queue in listing.shared_queues() {
-            let name = text(queue, "name");
-            let replicas = catalog
-                .queue(vhost, name)
-                .and_then(|here| replicas.get(&here.group));
-            let surveyed = SourceQueueStatus {
-                copy_request: CopyRequest {
-                    queue: name.to_owned(),
-                    ready_count: number(queue, "ready"),
-                    is_stream: queue["type"] == "stream",
-                    is_auto_delete: queue["auto_delete"] == true,
-                    delivery_limit: delivery_limit(queue, &record.source),
-                },
-                total_message_count: number(queue, "messages"),
-                is_down: queue["is_down"] == true,
-                consumer_count: number(queue, "consumers"),
-                copied_count: replicas
-                    .into_iter()
-                    .flatten()
-                    .map(|replica| replica.migrated)
-                    .max()
-                    .unwrap_or_default(),
-            };
-            survey.queues.insert(name.to_owned(), surveyed);
-        }
-        for parameter in &listing.parameters {
-            let (component, name) = (
-                text(parameter, "component").to_owned(),
-                text(parameter, "name").to_owned(),
-            );
-            let mut copies = bridges
-                .iter()
-                .filter(|one| one.bridge.component() == component && one.bridge.name == name);
-            let is_replaced = parameter["value"].get("src-queue").is_some()
-                || copies.all(|one| one.status.state == State::Running);
-            if [SHOVEL_COMPONENT, UPSTREAM_COMPONENT].contains(&component.as_str()) {
-                survey.bridges.push(SourceBridge {
-                    component,
-                    name,
-                    is_replaced,
-                });
+/// `probe` was opened before the `listing` was made.
+pub(super) async fn survey(
+    broker: &Broker,
+    (vhost, record): (&str, &Migration),
+    listing: &mut Listing,
+    (probe, copier): (&mut Probe, Option<&Copier>),
+) -> Result<SourceState, Failure> {
+    let (catalog, before) = (broker.view.catalog(), copier.map(Copier::progress));
+    let (is_moving, has_moved) = (
+        record.stage == Stage::Moving,
+        record.stage.is_switch_committed(),
+    );
+    let copied = before
+        .iter()
+        .flat_map(|holding| holding.queues.keys())
+        .filter_map(|name| catalog.queue(vhost, name));
+    let groups: Vec<GroupId> = copied.map(|queue| queue.group).collect();
+    // A queue must not expire here while its clients wait. Asking it counts as a use.
+    let expiring = catalog
+        .queues(vhost)
+        .filter(|queue| is_moving && queue.settings.expires_ms.is_some());
+    let (counted, replicas, mut bridges, _) = join4(
+        listing.count(probe, |_| true),
+        async {
+            if is_moving && !groups.is_empty() {
+                listings::replicas_of(broker, groups).await
+            } else {
+                BTreeMap::new()
             }
-        }
-        Ok(survey)
+        },
+        async {
+            if has_moved {
+                bridges::list_bridges(broker).await
+            } else {
+                Vec::new()
+            }
+        },
+        join_all(
+            expiring.map(|queue| ask_queue(broker.directory.clone(), queue.group, &Command::Stat)),
+        ),
+    )
+    .await;
+    counted?;
+    bridges.retain(|listed| *listed.bridge.vhost == *vhost);
+    let mut survey = listing.begin_survey(&record.source);
+    survey.copier_progress = before
+        .zip(copier)
+        .map(|(before, copier)| [before, copier.progress()]);
+    survey.has_starting_bridge = bridges
+        .iter()
+        .any(|one| one.is_shovel() && one.status.state == State::Starting);
+    for queue in listing.shared_queues() {
+        let name = text(queue, "name");
+        let replicas = catalog
+            .queue(vhost, name)
+            .and_then(|here| replicas.get(&here.group));
+        let surveyed = SourceQueueStatus {
+            copy_request: CopyRequest {
+                queue: name.to_owned(),
+                ready_count: number(queue, "ready"),
+                is_stream: queue["type"] == "stream",
+                is_auto_delete: queue["auto_delete"] == true,
+                delivery_limit: delivery_limit(queue, &record.source),
+            },
+            total_message_count: number(queue, "messages"),
+            is_down: queue["is_down"] == true,
+            consumer_count: number(queue, "consumers"),
+            copied_count: replicas
+                .into_iter()
+                .flatten()
+                .map(|replica| replica.migrated)
+                .max()
+                .unwrap_or_default(),
+        };
+        survey.queues.insert(name.to_owned(), surveyed);
     }
+    for parameter in &listing.parameters {
+        let (component, name) = (
+            text(parameter, "component").to_owned(),
+            text(parameter, "name").to_owned(),
+        );
+        let mut copies = bridges
+            .iter()
+            .filter(|one| one.bridge.component() == component && one.bridge.name == name);
+        let is_replaced = parameter["value"].get("src-queue").is_some()
+            || copies.all(|one| one.status.state == State::Running);
+        if [SHOVEL_COMPONENT, UPSTREAM_COMPONENT].contains(&component.as_str()) {
+            survey.bridges.push(SourceBridge {
+                component,
+                name,
+                is_replaced,
+            });
+        }
+    }
+    Ok(survey)
 }

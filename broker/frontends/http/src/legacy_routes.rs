@@ -1,0 +1,199 @@
+//! LEGACY: the routes that are no operations yet.
+
+#![allow(unused_imports, reason = "legacy")]
+
+use super::console::{inspect, messages as browsing, queues as queue_table, replay, search};
+use super::routes::LegacyRoute;
+use super::sign_in::provider;
+use super::{
+    bindings, bridges, cluster, connections, definitions, description, exchanges, health, messages,
+    policies, queues, replicas, sign_in, verbs, vhosts,
+};
+use crate::routes;
+
+#[rustfmt::skip]
+pub(super) static ROUTES: &[LegacyRoute] = routes! {
+    small GET "/overview" Management cluster::overview "Totals, rates and versions of the cluster";
+    small GET "/nodes" Monitoring cluster::nodes "All nodes";
+    small GET "/nodes/{node}" Monitoring cluster::node "One node";
+    small GET "/nodes/{node}/memory" Monitoring cluster::memory "What a node uses memory for, in bytes";
+    small GET "/nodes/{node}/memory/relative" Monitoring cluster::relative_memory "The same in percent";
+    small GET "/whoami" Management cluster::whoami "The user whose credentials were sent";
+    small GET "/cluster-name" Management cluster::name "The cluster's name";
+    small PUT "/cluster-name" Administrator verbs::run("set_cluster_name", "name") "Name the cluster";
+    small GET "/version" Anybody cluster::version "The version of RabbitMQ that the node is compatible with";
+    small GET "/extensions" Management cluster::extensions "Extensions of the console";
+    small GET "/feature-flags" Management verbs::list("list_feature_flags", "name") "Feature flags";
+    small PUT "/feature-flags/{flag}/enable" Administrator verbs::run("enable_feature_flag", "") "Enable a feature flag";
+    small GET "/deprecated-features" Management cluster::deprecated_features "Deprecated features";
+    small GET "/deprecated-features/used" Management cluster::nothing "Deprecated features in use";
+    small GET "/auth" Anybody provider::settings "Settings of single sign-on";
+    small GET "/auth/attempts/{node}" Monitoring cluster::auth_attempts "Logins by protocol";
+    small DELETE "/auth/attempts/{node}" Administrator cluster::reset_auth_attempts "Count logins anew";
+    small GET "/auth/attempts/{node}/source" Monitoring cluster::auth_attempts_by_source "Logins by address and user";
+    small DELETE "/auth/attempts/{node}/source" Administrator cluster::reset_auth_attempts "Count logins anew";
+    small GET "/auth/hash_password/{password}" Administrator cluster::hash_password "A salted hash of the password";
+    small GET "/config/effective" Administrator verbs::one("environment") "The node's settings, without secrets";
+    small DELETE "/reset" Administrator cluster::reset "Forget statistics";
+    small DELETE "/reset/{node}" Administrator cluster::reset "Forget a node's statistics";
+    small POST "/rebalance/queues" Administrator cluster::rebalance "Spread the leaders of queues over the nodes";
+
+    heavy GET "/vhosts" Management vhosts::list "Virtual hosts";
+    small GET "/vhosts/{vhost}" Administrator vhosts::one "One virtual host";
+    small PUT "/vhosts/{vhost}" Administrator vhosts::put "Create or change a virtual host";
+    small DELETE "/vhosts/{vhost}" Administrator vhosts::delete "Delete a virtual host with all that it holds";
+    small GET "/vhosts/{vhost}/deletion/protection" Administrator vhosts::protection "Whether it cannot be deleted";
+    small POST "/vhosts/{vhost}/deletion/protection" Administrator vhosts::protect(true) "Protect it from deletion";
+    small DELETE "/vhosts/{vhost}/deletion/protection" Administrator vhosts::protect(false) "Lift the protection";
+    small POST "/vhosts/{vhost}/start/{node}" Administrator vhosts::start "Start it on a node";
+    heavy GET "/vhosts/{vhost}/connections" ManagementOrGlobalMonitoring connections::list "Connections to a virtual host";
+    heavy GET "/vhosts/{vhost}/channels" ManagementOrGlobalMonitoring connections::channels "Channels in a virtual host";
+    small GET "/vhost-limits" Management vhosts::limits "Limits of virtual hosts";
+    small GET "/vhost-limits/{vhost}" ManagementOrGlobalMonitoring vhosts::limits "Limits of one virtual host";
+    small PUT "/vhost-limits/{vhost}/{limit}" Administrator vhosts::set_limit "Set a limit: max-connections or max-queues";
+    small DELETE "/vhost-limits/{vhost}/{limit}" Administrator vhosts::clear_limit "Lift a limit";
+
+
+    heavy GET "/queues" Management queues::list "Queues";
+    heavy GET "/queues/detailed" Management queues::list "Queues";
+    heavy GET "/queues/{vhost}" Management queues::list "Queues of a virtual host";
+    heavy GET "/queues/{vhost}/{queue}" Management queues::one "One queue, with its consumers";
+    small PUT "/queues/{vhost}/{queue}" Management queues::put "Declare a queue";
+    small DELETE "/queues/{vhost}/{queue}" Management queues::delete "Delete a queue";
+    small DELETE "/queues/{vhost}/{queue}/contents" Management queues::purge "Delete the ready messages of a queue";
+    small POST "/queues/{vhost}/{queue}/get" Management messages::get "Take messages from a queue, or look at them";
+    heavy GET "/queues/{vhost}/{queue}/bindings" Management bindings::of_queue "Bindings to a queue";
+    small GET "/queues/quorum/{vhost}/{queue}/status" Management verbs::all("quorum_status") "Replicas of a queue";
+    small POST "/queues/quorum/{vhost}/{queue}/replicas/add" Administrator replicas::change_one("add_member") "Add a replica";
+    small DELETE "/queues/quorum/{vhost}/{queue}/replicas/delete" Administrator replicas::change_one("delete_member") "Remove a replica";
+    small POST "/queues/quorum/replicas/on/{node}/grow" Administrator replicas::change_many("grow", "[strategy] [vhost_pattern] [queue_pattern]") "Add replicas of many queues on a node";
+    small DELETE "/queues/quorum/replicas/on/{node}/shrink" Administrator replicas::change_many("shrink", "") "Remove all replicas from a node";
+
+    heavy GET "/exchanges" Management exchanges::list "Exchanges";
+    heavy GET "/exchanges/{vhost}" Management exchanges::list "Exchanges of a virtual host";
+    small GET "/exchanges/{vhost}/{exchange}" Management exchanges::one "One exchange";
+    small PUT "/exchanges/{vhost}/{exchange}" Management exchanges::put "Declare an exchange";
+    small DELETE "/exchanges/{vhost}/{exchange}" Management exchanges::delete "Delete an exchange";
+    large POST "/exchanges/{vhost}/{exchange}/publish" Management messages::publish "Publish a message";
+    heavy GET "/exchanges/{vhost}/{exchange}/bindings/source" Management bindings::of_source "Bindings that lead out of an exchange";
+    heavy GET "/exchanges/{vhost}/{exchange}/bindings/destination" Management bindings::of_exchange "Bindings to an exchange";
+
+    heavy GET "/bindings" Management bindings::list "Bindings";
+    heavy GET "/bindings/{vhost}" Management bindings::list "Bindings of a virtual host";
+    heavy GET "/bindings/{vhost}/e/{source}/q/{queue}" Management bindings::between "Bindings between an exchange and a queue";
+    small POST "/bindings/{vhost}/e/{source}/q/{queue}" Management bindings::bind "Bind a queue";
+    small GET "/bindings/{vhost}/e/{source}/q/{queue}/{properties}" Management bindings::one "One binding";
+    small DELETE "/bindings/{vhost}/e/{source}/q/{queue}/{properties}" Management bindings::unbind "Delete a binding";
+    heavy GET "/bindings/{vhost}/e/{source}/e/{exchange}" Management bindings::between "Bindings between two exchanges";
+    small POST "/bindings/{vhost}/e/{source}/e/{exchange}" Management bindings::bind "Bind an exchange";
+    small GET "/bindings/{vhost}/e/{source}/e/{exchange}/{properties}" Management bindings::one "One binding";
+    small DELETE "/bindings/{vhost}/e/{source}/e/{exchange}/{properties}" Management bindings::unbind "Delete a binding";
+
+    heavy GET "/connections" Management connections::list "Client connections";
+    heavy GET "/connections/{connection}" Management connections::one "One connection";
+    heavy DELETE "/connections/{connection}" Management connections::close "Close a connection";
+    heavy GET "/connections/{connection}/channels" Management connections::channels "Channels of a connection";
+    heavy GET "/connections/{connection}/sessions" Management connections::sessions "AMQP 1.0 sessions of a connection";
+    heavy GET "/connections/username/{user}" Management connections::of_user "Connections of a user";
+    small DELETE "/connections/username/{user}" Management connections::close_of_user "Close all connections of a user";
+    heavy GET "/channels" Management connections::channels "Channels";
+    heavy GET "/channels/{channel}" Management connections::channel "One channel";
+    heavy GET "/consumers" Management connections::consumers "Consumers";
+    heavy GET "/consumers/{vhost}" Management connections::consumers "Consumers in a virtual host";
+
+    small GET "/policies" Management policies::list(false) "Policies";
+    small GET "/policies/{vhost}" Management policies::list(false) "Policies of a virtual host";
+    small GET "/policies/{vhost}/{policy}" Management verbs::one("list_policies") "One policy";
+    heavy PUT "/policies/{vhost}/{policy}" Policymaker policies::put("set_policy", "list_policies") "Set a policy";
+    heavy DELETE "/policies/{vhost}/{policy}" Policymaker verbs::delete("clear_policy", "list_policies") "Delete a policy";
+    small GET "/operator-policies" Management policies::list(true) "Operator policies";
+    small GET "/operator-policies/{vhost}" Management policies::list(true) "Operator policies of a virtual host";
+    small GET "/operator-policies/{vhost}/{policy}" Management verbs::one("list_operator_policies") "One operator policy";
+    small PUT "/operator-policies/{vhost}/{policy}" Administrator policies::put("set_operator_policy", "list_operator_policies") "Set an operator policy";
+    small DELETE "/operator-policies/{vhost}/{policy}" Administrator verbs::delete("clear_operator_policy", "list_operator_policies") "Delete an operator policy";
+    small GET "/parameters" Policymaker verbs::list("list_parameters", "name") "Parameters of components";
+    small GET "/parameters/{component}" Policymaker verbs::list("list_parameters", "name") "Parameters of a component";
+    small GET "/parameters/{component}/{vhost}" Policymaker verbs::list("list_parameters", "name") "The same in one virtual host";
+    small GET "/parameters/{component}/{vhost}/{name}" Policymaker verbs::one("list_parameters") "One parameter";
+    small PUT "/parameters/{component}/{vhost}/{name}" Policymaker policies::put_parameter("list_parameters") "Set a parameter";
+    small DELETE "/parameters/{component}/{vhost}/{name}" Policymaker policies::delete_parameter("list_parameters") "Delete a parameter";
+    small GET "/global-parameters" Policymaker verbs::list("list_global_parameters", "name") "Parameters of the cluster";
+    small GET "/global-parameters/{name}" Policymaker verbs::one("list_global_parameters") "One parameter of the cluster";
+    small PUT "/global-parameters/{name}" Policymaker policies::put_parameter("list_global_parameters") "Set a parameter of the cluster";
+    small DELETE "/global-parameters/{name}" Policymaker policies::delete_parameter("list_global_parameters") "Delete a parameter of the cluster";
+
+    heavy GET "/definitions" Administrator definitions::export "All definitions of the cluster";
+    large POST "/definitions" Administrator definitions::import "Import definitions";
+    heavy GET "/definitions/{vhost}" Administrator definitions::export "Definitions of a virtual host";
+    large POST "/definitions/{vhost}" Administrator definitions::import "Import definitions into a virtual host";
+    heavy GET "/all-configuration" Administrator definitions::export "The older name of definitions";
+    large POST "/all-configuration" Administrator definitions::import "The older name of definitions";
+
+    small POST "/warren/session" Management sign_in::begin "Exchange the password for a bearer token that expires";
+    small DELETE "/warren/session" Anybody sign_in::end "Invalidate the console's bearer token that this request has";
+    small POST "/warren/oauth/start" Anybody provider::start "Begin a sign-in through the OAuth 2 provider";
+    small POST "/warren/oauth/finish" Anybody provider::finish "Exchange the provider's code for a bearer token";
+    small POST "/warren/oauth/renew" Anybody provider::renew "Renew that token";
+    small GET "/warren/about" Management cluster::about "The cluster's name, and Warren's version on this node";
+    small GET "/warren/events" Monitoring verbs::all("list_events") "What happened in the cluster lately";
+    small GET "/warren/warnings" Administrator verbs::all("list_warnings") "The latest warnings and errors in the log of each node that answers";
+    heavy GET "/warren/queues" Management queue_table::queues "One screen of the queues, searched, sorted, and with what needs attention";
+    heavy GET "/warren/queues/{vhost}/{queue}/findings" Management browsing::findings "Why the messages of a queue move or do not";
+    small GET "/warren/queues/{vhost}/{queue}/settings" Management verbs::all("list_queue_settings") "The settings that a queue obeys, and where they come from";
+
+    heavy GET "/warren/queues/{vhost}/{queue}/messages" Management browsing::browse "Messages of a queue, which stay as they are";
+    heavy GET "/warren/queues/{vhost}/{queue}/message-groups" Management browsing::message_groups "The largest message groups of a queue";
+    heavy GET "/warren/queues/{vhost}/{queue}/dead-letters" Management browsing::origins "The dead letters in a queue by reason and origin";
+    small POST "/warren/queues/{vhost}/{queue}/replay" Management replay::begin "Move messages back to where they died, or elsewhere";
+    heavy GET "/warren/dead-letters" Management browsing::dead_letter_queues "The queues that dead letters go to";
+    heavy GET "/warren/ended-queues" Management verbs::list("list_ended_queues", "name") "Deleted queues that still hand on dead letters";
+    small DELETE "/warren/ended-queues/{vhost}/{id}" Administrator verbs::run("discard_ended_queue", "") "Remove one with its dead letters";
+    small PUT "/warren/queues/{vhost}/{queue}/leader" Administrator inspect::lead "Have another replica lead a queue";
+    small POST "/warren/exchanges/{vhost}/{exchange}/route" Management inspect::route "Where a message would go, without publishing it";
+    small GET "/warren/nodes/{node}/loss" Monitoring verbs::one("predict_node_loss") "What would become of the cluster if a node or a zone died";
+    small GET "/warren/redundancy" Monitoring verbs::one("redundancy_status") "Each node's zone and share, and what the cluster's redundancy lacks";
+    small PUT "/warren/nodes/{node}/drain" Administrator inspect::drain(true) "Drain a node for maintenance";
+    small DELETE "/warren/nodes/{node}/drain" Administrator inspect::drain(false) "Let it take part again";
+    heavy GET "/warren/migrations" Administrator verbs::all("migrate") "The progress of virtual hosts that move in from RabbitMQ";
+    small GET "/warren/rights" Management inspect::rights "What the user may do in each virtual host";
+    small GET "/warren/search" Management search::search "Anything with a name that contains a text";
+    small GET "/warren/replays" Management replay::list "Replays that are under way, or ended lately";
+    small DELETE "/warren/replays/{replay}" Management replay::stop "Stop a replay";
+
+    heavy GET "/shovels" PolicymakerOrMonitoring verbs::list("shovel_status", "name") "The status of shovels";
+    heavy GET "/shovels/{vhost}" PolicymakerOrMonitoring verbs::list("shovel_status", "name") "The same in a virtual host";
+    small GET "/shovels/vhost/{vhost}/{shovel}" PolicymakerOrMonitoring bridges::shovel "A shovel's definition, without passwords";
+    heavy DELETE "/shovels/vhost/{vhost}/{shovel}" Policymaker bridges::delete_shovel "Delete a shovel";
+    heavy DELETE "/shovels/vhost/{vhost}/{shovel}/restart" Policymaker verbs::run("restart_shovel", "") "Restart a shovel";
+    heavy GET "/federation-links" PolicymakerOrMonitoring verbs::list("federation_status", "upstream") "The status of federation links";
+    heavy GET "/federation-links/state/down" PolicymakerOrMonitoring verbs::list_only("federation_status", "upstream", Some("only_down")) "Federation links that are down";
+    heavy GET "/federation-links/{vhost}" PolicymakerOrMonitoring verbs::list("federation_status", "upstream") "Federation links of a virtual host";
+    heavy GET "/federation-links/{vhost}/state/down" PolicymakerOrMonitoring verbs::list_only("federation_status", "upstream", Some("only_down")) "The same, if they are down";
+    // The node in this path is ignored: the link may have moved since it was listed.
+    heavy DELETE "/federation-links/vhost/{vhost}/{id}/{node}/restart" Policymaker verbs::run("restart_federation_link", "") "Restart a federation link";
+
+    small GET "/health/checks/alarms" Management health::alarms "No node is short of memory or disk";
+    small GET "/health/checks/local-alarms" Management health::local_alarms "This node is not short of memory or disk";
+    small GET "/health/checks/is-in-service" Anybody health::is_in_service "The node has started and is not drained";
+    small GET "/health/checks/ready-to-serve-clients" Anybody health::is_ready "Clients can connect to the node";
+    small GET "/health/checks/below-node-connection-limit" Anybody health::has_room "The node takes more connections";
+    small GET "/health/checks/reached-target-cluster-size" Anybody health::is_complete "As many nodes have joined as the cluster is to have";
+    small GET "/health/checks/port-listener/{port}" Management health::port "The node listens on the port";
+    small GET "/health/checks/protocol-listener/{protocols}" Management health::protocols "The node serves the protocols";
+    small GET "/health/checks/virtual-hosts" Management health::virtual_hosts "All virtual hosts are up";
+    small GET "/health/checks/node-is-quorum-critical" Management health::is_critical "No queue would lose its quorum without the node";
+    small GET "/health/checks/node-is-mirror-sync-critical" Management health::always "For tools made for older versions";
+    small GET "/health/checks/certificate-expiration/{within}/{unit}" Management health::certificates "No certificate expires soon";
+    small GET "/health/checks/metadata-store/initialized" Management health::metadata "The metadata is there";
+    small GET "/health/checks/metadata-store/initialized/with-data" Management health::metadata "The metadata is there, and not empty";
+    small GET "/health/checks/quorum-queues-without-elected-leaders/all-vhosts" Management health::leaders "All quorum queues have a leader";
+    heavy GET "/health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/{pattern}" Management health::leaders "The same for names that match";
+    small GET "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}" Management health::leaders "The same in a virtual host";
+    heavy GET "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}/pattern/{pattern}" Management health::leaders "The same in a virtual host, for names that match";
+    small GET "/healthchecks/node" Management health::node "An older check of the node";
+    small GET "/healthchecks/node/{node}" Management health::node "An older check of a node";
+    small GET "/aliveness-test/{vhost}" Management health::aliveness "A channel can be opened in the virtual host";
+
+    small GET "/" Anybody description::get "This description, as OpenAPI";
+    small GET "/warren/openapi.json" Anybody description::get "This description, as OpenAPI";
+};

@@ -1,0 +1,455 @@
+//! How an operation becomes a route.
+//!
+//! A route takes the operation's fields from the path, and from the body of a `PUT` or a `POST`. A
+//! client cannot replace a name of the path through the body or the query. Who may call the route,
+//! and what it answers, follows from the operation's type.
+
+use std::marker::PhantomData;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use hyper::Method;
+use schemars::SchemaGenerator;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use warren_api::listing::Rows;
+use warren_api::{Access, Answer, Columns, FieldKind, Form, Operation, Reply, ReplyShape, json};
+
+use crate::request::Call;
+use crate::response::{Handled, Response};
+use crate::{Api, list};
+
+pub type Handler = Arc<dyn Fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Handled> + Send + Sync>;
+
+/// A method and a path of the HTTP API.
+pub struct Route {
+    pub method: Method,
+    /// The path below `/api`. `{name}` matches any segment, and fills the field of that name.
+    pub path: &'static str,
+    pub access: Access,
+    /// LEGACY: an operation's summary is its doc comment.
+    pub summary: &'static str,
+    /// LEGACY: `None` for a route of the macro `routes!`.
+    pub operation: Option<Signature>,
+    /// Whether the route accepts request bodies over 1 MiB.
+    pub takes_large_bodies: bool,
+    /// Whether a request needs a permit, because its cost grows with the number of objects or
+    /// messages.
+    pub is_heavy: bool,
+    pub options: Options,
+    pub handler: Handler,
+}
+
+/// What a route knows of its operation's type.
+pub struct Signature {
+    pub name: &'static str,
+    pub form: fn() -> Form,
+    pub reply: fn(&mut SchemaGenerator) -> ReplyShape,
+}
+
+/// Where a route's fields come from, and how its reply is shown.
+#[derive(Clone, Copy, Default)]
+pub struct Options {
+    pub query: Taken,
+    pub body: Taken,
+    /// Names in the path that are no fields of the operation.
+    pub ignored: &'static [&'static str],
+    pub path_check: PathCheck,
+    pub rows: RowsShown,
+    /// Whether the parameter `columns` selects the fields of a reply that is one document.
+    pub selects_columns: bool,
+}
+
+/// The fields that a client may set in the query, or in the body.
+#[derive(Clone, Copy, Default)]
+pub enum Taken {
+    #[default]
+    Nothing,
+    /// All that the path does not set.
+    Remaining,
+    /// A name with `-` stands for the field with `_`.
+    Named(&'static [&'static str]),
+}
+
+/// What happens if the path names a virtual host, a user or a queue that does not exist.
+#[derive(Clone, Copy, Default)]
+pub enum PathCheck {
+    #[default]
+    NotFound,
+    Responds(fn() -> Response),
+    /// The operation is performed all the same.
+    Skipped,
+}
+
+/// How a reply that is a list is shown.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum RowsShown {
+    /// The query can filter, sort and paginate the rows, and select their columns.
+    #[default]
+    Paged,
+    /// All rows, whatever the query says.
+    All,
+    /// The first row, or 404 if there is none.
+    First,
+}
+
+/// A route table that is being built.
+#[derive(Default)]
+pub struct Routes(pub Vec<Route>);
+
+impl Routes {
+    pub fn get<O: Operation>(&mut self, path: &'static str) -> RouteOf<'_, O> {
+        self.add(Method::GET, path, Taken::Nothing)
+    }
+
+    pub fn put<O: Operation>(&mut self, path: &'static str) -> RouteOf<'_, O> {
+        self.add(Method::PUT, path, Taken::Remaining)
+    }
+
+    pub fn post<O: Operation>(&mut self, path: &'static str) -> RouteOf<'_, O> {
+        self.add(Method::POST, path, Taken::Remaining)
+    }
+
+    /// The route refuses any parameter that [`RouteOf::query`] does not name: it may be a
+    /// misspelled condition.
+    pub fn delete<O: Operation>(&mut self, path: &'static str) -> RouteOf<'_, O> {
+        self.add(Method::DELETE, path, Taken::Nothing)
+    }
+
+    fn add<O: Operation>(
+        &mut self,
+        method: Method,
+        path: &'static str,
+        body: Taken,
+    ) -> RouteOf<'_, O> {
+        let signature = Signature {
+            name: O::NAME,
+            form: Form::of::<O>,
+            reply: O::Reply::shape,
+        };
+        let route = self.0.push_mut(Route {
+            method,
+            path,
+            access: O::ACCESS,
+            summary: "",
+            operation: Some(signature),
+            takes_large_bodies: false,
+            is_heavy: false,
+            options: Options {
+                body,
+                ..Options::default()
+            },
+            handler: default_handler(O::NAME),
+        });
+        RouteOf {
+            route,
+            operation: PhantomData,
+        }
+    }
+}
+
+/// A route of the operation `O`, to say where it differs from the defaults.
+pub struct RouteOf<'a, O> {
+    route: &'a mut Route,
+    operation: PhantomData<O>,
+}
+
+impl<O: Operation> RouteOf<'_, O> {
+    /// See [`Route::is_heavy`].
+    pub fn heavy(self) -> Self {
+        self.route.is_heavy = true;
+        self
+    }
+
+    /// See [`Route::takes_large_bodies`].
+    pub fn large_body(self) -> Self {
+        self.route.takes_large_bodies = true;
+        self
+    }
+
+    /// Takes these fields from the query.
+    pub fn query(self, names: &'static [&'static str]) -> Self {
+        self.route.options.query = Taken::Named(names);
+        self
+    }
+
+    /// Takes all fields that the path does not set from the query.
+    pub fn rest_from_query(self) -> Self {
+        self.route.options.query = Taken::Remaining;
+        self
+    }
+
+    /// Takes only these fields from the body.
+    pub fn body(self, names: &'static [&'static str]) -> Self {
+        self.route.options.body = Taken::Named(names);
+        self
+    }
+
+    /// Ignores the body.
+    pub fn no_body(self) -> Self {
+        self.route.options.body = Taken::Nothing;
+        self
+    }
+
+    /// See [`Options::ignored`].
+    pub fn ignoring(self, names: &'static [&'static str]) -> Self {
+        self.route.options.ignored = names;
+        self
+    }
+
+    pub fn path_check(self, check: PathCheck) -> Self {
+        self.route.options.path_check = check;
+        self
+    }
+
+    /// See [`RowsShown::All`].
+    pub fn all_rows(self) -> Self {
+        self.route.options.rows = RowsShown::All;
+        self
+    }
+
+    /// See [`RowsShown::First`].
+    pub fn first_row(self) -> Self {
+        self.route.options.rows = RowsShown::First;
+        self
+    }
+
+    /// See [`Options::selects_columns`].
+    pub fn with_columns(self) -> Self {
+        self.route.options.selects_columns = true;
+        self
+    }
+
+    /// Sets what the path itself says about the request, such as a flag.
+    pub fn adjust(self, adjust: fn(&mut O)) -> Self {
+        self.handler(move |api, call, mut operation| {
+            adjust(&mut operation);
+            async move {
+                let reply = api.perform(&call, operation).await?;
+                respond(&call, reply.into_answer()).await
+            }
+        })
+    }
+
+    /// Handles the request with a function, for a response that the reply's type does not tell. The
+    /// function calls [`Api::perform`].
+    pub fn handler<F>(self, handle: impl Fn(Rc<Api>, Call, O) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Handled> + 'static,
+    {
+        self.route.handler = Arc::new(move |api, call| match api.read(O::NAME, &call) {
+            Ok(operation) => Box::pin(handle(api, call, operation)),
+            Err(response) => Box::pin(std::future::ready(Err(response))),
+        });
+        self
+    }
+}
+
+fn default_handler(name: &'static str) -> Handler {
+    Arc::new(move |api, call| {
+        Box::pin(async move {
+            let operation = api.operation(name);
+            let fields = api.fields_for(operation.form(), &call)?;
+            let answer = operation.begin(fields, call.caller())?.await?;
+            respond(&call, answer).await
+        })
+    })
+}
+
+impl Api {
+    /// Performs an operation as the sender of the call.
+    pub async fn perform<O: Operation>(
+        &self,
+        call: &Call,
+        operation: O,
+    ) -> Result<O::Reply, Response> {
+        let handlers = self.broker.handlers();
+        Ok(handlers.perform(operation, call.caller()).await?)
+    }
+
+    fn operation(&self, name: &str) -> &dyn warren_api::AnyOperation {
+        let operation = self.broker.handlers().by_name(name);
+        operation.expect("the server has checked at its start that each route has its operation")
+    }
+
+    fn read<O: DeserializeOwned>(&self, name: &str, call: &Call) -> Result<O, Response> {
+        let form = self.operation(name).form();
+        Ok(form.read(self.fields_for(form, call)?)?)
+    }
+
+    /// Checks the call's path, and collects the operation's fields.
+    fn fields_for(&self, form: &Form, call: &Call) -> Result<Map<String, Value>, Response> {
+        match call.options.path_check {
+            PathCheck::NotFound => self.check_path(call)?,
+            PathCheck::Responds(respond) => self.check_path(call).map_err(|_| respond())?,
+            PathCheck::Skipped => {}
+        }
+
+        let mut fields = body_fields(form, call)?;
+        fields.extend(query_fields(form, call));
+        for (key, name) in &call.names {
+            let is_required = form.field(key).is_some_and(|field| field.is_required);
+            let is_exchange = matches!(*key, "exchange" | "source");
+            // An empty name selects all, but for that of the default exchange.
+            if call.options.ignored.contains(key)
+                || (name.is_empty() && !is_required && !is_exchange)
+            {
+                continue;
+            }
+            let name = if is_exchange {
+                call.exchange(key)
+            } else {
+                name
+            };
+            fields.insert((*key).to_owned(), name.into());
+        }
+        Ok(fields)
+    }
+
+    /// Fails with 404 if the path names a virtual host, a user or a queue that does not exist.
+    pub fn check_path(&self, call: &Call) -> Result<(), Response> {
+        let catalog = self.broker.catalog();
+        for (key, name) in &call.names {
+            let exists = match *key {
+                "vhost" => catalog.vhost(name).is_some(),
+                "user" => catalog.user(name).is_some(),
+                "queue" => catalog.queue(call.name("vhost"), name).is_some(),
+                _ => true,
+            };
+            if !exists {
+                return Err(Response::not_found());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A field that a client may set in the query or in the body.
+pub struct Parameter<'a> {
+    /// The name that the client writes.
+    pub key: &'a str,
+    pub field: &'a warren_api::Field,
+}
+
+impl Taken {
+    /// The fields of `form` that this selects. `is_in_path` tells those that the path sets.
+    ///
+    /// # Panics
+    ///
+    /// If a named field does not exist, which the tests of the route table rule out.
+    pub fn parameters<'a>(
+        self,
+        form: &'a Form,
+        is_in_path: impl Fn(&str) -> bool,
+    ) -> Vec<Parameter<'a>> {
+        let named = |key: &&'static str| {
+            let field = form
+                .field(key)
+                .or_else(|| form.field(&key.replace('-', "_")));
+            let field = field.unwrap_or_else(|| panic!("the operation has no field {key}"));
+            Parameter { key, field }
+        };
+        match self {
+            Self::Nothing => Vec::new(),
+            Self::Named(keys) => keys.iter().map(named).collect(),
+            Self::Remaining => {
+                let remaining = form.fields.iter().filter(|field| !is_in_path(&field.name));
+                let parameters = remaining.map(|field| Parameter {
+                    key: &field.name,
+                    field,
+                });
+                parameters.collect()
+            }
+        }
+    }
+}
+
+fn query_fields(form: &Form, call: &Call) -> Map<String, Value> {
+    let mut fields = Map::new();
+    for Parameter { key, field } in call
+        .options
+        .query
+        .parameters(form, |key| call.has_name(key))
+    {
+        let Some(text) = call.query(key) else {
+            continue;
+        };
+        let value = match field.kind {
+            FieldKind::Flag => call.is_set(key).into(),
+            _ => text.into(),
+        };
+        fields.insert(field.name.clone(), value);
+    }
+    fields
+}
+
+fn body_fields(form: &Form, call: &Call) -> Result<Map<String, Value>, Response> {
+    let parameters = call.options.body.parameters(form, |key| call.has_name(key));
+    let mut fields = Map::new();
+    if parameters.is_empty() {
+        return Ok(fields);
+    }
+
+    let mut given = call.fields()?.0;
+    let mut absent = Vec::new();
+    for Parameter { key, field } in &parameters {
+        match given.remove(*key) {
+            Some(value) => {
+                fields.insert(field.name.clone(), value);
+            }
+            None => absent.push(*key),
+        }
+    }
+
+    for other in given.keys() {
+        if form.denies_unknown_fields {
+            let known: Vec<&str> = parameters.iter().map(|parameter| parameter.key).collect();
+            let known = known.join(", ");
+            let text = format!("unknown field '{other}'; the fields are: {known}");
+            return Err(Response::bad_request(text));
+        }
+        // Tools send fields that mean nothing here. But a policy whose `apply-to` is misspelled
+        // would apply to everything.
+        if let Some(key) = absent.iter().find(|key| letters(key).eq(letters(other))) {
+            let text = format!("unknown field '{other}'; its name is '{key}'");
+            return Err(Response::bad_request(text));
+        }
+    }
+    Ok(fields)
+}
+
+/// A field's name without case and separators.
+fn letters(key: &str) -> impl Iterator<Item = u8> {
+    key.bytes()
+        .filter(u8::is_ascii_alphanumeric)
+        .map(|letter| letter.to_ascii_lowercase())
+}
+
+/// The response for an operation's reply.
+pub async fn respond(call: &Call, answer: Answer) -> Handled {
+    match answer {
+        Answer::Done => Ok(Response::done()),
+        Answer::Created => Ok(Response::put(true)),
+        Answer::Absent => Err(Response::not_found()),
+        Answer::Document(document) => Ok(document_response(call, document)),
+        Answer::Rows(rows) => rows_response(call, &rows).await,
+    }
+}
+
+async fn rows_response(call: &Call, rows: &Rows) -> Handled {
+    match call.options.rows {
+        RowsShown::Paged => list::paged(call, rows).await,
+        RowsShown::All => Ok(list::all(call, rows).await),
+        RowsShown::First if rows.is_empty() => Err(Response::not_found()),
+        RowsShown::First => Ok(document_response(call, rows.json(0, &Columns::ALL))),
+    }
+}
+
+fn document_response(call: &Call, document: String) -> Response {
+    let columns = call.columns();
+    if !call.options.selects_columns || columns.is_all() {
+        return Response::text(document);
+    }
+    Response::json(&columns.select(json::read(&document).unwrap_or_default()))
+}

@@ -1,0 +1,5 @@
+//! LEGACY: say what these routes are about.
+
+use crate::route::Routes;
+
+pub(super) fn add(_routes: &mut Routes) {}

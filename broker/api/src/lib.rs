@@ -15,6 +15,7 @@ mod access;
 pub mod arguments;
 mod audit;
 mod backup;
+pub mod call;
 pub mod caller;
 pub mod columns;
 mod deprecated;

@@ -12,9 +12,9 @@ use super::access::{may_list, user_of};
 use super::request::Call;
 use super::response::{Handled, Response};
 use super::{Api, list, statistics, verbs};
-use warren_operations::cluster::listings;
 use warren_operations::dispatch;
 use warren_operations::node::facts;
+use warren_operations::topology::listings;
 
 fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Vhost>, Response> {
     catalog

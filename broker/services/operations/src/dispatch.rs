@@ -124,7 +124,7 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
             .boxed_local(),
 
         // Virtual hosts, policies, parameters and definitions.
-        "list_vhosts" => rows(listings::list_vhosts(broker)),
+        "list_vhosts" => rows(crate::topology::listings::list_vhosts(broker)),
         "add_vhost" => settings::add_vhost(broker, request).boxed_local(),
         "update_vhost_metadata" => broker.submit_rows(settings::update_vhost(broker, request)?),
         "delete_vhost" => broker.submit_rows(settings::delete_vhost(broker, vhost)?),
@@ -163,8 +163,10 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
             request.is_set("local"),
         )
         .boxed_local(),
-        "list_exchanges" => listings::list_exchanges(broker, request).boxed_local(),
-        "list_bindings" => rows(listings::list_bindings(broker, vhost)),
+        "list_exchanges" => {
+            crate::topology::listings::list_exchanges(broker, request).boxed_local()
+        }
+        "list_bindings" => rows(crate::topology::listings::list_bindings(broker, vhost)),
         "purge_queue" => {
             removal::purge(broker, vhost, queue, request.optional("message_group")).boxed_local()
         }

@@ -1,6 +1,7 @@
 //! Virtual hosts, exchanges, bindings, policies and parameters.
 
 pub mod forecast;
+pub mod listings;
 pub mod policy_effect;
 pub mod settings;
 

@@ -65,8 +65,8 @@ fn row<'a>(row: &impl serde::Serialize) -> Handling<'a> {
 fn probe<'a>(broker: &'a Broker, request: &'a Request) -> Result<Option<Handling<'a>>, Failure> {
     Ok(Some(match request.verb.as_str() {
         "ping" => rows(Vec::new()),
-        "status" => row(&listings::status(broker)),
-        "cluster_status" => listings::cluster_status(broker).boxed_local(),
+        "status" => row(&node::status::status(broker)),
+        "cluster_status" => node::status::cluster_status(broker).boxed_local(),
         "find_node" => row(&crate::cluster::checks::find_node(
             broker,
             request.name("name"),
@@ -264,7 +264,7 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
         "revive" => members::drain(broker, false).boxed_local(),
         "suspend_listeners" => crate::node::suspend_listeners(broker, true).boxed_local(),
         "resume_listeners" => crate::node::suspend_listeners(broker, false).boxed_local(),
-        "certificates" => rows(listings::list_certificates(broker)),
+        "certificates" => rows(node::status::list_certificates(broker)),
         "environment" => row(&crate::node::environment(broker)),
         "report" => report::report(broker).boxed_local(),
         "set_log_level" => rows(node::set_log_level(request.name("level"))?),

@@ -18,6 +18,7 @@ pub mod listeners;
 pub mod log_level;
 pub mod log_line;
 pub mod report;
+pub mod status;
 
 pub(crate) fn register(_handlers: &mut warren_api::Handlers, _broker: &crate::Broker) {}
 

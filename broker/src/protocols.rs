@@ -44,9 +44,6 @@ pub fn register() {
     }
     warren_config::protocols::register(config_sections);
 
-    let commands = ALL_PROTOCOLS.iter().map(|protocol| protocol.cli_commands);
-    warren_ctl::commands::register(commands.collect());
-
     let http_extensions = ALL_PROTOCOLS
         .iter()
         .filter_map(|protocol| protocol.http_extension);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use warren_machines::auth::{DenialReason, HttpCaller, PermissionCheck};
+use warren_machines::auth::{BackendKind, DenialReason, HttpCaller, PermissionCheck};
 use warren_machines::metadata::{Catalog, View};
 use warren_session::logins::{LoginBackends, LoginTrace};
 
@@ -48,6 +48,9 @@ pub enum Scope<'a> {
     /// It covers all virtual hosts to which the caller has access. The rows of others are removed
     /// from the reply. A reply that is no list has to leave them out itself.
     VisibleVhosts,
+    /// A row about a user's connection. Only that user sees it, and users with the tag
+    /// `monitoring`. A namesake from another login backend is another user.
+    Owner { realm: BackendKind, user: &'a str },
 }
 
 impl<'a> Scope<'a> {
@@ -114,6 +117,7 @@ impl Access {
                 self.shows_all_vhosts(caller) || caller.may_see_vhost(vhost, catalog)
             }
             Scope::VisibleVhosts => self.shows_all_vhosts(caller),
+            Scope::Owner { realm, user } => caller.is_monitor() || caller.is_user(realm, user),
         }
     }
 
@@ -268,7 +272,7 @@ impl Authority {
 fn existing_vhosts(catalog: &Catalog, scope: Scope<'_>) -> Vec<String> {
     match scope {
         Scope::Vhost(vhost) if catalog.vhost(vhost).is_some() => vec![vhost.to_owned()],
-        Scope::Vhost(_) | Scope::Cluster => Vec::new(),
+        Scope::Vhost(_) | Scope::Cluster | Scope::Owner { .. } => Vec::new(),
         Scope::VisibleVhosts => catalog
             .vhosts()
             .map(|vhost| vhost.name.to_string())

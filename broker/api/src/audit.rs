@@ -57,7 +57,7 @@ impl PendingChange {
         };
         let vhost = match scope {
             Scope::Vhost(vhost) => Some(vhost.to_owned()),
-            Scope::Cluster | Scope::VisibleVhosts => None,
+            Scope::Cluster | Scope::VisibleVhosts | Scope::Owner { .. } => None,
         };
         Some(Self {
             operation,

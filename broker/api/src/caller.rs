@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use warren_machines::auth::{HttpCaller, PermissionSource};
+use warren_machines::auth::{BackendKind, HttpCaller, PermissionSource};
 use warren_machines::metadata::Catalog;
 use warren_model::name::UserName;
 
@@ -61,6 +61,11 @@ impl Caller {
     pub fn required_user(&self) -> Result<&HttpCaller, Failure> {
         self.user()
             .ok_or_else(|| Failure::not_authorised("Not management user"))
+    }
+
+    /// Whether the caller is the user of this name in this login backend.
+    pub fn is_user(&self, realm: BackendKind, name: &str) -> bool {
+        self.user().is_some_and(|user| user.is_user(realm, name))
     }
 
     /// Whether the caller knows the cluster's secret, and so counts as having all tags.

@@ -1,33 +1,19 @@
 //! Every command. `help` sorts them by topic, and [`command`](mod@super::command)
 //! explains the entries.
 
-use std::sync::OnceLock;
-
 use super::command::Command;
 
 mod diagnostics;
 mod general;
 mod messages;
+#[cfg(feature = "mqtt")]
+mod mqtt;
 mod nodes;
 mod settings;
-
-type Commands = fn() -> Vec<Command>;
-
-static PROTOCOLS: OnceLock<Vec<Commands>> = OnceLock::new();
-
-/// Adds the protocols' commands to the command line of this process. Only the first call counts.
-pub fn register(protocols: Vec<Commands>) {
-    PROTOCOLS.get_or_init(|| protocols);
-}
-
-fn of_protocols() -> Vec<Command> {
-    PROTOCOLS
-        .get()
-        .into_iter()
-        .flatten()
-        .flat_map(|commands| commands())
-        .collect()
-}
+#[cfg(feature = "stomp")]
+mod stomp;
+#[cfg(feature = "stream")]
+mod stream;
 
 pub(super) fn all() -> Vec<Command> {
     let groups = [
@@ -37,7 +23,12 @@ pub(super) fn all() -> Vec<Command> {
         diagnostics::queries,
         super::plugins::commands,
         messages::commands,
-        of_protocols,
+        #[cfg(feature = "mqtt")]
+        mqtt::commands,
+        #[cfg(feature = "stomp")]
+        stomp::commands,
+        #[cfg(feature = "stream")]
+        stream::commands,
         super::migration::commands,
         nodes::membership,
         nodes::one_node,

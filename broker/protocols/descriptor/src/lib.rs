@@ -3,7 +3,6 @@
 
 use warren_config::Config;
 use warren_config::protocols::Section;
-use warren_ctl::command::Command;
 use warren_http::protocols::Extension;
 use warren_operations::protocols::Verb;
 use warren_replicas::queue::MachineKind;
@@ -19,8 +18,6 @@ pub struct ProtocolDescriptor {
     pub dedicated_ports: Option<DedicatedPorts>,
     /// The replicated state machines that the protocol needs beside queues and streams.
     pub machine_kinds: &'static [MachineKind],
-    /// Builds the commands that the protocol adds to the command line.
-    pub cli_commands: fn() -> Vec<Command>,
     /// The admin operations (verbs) that a node executes for the protocol's commands and HTTP
     /// routes.
     pub admin_verbs: &'static [Verb],
@@ -49,7 +46,6 @@ impl ProtocolDescriptor {
             listener_offer,
             dedicated_ports: None,
             machine_kinds: &[],
-            cli_commands: Vec::new,
             admin_verbs: &[],
             http_extension: None,
         }

@@ -25,7 +25,6 @@ use warren_session::session::{Limits, ListenerOffer, ProtocolName};
 pub use self::connection::Connection;
 
 pub mod codec;
-mod commands;
 mod connection;
 mod inbox;
 mod metrics;
@@ -47,7 +46,6 @@ pub const DESCRIPTOR: ProtocolDescriptor = ProtocolDescriptor {
         configure_limits,
     }),
     machine_kinds: MACHINE_KINDS,
-    cli_commands: commands::commands,
     admin_verbs: verbs::VERBS,
     http_extension: Some(Extension {
         routes: routes::ROUTES,

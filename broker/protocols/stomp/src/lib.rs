@@ -32,7 +32,6 @@ pub const DESCRIPTOR: ProtocolDescriptor = ProtocolDescriptor {
         version_names: &PROTOCOL_NAMES,
         configure_limits,
     }),
-    cli_commands: listing::commands,
     admin_verbs: listing::VERBS,
     ..ProtocolDescriptor::on_amqp_ports(LISTENER_OFFER)
 };

@@ -1,8 +1,6 @@
 //! The command `list_stomp_connections`.
 
 use warren_api::Rows;
-use warren_api::listed::{self, names};
-use warren_ctl::command::{Command, command};
 use warren_operations::Broker;
 use warren_operations::clients::map_in_turns;
 use warren_operations::protocols::Verb;
@@ -13,29 +11,12 @@ use crate::connection::session_name;
 use warren_operations::clients;
 
 const COMMAND_NAME: &str = "list_stomp_connections";
-/// The columns that STOMP connections have in addition to [`listed::CONNECTIONS`].
-const EXTRA_COLUMNS: &str =
-    "session_id conn_name connection_state version auth_login ssl_login_name";
 
 pub(crate) const VERBS: &[Verb] = &[Verb {
     name: COMMAND_NAME,
     signature: None,
     handle: |broker, _| Box::pin(list_connections(broker)),
 }];
-
-/// The commands that STOMP adds to the command line.
-pub(crate) fn commands() -> Vec<Command> {
-    let about = "STOMP connections of all nodes [default columns: session_id conn_name]";
-    let list = command(COMMAND_NAME, about)
-        .columns("session_id conn_name", all_columns)
-        .global()
-        .banner("Listing STOMP connections ...");
-    vec![list]
-}
-
-fn all_columns() -> Vec<String> {
-    [names(EXTRA_COLUMNS), names(listed::CONNECTIONS)].concat()
-}
 
 /// Lists the STOMP connections of all reachable nodes.
 async fn list_connections(broker: &Broker) -> Rows {

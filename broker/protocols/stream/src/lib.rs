@@ -25,7 +25,6 @@ pub use self::connection::Connection;
 mod arguments;
 pub mod client;
 pub mod codec;
-mod commands;
 mod connection;
 mod options;
 mod routes;
@@ -40,7 +39,6 @@ pub const DESCRIPTOR: ProtocolDescriptor = ProtocolDescriptor {
         version_names: &[PROTOCOL_NAME],
         configure_limits,
     }),
-    cli_commands: commands::commands,
     admin_verbs: verbs::VERBS,
     http_extension: Some(Extension {
         routes: routes::ROUTES,

@@ -2,8 +2,9 @@
 
 use clap::value_parser;
 use warren_api::listed::{self, names};
-use warren_ctl::command::{Command, command};
-use warren_ctl::output;
+
+use crate::command::{Command, command};
+use crate::output;
 
 /// The columns that MQTT connections have in addition to [`listed::CONNECTIONS`].
 const CONNECTION_COLUMNS: &[&str] = &[

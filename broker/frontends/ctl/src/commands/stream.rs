@@ -3,7 +3,8 @@
 
 use clap::value_parser;
 use warren_api::listed::{self, names};
-use warren_ctl::command::{Command, command};
+
+use crate::command::{Command, command};
 
 /// The columns that stream connections have in addition to [`listed::CONNECTIONS`].
 const CONNECTION_COLUMNS: &str = "conn_name connection_state heartbeat subscriptions";

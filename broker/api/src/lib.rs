@@ -33,6 +33,7 @@ pub mod naming;
 mod node;
 mod operation;
 pub mod pacing;
+pub mod permits;
 mod query;
 mod reply;
 mod request;

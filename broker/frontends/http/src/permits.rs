@@ -1,14 +1,8 @@
 //! Limits for what is expensive in the HTTP API: long responses, large request bodies and replays.
-//!
-//! A client first waits for its own share, and only then for the node's total. So a client with
-//! many requests, or slow ones, delays only itself. Waiting requests are served in order.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+pub(super) use warren_api::permits::{Permit, Permits};
 use warren_directory::contain::catch_future_panic;
 use warren_directory::files::SocketLimits;
 use warren_machines::auth::UserKey;
@@ -38,48 +32,6 @@ impl Budget {
             heavy: Permits::new(HEAVY_MAX, HEAVY_PER_USER_MAX),
             replays: replay::permits(SocketLimits::of_process().internal_sessions),
         }
-    }
-}
-
-/// A semaphore of which each client may hold only a share. `K` identifies a client.
-pub(super) struct Permits<K> {
-    total: Arc<Semaphore>,
-    share: usize,
-    /// One semaphore of `share` permits for each client that holds permits or waits for them.
-    shares: RefCell<BTreeMap<K, Arc<Semaphore>>>,
-}
-
-/// Acquired permits. Dropping it releases them.
-#[derive(Debug)]
-pub(super) struct Permit {
-    _of_share: OwnedSemaphorePermit,
-    _of_total: OwnedSemaphorePermit,
-}
-
-impl<K: Ord> Permits<K> {
-    pub(super) fn new(total: usize, share: usize) -> Self {
-        Self {
-            total: Arc::new(Semaphore::new(total)),
-            share,
-            shares: RefCell::new(BTreeMap::new()),
-        }
-    }
-
-    /// Waits for `count` permits. `count` must not exceed a client's share.
-    pub(super) async fn acquire(&self, client: K, count: u32) -> Permit {
-        let of_share = self.share_of(client).acquire_many_owned(count).await;
-        let of_total = Arc::clone(&self.total).acquire_many_owned(count).await;
-        Permit {
-            _of_share: of_share.expect("the semaphore is never closed"),
-            _of_total: of_total.expect("the semaphore is never closed"),
-        }
-    }
-
-    fn share_of(&self, client: K) -> Arc<Semaphore> {
-        let mut shares = self.shares.borrow_mut();
-        shares.retain(|_, share| Arc::strong_count(share) > 1);
-        let unused = || Arc::new(Semaphore::new(self.share));
-        Arc::clone(shares.entry(client).or_insert_with(unused))
     }
 }
 
@@ -113,33 +65,11 @@ pub(super) async fn run(
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
-
     use futures_util::FutureExt as _;
     use tokio::sync::oneshot;
     use tokio::task::LocalSet;
 
     use super::*;
-
-    #[test]
-    fn a_client_that_has_used_its_share_delays_only_itself() {
-        let permits = Permits::new(3, 2);
-        let held = permits
-            .acquire("greedy", 2)
-            .now_or_never()
-            .expect("its share");
-        let mut waiting = pin!(permits.acquire("greedy", 1));
-        assert!(waiting.as_mut().now_or_never().is_none());
-        let other = permits
-            .acquire("other", 1)
-            .now_or_never()
-            .expect("one is left");
-        assert!(permits.acquire("third", 1).now_or_never().is_none());
-        drop((held, other));
-        assert!(waiting.now_or_never().is_some());
-        assert!(permits.acquire("third", 2).now_or_never().is_some());
-        assert_eq!(permits.shares.borrow().len(), 1);
-    }
 
     #[tokio::test]
     async fn a_disconnect_releases_the_permit_only_after_the_handler() {

@@ -1,41 +1,204 @@
-//! Passes an operator's actions to the thread of the HTTP API, which performs them. An action is
-//! what otherwise only clients do: to declare, bind, publish or move messages, with the permissions
-//! and limits of a user.
+//! Lets the command line do what otherwise only clients do: declare, bind, publish and replay, with
+//! the permissions and the limits of a user.
+//!
+//! Such an action is an operation of the HTTP API, and the tool sends what the HTTP request would
+//! have: the names of the path, and the body. The tool has proved that it knows the cluster's
+//! secret, so the user needs neither a password nor a management tag.
 
-use std::sync::atomic::Ordering;
+use std::net::Ipv4Addr;
 
+use schemars::{JsonSchema, SchemaGenerator};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot};
-use warren_api::{Cause, Request};
+use warren_api::{
+    Access, Answer, Caller, Cause, Effect, Failure, Handlers, Operation, Reply, ReplyShape, Scope,
+    json,
+};
+use warren_directory::contain::catch_future_panic;
+use warren_machines::auth::{HttpCaller, Principal};
 
-use crate::{Broker, Failure, Rows};
+use crate::{Broker, outage, peers};
 
-const WAITING_MAX: usize = 64;
+/// The operations that [`Act`] performs.
+const ACTIONS: [&str; 7] = [
+    "declare_queue",
+    "declare_exchange",
+    "delete_exchange",
+    "declare_binding",
+    "delete_binding",
+    "publish_message",
+    "replay_messages",
+];
 
-/// A call, and where its result goes.
-pub type Pending = (Request, oneshot::Sender<Rows>);
+pub(crate) fn register(handlers: &mut Handlers, broker: &Broker) {
+    handlers.add::<Act>(broker);
+}
 
+/// Performs an operation of the HTTP API as a user.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Act {
+    /// The name of the operation, such as `declare_queue`.
+    pub action: String,
+    /// The user whose permissions and limits apply.
+    pub user: String,
+    pub vhost: String,
+    /// The source exchange of a binding.
+    pub source: Option<String>,
+    pub queue: Option<String>,
+    pub exchange: Option<String>,
+    /// The operation's other fields, as the text of a JSON object.
+    pub body: String,
+}
+
+/// The JSON document with which an action's operation has answered, if it has one.
+pub struct ActionResult(Option<String>);
+
+impl Reply for ActionResult {
+    fn shape(generator: &mut SchemaGenerator) -> ReplyShape {
+        ReplyShape::Document(generator.subschema_for::<Value>())
+    }
+
+    fn into_answer(self) -> Answer {
+        self.0.map_or(Answer::Done, Answer::Document)
+    }
+}
+
+impl Operation for Act {
+    const NAME: &str = "act";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = ActionResult;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    /// The action's own operation leaves the line in the audit trail.
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<ActionResult, Failure> {
+        let thread = &broker.user_sessions()?.thread;
+        let caller = acting_as(broker, &self.user)?;
+        if !ACTIONS.contains(&self.action.as_str()) {
+            let text = format!("the node does not understand the call: {}", self.action);
+            return Err(Failure::new(Cause::Usage, text));
+        }
+        if broker.handlers().by_name(&self.action).is_none() {
+            return act_through_pipe(broker, self).await;
+        }
+
+        let (result_tx, result_rx) = oneshot::channel();
+        let broker = broker.clone();
+        thread.spawn_fn(move || {
+            actix_rt::spawn(async move {
+                let performing = peers::with_one_timeout(self.perform(&broker, caller));
+                match catch_future_panic(performing).await {
+                    // The send fails if the operator has stopped waiting.
+                    Ok(result) => drop(result_tx.send(result)),
+                    Err(panic) => tracing::error!(%panic, "an operator's request has crashed"),
+                }
+            });
+        });
+        result_rx
+            .await
+            .map_err(|_| Failure::new(Cause::Failed, "the request ended without a result"))?
+    }
+}
+
+impl Act {
+    async fn perform(self, broker: &Broker, caller: Caller) -> Result<ActionResult, Failure> {
+        let operation = broker.handlers().by_name(&self.action);
+        let operation = operation.expect("each action is an operation");
+        let answer = operation.begin(self.into_fields()?, caller)?.await;
+
+        match answer.map_err(|failure| failure_for_tool(broker, failure))? {
+            Answer::Document(document) => Ok(ActionResult(Some(document))),
+            Answer::Absent => Err(failure_for_tool(broker, Failure::not_found())),
+            Answer::Done | Answer::Created | Answer::Rows(_) => Ok(ActionResult(None)),
+        }
+    }
+
+    /// The fields of the body, and the names. A field of the body cannot replace a name.
+    fn into_fields(self) -> Result<Map<String, Value>, Failure> {
+        let mut fields = parse_body(&self.body)?;
+        fields.insert("vhost".to_owned(), self.vhost.into());
+        if let Some(queue) = self.queue {
+            fields.insert("queue".to_owned(), queue.into());
+        }
+        if let Some(source) = self.source {
+            fields.insert("source".to_owned(), exchange_name(source).into());
+        }
+        if let Some(exchange) = self.exchange {
+            fields.insert("exchange".to_owned(), exchange_name(exchange).into());
+        }
+        Ok(fields)
+    }
+}
+
+/// An operator who acts as this user of the internal backend.
+fn acting_as(broker: &Broker, name: &str) -> Result<Caller, Failure> {
+    let catalog = broker.catalog();
+    let Some(user) = catalog.user(name) else {
+        let text = format!("User \"{name}\" does not exist");
+        return Err(Failure::new(Cause::NoUser, text));
+    };
+    let principal = Principal::internal_user(user.name.clone());
+    let user = HttpCaller::new(principal, Ipv4Addr::LOCALHOST.into(), &catalog);
+    Ok(Caller::Operator {
+        acting_as: Some(user),
+    })
+}
+
+fn parse_body(body: &str) -> Result<Map<String, Value>, Failure> {
+    if body.trim().is_empty() {
+        return Ok(Map::new());
+    }
+    let fields: Option<Map<String, Value>> =
+        json::read(body).map_err(|_| Failure::invalid("not_json"))?;
+    Ok(fields.unwrap_or_default())
+}
+
+/// As in the paths of the HTTP API, `amq.default` stands for the default exchange.
+fn exchange_name(given: String) -> String {
+    if given == "amq.default" {
+        String::new()
+    } else {
+        given
+    }
+}
+
+/// The tool has two exit statuses for an action that has failed: one if it may succeed later, and
+/// one for all other causes.
+fn failure_for_tool(broker: &Broker, failure: Failure) -> Failure {
+    if failure.is_retryable() {
+        let text = outage::with_unreachable_nodes(broker, failure.text);
+        Failure::new(Cause::Unavailable, text)
+    } else if failure.kind == Cause::NotFound {
+        Failure::invalid(Failure::not_found().text)
+    } else {
+        Failure::invalid(failure.text)
+    }
+}
+
+// LEGACY: all below goes when each action is an operation.
+pub type Pending = (warren_api::Request, oneshot::Sender<crate::Rows>);
 pub type Sender = mpsc::Sender<Pending>;
 pub type Receiver = mpsc::Receiver<Pending>;
 
-/// Creates the pipe for action calls. The sender is for [`crate::Broker`], the receiver for the HTTP
-/// API.
 pub fn channel() -> (Sender, Receiver) {
-    mpsc::channel(WAITING_MAX)
+    mpsc::channel(64)
 }
 
-pub(crate) async fn act(broker: &Broker, request: &Request) -> Rows {
-    let not_serving = || Failure::new(Cause::Temporary, "the node does not serve clients");
-    // Refuse calls while the node starts: a queued call could run long after the operator has
-    // given up.
-    if !broker.started.load(Ordering::Acquire) {
-        return Err(not_serving());
-    }
+async fn act_through_pipe(broker: &Broker, act: Act) -> Result<ActionResult, Failure> {
+    let request = warren_api::Request::decode(&json::write(&("act", act)))?;
     let (result_tx, result_rx) = oneshot::channel();
-    broker
-        .actions_tx
-        .send((request.clone(), result_tx))
+    drop(broker.actions_tx.send((request, result_tx)).await);
+    let rows = result_rx
         .await
-        .map_err(|_| not_serving())?;
-    let result = result_rx.await;
-    result.map_err(|_| Failure::new(Cause::Failed, "the request ended without a result"))?
+        .map_err(|_| Failure::new(Cause::Failed, "the request ended without a result"))?;
+    Ok(ActionResult(rows?.pop()))
 }

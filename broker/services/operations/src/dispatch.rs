@@ -13,7 +13,6 @@ use warren_cluster::transport::AdminAnswer;
 use warren_machines::metadata::GROUP_ID;
 
 use crate::accounts::logins;
-use crate::actions;
 use crate::backup;
 use crate::backup::restore;
 use crate::bridges;
@@ -200,7 +199,6 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
         .boxed_local(),
         "list_replays" => replays::list_replays(broker).boxed_local(),
         "stop_replay" => replays::stop_replay(broker, request.parse("id")?).boxed_local(),
-        "act" => actions::act(broker, request).boxed_local(),
 
         // Clients and other brokers.
         "list_connections" => clients::list_connections(broker).boxed_local(),

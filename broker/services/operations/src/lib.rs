@@ -21,6 +21,7 @@ pub mod events;
 pub mod local;
 pub mod migration;
 pub mod node;
+pub mod outage;
 pub mod peers;
 pub mod protocols;
 pub mod queues;
@@ -35,6 +36,7 @@ pub use rules::Rules;
 /// Adds all operations and queries of this crate.
 pub fn register(handlers: &mut Handlers, broker: &Broker) {
     accounts::register(handlers, broker);
+    actions::register(handlers, broker);
     backup::register(handlers, broker);
     bridges::register(handlers, broker);
     clients::register(handlers, broker);

@@ -19,7 +19,7 @@ pub use self::probe::{Probe, QueueProbeResult};
 pub use self::relay::Relays;
 use crate::definition::SHOVEL_COMPONENT;
 use crate::port;
-pub use crate::remote::{ConnectError, open_socket};
+pub use crate::remote::load_credentials;
 use crate::remote::{client_properties, dial_with_properties};
 
 mod copier;

@@ -14,7 +14,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 use warren_client::{self as client, CHANNEL_NUMBER, Connection, methods};
 use warren_codec::amqp091::{Method, ShortStr, put_content};
 
-pub use self::dial::{ConnectError, open_socket};
+pub use self::dial::load_credentials;
 pub(crate) use self::dial::{Tenant, client_properties, dial, dial_with_properties};
 use self::polling::QueuePoller;
 use crate::port::{Command, ConsumerSettings, Error, Event, Message, Result};

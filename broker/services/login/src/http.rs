@@ -11,8 +11,9 @@ use warren_machines::auth::{
     PermissionSource, Principal,
 };
 use warren_session::logins::{Backend, LoginTrace, PermissionRequest};
+use warren_web::{Client, Limits, Request, Response, Retry};
 
-use crate::web::{self, Client};
+use crate::HTTP_RESPONSE_BYTES_MAX;
 
 /// The maximum size of the service's answer. It also bounds the user tags in that answer, which
 /// each connection of the user keeps in memory.
@@ -33,11 +34,15 @@ pub(crate) struct HttpBackend {
 
 impl HttpBackend {
     pub(crate) fn new(options: &HttpService) -> anyhow::Result<Self> {
-        let timeout = Duration::from_millis(options.timeout_ms);
-        let connect_timeout = Duration::from_millis(options.connect_timeout_ms);
+        let tls = warren_cluster::tls::Credentials::load_for_client(options.tls.clone())?;
+        let limits = Limits {
+            connect_timeout: Duration::from_millis(options.connect_timeout_ms),
+            request_timeout: Duration::from_millis(options.timeout_ms),
+            response_bytes_max: HTTP_RESPONSE_BYTES_MAX,
+        };
         Ok(Self {
             options: options.clone(),
-            client: Client::new(&options.tls, timeout, connect_timeout)?,
+            client: Client::new(Some(tls), limits),
         })
     }
 
@@ -52,13 +57,17 @@ impl HttpBackend {
         let url = url.reveal();
         let response = match self.options.method {
             Method::Get => self.client.get(url, fields).await,
-            Method::Post => self.client.post(url, None, fields).await,
+            // The request only asks a question, whatever its method.
+            Method::Post => {
+                let head = Request::post(url);
+                self.client.send_form(head, fields, Retry::Allowed).await
+            }
         };
-        let (status, body) =
+        let Response { status, body } =
             response.map_err(|error| DenialReason::NoUsableAnswer(error.to_string()))?;
 
         // An error page may repeat the request with its password, so no error quotes the body.
-        let safe_url = web::redact_url(&url.parse().unwrap_or_default());
+        let safe_url = warren_web::redact_url(&url.parse().unwrap_or_default());
         if !matches!(status, 200 | 201) {
             let reason = format!("{safe_url} answers with status {status}");
             return Err(match status {

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::runtime::{Builder, Runtime};
-use warren_cluster::tls::Credentials;
 use warren_config::Config;
 use warren_machines::auth::BackendKind;
 use warren_session::logins::{Backend, BackendGate, CachePolicy, LoginBackends};
@@ -18,7 +17,10 @@ use warren_session::logins::{Backend, BackendGate, CachePolicy, LoginBackends};
 mod http;
 mod ldap;
 pub mod oauth2;
-pub mod web;
+
+/// The largest HTTP response that a backend reads. The key sets of large providers have some tens
+/// of KiB.
+const HTTP_RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// The runtime of all login backends. It has its own thread, so that signature checks and TLS
 /// handshakes delay no message.
@@ -108,13 +110,4 @@ fn create_gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<
         setup.in_flight_max,
         setup.caching,
     )))
-}
-
-/// Reads the certificate files again if they have changed. Called before each new TLS connection.
-/// If reading fails, the previous certificates stay in use.
-async fn reload_certificates(tls: &Credentials) {
-    let tls = tls.clone();
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || tls.reload_if_changed()).await {
-        tracing::warn!(%error, "a login backend keeps its previous certificates");
-    }
 }

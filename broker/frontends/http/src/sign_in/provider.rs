@@ -30,8 +30,8 @@ use warren_config::auth::oauth2::OAuth2;
 use warren_config::{Config, Secret};
 use warren_directory::clock;
 use warren_login::oauth2::{Endpoints, discover_endpoints, discovery_url};
-use warren_login::web::{Client, append_query};
 use warren_machines::auth::{BackendKind, UserKey};
+use warren_web::{Client, Request, Retry, append_query};
 
 use super::sealed::{Sealed, SignIn, Token, open, seal};
 use super::{BASE64, secret_json};
@@ -205,12 +205,17 @@ impl Provider {
             .nth(2)
             .map(|(end, _)| &console_url[..end])
             .filter(|_| secret.is_none());
-        match self
+        let mut head = Request::post(url);
+        if let Some(origin) = origin {
+            head = head.header("origin", origin);
+        }
+        // A provider that gets a code or a refresh token twice may revoke what it has issued.
+        let response = self
             .client
-            .post(&url, origin, &form)
+            .send_form(head, &form, Retry::Never)
             .await
-            .map_err(failed)?
-        {
+            .map_err(failed)?;
+        match (response.status, response.body) {
             // A parser's error could quote a token.
             (200, body) => {
                 serde_json::from_slice(&body).map_err(|_| failed("its answer has no access_token"))

@@ -20,17 +20,6 @@ use crate::port::{Error, Result};
 /// from a closed one.
 const TENANT_GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Why a socket to another broker could not be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
-    /// The TCP connection could not be made.
-    #[error("{0}")]
-    Unreachable(std::io::Error),
-    /// Setting up the connected socket has failed, as a rule in the TLS settings or handshake.
-    #[error("{}", .0.text)]
-    SetUp(Error),
-}
-
 /// A user who owns a bridge, and is no administrator. Such a user must not gain access to anything
 /// merely because the bridge connects from the broker's machine.
 #[derive(Clone, Copy)]
@@ -73,17 +62,24 @@ impl UriOptions {
     }
 }
 
-/// Opens a socket to the URI's host, with TLS if the URI asks for it.
+/// Loads the TLS credentials for a connection to the URI: `tls`, as changed by the URI's query.
+/// Returns `None` for a URI without TLS.
+///
+/// The files are read for each connection, so that a renewed certificate is used from the next
+/// connection on.
 ///
 /// # Errors
-/// If the host cannot be reached, or the TLS handshake fails.
-pub async fn open_socket(uri: &Uri, tls: &Settings) -> Result<Box<dyn ByteStream>, ConnectError> {
-    let socket = TcpStream::connect((uri.host.as_str(), uri.port))
-        .await
-        .map_err(ConnectError::Unreachable)?;
-    set_up_socket(uri, tls, socket)
-        .await
-        .map_err(ConnectError::SetUp)
+/// If the query's TLS settings are invalid, or a file cannot be read.
+pub async fn load_credentials(uri: &Uri, tls: &Settings) -> Result<Option<Credentials>> {
+    if !uri.is_tls {
+        return Ok(None);
+    }
+    let settings = tls
+        .clone()
+        .with_uri_query(&uri.query)
+        .map_err(|error| Error::new(error.to_string()))?;
+    let loading = tokio::task::spawn_blocking(|| Credentials::load_for_client(settings));
+    Ok(Some(loading.await??))
 }
 
 /// Sets up a connected socket, and makes the TLS handshake if the URI asks for TLS.
@@ -93,19 +89,10 @@ async fn set_up_socket(
     socket: TcpStream,
 ) -> Result<Box<dyn ByteStream>> {
     socket.set_nodelay(true)?;
-    if !uri.is_tls {
-        return Ok(Box::new(socket));
+    match load_credentials(uri, tls).await? {
+        Some(credentials) => Ok(Box::new(credentials.connect(&uri.host, socket).await?)),
+        None => Ok(Box::new(socket)),
     }
-
-    // The certificate files are read for each connection, so that a renewed certificate is used
-    // from the next connection on.
-    let settings = tls
-        .clone()
-        .with_uri_query(&uri.query)
-        .map_err(|error| Error::new(error.to_string()))?;
-    let credentials =
-        tokio::task::spawn_blocking(|| Credentials::load_for_client(settings)).await??;
-    Ok(Box::new(credentials.connect(&uri.host, socket).await?))
 }
 
 /// Connects and logs in with these client properties. It has none of the protections that `dial`

@@ -91,7 +91,7 @@ impl Connection {
             );
         }
 
-        crate::reload_certificates(tls).await;
+        warren_web::reload_certificates(tls).await;
         let stream = tls
             .connect(address.host(), socket)
             .await

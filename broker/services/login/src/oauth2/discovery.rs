@@ -4,15 +4,17 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde_json::Value;
+use warren_cluster::tls::Credentials;
 use warren_config::auth::oauth2::{OAuth2, is_https};
+use warren_web::{Client, Limits, Response, append_query, redact_url};
 
-use crate::web::{self, Client, append_query, redact_url};
+use crate::HTTP_RESPONSE_BYTES_MAX;
 
 /// Why a provider's discovery document or key set could not be fetched.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
     #[error(transparent)]
-    Request(#[from] web::Error),
+    Request(#[from] warren_web::Error),
     #[error("{url}: the answer has the status {status}")]
     Status { url: String, status: u16 },
     #[error("{url}: the answer is not JSON")]
@@ -35,7 +37,13 @@ pub struct Endpoints {
 /// Creates an HTTP client with the TLS settings and the time limit for the provider.
 pub fn provider_http_client(settings: &OAuth2) -> anyhow::Result<Client> {
     let timeout = Duration::from_millis(settings.timeout_ms);
-    Client::new(&settings.tls, timeout, timeout).context("oauth2.tls_*")
+    let limits = Limits {
+        connect_timeout: timeout,
+        request_timeout: timeout,
+        response_bytes_max: HTTP_RESPONSE_BYTES_MAX,
+    };
+    let tls = Credentials::load_for_client(settings.tls.clone()).context("oauth2.tls_*")?;
+    Ok(Client::new(Some(tls), limits))
 }
 
 /// The URL of the discovery document of `issuer`, with the configured path and parameters.
@@ -85,7 +93,7 @@ pub async fn discover_endpoints(
 
 /// Fetches the JSON document at `url`. Any status but 200 is an error.
 pub(super) async fn get_json(client: &Client, url: &str) -> Result<Value, FetchError> {
-    let (status, body) = client.get(url, &[]).await?;
+    let Response { status, body } = client.get(url, &[]).await?;
 
     let url = redact_url(&url.parse().unwrap_or_default());
     if status != 200 {

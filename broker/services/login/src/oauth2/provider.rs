@@ -14,10 +14,10 @@ use warren_cluster::metrics::register;
 use warren_config::auth::oauth2::OAuth2;
 use warren_machines::auth::DenialReason;
 use warren_session::logins::LoginTrace;
+use warren_web::Client;
 
 use super::discovery::{FetchError, discover_endpoints, get_json, provider_http_client};
 use super::key::VerificationKey;
-use crate::web::Client;
 
 /// The minimum time between the starts of two fetches. Any unauthenticated client can cause a
 /// fetch, by sending a token with an unknown key id.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix_rt::task::JoinHandle;
-use hyper::Method;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 use warren_api::Cause;
@@ -17,6 +16,7 @@ use warren_machines::metadata::migration::{CopiedMessages, Migration, Stage};
 use warren_machines::metadata::{Change, Kind, SetPermissions};
 use warren_model::name::VhostName;
 use warren_session::session::host::NodeServices;
+use warren_web::Method;
 
 use super::source::{Api, TIMEOUT, all, path};
 use super::survey::{Listing, SHOVEL_USER};

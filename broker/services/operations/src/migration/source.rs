@@ -3,28 +3,24 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::Method;
-use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::time::timeout;
 use warren_api::Cause;
-use warren_bridge::migration::{self, Probe, open_socket};
+use warren_bridge::migration::{self, Probe, load_credentials};
 use warren_codec::uri::Uri;
 use warren_machines::metadata::migration::SourceBroker;
 use warren_model::name::percent_encode;
 use warren_proto::tls::Settings;
+use warren_web::{Client, Limits, Method, Request, Retry};
 
 use super::refused;
 use crate::Failure;
 
 /// How long the source has to answer. Exporting the definitions of 100,000 queues takes it seconds.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
-/// Includes the TLS handshake, which can take a busy RabbitMQ seconds.
+/// How long a busy RabbitMQ may take to accept a connection, or to close one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 const CONCURRENT_CALLS_MAX: usize = 8;
@@ -305,12 +301,8 @@ impl Api {
         let mut failure = String::new();
         for at in (first..first + urls.len()).map(|at| at % urls.len()) {
             self.current.set(at);
-            let answer = timeout(
-                TIMEOUT,
-                Box::pin(self.exchange(&urls[at], &method, path, &body)),
-            )
-            .await;
-            failure = match answer.context("it does not answer").flatten() {
+            let answer = Box::pin(self.exchange(&urls[at], &method, path, &body)).await;
+            failure = match answer {
                 Ok((404, _)) => return Ok(None),
                 Ok((200..300, answer)) if method != Method::GET || !answer.is_null() => {
                     return Ok(Some(answer));
@@ -323,7 +315,7 @@ impl Api {
                 }
                 Ok((code, Value::Null)) => format!("status {code}, without JSON"),
                 Ok((code, answer)) => format!("status {code}: {:.200}", text(&answer, "reason")),
-                Err(error) => format!("{error:#}"),
+                Err(reason) => reason,
             };
         }
         Err(Failure::new(
@@ -332,41 +324,50 @@ impl Api {
         ))
     }
 
+    /// Sends one request to the node at `url`. Returns the status and the JSON of its response, or
+    /// the reason why there is none.
     async fn exchange(
         &self,
         url: &str,
         method: &Method,
         path: &str,
         body: &Option<Value>,
-    ) -> anyhow::Result<(u16, Value)> {
-        let uri = parse(url).map_err(anyhow::Error::msg)?;
-        let socket = timeout(CONNECT_TIMEOUT, open_socket(&uri, &self.tls))
+    ) -> Result<(u16, Value), String> {
+        let uri = parse(url)?;
+        // Each URL has its own TLS settings in its query, so each request has its own client.
+        let tls = load_credentials(&uri, &self.tls)
             .await
-            .context("it cannot be reached")?;
-        let socket = TokioIo::new(socket.map_err(anyhow::Error::msg)?);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(socket).await?;
-        // The task ends when the sender and the response are dropped.
-        actix_rt::spawn(connection);
+            .map_err(|error| error.text)?;
+        let limits = Limits {
+            connect_timeout: CONNECT_TIMEOUT,
+            request_timeout: TIMEOUT,
+            response_bytes_max: ANSWER_BYTES_MAX,
+        };
+        let client = Client::new(tls, limits);
+
+        let scheme = if uri.is_tls { "https" } else { "http" };
         let login = BASE64_STANDARD.encode(format!("{}:{}", self.source.user, self.password));
-        let request = hyper::Request::builder()
+        let head = Request::builder()
             .method(method)
-            .uri(format!("{}/api/{path}", uri.vhost))
-            .header("host", uri.address())
+            .uri(format!(
+                "{scheme}://{}{}/api/{path}",
+                uri.address(),
+                uri.vhost
+            ))
             .header("authorization", format!("Basic {login}"))
             .header("content-type", "application/json")
-            .header("x-reason", "the vhost has moved to another broker")
-            .body(Full::<Bytes>::from(
-                body.as_ref().map(Value::to_string).unwrap_or_default(),
-            ))?;
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX)
-            .collect()
-            .await
-            .map_err(|error| anyhow!(error))?;
-        Ok((
-            head.status.as_u16(),
-            serde_json::from_slice(&body.to_bytes()).unwrap_or_default(),
-        ))
+            .header("x-reason", "the vhost has moved to another broker");
+        let body = body.as_ref().map(Value::to_string).unwrap_or_default();
+
+        match client.send(head, body, Retry::Never).await {
+            Ok(response) => {
+                let answer = serde_json::from_slice(&response.body).unwrap_or_default();
+                Ok((response.status, answer))
+            }
+            Err(warren_web::Error::Transport { cause, .. }) => Err(cause),
+            Err(warren_web::Error::Timeout { .. }) => Err("it does not answer".to_owned()),
+            Err(error) => Err(error.to_string()),
+        }
     }
 }
 

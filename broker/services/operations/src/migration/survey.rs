@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::{join_all, join4, try_join4};
-use hyper::Method;
 use serde_json::Value;
 use tokio::time::timeout;
 use warren_api::Cause;
@@ -17,6 +16,7 @@ use warren_machines::metadata::migration::{Migration, SourceBroker, Stage};
 use warren_proto::GroupId;
 use warren_proto::record::Command;
 use warren_session::session::describe::ConnectionInfo;
+use warren_web::Method;
 
 use super::source::{Api, TIMEOUT, all, items, path, text};
 use crate::bridges;

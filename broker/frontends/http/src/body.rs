@@ -9,6 +9,7 @@ use std::future::poll_fn;
 use std::io::{self, Read as _, Write as _};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::OnceLock;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -161,6 +162,40 @@ fn gzipped(chunks: Chunks) -> Chunks {
         )))
     });
     gzipped.boxed_local()
+}
+
+/// A body that never changes, and that all its responses share.
+pub(crate) struct StaticBody {
+    plain: Bytes,
+    gzip: OnceLock<Bytes>,
+}
+
+impl StaticBody {
+    pub(crate) fn new(plain: impl Into<Bytes>) -> Self {
+        Self {
+            plain: plain.into(),
+            gzip: OnceLock::new(),
+        }
+    }
+
+    /// 200 with this body, in the encoding that suits a request with these headers.
+    pub(crate) fn response_for(&self, request: &HeaderMap) -> Response {
+        if accepts_gzip(request) {
+            Response::compressed(self.gzip().clone())
+        } else {
+            Response::text(self.plain.clone())
+        }
+    }
+
+    /// The body in gzip format. It is compressed once, on first use, so the best level is
+    /// affordable.
+    pub(crate) fn gzip(&self) -> &Bytes {
+        self.gzip.get_or_init(|| {
+            let mut gzip = GzEncoder::new(Vec::new(), Compression::best());
+            gzip.write_all(&self.plain).expect("it writes to memory");
+            Bytes::from(gzip.finish().expect("it writes to memory"))
+        })
+    }
 }
 
 /// A response body for hyper.

@@ -5,19 +5,15 @@
 //! or data. The endpoints that it needs beyond RabbitMQ's API are under `/api/warren`, with their
 //! handlers in the submodules.
 
-use std::io::Write as _;
-use std::sync::{LazyLock, OnceLock};
+use std::sync::LazyLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::Bytes;
-use flate2::Compression;
-use flate2::write::GzEncoder;
 use hyper::HeaderMap;
 use include_dir::{Dir, include_dir};
 use sha2::{Digest as _, Sha256};
 
-use super::body::{accepts_gzip, listed};
+use super::body::{StaticBody, listed};
 use super::response::Response;
 
 pub(super) mod inspect;
@@ -31,10 +27,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 struct File {
     path: &'static str,
-    content: &'static [u8],
+    body: StaticBody,
     /// A weak ETag, because the body may be sent compressed.
     etag: String,
-    gzip: OnceLock<Bytes>,
 }
 
 /// Cargo notices a changed file, but a new one only with the next change of another file.
@@ -54,21 +49,9 @@ impl File {
         let etag = format!("W/\"{}\"", URL_SAFE_NO_PAD.encode(&digest[..12]));
         Self {
             path,
-            content,
+            body: StaticBody::new(content),
             etag,
-            gzip: OnceLock::new(),
         }
-    }
-
-    /// The content in gzip format. It is compressed once, on first use, so the best level is
-    /// affordable.
-    fn gzip(&self) -> Bytes {
-        let compress = || {
-            let mut gzip = GzEncoder::new(Vec::new(), Compression::best());
-            gzip.write_all(self.content).expect("it writes to memory");
-            Bytes::from(gzip.finish().expect("it writes to memory"))
-        };
-        self.gzip.get_or_init(compress).clone()
     }
 
     fn content_type(&self) -> &'static str {
@@ -89,25 +72,26 @@ pub(super) fn get(path: &str, headers: &HeaderMap) -> Option<Response> {
         path => path,
     };
     let file = FILES.iter().find(|file| file.path == path)?;
-    let answer = match listed(headers, "if-none-match").any(|etag| etag == file.etag) {
-        true => Response::text(Bytes::new()).with_status(304),
-        false if accepts_gzip(headers) => Response::compressed(file.gzip()),
-        false => Response::text(file.content),
+
+    let is_cached = listed(headers, "if-none-match").any(|etag| etag == file.etag);
+    let response = if is_cached {
+        Response::empty(304)
+    } else {
+        file.body.response_for(headers)
     };
-    let answer = answer
+    let mut response = response
         .with("content-type", file.content_type())
         .with("etag", &file.etag)
         .with("x-content-type-options", "nosniff");
+
     // Only the HTML page needs the content security policy, which also covers everything that the
     // page loads.
-    let is_page = file.path == "index.html";
-    Some(if is_page {
-        answer
+    if file.path == "index.html" {
+        response = response
             .with("content-security-policy", POLICY)
-            .with("referrer-policy", "no-referrer")
-    } else {
-        answer
-    })
+            .with("referrer-policy", "no-referrer");
+    }
+    Some(response)
 }
 
 #[cfg(test)]
@@ -134,8 +118,9 @@ mod tests {
 
     #[test]
     fn every_file_of_the_folder_is_served() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
-        let (mut folders, mut found) = (vec![root.clone()], BTreeSet::new());
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../console");
+        let mut folders = vec![root.clone()];
+        let mut found = BTreeSet::new();
         while let Some(folder) = folders.pop() {
             for entry in std::fs::read_dir(folder).expect("the folder is there") {
                 let path = entry.expect("the folder can be read").path();
@@ -200,10 +185,13 @@ mod tests {
         };
         let first: Vec<&File> = FILES.iter().filter(is_first).collect();
         assert!(first.len() > 10, "{} files", first.len());
-        let sum: usize = first.iter().map(|file| file.gzip().len()).sum();
+        let sum: usize = first.iter().map(|file| file.body.gzip().len()).sum();
         assert!(sum < 100_000, "{sum} bytes");
         for file in first.iter().filter(|file| file.path.ends_with(".js")) {
-            let text = std::str::from_utf8(file.content).expect("scripts are text");
+            let text = FOLDER
+                .get_file(file.path)
+                .and_then(|file| file.contents_utf8())
+                .expect("scripts are text");
             let (folder, name) = file.path.rsplit_once('/').unwrap_or(("", file.path));
             for import in text.replace("from \"", "from\"").split("from\"").skip(1) {
                 let import = import.split('"').next().unwrap_or_default();

@@ -4,10 +4,9 @@
 
 use super::console::{inspect, messages as browsing, queues as queue_table, replay, search};
 use super::routes::LegacyRoute;
-use super::sign_in::provider;
 use super::{
-    bindings, bridges, cluster, connections, definitions, description, exchanges, health, messages,
-    policies, queues, replicas, sign_in, verbs, vhosts,
+    bindings, bridges, cluster, connections, definitions, exchanges, health, messages, policies,
+    queues, replicas, verbs, vhosts,
 };
 use crate::routes;
 
@@ -27,7 +26,6 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     small PUT "/feature-flags/{flag}/enable" Administrator verbs::run("enable_feature_flag", "") "Enable a feature flag";
     small GET "/deprecated-features" Management cluster::deprecated_features "Deprecated features";
     small GET "/deprecated-features/used" Management cluster::nothing "Deprecated features in use";
-    small GET "/auth" Anybody provider::settings "Settings of single sign-on";
     small GET "/auth/attempts/{node}" Monitoring cluster::auth_attempts "Logins by protocol";
     small DELETE "/auth/attempts/{node}" Administrator cluster::reset_auth_attempts "Count logins anew";
     small GET "/auth/attempts/{node}/source" Monitoring cluster::auth_attempts_by_source "Logins by address and user";
@@ -129,11 +127,6 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     heavy GET "/all-configuration" Administrator definitions::export "The older name of definitions";
     large POST "/all-configuration" Administrator definitions::import "The older name of definitions";
 
-    small POST "/warren/session" Management sign_in::begin "Exchange the password for a bearer token that expires";
-    small DELETE "/warren/session" Anybody sign_in::end "Invalidate the console's bearer token that this request has";
-    small POST "/warren/oauth/start" Anybody provider::start "Begin a sign-in through the OAuth 2 provider";
-    small POST "/warren/oauth/finish" Anybody provider::finish "Exchange the provider's code for a bearer token";
-    small POST "/warren/oauth/renew" Anybody provider::renew "Renew that token";
     small GET "/warren/about" Management cluster::about "The cluster's name, and Warren's version on this node";
     small GET "/warren/events" Monitoring verbs::all("list_events") "What happened in the cluster lately";
     small GET "/warren/warnings" Administrator verbs::all("list_warnings") "The latest warnings and errors in the log of each node that answers";
@@ -194,6 +187,4 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     small GET "/healthchecks/node/{node}" Management health::node "An older check of a node";
     small GET "/aliveness-test/{vhost}" Management health::aliveness "A channel can be opened in the virtual host";
 
-    small GET "/" Anybody description::get "This description, as OpenAPI";
-    small GET "/warren/openapi.json" Anybody description::get "This description, as OpenAPI";
 };

@@ -16,6 +16,9 @@
 //! handler of its own. Message statistics come from `statistics`, which sums the counters of all
 //! nodes.
 
+use std::cell::OnceCell;
+use std::sync::Arc;
+
 use warren_config::{Config, HttpRules};
 use warren_machines::auth::HttpCaller;
 use warren_model::types::Table;
@@ -24,10 +27,12 @@ use warren_operations::user_sessions as client;
 use warren_session::internal::Client;
 use warren_session::session::{Limits, Refusal, Request};
 
+use self::body::StaticBody;
 use self::cache::Caches;
 use self::permits::Budget;
 use self::request::{Call, Fields};
 use self::response::Response;
+use self::route::Route;
 use self::sign_in::provider::Provider;
 
 pub mod access;
@@ -80,6 +85,9 @@ pub struct Api {
     /// nobody else.
     remote_budget: Budget,
     provider: Option<Provider>,
+    routes: Vec<Arc<Route>>,
+    /// The OpenAPI description of `routes`, once a client has asked for it.
+    description: OnceCell<StaticBody>,
 }
 
 impl Api {
@@ -93,6 +101,8 @@ impl Api {
             budget: Budget::new(rules.body_size_max),
             rules,
             provider,
+            routes: routes::table(),
+            description: OnceCell::new(),
         }
     }
 

@@ -2,6 +2,8 @@
 //!
 //! Rows are rendered one at a time and streamed, so that a long list takes little memory.
 
+use schemars::JsonSchema;
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 use warren_api::listing::Rows;
 pub(super) use warren_api::listing::sorted;
@@ -35,6 +37,46 @@ impl Row {
             Self::Json(text) => warren_api::json::read(&text).unwrap_or_default(),
         }
     }
+}
+
+/// The parameters of a list's query.
+#[derive(JsonSchema)]
+#[expect(
+    dead_code,
+    reason = "it describes them for OpenAPI; each is read where it is used"
+)]
+pub(crate) struct ListQuery {
+    /// The number of the page to show, from 1. Without it, the response is the whole list.
+    #[schemars(range(min = 1))]
+    page: Option<usize>,
+    /// The number of rows on a page; 100 by default.
+    #[schemars(range(min = 1, max = PAGE_SIZE_MAX))]
+    page_size: Option<usize>,
+    /// With `page`: keeps only the rows whose name contains this, ignoring case.
+    name: Option<String>,
+    /// Whether `name` is a regular expression.
+    use_regex: Option<bool>,
+    /// The field to sort by, such as `message_stats.publish`.
+    sort: Option<String>,
+    /// Whether the order is reversed.
+    sort_reverse: Option<bool>,
+    /// The fields to show, such as `name,message_stats.publish`. All others are left out, also
+    /// those that the response's schema requires.
+    columns: Option<String>,
+}
+
+/// The fields of a page that come before its `items`.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct PageCounts {
+    /// The number of rows that match `name`, on all pages.
+    filtered_count: usize,
+    /// The number of rows on this page.
+    item_count: usize,
+    page: usize,
+    page_count: usize,
+    page_size: usize,
+    /// The number of rows, whether or not they match `name`.
+    total_count: usize,
 }
 
 /// The requested page.
@@ -174,11 +216,17 @@ pub(super) async fn answer_sorted(
         return Err(Response::error(400, "page_out_of_range", text));
     }
     let shown = &items[from.min(filtered)..filtered.min(from.saturating_add(size))];
-    let count = shown.len();
-    let pages = filtered.div_ceil(size);
-    let head = format!(
-        r#"{{"filtered_count":{filtered},"item_count":{count},"page":{number},"page_count":{pages},"page_size":{size},"total_count":{total},"items":"#
-    );
+    let mut head = warren_api::json::write(&PageCounts {
+        filtered_count: filtered,
+        item_count: shown.len(),
+        page: number,
+        page_count: filtered.div_ceil(size),
+        page_size: size,
+        total_count: total,
+    });
+    // The items replace the closing brace.
+    head.pop();
+    head.push_str(r#","items":"#);
     let mut text = rows(call, head.into_bytes(), shown, &columns, row).await;
     text.push(b'}');
     Ok(Response::text(text))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-pub(super) use warren_api::log_limit::may_log;
+use warren_api::log_limit::may_log;
 use warren_directory::clock;
 use warren_machines::auth::{
     BackendKind, Credentials, DenialReason, HttpCaller, Password, Principal, may_connect_from,
@@ -18,7 +18,12 @@ use warren_session::logins::LoginTrace;
 
 use super::Api;
 use super::response::Response;
-use super::sign_in::{self, sealed};
+use super::sign_in::{sealed, signed};
+
+/// How much of a refused user name is logged. A stranger chooses it, and it may be a misplaced token.
+const LOGGED_NAME_CHARS_MAX: usize = 128;
+/// How much of the reason for a refusal is logged. It may quote the name.
+const LOGGED_REASON_CHARS_MAX: usize = 512;
 
 /// The authenticated user of a request.
 #[derive(Clone, Debug)]
@@ -28,6 +33,12 @@ pub(super) struct Login {
     /// password is checked. Otherwise, if the password changes meanwhile, the old one could get a
     /// token that is bound to the new one.
     pub(super) account: Option<Arc<User>>,
+}
+
+/// The contents of a header for basic authentication.
+pub(super) struct BasicCredentials {
+    pub(super) user: String,
+    pub(super) password: String,
 }
 
 impl Api {
@@ -42,43 +53,49 @@ impl Api {
     ) -> Result<Login, Response> {
         let Some(header) = header else {
             let scheme = if takes_basic { "Basic" } else { "Bearer" };
-            return Err(refused().with(
-                "www-authenticate",
-                format!(r#"{scheme} realm="RabbitMQ Management""#),
-            ));
+            let challenge = format!(r#"{scheme} realm="RabbitMQ Management""#);
+            return Err(refused().with("www-authenticate", challenge));
         };
+
         if let Some(token) = bearer(header) {
+            let principal = self.check_bearer(peer, vhost, token).await?;
             return Ok(Login {
-                user: self.admit(self.check_bearer(peer, vhost, token).await?, peer)?,
+                user: self.admit(principal, peer)?,
                 account: None,
             });
         }
-        let (name, password) = basic(header).ok_or_else(refused)?;
+
+        let typed = basic(header).ok_or_else(refused)?;
         if !takes_basic {
-            return Err(Response::not_authorised(
-                "HTTP access denied: basic auth disabled",
-            ));
+            let reason = "HTTP access denied: basic auth disabled";
+            log_refusal(peer, &typed.user, reason);
+            return Err(Response::not_authorised(reason));
         }
-        let account = self.broker.view().user(&name);
-        let outcome = self
-            .broker
-            .logins()
-            .log_in(
-                self.broker.view(),
-                &credentials(peer, vhost, &name, &password),
-            )
-            .await;
-        let counted = outcome
-            .as_ref()
-            .map_or(name.as_str(), |principal| principal.name.as_str());
-        self.broker
-            .own_statistics()
-            .count_http_login(peer, counted, outcome.is_ok());
-        let principal = outcome.map_err(|error| refused_because(peer, &error.to_string()))?;
-        Ok(Login {
-            account: account.filter(|_| principal.is_fully_internal_user()),
-            user: self.admit(principal, peer)?,
-        })
+        self.check_password(&credentials(peer, vhost, &typed.user, &typed.password))
+            .await
+    }
+
+    async fn check_password(&self, credentials: &Credentials) -> Result<Login, Response> {
+        let peer = credentials.client_address;
+        let view = self.broker.view();
+        let statistics = self.broker.own_statistics();
+
+        let mut account = view.user(&credentials.user);
+        let principal = match self.broker.logins().log_in(view, credentials).await {
+            Ok(principal) => principal,
+            Err(error) => {
+                statistics.count_http_login(peer, &credentials.user, false);
+                log_refusal(peer, &credentials.user, &error.to_string());
+                return Err(refused());
+            }
+        };
+        statistics.count_http_login(peer, &principal.name, true);
+
+        if !principal.is_fully_internal_user() {
+            account = None;
+        }
+        let user = self.admit(principal, peer)?;
+        Ok(Login { user, account })
     }
 
     async fn check_bearer(
@@ -88,43 +105,37 @@ impl Api {
         token: &str,
     ) -> Result<Principal, Response> {
         let catalog = self.broker.catalog();
-        if let Some((user, _)) = sign_in::verify(&catalog, token, clock::now_ms()) {
-            let is_in_chain = self
-                .broker
-                .logins()
-                .http_chain
-                .contains(&BackendKind::Internal.into());
-            return is_in_chain
-                .then(|| Principal::internal_user(user.name.clone()))
-                .ok_or_else(refused);
+        if let Some(valid) = signed::verify(&catalog, token, clock::now_ms()) {
+            let chain = &self.broker.logins().http_chain;
+            if !chain.contains(&BackendKind::Internal.into()) {
+                return Err(refused());
+            }
+            return Ok(Principal::internal_user(valid.user.name.clone()));
         }
-        if let Some(sealed::Token {
-            sign_in,
-            authn,
-            user,
-            secret,
-        }) = sealed::open(&catalog, token)
-        {
-            sign_in.check(&catalog, clock::now_ms())?;
-            let principal = self
-                .try_backend(authn, &credentials(peer, vhost, &user, &secret))
-                .await?;
-            return (principal.user_key() == sign_in.user_key)
-                .then_some(principal)
-                .ok_or_else(refused);
+
+        if let Some(token) = sealed::open::<sealed::Token>(&catalog, token) {
+            token.sign_in.check(&catalog, clock::now_ms())?;
+            let credentials = credentials(peer, vhost, &token.user, &token.secret);
+            let principal = self.try_backend(token.authn, &credentials).await?;
+            if principal.user_key() != token.sign_in.user_key {
+                return Err(refused());
+            }
+            return Ok(principal);
         }
-        // A stranger learns nothing about the provider's health.
-        let outcome = self
-            .try_backend(BackendKind::OAuth2, &credentials(peer, None, "", token))
-            .await
-            .map_err(|_| refused());
-        let counted = outcome
-            .as_ref()
-            .map_or("", |principal| principal.name.as_str());
-        self.broker
-            .own_statistics()
-            .count_http_login(peer, counted, outcome.is_ok());
-        outcome
+
+        let credentials = credentials(peer, None, "", token);
+        let statistics = self.broker.own_statistics();
+        match self.try_backend(BackendKind::OAuth2, &credentials).await {
+            Ok(principal) => {
+                statistics.count_http_login(peer, &principal.name, true);
+                Ok(principal)
+            }
+            // A stranger learns nothing about the provider's health.
+            Err(_) => {
+                statistics.count_http_login(peer, "", false);
+                Err(refused())
+            }
+        }
     }
 
     /// Tries only the entries of the chain whose logins `authn` checks, so that no other server
@@ -134,38 +145,47 @@ impl Api {
         authn: BackendKind,
         credentials: &Credentials,
     ) -> Result<Principal, Response> {
-        let (logins, mut last) = (self.broker.logins(), None);
+        let logins = self.broker.logins();
+        let trace = LoginTrace::default();
+        let mut denial = None;
         for pair in logins.http_chain.iter().filter(|pair| pair.authn == authn) {
-            match logins
-                .try_backend_pair(
-                    self.broker.view(),
-                    *pair,
-                    credentials,
-                    &LoginTrace::default(),
-                )
-                .await
-            {
+            let attempt = logins.try_backend_pair(self.broker.view(), *pair, credentials, &trace);
+            match attempt.await {
                 Ok(principal) => return Ok(principal),
-                Err(_) if matches!(last, Some(DenialReason::NoUsableAnswer(_))) => {}
-                Err(error) => last = Some(error.denial),
+                // A backend's failure outweighs later refusals: that backend might have accepted.
+                Err(_) if matches!(denial, Some(DenialReason::NoUsableAnswer(_))) => {}
+                Err(error) => denial = Some(error.denial),
             }
         }
-        Err(match last {
-            Some(DenialReason::NoUsableAnswer(reason)) => backend_failed(&reason),
-            Some(denial) => refused_because(credentials.client_address, &denial.to_string()),
-            None => refused(),
-        })
+
+        match denial {
+            Some(DenialReason::NoUsableAnswer(reason)) => {
+                Err(warren_api::backend_failed(&reason).into())
+            }
+            Some(denial) => {
+                log_refusal(
+                    credentials.client_address,
+                    &credentials.user,
+                    &denial.to_string(),
+                );
+                Err(refused())
+            }
+            None => Err(refused()),
+        }
     }
 
-    /// Checks what the chain leaves to its callers.
+    /// Checks what the chain leaves to its callers: the expiry, and the client's address.
     pub(super) fn admit(&self, principal: Principal, peer: IpAddr) -> Result<HttpCaller, Response> {
         if principal.has_expired(clock::now_ms()) {
+            log_refusal(peer, &principal.name, "the credentials have expired");
             return Err(refused());
         }
-        if !may_connect_from(&principal.name, peer, &self.limits().loopback_users) {
-            return Err(Response::not_authorised(
-                "User can only log in via localhost",
-            ));
+
+        let loopback_users = &self.broker.user_sessions()?.limits().loopback_users;
+        if !may_connect_from(&principal.name, peer, loopback_users) {
+            let reason = "User can only log in via localhost";
+            log_refusal(peer, &principal.name, reason);
+            return Err(Response::not_authorised(reason));
         }
         Ok(HttpCaller::new(principal, peer, &self.broker.catalog()))
     }
@@ -192,17 +212,15 @@ pub(super) fn refused() -> Response {
     Response::error(401, "not_authorized", "Not_Authorized")
 }
 
-fn refused_because(peer: IpAddr, reason: &str) -> Response {
-    if may_log() {
-        tracing::info!(%peer, %reason, "a login to the HTTP API was refused");
+/// Logs a refused login, unless too many have been logged in this second.
+pub(super) fn log_refusal(peer: IpAddr, user: &str, reason: &str) {
+    if !may_log() {
+        return;
     }
-    refused()
-}
-
-/// 503, for a user who has proved who it is. The reason may name internal servers, so only the log
-/// has it.
-pub(super) fn backend_failed(reason: &str) -> Response {
-    warren_api::backend_failed(reason).into()
+    // The log quotes and escapes fields that are strings.
+    let user: String = user.chars().take(LOGGED_NAME_CHARS_MAX).collect();
+    let reason: String = reason.chars().take(LOGGED_REASON_CHARS_MAX).collect();
+    tracing::info!(%peer, user, reason, "a login to the HTTP API was refused");
 }
 
 /// The value of an `Authorization` header that has this scheme.
@@ -215,9 +233,11 @@ pub(super) fn bearer(header: &str) -> Option<&str> {
     value_of("bearer", header)
 }
 
-/// User and password of Basic authentication.
-pub(super) fn basic(header: &str) -> Option<(String, String)> {
+pub(super) fn basic(header: &str) -> Option<BasicCredentials> {
     let text = String::from_utf8(BASE64.decode(value_of("basic", header)?).ok()?).ok()?;
     let (user, password) = text.split_once(':')?;
-    Some((user.to_owned(), password.to_owned()))
+    Some(BasicCredentials {
+        user: user.to_owned(),
+        password: password.to_owned(),
+    })
 }

@@ -3,7 +3,9 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
 use warren_api::{Cause, Failure};
 use warren_operations::user_sessions;
 use warren_session::session::Refusal;
@@ -30,8 +32,22 @@ pub struct Response {
 /// A handler's result. The error is a response too, so that `?` returns it to the client.
 pub type Handled = Result<Response, Response>;
 
+/// The body of an error response. It always has both fields, because clients decode every error.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ErrorBody<'a> {
+    /// The kind of the error, such as `bad_request`.
+    error: &'a str,
+    /// What is wrong.
+    reason: &'a str,
+}
+
 impl Response {
     /// 200 with a document, written without spaces: scripts compare the text.
+    pub fn document(document: &impl Serialize) -> Self {
+        Self::text(warren_api::json::write(document))
+    }
+
+    /// 200 with a free-form document.
     pub fn json(value: &Value) -> Self {
         Self::text(value.to_string())
     }
@@ -56,7 +72,8 @@ impl Response {
         }
     }
 
-    fn empty(status: u16) -> Self {
+    /// A response without a body.
+    pub(super) fn empty(status: u16) -> Self {
         Self {
             status,
             ..Self::text(Bytes::new())
@@ -87,14 +104,14 @@ impl Response {
         self
     }
 
-    /// An error response. Its JSON always has the strings `error` and `reason`, because clients
-    /// decode every error.
+    /// An error response, with an [`ErrorBody`].
     pub(super) fn error(status: u16, error: &str, reason: impl AsRef<str>) -> Self {
-        let failure = Some(Box::new(Failure::invalid(reason.as_ref())));
+        let reason = reason.as_ref();
+        let failure = Some(Box::new(Failure::invalid(reason)));
         Self {
             status,
             failure,
-            ..Self::json(&json!({"error": error, "reason": reason.as_ref()}))
+            ..Self::document(&ErrorBody { error, reason })
         }
     }
 

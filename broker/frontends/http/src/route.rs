@@ -3,6 +3,8 @@
 //! A route takes the operation's fields from the path, and from the body of a `PUT` or a `POST`. A
 //! client cannot replace a name of the path through the body or the query. Who may call the route,
 //! and what it answers, follows from the operation's type.
+//!
+//! What exists only in HTTP, such as signing in, is an [`Endpoint`] instead of an operation.
 
 use std::marker::PhantomData;
 use std::rc::Rc;
@@ -10,7 +12,7 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use hyper::Method;
-use schemars::SchemaGenerator;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use warren_api::listing::Rows;
@@ -37,15 +39,48 @@ pub struct Route {
     /// Whether a request needs a permit, because its cost grows with the number of objects or
     /// messages.
     pub is_heavy: bool,
+    /// Whether the handler itself checks a bearer token, although `access` lets anybody in.
+    pub checks_own_token: bool,
     pub options: Options,
     pub handler: Handler,
 }
 
-/// What a route knows of its operation's type.
+/// What a route takes and what it responds with, for the OpenAPI description.
 pub struct Signature {
     pub name: &'static str,
+    /// Whether `name` is that of an [`Operation`], and not of an [`Endpoint`].
+    pub is_operation: bool,
     pub form: fn() -> Form,
     pub reply: fn(&mut SchemaGenerator) -> ReplyShape,
+    /// The parameters that the route's handler reads from the query itself.
+    pub handler_query: Option<fn() -> Form>,
+    /// The responses that do not follow from `reply`.
+    pub declared_responses: Vec<DeclaredResponse>,
+    /// The statuses that follow from `reply`, but that the route's handler never sends.
+    pub omitted_statuses: Vec<u16>,
+}
+
+/// A response of a route's handler.
+pub struct DeclaredResponse {
+    pub status: u16,
+    pub description: &'static str,
+    pub body: Option<fn(&mut SchemaGenerator) -> Schema>,
+    /// Whether it has the header `Location`.
+    pub has_location: bool,
+}
+
+/// A request that the HTTP front answers itself. As for an [`Operation`], the implementing struct
+/// is the request, and its doc comment is the route's description.
+pub(crate) trait Endpoint: DeserializeOwned + JsonSchema + 'static {
+    const NAME: &'static str;
+
+    /// Who may call the endpoint.
+    const ACCESS: Access;
+
+    /// Its schema describes the body of the response 200.
+    type Reply: JsonSchema + Into<Response>;
+
+    async fn handle(self, api: Rc<Api>, call: Call) -> Result<Self::Reply, Response>;
 }
 
 /// Where a route's fields come from, and how its reply is shown.
@@ -117,34 +152,88 @@ impl Routes {
         self.add(Method::DELETE, path, Taken::Nothing)
     }
 
+    /// Adds the route of an endpoint. Unless it is a `GET`, it takes its fields from the body.
+    pub(crate) fn endpoint<E: Endpoint>(
+        &mut self,
+        method: Method,
+        path: &'static str,
+    ) -> RouteOf<'_, E> {
+        let signature = Signature {
+            is_operation: false,
+            ..Signature::new(E::NAME, Form::of::<E>, |generator| {
+                ReplyShape::Document(generator.subschema_for::<E::Reply>())
+            })
+        };
+        let form = Form::of::<E>();
+        let handler: Handler = Arc::new(move |api, call| {
+            let request = api.read::<E>(&form, &call);
+            Box::pin(async move { Ok(request?.handle(api, call).await?.into()) })
+        });
+
+        let mut route = Route::new(method, path, E::ACCESS, signature, handler);
+        if route.method != Method::GET {
+            route.options.body = Taken::Remaining;
+        }
+        self.push(route)
+    }
+
     fn add<O: Operation>(
         &mut self,
         method: Method,
         path: &'static str,
         body: Taken,
     ) -> RouteOf<'_, O> {
-        let signature = Signature {
-            name: O::NAME,
-            form: Form::of::<O>,
-            reply: O::Reply::shape,
-        };
-        let route = self.0.push_mut(Route {
+        let signature = Signature::new(O::NAME, Form::of::<O>, O::Reply::shape);
+        let mut route = Route::new(method, path, O::ACCESS, signature, default_handler(O::NAME));
+        route.options.body = body;
+        self.push(route)
+    }
+
+    fn push<O>(&mut self, route: Route) -> RouteOf<'_, O> {
+        RouteOf {
+            route: self.0.push_mut(route),
+            operation: PhantomData,
+        }
+    }
+}
+
+impl Route {
+    fn new(
+        method: Method,
+        path: &'static str,
+        access: Access,
+        signature: Signature,
+        handler: Handler,
+    ) -> Self {
+        Self {
             method,
             path,
-            access: O::ACCESS,
+            access,
             summary: "",
             operation: Some(signature),
             takes_large_bodies: false,
             is_heavy: false,
-            options: Options {
-                body,
-                ..Options::default()
-            },
-            handler: default_handler(O::NAME),
-        });
-        RouteOf {
-            route,
-            operation: PhantomData,
+            checks_own_token: false,
+            options: Options::default(),
+            handler,
+        }
+    }
+}
+
+impl Signature {
+    fn new(
+        name: &'static str,
+        form: fn() -> Form,
+        reply: fn(&mut SchemaGenerator) -> ReplyShape,
+    ) -> Self {
+        Self {
+            name,
+            is_operation: true,
+            form,
+            reply,
+            handler_query: None,
+            declared_responses: Vec::new(),
+            omitted_statuses: Vec::new(),
         }
     }
 }
@@ -153,6 +242,67 @@ impl Routes {
 pub struct RouteOf<'a, O> {
     route: &'a mut Route,
     operation: PhantomData<O>,
+}
+
+/// These methods change only the OpenAPI description. They tell what a handler does beyond the
+/// types of its request and its reply.
+impl<O> RouteOf<'_, O> {
+    /// The handler may respond with this status, and a `T` as the body.
+    pub fn responds<T: JsonSchema>(self, status: u16, description: &'static str) -> Self {
+        self.declare(DeclaredResponse {
+            status,
+            description,
+            body: Some(SchemaGenerator::subschema_for::<T>),
+            has_location: false,
+        })
+    }
+
+    /// The handler may respond with this status, and no body.
+    pub fn responds_empty(self, status: u16, description: &'static str) -> Self {
+        self.declare(DeclaredResponse {
+            status,
+            description,
+            body: None,
+            has_location: false,
+        })
+    }
+
+    /// The response that was declared last has the header `Location`.
+    pub fn with_location(mut self) -> Self {
+        let last = self.signature().declared_responses.last_mut();
+        last.expect("a response is declared first").has_location = true;
+        self
+    }
+
+    /// The handler never responds with this status, although the reply's type says so.
+    pub fn never_responds(mut self, status: u16) -> Self {
+        self.signature().omitted_statuses.push(status);
+        self
+    }
+
+    /// The handler itself reads the fields of `Q` from the query.
+    pub fn handler_reads_query<Q: JsonSchema>(mut self) -> Self {
+        self.signature().handler_query = Some(Form::of::<Q>);
+        self
+    }
+
+    /// See [`Route::checks_own_token`].
+    pub fn checking_own_token(self) -> Self {
+        self.route.checks_own_token = true;
+        self
+    }
+
+    fn declare(mut self, response: DeclaredResponse) -> Self {
+        self.signature().declared_responses.push(response);
+        self
+    }
+
+    fn signature(&mut self) -> &mut Signature {
+        self.route
+            .operation
+            .as_mut()
+            .expect("the builder has set it")
+    }
 }
 
 impl<O: Operation> RouteOf<'_, O> {
@@ -233,14 +383,17 @@ impl<O: Operation> RouteOf<'_, O> {
     }
 
     /// Handles the request with a function, for a response that the reply's type does not tell. The
-    /// function calls [`Api::perform`].
+    /// function calls [`Api::perform`]. Describe such responses with [`Self::responds`].
     pub fn handler<F>(self, handle: impl Fn(Rc<Api>, Call, O) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Handled> + 'static,
     {
-        self.route.handler = Arc::new(move |api, call| match api.read(O::NAME, &call) {
-            Ok(operation) => Box::pin(handle(api, call, operation)),
-            Err(response) => Box::pin(std::future::ready(Err(response))),
+        self.route.handler = Arc::new(move |api, call| {
+            let form = api.operation(O::NAME).form();
+            match api.read(form, &call) {
+                Ok(operation) => Box::pin(handle(api, call, operation)),
+                Err(response) => Box::pin(std::future::ready(Err(response))),
+            }
         });
         self
     }
@@ -273,8 +426,7 @@ impl Api {
         operation.expect("the server has checked at its start that each route has its operation")
     }
 
-    fn read<O: DeserializeOwned>(&self, name: &str, call: &Call) -> Result<O, Response> {
-        let form = self.operation(name).form();
+    fn read<O: DeserializeOwned>(&self, form: &Form, call: &Call) -> Result<O, Response> {
         Ok(form.read(self.fields_for(form, call)?)?)
     }
 
@@ -332,6 +484,16 @@ pub struct Parameter<'a> {
     pub field: &'a warren_api::Field,
 }
 
+impl<'a> Parameter<'a> {
+    /// The parameter that has the field's own name.
+    pub fn of(field: &'a warren_api::Field) -> Self {
+        Self {
+            key: &field.name,
+            field,
+        }
+    }
+}
+
 impl Taken {
     /// The fields of `form` that this selects. `is_in_path` tells those that the path sets.
     ///
@@ -355,11 +517,7 @@ impl Taken {
             Self::Named(keys) => keys.iter().map(named).collect(),
             Self::Remaining => {
                 let remaining = form.fields.iter().filter(|field| !is_in_path(&field.name));
-                let parameters = remaining.map(|field| Parameter {
-                    key: &field.name,
-                    field,
-                });
-                parameters.collect()
+                remaining.map(Parameter::of).collect()
             }
         }
     }

@@ -3,6 +3,7 @@
 //! The OpenAPI description and the responses to `OPTIONS` are also generated from this table.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 pub use hyper::Method;
@@ -21,6 +22,7 @@ mod clients;
 mod cluster;
 mod definitions;
 mod events;
+mod front;
 mod health;
 mod inspection;
 mod messages;
@@ -52,6 +54,10 @@ impl Route {
         self.path
             .split('/')
             .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'))
+    }
+
+    pub(super) fn has_placeholder(&self, name: &str) -> bool {
+        self.placeholders().any(|placeholder| placeholder == name)
     }
 
     /// Whether the route needs credentials only because the operator has said so.
@@ -113,12 +119,14 @@ macro_rules! routes {
 
 /// All routes.
 pub(super) fn all() -> impl Iterator<Item = &'static Route> {
-    static TABLE: std::sync::LazyLock<Vec<Route>> = std::sync::LazyLock::new(table);
-    TABLE.iter()
+    static TABLE: std::sync::LazyLock<Vec<Arc<Route>>> = std::sync::LazyLock::new(table);
+    TABLE.iter().map(Arc::as_ref)
 }
 
-fn table() -> Vec<Route> {
+/// Builds the route table.
+pub(crate) fn table() -> Vec<Arc<Route>> {
     let mut routes = Routes::default();
+    front::add(&mut routes);
     accounts::add(&mut routes);
     cluster::add(&mut routes);
     nodes::add(&mut routes);
@@ -146,11 +154,12 @@ fn table() -> Vec<Route> {
             operation: None,
             takes_large_bodies: legacy.takes_large_bodies,
             is_heavy: legacy.is_heavy,
+            checks_own_token: false,
             options: Options::default(),
             handler: std::sync::Arc::new(legacy.handler),
         });
     }
-    routes.0
+    routes.0.into_iter().map(Arc::new).collect()
 }
 
 /// The maximum number of segments in a path. No route needs more, even if a proxy has decoded a

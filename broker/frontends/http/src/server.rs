@@ -43,7 +43,8 @@ use super::request::{Call, parameters, segments};
 use super::response::{Handled, Response};
 use super::route::Route;
 use super::routes::{self, Found};
-use super::sign_in::provider::{self, Provider};
+use super::sign_in::oauth;
+use super::sign_in::provider::Provider;
 use super::stream::{self, Repair};
 use super::{Api, actions, console, metrics, origins};
 use warren_operations::events;
@@ -95,7 +96,7 @@ pub fn start(
     for operation in routes::all().filter_map(|route| route.operation.as_ref()) {
         let name = operation.name;
         assert!(
-            broker.handlers().by_name(name).is_some(),
+            !operation.is_operation || broker.handlers().by_name(name).is_some(),
             "the operation {name} has no handler"
         );
     }
@@ -389,10 +390,8 @@ impl Server {
                 let answer = Response::text(Bytes::new()).with_status(301);
                 return Ok(answer.with("location", format!("{last}/")));
             }
-            if path.strip_prefix('/') == Some(provider::CALLBACK) {
-                return Ok(provider::callback(
-                    request.uri().query().unwrap_or_default(),
-                ));
+            if path.strip_prefix('/') == Some(oauth::CALLBACK) {
+                return Ok(oauth::callback(request.uri().query().unwrap_or_default()));
             }
             // Load balancers request `/` without credentials and expect 200.
             if let Some(file) = console::get(path, request.headers()) {

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use warren_machines::auth::{BackendKind, UserKey};
 use warren_machines::metadata::{Catalog, Change};
 
-use super::{BASE64, mac, new_id, no_key};
+use super::signed::{mac, new_id};
+use super::{BASE64, no_key};
 use crate::login::refused;
 use crate::response::Response;
 
@@ -62,11 +63,8 @@ impl SignIn {
         now_ms: u64,
         lifetime_s: u64,
     ) -> Result<Self, Response> {
-        let hash = mac(
-            catalog,
-            &format!("bucket {} {}", user_key.0.name(), user_key.1),
-        )
-        .ok_or_else(no_key)?;
+        let (realm, name) = &user_key;
+        let hash = mac(catalog, &format!("bucket {} {name}", realm.name())).ok_or_else(no_key)?;
         let bucket = hash.finalize().into_bytes()[0];
         let id = new_id(&catalog.revoked_external_tokens(bucket), now_ms);
         Ok(Self {
@@ -79,11 +77,11 @@ impl SignIn {
 
     /// Fails if the sign-in has timed out, or its user has signed out.
     pub(crate) fn check(&self, catalog: &Catalog, now_ms: u64) -> Result<(), Response> {
-        let is_valid = now_ms < self.ends_ms
-            && !catalog
-                .revoked_external_tokens(self.bucket)
-                .contains(self.id);
-        is_valid.then_some(()).ok_or_else(refused)
+        let revoked = catalog.revoked_external_tokens(self.bucket);
+        if now_ms >= self.ends_ms || revoked.contains(self.id) {
+            return Err(refused());
+        }
+        Ok(())
     }
 
     pub(super) fn revocation(&self) -> Change {
@@ -95,20 +93,17 @@ impl SignIn {
 }
 
 fn key(catalog: &Catalog, purpose: &str, salt: &[u8; 16]) -> Option<[u8; 32]> {
-    Some(
-        mac(catalog, &format!("seal {purpose} "))?
-            .chain_update(salt)
-            .finalize()
-            .into_bytes()
-            .into(),
-    )
+    let mac = mac(catalog, &format!("seal {purpose} "))?.chain_update(salt);
+    Some(mac.finalize().into_bytes().into())
 }
 
 pub(super) fn seal<T: Sealed>(catalog: &Catalog, value: &T) -> Result<String, Response> {
-    let (salt, mut tag) = (rand::random(), [0; 16]);
+    let salt = rand::random();
     let key = key(catalog, T::PURPOSE, &salt).ok_or_else(no_key)?;
     let mut plain = serde_json::to_vec(value).expect("the value has only texts and numbers");
     plain.resize(plain.len().next_multiple_of(BLOCK_BYTES), b' ');
+
+    let mut tag = [0; 16];
     let encrypted = encrypt_aead(Cipher::aes_256_gcm(), &key, NONCE, &[], &plain, &mut tag)
         .map_err(|_| no_key())?;
     Ok(BASE64.encode([&salt[..], &tag, &encrypted].concat()))
@@ -119,13 +114,7 @@ pub(crate) fn open<T: Sealed>(catalog: &Catalog, text: &str) -> Option<T> {
     let bytes = BASE64.decode(text).ok()?;
     let (salt, rest) = bytes.split_first_chunk()?;
     let (tag, encrypted) = rest.split_first_chunk::<16>()?;
-    let plain = decrypt_aead(
-        Cipher::aes_256_gcm(),
-        &key(catalog, T::PURPOSE, salt)?,
-        NONCE,
-        &[],
-        encrypted,
-        tag,
-    );
-    serde_json::from_slice(&plain.ok()?).ok()
+    let key = key(catalog, T::PURPOSE, salt)?;
+    let plain = decrypt_aead(Cipher::aes_256_gcm(), &key, NONCE, &[], encrypted, tag).ok()?;
+    serde_json::from_slice(&plain).ok()
 }

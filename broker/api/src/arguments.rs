@@ -1,11 +1,11 @@
-//! Converts field tables and message properties to plain JSON, and JSON to tables. A round trip
+//! Converts field tables to plain JSON, and JSON to tables. A round trip
 //! turns a field type that JSON lacks into the closest type that JSON has.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
+use warren_model::types::ShortStr;
 use warren_model::types::table::{Table, Value as Field};
 pub use warren_model::types::table_from_json;
-use warren_model::types::{Properties, ShortStr};
 
 pub fn to_json(table: &Table) -> Json {
     let mut fields = Map::new();
@@ -16,40 +16,6 @@ pub fn to_json(table: &Table) -> Json {
             .or_insert_with(|| value(field));
     }
     Json::Object(fields)
-}
-
-/// The properties that are set, under AMQP's names.
-pub fn properties_to_json(properties: &Properties) -> Map<String, Json> {
-    let texts = [
-        ("content_type", &properties.content_type),
-        ("content_encoding", &properties.content_encoding),
-        ("correlation_id", &properties.correlation_id),
-        ("reply_to", &properties.reply_to),
-        ("expiration", &properties.expiration),
-        ("message_id", &properties.message_id),
-        ("type", &properties.kind),
-        ("user_id", &properties.user_id),
-        ("app_id", &properties.app_id),
-        ("cluster_id", &properties.cluster_id),
-    ];
-    let texts = texts
-        .into_iter()
-        .filter_map(|(key, text)| Some((key, text.as_ref()?.as_str().into())));
-    let numbers = [
-        ("delivery_mode", properties.delivery_mode.map(u64::from)),
-        ("priority", properties.priority.map(u64::from)),
-        ("timestamp", properties.timestamp),
-    ];
-    let numbers = numbers
-        .into_iter()
-        .filter_map(|(key, number)| Some((key, number?.into())));
-    let headers = properties
-        .headers
-        .as_ref()
-        .map(|headers| ("headers", to_json(headers)));
-    let all = texts.chain(numbers).chain(headers);
-    all.map(|(key, value): (&str, Json)| (key.to_owned(), value))
-        .collect()
 }
 
 fn value(field: &Field) -> Json {

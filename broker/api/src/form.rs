@@ -126,7 +126,7 @@ impl Form {
     fn check_required(&self, given: &Map<String, Value>) -> Result<(), Failure> {
         let mut missing = Vec::new();
         for field in &self.fields {
-            if field.is_required && !given.contains_key(&field.name) {
+            if field.is_required_beside(given) && !given.contains_key(&field.name) {
                 missing.push(format!("{{key_missing,{}}}", field.name));
             }
         }
@@ -206,6 +206,15 @@ impl FieldKind {
 }
 
 impl Field {
+    /// Whether a request with the `given` fields must have this one. With `x-required-unless`, a
+    /// field's schema names another field that can take its place.
+    fn is_required_beside(&self, given: &Map<String, Value>) -> bool {
+        match self.schema["x-required-unless"].as_str() {
+            Some(alternative) => given.get(alternative).is_none_or(Value::is_null),
+            None => self.is_required,
+        }
+    }
+
     fn convert(&self, value: Value) -> Result<Value, Failure> {
         let converted = if self.kind.fits(&value) {
             value

@@ -46,7 +46,7 @@ pub mod topology;
 pub use self::access::{Access, Authority, Scope, backend_failed};
 pub use self::arguments::{Argument, Arguments};
 pub use self::audit::Details;
-pub use self::backup::{BackupCall, ImportedRow, PreparedRow, RestoreCall};
+pub use self::backup::ImportedRow;
 pub use self::caller::Caller;
 pub use self::columns::Front;
 pub use self::deprecated::{deprecated, is_permitted};
@@ -54,8 +54,7 @@ pub use self::failure::{Cause, Failure};
 pub use self::form::{Field, FieldKind, Form};
 pub use self::handlers::{AnyOperation, Handlers, Performing};
 pub use self::inspect::{
-    BrowsedRow, DeadLetterGroup, DeadLettersRow, EventRow, FindingRow, FirstDeath, MessageGroupRow,
-    MessageRow, OverruledRow, ReplayRow, ReplayState, Scan, SettingRow, Severity,
+    EventRow, FindingRow, MessageGroupRow, OverruledRow, SettingRow, Severity,
 };
 pub use self::join::{JoinedRow, MemberRow, NoAddress};
 pub use self::listing::{Columns, Listing, Row, RowSource, SortKey};
@@ -82,4 +81,3 @@ pub trait ColumnNames: Default + Serialize {
 }
 
 impl ColumnNames for FeatureFlag {}
-impl ColumnNames for ReplayRow {}

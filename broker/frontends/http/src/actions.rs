@@ -8,18 +8,16 @@ use std::net::Ipv4Addr;
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
-use tokio::sync::oneshot;
 use warren_api::{Cause, Failure, Request, Rows};
 use warren_directory::contain::catch_future_panic;
 use warren_machines::auth::{HttpCaller, Principal};
 use warren_operations::actions::Receiver;
 
 use super::body::ChunkSink;
-use super::console::replay;
 use super::login::Login;
 use super::request::Call;
 use super::response::Handled;
-use super::{Api, bindings, exchanges, messages, outage, queues};
+use super::{Api, bindings, exchanges, outage, queues};
 
 /// Performs the actions that `warrenctl` requests, for as long as the HTTP API runs.
 pub(super) async fn serve(api: Rc<Api>, mut actions_rx: Receiver) {
@@ -63,19 +61,12 @@ async fn perform(api: Rc<Api>, request: Request) -> Rows {
         outlet: ChunkSink::default(),
         options: Default::default(),
     };
-    let mut replay_rx = None;
     let handler: LocalBoxFuture<'static, Handled> = match request.name("action") {
         "declare_queue" => Box::pin(queues::put(api.clone(), call)),
         "declare_exchange" => Box::pin(exchanges::put(api.clone(), call)),
         "delete_exchange" => Box::pin(exchanges::delete(api.clone(), call)),
         "declare_binding" => Box::pin(bindings::bind(api.clone(), call)),
         "delete_binding" => Box::pin(bindings::unbind_by_body(api.clone(), call)),
-        "publish_message" => Box::pin(messages::publish(api.clone(), call)),
-        "replay_messages" => {
-            let (ended_tx, ended_rx) = oneshot::channel();
-            replay_rx = Some(ended_rx);
-            Box::pin(replay::begin_and_report(api.clone(), call, ended_tx))
-        }
         other => {
             return Err(Failure::new(
                 Cause::Usage,
@@ -91,9 +82,6 @@ async fn perform(api: Rc<Api>, request: Request) -> Rows {
                 .map_or_else(Failure::unavailable, |failure| *failure));
         }
     };
-    if let Some(ended_rx) = replay_rx {
-        replay::await_end(ended_rx).await?;
-    }
     if answer.body.is_empty() {
         return Ok(Vec::new());
     }

@@ -19,7 +19,6 @@ use super::response::Response;
 pub(super) mod inspect;
 pub mod messages;
 pub(super) mod queues;
-pub(super) mod replay;
 pub(super) mod search;
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \

@@ -2,11 +2,11 @@
 
 #![allow(unused_imports, reason = "legacy")]
 
-use super::console::{inspect, messages as browsing, queues as queue_table, replay, search};
+use super::console::{inspect, messages as browsing, queues as queue_table, search};
 use super::routes::LegacyRoute;
 use super::{
-    bindings, bridges, cluster, connections, definitions, exchanges, health, messages, policies,
-    queues, replicas, verbs, vhosts,
+    bindings, bridges, cluster, connections, definitions, exchanges, health, policies, queues,
+    replicas, verbs, vhosts,
 };
 use crate::routes;
 
@@ -59,7 +59,6 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     small PUT "/queues/{vhost}/{queue}" Management queues::put "Declare a queue";
     small DELETE "/queues/{vhost}/{queue}" Management queues::delete "Delete a queue";
     small DELETE "/queues/{vhost}/{queue}/contents" Management queues::purge "Delete the ready messages of a queue";
-    small POST "/queues/{vhost}/{queue}/get" Management messages::get "Take messages from a queue, or look at them";
     heavy GET "/queues/{vhost}/{queue}/bindings" Management bindings::of_queue "Bindings to a queue";
     small GET "/queues/quorum/{vhost}/{queue}/status" Management verbs::all("quorum_status") "Replicas of a queue";
     small POST "/queues/quorum/{vhost}/{queue}/replicas/add" Administrator replicas::change_one("add_member") "Add a replica";
@@ -72,7 +71,6 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     small GET "/exchanges/{vhost}/{exchange}" Management exchanges::one "One exchange";
     small PUT "/exchanges/{vhost}/{exchange}" Management exchanges::put "Declare an exchange";
     small DELETE "/exchanges/{vhost}/{exchange}" Management exchanges::delete "Delete an exchange";
-    large POST "/exchanges/{vhost}/{exchange}/publish" Management messages::publish "Publish a message";
     heavy GET "/exchanges/{vhost}/{exchange}/bindings/source" Management bindings::of_source "Bindings that lead out of an exchange";
     heavy GET "/exchanges/{vhost}/{exchange}/bindings/destination" Management bindings::of_exchange "Bindings to an exchange";
 
@@ -134,11 +132,7 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     heavy GET "/warren/queues/{vhost}/{queue}/findings" Management browsing::findings "Why the messages of a queue move or do not";
     small GET "/warren/queues/{vhost}/{queue}/settings" Management verbs::all("list_queue_settings") "The settings that a queue obeys, and where they come from";
 
-    heavy GET "/warren/queues/{vhost}/{queue}/messages" Management browsing::browse "Messages of a queue, which stay as they are";
     heavy GET "/warren/queues/{vhost}/{queue}/message-groups" Management browsing::message_groups "The largest message groups of a queue";
-    heavy GET "/warren/queues/{vhost}/{queue}/dead-letters" Management browsing::origins "The dead letters in a queue by reason and origin";
-    small POST "/warren/queues/{vhost}/{queue}/replay" Management replay::begin "Move messages back to where they died, or elsewhere";
-    heavy GET "/warren/dead-letters" Management browsing::dead_letter_queues "The queues that dead letters go to";
     heavy GET "/warren/ended-queues" Management verbs::list("list_ended_queues", "name") "Deleted queues that still hand on dead letters";
     small DELETE "/warren/ended-queues/{vhost}/{id}" Administrator verbs::run("discard_ended_queue", "") "Remove one with its dead letters";
     small PUT "/warren/queues/{vhost}/{queue}/leader" Administrator inspect::lead "Have another replica lead a queue";
@@ -150,8 +144,6 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     heavy GET "/warren/migrations" Administrator verbs::all("migrate") "The progress of virtual hosts that move in from RabbitMQ";
     small GET "/warren/rights" Management inspect::rights "What the user may do in each virtual host";
     small GET "/warren/search" Management search::search "Anything with a name that contains a text";
-    small GET "/warren/replays" Management replay::list "Replays that are under way, or ended lately";
-    small DELETE "/warren/replays/{replay}" Management replay::stop "Stop a replay";
 
     heavy GET "/shovels" PolicymakerOrMonitoring verbs::list("shovel_status", "name") "The status of shovels";
     heavy GET "/shovels/{vhost}" PolicymakerOrMonitoring verbs::list("shovel_status", "name") "The same in a virtual host";

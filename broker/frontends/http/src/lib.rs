@@ -25,7 +25,7 @@ use warren_model::types::Table;
 use warren_operations::Broker;
 use warren_operations::user_sessions as client;
 use warren_session::internal::Client;
-use warren_session::session::{Limits, Refusal, Request};
+use warren_session::session::{Refusal, Request};
 
 use self::body::StaticBody;
 use self::cache::Caches;
@@ -51,7 +51,6 @@ mod health;
 mod legacy_routes;
 mod list;
 mod login;
-mod messages;
 mod metrics;
 mod objects;
 mod origins;
@@ -115,13 +114,6 @@ impl Api {
     }
 
     // LEGACY: all below goes. Operations use `user_sessions`.
-    fn limits(&self) -> &Limits {
-        self.broker
-            .user_sessions()
-            .expect("the node serves")
-            .limits()
-    }
-
     fn arguments(&self, fields: &Fields) -> Result<Table, Response> {
         Ok(client::arguments_of(
             &self.broker,

@@ -1,13 +1,11 @@
-//! Limits for what is expensive in the HTTP API: long responses, large request bodies and replays.
+//! Limits for what is expensive in the HTTP API: long responses and large request bodies.
 
 use std::rc::Rc;
 
 pub(super) use warren_api::permits::{Permit, Permits};
 use warren_directory::contain::catch_future_panic;
-use warren_directory::files::SocketLimits;
 use warren_machines::auth::UserKey;
 
-use super::console::replay;
 use super::response::{Handled, Response};
 
 /// How many bodies of the largest size may be in memory. One user may hold one.
@@ -21,8 +19,6 @@ pub(super) struct Budget {
     /// A permit is one byte.
     pub(super) large_bodies: Permits<UserKey>,
     pub(super) heavy: Permits<UserKey>,
-    /// Each running [`replay`] holds one permit.
-    pub(super) replays: Permits<UserKey>,
 }
 
 impl Budget {
@@ -30,7 +26,6 @@ impl Budget {
         Self {
             large_bodies: Permits::new(LARGE_BODIES * body_size_max, body_size_max),
             heavy: Permits::new(HEAVY_MAX, HEAVY_PER_USER_MAX),
-            replays: replay::permits(SocketLimits::of_process().internal_sessions),
         }
     }
 }

@@ -535,6 +535,8 @@ fn query_fields(form: &Form, call: &Call) -> Map<String, Value> {
         };
         let value = match field.kind {
             FieldKind::Flag => call.is_set(key).into(),
+            // A form sends an empty text for an input that is left blank.
+            FieldKind::Integer if text.is_empty() => continue,
             _ => text.into(),
         };
         fields.insert(field.name.clone(), value);

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use warren_api::{Arguments, Cause, Failure, Request, Rows};
 use warren_operations::Broker;
 use warren_operations::clients::map_in_turns;
+use warren_operations::messages::scan;
 use warren_operations::protocols::Verb;
 use warren_operations::verb;
 use warren_proto::GroupId;
@@ -266,7 +267,7 @@ pub(crate) fn routing_key(broker: &Broker, topic: &str) -> Result<String, Failur
 }
 
 /// Reads a topic's retained message. The only row is a
-/// [`MessageRow`](warren_api::MessageRow).
+/// [`MessageRow`](warren_operations::messages::browse::MessageRow).
 async fn get_retained_message(broker: &Broker, request: &Request) -> Rows {
     let topic = request.name("topic");
     let group =
@@ -343,11 +344,11 @@ async fn read_local_retained_message(broker: &Broker, request: &Request) -> Rows
             _ => return Ok(vec![Value::Null.to_string()]),
         };
 
-        let message = protocols::message_here(broker, group, number.get(), PAYLOAD_BYTES_MAX)
+        let page = scan::first_message_here(broker, group, number.get(), PAYLOAD_BYTES_MAX)
             .await
             .ok_or_else(no_leader_failure)?;
         // Otherwise the message was replaced since the query.
-        if let Some(message) = message
+        if let Some(message) = page.messages.first()
             && message.number == number.get()
         {
             return Ok(vec![json!(message).to_string()]);

@@ -12,12 +12,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot};
 use warren_api::{
-    Access, Answer, Caller, Cause, Effect, Failure, Handlers, Operation, Reply, ReplyShape, Scope,
-    json,
+    Access, Answer, Caller, Cause, Effect, Failure, Form, Handlers, Operation, Reply, ReplyShape,
+    Scope, json,
 };
 use warren_directory::contain::catch_future_panic;
 use warren_machines::auth::{HttpCaller, Principal};
 
+use crate::messages::replay::ReplayMessages;
 use crate::{Broker, outage, peers};
 
 /// The operations that [`Act`] performs.
@@ -111,6 +112,10 @@ impl Operation for Act {
 
 impl Act {
     async fn perform(self, broker: &Broker, caller: Caller) -> Result<ActionResult, Failure> {
+        if self.action == ReplayMessages::NAME {
+            return self.replay(broker, caller).await;
+        }
+
         let operation = broker.handlers().by_name(&self.action);
         let operation = operation.expect("each action is an operation");
         let answer = operation.begin(self.into_fields()?, caller)?.await;
@@ -120,6 +125,20 @@ impl Act {
             Answer::Absent => Err(failure_for_tool(broker, Failure::not_found())),
             Answer::Done | Answer::Created | Answer::Rows(_) => Ok(ActionResult(None)),
         }
+    }
+
+    /// Waits for the end of a replay, and fails if it is incomplete.
+    async fn replay(mut self, broker: &Broker, caller: Caller) -> Result<ActionResult, Failure> {
+        // In the body of a replay, `queue` is the target.
+        let source_queue = self.queue.take().unwrap_or_default();
+        let mut fields = self.into_fields()?;
+        fields.insert("source_queue".to_owned(), source_queue.into());
+        let request: ReplayMessages = Form::of::<ReplayMessages>().read(fields)?;
+
+        let ended = broker.handlers().perform(request, caller).await;
+        let replay = ended.map_err(|failure| failure_for_tool(broker, failure))?;
+        replay.check_complete()?;
+        Ok(ActionResult(Some(json::write(&replay))))
     }
 
     /// The fields of the body, and the names. A field of the body cannot replace a name.

@@ -32,7 +32,6 @@ use crate::clients::last_seen;
 use crate::cluster::{copies, shrink, sickness};
 use crate::local::Question;
 use crate::node::{environment, listeners};
-use crate::queues::{browse, replays};
 use crate::user_sessions::UserSessions;
 use crate::{Rules, actions, migration, peers, protocols};
 
@@ -139,10 +138,8 @@ pub struct State {
     pub(crate) last_channels: last_seen::LastSeen,
     /// Whether events that have left the backlog are not confirmed yet.
     pub(crate) is_publishing_events: AtomicBool,
-    pub(crate) replays: replays::Replays,
     pub(crate) bridges: warren_bridge::Bridges,
     pub(crate) migrations: migration::Migrations,
-    pub(crate) scan_worker: browse::Worker,
     pub(crate) actions_tx: actions::Sender,
     /// The first [`Order`] that an operator has given to this process. Later ones are ignored.
     pub(crate) orders: watch::Sender<Option<Order>>,
@@ -223,9 +220,7 @@ impl Broker {
                 last_connections: last_seen::LastSeen::default(),
                 last_channels: last_seen::LastSeen::default(),
                 is_publishing_events: AtomicBool::new(false),
-                replays: replays::Replays::default(),
                 bridges: warren_bridge::Bridges::default(),
-                scan_worker: browse::Worker::default(),
                 actions_tx,
                 orders: watch::Sender::new(None),
                 verification: watch::Sender::default(),

@@ -9,11 +9,14 @@
 //! ```
 
 use serde_json::{Map, Value};
-use warren_api::{Answer, AnyOperation, Caller, Cause, Columns, Failure};
+use warren_api::call::Call;
+use warren_api::{Answer, AnyOperation, Caller, Cause, Columns, Failure, Operation as _};
 use warren_cluster::transport::{AdminAnswer, AdminHandler};
 use warren_directory::contain::catch_future_panic;
 
 use crate::Broker;
+use crate::backup::restore::Restore;
+use crate::backup::{Backup, ToolStream};
 
 impl AdminHandler for Broker {
     fn handle_call(&self, call: String, tool: AdminAnswer) {
@@ -26,13 +29,9 @@ impl AdminHandler for Broker {
     }
 }
 
-async fn serve(
-    broker: Broker,
-    request: Result<warren_api::Request, Failure>,
-    mut tool: AdminAnswer,
-) {
-    // LEGACY: `dispatch` goes when all verbs are operations.
-    let performing = async { crate::dispatch::answer_tool(&broker, request?, &mut tool).await };
+async fn serve(broker: Broker, request: Result<warren_api::Request, Failure>, tool: AdminAnswer) {
+    let tool = ToolStream::new(tool);
+    let performing = async { answer(&broker, request?, &tool).await };
     let performing = warren_api::caller::on_behalf_of(Caller::OPERATOR.name(), performing);
     let rows = catch_future_panic(Box::pin(performing))
         .await
@@ -41,7 +40,34 @@ async fn serve(
             let text = format!("the request has crashed: {panic}");
             Err(Failure::new(Cause::Failed, text))
         });
+    let tool = tool.into_answer().expect("the operation has ended");
     send_rows(rows, tool).await;
+}
+
+/// Performs a tool's request. A backup and a restore get the stream, because they exchange binary
+/// items with the tool while they run.
+async fn answer(
+    broker: &Broker,
+    request: warren_api::Request,
+    tool: &ToolStream,
+) -> Result<Vec<String>, Failure> {
+    let handlers = broker.handlers();
+    match request.verb.as_str() {
+        Backup::NAME => {
+            let mut backup: Backup = Call::decode(&request.encode())?.read()?;
+            backup.tool = tool.clone();
+            handlers.perform(backup, Caller::OPERATOR).await?;
+            Ok(Vec::new())
+        }
+        Restore::NAME => {
+            let mut restore: Restore = Call::decode(&request.encode())?.read()?;
+            restore.tool = tool.clone();
+            handlers.perform(restore, Caller::OPERATOR).await?;
+            Ok(Vec::new())
+        }
+        // LEGACY: `dispatch` goes when all verbs are operations.
+        _ => crate::dispatch::dispatch(broker, &request).await,
+    }
 }
 
 /// Performs the operation `name` with the fields that a tool has sent.

@@ -9,12 +9,9 @@ use std::future::ready;
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use serde_json::Value;
 use warren_api::{Cause, Front, ProcessRow, Request};
-use warren_cluster::transport::AdminAnswer;
 use warren_machines::metadata::GROUP_ID;
 
 use crate::accounts::logins;
-use crate::backup;
-use crate::backup::restore;
 use crate::bridges;
 use crate::clients;
 use crate::clients::closing;
@@ -31,15 +28,11 @@ use crate::local::Question;
 use crate::migration;
 use crate::node::report;
 use crate::protocols;
-use crate::queues::browse;
-use crate::queues::browse::Projection;
 use crate::queues::explain;
 use crate::queues::hidden;
 use crate::queues::listing;
 use crate::queues::message_groups;
-use crate::queues::peek;
 use crate::queues::removal;
-use crate::queues::replays;
 use crate::topology::forecast;
 use crate::topology::policy_effect;
 use crate::topology::settings;
@@ -175,30 +168,12 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
         "discard_ended_queue" => {
             hidden::discard_ended_queue(broker, vhost, request.name("id")).boxed_local()
         }
-        "peek" => peek::peek(broker, vhost, queue, request.parse("position")?).boxed_local(),
         "explain_queue" => {
             explain::explain_queue(broker, vhost, queue, !request.is_set("hides_keys"))
                 .boxed_local()
         }
         "list_queue_settings" => rows(explain::list_queue_settings(broker, vhost, queue)?),
         "route_message" => rows(forecast::route(broker, request)?),
-        "list_messages" => {
-            let page = Projection::Messages {
-                count: request.parse("count")?,
-                body_max: request.parse("body_max")?,
-            };
-            browse::browse(broker, vhost, queue, request.parse("scan")?, page).boxed_local()
-        }
-        "list_dead_letters" => browse::browse(
-            broker,
-            vhost,
-            queue,
-            request.parse("scan")?,
-            Projection::Origins,
-        )
-        .boxed_local(),
-        "list_replays" => replays::list_replays(broker).boxed_local(),
-        "stop_replay" => replays::stop_replay(broker, request.parse("id")?).boxed_local(),
 
         // Clients and other brokers.
         "list_connections" => clients::list_connections(broker).boxed_local(),
@@ -309,23 +284,6 @@ pub(crate) fn dispatch<'a>(broker: &'a Broker, request: &'a Request) -> Handling
         }
         handle(broker, request)?.await
     })
-}
-
-pub(crate) async fn answer_tool(broker: &Broker, request: Request, tool: &mut AdminAnswer) -> Rows {
-    match request.verb.as_str() {
-        // These two exchange data with the tool while they run.
-        "backup" => {
-            backup::backup(broker, request.parse("vhost")?, tool)
-                .boxed_local()
-                .await
-        }
-        "restore" => {
-            restore::restore(broker, request.parse("what")?, tool)
-                .boxed_local()
-                .await
-        }
-        _ => dispatch(broker, &request).await,
-    }
 }
 
 /// Performs a request of the HTTP API, and parses its rows.

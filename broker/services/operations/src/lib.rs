@@ -19,6 +19,7 @@ pub mod definitions;
 pub mod dispatch;
 pub mod events;
 pub mod local;
+pub mod messages;
 pub mod migration;
 pub mod node;
 pub mod outage;
@@ -43,6 +44,7 @@ pub fn register(handlers: &mut Handlers, broker: &Broker) {
     cluster::register(handlers, broker);
     definitions::register(handlers, broker);
     events::register(handlers, broker);
+    messages::register(handlers, broker);
     node::register(handlers, broker);
     queues::register(handlers, broker);
     statistics::register(handlers, broker);

@@ -1,18 +1,15 @@
 //! Queries for this node's local state: the replicas it runs and the connections it serves.
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use warren_api::{ReplayRow, Request, Scan};
+use warren_api::Request;
 use warren_directory::directory::Inbound;
 pub use warren_directory::directory::Replica;
 use warren_directory::statistics::{RowKind, SampleRanges};
-use warren_machines::backup::StepRequest;
 use warren_machines::queue::MessageGroupList;
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId};
 
-use crate::backup;
 use crate::clients;
 use crate::clients::closing;
 use crate::clients::closing::ConnectionFilter;
@@ -22,8 +19,6 @@ use crate::cluster::partitions;
 use crate::events;
 use crate::node::facts;
 use crate::protocols;
-use crate::queues::browse;
-use crate::queues::browse::Projection;
 use crate::{Broker, NODES_TIMEOUT, clients::sessions, json, node::log_line};
 
 /// The replicas of so many queues are described at a time. A node does that well within its time
@@ -79,12 +74,6 @@ pub(crate) enum Question {
     Events,
     /// Asks for the latest warnings and errors in the node's log: one row, with the node's name.
     Warnings,
-    /// Asks for the progress of the dead-letter replays that the node knows of, as [`ReplayRow`]s.
-    Replays,
-    /// Tells the node to stop the dead-letter replay with this id. The answer has no rows.
-    StopReplay { id: u32 },
-    /// Tells the node to keep a copy of a dead-letter replay's progress. The answer has no rows.
-    ReplayProgress { row: Box<ReplayRow> },
     /// Asks for the [`Status`](warren_bridge::Status) of each shovel and federation link that the
     /// node runs.
     Bridges,
@@ -94,33 +83,15 @@ pub(crate) enum Question {
     /// Asks for the progress of this vhost's migration: one row, which is null unless the node
     /// drives it.
     Migration { vhost: String },
-    /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the
-    /// kind of result.
-    Browse {
-        group: GroupId,
-        scan: Scan,
-        projection: Projection,
-    },
     /// Asks for the largest message groups of a queue: one row if the node leads it.
     MessageGroups { group: GroupId, count: usize },
     /// Tells the node to perform this encoded request with a protocol's verb. A failure has no
     /// rows.
     Protocol { request: String },
-    /// Asks those of these queues that the node leads to perform a step of a backup: one row for
-    /// each.
-    Backup(StepRequest),
     /// Asks for the part of the node's statistics that [`RowKind`] selects.
     Statistics(RowKind, SampleRanges),
     /// Tells `node` to reset its counters of login attempts. The answer has no rows.
     ForgetLogins { node: NodeId },
-}
-
-/// The rows that answer a question, and the record that a backup has asked for.
-pub(crate) async fn answer_with_data(broker: &Broker, question: &Question) -> (Vec<String>, Bytes) {
-    match question {
-        Question::Backup(ask) => backup::back_up_here(broker, ask).await,
-        _ => (answer_locally(broker, question).await, Bytes::new()),
-    }
 }
 
 pub(crate) async fn answer_locally(broker: &Broker, question: &Question) -> Vec<String> {
@@ -175,28 +146,12 @@ pub(crate) async fn answer_locally(broker: &Broker, question: &Question) -> Vec<
                 &serde_json::json!({"node": broker.info.name, "warnings": log_line::warnings()}),
             )]
         }
-        Question::Replays => broker.replays.rows(),
-        Question::ReplayProgress { row } => {
-            if row.node != broker.info.name {
-                broker.replays.insert_copy((**row).clone());
-            }
-            Vec::new()
-        }
-        Question::StopReplay { id } => {
-            broker.replays.stop(*id);
-            Vec::new()
-        }
         Question::Migration { vhost } => vec![json(&broker.migrations.progress().get(vhost))],
         Question::Bridges => broker.bridges.statuses().iter().map(json).collect(),
         Question::RestartBridge { key } => {
             broker.bridges.restart(key);
             Vec::new()
         }
-        Question::Browse {
-            group,
-            scan,
-            projection,
-        } => browse::browse_here(broker, *group, scan, *projection).await,
         Question::MessageGroups { group, count } => {
             protocols::query_here::<MessageGroupList>(broker, *group, count)
                 .await
@@ -213,7 +168,6 @@ pub(crate) async fn answer_locally(broker: &Broker, question: &Question) -> Vec<
             };
             handling.await.unwrap_or_default()
         }
-        Question::Backup(ask) => backup::back_up_here(broker, ask).await.0,
         Question::ForgetLogins { node } => {
             if *node == broker.directory.node() {
                 broker.directory.statistics().reset_login_counts();

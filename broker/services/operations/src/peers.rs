@@ -188,7 +188,8 @@ pub async fn answer_here(broker: &Broker, query: &str) -> Option<EncodedAnswer> 
     }
     // LEGACY: goes with `local::Question`.
     let question = serde_json::from_str(query).ok()?;
-    let (rows, data) = Box::pin(crate::local::answer_with_data(broker, &question)).await;
+    let rows = Box::pin(crate::local::answer_locally(broker, &question)).await;
+    let data = bytes::Bytes::new();
     Some(EncodedAnswer { rows, data })
 }
 

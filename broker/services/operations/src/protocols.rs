@@ -4,7 +4,7 @@ use futures_util::future::LocalBoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
-use warren_api::{BrowsedRow, Failure, MessageRow, Request, Rows, Scan};
+use warren_api::{Failure, Request, Rows};
 use warren_directory::directory::Inbound;
 use warren_directory::one_shot::ask_queue;
 use warren_proto::queue::reply::Kind as Reply;
@@ -13,8 +13,6 @@ use warren_proto::{GroupId, NodeId};
 use warren_replicas::queue::MachineKinds;
 
 use crate::local::Question;
-use crate::queues::browse;
-use crate::queues::browse::Projection;
 use crate::{Broker, NODES_TIMEOUT, json};
 
 /// What the node's protocols add.
@@ -99,34 +97,6 @@ pub async fn query_here<T: DeserializeOwned>(
             .ok()?,
     )
     .ok()
-}
-
-/// The first message from this number on, with at most `body_max` bytes of its body. `None`
-/// unless this node leads the queue.
-pub async fn message_here(
-    broker: &Broker,
-    group: GroupId,
-    number: u64,
-    body_max: u64,
-) -> Option<Option<MessageRow>> {
-    let scan = Scan {
-        from: Some(number),
-        ..Scan::default()
-    };
-    let rows = browse::browse_here(
-        broker,
-        group,
-        &scan,
-        Projection::Messages { count: 1, body_max },
-    )
-    .await;
-    Some(
-        warren_api::json::read::<BrowsedRow>(rows.first()?)
-            .ok()?
-            .messages
-            .into_iter()
-            .next(),
-    )
 }
 
 /// Calls a queue's machine on any node, and returns its answer.

@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, value_parser};
 use serde_json::{Value, json};
-use warren_api::{ColumnNames as _, ReplayRow, RestoreCall, listed};
+use warren_api::{ColumnNames as _, listed};
+use warren_operations::backup::restore::RestoreCall;
+use warren_operations::messages::replays::ReplayRow;
 
 use crate::Exit;
 use crate::command::{Command, arg, command};

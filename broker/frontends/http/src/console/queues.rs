@@ -483,13 +483,3 @@ fn bindings_of(catalog: &Catalog, vhost: &str, shown: &[&Line]) -> Vec<Value> {
         .flat_map(|destination| catalog.bindings_to(vhost, destination));
     bindings.map(row).collect()
 }
-
-/// The number of messages in each queue for which it is known, by group.
-pub(super) async fn lengths(api: &Rc<Api>) -> BTreeMap<GroupId, u64> {
-    let all = Snapshot::get(api).await;
-    all.lines
-        .iter()
-        .filter(|line| line.is_counted)
-        .map(|line| (line.queue.group, line.lengths.messages))
-        .collect()
-}

@@ -5,7 +5,7 @@ use serde_json::{Value as Json, json};
 use warren_model::amqp10::Value;
 use warren_session::session::describe::{ConnectionInfo, LinkInfo};
 
-use crate::queues::sections::show;
+use crate::messages::sections::show;
 
 /// A filter with more values is shown without them. As JSON, they take many times the memory that
 /// the client pays for.

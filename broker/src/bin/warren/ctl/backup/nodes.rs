@@ -7,10 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
+use warren_api::call::Call;
 use warren_api::{Cause, Failure, Request};
 use warren_cluster::transport::{AdminItem, AdminRows};
 use warren_ctl::Invocation;
 use warren_machines::backup::{RENEW_INTERVAL_MS, STALL_TIMEOUT_MS};
+use warren_operations::backup::Greeting;
 
 use super::super::{resolve_node_address, start_call};
 use super::malformed_answer_failure;
@@ -25,8 +27,8 @@ const FAILOVER_DELAY: Duration = Duration::from_millis(200);
 /// does not answer.
 pub(super) struct FailoverClient<'a> {
     invocation: &'a Invocation,
-    /// The request with which each connection begins.
-    opening_request: &'a Request,
+    /// The call with which each connection begins.
+    opening_call: &'a Call,
     /// The cluster's id; empty until the first node has answered.
     cluster_id: String,
     /// The addresses of all known nodes. The first is that of the node in use.
@@ -41,13 +43,13 @@ impl<'a> FailoverClient<'a> {
     /// Connects to the node that the command names.
     pub(super) async fn open(
         invocation: &'a Invocation,
-        opening_request: &'a Request,
+        opening_call: &'a Call,
     ) -> Result<Self, Failure> {
         let opened = async {
             let addresses = [resolve_node_address(invocation).await?].into();
             let mut nodes = Self {
                 invocation,
-                opening_request,
+                opening_call,
                 cluster_id: String::new(),
                 addresses,
                 connection: None,
@@ -74,12 +76,13 @@ impl<'a> FailoverClient<'a> {
     /// Connects to the node in use, checks that it belongs to the same cluster as the earlier ones,
     /// and learns the addresses of the other nodes from it.
     async fn connect(&mut self) -> Result<AdminRows, Failure> {
-        let mut connection =
-            start_call(self.invocation, &self.addresses[0], self.opening_request).await?;
+        // LEGACY: `start_call` takes the call itself once `Request` is gone.
+        let request = Request::decode(&self.opening_call.encode())?;
+        let mut connection = start_call(self.invocation, &self.addresses[0], &request).await?;
         let AdminItem::Row(row) = receive_item(&mut connection).await? else {
             return Err(malformed_answer_failure());
         };
-        let (cluster_id, mut others): (String, Vec<String>) =
+        let Greeting(cluster_id, mut others) =
             serde_json::from_str(&row).map_err(|_| malformed_answer_failure())?;
         if !self.cluster_id.is_empty() && self.cluster_id != cluster_id {
             return Err(Failure::new(

@@ -5,9 +5,11 @@ use std::io::Seek as _;
 use std::path::Path;
 
 use bytes::Bytes;
-use warren_api::{Cause, Failure, PreparedRow, Request, RestoreCall};
+use warren_api::call::Call;
+use warren_api::{Cause, Failure};
 use warren_broker::process::wait_for_termination_signal;
 use warren_cluster::GroupId;
+use warren_operations::backup::restore::{PreparedRestore, Restore, RestoreCall};
 use warren_proto::backup::{Part, Queue, record::Kind};
 
 use super::file::{self, Reader, encode_record};
@@ -55,12 +57,15 @@ impl BackupJob<'_> {
 
         let id = self.choose_or_check_restore_id(call, header.time_ms)?;
         let call_with_id = RestoreCall { id, ..call.clone() };
-        let request = Request::new("restore").with("what", serde_json::json!(call_with_id));
-        let mut nodes = FailoverClient::open(self.invocation, &request).await?;
-        let row = send_header(&mut nodes, record).await?;
+        let opening_call = Call::of(&Restore {
+            what: call_with_id.clone(),
+            ..Restore::default()
+        });
+        let mut nodes = FailoverClient::open(self.invocation, &opening_call).await?;
+        let prepared = send_header(&mut nodes, record).await?;
 
         let mut targets = Vec::new();
-        for (mut queue, group) in header.queues.into_iter().zip(row.groups) {
+        for (mut queue, group) in header.queues.into_iter().zip(prepared.groups) {
             if let Some(new_name) = &call.new_name {
                 queue.name = new_name.clone();
             }
@@ -71,7 +76,7 @@ impl BackupJob<'_> {
 
         if let Err(mut failure) = result {
             failure.text =
-                incomplete_restore_report(&failure.text, row.notes, &targets, &call_with_id);
+                incomplete_restore_report(&failure.text, prepared.notes, &targets, &call_with_id);
             return Err(failure);
         }
         let messages = targets
@@ -79,7 +84,7 @@ impl BackupJob<'_> {
             .map(|target| target.committed_message_count)
             .sum();
         let text = format!("Restored {}", format_counts(messages, targets.len() as u64));
-        Ok(self.invocation.done(&row.notes, &text))
+        Ok(self.invocation.done(&prepared.notes, &text))
     }
 
     /// Chooses the id of a new restore, or checks that the id to resume belongs to the backup that
@@ -183,9 +188,9 @@ impl RestoreTarget {
 async fn send_header(
     nodes: &mut FailoverClient<'_>,
     record: Bytes,
-) -> Result<PreparedRow, Failure> {
+) -> Result<PreparedRestore, Failure> {
     match fail_on_signal(nodes.call_with_full_timeout(record)).await {
-        Ok((row, _)) => Ok(row),
+        Ok((prepared, _)) => Ok(prepared),
         Err(mut failure) => {
             if failure.kind != Cause::Invalid {
                 failure.text += ".\n\
@@ -227,6 +232,8 @@ fn incomplete_restore_report(
 async fn fail_on_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::select! {
         result = work => result,
-        Ok(()) = wait_for_termination_signal() => Err(Failure::new(Cause::Temporary, "the command was interrupted")),
+        Ok(()) = wait_for_termination_signal() => {
+            Err(Failure::new(Cause::Temporary, "the command was interrupted"))
+        }
     }
 }

@@ -1,0 +1,52 @@
+//! The messages in queues: publishing and getting them, looking at them, and replaying dead letters.
+
+use std::sync::Arc;
+
+use warren_api::{Caller, Failure, Handlers};
+use warren_machines::auth::PermissionCheck;
+use warren_machines::metadata::{Access, Queue};
+
+use crate::Broker;
+
+pub mod browse;
+pub mod contents;
+pub mod dead_letter_queues;
+pub mod get;
+pub mod peek;
+pub mod properties;
+pub mod publish;
+pub mod replay;
+pub mod replays;
+pub mod scan;
+pub mod sections;
+
+pub(crate) fn register(handlers: &mut Handlers, broker: &Broker) {
+    browse::register(handlers, broker);
+    dead_letter_queues::register(handlers, broker);
+    get::register(handlers, broker);
+    peek::register(handlers, broker);
+    publish::register(handlers, broker);
+    scan::register(handlers, broker);
+
+    let replays = replays::Replays::new(broker);
+    replay::register(handlers, &replays);
+    replays::register(handlers, &replays);
+}
+
+/// The queue that a request names.
+fn known_queue(broker: &Broker, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
+    let queue = broker.view.queue(vhost, name);
+    queue.ok_or_else(Failure::not_found)
+}
+
+/// Checks that the caller has the permission to consume from the queue.
+async fn check_read_permission(
+    broker: &Broker,
+    caller: &Caller,
+    vhost: &str,
+    queue: &str,
+) -> Result<(), Failure> {
+    let reading = [PermissionCheck::Queue(Access::Read, queue)];
+    let authority = &broker.authority;
+    authority.check_permissions(caller, vhost, &reading).await
+}

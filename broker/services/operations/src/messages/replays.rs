@@ -1,0 +1,375 @@
+//! The progress of replays, and requests to stop them.
+//!
+//! A replay runs on the node that received the request. That node sends its progress to all others,
+//! which keep a copy in memory. If only copies of a running replay are left, its node has died, and
+//! the replay is reported as interrupted.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use warren_api::{
+    Access, Caller, Details, Effect, Failure, Handlers, Operation, Query, Removal, Row, Scope,
+};
+
+use super::check_read_permission;
+use super::replay::ReplayRequest;
+use crate::{Broker, peers};
+
+/// How many replays a node remembers, besides those that it is running.
+const HISTORY_MAX: usize = 50;
+const BROADCAST_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) fn register(handlers: &mut Handlers, replays: &Replays) {
+    handlers.add::<ListReplays>(&replays.broker);
+    handlers.add::<StopReplay>(&replays.broker);
+    handlers.add::<StopVisibleReplay>(&replays.broker);
+    handlers.add_query::<KnownReplays>(replays);
+    handlers.add_query::<StopLocalReplay>(replays);
+    handlers.add_query::<ReplayProgress>(replays);
+}
+
+/// Lists the replays that are under way, or have ended lately.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct ListReplays {}
+
+/// The progress of a replay, which moves messages from one queue to others.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ReplayRow {
+    pub id: u32,
+    /// The node that runs the replay.
+    pub node: String,
+    pub vhost: String,
+    /// The queue that the messages are taken from.
+    pub queue: String,
+    /// A description of the destination.
+    pub target: String,
+    pub state: ReplayState,
+    /// The number of messages in the source queue when the replay started.
+    pub total: u64,
+    /// How many of them the replay has scanned.
+    pub looked_at: u64,
+    /// How many of them it has moved or discarded.
+    pub moved: u64,
+    /// Selected messages that stay in the queue because their target does not exist, or might drop
+    /// them.
+    pub left: u64,
+    /// Why the replay failed, or why messages stay in the queue.
+    pub reason: String,
+    /// When the replay started, in milliseconds since 1970.
+    pub started_at: u64,
+    /// The request that started the replay, so that it can be resumed on another node.
+    // A node of release 0.1.0 keeps the request as the client has written it, with any types.
+    #[schemars(with = "ReplayRequest")]
+    pub request: Map<String, Value>,
+}
+
+/// The state of a replay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ReplayState {
+    #[default]
+    Running,
+    Done,
+    /// An operator has stopped the replay, or it has reached one of its limits.
+    Stopped,
+    Failed,
+    /// The node that ran the replay has died or cannot be reached.
+    Interrupted,
+}
+
+impl Row for ReplayRow {
+    fn name(&self) -> &str {
+        &self.queue
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Vhost(&self.vhost)
+    }
+}
+
+impl warren_api::ColumnNames for ReplayRow {}
+
+impl Operation for ListReplays {
+    const NAME: &str = "list_replays";
+    const ACCESS: Access = Access::Management;
+    type Reply = Vec<ReplayRow>;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::VisibleVhosts
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<Vec<ReplayRow>, Failure> {
+        Ok(all_replays(broker).await)
+    }
+}
+
+async fn all_replays(broker: &Broker) -> Vec<ReplayRow> {
+    latest_rows(peers::ask_all(broker, &KnownReplays).await)
+}
+
+/// Keeps the most recent row of each replay.
+fn latest_rows(mut rows: Vec<ReplayRow>) -> Vec<ReplayRow> {
+    rows.sort_by_key(|row| {
+        let is_copy = row.state == ReplayState::Interrupted;
+        (row.id, is_copy, Reverse(row.moved))
+    });
+    rows.dedup_by_key(|row| row.id);
+    rows
+}
+
+/// Stops a replay. It is no error if there is none with this id.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct StopReplay {
+    pub id: u32,
+}
+
+impl Operation for StopReplay {
+    const NAME: &str = "stop_replay";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = ();
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Changes(Details::new().with("replay", self.id))
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
+        peers::ask_all(broker, &StopLocalReplay { id: self.id }).await;
+        Ok(())
+    }
+}
+
+/// Stops a replay.
+///
+/// The user must be an administrator, or have the permission to read the replay's source queue.
+#[derive(Deserialize, JsonSchema)]
+pub struct StopVisibleReplay {
+    /// The replay's id.
+    pub replay: String,
+}
+
+impl Operation for StopVisibleReplay {
+    const NAME: &str = "stop_visible_replay";
+    const ACCESS: Access = Access::Management;
+    type Reply = Removal;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::VisibleVhosts
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Changes(Details::new().with("replay", &self.replay))
+    }
+
+    async fn run(self, broker: &Broker, caller: &Caller) -> Result<Removal, Failure> {
+        let Ok(id) = self.replay.parse() else {
+            return Ok(Removal::Absent);
+        };
+        let rows = all_replays(broker).await;
+        let Some(row) = rows.iter().find(|row| row.id == id) else {
+            return Ok(Removal::Absent);
+        };
+        if !caller.may_see_vhost(&row.vhost, &broker.catalog()) {
+            return Ok(Removal::Absent);
+        }
+        if !caller.is_administrator() {
+            check_read_permission(broker, caller, &row.vhost, &row.queue).await?;
+        }
+
+        peers::ask_all(broker, &StopLocalReplay { id }).await;
+        Ok(Removal::Removed)
+    }
+}
+
+/// Asks for the progress of the replays that a node knows of.
+#[derive(Serialize, Deserialize)]
+struct KnownReplays;
+
+impl Query for KnownReplays {
+    const NAME: &str = "replays";
+    type Row = ReplayRow;
+    type Service = Replays;
+
+    async fn answer(self, replays: &Replays) -> Vec<ReplayRow> {
+        replays.table.rows()
+    }
+}
+
+/// Tells a node to stop the replay with this id, if it runs it. The answer has no rows.
+#[derive(Serialize, Deserialize)]
+struct StopLocalReplay {
+    id: u32,
+}
+
+impl Query for StopLocalReplay {
+    const NAME: &str = "stop_replay";
+    type Row = ();
+    type Service = Replays;
+
+    async fn answer(self, replays: &Replays) -> Vec<()> {
+        replays.table.request_stop(self.id);
+        Vec::new()
+    }
+}
+
+/// Tells a node to keep a copy of a replay's progress. The answer has no rows.
+#[derive(Serialize, Deserialize)]
+struct ReplayProgress {
+    row: ReplayRow,
+}
+
+impl Query for ReplayProgress {
+    const NAME: &str = "replay_progress";
+    type Row = ();
+    type Service = Replays;
+
+    async fn answer(self, replays: &Replays) -> Vec<()> {
+        if self.row.node != replays.broker.own_name() {
+            replays.table.insert_copy(self.row);
+        }
+        Vec::new()
+    }
+}
+
+/// The replays that this node knows of. Clones share them.
+#[derive(Clone)]
+pub(super) struct Replays {
+    pub(super) broker: Broker,
+    pub(super) table: Arc<ReplayTable>,
+}
+
+impl Replays {
+    pub(super) fn new(broker: &Broker) -> Self {
+        Self {
+            broker: broker.clone(),
+            table: Arc::default(),
+        }
+    }
+
+    /// Adds a replay that starts on this node, and broadcasts its progress until it ends.
+    pub(super) fn add(&self, row: ReplayRow) {
+        let id = row.id;
+        self.table.insert(row);
+        actix_rt::spawn(self.clone().broadcast_progress(id));
+    }
+
+    async fn broadcast_progress(self, id: u32) {
+        while let Some(row) = self.table.row(id) {
+            let has_ended = row.state != ReplayState::Running;
+            peers::ask_all(&self.broker, &ReplayProgress { row }).await;
+            if has_ended {
+                break;
+            }
+            tokio::time::sleep(BROADCAST_INTERVAL).await;
+        }
+    }
+}
+
+/// This node's replays, and its copies of the other nodes' replays, by id.
+#[derive(Default)]
+pub(super) struct ReplayTable(Mutex<BTreeMap<u32, Entry>>);
+
+struct Entry {
+    row: ReplayRow,
+    is_stop_requested: bool,
+}
+
+impl ReplayTable {
+    fn rows(&self) -> Vec<ReplayRow> {
+        let entries = self.0.lock();
+        entries.values().map(|entry| entry.row.clone()).collect()
+    }
+
+    fn row(&self, id: u32) -> Option<ReplayRow> {
+        self.0.lock().get(&id).map(|entry| entry.row.clone())
+    }
+
+    /// Records the progress of a replay that this node runs.
+    pub(super) fn update(&self, row: &ReplayRow) {
+        if let Some(entry) = self.0.lock().get_mut(&row.id) {
+            entry.row.clone_from(row);
+        }
+    }
+
+    fn request_stop(&self, id: u32) {
+        if let Some(entry) = self.0.lock().get_mut(&id) {
+            entry.is_stop_requested = true;
+        }
+    }
+
+    pub(super) fn is_stop_requested(&self, id: u32) -> bool {
+        let entries = self.0.lock();
+        entries.get(&id).is_none_or(|entry| entry.is_stop_requested)
+    }
+
+    /// Stores another node's progress. A running replay is stored as interrupted: while its node
+    /// answers, that node's own row takes precedence in [`latest_rows`].
+    fn insert_copy(&self, mut row: ReplayRow) {
+        if row.state == ReplayState::Running {
+            row.state = ReplayState::Interrupted;
+        }
+        self.insert(row);
+    }
+
+    /// Adds or replaces a replay, and forgets the oldest one if the history is full.
+    fn insert(&self, row: ReplayRow) {
+        let mut entries = self.0.lock();
+        let entry = Entry {
+            row,
+            is_stop_requested: false,
+        };
+        entries.insert(entry.row.id, entry);
+
+        let history = entries
+            .values()
+            .map(|entry| &entry.row)
+            .filter(|row| row.state != ReplayState::Running);
+        if history.clone().count() > HISTORY_MAX
+            && let Some(oldest) = history.min_by_key(|row| row.started_at).map(|row| row.id)
+        {
+            entries.remove(&oldest);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn own(moved: u64) -> ReplayRow {
+        ReplayRow {
+            moved,
+            ..ReplayRow::default()
+        }
+    }
+
+    fn copy(moved: u64) -> ReplayRow {
+        let table = ReplayTable::default();
+        table.insert_copy(own(moved));
+        table.row(0).expect("it was just inserted")
+    }
+
+    #[test]
+    fn a_replay_is_interrupted_only_if_its_node_does_not_report_it() {
+        assert_eq!(copy(1).state, ReplayState::Interrupted);
+        assert_eq!(latest_rows(vec![copy(7), own(5), copy(3)]), [own(5)]);
+        assert_eq!(latest_rows(vec![copy(3), copy(7)]), [copy(7)]);
+    }
+}

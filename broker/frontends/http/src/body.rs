@@ -1,7 +1,9 @@
 //! Response bodies. A large one is streamed while its handler writes it, so it is never in memory
 //! as a whole.
 //!
-//! Bodies are compressed for clients that accept gzip: lists shrink to less than a tenth.
+//! Bodies are compressed for clients that accept gzip: lists shrink to less than a tenth. This is not
+//! left to a tower layer, because cached and static bodies are kept compressed, and a body holds its
+//! permit until its last compressed chunk is taken.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -21,6 +23,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, LocalBoxStream, StreamExt as _, TryStreamExt as _};
 use hyper::HeaderMap;
 use hyper::body::{Frame, SizeHint};
+use send_wrapper::SendWrapper;
 
 use super::permits::Permit;
 use super::response::{Handled, Response};
@@ -41,35 +44,45 @@ pub(super) struct ChunkSink(Rc<RefCell<Option<Bytes>>>);
 impl ChunkSink {
     /// Sends a chunk and waits until it is taken. Needs no waker: the task that polls the handler
     /// also takes the chunk.
-    pub(super) async fn pass_on(&self, piece: impl Into<Bytes>) {
-        self.0.replace(Some(piece.into()));
-        let taken = |_: &mut Context<'_>| match *self.0.borrow() {
+    pub(super) async fn pass_on(&self, chunk: impl Into<Bytes>) {
+        self.0.replace(Some(chunk.into()));
+        let poll_taken = |_: &mut Context<'_>| match *self.0.borrow() {
             Some(_) => Poll::Pending,
             None => Poll::Ready(()),
         };
-        poll_fn(taken).await;
+        poll_fn(poll_taken).await;
     }
 
-    /// Runs a handler until it sends a chunk or finishes. Returns the chunk as a response, or else
-    /// the handler's own response, and whether the handler has finished.
+    /// Runs a handler until it sends a chunk or finishes.
     async fn next(
         &self,
         mut handler: Pin<&mut (dyn Future<Output = Handled> + '_)>,
-    ) -> Result<(Response, bool), Response> {
-        let next = |context: &mut Context<'_>| match handler.as_mut().poll(context) {
-            Poll::Ready(answered) => Poll::Ready(answered.map(|answer| (answer, true))),
-            Poll::Pending => self.0.take().map_or(Poll::Pending, |piece| {
-                Poll::Ready(Ok((Response::text(piece), false)))
-            }),
+    ) -> Result<Progress, Response> {
+        let poll_next = |context: &mut Context<'_>| {
+            if let Poll::Ready(handled) = handler.as_mut().poll(context) {
+                return Poll::Ready(handled.map(Progress::Finished));
+            }
+            match self.0.take() {
+                Some(chunk) => Poll::Ready(Ok(Progress::Chunk(chunk))),
+                None => Poll::Pending,
+            }
         };
-        poll_fn(next).await
+        poll_fn(poll_next).await
     }
+}
+
+/// How far a handler has come.
+enum Progress {
+    /// It has sent this chunk, and more will follow.
+    Chunk(Bytes),
+    /// It has returned this response, whose body is the last chunk.
+    Finished(Response),
 }
 
 /// The chunks of a response. Each is produced when the client has room for it.
 type Chunks = LocalBoxStream<'static, io::Result<Bytes>>;
 
-/// How the `body` of an [`Response`] relates to the whole document.
+/// How the `body` of a [`Response`] relates to the whole document.
 pub(super) enum Rest {
     /// The body is the first chunk, and these follow.
     Streamed(Chunks),
@@ -88,21 +101,24 @@ pub(super) async fn run_until_first_chunk(
     mut handler: LocalBoxFuture<'static, Handled>,
     sink: ChunkSink,
 ) -> Handled {
-    let (mut answer, is_last) = sink.next(handler.as_mut()).await?;
-    if !is_last {
-        let rest = stream::try_unfold(Some((handler, sink)), |running| async {
-            let Some((mut handler, sink)) = running else {
-                return Ok(None);
-            };
-            let (piece, is_last) = sink
-                .next(handler.as_mut())
-                .await
-                .map_err(|_| io::Error::other("the handler failed"))?;
-            Ok(Some((piece.body, (!is_last).then_some((handler, sink)))))
-        });
-        answer.rest = Some(Rest::Streamed(rest.boxed_local()));
-    }
-    Ok(answer)
+    let mut response = match sink.next(handler.as_mut()).await? {
+        Progress::Chunk(first) => Response::text(first),
+        Progress::Finished(response) => return Ok(response),
+    };
+
+    // The stream's state is the handler, until that has finished.
+    let rest = stream::try_unfold(Some((handler, sink)), |running| async {
+        let Some((mut handler, sink)) = running else {
+            return Ok(None);
+        };
+        match sink.next(handler.as_mut()).await {
+            Ok(Progress::Chunk(chunk)) => Ok(Some((chunk, Some((handler, sink))))),
+            Ok(Progress::Finished(last)) => Ok(Some((last.body, None))),
+            Err(_) => Err(io::Error::other("the handler failed")),
+        }
+    });
+    response.rest = Some(Rest::Streamed(rest.boxed_local()));
+    Ok(response)
 }
 
 /// Runs a handler to completion and returns its document in gzip format. Yields to other requests
@@ -116,12 +132,15 @@ pub(super) async fn compress(
     // encoder memory.
     let mut gzip = None;
     loop {
-        let (piece, is_last) = outlet.next(handler.as_mut()).await?;
+        let progress = outlet.next(handler.as_mut()).await?;
         let gzip = gzip.get_or_insert_with(encoder);
-        gzip.write_all(&piece.body).expect("it writes to memory");
-        if is_last {
-            gzip.try_finish().expect("it writes to memory");
-            return Ok(Bytes::copy_from_slice(gzip.get_ref()));
+        match progress {
+            Progress::Chunk(chunk) => gzip.write_all(&chunk).expect("it writes to memory"),
+            Progress::Finished(last) => {
+                gzip.write_all(&last.body).expect("it writes to memory");
+                gzip.try_finish().expect("it writes to memory");
+                return Ok(Bytes::copy_from_slice(gzip.get_ref()));
+            }
         }
         tokio::task::yield_now().await;
     }
@@ -135,31 +154,36 @@ fn encoder() -> GzEncoder<Vec<u8>> {
 /// Reads a document chunk by chunk. The chunks are copies: a slice would keep the whole document in
 /// memory after the response's permit is released.
 fn chunks_of(mut document: impl io::Read + 'static) -> Chunks {
-    let next = move || {
-        let mut piece = Vec::new();
-        let read = (&mut document)
+    let read_chunk = move || {
+        let mut chunk = Vec::new();
+        match document
+            .by_ref()
             .take(CHUNK_LEN as u64)
-            .read_to_end(&mut piece);
-        read.map(|len| (len > 0).then(|| piece.into())).transpose()
+            .read_to_end(&mut chunk)
+        {
+            Ok(0) => None,
+            Ok(_) => Some(Ok(Bytes::from(chunk))),
+            Err(error) => Some(Err(error)),
+        }
     };
-    stream::iter(std::iter::from_fn(next)).boxed_local()
+    stream::iter(std::iter::from_fn(read_chunk)).boxed_local()
 }
 
+/// Compresses a document while its chunks arrive.
 fn gzipped(chunks: Chunks) -> Chunks {
+    // The stream's state is the input and the encoder, until the input has ended.
     let gzipped = stream::try_unfold(Some((chunks, encoder())), |unfinished| async {
         let Some((mut chunks, mut gzip)) = unfinished else {
             return Ok(None);
         };
         while gzip.get_ref().len() < CHUNK_LEN / 4 {
             match chunks.try_next().await? {
-                Some(piece) => gzip.write_all(&piece)?,
+                Some(chunk) => gzip.write_all(&chunk)?,
                 None => return Ok(Some((gzip.finish()?.into(), None))),
             }
         }
-        Ok(Some((
-            std::mem::take(gzip.get_mut()).into(),
-            Some((chunks, gzip)),
-        )))
+        let output = Bytes::from(std::mem::take(gzip.get_mut()));
+        Ok(Some((output, Some((chunks, gzip)))))
     });
     gzipped.boxed_local()
 }
@@ -198,36 +222,44 @@ impl StaticBody {
     }
 }
 
-/// A response body for hyper.
+/// A response body for hyper. It must stay on the thread that has created it.
 pub(super) struct Body {
-    chunks: Chunks,
+    chunks: SendWrapper<Chunks>,
     /// The number of bytes that are left, if it is known.
     len: Option<usize>,
     pub(super) is_compressed: bool,
-    /// The semaphore permit that limits concurrent expensive responses, and the deadline for
-    /// reading this response.
-    permit: Option<(Rc<Permit>, Instant)>,
+    permit: Option<HeldPermit>,
+}
+
+/// The permit of an expensive response that is being sent.
+struct HeldPermit {
+    _permit: SendWrapper<Rc<Permit>>,
+    /// When the client must have read the response.
+    deadline: Instant,
 }
 
 impl Body {
     /// The body is compressed if it is large enough and the client accepts gzip.
-    pub(super) fn new(first: Bytes, rest: Option<Rest>, client: &HeaderMap) -> Self {
-        let is_compressed =
-            (rest.is_some() || first.len() >= COMPRESSED_MIN) && accepts_gzip(client);
-        let (len, first) = (first.len(), io::Cursor::new(first));
-        let (chunks, len) = match (rest, is_compressed) {
-            (None, false) | (Some(Rest::Compressed), true) => (chunks_of(first), Some(len)),
-            (None, true) => (gzipped(chunks_of(first)), None),
-            (Some(Rest::Compressed), false) => (chunks_of(GzDecoder::new(first)), None),
-            (Some(Rest::Streamed(rest)), false) => {
-                (chunks_of(first).chain(rest).boxed_local(), None)
+    pub(super) fn new(first: Bytes, rest: Option<Rest>, accepts_gzip: bool) -> Self {
+        let is_compressed = accepts_gzip && (rest.is_some() || first.len() >= COMPRESSED_MIN);
+        let first_len = first.len();
+        let first = io::Cursor::new(first);
+
+        let mut len = None;
+        let chunks = match rest {
+            None if is_compressed => gzipped(chunks_of(first)),
+            Some(Rest::Compressed) if !is_compressed => chunks_of(GzDecoder::new(first)),
+            None | Some(Rest::Compressed) => {
+                len = Some(first_len);
+                chunks_of(first)
             }
-            (Some(Rest::Streamed(rest)), true) => {
-                (gzipped(chunks_of(first).chain(rest).boxed_local()), None)
+            Some(Rest::Streamed(rest)) => {
+                let all = chunks_of(first).chain(rest).boxed_local();
+                if is_compressed { gzipped(all) } else { all }
             }
         };
         Self {
-            chunks,
+            chunks: SendWrapper::new(chunks),
             len,
             is_compressed,
             permit: None,
@@ -236,7 +268,10 @@ impl Body {
 
     /// Holds `permit` until the last chunk is taken or the connection ends.
     pub(super) fn holding(mut self, permit: Option<Rc<Permit>>) -> Self {
-        self.permit = permit.map(|permit| (permit, Instant::now() + READ_TIMEOUT));
+        self.permit = permit.map(|permit| HeldPermit {
+            _permit: SendWrapper::new(permit),
+            deadline: Instant::now() + READ_TIMEOUT,
+        });
         self
     }
 }
@@ -253,6 +288,7 @@ pub(super) fn listed<'a>(
     values.flat_map(|value| value.split(',')).map(str::trim)
 }
 
+/// Whether the client that has sent these headers takes a body in gzip format.
 pub(super) fn accepts_gzip(client: &HeaderMap) -> bool {
     listed(client, "accept-encoding").any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));
@@ -269,10 +305,8 @@ impl hyper::body::Body for Body {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        if self
-            .permit
-            .as_ref()
-            .is_some_and(|(_, deadline)| Instant::now() >= *deadline)
+        if let Some(permit) = &self.permit
+            && Instant::now() >= permit.deadline
         {
             return Poll::Ready(Some(Err(io::ErrorKind::TimedOut.into())));
         }
@@ -320,7 +354,7 @@ mod tests {
             .expect("it does not fail");
         let mut client = HeaderMap::new();
         client.insert(ACCEPT_ENCODING, HeaderValue::from_static(accept));
-        let body = Body::new(answer.body, answer.rest, &client);
+        let body = Body::new(answer.body, answer.rest, accepts_gzip(&client));
         let len = body.size_hint().exact();
         let sent = body.collect().await.expect("the whole body").to_bytes();
         (len, sent.to_vec())
@@ -352,9 +386,7 @@ mod tests {
             };
             let gzip = compress(handler, &outlet).await.expect("it does not fail");
             for (accept, expected) in [("gzip", gzip.clone()), ("br", "7".repeat(len).into())] {
-                let client =
-                    HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(accept))]);
-                let body = Body::new(gzip.clone(), Some(Rest::Compressed), &client);
+                let body = Body::new(gzip.clone(), Some(Rest::Compressed), accept == "gzip");
                 assert_eq!(body.is_compressed, accept == "gzip");
                 assert_eq!(
                     body.collect().await.expect("the whole body").to_bytes(),
@@ -367,12 +399,12 @@ mod tests {
     #[tokio::test]
     async fn a_permit_is_held_while_the_client_reads_until_the_deadline() {
         let permit = Rc::new(Permits::new(1, 1).acquire("user", 1).await);
-        let body = Body::new(vec![0_u8; 3 * CHUNK_LEN].into(), None, &HeaderMap::new());
+        let body = Body::new(vec![0_u8; 3 * CHUNK_LEN].into(), None, false);
         let mut body = body.holding(Some(Rc::clone(&permit)));
         let frame = body.frame().await.expect("a frame").expect("no error");
         assert_eq!(frame.data_ref().map(Bytes::len), Some(CHUNK_LEN));
         assert_eq!(Rc::strong_count(&permit), 2);
-        body.permit = Some((permit, Instant::now()));
+        body.permit.as_mut().expect("it is held").deadline = Instant::now();
         assert!(body.frame().await.expect("a frame").is_err());
     }
 

@@ -53,7 +53,6 @@ mod list;
 mod login;
 mod metrics;
 mod objects;
-mod origins;
 pub mod outage;
 mod permits;
 mod policies;
@@ -67,7 +66,6 @@ pub mod routes;
 mod server;
 mod sign_in;
 mod statistics;
-mod stream;
 pub mod verbs;
 mod vhosts;
 
@@ -90,7 +88,12 @@ pub struct Api {
 }
 
 impl Api {
-    fn new(config: &Config, broker: Broker, provider: Option<Provider>) -> Self {
+    fn new(
+        config: &Config,
+        broker: Broker,
+        provider: Option<Provider>,
+        routes: Vec<Arc<Route>>,
+    ) -> Self {
         let rules = config.management.rules.clone();
         Self {
             caches: Caches::new(&broker),
@@ -100,7 +103,7 @@ impl Api {
             budget: Budget::new(rules.body_size_max),
             rules,
             provider,
-            routes: routes::table(),
+            routes,
             description: OnceCell::new(),
         }
     }

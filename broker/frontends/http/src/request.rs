@@ -1,14 +1,13 @@
 //! A request as handlers see it: path, query and body, read as leniently as RabbitMQ reads them.
-//!
-//! A path is split at `/` before it is decoded, so that names may hold any character. One empty
-//! segment at its end is dropped; others stay, because an empty segment names the default exchange.
 
 use std::net::IpAddr;
 
 use bytes::Bytes;
+use hyper::HeaderMap;
 use serde_json::Value;
 pub(super) use warren_api::Fields;
 use warren_api::{Caller, Columns};
+use warren_machines::auth::HttpCaller;
 use warren_model::name::percent_decode;
 
 use super::body::ChunkSink;
@@ -21,13 +20,16 @@ use super::route::Options;
 const VALUES_MAX: usize = 10_000;
 const CONTAINERS_MAX: usize = 1_000;
 
+/// The placeholders of a route's path, each with its value.
+pub(super) type Names = Vec<(&'static str, String)>;
+
 /// An HTTP request as handlers see it: path, query and body.
 #[derive(Clone)]
 pub struct Call {
     pub(super) peer: IpAddr,
-    pub(super) headers: hyper::HeaderMap,
+    pub(super) headers: HeaderMap,
     /// The path parameters, keyed by their names in the route.
-    pub(super) names: Vec<(&'static str, String)>,
+    pub(super) names: Names,
     pub(super) query: Vec<(String, String)>,
     pub(super) body: Bytes,
     /// The authenticated user; `None` only on routes that need no credentials.
@@ -39,6 +41,25 @@ pub struct Call {
 }
 
 impl Call {
+    /// A call of which only the headers are known yet.
+    pub(super) fn new(peer: IpAddr, headers: HeaderMap) -> Self {
+        Self {
+            peer,
+            headers,
+            names: Names::new(),
+            query: Vec::new(),
+            body: Bytes::new(),
+            login: None,
+            outlet: ChunkSink::default(),
+            options: Options::default(),
+        }
+    }
+
+    /// The user who has logged in, if the route needs one.
+    pub(super) fn user(&self) -> Option<&HttpCaller> {
+        self.login.as_ref().map(|login| &login.user)
+    }
+
     pub fn caller(&self) -> Caller {
         match &self.login {
             Some(login) => Caller::User(login.user.clone()),
@@ -58,11 +79,25 @@ impl Call {
 
     /// The path parameter `key`, or empty if the route has no such parameter.
     pub fn name(&self, key: &str) -> &str {
-        let found = self.names.iter().find(|(name, _)| *name == key);
-        found.map_or("", |(_, value)| value)
+        self.optional_name(key).unwrap_or_default()
     }
 
-    /// Like [`Self::name`], but maps `amq.default` to the empty name of the default exchange.
+    /// The path parameter `key`, if the route has it.
+    pub(super) fn optional_name(&self, key: &str) -> Option<&str> {
+        let (_, value) = self.names.iter().find(|(name, _)| *name == key)?;
+        Some(value)
+    }
+
+    /// Replaces the value of the path parameter `key`.
+    pub(super) fn rename(&mut self, key: &str, new_value: &str) {
+        for (name, value) in &mut self.names {
+            if *name == key {
+                new_value.clone_into(value);
+            }
+        }
+    }
+
+    /// The path parameter `key` as the name of an exchange: `amq.default` becomes the empty name.
     pub(super) fn exchange(&self, key: &str) -> &str {
         match self.name(key) {
             "amq.default" => "",
@@ -70,11 +105,13 @@ impl Call {
         }
     }
 
+    /// The first value of the parameter `key` in the query.
     pub fn query(&self, key: &str) -> Option<&str> {
         let found = self.query.iter().find(|(name, _)| name == key);
         found.map(|(_, value)| value.as_str())
     }
 
+    /// Whether the query has the flag `key`, and it is true.
     pub(super) fn is_set(&self, key: &str) -> bool {
         self.query(key)
             .is_some_and(|value| value.eq_ignore_ascii_case("true"))
@@ -83,24 +120,22 @@ impl Call {
     /// Fails unless the query has only these flags, each at most once, and true or false.
     pub(super) fn check_flags(&self, known: &[&str]) -> Result<(), Response> {
         for (name, value) in &self.query {
-            let text = if !known.contains(&name.as_str()) {
+            if !known.contains(&name.as_str()) {
                 let known = if known.is_empty() {
                     "none".to_owned()
                 } else {
                     known.join(" and ")
                 };
-                format!("unknown parameter '{name}'; this request takes {known}")
-            } else if !["true", "false"]
-                .iter()
-                .any(|flag| value.eq_ignore_ascii_case(flag))
-            {
-                format!("{name} must be true or false, not '{value}'")
-            } else if self.query(name) != Some(value) {
-                format!("{name} is given twice")
-            } else {
-                continue;
-            };
-            return Err(Response::bad_request(text));
+                let text = format!("unknown parameter '{name}'; this request takes {known}");
+                return Err(Response::bad_request(text));
+            }
+            if !value.eq_ignore_ascii_case("true") && !value.eq_ignore_ascii_case("false") {
+                let text = format!("{name} must be true or false, not '{value}'");
+                return Err(Response::bad_request(text));
+            }
+            if self.query(name) != Some(value) {
+                return Err(Response::bad_request(format!("{name} is given twice")));
+            }
         }
         Ok(())
     }
@@ -153,15 +188,6 @@ impl Call {
     }
 }
 
-/// The decoded segments of a path, or `None` if one has invalid UTF-8 or a malformed `%` escape.
-pub(super) fn segments(path: &str) -> Option<Vec<String>> {
-    let mut parts: Vec<&str> = path.strip_prefix('/').unwrap_or(path).split('/').collect();
-    if parts.last() == Some(&"") {
-        parts.pop();
-    }
-    parts.into_iter().map(percent_decode).collect()
-}
-
 /// The parameters of a query, in order. What cannot be decoded stays as it is, so that no condition
 /// vanishes.
 pub(super) fn parameters(query: &str) -> Vec<(String, String)> {
@@ -179,32 +205,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_split_before_they_are_decoded() {
-        let cases: [(&str, Option<&[&str]>); 10] = [
-            ("/queues/%2F/a%2Fb", Some(&["queues", "/", "a/b"])),
-            ("/queues/", Some(&["queues"])),
-            (
-                "/exchanges/%2f//publish",
-                Some(&["exchanges", "/", "", "publish"]),
-            ),
-            ("/queues//", Some(&["queues", ""])),
-            ("/queues/v/a+b", Some(&["queues", "v", "a+b"])),
-            ("/queues/v/%c3%a4", Some(&["queues", "v", "ä"])),
-            ("/queues/v/%2561", Some(&["queues", "v", "%61"])),
-            ("/queues/v/%FF", None),
-            ("/queues/v/%4", None),
-            ("/queues/v/%+4", None),
-        ];
-        for (path, expected) in cases {
-            let found = segments(path);
-            let found: Option<Vec<&str>> = found
-                .as_ref()
-                .map(|found| found.iter().map(String::as_str).collect());
-            assert_eq!(found.as_deref(), expected, "{path}");
-        }
-    }
-
-    #[test]
     fn query_strings_are_form_decoded() {
         let expected = [("name", "a b&"), ("x", ""), ("y", "1=2"), ("bad", "%4")];
         let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -212,16 +212,9 @@ mod tests {
     }
 
     fn call(body: &str) -> Call {
-        Call {
-            peer: IpAddr::from([127, 0, 0, 1]),
-            headers: hyper::HeaderMap::new(),
-            names: Vec::new(),
-            query: Vec::new(),
-            body: Bytes::copy_from_slice(body.as_bytes()),
-            login: None,
-            outlet: ChunkSink::default(),
-            options: Default::default(),
-        }
+        let mut call = Call::new(IpAddr::from([127, 0, 0, 1]), HeaderMap::new());
+        call.body = Bytes::copy_from_slice(body.as_bytes());
+        call
     }
 
     #[test]

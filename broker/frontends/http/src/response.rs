@@ -2,7 +2,10 @@
 
 use std::rc::Rc;
 
+use axum::response::IntoResponse;
 use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -10,8 +13,11 @@ use warren_api::{Cause, Failure};
 use warren_operations::user_sessions;
 use warren_session::session::Refusal;
 
-use super::body::Rest;
+use super::body::{Body, Rest};
 use super::permits::Permit;
+
+/// A response as axum and hyper know it.
+pub(crate) type HttpResponse = axum::response::Response;
 
 /// A response before it is encoded as HTTP.
 #[derive(Debug)]
@@ -99,6 +105,7 @@ impl Response {
         self
     }
 
+    /// Adds a header, whose name must be in lower case.
     pub(super) fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.headers.push((name, value.into()));
         self
@@ -129,6 +136,11 @@ impl Response {
         Self::error(404, "not_found", reason)
     }
 
+    /// 405: the path has no route with the request's method.
+    pub(super) fn method_not_allowed() -> Self {
+        Self::error(405, "method_not_allowed", "Method Not Allowed")
+    }
+
     /// 401: the user is not allowed to make the request.
     pub(super) fn not_authorised(reason: &str) -> Self {
         Self::error(401, "not_authorised", reason)
@@ -150,6 +162,41 @@ impl Response {
         } else {
             user_sessions::failure_of(refusal).into()
         }
+    }
+}
+
+impl Response {
+    /// Encodes the response as HTTP. A large body is compressed if the client accepts gzip.
+    pub(crate) fn encode(self, accepts_gzip: bool) -> HttpResponse {
+        let has_body = !self.body.is_empty();
+        let body = Body::new(self.body, self.rest, accepts_gzip).holding(self.permit);
+        let is_compressed = body.is_compressed;
+
+        let mut response = HttpResponse::new(axum::body::Body::new(body));
+        *response.status_mut() =
+            StatusCode::from_u16(self.status).expect("handlers use known statuses");
+
+        let headers = response.headers_mut();
+        if has_body {
+            headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        }
+        if is_compressed {
+            headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        for (name, value) in self.headers {
+            // A header is left out if a name in its value has characters that headers do not allow.
+            if let Ok(value) = HeaderValue::from_str(&value) {
+                headers.insert(name, value);
+            }
+        }
+        response
+    }
+}
+
+/// For short responses, which are never compressed.
+impl IntoResponse for Response {
+    fn into_response(self) -> HttpResponse {
+        self.encode(false)
     }
 }
 

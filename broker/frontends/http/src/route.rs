@@ -45,6 +45,11 @@ pub struct Route {
     pub handler: Handler,
 }
 
+/// The name in a segment of a route's path, if that is a placeholder such as `{vhost}`.
+pub(crate) fn placeholder_name(segment: &str) -> Option<&str> {
+    segment.strip_prefix('{')?.strip_suffix('}')
+}
+
 /// What a route takes and what it responds with, for the OpenAPI description.
 pub struct Signature {
     pub name: &'static str,

@@ -1,6 +1,5 @@
 use std::net::IpAddr;
 
-use bytes::Bytes;
 use futures_util::FutureExt as _;
 use serde_json::json;
 
@@ -8,16 +7,9 @@ use super::super::request::parameters;
 use super::*;
 
 fn call(query: &str) -> Call {
-    Call {
-        peer: IpAddr::from([127, 0, 0, 1]),
-        headers: hyper::HeaderMap::new(),
-        names: Vec::new(),
-        query: parameters(query),
-        body: Bytes::new(),
-        login: None,
-        outlet: crate::body::ChunkSink::default(),
-        options: Default::default(),
-    }
+    let mut call = Call::new(IpAddr::from([127, 0, 0, 1]), hyper::HeaderMap::new());
+    call.query = parameters(query);
+    call
 }
 
 /// Runs a handler to its end. It pauses whenever it has worked for a while, which on a busy machine

@@ -33,29 +33,35 @@ const METHODS: [&[u8]; 7] = [
 
 /// The part of a request that the next byte belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum At {
+enum Position {
+    /// The server waits for a new request.
     #[default]
     Start,
-    Line,
+    RequestLine,
+    /// The headers or the body.
     Rest,
 }
 
 /// What a connection's [`Stream`] and its server tell each other.
 #[derive(Debug, Default)]
 pub(super) struct Repair {
-    at: Cell<At>,
+    position: Cell<Position>,
     has_changed_bytes: Cell<bool>,
 }
 
 impl Repair {
-    /// The server has parsed the head of a request. `is_whole`: no body follows.
+    /// The server has parsed the head of a request. `is_whole` is true if no body follows.
     pub(super) fn request_began(&self, is_whole: bool) {
-        self.at.set(if is_whole { At::Start } else { At::Rest });
+        self.position.set(if is_whole {
+            Position::Start
+        } else {
+            Position::Rest
+        });
     }
 
     /// The server has read the whole body.
     pub(super) fn request_ended(&self) {
-        self.at.set(At::Start);
+        self.position.set(Position::Start);
     }
 
     /// Whether bytes were escaped. If so, the server must close the connection after its response.
@@ -89,34 +95,63 @@ pub(super) fn wrap(socket: impl AsyncRead + AsyncWrite + 'static, repair: Rc<Rep
     )
 }
 
-/// Percent-encodes bytes that are illegal in a request line. Returns the escaped input, or `None`
-/// if it is unchanged, and the state for the next read.
-fn escape(bytes: &[u8], at: At) -> (Option<Vec<u8>>, At) {
-    let is_line = at == At::Line || METHODS.iter().any(|method| bytes.starts_with(method));
-    if at == At::Rest || !is_line {
-        return (None, At::Rest);
-    }
-    let end = bytes.iter().position(|byte| *byte == b'\n');
-    let (line, rest) = bytes.split_at(end.unwrap_or(bytes.len()));
-    let next = if end.is_some() { At::Rest } else { At::Line };
-    let is_wrong = |byte: u8| {
-        matches!(
-            byte,
-            b'<' | b'>' | b'`' | b'"' | b'{' | b'}' | b'|' | b'\\' | b'^' | 0x7f..
-        )
+/// What [`escape`] has made of some bytes.
+#[derive(Debug, PartialEq, Eq)]
+struct Escaped {
+    /// `None` if the bytes need no change.
+    changed: Option<Vec<u8>>,
+    /// The position after the bytes.
+    next: Position,
+}
+
+/// Percent-encodes what is illegal in a request line, in bytes that were read at `position`.
+fn escape(bytes: &[u8], position: Position) -> Escaped {
+    let is_in_line = match position {
+        Position::Start => METHODS.iter().any(|method| bytes.starts_with(method)),
+        Position::RequestLine => true,
+        Position::Rest => false,
     };
-    if !line.iter().any(|byte| is_wrong(*byte)) {
-        return (None, next);
+    if !is_in_line {
+        return Escaped {
+            changed: None,
+            next: Position::Rest,
+        };
     }
-    let mut escaped = Vec::with_capacity(bytes.len() + 32);
-    for byte in line {
-        match *byte {
-            byte if is_wrong(byte) => escaped.extend_from_slice(format!("%{byte:02X}").as_bytes()),
-            byte => escaped.push(byte),
+
+    let line_end = bytes.iter().position(|byte| *byte == b'\n');
+    let (line, rest) = bytes.split_at(line_end.unwrap_or(bytes.len()));
+    let next = if line_end.is_some() {
+        Position::Rest
+    } else {
+        Position::RequestLine
+    };
+    if !line.iter().copied().any(is_illegal) {
+        return Escaped {
+            changed: None,
+            next,
+        };
+    }
+
+    let mut changed = Vec::new();
+    for &byte in line {
+        if is_illegal(byte) {
+            changed.extend_from_slice(format!("%{byte:02X}").as_bytes());
+        } else {
+            changed.push(byte);
         }
     }
-    escaped.extend_from_slice(rest);
-    (Some(escaped), next)
+    changed.extend_from_slice(rest);
+    Escaped {
+        changed: Some(changed),
+        next,
+    }
+}
+
+fn is_illegal(byte: u8) -> bool {
+    matches!(
+        byte,
+        b'<' | b'>' | b'`' | b'"' | b'{' | b'}' | b'|' | b'\\' | b'^' | 0x7f..
+    )
 }
 
 impl AsyncRead for Reader {
@@ -133,8 +168,9 @@ impl AsyncRead for Reader {
         let before = buffer.filled().len();
         if escaped.is_empty() {
             ready!(socket.as_mut().poll_read(context, buffer))?;
-            let (changed, next) = escape(&buffer.filled()[before..], repair.at.get());
-            repair.at.set(next);
+            let Escaped { changed, next } =
+                escape(&buffer.filled()[before..], repair.position.get());
+            repair.position.set(next);
             let Some(changed) = changed else {
                 return Poll::Ready(Ok(()));
             };
@@ -142,6 +178,7 @@ impl AsyncRead for Reader {
             buffer.set_filled(before);
             *escaped = changed;
         }
+
         let len = escaped.len().min(buffer.remaining());
         buffer.put_slice(escaped.drain(..len).as_slice());
         Poll::Ready(Ok(()))
@@ -154,27 +191,41 @@ mod tests {
 
     #[test]
     fn only_request_lines_are_escaped() {
-        let cases: [(&str, At, Option<&str>, At); 6] = [
-            ("GET /a HTTP/1.1\r\nx: <\r\n", At::Start, None, At::Rest),
+        let cases: [(&str, Position, Option<&str>, Position); 6] = [
+            (
+                "GET /a HTTP/1.1\r\nx: <\r\n",
+                Position::Start,
+                None,
+                Position::Rest,
+            ),
             (
                 "GET /a -> ä HTTP/1.1\r\nx: <\r\n",
-                At::Start,
+                Position::Start,
                 Some("GET /a -%3E %C3%A4 HTTP/1.1\r\nx: <\r\n"),
-                At::Rest,
+                Position::Rest,
             ),
-            ("GET /a>", At::Start, Some("GET /a%3E"), At::Line),
+            (
+                "GET /a>",
+                Position::Start,
+                Some("GET /a%3E"),
+                Position::RequestLine,
+            ),
             (
                 "b>c HTTP/1.1\r\n\r\n",
-                At::Line,
+                Position::RequestLine,
                 Some("b%3Ec HTTP/1.1\r\n\r\n"),
-                At::Rest,
+                Position::Rest,
             ),
-            (r#"{"a":"<"}"#, At::Start, None, At::Rest),
-            ("GET /a>", At::Rest, None, At::Rest),
+            (r#"{"a":"<"}"#, Position::Start, None, Position::Rest),
+            ("GET /a>", Position::Rest, None, Position::Rest),
         ];
-        for (text, at, expected, next) in cases {
-            let expected = expected.map(|text| text.as_bytes().to_vec());
-            assert_eq!(escape(text.as_bytes(), at), (expected, next), "{text}");
+        for (text, position, expected, next) in cases {
+            let changed = expected.map(|text| text.as_bytes().to_vec());
+            assert_eq!(
+                escape(text.as_bytes(), position),
+                Escaped { changed, next },
+                "{text}"
+            );
         }
     }
 }

@@ -1,6 +1,10 @@
 //! How nodes and the command line authenticate on a cluster port, and send requests to it.
 
-use warren_api::{Cause, Failure, Request};
+use std::time::Duration;
+
+use serde::Serialize;
+use warren_api::call::{Call, FromRows};
+use warren_api::{Cause, Failure, Operation};
 use warren_cluster::tls::{self, Credentials};
 use warren_cluster::transport::{
     AdminError, AdminRows, NodeIdentity, Secret, SharedMembershipView, admin_call,
@@ -53,14 +57,40 @@ pub fn read_tls_credentials(cluster: &Cluster) -> Result<Option<Credentials>, tl
     Credentials::load_for_listener(cluster.tls.clone()).map(Some)
 }
 
-/// Sends a request to the node at `address`. Returns once the node has accepted the call.
+/// Performs an operation on the node at `address`, as the operator's tool does.
+///
+/// # Errors
+///
+/// The operation's failure, or [`Cause::Temporary`] if it takes longer than `timeout`.
+pub(crate) async fn perform_on<O>(
+    cluster: &Cluster,
+    address: &str,
+    tls: Option<Credentials>,
+    operation: &O,
+    timeout: Duration,
+) -> Result<O::Reply, Failure>
+where
+    O: Operation<Reply: FromRows> + Serialize,
+{
+    let exchange = async {
+        let rows = start_admin_call(cluster, address, tls, &Call::of(operation)).await?;
+        rows.collect().await.map_err(failure_from_admin_error)
+    };
+    let Ok(rows) = tokio::time::timeout(timeout, exchange).await else {
+        let text = format!("the node at {address} takes too long");
+        return Err(Failure::new(Cause::Temporary, text));
+    };
+    O::Reply::from_rows(&rows?)
+}
+
+/// Sends a call to the node at `address`. Returns once the node has accepted the call.
 pub async fn start_admin_call(
     cluster: &Cluster,
     address: &str,
     tls: Option<Credentials>,
-    request: &Request,
+    call: &Call,
 ) -> Result<AdminRows, Failure> {
-    let call = request.encode();
+    let call = call.encode();
     let result = admin_call(address, &cluster.name, cluster_secret(cluster), tls, call).await;
     result.map_err(|error| {
         let mut failure = failure_from_admin_error(error);

@@ -1,7 +1,7 @@
 //! How a node joins an existing cluster, and how it leaves.
 //!
 //! ```text
-//! new node, or warrenctl for it ── JoinCluster ─▶ a node of the cluster: adds the new node to the metadata
+//! new node, or warrenctl for it ── AdmitNode ──▶ a node of the cluster: adds the new node to the metadata
 //!                               ◀── JoinedRow ──  the current members
 //!                               ──▶ DATA_DIR/joined, read at every start to find the first peers
 //! ```
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use warren_api::{Cause, Failure, JoinedRow, MemberRow, NoAddress, Request};
+use warren_api::{Failure, MemberRow};
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::Peer;
 use warren_config::{Config, Member};
@@ -27,6 +27,8 @@ use warren_host::data_dir::{
 };
 use warren_machines::metadata::Catalog;
 use warren_model::name::node_id_from_name;
+use warren_operations::cluster::joining::{AdmitNode, JoinedRow, NoAddress};
+use warren_operations::cluster::leaving::ForgetClusterNode;
 
 use crate::cluster_port;
 
@@ -187,7 +189,7 @@ pub async fn join_if_new(
 
     let data_dir_id = assign_data_dir_id(data_dir)?;
     let version = cluster_port::supported_versions().newest_supported();
-    let request = Request::join(config, data_dir_id, version).map_err(Error::NoAddress)?;
+    let request = AdmitNode::for_node(config, data_dir_id, version).map_err(Error::NoAddress)?;
 
     let mut has_logged_advice = false;
     loop {
@@ -252,7 +254,7 @@ fn other_seeds(config: &Config) -> Vec<Seed<'_>> {
 async fn request_join_from_seeds(
     config: &Config,
     tls: Option<&Credentials>,
-    request: &Request,
+    request: &AdmitNode,
     seeds: &mut [Seed<'_>],
 ) -> Result<Option<JoinedRow>, Error> {
     let ignores_refusals = uses_peer_discovery(config) && !config.cluster.join;
@@ -299,40 +301,9 @@ pub(crate) async fn send_join_request(
     config: &Config,
     address: &str,
     tls: Option<Credentials>,
-    request: &Request,
+    request: &AdmitNode,
 ) -> Result<JoinedRow, Failure> {
-    let rows = admin_call_with_timeout(config, address, tls, request, JOIN_TIMEOUT).await?;
-    let row = rows.first().and_then(|row| serde_json::from_str(row).ok());
-    row.ok_or_else(|| {
-        Failure::new(
-            Cause::Failed,
-            format!("the node at {address} does not support join requests"),
-        )
-    })
-}
-
-/// Sends a request to another node's cluster port, as the operator's tool does, and returns the
-/// rows of the answer. Fails with [`Cause::Temporary`] if that takes longer than `timeout`.
-pub(crate) async fn admin_call_with_timeout(
-    config: &Config,
-    address: &str,
-    tls: Option<Credentials>,
-    request: &Request,
-    timeout: Duration,
-) -> Result<Vec<String>, Failure> {
-    let exchange = async {
-        let rows = cluster_port::start_admin_call(&config.cluster, address, tls, request).await?;
-        rows.collect()
-            .await
-            .map_err(cluster_port::failure_from_admin_error)
-    };
-    match tokio::time::timeout(timeout, exchange).await {
-        Ok(result) => result,
-        Err(_elapsed) => Err(Failure::new(
-            Cause::Temporary,
-            format!("the node at {address} takes too long"),
-        )),
-    }
+    cluster_port::perform_on(&config.cluster, address, tls, request, JOIN_TIMEOUT).await
 }
 
 /// Asks another node to remove this one from the cluster. This node then deletes its data at its
@@ -343,9 +314,11 @@ pub(crate) async fn leave_cluster(
     catalog: &Catalog,
 ) -> anyhow::Result<()> {
     let own_name = &config.node.name;
-    let request = Request::new("forget_cluster_node")
-        .with("node", own_name.as_str())
-        .with("leaves", true);
+    let request = ForgetClusterNode {
+        node: own_name.clone(),
+        leaves: true,
+        offline: false,
+    };
 
     let mut reason = "none of the others runs".to_owned();
     for (_, other) in catalog.nodes() {
@@ -360,7 +333,9 @@ pub(crate) async fn leave_cluster(
             .address_of(&other.name)
             .map(ToString::to_string);
         let address = configured.unwrap_or_else(|| other.address.clone());
-        match admin_call_with_timeout(config, &address, tls.cloned(), &request, LEAVE_TIMEOUT).await
+        let tls = tls.cloned();
+        match cluster_port::perform_on(&config.cluster, &address, tls, &request, LEAVE_TIMEOUT)
+            .await
         {
             Ok(_) => return reset::write_reset_marker(&config.node.data_dir),
             Err(error) => reason = error.text,

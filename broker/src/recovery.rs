@@ -18,7 +18,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use warren_api::{Cause, Request};
+use warren_api::Cause;
+use warren_api::call::Call;
 use warren_cluster::offline::OfflineStore;
 use warren_cluster::tls::Credentials;
 use warren_cluster::{GroupId, NodeId};
@@ -165,7 +166,10 @@ async fn describe_if_running(
     name: &str,
     address: &str,
 ) -> Option<String> {
-    let request = Request::new("ping");
+    let request = Call {
+        name: "ping".to_owned(),
+        fields: Default::default(),
+    };
     let ping = cluster_port::start_admin_call(&config.cluster, address, tls, &request);
     let answer = tokio::time::timeout(PING_TIMEOUT, ping).await.ok()?;
     match answer {

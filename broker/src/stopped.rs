@@ -179,7 +179,11 @@ impl StoppedNode {
         let data_dir = &self.config.node.data_dir;
         let data_dir_id = store_next_incarnation(&data_dir.join(INCARNATION_FILE))?;
         let version = crate::cluster_port::supported_versions().newest_supported();
-        let request = Request::join(&self.config, data_dir_id, version)?;
+        let request = warren_operations::cluster::joining::AdmitNode::for_node(
+            &self.config,
+            data_dir_id,
+            version,
+        )?;
         let answer = joining::send_join_request(&self.config, address, self.tls.clone(), &request)
             .await
             .map_err(|error| anyhow::anyhow!("{}", error.text))?;

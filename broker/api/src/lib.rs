@@ -23,7 +23,6 @@ mod failure;
 mod form;
 mod handlers;
 mod inspect;
-mod join;
 pub mod json;
 pub mod listed;
 pub mod listing;
@@ -56,10 +55,10 @@ pub use self::handlers::{AnyOperation, Handlers, Performing};
 pub use self::inspect::{
     EventRow, FindingRow, MessageGroupRow, OverruledRow, SettingRow, Severity,
 };
-pub use self::join::{JoinedRow, MemberRow, NoAddress};
 pub use self::listing::{Columns, Listing, Row, RowSource, SortKey};
 pub use self::migration::{MigrationRow, MovedRow, PAUSE_MS_DEFAULT};
-pub use self::node::{FeatureFlag, Listener, MemoryPart, ProcessRow, expiring};
+pub use self::naming::MemberRow;
+pub use self::node::{Listener, MemoryPart, ProcessRow, expiring};
 pub use self::operation::{Effect, Operation};
 pub use self::query::{EncodedAnswer, Query, encode_query};
 pub use self::reply::{Answer, Document, Removal, Reply, ReplyShape, Written};
@@ -79,5 +78,3 @@ pub trait ColumnNames: Default + Serialize {
         }
     }
 }
-
-impl ColumnNames for FeatureFlag {}

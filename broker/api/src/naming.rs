@@ -6,10 +6,35 @@
 //! nodes is an error: a command such as `purge_queue` must never reach a node other than the one
 //! that was named.
 
-use super::MemberRow;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use warren_machines::metadata::Catalog;
+
+use crate::Document;
 
 /// RabbitMQ's default for the part of a node's name before the `@`.
 const DEFAULT_NAME: &str = "rabbit";
+
+/// A node's name and advertised address.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct MemberRow {
+    pub name: String,
+    pub address: String,
+}
+
+impl Document for MemberRow {}
+
+impl MemberRow {
+    /// All members of the cluster.
+    pub fn all(catalog: &Catalog) -> Vec<Self> {
+        let members = catalog.nodes().map(|(_, node)| Self {
+            name: node.name.clone(),
+            address: node.address.clone(),
+        });
+        members.collect()
+    }
+}
 
 /// A node of the cluster.
 #[derive(Debug, Clone, Copy)]

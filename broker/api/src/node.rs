@@ -55,19 +55,6 @@ pub struct MemoryPart {
     pub budget: Option<u64>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct FeatureFlag {
-    pub name: String,
-    /// `enabled` or `disabled`.
-    pub state: String,
-    /// `required` or `stable`. Both kinds are enabled automatically.
-    pub stability: String,
-    pub provided_by: String,
-    pub desc: String,
-    pub doc_url: String,
-}
-
 /// Those rows of `certificates` that expire within so many days, weeks, months of 30 days, or years
 /// of 365.
 pub fn expiring<'a>(

@@ -28,6 +28,13 @@ impl Request {
         }
     }
 
+    pub fn of<O: crate::Operation + serde::Serialize>(operation: &O) -> Self {
+        Self {
+            fields: Fields(crate::call::Call::of(operation).fields),
+            ..Self::new(O::NAME)
+        }
+    }
+
     pub fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
         self.set(key, value);
         self

@@ -14,12 +14,7 @@ fn signature(verb: &str) -> Option<&'static str> {
     Some(match verb {
         "delete_queue" => "vhost queue [if_empty:boolean] [if_unused:boolean] [force:boolean]",
         "purge_queue" => "vhost queue [message_group]",
-        "force_shrink_member_to_current_member" => "vhost queue",
         "discard_ended_queue" => "vhost id",
-        "resume_queue" => "vhost queue [skip_entry:number]",
-        "delete_member" => "vhost queue node",
-        "shrink" => "[vhost] node [errors_only:boolean]",
-        "forget_cluster_node" => "[vhost] node [leaves:boolean] [offline:boolean]",
         "reset" => "[vhost] [force:boolean]",
         "delete_vhost" => "vhost",
         "clear_policy" | "clear_operator_policy" => "vhost policy",

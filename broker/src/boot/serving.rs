@@ -35,7 +35,7 @@ use super::node::Node;
 use super::{Certificates, ShutdownSignal};
 use crate::process::test_only_env_var;
 use crate::{protocols, startup};
-use warren_operations::cluster::members;
+use warren_operations::cluster::maintenance;
 use warren_operations::events::publisher;
 use warren_operations::migration;
 
@@ -116,7 +116,7 @@ impl Node {
                     connections.shut_down_all(false, SHUTDOWN_TIMEOUT).await;
                 }
                 publisher::flush_events(broker, SHUTDOWN_TIMEOUT).await;
-                members::await_transient_dead_letters(broker, SHUTDOWN_TIMEOUT).await;
+                maintenance::await_transient_dead_letters(broker, SHUTDOWN_TIMEOUT).await;
                 return Ok(next_stage);
             }
         }

@@ -52,13 +52,11 @@ fn a_directory_with_a_log_cannot_join() {
 fn a_wildcard_listener_needs_an_advertised_address() {
     let mut config = Config::default();
     config.cluster.listen = "0.0.0.0:7101".parse().expect("an address");
-    assert!(Request::join(&config, 1, 1).is_err());
+    assert!(AdmitNode::for_node(&config, 1, 1).is_err());
     config.cluster.seeds = vec!["warren=h:7101".parse().expect("a member")];
-    let request = Request::join(&config, 1, 1).expect("it says where");
-    assert_eq!(
-        (request.name("address"), request.parse("data_dir_id")),
-        ("h:7101", Ok(1))
-    );
+    let request = AdmitNode::for_node(&config, 1, 1).expect("it says where");
+    assert_eq!(request.address, "h:7101");
+    assert_eq!(request.data_dir_id, 1);
 }
 
 #[test]

@@ -16,6 +16,7 @@ use serde_json::Value;
 use warren_api::naming;
 use warren_api::{Cause, Failure, MemberRow, ProcessRow, Request};
 use warren_config::{self as config, Address, Config};
+use warren_operations::cluster::joining::{AdmitNode, NoAddress};
 
 mod checks;
 pub mod command;
@@ -322,14 +323,11 @@ impl Invocation {
 
     /// Builds the join request, once the data directory of the node in [`Invocation::joins`] has
     /// its id.
-    pub fn set_data_dir_id(
-        &mut self,
-        data_dir_id: u64,
-        version: u16,
-    ) -> Result<(), warren_api::NoAddress> {
+    pub fn set_data_dir_id(&mut self, data_dir_id: u64, version: u16) -> Result<(), NoAddress> {
         if let Some(config) = self.joins() {
-            self.plan.request = Request::join(config, data_dir_id, version)?
-                .with("existing", self.request().name("existing"));
+            let join = AdmitNode::for_node(config, data_dir_id, version)?;
+            self.plan.request =
+                Request::of(&join).with("existing", self.request().name("existing"));
         }
         Ok(())
     }

@@ -5,10 +5,9 @@ use std::rc::Rc;
 
 use futures_util::future::join;
 use serde_json::{Map, Value, json};
-use warren_api::{Listener, Request, deprecated};
+use warren_api::{Listener, deprecated};
 use warren_cluster::NodeId;
 use warren_config::plugins::BUILT_IN;
-use warren_directory::contain::catch_future_panic;
 use warren_directory::statistics::{
     HTTP_PROTOCOL_LABEL, Host, LoginSource, Logins, Reading, RowKind, SampleRanges,
     StatisticsTotals,
@@ -20,7 +19,6 @@ use warren_operations::{NodeFacts, login_row};
 
 use super::access::{is_monitor, may_list, user_of};
 use super::objects::fields;
-use super::outage::need_majority;
 use super::request::Call;
 use super::response::{Handled, Response};
 use super::{Api, list, statistics};
@@ -502,21 +500,5 @@ pub(super) async fn reset(api: Rc<Api>, call: Call) -> Handled {
     if !call.name("node").is_empty() {
         named(&api, &call).await?;
     }
-    Ok(Response::done())
-}
-
-/// Responds at once and rebalances in the background.
-pub(super) async fn rebalance(api: Rc<Api>, _: Call) -> Handled {
-    need_majority(&api)?;
-    actix_rt::spawn(async move {
-        match catch_future_panic(dispatch::perform(&api.broker, Request::new("rebalance"))).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(failure)) => tracing::warn!(
-                reason = failure.text,
-                "the leaders of queues were not rebalanced"
-            ),
-            Err(panic) => tracing::error!(%panic, "the rebalancing of leaders has crashed"),
-        }
-    });
     Ok(Response::done())
 }

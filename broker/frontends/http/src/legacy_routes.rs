@@ -6,7 +6,7 @@ use super::console::{inspect, messages as browsing, queues as queue_table, searc
 use super::routes::LegacyRoute;
 use super::{
     bindings, bridges, cluster, connections, definitions, exchanges, health, policies, queues,
-    replicas, verbs, vhosts,
+    verbs, vhosts,
 };
 use crate::routes;
 
@@ -22,8 +22,6 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     small PUT "/cluster-name" Administrator verbs::run("set_cluster_name", "name") "Name the cluster";
     small GET "/version" Anybody cluster::version "The version of RabbitMQ that the node is compatible with";
     small GET "/extensions" Management cluster::extensions "Extensions of the console";
-    small GET "/feature-flags" Management verbs::list("list_feature_flags", "name") "Feature flags";
-    small PUT "/feature-flags/{flag}/enable" Administrator verbs::run("enable_feature_flag", "") "Enable a feature flag";
     small GET "/deprecated-features" Management cluster::deprecated_features "Deprecated features";
     small GET "/deprecated-features/used" Management cluster::nothing "Deprecated features in use";
     small GET "/auth/attempts/{node}" Monitoring cluster::auth_attempts "Logins by protocol";
@@ -34,7 +32,6 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     small GET "/config/effective" Administrator verbs::one("environment") "The node's settings, without secrets";
     small DELETE "/reset" Administrator cluster::reset "Forget statistics";
     small DELETE "/reset/{node}" Administrator cluster::reset "Forget a node's statistics";
-    small POST "/rebalance/queues" Administrator cluster::rebalance "Spread the leaders of queues over the nodes";
 
     heavy GET "/vhosts" Management vhosts::list "Virtual hosts";
     small GET "/vhosts/{vhost}" Administrator vhosts::one "One virtual host";
@@ -60,11 +57,6 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     small DELETE "/queues/{vhost}/{queue}" Management queues::delete "Delete a queue";
     small DELETE "/queues/{vhost}/{queue}/contents" Management queues::purge "Delete the ready messages of a queue";
     heavy GET "/queues/{vhost}/{queue}/bindings" Management bindings::of_queue "Bindings to a queue";
-    small GET "/queues/quorum/{vhost}/{queue}/status" Management verbs::all("quorum_status") "Replicas of a queue";
-    small POST "/queues/quorum/{vhost}/{queue}/replicas/add" Administrator replicas::change_one("add_member") "Add a replica";
-    small DELETE "/queues/quorum/{vhost}/{queue}/replicas/delete" Administrator replicas::change_one("delete_member") "Remove a replica";
-    small POST "/queues/quorum/replicas/on/{node}/grow" Administrator replicas::change_many("grow", "[strategy] [vhost_pattern] [queue_pattern]") "Add replicas of many queues on a node";
-    small DELETE "/queues/quorum/replicas/on/{node}/shrink" Administrator replicas::change_many("shrink", "") "Remove all replicas from a node";
 
     heavy GET "/exchanges" Management exchanges::list "Exchanges";
     heavy GET "/exchanges/{vhost}" Management exchanges::list "Exchanges of a virtual host";
@@ -135,12 +127,7 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     heavy GET "/warren/queues/{vhost}/{queue}/message-groups" Management browsing::message_groups "The largest message groups of a queue";
     heavy GET "/warren/ended-queues" Management verbs::list("list_ended_queues", "name") "Deleted queues that still hand on dead letters";
     small DELETE "/warren/ended-queues/{vhost}/{id}" Administrator verbs::run("discard_ended_queue", "") "Remove one with its dead letters";
-    small PUT "/warren/queues/{vhost}/{queue}/leader" Administrator inspect::lead "Have another replica lead a queue";
     small POST "/warren/exchanges/{vhost}/{exchange}/route" Management inspect::route "Where a message would go, without publishing it";
-    small GET "/warren/nodes/{node}/loss" Monitoring verbs::one("predict_node_loss") "What would become of the cluster if a node or a zone died";
-    small GET "/warren/redundancy" Monitoring verbs::one("redundancy_status") "Each node's zone and share, and what the cluster's redundancy lacks";
-    small PUT "/warren/nodes/{node}/drain" Administrator inspect::drain(true) "Drain a node for maintenance";
-    small DELETE "/warren/nodes/{node}/drain" Administrator inspect::drain(false) "Let it take part again";
     heavy GET "/warren/migrations" Administrator verbs::all("migrate") "The progress of virtual hosts that move in from RabbitMQ";
     small GET "/warren/rights" Management inspect::rights "What the user may do in each virtual host";
     small GET "/warren/search" Management search::search "Anything with a name that contains a text";

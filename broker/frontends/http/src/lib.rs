@@ -58,7 +58,6 @@ mod permits;
 mod policies;
 pub mod protocols;
 mod queues;
-mod replicas;
 pub mod request;
 pub mod response;
 pub mod route;

@@ -39,15 +39,6 @@ pub async fn run(
     )))
 }
 
-/// Fails with 503 if this node cannot reach a majority. Bulk changes need this check, because their
-/// response does not report the outcome for each queue.
-pub(super) fn need_majority(api: &Api) -> Result<(), Response> {
-    if api.broker.has_majority() {
-        return Ok(());
-    }
-    Err(Response::unavailable("no queue was changed"))
-}
-
 fn unreachable(api: &Api) -> Vec<String> {
     let running = api.broker.running();
     let mut names: Vec<String> = api.broker.nodes().into_values().collect();

@@ -29,7 +29,7 @@ use warren_session::session::trace::FirehoseSettings;
 
 use crate::cache::Caches;
 use crate::clients::last_seen;
-use crate::cluster::{copies, shrink, sickness};
+use crate::cluster::{copies, sickness, votes};
 use crate::local::Question;
 use crate::node::{environment, listeners};
 use crate::user_sessions::UserSessions;
@@ -132,8 +132,6 @@ pub struct State {
     pub caches: Caches,
     handlers: OnceLock<Handlers>,
     user_sessions: OnceLock<UserSessions>,
-    /// A rebalance is under way.
-    pub(crate) balancing: AtomicBool,
     pub(crate) last_connections: last_seen::LastSeen,
     pub(crate) last_channels: last_seen::LastSeen,
     /// Whether events that have left the backlog are not confirmed yet.
@@ -216,7 +214,6 @@ impl Broker {
                 caches: Caches::new(),
                 handlers: OnceLock::new(),
                 user_sessions: OnceLock::new(),
-                balancing: AtomicBool::new(false),
                 last_connections: last_seen::LastSeen::default(),
                 last_channels: last_seen::LastSeen::default(),
                 is_publishing_events: AtomicBool::new(false),
@@ -436,7 +433,7 @@ impl Broker {
     /// Whether this node reaches more than half of the cluster, itself included.
     pub fn has_majority(&self) -> bool {
         let nodes: Vec<NodeId> = self.nodes().into_keys().collect();
-        shrink::reaches_majority(&nodes, &self.running_ids())
+        votes::reaches_majority(&nodes, &self.running_ids())
     }
 
     /// The queue type to use if neither the declaration nor the virtual host specifies one.

@@ -9,19 +9,11 @@ use std::future::ready;
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use serde_json::Value;
 use warren_api::{Cause, Front, ProcessRow, Request};
-use warren_machines::metadata::GROUP_ID;
 
 use crate::accounts::logins;
 use crate::bridges;
 use crate::clients;
 use crate::clients::closing;
-use crate::cluster::adoption;
-use crate::cluster::copies;
-use crate::cluster::crashed;
-use crate::cluster::flags;
-use crate::cluster::listings;
-use crate::cluster::members;
-use crate::cluster::nodes;
 use crate::definitions;
 use crate::events;
 use crate::local::Question;
@@ -37,8 +29,7 @@ use crate::topology::forecast;
 use crate::topology::policy_effect;
 use crate::topology::settings;
 use crate::{
-    Broker, Failure, Rows, cluster::checks, cluster::redundancy, json, node, node::diagnostics,
-    node::log_line,
+    Broker, Failure, Rows, cluster::checks, json, node, node::diagnostics, node::log_line,
 };
 
 /// A handler at work. It is boxed, because every caller of an `async fn` compiles that function
@@ -59,26 +50,7 @@ fn probe<'a>(broker: &'a Broker, request: &'a Request) -> Result<Option<Handling
         "ping" => rows(Vec::new()),
         "status" => row(&node::status::status(broker)),
         "cluster_status" => node::status::cluster_status(broker).boxed_local(),
-        "find_node" => row(&crate::cluster::checks::find_node(
-            broker,
-            request.name("name"),
-        )?),
         "await_startup" => rows(crate::node::check_started(broker)?),
-        "check_leaders" => crate::cluster::checks::check_leaders(broker, request).boxed_local(),
-        "redundancy_status" => row(&crate::cluster::redundancy::redundancy_status(broker)),
-        "check_redundancy" => crate::cluster::redundancy::check_redundancy(broker).boxed_local(),
-        "check_synced" => crate::cluster::checks::check_synced(broker).boxed_local(),
-        "metadata_store_status" => listings::replica_rows(
-            broker,
-            GROUP_ID,
-            broker.nodes().into_keys().collect(),
-            request,
-        )
-        .boxed_local(),
-        "stream_status" => {
-            listings::stream_status(broker, request.name("vhost"), request.name("queue"))
-                .boxed_local()
-        }
         "log_tail" => rows(
             log_line::recent(request.parse("number")?)
                 .iter()
@@ -105,7 +77,7 @@ fn probe<'a>(broker: &'a Broker, request: &'a Request) -> Result<Option<Handling
 }
 
 fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, Failure> {
-    let [vhost, queue, node] = ["vhost", "queue", "node"].map(|key| request.name(key));
+    let [vhost, queue] = ["vhost", "queue"].map(|key| request.name(key));
     Ok(match request.verb.as_str() {
         // Users and their permissions.
         "authenticate_user" => logins::authenticate_user(broker, request).boxed_local(),
@@ -194,38 +166,9 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
         "delete_shovel" => broker.submit_rows(bridges::delete_shovel(broker, request)?),
         "migrate" => migration::migrate(broker, request.clone()).boxed_local(),
 
-        // Replicas and the cluster's members.
-        "quorum_status" => listings::quorum_status(broker, request).boxed_local(),
-        "add_member" => members::add_member(broker, vhost, queue, node).boxed_local(),
-        "delete_member" => members::delete_member(broker, vhost, queue, node).boxed_local(),
-        "transfer_leadership" => {
-            members::transfer_leadership(broker, vhost, queue, request.text("node")?).boxed_local()
-        }
-        "grow" => members::grow(broker, request).boxed_local(),
-        "shrink" => members::shrink(broker, node, request.is_set("errors_only")).boxed_local(),
-        "rebalance" => members::rebalance(broker, request).boxed_local(),
-        "adopt_queue" => adoption::adopt_queue(broker, request).boxed_local(),
-        "resume_queue" => {
-            crashed::resume_queue(broker, vhost, queue, request.parse("skip_entry")?).boxed_local()
-        }
-        "force_shrink_member_to_current_member" => {
-            nodes::force_shrink(broker, vhost, queue).boxed_local()
-        }
-        "check_quorum" => crate::cluster::checks::check_quorum(broker).boxed_local(),
-        "admit_node" => nodes::admit_node(broker, request).boxed_local(),
-        "verify_copies" => copies::verify_copies(broker, request).boxed_local(),
-        "forget_cluster_node" => {
-            nodes::forget(broker, node, request.is_set("leaves")).boxed_local()
-        }
-        "predict_node_loss" => forecast::node_loss(broker, node).boxed_local(),
-        "pause_reconciliation" => broker.submit_rows(redundancy::pause(true)),
-        "resume_reconciliation" => broker.submit_rows(redundancy::pause(false)),
+        // Events and warnings.
         "list_events" => events::list_events(broker).boxed_local(),
         "list_warnings" => broker.rows_of_all(Question::Warnings).map(Ok).boxed_local(),
-        "list_feature_flags" => rows(flags::feature_flags(broker).iter().map(json).collect()),
-        "enable_feature_flag" => {
-            flags::enable_feature_flag(broker, request.name("flag")).boxed_local()
-        }
 
         // The node that is called.
         "process" => row(&ProcessRow::own(&broker.info.name)),
@@ -233,8 +176,6 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
         "stop_app" => rows(crate::node::stop_app(broker)?),
         "start_app" => rows(crate::node::check_started(broker)?),
         "reset" | "join_cluster" | "force_boot" => return Err(node::not_stopped(request)),
-        "drain" => members::drain(broker, true).boxed_local(),
-        "revive" => members::drain(broker, false).boxed_local(),
         "suspend_listeners" => crate::node::suspend_listeners(broker, true).boxed_local(),
         "resume_listeners" => crate::node::suspend_listeners(broker, false).boxed_local(),
         "certificates" => rows(node::status::list_certificates(broker)),

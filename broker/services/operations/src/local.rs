@@ -1,9 +1,7 @@
 //! Queries for this node's local state: the replicas it runs and the connections it serves.
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
 use warren_api::Request;
-use warren_directory::directory::Inbound;
 pub use warren_directory::directory::Replica;
 use warren_directory::statistics::{RowKind, SampleRanges};
 use warren_machines::queue::MessageGroupList;
@@ -13,43 +11,23 @@ use warren_proto::{GroupId, NodeId};
 use crate::clients;
 use crate::clients::closing;
 use crate::clients::closing::ConnectionFilter;
-use crate::cluster::copies;
-use crate::cluster::leaving;
-use crate::cluster::partitions;
 use crate::events;
 use crate::node::facts;
 use crate::protocols;
-use crate::{Broker, NODES_TIMEOUT, clients::sessions, json, node::log_line};
+use crate::{Broker, clients::sessions, json, node::log_line};
 
-/// The replicas of so many queues are described at a time. A node does that well within its time
-/// limit, and its answer delays little else on the peer link.
-pub(crate) const REPLICAS_PER_QUESTION: usize = 1_024;
+// LEGACY: import these from `cluster::replicas`.
+#[allow(unused_imports, reason = "legacy")]
+pub(crate) use crate::cluster::replicas::{
+    GROUPS_PER_QUERY as REPLICAS_PER_QUESTION, own_replicas,
+};
 
 /// A question from one node to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Question {
-    /// Asks for a [`Replica`] for each of these groups that runs on the node.
-    Replicas {
-        groups: Vec<GroupId>,
-        /// Whether to include the statistics that require a scan of the queue's messages.
-        #[serde(default)]
-        in_detail: bool,
-    },
-    /// Announces that `node` is about to leave the cluster. The answer has no rows.
-    Leaves { node: NodeId },
-    /// Asks whether the node's metadata show `node` in this maintenance state: one row if they do,
-    /// otherwise none.
-    Drains { node: NodeId, draining: bool },
-    /// Tells the node to restart its crashed replica of `group`. The answer has no rows.
-    Resume { group: GroupId },
-    /// Tells the node to read its whole store, unless it has for this id. One row: null until it is
-    /// done, then whether it could.
-    Verify { id: u64 },
     /// Asks for the node's status and resource usage: one row of [`NodeFacts`](crate::NodeFacts).
     Node,
-    /// Asks which peers the node hears: one row, its part of [`Partitions`](crate::Partitions).
-    Peers,
     /// Asks for the node's client connections, with the samples of their statistics that `spans`
     /// selects.
     Connections {
@@ -96,36 +74,6 @@ pub(crate) enum Question {
 
 pub(crate) async fn answer_locally(broker: &Broker, question: &Question) -> Vec<String> {
     match question {
-        Question::Replicas { groups, in_detail } => own_replicas(broker, groups, *in_detail)
-            .await
-            .iter()
-            .map(json)
-            .collect(),
-        Question::Leaves { node } => {
-            leaving::note_leaving(broker, *node);
-            Vec::new()
-        }
-        Question::Drains { node, draining } => {
-            let is_shown = broker
-                .view
-                .catalog()
-                .node(*node)
-                .is_some_and(|known| known.draining == *draining);
-            if is_shown {
-                vec![json(draining)]
-            } else {
-                Vec::new()
-            }
-        }
-        Question::Resume { group } => {
-            // The mailbox bound can be ignored: one message per admin call.
-            broker
-                .directory
-                .force_send_to_group(*group, Inbound::ResumeAfterCrash);
-            Vec::new()
-        }
-        Question::Verify { id } => vec![json(&copies::verify_here(broker, *id))],
-        Question::Peers => vec![partitions::heard_peers(broker)],
         Question::Node => vec![json(&facts::own_facts(broker))],
         Question::Connections {
             with_channels,
@@ -188,42 +136,4 @@ pub(crate) async fn answer_locally(broker: &Broker, question: &Question) -> Vec<
             .flat_map(sessions::links)
             .collect(),
     }
-}
-
-pub(crate) async fn own_replicas(
-    broker: &Broker,
-    groups: &[GroupId],
-    in_detail: bool,
-) -> Vec<Replica> {
-    if groups.len() > REPLICAS_PER_QUESTION {
-        let mut replicas = Vec::new();
-        for part in groups.chunks(REPLICAS_PER_QUESTION) {
-            replicas.extend(Box::pin(own_replicas(broker, part, in_detail)).await);
-        }
-        return replicas;
-    }
-    let mailboxes = Vec::from_iter(
-        groups
-            .iter()
-            .filter_map(|group| broker.directory.group_mailbox(*group)),
-    );
-    let mut waiting = Vec::with_capacity(mailboxes.len());
-    for mailbox in mailboxes {
-        let (answer_tx, answer) = oneshot::channel();
-        // The mailbox bound can be ignored: one message per group and admin call, and few calls
-        // run concurrently.
-        mailbox.force_send(Inbound::Describe {
-            in_detail,
-            answer: answer_tx,
-        });
-        waiting.push(answer);
-    }
-    let deadline = tokio::time::Instant::now() + NODES_TIMEOUT / 2;
-    let mut replicas = Vec::with_capacity(waiting.len());
-    for answer in waiting {
-        if let Ok(Ok(description)) = tokio::time::timeout_at(deadline, answer).await {
-            replicas.push(description);
-        }
-    }
-    replicas
 }

@@ -465,5 +465,6 @@ async fn start_call(
         kind: Cause::Config,
         text: error.to_string(),
     })?;
-    cluster_port::start_admin_call(cluster, node, tls, request).await
+    let call = warren_api::call::Call::decode(&request.encode())?;
+    cluster_port::start_admin_call(cluster, node, tls, &call).await
 }

@@ -10,7 +10,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use warren_api::Request;
 use warren_cluster::group::salvage::{CopyOutcome, EntryFilter};
 use warren_cluster::log;
 use warren_cluster::log::bodies::{SHARED_BODY_BYTES_MIN, StrippedEntry};
@@ -20,9 +19,10 @@ use warren_directory::clock;
 use warren_directory::copies::{self, RemoteCopies};
 use warren_host::data_dir::{DISK_RESERVE_FILE, remove_durably};
 use warren_host::resources::free_disk_bytes;
+use warren_operations::cluster::copies::VerifyCopies;
 use warren_store::{COMPACTION_HEADROOM_BYTES, RocksStore};
 
-use crate::joining;
+use crate::{cluster_port, joining};
 
 /// The free space that a full copy must leave for the node to run. A copy that did not fit is tried
 /// again when the free space has grown by as much.
@@ -63,8 +63,6 @@ enum PartialCopyObstacle {
     NoOtherNode,
     #[error("the other nodes cannot vouch for their copies: {}", .0.join("; "))]
     NotVerified(Vec<String>),
-    #[error(transparent)]
-    InvalidAnswer(serde_json::Error),
     #[error("what it cannot read may belong to a queue that has no other replica")]
     UnreadableMayBeOnlyCopy,
     #[error("it would fill the disk while it fetches what it has given up")]
@@ -279,26 +277,22 @@ async fn request_verified_copies(
     if addresses.is_empty() {
         return Err(PartialCopyObstacle::NoOtherNode);
     }
-    let request = Request::new("verify_copies")
-        .with("node", config.node.name.as_str())
-        .with("id", clock::wall_clock_ms());
+    let request = VerifyCopies {
+        node: config.node.name.clone(),
+        id: clock::wall_clock_ms(),
+    };
 
     let mut refusals = Vec::new();
     for address in addresses {
         loop {
-            match joining::admin_call_with_timeout(
-                config,
-                &address,
-                tls.cloned(),
-                &request,
-                CALL_TIMEOUT,
-            )
-            .await
+            let tls = tls.cloned();
+            match cluster_port::perform_on(&config.cluster, &address, tls, &request, CALL_TIMEOUT)
+                .await
             {
                 // The verification is still running.
                 Ok(rows) if rows.is_empty() => sleep(POLL_INTERVAL).await,
                 // The first row only says that the verification has ended.
-                Ok(rows) => return parse_copies(&rows[1..]),
+                Ok(rows) => return Ok(rows.into_iter().filter_map(|row| row.0).collect()),
                 Err(failure) => {
                     refusals.push(failure.text);
                     break;
@@ -322,10 +316,4 @@ fn other_nodes_addresses(config: &Config) -> Vec<String> {
         addresses.extend(joined.peers(own_name).into_iter().map(|peer| peer.address));
     }
     addresses
-}
-
-fn parse_copies(rows: &[String]) -> Result<Vec<RemoteCopies>, PartialCopyObstacle> {
-    rows.iter()
-        .map(|row| serde_json::from_str(row).map_err(PartialCopyObstacle::InvalidAnswer))
-        .collect()
 }

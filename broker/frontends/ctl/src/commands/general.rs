@@ -2,7 +2,8 @@
 
 use clap::{ArgAction, value_parser};
 use warren_api::topology::{BINDINGS, EXCHANGES, VHOSTS};
-use warren_api::{Cause, ColumnNames as _, FeatureFlag, Front, listed};
+use warren_api::{Cause, ColumnNames as _, Front, listed};
+use warren_operations::cluster::flags::FeatureFlag;
 
 use crate::command::{Command, arg, command};
 use crate::plan::Plan;

@@ -5,35 +5,13 @@ use std::sync::Arc;
 
 use serde_json::json;
 use warren_machines::auth::PermissionSource;
-use warren_machines::metadata::{Access, Change, Vhost};
+use warren_machines::metadata::{Access, Vhost};
 
+use crate::Api;
 use crate::access::user_of;
 use crate::request::Call;
 use crate::response::{Handled, Response};
-use crate::{Api, verbs};
 use warren_operations::dispatch;
-
-/// Drains or revives a node. A drained node transfers its leaderships, disconnects its clients and
-/// accepts no new ones.
-pub(crate) async fn drain(api: Rc<Api>, call: Call, draining: bool) -> Handled {
-    let nodes = api.broker.nodes();
-    let node = nodes.iter().find(|(_, name)| **name == *call.name("node"));
-    let (node, _) = node.ok_or_else(Response::not_found)?;
-    api.broker
-        .submit_rows(Change::DrainNode {
-            node: *node,
-            draining,
-        })
-        .await?;
-    Ok(Response::done())
-}
-
-/// Transfers a queue's leadership to another replica.
-pub(crate) async fn lead(api: Rc<Api>, call: Call) -> Handled {
-    verbs::run(api.clone(), call, "transfer_leadership", "node").await?;
-    api.broker.caches.invalidate();
-    Ok(Response::done())
-}
 
 /// Shows where a message with the given routing key and headers would be routed.
 pub(crate) async fn route(api: Rc<Api>, call: Call) -> Handled {

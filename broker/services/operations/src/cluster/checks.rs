@@ -1,108 +1,183 @@
-//! Health checks that need more than the node's status, and the lookup of a node by its name.
+//! Health checks that ask the replicas of all queues.
 
 use std::sync::Arc;
 
-use warren_api::{Cause, MemberRow, Request, naming};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use warren_api::{Access, Caller, Cause, Effect, Failure, Handlers, Operation, Scope};
+use warren_directory::directory::Replica;
 use warren_machines::metadata::{Kind, Queue};
+use warren_proto::NodeId;
 
-use crate::cluster::listings;
-use crate::cluster::members;
-use crate::cluster::members::{leader_of, pattern};
-use crate::{Broker, Failure, Rows, json};
+use super::lookup::pattern;
+use super::replicas::{leader_of, leader_of_group, replica_on, replicas_of_all_queues};
+use super::votes::has_quorum_without;
+use crate::Broker;
 
-/// Maximum number of queues that a failed check lists by name.
-const NAMED_MAX: usize = 20;
+/// How many queues a failed check names.
+const NAMED_QUEUES_MAX: usize = 20;
 
-/// Finds a cluster member by name; [`naming`] has the matching rules. The address is empty for
-/// this node.
-pub(crate) fn find_node(broker: &Broker, wanted: &str) -> Result<MemberRow, Failure> {
-    let mut others = MemberRow::all(&broker.view.catalog());
-    others.retain(|member| member.name != broker.info.name);
-    naming::find_member(wanted, &broker.info.name, &others).ok_or_else(|| {
-        let all: Vec<String> = broker.nodes().into_values().collect();
-        Failure::new(
-            Cause::Unavailable,
-            format!(
-                "{wanted} is not a node of the cluster of {}",
-                all.join(", ")
-            ),
-        )
-    })
+pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
+    handlers.add::<CheckQuorum>(broker);
+    handlers.add::<CheckLeaders>(broker);
+    handlers.add::<CheckSynced>(broker);
 }
 
-/// Fails if a queue would lose its quorum without this node.
-pub(crate) async fn check_quorum(broker: &Broker) -> Rows {
-    fail_if_any(
-        broker,
-        &members::critical_queues(broker).await,
-        "is critical:",
-        "queue(s) would lose their quorum without it",
-    )
+/// Fails if a queue would lose its quorum without the node that is called.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct CheckQuorum {}
+
+impl Operation for CheckQuorum {
+    const NAME: &str = "check_quorum";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = ();
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
+        let critical = critical_queues(broker).await;
+        let count = critical.len();
+        let finding = format!("is critical: {count} queue(s) would lose their quorum without it");
+        fail_if_any(broker, &critical, &finding)
+    }
+}
+
+/// The queues that would lose their quorum without this node.
+pub async fn critical_queues(broker: &Broker) -> Vec<Arc<Queue>> {
+    let own = broker.own_id();
+    let replicas = replicas_of_all_queues(broker).await;
+
+    let mut critical = Vec::new();
+    for queue in broker.catalog().all_queues() {
+        // A queue with a single replica is unreplicated on purpose, so it is not reported.
+        if !queue.replicas().contains(&own) || queue.target_replicas().len() <= 1 {
+            continue;
+        }
+        let leader = leader_of_group(&replicas, queue.group);
+        if !leader.is_some_and(|leader| has_quorum_without(leader, &[own])) {
+            critical.push(queue.clone());
+        }
+    }
+    critical
 }
 
 /// Fails if a quorum queue with a matching name has no leader.
-pub(crate) async fn check_leaders(broker: &Broker, request: &Request) -> Rows {
-    let pattern = pattern(request.name("pattern"))?;
-    let catalog = broker.view.catalog();
-    let chosen = catalog.all_queues().filter(|queue| {
-        queue.kind == Kind::Quorum
-            && request.selects("vhost", &queue.vhost)
-            && pattern.matches(&queue.name)
-    });
-    let replicas = listings::replicas_of(broker, Vec::new()).await;
-    let leaderless = chosen.filter(|queue| {
-        let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
-        leader_of(found).is_none()
-    });
-    fail_if_any(
-        broker,
-        &leaderless.cloned().collect::<Vec<_>>(),
-        "reported",
-        "quorum queue(s) without an elected leader",
-    )
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct CheckLeaders {
+    /// Only the queues of this virtual host.
+    pub vhost: Option<String>,
+    /// A regular expression for the names of the queues.
+    #[serde(default)]
+    pub pattern: String,
 }
 
-/// Fails if a replica on this node is still catching up.
-pub(crate) async fn check_synced(broker: &Broker) -> Rows {
-    let own = broker.directory.node();
-    let replicas = listings::replicas_of(broker, Vec::new()).await;
-    let catalog = broker.view.catalog();
-    let late = catalog.all_queues().filter(|queue| {
-        let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
-        let learns = leader_of(found).is_some_and(|leader| leader.learners.contains(&own));
-        learns
-            || found
-                .iter()
-                .any(|replica| replica.node == own && replica.may_have_lost_log)
-    });
-    fail_if_any(
-        broker,
-        &late.cloned().collect::<Vec<_>>(),
-        "reported",
-        "queue(s) whose replica on this node is still catching up",
-    )
-}
+impl Operation for CheckLeaders {
+    const NAME: &str = "check_leaders";
+    const ACCESS: Access = Access::ClusterSecret;
+    const WAITS_FOR_METADATA: bool = false;
+    type Reply = ();
+    type Service = Broker;
 
-fn fail_if_any(broker: &Broker, queues: &[Arc<Queue>], verb: &str, what: &str) -> Rows {
-    let named = |queue: &Arc<Queue>| format!("{} in vhost '{}'", queue.name, queue.vhost);
-    let some: Vec<String> = queues.iter().take(NAMED_MAX).map(named).collect();
-    let text = format!(
-        "Node {} {verb} {} {what}: {}",
-        broker.info.name,
-        queues.len(),
-        some.join(", ")
-    );
-    if queues.is_empty() {
-        Ok(Vec::new())
-    } else {
-        Err(Failure::new(Cause::Unavailable, text))
+    fn scope(&self) -> Scope<'_> {
+        Scope::one_or_visible(self.vhost.as_deref())
     }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
+        let pattern = pattern(&self.pattern)?;
+        let vhost = self.vhost.as_deref();
+        let catalog = broker.catalog();
+        let replicas = replicas_of_all_queues(broker).await;
+
+        let mut leaderless = Vec::new();
+        for queue in catalog.all_queues() {
+            let is_selected = queue.kind == Kind::Quorum
+                && vhost.is_none_or(|vhost| vhost == queue.vhost.as_str())
+                && pattern.matches(&queue.name);
+            if is_selected && leader_of_group(&replicas, queue.group).is_none() {
+                leaderless.push(queue.clone());
+            }
+        }
+
+        let count = leaderless.len();
+        let finding = format!("reported {count} quorum queue(s) without an elected leader");
+        fail_if_any(broker, &leaderless, &finding)
+    }
+}
+
+/// Fails if a replica on the node that is called is still catching up.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct CheckSynced {}
+
+impl Operation for CheckSynced {
+    const NAME: &str = "check_synced";
+    const ACCESS: Access = Access::ClusterSecret;
+    const WAITS_FOR_METADATA: bool = false;
+    type Reply = ();
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
+        let replicas = replicas_of_all_queues(broker).await;
+
+        let mut catching_up = Vec::new();
+        for queue in broker.catalog().all_queues() {
+            if let Some(replicas) = replicas.get(&queue.group)
+                && is_catching_up(replicas, broker.own_id())
+            {
+                catching_up.push(queue.clone());
+            }
+        }
+
+        let count = catching_up.len();
+        let finding =
+            format!("reported {count} queue(s) whose replica on this node is still catching up");
+        fail_if_any(broker, &catching_up, &finding)
+    }
+}
+
+/// Whether a group's replica on `node` is a learner, or waits to be restored.
+fn is_catching_up(replicas: &[Replica], node: NodeId) -> bool {
+    let is_learner = leader_of(replicas).is_some_and(|leader| leader.learners.contains(&node));
+    is_learner || replica_on(replicas, node).is_some_and(|replica| replica.may_have_lost_log)
+}
+
+/// Fails unless `queues` is empty. The text says the `finding` about this node, and names some of
+/// the queues.
+fn fail_if_any(broker: &Broker, queues: &[Arc<Queue>], finding: &str) -> Result<(), Failure> {
+    if queues.is_empty() {
+        return Ok(());
+    }
+    let names: Vec<String> = queues
+        .iter()
+        .take(NAMED_QUEUES_MAX)
+        .map(|queue| format!("{} in vhost '{}'", queue.name, queue.vhost))
+        .collect();
+    let text = format!("Node {} {finding}: {}", broker.own_name(), names.join(", "));
+    Err(Failure::new(Cause::Unavailable, text))
 }
 
 /// The threads of this process.
 pub(crate) fn list_threads() -> Vec<String> {
     warren_host::process::cpu_usage_by_thread()
         .iter()
-        .map(json)
+        .map(crate::json)
         .collect()
 }

@@ -1,14 +1,93 @@
 //! Collects the answers for a node that has no room to rebuild its store: see
 //! [`warren_directory::copies`].
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::sync::watch;
-use warren_api::{Cause, Request};
-use warren_directory::copies::{self, StoreCheckResult};
+use warren_api::{Access, Caller, Cause, Effect, Failure, Handlers, Operation, Query, Row, Scope};
+use warren_directory::copies::{self, RemoteCopies, StoreCheckResult};
 use warren_model::name::node_id_from_name;
 
-use crate::cluster::listings;
-use crate::local::Question;
-use crate::{Broker, Failure, Rows, json};
+use super::replicas::{replica_on, replicas_of_all_queues};
+use crate::{Broker, peers};
+
+pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
+    handlers.add::<VerifyCopies>(broker);
+    handlers.add_query::<VerifyStore>(broker);
+}
+
+/// Has the other nodes read their whole stores, and tells which log entries of one node have intact
+/// copies there.
+///
+/// The reply has no rows while the verification runs. The caller then asks again with the same id.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct VerifyCopies {
+    /// The name of the node that asks.
+    pub node: String,
+    /// Identifies the verification.
+    pub id: u64,
+}
+
+/// The copies of one queue's log. The first row is null, and only says that the verification has
+/// ended.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct VerifiedCopiesRow(#[schemars(with = "Value")] pub Option<RemoteCopies>);
+
+impl Row for VerifiedCopiesRow {
+    fn name(&self) -> &str {
+        ""
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+}
+
+impl Operation for VerifyCopies {
+    const NAME: &str = "verify_copies";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = Vec<VerifiedCopiesRow>;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<Self::Reply, Failure> {
+        if !broker.directory.is_metadata_caught_up() {
+            return Err(refusal("the other nodes have no majority"));
+        }
+        let asking_node = node_id_from_name(&self.node);
+        let catalog = broker.catalog();
+
+        let replicas = replicas_of_all_queues(broker).await;
+        let describe = |group, node| replica_on(replicas.get(&group)?, node).cloned();
+        let copies =
+            copies::find_remote_copies(&catalog, asking_node, describe).map_err(refusal)?;
+
+        let answers = peers::ask_each(broker, &VerifyStore { id: self.id }).await;
+        let verdict_of = |node| {
+            let (_, rows) = answers.iter().find(|(from, _)| *from == node)?;
+            rows.first().copied()
+        };
+        if !copies::are_peer_stores_verified(&catalog, asking_node, verdict_of).map_err(refusal)? {
+            return Ok(Vec::new());
+        }
+
+        let mut rows = vec![VerifiedCopiesRow(None)];
+        rows.extend(copies.into_iter().map(Some).map(VerifiedCopiesRow));
+        Ok(rows)
+    }
+}
+
+fn refusal(reason: impl ToString) -> Failure {
+    Failure::new(Cause::Temporary, reason.to_string())
+}
 
 /// The latest verification of this node's store that another node has asked for.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,68 +98,38 @@ pub struct Verification {
     pub is_intact: Option<bool>,
 }
 
-/// Whoever has the store watches this, and fills in the result.
+/// The owner of the store watches this, and fills in the result.
 pub fn verification(broker: &Broker) -> &watch::Sender<Verification> {
     &broker.verification
 }
 
-/// Begins the verification with this id, unless it is the latest. Returns its result so far.
-pub(crate) fn verify_here(broker: &Broker, id: u64) -> StoreCheckResult {
-    broker.verification.send_if_modified(|latest| {
-        let is_new = latest.id != id;
-        if is_new {
-            *latest = Verification {
-                id,
-                is_intact: None,
-            };
-        }
-        is_new
-    });
-    match broker.verification.borrow().is_intact {
-        None => StoreCheckResult::Reading,
-        Some(true) => StoreCheckResult::Intact,
-        Some(false) => StoreCheckResult::Damaged,
-    }
+/// Tells a node to read its whole store, unless it has begun to for this id. The answer is one row
+/// with the result so far.
+#[derive(Serialize, Deserialize)]
+struct VerifyStore {
+    id: u64,
 }
 
-/// The rows are `null` and the [`copies::RemoteCopies`]. There are none while a verification
-/// runs: the caller then asks again with the same id.
-pub(crate) async fn verify_copies(broker: &Broker, request: &Request) -> Rows {
-    let (asking, id) = (
-        node_id_from_name(request.text("node")?),
-        request.parse("id")?,
-    );
-    let refusal = |why: String| Failure::new(Cause::Temporary, why);
-    if !broker.directory.is_metadata_caught_up() {
-        return Err(refusal("the other nodes have no majority".to_owned()));
+impl Query for VerifyStore {
+    const NAME: &str = "verify";
+    type Row = StoreCheckResult;
+    type Service = Broker;
+
+    async fn answer(self, broker: &Broker) -> Vec<StoreCheckResult> {
+        broker.verification.send_if_modified(|latest| {
+            let is_new = latest.id != self.id;
+            if is_new {
+                latest.id = self.id;
+                latest.is_intact = None;
+            }
+            is_new
+        });
+
+        let result = match broker.verification.borrow().is_intact {
+            None => StoreCheckResult::Reading,
+            Some(true) => StoreCheckResult::Intact,
+            Some(false) => StoreCheckResult::Damaged,
+        };
+        vec![result]
     }
-    let (catalog, found) = (
-        broker.catalog(),
-        listings::replicas_of(broker, Vec::new()).await,
-    );
-    let replica = |group, node| {
-        found
-            .get(&group)?
-            .iter()
-            .find(|replica| replica.node == node)
-            .cloned()
-    };
-    let copies = copies::find_remote_copies(&catalog, asking, replica)
-        .map_err(|error| refusal(error.to_string()))?;
-    let answers = broker.ask_all(Question::Verify { id }).await;
-    let verdict = |node| {
-        serde_json::from_str(answers.iter().find(|answer| answer.0 == node)?.1.first()?).ok()
-    };
-    Ok(
-        if copies::are_peer_stores_verified(&catalog, asking, verdict)
-            .map_err(|error| refusal(error.to_string()))?
-        {
-            [json(&())]
-                .into_iter()
-                .chain(copies.iter().map(json))
-                .collect()
-        } else {
-            Vec::new()
-        },
-    )
 }

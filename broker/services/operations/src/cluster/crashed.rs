@@ -2,55 +2,101 @@
 
 use std::time::Duration;
 
-use warren_api::Cause;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use warren_api::{Access, Caller, Details, Effect, Failure, Handlers, Operation, Query, Scope};
+use warren_directory::directory::Inbound;
 use warren_machines::metadata::{Change, Queue};
+use warren_proto::GroupId;
 
-use crate::cluster::listings;
-use crate::cluster::members;
-use crate::cluster::members::{Polling, leader_of};
-use crate::local::Question;
-use crate::{Broker, Failure, Rows};
+use super::lookup::replicated_queue;
+use super::polling::Polling;
+use super::replicas::{leader_of, replica_on, replicas_of_group};
+use crate::{Broker, peers};
 
 /// How long to wait for the leader of a resumed queue.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts the crashed replicas again, and waits until the queue has a leader.
-pub(crate) async fn resume_queue(
-    broker: &Broker,
-    vhost: &str,
-    name: &str,
-    skipped_entry: Option<u64>,
-) -> Rows {
-    let queue = members::replicated(broker, vhost, name)?;
-    let group = queue.group;
-    match skipped_entry {
-        Some(entry) => {
+pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
+    handlers.add::<ResumeQueue>(broker);
+    handlers.add_query::<RestartReplica>(broker);
+}
+
+/// Starts the crashed replicas of a queue again, and waits until the queue has a leader.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ResumeQueue {
+    pub vhost: String,
+    pub queue: String,
+    /// The index of a log entry that the replicas are to leave out, with everything in it.
+    pub skip_entry: Option<u64>,
+}
+
+impl Operation for ResumeQueue {
+    const NAME: &str = "resume_queue";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = ();
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Vhost(&self.vhost)
+    }
+
+    fn effect(&self) -> Effect {
+        let details = Details::new()
+            .with("queue", &self.queue)
+            .with_optional("skip_entry", self.skip_entry);
+        Effect::Changes(details)
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
+        let queue = replicated_queue(broker, &self.vhost, &self.queue)?;
+        let group = queue.group;
+        if let Some(entry) = self.skip_entry {
             check_not_applied(broker, &queue, entry).await?;
             // The crashed replicas restart when they see the skipped entry in the metadata.
-            broker
-                .submit_rows(Change::SkipEntry { group, entry })
-                .await?;
+            broker.submit(Change::SkipEntry { group, entry }).await?;
+        } else {
+            peers::ask_all(broker, &RestartReplica { group }).await;
         }
-        None => {
-            broker.rows_of_all(Question::Resume { group }).await;
-        }
+        await_leader(broker, &queue).await
     }
+}
+
+/// Tells a node to restart its crashed replica of a group. The answer has no rows.
+#[derive(Serialize, Deserialize)]
+struct RestartReplica {
+    group: GroupId,
+}
+
+impl Query for RestartReplica {
+    const NAME: &str = "resume";
+    type Row = ();
+    type Service = Broker;
+
+    async fn answer(self, broker: &Broker) -> Vec<()> {
+        // The mailbox's bound can be ignored: each operation sends one message.
+        broker
+            .directory
+            .force_send_to_group(self.group, Inbound::ResumeAfterCrash);
+        Vec::new()
+    }
+}
+
+async fn await_leader(broker: &Broker, queue: &Queue) -> Result<(), Failure> {
     let polling = Polling::within(RESUME_TIMEOUT);
     loop {
-        let replicas = listings::replicas_of(broker, vec![group])
-            .await
-            .remove(&group)
-            .unwrap_or_default();
-        // A leader reports voters only once it has applied its whole log. Until then an entry
-        // can still crash it.
+        let replicas = replicas_of_group(broker, queue.group).await;
+        // A leader reports voters only once it has applied its whole log. Until then an entry can
+        // still crash it.
         if leader_of(&replicas).is_some_and(|leader| !leader.caught_up_voters.is_empty()) {
-            return Ok(Vec::new());
+            return Ok(());
         }
-        let crash = replicas.iter().find_map(|replica| replica.crash.as_ref());
-        let text = crash.map_or_else(
-            || format!("{} has no leader yet", queue.resource()),
-            |crash| format!("{} has crashed again: {crash}", queue.resource()),
-        );
+
+        let text = match replicas.iter().find_map(|replica| replica.crash.as_ref()) {
+            Some(crash) => format!("{} has crashed again: {crash}", queue.resource()),
+            None => format!("{} has no leader yet", queue.resource()),
+        };
         polling.pause(&text).await?;
     }
 }
@@ -58,41 +104,39 @@ pub(crate) async fn resume_queue(
 /// Fails if a replica of the queue may have applied the log entry `entry`. Replicas must stay
 /// equal, so an entry can only be skipped if none of them has applied it.
 async fn check_not_applied(broker: &Broker, queue: &Queue, entry: u64) -> Result<(), Failure> {
-    let group = queue.group;
-    let replicas = listings::replicas_of(broker, vec![group])
-        .await
-        .remove(&group)
-        .unwrap_or_default();
-    let mut is_crash = false;
-    for node in queue.replicas() {
-        let replica = replicas.iter().find(|replica| replica.node == *node);
+    let replicas = replicas_of_group(broker, queue.group).await;
+
+    let mut has_any_crashed = false;
+    for &node in queue.replicas() {
+        let replica = replica_on(&replicas, node);
         let crash = replica.and_then(|replica| replica.crash.as_ref());
         let applied = replica.and_then(|replica| replica.applied);
-        if crash.is_some_and(|crash| crash.entry == Some(entry))
-            || applied.is_some_and(|applied| applied < entry)
-        {
-            is_crash |= crash.is_some();
+
+        let has_crashed_on_entry = crash.is_some_and(|crash| crash.entry == Some(entry));
+        let is_before_entry = applied.is_some_and(|applied| applied < entry);
+        if has_crashed_on_entry || is_before_entry {
+            has_any_crashed |= crash.is_some();
             continue;
         }
-        let found = match (replica, crash) {
-            (None, _) => "does not answer".to_owned(),
-            (_, Some(crash)) => format!("has crashed on {crash}"),
-            (_, None) => "has applied it".to_owned(),
+
+        let obstacle = match crash {
+            Some(crash) => format!("has crashed on {crash}"),
+            None if replica.is_some() => "has applied it".to_owned(),
+            None => "does not answer".to_owned(),
         };
-        let text = format!(
-            "entry {entry} can only be skipped if no replica of {} has applied it, but the one \
-             on node {} {found}",
+        return Err(Failure::invalid(format!(
+            "entry {entry} can only be skipped if no replica of {} has applied it, but the one on \
+             node {} {obstacle}",
             queue.resource(),
-            broker.name_of(*node),
-        );
-        return Err(Failure::new(Cause::Invalid, text));
+            broker.name_of(node),
+        )));
     }
-    if !is_crash {
-        let text = format!(
+
+    if !has_any_crashed {
+        return Err(Failure::invalid(format!(
             "no replica of {} has crashed on entry {entry}",
             queue.resource()
-        );
-        return Err(Failure::new(Cause::Invalid, text));
+        )));
     }
     Ok(())
 }

@@ -1,11 +1,183 @@
 //! Feature flags: one for each format version, plus the RabbitMQ flags whose features Warren
 //! implements.
 
-use warren_api::{Cause, FeatureFlag};
+use std::ops::RangeInclusive;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use warren_api::{
+    Access, Caller, Cause, ColumnNames, Details, Effect, Failure, Handlers, Operation, Row, Scope,
+};
 use warren_cluster::version;
 use warren_machines::metadata::Change;
 
-use crate::{Broker, Failure, Rows};
+use crate::Broker;
+
+pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
+    handlers.add::<ListFeatureFlags>(broker);
+    handlers.add::<EnableFeatureFlag>(broker);
+}
+
+/// Lists the feature flags.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct ListFeatureFlags {}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct FeatureFlag {
+    pub name: String,
+    pub state: FeatureFlagState,
+    pub stability: FeatureFlagStability,
+    /// `warren` for a format version, and `rabbit` for a flag that RabbitMQ has.
+    pub provided_by: String,
+    /// What the flag means.
+    pub desc: String,
+    /// Always empty.
+    pub doc_url: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum FeatureFlagState {
+    Enabled,
+    #[default]
+    Disabled,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum FeatureFlagStability {
+    Required,
+    #[default]
+    Stable,
+}
+
+impl ColumnNames for FeatureFlag {}
+
+impl Row for FeatureFlag {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+}
+
+impl Operation for ListFeatureFlags {
+    const NAME: &str = "list_feature_flags";
+    const ACCESS: Access = Access::Management;
+    type Reply = Vec<FeatureFlag>;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<Self::Reply, Failure> {
+        Ok(feature_flags(broker))
+    }
+}
+
+/// RabbitMQ's flags, plus one for each format version after the first, which is enabled once the
+/// cluster uses that version. They are sorted by name.
+pub(crate) fn feature_flags(broker: &Broker) -> Vec<FeatureFlag> {
+    let mut flags = Vec::new();
+
+    let agreed_version = broker.catalog().format_version();
+    for version in flagged_versions(broker) {
+        let state = if version <= agreed_version {
+            FeatureFlagState::Enabled
+        } else {
+            FeatureFlagState::Disabled
+        };
+        flags.push(FeatureFlag {
+            name: flag_of(version),
+            state,
+            stability: FeatureFlagStability::Stable,
+            provided_by: "warren".to_owned(),
+            desc: "New features, whose data older releases cannot read".to_owned(),
+            doc_url: String::new(),
+        });
+    }
+
+    for (name, description) in RABBITMQ {
+        let stability = if STABLE.contains(&name) {
+            FeatureFlagStability::Stable
+        } else {
+            FeatureFlagStability::Required
+        };
+        flags.push(FeatureFlag {
+            name: name.to_owned(),
+            state: FeatureFlagState::Enabled,
+            stability,
+            provided_by: "rabbit".to_owned(),
+            desc: description.to_owned(),
+            doc_url: String::new(),
+        });
+    }
+
+    flags.sort_by(|one, other| one.name.cmp(&other.name));
+    flags
+}
+
+/// Enables a feature flag. That of a format version switches the cluster to it, after which older
+/// releases cannot run. RabbitMQ's flags are always enabled.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct EnableFeatureFlag {
+    /// The name of a flag, or `all`.
+    pub flag: String,
+}
+
+impl Operation for EnableFeatureFlag {
+    const NAME: &str = "enable_feature_flag";
+    const ACCESS: Access = Access::Administrator;
+    type Reply = ();
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Changes(Details::new().with("flag", &self.flag))
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
+        let is_all = self.flag == "all";
+        let newest_named =
+            flagged_versions(broker).rfind(|version| is_all || self.flag == flag_of(*version));
+        if let Some(version) = newest_named {
+            return broker.submit(Change::RaiseVersion { version }).await;
+        }
+        if is_all || RABBITMQ.iter().any(|(name, _)| *name == self.flag) {
+            return Ok(());
+        }
+
+        let text = format!(
+            "This feature flag is not supported by node {}, nor by another: see \
+             'list_feature_flags', or use 'all'",
+            broker.own_name()
+        );
+        Err(Failure::new(Cause::Usage, text))
+    }
+}
+
+/// The format versions that have a flag, up to the newest that this build or any node supports.
+fn flagged_versions(broker: &Broker) -> RangeInclusive<u16> {
+    let catalog = broker.catalog();
+    let supported = catalog.nodes().map(|(_, node)| node.version);
+    let newest = supported.fold(version::LATEST, u16::max);
+    version::OLDEST_SUPPORTED + 1..=newest
+}
+
+fn flag_of(version: u16) -> String {
+    format!("formats_v{version}")
+}
 
 /// RabbitMQ's flags, with their meaning here. Tools and playbooks check them before they use a
 /// feature.
@@ -122,64 +294,3 @@ const STABLE: [&str; 5] = [
     "topic_binding_projection_v5",
     "track_qq_members_uids",
 ];
-
-/// RabbitMQ's flags, plus one for each format version after the first, enabled once the cluster
-/// uses that version.
-pub(crate) fn feature_flags(broker: &Broker) -> Vec<FeatureFlag> {
-    let flag = |name: String, is_enabled: bool, by: &str, desc: &str| FeatureFlag {
-        stability: if STABLE.contains(&name.as_str()) {
-            "stable"
-        } else {
-            "required"
-        }
-        .to_owned(),
-        name,
-        state: if is_enabled { "enabled" } else { "disabled" }.to_owned(),
-        provided_by: by.to_owned(),
-        desc: desc.to_owned(),
-        doc_url: String::new(),
-    };
-    let agreed = broker.view.catalog().format_version();
-    let own = (version::OLDEST_SUPPORTED + 1..=newest_version(broker)).map(|version| FeatureFlag {
-        stability: "stable".to_owned(),
-        ..flag(
-            flag_of(version),
-            version <= agreed,
-            "warren",
-            "New features, whose data older releases cannot read",
-        )
-    });
-    let known = RABBITMQ.iter();
-    let known = known.map(|(name, desc)| flag((*name).to_owned(), true, "rabbit", desc));
-    let mut flags: Vec<FeatureFlag> = own.chain(known).collect();
-    flags.sort_by(|one, other| one.name.cmp(&other.name));
-    flags
-}
-
-/// The newest format version that this build or any node supports.
-fn newest_version(broker: &Broker) -> u16 {
-    let catalog = broker.view.catalog();
-    let supported = catalog.nodes().map(|(_, node)| node.version);
-    supported.fold(version::LATEST, u16::max)
-}
-
-/// Switches the cluster to a flag's format version. RabbitMQ's flags are always enabled.
-pub(crate) async fn enable_feature_flag(broker: &Broker, name: &str) -> Rows {
-    let mut versions = version::OLDEST_SUPPORTED + 1..=newest_version(broker);
-    match versions.rfind(|version| name == "all" || name == flag_of(*version)) {
-        Some(version) => broker.submit_rows(Change::RaiseVersion { version }).await,
-        None if name == "all" || RABBITMQ.iter().any(|(known, _)| *known == name) => Ok(Vec::new()),
-        None => {
-            let text = format!(
-                "This feature flag is not supported by node {}, nor by another: see \
-                 'list_feature_flags', or use 'all'",
-                broker.info.name
-            );
-            Err(Failure::new(Cause::Usage, text))
-        }
-    }
-}
-
-fn flag_of(version: u16) -> String {
-    format!("formats_v{version}")
-}

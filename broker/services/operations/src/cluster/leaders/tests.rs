@@ -4,7 +4,7 @@ use warren_proto::GroupId;
 
 use super::*;
 
-fn led(group: GroupId, leader: NodeId, replicas: &[NodeId], len: u64) -> LeaderAssignment {
+fn led(group: GroupId, leader: NodeId, replicas: &[NodeId], log_len: u64) -> LeaderAssignment {
     let arguments = Table::new();
     let queue = Queue {
         group,
@@ -27,7 +27,7 @@ fn led(group: GroupId, leader: NodeId, replicas: &[NodeId], len: u64) -> LeaderA
     LeaderAssignment {
         queue: Arc::new(queue),
         leader,
-        len,
+        log_len,
     }
 }
 

@@ -1,35 +1,114 @@
-//! Checks, from one node's view, whether a forced recovery of a queue from that node's replica is
-//! allowed.
+//! Forces the recovery of a queue from this node's replica alone, after a permanent quorum loss.
 //!
-//! It is allowed only after quorum loss, and only from a replica that has all entries known to be
-//! committed. Unreachable replicas that are still running are fenced off by the group, and messages
-//! that they confirm meanwhile are lost.
+//! That is allowed only from a replica that has all entries known to be committed. The group fences
+//! off unreachable replicas that are still running, and messages that they confirm meanwhile are
+//! lost.
 
-use warren_api::Cause;
-use warren_cluster::NodeId;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use warren_api::{Access, Caller, Cause, Details, Effect, Failure, Handlers, Operation, Scope};
+use warren_directory::directory::Replica;
+use warren_machines::metadata::Change;
+use warren_proto::NodeId;
 
-use crate::cluster::votes::Votes;
-use crate::local::Replica;
+use super::lookup;
+use super::replicas::{replica_on, replicas_of_group};
+use super::votes::Votes;
+use crate::Broker;
+
+pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
+    handlers.add::<ForceShrink>(broker);
+}
+
+/// Recovers a queue that has lost its quorum, by shrinking it to the replica on the node that is
+/// called.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ForceShrink {
+    pub vhost: String,
+    pub queue: String,
+}
+
+impl Operation for ForceShrink {
+    const NAME: &str = "force_shrink_member_to_current_member";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = ();
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Vhost(&self.vhost)
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Changes(Details::new().with("queue", &self.queue))
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
+        let queue = match lookup::hidden_named(broker, &self.vhost, &self.queue) {
+            Some(hidden) => hidden,
+            None => lookup::queue(broker, &self.vhost, &self.queue, Cause::Invalid)?,
+        };
+        let own = broker.own_id();
+        let running = broker.running_ids();
+        let replicas = replicas_of_group(broker, queue.group).await;
+        check(own, queue.replicas(), &running, &replicas)
+            .map_err(|refusal| self.failure(broker, refusal))?;
+
+        tracing::warn!(
+            queue = %queue.resource(),
+            "an operator forces the queue to shrink to the replica on this node"
+        );
+        let recovery = Change::ForceQueueRecovery {
+            group: queue.group,
+            survivors: vec![own],
+            known_epoch: replica_on(&replicas, own).map_or(0, |here| here.recovery_epoch),
+        };
+        broker.submit(recovery).await
+    }
+}
+
+impl ForceShrink {
+    fn failure(&self, broker: &Broker, refusal: Refusal) -> Failure {
+        let reason = match refusal {
+            Refusal::NotHere => "the node has no replica of it".to_owned(),
+            Refusal::MajorityRuns => {
+                "a majority of its replicas can vote: see shrink and delete_member".to_owned()
+            }
+            Refusal::LostHere => {
+                "what the node held of it is lost, and nothing would be left".to_owned()
+            }
+            Refusal::HeldElsewhere(node) => format!(
+                "node {} has a more recent replica: run the command there",
+                broker.name_of(node)
+            ),
+            Refusal::Opening(node) => format!(
+                "node {} has not opened its replica yet, which may be the most recent: try again \
+                 later",
+                broker.name_of(node)
+            ),
+        };
+        let text = format!("queue '{}' in vhost '{}': {reason}", self.queue, self.vhost);
+        Failure::new(refusal.cause(), text)
+    }
+}
 
 /// Why a forced recovery is refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
-    #[error("the node has no replica of it")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Refusal {
+    /// The queue has no replica on this node.
     NotHere,
-    #[error("a majority of its replicas can vote: see shrink and delete_member")]
+    /// A majority of the replicas can vote.
     MajorityRuns,
-    #[error("what the node held of it is lost, and nothing would be left")]
+    /// This node's replica may have lost its log.
     LostHere,
-    #[error("node {0} has a more recent replica: run the command there")]
+    /// The replica on that node has committed entries that this node's lacks.
     HeldElsewhere(NodeId),
-    #[error(
-        "node {0} has not opened its replica yet, which may be the most recent: try again later"
-    )]
+    /// That node has not opened its replica yet.
     Opening(NodeId),
 }
 
 impl Refusal {
-    pub(crate) fn cause(self) -> Cause {
+    fn cause(self) -> Cause {
         match self {
             Self::NotHere => Cause::Invalid,
             Self::MajorityRuns | Self::LostHere | Self::HeldElsewhere(_) => Cause::Failed,
@@ -38,44 +117,38 @@ impl Refusal {
     }
 }
 
-/// Whether a majority of these replicas is on reachable nodes.
-pub(crate) fn reaches_majority(replicas: &[NodeId], running: &[NodeId]) -> bool {
-    let heard = replicas
-        .iter()
-        .filter(|node| running.contains(node))
-        .count();
-    2 * heard > replicas.len()
-}
-
-/// Checks that a queue may be recovered from the replica on node `own`. `replicas`: the queue's
-/// placement. `running`: the reachable nodes, including this one. `known`: the replicas that those
-/// nodes report.
-pub(crate) fn check(
+/// Checks that a queue may be recovered from the replica on node `own`. `placed` are the nodes of
+/// its replicas, `running` the reachable nodes including this one, and `known` the replicas that
+/// those nodes report.
+fn check(
     own: NodeId,
-    replicas: &[NodeId],
+    placed: &[NodeId],
     running: &[NodeId],
     known: &[Replica],
 ) -> Result<(), Refusal> {
-    if !replicas.contains(&own) {
+    if !placed.contains(&own) {
         return Err(Refusal::NotHere);
     }
     if let Some(opening) = known.iter().find(|replica| replica.is_opening()) {
         return Err(Refusal::Opening(opening.node));
     }
     // A replica that runs but has not answered in time counts as a vote.
-    if Votes::count(replicas, running, known).is_majority() {
+    if Votes::count(placed, running, known).is_majority() {
         return Err(Refusal::MajorityRuns);
     }
-    let is_intact = |replica: &&Replica| replica.can_be_recovery_survivor();
-    let here = known.iter().find(|replica| replica.node == own);
-    let here = here.filter(is_intact).ok_or(Refusal::LostHere)?;
+
+    let here = replica_on(known, own)
+        .filter(|replica| replica.can_be_recovery_survivor())
+        .ok_or(Refusal::LostHere)?;
+
     // If another survivor has committed entries that this replica lacks, the recovery must start
     // from that one.
-    let is_ahead = |other: &&Replica| other.commit > here.last_index;
-    match known.iter().filter(is_intact).find(is_ahead) {
-        Some(other) => Err(Refusal::HeldElsewhere(other.node)),
-        None => Ok(()),
+    for other in known {
+        if other.can_be_recovery_survivor() && other.commit > here.last_index {
+            return Err(Refusal::HeldElsewhere(other.node));
+        }
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Answers the operator's tool while the node is stopped (`stop_app`). Nothing else uses the node's
 //! data, so it can be reset here, and the node can join another cluster.
 
-use serde_json::json;
 use tokio::sync::mpsc;
-use warren_api::{Cause, Failure, MemberRow, ProcessRow, Request, Rows, naming};
+use warren_api::call::Call;
+use warren_api::{Caller, Cause, Failure, MemberRow, Operation as _, json, naming};
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::AdminAnswer;
 use warren_config::Config;
@@ -11,11 +11,22 @@ use warren_directory::reset;
 use warren_directory::stage::Stage;
 use warren_host::data_dir::{INCARNATION_FILE, store_next_incarnation};
 use warren_machines::metadata::{GROUP_ID, MetadataMachine};
-use warren_operations::{node::environment, send_rows};
+use warren_operations::cluster::joining::AdmitNode;
+use warren_operations::cluster::lookup::FindNode;
+use warren_operations::cluster_port::send_rows;
+use warren_operations::node::environment::{NodeEnvironment, ShowEnvironment};
+use warren_operations::node::process::{
+    AwaitStartup, ForceBoot, IdentifyProcess, JoinCluster, Ping, ProcessRow, Reset, StartApp, Stop,
+    StopApp,
+};
+use warren_operations::node::status::{ShowStatus, StoppedStatus};
 
 use crate::joining;
 use crate::process::wait_for_termination_signal;
 use crate::recovery::OpenOfflineStoreFn;
+
+/// The answer to a call: a JSON document for each row, or a failure.
+type Rows = Result<Vec<String>, Failure>;
 
 /// What the process does once it has answered an operator's request.
 enum AfterCall {
@@ -68,9 +79,9 @@ impl StoppedNode {
             "{} is waiting to join a cluster: see its log",
             self.config.node.name
         );
-        let rows = Request::decode(call).and_then(|request| match request.verb.as_str() {
-            "ping" => Ok(Vec::new()),
-            "find_node" => self.find_node(request.name("name")),
+        let rows = Call::decode(call).and_then(|call| match call.name.as_str() {
+            Ping::NAME => Ok(Vec::new()),
+            FindNode::NAME => self.find_node(call),
             _ => Err(Failure::new(Cause::Unavailable, waiting_text)),
         });
         send_rows(rows, answer).await;
@@ -79,39 +90,48 @@ impl StoppedNode {
     /// Carries out an operator's request. Sets `after_call` if the process should then exit or
     /// restart.
     async fn handle_admin_call(&mut self, call: &str, after_call: &mut AfterCall) -> Rows {
-        let request = Request::decode(call)?;
-        let node = &self.config.node;
-        let row = |row: serde_json::Value| Ok(vec![row.to_string()]);
-        match request.verb.as_str() {
-            "ping" | "stop_app" | "force_boot" => Ok(Vec::new()),
-            "find_node" => self.find_node(request.name("name")),
-            "status" => row(json!({
-                "node": node.name,
-                "rabbitmq_version": warren_model::RABBITMQ_VERSION,
-                "pid": std::process::id(),
-                "data_directory": node.data_dir.display().to_string(),
-            })),
-            "await_startup" | "admit_node" => {
+        let call = Call::decode(call)?;
+        let process = ProcessRow::own(&self.config.node.name);
+        match call.name.as_str() {
+            Ping::NAME | StopApp::NAME => Ok(Vec::new()),
+            FindNode::NAME => self.find_node(call),
+            ShowStatus::NAME => Ok(vec![json::write(&StoppedStatus::of(&self.config))]),
+            ShowEnvironment::NAME => Ok(vec![json::write(&NodeEnvironment::of(&self.config))]),
+            IdentifyProcess::NAME => Ok(vec![json::write(&process)]),
+            AwaitStartup::NAME | AdmitNode::NAME => {
                 Err(Failure::new(Cause::Temporary, "the node is stopped"))
             }
-            "process" => row(json!(ProcessRow::own(&node.name))),
-            "stop" => {
-                *after_call = AfterCall::Exit;
-                row(json!(ProcessRow::own(&node.name)))
-            }
-            "environment" => row(environment::of(&self.config)),
-            "start_app" => self.restart_in(Stage::Serves, "the node is about to start", after_call),
-            "reset" => {
-                request.check()?;
-                self.reset(request.is_set("force"), after_call)
-            }
-            "join_cluster" => {
-                self.join(request.name("address"))
-                    .await
-                    .map_err(failure_from_error)?;
-                Ok(Vec::new())
+            Stop::NAME | StartApp::NAME | Reset::NAME | JoinCluster::NAME | ForceBoot::NAME => {
+                let operation = call.name.clone();
+                let result = self.change(call, after_call).await;
+                log_change(&operation, &result, after_call);
+                result
             }
             _ => Err(Failure::not_running()),
+        }
+    }
+
+    /// Carries out a request that changes the node's process or its data.
+    async fn change(&mut self, call: Call, after_call: &mut AfterCall) -> Rows {
+        match call.name.as_str() {
+            Stop::NAME => {
+                *after_call = AfterCall::Exit;
+                Ok(vec![json::write(&ProcessRow::own(&self.config.node.name))])
+            }
+            StartApp::NAME => {
+                self.restart_in(Stage::Serves, "the node is about to start", after_call)
+            }
+            Reset::NAME => {
+                let Reset { force } = call.read()?;
+                self.reset(force, after_call)
+            }
+            JoinCluster::NAME => {
+                let JoinCluster { address } = call.read()?;
+                self.join(&address).await.map_err(failure_from_error)?;
+                Ok(Vec::new())
+            }
+            ForceBoot::NAME => Ok(Vec::new()),
+            _ => Err(call.unknown()),
         }
     }
 
@@ -134,14 +154,15 @@ impl StoppedNode {
     }
 
     /// Resolves a node's name to its address, for the command-line tool.
-    fn find_node(&self, wanted: &str) -> Rows {
+    fn find_node(&self, call: Call) -> Rows {
+        let FindNode { name: wanted } = call.read()?;
         let own_name = &self.config.node.name;
         let others = self.other_members().unwrap_or_default();
-        let Some(member) = naming::find_member(wanted, own_name, &others) else {
+        let Some(member) = naming::find_member(&wanted, own_name, &others) else {
             let text = format!("{wanted} is not a node that {own_name} knows");
             return Err(Failure::new(Cause::Unavailable, text));
         };
-        Ok(vec![json!(member).to_string()])
+        Ok(vec![json::write(&member)])
     }
 
     /// Makes the process restart in `stage`, and answers with the temporary failure `text`, so that
@@ -225,6 +246,17 @@ impl StoppedNode {
         members.retain(|member| member.name != self.config.node.name);
         Ok(members)
     }
+}
+
+/// Logs a change as the audit trail of a running node does. A stopped node has no trail to keep it in.
+fn log_change(operation: &str, result: &Rows, after_call: &AfterCall) {
+    let outcome = match (result, after_call) {
+        // The temporary failure before a restart only makes the tool ask again.
+        (Ok(_), _) | (_, AfterCall::Restart(_)) => "done".to_owned(),
+        (Err(failure), _) => format!("failed: {:?}", failure.kind),
+    };
+    let user = Caller::OPERATOR.name();
+    tracing::info!(user = user.as_str(), outcome, "{operation}");
 }
 
 /// Converts an error, with all its causes, into the answer to an operator's request.

@@ -4,8 +4,9 @@
 //! Nothing is evaluated: an expression is one of these, or it is refused.
 
 use serde_json::Value;
-use warren_api::{Request, is_permitted};
+use warren_api::Request;
 use warren_model::{RABBITMQ_VERSION, erlang};
+use warren_operations::node::deprecated::PermittedFeatures;
 
 use super::format::{items, term, text, texts, word};
 
@@ -89,7 +90,9 @@ pub(super) fn evaluate(code: &str, row: &Value) -> String {
 fn of_environment(code: &str, row: &Value) -> Option<String> {
     let code = code.strip_suffix(')')?;
     if let Some(feature) = code.strip_prefix("rabbit_deprecated_features:is_permitted(") {
-        return Some(is_permitted(row, feature).to_string());
+        let permitted = row["rabbit"]["permit_deprecated_features"].clone();
+        let permitted: PermittedFeatures = serde_json::from_value(permitted).unwrap_or_default();
+        return Some(permitted.permits(feature).to_string());
     }
     let name = code.strip_prefix("application:get_env(rabbit,")?;
     let found = row["rabbit"]

@@ -14,9 +14,10 @@ use std::{
 
 use serde_json::Value;
 use warren_api::naming;
-use warren_api::{Cause, Failure, MemberRow, ProcessRow, Request};
+use warren_api::{Cause, Failure, MemberRow, Request};
 use warren_config::{self as config, Address, Config};
 use warren_operations::cluster::joining::{AdmitNode, NoAddress};
+use warren_operations::node::process::ProcessRow;
 
 mod checks;
 pub mod command;

@@ -173,14 +173,15 @@ pub(super) fn expiring(shown: &Shown<'_>) -> Printed {
         shown.request.parse("within")?,
         shown.request.name("unit").to_lowercase(),
     );
-    let late = warren_api::expiring(shown.rows, within, &unit)?;
+    let certificates = serde_json::from_value(shown.rows.into()).unwrap_or_default();
+    let late = warren_operations::node::certificates::expiring(certificates, within, &unit)?;
     if late.is_empty() {
         let text = format!("No certificates are expiring within {within} {unit}.");
         return Ok(shown.style.result(&text, &json!({"result": "ok"})));
     }
     let late: String = late
         .iter()
-        .map(|row| line("\n{file} ({subject}): {validity}", row))
+        .map(|row| format!("\n{} ({}): {}", row.file, row.subject, row.validity))
         .collect();
     Err(Exit::error(
         Cause::Unavailable,
@@ -204,12 +205,16 @@ pub(super) fn message(shown: &Shown<'_>) -> Printed {
 
 /// The deprecated features, from the node's environment.
 pub(super) fn deprecated(shown: &Shown<'_>) -> Printed {
-    let row =
-        |(name, phase, state)| json!({"name": name, "deprecation_phase": phase, "state": state});
-    Ok(shown.style.rows(
-        &Columns::of("", true),
-        &warren_api::deprecated(shown.first).map(row),
-    ))
+    let environment: warren_operations::node::environment::NodeEnvironment =
+        serde_json::from_value(shown.first.clone()).unwrap_or_default();
+    let mut rows = Vec::new();
+    for feature in environment.rabbit.permit_deprecated_features.rows() {
+        let phase = feature.deprecation_phase;
+        rows.push(
+            json!({"name": feature.name, "deprecation_phase": phase, "state": feature.state}),
+        );
+    }
+    Ok(shown.style.rows(&Columns::of("", true), &rows))
 }
 
 /// The limits of one vhost or user are a bare JSON object, or the text `none`.

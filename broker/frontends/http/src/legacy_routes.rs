@@ -4,34 +4,11 @@
 
 use super::console::{inspect, messages as browsing, queues as queue_table, search};
 use super::routes::LegacyRoute;
-use super::{
-    bindings, bridges, cluster, connections, definitions, exchanges, health, policies, queues,
-    verbs, vhosts,
-};
+use super::{bindings, connections, definitions, exchanges, policies, queues, verbs, vhosts};
 use crate::routes;
 
 #[rustfmt::skip]
 pub(super) static ROUTES: &[LegacyRoute] = routes! {
-    small GET "/overview" Management cluster::overview "Totals, rates and versions of the cluster";
-    small GET "/nodes" Monitoring cluster::nodes "All nodes";
-    small GET "/nodes/{node}" Monitoring cluster::node "One node";
-    small GET "/nodes/{node}/memory" Monitoring cluster::memory "What a node uses memory for, in bytes";
-    small GET "/nodes/{node}/memory/relative" Monitoring cluster::relative_memory "The same in percent";
-    small GET "/whoami" Management cluster::whoami "The user whose credentials were sent";
-    small GET "/cluster-name" Management cluster::name "The cluster's name";
-    small PUT "/cluster-name" Administrator verbs::run("set_cluster_name", "name") "Name the cluster";
-    small GET "/version" Anybody cluster::version "The version of RabbitMQ that the node is compatible with";
-    small GET "/extensions" Management cluster::extensions "Extensions of the console";
-    small GET "/deprecated-features" Management cluster::deprecated_features "Deprecated features";
-    small GET "/deprecated-features/used" Management cluster::nothing "Deprecated features in use";
-    small GET "/auth/attempts/{node}" Monitoring cluster::auth_attempts "Logins by protocol";
-    small DELETE "/auth/attempts/{node}" Administrator cluster::reset_auth_attempts "Count logins anew";
-    small GET "/auth/attempts/{node}/source" Monitoring cluster::auth_attempts_by_source "Logins by address and user";
-    small DELETE "/auth/attempts/{node}/source" Administrator cluster::reset_auth_attempts "Count logins anew";
-    small GET "/auth/hash_password/{password}" Administrator cluster::hash_password "A salted hash of the password";
-    small GET "/config/effective" Administrator verbs::one("environment") "The node's settings, without secrets";
-    small DELETE "/reset" Administrator cluster::reset "Forget statistics";
-    small DELETE "/reset/{node}" Administrator cluster::reset "Forget a node's statistics";
 
     heavy GET "/vhosts" Management vhosts::list "Virtual hosts";
     small GET "/vhosts/{vhost}" Administrator vhosts::one "One virtual host";
@@ -117,9 +94,7 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     heavy GET "/all-configuration" Administrator definitions::export "The older name of definitions";
     large POST "/all-configuration" Administrator definitions::import "The older name of definitions";
 
-    small GET "/warren/about" Management cluster::about "The cluster's name, and Warren's version on this node";
     small GET "/warren/events" Monitoring verbs::all("list_events") "What happened in the cluster lately";
-    small GET "/warren/warnings" Administrator verbs::all("list_warnings") "The latest warnings and errors in the log of each node that answers";
     heavy GET "/warren/queues" Management queue_table::queues "One screen of the queues, searched, sorted, and with what needs attention";
     heavy GET "/warren/queues/{vhost}/{queue}/findings" Management browsing::findings "Why the messages of a queue move or do not";
     small GET "/warren/queues/{vhost}/{queue}/settings" Management verbs::all("list_queue_settings") "The settings that a queue obeys, and where they come from";
@@ -132,38 +107,6 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     small GET "/warren/rights" Management inspect::rights "What the user may do in each virtual host";
     small GET "/warren/search" Management search::search "Anything with a name that contains a text";
 
-    heavy GET "/shovels" PolicymakerOrMonitoring verbs::list("shovel_status", "name") "The status of shovels";
-    heavy GET "/shovels/{vhost}" PolicymakerOrMonitoring verbs::list("shovel_status", "name") "The same in a virtual host";
-    small GET "/shovels/vhost/{vhost}/{shovel}" PolicymakerOrMonitoring bridges::shovel "A shovel's definition, without passwords";
-    heavy DELETE "/shovels/vhost/{vhost}/{shovel}" Policymaker bridges::delete_shovel "Delete a shovel";
-    heavy DELETE "/shovels/vhost/{vhost}/{shovel}/restart" Policymaker verbs::run("restart_shovel", "") "Restart a shovel";
-    heavy GET "/federation-links" PolicymakerOrMonitoring verbs::list("federation_status", "upstream") "The status of federation links";
-    heavy GET "/federation-links/state/down" PolicymakerOrMonitoring verbs::list_only("federation_status", "upstream", Some("only_down")) "Federation links that are down";
-    heavy GET "/federation-links/{vhost}" PolicymakerOrMonitoring verbs::list("federation_status", "upstream") "Federation links of a virtual host";
-    heavy GET "/federation-links/{vhost}/state/down" PolicymakerOrMonitoring verbs::list_only("federation_status", "upstream", Some("only_down")) "The same, if they are down";
-    // The node in this path is ignored: the link may have moved since it was listed.
-    heavy DELETE "/federation-links/vhost/{vhost}/{id}/{node}/restart" Policymaker verbs::run("restart_federation_link", "") "Restart a federation link";
 
-    small GET "/health/checks/alarms" Management health::alarms "No node is short of memory or disk";
-    small GET "/health/checks/local-alarms" Management health::local_alarms "This node is not short of memory or disk";
-    small GET "/health/checks/is-in-service" Anybody health::is_in_service "The node has started and is not drained";
-    small GET "/health/checks/ready-to-serve-clients" Anybody health::is_ready "Clients can connect to the node";
-    small GET "/health/checks/below-node-connection-limit" Anybody health::has_room "The node takes more connections";
-    small GET "/health/checks/reached-target-cluster-size" Anybody health::is_complete "As many nodes have joined as the cluster is to have";
-    small GET "/health/checks/port-listener/{port}" Management health::port "The node listens on the port";
-    small GET "/health/checks/protocol-listener/{protocols}" Management health::protocols "The node serves the protocols";
-    small GET "/health/checks/virtual-hosts" Management health::virtual_hosts "All virtual hosts are up";
-    small GET "/health/checks/node-is-quorum-critical" Management health::is_critical "No queue would lose its quorum without the node";
-    small GET "/health/checks/node-is-mirror-sync-critical" Management health::always "For tools made for older versions";
-    small GET "/health/checks/certificate-expiration/{within}/{unit}" Management health::certificates "No certificate expires soon";
-    small GET "/health/checks/metadata-store/initialized" Management health::metadata "The metadata is there";
-    small GET "/health/checks/metadata-store/initialized/with-data" Management health::metadata "The metadata is there, and not empty";
-    small GET "/health/checks/quorum-queues-without-elected-leaders/all-vhosts" Management health::leaders "All quorum queues have a leader";
-    heavy GET "/health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/{pattern}" Management health::leaders "The same for names that match";
-    small GET "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}" Management health::leaders "The same in a virtual host";
-    heavy GET "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}/pattern/{pattern}" Management health::leaders "The same in a virtual host, for names that match";
-    small GET "/healthchecks/node" Management health::node "An older check of the node";
-    small GET "/healthchecks/node/{node}" Management health::node "An older check of a node";
-    small GET "/aliveness-test/{vhost}" Management health::aliveness "A channel can be opened in the virtual host";
 
 };

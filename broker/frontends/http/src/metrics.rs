@@ -395,7 +395,10 @@ impl Scrape<'_> {
             ("rabbitmq_version", RABBITMQ_VERSION),
             ("prometheus_plugin_version", RABBITMQ_VERSION),
             ("prometheus_client_version", env!("CARGO_PKG_VERSION")),
-            ("erlang_version", super::cluster::ERLANG_VERSION),
+            (
+                "erlang_version",
+                warren_operations::node::about::ERLANG_VERSION,
+            ),
             ("product_name", "RabbitMQ"),
             ("product_version", RABBITMQ_VERSION),
         ]);
@@ -555,9 +558,10 @@ impl Scrape<'_> {
         let queues: Vec<_> = reports.into_iter().map(labelled).collect();
         self.put_or_combine(QUEUE_WAITS, &queues, u64::max).await;
         self.put_or_sum(QUEUES, &queues, self.node.queues).await;
-        let metadata = facts::own_metadata_replica(&self.node.broker)
-            .await
-            .and_then(|replica| replica.raft);
+        let metadata =
+            warren_operations::cluster::replicas::own_metadata_replica(&self.node.broker)
+                .await
+                .and_then(|replica| replica.raft);
         let mut groups =
             Vec::from_iter(metadata.map(|raft| (labels(&[("ra_system", "coordination")]), raft)));
         if wanted.per_object {

@@ -1,3 +1,5 @@
+//! LEGACY: operations use `SampleParameters` and `QueueTotals`.
+//!
 //! Cluster-wide statistics. Each node keeps its own, see [`warren_directory::statistics`]; this
 //! module adds them up.
 

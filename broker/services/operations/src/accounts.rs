@@ -8,6 +8,8 @@ use warren_machines::metadata::User;
 use crate::Broker;
 use crate::topology::settings::known_vhost;
 
+pub mod attempts;
+pub mod explain_login;
 pub mod limits;
 pub mod logins;
 pub mod permissions;
@@ -15,7 +17,10 @@ pub mod topic_permissions;
 pub mod users;
 
 pub(crate) fn register(handlers: &mut Handlers, broker: &Broker) {
+    attempts::register(handlers, broker);
+    explain_login::register(handlers, broker);
     limits::register(handlers, broker);
+    logins::register(handlers, broker);
     permissions::register(handlers, broker);
     topic_permissions::register(handlers, broker);
     users::register(handlers, broker);

@@ -74,7 +74,9 @@ pub(crate) struct NodeInfo {
     pub(crate) sections: warren_config::protocols::Sections,
     pub(crate) protocols: protocols::Protocols,
     /// The node's configuration, as `environment` reports it.
-    pub(crate) environment: serde_json::Value,
+    pub(crate) environment: environment::NodeEnvironment,
+    /// Whether the HTTP API lets operator policies be changed.
+    pub(crate) can_change_operator_policies: bool,
     pub(crate) traces: FirehoseSettings,
     /// How long a quorum queue's consumer may leave a delivery unsettled, unless it or its queue
     /// sets a timeout; 0: no limit. Shared with
@@ -186,7 +188,8 @@ impl Broker {
             rules: Rules::of(config),
             sections: config.protocols.clone(),
             protocols,
-            environment: environment::of(config),
+            environment: environment::NodeEnvironment::of(config),
+            can_change_operator_policies: !config.management.rules.disable_operator_policy_changes,
             traces: FirehoseSettings::default(),
             consumer_timeout_ms: Arc::new(AtomicU64::new(config.amqp.consumer_timeout_ms)),
             silence_s: config.cluster.silence_ms.div_ceil(1_000).max(1),

@@ -8,10 +8,8 @@ use std::future::ready;
 
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use serde_json::Value;
-use warren_api::{Cause, Front, ProcessRow, Request};
+use warren_api::{Cause, Front, Request};
 
-use crate::accounts::logins;
-use crate::bridges;
 use crate::clients;
 use crate::clients::closing;
 use crate::definitions;
@@ -28,9 +26,7 @@ use crate::queues::removal;
 use crate::topology::forecast;
 use crate::topology::policy_effect;
 use crate::topology::settings;
-use crate::{
-    Broker, Failure, Rows, cluster::checks, json, node, node::diagnostics, node::log_line,
-};
+use crate::{Broker, Failure, Rows};
 
 /// A handler at work. It is boxed, because every caller of an `async fn` compiles that function
 /// again.
@@ -40,37 +36,9 @@ fn rows<'a>(rows: Vec<String>) -> Handling<'a> {
     ready(Ok(rows)).boxed_local()
 }
 
-fn row<'a>(row: &impl serde::Serialize) -> Handling<'a> {
-    rows(vec![json(row)])
-}
-
 /// The verbs that must not wait for a node whose metadata lag.
 fn probe<'a>(broker: &'a Broker, request: &'a Request) -> Result<Option<Handling<'a>>, Failure> {
     Ok(Some(match request.verb.as_str() {
-        "ping" => rows(Vec::new()),
-        "status" => row(&node::status::status(broker)),
-        "cluster_status" => node::status::cluster_status(broker).boxed_local(),
-        "await_startup" => rows(crate::node::check_started(broker)?),
-        "log_tail" => rows(
-            log_line::recent(request.parse("number")?)
-                .iter()
-                .map(json)
-                .collect(),
-        ),
-        // The row is a pair: the position for the next request, and the lines that the node
-        // still has in memory.
-        "log_tail_stream" => row(&log_line::since(request.parse("position")?)),
-        "runtime_thread_stats" => rows(checks::list_threads()),
-        "os_env" => row(&diagnostics::variables(warren_config::process_env())),
-        "resolve_hostname" => diagnostics::resolve(request).boxed_local(),
-        "list_node_auth_attempt_stats" => rows(crate::node::diagnostics::login_attempts(
-            broker,
-            request.is_set("by_source"),
-        )),
-        "reset_node_auth_attempt_metrics" => rows(crate::node::reset_login_attempts(broker)?),
-        "message_size_stats" => crate::node::diagnostics::message_sizes(broker)
-            .map(Ok)
-            .boxed_local(),
         "list_policies_that_match" => rows(settings::matching_policies(broker, request)?),
         _ => return Ok(None),
     }))
@@ -79,14 +47,6 @@ fn probe<'a>(broker: &'a Broker, request: &'a Request) -> Result<Option<Handling
 fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, Failure> {
     let [vhost, queue] = ["vhost", "queue"].map(|key| request.name(key));
     Ok(match request.verb.as_str() {
-        // Users and their permissions.
-        "authenticate_user" => logins::authenticate_user(broker, request).boxed_local(),
-        "explain_login" => logins::explain_login(broker, request).boxed_local(),
-        "clear_auth_backend_cache" => broker
-            .rows_of_all(Question::ClearLoginCache)
-            .map(Ok)
-            .boxed_local(),
-
         // Virtual hosts, policies, parameters and definitions.
         "list_vhosts" => rows(crate::topology::listings::list_vhosts(broker)),
         "add_vhost" => settings::add_vhost(broker, request).boxed_local(),
@@ -108,7 +68,6 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
         "list_global_parameters" => rows(settings::list_global_parameters(broker, request)),
         "set_parameter" => settings::set_parameter(broker, request).boxed_local(),
         "clear_parameter" => broker.submit_rows(settings::clear_parameter(broker, request)?),
-        "set_cluster_name" => broker.submit_rows(node::set_cluster_name(request.text("name")?)),
         "export_definitions" => rows(definitions::export_definitions(
             broker,
             request.optional("vhost"),
@@ -158,43 +117,13 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
         "list_links" => broker.rows_of_all(Question::Links).map(Ok).boxed_local(),
         "list_consumers" => clients::list_consumers(broker, vhost).boxed_local(),
         "close_connections" => closing::close_connections(broker, request).boxed_local(),
-        "shovel_status" => bridges::bridge_status(broker, request, true).boxed_local(),
-        "federation_status" => bridges::bridge_status(broker, request, false).boxed_local(),
-        "restart_shovel" | "restart_federation_link" => {
-            bridges::restart_bridge(broker, request).boxed_local()
-        }
-        "delete_shovel" => broker.submit_rows(bridges::delete_shovel(broker, request)?),
         "migrate" => migration::migrate(broker, request.clone()).boxed_local(),
 
         // Events and warnings.
         "list_events" => events::list_events(broker).boxed_local(),
-        "list_warnings" => broker.rows_of_all(Question::Warnings).map(Ok).boxed_local(),
 
         // The node that is called.
-        "process" => row(&ProcessRow::own(&broker.info.name)),
-        "stop" => row(&crate::node::stop(broker)),
-        "stop_app" => rows(crate::node::stop_app(broker)?),
-        "start_app" => rows(crate::node::check_started(broker)?),
-        "reset" | "join_cluster" | "force_boot" => return Err(node::not_stopped(request)),
-        "suspend_listeners" => crate::node::suspend_listeners(broker, true).boxed_local(),
-        "resume_listeners" => crate::node::suspend_listeners(broker, false).boxed_local(),
-        "certificates" => rows(node::status::list_certificates(broker)),
-        "environment" => row(&crate::node::environment(broker)),
         "report" => report::report(broker).boxed_local(),
-        "set_log_level" => rows(node::set_log_level(request.name("level"))?),
-        "set_vm_memory_high_watermark" => rows(crate::node::set_memory_watermark(broker, request)?),
-        "set_disk_free_limit" => rows(crate::node::set_disk_free_limit(broker, request)?),
-        "set_consumer_timeout" => rows(crate::node::set_consumer_timeout(
-            broker,
-            request.parse("timeout_ms")?,
-        )?),
-        "force_alarm" => rows(crate::node::force_alarm(
-            broker,
-            request.is_set("is_disk"),
-            request.is_set("on"),
-        )?),
-        "trace_on" => rows(crate::node::trace_here(broker, vhost, true)?),
-        "trace_off" => rows(crate::node::trace_here(broker, vhost, false)?),
         verb => protocols::handle_for_protocol(broker, request).unwrap_or_else(|| {
             Err(Failure::new(
                 Cause::Usage,

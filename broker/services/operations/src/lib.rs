@@ -58,7 +58,7 @@ use cluster::votes::Votes;
 pub use cluster_port::send_rows;
 pub use node::facts::NodeFacts;
 use peers::NODES_TIMEOUT;
-pub use statistics::{Reported, login_row};
+pub use statistics::Reported;
 pub use topology::settings::policy_row;
 use warren_api::caller::author;
 use warren_api::json::write as json;

@@ -3,18 +3,17 @@
 use serde::{Deserialize, Serialize};
 use warren_api::Request;
 pub use warren_directory::directory::Replica;
-use warren_directory::statistics::{RowKind, SampleRanges};
+use warren_directory::statistics::SampleRanges;
 use warren_machines::queue::MessageGroupList;
 use warren_proto::record::SessionId;
-use warren_proto::{GroupId, NodeId};
+use warren_proto::GroupId;
 
 use crate::clients;
 use crate::clients::closing;
 use crate::clients::closing::ConnectionFilter;
 use crate::events;
-use crate::node::facts;
 use crate::protocols;
-use crate::{Broker, clients::sessions, json, node::log_line};
+use crate::{Broker, clients::sessions, json};
 
 // LEGACY: import these from `cluster::replicas`.
 #[allow(unused_imports, reason = "legacy")]
@@ -26,8 +25,6 @@ pub(crate) use crate::cluster::replicas::{
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Question {
-    /// Asks for the node's status and resource usage: one row of [`NodeFacts`](crate::NodeFacts).
-    Node,
     /// Asks for the node's client connections, with the samples of their statistics that `spans`
     /// selects.
     Connections {
@@ -43,21 +40,9 @@ pub(crate) enum Question {
         meant: ConnectionFilter,
         reason: String,
     },
-    /// Tells the node to start or stop tracing `vhost`. The answer has no rows.
-    Trace { vhost: String, on: bool },
-    /// Tells the node to forget what its login backends have answered. The answer has no rows.
-    ClearLoginCache,
     /// Asks for the cluster events that the node has recorded, as
     /// [`EventRow`](warren_api::EventRow)s.
     Events,
-    /// Asks for the latest warnings and errors in the node's log: one row, with the node's name.
-    Warnings,
-    /// Asks for the [`Status`](warren_bridge::Status) of each shovel and federation link that the
-    /// node runs.
-    Bridges,
-    /// Tells the node to restart this shovel or federation link, if it runs it. The answer has no
-    /// rows.
-    RestartBridge { key: String },
     /// Asks for the progress of this vhost's migration: one row, which is null unless the node
     /// drives it.
     Migration { vhost: String },
@@ -66,40 +51,17 @@ pub(crate) enum Question {
     /// Tells the node to perform this encoded request with a protocol's verb. A failure has no
     /// rows.
     Protocol { request: String },
-    /// Asks for the part of the node's statistics that [`RowKind`] selects.
-    Statistics(RowKind, SampleRanges),
-    /// Tells `node` to reset its counters of login attempts. The answer has no rows.
-    ForgetLogins { node: NodeId },
 }
 
 pub(crate) async fn answer_locally(broker: &Broker, question: &Question) -> Vec<String> {
     match question {
-        Question::Node => vec![json(&facts::own_facts(broker))],
         Question::Connections {
             with_channels,
             spans,
         } => clients::own_connections(broker, *with_channels, *spans).await,
         Question::Close { meant, reason } => closing::close_here(broker, meant, reason).await,
-        Question::Trace { vhost, on } => {
-            broker.info.traces.set_traced(vhost.as_str().into(), *on);
-            Vec::new()
-        }
-        Question::ClearLoginCache => {
-            broker.logins.clear_cache();
-            Vec::new()
-        }
         Question::Events => events::own_events(broker),
-        Question::Warnings => {
-            vec![json(
-                &serde_json::json!({"node": broker.info.name, "warnings": log_line::warnings()}),
-            )]
-        }
         Question::Migration { vhost } => vec![json(&broker.migrations.progress().get(vhost))],
-        Question::Bridges => broker.bridges.statuses().iter().map(json).collect(),
-        Question::RestartBridge { key } => {
-            broker.bridges.restart(key);
-            Vec::new()
-        }
         Question::MessageGroups { group, count } => {
             protocols::query_here::<MessageGroupList>(broker, *group, count)
                 .await
@@ -116,13 +78,6 @@ pub(crate) async fn answer_locally(broker: &Broker, question: &Question) -> Vec<
             };
             handling.await.unwrap_or_default()
         }
-        Question::ForgetLogins { node } => {
-            if *node == broker.directory.node() {
-                broker.directory.statistics().reset_login_counts();
-            }
-            Vec::new()
-        }
-        Question::Statistics(kind, spans) => broker.directory.statistics().json_rows(kind, *spans),
         Question::Sessions { connection } => {
             let mut described = broker.registry.describe_all().await;
             described.retain(|one| connection.is_none_or(|connection| connection == one.session));

@@ -555,7 +555,7 @@ async fn check_disks(broker: &Broker, bytes: u64) -> Result<(), Failure> {
         disk_alarm,
         memory_alarm,
         ..
-    } in broker.read_all(Question::Node).await
+    } in crate::node::facts::node_facts(broker).await
     {
         let room = disk_free.saturating_sub(disk_free_min);
         if room < needed || disk_alarm {

@@ -12,12 +12,13 @@ use std::{
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use warren_api::{Cause, Failure, ProcessRow, Request, json};
+use warren_api::{Cause, Failure, Request, json};
 use warren_broker::{boot, cluster_port, joining, recovery};
 use warren_cluster::transport::AdminRows;
 use warren_config::process_env;
 use warren_ctl::{Exit, Invocation, Next, PluginChange};
-use warren_operations::node::diagnostics;
+use warren_operations::node::diagnostics::ResolveHostname;
+use warren_operations::node::process::ProcessRow;
 
 mod backup;
 mod order;
@@ -382,7 +383,12 @@ async fn call_named_node(
     banner: &mut Option<String>,
 ) -> CallResult {
     if invocation.is("resolve_hostname") && invocation.request().is_set("offline") {
-        return parse_rows(&diagnostics::resolve(invocation.request()).await?);
+        let lookup = ResolveHostname {
+            hostname: invocation.request().name("hostname").to_owned(),
+            address_family: invocation.request().name("address_family").to_owned(),
+        };
+        let addresses = lookup.resolve().await.into_iter();
+        return Ok(addresses.map(|address| address.0.into()).collect());
     }
     let node = match address.take() {
         Some(node) => node,

@@ -1,224 +1,179 @@
-//! Tries a login for an operator, and says what each backend has answered and what the user may do.
+//! Logins: who the caller is, whether a password is right, and the cache of the login backends.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use futures_util::future::join_all;
-use serde_json::{Value, json};
-use warren_api::Request;
-use warren_directory::clock;
-use warren_machines::auth::{
-    Credentials, DenialReason, Password, PermissionCheck, PermissionSource, Principal,
-    may_connect_from,
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use warren_api::{
+    Access, Caller, Details, Document, Effect, Failure, Handlers, Operation, Query, Scope,
 };
-use warren_machines::metadata::Access::{Configure, Read, Write};
-use warren_machines::metadata::Catalog;
-use warren_session::logins::LoginTrace;
+use warren_machines::auth::{Credentials, HashAlgorithm, Password, PasswordHash};
 
-use crate::{Broker, Failure, Rows};
+use crate::{Broker, peers};
 
-/// Each virtual host costs a request to the backend's server.
-const VHOSTS_MAX: usize = 50;
+/// The address of a login that an operator tries, unless the operator names one.
+pub(super) const LOCAL_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-fn credentials(request: &Request) -> Result<Credentials, Failure> {
-    let client_address = request
-        .parse::<Option<IpAddr>>("from")?
-        .unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-    let password =
-        (!request.is_set("certificate")).then(|| Password(request.name("password").into()));
-    Ok(Credentials {
-        client_address,
-        user: request.name("user").to_owned(),
-        password,
-        is_http_api_login: request.is_set("http"),
-        vhost: None,
-        client_id: None,
-    })
+pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
+    handlers.add::<WhoAmI>(broker);
+    handlers.add::<AuthenticateUser>(broker);
+    handlers.add::<HashPassword>(broker);
+    handlers.add::<ClearAuthBackendCache>(broker);
+    handlers.add_query::<ClearLoginCache>(broker);
 }
 
-/// One line of an explanation, with the steps that have led to it.
-fn finding(
-    subject: &str,
-    yes: &str,
-    outcome: Result<(), &DenialReason>,
-    trace: &LoginTrace,
-) -> Value {
-    let result = match outcome {
-        Ok(()) => yes,
-        Err(DenialReason::NoUsableAnswer(_)) => "failed",
-        Err(DenialReason::Refused(_) | DenialReason::RefusedWithPublicReason(_)) => "refused",
-    };
-    json!({"subject": subject, "result": result, "reason": outcome.err().map(DenialReason::to_string), "steps": trace.take_steps()})
+/// Shows the user whose credentials were sent.
+#[derive(Deserialize, JsonSchema)]
+pub struct WhoAmI {}
+
+#[derive(Serialize, JsonSchema)]
+pub struct CurrentUser {
+    pub name: String,
+    /// The tags from all login backends.
+    pub tags: Vec<String>,
+    /// Whether the broker itself keeps the user's account.
+    pub is_internal_user: bool,
 }
 
-/// The permissions that are known without asking a server.
-fn permissions(principal: &Principal, catalog: &Catalog) -> Vec<String> {
-    let mut lines = Vec::new();
-    match &principal.rights {
-        PermissionSource::Scopes(scopes) => lines.extend(scopes.iter().map(ToString::to_string)),
-        PermissionSource::Remote(remote) => {
-            lines.push(format!(
-                "{} is asked for each one; try --queue, --exchange and --routing-key",
-                remote.backend.name()
-            ));
-        }
-        PermissionSource::All | PermissionSource::Local => {
-            for vhost in catalog.vhosts().map(|vhost| &vhost.name) {
-                let Some(permission) = catalog.permission(&principal.name, vhost) else {
-                    continue;
-                };
-                let [configure, write, read] =
-                    [Configure, Write, Read].map(|access| permission.pattern_text(access));
-                lines.push(format!(
-                    "vhost '{vhost}': configure '{configure}', write '{write}', read '{read}'"
-                ));
-                for (exchange, keys) in catalog
-                    .topic_permissions(&principal.name, vhost)
-                    .iter()
-                    .flat_map(|all| all.iter())
-                {
-                    let [write, read] = [Write, Read].map(|access| keys.pattern_text(access));
-                    lines.push(format!(
-                        "vhost '{vhost}', topics of '{exchange}': write '{write}', read '{read}'"
-                    ));
-                }
-            }
-        }
+impl Document for CurrentUser {}
+
+impl Operation for WhoAmI {
+    const NAME: &str = "whoami";
+    const ACCESS: Access = Access::Management;
+    type Reply = CurrentUser;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
     }
-    lines
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, _: &Broker, caller: &Caller) -> Result<CurrentUser, Failure> {
+        let user = caller.required_user()?;
+        Ok(CurrentUser {
+            name: user.principal.name.to_string(),
+            tags: user.tags.clone(),
+            is_internal_user: user.principal.is_internal_user(),
+        })
+    }
 }
 
-pub(crate) async fn authenticate_user(broker: &Broker, request: &Request) -> Rows {
-    let credentials = credentials(request)?;
-    let wrong = |_| {
-        Failure::invalid(format!(
-            "Error: failed to authenticate user \"{}\"",
-            credentials.user
-        ))
-    };
-    broker
-        .logins
-        .log_in(&broker.view, &credentials)
-        .await
-        .map(|_| Vec::new())
-        .map_err(wrong)
+/// Succeeds if a client on the node's machine could log in with this name and password.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct AuthenticateUser {
+    pub user: String,
+    #[serde(default)]
+    pub password: String,
 }
 
-/// One row with `backends`, and with `user` and `checks` if the login is accepted. No answer
-/// comes from the cache.
-pub(crate) async fn explain_login(broker: &Broker, request: &Request) -> Rows {
-    let (credentials, trace, mut backends) =
-        (credentials(request)?, LoginTrace::recording(), Vec::new());
-    for pair in broker.logins.chain_for(&credentials) {
-        let outcome = broker
-            .logins
-            .try_backend_pair(&broker.view, *pair, &credentials, &trace)
-            .await
-            .map_err(|error| error.denial);
-        backends.push(finding(
-            &pair.to_string(),
-            "accepted",
-            outcome.as_ref().map(drop),
-            &trace,
-        ));
-        let Ok(principal) = outcome else { continue };
-        if !may_connect_from(
-            &principal.name,
-            credentials.client_address,
-            &broker.info.loopback_users,
-        ) {
-            let denial = DenialReason::Refused(format!(
-                "user '{}' can only connect via localhost",
-                principal.name
-            ));
-            backends.push(finding("loopback_users", "", Err(&denial), &trace));
-            break;
-        }
-        let catalog = broker.view.catalog();
-        let user = json!({
-            "name": principal.name.as_str(),
-            "tags": Vec::from_iter(principal.tags(&catalog)),
-            "expires_in_s": principal.expires_ms.map(|at_ms| at_ms.saturating_sub(clock::now_ms()) / 1_000),
-            "permissions": permissions(&principal, &catalog),
-        });
-        let checks =
-            check_permissions(broker, request, &principal, credentials.client_address).await?;
-        return Ok(vec![
-            json!({"backends": backends, "user": user, "checks": checks}).to_string(),
-        ]);
+impl Operation for AuthenticateUser {
+    const NAME: &str = "authenticate_user";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = ();
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
     }
-    Ok(vec![json!({"backends": backends}).to_string()])
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
+        let credentials = Credentials {
+            client_address: LOCAL_CLIENT,
+            user: self.user,
+            password: Some(Password(self.password.into())),
+            is_http_api_login: false,
+            vhost: None,
+            client_id: None,
+        };
+        match broker.logins.log_in(&broker.view, &credentials).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(Failure::invalid(format!(
+                "Error: failed to authenticate user \"{}\"",
+                credentials.user
+            ))),
+        }
+    }
 }
 
-/// Checks the objects that the request names, or else the virtual hosts.
-async fn check_permissions(
-    broker: &Broker,
-    request: &Request,
-    who: &Principal,
-    peer: IpAddr,
-) -> Result<Vec<Value>, Failure> {
-    let exchange = request
-        .optional("exchange")
-        .map(|name| if name.is_empty() { "amq.default" } else { name });
-    let mut questions = vec![PermissionCheck::Vhost(peer)];
-    if let Some(queue) = request.optional("queue") {
-        questions
-            .extend([Configure, Write, Read].map(|access| PermissionCheck::Queue(access, queue)));
-    }
-    if let Some(exchange) = exchange {
-        questions.extend(
-            [Configure, Write, Read].map(|access| PermissionCheck::Exchange(access, exchange)),
-        );
-    }
-    if let Some((exchange, key)) = exchange.zip(request.optional("routing_key")) {
-        questions.extend([Write, Read].map(|access| PermissionCheck::Topic(access, exchange, key)));
-    }
-    let catalog = broker.view.catalog();
-    let mut vhosts: Vec<&str> = catalog.vhosts().map(|vhost| vhost.name.as_str()).collect();
-    vhosts.sort_unstable();
-    if let Some(named) = request
-        .optional("vhost")
-        .or_else(|| (questions.len() > 1).then_some("/"))
-    {
-        vhosts.retain(|vhost| *vhost == named);
-        if vhosts.is_empty() {
-            return Err(Failure::invalid(format!(
-                "Virtual host '{named}' does not exist"
-            )));
-        }
-    }
-    let mut checks = Vec::new();
-    for vhost in vhosts.iter().take(VHOSTS_MAX) {
-        for question in &questions {
-            checks.push(check_permission(broker, who, vhost, *question));
-        }
-    }
-    let mut checks = join_all(checks).await;
-    if vhosts.len() > VHOSTS_MAX {
-        let subject = format!("{} more vhosts", vhosts.len() - VHOSTS_MAX);
-        checks
-            .push(json!({"subject": subject, "result": "not checked", "reason": "name one with -p", "steps": []}));
-    }
-    Ok(checks)
+/// Computes a salted SHA-256 hash of a password.
+#[derive(Deserialize, JsonSchema)]
+pub struct HashPassword {
+    pub password: String,
 }
 
-async fn check_permission(
-    broker: &Broker,
-    who: &Principal,
-    vhost: &str,
-    question: PermissionCheck<&str>,
-) -> Value {
-    let subject = match question {
-        PermissionCheck::Vhost(_) => format!("enter vhost '{vhost}'"),
-        PermissionCheck::Queue(access, name) => format!("{access} queue '{name}'"),
-        PermissionCheck::Exchange(access, name) => format!("{access} exchange '{name}'"),
-        PermissionCheck::Topic(access, exchange, key) => {
-            format!("{access} topic '{key}' in exchange '{exchange}'")
-        }
-    };
-    let trace = LoginTrace::recording();
-    let outcome = broker
-        .logins
-        .check_permission(&broker.view, who, vhost, question, &trace)
-        .await;
-    finding(&subject, "allowed", outcome.as_ref().copied(), &trace)
+#[derive(Serialize, JsonSchema)]
+pub struct HashedPassword {
+    /// Salt and digest in base64.
+    pub ok: String,
+}
+
+impl Document for HashedPassword {}
+
+impl Operation for HashPassword {
+    const NAME: &str = "hash_password";
+    const ACCESS: Access = Access::Administrator;
+    type Reply = HashedPassword;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, _: &Broker, _: &Caller) -> Result<HashedPassword, Failure> {
+        let salt = rand::random();
+        let hash = PasswordHash::new(HashAlgorithm::Sha256, salt, self.password.as_bytes());
+        Ok(HashedPassword {
+            ok: hash.to_base64(),
+        })
+    }
+}
+
+/// Makes all nodes forget what LDAP and the HTTP service have answered.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct ClearAuthBackendCache {}
+
+impl Operation for ClearAuthBackendCache {
+    const NAME: &str = "clear_auth_backend_cache";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = ();
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::ChangesAccess(Details::new())
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
+        peers::ask_all(broker, &ClearLoginCache).await;
+        Ok(())
+    }
+}
+
+/// Tells a node to forget what its login backends have answered.
+#[derive(Serialize, Deserialize)]
+struct ClearLoginCache;
+
+impl Query for ClearLoginCache {
+    const NAME: &str = "clear_login_cache";
+    type Row = ();
+    type Service = Broker;
+
+    async fn answer(self, broker: &Broker) -> Vec<()> {
+        broker.logins.clear_cache();
+        Vec::new()
+    }
 }

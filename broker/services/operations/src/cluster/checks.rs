@@ -173,11 +173,3 @@ fn fail_if_any(broker: &Broker, queues: &[Arc<Queue>], finding: &str) -> Result<
     let text = format!("Node {} {finding}: {}", broker.own_name(), names.join(", "));
     Err(Failure::new(Cause::Unavailable, text))
 }
-
-/// The threads of this process.
-pub(crate) fn list_threads() -> Vec<String> {
-    warren_host::process::cpu_usage_by_thread()
-        .iter()
-        .map(crate::json)
-        .collect()
-}

@@ -111,7 +111,7 @@ pub(crate) async fn own_replicas(
 }
 
 /// This node's replica of the metadata, however long it takes to answer.
-pub(super) async fn own_metadata_replica(broker: &Broker) -> Option<Replica> {
+pub async fn own_metadata_replica(broker: &Broker) -> Option<Replica> {
     ask_for_description(broker, GROUP_ID, false)?.await.ok()
 }
 

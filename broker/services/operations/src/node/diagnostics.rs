@@ -1,92 +1,179 @@
-//! Answers for troubleshooting: environment variables, name resolution, login attempts and message
-//! sizes.
+//! Answers for troubleshooting: threads, environment variables and name resolution.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::json;
-use warren_api::{Request, Rows};
-use warren_directory::statistics::{
-    LoginSource, Logins, MetricGroup as _, RowKind, SIZE_BUCKET_BOUNDS, SampleRanges,
-};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use warren_api::{Access, Caller, Document, Effect, Failure, Handlers, Operation, Row, Scope};
+use warren_host::process::cpu_usage_by_thread;
 
-use crate::statistics;
-use crate::{Broker, login_row};
+use crate::Broker;
 
 /// A variable whose name contains one of these may hold a credential.
 const SECRET_WORDS: [&str; 8] = [
     "ARGS", "COOKIE", "KEY", "PASS", "SECRET", "TOKEN", "URI", "URL",
 ];
 
-/// The broker's variables in `env`, with secrets masked.
-pub(crate) fn variables(env: impl Iterator<Item = (String, String)>) -> BTreeMap<String, String> {
-    env.filter(|(name, _)| name.starts_with("RABBITMQ_") || name.starts_with("WARREN_"))
-        .map(|(name, value)| {
-            let is_secret = SECRET_WORDS.iter().any(|word| name.contains(*word));
-            (
-                name,
-                if is_secret {
-                    "********".to_owned()
-                } else {
-                    value
-                },
-            )
-        })
-        .collect()
+pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
+    handlers.add::<ListThreads>(broker);
+    handlers.add::<ShowOsEnvironment>(broker);
+    handlers.add::<ResolveHostname>(broker);
 }
 
-/// The host's addresses of one family, as strings; no rows if it does not resolve.
-pub async fn resolve(request: &Request) -> Rows {
-    let is_ipv6 = request.name("address_family").eq_ignore_ascii_case("ipv6");
-    let found = tokio::net::lookup_host((request.name("hostname"), 0_u16))
-        .await
-        .into_iter()
-        .flatten();
-    let found = found
-        .filter(|address| address.is_ipv6() == is_ipv6)
-        .map(|address| address.ip().to_string());
-    Ok(found
-        .collect::<BTreeSet<_>>()
-        .iter()
-        .map(crate::json)
-        .collect())
+/// Lists the node's threads, with the processor time that each has used.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct ListThreads {}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ThreadRow {
+    /// The name, as the kernel has truncated it.
+    pub name: String,
+    pub id: u64,
+    /// The processor time in user mode, in milliseconds.
+    pub user_ms: u64,
+    /// The processor time in the kernel, in milliseconds.
+    pub system_ms: u64,
 }
 
-pub(crate) fn login_attempts(broker: &Broker, by_source: bool) -> Vec<String> {
-    let mut sums = BTreeMap::<_, Logins>::new();
-    for (source, logins) in broker.directory.statistics().login_counts() {
-        let source = if by_source {
-            source
-        } else {
-            LoginSource {
-                protocol: source.protocol,
-                ..LoginSource::default()
-            }
-        };
-        sums.entry(source).or_default().add(&logins);
+impl Row for ThreadRow {
+    fn name(&self) -> &str {
+        &self.name
     }
-    sums.iter()
-        .map(|(source, logins)| login_row(&source.protocol, Some(source), *logins).to_string())
-        .collect()
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
 }
 
-pub(crate) async fn message_sizes(broker: &Broker) -> Vec<String> {
-    let mut sums = [0_u64; SIZE_BUCKET_BOUNDS.len() + 1];
-    for (_, counts) in
-        statistics::statistics::<Vec<u64>>(broker, RowKind::Sizes, SampleRanges::default()).await
-    {
-        for (sum, count) in sums.iter_mut().zip(counts) {
-            *sum += count;
+impl Operation for ListThreads {
+    const NAME: &str = "runtime_thread_stats";
+    const ACCESS: Access = Access::ClusterSecret;
+    const WAITS_FOR_METADATA: bool = false;
+    type Reply = Vec<ThreadRow>;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, _: &Broker, _: &Caller) -> Result<Vec<ThreadRow>, Failure> {
+        let rows = cpu_usage_by_thread().into_iter().map(|thread| ThreadRow {
+            name: thread.name,
+            id: thread.id,
+            user_ms: thread.user_ms,
+            system_ms: thread.system_ms,
+        });
+        Ok(rows.collect())
+    }
+}
+
+/// Shows the node's environment variables that begin with `RABBITMQ_` or `WARREN_`.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct ShowOsEnvironment {}
+
+/// Environment variables by name. Values that may be secrets are masked.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct OsEnvironment(pub BTreeMap<String, String>);
+
+impl Document for OsEnvironment {}
+
+impl Operation for ShowOsEnvironment {
+    const NAME: &str = "os_env";
+    const ACCESS: Access = Access::ClusterSecret;
+    const WAITS_FOR_METADATA: bool = false;
+    type Reply = OsEnvironment;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, _: &Broker, _: &Caller) -> Result<OsEnvironment, Failure> {
+        Ok(OsEnvironment(variables(warren_config::process_env())))
+    }
+}
+
+/// The broker's variables in `env`, with secrets masked.
+fn variables(env: impl Iterator<Item = (String, String)>) -> BTreeMap<String, String> {
+    let mut shown = BTreeMap::new();
+    for (name, value) in env {
+        if !name.starts_with("RABBITMQ_") && !name.starts_with("WARREN_") {
+            continue;
+        }
+        if SECRET_WORDS.iter().any(|word| name.contains(word)) {
+            shown.insert(name, "********".to_owned());
+        } else {
+            shown.insert(name, value);
         }
     }
-    let total = sums.iter().sum::<u64>().max(1);
-    let rows = sums.into_iter().enumerate().map(|(at, count)| {
-        let size = SIZE_BUCKET_BOUNDS
-            .get(at)
-            .map_or_else(|| "larger".to_owned(), |bound| format!("up to {bound} B"));
-        let percentage = format!("{:.2}", 100.0 * count as f64 / total as f64);
-        json!({"Message Size": size, "Count": count, "Percentage": percentage}).to_string()
-    });
-    rows.collect()
+    shown
+}
+
+/// Resolves a host name on the node. The list is empty if the name does not resolve.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct ResolveHostname {
+    pub hostname: String,
+    /// `IPv6`, in any case, selects IPv6 addresses. Anything else selects IPv4 addresses.
+    #[serde(default)]
+    pub address_family: String,
+}
+
+/// An IP address.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct ResolvedAddress(pub String);
+
+impl Row for ResolvedAddress {
+    fn name(&self) -> &str {
+        &self.0
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+}
+
+impl ResolveHostname {
+    /// Resolves the name on this machine.
+    pub async fn resolve(&self) -> Vec<ResolvedAddress> {
+        let Ok(found) = tokio::net::lookup_host((self.hostname.as_str(), 0)).await else {
+            return Vec::new();
+        };
+        let wants_ipv6 = self.address_family.eq_ignore_ascii_case("ipv6");
+        let distinct: BTreeSet<String> = found
+            .filter(|address| address.is_ipv6() == wants_ipv6)
+            .map(|address| address.ip().to_string())
+            .collect();
+        distinct.into_iter().map(ResolvedAddress).collect()
+    }
+}
+
+impl Operation for ResolveHostname {
+    const NAME: &str = "resolve_hostname";
+    const ACCESS: Access = Access::ClusterSecret;
+    const WAITS_FOR_METADATA: bool = false;
+    type Reply = Vec<ResolvedAddress>;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, _: &Broker, _: &Caller) -> Result<Self::Reply, Failure> {
+        Ok(self.resolve().await)
+    }
 }
 
 #[cfg(test)]

@@ -1,22 +1,26 @@
-//! Queries for the HTTP API beyond the requests of [`protocol`](warren_api). They return the
-//! same data as structs instead of text.
+//! What each node knows about itself: its status and its resource usage.
 
 use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
-use warren_api::{Listener, MemoryPart};
+use warren_api::{Failure, Handlers, Query};
 use warren_cluster::metrics::METRICS;
-use warren_directory::budget::Budget;
+use warren_directory::clock;
 use warren_directory::files::SocketLimits;
 use warren_host::resources;
 use warren_machines::metadata::GROUP_ID;
+use warren_proto::{GroupId, NodeId};
 
-use crate::Broker;
-use crate::cluster::listings;
-use crate::cluster::sickness;
-use crate::local;
-use crate::local::{Question, Replica};
-use crate::node::listeners::Suspension;
+use super::about::WARREN_VERSION;
+use super::listeners::{ListenerRow, Suspension};
+use super::memory::{self, MemoryPart};
+use super::settings::SetTracing;
+use crate::cluster::{replicas, sickness};
+use crate::{Broker, peers};
+
+pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
+    handlers.add_query::<OwnFacts>(broker);
+}
 
 /// A node's status and resource usage. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -58,39 +62,64 @@ pub struct NodeFacts {
     pub all_connections_max: u64,
     pub channels: u64,
     pub data_dir: String,
-    pub listeners: Vec<Listener>,
+    pub listeners: Vec<ListenerRow>,
+}
+
+/// Asks a node for its status and its resource usage.
+#[derive(Serialize, Deserialize)]
+struct OwnFacts;
+
+impl Query for OwnFacts {
+    const NAME: &str = "node";
+    type Row = NodeFacts;
+    type Service = Broker;
+
+    async fn answer(self, broker: &Broker) -> Vec<NodeFacts> {
+        vec![own_facts(broker)]
+    }
+}
+
+/// The status of each node that answers in time.
+pub async fn node_facts(broker: &Broker) -> Vec<NodeFacts> {
+    peers::ask_all(broker, &OwnFacts).await
+}
+
+/// The status of the node with this name; `None` if it does not answer in time.
+pub(super) async fn facts_of(broker: &Broker, name: &str) -> Option<NodeFacts> {
+    if name == broker.own_name() {
+        return Some(own_facts(broker));
+    }
+    let answers = node_facts(broker).await;
+    answers.into_iter().find(|facts| facts.name == name)
 }
 
 /// This node's status.
 pub fn own_facts(broker: &Broker) -> NodeFacts {
-    let own = broker.directory.node();
+    let own = broker.own_id();
     let (usage, disk_free_min) = broker.alarms.usage_and_disk_limit();
-    let nodes = broker.alarms.nodes_with_alarms();
-    let active = nodes.iter().find(|(node, _)| *node == own);
-    let active = active.map(|(_, active)| *active).unwrap_or_default();
-    let (load, (descriptors, descriptors_max)) = (
-        resources::read_thread_counts(),
-        resources::descriptor_count_and_limit(),
-    );
-    let catalog = broker.view.catalog();
-    let connections_max = &broker.info.environment["rabbit"]["connection_max"];
     let memory = usage
         .memory_used_bytes
         .or_else(resources::resident_bytes)
         .unwrap_or(0);
+    let alarms = broker.alarms.nodes_with_alarms();
+    let active = alarms.iter().find(|(node, _)| *node == own);
+    let active = active.map(|(_, active)| *active).unwrap_or_default();
+    let threads = resources::read_thread_counts();
+    let (descriptors, descriptors_max) = resources::descriptor_count_and_limit();
+
     NodeFacts {
         name: broker.info.name.clone(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: WARREN_VERSION.to_owned(),
         pid: u64::from(std::process::id()),
         uptime_ms: u64::try_from(broker.info.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         has_started: broker.started.load(Ordering::Acquire),
-        is_draining: catalog.node(own).is_some_and(|node| node.draining),
-        processors: std::thread::available_parallelism().map_or(1, usize::from) as u64,
-        run_queue: load.run_queue_len,
-        threads: load.process_thread_count,
-        threads_max: load.system_threads_max,
+        is_draining: broker.catalog().node(own).is_some_and(|node| node.draining),
+        processors: processor_count(),
+        run_queue: threads.run_queue_len,
+        threads: threads.process_thread_count,
+        threads_max: threads.system_threads_max,
         memory,
-        memory_parts: memory_parts(memory),
+        memory_parts: memory::parts_of(memory),
         memory_max: usage.memory_limit_bytes.unwrap_or(0),
         memory_alarm: active.memory,
         disk_free: usage.disk_free_bytes.unwrap_or(0),
@@ -99,11 +128,11 @@ pub fn own_facts(broker: &Broker) -> NodeFacts {
         disk_sickness: sickness::describe_sickness(broker, own),
         sync_us: METRICS.log_sync_latency.moving_average().as_micros() as u64,
         commit_us: METRICS.commit_latency.moving_average().as_micros() as u64,
-        // `fd_used` includes the descriptor that lists the others.
+        // The count includes the descriptor that lists the others.
         descriptors: descriptors + 1,
         descriptors_max,
         connections: broker.registry.service_socket_count() as u64,
-        connections_max: connections_max.as_u64().unwrap_or(0),
+        connections_max: broker.info.environment.rabbit.connection_max,
         all_connections: broker.registry.len() as u64,
         all_connections_max: SocketLimits::of_process().clients as u64,
         channels: broker.counts.channel_count(),
@@ -112,83 +141,67 @@ pub fn own_facts(broker: &Broker) -> NodeFacts {
     }
 }
 
+/// The number of processors that this process may use.
+pub(super) fn processor_count() -> u64 {
+    std::thread::available_parallelism().map_or(1, usize::from) as u64
+}
+
+/// The id of the member that has exactly this name.
+pub(crate) fn member_id(broker: &Broker, name: &str) -> Result<NodeId, Failure> {
+    let member = broker.nodes().into_iter().find(|(_, known)| known == name);
+    member.map(|(id, _)| id).ok_or_else(Failure::not_found)
+}
+
+/// How many nodes a cluster has, and how many it is meant to have.
+pub(super) struct ClusterSize {
+    /// The nodes that have joined and started at least once. Those that are down count too, or no
+    /// node could pass its startup probe while another is down.
+    pub(super) joined: usize,
+    pub(super) target: usize,
+}
+
+pub(super) fn cluster_size(broker: &Broker) -> ClusterSize {
+    let catalog = broker.catalog();
+    let started = catalog
+        .nodes()
+        .filter(|(_, node)| node.process.incarnation > 0);
+    ClusterSize {
+        joined: started.count(),
+        target: broker.info.target_size.max(1),
+    }
+}
+
 /// Whether every replica of the metadata and of the queues answers, and has its vote.
 pub async fn can_all_replicas_vote(broker: &Broker) -> bool {
-    let mut found = listings::replicas_of(broker, Vec::new()).await;
-    found.extend(listings::replicas_of(broker, vec![GROUP_ID]).await);
+    let mut found = replicas::replicas_of_all_queues(broker).await;
+    found.extend(replicas::replicas_of(broker, vec![GROUP_ID]).await);
+    let voter_count = |group: GroupId| {
+        let replicas = found.get(&group).into_iter().flatten();
+        replicas
+            .filter(|replica| !replica.may_have_lost_log)
+            .count()
+    };
+
     let catalog = broker.catalog();
-    let queues = catalog
-        .all_queues()
-        .map(|queue| (queue.group, queue.replicas().len()));
-    queues
-        .chain([(GROUP_ID, catalog.nodes().count())])
-        .all(|(group, count)| {
-            let replicas = found.get(&group).into_iter().flatten();
-            replicas
-                .filter(|replica| !replica.may_have_lost_log)
-                .count()
-                >= count
-        })
+    voter_count(GROUP_ID) >= catalog.nodes().count()
+        && catalog
+            .all_queues()
+            .all(|queue| voter_count(queue.group) >= queue.replicas().len())
 }
 
 /// Whether the metadata have stopped advancing on this node, or it has let its clients go.
-pub fn is_metadata_stalled(broker: &Broker) -> bool {
-    broker
-        .metadata
-        .is_stalled(warren_directory::clock::node_time_ms())
+pub(super) fn is_metadata_stalled(broker: &Broker) -> bool {
+    broker.metadata.is_stalled(clock::node_time_ms())
         || broker.listeners.is_suspended(Suspension::CutOff)
-}
-
-/// How many nodes have joined the cluster and started at least once, and how many it is meant
-/// to have. Nodes that are down count, or none could pass its startup probe while another is
-/// down.
-pub fn size_and_target(broker: &Broker) -> (usize, usize) {
-    let started = broker
-        .catalog()
-        .nodes()
-        .filter(|(_, known)| known.process.incarnation > 0)
-        .count();
-    (started, broker.info.target_size.max(1))
 }
 
 /// Whether this node's clock is far from those of most others.
 pub fn is_clock_skewed(broker: &Broker) -> bool {
-    broker.directory.is_clock_skewed(broker.directory.node())
-}
-
-/// This node's replica of the metadata.
-pub async fn own_metadata_replica(broker: &Broker) -> Option<Replica> {
-    local::own_replicas(broker, &[GROUP_ID], false).await.pop()
-}
-
-/// The status of each node that answers in time.
-pub async fn node_facts(broker: &Broker) -> Vec<NodeFacts> {
-    broker.read_all(Question::Node).await
+    broker.directory.is_clock_skewed(broker.own_id())
 }
 
 /// Starts or stops tracing of a virtual host on every running node.
 pub async fn trace(broker: &Broker, vhost: &str, on: bool) {
     let vhost = vhost.to_owned();
-    broker.rows_of_all(Question::Trace { vhost, on }).await;
-}
-
-/// Divides the resident memory into what is used of the node's budgets, and the rest.
-pub(crate) fn memory_parts(resident: u64) -> Vec<MemoryPart> {
-    let part = |name: &str, bytes, budget| MemoryPart {
-        name: name.to_owned(),
-        bytes,
-        budget,
-    };
-    let budgets = [
-        ("connection_readers", Budget::Input),
-        ("connection_writers", Budget::Output),
-        ("connection_channels", Budget::Channels),
-        ("msg_index", Budget::PreviewMachines),
-    ];
-    let mut parts = Vec::from(
-        budgets.map(|(name, budget)| part(name, budget.used_bytes(), Some(budget.limit_bytes()))),
-    );
-    let rest = resident.saturating_sub(parts.iter().map(|part| part.bytes).sum());
-    parts.push(part("other_system", rest, None));
-    parts
+    peers::ask_all(broker, &SetTracing { vhost, on }).await;
 }

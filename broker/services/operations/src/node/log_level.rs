@@ -18,9 +18,10 @@ pub fn start(log: &Log) {
     let (filter, handle) = reload::Layer::new(filter(&log.filter));
     FILTER.get_or_init(|| handle);
     let format = log.format;
-    let lines = fmt::layer()
-        .with_ansi(false)
-        .with_writer(move || Line(std::io::stderr(), format));
+    let lines = fmt::layer().with_ansi(false).with_writer(move || Line {
+        output: std::io::stderr(),
+        format,
+    });
     let filtered = tracing_subscriber::registry()
         .with(filter)
         .with(KeepWarnings);
@@ -31,7 +32,7 @@ pub fn start(log: &Log) {
 }
 
 /// Sets the process's log level, given by its RabbitMQ name.
-pub fn set(level: &str) -> Result<(), String> {
+pub(super) fn set(level: &str) -> Result<(), String> {
     let directives = log_directives(level).ok_or_else(|| {
         format!(
             "level {level} is not supported. Try one of debug, info, warning, error, critical, none"

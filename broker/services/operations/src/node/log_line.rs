@@ -6,10 +6,10 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
-use serde::Serialize;
+use parking_lot::Mutex;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::fmt::FormatFields as _;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
@@ -18,75 +18,95 @@ use warren_config::LogFormat;
 use warren_directory::clock::wall_clock_ms;
 
 /// The length at which a log line is truncated, in bytes before escaping.
-pub const LINE_MAX: usize = 8 << 10;
+const LINE_MAX: usize = 8 << 10;
 /// Number of log lines kept in memory for `log_tail`.
 const KEPT_MAX: usize = 500;
 /// Number of warnings and errors kept for the console. They are kept apart, so that other lines do
 /// not push them out.
 const WARNINGS_MAX: usize = 50;
-/// Of these, so many at most come from one place in the code, such as that for a client that has
-/// lost its connection.
+/// The maximum number of kept warnings from one place in the code, such as the one that reports a
+/// lost connection.
 const WARNINGS_ALIKE_MAX: usize = 10;
-/// The length at which these are truncated, because the console polls those of all nodes.
+/// The length at which kept warnings are truncated, because the console polls those of all nodes.
 const WARNING_LEN_MAX: usize = 1 << 10;
 
-static WARNINGS: Mutex<VecDeque<Warning>> = Mutex::new(VecDeque::new());
-static KEPT: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
-/// The number of lines logged so far. Only accessed while `KEPT` is locked.
-static LOGGED: AtomicU64 = AtomicU64::new(0);
+// The subscriber that fills these belongs to the process, and exists before any part of the node.
+static WARNINGS: Mutex<VecDeque<KeptWarning>> = Mutex::new(VecDeque::new());
+static LINES: Mutex<KeptLines> = Mutex::new(KeptLines {
+    latest: VecDeque::new(),
+    logged_count: 0,
+});
 
-/// The latest lines of this process's log, at most `lines`, without line ends.
-pub fn recent(lines: usize) -> Vec<String> {
-    let kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
-    kept.iter()
-        .skip(kept.len().saturating_sub(lines))
-        .cloned()
-        .collect()
+struct KeptLines {
+    /// Without line ends; the oldest comes first.
+    latest: VecDeque<String>,
+    /// The number of lines logged so far.
+    logged_count: u64,
+}
+
+impl KeptLines {
+    fn last(&self, count: usize) -> Vec<String> {
+        let first = self.latest.len().saturating_sub(count);
+        self.latest.range(first..).cloned().collect()
+    }
+}
+
+/// The latest lines of this process's log, at most `count`, without line ends.
+pub(super) fn recent(count: usize) -> Vec<String> {
+    LINES.lock().last(count)
 }
 
 /// The number of lines logged so far, and the kept lines that follow the first `position` ones.
-pub fn since(position: u64) -> (u64, Vec<String>) {
-    let kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
-    let logged = LOGGED.load(Ordering::Relaxed);
-    let new = usize::try_from(logged.saturating_sub(position)).unwrap_or(usize::MAX);
-    (
-        logged,
-        kept.iter()
-            .skip(kept.len().saturating_sub(new))
-            .cloned()
-            .collect(),
-    )
+pub(super) fn since(position: u64) -> (u64, Vec<String>) {
+    let kept = LINES.lock();
+    let new_count = kept.logged_count.saturating_sub(position);
+    let lines = kept.last(usize::try_from(new_count).unwrap_or(usize::MAX));
+    (kept.logged_count, lines)
 }
 
 fn keep(line: &str) {
-    let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
-    if kept.len() == KEPT_MAX {
-        kept.pop_front();
+    let mut kept = LINES.lock();
+    if kept.latest.len() == KEPT_MAX {
+        kept.latest.pop_front();
     }
-    LOGGED.fetch_add(1, Ordering::Relaxed);
-    kept.push_back(line.trim_end_matches('\n').to_owned());
+    kept.latest
+        .push_back(line.trim_end_matches('\n').to_owned());
+    kept.logged_count += 1;
 }
 
 /// A warning or an error that was logged.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct Warning {
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct LoggedWarning {
     /// Milliseconds since 1970.
-    at: u64,
-    is_error: bool,
-    text: String,
+    pub at: u64,
+    pub is_error: bool,
+    pub text: String,
+}
+
+struct KeptWarning {
+    warning: LoggedWarning,
     /// The file and the line that have logged it.
-    #[serde(skip)]
     place: &'static str,
 }
 
 /// The latest warnings and errors of this process, the oldest first.
-pub(crate) fn warnings() -> Vec<Warning> {
-    WARNINGS
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .iter()
-        .cloned()
-        .collect()
+pub(super) fn warnings() -> Vec<LoggedWarning> {
+    let kept = WARNINGS.lock();
+    kept.iter().map(|kept| kept.warning.clone()).collect()
+}
+
+fn keep_warning(warning: LoggedWarning, place: &'static str) {
+    let mut kept = WARNINGS.lock();
+    let is_alike = |other: &KeptWarning| other.place == place;
+    let alike_count = kept.iter().filter(|other| is_alike(other)).count();
+    if alike_count == WARNINGS_ALIKE_MAX
+        && let Some(oldest) = kept.iter().position(is_alike)
+    {
+        kept.remove(oldest);
+    } else if kept.len() == WARNINGS_MAX {
+        kept.pop_front();
+    }
+    kept.push_back(KeptWarning { warning, place });
 }
 
 /// The layer that keeps the [`warnings`], as text whatever the log's format.
@@ -94,57 +114,52 @@ pub(crate) struct KeepWarnings;
 
 impl<S: Subscriber> Layer<S> for KeepWarnings {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (level, mut fields) = (*event.metadata().level(), String::new());
-        if !matches!(level, Level::WARN | Level::ERROR)
-            || DefaultFields::new()
-                .format_fields(Writer::new(&mut fields), event)
-                .is_err()
-        {
+        let level = *event.metadata().level();
+        if !matches!(level, Level::WARN | Level::ERROR) {
             return;
         }
-        let text = escaped(fields.as_bytes(), WARNING_LEN_MAX)
-            .trim_end()
-            .to_owned();
-        let mut kept = WARNINGS.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = event.metadata().name();
-        if kept.iter().filter(|other| other.place == place).count() == WARNINGS_ALIKE_MAX {
-            kept.iter()
-                .position(|other| other.place == place)
-                .and_then(|oldest| kept.remove(oldest));
-        } else if kept.len() == WARNINGS_MAX {
-            kept.pop_front();
+
+        let mut fields = String::new();
+        let formatted = DefaultFields::new().format_fields(Writer::new(&mut fields), event);
+        if formatted.is_err() {
+            return;
         }
-        kept.push_back(Warning {
+
+        let line = escaped(fields.as_bytes(), WARNING_LEN_MAX);
+        let warning = LoggedWarning {
             at: wall_clock_ms(),
             is_error: level == Level::ERROR,
-            text,
-            place,
-        });
+            text: line.trim_end().to_owned(),
+        };
+        keep_warning(warning, event.metadata().name());
     }
 }
 
 /// A writer that escapes and truncates log events. Each write must be one whole event, including
 /// its newline.
-pub(crate) struct Line<W>(pub(crate) W, pub(crate) LogFormat);
+pub(crate) struct Line<W> {
+    pub(crate) output: W,
+    pub(crate) format: LogFormat,
+}
 
 impl<W: Write> Write for Line<W> {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        if self.1 == LogFormat::Json {
+        if self.format == LogFormat::Json {
             // JSON contains no control characters. Only the copy for `log_tail` is truncated.
             keep(&String::from_utf8_lossy(
                 &event[..event.len().min(LINE_MAX)],
             ));
-            self.0.write_all(event)?;
+            self.output.write_all(event)?;
         } else {
             let line = escaped(event, LINE_MAX);
             keep(&line);
-            self.0.write_all(line.as_bytes())?;
+            self.output.write_all(line.as_bytes())?;
         }
         Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        self.output.flush()
     }
 }
 
@@ -171,12 +186,13 @@ mod tests {
     use super::*;
 
     fn check(event: &str, expected: &str) {
-        let mut out = Vec::new();
-        let mut line = Line(Vec::new(), LogFormat::Text);
+        let mut line = Line {
+            output: Vec::new(),
+            format: LogFormat::Text,
+        };
         line.write_all(event.as_bytes())
             .expect("memory takes everything");
-        out.append(&mut line.0);
-        assert_eq!(String::from_utf8(out).expect("text"), expected);
+        assert_eq!(String::from_utf8(line.output).expect("text"), expected);
     }
 
     #[test]
@@ -190,7 +206,10 @@ mod tests {
 
     #[test]
     fn recent_lines_are_kept() {
-        let mut line = Line(Vec::new(), LogFormat::Text);
+        let mut line = Line {
+            output: Vec::new(),
+            format: LogFormat::Text,
+        };
         for n in 0..KEPT_MAX + 10 {
             let event = format!("line {n} of this test\n");
             line.write_all(event.as_bytes())
@@ -215,8 +234,12 @@ mod tests {
             || {
                 tracing::warn!(user = %"a\nb", "refused");
                 tracing::error!("failed");
-                (0..KEPT_MAX).for_each(|_| tracing::info!("chatter"));
-                (0..KEPT_MAX).for_each(|_| tracing::warn!("connection lost"));
+                for _ in 0..KEPT_MAX {
+                    tracing::info!("chatter");
+                }
+                for _ in 0..KEPT_MAX {
+                    tracing::warn!("connection lost");
+                }
             },
         );
         let kept = Vec::from_iter(

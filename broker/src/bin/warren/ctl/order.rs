@@ -5,8 +5,9 @@
 //! confirms completion.
 
 use tokio::time::{Instant, sleep, timeout_at};
-use warren_api::{Cause, Failure, ProcessRow, Request};
+use warren_api::{Cause, Failure, Request};
 use warren_ctl::{Exit, Invocation, Next};
+use warren_operations::node::process::ProcessRow;
 
 use super::{CallResult, RETRY_INTERVAL, call_and_collect_rows, print_banner_once};
 

@@ -145,6 +145,7 @@ fn ensure_data_dir_unused(data_dir: &Path) -> anyhow::Result<()> {
         JOIN_REPLY_FILE,
         DISK_RESERVE_FILE,
         reset::UNJOINED_MARKER_FILE,
+        reset::AUDIT_DIR,
         "lost+found",
     ];
     let entries = std::fs::read_dir(data_dir)

@@ -19,6 +19,7 @@ const FILES = [
   "forms",
   "commands",
   "mqtt",
+  "audit",
   "names",
   "many",
 ];

@@ -8,9 +8,11 @@
 mod addresses;
 mod alarms;
 mod amqp10_options;
+mod audit;
 mod backup;
 mod bounds;
 mod bridges;
+mod client_errors;
 mod counts;
 mod crashes;
 mod damage;

@@ -1,4 +1,4 @@
-"""The two brokers. Each has `ports` for a publisher, workers and an observer, `call` for its HTTP API, and `pids`."""
+"""The two brokers. Each has `ports` for a publisher, workers and an observer, `call` for its HTTP API, `log` and `pids`."""
 
 import os
 import shutil
@@ -52,12 +52,11 @@ class Warren(Managed):
         assert started.returncode == 0, started.stderr
         return self
 
+    def log(self):
+        return "".join(log.read_text() for log in self.dir.glob("cluster/node*/log"))
+
     def __exit__(self, *_):
-        lines = [
-            line
-            for log in self.dir.glob("cluster/node*/log")
-            for line in log.read_text().splitlines()
-        ]
+        lines = self.log().splitlines()
         panics = [line for line in lines if "panic" in line]
         assert lines and not panics, panics[:10]
 

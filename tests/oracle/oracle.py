@@ -19,11 +19,14 @@ from brokers import RabbitMQ, Warren
 from client import TIMEOUT_S, Client
 from fields import missing_fields
 from harness import PROGRAM
+from logs import mistakes_missing_from_log, unlogged_errors
 from programs import Generator, shrink, with_ending
 from regressions import REGRESSIONS
 
 SEEDS = "1-30"
 SHRINK_S = 120
+# The cases that have no program. Each returns the lines that describe a failure.
+CHECKS = {"fields": missing_fields, "log": mistakes_missing_from_log}
 
 # For how long nothing must change before the brokers count as equal, and as different.
 Pace = namedtuple("Pace", "equal_s different_s")
@@ -77,6 +80,8 @@ def compare(brokers, program, pace):
                     )
             if lines := converge((rabbitmq, warren), pace):
                 return Difference(program[: at + 1], lines)
+        if lines := unlogged_errors(rabbitmq, warren):
+            return Difference(program, lines)
 
 
 def check(brokers, program, may_shrink):
@@ -108,15 +113,15 @@ def check(brokers, program, may_shrink):
 
 
 def cases(arguments):
-    """Each case's name and program. `fields` has no program."""
-    for argument in arguments or ["fields", *REGRESSIONS, SEEDS]:
+    """Each case's name and program. Those of `CHECKS` have no program."""
+    for argument in arguments or [*CHECKS, *REGRESSIONS, SEEDS]:
         if seeds := re.fullmatch(r"(\d+)(?:-(\d+))?", argument):
             for seed in range(int(seeds[1]), int(seeds[2] or seeds[1]) + 1):
                 yield f"seed {seed}", Generator(seed).program()
         elif argument.startswith("["):
             yield "program", list(map(tuple, json.loads(argument)))
         else:
-            yield argument, None if argument == "fields" else REGRESSIONS[argument]
+            yield argument, None if argument in CHECKS else REGRESSIONS[argument]
 
 
 def main(arguments):
@@ -128,7 +133,7 @@ def main(arguments):
         for name, program in chosen:
             began, brokers = time.monotonic(), (rabbitmq, warren)
             may_shrink = "--no-shrink" not in arguments and name not in REGRESSIONS
-            lines = check(brokers, program, may_shrink) if program else missing_fields(brokers)
+            lines = check(brokers, program, may_shrink) if program else CHECKS[name](brokers)
             failed += bool(lines)
             print(
                 f"{'FAILED' if lines else 'ok'} {name} ({time.monotonic() - began:.0f} s)",

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the same programs on a RabbitMQ and on three nodes of Warren, and compares: run.sh WARREN [--no-shrink] [CASE...]
 # WARREN is the path of `warren`. A case is a seed, a range of seeds such as 100-199, a name from regressions.py, a program
-# as a failure prints it, or `fields` for the HTTP API. It runs as root, in a network namespace of its own.
+# as a failure prints it, `fields` for the HTTP API, or `log`. It runs as root, in a network namespace of its own.
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)

@@ -1,13 +1,30 @@
-//! The audit trail: one line for each operation that changes something.
+//! Adds one record to the audit trail for each operation that changes something.
+//!
+//! A record never has the text of a failure, because that may quote the request and its secrets.
 
 use std::fmt::Display;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
-use crate::{Caller, Effect, Failure, Scope};
+use warren_directory::events::audit::{AuditRecord, Logging, Origin, Outcome};
+use warren_directory::events::history::History;
+
+use crate::{Caller, Cause, Effect, Failure, Scope};
+
+tokio::task_local! {
+    /// The address from which the current request has come to the cluster port.
+    static TOOL_ADDRESS: SocketAddr;
+}
+
+/// Runs a request of the cluster port, so that the audit trail names the address of its sender.
+pub async fn from_tool_at<T>(address: SocketAddr, request: impl Future<Output = T>) -> T {
+    TOOL_ADDRESS.scope(address, request).await
+}
 
 /// What the audit trail says about a request: the objects that it names, and their new values.
 ///
 /// An operation lists them one by one. It must leave out passwords, hashes, URIs with credentials,
-/// and the contents of messages.
+/// and the contents of messages. The trail escapes the values, and cuts long ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Details(Vec<(&'static str, String)>);
 
@@ -32,26 +49,43 @@ impl Details {
     }
 }
 
-/// A change that has begun. If it is dropped before it has an outcome, as when its caller
-/// disconnects, the trail says that the outcome is unknown.
-pub(crate) struct PendingChange {
-    operation: &'static str,
-    user: String,
-    vhost: Option<String>,
-    details: Details,
-    outcome: String,
-    messages_removed: Option<u64>,
+/// Where a node's records go. The default one only logs them.
+#[derive(Clone, Default)]
+pub struct AuditTrail {
+    history: Arc<History>,
+    node_name: String,
 }
 
-impl PendingChange {
+impl AuditTrail {
+    pub fn new(history: Arc<History>, node_name: String) -> Self {
+        Self { history, node_name }
+    }
+
+    /// Records a change that a front has refused for lack of rights before it has read the request.
+    /// `failure` is the result of [`Authority::authorize`](crate::Authority::authorize).
+    pub fn record_refusal(
+        &self,
+        operation: &str,
+        caller: &Caller,
+        scope: Scope<'_>,
+        details: Details,
+        failure: &Failure,
+    ) {
+        if let Some(change) = self.begin(operation, caller, scope, Effect::Changes(details)) {
+            change.refuse(failure);
+        }
+    }
+
     /// Returns `None` for a request that changes nothing.
     pub(crate) fn begin(
-        operation: &'static str,
+        &self,
+        operation: &str,
         caller: &Caller,
         scope: Scope<'_>,
         effect: Effect,
-    ) -> Option<Self> {
-        let details = match effect {
+    ) -> Option<PendingChange<'_>> {
+        let changes_access = matches!(effect, Effect::ChangesAccess(_));
+        let Details(details) = match effect {
             Effect::Reads => return None,
             Effect::Changes(details) | Effect::ChangesAccess(details) => details,
         };
@@ -59,36 +93,104 @@ impl PendingChange {
             Scope::Vhost(vhost) => Some(vhost.to_owned()),
             Scope::Cluster | Scope::VisibleVhosts | Scope::Owner { .. } => None,
         };
-        Some(Self {
-            operation,
-            user: caller.name().to_string(),
+        let logging = if caller.is_administrator() {
+            Logging::Always
+        } else {
+            Logging::Limited
+        };
+
+        let record = AuditRecord {
+            node: self.node_name.clone(),
+            origin: origin_of(caller),
+            operation: operation.to_owned(),
             vhost,
-            details,
-            outcome: "unknown".to_owned(),
-            messages_removed: None,
+            details: details
+                .into_iter()
+                .map(|(name, value)| (name.to_owned(), value))
+                .collect(),
+            changes_access,
+            outcome: Outcome::Refused,
+            reason: Some("abandoned before its rights were known".to_owned()),
+            ..AuditRecord::default()
+        };
+        Some(PendingChange {
+            history: &self.history,
+            record,
+            logging,
         })
-    }
-
-    pub(crate) fn succeed(mut self, messages_removed: Option<u64>) {
-        "done".clone_into(&mut self.outcome);
-        self.messages_removed = messages_removed;
-    }
-
-    pub(crate) fn fail(mut self, failure: &Failure) {
-        self.outcome = format!("failed: {:?}", failure.kind);
     }
 }
 
-impl Drop for PendingChange {
+fn origin_of(caller: &Caller) -> Origin {
+    let (front, address) = match caller {
+        Caller::Anonymous(address) => ("http", Some(*address)),
+        Caller::User(user) => ("http", Some(user.client_address)),
+        Caller::Operator { .. } => ("cli", TOOL_ADDRESS.try_with(SocketAddr::ip).ok()),
+    };
+    let principal = caller.user().map(|user| &user.principal);
+    Origin {
+        user: principal.map(|principal| principal.name.to_string()),
+        backend: principal.map(|principal| principal.authn.name().to_owned()),
+        front: front.to_owned(),
+        address: address.map(|address| address.to_string()),
+        connection_name: None,
+    }
+}
+
+/// A change that has begun. It is recorded when it is dropped, so also if its caller disconnects or
+/// its handler panics.
+pub(crate) struct PendingChange<'a> {
+    history: &'a History,
+    /// Always has the outcome that is true if nothing more happens.
+    record: AuditRecord,
+    logging: Logging,
+}
+
+impl PendingChange<'_> {
+    /// The caller has not passed the check of its rights.
+    pub(crate) fn refuse(mut self, failure: &Failure) {
+        let reason = match failure.kind {
+            Cause::Missing => "no access to the virtual host",
+            Cause::Unavailable => "the login backend gave no answer",
+            _ => "a tag is missing",
+        };
+        self.set_outcome(Outcome::Refused, Some(reason));
+    }
+
+    /// The handler starts, so from now on the change may happen.
+    pub(crate) fn start(&mut self) {
+        self.set_outcome(Outcome::Unknown, Some("interrupted"));
+    }
+
+    pub(crate) fn succeed(mut self, messages_removed: Option<u64>) {
+        self.set_outcome(Outcome::Done, None);
+        self.record.messages_removed = messages_removed;
+    }
+
+    pub(crate) fn fail(mut self, failure: &Failure) {
+        let (outcome, reason) = match failure.kind {
+            Cause::NotAuthorised | Cause::Denied => (Outcome::Refused, "a permission is missing"),
+            // A proposal that has got no answer may still be committed.
+            Cause::Unavailable | Cause::Unreachable => (Outcome::Unknown, "unavailable"),
+            Cause::TimedOut => (Outcome::Unknown, "timed out"),
+            Cause::NotFound | Cause::Missing | Cause::NoUser => (Outcome::Failed, "not found"),
+            Cause::Invalid | Cause::InvalidRange | Cause::Usage => (Outcome::Failed, "invalid"),
+            Cause::Refused => (Outcome::Failed, "against a rule"),
+            Cause::Temporary => (Outcome::Failed, "not ready"),
+            Cause::Failed | Cause::Config => (Outcome::Failed, "error"),
+        };
+        self.set_outcome(outcome, Some(reason));
+    }
+
+    fn set_outcome(&mut self, outcome: Outcome, reason: Option<&str>) {
+        self.record.outcome = outcome;
+        self.record.reason = reason.map(str::to_owned);
+    }
+}
+
+impl Drop for PendingChange<'_> {
     fn drop(&mut self) {
-        tracing::info!(
-            user = self.user,
-            vhost = self.vhost,
-            details = ?self.details.0,
-            outcome = self.outcome,
-            messages_removed = self.messages_removed,
-            "{}",
-            self.operation
-        );
+        let record = std::mem::take(&mut self.record);
+        self.history.record(record, self.logging);
     }
 }

@@ -13,10 +13,9 @@ use futures_util::future::LocalBoxFuture;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::audit::PendingChange;
 use crate::caller::on_behalf_of;
 use crate::query::{EncodedAnswer, Query, decode_query};
-use crate::{Answer, Authority, Caller, Failure, Form, Operation, Reply, json};
+use crate::{Answer, AuditTrail, Authority, Caller, Failure, Form, Operation, Reply, json};
 
 /// An operation at work. It is boxed, because every crate that awaits an `async fn` compiles that
 /// function again.
@@ -28,14 +27,16 @@ type QueryHandler = dyn Fn(Value) -> Option<LocalBoxFuture<'static, EncodedAnswe
 /// A node's operations and queries, each with the service that it works with.
 pub struct Handlers {
     authority: Authority,
+    audit_trail: AuditTrail,
     operations: BTreeMap<&'static str, Box<dyn AnyOperation>>,
     queries: BTreeMap<&'static str, Box<QueryHandler>>,
 }
 
 impl Handlers {
-    pub fn new(authority: Authority) -> Self {
+    pub fn new(authority: Authority, audit_trail: AuditTrail) -> Self {
         Self {
             authority,
+            audit_trail,
             operations: BTreeMap::new(),
             queries: BTreeMap::new(),
         }
@@ -48,6 +49,7 @@ impl Handlers {
         let handler = Handler::<O> {
             service: service.clone(),
             authority: self.authority.clone(),
+            audit_trail: self.audit_trail.clone(),
             form: OnceLock::new(),
             perform: |handler, operation, caller| Box::pin(handler.checked(operation, caller)),
         };
@@ -103,6 +105,10 @@ impl Handlers {
         (handler.perform)(handler, operation, caller)
     }
 
+    pub fn audit_trail(&self) -> &AuditTrail {
+        &self.audit_trail
+    }
+
     pub fn by_name(&self, name: &str) -> Option<&dyn AnyOperation> {
         self.operations.get(name).map(Box::as_ref)
     }
@@ -136,6 +142,7 @@ pub trait AnyOperation: Any + Send + Sync {
 struct Handler<O: Operation> {
     service: O::Service,
     authority: Authority,
+    audit_trail: AuditTrail,
     form: OnceLock<Form>,
     /// Calls [`Self::checked`]. Through this pointer, only the crate that adds the operation
     /// compiles its handler.
@@ -144,15 +151,23 @@ struct Handler<O: Operation> {
 
 impl<O: Operation> Handler<O> {
     async fn checked(&self, operation: O, mut caller: Caller) -> Result<O::Reply, Failure> {
-        let change = PendingChange::begin(O::NAME, &caller, operation.scope(), operation.effect());
+        let scope = operation.scope();
+        let mut change = self
+            .audit_trail
+            .begin(O::NAME, &caller, scope, operation.effect());
 
-        let authorizing = self
-            .authority
-            .authorize(&mut caller, O::ACCESS, operation.scope());
-        let mut result = match authorizing.await {
-            Ok(()) => on_behalf_of(caller.name(), operation.run(&self.service, &caller)).await,
-            Err(refusal) => Err(refusal),
-        };
+        let authorizing = self.authority.authorize(&mut caller, O::ACCESS, scope);
+        if let Err(refusal) = authorizing.await {
+            if let Some(change) = change {
+                change.refuse(&refusal);
+            }
+            return Err(refusal);
+        }
+
+        if let Some(change) = &mut change {
+            change.start();
+        }
+        let mut result = on_behalf_of(caller.name(), operation.run(&self.service, &caller)).await;
 
         if let Some(change) = change {
             match &result {

@@ -3,18 +3,6 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A cluster event.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct EventRow {
-    /// When the event was recorded, in milliseconds since 1970.
-    pub at: u64,
-    /// `node_down`, `node_up`, `alarm`, `alarm_end`, `leader`, `consumers_lost`, `drain`, `revive`,
-    /// `member`, `policy`, `vhost` or `user`.
-    pub kind: String,
-    pub text: String,
-}
-
 /// The severity of a [`FindingRow`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -42,16 +42,14 @@ pub mod topology;
 
 pub use self::access::{Access, Authority, Scope, backend_failed};
 pub use self::arguments::{Argument, Arguments};
-pub use self::audit::Details;
+pub use self::audit::{AuditTrail, Details, from_tool_at};
 pub use self::backup::ImportedRow;
 pub use self::caller::Caller;
 pub use self::columns::Front;
 pub use self::failure::{Cause, Failure};
 pub use self::form::{Field, FieldKind, Form};
 pub use self::handlers::{AnyOperation, Handlers, Performing};
-pub use self::inspect::{
-    EventRow, FindingRow, MessageGroupRow, OverruledRow, SettingRow, Severity,
-};
+pub use self::inspect::{FindingRow, MessageGroupRow, OverruledRow, SettingRow, Severity};
 pub use self::listing::{Columns, Listing, Row, RowSource, SortKey};
 pub use self::migration::{MigrationRow, MovedRow, PAUSE_MS_DEFAULT};
 pub use self::naming::MemberRow;

@@ -34,6 +34,7 @@ const PLACES = {
   consumers: { title: "Consumers", load: () => import("./pages/consumers.js") },
   mqtt: { title: "MQTT", load: () => import("./pages/mqtt.js") },
   nodes: { title: "Nodes", load: () => import("./pages/nodes.js"), isFor: isMonitor },
+  audit: { title: "Audit", load: () => import("./pages/audit.js"), isFor: isMonitor },
   admin: { title: "Administration", load: () => import("./pages/admin.js"), isFor: isPolicymaker },
 };
 

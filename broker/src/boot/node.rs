@@ -49,7 +49,7 @@ use super::data::OpenDataDir;
 use super::rebuild::StoreMaintenance;
 use crate::joining;
 use crate::process::test_only_env_var;
-use warren_operations::events::publisher;
+use warren_operations::events::{audit_trail, publisher};
 
 /// How long a leaving node tries to reach its cluster.
 const LEAVE_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -351,7 +351,7 @@ impl Node {
             io,
         };
         let broker = Broker::new(config, parts);
-        let mut handlers = Handlers::new(broker.authority.clone());
+        let mut handlers = Handlers::new(broker.authority.clone(), audit_trail(&broker));
         warren_operations::register(&mut handlers, &broker);
         broker.install_handlers(handlers);
         let maintenance = StoreMaintenance {

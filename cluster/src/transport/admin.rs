@@ -6,6 +6,7 @@
 //! documents are opaque to this layer.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,6 +57,7 @@ pub trait AdminHandler: Send + Sync + 'static {
 /// without `finish` or `fail`, the request ends with an error.
 #[derive(Debug)]
 pub struct AdminAnswer {
+    peer: SocketAddr,
     /// Sends the answer's JSON rows and pieces of binary data towards the operator's tool.
     items_tx: mpsc::Sender<admin_response::Kind>,
     /// Receives the pieces of the binary data that the operator's tool sends after its request.
@@ -107,6 +109,11 @@ pub enum AdminRowError {
 }
 
 impl AdminAnswer {
+    /// The address from which the call has come.
+    pub fn peer(&self) -> SocketAddr {
+        self.peer
+    }
+
     /// Sends a row, a JSON document. Waits while the tool reads slowly.
     ///
     /// # Errors
@@ -219,7 +226,7 @@ pub(super) async fn serve(
 
     let (pieces_tx, pieces_rx) = mpsc::channel(1);
     let outcome = tokio::select! {
-        outcome = run_handler(&shared, call, pieces_rx, &responses) => outcome,
+        outcome = run_handler(&shared, connection.peer, call, pieces_rx, &responses) => outcome,
         never = forward_pieces(&mut requests, pieces_tx) => match never {},
     };
     if responses.send(Ok(final_response(outcome))).await.is_err() {
@@ -280,6 +287,7 @@ async fn forward_pieces(
 /// handler's outcome. Returns `Ok` early if the tool disconnects.
 async fn run_handler(
     shared: &TransportState,
+    peer: SocketAddr,
     call: String,
     pieces_rx: mpsc::Receiver<wire::AdminData>,
     responses: &AdminResponseSender,
@@ -287,6 +295,7 @@ async fn run_handler(
     let (items_tx, mut items_rx) = mpsc::channel(BUFFERED_ROWS_MAX);
     let (outcome_tx, outcome_rx) = oneshot::channel();
     let answer = AdminAnswer {
+        peer,
         items_tx,
         pieces_rx,
         outcome_tx,

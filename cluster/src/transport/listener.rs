@@ -49,6 +49,8 @@ impl Clock {
 /// The state of one accepted connection, shared between its socket and the streams on it.
 #[derive(Debug)]
 pub(super) struct ConnectionState {
+    /// The caller's address.
+    pub(super) peer: std::net::SocketAddr,
     clock: Clock,
     last_received_at_ms: AtomicU64,
     is_authenticated: AtomicBool,
@@ -135,6 +137,7 @@ impl Acceptor {
             }
 
             let state = ConnectionState {
+                peer,
                 clock: self.clock,
                 last_received_at_ms: AtomicU64::new(self.clock.now_ms()),
                 is_authenticated: AtomicBool::new(false),

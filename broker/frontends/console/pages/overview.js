@@ -221,7 +221,7 @@ function Longest({ state }) {
 
 /** Polls the cluster's events, which charts draw as marks. */
 export function useEvents(isWanted = true) {
-  const state = usePoll(isWanted && isMonitor.value ? "warren/events" : null);
+  const state = usePoll(isWanted && isMonitor.value ? "warren/events?source=cluster" : null);
   useEffect(() => {
     if (isWanted) events.value = state.value.data ?? [];
   }, [state.value.data]);

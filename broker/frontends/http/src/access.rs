@@ -1,7 +1,8 @@
 //! The check of a caller's access that comes before the request's body is read.
 
+use hyper::Method;
 pub use warren_api::Access;
-use warren_api::{Caller, Scope};
+use warren_api::{Caller, Details, Failure, Scope};
 use warren_machines::auth::{HttpCaller, PermissionCheck};
 use warren_machines::metadata::{self, Catalog};
 
@@ -32,10 +33,11 @@ impl Api {
             scopes.push(Scope::Vhost(vhost));
         }
         for scope in scopes {
-            self.broker
-                .authority
-                .authorize(&mut caller, route.access, scope)
-                .await?;
+            let authority = &self.broker.authority;
+            if let Err(failure) = authority.authorize(&mut caller, route.access, scope).await {
+                self.record_refusal(route, call, &failure);
+                return Err(failure.into());
+            }
         }
 
         // Keep what a login backend has answered.
@@ -43,6 +45,29 @@ impl Api {
             login.user = user;
         }
         Ok(())
+    }
+
+    /// Adds a refused change to the audit trail. Its body is not read, so the record has only the
+    /// names in its path, and any method but `GET` counts as a change.
+    fn record_refusal(&self, route: &Route, call: &Call, failure: &Failure) {
+        let Some(operation) = &route.operation else {
+            return;
+        };
+        if route.method == Method::GET {
+            return;
+        }
+
+        let mut scope = Scope::Cluster;
+        let mut details = Details::new();
+        for (key, name) in &call.names {
+            if *key == "vhost" {
+                scope = Scope::Vhost(name);
+            } else {
+                details = details.with(key, name);
+            }
+        }
+        let trail = self.broker.handlers().audit_trail();
+        trail.record_refusal(operation.name, &call.caller(), scope, details, failure);
     }
 
     // LEGACY: all below goes. Operations use `Caller` and `Authority`.

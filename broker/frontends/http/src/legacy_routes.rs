@@ -94,7 +94,6 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     heavy GET "/all-configuration" Administrator definitions::export "The older name of definitions";
     large POST "/all-configuration" Administrator definitions::import "The older name of definitions";
 
-    small GET "/warren/events" Monitoring verbs::all("list_events") "What happened in the cluster lately";
     heavy GET "/warren/queues" Management queue_table::queues "One screen of the queues, searched, sorted, and with what needs attention";
     heavy GET "/warren/queues/{vhost}/{queue}/findings" Management browsing::findings "Why the messages of a queue move or do not";
     small GET "/warren/queues/{vhost}/{queue}/settings" Management verbs::all("list_queue_settings") "The settings that a queue obeys, and where they come from";

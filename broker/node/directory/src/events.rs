@@ -1,7 +1,7 @@
-//! What happens in the cluster, for the console's history and for the event exchange.
+//! What happens in the cluster, for the [`history`] and for the event exchange.
 //!
 //! ```text
-//!  sessions ─────────────┐            ┌─▶ history: the events that have a summary ─▶ console
+//!  sessions ─────────────┐            ┌─▶ history: observations and the audit trail ─▶ list_events
 //!  the metadata ─────────┼─▶ Events ──┤
 //!  nodes, alarms, bridges┘            └─▶ backlog: those that a queue is bound for ─▶ Tracker ─▶ amq.rabbitmq.event
 //! ```
@@ -10,11 +10,10 @@
 //! of them publishes each. Whoever reports an event never waits: the backlog drops what it has no
 //! room for, and counts that.
 //!
-//! The *backlog* holds the events that wait to be published. A *summary* is an event's line of text
-//! in the console's history. A connection is *missed* if it has started without its
-//! `connection.created` event.
+//! The *backlog* holds the events that wait to be published. A connection is *missed* if it has
+//! started without its `connection.created` event.
 
-use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
@@ -28,11 +27,14 @@ use warren_model::types::{Properties, Table, Value, table_from_json};
 use warren_proto::record::SessionId;
 
 pub use self::changes::{Author, ChangeCollector};
+use self::history::History;
 pub use self::tracker::{ConnectionTracker, TrackerInput, TrackerPlan};
 use crate::clock;
 use crate::metrics::METRICS;
 
+pub mod audit;
 mod changes;
+pub mod history;
 mod tracker;
 
 /// The routing key of the event for a connection's start.
@@ -45,8 +47,6 @@ pub const AUTHOR_FIELD: &str = "user_who_performed_action";
 /// properties then fit into a frame of 8 KiB, the smallest frame size that RabbitMQ lets a client
 /// ask for. Otherwise any client could cause events that subscribers cannot read.
 pub const PROPERTIES_LEN_MAX: usize = (8 << 10) - 20;
-/// The number of event summaries that a node keeps for the console's history.
-const HISTORY_LEN_MAX: usize = 500;
 
 /// The configuration of the event exchange.
 #[derive(Clone, Debug, Default)]
@@ -79,19 +79,11 @@ pub enum ConnectionTransition {
     Closed(SessionId),
 }
 
-/// An event as the console shows it.
-#[derive(Clone, Debug)]
-pub struct Summary {
-    pub at_ms: u64,
-    pub kind: &'static str,
-    pub text: String,
-}
-
 /// This node's events: their recent history, and those that wait to be published.
 pub struct Events {
     view: View,
     settings: Settings,
-    history: Mutex<VecDeque<Summary>>,
+    history: Arc<History>,
     backlogs: Mutex<Backlogs>,
     /// Whether a connection has started without an event since the last
     /// [`Events::take_missed_connection_flag`].
@@ -191,7 +183,7 @@ impl Events {
         Self {
             view,
             settings,
-            history: Mutex::default(),
+            history: Arc::default(),
             backlogs: Mutex::default(),
             has_missed_connection: AtomicBool::new(false),
             event_queued: Notify::new(),
@@ -290,22 +282,8 @@ impl Events {
         self.has_missed_connection.swap(false, Ordering::Relaxed)
     }
 
-    /// Adds an event to the console's history, in place of the oldest one if the history is full.
-    pub fn add_to_history(&self, kind: &'static str, text: String) {
-        let mut history = self.history.lock();
-        if history.len() == HISTORY_LEN_MAX {
-            history.pop_front();
-        }
-        history.push_back(Summary {
-            at_ms: clock::wall_clock_ms(),
-            kind,
-            text,
-        });
-    }
-
-    /// The latest events as the console shows them, oldest first.
-    pub fn history(&self) -> Vec<Summary> {
-        self.history.lock().iter().cloned().collect()
+    pub fn history(&self) -> &Arc<History> {
+        &self.history
     }
 }
 

@@ -16,6 +16,7 @@ pub mod events;
 pub mod fairness;
 pub mod fatal;
 pub mod files;
+pub mod log_limit;
 pub mod mailbox;
 pub mod metadata;
 pub mod metrics;

@@ -30,6 +30,10 @@ const RESET_MARKER_FILE: &str = "reset";
 /// node is in a cluster.
 pub const UNJOINED_MARKER_FILE: &str = "blank";
 
+/// The directory of the audit trail. A reset deletes it, so that the node does not take one
+/// cluster's trail to another.
+pub const AUDIT_DIR: &str = "audit";
+
 /// Deletes a node's data. Keeps its incarnation number, because the node's next process must have a
 /// greater one.
 pub fn delete_node_data(data_dir: &Path) -> anyhow::Result<()> {
@@ -73,6 +77,7 @@ pub fn finish_pending_reset(data_dir: &Path) -> anyhow::Result<()> {
         REPLACED_LOGS_DIR,
         LOG_REPLACEMENT_TIMES_FILE,
         CLOCK_JUMP_FILE,
+        AUDIT_DIR,
         RESET_MARKER_FILE,
     ] {
         remove_durably(&data_dir.join(name))?;

@@ -522,8 +522,9 @@ impl ConnectionActor {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    let peer = self.protocol.session().endpoints().peer;
-                    tracing::warn!(%peer, %error, "a client's TLS failed");
+                    self.protocol
+                        .session()
+                        .log_error("a client's TLS failed", error);
                     outcome.is_input_closed = true;
                 }
                 Err(error) => {

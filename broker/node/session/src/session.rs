@@ -23,6 +23,7 @@
 //! |---|---|
 //! | facts | `limits` `endpoints` `certificate` `vhost` `catalog` `now_ms` `random_name` |
 //! | the start and the end | `phase` `greeting` `set_client_properties` `connect` `log_in` `set_heartbeats` `open_vhost` `renew_token` `begin_close` |
+//! | the log | `log_error` `log_channel_error` `log_notice` `set_fallback_connection_name` |
 //! | bytes and pace | `output_mut` `output_len` `websocket` `add_work_steps` `may_execute_frames` `requests_in_flight_max` |
 //! | channels | `open_channel` `start_request` `check_permission` `recheck_permission` `have_permissions_lapsed` `close_channel` `remove_channel` |
 //! | publishing | `has_resource_alarm` `block_for_alarm` `announce_message_size` `publish` `take_confirms` |
@@ -106,6 +107,7 @@ mod leaders;
 mod ledger;
 pub mod lifecycle;
 pub mod limits;
+mod log;
 mod memory;
 mod migration;
 mod opening;
@@ -116,6 +118,7 @@ mod prefetch;
 mod protocol;
 pub mod publish;
 mod queues;
+mod removals;
 mod renewal;
 pub mod replies;
 mod request;
@@ -272,7 +275,9 @@ pub struct Session {
     is_traced: bool,
     /// The logins of this turn, and the starts and ends of the connection, its channels and its
     /// consumers. They are only recorded if the node publishes events to RabbitMQ's event exchange.
+    /// This turn's records for the audit trail are here in any case.
     activity_log: Vec<activity::Activity>,
+    pending_removals: Vec<removals::PendingRemoval>,
     /// Whether this is the internal session that publishes the node's events. It may publish to an
     /// internal exchange, also during alarms, and is left out of the statistics.
     pub(crate) is_event_source: bool,
@@ -358,6 +363,7 @@ impl Session {
             turn_work_steps: 0,
             is_traced: false,
             activity_log: Vec::new(),
+            pending_removals: Vec::new(),
             is_event_source: false,
             statistics: SessionCounters::default(),
             deferred_publishes: deferred::DeferredPublishes::default(),

@@ -409,8 +409,11 @@ impl Channel {
     /// Ends the channel: deletes its links' temporary queues, and sends the end frame, with `fault`
     /// as its error. Unsettled deliveries return to their queues and count as failed.
     pub(crate) fn end(&mut self, client: &mut ConnectionContext, fault: Option<&AmqpError>) {
-        let peer = client.session.endpoints().peer;
-        tracing::debug!(%peer, channel = self.id.number, ?fault, "session ended");
+        if let Some(fault) = fault {
+            client
+                .session
+                .log_channel_error("session ended", self.id.number, fault);
+        }
         self.send_due_dispositions(client);
 
         client.session.close_channel(self.id, Outcome::Abandon);

@@ -299,6 +299,8 @@ impl Connection {
         let session = &mut self.client.session;
         session.output_mut().put_slice(expected);
         if header != expected {
+            let reason = format!("unexpected protocol header {}", header.escape_ascii());
+            session.log_error("a handshake was refused", reason);
             return session.begin_close(CloseMode::AfterOutput);
         }
         self.stage = next;
@@ -431,6 +433,7 @@ impl Connection {
         self.channel_max = open.channel_max.unwrap_or(u16::MAX).min(self.channel_max);
         self.container_id = open.container_id.unwrap_or_default().to_owned();
         let session = &mut self.client.session;
+        session.set_fallback_connection_name(&self.container_id);
         session.set_client_properties(&convert::to_table(open.properties))?;
         let heartbeat_ms = u64::from(session.limits().heartbeat_s) * 1_000;
         session.set_heartbeats(heartbeat_ms, idle_ms.into());
@@ -556,11 +559,11 @@ impl Connection {
     /// Closes the connection because of an error.
     fn close_with_error(&mut self, fault: &AmqpError) {
         if self.stage == Stage::AmqpHeader {
+            self.client.session.log_error("connection closed", fault);
             return self.client.session.begin_close(CloseMode::AfterOutput);
         }
         if self.client.session.phase().reports_errors_to_client() {
-            let peer = self.client.session.endpoints().peer;
-            tracing::warn!(%peer, %fault, "connection closed");
+            self.client.session.log_error("connection closed", fault);
             if self.stage == Stage::Open {
                 // A close may only follow an open. Clients take the broker's open for success, and
                 // would reconnect forever. So the socket is closed without either frame.
@@ -568,6 +571,10 @@ impl Connection {
             }
             let error = Some(fault.to_error_field());
             self.client.send_performative(0, &Close { error });
+        } else if self.client.session.phase() == Phase::Starting {
+            self.client
+                .session
+                .log_error("a handshake was refused", fault);
         }
         self.client.session.begin_close(CloseMode::WithError);
         self.drop_channels();

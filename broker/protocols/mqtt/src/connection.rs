@@ -536,10 +536,7 @@ impl Connection {
 
     /// Ends the connection, and tells the client why as far as its version can.
     fn close_with_error(&mut self, error: &MqttError) {
-        let peer = self.session.endpoints().peer;
-        let client_id = &self.client.id;
-        let code = error.code.0;
-        let reason = &error.text;
+        let reason = format!("{} (reason code {})", error.text, error.code.0);
         let is_routine = matches!(
             error.code,
             ReasonCode::TAKEN_OVER
@@ -548,9 +545,11 @@ impl Connection {
                 | ReasonCode::KEEP_ALIVE_TIMEOUT
         );
         if is_routine {
-            tracing::info!(%peer, ?client_id, code, ?reason, "an MQTT connection is closed");
+            self.session
+                .log_notice("an MQTT connection is closed", reason);
         } else {
-            tracing::warn!(%peer, ?client_id, code, ?reason, "an MQTT connection has failed");
+            self.session
+                .log_error("an MQTT connection has failed", reason);
         }
 
         match self.state {

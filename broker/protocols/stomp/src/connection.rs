@@ -614,20 +614,23 @@ impl Connection {
         // up.
         let stays_open =
             error.severity == Severity::FrameRefused && self.session.requests_in_flight_max() > 0;
-        if !stays_open {
+        if stays_open {
+            let reason = format!("{}: {}", error.message, error.details);
+            self.session.log_error("a STOMP frame was refused", reason);
+        } else {
             self.close_after_error(error);
         }
     }
 
     /// Logs the error that was just sent to the client, and ends the session.
     fn close_after_error(&mut self, stomp_error: &StompError) {
-        let peer = self.session.endpoints().peer;
-        let error = &*stomp_error.message;
-        let reason = &stomp_error.details;
+        let reason = format!("{}: {}", stomp_error.message, stomp_error.details);
         if stomp_error.severity == Severity::ClosedByBroker {
-            tracing::info!(%peer, ?reason, "a STOMP connection is closed");
+            self.session
+                .log_notice("a STOMP connection is closed", reason);
         } else {
-            tracing::warn!(%peer, error, ?reason, "a STOMP connection has failed");
+            self.session
+                .log_error("a STOMP connection has failed", reason);
         }
 
         // Closing a socket with unread input resets it, and the client may then miss the ERROR.

@@ -640,8 +640,8 @@ impl Connection {
         const CORRELATION_ID: u32 = 1;
 
         self.flush_to_streams();
-        let peer = self.session.endpoints().peer;
-        tracing::warn!(%peer, ?reason, "a stream connection has failed");
+        self.session
+            .log_error("a stream connection has failed", reason);
         self.begin_frame(key::CLOSE)
             .put_u32(CORRELATION_ID)
             .put_u16(code as u16)
@@ -652,13 +652,15 @@ impl Connection {
     /// Closes the socket without sending a Close frame, as RabbitMQ does. Clients take a Close
     /// frame as final, and would not reconnect.
     fn close_without_close_frame(&mut self, refusal: &Refusal) {
-        let peer = self.session.endpoints().peer;
         let reason = &refusal.text;
         match refusal.reason {
             Reason::Forced | Reason::Shutdown => {
-                tracing::info!(%peer, ?reason, "a stream connection is closed");
+                self.session
+                    .log_notice("a stream connection is closed", reason);
             }
-            _ => tracing::warn!(%peer, ?reason, "a stream connection has failed"),
+            _ => self
+                .session
+                .log_error("a stream connection has failed", reason),
         }
         self.send_confirms();
         self.session.begin_close(CloseMode::AfterOutput);

@@ -13,7 +13,6 @@ use warren_api::{Cause, Front, Request};
 use crate::clients;
 use crate::clients::closing;
 use crate::definitions;
-use crate::events;
 use crate::local::Question;
 use crate::migration;
 use crate::node::report;
@@ -118,9 +117,6 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
         "list_consumers" => clients::list_consumers(broker, vhost).boxed_local(),
         "close_connections" => closing::close_connections(broker, request).boxed_local(),
         "migrate" => migration::migrate(broker, request.clone()).boxed_local(),
-
-        // Events and warnings.
-        "list_events" => events::list_events(broker).boxed_local(),
 
         // The node that is called.
         "report" => report::report(broker).boxed_local(),

@@ -5,13 +5,12 @@ use warren_api::Request;
 pub use warren_directory::directory::Replica;
 use warren_directory::statistics::SampleRanges;
 use warren_machines::queue::MessageGroupList;
-use warren_proto::record::SessionId;
 use warren_proto::GroupId;
+use warren_proto::record::SessionId;
 
 use crate::clients;
 use crate::clients::closing;
 use crate::clients::closing::ConnectionFilter;
-use crate::events;
 use crate::protocols;
 use crate::{Broker, clients::sessions, json};
 
@@ -40,9 +39,6 @@ pub(crate) enum Question {
         meant: ConnectionFilter,
         reason: String,
     },
-    /// Asks for the cluster events that the node has recorded, as
-    /// [`EventRow`](warren_api::EventRow)s.
-    Events,
     /// Asks for the progress of this vhost's migration: one row, which is null unless the node
     /// drives it.
     Migration { vhost: String },
@@ -60,7 +56,6 @@ pub(crate) async fn answer_locally(broker: &Broker, question: &Question) -> Vec<
             spans,
         } => clients::own_connections(broker, *with_channels, *spans).await,
         Question::Close { meant, reason } => closing::close_here(broker, meant, reason).await,
-        Question::Events => events::own_events(broker),
         Question::Migration { vhost } => vec![json(&broker.migrations.progress().get(vhost))],
         Question::MessageGroups { group, count } => {
             protocols::query_here::<MessageGroupList>(broker, *group, count)

@@ -23,7 +23,14 @@ pub(super) fn commands() -> Vec<Command> {
         command("list_message_groups <QUEUE>", "Lists the largest message groups of a queue")
             .typed("--count=COUNT (20)", "How many to list", value_parser!(u32))
             .rows("key ready unsettled oldest_age_s consumer"),
-        command("list_events", "What happened in the cluster lately: nodes, alarms, leaders, policies").rows(""),
+        command("list_events", "What happened in the cluster lately, and who changed what")
+            .arg("--source=SOURCE", "Only 'cluster' (nodes, alarms, leaders) or 'audit' (changes)")
+            .arg("--user=USER", "Only the changes that this user has made")
+            .arg("--operation=OPERATION", "Only the changes by this operation, such as purge_queue")
+            .arg("--in-vhost=VHOST", "Only the changes in this virtual host")
+            .arg("--object=NAME", "Only the changes that name this queue, user or other object")
+            .typed("--count=COUNT", "Only so many of the latest events", value_parser!(u32))
+            .rows(""),
         command(
             "list_sessions",
             "AMQP 1.0 sessions of all nodes [default columns: connection, channel, windows, \

@@ -256,16 +256,20 @@ impl ChangeReporter<'_> {
         match change {
             Change::AddVhost(vhost) => {
                 let summary = format!("Virtual host '{}' was created", vhost.name);
-                events.add_to_history("vhost", summary);
+                events.history().observe("vhost", &summary);
                 self.publish_json("vhost.created", vhost_fields(vhost));
             }
             Change::SetVhost(vhost) => self.publish_json("vhost.updated", vhost_fields(vhost)),
             Change::DeleteVhost { name } => {
-                events.add_to_history("vhost", format!("Virtual host '{name}' was deleted"));
+                events
+                    .history()
+                    .observe("vhost", &format!("Virtual host '{name}' was deleted"));
                 self.publish_json("vhost.deleted", json!({"name": name}));
             }
             Change::AddUser(user) => {
-                events.add_to_history("user", format!("User '{}' was created", user.name));
+                events
+                    .history()
+                    .observe("user", &format!("User '{}' was created", user.name));
                 self.publish_json("user.created", json!({"name": user.name}));
                 if !user.tags.is_empty() {
                     let object = json!({"name": user.name, "tags": user.tags});
@@ -273,7 +277,9 @@ impl ChangeReporter<'_> {
                 }
             }
             Change::DeleteUser { name } => {
-                events.add_to_history("user", format!("User '{name}' was deleted"));
+                events
+                    .history()
+                    .observe("user", &format!("User '{name}' was deleted"));
                 self.publish_json("user.deleted", json!({"name": name}));
             }
             Change::ChangePassword { name, password } => {
@@ -342,7 +348,8 @@ impl ChangeReporter<'_> {
     fn report_policy_set(&mut self, policy: &SetPolicy) {
         let title = policy_title(&policy.vhost, &policy.name, policy.operator);
         self.events
-            .add_to_history("policy", format!("{title} was set"));
+            .history()
+            .observe("policy", &format!("{title} was set"));
         if policy.operator {
             let value = Some(policy_fields(policy));
             self.report_parameter(&policy.vhost, "operator_policy", &policy.name, value);
@@ -358,7 +365,8 @@ impl ChangeReporter<'_> {
     fn report_policy_cleared(&mut self, vhost: &VhostName, name: &str, is_operator: bool) {
         let title = policy_title(vhost, name, is_operator);
         self.events
-            .add_to_history("policy", format!("{title} was deleted"));
+            .history()
+            .observe("policy", &format!("{title} was deleted"));
 
         let identity = json!({"vhost": vhost, "name": name});
         if is_operator {

@@ -166,8 +166,7 @@ impl Layer for WebSocket {
             session.on_pong();
         }
         if let Some(reason) = self.unlogged_error.take() {
-            let peer = session.endpoints().peer;
-            tracing::warn!(%peer, reason, "a client's WebSocket failed");
+            session.log_error("a client's WebSocket failed", reason);
         }
     }
 

@@ -16,7 +16,6 @@ use warren_machines::metadata::{
 use warren_model::exchange;
 
 use super::lifecycle::ShutdownStage;
-use super::opening::sanitize_for_log;
 use super::permission_cache::{Decision, PermissionCache};
 use super::review::PermissionReview;
 use super::{Reason, Refusal, Session, precondition_failed};
@@ -400,10 +399,9 @@ impl Session {
         );
 
         if let PermissionSource::Remote(remote) = &self.principal.rights {
-            let peer = self.endpoints.peer;
             let backend = remote.backend.name();
-            let logged = sanitize_for_log(&format!("{text}: {denial}"));
-            tracing::warn!(%peer, backend, reason = %logged, "a permission was refused");
+            let reason = format!("{text} by the backend {backend}: {denial}");
+            self.log_error("a permission was refused", reason);
             match denial {
                 DenialReason::Refused(_) => {}
                 DenialReason::RefusedWithPublicReason(why) => {

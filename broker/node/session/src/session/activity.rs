@@ -11,6 +11,7 @@
 
 use serde_json::{Value as Json, json};
 use warren_directory::clock;
+use warren_directory::events::audit::{AuditRecord, Logging};
 use warren_directory::events::{
     AUTHOR_FIELD, CONNECTION_CLOSED, CONNECTION_CREATED, ConnectionTransition, Event, Events,
     erlang_pid, fields_from_json, fields_with_table,
@@ -45,6 +46,8 @@ pub(super) enum Activity {
     ChannelClosed(u16),
     ConsumerStarted(Box<ConsumerEventInfo>),
     ConsumerEnded(Box<ConsumerEventInfo>),
+    /// A purge or a deletion. It goes to the audit trail, also if the node publishes no events.
+    Removal(Box<AuditRecord>),
 }
 
 /// The properties of a consumer that the events `consumer.created` and `consumer.deleted` report.
@@ -151,6 +154,10 @@ pub(super) fn publish_events(protocol: &mut dyn Protocol, events: &Events) {
             }
             Activity::ConsumerEnded(consumer) => {
                 events.publish("consumer.deleted", || consumer_fields(protocol, *consumer));
+            }
+            Activity::Removal(mut record) => {
+                record.origin.front = protocol.name().label.to_owned();
+                events.history().record(*record, Logging::Limited);
             }
             Activity::ConnectionOpened => events.record_missed_connection(),
             Activity::ConnectionClosed

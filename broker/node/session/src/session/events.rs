@@ -213,6 +213,7 @@ impl Session {
     pub fn on_effect_completed(&mut self, completion: Completion) {
         match completion {
             Completion::ProposeChange(channel, outcome) => {
+                self.on_removal_outcome(channel, outcome.as_ref());
                 self.pending_proposal_count = self.pending_proposal_count.saturating_sub(1);
                 self.resume_operation(channel, |session, operation| {
                     session.on_metadata_outcome(channel, operation, outcome)
@@ -508,6 +509,7 @@ impl Session {
                     Some(Event::CallReplied(channel, number, Box::new(Err(refusal))))
                 }
                 _ => {
+                    self.on_removal_notice(channel, kind, &notice);
                     self.resume_operation(channel, |session, operation| {
                         session.on_queue_notice(channel, operation, &notice)
                     });

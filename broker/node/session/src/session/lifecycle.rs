@@ -177,13 +177,7 @@ impl Session {
                 }
             }
             CloseMode::ByClient(text) => {
-                tracing::info!(
-                    peer = %self.endpoints.peer,
-                    user = %self.display_user_name,
-                    vhost = %self.vhost,
-                    reply_text = %text,
-                    "connection closed by its client"
-                );
+                self.log_connection("connection closed by its client", Some(text));
                 self.enter_closing_phase(Phase::ClosingByClient, None);
             }
             CloseMode::Refuse => {
@@ -210,7 +204,10 @@ impl Session {
     /// protocol, unless it is relayed to another broker.
     pub(super) fn close_with_error(&mut self, refusal: Refusal) {
         match self.phase {
-            Phase::Starting | Phase::CheckingLogin => self.begin_close(CloseMode::AfterOutput),
+            Phase::Starting | Phase::CheckingLogin => {
+                self.log_notice("a handshake was ended", &refusal.text);
+                self.begin_close(CloseMode::AfterOutput);
+            }
             Phase::Relayed => self.relay_close_reason = Some(refusal.text),
             _ => self
                 .pending_events
@@ -221,10 +218,7 @@ impl Session {
     /// Ends the session because the client has closed the socket, or the socket has failed.
     pub fn on_connection_lost(&mut self) {
         if self.phase == Phase::Running {
-            let peer = self.endpoints.peer;
-            let user = &self.display_user_name;
-            let vhost = &self.vhost;
-            tracing::warn!(%peer, %user, %vhost, "connection lost: its client did not close it");
+            self.log_error("connection lost", "its client did not close it");
             self.end = SessionEnd::Crashed;
         }
         self.begin_close(CloseMode::HangUp);
@@ -307,6 +301,7 @@ impl Session {
             );
         }
         self.history_reads.clear();
+        self.abandon_removals();
 
         let mut groups: Vec<GroupId> = self.queues.groups().collect();
         groups.sort_unstable();
@@ -386,8 +381,8 @@ impl Session {
     /// refusal is over.
     fn on_phase_deadline(&mut self) {
         if self.shutdown_stage == ShutdownStage::NotStarted {
-            let peer = self.endpoints.peer;
-            tracing::warn!(%peer, state = self.phase.name(), "handshake timed out");
+            let reason = format!("the connection is in the state {}", self.phase.name());
+            self.log_error("handshake timed out", reason);
         }
         let is_answer_due = std::mem::take(&mut self.login.has_delayed_close_answer);
         if is_answer_due && self.phase == Phase::Refused {
@@ -402,7 +397,8 @@ impl Session {
     fn check_heartbeats(&mut self) {
         let heartbeat_ms = self.io.incoming_heartbeat_ms;
         if heartbeat_ms > 0 && self.now_ms >= self.last_alive_at_ms() + 2 * heartbeat_ms {
-            tracing::warn!(peer = %self.endpoints.peer, "missed heartbeats from the client");
+            let reason = format!("it has sent nothing for {} ms", 2 * heartbeat_ms);
+            self.log_error("missed heartbeats from the client", reason);
             self.end = SessionEnd::Crashed;
             self.pending_events.push_back(Event::HeartbeatTimeout);
             return;

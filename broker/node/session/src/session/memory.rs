@@ -245,13 +245,12 @@ impl Session {
                 .fair_share_bytes()
                 .is_some_and(|share| stalled >= share)
         {
-            tracing::warn!(
-                peer = %self.endpoints.peer,
-                bytes,
-                limit = "limits.client_memory_max",
-                "connection closed: its client does not read, and the node needs the memory"
-            );
             memory.unread_output.set(0);
+            let reason = format!(
+                "its client does not read {bytes} bytes, and the node needs the memory \
+                 (limits.client_memory_max)"
+            );
+            self.log_error("connection closed", reason);
             self.begin_close(CloseMode::HangUp);
         }
     }

@@ -45,6 +45,8 @@ pub(super) struct LoginState {
     /// The result of the TLS handshake; `None` without TLS and before the handshake is complete.
     pub(super) tls: Option<TlsInfo>,
     pub(super) client_properties: EncodedTable,
+    /// What the log calls a client whose properties have no name, such as its container id.
+    pub(super) fallback_connection_name: Option<Box<str>>,
     /// The login that the backends are checking.
     attempt: Option<LoginAttempt>,
     /// The client's password. It is kept until the vhost is open, because the client may have to be
@@ -156,7 +158,12 @@ fn refuse_over_limit<T>(text: String) -> Result<T, Refusal> {
 
 /// Makes a client's or a backend's text fit for the log: one line, without the JSON Web Tokens that
 /// some clients send as their user name.
-pub(super) fn sanitize_for_log(mut text: &str) -> String {
+pub(super) fn sanitize_for_log(text: &str) -> String {
+    hide_tokens(text).replace(char::is_control, " ")
+}
+
+/// Replaces each word that looks like a JSON Web Token.
+pub(super) fn hide_tokens(mut text: &str) -> String {
     let is_token_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '=');
 
     let mut shown = String::new();
@@ -176,7 +183,7 @@ pub(super) fn sanitize_for_log(mut text: &str) -> String {
         text = after;
     }
     shown.push_str(text);
-    shown.replace(char::is_control, " ")
+    shown
 }
 
 impl Session {
@@ -258,7 +265,7 @@ impl Session {
     pub fn log_in(&mut self, identity: Result<ClaimedIdentity, HandshakeError>) {
         let started = identity.and_then(|identity| self.start_login(identity));
         if let Err(reason) = started {
-            tracing::warn!(peer = %self.endpoints.peer, %reason, "a handshake was refused");
+            self.log_error("a handshake was refused", reason);
             self.begin_close(CloseMode::Refuse);
         }
     }
@@ -431,7 +438,7 @@ impl Session {
             error: Some(reason.clone()),
         });
         self.statistics.next_report_mut().logins.failed += 1;
-        tracing::warn!(peer = %self.endpoints.peer, %reason, "a login was refused");
+        self.log_error("a login was refused", reason);
 
         self.begin_close(CloseMode::Refuse);
         let text = format!(
@@ -525,12 +532,7 @@ impl Session {
             self.permissions.review.restart_interval(self.now_ms);
             self.record_activity(|| Activity::ConnectionOpened);
             if !self.login.is_internal {
-                tracing::info!(
-                    peer = %self.endpoints.peer,
-                    user = %self.display_user_name,
-                    vhost = %self.vhost,
-                    "connection opened"
-                );
+                self.log_connection("connection opened", None);
             }
         }
         self.pending_events.push_back(Event::VhostOpened(result));

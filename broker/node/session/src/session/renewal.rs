@@ -12,7 +12,6 @@ use warren_machines::auth::{
 use warren_machines::metadata::Access;
 
 use super::consume::UnsettledPolicy;
-use super::opening::sanitize_for_log;
 use super::suspended::none_if_pending;
 use super::{Effect, Event, Reason, Refusal, Session};
 use crate::logins::LoginError;
@@ -145,12 +144,7 @@ impl Session {
 
     /// Fails the renewal. `reason` goes to the log, and not to the client.
     fn refuse_token(&mut self, reason: &str) {
-        tracing::warn!(
-            peer = %self.endpoints.peer,
-            user = %self.display_user_name,
-            reason = %sanitize_for_log(reason),
-            "a new token was refused"
-        );
+        self.log_error("a new token was refused", reason);
         self.finish_renewal(Err(RenewalError::SecretRefused));
     }
 

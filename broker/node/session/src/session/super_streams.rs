@@ -6,6 +6,7 @@ use warren_machines::auth::PermissionCheck;
 use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Access, Change, PartitionPlacementInput, SuperStream};
 
+use super::removals::RemovalKind;
 use super::suspended::{SuspendedRequest, is_check_pending};
 use super::{PendingOperation, Reason, Refusal, Session, StepResult};
 
@@ -58,6 +59,7 @@ impl Session {
             return SuspendedRequest::DeleteSuperStream(name.into()).into_pending();
         }
         let change = catalog.super_stream_deletion(&self.vhost, name)?;
+        self.follow_removal(channel, RemovalKind::DeleteSuperStream, name);
         self.propose_change(channel, change, PendingOperation::ChangeMetadata)
     }
 

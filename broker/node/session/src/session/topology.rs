@@ -32,6 +32,7 @@ use super::consume::refuse_if_stream;
 use super::history::HistoryCopy;
 use super::limits::HEAVY_DECLARER_THRESHOLD;
 use super::operation::QueueRequest;
+use super::removals::RemovalKind;
 use super::suspended::{SuspendedRequest, is_check_pending, none_if_pending};
 use super::{
     Answer, DONE, Effect, PendingOperation, Progress, Refusal, Session, StepResult,
@@ -595,6 +596,7 @@ impl Session {
         };
         refuse_if_stream("queue.purge", &queue)?;
         self.send_queue_request(queue.group, channel, RequestKind::Purge, &Command::Purge);
+        self.follow_queue_removal(channel, RemovalKind::Purge, &queue);
         PendingOperation::AwaitQueueReply(queue, QueueRequest::Purge).into_pending()
     }
 
@@ -621,6 +623,7 @@ impl Session {
             ..delete
         });
         self.send_queue_request(queue.group, channel, RequestKind::Delete, &command);
+        self.follow_queue_removal(channel, RemovalKind::DeleteQueue, queue);
         PendingOperation::AwaitQueueReply(
             Arc::clone(queue),
             QueueRequest::Delete { is_conditional },

@@ -133,6 +133,13 @@ impl Channel {
                 None => Ok(()),
             };
         }
+        // basic.cancel has no room for a reason.
+        if let Some(refusal) = error {
+            let reason = format!("consumer '{tag}': {}", refusal.text);
+            client
+                .session
+                .log_channel_error("consumer cancelled", self.id.number, reason);
+        }
         let cancel = Method::BasicCancel {
             consumer_tag: ShortStr::truncated(tag),
             no_wait: true,

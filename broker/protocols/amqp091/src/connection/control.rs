@@ -26,6 +26,8 @@ impl Connection {
         self.has_protocol_header = true;
         let session = &mut self.client.session;
         if ![frame::PROTOCOL_HEADER, LEGACY_PROTOCOL_HEADER].contains(&header) {
+            let reason = format!("unsupported protocol header {}", header.escape_ascii());
+            session.log_error("a handshake was refused", reason);
             session.output_mut().put_slice(&frame::PROTOCOL_HEADER);
             return session.begin_close(CloseMode::AfterOutput);
         }
@@ -204,19 +206,24 @@ impl Connection {
     /// Closes the channel with this number because of an exception. A hard exception, or one on
     /// channel 0, closes the whole connection. Every exception goes through this function.
     pub(super) fn close_with_exception(&mut self, number: u16, fault: Exception) {
-        let peer = self.client.session.endpoints().peer;
         if number == CONTROL_CHANNEL || fault.code.is_hard() {
             if self.client.session.phase().reports_errors_to_client() {
-                tracing::warn!(%peer, channel = number, %fault, "connection closed");
+                self.client
+                    .session
+                    .log_channel_error("connection closed", number, &fault);
                 self.client
                     .send_method(CONTROL_CHANNEL, &fault.to_connection_close());
             } else if self.client.session.phase() == Phase::Starting {
-                tracing::warn!(%peer, %fault, "a handshake was refused");
+                self.client
+                    .session
+                    .log_error("a handshake was refused", &fault);
             }
             self.client.session.begin_close(CloseMode::WithError);
             self.drop_channels();
         } else if let Some(channel) = self.channels.get_mut(&number) {
-            tracing::debug!(%peer, channel = number, %fault, "channel closed");
+            self.client
+                .session
+                .log_channel_error("channel closed", number, &fault);
             channel.release_resources(&mut self.client);
             self.client.send_method(number, &fault.to_channel_close());
             self.resumable_channels.push(number);

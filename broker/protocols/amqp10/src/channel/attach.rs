@@ -522,8 +522,10 @@ impl Channel {
         fault: &AmqpError,
         info: Value<'_>,
     ) {
-        let peer = client.session.endpoints().peer;
-        tracing::debug!(%peer, handle, %fault, "link detached");
+        let reason = format!("link {handle}: {fault}");
+        client
+            .session
+            .log_channel_error("link detached", self.id.number, reason);
         self.stop_link(client, handle);
 
         let detach = Detach {

@@ -379,8 +379,8 @@ impl Connection {
             Interruption::Failed(error)
                 if !matches!(error.code, ReasonCode::UNAVAILABLE | ReasonCode::TAKEN_OVER) =>
             {
-                let client_id = &self.client.id;
-                tracing::debug!(?client_id, reason = ?error.text, "a filter was refused");
+                self.session
+                    .log_error("a subscription was refused", &error.text);
                 // The standard allows only a few reason codes in a SUBACK.
                 let is_known = matches!(
                     error.code,

@@ -207,8 +207,7 @@ impl Connection {
     }
 
     fn log_refused_handshake(&self, reason: &str) {
-        let peer = self.session.endpoints().peer;
-        tracing::warn!(%peer, ?reason, "a handshake was refused");
+        self.session.log_error("a handshake was refused", reason);
     }
 
     /// Asks the session to open the virtual host. Refuses the client if the cluster's format

@@ -378,8 +378,8 @@ impl Connection {
                     let reason = format!("the publishing id {publishing_id}: {reason}");
                     self.close_with_error(ResponseCode::PreconditionFailed, &reason);
                 } else {
-                    let peer = self.session.endpoints().peer;
-                    tracing::debug!(%peer, reason, "the rest of a Publish frame is refused");
+                    self.session
+                        .log_notice("the rest of a Publish frame is refused", &reason);
                     let refused_ids = std::iter::once(publishing_id).chain(publishing_ids(entries));
                     self.send_publish_outcomes(
                         publisher.id,

@@ -135,9 +135,8 @@ impl Connection {
 
         if !self.has_logged_refused_offset {
             self.has_logged_refused_offset = true;
-            let peer = self.session.endpoints().peer;
-            let stream = format!("{stream_name:.255?}");
-            tracing::warn!(%peer, %stream, reason, "an offset is not stored");
+            let reason = format!("stream '{stream_name:.255}': {reason}");
+            self.session.log_error("an offset is not stored", reason);
         }
         Ok(())
     }

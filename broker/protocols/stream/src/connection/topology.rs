@@ -216,8 +216,8 @@ impl Connection {
 
     /// Logs why a request is refused, because its response has room for nothing but a code.
     fn log_refusal(&self, reason: &str) {
-        let peer = self.session.endpoints().peer;
-        tracing::info!(%peer, ?reason, "a request about a stream is refused");
+        self.session
+            .log_notice("a request about a stream is refused", reason);
     }
 
     /// Checks that the user has at least one of `accesses` to a resource. `need` builds the

@@ -13,24 +13,22 @@ use warren_model::amqp10::convert::encode_annotations_only_message;
 use warren_model::types::{Properties, ShortStr, Table, Value};
 use warren_session::internal::OutgoingMessage;
 
+/// The message that subscribers get for an event.
 pub(super) fn of(event: &Event, protocol: EventProtocol) -> OutgoingMessage {
     let fields = event.fields.decode().0.into_iter().map(|(name, value)| {
         let value = shown(&name, value);
         (name, value)
     });
-    let (exchange, routing_key) = (
-        EVENT_EXCHANGE.into(),
-        ShortStr::truncated(&event.routing_key),
-    );
+    let exchange = EVENT_EXCHANGE.into();
+    let routing_key = ShortStr::truncated(&event.routing_key);
+
     if protocol == EventProtocol::Amqp10 {
-        let annotation = |(name, value): (ShortStr, _)| {
-            (
-                ShortStr::truncated(&format!("x-opt-{}", name.replace('_', "-"))),
-                value,
-            )
-        };
-        let body = encode_annotations_only_message(&fields.map(annotation).collect(), event.at_ms)
-            .freeze();
+        let mut annotations = Vec::new();
+        for (name, value) in fields {
+            let key = format!("x-opt-{}", name.replace('_', "-"));
+            annotations.push((ShortStr::truncated(&key), value));
+        }
+        let body = encode_annotations_only_message(&Table(annotations), event.at_ms).freeze();
         return OutgoingMessage {
             exchange,
             routing_key,
@@ -38,14 +36,14 @@ pub(super) fn of(event: &Event, protocol: EventProtocol) -> OutgoingMessage {
             ..OutgoingMessage::default()
         };
     }
+
     let mut headers: Table = fields
         .map(|(name, value)| (name.clone(), header(&name, value)))
         .collect();
     headers.insert("timestamp_in_ms", event.at_ms.cast_signed());
-    let (headers, timestamp) = (Some(headers), Some(event.at_ms / 1_000));
     let mut properties = Properties {
-        headers,
-        timestamp,
+        headers: Some(headers),
+        timestamp: Some(event.at_ms / 1_000),
         delivery_mode: Some(2),
         ..Properties::default()
     };
@@ -76,6 +74,7 @@ fn shown(name: &str, value: Value) -> Value {
     }
 }
 
+/// A field as a header of AMQP 0-9-1.
 fn header(name: &str, value: Value) -> Value {
     match (name, &value) {
         ("arguments" | "client_properties", Value::Table(table)) => {
@@ -89,7 +88,8 @@ fn header(name: &str, value: Value) -> Value {
     }
 }
 
-/// `{<<"x-max-length">>,long,5}`. The name of MQTT's client id is an atom.
+/// A table's field as an Erlang term, such as `{<<"x-max-length">>,long,5}`. The name of MQTT's
+/// client id is an atom.
 fn entry((name, value): &(ShortStr, Value)) -> String {
     let name = if name == "client_id" {
         name.to_string()
@@ -99,19 +99,14 @@ fn entry((name, value): &(ShortStr, Value)) -> String {
     format!("{{{name},{},{}}}", value.type_name(), term(value))
 }
 
+/// A value as an Erlang term.
 fn term(value: &Value) -> String {
     match value {
         Value::LongStr(bytes) | Value::ByteArray(bytes) => binary(bytes),
         Value::Table(table) => format!("[{}]", joined(table.iter().map(entry))),
         Value::Array(items) => {
-            format!(
-                "[{}]",
-                joined(
-                    items
-                        .iter()
-                        .map(|item| format!("{{{},{}}}", item.type_name(), term(item)))
-                )
-            )
+            let typed = |item: &Value| format!("{{{},{}}}", item.type_name(), term(item));
+            format!("[{}]", joined(items.iter().map(typed)))
         }
         Value::Bool(truth) => truth.to_string(),
         Value::F32(number) => format!("{number:?}"),
@@ -124,6 +119,7 @@ fn term(value: &Value) -> String {
     }
 }
 
+/// Bytes as an Erlang binary.
 fn binary(bytes: &[u8]) -> String {
     match str::from_utf8(bytes) {
         Ok("") => "<<>>".to_owned(),

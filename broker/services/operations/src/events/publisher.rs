@@ -37,6 +37,16 @@ use crate::Broker;
 /// How often a node that stops checks whether its events are published.
 const FLUSH_POLL: Duration = Duration::from_millis(20);
 
+/// The queues that have let a publish time out, and have not answered since.
+type SilentQueues = Rc<RefCell<BTreeMap<GroupId, Silence>>>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Silence {
+    /// The fault may be this node's, so the queue still gets events.
+    Suspected,
+    LeftOut,
+}
+
 struct Publisher {
     broker: Broker,
     shared: Arc<NodeServices>,
@@ -50,17 +60,17 @@ struct Publisher {
     published: u64,
     /// The sequence numbers of those that have neither an ack nor a nack.
     unconfirmed: BTreeSet<u64>,
-    /// The queues that have let a publish time out and have not answered since, each with whether
-    /// it is left out.
-    silent: Rc<RefCell<BTreeMap<GroupId, bool>>>,
-    /// The queues for which the client still holds such publishes. These count against its limits.
+    silent: SilentQueues,
+    /// The queues for which the client still holds publishes that have timed out. These count
+    /// against its limits.
     stuck: BTreeSet<GroupId>,
 }
 
 /// Creates the event exchange if this node publishes events, and its vhost if `creates_vhost`.
-/// If that is not possible now, [`Broker::publish_events`] does it later.
+/// If that is not possible now, [`publish_events`] does it later.
 pub async fn declare_event_exchange(broker: &Broker, creates_vhost: bool) {
-    let (settings, catalog) = (broker.directory.events().settings(), broker.view.catalog());
+    let settings = broker.directory.events().settings();
+    let catalog = broker.view.catalog();
     let vhost = &settings.vhost;
     if !settings.is_enabled || catalog.exchange(vhost, EVENT_EXCHANGE).is_some() {
         return;
@@ -73,16 +83,11 @@ pub async fn declare_event_exchange(broker: &Broker, creates_vhost: bool) {
             ..VhostAttributes::default()
         };
         // Another node may have been quicker.
-        drop(broker.submit_rows(Change::AddVhost(vhost)).await);
+        let _ = broker.submit(Change::AddVhost(vhost)).await;
     }
     if broker.view.vhost_exists(vhost) && catalog.format_version() >= version::EVENT_EXCHANGE {
-        drop(
-            broker
-                .submit_rows(Change::DeclareEventExchange {
-                    vhost: vhost.clone(),
-                })
-                .await,
-        );
+        let vhost = vhost.clone();
+        let _ = broker.submit(Change::DeclareEventExchange { vhost }).await;
     }
 }
 
@@ -106,7 +111,9 @@ pub async fn publish_events(broker: Broker, shared: Arc<NodeServices>, protocol:
         silent: Rc::default(),
         stuck: BTreeSet::new(),
     };
-    let (events, mut sweep_at) = (broker.directory.events(), Instant::now());
+
+    let events = broker.directory.events();
+    let mut sweep_at = Instant::now();
     loop {
         let sweeps = Instant::now() >= sweep_at;
         if sweeps {
@@ -116,22 +123,23 @@ pub async fn publish_events(broker: Broker, shared: Arc<NodeServices>, protocol:
         publisher.take_confirms();
         // Until the node is marked alive again, the metadata cannot tell its new sessions from
         // those that were given up.
-        if broker.view.read_lease().is_held()
-            && broker
-                .view
-                .catalog()
-                .node(process.node)
-                .is_some_and(|node| node.live)
-        {
+        let is_live = broker
+            .catalog()
+            .node(process.node)
+            .is_some_and(|node| node.live);
+        if is_live && broker.view.read_lease().is_held() {
             publisher.round(sweeps).await;
         }
         broker
             .is_publishing_events
             .store(!publisher.unconfirmed.is_empty(), Ordering::Relaxed);
+
+        let next_turn =
+            OptionFuture::from(publisher.client.as_ref().map(Client::wait_for_next_turn));
         tokio::select! {
             () = events.event_queued.notified() => {}
             () = sleep_until(sweep_at) => {}
-            Some(()) = OptionFuture::from(publisher.client.as_ref().map(Client::wait_for_next_turn)) => {}
+            Some(()) = next_turn => {}
         }
     }
 }
@@ -149,17 +157,21 @@ pub async fn flush_events(broker: &Broker, within: Duration) {
             sleep(FLUSH_POLL).await;
         }
     };
-    drop(timeout(within, flushed).await);
+    // The node stops all the same if events are left.
+    let _ = timeout(within, flushed).await;
 }
 
 impl Publisher {
-    /// `sweeps`: also looks for connections that have ended unreported, or are not tracked.
+    /// Publishes the waiting events. If it `sweeps`, it also looks for connections that have ended
+    /// unreported, or are not tracked.
     async fn round(&mut self, sweeps: bool) {
         let broker = self.broker.clone();
-        let (directory, events) = (&broker.directory, broker.directory.events());
+        let directory = &broker.directory;
+        let events = directory.events();
         if sweeps {
             declare_event_exchange(&broker, false).await;
         }
+
         let is_alarmed = broker.alarms.cluster_alarms().is_any_active();
         let catalog = broker.view.catalog();
         METRICS
@@ -168,35 +180,38 @@ impl Publisher {
         if is_alarmed {
             return self.publish(events.take_backlog(true)).await;
         }
+
         let is_bound = events.has_matching_binding(&catalog, CONNECTION_CLOSED);
-        self.knows_connections &= !events.take_missed_connection_flag() && is_bound;
+        if events.take_missed_connection_flag() || !is_bound {
+            self.knows_connections = false;
+        }
         let open_connections =
             if sweeps && is_bound && events.settings().is_enabled && !self.knows_connections {
                 self.untracked_connections(&catalog).await
             } else {
                 Vec::new()
             };
-        let tracked = catalog
-            .tracked_sessions(self.process)
-            .take_while(|_| sweeps);
-        let ended_sessions = tracked
-            .filter(|session| !directory.has_session(*session))
-            .collect();
+        let mut ended_sessions = Vec::new();
+        if sweeps {
+            let tracked = catalog.tracked_sessions(self.process);
+            ended_sessions.extend(tracked.filter(|session| !directory.has_session(*session)));
+        }
+
         let taken = events.take_backlog(false);
         // The session comes first. If the node is given up after the plan, its queues then refuse
         // the events.
         let is_idle = taken.is_empty() && self.unconfirmed.is_empty();
-        if is_idle
-            && sweeps
-            && catalog
-                .bindings_from(&events.settings().vhost, EVENT_EXCHANGE)
-                .next()
-                .is_none()
-        {
+        let vhost = &events.settings().vhost;
+        let has_bindings = catalog
+            .bindings_from(vhost, EVENT_EXCHANGE)
+            .next()
+            .is_some();
+        if is_idle && sweeps && !has_bindings {
             self.close();
         } else if !is_idle {
             self.open().await;
         }
+
         let catalog = &broker.view.catalog();
         let TrackerPlan {
             changes,
@@ -210,14 +225,11 @@ impl Publisher {
             open_connections,
             events: taken,
         });
-        join_all(changes.iter().map(|change| async {
-            while !matches!(
-                broker.metadata.submit(change.clone()).await,
-                Ok(Outcome::Done | Outcome::Refused(_))
-            ) {
-                sleep(INTERVAL).await;
-            }
-        }))
+        join_all(
+            changes
+                .iter()
+                .map(|change| submit_until_answered(&broker, change)),
+        )
         .await;
         self.publish(planned).await;
     }
@@ -267,7 +279,9 @@ impl Publisher {
             std::mem::take(&mut self.unconfirmed).len() as u64,
         );
         self.tracker.on_publishes_lost(0..=u64::MAX);
-        (self.client, self.published, self.stuck) = Default::default();
+        self.client = None;
+        self.published = 0;
+        self.stuck.clear();
     }
 
     async fn publish(&mut self, events: Vec<Event>) {
@@ -287,6 +301,7 @@ impl Publisher {
         }
     }
 
+    /// Returns `None` if the session has failed, or refuses the message.
     async fn send(&mut self, mut message: OutgoingMessage) -> Option<()> {
         // The session's own task has to run. `Client::publish` would let it, but then wait for room
         // without watching the queues.
@@ -327,7 +342,7 @@ impl Publisher {
         self.silent
             .borrow()
             .iter()
-            .filter(|(_, is_left_out)| **is_left_out)
+            .filter(|(_, silence)| **silence == Silence::LeftOut)
             .map(|(group, _)| *group)
             .collect()
     }
@@ -382,15 +397,25 @@ impl Publisher {
         self.tracker.on_publishes_lost(number..=number);
         self.stuck.insert(group);
         if !self.silent.borrow().contains_key(&group) {
-            self.silent.borrow_mut().insert(group, false);
+            self.silent.borrow_mut().insert(group, Silence::Suspected);
             actix::spawn(probe(self.broker.clone(), group, Rc::clone(&self.silent)));
         }
     }
 }
 
+async fn submit_until_answered(broker: &Broker, change: &Change) {
+    loop {
+        let outcome = broker.metadata.submit(change.clone()).await;
+        if matches!(outcome, Ok(Outcome::Done | Outcome::Refused(_))) {
+            return;
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
 /// Asks a silent queue until it answers. It is only left out while the fault is its own, and not
 /// this node's.
-async fn probe(broker: Broker, group: GroupId, silent: Rc<RefCell<BTreeMap<GroupId, bool>>>) {
+async fn probe(broker: Broker, group: GroupId, silent: SilentQueues) {
     let has_lease = || broker.view.read_lease().is_held();
     while let Some(queue) = broker
         .view
@@ -404,8 +429,13 @@ async fn probe(broker: Broker, group: GroupId, silent: Rc<RefCell<BTreeMap<Group
         {
             break;
         }
-        let is_left_out = had_lease && has_lease();
-        if silent.borrow_mut().insert(group, is_left_out) == Some(false) && is_left_out {
+        let silence = if had_lease && has_lease() {
+            Silence::LeftOut
+        } else {
+            Silence::Suspected
+        };
+        let before = silent.borrow_mut().insert(group, silence);
+        if before == Some(Silence::Suspected) && silence == Silence::LeftOut {
             tracing::warn!(queue = %queue.resource(), "a queue gets no events until it answers again");
         }
         sleep(INTERVAL).await;

@@ -19,13 +19,13 @@ use warren_directory::statistics::{
     StatisticsTotals, Traffic,
 };
 use warren_machines::base::MessageBalance;
+use warren_operations::Broker;
 use warren_operations::cluster::redundancy::{Findings, Kind};
-use warren_operations::{Broker, NodeFacts};
+use warren_operations::cluster::sickness;
+use warren_operations::node::facts::{self, NodeFacts};
+use warren_operations::queues::hidden;
 
 use super::text::Number;
-use warren_operations::cluster::sickness;
-use warren_operations::node::facts;
-use warren_operations::queues::hidden;
 
 /// Groups of metrics, each with the names of its families.
 pub(super) type Table<T> = &'static [(&'static [&'static str], &'static [Metric<T>])];
@@ -81,13 +81,13 @@ pub(super) const NODE: Table<Node> = table!(|of| {
             = of.redundancy.count(Kind::Moving);
         warren_reconciliation_paused "Whether an operator has paused the reconciler" = of.redundancy.count(Kind::Paused);
         warren_queues_unreachable "Queues of whose nodes this one reaches none, so that their messages are not counted"
-            = warren_operations::statistics::unreachable_queues(&of.broker, ) as u64;
+            = warren_operations::statistics::unreachable_queues(&of.broker) as u64;
         warren_ended_queues "Deleted queues of the cluster that still hand on dead letters"
-            = hidden::ended_queues(&of.broker, ).len() as u64;
+            = hidden::ended_queues(&of.broker).len() as u64;
         warren_disk_sick "Whether this node's disk hangs or is far slower than those of a majority"
-            = u64::from(sickness::is_disk_sick(&of.broker, ));
+            = u64::from(sickness::is_disk_sick(&of.broker));
         warren_clock_skewed "Whether this node's clock is 10 s or more off from most others"
-            = u64::from(facts::is_clock_skewed(&of.broker, ));
+            = u64::from(facts::is_clock_skewed(&of.broker));
     [connection_churn_metrics]
         connections_opened_total "Clients that logged in" = of.sums.churn.now.connection_created;
         connections_closed_total "Connections that ended" = of.sums.churn.now.connection_closed;

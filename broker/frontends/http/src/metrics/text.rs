@@ -5,7 +5,7 @@ use std::fmt::{self, Write as _};
 
 use crate::body::{CHUNK_LEN, ChunkSink};
 
-/// Metrics whose names begin like this get no prefix.
+/// Metrics whose names begin with one of these get no prefix.
 const WHOLE_NAMES: [&str; 4] = ["warren_", "rabbitmq_", "erlang_vm_", "process_start_"];
 
 /// The value of a series.
@@ -71,7 +71,7 @@ impl Text {
             self.prefix
         };
         self.name = format!("{prefix}{name}");
-        add(
+        append_formatted(
             &mut self.written,
             format_args!("# TYPE {prefix}{name} {kind}\n# HELP {prefix}{name} {help}\n"),
         );
@@ -100,8 +100,10 @@ impl Text {
             Number::Integer(0) | Number::Float(0.0) | Number::Missing => {
                 self.written.push_str(" 0\n")
             }
-            Number::Integer(value) => add(&mut self.written, format_args!(" {value}\n")),
-            Number::Float(value) => add(&mut self.written, format_args!(" {value}\n")),
+            Number::Integer(value) => {
+                append_formatted(&mut self.written, format_args!(" {value}\n"))
+            }
+            Number::Float(value) => append_formatted(&mut self.written, format_args!(" {value}\n")),
         }
     }
 
@@ -126,8 +128,9 @@ impl Text {
     }
 }
 
-fn add(text: &mut String, more: fmt::Arguments<'_>) {
-    text.write_fmt(more).expect("text takes more text");
+fn append_formatted(text: &mut String, more: fmt::Arguments<'_>) {
+    text.write_fmt(more)
+        .expect("writing to a string cannot fail");
 }
 
 /// Formats Prometheus labels as `name="value",other="value"`.

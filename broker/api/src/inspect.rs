@@ -4,7 +4,19 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// The severity of a [`FindingRow`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    schemars::JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
     /// Messages are stuck until somebody intervenes.
@@ -17,13 +29,23 @@ pub enum Severity {
 }
 
 /// One result of a queue's diagnosis, or one thing that setting a policy has done.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
 pub struct FindingRow {
     pub severity: Severity,
     pub finding: String,
     /// What the operator can do about the finding; may be empty.
     pub advice: String,
+}
+
+impl crate::Row for FindingRow {
+    fn name(&self) -> &str {
+        &self.finding
+    }
+
+    fn scope(&self) -> crate::Scope<'_> {
+        crate::Scope::Cluster
+    }
 }
 
 /// One message group of a queue.

@@ -14,7 +14,6 @@ use serde_json::Value;
 mod access;
 pub mod arguments;
 mod audit;
-mod backup;
 pub mod call;
 pub mod caller;
 pub mod columns;
@@ -38,12 +37,10 @@ mod signatures;
 #[cfg(test)]
 mod tests;
 pub mod time;
-pub mod topology;
 
 pub use self::access::{Access, Authority, Scope, backend_failed};
 pub use self::arguments::{Argument, Arguments};
 pub use self::audit::{AuditTrail, Details, from_tool_at};
-pub use self::backup::ImportedRow;
 pub use self::caller::Caller;
 pub use self::columns::Front;
 pub use self::failure::{Cause, Failure};

@@ -15,9 +15,6 @@ fn signature(verb: &str) -> Option<&'static str> {
         "delete_queue" => "vhost queue [if_empty:boolean] [if_unused:boolean] [force:boolean]",
         "purge_queue" => "vhost queue [message_group]",
         "discard_ended_queue" => "vhost id",
-        "delete_vhost" => "vhost",
-        "clear_policy" | "clear_operator_policy" => "vhost policy",
-        "clear_parameter" => "[vhost] [component] name",
         "close_connections" => {
             "reason [vhost] [user] [pid] [connection] [limit:number] [global:boolean] \
              [per_connection_delay:number]"

@@ -17,7 +17,7 @@ use super::body::ChunkSink;
 use super::login::Login;
 use super::request::Call;
 use super::response::Handled;
-use super::{Api, bindings, exchanges, outage, queues};
+use super::{Api, outage, queues};
 
 /// Performs the actions that `warrenctl` requests, for as long as the HTTP API runs.
 pub(super) async fn serve(api: Rc<Api>, mut actions_rx: Receiver) {
@@ -63,10 +63,6 @@ async fn perform(api: Rc<Api>, request: Request) -> Rows {
     };
     let handler: LocalBoxFuture<'static, Handled> = match request.name("action") {
         "declare_queue" => Box::pin(queues::put(api.clone(), call)),
-        "declare_exchange" => Box::pin(exchanges::put(api.clone(), call)),
-        "delete_exchange" => Box::pin(exchanges::delete(api.clone(), call)),
-        "declare_binding" => Box::pin(bindings::bind(api.clone(), call)),
-        "delete_binding" => Box::pin(bindings::unbind_by_body(api.clone(), call)),
         other => {
             return Err(Failure::new(
                 Cause::Usage,

@@ -16,7 +16,6 @@ use sha2::{Digest as _, Sha256};
 use super::body::{StaticBody, listed};
 use super::response::Response;
 
-pub(super) mod inspect;
 pub mod messages;
 pub(super) mod queues;
 pub(super) mod search;

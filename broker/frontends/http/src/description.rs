@@ -112,6 +112,9 @@ fn describe_route(route: &Route, generator: &mut SchemaGenerator) -> Value {
     });
     if let Some(body) = request_body(route, &form) {
         operation["requestBody"] = body;
+    } else if let Some(description) = signature.handler_body {
+        let schema = json!({"type": "object", "description": description});
+        operation["requestBody"] = json!({"required": true, "content": json_content(schema)});
     }
     operation
 }

@@ -37,14 +37,11 @@ use self::sign_in::provider::Provider;
 
 pub mod access;
 mod actions;
-mod bindings;
 mod body;
 mod cache;
 pub mod connections;
 pub mod console;
-mod definitions;
 mod description;
-mod exchanges;
 mod legacy_routes;
 mod list;
 mod login;
@@ -52,7 +49,6 @@ mod metrics;
 mod objects;
 pub mod outage;
 mod permits;
-mod policies;
 pub mod protocols;
 mod queues;
 pub mod request;
@@ -63,7 +59,6 @@ mod server;
 mod sign_in;
 mod statistics;
 pub mod verbs;
-mod vhosts;
 
 pub use server::start;
 

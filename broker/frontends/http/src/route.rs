@@ -59,6 +59,8 @@ pub struct Signature {
     pub reply: fn(&mut SchemaGenerator) -> ReplyShape,
     /// The parameters that the route's handler reads from the query itself.
     pub handler_query: Option<fn() -> Form>,
+    /// Describes the JSON object that the route's handler reads from the body itself.
+    pub handler_body: Option<&'static str>,
     /// The responses that do not follow from `reply`.
     pub declared_responses: Vec<DeclaredResponse>,
     /// The statuses that follow from `reply`, but that the route's handler never sends.
@@ -93,6 +95,8 @@ pub(crate) trait Endpoint: DeserializeOwned + JsonSchema + 'static {
 pub struct Options {
     pub query: Taken,
     pub body: Taken,
+    /// Whether the body may have a field that looks like the misspelling of an absent one.
+    pub allows_misspellings: bool,
     /// Names in the path that are no fields of the operation.
     pub ignored: &'static [&'static str],
     pub path_check: PathCheck,
@@ -237,6 +241,7 @@ impl Signature {
             form,
             reply,
             handler_query: None,
+            handler_body: None,
             declared_responses: Vec::new(),
             omitted_statuses: Vec::new(),
         }
@@ -291,6 +296,12 @@ impl<O> RouteOf<'_, O> {
         self
     }
 
+    /// The handler itself reads the body, which is a JSON object of any form.
+    pub fn handler_reads_body(mut self, description: &'static str) -> Self {
+        self.signature().handler_body = Some(description);
+        self
+    }
+
     /// See [`Route::checks_own_token`].
     pub fn checking_own_token(self) -> Self {
         self.route.checks_own_token = true;
@@ -338,6 +349,13 @@ impl<O: Operation> RouteOf<'_, O> {
     /// Takes only these fields from the body.
     pub fn body(self, names: &'static [&'static str]) -> Self {
         self.route.options.body = Taken::Named(names);
+        self
+    }
+
+    /// Ignores all unknown fields of the body, even `autoDelete` in place of `auto_delete`. Clients
+    /// send such fields with their declarations, and RabbitMQ ignores them.
+    pub fn lenient_body(self) -> Self {
+        self.route.options.allows_misspellings = true;
         self
     }
 
@@ -576,7 +594,9 @@ fn body_fields(form: &Form, call: &Call) -> Result<Map<String, Value>, Response>
         }
         // Tools send fields that mean nothing here. But a policy whose `apply-to` is misspelled
         // would apply to everything.
-        if let Some(key) = absent.iter().find(|key| letters(key).eq(letters(other))) {
+        if !call.options.allows_misspellings
+            && let Some(key) = absent.iter().find(|key| letters(key).eq(letters(other)))
+        {
             let text = format!("unknown field '{other}'; its name is '{key}'");
             return Err(Response::bad_request(text));
         }

@@ -83,9 +83,8 @@ impl Route {
             return Some(names);
         }
         match self.path {
-            // LEGACY: these two go with the macro `routes!`.
+            // LEGACY: this goes with the macro `routes!`.
             "/queues/{vhost}/{queue}" => Some(&["if-empty", "if-unused"]),
-            "/exchanges/{vhost}/{exchange}" => Some(&["if-unused"]),
             _ => Some(&[]),
         }
     }

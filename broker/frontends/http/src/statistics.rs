@@ -4,7 +4,6 @@
 //! module adds them up.
 
 use serde_json::{Map, Value};
-pub(super) use warren_directory::statistics::ExchangeMetrics as Exchanges;
 use warren_directory::statistics::{SampleRanges, StatisticsTotals};
 
 use super::Api;

@@ -150,34 +150,3 @@ pub async fn run(api: Rc<Api>, call: Call, verb: &str, body: &str) -> Handled {
     api.check_path(&call)?;
     api.change(&call, call.request_with(verb, body)?).await
 }
-
-/// Creates or changes an object. It is new if the verb `listing` has no row for the path.
-pub(super) async fn put(
-    api: Rc<Api>,
-    call: Call,
-    verb: &str,
-    listing: &str,
-    body: &str,
-) -> Handled {
-    api.check_path(&call).map_err(|_| {
-        if call.names.iter().any(|(key, _)| *key == "user") {
-            Response::bad_request("vhost_or_user_not_found")
-        } else {
-            Response::missing("vhost_not_found")
-        }
-    })?;
-    let is_new = dispatch::perform(&api.broker, call.request(listing))
-        .await?
-        .is_empty();
-    dispatch::perform(&api.broker, call.request_with(verb, body)?).await?;
-    Ok(Response::put(is_new))
-}
-
-/// Deletes an object, or responds with 404 if the verb `listing` has no row for the path.
-pub(super) async fn delete(api: Rc<Api>, call: Call, verb: &str, listing: &str) -> Handled {
-    api.rows(&call, call.request(listing))
-        .await?
-        .first()
-        .ok_or_else(Response::not_found)?;
-    api.change(&call, call.request(verb)).await
-}

@@ -6,13 +6,14 @@ use warren_api::{Failure, Handlers};
 use warren_machines::metadata::User;
 
 use crate::Broker;
-use crate::topology::settings::known_vhost;
+use crate::topology::known_vhost;
 
 pub mod attempts;
 pub mod explain_login;
 pub mod limits;
 pub mod logins;
 pub mod permissions;
+pub mod rights;
 pub mod topic_permissions;
 pub mod users;
 
@@ -22,6 +23,7 @@ pub(crate) fn register(handlers: &mut Handlers, broker: &Broker) {
     limits::register(handlers, broker);
     logins::register(handlers, broker);
     permissions::register(handlers, broker);
+    rights::register(handlers, broker);
     topic_permissions::register(handlers, broker);
     users::register(handlers, broker);
 }

@@ -26,7 +26,7 @@ pub use self::tool::{Greeting, ToolStream};
 use crate::Broker;
 use crate::definitions::export;
 use crate::peers::{self, NODES_TIMEOUT, Patience, Round};
-use crate::topology::settings;
+use crate::topology::known_vhost;
 
 mod document;
 pub mod restore;
@@ -114,7 +114,7 @@ async fn send_header(
     let mut queues: Vec<_> = catalog.all_queues().collect();
     queues.retain(|queue| queue.durable);
     if let Some(vhost) = vhost {
-        settings::known_vhost(broker, vhost)?;
+        known_vhost(broker, vhost)?;
         document::keep_vhost(&mut definitions, vhost);
         queues.retain(|queue| *queue.vhost == *vhost);
     }

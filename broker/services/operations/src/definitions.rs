@@ -19,33 +19,36 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::join_all;
 use sha2::{Digest as _, Sha256};
 pub use warren_api::arguments;
-use warren_api::{Cause, ImportedRow};
+use warren_api::{Cause, Handlers};
 use warren_directory::contain::catch_panic;
 use warren_machines::metadata::{Catalog, Change, NodeIncarnation, Outcome, Parameter, Refusal};
 
-use crate::topology::settings::no_vhost;
-use crate::{Broker, Failure, Rows, Rules, json};
+use crate::{Broker, Failure, Rules};
 
 mod document;
 mod entry;
 pub(crate) mod export;
 mod import;
 pub(crate) mod mirror;
+mod operations;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use document::confine_to_vhost;
 pub use import::DefaultAccount;
 use import::{Plan, Purpose, Target};
+pub use operations::{
+    DefinitionsChunk, DownloadDefinitions, DownloadVhostDefinitions, ExportDefinitions,
+    ImportDefinitions, ImportSummary, UploadDefinitions,
+};
 
-pub(crate) fn register(_handlers: &mut warren_api::Handlers, _broker: &crate::Broker) {}
+pub(crate) fn register(handlers: &mut Handlers, broker: &Broker) {
+    operations::register(handlers, broker);
+}
 
-/// An exported document is sent in chunks of this many characters, one per row.
-const CHUNK_LEN: usize = 1 << 18;
 /// The global parameter with the hash of the definitions that were last imported at a start.
 pub const HASH: &str = "imported_definition_hash_value";
 /// The global parameters that are a cluster's present state, and are neither exported nor imported.
-const STATE: [&str; 2] = [HASH, warren_machines::metadata::reconciler::PAUSE_PARAMETER];
+const STATE_PARAMETERS: [&str; 2] = [HASH, warren_machines::metadata::reconciler::PAUSE_PARAMETER];
 /// The delay before an import at boot is retried.
 const RETRY: Duration = Duration::from_secs(1);
 /// Maximum number of changes submitted concurrently.
@@ -84,34 +87,6 @@ pub(crate) struct PlannedChange {
     may_exist: bool,
 }
 
-pub(crate) fn export_definitions(broker: &Broker, vhost: Option<&str>) -> Rows {
-    let catalog = broker.view.catalog();
-    let document = match vhost {
-        Some(vhost) => export::vhost(&catalog, vhost).ok_or_else(|| no_vhost(vhost))?,
-        None => export::cluster(&catalog, &broker.info.cluster),
-    };
-    let text = document.to_string();
-    let characters: Vec<char> = text.chars().collect();
-    let pieces = characters.chunks(CHUNK_LEN);
-    Ok(pieces
-        .map(|piece| json(&piece.iter().collect::<String>()))
-        .collect())
-}
-
-pub(crate) async fn import_definitions(broker: &Broker, vhost: Option<&str>, text: &str) -> Rows {
-    // Refuse empty input, as rabbitmqctl does. Only at boot does an empty file count as an
-    // empty document.
-    if text.is_empty() {
-        return Err(Failure::new(Cause::Invalid, "the definitions are empty"));
-    }
-    let row = import(broker, vhost, text, None, false).await?;
-    // Log the import's notes, because the HTTP API's response has no body to carry them.
-    for note in &row.notes {
-        tracing::warn!("definitions import: {note}");
-    }
-    Ok(vec![json(&row)])
-}
-
 /// Imports the whole document or nothing. `first` holds the default user and vhost, if this
 /// import may be a new cluster's first change.
 pub(crate) async fn import(
@@ -120,7 +95,7 @@ pub(crate) async fn import(
     text: &str,
     first: Option<&DefaultAccount>,
     is_restore: bool,
-) -> Result<ImportedRow, Failure> {
+) -> Result<ImportSummary, Failure> {
     let purpose = if is_restore {
         Purpose::Restore
     } else {
@@ -145,7 +120,7 @@ pub(crate) async fn import(
         .request_routing_barrier()
         .await
         .map_err(|_| Failure::unavailable())?;
-    Ok(ImportedRow {
+    Ok(ImportSummary {
         changed: plan.phases.values().flatten().count() as u64,
         notes: plan.notes,
     })
@@ -283,7 +258,7 @@ pub async fn import_file(
             ..Parameter::default()
         };
         retry(path, || {
-            broker.submit_rows(Change::SetParameter(parameter.clone()))
+            broker.submit(Change::SetParameter(parameter.clone()))
         })
         .await?;
     }

@@ -12,7 +12,6 @@ use warren_api::{Cause, Front, Request};
 
 use crate::clients;
 use crate::clients::closing;
-use crate::definitions;
 use crate::local::Question;
 use crate::migration;
 use crate::node::report;
@@ -22,9 +21,6 @@ use crate::queues::hidden;
 use crate::queues::listing;
 use crate::queues::message_groups;
 use crate::queues::removal;
-use crate::topology::forecast;
-use crate::topology::policy_effect;
-use crate::topology::settings;
 use crate::{Broker, Failure, Rows};
 
 /// A handler at work. It is boxed, because every caller of an `async fn` compiles that function
@@ -35,47 +31,9 @@ fn rows<'a>(rows: Vec<String>) -> Handling<'a> {
     ready(Ok(rows)).boxed_local()
 }
 
-/// The verbs that must not wait for a node whose metadata lag.
-fn probe<'a>(broker: &'a Broker, request: &'a Request) -> Result<Option<Handling<'a>>, Failure> {
-    Ok(Some(match request.verb.as_str() {
-        "list_policies_that_match" => rows(settings::matching_policies(broker, request)?),
-        _ => return Ok(None),
-    }))
-}
-
 fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, Failure> {
     let [vhost, queue] = ["vhost", "queue"].map(|key| request.name(key));
     Ok(match request.verb.as_str() {
-        // Virtual hosts, policies, parameters and definitions.
-        "list_vhosts" => rows(crate::topology::listings::list_vhosts(broker)),
-        "add_vhost" => settings::add_vhost(broker, request).boxed_local(),
-        "update_vhost_metadata" => broker.submit_rows(settings::update_vhost(broker, request)?),
-        "delete_vhost" => broker.submit_rows(settings::delete_vhost(broker, vhost)?),
-        "list_vhost_limits" => rows(settings::list_vhost_limits(broker, request)?),
-        "set_vhost_limits" => {
-            broker.submit_rows(settings::set_vhost_limits(broker, request, "definition")?)
-        }
-        "list_policies" => rows(settings::list_policies(broker, request, false)?),
-        "set_policy" => policy_effect::set_policy(broker, request, false).boxed_local(),
-        "clear_policy" => broker.submit_rows(settings::clear_policy(broker, request, false)?),
-        "list_operator_policies" => rows(settings::list_policies(broker, request, true)?),
-        "set_operator_policy" => policy_effect::set_policy(broker, request, true).boxed_local(),
-        "clear_operator_policy" => {
-            broker.submit_rows(settings::clear_policy(broker, request, true)?)
-        }
-        "list_parameters" => rows(settings::list_parameters(broker, request)?),
-        "list_global_parameters" => rows(settings::list_global_parameters(broker, request)),
-        "set_parameter" => settings::set_parameter(broker, request).boxed_local(),
-        "clear_parameter" => broker.submit_rows(settings::clear_parameter(broker, request)?),
-        "export_definitions" => rows(definitions::export_definitions(
-            broker,
-            request.optional("vhost"),
-        )?),
-        "import_definitions" => {
-            definitions::import_definitions(broker, request.optional("vhost"), request.name("text"))
-                .boxed_local()
-        }
-
         // Queues, exchanges and messages.
         "list_queues" => listing::list_queues(broker, request).boxed_local(),
         "list_unresponsive_queues" => listing::list_unresponsive(
@@ -85,10 +43,6 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
             request.is_set("local"),
         )
         .boxed_local(),
-        "list_exchanges" => {
-            crate::topology::listings::list_exchanges(broker, request).boxed_local()
-        }
-        "list_bindings" => rows(crate::topology::listings::list_bindings(broker, vhost)),
         "purge_queue" => {
             removal::purge(broker, vhost, queue, request.optional("message_group")).boxed_local()
         }
@@ -103,7 +57,6 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
                 .boxed_local()
         }
         "list_queue_settings" => rows(explain::list_queue_settings(broker, vhost, queue)?),
-        "route_message" => rows(forecast::route(broker, request)?),
 
         // Clients and other brokers.
         "list_connections" => clients::list_connections(broker).boxed_local(),
@@ -141,9 +94,6 @@ pub(crate) fn dispatch<'a>(broker: &'a Broker, request: &'a Request) -> Handling
                 .await;
         }
         request.check()?;
-        if let Some(probe) = probe(broker, request)? {
-            return probe.await;
-        }
         // The HTTP server has caught up before it checked the user's access.
         if request.front == Front::Tool {
             broker.metadata.wait_until_caught_up().await;

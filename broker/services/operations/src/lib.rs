@@ -59,7 +59,6 @@ pub use cluster_port::send_rows;
 pub use node::facts::NodeFacts;
 use peers::NODES_TIMEOUT;
 pub use statistics::Reported;
-pub use topology::settings::policy_row;
 use warren_api::caller::author;
 use warren_api::json::write as json;
 pub use warren_api::time::utc;

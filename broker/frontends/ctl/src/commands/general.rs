@@ -1,9 +1,12 @@
 //! Status, listings, users, virtual hosts and queues.
 
 use clap::{ArgAction, value_parser};
-use warren_api::topology::{BINDINGS, EXCHANGES, VHOSTS};
-use warren_api::{Cause, ColumnNames as _, Front, listed};
+use schemars::JsonSchema;
+use warren_api::{Cause, ColumnNames as _, Form, listed};
 use warren_operations::cluster::flags::FeatureFlag;
+use warren_operations::topology::bindings::listing::ListedBinding;
+use warren_operations::topology::exchanges::listing::ListedExchange;
+use warren_operations::topology::vhosts::listing::ListedVhost;
 
 use crate::command::{Command, arg, command};
 use crate::plan::Plan;
@@ -119,11 +122,11 @@ pub(super) fn commands() -> Vec<Command> {
             .output(output::queues),
         command("list_exchanges", "Exchanges [default columns: name type]")
             .banner("Listing exchanges for vhost {vhost} ...")
-            .columns("name type", || Front::Tool.names(EXCHANGES)),
+            .columns("name type", field_names::<ListedExchange>),
         // As in rabbitmqctl, this banner has no space before its `...`.
         command("list_bindings", "Bindings [default columns: all]")
             .banner("Listing bindings for vhost {vhost}...")
-            .columns("", || Front::Tool.names(BINDINGS)),
+            .columns("", field_names::<ListedBinding>),
         command(
             "list_connections",
             "Client connections of all nodes [default columns: user peer_host peer_port state]",
@@ -161,7 +164,7 @@ pub(super) fn commands() -> Vec<Command> {
             .rows(""),
         command("list_vhosts", "Virtual hosts [default columns: name]")
             .banner("Listing vhosts ...")
-            .columns("name", || Front::Tool.names(VHOSTS)),
+            .columns("name", field_names::<ListedVhost>),
         command("list_permissions", "Who may do what in the virtual host")
             .banner("Listing permissions for vhost \"{vhost}\" ...")
             .rows("user configure write read"),
@@ -346,4 +349,10 @@ fn eval(plan: &mut Plan) -> Result<(), Exit> {
             .with("code", code);
     }
     Ok(())
+}
+
+/// The fields of a row type, in their order.
+fn field_names<R: JsonSchema>() -> Vec<String> {
+    let fields = Form::of::<R>().fields;
+    fields.into_iter().map(|field| field.name).collect()
 }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use warren_api::Reply as _;
 use warren_operations::accounts::limits::{ClearUserLimits, DescribeUserLimits, SetUserLimit};
 use warren_operations::accounts::permissions::{ClearPermissions, ListPermissions, SetPermissions};
+use warren_operations::accounts::rights::ListOwnRights;
 use warren_operations::accounts::topic_permissions::{
     ClearTopicPermissions, ListTopicPermissions, SetTopicPermissions,
 };
@@ -34,6 +35,7 @@ pub(super) fn add(routes: &mut Routes) {
     routes.get::<ListPermissions>("/permissions/{vhost}/{user}").first_row();
     routes.put::<SetPermissions>("/permissions/{vhost}/{user}").path_check(NO_GRANTEE);
     routes.delete::<ClearPermissions>("/permissions/{vhost}/{user}");
+    routes.get::<ListOwnRights>("/warren/rights").all_rows();
 
     routes.get::<ListTopicPermissions>("/topic-permissions");
     routes.get::<ListTopicPermissions>("/users/{user}/topic-permissions");

@@ -12,7 +12,7 @@ use warren_machines::metadata::{Change, USER_LIMIT_NAMES, User};
 
 use super::known_user;
 use crate::Broker;
-use crate::topology::settings::{check_limit_name, parse_limits};
+use crate::topology::limits::{check_limit_name, parse_limits};
 
 pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
     handlers.add::<ListUserLimits>(broker);

@@ -9,7 +9,7 @@ use warren_machines::metadata::{self, Catalog, Change, TopicPermission};
 
 use super::Selection;
 use crate::Broker;
-use crate::topology::settings::known_vhost;
+use crate::topology::known_vhost;
 
 pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
     handlers.add::<ListTopicPermissions>(broker);

@@ -37,7 +37,7 @@ fn without_trailing_commas(text: &str) -> String {
 /// Rewrites a document for the HTTP API's import into one vhost, which must change nothing else:
 /// removes the cluster-wide sections and each entry's own vhost. Invalid text is returned
 /// unchanged, for the import to refuse.
-pub fn confine_to_vhost(text: &str) -> String {
+pub(super) fn confine_to_vhost(text: &str) -> String {
     const SECTIONS: [&str; 5] = ["exchanges", "policies", "parameters", "queues", "bindings"];
     let mut sections = match read(text) {
         Ok(Value::Object(sections)) if !text.is_empty() => sections,

@@ -204,7 +204,7 @@ fn a_tenants_shovel_keeps_its_limits_through_export_and_import() {
     let mut world = World::new();
     assert_eq!(world.import(&document(shovel.clone()), None), 1);
     assert_eq!(
-        export::vhost(world.catalog(), "/").expect("it exists")["parameters"][0]["set_by"],
+        json!(export::vhost(world.catalog(), "/").expect("it exists"))["parameters"][0]["set_by"],
         "tenant"
     );
     shovel["set_by"] = Value::Null;
@@ -218,7 +218,7 @@ fn export_and_import_round_trip() {
     let queue = world.catalog().queue("v", "q").expect("it was imported");
     assert_eq!(queue.settings.len_max, Some(3));
     assert_eq!(queue.kind, Kind::Quorum);
-    let exported = export::cluster(world.catalog(), "name");
+    let exported = json!(export::cluster(world.catalog(), "name"));
     for section in [
         "users",
         "vhosts",
@@ -237,7 +237,7 @@ fn export_and_import_round_trip() {
     }
     let mut other = World::new();
     other.import(&exported, None);
-    assert_eq!(export::cluster(other.catalog(), "name"), exported);
+    assert_eq!(json!(export::cluster(other.catalog(), "name")), exported);
     // A second import repeats only the kinds of change that the planner does not compare with the
     // existing state.
     let again = other.plan(&exported, None).expect("every entry does");
@@ -257,7 +257,7 @@ fn export_and_import_round_trip() {
 fn one_vhost_moves_into_another() {
     let mut world = World::new();
     world.import(&document(), None);
-    let exported = export::vhost(world.catalog(), "v").expect("it exists");
+    let exported = json!(export::vhost(world.catalog(), "v").expect("it exists"));
     assert!(exported.get("users").is_none());
     assert_eq!(
         world

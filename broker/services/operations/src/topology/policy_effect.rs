@@ -7,14 +7,12 @@
 
 use std::collections::BTreeMap;
 
-use warren_api::{FindingRow, Front, Request, Severity};
+use warren_api::FindingRow;
 use warren_machines::metadata::policy::is_ignored_key;
-use warren_machines::metadata::{ApplyTo, Catalog, Change, Policy, SetPolicy};
+use warren_machines::metadata::{ApplyTo, Catalog, Policy, SetPolicy};
 
 use self::object::{Object, Objects};
 use self::ties::Tie;
-use crate::topology::settings;
-use crate::{Broker, Rows, json};
 
 mod findings;
 mod object;
@@ -228,29 +226,19 @@ fn with_keys(policy: &Policy, keeps: impl Fn(&str) -> bool) -> Policy {
     copy
 }
 
-/// Sets a policy. The rows are [`FindingRow`]s that say what it does. The HTTP API gets them
-/// only if it asks with the field `explain`.
-pub(crate) async fn set_policy(broker: &Broker, request: &Request, operator: bool) -> Rows {
-    let set = settings::requested_policy(broker, request, operator)?;
-    let before = Catalog::clone(&broker.view.catalog());
-    broker.submit_rows(Change::SetPolicy(set.clone())).await?;
-    if request.front == Front::Http && !request.is_set("explain") {
-        return Ok(Vec::new());
-    }
-
-    let after = Catalog::clone(&broker.view.catalog());
+/// The findings that say what `set` has done, given the catalogs from before and after it.
+pub(super) async fn explain(before: Catalog, after: Catalog, set: SetPolicy) -> Vec<FindingRow> {
     let comparing = tokio::task::spawn_blocking(move || {
         let effect = PolicyEffect::between(&before, &after, &set)?;
         Some(effect.findings(&set))
     });
+
     // The policy is set, so the request must not fail any more.
-    let findings = match comparing.await {
+    match comparing.await {
         Ok(Some(findings)) => findings,
-        Ok(None) | Err(_) => vec![FindingRow {
-            severity: Severity::Warning,
-            finding: "The policy was set, but its effect is unknown".to_owned(),
-            advice: "Somebody may have changed it at the same time".to_owned(),
-        }],
-    };
-    Ok(findings.iter().map(json).collect())
+        Ok(None) | Err(_) => vec![findings::warning(
+            "The policy was set, but its effect is unknown".to_owned(),
+            "Somebody may have changed it at the same time",
+        )],
+    }
 }

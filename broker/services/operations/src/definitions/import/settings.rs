@@ -6,7 +6,7 @@ use warren_machines::auth::BridgeOwner;
 use warren_machines::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMIT_NAMES, policy};
 
 use super::{Checked, Entry, INTEGER, Importer, OBJECT, Phase, Purpose};
-use crate::definitions::STATE;
+use crate::definitions::STATE_PARAMETERS;
 
 impl Importer<'_> {
     pub(super) fn global_parameter(&mut self, entry: &Entry<'_>) -> Checked<()> {
@@ -16,7 +16,7 @@ impl Importer<'_> {
             value,
             ..Parameter::default()
         };
-        if !STATE.contains(&parameter.name.as_str()) {
+        if !STATE_PARAMETERS.contains(&parameter.name.as_str()) {
             self.phase(
                 Phase::Settings,
                 entry,

@@ -1,6 +1,7 @@
 //! Tests imports of definitions files like those that users migrate from RabbitMQ.
 
 use super::*;
+use crate::definitions::document::confine_to_vhost;
 
 /// The test cases. `tests/compatibility/run.py` imports the same files into a live Warren or
 /// RabbitMQ and checks their `facts`.

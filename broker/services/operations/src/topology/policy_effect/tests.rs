@@ -1,4 +1,5 @@
 use serde_json::{Value, json};
+use warren_machines::metadata::Change;
 
 use super::findings::FINDINGS_MAX;
 use super::*;

@@ -3,7 +3,6 @@
 use std::sync::LazyLock;
 
 use warren_machines::metadata::{Catalog, QueuePurpose};
-use warren_operations::protocols::Protocols;
 use warren_protocol::ProtocolDescriptor;
 use warren_replicas::queue::MachineKinds;
 use warren_session::session::ListenerOffer;
@@ -32,8 +31,7 @@ pub(crate) static PROTOCOLS_ON_AMQP_PORTS: LazyLock<Vec<ListenerOffer>> = LazyLo
         .collect()
 });
 
-/// Registers the protocols' configuration options, commands, HTTP routes and metrics. `main` must
-/// call this first.
+/// Registers the protocols' configuration options. `main` must call this first.
 pub fn register() {
     let mut config_sections = Vec::new();
     for protocol in ALL_PROTOCOLS {
@@ -43,11 +41,6 @@ pub fn register() {
         }
     }
     warren_config::protocols::register(config_sections);
-
-    let http_extensions = ALL_PROTOCOLS
-        .iter()
-        .filter_map(|protocol| protocol.http_extension);
-    warren_http::protocols::register(http_extensions.collect());
 }
 
 /// The kinds of state machines that the protocols add, such as the MQTT store. Tests can switch
@@ -73,15 +66,4 @@ pub(crate) fn ensure_store_machines_exist(catalog: &Catalog) -> Result<(), warre
         })?;
     }
     Ok(())
-}
-
-/// What the protocols add to the handling of operators' requests.
-pub(crate) fn admin_extensions() -> Protocols {
-    Protocols {
-        verbs: ALL_PROTOCOLS
-            .iter()
-            .flat_map(|protocol| protocol.admin_verbs)
-            .collect(),
-        kinds: machine_kinds(),
-    }
 }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 mod invariants;
+mod layers;
 mod seam;
 
 /// The crates beneath the protocols that have no shell.

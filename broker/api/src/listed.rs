@@ -12,6 +12,7 @@ pub const QUEUES: &str = "name durable auto_delete exclusive arguments type poli
 
 pub const UNRESPONSIVE_QUEUES: &str = "name durable auto_delete arguments pid";
 
+// LEGACY: the rows in `warren_operations::clients` have the lists below as their `COLUMNS`.
 pub const CONSUMERS: &str = "queue_name channel_pid consumer_tag ack_required prefetch_count active \
     activity_status arguments";
 

@@ -15,10 +15,6 @@ fn signature(verb: &str) -> Option<&'static str> {
         "delete_queue" => "vhost queue [if_empty:boolean] [if_unused:boolean] [force:boolean]",
         "purge_queue" => "vhost queue [message_group]",
         "discard_ended_queue" => "vhost id",
-        "close_connections" => {
-            "reason [vhost] [user] [pid] [connection] [limit:number] [global:boolean] \
-             [per_connection_delay:number]"
-        }
         "migrate" => {
             "[vhost] [step] [url] [password] [amqp:list] [max_pause:number] [follow:list] \
              [force:boolean]"
@@ -98,12 +94,6 @@ mod tests {
                 "'if_empty' must be a boolean, not a text",
             ),
             (delete().with("queue", Value::Null), "'queue' is missing"),
-            (
-                Request::new("close_connections")
-                    .with("reason", "")
-                    .with("user", 7),
-                "'user' must be a text",
-            ),
         ] {
             let text = request.check().expect_err(expected).text;
             assert!(text.contains(expected), "{text}");

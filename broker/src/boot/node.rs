@@ -339,7 +339,7 @@ impl Node {
         // Start what serves operators and maintains the store.
         let connection_counts = Arc::new(ConnectionCounts::default());
         let parts = Parts {
-            protocols: crate::protocols::admin_extensions(),
+            machine_kinds: crate::protocols::machine_kinds(),
             directory: directory.clone(),
             metadata: metadata.clone(),
             transport,

@@ -156,8 +156,12 @@ const RULES: &[Rule] = &[
     },
 ];
 
-/// Invariants that have a test of their own in the parent module.
-const TESTED_IN_PARENT: [&str; 2] = ["Beneath the protocols", "The modules of"];
+/// Invariants that have a test of their own, in the parent module or beside this one.
+const TESTED_IN_PARENT: &[&str] = &[
+    "Beneath the protocols",
+    "No protocol depends",
+    "The modules of",
+];
 
 /// Whether `text` contains `name`, and not just as a part of a longer identifier.
 fn contains_name(text: &str, name: &str) -> bool {
@@ -206,7 +210,7 @@ fn the_table_says_what_checks_each_invariant() {
     let checked: Vec<&str> = RULES
         .iter()
         .map(|rule| rule.invariant)
-        .chain(TESTED_IN_PARENT)
+        .chain(TESTED_IN_PARENT.iter().copied())
         .collect();
     for invariant in &checked {
         assert!(table.contains(invariant), "not in changing.md: {invariant}");

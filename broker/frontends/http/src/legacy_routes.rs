@@ -4,14 +4,12 @@
 
 use super::console::{messages as browsing, queues as queue_table, search};
 use super::routes::LegacyRoute;
-use super::{connections, queues, verbs};
+use super::{queues, verbs};
 use crate::routes;
 
 #[rustfmt::skip]
 pub(super) static ROUTES: &[LegacyRoute] = routes! {
 
-    heavy GET "/vhosts/{vhost}/connections" ManagementOrGlobalMonitoring connections::list "Connections to a virtual host";
-    heavy GET "/vhosts/{vhost}/channels" ManagementOrGlobalMonitoring connections::channels "Channels in a virtual host";
 
     heavy GET "/queues" Management queues::list "Queues";
     heavy GET "/queues/detailed" Management queues::list "Queues";
@@ -22,17 +20,6 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     small DELETE "/queues/{vhost}/{queue}/contents" Management queues::purge "Delete the ready messages of a queue";
 
 
-    heavy GET "/connections" Management connections::list "Client connections";
-    heavy GET "/connections/{connection}" Management connections::one "One connection";
-    heavy DELETE "/connections/{connection}" Management connections::close "Close a connection";
-    heavy GET "/connections/{connection}/channels" Management connections::channels "Channels of a connection";
-    heavy GET "/connections/{connection}/sessions" Management connections::sessions "AMQP 1.0 sessions of a connection";
-    heavy GET "/connections/username/{user}" Management connections::of_user "Connections of a user";
-    small DELETE "/connections/username/{user}" Management connections::close_of_user "Close all connections of a user";
-    heavy GET "/channels" Management connections::channels "Channels";
-    heavy GET "/channels/{channel}" Management connections::channel "One channel";
-    heavy GET "/consumers" Management connections::consumers "Consumers";
-    heavy GET "/consumers/{vhost}" Management connections::consumers "Consumers in a virtual host";
 
     heavy GET "/warren/queues" Management queue_table::queues "One screen of the queues, searched, sorted, and with what needs attention";
     heavy GET "/warren/queues/{vhost}/{queue}/findings" Management browsing::findings "Why the messages of a queue move or do not";

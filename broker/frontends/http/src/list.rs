@@ -232,6 +232,35 @@ pub(super) async fn answer_sorted(
     Ok(Response::text(text))
 }
 
+/// Responds with the columns of `document` that the query selects. Its field `field` must be an
+/// empty list. That field comes last in the response, with the `nested` rows, which may be many.
+pub(super) async fn document_with_rows(
+    call: &Call,
+    document: &impl serde::Serialize,
+    field: &str,
+    nested: &Rows,
+) -> Response {
+    let document = serde_json::to_value(document).unwrap_or_default();
+    let Value::Object(mut object) = call.columns().select(document) else {
+        unreachable!("a document with a field is an object");
+    };
+    if object.shift_remove(field).is_none() {
+        return Response::text(Value::Object(object).to_string());
+    }
+
+    let comma = if object.is_empty() { "" } else { "," };
+    let mut head = Value::Object(object).to_string();
+    // Remove the closing brace.
+    head.pop();
+    let head = format!(r#"{head}{comma}"{field}":"#);
+
+    let positions = Vec::from_iter(0..nested.len());
+    let render = |position, columns: &Columns| Row::Json(nested.json(position, columns));
+    let mut text = rows(call, head.into_bytes(), &positions, &Columns::ALL, &render).await;
+    text.push(b'}');
+    Response::text(text)
+}
+
 /// Responds with one object whose last field, `field`, is a list of `items` that may be long.
 pub(super) async fn answer_nested<T>(
     call: &Call,

@@ -31,6 +31,8 @@ use super::response::{Handled, Response};
 mod bridges;
 mod clients;
 mod families;
+#[cfg(feature = "mqtt")]
+mod mqtt;
 mod node;
 mod queues;
 mod selection;

@@ -10,6 +10,7 @@ use warren_directory::directory::Consumer;
 use warren_directory::statistics::QueueMetrics;
 use warren_machines::metadata::{Arguments, Catalog, Queue};
 use warren_model::types::Table;
+use warren_operations::clients;
 use warren_operations::leader_of;
 use warren_operations::queues::row::{DETAIL_FIELDS, Extent, Nodes, QueueRow, Replicas};
 use warren_proto::queue::Delete;
@@ -22,7 +23,7 @@ use super::list::{self, Key, Row};
 use super::objects::fields;
 use super::request::Call;
 use super::response::{Handled, Response};
-use super::{Api, access, connections};
+use super::{Api, access};
 use warren_operations::cluster::listings;
 use warren_operations::dispatch;
 
@@ -252,18 +253,28 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
     // autoscalers poll this endpoint.
     let has_clients = queue.exclusive_owner.is_some() || !row.consumers().is_empty();
     let clients = if has_clients {
-        connections::clients(&api).await
+        clients::connections_by_session(&api.broker).await
     } else {
-        connections::Clients::new()
+        clients::ConnectionsBySession::new()
     };
     object["features"] = features(&queue);
     object["incoming"] = json!([]);
     object["deliveries"] = json!([]);
     if let Some(owner) = queue.exclusive_owner.and_then(|owner| clients.get(&owner)) {
-        object["owner_pid_details"] = connections::details(owner);
+        object["owner_pid_details"] = json!(clients::connections::ConnectionDetails::new(owner));
     }
-    let consumer =
-        |one: &Consumer| connections::consumer(&api, &queue, one, clients.get(&one.session));
+    let timeout_ms = api
+        .broker
+        .consumer_timeout_ms()
+        .load(std::sync::atomic::Ordering::Relaxed);
+    let consumer = |one: &Consumer| {
+        json!(clients::consumers::ConsumerRow::new(
+            &queue,
+            one,
+            clients.get(&one.session),
+            timeout_ms
+        ))
+    };
     list::answer_nested(
         &call,
         fields(object),

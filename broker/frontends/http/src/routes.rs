@@ -26,9 +26,12 @@ mod front;
 mod health;
 mod inspection;
 mod messages;
+#[cfg(feature = "mqtt")]
+mod mqtt;
 mod nodes;
-mod protocols;
 mod queues;
+#[cfg(feature = "stream")]
+mod stream;
 mod topology;
 
 pub(super) type Handler = fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Handled>;
@@ -135,13 +138,13 @@ pub(crate) fn table() -> Vec<Arc<Route>> {
     clients::add(&mut routes);
     bridges::add(&mut routes);
     events::add(&mut routes);
-    protocols::add(&mut routes);
+    #[cfg(feature = "mqtt")]
+    mqtt::add(&mut routes);
+    #[cfg(feature = "stream")]
+    stream::add(&mut routes);
 
     // LEGACY: goes with the macro `routes!`.
-    let of_protocols = super::protocols::all()
-        .iter()
-        .flat_map(|protocol| protocol.routes);
-    for legacy in ROUTES.iter().chain(of_protocols) {
+    for legacy in ROUTES {
         let is_same = |route: &Route| route.method == legacy.method && route.path == legacy.path;
         if routes.0.iter().any(is_same) {
             continue;

@@ -1,10 +1,11 @@
 //! The interface through which a client protocol plugs into the broker. Each protocol's crate
 //! exports one [`ProtocolDescriptor`], and `broker/src/protocols.rs` lists the descriptors.
+//!
+//! A protocol knows no service and no front. Its operations, routes and commands are in those
+//! crates, behind a cargo feature with the protocol's name.
 
 use warren_config::Config;
 use warren_config::protocols::Section;
-use warren_http::protocols::Extension;
-use warren_operations::protocols::Verb;
 use warren_replicas::queue::MachineKind;
 use warren_session::session::{Limits, ListenerOffer, ProtocolName};
 
@@ -18,11 +19,6 @@ pub struct ProtocolDescriptor {
     pub dedicated_ports: Option<DedicatedPorts>,
     /// The replicated state machines that the protocol needs beside queues and streams.
     pub machine_kinds: &'static [MachineKind],
-    /// The admin operations (verbs) that a node executes for the protocol's commands and HTTP
-    /// routes.
-    pub admin_verbs: &'static [Verb],
-    /// The routes and the metrics that the protocol adds to the HTTP API.
-    pub http_extension: Option<Extension>,
 }
 
 /// The configuration of a protocol that listens on ports of its own. The connections of such a
@@ -39,15 +35,13 @@ pub struct DedicatedPorts {
 }
 
 impl ProtocolDescriptor {
-    /// Describes a protocol that is served on AMQP's ports and adds nothing else: no options,
-    /// machines, commands or routes.
+    /// Describes a protocol that is served on AMQP's ports and adds nothing else: no options and
+    /// no machines.
     pub const fn on_amqp_ports(listener_offer: ListenerOffer) -> Self {
         Self {
             listener_offer,
             dedicated_ports: None,
             machine_kinds: &[],
-            admin_verbs: &[],
-            http_extension: None,
         }
     }
 }

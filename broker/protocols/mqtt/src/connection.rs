@@ -30,6 +30,7 @@ use crate::PROTOCOL_NAMES;
 use crate::codec::{
     MqttError, Packet, Properties, ReasonCode, Version, kind, peek_packet_len, peek_version,
 };
+use crate::listing::ClientColumns;
 use crate::settings::Settings;
 use crate::wire::{Status, answer::Kind as Answer};
 
@@ -220,28 +221,19 @@ impl Protocol for Connection {
             in_flight_max,
             ..
         } = &self.client;
-        let columns = [
-            ("client_id", String::from(id).into()),
-            ("clean_sess", (*clean_start).into()),
-            ("session_expiry_interval", (*session_expiry_s).into()),
-            ("will_msg", will_routing_key.is_some().into()),
-            ("exchange", self.settings.exchange.clone().into()),
-            ("prefetch", (*in_flight_max).into()),
-            (
-                "messages_unconfirmed",
-                self.publishes.pending_ack_count().into(),
-            ),
-            (
-                "messages_unacknowledged",
-                self.deliveries.unacknowledged_count().into(),
-            ),
-        ];
+        let columns = ClientColumns {
+            client_id: String::from(id),
+            clean_sess: *clean_start,
+            session_expiry_interval: *session_expiry_s,
+            will_msg: will_routing_key.is_some(),
+            exchange: self.settings.exchange.clone(),
+            prefetch: *in_flight_max,
+            messages_unconfirmed: self.publishes.pending_ack_count(),
+            messages_unacknowledged: self.deliveries.unacknowledged_count(),
+        };
         let device = DeviceInfo {
             keep_alive_s: *keep_alive_s,
-            columns: columns
-                .into_iter()
-                .map(|(name, value)| (name.to_owned(), value))
-                .collect(),
+            columns: columns.to_map(),
             subscriptions: self.subscriptions.list_filters(self.settings.topics),
         };
         ProtocolDetails {

@@ -10,34 +10,32 @@
 //! [`Connection`] translates between a client's bytes and its broker session. The [`store`] is a
 //! replicated, hidden queue with a virtual host's MQTT sessions, wills and retained messages. An
 //! `inbox` is a transient queue through which one node's clean sessions get their messages. None of
-//! the three uses an actor, a socket or a clock. `options`, `commands`, `verbs`, `routes` and
-//! `metrics` serve operators.
+//! the three uses an actor, a socket or a clock. [`options`] is the configuration, and
+//! [`ClientColumns`] and the store's pages are what operators see.
 
 use std::sync::{Arc, LazyLock};
 
 use warren_config::Config;
-use warren_http::protocols::Extension;
 use warren_machines::auth::SaslMechanism;
 use warren_protocol::{DedicatedPorts, ProtocolDescriptor};
 use warren_replicas::queue::MachineKind;
 use warren_session::session::{Limits, ListenerOffer, ProtocolName};
 
 pub use self::connection::Connection;
+pub use self::listing::ClientColumns;
 
 pub mod codec;
 mod connection;
 mod inbox;
+mod listing;
 mod metrics;
 pub mod names;
-mod options;
-mod routes;
+pub mod options;
 pub mod settings;
 pub mod store;
-mod verbs;
 pub mod wire;
 
-/// Registers MQTT with the broker: its listeners, configuration section, state machines, commands
-/// and HTTP routes.
+/// Registers MQTT with the broker: its listeners, configuration section and state machines.
 pub const DESCRIPTOR: ProtocolDescriptor = ProtocolDescriptor {
     listener_offer: LISTENER_OFFER,
     dedicated_ports: Some(DedicatedPorts {
@@ -46,11 +44,6 @@ pub const DESCRIPTOR: ProtocolDescriptor = ProtocolDescriptor {
         configure_limits,
     }),
     machine_kinds: MACHINE_KINDS,
-    admin_verbs: verbs::VERBS,
-    http_extension: Some(Extension {
-        routes: routes::ROUTES,
-        metrics: |broker| Box::pin(metrics::store_metrics(broker)),
-    }),
 };
 
 /// The kinds of state machines that MQTT adds: the store and the inbox.

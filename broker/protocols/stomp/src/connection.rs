@@ -25,7 +25,7 @@ use warren_session::session::{
     ProtocolName, Session, WebSocketHeaderWriter, WebSocketMessageKind, read_frames,
 };
 
-pub(crate) use self::connect::session_name;
+pub use self::connect::session_name;
 use self::connect::{PendingConnect, SUPPORTED_VERSIONS, Version};
 use self::send::{PublishTracker, SendRequest};
 use self::subscribe::{Settlement, SubscribeRequest, Subscriptions, UnsubscribeRequest};

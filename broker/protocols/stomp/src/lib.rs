@@ -3,8 +3,8 @@
 //! A STOMP connection uses one channel of a session, the broker's protocol-independent state for a
 //! client. Its messages are stored in the same format as those of AMQP 0-9-1. So the protocol has
 //! no state in the cluster, and no storage format of its own. [`Connection`] translates between
-//! bytes and the session, and uses no actor, socket or clock. The modules `options` and `listing`
-//! have the configuration and the command for operators.
+//! bytes and the session, and uses no actor, socket or clock. The module `options` has the
+//! configuration.
 
 use std::sync::Arc;
 
@@ -13,26 +13,24 @@ use warren_machines::auth::SaslMechanism;
 use warren_protocol::{DedicatedPorts, ProtocolDescriptor};
 use warren_session::session::{Limits, ListenerOffer, ProtocolName};
 
-pub use self::connection::Connection;
+pub use self::connection::{Connection, session_name};
 
 pub mod codec;
 mod connection;
 mod destination;
 mod error;
-mod listing;
 mod message;
 mod options;
 mod queue;
 pub mod settings;
 
-/// Registers STOMP with the broker: its listeners, its configuration section and its command.
+/// Registers STOMP with the broker: its listeners and its configuration section.
 pub const DESCRIPTOR: ProtocolDescriptor = ProtocolDescriptor {
     dedicated_ports: Some(DedicatedPorts {
         config_section: (options::SECTION, || Box::<options::Stomp>::default()),
         version_names: &PROTOCOL_NAMES,
         configure_limits,
     }),
-    admin_verbs: listing::VERBS,
     ..ProtocolDescriptor::on_amqp_ports(LISTENER_OFFER)
 };
 

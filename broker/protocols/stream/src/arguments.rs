@@ -5,14 +5,14 @@ use warren_model::types::{ShortStr, Table, Value};
 
 /// The type of a stream argument's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ArgumentType {
+pub enum ArgumentType {
     Number,
     Text,
 }
 
 /// The queue arguments that a client can set for a new stream. The client names them without the
 /// prefix `x-`.
-pub(crate) const STREAM_ARGUMENTS: [(&str, ArgumentType); 6] = [
+pub const STREAM_ARGUMENTS: [(&str, ArgumentType); 6] = [
     ("x-max-length-bytes", ArgumentType::Number),
     ("x-max-age", ArgumentType::Text),
     ("x-stream-max-segment-size-bytes", ArgumentType::Number),
@@ -24,14 +24,14 @@ pub(crate) const STREAM_ARGUMENTS: [(&str, ArgumentType); 6] = [
 /// The value that was given for a numeric argument is not a number.
 #[derive(Debug, thiserror::Error)]
 #[error("{key} must be a number, and is '{value:.50}'")]
-pub(crate) struct NotANumber {
+pub struct NotANumber {
     key: &'static str,
     value: String,
 }
 
 /// Builds the queue arguments of a new stream. `value_of` returns the value, if any, that was given
 /// for a key of [`STREAM_ARGUMENTS`].
-pub(crate) fn stream_arguments<'a>(
+pub fn stream_arguments<'a>(
     value_of: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<Table, NotANumber> {
     let mut table = Table::new();

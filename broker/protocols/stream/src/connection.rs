@@ -23,7 +23,6 @@ use warren_session::session::{
     ProtocolName, Reason, Refusal, RequiredPermission, Session, read_frames,
 };
 
-pub(crate) use self::listed::ConnectionListing;
 use self::opening::Login;
 use self::publish::Publishers;
 use self::query::{ProbeOutcome, Queries};

@@ -10,44 +10,37 @@
 //! The streams are the same ones that the other protocols use. Each stream's replicated state
 //! machine keeps the producers' highest publishing ids, the stored offsets and the consumer groups.
 //! [`Connection`] translates between bytes and a session, the broker's protocol-independent state
-//! for a client. It uses no actor, socket or clock. The modules `options`, `commands`, `verbs` and
-//! `routes` serve operators.
+//! for a client. It uses no actor, socket or clock. [`options`] is the configuration, and
+//! [`ConnectionListing`] is what operators see.
 
 use std::sync::Arc;
 
 use warren_config::Config;
-use warren_http::protocols::Extension;
 use warren_protocol::{DedicatedPorts, ProtocolDescriptor};
 use warren_session::session::{Limits, ListenerOffer, ProtocolName};
 
 pub use self::connection::Connection;
+pub use self::connection::listed::{ConnectionListing, PublisherInfo, SubscriptionInfo};
 
-mod arguments;
+pub mod arguments;
 pub mod client;
 pub mod codec;
 mod connection;
-mod options;
-mod routes;
+pub mod options;
 pub mod settings;
-mod verbs;
 
-/// Registers the stream protocol with the broker: its listeners, configuration section, commands
-/// and HTTP routes.
+/// Registers the stream protocol with the broker: its listeners and its configuration section.
 pub const DESCRIPTOR: ProtocolDescriptor = ProtocolDescriptor {
     dedicated_ports: Some(DedicatedPorts {
         config_section: (options::SECTION, || Box::<options::Stream>::default()),
         version_names: &[PROTOCOL_NAME],
         configure_limits,
     }),
-    admin_verbs: verbs::VERBS,
-    http_extension: Some(Extension {
-        routes: routes::ROUTES,
-        metrics: |_| Box::pin(async { Vec::new() }),
-    }),
     ..ProtocolDescriptor::on_amqp_ports(LISTENER_OFFER)
 };
 
-const PROTOCOL_NAME: ProtocolName = ProtocolName {
+/// The protocol's name in metrics and listings.
+pub const PROTOCOL_NAME: ProtocolName = ProtocolName {
     label: "stream",
     title: "stream",
     version: "stream",

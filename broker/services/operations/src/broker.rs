@@ -23,6 +23,7 @@ use warren_directory::statistics::Statistics;
 use warren_machines::auth::HashAlgorithm;
 use warren_machines::metadata::{Catalog, Change, Outcome, Refusal, View};
 use warren_net::connection::registry::Registry;
+use warren_replicas::queue::MachineKinds;
 use warren_session::logins::LoginBackends;
 use warren_session::session::counts::ConnectionCounts;
 use warren_session::session::trace::FirehoseSettings;
@@ -33,7 +34,7 @@ use crate::cluster::{copies, sickness, votes};
 use crate::local::Question;
 use crate::node::{environment, listeners};
 use crate::user_sessions::UserSessions;
-use crate::{Rules, actions, migration, peers, protocols};
+use crate::{Rules, actions, migration, peers};
 
 /// The node's components that are needed to answer requests.
 pub struct Parts {
@@ -46,7 +47,8 @@ pub struct Parts {
     pub certificates: Vec<Credentials>,
     pub logins: Arc<LoginBackends>,
     pub actions_tx: actions::Sender,
-    pub protocols: protocols::Protocols,
+    /// The kinds of state machines that the protocols add.
+    pub machine_kinds: MachineKinds,
     /// For reading stored replicas that do not run.
     pub io: NodeIo,
 }
@@ -72,7 +74,7 @@ pub(crate) struct NodeInfo {
     pub(crate) password_hashing: HashAlgorithm,
     pub(crate) rules: Rules,
     pub(crate) sections: warren_config::protocols::Sections,
-    pub(crate) protocols: protocols::Protocols,
+    pub(crate) machine_kinds: MachineKinds,
     /// The node's configuration, as `environment` reports it.
     pub(crate) environment: environment::NodeEnvironment,
     /// Whether the HTTP API lets operator policies be changed.
@@ -158,7 +160,7 @@ impl Broker {
             certificates,
             logins,
             actions_tx,
-            protocols,
+            machine_kinds,
             io,
         } = parts;
         let mut names: BTreeMap<NodeId, String> = config
@@ -187,9 +189,9 @@ impl Broker {
             password_hashing: config.users.password_hashing,
             rules: Rules::of(config),
             sections: config.protocols.clone(),
-            protocols,
             environment: environment::NodeEnvironment::of(config),
             can_change_operator_policies: !config.management.rules.disable_operator_policy_changes,
+            machine_kinds,
             traces: FirehoseSettings::default(),
             consumer_timeout_ms: Arc::new(AtomicU64::new(config.amqp.consumer_timeout_ms)),
             silence_s: config.cluster.silence_ms.div_ceil(1_000).max(1),
@@ -314,12 +316,7 @@ impl Broker {
         &self,
         question: Question,
     ) -> LocalBoxFuture<'_, Vec<(NodeId, Vec<String>)>> {
-        let patience = if matches!(question, Question::Connections { .. }) {
-            peers::Patience::WhileReachable
-        } else {
-            peers::Patience::Usual
-        };
-        peers::ask_encoded(self, crate::json(&question), patience)
+        peers::ask_encoded(self, crate::json(&question), peers::Patience::Usual)
     }
 
     pub fn submit_rows(&self, change: Change) -> LocalBoxFuture<'_, Rows> {

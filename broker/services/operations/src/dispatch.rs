@@ -10,12 +10,9 @@ use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use serde_json::Value;
 use warren_api::{Cause, Front, Request};
 
-use crate::clients;
-use crate::clients::closing;
 use crate::local::Question;
 use crate::migration;
 use crate::node::report;
-use crate::protocols;
 use crate::queues::explain;
 use crate::queues::hidden;
 use crate::queues::listing;
@@ -59,26 +56,14 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
         "list_queue_settings" => rows(explain::list_queue_settings(broker, vhost, queue)?),
 
         // Clients and other brokers.
-        "list_connections" => clients::list_connections(broker).boxed_local(),
-        "list_amqp10_connections" => clients::list_amqp10_connections(broker).boxed_local(),
-        "list_channels" => clients::list_channels(broker).boxed_local(),
-        "list_sessions" => broker
-            .rows_of_all(Question::Sessions { connection: None })
-            .map(Ok)
-            .boxed_local(),
-        "list_links" => broker.rows_of_all(Question::Links).map(Ok).boxed_local(),
-        "list_consumers" => clients::list_consumers(broker, vhost).boxed_local(),
-        "close_connections" => closing::close_connections(broker, request).boxed_local(),
         "migrate" => migration::migrate(broker, request.clone()).boxed_local(),
 
         // The node that is called.
         "report" => report::report(broker).boxed_local(),
-        verb => protocols::handle_for_protocol(broker, request).unwrap_or_else(|| {
-            Err(Failure::new(
-                Cause::Usage,
-                format!("the node does not understand the call: {verb}"),
-            ))
-        })?,
+        verb => {
+            let text = format!("the node does not understand the call: {verb}");
+            return Err(Failure::new(Cause::Usage, text));
+        }
     })
 }
 

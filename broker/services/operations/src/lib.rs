@@ -46,6 +46,7 @@ pub fn register(handlers: &mut Handlers, broker: &Broker) {
     events::register(handlers, broker);
     messages::register(handlers, broker);
     node::register(handlers, broker);
+    protocols::register(handlers, broker);
     queues::register(handlers, broker);
     statistics::register(handlers, broker);
     topology::register(handlers, broker);

@@ -383,9 +383,7 @@ async fn start(
             store_migration(broker, vhost, record.clone()).await?;
             // A client may have come in since the check.
             if catalog.migration(vhost).is_none() {
-                let close = Request::new("close_connections").with("vhost", vhost.as_str());
-                closing::close_connections(broker, &close.with("reason", "a migration begins"))
-                    .await?;
+                closing::close_vhost_connections(broker, vhost, "a migration begins").await;
             }
         }
         await_stage(broker, &chosen, |stage| stage != Stage::Copying, WAIT).await?;

@@ -71,7 +71,8 @@ impl Scrape<'_> {
 
         let protocols = self.statistics.protocol_totals();
         self.write_message_sizes(&protocols);
-        self.write_metrics_of_protocols().await;
+        #[cfg(feature = "mqtt")]
+        self.write_mqtt_stores().await;
         self.write_message_counters(&protocols).await;
         self.write_dead_letters().await;
     }
@@ -105,19 +106,19 @@ impl Scrape<'_> {
         }
     }
 
-    /// Writes the metrics that protocols add.
-    async fn write_metrics_of_protocols(&mut self) {
-        for protocol in crate::protocols::all() {
-            for metric in (protocol.metrics)(&self.node.broker).await {
-                self.text.metric(metric.name, metric.help);
-                if self.wanted.per_object {
-                    for (vhost, value) in &metric.values {
-                        self.text.series(&labels(&[("vhost", vhost)]), *value);
-                    }
-                } else {
-                    let values = metric.values.iter().map(|(_, value)| *value);
-                    self.text.series("", values.fold(0, metric.combine));
+    #[cfg(feature = "mqtt")]
+    async fn write_mqtt_stores(&mut self) {
+        let stores = warren_operations::protocols::mqtt::store::own_totals(&self.node.broker).await;
+        for metric in super::mqtt::METRICS {
+            self.text.metric(metric.name, metric.help);
+            if self.wanted.per_object {
+                for store in &stores {
+                    let labels = labels(&[("vhost", &store.vhost)]);
+                    self.text.series(&labels, (metric.read)(store));
                 }
+            } else {
+                let combined = stores.iter().map(metric.read).fold(0, metric.combine);
+                self.text.series("", combined);
             }
         }
     }

@@ -78,7 +78,7 @@ impl HeartbeatIntervals {
 
 /// Computes the value of the header `session` in CONNECTED: a hash of the connection's addresses
 /// and its start time.
-pub(crate) fn session_name(endpoints: Endpoints) -> String {
+pub fn session_name(endpoints: Endpoints) -> String {
     let digest = Md5::digest(format!("{endpoints} {}", endpoints.connected_at_ms));
     format!("session-{}", URL_SAFE_NO_PAD.encode(digest))
 }

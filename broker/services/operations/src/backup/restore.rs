@@ -254,7 +254,7 @@ fn existing_targets<'a>(
             Role::Delays | Role::History => catalog.exchange(&queue.vhost, &queue.name).is_some(),
             // A protocol's store need not be empty: devices reconnect by themselves, and the store
             // keeps what they have written since.
-            Role::Store => match broker.info.protocols.kinds.for_protocol_queue(&queue.name) {
+            Role::Store => match broker.info.machine_kinds.for_protocol_queue(&queue.name) {
                 Ok(_) => continue,
                 Err(reason) => {
                     return Err(unchanged(&format!("{queue} cannot be restored: {reason}")));

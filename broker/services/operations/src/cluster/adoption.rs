@@ -148,8 +148,7 @@ fn check_snapshot(broker: &Broker, group: GroupId, change: &Change) -> Result<()
 
     let kind = broker
         .info
-        .protocols
-        .kinds
+        .machine_kinds
         .for_queue(queue)
         .map_err(|error| Failure::invalid(error.to_string()))?;
     broker

@@ -27,6 +27,18 @@ pub struct SampleParameters {
 }
 
 impl SampleParameters {
+    /// The names of the fields, for a route that takes only these from its query.
+    pub const NAMES: &[&str] = &[
+        "lengths_age",
+        "lengths_incr",
+        "msg_rates_age",
+        "msg_rates_incr",
+        "data_rates_age",
+        "data_rates_incr",
+        "node_stats_age",
+        "node_stats_incr",
+    ];
+
     /// # Errors
     ///
     /// [`Cause::InvalidRange`] if a pair is not two numbers, or asks for too many samples.

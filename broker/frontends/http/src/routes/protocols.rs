@@ -1,5 +1,0 @@
-//! LEGACY: say what these routes are about.
-
-use crate::route::Routes;
-
-pub(super) fn add(_routes: &mut Routes) {}

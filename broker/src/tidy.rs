@@ -31,7 +31,7 @@ const IMPURE: [&str; 6] = [
 
 /// The pure modules outside [`CORES`], which must not contain [`IMPURE`]: the crate, the modules,
 /// and those of their submodules that are exempt because they are shells or edges.
-const PURE: [(&str, &str, &str); 9] = [
+const PURE: [(&str, &str, &str); 10] = [
     ("protocols/amqp091", "channel connection", ""),
     (
         "protocols/amqp10",
@@ -50,6 +50,7 @@ const PURE: [(&str, &str, &str); 9] = [
     ),
     ("protocols/stream", "arguments codec connection", ""),
     ("services/bridge", "leases port forwarder", ""),
+    ("services/migration", "driver frames", ""),
     (
         "node/replicas",
         "replicas",
@@ -247,9 +248,13 @@ fn cycle<'a>(
 
 #[test]
 fn modules_do_not_use_each_other_in_cycles() {
-    for name in [CORES, NODE, ". ../cluster services/bridge config"]
-        .join(" ")
-        .split(' ')
+    for name in [
+        CORES,
+        NODE,
+        ". ../cluster services/bridge services/migration config",
+    ]
+    .join(" ")
+    .split(' ')
     {
         let uses = uses(name);
         let mut done = BTreeSet::new();

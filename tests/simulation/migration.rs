@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use warren_bridge::migration::driver::{
-    CopierProgress, CopyRequest, Driver, QueueCopyProgress, SourceQueueStatus, SourceState, Step,
-    needs_shovel,
-};
 use warren_machines::metadata::migration::{
     CopiedMessages, Migration, QueueTransfer, Stage, SwitchAttempt, TransferMode,
 };
 use warren_machines::metadata::{
     Change, Effect, MetadataMachine, Outcome, RequestId, SetPermissions,
+};
+use warren_migration::driver::{
+    CopierProgress, CopyRequest, Driver, QueueCopyProgress, SourceQueueStatus, SourceState, Step,
+    needs_shovel,
 };
 use warren_proto::NodeId;
 use warren_proto::machine::{Machine as _, Meta};

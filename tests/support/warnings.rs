@@ -17,6 +17,7 @@ const LEGITIMATE: &[&str] = &[
     "an operator ",
     "WARN warren_operations",
     "WARN warren_bridge",
+    "WARN warren_migration",
     "WARN warren_http",
     "WARN warren_directory::alarms:",
     "dead letters go at most once",

@@ -15,10 +15,6 @@ fn signature(verb: &str) -> Option<&'static str> {
         "delete_queue" => "vhost queue [if_empty:boolean] [if_unused:boolean] [force:boolean]",
         "purge_queue" => "vhost queue [message_group]",
         "discard_ended_queue" => "vhost id",
-        "migrate" => {
-            "[vhost] [step] [url] [password] [amqp:list] [max_pause:number] [follow:list] \
-             [force:boolean]"
-        }
         _ => return None,
     })
 }

@@ -30,6 +30,7 @@ use warren_directory::{clock, events, fatal, statistics};
 use warren_machines::auth::PasswordHash;
 use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
+use warren_migration::Migrations;
 use warren_model::name::node_id_from_name;
 use warren_operations::definitions::DefaultAccount;
 use warren_operations::{Broker, Parts, actions};
@@ -87,6 +88,7 @@ pub(super) struct Node {
     pub(super) alarms: Arc<Alarms>,
     pub(super) connection_counts: Arc<ConnectionCounts>,
     pub(super) broker: Broker,
+    pub(super) migrations: Arc<Migrations>,
     /// The nodes that bootstrapped the cluster together; none if this one joined it later.
     pub(super) bootstrap_nodes: Vec<NodeId>,
     /// Whether an operator has drained the node, so that it must not serve clients.
@@ -351,8 +353,12 @@ impl Node {
             io,
         };
         let broker = Broker::new(config, parts);
+        let migrations =
+            Migrations::new(config, broker.clone(), directory.clone(), metadata.clone());
+        let migrations = Arc::new(migrations);
         let mut handlers = Handlers::new(broker.authority.clone(), audit_trail(&broker));
         warren_operations::register(&mut handlers, &broker);
+        warren_migration::register(&mut handlers, &migrations);
         broker.install_handlers(handlers);
         let maintenance = StoreMaintenance {
             data_dir: config.node.data_dir.clone(),
@@ -399,6 +405,7 @@ impl Node {
             alarms,
             connection_counts,
             broker,
+            migrations,
             bootstrap_nodes: initial_peers.bootstrap_nodes,
             draining_rx,
             cut_off_rx,

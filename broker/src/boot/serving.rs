@@ -37,7 +37,6 @@ use crate::process::test_only_env_var;
 use crate::{protocols, startup};
 use warren_operations::cluster::maintenance;
 use warren_operations::events::publisher;
-use warren_operations::migration;
 
 /// The number of sockets that are reserved for AMQP clients, but at most a quarter of all client
 /// sockets. A protocol with a configured connection limit may use the reserved sockets too.
@@ -149,7 +148,11 @@ impl Node {
             config.shovel.predeclared,
             config.bridge.tls.clone(),
         );
-        migration::start_migrations(broker, &management.handle(), Arc::clone(&service.shared));
+        warren_migration::start(
+            &self.migrations,
+            &management.handle(),
+            Arc::clone(&service.shared),
+        );
 
         let publisher = broker.clone();
         let shared = Arc::clone(&service.shared);
@@ -252,7 +255,7 @@ impl Node {
             linger_permits: Arc::new(Semaphore::new(sockets.lingering)),
             connections: self.broker.registry(),
             shared_limits: Vec::new(),
-            relay: Arc::new(migration::relays(&self.broker)),
+            relay: Arc::new(self.migrations.relays()),
             shared: Arc::new(host::NodeServices {
                 directory: self.directory.clone(),
                 metadata: self.metadata.clone(),

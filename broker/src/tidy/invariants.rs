@@ -20,7 +20,7 @@ struct Rule {
 const BROKER: &[&str] = &[
     CORES,
     NODE,
-    ". services/operations config frontends/ctl frontends/http",
+    ". services/operations services/migration config frontends/ctl frontends/http",
 ];
 const ALL: &[&str] = &[BROKER[0], BROKER[1], BROKER[2], CLUSTER];
 

@@ -4,14 +4,14 @@ use std::fmt::Write as _;
 
 use clap::{ArgAction, value_parser};
 use serde_json::{Value, json};
-use warren_api::MigrationRow;
+use warren_migration::MigrationRow;
 
 use super::command::{Command, arg, command};
 use super::format::{Columns, Style, plain_lines};
 
 const PAUSE_S_MAX: u64 = 3_600;
 // The help names this default.
-const _: () = assert!(warren_api::PAUSE_MS_DEFAULT == 30_000);
+const _: () = assert!(warren_migration::PAUSE_MS_DEFAULT == 30_000);
 
 pub(super) fn commands() -> Vec<Command> {
     let source = [

@@ -28,7 +28,6 @@ pub(super) static ROUTES: &[LegacyRoute] = routes! {
     heavy GET "/warren/queues/{vhost}/{queue}/message-groups" Management browsing::message_groups "The largest message groups of a queue";
     heavy GET "/warren/ended-queues" Management verbs::list("list_ended_queues", "name") "Deleted queues that still hand on dead letters";
     small DELETE "/warren/ended-queues/{vhost}/{id}" Administrator verbs::run("discard_ended_queue", "") "Remove one with its dead letters";
-    heavy GET "/warren/migrations" Administrator verbs::all("migrate") "The progress of virtual hosts that move in from RabbitMQ";
     small GET "/warren/search" Management search::search "Anything with a name that contains a text";
 
 

@@ -31,7 +31,7 @@ mod cursor;
 mod sender;
 
 /// The name of the consumer argument, and of the message header, that gives a position in a stream.
-pub(crate) const STREAM_OFFSET: &str = "x-stream-offset";
+pub const STREAM_OFFSET: &str = "x-stream-offset";
 /// The header in which a quorum queue counts a message's failed deliveries.
 const DELIVERY_COUNT_HEADER: &str = "x-delivery-count";
 /// A bridge gives up after this many connection attempts in a row have failed on their first
@@ -856,13 +856,13 @@ impl Forwarder {
 }
 
 /// The offset that a stream has put into a delivery's headers, if there is one.
-pub(crate) fn stream_offset_of(message: &Message) -> Result<Option<u64>> {
+pub fn stream_offset_of(message: &Message) -> Result<Option<u64>> {
     let headers = message.headers()?;
     Ok(unsigned_header(&headers, STREAM_OFFSET))
 }
 
 /// How many failed deliveries a quorum queue has counted for a message.
-pub(crate) fn delivery_count(message: &Message) -> u64 {
+pub fn delivery_count(message: &Message) -> u64 {
     if !message.may_be_duplicate || !message.may_have_header(DELIVERY_COUNT_HEADER) {
         return 0;
     }

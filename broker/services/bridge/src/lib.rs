@@ -31,7 +31,6 @@ mod end;
 mod federation;
 pub mod forwarder;
 pub mod leases;
-pub mod migration;
 mod options;
 pub mod owner;
 pub mod port;
@@ -42,5 +41,7 @@ mod shovel;
 mod status;
 mod supervisor;
 
+pub use options::FRAME_MAX;
+pub use remote::{client_properties, dial_with_properties, event_from_message, load_credentials};
 pub use status::{State, Status};
 pub use supervisor::Bridges;

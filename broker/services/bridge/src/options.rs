@@ -5,7 +5,7 @@ use warren_codec::uri::Uri;
 use warren_proto::tls::Settings;
 
 /// The largest frames that are accepted, whatever the peer and the URI allow.
-pub(crate) const FRAME_MAX: u32 = 8 << 20;
+pub const FRAME_MAX: u32 = 8 << 20;
 
 /// The values in a URI's query, or RabbitMQ's defaults.
 pub(crate) struct UriOptions {

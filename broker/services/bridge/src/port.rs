@@ -136,7 +136,7 @@ pub struct Error {
 }
 
 impl Error {
-    pub(crate) fn new(text: impl Into<String>) -> Self {
+    pub fn new(text: impl Into<String>) -> Self {
         Self {
             reply_code: NO_REPLY_CODE,
             is_consumer_cancelled: false,
@@ -168,7 +168,7 @@ impl Error {
     }
 
     /// The error for a failure of an open connection to another broker.
-    pub(crate) fn from_client(error: ClientError) -> Self {
+    pub fn from_client(error: ClientError) -> Self {
         match error {
             ClientError::ConnectionClosed(code, text) | ClientError::ChannelClosed(code, text) => {
                 Self::from_reply(code, &text)
@@ -185,7 +185,7 @@ impl Error {
     }
 
     /// The error for a failure during the handshake, when the peer may be no broker at all.
-    pub(crate) fn from_handshake(error: ClientError) -> Self {
+    pub fn from_handshake(error: ClientError) -> Self {
         match error {
             ClientError::MalformedFrame(_) => {
                 Self::new("the peer does not speak AMQP 0-9-1 on this port")
@@ -198,13 +198,13 @@ impl Error {
     }
 
     /// Whether a broker has answered with this reply code.
-    pub(crate) fn has_code(&self, code: ReplyCode) -> bool {
+    pub fn has_code(&self, code: ReplyCode) -> bool {
         self.reply_code == code.code()
     }
 
     /// Whether a queue seems to be deleted. RabbitMQ has the same code if the queue's node is down,
     /// so only its reply text tells.
-    pub(crate) fn is_queue_gone(&self) -> bool {
+    pub fn is_queue_gone(&self) -> bool {
         self.is_consumer_cancelled
             || (self.has_code(ReplyCode::NotFound) && self.text.contains("no queue"))
     }
@@ -239,7 +239,7 @@ impl Error {
     }
 
     /// Puts a label in front of the text that says where the error has occurred.
-    pub(crate) fn with_label(self, label: &str) -> Self {
+    pub fn with_label(self, label: &str) -> Self {
         let text = format!("{label}: {}", self.text);
         Self { text, ..self }
     }
@@ -271,12 +271,13 @@ pub struct Message {
     /// Identifies a message of this cluster, so that its queues here take it only once.
     pub origin: Option<MessageOrigin>,
     /// Hints for the message's queues. Only a local destination gets them.
-    pub(crate) queue_hints: Option<Box<BridgeNote>>,
+    pub queue_hints: Option<Box<BridgeNote>>,
 }
 
 impl Message {
     /// The size of the properties and the body, in bytes.
-    pub(crate) fn len(&self) -> usize {
+    #[expect(clippy::len_without_is_empty, reason = "it is a size in bytes")]
+    pub fn len(&self) -> usize {
         self.properties.len() + self.body.len()
     }
 
@@ -295,7 +296,7 @@ impl Message {
     ///
     /// # Errors
     /// If the properties cannot be decoded.
-    pub(crate) fn fingerprint(&self) -> Result<u64> {
+    pub fn fingerprint(&self) -> Result<u64> {
         let Properties {
             headers,
             timestamp,
@@ -330,7 +331,7 @@ impl Message {
 
     /// A cheap test for a header, which searches the encoded properties for its name. False means
     /// that the message certainly lacks the header.
-    pub(crate) fn may_have_header(&self, header: &str) -> bool {
+    pub fn may_have_header(&self, header: &str) -> bool {
         self.properties
             .windows(header.len())
             .any(|window| window == header.as_bytes())
@@ -378,7 +379,7 @@ impl Message {
 
     /// Decodes the headers, lets `edit` change them, and encodes them again. Returns what `edit`
     /// returns.
-    pub(crate) fn edit_headers<T>(&mut self, edit: impl FnOnce(&mut Table) -> T) -> Result<T> {
+    pub fn edit_headers<T>(&mut self, edit: impl FnOnce(&mut Table) -> T) -> Result<T> {
         let mut headers = self.headers()?;
         let result = edit(&mut headers);
         self.properties = with_headers(&self.properties, Some(&headers), true)?;
@@ -388,11 +389,7 @@ impl Message {
 
     /// Overwrites the message's properties with those that are set in the encoded `replacements`.
     /// Removes the message's own `user_id`, unless `keep_user_id` is set.
-    pub(crate) fn replace_properties(
-        &mut self,
-        replacements: &Bytes,
-        keep_user_id: bool,
-    ) -> Result<()> {
+    pub fn replace_properties(&mut self, replacements: &Bytes, keep_user_id: bool) -> Result<()> {
         self.properties = with_properties_replaced(&self.properties, replacements, keep_user_id)?;
         self.amqp10_sections = None;
         Ok(())

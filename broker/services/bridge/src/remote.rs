@@ -14,8 +14,8 @@ use tokio::time::{sleep, sleep_until, timeout};
 use warren_client::{self as client, CHANNEL_NUMBER, Connection, methods};
 use warren_codec::amqp091::{Method, ShortStr, put_content};
 
-pub use self::dial::load_credentials;
-pub(crate) use self::dial::{Tenant, client_properties, dial, dial_with_properties};
+pub(crate) use self::dial::{Tenant, dial};
+pub use self::dial::{client_properties, dial_with_properties, load_credentials};
 use self::polling::QueuePoller;
 use crate::port::{Command, ConsumerSettings, Error, Event, Message, Result};
 
@@ -483,7 +483,7 @@ impl Inbox {
 
 /// Converts a message from another broker, which is a delivery or a return, into an event for the
 /// bridge.
-pub(crate) fn event_from_message(message: client::Message) -> Event {
+pub fn event_from_message(message: client::Message) -> Event {
     let client::Message {
         delivery_tag,
         redelivered: may_be_duplicate,

@@ -34,7 +34,7 @@ use crate::cluster::{copies, sickness, votes};
 use crate::local::Question;
 use crate::node::{environment, listeners};
 use crate::user_sessions::UserSessions;
-use crate::{Rules, actions, migration, peers};
+use crate::{Rules, actions, peers};
 
 /// The node's components that are needed to answer requests.
 pub struct Parts {
@@ -141,7 +141,6 @@ pub struct State {
     /// Whether events that have left the backlog are not confirmed yet.
     pub(crate) is_publishing_events: AtomicBool,
     pub(crate) bridges: warren_bridge::Bridges,
-    pub(crate) migrations: migration::Migrations,
     pub(crate) actions_tx: actions::Sender,
     /// The first [`Order`] that an operator has given to this process. Later ones are ignored.
     pub(crate) orders: watch::Sender<Option<Order>>,
@@ -202,7 +201,6 @@ impl Broker {
                 directory,
                 view: metadata.view().clone(),
                 authority: Authority::new(metadata.view().clone(), logins.clone()),
-                migrations: migration::Migrations::new(metadata.view().clone(), config),
                 metadata,
                 transport,
                 io,

@@ -29,13 +29,12 @@ mod document;
 mod entry;
 pub(crate) mod export;
 mod import;
-pub(crate) mod mirror;
 mod operations;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use import::DefaultAccount;
-use import::{Plan, Purpose, Target};
+use import::Target;
+pub use import::{DefaultAccount, Plan, Purpose};
 pub use operations::{
     DefinitionsChunk, DownloadDefinitions, DownloadVhostDefinitions, ExportDefinitions,
     ImportDefinitions, ImportSummary, UploadDefinitions,
@@ -56,7 +55,7 @@ const CONCURRENT_CHANGES_MAX: usize = 256;
 
 /// The phases of an import, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
+pub enum Phase {
     /// Removes a new cluster's default user and vhost, unless the document wants them.
     First,
     /// Before the vhosts, so that the document's users win over default users of the same names.
@@ -78,13 +77,13 @@ pub(crate) enum Phase {
 
 /// A change that an entry of the document asks for.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct PlannedChange {
-    change: Change,
+pub struct PlannedChange {
+    pub change: Change,
     /// The entry's label, for error messages.
-    entry: String,
+    pub entry: String,
     /// Whether the import continues if the metadata refuse this change, because the same change may
     /// have been made concurrently.
-    may_exist: bool,
+    pub may_exist: bool,
 }
 
 /// Imports the whole document or nothing. `first` holds the default user and vhost, if this
@@ -128,7 +127,7 @@ pub(crate) async fn import(
 
 /// The changes that a document asks for, if `catalog` would take them all, and the catalog as
 /// it would be after them.
-async fn plan_import(
+pub async fn plan_import(
     broker: &Broker,
     catalog: Catalog,
     vhost: Option<&str>,
@@ -190,7 +189,7 @@ async fn plan_import(
 }
 
 /// Submits independent changes concurrently.
-async fn make(broker: &Broker, changes: &[PlannedChange]) -> Result<(), Failure> {
+pub async fn make(broker: &Broker, changes: &[PlannedChange]) -> Result<(), Failure> {
     let metadata = broker.metadata.on_behalf_of(&crate::author());
     for changes in changes.chunks(CONCURRENT_CHANGES_MAX) {
         let asked = changes

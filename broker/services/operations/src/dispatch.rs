@@ -11,7 +11,6 @@ use serde_json::Value;
 use warren_api::{Cause, Front, Request};
 
 use crate::local::Question;
-use crate::migration;
 use crate::node::report;
 use crate::queues::explain;
 use crate::queues::hidden;
@@ -56,7 +55,6 @@ fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, 
         "list_queue_settings" => rows(explain::list_queue_settings(broker, vhost, queue)?),
 
         // Clients and other brokers.
-        "migrate" => migration::migrate(broker, request.clone()).boxed_local(),
 
         // The node that is called.
         "report" => report::report(broker).boxed_local(),

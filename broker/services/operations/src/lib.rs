@@ -20,7 +20,6 @@ pub mod dispatch;
 pub mod events;
 pub mod local;
 pub mod messages;
-pub mod migration;
 pub mod node;
 pub mod outage;
 pub mod peers;

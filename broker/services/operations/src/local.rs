@@ -18,16 +18,12 @@ pub(crate) use crate::cluster::replicas::{
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Question {
-    /// Asks for the progress of this vhost's migration: one row, which is null unless the node
-    /// drives it.
-    Migration { vhost: String },
     /// Asks for the largest message groups of a queue: one row if the node leads it.
     MessageGroups { group: GroupId, count: usize },
 }
 
 pub(crate) async fn answer_locally(broker: &Broker, question: &Question) -> Vec<String> {
     match question {
-        Question::Migration { vhost } => vec![json(&broker.migrations.progress().get(vhost))],
         Question::MessageGroups { group, count } => {
             protocols::query_here::<MessageGroupList>(broker, *group, count)
                 .await

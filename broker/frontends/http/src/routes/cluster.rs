@@ -1,5 +1,6 @@
-//! The replicas and leaders of queues, the maintenance of nodes, and feature flags.
+//! The replicas and leaders of queues, the maintenance of nodes, feature flags, and migrations.
 
+use warren_migration::ListMigrations;
 use warren_operations::cluster::flags::{EnableFeatureFlag, ListFeatureFlags};
 use warren_operations::cluster::leaders::{StartRebalance, TransferLeadership};
 use warren_operations::cluster::maintenance::{DrainNode, ReviveNode};
@@ -30,4 +31,6 @@ pub(super) fn add(routes: &mut Routes) {
     routes.get::<PredictNodeLoss>("/warren/nodes/{node}/loss");
     routes.put::<DrainNode>("/warren/nodes/{node}/drain");
     routes.delete::<ReviveNode>("/warren/nodes/{node}/drain");
+
+    routes.get::<ListMigrations>("/warren/migrations").all_rows().heavy();
 }

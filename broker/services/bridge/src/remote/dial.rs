@@ -97,7 +97,7 @@ async fn set_up_socket(
 
 /// Connects and logs in with these client properties. It has none of the protections that `dial`
 /// has against tenants, so an administrator must have chosen the URI.
-pub(crate) async fn dial_with_properties(
+pub async fn dial_with_properties(
     uri: &Uri,
     tls: &Settings,
     properties: Table,
@@ -209,7 +209,7 @@ impl GreetedConnection {
 }
 
 /// The client properties of a connection that the peer is to list under `name`.
-pub(crate) fn client_properties(name: &str) -> Table {
+pub fn client_properties(name: &str) -> Table {
     let capabilities = [
         "authentication_failure_close",
         "basic.nack",

@@ -43,7 +43,7 @@ pub(crate) struct Target<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub enum Purpose {
     Import,
     /// The document comes from a backup: see [`for_backup`](super::export::for_backup).
     Restore,
@@ -61,11 +61,11 @@ pub struct DefaultAccount {
 
 /// The changes that an import will make.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
+pub struct Plan {
     /// Phases run in order. The changes within a phase are independent of each other.
-    pub(super) phases: BTreeMap<Phase, Vec<PlannedChange>>,
+    pub phases: BTreeMap<Phase, Vec<PlannedChange>>,
     /// Notes for the operator about entries that were skipped or have no effect.
-    pub(super) notes: Vec<String>,
+    pub notes: Vec<String>,
 }
 
 impl Plan {

@@ -18,7 +18,7 @@ mod findings;
 mod object;
 #[cfg(test)]
 mod tests;
-pub(crate) mod ties;
+pub mod ties;
 
 /// What one policy does in its vhost, just after it was set.
 #[derive(Debug, Default, PartialEq, Eq)]

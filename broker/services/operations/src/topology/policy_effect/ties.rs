@@ -67,7 +67,7 @@ pub(crate) fn of_queue(catalog: &Catalog, queue: &Queue) -> Vec<FindingRow> {
 
 /// The notes of a migration's plan about all ties in a vhost. The work grows with the number of its
 /// objects.
-pub(crate) fn notes_for_vhost(catalog: &Catalog, vhost: &str) -> Vec<String> {
+pub fn notes_for_vhost(catalog: &Catalog, vhost: &str) -> Vec<String> {
     let objects: Vec<Object<'_>> = Object::all(catalog, vhost).collect();
     let ties = count_ties(catalog, vhost, &objects);
 

@@ -14,7 +14,7 @@ use warren_codec::amqp091::{Exception, Method, ReplyCode, put_method};
 
 /// When a relayed connection is closed: the longest wait for the outstanding confirms, and for each
 /// side's answer to `connection.close`.
-pub(super) const CLOSE_STEP_TIMEOUT_MS: u64 = 1_000;
+pub(crate) const CLOSE_STEP_TIMEOUT_MS: u64 = 1_000;
 
 // The class and method ids of the methods that matter here.
 const CONNECTION_CLOSE: (u16, u16) = (10, 50);
@@ -30,14 +30,14 @@ const TX_COMMIT_OK: (u16, u16) = (90, 21);
 
 /// One of the two connections of a relay: to the client, or to the old broker of its vhost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Side {
+pub(crate) enum Side {
     Client,
     Source,
 }
 
 /// How far the close of a relay has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum ClosePhase {
+pub(crate) enum ClosePhase {
     #[default]
     Open,
     /// Waiting for the source's confirms. The client's frames are no longer passed on.
@@ -52,10 +52,10 @@ pub(super) enum ClosePhase {
 /// The state of one relayed connection, without IO: passes frames between the client and the old
 /// broker, and tracks which publishes are unconfirmed.
 #[derive(Default)]
-pub(super) struct FrameRelay {
-    pub(super) phase: ClosePhase,
+pub(crate) struct FrameRelay {
+    pub(crate) phase: ClosePhase,
     /// What is to be written to each [`Side`].
-    pub(super) output: [BytesMut; 2],
+    pub(crate) output: [BytesMut; 2],
     /// The counts of each channel with confirms.
     confirms: BTreeMap<u16, ConfirmCounts>,
     /// For each channel with transactions: whether a commit waits for its answer.
@@ -103,7 +103,7 @@ impl Side {
 
 impl FrameRelay {
     /// Decodes the complete frames that `from` has sent, and passes them on to the other side.
-    pub(super) fn receive(&mut self, from: Side, input: &mut BytesMut, frame_max: u32) {
+    pub(crate) fn receive(&mut self, from: Side, input: &mut BytesMut, frame_max: u32) {
         loop {
             match frame::decode(input, frame_max) {
                 Ok(Some(frame)) => self.on_frame(from, &frame),
@@ -208,7 +208,7 @@ impl FrameRelay {
 
     /// Begins to close the connections to the client and to the old broker. The client is told the
     /// reason.
-    pub(super) fn begin_close(&mut self, reason: String) {
+    pub(crate) fn begin_close(&mut self, reason: String) {
         if self.phase == ClosePhase::Open {
             self.phase = ClosePhase::AwaitingConfirms;
             self.close_reason = reason;
@@ -236,7 +236,7 @@ impl FrameRelay {
     /// Moves on to the next phase of the close, and sends `connection.close` if that phase begins
     /// with one. The caller must also call this when a phase other than [`ClosePhase::Open`] has
     /// timed out.
-    pub(super) fn advance_close(&mut self) {
+    pub(crate) fn advance_close(&mut self) {
         self.phase = match self.phase {
             ClosePhase::Open => ClosePhase::Open,
             ClosePhase::AwaitingConfirms if self.publishes_without_confirms => {
@@ -255,7 +255,7 @@ impl FrameRelay {
     }
 
     /// Handles that a side has closed its socket, or that the socket has failed.
-    pub(super) fn on_socket_closed(&mut self, end: Side) {
+    pub(crate) fn on_socket_closed(&mut self, end: Side) {
         match self.phase {
             ClosePhase::ClosingFirst(closing) | ClosePhase::ClosingLast(closing)
                 if closing == end =>
@@ -270,7 +270,7 @@ impl FrameRelay {
     }
 
     /// Appends a method on channel 0 to a side's output.
-    pub(super) fn send(&mut self, to: Side, method: &Method) {
+    pub(crate) fn send(&mut self, to: Side, method: &Method) {
         put_method(&mut self.output[to as usize], 0, method);
     }
 }

@@ -1,12 +1,12 @@
 //! Counts the messages in the queues of the broker that a vhost moves from (the *source*). It uses
 //! passive declarations, whose counts are exact, while those of that broker's HTTP API lag behind.
 
+use warren_bridge::port::{Error, Result};
 use warren_client::methods::durable_queue_declare;
 use warren_client::{self as client, Connection};
 use warren_codec::amqp091::{Method, ShortStr};
 
-use crate::migration;
-use crate::port::{Error, Result};
+use crate::amqp;
 
 /// The number of declarations that are sent before their answers are read. They fit the buffers of
 /// a socket.
@@ -14,11 +14,11 @@ const DECLARATIONS_PER_BATCH: usize = 128;
 
 /// An administrator's connection to the broker that a vhost moves from, for counting messages. It
 /// sends no heartbeats, so that broker closes it unless it is used.
-pub struct Probe(pub Connection);
+pub(crate) struct Probe(pub(crate) Connection);
 
 /// What the broker that a vhost moves from says about one of its queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum QueueProbeResult {
+pub(crate) enum QueueProbeResult {
     Up { ready: u64, consumers: u64 },
     Down,
     Deleted,
@@ -26,12 +26,12 @@ pub enum QueueProbeResult {
 
 impl Probe {
     /// The source's name for its cluster; empty if it tells none.
-    pub fn cluster_name(&self) -> &str {
+    pub(crate) fn cluster_name(&self) -> &str {
         self.0.server_property("cluster_name").unwrap_or_default()
     }
 
     /// The source's `channel_max` and `frame_max`.
-    pub fn channel_and_frame_max(&self) -> (u16, u32) {
+    pub(crate) fn channel_and_frame_max(&self) -> (u16, u32) {
         (self.0.tuning.channel_max, self.0.tuning.frame_max)
     }
 
@@ -40,10 +40,10 @@ impl Probe {
     /// # Errors
     /// If the connection fails. After that, or if the call is cancelled, the probe is of no further
     /// use.
-    pub async fn count_messages(
+    pub(crate) async fn count_messages(
         &mut self,
         queues: &[&str],
-    ) -> Result<Vec<QueueProbeResult>, migration::Error> {
+    ) -> Result<Vec<QueueProbeResult>, amqp::Error> {
         let mut counts = Vec::new();
         while counts.len() < queues.len() {
             let window =
@@ -51,7 +51,7 @@ impl Probe {
             self.count_batch(window, &mut counts)
                 .await
                 .map_err(Error::from_handshake)
-                .map_err(migration::Error::CountMessages)?;
+                .map_err(amqp::Error::CountMessages)?;
         }
         Ok(counts)
     }
@@ -88,7 +88,7 @@ impl Probe {
     }
 
     /// Closes the connection in a way that the source logs no warning for.
-    pub async fn close(mut self) {
+    pub(crate) async fn close(mut self) {
         let _ = self.0.close("OK").await;
     }
 }

@@ -17,7 +17,7 @@ use warren_machines::metadata::migration::{
     CopiedMessages, Migration, QueueTransfer, Stage, TransferMode,
 };
 
-use super::frames::CLOSE_STEP_TIMEOUT_MS;
+use crate::frames::CLOSE_STEP_TIMEOUT_MS;
 
 /// How long the old broker may still take to carry out a request that has timed out.
 const LATE_REQUEST_WAIT_MS: u64 = 1_000;

@@ -3,7 +3,7 @@
 //! told to acknowledge or requeue them.
 //!
 //! One channel holds all originals, so the source requeues all of them if that channel ends for any
-//! reason. The [driver](super::driver) decides which messages are taken and acknowledged.
+//! reason. The [driver](crate::driver) decides which messages are taken and acknowledged.
 //!
 //! A message that has reached its delivery limit would be dropped if it were requeued. The copier
 //! therefore publishes a *spare copy* of it back to the source.
@@ -21,6 +21,9 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
+use warren_bridge::event_from_message;
+use warren_bridge::forwarder::{STREAM_OFFSET, delivery_count, stream_offset_of};
+use warren_bridge::port::{Error, Event, Message, Result, SessionAdapter};
 use warren_client::{self as client, CHANNEL_NUMBER, Connection, methods};
 use warren_codec::amqp091::{Method, ShortStr, Table, put_content};
 use warren_machines::auth::Principal;
@@ -30,11 +33,8 @@ use warren_session::internal::{Client, QueueFilter};
 use warren_session::session::host::NodeServices;
 use warren_session::session::{NackCause, Request};
 
-use super::driver::{CopierProgress, CopyRequest, QueueCopyProgress};
-use crate::forwarder::{STREAM_OFFSET, delivery_count, stream_offset_of};
-use crate::migration;
-use crate::port::{Error, Event, Message, Result, SessionAdapter};
-use crate::remote::event_from_message;
+use crate::amqp;
+use crate::driver::{CopierProgress, CopyRequest, QueueCopyProgress};
 
 /// The prefetch limit of the consumers that copy messages: the highest possible one. Without a
 /// limit, the consumer of a quorum queue would only get 2,000.
@@ -53,7 +53,7 @@ const SPARE_COPY_HEADER: &str = "x-warren-spare";
 
 /// The handle of the task that copies a migrating vhost's messages from the old broker. If it is
 /// dropped, the task gives all messages back.
-pub struct Copier {
+pub(crate) struct Copier {
     commands_tx: mpsc::UnboundedSender<CopierCommand>,
     progress: Rc<RefCell<CopierProgress>>,
     task: actix_rt::task::JoinHandle<()>,
@@ -182,17 +182,17 @@ impl Copier {
     ///
     /// # Errors
     /// If the vhost cannot be opened here.
-    pub async fn start(
+    pub(crate) async fn start(
         mut source: Connection,
         shared: Option<&Arc<NodeServices>>,
         vhost: &str,
         id: u64,
-    ) -> Result<Self, migration::Error> {
+    ) -> Result<Self, amqp::Error> {
         let mut destination = None;
         if let Some(shared) = shared {
             let client = open_destination(shared, vhost)
                 .await
-                .map_err(migration::Error::OpenLocalVhost)?;
+                .map_err(amqp::Error::OpenLocalVhost)?;
             destination = Some((client, SessionAdapter::default()));
         }
 
@@ -227,7 +227,7 @@ impl Copier {
     }
 
     /// Tells the task to start copying the messages of a queue.
-    pub fn copy_queue(&self, take: CopyRequest) {
+    pub(crate) fn copy_queue(&self, take: CopyRequest) {
         self.progress
             .borrow_mut()
             .queues
@@ -240,14 +240,18 @@ impl Copier {
 
     /// For each queue: how many messages the task has taken from the old broker, and how many of
     /// them are copied.
-    pub fn progress(&self) -> CopierProgress {
+    pub(crate) fn progress(&self) -> CopierProgress {
         self.progress.borrow().clone()
     }
 
     /// Ends the copying, and waits for at most `within` until the task has ended. `originals` says
     /// for each queue which messages were copied. The task acknowledges those at the old broker if
     /// it holds exactly these messages, and requeues all others.
-    pub async fn ack_and_stop(self, originals: Vec<(String, CopiedMessages)>, within: Duration) {
+    pub(crate) async fn ack_and_stop(
+        self,
+        originals: Vec<(String, CopiedMessages)>,
+        within: Duration,
+    ) {
         let _ = self.commands_tx.send(CopierCommand::AckAndStop(originals));
         let _ = timeout(within, self.task).await;
     }

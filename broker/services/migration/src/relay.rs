@@ -9,6 +9,9 @@ use rand::seq::SliceRandom as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
+use warren_bridge::FRAME_MAX;
+use warren_bridge::dial_with_properties;
+use warren_bridge::port::Error;
 use warren_client::{Connection, Tuning};
 use warren_codec::amqp091::{Method, ReplyCode, Table, Value};
 use warren_codec::uri::Uri;
@@ -20,11 +23,8 @@ use warren_proto::tls::Settings;
 use warren_session::session::describe::ConnectionInfo;
 use warren_session::session::{Reason, Refusal};
 
-use super::frames::{CLOSE_STEP_TIMEOUT_MS, ClosePhase, FrameRelay, Side};
-use super::{RELAY_CLIENT_PROPERTY, parsed_source_uris};
-use crate::options::FRAME_MAX;
-use crate::port::Error;
-use crate::remote::dial_with_properties;
+use crate::amqp::{RELAY_CLIENT_PROPERTY, parsed_source_uris};
+use crate::frames::{CLOSE_STEP_TIMEOUT_MS, ClosePhase, FrameRelay, Side};
 
 /// The client or the old broker is not read while this many bytes wait to be written to the other.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
@@ -93,7 +93,7 @@ impl Relay for Relays {
 
 impl Relays {
     /// Creates a node's relays. `tls` is the node's settings for connections to other brokers.
-    pub fn new(view: View, tls: Settings) -> Self {
+    pub(crate) fn new(view: View, tls: Settings) -> Self {
         Self {
             view,
             tls,
@@ -102,7 +102,7 @@ impl Relays {
     }
 
     /// Closes the connections whose vhosts are no longer relayed.
-    pub fn on_stages_changed(&self) {
+    pub(crate) fn on_stages_changed(&self) {
         self.stage_changed_tx.send_replace(());
     }
 

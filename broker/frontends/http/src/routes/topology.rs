@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use warren_api::FindingRow;
+use warren_operations::statistics::SampleParameters;
 use warren_operations::topology::bindings::listing::{
     DescribeBinding, DescribeBindings, DescribeBindingsBetween, DescribeBindingsFromExchange,
     DescribeBindingsToExchange, DescribeBindingsToQueue,
@@ -35,16 +36,7 @@ use crate::route::{PathCheck, Routes};
 /// RabbitMQ's response to a policy or a parameter for a virtual host that does not exist.
 const NO_VHOST: PathCheck = PathCheck::Responds(|| Response::missing("vhost_not_found"));
 
-const SAMPLES: &[&str] = &[
-    "lengths_age",
-    "lengths_incr",
-    "msg_rates_age",
-    "msg_rates_incr",
-    "data_rates_age",
-    "data_rates_incr",
-    "node_stats_age",
-    "node_stats_incr",
-];
+const SAMPLES: &[&str] = SampleParameters::NAMES;
 const BINDING_BODY: &[&str] = &["routing_key", "arguments"];
 const POLICY_BODY: &[&str] = &["pattern", "definition", "apply-to", "priority"];
 const EXPLAINED: &str = "With `explain`: what the policy does.";

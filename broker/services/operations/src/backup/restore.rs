@@ -158,7 +158,9 @@ async fn prepare(
         check_empty(broker, &existing).await?;
     }
 
-    let imported = definitions::import(broker, None, &definitions.to_string(), None, true).await?;
+    let text = definitions.to_string();
+    let imported =
+        definitions::import(broker, None, &text, None, definitions::Purpose::Restore).await?;
     let mut notes = imported.notes;
     if let Some(name) = original_name
         && catalog.cluster_name().as_deref() != Some(&name)

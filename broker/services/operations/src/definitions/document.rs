@@ -7,29 +7,42 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
+/// The sections whose entries belong to a vhost.
+const VHOST_SECTIONS: [&str; 5] = ["exchanges", "policies", "parameters", "queues", "bindings"];
+
 pub(super) fn read(text: &str) -> serde_json::Result<Value> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     if text.is_empty() {
         return Ok(Value::Object(Map::new()));
     }
-    warren_api::json::read::<FirstKeyWins>(&without_trailing_commas(text))
-        .map(|FirstKeyWins(value)| value)
+    let FirstKeyWins(document) = warren_api::json::read(&without_trailing_commas(text))?;
+    Ok(document)
 }
 
 /// Replaces the commas before `]` and `}` with spaces, so that errors keep their positions.
 fn without_trailing_commas(text: &str) -> String {
     let mut kept = text.as_bytes().to_vec();
-    let (mut in_string, mut comma) = (false, None);
-    let mut bytes = text.bytes().enumerate();
-    while let Some((at, byte)) = bytes.next() {
-        match (byte, comma) {
-            (b'"', _) => in_string = !in_string,
-            (b'\\', _) if in_string => drop(bytes.next()),
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    // The position of a comma that only white space has followed so far.
+    let mut last_comma = None;
+
+    for (position, byte) in text.bytes().enumerate() {
+        if is_in_string {
+            is_in_string = is_escaped || byte != b'"';
+            is_escaped = !is_escaped && byte == b'\\';
+            continue;
+        }
+        if byte.is_ascii_whitespace() {
+            continue;
+        }
+
+        match (byte, last_comma.take()) {
+            (b'"', _) => is_in_string = true,
+            (b',', _) => last_comma = Some(position),
             (b']' | b'}', Some(comma)) => kept[comma] = b' ',
-            _ if byte.is_ascii_whitespace() => continue,
             _ => {}
         }
-        comma = (byte == b',' && !in_string).then_some(at);
     }
     String::from_utf8(kept).expect("only ASCII was replaced")
 }
@@ -38,18 +51,16 @@ fn without_trailing_commas(text: &str) -> String {
 /// removes the cluster-wide sections and each entry's own vhost. Invalid text is returned
 /// unchanged, for the import to refuse.
 pub(super) fn confine_to_vhost(text: &str) -> String {
-    const SECTIONS: [&str; 5] = ["exchanges", "policies", "parameters", "queues", "bindings"];
     let mut sections = match read(text) {
         Ok(Value::Object(sections)) if !text.is_empty() => sections,
         _ => return text.to_owned(),
     };
-    sections.retain(|name, _| SECTIONS.contains(&name.as_str()));
-    let entries = sections
-        .values_mut()
-        .filter_map(Value::as_array_mut)
-        .flatten();
-    for fields in entries.filter_map(Value::as_object_mut) {
-        fields.remove("vhost");
+    sections.retain(|name, _| VHOST_SECTIONS.contains(&name.as_str()));
+
+    for entries in sections.values_mut().filter_map(Value::as_array_mut) {
+        for fields in entries.iter_mut().filter_map(Value::as_object_mut) {
+            fields.remove("vhost");
+        }
     }
     Value::Object(sections).to_string()
 }

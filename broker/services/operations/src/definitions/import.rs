@@ -10,42 +10,48 @@ use std::fmt::Display;
 use serde_json::{Map, Value};
 use warren_cluster::NodeId;
 use warren_machines::auth::HashAlgorithm;
-use warren_machines::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, NodeIncarnation};
+use warren_machines::metadata::{BulkPlacer, Catalog, Change, Kind, NodeIncarnation};
 use warren_model::exchange;
 
-use super::entry::{BOOLEAN, Checked, Entry, FLAG, INTEGER, OBJECT, TAGS, TEXT};
+use self::vhosts::PendingLimits;
+use super::entry::{Checked, Entry};
 use super::{Phase, PlannedChange};
 use crate::Rules;
 
 mod accounts;
+mod default_account;
 mod settings;
 mod topology;
+mod vhosts;
 
 /// The destination and the defaults of an import.
-pub(crate) struct Target<'a> {
+pub(super) struct Target {
     /// The vhost for entries that specify none.
-    pub(super) vhost: Option<&'a str>,
+    pub(super) vhost: Option<String>,
+    /// The process that performs the import.
     pub(super) home: NodeIncarnation,
-    pub(super) members: &'a [NodeId],
+    pub(super) members: Vec<NodeId>,
     /// The nodes that new queues avoid, because their disks are slow.
-    pub(super) lagging: &'a [NodeId],
+    pub(super) lagging: Vec<NodeId>,
     pub(super) group_size: usize,
     /// The queue type to use if neither the entry nor its vhost specifies one.
     pub(super) default_queue_type: Kind,
     /// The algorithm for passwords that the document gives in plaintext.
     pub(super) password_hashing: HashAlgorithm,
-    pub(super) rules: &'a Rules,
-    /// The default user and vhost, if this import may be a new cluster's first change.
-    pub(super) first: Option<&'a DefaultAccount>,
+    pub(super) rules: Rules,
+    /// It is set for an import at boot, which may be a new cluster's first change.
+    pub(super) default_account: Option<DefaultAccount>,
     pub(super) purpose: Purpose,
     /// The vhost to which this node publishes events, if it does.
-    pub(super) event_vhost: Option<&'a str>,
+    pub(super) event_vhost: Option<String>,
 }
 
+/// Where a document comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
+    /// An operator has given the document.
     Import,
-    /// The document comes from a backup: see [`for_backup`](super::export::for_backup).
+    /// The document comes from a backup, so its arguments are AMQP tables in base64.
     Restore,
     /// The document lists what a running broker has, and its messages will follow.
     Migration,
@@ -69,12 +75,37 @@ pub struct Plan {
 }
 
 impl Plan {
-    fn add(&mut self, phase: Phase, entry: String, change: Change, may_exist: bool) {
+    /// All changes, in the order of their phases.
+    pub(super) fn changes(&self) -> impl Iterator<Item = &Change> {
+        let planned = self.phases.values().flatten();
+        planned.map(|planned| &planned.change)
+    }
+
+    /// Adds a change whose refusal fails the import.
+    fn require(&mut self, phase: Phase, entry: String, change: Change) {
         self.phases.entry(phase).or_default().push(PlannedChange {
             change,
             entry,
-            may_exist,
+            may_exist: false,
         });
+    }
+
+    /// Adds a change that somebody else may make first, such as another node with the same file.
+    fn ensure(&mut self, phase: Phase, entry: String, change: Change) {
+        self.phases.entry(phase).or_default().push(PlannedChange {
+            change,
+            entry,
+            may_exist: true,
+        });
+    }
+
+    fn note(&mut self, note: String) {
+        self.notes.push(note);
+    }
+
+    /// Notes that something is skipped. The import goes on.
+    fn leave_out(&mut self, what: impl Display, why: impl Display) {
+        self.note(format!("{what} left out: {why}"));
     }
 }
 
@@ -82,16 +113,17 @@ impl Plan {
 struct Importer<'a> {
     /// The metadata before the document's entries are applied.
     catalog: &'a Catalog,
-    target: &'a Target<'a>,
+    target: &'a Target,
     /// Existing and planned vhosts, each with its default queue type.
     vhosts: BTreeMap<String, String>,
+    /// Existing and planned users.
     users: BTreeSet<String>,
-    queues: BTreeSet<(String, String)>,
-    exchanges: BTreeMap<(String, String), exchange::Kind>,
-    /// The document's limits and their entry's label, by vhost.
-    limits: BTreeMap<String, (String, Limits)>,
-    /// The number of queues to create, by vhost.
-    new_queues: BTreeMap<String, u64>,
+    /// The names of the planned queues, by vhost.
+    new_queues: BTreeMap<String, BTreeSet<String>>,
+    /// How the planned exchanges route, by vhost and name.
+    new_exchanges: BTreeMap<(String, String), exchange::Kind>,
+    /// The document's limits, by vhost.
+    limits: BTreeMap<String, PendingLimits>,
     /// The number of skipped bindings, by missing queue or exchange.
     dangling_bindings: BTreeMap<String, u64>,
     /// Whether the document comes from RabbitMQ before 3.6.
@@ -101,134 +133,139 @@ struct Importer<'a> {
 }
 
 /// The changes that `document` asks for, or an error for the first invalid entry.
-pub(super) fn plan(catalog: &Catalog, document: &Value, target: &Target<'_>) -> Checked<Plan> {
+pub(super) fn plan(catalog: &Catalog, document: &Value, target: &Target) -> Checked<Plan> {
     let Value::Object(document) = document else {
         return Err("the definitions are no JSON object".to_owned());
     };
-    let first = target
-        .first
-        .filter(|first| accounts::is_untouched(catalog, first));
+
     let mut plan = Plan::default();
-    if let Some(first) = first {
-        for change in accounts::replace_first(catalog, document, first) {
-            // Another node may have imported the same definitions first.
-            plan.add(
-                Phase::First,
-                format!("the first user '{}'", first.user),
-                change,
-                true,
-            );
+    let replaced_account = target
+        .default_account
+        .as_ref()
+        .filter(|account| account.is_untouched(catalog));
+    if let Some(account) = replaced_account {
+        for change in account.removals(catalog, document) {
+            let label = format!("the first user '{}'", account.user);
+            plan.ensure(Phase::DefaultAccount, label, change);
         }
     }
-    let begun = catalog.dry_run(
-        plan.phases
-            .values()
-            .flatten()
-            .map(|planned| &planned.change),
-    );
-    let begun = begun.map_err(|refused| refused.refusal.to_string())?;
-    let mut importer = Importer {
-        catalog: &begun,
-        target,
-        vhosts: begun
-            .vhosts()
-            .map(|vhost| (vhost.name.to_string(), vhost.default_queue_type.clone()))
-            .collect(),
-        users: begun.users().map(|user| user.name.to_string()).collect(),
-        queues: BTreeSet::new(),
-        exchanges: BTreeMap::new(),
-        limits: BTreeMap::new(),
-        new_queues: BTreeMap::new(),
-        dangling_bindings: BTreeMap::new(),
-        is_before_3_6: accounts::is_before_3_6(document),
-        placer: BulkPlacer::new(begun.clone(), target.lagging),
-        plan,
-    };
-    if let Some(first) = first.filter(|first| begun.vhost(&first.vhost).is_some()) {
-        importer.default_users(&first.vhost);
+    let catalog = catalog
+        .dry_run(plan.changes())
+        .map_err(|refused| refused.refusal.to_string())?;
+
+    let mut importer = Importer::new(&catalog, document, target, plan);
+    if let Some(account) = replaced_account
+        && catalog.vhost(&account.vhost).is_some()
+    {
+        importer.add_default_users(&account.vhost);
     }
-    importer.read(document)?;
-    importer.stage_limits()?;
+    importer.read_sections(document)?;
+    importer.note_dangling_bindings();
+    importer.plan_limits()?;
     Ok(importer.plan)
 }
 
 impl<'a> Importer<'a> {
-    fn read(&mut self, document: &Map<String, Value>) -> Checked<()> {
-        type Take<'a> = fn(&mut Importer<'a>, &Entry<'_>) -> Checked<()>;
-        let sections: [(&'static str, Take<'a>); 10] = [
-            ("vhosts", Self::vhost),
-            ("users", Self::user),
-            ("permissions", Self::permission),
-            ("exchanges", Self::exchange),
-            ("topic_permissions", Self::topic_permission),
-            ("global_parameters", Self::global_parameter),
-            ("policies", Self::policy),
-            ("parameters", Self::parameter),
-            ("queues", Self::queue),
-            ("bindings", Self::binding),
-        ];
-        for (section, take) in sections {
-            let entries = match document.get(section) {
-                None | Some(Value::Null) => continue,
-                Some(Value::Array(entries)) => entries,
-                Some(_) => return Err(format!("{section} must be a list")),
+    fn new(
+        catalog: &'a Catalog,
+        document: &Map<String, Value>,
+        target: &'a Target,
+        plan: Plan,
+    ) -> Self {
+        let vhosts = catalog
+            .vhosts()
+            .map(|vhost| (vhost.name.to_string(), vhost.default_queue_type.clone()))
+            .collect();
+        Self {
+            catalog,
+            target,
+            vhosts,
+            users: catalog.users().map(|user| user.name.to_string()).collect(),
+            new_queues: BTreeMap::new(),
+            new_exchanges: BTreeMap::new(),
+            limits: BTreeMap::new(),
+            dangling_bindings: BTreeMap::new(),
+            is_before_3_6: accounts::is_before_3_6(document),
+            placer: BulkPlacer::new(catalog.clone(), &target.lagging),
+            plan,
+        }
+    }
+
+    /// Reads each section after those that its entries can refer to.
+    fn read_sections(&mut self, document: &Map<String, Value>) -> Checked<()> {
+        self.read_section(document, "vhosts", Self::vhost)?;
+        self.read_section(document, "users", Self::user)?;
+        self.read_section(document, "permissions", Self::permission)?;
+        self.read_section(document, "exchanges", Self::exchange)?;
+        self.read_section(document, "topic_permissions", Self::topic_permission)?;
+        self.read_section(document, "global_parameters", Self::global_parameter)?;
+        self.read_section(document, "policies", Self::policy)?;
+        self.read_section(document, "parameters", Self::parameter)?;
+        self.read_section(document, "queues", Self::queue)?;
+        self.read_section(document, "bindings", Self::binding)
+    }
+
+    fn read_section(
+        &mut self,
+        document: &Map<String, Value>,
+        section: &'static str,
+        read_entry: fn(&mut Self, &Entry<'_>) -> Checked<()>,
+    ) -> Checked<()> {
+        let items = match document.get(section) {
+            None | Some(Value::Null) => return Ok(()),
+            Some(Value::Array(items)) => items,
+            Some(_) => return Err(format!("{section} must be a list")),
+        };
+
+        for (index, item) in items.iter().enumerate() {
+            // RabbitMQ skips entries that are not objects.
+            let Value::Object(fields) = item else {
+                continue;
             };
-            for (at, entry) in entries.iter().enumerate() {
-                // RabbitMQ skips entries that are not objects.
-                let Value::Object(fields) = entry else {
-                    continue;
-                };
-                let is_moving = entry["vhost"].as_str().is_some_and(|vhost| {
-                    !self.catalog.migration_stage(vhost).is_switch_committed()
-                });
-                let entry = Entry {
-                    section,
-                    at,
-                    fields,
-                };
-                // A node must start, although its file has entries for a vhost that takes no
-                // changes now.
-                if is_moving && self.target.first.is_some() {
-                    self.leave_out(entry.label(), "its vhost is being migrated")?;
-                } else {
-                    take(self, &entry)?;
-                }
+            let entry = Entry {
+                section,
+                index,
+                fields,
+            };
+
+            // A node must start, although its file has entries for a vhost that takes no changes
+            // now.
+            if self.target.default_account.is_some() && self.is_being_migrated(&entry) {
+                self.plan
+                    .leave_out(entry.label(), "its vhost is being migrated");
+            } else {
+                read_entry(self, &entry)?;
             }
         }
-        let loose = std::mem::take(&mut self.dangling_bindings);
-        self.plan
-            .notes
-            .extend(loose.into_iter().map(|(missing, count)| {
-                let bindings = if count == 1 { "binding" } else { "bindings" };
-                format!("{count} {bindings} left out: no {missing}")
-            }));
         Ok(())
     }
 
-    fn phase(&mut self, phase: Phase, entry: &Entry<'_>, change: Change, may_exist: bool) {
-        self.plan.add(phase, entry.label(), change, may_exist);
+    fn is_being_migrated(&self, entry: &Entry<'_>) -> bool {
+        let vhost = entry.value("vhost").as_str();
+        vhost.is_some_and(|vhost| !self.catalog.migration_stage(vhost).is_switch_committed())
     }
 
-    /// Notes that something is skipped. The import goes on.
-    fn leave_out(&mut self, what: impl Display, why: impl Display) -> Checked<()> {
-        self.note(format!("{what} left out: {why}"));
-        Ok(())
-    }
-
-    fn note(&mut self, note: String) {
-        self.plan.notes.push(note);
-    }
-
-    fn known_vhost(&self, entry: &Entry<'_>) -> Checked<String> {
-        let vhost = match self.target.vhost {
-            _ if entry.has("vhost") => entry.text("vhost")?,
-            Some(vhost) => vhost,
-            None => return entry.fault("names no virtual host, and none was named for the import"),
-        };
-        if self.vhosts.contains_key(vhost) {
-            Ok(vhost.to_owned())
-        } else {
-            entry.fault(format_args!("virtual host '{vhost}' does not exist"))
+    fn note_dangling_bindings(&mut self) {
+        for (missing, count) in &self.dangling_bindings {
+            let noun = if *count == 1 { "binding" } else { "bindings" };
+            self.plan
+                .leave_out(format!("{count} {noun}"), format!("no {missing}"));
         }
+    }
+
+    /// The entry's vhost, which must exist or be planned.
+    fn known_vhost(&self, entry: &Entry<'_>) -> Checked<String> {
+        let vhost = if entry.has("vhost") {
+            entry.text("vhost")?
+        } else if let Some(vhost) = &self.target.vhost {
+            vhost
+        } else {
+            return Err(entry.error("names no virtual host, and none was named for the import"));
+        };
+
+        if !self.vhosts.contains_key(vhost) {
+            return Err(entry.error(format!("virtual host '{vhost}' does not exist")));
+        }
+        Ok(vhost.to_owned())
     }
 }

@@ -9,7 +9,7 @@ use warren_api::{
 
 use super::document::confine_to_vhost;
 use super::export::{self, ClusterDefinitions, VhostDefinitions};
-use super::import;
+use super::{Purpose, import};
 use crate::Broker;
 use crate::topology::no_vhost;
 
@@ -217,7 +217,7 @@ async fn import_for_operator(
         return Err(Failure::invalid("the definitions are empty"));
     }
 
-    let summary = import(broker, vhost, text, None, false).await?;
+    let summary = import(broker, vhost, text, None, Purpose::Import).await?;
     broker.caches.invalidate();
 
     // The HTTP API's response has no body that could carry the notes.

@@ -98,19 +98,19 @@ impl World {
         &self,
         document: &Value,
         vhost: Option<&str>,
-        first: Option<&DefaultAccount>,
+        default_account: Option<&DefaultAccount>,
     ) -> Result<import::Plan, String> {
         let target = Target {
             event_vhost: None,
-            vhost,
+            vhost: vhost.map(str::to_owned),
             home: HOME,
-            members: &[1, 2, 3].map(NodeId),
-            lagging: &[],
+            members: [1, 2, 3].map(NodeId).to_vec(),
+            lagging: Vec::new(),
             group_size: 3,
             default_queue_type: Kind::Classic,
             password_hashing: HashAlgorithm::Sha512,
-            rules: &Rules::default(),
-            first,
+            rules: Rules::default(),
+            default_account: default_account.cloned(),
             purpose: Purpose::Import,
         };
         let plan = import::plan(self.catalog(), document, &target)?;

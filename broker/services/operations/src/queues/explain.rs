@@ -19,12 +19,12 @@ use crate::cluster::partitions;
 use crate::cluster::sickness;
 use crate::cluster::votes;
 use crate::cluster::votes::QuorumLoss;
-use crate::definitions::arguments::to_json;
 use crate::local::Replica;
 use crate::queues::message_groups;
 use crate::statistics;
 use crate::topology::policy_effect::ties;
 use crate::{Broker, Rows, json};
+use warren_api::arguments::to_json;
 
 /// The state of a consumer that may explain a backlog.
 #[derive(Clone, Debug, Default)]

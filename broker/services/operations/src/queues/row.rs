@@ -13,8 +13,8 @@ use warren_machines::metadata::{Kind, Queue};
 
 use crate::cluster::members::counted_by;
 use crate::cluster::partitions;
-use crate::definitions::arguments::to_json;
 use crate::{Broker, Partitions, Votes, leader_of, utc};
+use warren_api::arguments::to_json;
 
 /// The status of each queue's replicas, by the queue's group id.
 pub type Replicas = BTreeMap<GroupId, Vec<Replica>>;

@@ -11,32 +11,35 @@ use warren_machines::metadata::{
 };
 use warren_model::exchange;
 use warren_model::types::{Table, Value};
+use warren_proto::record::SessionId;
 use warren_proto::version;
 
-use super::{Checked, Entry, FLAG, Importer, Phase, Purpose, Target};
+use super::{Checked, Entry, Importer, Phase, Purpose};
 
 impl Importer<'_> {
     fn arguments(&self, entry: &Entry<'_>) -> Checked<Table> {
         if self.target.purpose != Purpose::Restore {
-            return entry.table();
+            return entry.arguments();
         }
-        let encoded = BASE64_STANDARD.decode(entry.text("arguments")?);
-        Table::decode(&encoded.or_else(|error| entry.fault(error))?.into())
-            .or_else(|error| entry.fault(error))
+        let encoded = BASE64_STANDARD
+            .decode(entry.text("arguments")?)
+            .map_err(|error| entry.error(error))?;
+        Table::decode(&encoded.into()).map_err(|error| entry.error(error))
     }
 
-    /// Tells the operator if a restore finds something in place that differs from the backup's.
+    /// Tells the operator if a restore finds a queue or an exchange that differs from the backup's.
     fn note_difference(
         &mut self,
         entry: &Entry<'_>,
         resource: &Resource,
-        kind: &str,
-        arguments: &Table,
+        known_type: &str,
+        known_arguments: &Table,
     ) -> Checked<()> {
-        if self.target.purpose == Purpose::Restore
-            && (entry.text("type")? != kind || self.arguments(entry)? != *arguments)
-        {
-            self.note(format!(
+        if self.target.purpose != Purpose::Restore {
+            return Ok(());
+        }
+        if entry.text("type")? != known_type || self.arguments(entry)? != *known_arguments {
+            self.plan.note(format!(
                 "{resource} exists with another type or other arguments, and keeps them"
             ));
         }
@@ -46,178 +49,178 @@ impl Importer<'_> {
     pub(super) fn exchange(&mut self, entry: &Entry<'_>) -> Checked<()> {
         let vhost = self.known_vhost(entry)?;
         let name = entry.name("name")?;
-        // Skip existing exchanges. The default exchange and the `amq.*` exchanges are predeclared
-        // in every vhost.
+        let resource = Resource::exchange(&vhost, name);
+
+        // The default exchange and the `amq.*` exchanges are predeclared in every vhost.
         if name.is_empty() || name.starts_with("amq.") {
             return Ok(());
         }
-        let resource = Resource::exchange(&vhost, name);
         if let Some(known) = self.catalog.exchange(&vhost, name) {
-            return self.note_difference(
-                entry,
-                &resource,
-                known.kind.name(),
-                &known.arguments.decode(),
-            );
+            let arguments = known.arguments.decode();
+            return self.note_difference(entry, &resource, known.kind.name(), &arguments);
         }
-        let kind = entry.text("type")?;
-        // Skip the exchanges that federation links declare for themselves, which some exports
-        // include.
-        if kind == "x-federation-upstream" && self.target.purpose != Purpose::Migration {
-            return self.leave_out(resource, "its federation link declares it again");
+
+        let type_name = entry.text("type")?;
+        // Some exports include the exchanges that federation links declare for themselves.
+        if type_name == "x-federation-upstream" && self.target.purpose != Purpose::Migration {
+            self.plan
+                .leave_out(resource, "its federation link declares it again");
+            return Ok(());
         }
-        let Ok(parsed) = kind.parse::<exchange::Kind>() else {
-            return entry.fault(format_args!("unknown exchange type '{kind}'"));
+        let Ok(kind) = type_name.parse::<exchange::Kind>() else {
+            return Err(entry.error(format!("unknown exchange type '{type_name}'")));
         };
+
         let mut arguments = self.arguments(entry)?;
-        // The source has ignored such a value.
+        // The broker that has exported the document has ignored such arguments.
         while let Err(Refusal::InvalidArgument { key, term, .. }) =
-            validate_deduplication_arguments(parsed, name, &vhost, &arguments)
+            validate_deduplication_arguments(kind, name, &vhost, &arguments)
         {
             arguments.remove(key.as_str());
-            self.note(format!("argument {key} of {resource} left out: {term}"));
+            self.plan
+                .leave_out(format!("argument {key} of {resource}"), term);
         }
         validate_exchange_arguments(name, &vhost, &arguments)
-            .or_else(|refusal| entry.fault(refusal))?;
-        exchange::validate_arguments(parsed, &arguments).or_else(|error| entry.fault(error))?;
-        let matching = parsed.routing_kind(&arguments);
-        let Target {
-            home,
-            members,
-            lagging,
-            group_size,
-            ..
-        } = *self.target;
-        let declare = DeclareExchange {
-            delays: parsed
-                .stores_messages()
-                .then(|| place_hidden_queue(self.catalog, home.node, members, lagging, group_size)),
+            .map_err(|refusal| entry.error(refusal))?;
+        exchange::validate_arguments(kind, &arguments).map_err(|error| entry.error(error))?;
+
+        let routing_kind = kind.routing_kind(&arguments);
+        let target = self.target;
+        let hidden_queue = kind.stores_messages().then(|| {
+            place_hidden_queue(
+                self.catalog,
+                target.home.node,
+                &target.members,
+                &target.lagging,
+                target.group_size,
+            )
+        });
+        let change = Change::DeclareExchange(DeclareExchange {
+            delays: hidden_queue,
             vhost: vhost.as_str().into(),
             name: name.into(),
-            kind: kind.to_owned(),
+            kind: type_name.to_owned(),
             durable: entry.is_durable()?,
-            auto_delete: entry.read("auto_delete", FLAG)?,
-            internal: entry.read("internal", FLAG)?,
+            auto_delete: entry.flag("auto_delete")?,
+            internal: entry.flag("internal")?,
             arguments,
-        };
-        self.exchanges.insert((vhost, name.to_owned()), matching);
-        self.phase(
-            Phase::Exchanges,
-            entry,
-            Change::DeclareExchange(declare),
-            true,
-        );
+        });
+        self.plan.ensure(Phase::Exchanges, entry.label(), change);
+        self.new_exchanges
+            .insert((vhost, name.to_owned()), routing_kind);
         Ok(())
     }
 
     pub(super) fn queue(&mut self, entry: &Entry<'_>) -> Checked<()> {
         let vhost = self.known_vhost(entry)?;
         let name = entry.name("name")?;
-        let key = (vhost.clone(), name.to_owned());
         let resource = Resource::queue(&vhost, name);
+
         if let Some(known) = self.catalog.queue(&vhost, name) {
-            return self.note_difference(
-                entry,
-                &resource,
-                known.kind.name(),
-                &known.arguments.decode(),
-            );
+            let arguments = known.arguments.decode();
+            return self.note_difference(entry, &resource, known.kind.name(), &arguments);
         }
-        if self.queues.contains(&key) {
+        if self.is_queue_planned(&vhost, name) {
             return Ok(());
         }
-        if name.is_empty()
-            || (name.starts_with("amq.") && self.target.purpose != Purpose::Migration)
-        {
-            return self.leave_out(resource, "only the broker gives such names");
+        let is_reserved = name.starts_with("amq.") && self.target.purpose != Purpose::Migration;
+        if name.is_empty() || is_reserved {
+            self.plan
+                .leave_out(resource, "only the broker gives such names");
+            return Ok(());
         }
+
+        let mut declare = self.read_queue(entry, &vhost, name)?;
+        match self.check_queue(&mut declare) {
+            Ok(()) => {}
+            // RabbitMQ too skips a queue with an invalid property or size, and continues.
+            Err(refusal @ (Refusal::InvalidProperty { .. } | Refusal::InvalidStreamSize(_))) => {
+                self.plan.leave_out(resource, refusal);
+                return Ok(());
+            }
+            Err(refusal) => return Err(entry.error(refusal)),
+        }
+        if let Err(reason) = self.target.rules.queues.check_queue_allowed(&declare) {
+            self.plan.leave_out(resource, reason);
+            return Ok(());
+        }
+
+        if !declare.is_transient() {
+            let target = self.target;
+            declare.placement = self.placer.place_queue(
+                target.home.node,
+                &target.members,
+                target.group_size,
+                &declare,
+            );
+        }
+        let change = Change::DeclareQueue(declare);
+        self.plan.ensure(Phase::Queues, entry.label(), change);
+        let planned = self.new_queues.entry(vhost).or_default();
+        planned.insert(name.to_owned());
+        Ok(())
+    }
+
+    fn is_queue_planned(&self, vhost: &str, name: &str) -> bool {
+        let planned = self.new_queues.get(vhost);
+        planned.is_some_and(|names| names.contains(name))
+    }
+
+    /// The declaration of a queue, which is neither validated nor placed yet.
+    fn read_queue(&self, entry: &Entry<'_>, vhost: &str, name: &str) -> Checked<DeclareQueue> {
         let mut declare = DeclareQueue {
-            vhost: vhost.as_str().into(),
+            vhost: vhost.into(),
             name: name.into(),
             durable: entry.is_durable()?,
-            auto_delete: entry.read("auto_delete", FLAG)?,
+            auto_delete: entry.flag("auto_delete")?,
             exclusive_owner: None,
             arguments: self.arguments(entry)?,
             placement: Placement::Transient {
                 home: self.target.home,
             },
         };
+
         // RabbitMQ reads `undefined` as no type.
-        if matches!(declare.arguments.get("x-queue-type"), Some(Value::LongStr(kind)) if kind == "undefined")
+        if let Some(Value::LongStr(kind)) = declare.arguments.get("x-queue-type")
+            && kind == "undefined"
         {
             declare.arguments.remove("x-queue-type");
         }
+
         // The field `type` is ignored: RabbitMQ exports it next to `x-queue-type`, which decides. A
         // restored or migrated queue without that argument was classic, whatever the defaults are
         // now.
         if self.target.purpose == Purpose::Import {
-            let default = self.vhosts.get(&vhost).map_or("", String::as_str);
-            apply_default_queue_type(default, self.target.default_queue_type, &mut declare);
+            let vhost_default = self.vhosts.get(vhost).map_or("", String::as_str);
+            apply_default_queue_type(vhost_default, self.target.default_queue_type, &mut declare);
         }
-        match self.check_queue(&mut declare) {
-            Ok(()) => {}
-            // Skip a queue with an invalid property or size and continue, as RabbitMQ does.
-            Err(refusal @ (Refusal::InvalidProperty { .. } | Refusal::InvalidStreamSize(_))) => {
-                return self.leave_out(resource, refusal);
-            }
-            Err(refusal) => return entry.fault(refusal),
-        }
-        if let Err(reason) = self.target.rules.queues.check_queue_allowed(&declare) {
-            return self.leave_out(resource, reason.to_string());
-        }
-        if !declare.is_transient() {
-            let Target {
-                home,
-                members,
-                group_size,
-                ..
-            } = *self.target;
-            declare.placement = self
-                .placer
-                .place_queue(home.node, members, group_size, &declare);
-        }
-        *self.new_queues.entry(vhost).or_default() += 1;
-        self.queues.insert(key);
-        self.phase(Phase::Queues, entry, Change::DeclareQueue(declare), true);
-        Ok(())
+        Ok(declare)
     }
 
-    /// Validates a new queue. Removes the arguments that only older versions of RabbitMQ accept for
-    /// classic queues, and invalid ones that its source may have ignored: those of a plugin, and
-    /// those that are newer than the first release.
+    /// Validates a new queue, and removes the invalid arguments that its source may have accepted.
     fn check_queue(&mut self, declare: &mut DeclareQueue) -> Result<(), Refusal> {
-        loop {
-            let unsupported = |kind: Kind| format!("{} queues do not support it", kind.name());
-            let is_new = |key: &str| argument_format_version(key) > version::OLDEST_SUPPORTED;
-            let (key, why) = match check_new_queue(declare) {
-                Err(Refusal::UnsupportedArgument { key, kind, .. })
-                    if kind == Kind::Classic || is_new(&key) =>
-                {
-                    (key, unsupported(kind))
-                }
-                Err(Refusal::InvalidArgument { key, .. }) if key == "x-queue-version" => {
-                    (key, unsupported(Kind::Classic))
-                }
-                Err(Refusal::InvalidArgument { key, .. }) if key == "x-message-deduplication" => {
-                    (key, "it must be true or false".to_owned())
-                }
-                Err(Refusal::InvalidArgument { key, term, .. }) if is_new(&key) => (key, term),
-                checked => return checked.map(drop),
-            };
+        while let Err(refusal) = check_new_queue(declare) {
+            let DroppedArgument { key, reason } = DroppedArgument::for_refusal(refusal)?;
             declare.arguments.remove(key.as_str());
             let queue = Resource::queue(&declare.vhost, &declare.name);
-            self.note(format!("argument {key} of {queue} left out: {why}"));
+            self.plan
+                .leave_out(format!("argument {key} of {queue}"), reason);
         }
+        Ok(())
     }
 
     pub(super) fn binding(&mut self, entry: &Entry<'_>) -> Checked<()> {
         // RabbitMQ 3 finds no exchange for such a binding, and goes on.
         if self.target.vhost.is_none() && !entry.has("vhost") {
-            return self.leave_out(entry.label(), "it names no virtual host");
+            self.plan
+                .leave_out(entry.label(), "it names no virtual host");
+            return Ok(());
         }
+
         let vhost = self.known_vhost(entry)?;
-        let (source, destination) = (entry.name("source")?, entry.name("destination")?);
-        // Skip bindings from the default exchange: every queue is bound to it implicitly.
+        let source = entry.name("source")?;
+        let destination = entry.name("destination")?;
+        // Every queue is bound to the default exchange implicitly.
         if source.is_empty() {
             return Ok(());
         }
@@ -226,91 +229,147 @@ impl Importer<'_> {
         } else {
             ""
         };
-        if source == EVENT_EXCHANGE && self.target.event_vhost != Some(&vhost) {
-            let exchange = Resource::exchange(&vhost, source);
-            self.note(format!(
-                "'{destination}' gets nothing from {exchange}: see events.enabled and events.vhost"
-            ));
+        if source == EVENT_EXCHANGE {
+            self.prepare_event_exchange(entry, &vhost, destination);
         }
-        // The import may be what creates the exchange's vhost.
-        if source == EVENT_EXCHANGE
-            && self.catalog.format_version() >= version::EVENT_EXCHANGE
-            && self.catalog.exchange(&vhost, source).is_none()
-            && self
-                .exchanges
-                .insert((vhost.clone(), source.to_owned()), exchange::Kind::Topic)
-                .is_none()
-        {
-            self.phase(
-                Phase::Exchanges,
-                entry,
-                Change::DeclareEventExchange {
-                    vhost: vhost.as_str().into(),
-                },
-                true,
-            );
-        }
-        let exchange = |name: &str| match self.catalog.exchange(&vhost, name) {
-            Some(known) => Some(known.kind.routing_kind(&known.arguments.decode())),
-            None => self
-                .exchanges
-                .get(&(vhost.clone(), name.to_owned()))
-                .copied()
-                .or_else(|| predeclared_exchange_kind(name)),
-        };
-        let has_queue = |name: &str| {
-            self.catalog.queue(&vhost, name).is_some()
-                || self.queues.contains(&(vhost.clone(), name.to_owned()))
-        };
-        let (is_there, missing, destination) = match entry.text_or("destination_type", "queue")? {
-            "queue" => (
-                has_queue(destination),
-                Resource::queue(&vhost, destination),
-                Destination::Queue(destination.into()),
-            ),
+
+        let destination = match entry.text_or("destination_type", "queue")? {
+            "queue" => Destination::Queue(destination.into()),
             "exchange" if destination.is_empty() => {
-                return self.leave_out(entry.label(), "the default exchange cannot be bound");
+                self.plan
+                    .leave_out(entry.label(), "the default exchange cannot be bound");
+                return Ok(());
             }
-            "exchange" => (
-                exchange(destination).is_some(),
-                Resource::exchange(&vhost, destination),
-                Destination::Exchange(destination.into()),
-            ),
-            kind => {
-                return entry.fault(format_args!(
-                    "destination_type must be queue or exchange, not '{kind}'"
-                ));
+            "exchange" => Destination::Exchange(destination.into()),
+            other => {
+                let reason = format!("destination_type must be queue or exchange, not '{other}'");
+                return Err(entry.error(reason));
             }
         };
-        // Skip a binding whose source or destination is missing. RabbitMQ's exports omit exclusive
-        // queues and internal exchanges, but include their bindings.
-        let Some(kind) = exchange(source).filter(|_| is_there) else {
-            let source = Resource::exchange(&vhost, source);
-            let missing = if is_there { source } else { missing };
-            *self
-                .dangling_bindings
-                .entry(missing.to_string())
-                .or_default() += 1;
+
+        // RabbitMQ's exports omit exclusive queues and internal exchanges, but include their
+        // bindings.
+        if let Some(missing) = self.missing_destination(&vhost, &destination) {
+            self.count_dangling_binding(&missing);
+            return Ok(());
+        }
+        let Some(routing_kind) = self.routing_kind(&vhost, source) else {
+            self.count_dangling_binding(&Resource::exchange(&vhost, source));
             return Ok(());
         };
+
         let arguments = self.arguments(entry)?;
-        exchange::validate_binding(kind, routing_key, &arguments)
-            .or_else(|error| entry.fault(error.0))?;
+        exchange::validate_binding(routing_kind, routing_key, &arguments)
+            .map_err(|error| entry.error(error.0))?;
         let bind = Bind {
             vhost: vhost.as_str().into(),
             source: source.into(),
             destination,
             routing_key: routing_key.into(),
             arguments,
-            session: warren_proto::record::SessionId::SYSTEM,
+            session: SessionId::SYSTEM,
         };
-        if !self
-            .catalog
-            .check_bind(&bind)
-            .is_ok_and(|known| known.is_some())
-        {
-            self.phase(Phase::Bindings, entry, Change::Bind(bind), false);
+        let exists = matches!(self.catalog.check_bind(&bind), Ok(Some(_)));
+        if !exists {
+            let change = Change::Bind(bind);
+            self.plan.require(Phase::Bindings, entry.label(), change);
         }
         Ok(())
     }
+
+    /// Declares the event exchange for a binding to `destination`. The exchange may be missing,
+    /// because the import may be what creates its vhost.
+    fn prepare_event_exchange(&mut self, entry: &Entry<'_>, vhost: &str, destination: &str) {
+        if self.target.event_vhost.as_deref() != Some(vhost) {
+            let exchange = Resource::exchange(vhost, EVENT_EXCHANGE);
+            self.plan.note(format!(
+                "'{destination}' gets nothing from {exchange}: see events.enabled and events.vhost"
+            ));
+        }
+
+        let key = (vhost.to_owned(), EVENT_EXCHANGE.to_owned());
+        if self.catalog.format_version() < version::EVENT_EXCHANGE
+            || self.catalog.exchange(vhost, EVENT_EXCHANGE).is_some()
+            || self.new_exchanges.contains_key(&key)
+        {
+            return;
+        }
+        self.new_exchanges.insert(key, exchange::Kind::Topic);
+        let change = Change::DeclareEventExchange {
+            vhost: vhost.into(),
+        };
+        self.plan.ensure(Phase::Exchanges, entry.label(), change);
+    }
+
+    /// How an exchange routes; `None` if it neither exists nor is planned.
+    fn routing_kind(&self, vhost: &str, name: &str) -> Option<exchange::Kind> {
+        if let Some(known) = self.catalog.exchange(vhost, name) {
+            return Some(known.kind.routing_kind(&known.arguments.decode()));
+        }
+        let planned = self.new_exchanges.get(&(vhost.to_owned(), name.to_owned()));
+        planned.copied().or_else(|| predeclared_exchange_kind(name))
+    }
+
+    /// The destination of a binding, if it neither exists nor is planned.
+    fn missing_destination(&self, vhost: &str, destination: &Destination) -> Option<Resource> {
+        match destination {
+            Destination::Queue(name) => {
+                let is_there =
+                    self.catalog.queue(vhost, name).is_some() || self.is_queue_planned(vhost, name);
+                (!is_there).then(|| Resource::queue(vhost, name))
+            }
+            Destination::Exchange(name) => {
+                let is_there = self.routing_kind(vhost, name).is_some();
+                (!is_there).then(|| Resource::exchange(vhost, name))
+            }
+        }
+    }
+
+    fn count_dangling_binding(&mut self, missing: &Resource) {
+        let count = self.dangling_bindings.entry(missing.to_string());
+        *count.or_default() += 1;
+    }
+}
+
+/// An invalid argument of a queue that an import leaves out.
+struct DroppedArgument {
+    key: String,
+    reason: String,
+}
+
+impl DroppedArgument {
+    /// The argument to leave out, if the document's source may have accepted it. Older versions of
+    /// RabbitMQ accept any argument for a classic queue. A source also ignores those of a plugin
+    /// that it lacks, and those that are newer than Warren's first release.
+    ///
+    /// Any other refusal is returned as the error.
+    fn for_refusal(refusal: Refusal) -> Result<Self, Refusal> {
+        match refusal {
+            Refusal::UnsupportedArgument { key, kind, .. }
+                if kind == Kind::Classic || is_newer_argument(&key) =>
+            {
+                Ok(Self::unsupported(key, kind))
+            }
+            Refusal::InvalidArgument { key, .. } if key == "x-queue-version" => {
+                Ok(Self::unsupported(key, Kind::Classic))
+            }
+            Refusal::InvalidArgument { key, .. } if key == "x-message-deduplication" => {
+                let reason = "it must be true or false".to_owned();
+                Ok(Self { key, reason })
+            }
+            Refusal::InvalidArgument { key, term, .. } if is_newer_argument(&key) => {
+                Ok(Self { key, reason: term })
+            }
+            other => Err(other),
+        }
+    }
+
+    fn unsupported(key: String, kind: Kind) -> Self {
+        let reason = format!("{} queues do not support it", kind.name());
+        Self { key, reason }
+    }
+}
+
+fn is_newer_argument(key: &str) -> bool {
+    argument_format_version(key) > version::OLDEST_SUPPORTED
 }

@@ -104,7 +104,7 @@ fn a_new_cluster_has_the_users_of_its_definitions() {
     assert!(
         plan.expect("the file is valid")
             .phases
-            .get(&Phase::First)
+            .get(&Phase::DefaultAccount)
             .is_none_or(Vec::is_empty)
     );
 }

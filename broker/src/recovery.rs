@@ -29,6 +29,7 @@ use warren_machines::metadata::{
     Catalog, GROUP_ID, MetadataMachine, Queue, SURVIVORS_MAX, recovered_cluster_id,
 };
 use warren_model::name::node_id_from_name;
+use warren_operations::node::process::Ping;
 use warren_replicas::replicas::metadata::ForcedRecovery;
 
 use crate::cluster_port;
@@ -166,11 +167,8 @@ async fn describe_if_running(
     name: &str,
     address: &str,
 ) -> Option<String> {
-    let request = Call {
-        name: "ping".to_owned(),
-        fields: Default::default(),
-    };
-    let ping = cluster_port::start_admin_call(&config.cluster, address, tls, &request);
+    let call = Call::of(&Ping {});
+    let ping = cluster_port::start_admin_call(&config.cluster, address, tls, &call);
     let answer = tokio::time::timeout(PING_TIMEOUT, ping).await.ok()?;
     match answer {
         Ok(_) => Some(format!("{name} ({address})")),

@@ -447,8 +447,8 @@ fn parse_url(url: &str) -> Result<Uri, String> {
     Ok(uri)
 }
 
-/// The text of `uri` with this scheme and this path, and without its user. With TLS, the scheme gets
-/// an `s`.
+/// The text of `uri` with this scheme and this path, and without its user. With TLS, the scheme
+/// gets an `s`.
 fn url_without_user(scheme: &str, uri: &Uri, path: &str) -> String {
     let parameters: Vec<String> = uri
         .query

@@ -298,7 +298,11 @@ mod tests {
     }
 
     fn delayed_exchange(message_count: u64) -> Exchange {
-        let entry = json!({"name": "later", "type": "x-delayed-message", "messages_delayed": message_count});
+        let entry = json!({
+            "name": "later",
+            "type": "x-delayed-message",
+            "messages_delayed": message_count,
+        });
         Exchange::read(&entry)
     }
 

@@ -19,8 +19,7 @@ use warren_proto::record::{BatchWriter, Command, SessionId};
 use super::{
     STEP_TIMEOUT, ToolStream, cluster_time_ms, deleted_among, document, header_entry, role,
 };
-use crate::cluster::listings;
-use crate::cluster::members::leader_of;
+use crate::cluster::replicas::{leader_of, replicas_of};
 use crate::{Broker, definitions, protocols};
 
 /// Restores the records of a backup that the tool sends.
@@ -279,7 +278,7 @@ async fn check_empty(
     existing: &[(GroupId, &backup::Queue)],
 ) -> Result<(), Failure> {
     let groups = existing.iter().map(|(group, _)| *group).collect();
-    let replicas = listings::replicas_of(broker, groups).await;
+    let replicas = replicas_of(broker, groups).await;
     for (group, queue) in existing {
         let leader = replicas.get(group).and_then(|replicas| leader_of(replicas));
         let Some(leader) = leader else {

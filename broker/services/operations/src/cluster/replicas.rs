@@ -43,8 +43,8 @@ impl Query for DescribeReplicas {
     }
 }
 
-/// The replicas of these groups on all nodes. An empty list stands for all queues. With `in_detail`,
-/// they include the statistics that require a scan of the queue's messages.
+/// The replicas of these groups on all nodes. An empty list stands for all queues. With
+/// `in_detail`, they include the statistics that require a scan of the queue's messages.
 pub async fn replicas(
     broker: &Broker,
     mut groups: Vec<GroupId>,

@@ -42,9 +42,9 @@ pub async fn watch_events(broker: Broker) {
         let now = ClusterState::of(&broker, &catalog);
         let mut events = differences(&before, &now);
         let running = redundancy::names_of(&broker, broker.running_ids());
-        for (kind, text) in warnings.poll(&redundancy::redundancy(&broker), &running) {
-            tracing::warn!("{text}");
-            events.push(Event::new(kind, text));
+        for warning in warnings.poll(&redundancy::redundancy(&broker), &running) {
+            tracing::warn!("{}", warning.text);
+            events.push(Event::new(warning.kind, warning.text));
         }
         let is_publisher = publishing_node(&before, &now) == Some(broker.own_name());
         for event in events {

@@ -18,14 +18,29 @@ struct Observed {
     text: String,
 }
 
+/// The event that reports a finding, or its end.
+pub(crate) struct Warning {
+    /// The kind of the event: `redundancy` or `redundancy_end`.
+    pub(crate) kind: &'static str,
+    pub(crate) text: String,
+}
+
+impl Warning {
+    fn begins(text: String) -> Self {
+        let kind = "redundancy";
+        Self { kind, text }
+    }
+
+    fn ends(text: String) -> Self {
+        let kind = "redundancy_end";
+        Self { kind, text }
+    }
+}
+
 impl Warnings {
-    /// Returns the findings to report now, and the ends of those that were reported, each as an
-    /// event's kind and text. `reachable` names the nodes that this one reaches.
-    pub(crate) fn poll(
-        &mut self,
-        findings: &Findings,
-        reachable: &str,
-    ) -> Vec<(&'static str, String)> {
+    /// Returns the findings to report now, and the ends of those that were reported. `reachable`
+    /// names the nodes that this one reaches.
+    pub(crate) fn poll(&mut self, findings: &Findings, reachable: &str) -> Vec<Warning> {
         let mut previous = std::mem::take(&mut self.0);
         let mut events = Vec::new();
 
@@ -38,7 +53,7 @@ impl Warnings {
                 None => 1,
             };
             if polls == polls_until_reported(key.kind) {
-                events.push(("redundancy", finding.text.clone()));
+                events.push(Warning::begins(finding.text.clone()));
             }
             let text = finding.text.clone();
             self.0.insert(key.clone(), Observed { polls, text });
@@ -50,10 +65,10 @@ impl Warnings {
                 continue;
             }
             if key.kind != Kind::NoMajority {
-                events.push(("redundancy_end", format!("This has ended: {}", ended.text)));
+                events.push(Warning::ends(format!("This has ended: {}", ended.text)));
             } else if findings.count(Kind::NoMajority) == 0 {
                 let text = format!("The majority is back, with {reachable}");
-                events.push(("redundancy_end", text));
+                events.push(Warning::ends(text));
             }
         }
         events

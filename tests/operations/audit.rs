@@ -112,6 +112,11 @@ fn each_change_leaves_one_record_and_one_line_without_secrets() {
     assert!(failure.is_err());
     assert_one(&cluster, "object=nobody", &json!({"outcome": "failed"}));
 
+    let declaration = ["declare_queue", "by-proxy", "--user", "shop"];
+    ctl(&cluster, 0, &declaration);
+    let as_user = json!({"front": "cli", "user": "shop", "address": "127.0.0.1", "vhost": "/"});
+    assert_one(&cluster, "object=by-proxy", &as_user);
+
     let lines = logged(&cluster, "");
     ctl(&cluster, 0, &["list_users"]);
     http(&cluster, SHOP, "GET /api/users", "", 401);

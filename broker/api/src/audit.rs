@@ -13,12 +13,17 @@ use crate::{Caller, Cause, Effect, Failure, Scope};
 
 tokio::task_local! {
     /// The address from which the current request has come to the cluster port.
-    static TOOL_ADDRESS: SocketAddr;
+    static TOOL_ADDRESS: Option<SocketAddr>;
 }
 
 /// Runs a request of the cluster port, so that the audit trail names the address of its sender.
-pub async fn from_tool_at<T>(address: SocketAddr, request: impl Future<Output = T>) -> T {
+pub async fn from_tool_at<T>(address: Option<SocketAddr>, request: impl Future<Output = T>) -> T {
     TOOL_ADDRESS.scope(address, request).await
+}
+
+/// The address of the current request on the cluster port, to pass it on to another task.
+pub fn tool_address() -> Option<SocketAddr> {
+    TOOL_ADDRESS.try_with(|address| *address).ok().flatten()
 }
 
 /// What the audit trail says about a request: the objects that it names, and their new values.
@@ -49,8 +54,8 @@ impl Details {
     }
 }
 
-/// Where a node's records go. The default one only logs them.
-#[derive(Clone, Default)]
+/// Where a node's records go.
+#[derive(Clone)]
 pub struct AuditTrail {
     history: Arc<History>,
     node_name: String,
@@ -125,7 +130,7 @@ fn origin_of(caller: &Caller) -> Origin {
     let (front, address) = match caller {
         Caller::Anonymous(address) => ("http", Some(*address)),
         Caller::User(user) => ("http", Some(user.client_address)),
-        Caller::Operator { .. } => ("cli", TOOL_ADDRESS.try_with(SocketAddr::ip).ok()),
+        Caller::Operator { .. } => ("cli", tool_address().map(|address| address.ip())),
     };
     let principal = caller.user().map(|user| &user.principal);
     Origin {

@@ -188,7 +188,13 @@ impl Protocol for Connection {
                 self.end_probe(consumer, ProbeOutcome::NoMessage)
             }
             Event::QueueDeleted(group) => self.end_publishers_and_subscriptions(group),
-            Event::ConsumerEnded(_, consumer, ..) => self.on_consumer_ended(consumer),
+            Event::ConsumerEnded(_, consumer, _, refusal) => {
+                if let Some(refusal) = refusal {
+                    self.session
+                        .log_error("a subscription has ended", refusal.text);
+                }
+                self.on_consumer_ended(consumer);
+            }
             Event::LoggedIn { .. }
             | Event::LoginRefused(_)
             | Event::Connected(_)
@@ -595,7 +601,9 @@ impl Connection {
             let verdict = self
                 .session
                 .recheck_permission(RequiredPermission::Queue(access, &stream.name));
-            if verdict.is_err() {
+            if let Err(refusal) = verdict {
+                self.session
+                    .log_error("publishers and subscriptions have ended", refusal.text);
                 self.end_publishers_and_subscriptions(stream.group);
             }
         }

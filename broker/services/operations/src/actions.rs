@@ -94,9 +94,11 @@ impl Operation for Act {
 
         let (result_tx, result_rx) = oneshot::channel();
         let broker = broker.clone();
+        let address = warren_api::tool_address();
         thread.spawn_fn(move || {
             actix_rt::spawn(async move {
                 let performing = peers::with_one_timeout(self.perform(&broker, caller));
+                let performing = warren_api::from_tool_at(address, performing);
                 match catch_future_panic(performing).await {
                     // The send fails if the operator has stopped waiting.
                     Ok(result) => drop(result_tx.send(result)),

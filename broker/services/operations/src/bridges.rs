@@ -54,14 +54,6 @@ impl Listed {
         }
     }
 
-    /// LEGACY: use [`shovels::ShovelRow::of`] and [`federation::FederationLinkRow::of`].
-    pub fn row(&self) -> serde_json::Value {
-        match shovels::ShovelRow::of(self) {
-            Some(shovel) => serde_json::json!(shovel),
-            None => serde_json::json!(federation::FederationLinkRow::of(self)),
-        }
-    }
-
     fn is_in(&self, vhost: Option<&str>) -> bool {
         vhost.is_none_or(|vhost| vhost == self.bridge.vhost.as_str())
     }

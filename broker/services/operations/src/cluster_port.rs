@@ -34,7 +34,7 @@ async fn serve(broker: Broker, request: Result<warren_api::Request, Failure>, to
     let tool = ToolStream::new(tool);
     let performing = async { answer(&broker, request?, &tool).await };
     let performing = warren_api::caller::on_behalf_of(Caller::OPERATOR.name(), performing);
-    let performing = warren_api::from_tool_at(address, performing);
+    let performing = warren_api::from_tool_at(Some(address), performing);
     let rows = catch_future_panic(Box::pin(performing))
         .await
         .unwrap_or_else(|panic| {

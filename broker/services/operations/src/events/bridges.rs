@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use warren_bridge::definition::defined_bridges;
 use warren_machines::metadata::Catalog;
 
 use super::event_fields;
 use crate::Broker;
+use crate::bridges::federation::{FederationLinkKind, FederationLinkRow};
+use crate::bridges::shovels::ShovelRow;
 use crate::bridges::{self, Listed};
 
 /// The routing keys of the events about one kind of bridge.
@@ -27,16 +29,16 @@ const LINK: RoutingKeys = RoutingKeys {
 };
 
 /// The fields of a bridge's events: a part of its row in the HTTP API.
-#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize)]
 struct BridgeFields {
-    vhost: Option<String>,
+    vhost: String,
     name: Option<String>,
-    status: Option<String>,
+    status: Option<&'static str>,
     /// Why a shovel has failed.
     reason: Option<String>,
     id: Option<String>,
     #[serde(rename = "type")]
-    kind: Option<String>,
+    kind: &'static str,
     upstream: Option<String>,
     uri: Option<String>,
     exchange: Option<String>,
@@ -44,7 +46,6 @@ struct BridgeFields {
     queue: Option<String>,
     upstream_queue: Option<String>,
     /// Why a federation link has failed.
-    #[serde(skip_deserializing)]
     error: Option<String>,
 }
 
@@ -56,18 +57,42 @@ struct Published {
 }
 
 impl Published {
-    fn of(listed: &Listed) -> Self {
-        let mut fields: BridgeFields = serde_json::to_value(listed.row())
-            .and_then(serde_json::from_value)
-            .unwrap_or_default();
-        fields.status = Some(listed.state().to_owned());
-        let keys = if listed.is_shovel() {
-            SHOVEL
-        } else {
-            fields.error = fields.reason.take();
-            LINK
+    fn of(listed: &Listed) -> Option<Self> {
+        let status = Some(listed.state());
+        if let Some(shovel) = ShovelRow::of(listed) {
+            let fields = BridgeFields {
+                vhost: shovel.progress.vhost,
+                name: Some(shovel.name),
+                status,
+                reason: shovel.progress.reason,
+                kind: shovel.kind,
+                ..BridgeFields::default()
+            };
+            return Some(Self {
+                keys: SHOVEL,
+                fields,
+            });
+        }
+
+        let link = FederationLinkRow::of(listed)?;
+        let fields = BridgeFields {
+            vhost: link.progress.vhost,
+            status,
+            id: Some(link.id),
+            kind: match link.kind {
+                FederationLinkKind::Exchange => "exchange",
+                FederationLinkKind::Queue => "queue",
+            },
+            upstream: Some(link.upstream),
+            uri: Some(link.uri),
+            exchange: link.exchange,
+            upstream_exchange: link.upstream_exchange,
+            queue: link.queue,
+            upstream_queue: link.upstream_queue,
+            error: link.progress.reason,
+            ..BridgeFields::default()
         };
-        Self { keys, fields }
+        Some(Self { keys: LINK, fields })
     }
 }
 
@@ -85,7 +110,9 @@ impl BridgeWatch {
         }
 
         for listed in bridges::list_own_bridges(broker) {
-            let now = Published::of(&listed);
+            let Some(now) = Published::of(&listed) else {
+                continue;
+            };
             if before.remove(&listed.bridge.key).as_ref() != Some(&now) {
                 events.publish(now.keys.status, || event_fields(&now.fields));
             }

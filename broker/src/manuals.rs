@@ -11,7 +11,7 @@ use clap_complete::Shell;
 /// Writes `man/PROGRAM.1`, and `SHELL/FILE` for bash, fish and zsh, below `dir`.
 pub fn write_manuals_and_completions(dir: &Path) -> io::Result<()> {
     let programs = [
-        warren_config::command(),
+        warren_config::command(&crate::protocols::SCHEMA),
         warren_ctl::command(),
         #[cfg(feature = "perf")]
         <warren_perf::Options as clap::CommandFactory>::command(),

@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use warren_config::Schema;
 use warren_machines::metadata::{Catalog, QueuePurpose};
 use warren_protocol::ProtocolDescriptor;
 use warren_replicas::queue::MachineKinds;
@@ -31,17 +32,18 @@ pub(crate) static PROTOCOLS_ON_AMQP_PORTS: LazyLock<Vec<ListenerOffer>> = LazyLo
         .collect()
 });
 
-/// Registers the protocols' configuration options. `main` must call this first.
-pub fn register() {
-    let mut config_sections = Vec::new();
+/// The options of this build: those of the broker, and a section for each protocol with ports of
+/// its own.
+pub static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
+    let mut sections = Vec::new();
     for protocol in ALL_PROTOCOLS {
         if let Some(ports) = &protocol.dedicated_ports {
             let (_name, make_section) = ports.config_section;
-            config_sections.push(make_section());
+            sections.push(make_section());
         }
     }
-    warren_config::protocols::register(config_sections);
-}
+    Schema::new(sections)
+});
 
 /// The kinds of state machines that the protocols add, such as the MQTT store. Tests can switch
 /// them off, to imitate a build without those protocols.

@@ -578,4 +578,4 @@ impl Error {
 }
 
 #[cfg(test)]
-mod suite;
+mod samples;

@@ -15,44 +15,19 @@ use std::{
     path::{Path, PathBuf},
 };
 
-// The tests check all options together, so they compile those of the protocols in.
-#[cfg(test)]
-extern crate self as warren_config;
-#[cfg(test)]
-#[path = "../../protocols/mqtt/src"]
-#[allow(dead_code, unreachable_pub, reason = "the protocol uses the rest")]
-mod mqtt {
-    pub mod options;
-    pub mod settings;
-}
-#[cfg(test)]
-#[path = "../../protocols/stomp/src"]
-#[allow(dead_code, unreachable_pub, reason = "the protocol uses the rest")]
-mod stomp {
-    pub mod options;
-    pub mod settings;
-}
-#[cfg(test)]
-#[path = "../../protocols/stream/src"]
-#[allow(dead_code, unreachable_pub, reason = "the protocol uses the rest")]
-mod stream {
-    pub mod options;
-    pub mod settings;
-}
-
 mod error;
 pub mod options;
 pub mod plugins;
 mod print;
 pub mod rabbitmq;
+mod schema;
 mod sections;
 mod sources;
-#[cfg(test)]
-mod tests;
 mod values;
 
 pub use error::{Conflict, EXIT_CONFIG, Error, Place, require};
 use rabbitmq::{Reader, Translation};
+pub use schema::Schema;
 pub use sections::settings::{Findings, Note};
 pub use sections::*;
 pub use sources::{CONFIG_VARIABLE, command};
@@ -67,42 +42,52 @@ impl Config {
     /// unrelated ones are ignored. The configuration file may be missing unless it was given
     /// explicitly. The file that holds the cluster's secret must be accessible to its owner only.
     pub fn load(
+        schema: &'static Schema,
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, Error> {
         let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
         let flags = sources::Flags {
             is_rabbitmq_server: program.ends_with("rabbitmq-server"),
-            ..sources::flags(args)?
+            ..sources::flags(schema, args)?
         };
         let read = |path: &Path| std::fs::read_to_string(path);
-        Self::gather(flags, env, Reader::Node, read, |config, secret_place| {
-            if let Some(path) = &config.cluster.secret_file {
-                check_secret(path).map_err(|reason| ("cluster.secret_file".into(), reason))?;
-            } else if let Place::File { path, .. } = secret_place
-                && !config.cluster.secret.is_empty()
-            {
-                check_secret(Path::new(path))
-                    .map_err(|reason| ("cluster.secret".into(), reason))?;
-            }
-            config.check()
-        })
+        Self::gather(
+            schema,
+            flags,
+            env,
+            Reader::Node,
+            read,
+            |config, secret_place| {
+                if let Some(path) = &config.cluster.secret_file {
+                    check_secret(path).map_err(|reason| ("cluster.secret_file".into(), reason))?;
+                } else if let Place::File { path, .. } = secret_place
+                    && !config.cluster.secret.is_empty()
+                {
+                    check_secret(Path::new(path))
+                        .map_err(|reason| ("cluster.secret".into(), reason))?;
+                }
+                config.check()
+            },
+        )
     }
 
     /// Loads the configuration from this process's arguments and environment. Non-Unicode variables
     /// are ignored.
-    pub fn of_process() -> Result<Self, Error> {
-        Self::load(std::env::args_os().skip(1), process_env())
+    pub fn of_process(schema: &'static Schema) -> Result<Self, Error> {
+        Self::load(schema, std::env::args_os().skip(1), process_env())
     }
 
     /// Like [`Config::load`], but reads our own files through `read`.
     pub fn load_with(
+        schema: &'static Schema,
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (String, String)>,
         read: impl Fn(&Path) -> io::Result<String>,
     ) -> Result<Self, Error> {
         Self::gather(
-            sources::flags(args)?,
+            schema,
+            sources::flags(schema, args)?,
             env,
             Reader::Node,
             read,
@@ -113,11 +98,13 @@ impl Config {
     /// The configuration that `warrenctl` needs to call a node. Like [`Config::load_with`], but
     /// does not check the constraints between options.
     pub fn for_tool(
+        schema: &'static Schema,
         file: Option<String>,
         env: impl IntoIterator<Item = (String, String)>,
         read: impl Fn(&Path) -> io::Result<String>,
     ) -> Result<Self, Error> {
         Self::gather(
+            schema,
             sources::Flags {
                 config: file,
                 ..sources::Flags::default()
@@ -132,6 +119,7 @@ impl Config {
     /// Merges defaults, file, environment variables and flags into one configuration. `check`
     /// validates it, and is also told where `cluster.secret` was set.
     fn gather(
+        schema: &'static Schema,
         flags: sources::Flags,
         env: impl IntoIterator<Item = (String, String)>,
         reader: Reader,
@@ -148,17 +136,17 @@ impl Config {
         let is_named = file.is_some();
         let path = file.unwrap_or_else(|| DEFAULT_FILE.to_owned());
         match read(Path::new(&path)) {
-            Ok(text) => settings.extend(sources::file(&path, &text)?),
+            Ok(text) => settings.extend(sources::file(schema, &path, &text)?),
             Err(error) if !is_named && error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(Error::Unreadable { path, error }),
         }
-        let overrides = sources::environment(&env)?
+        let overrides = sources::environment(schema, &env)?
             .into_iter()
             .chain(flags.settings);
         let in_file = settings.len();
         settings.extend(overrides);
 
-        let own = Self::of(&settings)?;
+        let own = schema.apply(&settings)?;
         let seeks_such_node =
             reader == Reader::Tool && settings.is_empty() && rabbitmq::has_run(&own.rabbitmq.home);
         let default_dir = rabbitmq::default_dir(&env, flags.is_rabbitmq_server || seeks_such_node);
@@ -170,20 +158,24 @@ impl Config {
         };
         let translation = config_dir
             .as_ref()
-            .map(|dir| rabbitmq::translate(dir, &own, &env, reader))
+            .map(|dir| rabbitmq::translate(schema, dir, &own, &env, reader))
             .transpose()?;
         if translation.is_none() {
-            settings.splice(in_file..in_file, sources::rabbitmq_variables(&env));
+            settings.splice(in_file..in_file, sources::rabbitmq_variables(schema, &env));
         }
         let Translation {
             settings: theirs,
             mut found,
             obeyed,
-        } = translation.unwrap_or_default().overridden_by(&settings);
+            ..
+        } = translation
+            .unwrap_or_else(|| Translation::new(schema.options()))
+            .overridden_by(&settings);
         settings.splice(..0, theirs);
-        let mut config = Self::of(&settings)?;
+        let mut config = schema.apply(&settings)?;
         if let Some(shows_secrets) = flags.print {
             return Err(Error::Help(print::toml(
+                schema,
                 &settings,
                 &found.notes,
                 shows_secrets,
@@ -340,4 +332,29 @@ fn check_secret(path: &Path) -> Result<(), String> {
 pub fn process_env() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_that_others_can_read_is_refused() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let path = std::env::temp_dir().join(format!("warren-secret-{}", std::process::id()));
+        std::fs::write(&path, "hush").expect("the directory can be written");
+        for (mode, is_good) in [
+            (0o600, true),
+            (0o400, true),
+            (0o640, false),
+            (0o644, false),
+            (0o602, false),
+        ] {
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode))
+                .expect("it is ours");
+            let checked = check_secret(&path);
+            assert_eq!(checked.is_ok(), is_good, "{mode:o}: {checked:?}");
+        }
+        std::fs::remove_file(&path).expect("it is ours");
+    }
 }

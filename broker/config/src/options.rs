@@ -124,6 +124,14 @@ pub fn add<S: 'static, T: 'static>(
     }
 }
 
+/// The option with this key, such as `amqp.heartbeat_s`.
+pub(crate) fn find<'a, T>(options: &'a [Opt<T>], key: &str) -> Option<&'a Opt<T>> {
+    let (section, name) = key.split_once('.')?;
+    options
+        .iter()
+        .find(|option| option.section == section && option.name == name)
+}
+
 pub fn prefixed<T>(prefix: &str, options: Vec<Opt<T>>) -> Vec<Opt<T>> {
     options
         .into_iter()
@@ -191,6 +199,11 @@ impl<T> Opt<T> {
     /// The option's key in the file, such as `amqp.heartbeat_s`.
     pub fn key(&self) -> String {
         format!("{}.{}", self.section, self.name)
+    }
+
+    /// The option's flag without its dashes, such as `amqp-heartbeat-s`.
+    pub fn flag(&self) -> String {
+        self.key().replace(['.', '_'], "-")
     }
 
     /// The option's environment variable, such as `WARREN_AMQP_HEARTBEAT_S`.

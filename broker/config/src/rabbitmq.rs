@@ -31,10 +31,10 @@ mod node;
 mod oauth2;
 mod ports;
 mod shell;
-#[cfg(test)]
-mod tests;
 mod tls;
 
+pub use self::classes::{Class, class_of};
+use crate::schema::Schema;
 pub use crate::sections::settings::{Entry, Translation};
 use entries::Variables;
 pub(super) use node::has_run;
@@ -76,12 +76,13 @@ pub(super) fn default_dir(
 /// Translates RabbitMQ's configuration. `own` has Warren's own settings, which will override the
 /// result.
 pub(super) fn translate(
+    schema: &'static Schema,
     config_dir: &Path,
     own: &Config,
     env: &BTreeMap<String, String>,
     reader: Reader,
 ) -> Result<Translation, Error> {
-    let mut out = Translation::default();
+    let mut out = Translation::new(schema.options());
     let mut variables = Variables::read(config_dir, env)?;
     let entries = entries::read(config_dir, &mut variables, &mut out);
     if reader == Reader::Tool {
@@ -104,7 +105,7 @@ pub(super) fn translate(
         .try_for_each(|section| section.translate(&enabled, &mut entries, &mut out))?;
     // The keys of a login backend that no chain has restrict nothing, nor do those of a protocol
     // without a port.
-    let theirs = Config::of(&out.settings)?;
+    let theirs = schema.apply(&out.settings)?;
     let unused = BackendKind::ALL
         .into_iter()
         .filter(|kind| !own.auth.uses(*kind) && !theirs.auth.uses(*kind));

@@ -1,24 +1,17 @@
 //! Where settings come from: the file, the environment, the flags. Each yields the same
 //! [`Setting`]s.
 
-use std::{collections::BTreeMap, ffi::OsString, sync::LazyLock};
+use std::{collections::BTreeMap, ffi::OsString};
 
 use clap::{Arg, ArgAction, Command, error::ErrorKind};
 use toml::de::{DeTable, DeValue};
 
 use crate::error::{Error, Place};
 use crate::options::Opt;
+use crate::schema::Schema;
 use crate::sections::Config;
-use crate::sections::settings::{OPTIONS, Setting, find};
+use crate::sections::settings::Setting;
 use crate::values::Value;
-
-/// Each option's command-line flag, such as `amqp-heartbeat-s`, in the order of [`OPTIONS`].
-static FLAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
-    OPTIONS
-        .iter()
-        .map(|option| option.key().replace(['.', '_'], "-"))
-        .collect()
-});
 
 /// The environment variable that names the configuration file if `--config` is not given.
 pub const CONFIG_VARIABLE: &str = "WARREN_CONFIG";
@@ -45,7 +38,7 @@ const SCRIPT_VARIABLES: [&str; 8] = [
 ];
 
 /// The settings of a file, in its order.
-pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
+pub(super) fn file(schema: &'static Schema, path: &str, text: &str) -> Result<Vec<Setting>, Error> {
     let line_at = |offset: usize| {
         1 + text
             .bytes()
@@ -63,7 +56,11 @@ pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
         reason: error.message().to_owned(),
     })?;
 
-    let mut sections: Vec<&str> = OPTIONS.iter().map(|option| option.section).collect();
+    let mut sections: Vec<&str> = schema
+        .options()
+        .iter()
+        .map(|option| option.section)
+        .collect();
     sections.dedup();
     let unknown = |at, key, known| Error::Unknown {
         place: place(at),
@@ -94,10 +91,10 @@ pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
             let known = || {
                 format!(
                     "[{section}] has {}",
-                    listed(section, |option| option.name.clone())
+                    listed(schema, section, |option| option.name.clone())
                 )
             };
-            let option = find(&key).ok_or_else(|| unknown(at, key, known()))?;
+            let option = schema.find(&key).ok_or_else(|| unknown(at, key, known()))?;
             settings.push((
                 at,
                 Setting {
@@ -113,8 +110,9 @@ pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
 }
 
 /// The options of a section, for error messages.
-fn listed(section: &str, spell: fn(&Opt<Config>) -> String) -> String {
-    OPTIONS
+fn listed(schema: &'static Schema, section: &str, spell: fn(&Opt<Config>) -> String) -> String {
+    schema
+        .options()
         .iter()
         .filter(|option| option.section == section)
         .map(spell)
@@ -154,21 +152,33 @@ fn setting(option: &'static Opt<Config>, variable: &str, text: &str) -> Setting 
 }
 
 /// The settings of [`RABBITMQ_VARIABLES`]. They override the file; our own variables override them.
-pub(super) fn rabbitmq_variables(env: &BTreeMap<String, String>) -> impl Iterator<Item = Setting> {
+pub(super) fn rabbitmq_variables(
+    schema: &'static Schema,
+    env: &BTreeMap<String, String>,
+) -> impl Iterator<Item = Setting> {
     RABBITMQ_VARIABLES
         .into_iter()
-        .filter_map(|(variable, key)| Some(setting(find(key)?, variable, env.get(variable)?)))
+        .filter_map(move |(variable, key)| {
+            Some(setting(schema.find(key)?, variable, env.get(variable)?))
+        })
 }
 
 /// The settings of our own variables.
-pub(super) fn environment(env: &BTreeMap<String, String>) -> Result<Vec<Setting>, Error> {
+pub(super) fn environment(
+    schema: &'static Schema,
+    env: &BTreeMap<String, String>,
+) -> Result<Vec<Setting>, Error> {
     let mut settings = Vec::new();
     for (variable, text) in env {
-        let Some(section) = section_of(variable, text) else {
+        let Some(section) = section_of(schema, variable, text) else {
             continue;
         };
-        let Some(option) = OPTIONS.iter().find(|option| option.variable() == *variable) else {
-            let known = format!("there are {}", listed(section, Opt::variable));
+        let Some(option) = schema
+            .options()
+            .iter()
+            .find(|option| option.variable() == *variable)
+        else {
+            let known = format!("there are {}", listed(schema, section, Opt::variable));
             return Err(Error::Unknown {
                 place: Place::Variable(variable.clone()),
                 key: "of this name".into(),
@@ -183,9 +193,10 @@ pub(super) fn environment(env: &BTreeMap<String, String>) -> Result<Vec<Setting>
 /// The section that `variable` belongs to by its prefix, so that a misspelt option is reported.
 /// `None` for our scripts' variables, and for those that Kubernetes sets for a service named like a
 /// section.
-fn section_of(variable: &str, text: &str) -> Option<&'static str> {
+fn section_of(schema: &'static Schema, variable: &str, text: &str) -> Option<&'static str> {
     let rest = variable.strip_prefix("WARREN_")?;
-    let section = OPTIONS
+    let section = schema
+        .options()
         .iter()
         .map(|option| option.section)
         .find(|section| {
@@ -196,7 +207,10 @@ fn section_of(variable: &str, text: &str) -> Option<&'static str> {
         || rest.contains("_SERVICE_PORT")
         || (rest.ends_with("_PORT")
             && (text.contains("://")
-                || !OPTIONS.iter().any(|option| option.variable() == variable)))
+                || !schema
+                    .options()
+                    .iter()
+                    .any(|option| option.variable() == variable)))
         || rest.contains("_TCP");
     (!SCRIPT_VARIABLES.contains(&variable) && !of_service).then_some(section)
 }
@@ -215,8 +229,11 @@ pub(super) struct Flags {
 }
 
 /// Parses the command-line flags. `args` excludes the program's name.
-pub(super) fn flags(args: impl IntoIterator<Item = OsString>) -> Result<Flags, Error> {
-    let mut matches = command()
+pub(super) fn flags(
+    schema: &'static Schema,
+    args: impl IntoIterator<Item = OsString>,
+) -> Result<Flags, Error> {
+    let mut matches = command(schema)
         .try_get_matches_from(args)
         .map_err(|error| match error.kind() {
             ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Error::Help(error.to_string()),
@@ -229,7 +246,7 @@ pub(super) fn flags(args: impl IntoIterator<Item = OsString>) -> Result<Flags, E
             ),
         })?;
     let mut settings = Vec::new();
-    for (option, flag) in OPTIONS.iter().zip(FLAGS.iter()) {
+    for (option, flag) in schema.options().iter().zip(schema.flags()) {
         if let Some(text) = matches.remove_one::<String>(flag) {
             settings.push(Setting {
                 option,
@@ -250,7 +267,7 @@ pub(super) fn flags(args: impl IntoIterator<Item = OsString>) -> Result<Flags, E
 }
 
 /// The definition of the command line.
-pub fn command() -> Command {
+pub fn command(schema: &'static Schema) -> Command {
     let mut command = Command::new("warren")
         .version(env!("CARGO_PKG_VERSION"))
         .about("A node of a Warren cluster: an AMQP broker whose durable queues are Raft groups")
@@ -284,7 +301,7 @@ pub fn command() -> Command {
             .conflicts_with("print-config")
             .help("Says what becomes of each of RabbitMQ's keys, and ends with 78 if the node would refuse to start"),
     );
-    for (option, flag) in OPTIONS.iter().zip(FLAGS.iter()) {
+    for (option, flag) in schema.options().iter().zip(schema.flags()) {
         let arg = Arg::new(flag.as_str())
             .long(flag.as_str())
             .value_name(option.shape.as_str())

@@ -323,3 +323,32 @@ pub fn rabbitmq_size(text: &str) -> Option<u64> {
     };
     number.parse::<u64>().ok()?.checked_mul(factor)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_have_units() {
+        for (text, bytes) in [
+            ("0", 0),
+            ("1kB", 1_000),
+            ("2 MiB", 2 << 20),
+            ("50MB", 50_000_000),
+            ("1TiB", 1 << 40),
+        ] {
+            assert_eq!(size(text), Ok(bytes));
+        }
+        for text in [
+            "",
+            "x",
+            "-1",
+            "1.5GiB",
+            "1mib",
+            "9999999999TiB",
+            "99999999999999999999999",
+        ] {
+            assert!(size(text).is_err(), "{text}");
+        }
+    }
+}

@@ -11,14 +11,9 @@
 pub mod auth;
 pub mod backup;
 pub mod base;
-#[cfg(test)]
-#[path = "../../model/src/exchange/tests/cases.rs"]
-mod cases;
 pub mod client;
 pub mod metadata;
 pub mod queue;
 pub mod queue_settings;
+pub mod script;
 pub mod stream;
-
-#[cfg(test)]
-use warren_model::types::{ShortStr, Table, Value};

@@ -144,7 +144,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::super::memory::{MemoryStore, RecordId};
-    use super::super::suite::append;
+    use super::super::samples::append;
     use super::super::{ReplicaState, Write};
     use super::*;
 

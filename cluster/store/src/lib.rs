@@ -35,8 +35,6 @@ use parking_lot::Mutex;
 use rocksdb::{ColumnFamily, DB};
 use warren_cluster::GroupId;
 use warren_cluster::group::DiskSpace;
-#[cfg(test)]
-use warren_cluster::log::bodies;
 use warren_cluster::log::bodies::{BodyKey, BodyReferenceTracker, FindBodies, StrippedEntry};
 use warren_cluster::log::remains::DamagedEntry;
 use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, StoreIdentity, Write};
@@ -412,7 +410,6 @@ fn int_property(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
 }
 
 #[cfg(test)]
-#[path = "../../src/log/suite.rs"]
 mod suite;
 #[cfg(test)]
 mod tests;

@@ -13,7 +13,7 @@ const GUARDED: &str = "{ssl_options,*.ssl_options,auth_*,management,prometheus,d
 static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| rows(include_str!("classes.txt")));
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Class {
+pub enum Class {
     /// It is translated into an option.
     Obeyed,
     /// It asks for what Warren always does.
@@ -129,6 +129,11 @@ pub(super) fn note(Entry { key, value, place }: &Entry, ignored_keys: &[String])
              WARREN_RABBITMQ_IGNORED_KEYS"
         )),
     })
+}
+
+/// What becomes of a key of `rabbitmq.conf` with this value; `None` if RabbitMQ has no such key.
+pub fn class_of(key: &str, value: &str) -> Option<Class> {
+    row_of(key, value).map(|row| row.class)
 }
 
 #[cfg(test)]

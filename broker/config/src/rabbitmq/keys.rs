@@ -9,7 +9,7 @@ use warren_machines::auth::SaslMechanism;
 use super::entries::{take, take_below, take_list};
 use crate::error::{Error, Place};
 use crate::options::{Opt, Spelling};
-use crate::sections::settings::{Entry, OPTIONS, Translation};
+use crate::sections::settings::{Entry, Translation};
 use crate::sections::{Config, Limits};
 use crate::values::{Address, Value, log_directives, rabbitmq_size};
 
@@ -19,7 +19,8 @@ pub(super) const SWITCH: &[(&str, &str)] = &[("on", "true"), ("off", "false")];
 /// Removes the entries that Warren obeys, and translates them.
 pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
     // Notes come in the order of RabbitMQ's keys.
-    let mut options: Vec<_> = OPTIONS
+    let mut options: Vec<_> = out
+        .options
         .iter()
         .filter(|option| !option.is_of_erlang_tls())
         .collect();

@@ -59,6 +59,3 @@ pub(super) fn flatten(key: &str, term: &Term) -> Option<Vec<(String, String)>> {
         _ => return None,
     })
 }
-
-#[cfg(test)]
-mod tests;

@@ -4,7 +4,7 @@
 use super::entries::{take, take_list};
 use super::keys::{SWITCH, declared};
 use crate::error::{Error, Place};
-use crate::sections::settings::{Entry, OPTIONS, Translation, find};
+use crate::sections::settings::{Entry, Translation};
 use crate::values::Value;
 
 /// The prefix of our options, and RabbitMQ's keys that have the same options below them.
@@ -90,14 +90,16 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
         };
         let option = |name: &str| format!("{ours}{name}");
         entries.retain(|entry| !(owners.contains(&entry.key.as_str()) && entry.value == "none"));
-        for option in OPTIONS
+        for option in out
+            .options
             .iter()
             .filter(|option| option.is_of_erlang_tls() && option.key().starts_with(ours))
         {
             declared(option, |key| keys(&key[1..]).join(" "), entries, out)?;
         }
 
-        let is_client = find(&option("fail_if_no_peer_cert")).is_none();
+        let is_client =
+            crate::options::find(out.options, &option("fail_if_no_peer_cert")).is_none();
         let demands = keys("fail_if_no_peer_cert");
         if let Some(verify) = take(entries, &keys("verify").join(" ")) {
             let verifies = verify.value == "verify_peer";

@@ -1,8 +1,6 @@
 //! The list of a node's listeners. The node opens its ports and reads its certificates by this
 //! list, and all listings and health checks take their names from it.
 
-use std::sync::LazyLock;
-
 use warren_proto::tls::Settings;
 
 use crate::sections::Config;
@@ -25,7 +23,7 @@ pub struct Listener {
     pub serves: Serves,
     /// The name in listings, which RabbitMQ calls the protocol, and then the aliases that health
     /// checks accept.
-    names: &'static [&'static str],
+    pub names: &'static [&'static str],
     pub purpose: &'static str,
     /// Empty if the listener is disabled.
     pub addresses: Vec<Address>,
@@ -193,48 +191,7 @@ impl Listener {
     }
 }
 
-/// The listener with this name or alias, with its default settings.
-pub fn named(name: &str) -> Option<&'static Listener> {
-    static ALL: LazyLock<Vec<Listener>> = LazyLock::new(|| Config::default().listeners());
-    ALL.iter().find(|listener| listener.names.contains(&name))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_listener_has_names_and_settings_of_its_own() {
-        let mut config = Config::default();
-        config.management.proxy_protocol = true;
-        let all = config.listeners();
-        for listener in &all {
-            assert!(
-                listener
-                    .names
-                    .iter()
-                    .all(|name| named(name).map(Listener::name) == Some(listener.name()))
-            );
-        }
-        let those = |has: fn(&&Listener) -> bool| {
-            all.iter()
-                .filter(has)
-                .map(Listener::name)
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(those(|listener| listener.expects_proxy), ["http", "https"]);
-        assert_eq!(
-            those(|listener| listener.tls.is_some()),
-            [
-                "amqp/ssl",
-                "mqtt/ssl",
-                "https/web-mqtt",
-                "stomp/ssl",
-                "https/web-stomp",
-                "stream/ssl",
-                "https",
-                "https/prometheus"
-            ]
-        );
-    }
+/// The listener among `all` that has this name or alias.
+pub fn named<'a>(all: &'a [Listener], name: &str) -> Option<&'a Listener> {
+    all.iter().find(|listener| listener.names.contains(&name))
 }

@@ -3,7 +3,6 @@
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::sync::OnceLock;
 
 use warren_proto::tls::Settings as TlsSettings;
 
@@ -15,21 +14,6 @@ use crate::sections::listeners::{self, Listener};
 use crate::sections::settings::{Entry, Translation};
 use crate::sections::{Config, tls};
 use crate::values::Address;
-
-/// Each protocol's section, with its defaults.
-static DEFAULTS: OnceLock<Vec<Box<dyn Section>>> = OnceLock::new();
-
-/// Adds sections to every configuration of this process.
-///
-/// # Panics
-///
-/// If a configuration was made before.
-pub fn register(defaults: Vec<Box<dyn Section>>) {
-    assert!(
-        DEFAULTS.set(defaults).is_ok(),
-        "the protocols are named once, before any option is read"
-    );
-}
 
 /// A protocol's section.
 pub trait Section: Dynamic + Debug + Send + Sync {
@@ -163,13 +147,17 @@ impl WebSocket {
 }
 
 /// The sections of all protocols.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Sections(Vec<Box<dyn Section>>);
 
 impl Sections {
+    pub(crate) fn new(sections: Vec<Box<dyn Section>>) -> Self {
+        Self(sections)
+    }
+
     /// # Panics
     ///
-    /// If the section is not [registered](register).
+    /// If the section is not in the [`Schema`](crate::Schema) of the configuration.
     pub fn get<S: Section>(&self) -> &S {
         self.iter()
             .find_map(|section| (section as &dyn Any).downcast_ref())
@@ -184,20 +172,6 @@ impl Sections {
 
     pub fn iter(&self) -> impl Iterator<Item = &dyn Section> {
         self.0.iter().map(|section| &**section)
-    }
-}
-
-impl Default for Sections {
-    fn default() -> Self {
-        #[cfg(test)]
-        DEFAULTS.get_or_init(crate::tests::protocols);
-        Self(
-            DEFAULTS
-                .get_or_init(Vec::new)
-                .iter()
-                .map(|section| section.boxed())
-                .collect(),
-        )
     }
 }
 

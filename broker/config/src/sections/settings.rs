@@ -1,34 +1,11 @@
 //! Values for options, and what the translation of RabbitMQ's keys takes and yields.
 
 use std::fmt;
-use std::sync::LazyLock;
 
 use crate::error::{Error, Place};
-use crate::options::Opt;
+use crate::options::{self, Opt};
 use crate::sections::Config;
-use crate::sections::protocols::{Section, Sections};
 use crate::values::{Member, Value};
-
-/// All options, grouped by section.
-pub(crate) static OPTIONS: LazyLock<Vec<Opt<Config>>> = LazyLock::new(|| {
-    let mut all = Config::options();
-    let at = all
-        .iter()
-        .rposition(|option| option.section == "tls")
-        .map_or(0, |last| last + 1);
-    all.splice(
-        at..at,
-        Sections::default().iter().flat_map(Section::all_options),
-    );
-    all
-});
-
-/// The option with this key.
-pub(crate) fn find(key: &str) -> Option<&'static Opt<Config>> {
-    OPTIONS
-        .iter()
-        .find(|option| key.split_once('.') == Some((option.section, &option.name)))
-}
 
 pub(crate) struct Setting {
     pub(crate) option: &'static Opt<Config>,
@@ -53,18 +30,6 @@ impl Setting {
     }
 }
 
-impl Config {
-    /// Applies the settings to the defaults.
-    pub(crate) fn of(settings: &[Setting]) -> Result<Self, Error> {
-        let mut config = Self::default();
-        for setting in settings {
-            (setting.option.set)(&mut config, &setting.value)
-                .map_err(|reason| setting.wrong(reason))?;
-        }
-        Ok(config)
-    }
-}
-
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub(crate) key: String,
@@ -72,8 +37,9 @@ pub struct Entry {
     pub place: Place,
 }
 
-#[derive(Default)]
 pub struct Translation {
+    /// The options that can be set.
+    pub(crate) options: &'static [Opt<Config>],
     pub(crate) settings: Vec<Setting>,
     pub(crate) found: Findings,
     /// A line for each key that is obeyed.
@@ -81,6 +47,15 @@ pub struct Translation {
 }
 
 impl Translation {
+    pub(crate) fn new(options: &'static [Opt<Config>]) -> Self {
+        Self {
+            options,
+            settings: Vec::new(),
+            found: Findings::default(),
+            obeyed: Vec::new(),
+        }
+    }
+
     /// Notes each of RabbitMQ's settings that one of Warren's own replaces.
     pub(crate) fn overridden_by(mut self, own: &[Setting]) -> Self {
         for Setting { option, place, .. } in &self.settings {
@@ -102,7 +77,7 @@ impl Translation {
 
     /// Sets one of our options.
     pub fn set(&mut self, key: &str, value: Value, place: &Place) {
-        let option = find(key).expect("the key is one of ours");
+        let option = options::find(self.options, key).expect("the key is one of ours");
         self.settings.push(Setting {
             option,
             value,

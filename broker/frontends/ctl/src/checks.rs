@@ -198,7 +198,8 @@ pub(super) fn protocol_listener(status: &Value, plan: &Plan) -> CheckResult {
         "distribution" => "clustering",
         "management" => "http",
         "prometheus" | "http_prometheus" => "http/prometheus",
-        other => warren_config::listeners::named(other).map_or(other, |listener| listener.name()),
+        other => warren_config::listeners::named(&plan.listeners, other)
+            .map_or(other, |listener| listener.name()),
     };
     let node = text(&status["node"]);
     let mut protocols: Vec<&str> = items(&status["listeners"])

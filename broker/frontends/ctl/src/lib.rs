@@ -152,6 +152,7 @@ impl Invocation {
     /// Parses a command line. `args` starts with the program's name. Returns `Err` if no node needs
     /// to be called, as for help or a usage error.
     pub fn parse(
+        schema: &'static config::Schema,
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (String, String)>,
         read: impl Fn(&Path) -> io::Result<String>,
@@ -171,12 +172,13 @@ impl Invocation {
             .config
             .clone()
             .or_else(|| variable(&env, config::CONFIG_VARIABLE));
-        let config = Config::for_tool(common.config, env.clone(), read).map_err(
+        let config = Config::for_tool(schema, common.config, env.clone(), read).map_err(
             |error: config::Error| Exit {
                 status: error.exit_code(),
                 text: format!("{error}\n"),
             },
         )?;
+        plan.listeners = config.listeners();
         let plugins_file = plugins_file(&env, file.as_deref(), &config);
         let named = named.filter(|name| !is_local_node(name, &config));
         if plan.name == "erlang_cookie_hash" {

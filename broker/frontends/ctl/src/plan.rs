@@ -34,6 +34,8 @@ pub(super) struct Plan {
     pub(super) timeout_s: u64,
     /// The password is missing on the command line and has to be read from standard input.
     pub(super) asks_password: bool,
+    /// The kinds of listeners that this build has, with their names.
+    pub(super) listeners: Vec<warren_config::listeners::Listener>,
     /// The argument `FILE`; `None`: standard input or standard output.
     pub(super) file: Option<PathBuf>,
 }

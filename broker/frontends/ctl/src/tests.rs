@@ -16,6 +16,9 @@ cluster.secret = "0123456789abcdef"
 cluster.seeds = ["a=10.0.0.1:7101", "b=10.0.0.2:7101"]
 "#;
 
+static SCHEMA: std::sync::LazyLock<warren_config::Schema> =
+    std::sync::LazyLock::new(|| warren_config::Schema::new(Vec::new()));
+
 fn parse(line: &[&str], env: &[(&str, &str)]) -> Result<Invocation, Exit> {
     let args = std::iter::once("warrenctl")
         .chain(line.iter().copied())
@@ -23,7 +26,7 @@ fn parse(line: &[&str], env: &[(&str, &str)]) -> Result<Invocation, Exit> {
     let env = env
         .iter()
         .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-    Invocation::parse(args, env, |path| match path.to_str() {
+    Invocation::parse(&SCHEMA, args, env, |path| match path.to_str() {
         Some("file.toml") => Ok(FILE.to_owned()),
         _ => Err(io::Error::from(io::ErrorKind::NotFound)),
     })

@@ -11,7 +11,7 @@ use warren_proto::record::SessionId;
 use warren_proto::version;
 
 use super::*;
-use crate::cases::table;
+use warren_testkit::cases::table;
 
 mod cases;
 mod delays;

@@ -8,7 +8,6 @@ mod modified;
 mod properties;
 mod rate_limit;
 mod suspects;
-pub(crate) mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,27 +20,63 @@ use warren_proto::record::{
 };
 use warren_proto::version;
 
-use self::table::{keyed_properties, meta};
 use super::*;
 use crate::base::consumers::Consumer;
 use crate::base::*;
 use crate::base::{ConsumerSlot, SessionSlot};
-use crate::queue_settings::DeadLetterStrategy;
+use crate::script::{Script, Scripted, keyed_properties, meta};
 use crate::stream::StreamIndex;
-
-/// What `table.rs` runs.
-type Subject = QueueMachine;
 
 const EXPIRED_MAX: usize = InternalLimits::DEFAULT.expiries_per_entry_max;
 
+impl Scripted for QueueMachine {
+    fn check_invariants(&self) {
+        check(self);
+    }
+
+    fn push_own(batch: &mut BatchWriter, words: &[&str]) {
+        push_own(batch, words);
+    }
+
+    fn describe_own(reply: &ReplyKind) -> Option<String> {
+        describe_own(reply)
+    }
+
+    fn summary(&self) -> String {
+        summary(self)
+    }
+}
+
 #[test]
 fn the_machine_answers_as_the_scripts_say() {
-    let files = "deliver settle sessions end limits outcomes retry expiry dead_letters \
-                 priorities single_active timeouts configure allowances link_credit handover \
-                 message_groups recent_keys rate_limit suspects marks";
-    files
-        .split(' ')
-        .for_each(|name| table::check_file(&format!("queue/tests/cases/{name}.txt")));
+    let files = [
+        "deliver",
+        "settle",
+        "sessions",
+        "end",
+        "limits",
+        "outcomes",
+        "retry",
+        "expiry",
+        "dead_letters",
+        "priorities",
+        "single_active",
+        "timeouts",
+        "configure",
+        "allowances",
+        "link_credit",
+        "handover",
+        "message_groups",
+        "recent_keys",
+        "rate_limit",
+        "suspects",
+        "marks",
+    ];
+    for name in files {
+        let mut script = Script::<QueueMachine>::new();
+        let path = format!("src/queue/tests/cases/{name}.txt");
+        warren_testkit::cases::check(&path, |command| script.perform(command));
+    }
 }
 
 /// `purge-group [KEY]`

@@ -16,7 +16,7 @@ use warren_proto::machine::Meta;
 
 use super::*;
 use crate::base::*;
-use crate::queue::tests::table::meta;
+use crate::script::meta;
 
 #[derive(Clone, Debug)]
 enum Step {

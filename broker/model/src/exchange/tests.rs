@@ -2,11 +2,8 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use self::cases::table;
 use super::*;
 use crate::types::{ShortStr, Value};
-
-pub(crate) mod cases;
 
 fn queue(number: u64) -> Target {
     Target::Queue(GroupId(number))
@@ -19,7 +16,7 @@ fn queue(number: u64) -> Target {
 fn matchers_route_as_the_table_says() {
     let mut kind = Kind::Direct;
     let mut matcher = Matcher::new(kind, &Table::new());
-    cases::check("exchange/tests/matchers.txt", |command| {
+    warren_testkit::cases::check("src/exchange/tests/matchers.txt", |command| {
         let words: Vec<&str> = command.split_whitespace().collect();
         let key = |word: &str| {
             if word == "-" {
@@ -459,4 +456,11 @@ fn an_expensive_search_is_stopped() {
     assert!(!is_too_much && steps < 1_000 && found == 1, "{steps}");
     let (is_too_much, _, found) = work(&vec!["x"; 100_000]);
     assert!(is_too_much && found < 100_000);
+}
+
+/// Parses headers or arguments as [`warren_testkit::cases::table`] does. That function's table is of
+/// another build of this crate, so it crosses over as bytes.
+pub(crate) fn table<'a>(fields: impl IntoIterator<Item = &'a str>) -> Table {
+    let encoded = warren_testkit::cases::table(fields).to_bytes();
+    Table::decode(&encoded).expect("it was just encoded")
 }

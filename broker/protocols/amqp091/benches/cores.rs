@@ -9,6 +9,7 @@ use std::hint::black_box;
 
 use bytes::{Bytes, BytesMut};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
+use warren_amqp091::Connection;
 use warren_cluster::machine::Meta;
 use warren_cluster::version::LATEST;
 use warren_codec::amqp091::frame::{self, Kind};
@@ -22,14 +23,10 @@ use warren_proto::record::{
     BatchWriter, Command, NumberRange, Outcome, Publish, SessionId, decode_batches,
     encode_system_batch,
 };
-// The included harness refers to this as `crate::Connection`.
-use warren_amqp091::Connection;
 
-#[path = "../src/connection/tests/harness.rs"]
-#[allow(dead_code, reason = "the unit tests use the rest")]
-mod harness;
+use warren_testkit::harness::{self, consume, declare, publishes};
 
-use harness::{Broker, consume, declare, publishes};
+type Broker = harness::Broker<Connection>;
 
 /// Messages per socket read and per log entry.
 const COUNT: usize = 100;

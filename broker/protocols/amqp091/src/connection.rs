@@ -202,6 +202,12 @@ impl FrameReader for Connection {
     }
 }
 
+impl From<Session> for Connection {
+    fn from(session: Session) -> Self {
+        Self::new(session)
+    }
+}
+
 impl Connection {
     /// Creates the state for a connection that was just accepted.
     pub fn new(session: Session) -> Self {

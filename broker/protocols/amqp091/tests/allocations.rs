@@ -4,15 +4,12 @@
 
 use allocation_counter::measure;
 use bytes::BytesMut;
-// The included harness refers to this as `crate::Connection`.
 use warren_amqp091::Connection;
 use warren_session::session::DriveSession as _;
 
-#[path = "../src/connection/tests/harness.rs"]
-#[allow(dead_code, reason = "the unit tests use the rest")]
-mod harness;
+use warren_testkit::harness::{self, declare, publishes};
 
-use harness::{Broker, declare, publishes};
+type Broker = harness::Broker<Connection>;
 
 /// Messages in one read of a socket.
 const COUNT: usize = 200;

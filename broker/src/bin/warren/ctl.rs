@@ -106,9 +106,12 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
 }
 
 fn parse_command_line(args: &[OsString]) -> Result<Invocation, Exit> {
-    Invocation::parse(args.to_vec(), process_env(), |path| {
-        std::fs::read_to_string(path)
-    })
+    Invocation::parse(
+        &warren_broker::protocols::SCHEMA,
+        args.to_vec(),
+        process_env(),
+        |path| std::fs::read_to_string(path),
+    )
 }
 
 /// The exit after an IO error of the tool itself.

@@ -37,7 +37,6 @@ const CTL_PROGRAM_NAMES: [&str; 7] = [
 ];
 
 fn main() -> ExitCode {
-    warren_broker::protocols::register();
     let mut args: Vec<OsString> = env::args_os().collect();
     if let [_, flag, dir] = args.as_slice()
         && flag == "--write-manuals"

@@ -10,7 +10,7 @@ use warren_directory::stage::Stage;
 use warren_operations::node::log_level;
 
 pub(super) fn main() -> ExitCode {
-    let config = match Config::of_process() {
+    let config = match Config::of_process(&warren_broker::protocols::SCHEMA) {
         Ok(config) => config,
         Err(error) => return print_and_exit_code(&error.to_string(), error.exit_code()),
     };

@@ -15,15 +15,8 @@ use warren_model::message::Message;
 use warren_model::types::{Table, peek_properties};
 use warren_proto::record::{Format, Publish};
 
-use self::protocol::codec::frame;
-use self::protocol::codec::performative::{Field as _, Performative};
-
-// The rest of its crate would bring a whole node into the fuzzer's build.
-#[path = "../../../protocols/amqp10/src"]
-#[allow(dead_code, unused_imports)]
-mod protocol {
-    pub mod codec;
-}
+use warren_amqp10::codec::frame;
+use warren_amqp10::codec::performative::{Field as _, Performative};
 
 /// The message for filters: it has the subject `ab`, and the application property `n` = 5.
 const FILTERED: &[u8] =

@@ -13,14 +13,7 @@ use warren_model::mqtt::topic::Mapping;
 use warren_model::types::peek_properties;
 use warren_proto::record;
 
-use self::protocol::codec::{Packet, Publish, Version, peek_version};
-
-// The rest of its crate would bring a whole node into the fuzzer's build.
-#[path = "../../../protocols/mqtt/src"]
-#[allow(dead_code, unused_imports)]
-mod protocol {
-    pub mod codec;
-}
+use warren_mqtt::codec::{Packet, Publish, Version, peek_version};
 
 fuzz_target!(|data: &[u8]| {
     peek_version(data);

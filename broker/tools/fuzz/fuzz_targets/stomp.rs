@@ -6,14 +6,7 @@
 use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
 
-use self::protocol::codec::{Decoder, Error, Frame, Head};
-
-// The rest of its crate would bring a whole node into the fuzzer's build.
-#[path = "../../../protocols/stomp/src"]
-#[allow(dead_code)]
-mod protocol {
-    pub mod codec;
-}
+use warren_stomp::codec::{Decoder, Error, Frame, Head};
 
 const CACHE_SIZE_MAX: usize = 2_000;
 

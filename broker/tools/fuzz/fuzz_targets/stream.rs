@@ -10,14 +10,7 @@ use warren_model::message::bundle::{self, Builder};
 use warren_model::message::content::Content;
 use warren_proto::record::{Publish, Stored};
 
-use self::protocol::codec::Frame;
-
-// The rest of its crate would bring a whole node into the fuzzer's build.
-#[path = "../../../protocols/stream/src"]
-#[allow(dead_code)]
-mod protocol {
-    pub mod codec;
-}
+use warren_stream::codec::Frame;
 
 /// Keeps the runs quick.
 const DECOMPRESSED_BYTES_MAX: usize = 1 << 16;

@@ -5,11 +5,7 @@
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
-
-// The rest of its crate would bring a whole node into the fuzzer's build.
-#[path = "../../../node/net/src/connection/websocket/frame.rs"]
-#[allow(dead_code)]
-mod frame;
+use warren_net::connection::websocket::frame;
 
 /// A header of 2 bytes, a mask of 4, and the longest payload.
 const CONTROL_LEN_MAX: usize = 131;

@@ -1,10 +1,5 @@
-use super::super::suite::{self, append, state};
+use super::super::samples::{append, state};
 use super::*;
-
-#[test]
-fn passes_the_store_contract_suite() {
-    suite::run(&|| Box::new(MemoryStore::new().with_body_sharing(suite::find_bodies)));
-}
 
 #[test]
 fn a_crash_undoes_what_was_not_synced() {

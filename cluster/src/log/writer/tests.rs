@@ -3,7 +3,7 @@ use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
 use super::super::memory::MemoryStore;
-use super::super::suite::append;
+use super::super::samples::append;
 use super::*;
 
 const PATIENCE: Duration = Duration::from_secs(20);

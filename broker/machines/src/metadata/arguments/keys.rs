@@ -962,7 +962,7 @@ fn show_leader_locator(settings: &Arguments, _: Kind) -> Option<Json> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cases::table;
+    use warren_testkit::cases::table;
 
     #[test]
     fn every_key_that_is_read_is_shown() {

@@ -2,8 +2,8 @@ use warren_model::types::ShortStr;
 use warren_proto::NodeId;
 
 use super::*;
-use crate::cases::table;
 use crate::metadata::{DeclareQueue, Placement, check_new_queue};
+use warren_testkit::cases::table;
 
 /// Checks the error for declaring a new queue `q` with these arguments. `expected` is empty if they
 /// are valid.

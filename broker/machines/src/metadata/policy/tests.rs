@@ -1,8 +1,8 @@
 use serde_json::json;
 
 use super::*;
-use crate::cases::table;
 use crate::metadata::arguments::{DeadLetterStrategy, DelayedRetry, Overflow};
+use warren_testkit::cases::table;
 
 fn definition(value: Value) -> PolicyDefinition {
     match value {

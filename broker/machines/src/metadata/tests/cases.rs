@@ -1,7 +1,7 @@
 use std::fmt::Write as _;
 
 use super::*;
-use crate::cases;
+use warren_testkit::cases;
 
 /// Runs the scripts in `metadata/tests/*.txt` against the metadata machine. In their commands,
 /// names come first, then flags and `name=value` arguments in any order. Sessions are numbers: 21
@@ -10,7 +10,7 @@ use crate::cases;
 fn the_machine_answers_as_the_scripts_say() {
     let mut node = Node::default();
     for file in ["exchanges", "queues", "bindings", "nodes", "policies"] {
-        cases::check(&format!("metadata/tests/{file}.txt"), |command| {
+        cases::check(&format!("src/metadata/tests/{file}.txt"), |command| {
             run_command(&mut node, command)
         });
     }

@@ -16,7 +16,7 @@ fn arguments_that_the_first_release_ignores_take_effect_at_the_switch() {
     let mut node = of_the_first_release();
     let with = |name, argument| {
         Change::DeclareQueue(DeclareQueue {
-            arguments: crate::cases::table([argument]),
+            arguments: warren_testkit::cases::table([argument]),
             ..declare(name)
         })
     };

@@ -699,7 +699,7 @@ fn a_successor_waits_for_the_commit_of_its_predecessors_acknowledgement_and_othe
                 &Publish {
                     exchange,
                     routing_key: key.as_bytes(),
-                    ..table::MESSAGE
+                    ..crate::script::MESSAGE
                 },
                 None,
                 0,
@@ -737,7 +737,7 @@ fn a_message_is_not_sent_early_past_an_uncommitted_one_that_has_expired() {
         let publish = Publish {
             exchange: routing_key,
             routing_key,
-            ..table::MESSAGE
+            ..crate::script::MESSAGE
         };
         world.clients[1].core.publish(&publish, None, 0);
     }
@@ -755,7 +755,7 @@ fn a_message_is_not_sent_early_past_an_uncommitted_one_that_has_expired() {
         routing_key: b"b",
         priority: Some(9),
         ttl_ms: Some(0),
-        ..table::MESSAGE
+        ..crate::script::MESSAGE
     };
     world.clients[1].core.publish(&urgent, None, 0);
     world.step(1, &Step::Receive);

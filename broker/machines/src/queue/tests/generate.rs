@@ -110,7 +110,9 @@ impl Options {
     pub(super) fn properties(&self) -> bytes::Bytes {
         let published = keyed_properties(self.key);
         match (self.key, self.retry_of) {
-            (Some(_), Some(number)) => table::delivered_properties(&published, "here", number),
+            (Some(_), Some(number)) => {
+                crate::script::delivered_properties(&published, "here", number)
+            }
             _ => published,
         }
     }
@@ -277,7 +279,7 @@ fn config_without_rates() -> impl Strategy<Value = Config> {
                 single_active_consumer,
                 priority_max,
                 deduplicates,
-                mark_scope: Some(table::scope("here")),
+                mark_scope: Some(crate::script::scope("here")),
                 grouping,
                 delayed_retry: delayed_retry.map(|(failed, returned, min_ms, max_ms)| {
                     DelayedRetry {

@@ -4,9 +4,9 @@ use warren_model::message::group_key::GroupBy;
 use warren_proto::NodeId;
 use warren_proto::record::encode_system_batch;
 
-use super::table::MESSAGE;
 use super::*;
 use crate::queue_settings::Fairness;
+use crate::script::MESSAGE;
 
 const SESSION: SessionId = SessionId {
     node: NodeId(1),

@@ -3,8 +3,8 @@
 use warren_model::message::group_key::GroupBy;
 use warren_proto::record::encode_system_batch;
 
-use super::table::MESSAGE;
 use super::*;
+use crate::script::MESSAGE;
 
 const SESSION: SessionId = SessionId {
     node: NodeId(1),

@@ -36,7 +36,9 @@ impl Incident {
             next_seq: 1,
             inbox: VecDeque::new(),
         };
-        incident.send(message_count, |batch| batch.publish(&table::MESSAGE));
+        incident.send(message_count, |batch| {
+            batch.publish(&crate::script::MESSAGE)
+        });
         incident
     }
 
@@ -193,7 +195,7 @@ fn parked_messages_outlast_a_poison_that_has_more_attempts_left() {
     for _ in 0..5 {
         incident.restart(SessionEnd::Closed, 1_000);
     }
-    incident.send(1, |batch| batch.publish(&table::MESSAGE));
+    incident.send(1, |batch| batch.publish(&crate::script::MESSAGE));
     let done = incident.work(1_000, usize::MAX, &[101]);
     assert!(done.into_iter().eq(1..=100));
 }
@@ -202,7 +204,7 @@ fn parked_messages_outlast_a_poison_that_has_more_attempts_left() {
 fn parked_messages_outlast_one_poison_after_another_and_orderly_restarts() {
     let mut incident = Incident::new(20, 100, version::LATEST);
     for poison in 101..=103 {
-        incident.send(1, |batch| batch.publish(&table::MESSAGE));
+        incident.send(1, |batch| batch.publish(&crate::script::MESSAGE));
         let done = incident.work(1_000, usize::MAX, &[poison]);
         assert!(done.into_iter().eq(1..=100), "poison {poison}");
     }
@@ -244,7 +246,7 @@ fn messages_on_their_last_attempt_outlast_a_new_poison() {
             incident.wait(60_000);
         }
 
-        incident.send(1, |batch| batch.publish(&table::MESSAGE));
+        incident.send(1, |batch| batch.publish(&crate::script::MESSAGE));
         while incident.inbox.contains(&101) {
             assert!(incident.session.id < 100, "the poison never leaves");
             incident.restart(SessionEnd::Crashed, 1_000);

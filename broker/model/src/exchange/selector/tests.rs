@@ -1,7 +1,7 @@
 use proptest::{prop_assert_eq, proptest};
 
 use super::*;
-use crate::exchange::tests::cases::table;
+use crate::exchange::tests::table;
 use crate::pattern::Pattern;
 
 #[track_caller]

@@ -25,7 +25,7 @@ use self::frame::{
 use self::handshake::{REQUEST_LEN_MAX, Rejection};
 use super::layer::{EMPTY_READS_MAX, Layer, LayerFactory, LayerStack, WRITE_SLICES_MAX};
 
-mod frame;
+pub mod frame;
 mod handshake;
 
 /// Size of one read from below, and the maximum size of an outgoing frame with its header. TLS

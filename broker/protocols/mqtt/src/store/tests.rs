@@ -15,35 +15,46 @@
 //! shown with the three numbers that `wire.rs` gives it: for a backlog its own, the previous one
 //! and its flags.
 
-#[path = "../../../../machines/src/queue/tests/table.rs"]
-mod table;
-
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use warren_machines::base::*;
-use warren_machines::queue_settings::DeadLetterStrategy;
 use warren_model::mqtt::message::PublishAttributes;
 use warren_model::mqtt::topic::Mapping;
 use warren_model::mqtt::{Properties, Qos};
-use warren_proto::machine::Meta;
-use warren_proto::queue::{self, reply::Kind as ReplyKind};
+use warren_proto::queue::reply::Kind as ReplyKind;
 use warren_proto::record::{
-    BatchWriter, Command, NumberRange, Outcome, Publish, RemovalReason, encode_system_batch,
-    message_ranges,
+    BatchWriter, Command, NumberRange, Publish, RemovalReason, encode_system_batch, message_ranges,
 };
-use warren_proto::version;
 use warren_proto::{MessageNumber, NodeId};
 
-use self::table::{MESSAGE, World, meta, number, option, ranges};
 use super::*;
 use crate::wire::{answer::Kind as Answer, request::Kind as Request};
+use warren_machines::script::{MESSAGE, Script, Scripted, meta, number, option, ranges};
 
-type Subject = StoreMachine;
+impl Scripted for StoreMachine {
+    fn check_invariants(&self) {
+        check(self);
+    }
+
+    fn push_own(batch: &mut BatchWriter, words: &[&str]) {
+        push_own(batch, words);
+    }
+
+    fn describe_own(reply: &ReplyKind) -> Option<String> {
+        describe_own(reply)
+    }
+
+    fn summary(&self) -> String {
+        summary(self)
+    }
+}
 
 #[test]
 fn the_store_answers_as_the_script_says() {
     for name in ["sessions", "backlogs"] {
-        table::check_file(&format!("store/tests/{name}.txt"));
+        let mut script = Script::<StoreMachine>::new();
+        let path = format!("src/store/tests/{name}.txt");
+        warren_testkit::cases::check(&path, |command| script.perform(command));
     }
 }
 
@@ -378,7 +389,7 @@ fn summary(machine: &StoreMachine) -> String {
 
 #[test]
 fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
-    let mut world = World::new();
+    let mut world = Script::<StoreMachine>::new();
     world.perform("new");
     let mut machine = world.machine.clone();
     let mut salvage = world.machine.clone();
@@ -445,7 +456,7 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
 
 #[test]
 fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
-    let mut world = World::new();
+    let mut world = Script::<StoreMachine>::new();
     world.perform("new");
     let mut applied = world.machine.clone();
     let mut salvage = world.machine.clone();
@@ -550,8 +561,8 @@ proptest! {
         script in proptest::collection::vec((line(), proptest::bool::weighted(0.2)), 1..80),
         steps in 1..20,
     ) {
-        let mut whole = World::new();
-        let mut restored = World::new();
+        let mut whole = Script::<StoreMachine>::new();
+        let mut restored = Script::<StoreMachine>::new();
         let end = ["node-down 1 1", "node-down 2 1", "wait 9000"].into_iter().chain(["tick"; 20]);
         let end = end.map(|line| (line.to_owned(), false));
         for (line, is_snapshot) in [(format!("new expired-max={steps}"), false)].into_iter().chain(script).chain(end) {

@@ -137,7 +137,9 @@ fn backend(options: &[&str]) -> LdapBackend {
             value.to_owned(),
         )
     });
-    LdapBackend::new(&Config::load_with([], env, |_| Ok(String::new())).expect("valid"))
+    static SCHEMA: std::sync::LazyLock<warren_config::Schema> =
+        std::sync::LazyLock::new(|| warren_config::Schema::new(Vec::new()));
+    LdapBackend::new(&Config::load_with(&SCHEMA, [], env, |_| Ok(String::new())).expect("valid"))
         .expect("valid")
 }
 

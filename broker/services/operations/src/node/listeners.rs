@@ -20,6 +20,8 @@ pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
 
 /// This node's open listeners.
 pub struct Listeners {
+    /// All kinds of listeners that this build has.
+    kinds: Vec<listeners::Listener>,
     node: String,
     /// Sorted by what they serve.
     open: Mutex<Vec<OpenListener>>,
@@ -62,6 +64,7 @@ impl Listeners {
     pub(crate) fn new(config: &Config) -> Self {
         let this = Self {
             node: config.node.name.clone(),
+            kinds: config.listeners(),
             open: Mutex::default(),
             suspensions: Default::default(),
             suspending: tokio::sync::Mutex::default(),
@@ -69,12 +72,17 @@ impl Listeners {
 
         // The text of the address has the brackets around an IPv6 host.
         let address = config.cluster.listen.to_string();
-        if let Some(kind) = listeners::named("clustering")
+        if let Some(kind) = this.kind("clustering")
             && let Some((host, _)) = address.rsplit_once(':')
         {
             this.add(kind, host, config.cluster.listen.port(), None);
         }
         this
+    }
+
+    /// The kind of listener that has this name or alias, whether it is open or not.
+    pub fn kind(&self, name: &str) -> Option<&listeners::Listener> {
+        listeners::named(&self.kinds, name)
     }
 
     /// Records an open listener. Only one for clients has a `control`.

@@ -9,7 +9,7 @@ use bytes::{BufMut as _, BytesMut};
 const SHORT_LEN_MAX: usize = 125;
 
 /// The bit of a frame's first byte that marks the last frame of a message.
-pub(super) const FINAL_BIT: u8 = 0x80;
+pub const FINAL_BIT: u8 = 0x80;
 /// The bit of a frame's first byte that the opcodes of all control frames have.
 const CONTROL_BIT: u8 = 0x08;
 /// The bit of a frame's second byte that announces a mask. The other bits are the short length.
@@ -24,21 +24,21 @@ const FIXED_HEADER_LEN: usize = 2;
 const MASK_LEN: usize = 4;
 
 // The opcodes, in a frame's first byte.
-pub(super) const CONTINUATION: u8 = 0;
-pub(super) const TEXT: u8 = 1;
-pub(super) const BINARY: u8 = 2;
-pub(super) const CLOSE: u8 = 8;
-pub(super) const PING: u8 = 9;
-pub(super) const PONG: u8 = 10;
+pub const CONTINUATION: u8 = 0;
+pub const TEXT: u8 = 1;
+pub const BINARY: u8 = 2;
+pub const CLOSE: u8 = 8;
+pub const PING: u8 = 9;
+pub const PONG: u8 = 10;
 
 // The status codes of a close frame.
-pub(super) const NORMAL_CLOSURE: u16 = 1000;
-pub(super) const PROTOCOL_ERROR: u16 = 1002;
-pub(super) const UNSUPPORTED_DATA: u16 = 1003;
+pub const NORMAL_CLOSURE: u16 = 1000;
+pub const PROTOCOL_ERROR: u16 = 1002;
+pub const UNSUPPORTED_DATA: u16 = 1003;
 
 /// Why a client's frame is not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Violation {
+pub enum Violation {
     TextNotAccepted,
     UnexpectedFrame,
     NotMasked,
@@ -47,7 +47,7 @@ pub(super) enum Violation {
 
 impl Violation {
     /// The status code for the close frame.
-    pub(super) fn close_status(self) -> u16 {
+    pub fn close_status(self) -> u16 {
         match self {
             Self::TextNotAccepted => UNSUPPORTED_DATA,
             Self::UnexpectedFrame | Self::NotMasked | Self::ControlFrameTooLong => PROTOCOL_ERROR,
@@ -55,7 +55,7 @@ impl Violation {
     }
 
     /// The explanation for the log.
-    pub(super) fn reason(self) -> &'static str {
+    pub fn reason(self) -> &'static str {
         match self {
             Self::TextNotAccepted => "a frame has text",
             Self::UnexpectedFrame => "a frame has an unexpected type or flag",
@@ -67,9 +67,9 @@ impl Violation {
 
 /// Parses a client's WebSocket frames, no matter how their bytes are split across reads.
 #[derive(Default)]
-pub(super) struct FrameReader {
+pub struct FrameReader {
     /// An incomplete frame header or control frame.
-    pub(super) partial_frame: Vec<u8>,
+    pub partial_frame: Vec<u8>,
     /// How many bytes of the current data frame's payload have yet to arrive.
     payload_remaining_len: u64,
     /// The current data frame's mask, rotated so that it begins at the payload's next byte.
@@ -77,17 +77,17 @@ pub(super) struct FrameReader {
     /// The last data frame was not the final one of its message.
     is_fragmented: bool,
     /// The payload of the latest ping that has no answer yet. Earlier pings need no answer.
-    pub(super) unanswered_ping: Option<Vec<u8>>,
+    pub unanswered_ping: Option<Vec<u8>>,
     /// A pong has arrived since this flag was last cleared.
-    pub(super) has_received_pong: bool,
+    pub has_received_pong: bool,
     /// A close frame has arrived. All later bytes are ignored.
-    pub(super) is_closed: bool,
+    pub is_closed: bool,
 }
 
 impl FrameReader {
     /// Appends the payloads of data frames to `input`, and acts on control frames. Text frames are
     /// a violation unless `accepts_text` is set.
-    pub(super) fn read(
+    pub fn read(
         &mut self,
         mut bytes: &[u8],
         accepts_text: bool,
@@ -220,7 +220,7 @@ fn unmask(payload: &mut [u8], mask: [u8; MASK_LEN]) {
 }
 
 /// Appends the header of a frame that is a whole message with `len` bytes.
-pub(super) fn put_header(out: &mut BytesMut, opcode: u8, len: usize) {
+pub fn put_header(out: &mut BytesMut, opcode: u8, len: usize) {
     let first = FINAL_BIT | opcode;
     if len <= SHORT_LEN_MAX {
         out.put_slice(&[first, len as u8]);
@@ -235,7 +235,7 @@ pub(super) fn put_header(out: &mut BytesMut, opcode: u8, len: usize) {
 
 /// The total length of the first frames of `output`, which must begin with a frame. Counts frames
 /// until the total reaches `enough_len`. The last counted frame may end beyond the slices.
-pub(super) fn whole_frames_len(output: &[IoSlice<'_>], enough_len: usize) -> usize {
+pub fn whole_frames_len(output: &[IoSlice<'_>], enough_len: usize) -> usize {
     // Both are offsets into the whole output.
     let mut slice_start = 0;
     let mut frames_end = 0;

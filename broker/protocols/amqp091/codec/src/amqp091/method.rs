@@ -180,7 +180,7 @@ macro_rules! methods {
         pub(crate) fn strategies()
             -> Vec<(&'static str, proptest::strategy::BoxedStrategy<Method>)>
         {
-            use super::tests::generate::Generate;
+            use warren_testkit::generate::Generate;
             use proptest::strategy::{Just, Strategy};
             vec![$((
                 $text,

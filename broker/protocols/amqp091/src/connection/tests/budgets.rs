@@ -9,9 +9,9 @@ use warren_session::session::limits::{
 };
 use warren_session::session::{DriveSession as _, Phase, Protocol as _};
 
-use super::harness::{
-    Broker, Received, ack, bind_to_fanout, consume, declare, publishes, put_publish, short,
-    start_ok,
+use super::Broker;
+use warren_testkit::harness::{
+    Received, ack, bind_to_fanout, consume, declare, publishes, put_publish, short, start_ok,
 };
 
 const BODY_LEN: usize = 1_000;

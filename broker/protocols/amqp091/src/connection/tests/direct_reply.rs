@@ -11,7 +11,8 @@ use warren_session::session::limits::{
     REPLY_BYTES_IN_TRANSIT_MAX, REPLY_POLL_INTERVAL_MS, REPLY_STALL_TIMEOUT_MS,
 };
 
-use super::harness::{Broker, PROCESS, Received, consume, declare, put_publish, short};
+use super::Broker;
+use warren_testkit::harness::{PROCESS, Received, consume, declare, put_publish, short};
 
 /// A client that consumes direct replies on channel 1.
 fn requester(broker: &mut Broker) -> usize {

@@ -12,8 +12,9 @@ use warren_session::session::consume::ConsumeOptions;
 use warren_session::session::hold::PauseReason;
 use warren_session::session::{DriveSession as _, Protocol as _, Session};
 
-use super::harness::{
-    Broker, Received, bind_to_fanout, consume, declare, get, publishes, put_publish, short,
+use super::Broker;
+use warren_testkit::harness::{
+    Received, bind_to_fanout, consume, declare, get, publishes, put_publish, short,
 };
 
 fn delivered(received: &[Received]) -> Vec<(u64, Bytes)> {

@@ -16,14 +16,14 @@ use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, TestRunner};
 use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::method::{ArgumentSource, builders};
-use warren_codec::amqp091::{Method, Properties, ShortStr, Table, Value, put_method};
+use warren_codec::amqp091::{Method, Properties, Table, Value, put_method};
 use warren_machines::auth::DenialReason;
 use warren_session::session::Protocol as _;
 
-use super::harness::{Broker, Received, declare, put_publish, remote, short, start_ok};
+use super::Broker;
+use warren_testkit::harness::{Received, declare, put_publish, remote, short, start_ok};
 
-#[path = "../../../codec/src/amqp091/tests/generate.rs"]
-mod generate;
+use warren_testkit::generate;
 
 struct RandomArguments(TestRunner);
 

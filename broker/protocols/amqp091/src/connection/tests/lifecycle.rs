@@ -5,11 +5,11 @@ use warren_machines::metadata::Change;
 use warren_proto::NodeId;
 use warren_session::session::{DriveSession as _, Limits, Protocol as _, Session};
 
-use super::harness::{
-    Broker, Received, bind_to_fanout, consume, declare, declare_exclusive, put_publish, short,
-    start_ok,
-};
+use super::Broker;
 use crate::connection::handshake;
+use warren_testkit::harness::{
+    Received, bind_to_fanout, consume, declare, declare_exclusive, put_publish, short, start_ok,
+};
 
 pub(super) fn close_text(methods: &[Method]) -> (u16, String) {
     match methods {

@@ -12,9 +12,9 @@ use warren_machines::auth::{
 use warren_machines::metadata::Access::{Configure, Write};
 use warren_session::session::{DriveSession as _, Phase, Protocol as _};
 
-use super::harness::{
-    Broker, TTL_MS, consume, declare, declare_exclusive, get, publishes, put_publish, remote,
-    start_ok,
+use super::Broker;
+use warren_testkit::harness::{
+    TTL_MS, consume, declare, declare_exclusive, get, publishes, put_publish, remote, start_ok,
 };
 
 /// The namesake of the local user, who may do everything.

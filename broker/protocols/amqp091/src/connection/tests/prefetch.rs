@@ -2,7 +2,8 @@
 
 use warren_codec::amqp091::Method;
 
-use super::harness::{Broker, Received, ack, consume, declare, short};
+use super::Broker;
+use warren_testkit::harness::{Received, ack, consume, declare, short};
 
 fn global_qos(prefetch_count: u16) -> Method {
     Method::BasicQos {

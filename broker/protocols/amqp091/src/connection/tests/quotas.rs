@@ -8,8 +8,9 @@ use warren_session::session::consume::ConsumeOptions;
 use warren_session::session::counts::LimitUsage;
 use warren_session::session::{Completion, DriveSession as _, Protocol as _, Session};
 
-use super::harness::{Broker, consume, declare, short, start_ok};
+use super::Broker;
 use super::lifecycle::close_text;
+use warren_testkit::harness::{consume, declare, short, start_ok};
 
 fn limits(name: &str, max: i64) -> Limits {
     [(name.to_owned(), max)].into_iter().collect()

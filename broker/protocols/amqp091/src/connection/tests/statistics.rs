@@ -6,7 +6,8 @@ use warren_directory::statistics::{ExchangeMessages, Messages, QueueReport, Sess
 use warren_replicas::queue::report::build_queue_report;
 use warren_session::session::DriveSession as _;
 
-use super::harness::{Broker, ack, consume, declare, get, put_publish, short};
+use super::Broker;
+use warren_testkit::harness::{ack, consume, declare, get, put_publish, short};
 
 fn reported(broker: &mut Broker, at: usize) -> SessionReport {
     broker.now_ms += 1_000;

@@ -2,7 +2,8 @@ use bytes::{Bytes, BytesMut};
 use warren_codec::amqp091::{Method, Properties, Table, Value};
 use warren_session::session::{DriveSession as _, Session};
 
-use super::harness::{Broker, ack, bind_to_fanout, declare, get, put_publish};
+use super::Broker;
+use warren_testkit::harness::{ack, bind_to_fanout, declare, get, put_publish};
 
 /// A client with a queue `q` and a channel in transaction mode.
 fn with_transaction(broker: &mut Broker) -> usize {

@@ -6,10 +6,10 @@ use warren_model::types::encoding::Error;
 use warren_model::types::table::DEPTH_MAX;
 use warren_model::types::{Properties, PropertySummary, peek_properties, with_headers};
 
-use super::generate::Generate;
 use super::tables::nested;
 use crate::amqp091::content::Header;
 use crate::amqp091::{ShortStr, Table, Value};
+use warren_testkit::generate::Generate;
 
 proptest! {
     #[test]

@@ -14,11 +14,11 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use warren_model::types::Properties;
 
-use super::generate::Generate;
 use crate::amqp091::content::Header;
 use crate::amqp091::frame::{self, Frame, Kind};
 use crate::amqp091::method::strategies;
 use crate::amqp091::{Method, ShortStr, Table, Value, put_method};
+use warren_testkit::generate::Generate;
 
 /// Converts a field to the corresponding type of the `amq-protocol` crate.
 trait Theirs {

@@ -4,10 +4,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
 use warren_model::types::Properties;
 
-use super::generate::Generate;
 use super::methods::any_method;
 use crate::amqp091::frame::{Error, FRAME_END, Frame, Kind, decode, put_heartbeat};
 use crate::amqp091::{put_content, put_method};
+use warren_testkit::generate::Generate;
 
 const FRAME_MAX: u32 = 4096;
 

@@ -6,9 +6,9 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use proptest::strategy::Union;
 
-use super::generate::Generate;
 use crate::amqp091::method::{ALL, Error, Method, peek_method_id, put_method, strategies};
 use crate::amqp091::{Table, Value, frame};
+use warren_testkit::generate::Generate;
 
 /// A strategy that picks any AMQP method, each with the same probability.
 pub(super) fn any_method() -> impl Strategy<Value = Method> {

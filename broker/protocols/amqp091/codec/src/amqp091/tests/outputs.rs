@@ -7,12 +7,12 @@ use proptest::prelude::*;
 use warren_model::output::{Output, Sink, ZERO_COPY_BYTES_MIN};
 use warren_model::types::Properties;
 
-use super::generate::Generate;
 use super::methods::any_method;
 use crate::amqp091::content::{Header, put_content};
 use crate::amqp091::frame::{self, Frame, Kind};
 use crate::amqp091::output::{put_deliver, put_get_ok, put_return};
 use crate::amqp091::{Method, ShortStr};
+use warren_testkit::generate::Generate;
 
 const FRAME_MAX: u32 = 8192;
 

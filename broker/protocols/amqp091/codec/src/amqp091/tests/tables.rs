@@ -6,8 +6,8 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use warren_model::types::table::{DEPTH_MAX, Error, Table, VALUES_MAX, Value};
 
-use super::generate::Generate;
 use crate::amqp091::Method;
+use warren_testkit::generate::Generate;
 
 #[track_caller]
 fn check_bytes(value: Value, expected: &[u8]) {

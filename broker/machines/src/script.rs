@@ -1,6 +1,5 @@
-//! Test cases as text files: commands, a line of dashes, and the expected effects and counts. Other
-//! paragraphs are comments. With `UPDATE_EXPECT=1` in the environment, the test writes the actual
-//! results into the files instead.
+//! Drives a machine by commands in text, and describes its effects and counts in text. The tests of
+//! this crate and of the protocols' machines are files of such commands.
 //!
 //! ```text
 //! new [OPTION]...                    creates an empty queue. Options: limit=N (delivery limit), auto-delete, quorum,
@@ -42,12 +41,8 @@
 //! snapshot                           replaces the machine by one that is restored from its snapshot
 //! leader                             prints the effects that a new leader performs
 //! ```
-//!
-//! The tests of a protocol's machine include this file too. The module above it has `Subject`,
-//! `check`, `summary`, `push_own` and `describe_own`.
-//!
-//! A session is a letter, followed by `@NODE.INCARNATION` unless that is 1.1.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use bytes::Bytes;
@@ -55,41 +50,36 @@ use warren_model::message::content::{DeliveryContent, QueueMarking};
 use warren_model::message::deduplication::{DEFAULT_KEY_HEADER, KeyCacheSettings};
 use warren_model::message::group_key::GroupBy;
 use warren_model::message::marks::{MessageName, Scope};
-use warren_proto::NodeId;
-use warren_proto::record::{BatchWriter, MessageOrigin, Publish, SessionEnd};
+use warren_proto::machine::Meta;
+use warren_proto::queue::{self, reply::Kind as ReplyKind};
+use warren_proto::record::{
+    BatchWriter, Command, MessageOrigin, NumberRange, Outcome, Publish, RemovalReason, SessionEnd,
+    SessionId,
+};
+use warren_proto::{NodeId, version};
 
-use super::*;
+use crate::base::*;
+use crate::queue_settings::DeadLetterStrategy;
 
-/// `name` is a path below `src`.
-pub(super) fn check_file(name: &str) {
-    let path = format!("{}/src/{name}", env!("CARGO_MANIFEST_DIR"));
-    let text = std::fs::read_to_string(&path).expect("the case file is there");
-    let mut world = World::new();
-    let mut actual = String::new();
-    for paragraph in text.trim_end().split("\n\n") {
-        if let Some((commands, _)) = paragraph.split_once("\n----") {
-            let result: String = commands
-                .lines()
-                .map(|command| world.perform(command))
-                .collect();
-            write!(actual, "{commands}\n----\n{result}\n").expect("a string grows");
-        } else {
-            writeln!(actual, "{paragraph}\n").expect("a string grows");
-        }
-    }
-    let actual = actual.trim_end().to_owned() + "\n";
-    if std::env::var_os("UPDATE_EXPECT").is_some() {
-        std::fs::write(path, actual).expect("the case file can be written");
-    } else {
-        assert_eq!(
-            text, actual,
-            "{name}: run with UPDATE_EXPECT=1 and look at what changed"
-        );
-    }
+/// What a kind of machine adds to the commands and to their output.
+pub trait Scripted: MessageMachine + Sized {
+    /// Panics if an invariant is broken. It is called after each command.
+    fn check_invariants(&self);
+
+    /// Adds a command that only this kind of machine knows.
+    fn push_own(batch: &mut BatchWriter, words: &[&str]);
+
+    /// Describes a reply that only this kind of machine gives.
+    fn describe_own(reply: &ReplyKind) -> Option<String>;
+
+    /// What the line of counts says about this kind of machine.
+    fn summary(&self) -> String;
 }
 
-pub(super) struct World {
-    pub(super) machine: Subject,
+/// A machine, and what the commands so far have sent to it.
+pub struct Script<M> {
+    /// The machine, for a test to look at.
+    pub machine: M,
     index: u64,
     term: u64,
     time_ms: u64,
@@ -109,7 +99,8 @@ fn session(name: &str) -> SessionId {
     }
 }
 
-pub(super) fn number<T: std::str::FromStr>(text: &str) -> T {
+/// Parses a number of a command.
+pub fn number<T: std::str::FromStr>(text: &str) -> T {
     text.parse()
         .ok()
         .unwrap_or_else(|| panic!("not a number: {text:?}"))
@@ -123,7 +114,8 @@ fn name(session: SessionId) -> String {
     }
 }
 
-pub(super) fn ranges(text: &str) -> Vec<NumberRange> {
+/// Parses message numbers such as `1-3,5`.
+pub fn ranges(text: &str) -> Vec<NumberRange> {
     let range = |range: &str| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let (first, last): (u64, u64) = (number(first), number(last));
@@ -145,7 +137,7 @@ fn expand(command: &str) -> Vec<String> {
 }
 
 /// The value of the option `key=value`.
-pub(super) fn option<T: std::str::FromStr>(words: &[&str], key: &str) -> Option<T> {
+pub fn option<T: std::str::FromStr>(words: &[&str], key: &str) -> Option<T> {
     words
         .iter()
         .find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
@@ -210,10 +202,17 @@ fn config(words: &[&str]) -> Config {
     }
 }
 
-impl World {
-    pub(super) fn new() -> Self {
+impl<M: Scripted> Default for Script<M> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<M: Scripted> Script<M> {
+    /// Begins with an empty machine that has the default settings.
+    pub fn new() -> Self {
         Self {
-            machine: Subject::new(Config::default()),
+            machine: M::new(Config::default()),
             index: 0,
             term: 1,
             time_ms: 0,
@@ -222,12 +221,13 @@ impl World {
         }
     }
 
-    pub(super) fn perform(&mut self, line: &str) -> String {
+    /// Performs one line of commands, and describes the effects and the counts.
+    pub fn perform(&mut self, line: &str) -> String {
         let words: Vec<&str> = line.split_whitespace().collect();
         match *words.as_slice() {
             ["new", ..] => {
                 *self = Self::new();
-                self.machine = Subject::new(config(&words));
+                self.machine = M::new(config(&words));
             }
             ["configure", version, ..] => {
                 let configure = config(&words).to_configure_command(number(version));
@@ -326,8 +326,8 @@ impl World {
             ["snapshot"] => {
                 let chunks = self.machine.snapshot();
                 let config = self.machine.base().declared_config.clone();
-                self.machine = Subject::restore(config, &chunks)
-                    .expect("a machine can restore its own snapshot");
+                self.machine =
+                    M::restore(config, &chunks).expect("a machine can restore its own snapshot");
                 assert_eq!(self.machine.snapshot(), chunks);
             }
             ["leader"] => self.machine.push_new_leader_effects(&mut self.effects),
@@ -356,7 +356,7 @@ impl World {
             }
             [] => panic!("an empty line among commands"),
         }
-        check(&self.machine);
+        self.machine.check_invariants();
         self.describe()
     }
 
@@ -368,7 +368,7 @@ impl World {
                 garbage.push(batch.len());
                 batch.push(&Command::Stat);
             } else {
-                push(&mut batch, command);
+                push::<M>(&mut batch, command);
             }
         }
         let mut bytes = batch.finish().to_vec();
@@ -396,11 +396,16 @@ impl World {
             match similar {
                 [first, .., last] if similar.len() > 5 => {
                     let dots = format!("... {} more ...", similar.len() - 2);
-                    writeln!(text, "{}\n{dots}\n{}", describe(first), describe(last))
-                        .expect("a string grows");
+                    writeln!(
+                        text,
+                        "{}\n{dots}\n{}",
+                        describe::<M>(first),
+                        describe::<M>(last)
+                    )
+                    .expect("a string grows");
                 }
                 _ => similar.iter().for_each(|effect| {
-                    writeln!(text, "{}", describe(effect)).expect("a string grows");
+                    writeln!(text, "{}", describe::<M>(effect)).expect("a string grows");
                 }),
             }
         }
@@ -422,14 +427,14 @@ impl World {
             None => String::new(),
             Some(due_ms) => format!(", due in {}", due_ms.saturating_sub(self.time_ms)),
         };
-        let store = summary(&self.machine);
+        let store = self.machine.summary();
         writeln!(text, "= ready {ready}, unacked {unacked}, consumers {consumers}{dead_letters}{due}{ended}{store}")
             .expect("a string grows");
         text
     }
 }
 
-fn push(batch: &mut BatchWriter, command: &str) {
+fn push<M: Scripted>(batch: &mut BatchWriter, command: &str) {
     let words: Vec<&str> = command.split_whitespace().collect();
     let flag = |name| words.contains(&name);
     let settle = |batch: &mut BatchWriter, outcome| batch.settle(outcome, &ranges(words[1]));
@@ -572,11 +577,12 @@ fn push(batch: &mut BatchWriter, command: &str) {
             session(words[1]),
             SessionEnd::Unknown,
         )),
-        _ => push_own(batch, &words),
+        _ => M::push_own(batch, &words),
     }
 }
 
-pub(super) const MESSAGE: Publish<'static> = Publish {
+/// A message without any option.
+pub const MESSAGE: Publish<'static> = Publish {
     persistent: true,
     priority: None,
     ttl_ms: None,
@@ -620,7 +626,7 @@ fn continues(a: &Effect, b: &Effect) -> bool {
     key(a, 1).is_some() && key(a, 1) == key(b, 0)
 }
 
-fn describe(effect: &Effect) -> String {
+fn describe<M: Scripted>(effect: &Effect) -> String {
     match effect {
         Effect::Applied {
             session,
@@ -638,7 +644,7 @@ fn describe(effect: &Effect) -> String {
             session,
             seq,
             reply: queue::Reply { kind: Some(kind) },
-        } if let Some(text) = describe_own(kind) => {
+        } if let Some(text) = M::describe_own(kind) => {
             format!("{} reply {seq} {text}", name(*session))
         }
         Effect::Reply {
@@ -711,7 +717,7 @@ fn describe(effect: &Effect) -> String {
 }
 
 /// Encoded properties with this deduplication key, if any.
-pub(super) fn keyed_properties(key: Option<u8>) -> Bytes {
+pub fn keyed_properties(key: Option<u8>) -> Bytes {
     let headers = key.map(|key| {
         let mut headers = warren_model::types::Table::new();
         headers.insert(
@@ -728,13 +734,13 @@ pub(super) fn keyed_properties(key: Option<u8>) -> Bytes {
 }
 
 /// The scope of the queue with this name. The queue under test is called `here`.
-pub(super) fn scope(queue: &str) -> Scope {
+pub fn scope(queue: &str) -> Scope {
     Scope::of_queue("cluster", "/", queue)
 }
 
 /// The properties with which `queue` delivers its message with this `number`, if it de-duplicates
 /// and limits its message groups.
-pub(super) fn delivered_properties(published: &[u8], queue: &str, number: u64) -> Bytes {
+pub fn delivered_properties(published: &[u8], queue: &str, number: u64) -> Bytes {
     let mut payload = bytes::BytesMut::new();
     let message = Publish {
         properties: published,
@@ -758,7 +764,8 @@ pub(super) fn delivered_properties(published: &[u8], queue: &str, number: u64) -
     content.encoded_properties().to_vec().into()
 }
 
-pub(crate) fn meta(index: u64) -> Meta {
+/// The metadata of the log entry at `index`.
+pub fn meta(index: u64) -> Meta {
     Meta {
         index,
         term: 1,

@@ -6,9 +6,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{
-    Config, Error, LogFormat, Secret, Value, sections::settings::OPTIONS, sources, values::size,
-};
+use warren_config::listeners::{Listener, named};
+use warren_config::options::Opt;
+use warren_config::{Config, DEFAULT_FILE, Error, LogFormat, Secret, Value};
+
+use crate::SCHEMA;
 
 const LONG: &str = "0123456789abcdef";
 
@@ -19,7 +21,7 @@ fn load(file: &str, env: &[(&str, &str)], args: &[&str]) -> Result<Config, Error
         .iter()
         .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
     let args = args.iter().map(OsString::from);
-    Config::load_with(args, env, |path| match path.to_str() {
+    Config::load_with(&SCHEMA, args, env, |path| match path.to_str() {
         Some("file.toml") => Ok(file.to_owned()),
         Some("secret") => Ok(format!("{LONG}\n")),
         _ => Err(io::Error::from(io::ErrorKind::NotFound)),
@@ -34,12 +36,12 @@ fn from_file(file: &str) -> Result<Config, Error> {
 fn the_default_file_is_read_if_it_exists() {
     let named = [("WARREN_CONFIG".to_owned(), "other.toml".to_owned())];
     let read = |path: &Path| match path.to_str() {
-        Some(super::DEFAULT_FILE) => Ok("node.name = \"usual\"".to_owned()),
+        Some(DEFAULT_FILE) => Ok("node.name = \"usual\"".to_owned()),
         Some("other.toml") => Ok("node.name = \"other\"".to_owned()),
         _ => Err(io::Error::from(io::ErrorKind::NotFound)),
     };
     let name = |env: &[(String, String)]| {
-        let config = Config::load_with([], env.iter().cloned(), read).expect("legal");
+        let config = Config::load_with(&SCHEMA, [], env.iter().cloned(), read).expect("legal");
         config.node.name
     };
     assert_eq!(
@@ -47,19 +49,20 @@ fn the_default_file_is_read_if_it_exists() {
         ("usual".to_owned(), "other".to_owned())
     );
     let closed = |_: &Path| Err(io::Error::from(io::ErrorKind::PermissionDenied));
-    let error = Config::load_with([], [], closed).expect_err("the file exists but cannot be read");
-    assert!(error.to_string().contains(super::DEFAULT_FILE), "{error}");
+    let error =
+        Config::load_with(&SCHEMA, [], [], closed).expect_err("the file exists but cannot be read");
+    assert!(error.to_string().contains(DEFAULT_FILE), "{error}");
 }
 
 #[test]
 fn defaults_apply_without_settings() {
     assert_eq!(
         load("", &[], &[]).expect("defaults are legal"),
-        Config::default()
+        SCHEMA.defaults()
     );
     assert_eq!(
         from_file("").expect("an empty file is legal"),
-        Config::default()
+        SCHEMA.defaults()
     );
 }
 
@@ -68,22 +71,16 @@ fn the_example_file_documents_every_option_at_its_default() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/warren.toml");
     let text = std::fs::read_to_string(path).expect("deploy/warren.toml is part of the tree");
 
-    let settings =
-        sources::file("warren.toml", &text).expect("it parses, and every key in it is known");
-    let there: BTreeSet<String> = settings
-        .iter()
-        .map(|setting| setting.option.key())
-        .collect();
-    let all: BTreeSet<String> = OPTIONS.iter().map(super::options::Opt::key).collect();
-    assert_eq!(there, all);
+    let config = from_file(&text).expect("every key in it is known, and every value fits");
+    assert_eq!(config, SCHEMA.defaults());
 
-    // Start with every field changed: ending up with the defaults then shows that the file sets
-    // every field.
-    let mut config = everything_changed();
-    for setting in &settings {
-        (setting.option.set)(&mut config, &setting.value).expect("every value fits");
+    let mut there = BTreeSet::new();
+    for (section, options) in text.parse::<toml::Table>().expect("it is TOML") {
+        let options = options.as_table().expect("it has only sections");
+        there.extend(options.keys().map(|name| format!("{section}.{name}")));
     }
-    assert_eq!(config, Config::default());
+    let all: BTreeSet<String> = SCHEMA.options().iter().map(Opt::key).collect();
+    assert_eq!(there, all);
 
     let lines: Vec<&str> = text.lines().collect();
     for (i, line) in lines
@@ -358,17 +355,9 @@ const OTHERS: &[(&str, &str)] = &[
     ("rabbitmq.leave_data_behind", "true"),
 ];
 
-pub(crate) fn protocols() -> Vec<Box<dyn crate::protocols::Section>> {
-    vec![
-        Box::<crate::mqtt::options::Mqtt>::default(),
-        Box::<crate::stomp::options::Stomp>::default(),
-        Box::<crate::stream::options::Stream>::default(),
-    ]
-}
-
 /// Every option's key with such a value. The TLS options have the same values in all sections.
 fn others() -> impl Iterator<Item = (String, &'static str)> {
-    OPTIONS.iter().map(|option| {
+    SCHEMA.options().iter().map(|option| {
         let listed = OTHERS
             .iter()
             .find(|(key, _)| *key == option.key())
@@ -392,9 +381,10 @@ fn others() -> impl Iterator<Item = (String, &'static str)> {
 }
 
 fn everything_changed() -> Config {
-    let mut config = Config::default();
+    let mut config = SCHEMA.defaults();
     for (key, text) in others() {
-        let option = OPTIONS
+        let option = SCHEMA
+            .options()
             .iter()
             .find(|option| option.key() == key)
             .expect("the table names options");
@@ -420,7 +410,7 @@ fn every_option_can_be_given_by_variable_and_by_flag() {
         .map(|(key, text)| (format!("WARREN_{}", key.to_uppercase()), (*text).to_owned()));
     let missing = |_: &Path| Err(io::Error::from(io::ErrorKind::NotFound));
     assert_eq!(
-        Config::load_with([], env, missing).expect("legal"),
+        Config::load_with(&SCHEMA, [], env, missing).expect("legal"),
         expected
     );
 
@@ -428,50 +418,9 @@ fn every_option_can_be_given_by_variable_and_by_flag() {
         .iter()
         .flat_map(|(key, text)| [format!("--{}", key.replace('_', "-")), (*text).to_owned()]);
     assert_eq!(
-        Config::load_with(args.map(OsString::from), [], missing).expect("legal"),
+        Config::load_with(&SCHEMA, args.map(OsString::from), [], missing).expect("legal"),
         expected
     );
-}
-
-#[test]
-fn values_are_parsed_by_their_type() {
-    let config = everything_changed();
-    assert_eq!(config.cluster.seeds[0].address.to_string(), "[::1]:2");
-    assert_eq!(config.cluster.seeds[0].address.host(), "::1");
-    assert_eq!(config.cluster.seeds[1].address.port(), 65535);
-    assert_eq!(
-        config
-            .amqp
-            .listen
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>(),
-        ["[::]:5671", "localhost:5673"]
-    );
-    assert_eq!(config.amqp.frame_max, 4096);
-    assert_eq!(config.users.loopback_users, ["x", "y"]);
-    assert_eq!(config.log.format, LogFormat::Json);
-    assert_eq!(config.node.data_dir, PathBuf::from("d"));
-    for (text, bytes) in [
-        ("0", 0),
-        ("1kB", 1_000),
-        ("2 MiB", 2 << 20),
-        ("50MB", 50_000_000),
-        ("1TiB", 1 << 40),
-    ] {
-        assert_eq!(size(text), Ok(bytes));
-    }
-    for text in [
-        "",
-        "x",
-        "-1",
-        "1.5GiB",
-        "1mib",
-        "9999999999TiB",
-        "99999999999999999999999",
-    ] {
-        assert!(size(text).is_err(), "{text}");
-    }
 }
 
 #[test]
@@ -712,7 +661,7 @@ fn unrelated_variables_are_ignored() {
         ("WARREN_CONFIG", ""),
         ("RABBITMQ_ERLANG_COOKIE", "c"),
     ];
-    assert_eq!(load("", &env, &[]).expect("legal"), Config::default());
+    assert_eq!(load("", &env, &[]).expect("legal"), SCHEMA.defaults());
 }
 
 #[test]
@@ -721,7 +670,7 @@ fn help_names_every_flag_and_is_no_fault() {
         panic!("--help ends the start")
     };
     assert_eq!(error.exit_code(), 0);
-    for option in OPTIONS.iter() {
+    for option in SCHEMA.options().iter() {
         assert!(
             error
                 .to_string()
@@ -765,6 +714,7 @@ fn a_secret_in_a_configuration_file_that_others_can_read_is_refused() {
             .expect("the directory can be written");
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("it is ours");
         Config::load(
+            &SCHEMA,
             [OsString::from("--config"), path.clone().into_os_string()],
             env,
         )
@@ -780,20 +730,57 @@ fn a_secret_in_a_configuration_file_that_others_can_read_is_refused() {
 }
 
 #[test]
-fn a_secret_that_others_can_read_is_refused() {
-    use std::os::unix::fs::PermissionsExt as _;
-    let path = std::env::temp_dir().join(format!("warren-secret-{}", std::process::id()));
-    std::fs::write(&path, "hush").expect("the directory can be written");
-    for (mode, is_good) in [
-        (0o600, true),
-        (0o400, true),
-        (0o640, false),
-        (0o644, false),
-        (0o602, false),
-    ] {
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("it is ours");
-        let checked = super::check_secret(&path);
-        assert_eq!(checked.is_ok(), is_good, "{mode:o}: {checked:?}");
+fn each_listener_has_names_and_settings_of_its_own() {
+    let mut config = SCHEMA.defaults();
+    config.management.proxy_protocol = true;
+    let all = config.listeners();
+    for listener in &all {
+        assert!(
+            listener
+                .names
+                .iter()
+                .all(|name| named(&all, name).map(Listener::name) == Some(listener.name()))
+        );
     }
-    std::fs::remove_file(&path).expect("it is ours");
+    let those = |has: fn(&&Listener) -> bool| {
+        all.iter()
+            .filter(has)
+            .map(Listener::name)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(those(|listener| listener.expects_proxy), ["http", "https"]);
+    assert_eq!(
+        those(|listener| listener.tls.is_some()),
+        [
+            "amqp/ssl",
+            "mqtt/ssl",
+            "https/web-mqtt",
+            "stomp/ssl",
+            "https/web-stomp",
+            "stream/ssl",
+            "https",
+            "https/prometheus"
+        ]
+    );
+}
+
+#[test]
+fn values_are_parsed_by_their_type() {
+    let config = everything_changed();
+    assert_eq!(config.cluster.seeds[0].address.to_string(), "[::1]:2");
+    assert_eq!(config.cluster.seeds[0].address.host(), "::1");
+    assert_eq!(config.cluster.seeds[1].address.port(), 65535);
+    assert_eq!(
+        config
+            .amqp
+            .listen
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>(),
+        ["[::]:5671", "localhost:5673"]
+    );
+    assert_eq!(config.amqp.frame_max, 4096);
+    assert_eq!(config.users.loopback_users, ["x", "y"]);
+    assert_eq!(config.log.format, LogFormat::Json);
+    assert_eq!(config.node.data_dir, PathBuf::from("d"));
 }

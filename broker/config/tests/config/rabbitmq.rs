@@ -6,7 +6,9 @@ use std::path::Path;
 
 use tempfile::TempDir;
 
-use crate::{Config, Error};
+use warren_config::{Config, Error};
+
+use crate::SCHEMA;
 
 /// A directory that is both `/etc/rabbitmq` and the home.
 pub(super) struct Machine {
@@ -39,7 +41,12 @@ impl Machine {
 
     pub(super) fn load(&self, args: &[&str]) -> Result<Config, Error> {
         let no_file = |_: &Path| Err(std::io::ErrorKind::NotFound.into());
-        Config::load_with(args.iter().map(OsString::from), self.env.clone(), no_file)
+        Config::load_with(
+            &SCHEMA,
+            args.iter().map(OsString::from),
+            self.env.clone(),
+            no_file,
+        )
     }
 
     /// What `--print-config` prints, or its error, without the directory's name.
@@ -168,7 +175,7 @@ fn without_settings_a_node_has_the_defaults_of_rabbitmq() {
     assert_eq!(config.cluster.listen.to_string(), "0.0.0.0:25672");
     assert_eq!(config.users.loopback_users, ["guest"]);
     assert_eq!(config.rabbitmq.found.notes, []);
-    let tool = Config::for_tool(None, machine.env, |_| {
+    let tool = Config::for_tool(&SCHEMA, None, machine.env, |_| {
         Err(std::io::ErrorKind::NotFound.into())
     });
     assert_eq!(
@@ -479,9 +486,12 @@ fn mqtt_and_stomp_listen_if_their_plugins_are_enabled() {
         let config =
             Machine::with(&[("enabled_plugins", plugins), ("rabbitmq.conf", conf)]).load(&[]);
         let listeners = config.map_err(|error| error.to_string())?.listeners();
-        let own = listeners
-            .iter()
-            .filter(|listener| matches!(listener.serves, crate::listeners::Serves::Protocol(_)));
+        let own = listeners.iter().filter(|listener| {
+            matches!(
+                listener.serves,
+                warren_config::listeners::Serves::Protocol(_)
+            )
+        });
         Ok::<Vec<u16>, String>(
             own.flat_map(|listener| &listener.addresses)
                 .map(|address| address.port())
@@ -822,7 +832,7 @@ fn only_settings_that_match_warrens_behaviour_are_not_reported() {
         .expect("valid");
     let notes = config.rabbitmq.found.notes;
     assert!(
-        matches!(&notes[..], [crate::Note::Warning(text)] if text.contains("use_colors")),
+        matches!(&notes[..], [warren_config::Note::Warning(text)] if text.contains("use_colors")),
         "{notes:?}"
     );
 }
@@ -979,13 +989,13 @@ fn the_printed_file_is_equivalent_and_has_secrets_only_on_request() {
         ("RABBITMQ_ERLANG_COOKIE", "clover"),
     ]);
     let mut expected = machine.load(&[]).expect("valid");
-    expected.rabbitmq = Config::default().rabbitmq;
+    expected.rabbitmq = SCHEMA.defaults().rabbitmq;
     let printed = machine
         .load(&["--print-config=with-secrets"])
         .expect_err("it prints")
         .to_string();
     assert_eq!(
-        Config::load_with([], [], |_| Ok(printed.clone())).expect("valid"),
+        Config::load_with(&SCHEMA, [], [], |_| Ok(printed.clone())).expect("valid"),
         expected
     );
     let printed = machine.printed("--print-config");

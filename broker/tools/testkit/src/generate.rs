@@ -4,10 +4,10 @@ use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::{Properties, ShortStr, Table, Value};
+use warren_model::types::{Properties, ShortStr, Table, Value};
 
 /// A strategy for one argument type of a method.
-pub(crate) trait Generate: Sized {
+pub trait Generate: Sized {
     fn strategy() -> BoxedStrategy<Self>;
 }
 

@@ -2,8 +2,7 @@
 //! queues, but without threads and sockets. Batches and events are only delivered when a test says
 //! so, and can be lost.
 //!
-//! `benches/cores.rs` and `tests/allocations.rs` include this file too, so it uses only what the
-//! crate exports.
+//! `P` is the connection of AMQP 0-9-1. It is a parameter, so that its own crate can test it.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -39,14 +38,12 @@ use warren_session::logins::{LoginBackends, LoginError};
 use warren_session::session::catch_up::PublishCounts;
 use warren_session::session::counts::{ConnectionCounts, LimitUsage};
 use warren_session::session::{
-    BatchSender, CheckPurpose, Completion, DriveSession as _, Effect, Endpoints, Limits,
-    Protocol as _, Session, SharedRegistries,
+    BatchSender, CheckPurpose, Completion, DriveSession as _, Effect, Endpoints, Limits, Protocol,
+    Session, SharedRegistries,
 };
 
-use crate::Connection;
-
 /// For how long the backend's grants are valid.
-pub(super) const TTL_MS: u64 = 1_000;
+pub const TTL_MS: u64 = 1_000;
 
 thread_local! {
     static WALL_MS: Cell<u64> = const { Cell::new(0) };
@@ -77,11 +74,11 @@ impl Gathered {
 
 /// Messages in transit from sessions to queues.
 #[derive(Default)]
-pub(super) struct Wire {
-    pub(super) batches: Vec<(u64, Bytes)>,
+pub struct Wire {
+    pub batches: Vec<(u64, Bytes)>,
     resyncs: Vec<(u64, Resync)>,
     /// Sending fails, as with a full peer link.
-    pub(super) is_full: bool,
+    pub is_full: bool,
 }
 
 impl BatchSender for Wire {
@@ -100,30 +97,30 @@ impl BatchSender for Wire {
 
 /// What a client receives.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Received {
+pub enum Received {
     Method(u16, Method),
     /// A method with content: its properties and body.
     Content(u16, Method, Bytes, Bytes),
     Header([u8; 8]),
 }
 
-pub(super) struct Client {
-    pub(super) core: Connection,
+pub struct Client<P> {
+    pub core: P,
     read: BytesMut,
     assembling: Option<(u16, Method, Option<Header>, BytesMut)>,
     expects_header: bool,
-    pub(super) received: Vec<Received>,
+    pub received: Vec<Received>,
     /// The client does not read its socket.
-    pub(super) is_not_reading: bool,
+    pub is_not_reading: bool,
     /// The client drops what it reads without decoding it, so that a benchmark measures only the
     /// broker.
-    pub(super) discards: bool,
+    pub discards: bool,
     /// What [`Broker::feed`] has sent and the connection has not handled yet.
     input: BytesMut,
 }
 
-impl Client {
-    pub(super) fn methods(&mut self) -> Vec<Method> {
+impl<P: Protocol> Client<P> {
+    pub fn methods(&mut self) -> Vec<Method> {
         let received = std::mem::take(&mut self.received);
         received
             .into_iter()
@@ -204,50 +201,51 @@ impl Client {
     }
 }
 
-pub(super) struct Broker {
-    pub(super) view: View,
+pub struct Broker<P> {
+    pub view: View,
     metadata: MetadataMachine,
     index: u64,
     queues: BTreeMap<u64, Log>,
-    pub(super) clients: Vec<Client>,
-    pub(super) wire: Wire,
-    pub(super) now_ms: u64,
-    pub(super) limits: Limits,
+    pub clients: Vec<Client<P>>,
+    pub wire: Wire,
+    pub now_ms: u64,
+    pub limits: Limits,
     /// Metadata changes that connections propose are held back.
-    pub(super) holds_changes: bool,
+    pub holds_changes: bool,
     held: Vec<(usize, ChannelId, Change)>,
     /// Queues whose state machine has ended are not removed from the metadata.
-    pub(super) keeps_ended_queues: bool,
+    pub keeps_ended_queues: bool,
     replies: Arc<Registry>,
     publish_counts: Arc<PublishCounts>,
     /// Direct replies in transit. [`Broker::deliver_replies`] delivers them.
-    pub(super) sent_replies: Vec<Reply>,
-    pub(super) counts: Arc<ConnectionCounts>,
+    pub sent_replies: Vec<Reply>,
+    pub counts: Arc<ConnectionCounts>,
     /// The connection and channel counts that the other nodes report.
-    pub(super) other_nodes: LimitUsage,
+    pub other_nodes: LimitUsage,
     /// Simulates a publish that is still unread in a socket, by client and queue. The broker
     /// handles it at the next `Effect::AwaitSocketReads`.
-    pub(super) unread: Option<(usize, String)>,
+    pub unread: Option<(usize, String)>,
     /// Questions to other nodes whether a requester still exists.
-    pub(super) asked_replies: Vec<(usize, ChannelId, Token)>,
+    pub asked_replies: Vec<(usize, ChannelId, Token)>,
     /// Whom the backends take any login or token for; `None`: they refuse.
-    pub(super) accepted: Option<Principal>,
+    pub accepted: Option<Principal>,
     /// What they say to any question; `None`: nothing until [`Broker::answer_with`].
-    pub(super) answer: Option<Result<(), DenialReason>>,
+    pub answer: Option<Result<(), DenialReason>>,
     unanswered: Vec<(usize, Effect)>,
     /// What they say in a review of the virtual host.
-    pub(super) admission: Result<(), DenialReason>,
+    pub admission: Result<(), DenialReason>,
     /// All else that they have answered.
-    pub(super) questions: Vec<PermissionCheck>,
+    pub questions: Vec<PermissionCheck>,
 }
 
-pub(super) const PROCESS: NodeIncarnation = NodeIncarnation {
+pub const PROCESS: NodeIncarnation = NodeIncarnation {
     node: NodeId(1),
     incarnation: 1,
 };
 
-impl Broker {
-    pub(super) fn new() -> Self {
+#[expect(clippy::new_without_default, reason = "tests name what they start")]
+impl<P: Protocol + From<Session>> Broker<P> {
+    pub fn new() -> Self {
         let mut broker = Self {
             view: View::new(),
             metadata: MetadataMachine::new(),
@@ -304,7 +302,7 @@ impl Broker {
         broker
     }
 
-    pub(super) fn permit(&mut self, configure: &str, write: &str, read: &str) {
+    pub fn permit(&mut self, configure: &str, write: &str, read: &str) {
         self.change(Change::SetPermissions(SetPermissions {
             user: "guest".into(),
             vhost: "/".into(),
@@ -315,7 +313,7 @@ impl Broker {
     }
 
     /// Applies a metadata change and its effects.
-    pub(super) fn change(&mut self, change: Change) -> Outcome {
+    pub fn change(&mut self, change: Change) -> Outcome {
         self.index += 1;
         let meta = Meta {
             index: self.index,
@@ -381,7 +379,7 @@ impl Broker {
     }
 
     /// A client that has connected and sent nothing yet.
-    pub(super) fn connect(&mut self) -> usize {
+    pub fn connect(&mut self) -> usize {
         let at = self.clients.len();
         let id = SessionId {
             node: PROCESS.node,
@@ -402,7 +400,7 @@ impl Broker {
         };
         let limits = Arc::new(self.limits.clone());
         let view = self.view.clone();
-        let core = Connection::new(Session::new(
+        let core = P::from(Session::new(
             limits,
             &neighbours,
             id,
@@ -425,12 +423,12 @@ impl Broker {
     }
 
     /// A client after connection.open-ok.
-    pub(super) fn client(&mut self) -> usize {
+    pub fn client(&mut self) -> usize {
         self.client_with(0)
     }
 
     /// A client after connection.open-ok with this heartbeat interval in seconds.
-    pub(super) fn client_with(&mut self, heartbeat: u16) -> usize {
+    pub fn client_with(&mut self, heartbeat: u16) -> usize {
         let at = self.connect();
         self.bytes(at, &frame::PROTOCOL_HEADER);
         self.send(at, 0, &start_ok("PLAIN", b"\0guest\0guest"));
@@ -458,7 +456,7 @@ impl Broker {
     }
 
     /// A client with one open channel, number 1.
-    pub(super) fn channel(&mut self) -> usize {
+    pub fn channel(&mut self) -> usize {
         let at = self.client();
         assert_eq!(
             self.call(at, 1, &Method::ChannelOpen {}),
@@ -467,7 +465,7 @@ impl Broker {
         at
     }
 
-    pub(super) fn bytes(&mut self, at: usize, bytes: &[u8]) {
+    pub fn bytes(&mut self, at: usize, bytes: &[u8]) {
         let mut input = BytesMut::from(bytes);
         let client = &mut self.clients[at];
         client.expects_header = bytes.len() == 8 && bytes != frame::PROTOCOL_HEADER;
@@ -479,7 +477,7 @@ impl Broker {
 
     /// Like [`Broker::bytes`], but for arbitrary input: passes unconsumed bytes again while the
     /// connection makes progress.
-    pub(super) fn feed(&mut self, at: usize, bytes: &[u8]) {
+    pub fn feed(&mut self, at: usize, bytes: &[u8]) {
         let mut input = std::mem::take(&mut self.clients[at].input);
         input.extend_from_slice(bytes);
         let mut read = bytes.len();
@@ -497,27 +495,20 @@ impl Broker {
         self.clients[at].input = input;
     }
 
-    pub(super) fn send(&mut self, at: usize, channel: u16, method: &Method) {
+    pub fn send(&mut self, at: usize, channel: u16, method: &Method) {
         let mut bytes = BytesMut::new();
         put_method(&mut bytes, channel, method);
         self.bytes(at, &bytes);
     }
 
     /// Sends a method and returns the methods that the client receives until the broker is idle.
-    pub(super) fn call(&mut self, at: usize, channel: u16, method: &Method) -> Vec<Method> {
+    pub fn call(&mut self, at: usize, channel: u16, method: &Method) -> Vec<Method> {
         self.clients[at].received.clear();
         self.send(at, channel, method);
         self.clients[at].methods()
     }
 
-    pub(super) fn publish(
-        &mut self,
-        at: usize,
-        channel: u16,
-        exchange: &str,
-        key: &str,
-        body: &[u8],
-    ) {
+    pub fn publish(&mut self, at: usize, channel: u16, exchange: &str, key: &str, body: &[u8]) {
         let mut bytes = BytesMut::new();
         put_publish(
             &mut bytes,
@@ -532,7 +523,7 @@ impl Broker {
     }
 
     /// Advances the time for every client.
-    pub(super) fn tick(&mut self, ms: u64) {
+    pub fn tick(&mut self, ms: u64) {
         self.now_ms += ms;
         WALL_MS.set(self.now_ms);
         for client in &mut self.clients {
@@ -544,7 +535,7 @@ impl Broker {
 
     /// Changes the leader of every queue: messages in transit are lost, and every session is
     /// notified.
-    pub(super) fn change_leaders(&mut self) {
+    pub fn change_leaders(&mut self) {
         self.wire.batches.clear();
         for client in &mut self.clients {
             client.core.begin_turn(self.now_ms);
@@ -560,12 +551,12 @@ impl Broker {
     }
 
     /// Drops the batches in transit to queues.
-    pub(super) fn lose_batches(&mut self) {
+    pub fn lose_batches(&mut self) {
         self.wire.batches.clear();
     }
 
     /// Ends every client's turn, performs effects and delivers batches until the broker is idle.
-    pub(super) fn run(&mut self) {
+    pub fn run(&mut self) {
         while self.turn() {
             if !self.deliver(|_| true) {
                 break;
@@ -574,7 +565,7 @@ impl Broker {
     }
 
     /// Ends every client's turn. Returns whether anything is in transit.
-    pub(super) fn turn(&mut self) -> bool {
+    pub fn turn(&mut self) -> bool {
         let mut again = true;
         while std::mem::take(&mut again) {
             for at in 0..self.clients.len() {
@@ -666,7 +657,7 @@ impl Broker {
     }
 
     /// Takes the user table out of the chain of backends.
-    pub(super) fn accept(&mut self, principal: Principal) {
+    pub fn accept(&mut self, principal: Principal) {
         self.limits.login_backends = Arc::new(LoginBackends {
             chain: vec![principal.authn.into()],
             ..LoginBackends::default()
@@ -675,7 +666,7 @@ impl Broker {
     }
 
     /// Answers the open questions and all later ones. The input that has waited is handled.
-    pub(super) fn answer_with(&mut self, answer: Result<(), DenialReason>) {
+    pub fn answer_with(&mut self, answer: Result<(), DenialReason>) {
         self.answer = Some(answer);
         for (at, effect) in std::mem::take(&mut self.unanswered) {
             self.perform(at, effect);
@@ -690,7 +681,7 @@ impl Broker {
     }
 
     /// Applies the metadata changes that were held back.
-    pub(super) fn apply_held_changes(&mut self) {
+    pub fn apply_held_changes(&mut self) {
         self.holds_changes = false;
         for (at, channel, change) in std::mem::take(&mut self.held) {
             self.submit(at, channel, change);
@@ -699,7 +690,7 @@ impl Broker {
     }
 
     /// Sets the cluster's alarms and notifies every connection.
-    pub(super) fn set_alarms(&mut self, active: ActiveAlarms) {
+    pub fn set_alarms(&mut self, active: ActiveAlarms) {
         for client in &mut self.clients {
             client.core.begin_turn(self.now_ms);
             client
@@ -710,7 +701,7 @@ impl Broker {
     }
 
     /// Delivers the direct replies in transit to their requesters, if these still exist.
-    pub(super) fn deliver_replies(&mut self) {
+    pub fn deliver_replies(&mut self) {
         for reply in std::mem::take(&mut self.sent_replies) {
             if let Some(accepted) = self.replies.accept_reply(reply) {
                 let core = &mut self.clients[accepted.reply.token.session.id as usize - 1].core;
@@ -724,7 +715,7 @@ impl Broker {
     }
 
     /// Answers every question to another node whether a requester exists.
-    pub(super) fn answer_replies(&mut self, exists: bool) {
+    pub fn answer_replies(&mut self, exists: bool) {
         for (at, channel, token) in std::mem::take(&mut self.asked_replies) {
             let core = &mut self.clients[at].core;
             core.begin_turn(self.now_ms);
@@ -741,7 +732,7 @@ impl Broker {
     }
 
     /// Closes a client's socket.
-    pub(super) fn lose(&mut self, at: usize) {
+    pub fn lose(&mut self, at: usize) {
         self.clients[at].core.begin_turn(self.now_ms);
         self.clients[at]
             .core
@@ -751,7 +742,7 @@ impl Broker {
 
     /// Delivers everything in transit to the queues. Each resulting event reaches its session only
     /// if `keeps` returns true for it. Returns whether any event was delivered.
-    pub(super) fn deliver(&mut self, mut keeps: impl FnMut(&Events) -> bool) -> bool {
+    pub fn deliver(&mut self, mut keeps: impl FnMut(&Events) -> bool) -> bool {
         let mut moved = false;
         for (group, batch) in std::mem::take(&mut self.wire.batches) {
             let Some(log) = self.queues.get_mut(&group) else {
@@ -836,25 +827,25 @@ impl Broker {
         moved
     }
 
-    pub(super) fn machine(&self, queue: &str) -> &QueueMachine {
+    pub fn machine(&self, queue: &str) -> &QueueMachine {
         let queue = self.view.queue("/", queue).expect("the queue is declared");
         &self.queues[&queue.group.get()].machine
     }
 
     /// Every queue's group and statistics.
-    pub(super) fn all_stats(&self) -> impl Iterator<Item = (u64, machine::Stats)> {
+    pub fn all_stats(&self) -> impl Iterator<Item = (u64, machine::Stats)> {
         self.queues
             .iter()
             .map(|(group, log)| (*group, log.machine.stats()))
     }
 
-    pub(super) fn stats(&self, queue: &str) -> machine::Stats {
+    pub fn stats(&self, queue: &str) -> machine::Stats {
         self.machine(queue).stats()
     }
 }
 
 /// Somebody with the local user's name, whose backend has to be asked for everything.
-pub(super) fn remote() -> Principal {
+pub fn remote() -> Principal {
     let backend = BackendKind::Http;
     let subject = String::new();
     let remote = ExternalAuthorization {
@@ -871,7 +862,7 @@ pub(super) fn remote() -> Principal {
     }
 }
 
-pub(super) fn start_ok(mechanism: &str, response: &[u8]) -> Method {
+pub fn start_ok(mechanism: &str, response: &[u8]) -> Method {
     let mut capabilities = Table::new();
     for name in [
         "authentication_failure_close",
@@ -893,11 +884,11 @@ pub(super) fn start_ok(mechanism: &str, response: &[u8]) -> Method {
     }
 }
 
-pub(super) fn short(text: &str) -> ShortStr {
+pub fn short(text: &str) -> ShortStr {
     ShortStr::new(text).expect("a short text")
 }
 
-pub(super) fn put_publish(
+pub fn put_publish(
     out: &mut BytesMut,
     channel: u16,
     exchange: &str,
@@ -923,7 +914,7 @@ pub(super) fn put_publish(
 }
 
 /// The frames of `count` persistent messages for a queue, on channel 1.
-pub(super) fn publishes(count: usize, queue: &str, body_len: usize) -> Vec<u8> {
+pub fn publishes(count: usize, queue: &str, body_len: usize) -> Vec<u8> {
     let properties = Properties {
         delivery_mode: Some(2),
         ..Properties::default()
@@ -941,7 +932,7 @@ pub(super) fn publishes(count: usize, queue: &str, body_len: usize) -> Vec<u8> {
     one.repeat(count)
 }
 
-pub(super) fn declare(queue: &str) -> Method {
+pub fn declare(queue: &str) -> Method {
     Method::QueueDeclare {
         queue: short(queue),
         passive: false,
@@ -953,7 +944,7 @@ pub(super) fn declare(queue: &str) -> Method {
     }
 }
 
-pub(super) fn bind_to_fanout(queue: &str) -> Method {
+pub fn bind_to_fanout(queue: &str) -> Method {
     Method::QueueBind {
         queue: short(queue),
         exchange: short("amq.fanout"),
@@ -963,7 +954,7 @@ pub(super) fn bind_to_fanout(queue: &str) -> Method {
     }
 }
 
-pub(super) fn declare_exclusive(queue: &str) -> Method {
+pub fn declare_exclusive(queue: &str) -> Method {
     Method::QueueDeclare {
         queue: short(queue),
         passive: false,
@@ -975,7 +966,7 @@ pub(super) fn declare_exclusive(queue: &str) -> Method {
     }
 }
 
-pub(super) fn consume(queue: &str, tag: &str, no_ack: bool) -> Method {
+pub fn consume(queue: &str, tag: &str, no_ack: bool) -> Method {
     Method::BasicConsume {
         queue: short(queue),
         consumer_tag: short(tag),
@@ -987,14 +978,14 @@ pub(super) fn consume(queue: &str, tag: &str, no_ack: bool) -> Method {
     }
 }
 
-pub(super) fn get(queue: &str, no_ack: bool) -> Method {
+pub fn get(queue: &str, no_ack: bool) -> Method {
     Method::BasicGet {
         queue: short(queue),
         no_ack,
     }
 }
 
-pub(super) fn ack(delivery_tag: u64) -> Method {
+pub fn ack(delivery_tag: u64) -> Method {
     Method::BasicAck {
         delivery_tag,
         multiple: false,

@@ -1,8 +1,13 @@
-//! The contract tests for every store: one function for each guarantee of [`LogStore`]. The crate
-//! `warren-store` includes this file too.
+//! The contract tests for every store: one function for each guarantee of [`LogStore`]. They run
+//! against the store in memory too, which the simulation uses.
 
-use super::bodies::{SHARED_BODY_BYTES_MIN, SharedBodyName};
-use super::*;
+use std::ops::Range;
+use warren_cluster::log::bodies::{SHARED_BODY_BYTES_MIN, SharedBodyName};
+
+use bytes::Bytes;
+use warren_cluster::GroupId;
+use warren_cluster::log::memory::MemoryStore;
+use warren_cluster::log::*;
 
 /// Creates an empty store.
 pub(crate) type Make<'a> = &'a dyn Fn() -> Box<dyn LogStore>;
@@ -659,4 +664,9 @@ fn against_model(make: Make<'_>) {
     if let Err(error) = outcome {
         panic!("{error}");
     }
+}
+
+#[test]
+fn the_store_in_memory_passes() {
+    run(&|| Box::new(MemoryStore::new().with_body_sharing(find_bodies)));
 }

@@ -1,5 +1,6 @@
-use crate::Config;
-use crate::rabbitmq::tests::Machine;
+use warren_config::Config;
+
+use crate::rabbitmq::Machine;
 
 /// In `conf`, a `~` stands for the prefix of the keys.
 fn load(backends: &str, conf: &str, terms: &str) -> Result<Config, String> {

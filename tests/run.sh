@@ -10,6 +10,7 @@
 #   operations   real nodes with damaged stores, full disks, upgrades, bridges, TLS, logins and operators' commands
 #   chaos        disk and clock faults, and partitions of five nodes in network namespaces; needs root or sudo
 #   hostile      malicious clients harm neither a node nor another client; each attack takes HOSTILE_S (2) seconds
+#   answers      each response of each HTTP route fits the OpenAPI description, and shows no other tenant
 #   console      the web console in Chromium
 #   interop      old and current clients in several languages, and other projects' own tests
 #   single       the conformance cases against a single node
@@ -41,11 +42,12 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 . "$TOP/deploy/prepare.sh"
 
 QUICK=(unit simulation conformance durability)
-LONG=(mutations operations chaos hostile console interop single seeds fuzz)
+LONG=(mutations operations chaos hostile answers console interop single seeds fuzz)
 SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image logins mqtt oracle migration upgrade soak)
 # The suites that wait for timers and disks, and those that need the machine for themselves.
 WAITING=(chaos hostile durability operations interop)
 ALONE=(strict image upgrade soak)
+JSONSCHEMA_VERSION=4.26.0
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
 [ "${1:-}" != fresh ] || exec "$TOP/tests/install/fresh.sh" "${@:2}"
@@ -281,6 +283,18 @@ mqtt() {
   live python3 -B tests/interop/mqtt/suites.py "${WARREN_TEST_MQTT%%,*}"
 }
 
+# ANSWERS_FILE: records the answers of WARREN_TEST_PROGRAM, or of this build, instead of checking them.
+answers() {
+  local venv=$CARGO_TARGET_DIR/jsonschema-$JSONSCHEMA_VERSION
+  if ! "$venv/bin/python3" -c 'import jsonschema' 2>/dev/null; then
+    python3 -m venv --clear "$venv"
+    "$venv/bin/pip" install --quiet --disable-pip-version-check "jsonschema==$JSONSCHEMA_VERSION"
+  fi
+  WARREN_BIN=$(dirname "${WARREN_TEST_PROGRAM:-$WARREN_BIN/warren}")
+  cluster_up answers
+  live "$venv/bin/python3" -B tests/answers/answers.py ${ANSWERS_FILE:+--record "$ANSWERS_FILE"}
+}
+
 console() {
   cp -r tests/console "$WORK/console"
   (cd "$WORK/console" && npm ci --no-audit --no-fund)
@@ -316,10 +330,10 @@ migration() { "${AS_ROOT[@]}" env "PATH=$PATH" "HOME=$HOME" tests/compatibility/
 
 # packages SUITE: prints the Debian packages that it needs and that are missing.
 packages() {
-  case $1 in interop | clients | console | hostile | strict | image | logins | mqtt | migration | soak) missing openssl openssl ;; esac
-  case $1 in interop | clients | chaos | hostile | strict | image | logins | mqtt | oracle | migration | soak) missing python3 python3 ;; esac
+  case $1 in interop | clients | console | hostile | answers | strict | image | logins | mqtt | migration | soak) missing openssl openssl ;; esac
+  case $1 in interop | clients | chaos | hostile | answers | strict | image | logins | mqtt | oracle | migration | soak) missing python3 python3 ;; esac
   case $1 in interop | console | image | logins) missing node nodejs; missing npm npm ;; esac
-  case $1 in interop | clients | chaos | image | logins | mqtt | oracle | migration)
+  case $1 in interop | clients | chaos | answers | image | logins | mqtt | oracle | migration)
     missing ip iproute2; python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv ;;
   esac
   case $1 in interop | clients) missing python3-config python3-dev; pkg-config --exists openssl || echo libssl-dev ;; esac

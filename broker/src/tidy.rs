@@ -443,6 +443,7 @@ fn links_in_the_documents_lead_somewhere() {
         "deploy/examples",
         "deploy/guide",
         "tests",
+        "tests/answers",
         "tests/bench",
         "tests/chaos",
         "tests/compatibility",

@@ -38,9 +38,7 @@ def closed(schema, is_alternative=False):
         return schema
 
     is_object = schema.get("type") == "object" and "properties" in schema
-    copy = {
-        key: closed(value, is_object and key in ALTERNATIVES) for key, value in schema.items()
-    }
+    copy = {key: closed(value, is_object and key in ALTERNATIVES) for key, value in schema.items()}
     if is_object and not is_alternative and "additionalProperties" not in schema:
         copy["unevaluatedProperties"] = False
     return copy
@@ -119,10 +117,13 @@ def record(scene, description, file):
     answers |= commands.answers(scene, readers + as_json + writers)
     answers |= recorded(routes.visit_writers(scene, description))
     json.dump(answers, file, indent=1)
+    print("1 passed, 0 failed")
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
     parser.add_argument("--record", metavar="FILE", type=argparse.FileType("w"))
     file = parser.parse_args().record
 

@@ -17,7 +17,9 @@ def lines():
 
 def run(words):
     command = shlex.split(os.environ["WARREN_TEST_CTL"]) + words
-    return subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False)
+    return subprocess.run(
+        command, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False
+    )
 
 
 def all_columns(words):

@@ -37,6 +37,10 @@ def texts_in(value):
     return re.findall(r'"[^"]*"', without_digits(value))
 
 
+def last_field(path):
+    return path.rsplit(".", 1)[-1]
+
+
 class Comparison:
     def __init__(self):
         # The names of the fields whose numbers vary among the recordings of one build, such as `memory`.
@@ -49,16 +53,19 @@ class Comparison:
             return
 
         alike = [value for value in before if form_of(value) == form_of(after)]
-        field = path.rsplit(".", 1)[-1]
         if isinstance(after, dict) and alike:
             yield from self.object_differences(alike, after, path)
         elif isinstance(after, list) and alike:
             yield from self.list_differences(alike, after, path)
         elif alike and not is_stable:
             if form_of(after) == "number":
-                self.varying.add(field)
-        elif not (alike and form_of(after) == "number" and field in self.varying):
+                self.varying.add(last_field(path))
+        elif not (alike and form_of(after) == "number" and self.varies(path)):
             yield path, f"{short(before[0])} -> {short(after)}"
+
+    def varies(self, path):
+        """Whether the number at `path` depends on the moment. All rates and samples do."""
+        return last_field(path) in self.varying or "_details." in path
 
     def object_differences(self, before, after, path):
         for key in dict.fromkeys([*before[0], *after]):
@@ -71,7 +78,10 @@ class Comparison:
         if len({len(one) for one in before}) > 1:
             return
         if len(after) != len(before[0]):
-            yield path, f"{len(before[0])} -> {len(after)} items: {short(before[0])} -> {short(after)}"
+            yield (
+                path,
+                f"{len(before[0])} -> {len(after)} items: {short(before[0])} -> {short(after)}",
+            )
             return
 
         if any(texts_in(one) != texts_in(before[0]) for one in before):

@@ -41,7 +41,12 @@ BODIES = {
     "/leader$": {"node": "NODE"},
     "/replay$": {"to": "queue", "queue": "dead", "limit": 1},
     "/route$": {"routing_key": "key", "properties": {"headers": {"a": 1}}},
-    "/publish$": {"routing_key": "key", "properties": {}, "payload": "eA==", "payload_encoding": "base64"},
+    "/publish$": {
+        "routing_key": "key",
+        "properties": {},
+        "payload": "eA==",
+        "payload_encoding": "base64",
+    },
     "^/queues/": {"durable": True, "arguments": {"x-queue-type": "quorum"}},
     "^/exchanges/": {"type": "topic", "durable": True},
     "^/bindings/": BINDING,
@@ -55,8 +60,14 @@ BODIES = {
 UNDO = {
     ("PUT", "/warren/nodes/{node}/drain"): ("DELETE", "/warren/nodes/NODE/drain"),
     ("POST", "/vhosts/{vhost}/deletion/protection"): ("DELETE", "/vhosts/shop/deletion/protection"),
-    ("DELETE", "/queues/quorum/{vhost}/{queue}/replicas/delete"): ("POST", "/queues/quorum/replicas/on/NODE/grow"),
-    ("DELETE", "/queues/quorum/replicas/on/{node}/shrink"): ("POST", "/queues/quorum/replicas/on/NODE/grow"),
+    ("DELETE", "/queues/quorum/{vhost}/{queue}/replicas/delete"): (
+        "POST",
+        "/queues/quorum/replicas/on/NODE/grow",
+    ),
+    ("DELETE", "/queues/quorum/replicas/on/{node}/shrink"): (
+        "POST",
+        "/queues/quorum/replicas/on/NODE/grow",
+    ),
 }
 
 
@@ -139,7 +150,9 @@ class Tour:
                 self.send("GET", route, "in another's vhost", user, {"vhost": "bank"})
         for placeholder in re.findall(r"\{(\w+)\}", route):
             for user in ("tenant", "root"):
-                self.send("GET", route, f"with no such {placeholder}", user, {placeholder: "absent"})
+                self.send(
+                    "GET", route, f"with no such {placeholder}", user, {placeholder: "absent"}
+                )
         for query in QUERIES:
             self.send("GET", route, f"?{query}", "root", query=query)
 
@@ -179,10 +192,14 @@ class Tour:
         """Brings back what a change has removed, for the next request."""
         if (method, route) in UNDO:
             undo_method, path = UNDO[method, route]
-            self.scene.api.must(undo_method, path.replace("NODE", encoded(self.scene.nodes[-1])), {})
+            self.scene.api.must(
+                undo_method, path.replace("NODE", encoded(self.scene.nodes[-1])), {}
+            )
         if method == "DELETE" and re.search("connections|mqtt", route):
             self.scene.connect_clients()
-        elif method == "DELETE" or re.search("users|permissions|policies|parameters|^/vhosts", route):
+        elif method == "DELETE" or re.search(
+            "users|permissions|policies|parameters|^/vhosts", route
+        ):
             self.scene.restore()
 
 

@@ -230,7 +230,8 @@ class Scene:
         self.connect_clients()
         for path in ("/shovels", "/federation-links"):
             self.api.wait_for(
-                path, lambda all: [one.get("state", one.get("status")) for one in all] == ["running"] * 2
+                path,
+                lambda all: [one.get("state", one.get("status")) for one in all] == ["running"] * 2,
             )
         self.api.wait_for("/queues/shop", lambda all: all and all_counted(all))
         self.link = self.api.must("GET", "/federation-links/shop")[0]["id"]

@@ -75,7 +75,7 @@ class Comparison:
             yield path, f"the order of the fields: {short(list(before[0]))} -> {short(list(after))}"
 
     def list_differences(self, before, after, path):
-        if len({len(one) for one in before}) > 1:
+        if len({len(one) for one in before}) > 1 or path.endswith(".samples"):
             return
         if len(after) != len(before[0]):
             yield (

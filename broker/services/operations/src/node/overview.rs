@@ -114,9 +114,9 @@ pub struct OverviewListener {
     pub tls: bool,
 }
 
-impl From<ListenerRow> for OverviewListener {
-    fn from(listener: ListenerRow) -> Self {
-        let kind = warren_config::listeners::named(&listener.protocol);
+impl OverviewListener {
+    fn of(broker: &Broker, listener: ListenerRow) -> Self {
+        let kind = broker.listeners.kind(&listener.protocol);
         Self {
             tls: kind.is_some_and(|kind| kind.tls.is_some()),
             node: listener.node,
@@ -186,7 +186,10 @@ impl Operation for ShowOverview {
                 .collect();
             overview.node = Some(broker.own_name().to_owned());
             overview.contexts = Some(web_contexts(&listeners));
-            overview.listeners = Some(listeners.into_iter().map(Into::into).collect());
+            let shown = listeners
+                .into_iter()
+                .map(|listener| OverviewListener::of(broker, listener));
+            overview.listeners = Some(shown.collect());
         }
         Ok(overview)
     }

@@ -3,7 +3,6 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use warren_api::{Access, Caller, Effect, Failure, Handlers, Operation, Scope};
-use warren_config::listeners;
 
 use super::{HealthReport, check_metadata};
 use crate::node::certificates;
@@ -233,7 +232,10 @@ impl Operation for CheckProtocolListeners {
         let mut missing = Vec::new();
         for wanted in self.protocols.split(',').map(str::trim) {
             let lowercase = wanted.to_lowercase();
-            if !active.iter().any(|name| name == listed_name(&lowercase)) {
+            if !active
+                .iter()
+                .any(|name| name == listed_name(broker, &lowercase))
+            {
                 missing.push(wanted.to_owned());
             }
         }
@@ -253,10 +255,13 @@ impl Operation for CheckProtocolListeners {
 }
 
 /// The name that listings have for a protocol, given one of RabbitMQ's aliases.
-fn listed_name(alias: &str) -> &str {
+fn listed_name<'a>(broker: &Broker, alias: &'a str) -> &'a str {
     match alias {
         "amqp0.8" | "amqp0.9" => "amqp",
-        other => listeners::named(other).map_or(other, |listener| listener.name()),
+        other => broker
+            .listeners
+            .kind(other)
+            .map_or(other, |listener| listener.name()),
     }
 }
 

@@ -1,16 +1,6 @@
-//! The columns that the command line offers for queues and clients, in their order and separated by
-//! spaces. A node writes these rows in `queues.rs`, `clients.rs` and `sessions.rs` of the crate
+//! The columns that the command line offers for clients, in their order and separated by
+//! spaces. A node writes these rows in `clients.rs` and `sessions.rs` of the crate
 //! `warren_operations`.
-
-pub const QUEUES: &str = "name durable auto_delete exclusive arguments type policy operator_policy \
-    effective_policy_definition pid owner_pid exclusive_consumer_pid exclusive_consumer_tag messages_ready \
-    messages_unacknowledged messages_delayed messages_dlx messages messages_persistent messages_ram \
-    messages_ready_ram messages_unacknowledged_ram message_bytes message_bytes_ready message_bytes_unacknowledged \
-    message_bytes_persistent message_bytes_ram head_message_timestamp disk_reads disk_writes consumers \
-    consumer_utilisation consumer_capacity memory state crash_reason leader members online mirror_pids \
-    synchronised_mirror_pids slave_pids synchronised_slave_pids delivery_limit counts_from balance message_groups";
-
-pub const UNRESPONSIVE_QUEUES: &str = "name durable auto_delete arguments pid";
 
 // LEGACY: the rows in `warren_operations::clients` have the lists below as their `COLUMNS`.
 pub const CONSUMERS: &str = "queue_name channel_pid consumer_tag ack_required prefetch_count active \

@@ -6,8 +6,13 @@ use std::cmp::Ordering;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Map, Value};
+use warren_model::pattern::Pattern;
 
-use crate::{Scope, json};
+use self::selection::Selected;
+use crate::pacing::{matching, try_match};
+use crate::{Failure, Scope, json};
+
+mod selection;
 
 /// An item of a reply that is a `Vec`.
 pub trait Row: Serialize + JsonSchema + 'static {
@@ -31,7 +36,8 @@ pub trait RowSource: 'static {
     /// Whose row this is: a virtual host's, or the cluster's.
     fn scope(&self, index: usize) -> Scope<'_>;
 
-    /// Builds a row. It may leave out fields that are not among the `wanted` ones.
+    /// Builds a row. Fields that are not among the `wanted` ones are not sent, so it need not compute
+    /// them.
     fn row(&self, index: usize, wanted: &Columns) -> Self::Row<'_>;
 
     /// The value of the field at `path`, if it can be told without building the row.
@@ -74,8 +80,17 @@ impl<S: RowSource> Listing<S> {
     }
 
     pub(crate) fn retain(&mut self, is_visible: &dyn Fn(Scope<'_>) -> bool) {
-        self.visible
-            .retain(|index| is_visible(self.source.scope(*index)));
+        // The rows of one scope usually follow each other, and share one decision.
+        let mut last_scope = None;
+        let mut is_last_visible = false;
+        self.visible.retain(|index| {
+            let scope = self.source.scope(*index);
+            if last_scope != Some(scope) {
+                last_scope = Some(scope);
+                is_last_visible = is_visible(scope);
+            }
+            is_last_visible
+        });
     }
 
     /// Builds the rows, with all their fields.
@@ -137,7 +152,12 @@ impl<S: RowSource> JsonSource for S {
     }
 
     fn json(&self, index: usize, wanted: &Columns) -> String {
-        json::write(&self.row(index, wanted))
+        let row = self.row(index, wanted);
+        if wanted.is_all() {
+            json::write(&row)
+        } else {
+            json::write(&Selected { row, wanted })
+        }
     }
 
     fn sort_key(&self, index: usize, path: &[String]) -> Option<SortKey> {
@@ -179,12 +199,16 @@ impl Columns {
 
     /// Whether the top-level field `name`, or a part of it, is wanted.
     pub fn has(&self, name: &str) -> bool {
+        self.has_bytes(name.as_bytes())
+    }
+
+    fn has_bytes(&self, name: &[u8]) -> bool {
         let Some(paths) = &self.0 else {
             return true;
         };
         paths
             .iter()
-            .any(|path| path.first().is_some_and(|first| first == name))
+            .any(|path| path.first().is_some_and(|first| first.as_bytes() == name))
     }
 
     /// The row without the fields that are not wanted.
@@ -220,6 +244,37 @@ fn insert_at(object: &mut Map<String, Value>, path: &[String], value: Value) {
                 insert_at(inner, rest, value);
             }
         }
+    }
+}
+
+/// Selects rows by a part of their names, in upper or lower case.
+#[derive(Clone, Debug)]
+pub struct NameFilter {
+    pub text: String,
+    /// Whether the text is a regular expression.
+    pub is_regex: bool,
+}
+
+impl NameFilter {
+    /// Keeps the items whose names match.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the regular expression is invalid, or takes too long.
+    pub async fn select<'a, T: Copy>(
+        &self,
+        mut items: Vec<T>,
+        name_of: impl Fn(T) -> &'a str,
+    ) -> Result<Vec<T>, Failure> {
+        if !self.is_regex {
+            let text = self.text.to_lowercase();
+            items.retain(|item| name_of(*item).to_lowercase().contains(&text));
+            return Ok(items);
+        }
+
+        let pattern = Pattern::new(&format!("(?i){}", self.text))
+            .map_err(|error| Failure::invalid(format!("name is no regular expression: {error}")))?;
+        matching("name", items, |item| try_match(&pattern, name_of(*item))).await
     }
 }
 

@@ -10,13 +10,8 @@ use super::{Cause, Failure, Request};
 
 /// A field is a text, unless it has a type. Those in brackets are optional. The command line adds
 /// `vhost` to most verbs.
-fn signature(verb: &str) -> Option<&'static str> {
-    Some(match verb {
-        "delete_queue" => "vhost queue [if_empty:boolean] [if_unused:boolean] [force:boolean]",
-        "purge_queue" => "vhost queue [message_group]",
-        "discard_ended_queue" => "vhost id",
-        _ => return None,
-    })
+fn signature(_verb: &str) -> Option<&'static str> {
+    None
 }
 
 fn type_of(value: &Value) -> &'static str {
@@ -62,37 +57,5 @@ impl Request {
             }
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_destructive_verb_names_the_field_that_is_wrong() {
-        let delete = || {
-            Request::new("delete_queue")
-                .with("vhost", "/")
-                .with("queue", "q")
-        };
-        assert!(delete().with("if_empty", true).check().is_ok());
-        assert!(
-            Request::new("list_queues")
-                .with("newer", true)
-                .check()
-                .is_ok()
-        );
-        for (request, expected) in [
-            (delete().with("if_emty", true), "unknown field 'if_emty'"),
-            (
-                delete().with("if_empty", "true"),
-                "'if_empty' must be a boolean, not a text",
-            ),
-            (delete().with("queue", Value::Null), "'queue' is missing"),
-        ] {
-            let text = request.check().expect_err(expected).text;
-            assert!(text.contains(expected), "{text}");
-        }
     }
 }

@@ -45,32 +45,6 @@ fn rows_of_another_version_are_read() {
 }
 
 #[test]
-fn columns_have_rabbitmqctls_names() {
-    let columns: Vec<String> = listed::QUEUES.split(' ').map(str::to_owned).collect();
-    for name in [
-        "name",
-        "type",
-        "messages",
-        "messages_ready",
-        "messages_unacknowledged",
-        "policy",
-        "leader",
-        "online",
-    ] {
-        assert!(columns.iter().any(|column| column == name), "{name}");
-    }
-    // All of rabbitmqctl's columns.
-    let all = "arguments auto_delete consumer_capacity consumer_utilisation consumers disk_reads disk_writes durable \
-        effective_policy_definition exclusive exclusive_consumer_pid exclusive_consumer_tag head_message_timestamp leader \
-        members memory message_bytes message_bytes_persistent message_bytes_ram message_bytes_ready \
-        message_bytes_unacknowledged messages messages_persistent messages_ram messages_ready messages_ready_ram \
-        messages_unacknowledged messages_unacknowledged_ram name online operator_policy owner_pid pid policy state type";
-    for name in all.split_whitespace() {
-        assert!(columns.iter().any(|column| column == name), "{name}");
-    }
-}
-
-#[test]
 fn arguments_keep_their_types() {
     let name = |text| ShortStr::new(text).expect("short");
     let table = Table(vec![

@@ -1,8 +1,9 @@
 //! The output of commands whose request has succeeded.
 
 use serde_json::{Value, json};
-use warren_api::{Cause, FindingRow, Request, Severity};
+use warren_api::{Cause, Request};
 use warren_machines::auth::{HashAlgorithm, PasswordHash};
+use warren_operations::findings::{FindingRow, Severity};
 
 use super::checks::CheckResult;
 use super::format::{Columns, Style, entries, items, line, plain, text, texts};

@@ -4,7 +4,7 @@ use hyper::Method;
 pub use warren_api::Access;
 use warren_api::{Caller, Details, Failure, Scope};
 use warren_machines::auth::{HttpCaller, PermissionCheck};
-use warren_machines::metadata::{self, Catalog};
+use warren_machines::metadata::Catalog;
 
 use super::Api;
 use super::request::Call;
@@ -71,20 +71,6 @@ impl Api {
     }
 
     // LEGACY: all below goes. Operations use `Caller` and `Authority`.
-    pub(super) async fn check_read(
-        &self,
-        user: &HttpCaller,
-        vhost: &str,
-        queue: &str,
-    ) -> Result<(), Response> {
-        self.check_all(
-            user,
-            vhost,
-            &[PermissionCheck::Queue(metadata::Access::Read, queue)],
-        )
-        .await
-    }
-
     pub async fn check_all(
         &self,
         user: &HttpCaller,

@@ -1,4 +1,4 @@
-//! Short-lived caches of queries and responses that take a pass over many queues, so that ten
+//! Short-lived caches of responses that take a pass over many queues, so that ten
 //! monitors cost little more than one. Requests that arrive during such a pass wait for its result.
 
 use std::cell::RefCell;
@@ -8,11 +8,10 @@ use std::rc::Rc;
 use bytes::Bytes;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Duration, Instant};
-use warren_operations::cache::CachedQuery;
 
 use super::body::{self, ChunkSink};
 use super::response::{Handled, Response};
-use super::{console, metrics, queues};
+use super::{metrics, queues};
 
 /// Responses about at most this many queues are cheap, and are not cached.
 pub(super) const UNCACHED_QUEUES_MAX: usize = 500;
@@ -22,7 +21,6 @@ const LIFETIME: Duration = Duration::from_millis(4_750);
 const ENTRIES_MAX: usize = 16;
 
 pub(super) struct Caches {
-    pub(super) console: std::sync::Arc<CachedQuery<console::queues::Snapshot>>,
     pub(super) queue_lists: Cache<queues::ListKey>,
     pub(super) scrapes: Cache<metrics::ScrapeKey>,
     /// Lets only one Prometheus scrape of many queues be rendered at a time: each takes memory, and
@@ -31,10 +29,8 @@ pub(super) struct Caches {
 }
 
 impl Caches {
-    pub(super) fn new(broker: &warren_operations::Broker) -> Self {
-        let changes = broker.caches.changes().clone();
+    pub(super) fn new() -> Self {
         Self {
-            console: CachedQuery::new(changes, console::queues::Snapshot::lifetime),
             queue_lists: Cache::new(),
             scrapes: Cache::new(),
             scraping: Mutex::new(()),

@@ -16,10 +16,6 @@ use sha2::{Digest as _, Sha256};
 use super::body::{StaticBody, listed};
 use super::response::Response;
 
-pub mod messages;
-pub(super) mod queues;
-pub(super) mod search;
-
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
     manifest-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 

@@ -85,7 +85,7 @@ impl Api {
     ) -> Self {
         let rules = config.management.rules.clone();
         Self {
-            caches: Caches::new(&broker),
+            caches: Caches::new(),
             broker,
             path_prefix: config.management.path_prefix.clone(),
             remote_budget: Budget::new(rules.body_size_max),

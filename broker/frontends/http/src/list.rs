@@ -4,15 +4,13 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::{Map, Value, json};
-use warren_api::listing::Rows;
+use serde_json::Value;
 pub(super) use warren_api::listing::sorted;
-pub(super) use warren_api::pacing::{Slice, matching, try_match};
+use warren_api::listing::{NameFilter, Rows};
+pub(super) use warren_api::pacing::Slice;
 pub(super) use warren_api::{Columns, SortKey as Key};
-use warren_model::pattern::Pattern;
 
 use super::body::CHUNK_LEN;
-use super::objects::fields;
 use super::request::Call;
 use super::response::{Handled, Response};
 
@@ -113,25 +111,13 @@ fn page(call: &Call) -> Result<Option<Page>, Response> {
     }
 }
 
-/// Keeps the positions of the rows that match the parameters `name` and `use_regex`, ignoring case.
-pub(super) async fn search(
-    call: &Call,
-    mut items: Vec<usize>,
-    name: Names<'_, '_>,
-) -> Result<Vec<usize>, Response> {
-    let Some(wanted) = call.query("name").filter(|wanted| !wanted.is_empty()) else {
-        return Ok(items);
-    };
-    if !call.is_set("use_regex") {
-        let lower = wanted.to_lowercase();
-        items.retain(|item| name(*item).to_lowercase().contains(&lower));
-        return Ok(items);
-    }
-    let pattern = Pattern::new(&format!("(?i){wanted}"));
-    let pattern = pattern.map_err(|error| {
-        Response::bad_request(format!("name is no regular expression: {error}"))
-    })?;
-    Ok(matching("name", items, |item| try_match(&pattern, name(*item))).await?)
+/// The filter in the parameters `name` and `use_regex`, which applies only to a page.
+pub(super) fn name_filter(call: &Call) -> Option<NameFilter> {
+    let text = call.query("name").filter(|text| !text.is_empty())?;
+    Some(NameFilter {
+        text: text.to_owned(),
+        is_regex: call.is_set("use_regex"),
+    })
 }
 
 /// Responds with the rows that the query selects, sorted and paginated as it says.
@@ -182,8 +168,10 @@ pub(super) async fn answer_sorted(
 ) -> Handled {
     let page = page(call)?;
     let mut items = Vec::from_iter(0..total);
-    if page.is_some() {
-        items = search(call, items, name).await?;
+    if page.is_some()
+        && let Some(filter) = name_filter(call)
+    {
+        items = filter.select(items, name).await?;
     }
     let is_reversed = call.is_set("sort_reverse");
     match call.query("sort").filter(|sort| !sort.is_empty()) {
@@ -259,34 +247,6 @@ pub(super) async fn document_with_rows(
     let mut text = rows(call, head.into_bytes(), &positions, &Columns::ALL, &render).await;
     text.push(b'}');
     Response::text(text)
-}
-
-/// Responds with one object whose last field, `field`, is a list of `items` that may be long.
-pub(super) async fn answer_nested<T>(
-    call: &Call,
-    mut object: Map<String, Value>,
-    field: &str,
-    items: &[T],
-    row: impl Fn(&T) -> Value,
-) -> Handled {
-    object.insert(field.to_owned(), json!([]));
-    let mut object = fields(call.columns().select(Value::Object(object)));
-    let is_wanted = object.shift_remove(field).is_some();
-    let comma = if object.is_empty() { "" } else { "," };
-    let mut head = Value::Object(object).to_string();
-    if !is_wanted {
-        return Ok(Response::text(head));
-    }
-    // Remove the closing brace.
-    head.pop();
-    let head = format!(r#"{head}{comma}"{field}":"#);
-    let all = Vec::from_iter(0..items.len());
-    let mut text = rows(call, head.into_bytes(), &all, &Columns::ALL, &|at, _| {
-        Row::Value(row(&items[at]))
-    })
-    .await;
-    text.push(b'}');
-    Ok(Response::text(text))
 }
 
 /// Appends the rows to `text` as a JSON array and streams full chunks. Returns the unsent

@@ -462,7 +462,7 @@ impl Api {
         }
 
         let mut fields = body_fields(form, call)?;
-        fields.extend(query_fields(form, call));
+        fields.extend(query_fields(form, call)?);
         for (key, name) in &call.names {
             let is_required = form.field(key).is_some_and(|field| field.is_required);
             let is_exchange = matches!(*key, "exchange" | "source");
@@ -546,7 +546,7 @@ impl Taken {
     }
 }
 
-fn query_fields(form: &Form, call: &Call) -> Map<String, Value> {
+fn query_fields(form: &Form, call: &Call) -> Result<Map<String, Value>, Response> {
     let mut fields = Map::new();
     for Parameter { key, field } in call
         .options
@@ -560,11 +560,16 @@ fn query_fields(form: &Form, call: &Call) -> Map<String, Value> {
             FieldKind::Flag => call.is_set(key).into(),
             // A form sends an empty text for an input that is left blank.
             FieldKind::Integer if text.is_empty() => continue,
+            FieldKind::Integer => {
+                let invalid =
+                    |_| Response::bad_request(format!("{key} must be a number, not {text}"));
+                text.parse::<u64>().map_err(invalid)?.into()
+            }
             _ => text.into(),
         };
         fields.insert(field.name.clone(), value);
     }
-    fields
+    Ok(fields)
 }
 
 fn body_fields(form: &Form, call: &Call) -> Result<Map<String, Value>, Response> {

@@ -82,13 +82,9 @@ impl Route {
         if self.method != Method::DELETE && !self.path.ends_with("/replay") {
             return None;
         }
-        if let Taken::Named(names) = self.options.query {
-            return Some(names);
-        }
-        match self.path {
-            // LEGACY: this goes with the macro `routes!`.
-            "/queues/{vhost}/{queue}" => Some(&["if-empty", "if-unused"]),
-            _ => Some(&[]),
+        match self.options.query {
+            Taken::Named(names) => Some(names),
+            Taken::Nothing | Taken::Remaining => Some(&[]),
         }
     }
 

@@ -9,7 +9,7 @@ use tokio::time::{Duration, Instant};
 use warren_directory::contain::catch_future_panic;
 
 use crate::NodeFacts;
-use crate::queues::row::Replicas;
+use crate::cluster::replicas::ReplicasByGroup;
 use crate::statistics::Reported;
 
 /// A query's result is kept for this multiple of the query's duration, up to [`AGE_MAX`], so that a
@@ -24,7 +24,7 @@ pub struct Caches {
     /// The nodes' status, for the listeners in the overview. Cached, because collecting it reads
     /// files in `/proc`.
     pub node_facts: Arc<CachedQuery<Vec<NodeFacts>>>,
-    pub(crate) replicas: Arc<CachedQuery<Replicas>>,
+    pub(crate) replicas: Arc<CachedQuery<ReplicasByGroup>>,
     pub(crate) leaders: Arc<CachedQuery<Reported>>,
     changes: ChangeCount,
 }

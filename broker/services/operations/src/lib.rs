@@ -18,6 +18,7 @@ pub mod cluster_port;
 pub mod definitions;
 pub mod dispatch;
 pub mod events;
+pub mod findings;
 pub mod local;
 pub mod messages;
 pub mod node;
@@ -26,6 +27,7 @@ pub mod peers;
 pub mod protocols;
 pub mod queues;
 pub mod rules;
+pub mod search;
 pub mod statistics;
 pub mod topology;
 pub mod user_sessions;
@@ -47,19 +49,16 @@ pub fn register(handlers: &mut Handlers, broker: &Broker) {
     node::register(handlers, broker);
     protocols::register(handlers, broker);
     queues::register(handlers, broker);
+    search::register(handlers, broker);
     statistics::register(handlers, broker);
     topology::register(handlers, broker);
 }
 
 // LEGACY: all below goes. Import these from where they are defined.
 pub use cluster::members::leader_of;
-use cluster::partitions::Partitions;
-use cluster::votes::Votes;
 pub use cluster_port::send_rows;
 pub use node::facts::NodeFacts;
-use peers::NODES_TIMEOUT;
 pub use statistics::Reported;
-use warren_api::caller::author;
 use warren_api::json::write as json;
 pub use warren_api::time::utc;
 use warren_api::{Failure, Rows};

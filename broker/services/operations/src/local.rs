@@ -1,12 +1,8 @@
 //! Queries for this node's local state: the replicas it runs and the connections it serves.
 
+use crate::Broker;
 use serde::{Deserialize, Serialize};
 pub use warren_directory::directory::Replica;
-use warren_machines::queue::MessageGroupList;
-use warren_proto::GroupId;
-
-use crate::protocols;
-use crate::{Broker, json};
 
 // LEGACY: import these from `cluster::replicas`.
 #[allow(unused_imports, reason = "legacy")]
@@ -17,19 +13,8 @@ pub(crate) use crate::cluster::replicas::{
 /// A question from one node to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Question {
-    /// Asks for the largest message groups of a queue: one row if the node leads it.
-    MessageGroups { group: GroupId, count: usize },
-}
+pub(crate) enum Question {}
 
-pub(crate) async fn answer_locally(broker: &Broker, question: &Question) -> Vec<String> {
-    match question {
-        Question::MessageGroups { group, count } => {
-            protocols::query_here::<MessageGroupList>(broker, *group, count)
-                .await
-                .iter()
-                .map(json)
-                .collect()
-        }
-    }
+pub(crate) async fn answer_locally(_: &Broker, question: &Question) -> Vec<String> {
+    match *question {}
 }

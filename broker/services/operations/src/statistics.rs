@@ -18,10 +18,9 @@ use warren_directory::statistics::{
 use warren_machines::metadata::Queue;
 
 use crate::Broker;
-use crate::cluster::replicas;
+use crate::cluster::replicas::{self, ReplicasByGroup};
 use crate::node::facts;
 use crate::peers::{self, Patience};
-use crate::queues::row::Replicas;
 
 mod queue_totals;
 mod shown;
@@ -228,7 +227,7 @@ pub async fn replicas_of(
     queues: &[&Arc<Queue>],
     leaders: &Reported,
     needs_query: fn(&Queue) -> bool,
-) -> Arc<Replicas> {
+) -> Arc<ReplicasByGroup> {
     let mut asked = Vec::new();
     for queue in queues {
         let report = leaders.get(&queue.group);
@@ -245,7 +244,7 @@ pub async fn replicas_of(
 
 /// Queries the replicas of `asked`, or those of all queues if the cluster has few, which is
 /// cheap.
-pub async fn query_replicas(broker: &Broker, asked: Vec<GroupId>) -> Arc<Replicas> {
+pub async fn query_replicas(broker: &Broker, asked: Vec<GroupId>) -> Arc<ReplicasByGroup> {
     let has_few_queues = broker.catalog().all_queues().nth(QUERIED_MAX).is_none();
     if has_few_queues {
         let query = replicas::replicas(broker, Vec::new(), false);

@@ -11,7 +11,7 @@ use warren_model::message::InvalidProperties;
 use warren_model::types::{ShortStr, Table};
 use warren_net::listener::InternalSessions;
 use warren_session::internal::Client;
-use warren_session::session::{Limits, Reason, Refusal, Request};
+use warren_session::session::{Answer, Limits, Reason, Refusal, Request};
 
 use crate::Broker;
 
@@ -76,11 +76,22 @@ pub async fn execute(
     vhost: &str,
     request: Request<'_>,
 ) -> Result<(), Failure> {
+    ask(broker, caller, vhost, request).await?;
+    Ok(())
+}
+
+/// Executes one request in a session of the caller's user, and returns the session's answer.
+pub(crate) async fn ask(
+    broker: &Broker,
+    caller: &Caller,
+    vhost: &str,
+    request: Request<'_>,
+) -> Result<Answer, Failure> {
     let mut client = open(broker, caller, vhost).await.map_err(failure_of)?;
-    client.request(request).await.map_err(failure_of)?;
+    let answer = client.request(request).await.map_err(failure_of)?;
     client.close().await.map_err(failure_of)?;
     broker.caches.invalidate();
-    Ok(())
+    Ok(answer)
 }
 
 /// What the caller is told about a session's refusal.

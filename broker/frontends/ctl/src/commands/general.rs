@@ -4,6 +4,7 @@ use clap::{ArgAction, value_parser};
 use schemars::JsonSchema;
 use warren_api::{Cause, ColumnNames as _, Form, listed};
 use warren_operations::cluster::flags::FeatureFlag;
+use warren_operations::queues::columns::QueueColumn;
 use warren_operations::topology::bindings::listing::ListedBinding;
 use warren_operations::topology::exchanges::listing::ListedExchange;
 use warren_operations::topology::vhosts::listing::ListedVhost;
@@ -118,7 +119,7 @@ pub(super) fn commands() -> Vec<Command> {
             .arg("--offline", "Only queues that have no leader")
             .arg("--local", "Only queues whose leader is on the target node")
             .banner("Timeout: {timeout}.0 seconds ...\nListing queues for vhost {vhost} ...")
-            .columns("name messages", || listed::names(listed::QUEUES))
+            .columns("name messages", QueueColumn::names)
             .output(output::queues),
         command("list_exchanges", "Exchanges [default columns: name type]")
             .banner("Listing exchanges for vhost {vhost} ...")

@@ -2,8 +2,9 @@
 //! rabbitmq-upgrade.
 
 use clap::{Arg, ArgAction, value_parser};
-use warren_api::{Cause, listed};
+use warren_api::{Cause, ColumnNames as _};
 use warren_config::rabbitmq_size;
+use warren_operations::queues::listing::UnresponsiveQueueRow;
 
 use crate::command::{Command, LONG_TIMEOUT_S, TIMEOUT_S, arg, command};
 use crate::format::line;
@@ -316,7 +317,7 @@ pub(super) fn one_node() -> Vec<Command> {
             Ok(())
         })
         .banner("Listing unresponsive queues for vhost {vhost} ...")
-        .columns("name", || listed::names(listed::UNRESPONSIVE_QUEUES)),
+        .columns("name", UnresponsiveQueueRow::columns),
     ]
 }
 

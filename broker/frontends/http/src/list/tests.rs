@@ -1,7 +1,10 @@
+use std::cell::Cell;
 use std::net::IpAddr;
+use std::rc::Rc;
 
 use futures_util::FutureExt as _;
 use serde_json::json;
+use warren_api::{Listing, RowSource, Scope};
 
 use super::super::request::parameters;
 use super::*;
@@ -132,25 +135,58 @@ fn wrong_pages_and_expressions_are_refused() {
     }
 }
 
+/// Two rows of this length, which count how often they are built.
+struct Texts {
+    len: usize,
+    built: Rc<Cell<usize>>,
+}
+
+impl RowSource for Texts {
+    type Row<'a> = String;
+
+    fn row_count(&self) -> usize {
+        2
+    }
+
+    fn name(&self, _: usize) -> &str {
+        ""
+    }
+
+    fn scope(&self, _: usize) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn row(&self, _: usize, _: &Columns) -> String {
+        self.built.set(self.built.get() + 1);
+        "x".repeat(self.len)
+    }
+}
+
 #[test]
 fn a_nested_list_is_rendered_row_by_row() {
+    let document = json!({"list": [], "name": "q"});
+    let built = Rc::new(Cell::new(0));
+    let texts = |len| {
+        let built = built.clone();
+        Listing::new(Texts { len, built }).into_rows()
+    };
+
     for (query, expected) in [
-        ("", r#"{"name":"q","list":[1,2]}"#),
-        ("columns=list", r#"{"list":[1,2]}"#),
+        ("", r#"{"name":"q","list":["x","x"]}"#),
+        ("columns=list", r#"{"list":["x","x"]}"#),
         ("columns=name", r#"{"name":"q"}"#),
     ] {
-        let (call, object) = (call(query), fields(json!({"name": "q"})));
-        let answered = finish(answer_nested(&call, object, "list", &[1, 2], |item| {
-            json!(item)
-        }));
-        assert_eq!(answered.expect("no error").body, expected);
+        let answered = finish(document_with_rows(
+            &call(query),
+            &document,
+            "list",
+            &texts(1),
+        ));
+        assert_eq!(answered.body, expected);
     }
-    let rendered = std::cell::Cell::new(0);
-    let row = |_: &u8| {
-        rendered.set(rendered.get() + 1);
-        Value::from("x".repeat(CHUNK_LEN))
-    };
-    let unread = answer_nested(&call(""), Map::new(), "list", &[0; 10], row).now_or_never();
+
+    built.set(0);
+    let unread = document_with_rows(&call(""), &document, "list", &texts(CHUNK_LEN)).now_or_never();
     assert!(unread.is_none());
-    assert_eq!(rendered.get(), 1);
+    assert_eq!(built.get(), 1);
 }

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use warren_api::FindingRow;
+use warren_operations::findings::FindingRow;
 use warren_operations::statistics::SampleParameters;
 use warren_operations::topology::bindings::listing::{
     DescribeBinding, DescribeBindings, DescribeBindingsBetween, DescribeBindingsFromExchange,

@@ -1,196 +1,297 @@
 //! The command line's listings of queues.
 
-use std::time::Duration;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use futures_util::future::join;
-use serde_json::{Value, json};
-use warren_api::{Arguments, Request};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::Value;
+use tokio::time::{Duration, Instant};
+use warren_api::{
+    Access, Arguments, Caller, Columns, Effect, Failure, Handlers, Listing, Operation, Row,
+    RowSource, Scope,
+};
 use warren_cluster::NodeId;
+use warren_machines::metadata::Queue;
 
-use crate::clients;
-use crate::clients::pid;
-use crate::cluster::listings;
-use crate::cluster::members::counted_by;
-use crate::cluster::partitions;
-use crate::node;
-use crate::queues::row::{DETAIL_FIELDS, Extent, Nodes, QueueRow};
-use crate::{Broker, NODES_TIMEOUT, Rows};
+use super::columns::{CellReader, QueueCell, QueueColumn};
+use super::status::{Nodes, QueueStatus};
+use crate::cluster::partitions::{self, Partitions};
+use crate::cluster::polling::POLL_INTERVAL;
+use crate::cluster::replicas::{self, ReplicasByGroup, replicas_of};
+use crate::peers::NODES_TIMEOUT;
+use crate::{Broker, clients, node};
 
-/// Columns that come from the metadata. For the others the leaders must be asked.
-const METADATA_COLUMNS: &str = "name durable auto_delete exclusive arguments type policy operator_policy \
-    effective_policy_definition owner_pid members delivery_limit";
+/// The column that a queue without a leader has in any case, so that the tool can warn of it.
+const COUNTS_FROM: &str = "counts_from";
 
-fn asks_leaders(columns: &[String]) -> bool {
-    !columns
-        .iter()
-        .all(|column| METADATA_COLUMNS.split(' ').any(|known| known == column))
+pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
+    handlers.add::<ListQueues>(broker);
+    handlers.add::<ListUnresponsiveQueues>(broker);
 }
 
-/// Whether the queues' leaders have to scan their messages for these columns.
-fn asks_in_detail(columns: &[String]) -> bool {
-    columns
-        .iter()
-        .any(|column| DETAIL_FIELDS.iter().any(|(name, _)| name == column))
+/// Lists the queues of a virtual host as rabbitmqctl does.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+pub struct ListQueues {
+    pub vhost: String,
+    /// The names of the columns, in the order of the rows' fields. An unknown column, which a newer
+    /// tool may ask for, is empty.
+    #[serde(default)]
+    pub columns: Vec<String>,
+    /// Only the queues that have a leader.
+    #[serde(default)]
+    pub online: bool,
+    /// Only the queues that have no leader.
+    #[serde(default)]
+    pub offline: bool,
+    /// Only the queues whose leader is on this node.
+    #[serde(default)]
+    pub local: bool,
 }
 
-pub(crate) async fn list_queues(broker: &Broker, request: &Request) -> Rows {
-    let (catalog, vhost, columns) = (
-        broker.view.catalog(),
-        request.name("vhost"),
-        &request.names("columns"),
-    );
-    // A node that waits for its cluster may not have applied the declarations that it has
-    // stored.
-    if catalog.queue_count(vhost) == 0 && !broker.directory.is_metadata_caught_up() {
-        node::check_started(broker)?;
+/// The requested columns of one queue, by their names.
+pub struct QueueCells<'a>(Vec<(&'a str, QueueCell<'a>)>);
+
+impl Serialize for QueueCells<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().map(|(name, cell)| (name, cell)))
     }
-    let [local, online, offline] = ["local", "online", "offline"].map(|flag| request.is_set(flag));
-    let (replicas, partitions) = if local || online != offline || asks_leaders(columns) {
-        join(
-            listings::replicas(broker, Vec::new(), asks_in_detail(columns)),
-            partitions::partitions(broker),
-        )
-        .await
-    } else {
-        Default::default()
-    };
-    let mut nodes = Nodes::new(broker, &partitions);
-    nodes.names.extend(
-        catalog
-            .removed_nodes()
-            .map(|(node, gone)| (node, gone.name.clone())),
-    );
-    let rows = catalog
-        .queues(vhost)
-        .map(|queue| QueueRow::new(queue, &replicas, None));
-    let rows = rows.filter(|row| {
-        if local {
-            return row.leader == Some(broker.directory.node());
+}
+
+impl JsonSchema for QueueCells<'_> {
+    fn schema_name() -> Cow<'static, str> {
+        "QueueCells".into()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        BTreeMap::<String, QueueCell<'_>>::json_schema(generator)
+    }
+}
+
+/// A column that the tool has asked for.
+struct RequestedColumn {
+    name: String,
+    /// `None` if this node does not know the name.
+    column: Option<QueueColumn>,
+}
+
+/// The columns with these names, each of them once.
+fn requested_columns(names: &[String]) -> Vec<RequestedColumn> {
+    let mut requested: Vec<RequestedColumn> = Vec::new();
+    for name in names {
+        if requested.iter().all(|earlier| earlier.name != *name) {
+            requested.push(RequestedColumn {
+                name: name.clone(),
+                column: QueueColumn::from_name(name),
+            });
         }
-        // Every queue either has a leader or is offline, so both flags together select all.
-        online == offline || online == row.leader.is_some()
-    });
-    let rows = rows.map(|row| {
-        // Here a replica is online only if it has answered.
-        nodes.running = row.replicas.iter().map(|replica| replica.node).collect();
-        let shared = row.to_json(&nodes, Extent::Everything, false, &|name| {
-            columns.iter().any(|one| one == name)
-        });
-        let shared: Value = warren_api::json::read(&shared).unwrap_or_default();
-        // A missing value is an empty string, as in rabbitmqctl. 0 would read as an empty
-        // queue.
-        let value = |column| {
-            queue_column(broker, &row, &nodes, &shared, column).unwrap_or_else(|| "".into())
+    }
+    requested
+}
+
+/// The data of the reply to [`ListQueues`].
+pub struct ListedQueues {
+    broker: Broker,
+    queues: Vec<Arc<Queue>>,
+    replicas: ReplicasByGroup,
+    nodes: Nodes,
+    columns: Vec<RequestedColumn>,
+    /// Whether the rows of queues without a leader get the column [`COUNTS_FROM`] in addition.
+    adds_counts_from: bool,
+}
+
+impl RowSource for ListedQueues {
+    type Row<'a> = QueueCells<'a>;
+
+    fn row_count(&self) -> usize {
+        self.queues.len()
+    }
+
+    fn name(&self, index: usize) -> &str {
+        &self.queues[index].name
+    }
+
+    fn scope(&self, index: usize) -> Scope<'_> {
+        Scope::Vhost(&self.queues[index].vhost)
+    }
+
+    fn row(&self, index: usize, _: &Columns) -> QueueCells<'_> {
+        let reader = CellReader {
+            broker: &self.broker,
+            nodes: &self.nodes,
+            status: QueueStatus::new(&self.queues[index], &self.replicas, None),
         };
-        let mut listed: Value = columns
-            .iter()
-            .map(|column| (column, value(column)))
-            .collect();
-        if row.leader.is_none() && asks_leaders(columns) {
-            listed["counts_from"] = row.counts_from().into();
-        }
-        listed.to_string()
-    });
-    Ok(rows.collect())
-}
 
-/// A column that only the command line has, or shows in its own way; else the field of the
-/// `shared` row.
-fn queue_column(
-    broker: &Broker,
-    row: &QueueRow<'_>,
-    nodes: &Nodes,
-    shared: &Value,
-    column: &str,
-) -> Option<Value> {
-    let queue = row.queue;
-    let informed = counted_by(row.replicas);
-    let exclusive = || {
-        informed?
-            .consumers
-            .iter()
-            .find(|consumer| consumer.exclusive)
-    };
-    // Scripts that monitor mirrored queues get the followers as mirrors.
-    let mirrors = |members: &[NodeId]| {
-        let followers =
-            nodes.sorted_names(members.iter().filter(|node| Some(**node) != row.leader));
-        followers.iter().map(|node| format!("<{node}>")).collect()
-    };
-    Some(match column {
-        "arguments" => json!(Arguments::from(&queue.arguments.decode())),
-        "pid" => pid(
-            &row.leader.map(|node| nodes.name(node)).unwrap_or_default(),
-            queue.group.get(),
-        )
-        .into(),
-        "owner_pid" => clients::session_pid(broker, queue.exclusive_owner?).into(),
-        "exclusive_consumer_pid" => clients::consumer_pid(broker, exclusive()?).into(),
-        "exclusive_consumer_tag" => exclusive()?.tag.as_str().into(),
-        "disk_reads" => informed?.reads.into(),
-        "disk_writes" => (informed?.published * u64::from(!queue.is_transient())).into(),
-        "crash_reason" => row
-            .replicas
-            .iter()
-            .find_map(|replica| replica.crash.as_ref())?
-            .to_string()
-            .into(),
-        "online" => json!(nodes.sorted_names(&nodes.running)),
-        "mirror_pids" | "slave_pids" => mirrors(queue.nodes()),
-        "synchronised_mirror_pids" | "synchronised_slave_pids" => mirrors(&nodes.running),
-        _ => match DETAIL_FIELDS.iter().find(|(name, _)| *name == column) {
-            Some(_) if informed.is_none() && column != "memory" => Value::Null,
-            Some((_, read)) => read(&informed?.details?)?.into(),
-            None => shared.get(column)?.clone(),
-        },
-    })
-}
-
-/// Lists the queues for which no leader answers within the timeout.
-pub(crate) async fn list_unresponsive(
-    broker: &Broker,
-    vhost: &str,
-    timeout_ms: u64,
-    local: bool,
-) -> Rows {
-    let (catalog, own) = (broker.view.catalog(), broker.directory.node());
-    let mut silent: Vec<_> = catalog
-        .queues(vhost)
-        .filter(|queue| !local || queue.nodes().contains(&own))
-        .collect();
-    let until = tokio::time::Instant::now() + Duration::from_millis(timeout_ms).max(NODES_TIMEOUT);
-    while !silent.is_empty() {
-        let replicas =
-            listings::replicas_of(broker, silent.iter().map(|queue| queue.group).collect()).await;
-        silent.retain(|queue| QueueRow::new(queue, &replicas, None).leader.is_none());
-        if tokio::time::Instant::now() >= until {
-            break;
+        let mut cells = Vec::with_capacity(self.columns.len() + 1);
+        for requested in &self.columns {
+            let cell = requested.column.and_then(|column| reader.cell(column));
+            cells.push((requested.name.as_str(), cell.unwrap_or(QueueCell::MISSING)));
         }
-        tokio::time::sleep(crate::cluster::members::POLL_INTERVAL).await;
+        if self.adds_counts_from && reader.status.leader.is_none() {
+            let counts_from = reader.status.counts_from();
+            cells.push((COUNTS_FROM, QueueCell::CountsFrom(counts_from)));
+        }
+        QueueCells(cells)
     }
-    let rows = silent.iter().map(|queue| {
-        json!({
-            "name": queue.name,
-            "durable": queue.durable,
-            "auto_delete": queue.auto_delete,
-            "arguments": Arguments::from(&queue.arguments.decode()),
-            "pid": pid("", queue.group.get()),
-        })
-    });
-    Ok(rows.map(|row| row.to_string()).collect())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl ListQueues {
+    /// Whether the flags select queues by their leaders. Every queue is either online or offline,
+    /// so these two flags together select all.
+    fn selects_by_leader(&self) -> bool {
+        self.local || self.online != self.offline
+    }
 
-    #[test]
-    fn leaders_are_asked_only_for_the_columns_that_need_them() {
-        let asks = |names: [&str; 2], ask: fn(&[String]) -> bool| ask(&names.map(str::to_owned));
-        assert!(asks(["name", "messages"], asks_leaders));
-        assert!(asks(["name", "leader"], asks_leaders));
-        assert!(!asks(["name", "policy"], asks_leaders));
-        assert!(asks(["name", "memory"], asks_in_detail));
-        assert!(!asks(["name", "messages"], asks_in_detail));
+    /// Whether the flags select a queue with this leader, given that they select by leaders at all.
+    fn selects(&self, leader: Option<NodeId>, own_node: NodeId) -> bool {
+        if self.local {
+            leader == Some(own_node)
+        } else {
+            leader.is_some() == self.online
+        }
+    }
+}
+
+impl Operation for ListQueues {
+    const NAME: &str = "list_queues";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = Listing<ListedQueues>;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Vhost(&self.vhost)
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<Self::Reply, Failure> {
+        let catalog = broker.catalog();
+        // A node that waits for its cluster may not have applied the declarations that it has
+        // stored.
+        if catalog.queue_count(&self.vhost) == 0 && !broker.directory.is_metadata_caught_up() {
+            node::check_started(broker)?;
+        }
+
+        let columns = requested_columns(&self.columns);
+        let known: Vec<QueueColumn> = columns.iter().filter_map(|named| named.column).collect();
+        let needs_replicas = known.iter().any(|column| column.needs_replicas());
+        let needs_scan = known.iter().any(|column| column.needs_scan());
+        let (replicas, partitions) = if needs_replicas || self.selects_by_leader() {
+            join(
+                replicas::replicas(broker, Vec::new(), needs_scan),
+                partitions::partitions(broker),
+            )
+            .await
+        } else {
+            (ReplicasByGroup::new(), Partitions::default())
+        };
+
+        let mut nodes = Nodes::new(broker, &partitions);
+        for (node, removed) in catalog.removed_nodes() {
+            nodes.names.insert(node, removed.name.clone());
+        }
+
+        let mut queues: Vec<Arc<Queue>> = catalog.queues(&self.vhost).cloned().collect();
+        if self.selects_by_leader() {
+            queues.retain(|queue| {
+                let status = QueueStatus::new(queue, &replicas, None);
+                self.selects(status.leader, broker.own_id())
+            });
+        }
+        Ok(Listing::new(ListedQueues {
+            broker: broker.clone(),
+            queues,
+            replicas,
+            nodes,
+            columns,
+            adds_counts_from: needs_replicas && !known.contains(&QueueColumn::CountsFrom),
+        }))
+    }
+}
+
+/// Lists the queues for which no leader answers within a timeout.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct ListUnresponsiveQueues {
+    pub vhost: String,
+    /// How long to wait for the leaders, in milliseconds.
+    pub queue_timeout: u64,
+    /// Only the queues that have a replica on this node.
+    #[serde(default)]
+    pub local: bool,
+}
+
+/// A queue whose leader does not answer.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct UnresponsiveQueueRow {
+    pub name: String,
+    pub durable: bool,
+    pub auto_delete: bool,
+    #[schemars(with = "Vec<(String, String, Value)>")]
+    pub arguments: Arguments,
+    /// Stands in for the pid of RabbitMQ's queue process.
+    pub pid: String,
+    #[serde(skip)]
+    vhost: String,
+}
+
+impl warren_api::ColumnNames for UnresponsiveQueueRow {}
+
+impl Row for UnresponsiveQueueRow {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Vhost(&self.vhost)
+    }
+}
+
+impl Operation for ListUnresponsiveQueues {
+    const NAME: &str = "list_unresponsive_queues";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = Vec<UnresponsiveQueueRow>;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Vhost(&self.vhost)
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<Self::Reply, Failure> {
+        let catalog = broker.catalog();
+        let mut unresponsive: Vec<&Arc<Queue>> = catalog.queues(&self.vhost).collect();
+        if self.local {
+            unresponsive.retain(|queue| queue.nodes().contains(&broker.own_id()));
+        }
+
+        let timeout = Duration::from_millis(self.queue_timeout).max(NODES_TIMEOUT);
+        let deadline = Instant::now() + timeout;
+        while !unresponsive.is_empty() {
+            let groups = unresponsive.iter().map(|queue| queue.group).collect();
+            let replicas = replicas_of(broker, groups).await;
+            unresponsive.retain(|queue| QueueStatus::new(queue, &replicas, None).leader.is_none());
+            if Instant::now() >= deadline {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+
+        let rows = unresponsive.iter().map(|queue| UnresponsiveQueueRow {
+            name: queue.name.to_string(),
+            durable: queue.durable,
+            auto_delete: queue.auto_delete,
+            arguments: Arguments::from(&queue.arguments.decode()),
+            pid: clients::pid("", queue.group.get()),
+            vhost: queue.vhost.to_string(),
+        });
+        Ok(rows.collect())
     }
 }

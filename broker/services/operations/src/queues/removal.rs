@@ -1,18 +1,325 @@
-//! Changes of the metadata, and of queues through their leaders.
+//! Purges and deletes queues.
+//!
+//! The HTTP API does that in a session of the user, as a client would. The command line asks the
+//! queue's leader directly, and can also remove a queue that has no usable replica.
 
-use serde_json::json;
-use warren_api::{Cause, Request};
+use schemars::{JsonSchema, SchemaGenerator};
+use serde::{Deserialize, Serialize};
+use warren_api::call::FromRows;
+use warren_api::caller::author;
+use warren_api::{
+    Access, Answer, Caller, Cause, Details, Document, Effect, Failure, Handlers, Operation, Reply,
+    ReplyShape, Scope,
+};
+use warren_directory::directory::Replica;
 use warren_directory::one_shot::{NoReply, ask_queue};
 use warren_machines::metadata::{Change, Kind, Queue, Refusal};
 use warren_proto::NodeId;
-use warren_proto::queue::{self, reply::Kind as Reply};
+use warren_proto::queue::Delete;
+use warren_proto::queue::reply::Kind as QueueReply;
 use warren_proto::record::Command;
+use warren_session::session;
 
-use crate::cluster::listings;
-use crate::cluster::members;
-use crate::local::Replica;
-use crate::queues::message_groups;
-use crate::{Broker, Failure, Rows, author};
+use super::status::crashed_count;
+use super::{existing_queue, message_groups};
+use crate::cluster::lookup;
+use crate::cluster::replicas::replicas_of_group;
+use crate::{Broker, user_sessions};
+
+pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
+    handlers.add::<PurgeQueue>(broker);
+    handlers.add::<PurgeQueueAsUser>(broker);
+    handlers.add::<DeleteQueue>(broker);
+    handlers.add::<DeleteQueueAsUser>(broker);
+}
+
+/// A reply without a body. It tells the audit trail how many messages were removed, if that is
+/// known.
+#[derive(Clone, Copy, Debug)]
+pub struct MessagesRemoved(pub(super) Option<u64>);
+
+impl Reply for MessagesRemoved {
+    fn shape(_: &mut SchemaGenerator) -> ReplyShape {
+        ReplyShape::Done
+    }
+
+    fn messages_removed(&self) -> Option<u64> {
+        self.0
+    }
+
+    fn into_answer(self) -> Answer {
+        Answer::Done
+    }
+}
+
+/// The cluster port does not tell the number.
+impl FromRows for MessagesRemoved {
+    fn from_rows(_: &[String]) -> Result<Self, Failure> {
+        Ok(Self(None))
+    }
+}
+
+/// Removes the ready messages of a queue, or of one of its message groups.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PurgeQueue {
+    pub vhost: String,
+    pub queue: String,
+    /// The key of the only message group to purge. An empty key means the messages without one.
+    pub message_group: Option<String>,
+}
+
+impl Operation for PurgeQueue {
+    const NAME: &str = "purge_queue";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = MessagesRemoved;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Vhost(&self.vhost)
+    }
+
+    fn effect(&self) -> Effect {
+        // A key is a part of messages, so the audit trail must not show it.
+        let mut details = Details::new().with("queue", &self.queue);
+        if self.message_group.is_some() {
+            details = details.with("only", "one message group");
+        }
+        Effect::Changes(details)
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<MessagesRemoved, Failure> {
+        check_moved(broker, &self.vhost)?;
+        let queue = existing_queue(broker, &self.vhost, &self.queue)?;
+        if queue.kind == Kind::Stream {
+            let queue = queue.resource();
+            let text = format!("queue.purge not supported by stream queues {queue}");
+            return Err(Failure::refused(text));
+        }
+        if let Some(key) = &self.message_group {
+            return message_groups::purge(broker, &queue, key).await;
+        }
+
+        let reply = ask_queue(broker.directory.clone(), queue.group, &Command::Purge).await;
+        match reply.map_err(unanswered)? {
+            QueueReply::Purged(purged) => Ok(MessagesRemoved(Some(purged.count))),
+            _ => Err(Failure::unavailable()),
+        }
+    }
+}
+
+/// Removes the ready messages of a queue, with the permissions of the user.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PurgeQueueAsUser {
+    pub vhost: String,
+    pub queue: String,
+}
+
+impl Operation for PurgeQueueAsUser {
+    const NAME: &str = "purge_queue_as_user";
+    const ACCESS: Access = Access::Management;
+    type Reply = MessagesRemoved;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Vhost(&self.vhost)
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Changes(Details::new().with("queue", &self.queue))
+    }
+
+    async fn run(self, broker: &Broker, caller: &Caller) -> Result<MessagesRemoved, Failure> {
+        let request = session::Request::Purge(&self.queue);
+        remove_in_session(broker, caller, &self.vhost, request).await
+    }
+}
+
+/// Deletes a queue, with the permissions of the user.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DeleteQueueAsUser {
+    pub vhost: String,
+    pub queue: String,
+    /// Deletes the queue only if it has no ready messages.
+    #[serde(default)]
+    pub if_empty: bool,
+    /// Deletes the queue only if it has no consumers.
+    #[serde(default)]
+    pub if_unused: bool,
+}
+
+impl Operation for DeleteQueueAsUser {
+    const NAME: &str = "delete_queue_as_user";
+    const ACCESS: Access = Access::Management;
+    type Reply = MessagesRemoved;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Vhost(&self.vhost)
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Changes(Details::new().with("queue", &self.queue))
+    }
+
+    async fn run(self, broker: &Broker, caller: &Caller) -> Result<MessagesRemoved, Failure> {
+        let delete = Delete {
+            if_unused: self.if_unused,
+            if_empty: self.if_empty,
+            ..Delete::default()
+        };
+        let request = session::Request::DeleteQueue(&self.queue, delete);
+        remove_in_session(broker, caller, &self.vhost, request).await
+    }
+}
+
+/// Executes a purge or a deletion in a session of the caller's user.
+async fn remove_in_session(
+    broker: &Broker,
+    caller: &Caller,
+    vhost: &str,
+    request: session::Request<'_>,
+) -> Result<MessagesRemoved, Failure> {
+    let count = match user_sessions::ask(broker, caller, vhost, request).await? {
+        session::Answer::Purged(count) | session::Answer::Deleted(count) => Some(count),
+        _ => None,
+    };
+    Ok(MessagesRemoved(count))
+}
+
+/// Deletes a queue, even one that has no usable replica.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DeleteQueue {
+    pub vhost: String,
+    pub queue: String,
+    /// Deletes the queue only if it has no ready messages.
+    #[serde(default)]
+    pub if_empty: bool,
+    /// Deletes the queue only if it has no consumers.
+    #[serde(default)]
+    pub if_unused: bool,
+    /// Has no effect, because no queue is protected from deletion.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// The outcome of a queue's deletion.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DeletedQueue {
+    /// The number of ready messages that were deleted with the queue.
+    pub messages: DeletedCount,
+}
+
+/// A number of messages, or the words that stand for it in the tool's sentence.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(untagged)]
+pub enum DeletedCount {
+    Known(u64),
+    Unknown(String),
+}
+
+impl Default for DeletedCount {
+    fn default() -> Self {
+        Self::Unknown("an unknown number of".to_owned())
+    }
+}
+
+impl Document for DeletedQueue {
+    fn messages_removed(&self) -> Option<u64> {
+        match self.messages {
+            DeletedCount::Known(count) => Some(count),
+            DeletedCount::Unknown(_) => None,
+        }
+    }
+}
+
+impl Operation for DeleteQueue {
+    const NAME: &str = "delete_queue";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = DeletedQueue;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Vhost(&self.vhost)
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Changes(Details::new().with("queue", &self.queue))
+    }
+
+    async fn run(self, broker: &Broker, _: &Caller) -> Result<DeletedQueue, Failure> {
+        let queue = match lookup::hidden_named(broker, &self.vhost, &self.queue) {
+            Some(hidden) => hidden,
+            // Scripts expect a usage error for an unknown queue.
+            None => lookup::queue(broker, &self.vhost, &self.queue, Cause::Usage)?,
+        };
+        if !queue.is_transient() && has_no_usable_replica(broker, &queue).await {
+            return self.discard(broker, &queue).await;
+        }
+        if queue.is_hidden() {
+            return Err(Failure::refused(format!(
+                "'{}' in vhost '{}' can only be deleted once it is lost",
+                self.queue, self.vhost
+            )));
+        }
+
+        check_moved(broker, &self.vhost)?;
+        self.delete_through_leader(broker, &queue).await
+    }
+}
+
+impl DeleteQueue {
+    async fn delete_through_leader(
+        &self,
+        broker: &Broker,
+        queue: &Queue,
+    ) -> Result<DeletedQueue, Failure> {
+        let command = Command::Delete(Delete {
+            if_unused: self.if_unused,
+            if_empty: self.if_empty,
+            user: author().to_string(),
+        });
+        let messages = match ask_queue(broker.directory.clone(), queue.group, &command).await {
+            Ok(QueueReply::Deleted(deleted)) => DeletedCount::Known(deleted.count),
+            Ok(QueueReply::DeleteRefused(refused)) => {
+                let reason = if refused.in_use {
+                    "in use"
+                } else {
+                    "not empty"
+                };
+                let text = format!("queue '{}' in vhost '{}' {reason}", self.queue, self.vhost);
+                return Err(Failure::refused(text));
+            }
+            // The queue's leader reports the deletion to the metadata too, and that news can
+            // overtake its reply.
+            Err(_) if is_deleted(broker, queue) => DeletedCount::default(),
+            // The replicas crash one after the other, so they may have looked usable a moment ago.
+            Err(NoReply::Crashed) => return self.discard(broker, queue).await,
+            _ => return Err(Failure::unavailable()),
+        };
+
+        let change = Change::DeleteQueue { group: queue.group };
+        broker.submit(change).await?;
+        Ok(DeletedQueue { messages })
+    }
+
+    /// Removes the queue from the metadata without asking its replicas.
+    async fn discard(&self, broker: &Broker, queue: &Queue) -> Result<DeletedQueue, Failure> {
+        if self.if_empty || self.if_unused {
+            let queue = queue.resource();
+            let text = format!("no replica of {queue} can tell whether it is empty or unused");
+            return Err(Failure::refused(text));
+        }
+
+        let change = Change::DiscardQueue { group: queue.group };
+        broker.submit(change).await?;
+        Ok(DeletedQueue::default())
+    }
+}
 
 /// What an operator is told about a queue that has not replied.
 pub(crate) fn unanswered(cause: NoReply) -> Failure {
@@ -26,152 +333,43 @@ pub(crate) fn unanswered(cause: NoReply) -> Failure {
     }
 }
 
-/// Until a migration's switch is committed, the messages here are copies that the switch relies
-/// on.
+/// Checks that messages may be removed from the virtual host's queues.
+///
+/// # Errors
+///
+/// Fails until a migration's switch is committed: the messages here are copies that the switch
+/// relies on.
 pub fn check_moved(broker: &Broker, vhost: &str) -> Result<(), Failure> {
-    if broker
-        .view
-        .catalog()
-        .migration_stage(vhost)
-        .is_switch_committed()
-    {
-        Ok(())
-    } else {
-        Err(Failure::invalid(
-            Refusal::Migrating(vhost.into()).to_string(),
-        ))
+    let catalog = broker.catalog();
+    if catalog.migration_stage(vhost).is_switch_committed() {
+        return Ok(());
     }
+    let refusal = Refusal::Migrating(vhost.into());
+    Err(Failure::invalid(refusal.to_string()))
 }
 
-pub(crate) async fn purge(
-    broker: &Broker,
-    vhost: &str,
-    name: &str,
-    message_group: Option<&str>,
-) -> Rows {
-    check_moved(broker, vhost)?;
-    let queue = listings::queue(broker, vhost, name, Cause::Invalid)?;
-    if queue.kind == Kind::Stream {
-        let text = format!(
-            "queue.purge not supported by stream queues {}",
-            queue.resource()
-        );
-        return Err(Failure::refused(text));
-    }
-    if let Some(key) = message_group {
-        return message_groups::purge_message_group(broker, &queue, key).await;
-    }
-    match ask_queue(broker.directory.clone(), queue.group, &Command::Purge)
-        .await
-        .map_err(unanswered)?
-    {
-        Reply::Purged(_) => Ok(Vec::new()),
-        _ => Err(Failure::unavailable()),
-    }
+/// Whether the metadata know by now that the queue is deleted.
+fn is_deleted(broker: &Broker, queue: &Queue) -> bool {
+    let current = broker.view.queue_by_group(queue.group);
+    current.is_none_or(|current| current.is_ended())
 }
 
-/// Whether no replica can report the queue's contents: all wait to be restored, or a majority
-/// has crashed.
+/// Whether no replica can report the queue's contents: all are lost with their nodes, all wait to
+/// be restored, or a majority has crashed.
 async fn has_no_usable_replica(broker: &Broker, queue: &Queue) -> bool {
-    let replicas = listings::replicas_of(broker, vec![queue.group])
-        .await
-        .remove(&queue.group);
-    let replicas = replicas.unwrap_or_default();
-    let waits = |node: &NodeId| {
+    let catalog = broker.catalog();
+    let placed = queue.replicas();
+    if queue.is_lost() || placed.iter().all(|node| catalog.is_node_removed(*node)) {
+        return true;
+    }
+
+    let replicas = replicas_of_group(broker, queue.group).await;
+    let is_waiting = |node: &NodeId| {
         replicas
             .iter()
             .any(|replica| replica.node == *node && waits_for_leader(replica))
     };
-    let crashed = replicas
-        .iter()
-        .filter(|replica| replica.crash.is_some())
-        .count();
-    queue.replicas().iter().all(waits) || 2 * crashed > queue.replicas().len()
-}
-
-/// The row has the number of ready messages that were deleted with the queue.
-pub(crate) async fn delete_queue(broker: &Broker, request: &Request) -> Rows {
-    let (vhost, name) = (request.name("vhost"), request.name("queue"));
-    let [if_unused, if_empty] = ["if_unused", "if_empty"].map(|flag| request.is_set(flag));
-    let delete = queue::Delete {
-        if_unused,
-        if_empty,
-        user: author().to_string(),
-    };
-    // Scripts expect a usage error for an unknown queue.
-    let queue = members::hidden_named(broker, vhost, name)
-        .map_or_else(|| listings::queue(broker, vhost, name, Cause::Usage), Ok)?;
-    let catalog = broker.view.catalog();
-    let is_left = |node: &NodeId| !catalog.is_node_removed(*node);
-    let has_nobody = || queue.is_lost() || !queue.replicas().iter().any(is_left);
-    let uncounted = || {
-        Ok(vec![
-            json!({"messages": "an unknown number of"}).to_string(),
-        ])
-    };
-    let discard = async || {
-        if if_empty || if_unused {
-            let text = format!(
-                "no replica of {} can tell whether it is empty or unused",
-                queue.resource()
-            );
-            return Err(Failure::refused(text));
-        }
-        broker
-            .submit_rows(Change::DiscardQueue { group: queue.group })
-            .await?;
-        uncounted()
-    };
-    if !queue.is_transient() && (has_nobody() || has_no_usable_replica(broker, &queue).await) {
-        return discard().await;
-    }
-    if queue.is_hidden() {
-        return Err(Failure::refused(format!(
-            "'{name}' in vhost '{vhost}' can only be deleted once it is lost"
-        )));
-    }
-    check_moved(broker, vhost)?;
-    match ask_queue(
-        broker.directory.clone(),
-        queue.group,
-        &Command::Delete(delete),
-    )
-    .await
-    {
-        Ok(Reply::Deleted(deleted)) => {
-            broker
-                .submit_rows(Change::DeleteQueue { group: queue.group })
-                .await?;
-            Ok(vec![json!({"messages": deleted.count}).to_string()])
-        }
-        Ok(Reply::DeleteRefused(refused)) => {
-            let why = if refused.in_use {
-                "in use"
-            } else {
-                "not empty"
-            };
-            Err(Failure::refused(format!(
-                "queue '{name}' in vhost '{vhost}' {why}"
-            )))
-        }
-        // The queue's leader reports the deletion to the metadata too, and that news can
-        // overtake its reply.
-        Err(_)
-            if broker
-                .view
-                .catalog()
-                .queue_by_group(queue.group)
-                .is_none_or(|queue| queue.is_ended()) =>
-        {
-            broker
-                .submit_rows(Change::DeleteQueue { group: queue.group })
-                .await?;
-            uncounted()
-        }
-        // The replicas crash one after the other, so the check above may have come too early.
-        Err(NoReply::Crashed) => discard().await,
-        _ => Err(Failure::unavailable()),
-    }
+    placed.iter().all(is_waiting) || 2 * crashed_count(&replicas) > placed.len()
 }
 
 /// Whether a replica cannot be elected until a leader has restored it: it may have lost its log, or
@@ -183,7 +381,7 @@ fn waits_for_leader(replica: &Replica) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use warren_proto::{GroupId, NodeId};
+    use warren_proto::GroupId;
 
     use super::*;
 

@@ -1,423 +1,392 @@
-//! A queue's row, for the command line and the HTTP API. It is written as JSON directly, without a
-//! `Value` in between, because lists have thousands of them.
+//! A queue's row in the HTTP API. It borrows its texts, because a list may have 100,000 rows.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
-use serde::ser::{Serialize, SerializeMap as _, Serializer};
-use warren_cluster::{GroupId, NodeId};
-use warren_directory::directory::{Consumer, Replica, ReplicaDetails};
-use warren_directory::statistics::{QueueGauges, QueueMetrics};
-use warren_machines::base::MessageBalance;
-use warren_machines::metadata::{Kind, Queue};
-
-use crate::cluster::members::counted_by;
-use crate::cluster::partitions;
-use crate::{Broker, Partitions, Votes, leader_of, utc};
+use schemars::JsonSchema;
+use serde::{Serialize, Serializer};
+use serde_json::{Map, Value};
+use warren_api::Columns;
 use warren_api::arguments::to_json;
+use warren_api::time::utc;
+use warren_directory::statistics::{Lengths, Messages, QueueMetrics, Reading};
+use warren_machines::metadata::{Arguments, Kind, Queue};
+use warren_model::types::Table;
 
-/// The status of each queue's replicas, by the queue's group id.
-pub type Replicas = BTreeMap<GroupId, Vec<Replica>>;
+use super::status::{CountsFrom, Nodes, QueueBalance, QueueState, QueueStatus};
+use crate::statistics::ShownReading;
 
-/// What all rows of a listing know of the cluster's nodes.
-pub struct Nodes {
-    pub names: BTreeMap<NodeId, String>,
-    /// The nodes whose replicas count as online.
-    pub running: Vec<NodeId>,
-    /// The nodes whose leaders cannot serve the clients of some running node.
-    pub partitioned: Vec<NodeId>,
+/// A queue with its statistics. Counts that no replica can tell are absent.
+#[derive(Serialize, JsonSchema)]
+pub struct QueueRow<'a> {
+    name: &'a str,
+    vhost: &'a str,
+    #[serde(rename = "type")]
+    kind: QueueType,
+    durable: bool,
+    auto_delete: bool,
+    exclusive: bool,
+    /// Always false.
+    internal: bool,
+    /// Always false.
+    internal_owner: bool,
+    #[schemars(with = "Map<String, Value>")]
+    arguments: Value,
+    /// The name of the policy that applies to the queue.
+    #[serde(skip_serializing_if = "OptionalName::is_omitted")]
+    #[schemars(with = "Option<String>")]
+    policy: OptionalName<'a>,
+    /// The name of the operator policy that applies to the queue.
+    #[serde(skip_serializing_if = "OptionalName::is_omitted")]
+    #[schemars(with = "Option<String>")]
+    operator_policy: OptionalName<'a>,
+    /// The definitions of the policy and the operator policy, merged.
+    effective_policy_definition: Map<String, Value>,
+    /// Only for a quorum queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delivery_limit: Option<DeliveryLimit>,
+    /// The leader's node; without a leader, the first of the members.
+    node: Cow<'a, str>,
+    state: QueueState,
+    /// The nodes that have a replica.
+    members: Vec<Cow<'a, str>>,
+    /// The members that are running.
+    online: Vec<Cow<'a, str>>,
+    /// The leader's node, if there is a leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    leader: Option<Cow<'a, str>>,
+    /// Absent if no counts were asked for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    counts_from: Option<CountsFrom>,
+    #[serde(flatten)]
+    lengths: Option<ShownReading<'a, Lengths>>,
+    #[serde(flatten)]
+    pub(super) statistics: Option<QueueStatistics<'a>>,
 }
 
-impl Nodes {
-    pub(crate) fn new(broker: &Broker, partitions: &Partitions) -> Self {
-        let names = broker.nodes();
-        let partitioned = names
-            .keys()
-            .copied()
-            .filter(|node| !partitions.cut_off_from(*node).is_empty())
-            .collect();
-        Self {
-            names,
-            running: broker.running_ids(),
-            partitioned,
+/// The fields of a row that `disable_stats` leaves out.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct QueueStatistics<'a> {
+    /// Absent if the queue was never used.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<ShownReading<'static, Messages>>")]
+    message_stats: Option<MessageStats<'a>>,
+    balance: QueueBalance,
+    /// Messages that wait for a delayed retry.
+    messages_delayed: u64,
+    /// Messages on their way to the dead-letter exchange.
+    messages_dlx: u64,
+    /// The number of message groups.
+    message_groups: u64,
+    /// Messages that survive a restart: all those of a durable queue.
+    messages_persistent: u64,
+    pub(super) messages_ram: u64,
+    message_bytes: u64,
+    message_bytes_ready: u64,
+    message_bytes_unacknowledged: u64,
+    message_bytes_persistent: u64,
+    pub(super) message_bytes_ram: u64,
+    message_bytes_dlx: u64,
+    /// The approximate memory of the leader's replica, in bytes.
+    pub(super) memory: u64,
+    consumers: u64,
+    /// The share of the time in which consumers could take messages, from 0 to 1.
+    consumer_utilisation: f64,
+    /// The same as `consumer_utilisation`.
+    consumer_capacity: f64,
+    /// The property `timestamp` of the oldest message, in seconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) head_message_timestamp: Option<u64>,
+    /// When the queue was last used, in UTC. Absent while it is in use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    idle_since: Option<String>,
+    #[serde(skip_serializing_if = "OptionalName::is_omitted")]
+    #[schemars(with = "Option<String>")]
+    exclusive_consumer_tag: OptionalName<'a>,
+    #[serde(skip_serializing_if = "OptionalName::is_omitted")]
+    #[schemars(with = "Option<String>")]
+    single_active_consumer_tag: OptionalName<'a>,
+}
+
+/// The type of a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum QueueType {
+    Classic,
+    Quorum,
+    Stream,
+}
+
+impl From<Kind> for QueueType {
+    fn from(kind: Kind) -> Self {
+        match kind {
+            Kind::Classic => Self::Classic,
+            Kind::Quorum => Self::Quorum,
+            Kind::Stream => Self::Stream,
         }
     }
+}
 
-    pub async fn query(broker: &Broker) -> Self {
-        Self::new(broker, &partitions::partitions(broker).await)
-    }
+/// How many failed deliveries a message may have: a number, or the text `unlimited`.
+#[derive(Clone, Copy, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub enum DeliveryLimit {
+    Deliveries(u32),
+    Unlimited(&'static str),
+}
 
-    pub fn name(&self, node: NodeId) -> Cow<'_, str> {
-        self.names
-            .get(&node)
-            .map_or_else(|| node.to_string().into(), Cow::from)
-    }
-
-    pub(crate) fn sorted_names<'a>(
-        &self,
-        nodes: impl IntoIterator<Item = &'a NodeId>,
-    ) -> Vec<Cow<'_, str>> {
-        let mut names: Vec<_> = nodes.into_iter().map(|node| self.name(*node)).collect();
-        names.sort_unstable();
-        names
+impl DeliveryLimit {
+    /// `None` unless the queue is a quorum queue.
+    pub(super) fn of(queue: &Queue) -> Option<Self> {
+        if queue.kind != Kind::Quorum {
+            return None;
+        }
+        Some(match queue.settings.delivery_limit {
+            Some(limit) => Self::Deliveries(limit),
+            None => Self::Unlimited("unlimited"),
+        })
     }
 }
 
 /// How much of a row is requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Extent {
-    /// Only the queue's metadata, without statistics.
+pub(super) enum Extent {
+    /// Only the queue's metadata.
     Identity,
-    /// The queue's metadata and its message counts.
+    /// The queue's metadata and its lengths.
     Totals,
     Everything,
 }
 
-/// What is known of a queue.
-pub struct QueueRow<'a> {
-    pub queue: &'a Queue,
-    /// The status of the queue's replicas; empty if they were not queried.
-    pub replicas: &'a [Replica],
-    pub leader: Option<NodeId>,
-    /// Without a leader, these are the counts of another replica, or none if no replica answers, so
-    /// that the queue does not read as empty.
-    pub metrics: Option<Cow<'a, QueueMetrics>>,
+/// How a row shows a policy or a consumer that the queue does not have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MissingNames {
+    /// RabbitMQ omits them in lists, and rabbitmqadmin 1 relies on that.
+    Omitted,
+    Null,
 }
 
-impl<'a> QueueRow<'a> {
-    /// Combines the live status of the replicas, which takes precedence, with what a leader has
-    /// `reported` earlier.
-    pub fn new(
-        queue: &'a Queue,
-        replicas: &'a Replicas,
-        reported: Option<&'a (NodeId, QueueMetrics)>,
-    ) -> Self {
-        let Some(replicas) = replicas.get(&queue.group) else {
-            let leader = reported
-                .filter(|(_, metrics)| metrics.stand_in_at.is_none())
-                .map(|(node, _)| *node);
-            let metrics = reported.map(|(_, metrics)| Cow::Borrowed(metrics));
-            return Self {
-                queue,
-                replicas: &[],
-                leader,
-                metrics,
-            };
-        };
-        let leader = leader_of(replicas);
-        let metrics = counted_by(replicas).map(|replica| {
-            // If no replica is the leader, ignore the statistics of the former leader.
-            let mut metrics = leader
-                .and(reported)
-                .map(|(_, metrics)| metrics.clone())
-                .unwrap_or_default();
-            let QueueGauges {
-                messages_ram,
-                message_bytes_ram,
-                memory,
-                ..
-            } = metrics.gauges;
-            metrics.gauges = QueueGauges {
-                messages_ram,
-                message_bytes_ram,
-                memory,
-                ..replica.gauges
-            };
-            metrics.lengths.now = replica.lengths;
-            metrics.balance = replica.balance;
-            metrics.utilisation = replica.utilisation;
-            Cow::Owned(metrics)
-        });
-        Self {
-            queue,
-            replicas,
-            leader: leader.map(|leader| leader.node),
-            metrics,
-        }
-    }
+/// The name of a policy or the tag of a consumer, which a queue may not have.
+struct OptionalName<'a> {
+    name: Option<&'a str>,
+    if_missing: MissingNames,
+}
 
-    /// Where the counts come from: the `leader`, another `replica`, which may lag, or `nowhere`.
-    pub fn counts_from(&self) -> &'static str {
-        match (self.leader, &self.metrics) {
-            (Some(_), _) => "leader",
-            (None, Some(_)) => "replica",
-            (None, None) => "nowhere",
-        }
-    }
-
-    /// The queue's consumers, if its leader was queried.
-    pub fn consumers(&self) -> &'a [Consumer] {
-        leader_of(self.replicas).map_or(&[], |leader| &leader.consumers)
-    }
-
-    /// `running`, `partitioned` (the leader cannot serve the clients of some node), `minority` (no
-    /// leader can be elected), `crashed` (most replicas have crashed), or `down`.
-    fn state(&self, nodes: &Nodes) -> &'static str {
-        let placed = self.queue.nodes();
-        let crashed = self
-            .replicas
-            .iter()
-            .filter(|replica| replica.crash.is_some())
-            .count();
-        let is_online =
-            !self.replicas.is_empty() || placed.iter().any(|node| nodes.running.contains(node));
-        match self.leader {
-            None if 2 * crashed > placed.len() => "crashed",
-            // Report `minority` even with a leader: an idle queue's leader does not step down on
-            // quorum loss.
-            _ if is_online
-                && !Votes::count(placed, &nodes.running, self.replicas).is_majority() =>
-            {
-                "minority"
-            }
-            Some(leader) if nodes.partitioned.contains(&leader) => "partitioned",
-            Some(_) => "running",
-            None => "down",
-        }
-    }
-
-    /// The fields that are wanted, as a JSON object. With `has_nulls`, absent names and tags are
-    /// written as null instead of omitted. RabbitMQ omits them in lists, and rabbitmqadmin 1 relies
-    /// on that.
-    pub fn to_json(
-        &self,
-        nodes: &Nodes,
-        extent: Extent,
-        has_nulls: bool,
-        is_wanted: &dyn Fn(&str) -> bool,
-    ) -> String {
-        let (queue, mut row) = (
-            self.queue,
-            Object {
-                text: Vec::with_capacity(1_024),
-                has_nulls,
-                is_wanted,
-            },
-        );
-        row.put("name", queue.name.as_str());
-        row.put("vhost", queue.vhost.as_str());
-        row.put("type", queue.kind.name());
-        row.put("durable", queue.durable);
-        row.put("auto_delete", queue.auto_delete);
-        row.put("exclusive", queue.exclusive_owner.is_some());
-        row.put("internal", false);
-        row.put("internal_owner", false);
-        row.put_with("arguments", || to_json(&queue.arguments.decode()));
-        row.put_name(
-            "policy",
-            queue
-                .policies
-                .user
-                .as_ref()
-                .map(|policy| &policy.submitted.name),
-        );
-        row.put_name(
-            "operator_policy",
-            queue
-                .policies
-                .operator
-                .as_ref()
-                .map(|policy| &policy.submitted.name),
-        );
-        row.put_with("effective_policy_definition", || {
-            queue.policies.merged_definition()
-        });
-        match queue.settings.delivery_limit {
-            _ if queue.kind != Kind::Quorum => {}
-            Some(limit) => row.put("delivery_limit", limit),
-            None => row.put("delivery_limit", "unlimited"),
-        }
-        let (leader, members) = (self.leader.map(|node| nodes.name(node)), || {
-            nodes.sorted_names(queue.nodes())
-        });
-        row.put_with("node", || {
-            leader
-                .clone()
-                .or_else(|| members().into_iter().next())
-                .unwrap_or_default()
-        });
-        row.put_with("state", || self.state(nodes));
-        row.put_with("members", members);
-        row.put_with("online", || {
-            nodes.sorted_names(
-                queue
-                    .nodes()
-                    .iter()
-                    .filter(|node| nodes.running.contains(node)),
-            )
-        });
-        row.put_some("leader", leader.as_deref());
-        row.put_some(
-            "counts_from",
-            (extent != Extent::Identity).then(|| self.counts_from()),
-        );
-        let Some(metrics) = self.metrics.as_ref().filter(|_| extent != Extent::Identity) else {
-            return row.end();
-        };
-        metrics
-            .lengths
-            .json_fields()
-            .for_each(|(name, field)| row.put(name, field));
-        if extent == Extent::Totals {
-            return row.end();
-        }
-        // To clients, a missing `message_stats` means that the queue was never used.
-        if !metrics.messages.is_empty() && row.begin("message_stats") {
-            let of_channels = |name: &str| {
-                ["confirm", "return_", "drop_"]
-                    .iter()
-                    .any(|start| name.starts_with(start))
-            };
-            let mut stats = Object {
-                text: Vec::with_capacity(512),
-                has_nulls,
-                is_wanted: &|name| !of_channels(name),
-            };
-            metrics
-                .messages
-                .json_fields()
-                .for_each(|(name, field)| stats.put(name, field));
-            row.text.extend_from_slice(stats.end().as_bytes());
-        }
-        // All messages of a durable queue survive a restart, whatever their delivery mode.
-        let if_durable = |value: u64| if queue.is_transient() { 0 } else { value };
-        let gauges = &metrics.gauges;
-        row.put("balance", ShownBalance(metrics.balance));
-        row.put("messages_delayed", gauges.messages_delayed);
-        row.put("messages_dlx", gauges.messages_dlx);
-        row.put("message_groups", gauges.message_groups);
-        row.put(
-            "messages_persistent",
-            if_durable(metrics.lengths.now.messages),
-        );
-        row.put("messages_ram", gauges.messages_ram);
-        row.put("message_bytes", gauges.message_bytes());
-        row.put("message_bytes_ready", gauges.message_bytes_ready);
-        row.put(
-            "message_bytes_unacknowledged",
-            gauges.message_bytes_unacknowledged,
-        );
-        row.put(
-            "message_bytes_persistent",
-            if_durable(gauges.message_bytes()),
-        );
-        row.put("message_bytes_ram", gauges.message_bytes_ram);
-        row.put("message_bytes_dlx", gauges.message_bytes_dlx);
-        row.put("memory", gauges.memory);
-        row.put("consumers", gauges.consumers);
-        row.put("consumer_utilisation", metrics.utilisation);
-        row.put("consumer_capacity", metrics.utilisation);
-        row.put_some("head_message_timestamp", metrics.head_timestamp);
-        let is_idle = metrics.idle_since_ms > 0 && is_wanted("idle_since");
-        row.put_some(
-            "idle_since",
-            is_idle.then(|| utc(metrics.idle_since_ms)).as_deref(),
-        );
-        let tag = |matches: fn(&&Consumer) -> bool| {
-            self.consumers()
-                .iter()
-                .find(matches)
-                .map(|found| &found.tag)
-        };
-        row.put_name("exclusive_consumer_tag", tag(|consumer| consumer.exclusive));
-        let active =
-            tag(|consumer| !consumer.waits).filter(|_| queue.settings.single_active_consumer);
-        row.put_name("single_active_consumer_tag", active);
-        row.end()
+impl OptionalName<'_> {
+    fn is_omitted(&self) -> bool {
+        self.name.is_none() && self.if_missing == MissingNames::Omitted
     }
 }
 
-/// A balance as operators see it: `gone` has the reasons that have occurred, by their names.
-pub struct ShownBalance(pub MessageBalance);
-
-impl Serialize for ShownBalance {
+impl Serialize for OptionalName<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let MessageBalance {
-            taken_in,
-            waiting,
-            unsettled,
-            on_its_way,
-            gone,
-        } = self.0;
-        let mut map = serializer.serialize_map(None)?;
-        for (name, count) in [
-            ("taken_in", taken_in),
-            ("waiting", waiting),
-            ("unsettled", unsettled),
-            ("on_its_way", on_its_way),
-        ] {
-            map.serialize_entry(name, &count)?;
-        }
-        let gone = gone
-            .iter()
-            .filter(|(_, count)| *count > 0)
-            .map(|(exit, count)| (exit.name(), count));
-        map.serialize_entry("gone", &BTreeMap::from_iter(gone))?;
-        map.end()
+        self.name.serialize(serializer)
     }
 }
 
-/// A field for which a replica has to scan its messages.
-type DetailField = (&'static str, fn(&ReplicaDetails) -> Option<u64>);
+/// A queue's message counters, without those that only channels have.
+struct MessageStats<'a>(Cow<'a, Reading<Messages>>);
 
-/// These fields replace those of the same name in [`QueueRow::to_json`], which are estimates.
-pub const DETAIL_FIELDS: [DetailField; 7] = [
-    ("messages_ram", |details| {
-        Some(details.cached?.ready + details.cached?.unacked)
-    }),
-    ("messages_ready_ram", |details| Some(details.cached?.ready)),
-    ("messages_unacknowledged_ram", |details| {
-        Some(details.cached?.unacked)
-    }),
-    ("message_bytes_ram", |details| Some(details.cached?.bytes)),
-    ("head_message_timestamp", |details| details.head_timestamp),
-    ("head_message_age_ms", |details| details.head_age_ms),
-    ("memory", |details| Some(details.memory)),
-];
-
-/// A JSON object that is being written. The names of its fields must need no escapes.
-struct Object<'a> {
-    text: Vec<u8>,
-    has_nulls: bool,
-    is_wanted: &'a dyn Fn(&str) -> bool,
+impl Serialize for MessageStats<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        const OF_CHANNELS: [&str; 3] = ["confirm", "return_unroutable", "drop_unroutable"];
+        let of_queue = self
+            .0
+            .json_fields()
+            .filter(|(name, _)| !OF_CHANNELS.iter().any(|counter| name.starts_with(counter)));
+        serializer.collect_map(of_queue)
+    }
 }
 
-impl Object<'_> {
-    /// Writes a field's name, if the field is wanted.
-    fn begin(&mut self, name: &str) -> bool {
-        let is_wanted = (self.is_wanted)(name);
-        if is_wanted {
-            self.text
-                .extend_from_slice(if self.text.is_empty() { b"{\"" } else { b",\"" });
-            self.text.extend_from_slice(name.as_bytes());
-            self.text.extend_from_slice(b"\":");
+/// What the rows of one reply have in common.
+pub(super) struct RowBuilder {
+    pub(super) nodes: Nodes,
+    pub(super) extent: Extent,
+    pub(super) missing_names: MissingNames,
+}
+
+impl RowBuilder {
+    /// Builds a queue's row. Costly fields that are not `wanted` are empty.
+    pub(super) fn row<'a>(&'a self, status: &QueueStatus<'a>, wanted: &Columns) -> QueueRow<'a> {
+        let queue = status.queue;
+        let leader = status.leader.map(|node| self.nodes.name(node));
+        let node = match &leader {
+            Some(leader) => Some(leader.clone()),
+            None => queue.nodes().iter().map(|id| self.nodes.name(*id)).min(),
+        };
+        let mut row = QueueRow {
+            name: &queue.name,
+            vhost: &queue.vhost,
+            kind: queue.kind.into(),
+            durable: queue.durable,
+            auto_delete: queue.auto_delete,
+            exclusive: queue.exclusive_owner.is_some(),
+            internal: false,
+            internal_owner: false,
+            arguments: Value::Null,
+            policy: self.optional_name(policy_name(queue)),
+            operator_policy: self.optional_name(operator_policy_name(queue)),
+            effective_policy_definition: Map::new(),
+            delivery_limit: DeliveryLimit::of(queue),
+            node: node.unwrap_or_default(),
+            state: status.state(&self.nodes.running, &self.nodes.partitioned),
+            members: Vec::new(),
+            online: Vec::new(),
+            leader,
+            counts_from: None,
+            lengths: None,
+            statistics: None,
+        };
+
+        if wanted.has("arguments") {
+            row.arguments = to_json(&queue.arguments.decode());
         }
-        is_wanted
+        if wanted.has("effective_policy_definition") {
+            row.effective_policy_definition = queue.policies.merged_definition();
+        }
+        if wanted.has("members") {
+            row.members = self.nodes.sorted_names(queue.nodes());
+        }
+        if wanted.has("online") {
+            let running = &self.nodes.running;
+            let online = queue.nodes().iter().filter(|node| running.contains(node));
+            row.online = self.nodes.sorted_names(online);
+        }
+        if self.extent == Extent::Identity {
+            return row;
+        }
+
+        row.counts_from = Some(status.counts_from());
+        let Some(metrics) = &status.metrics else {
+            return row;
+        };
+        row.lengths = Some(ShownReading(part_of(metrics, |all| &all.lengths)));
+        if self.extent == Extent::Everything {
+            let mut statistics = self.statistics(status, metrics, wanted);
+            // To clients, a missing `message_stats` means that the queue was never used.
+            if !metrics.messages.is_empty() {
+                let messages = part_of(metrics, |all| &all.messages);
+                statistics.message_stats = Some(MessageStats(messages));
+            }
+            row.statistics = Some(statistics);
+        }
+        row
     }
 
-    fn put(&mut self, name: &str, value: impl Serialize) {
-        self.put_with(name, || value);
-    }
+    /// The statistics, except for `message_stats`.
+    fn statistics<'a>(
+        &self,
+        status: &QueueStatus<'a>,
+        metrics: &QueueMetrics,
+        wanted: &Columns,
+    ) -> QueueStatistics<'a> {
+        let queue = status.queue;
+        let gauges = &metrics.gauges;
 
-    /// For a value that takes work to compute.
-    fn put_with<T: Serialize>(&mut self, name: &str, value: impl FnOnce() -> T) {
-        if self.begin(name) {
-            serde_json::to_writer(&mut self.text, &value()).expect("a row is written to memory");
+        let consumers = status.consumers();
+        let exclusive = consumers.iter().find(|consumer| consumer.exclusive);
+        let single_active = if queue.settings.single_active_consumer {
+            consumers.iter().find(|consumer| !consumer.waits)
+        } else {
+            None
+        };
+        let balance = if wanted.has("balance") {
+            QueueBalance::from(&metrics.balance)
+        } else {
+            QueueBalance::default()
+        };
+        let idle_since = if metrics.idle_since_ms > 0 && wanted.has("idle_since") {
+            Some(utc(metrics.idle_since_ms))
+        } else {
+            None
+        };
+
+        QueueStatistics {
+            message_stats: None,
+            balance,
+            messages_delayed: gauges.messages_delayed,
+            messages_dlx: gauges.messages_dlx,
+            message_groups: gauges.message_groups,
+            messages_persistent: persistent_part(queue, metrics.lengths.now.messages),
+            messages_ram: gauges.messages_ram,
+            message_bytes: gauges.message_bytes(),
+            message_bytes_ready: gauges.message_bytes_ready,
+            message_bytes_unacknowledged: gauges.message_bytes_unacknowledged,
+            message_bytes_persistent: persistent_part(queue, gauges.message_bytes()),
+            message_bytes_ram: gauges.message_bytes_ram,
+            message_bytes_dlx: gauges.message_bytes_dlx,
+            memory: gauges.memory,
+            consumers: gauges.consumers,
+            consumer_utilisation: metrics.utilisation,
+            consumer_capacity: metrics.utilisation,
+            head_message_timestamp: metrics.head_timestamp,
+            idle_since,
+            exclusive_consumer_tag: self.optional_name(exclusive.map(|found| &*found.tag)),
+            single_active_consumer_tag: self.optional_name(single_active.map(|found| &*found.tag)),
         }
     }
 
-    fn put_some(&mut self, name: &str, value: Option<impl Serialize>) {
-        for value in value.into_iter() {
-            self.put(name, value);
+    fn optional_name<'a>(&self, name: Option<&'a str>) -> OptionalName<'a> {
+        OptionalName {
+            name,
+            if_missing: self.missing_names,
+        }
+    }
+}
+
+/// A field of the metrics, which is copied only if they are not borrowed.
+fn part_of<'a, T: Clone>(
+    metrics: &Cow<'a, QueueMetrics>,
+    field: fn(&QueueMetrics) -> &T,
+) -> Cow<'a, T> {
+    match metrics {
+        Cow::Borrowed(metrics) => Cow::Borrowed(field(metrics)),
+        Cow::Owned(metrics) => Cow::Owned(field(metrics).clone()),
+    }
+}
+
+pub(super) fn policy_name(queue: &Queue) -> Option<&str> {
+    Some(&queue.policies.user.as_ref()?.submitted.name)
+}
+
+pub(super) fn operator_policy_name(queue: &Queue) -> Option<&str> {
+    Some(&queue.policies.operator.as_ref()?.submitted.name)
+}
+
+/// How many of a queue's messages or bytes survive a restart. All those of a durable queue do,
+/// whatever their delivery mode.
+pub(super) fn persistent_part(queue: &Queue, count: u64) -> u64 {
+    if queue.is_transient() { 0 } else { count }
+}
+
+/// What sets a queue apart from a plain one of its type: its flags, and the effective settings that
+/// are not the defaults. A default that is lifted, such as the delivery limit, is null.
+pub(super) fn features(queue: &Queue) -> Map<String, Value> {
+    let settings = queue.settings.effective_settings(queue.kind);
+    let defaults = Arguments::from_table(queue.kind, &Table::new()).effective_settings(queue.kind);
+
+    let mut features = Map::new();
+    for default in &defaults {
+        if !settings.contains(default) {
+            let (name, _) = default;
+            features.insert((*name).to_owned(), Value::Null);
+        }
+    }
+    for setting in settings {
+        if !defaults.contains(&setting) {
+            let (name, value) = setting;
+            features.insert(name.to_owned(), value);
         }
     }
 
-    fn put_name(&mut self, name: &str, value: Option<&String>) {
-        self.put_some(name, (value.is_some() || self.has_nulls).then_some(value));
+    let flags = [
+        ("exclusive", queue.exclusive_owner.is_some()),
+        ("auto-delete", queue.auto_delete),
+        ("transient", !queue.durable),
+    ];
+    for (name, is_set) in flags {
+        if is_set {
+            features.insert(name.to_owned(), Value::Bool(true));
+        }
     }
-
-    fn end(self) -> String {
-        let end = if self.text.is_empty() { "{}" } else { "}" };
-        String::from_utf8(self.text).expect("JSON is text") + end
-    }
+    features
 }

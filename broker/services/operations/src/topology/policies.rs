@@ -7,13 +7,14 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use warren_api::{
-    Access, Answer, Caller, Details, Effect, Failure, FindingRow, Handlers, Operation, Removal,
-    Reply, ReplyShape, Scope, Written, json,
+    Access, Answer, Caller, Details, Effect, Failure, Handlers, Operation, Removal, Reply,
+    ReplyShape, Scope, Written, json,
 };
 use warren_machines::metadata::{self, ApplyTo, Catalog, Change};
 
 use super::{check_depth, known_vhost, parse_document, policy_effect, validation_failed};
 use crate::Broker;
+use crate::findings::FindingRow;
 
 pub mod listing;
 

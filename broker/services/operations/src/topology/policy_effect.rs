@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 
-use warren_api::FindingRow;
 use warren_machines::metadata::policy::is_ignored_key;
 use warren_machines::metadata::{ApplyTo, Catalog, Policy, SetPolicy};
 
 use self::object::{Object, Objects};
 use self::ties::Tie;
+use crate::findings::FindingRow;
 
 mod findings;
 mod object;

@@ -11,7 +11,7 @@ use warren_model::pattern::Pattern;
 
 use super::{HealthReport, check_metadata};
 use crate::cluster::checks;
-use crate::queues::row::QueueRow;
+use crate::queues::status::QueueStatus;
 use crate::{Broker, statistics};
 
 pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
@@ -203,7 +203,7 @@ impl Operation for CheckElectedLeaders {
         let replicas = statistics::replicas_of(broker, &queues, &reported, |_| false).await;
         let mut leaderless = Vec::new();
         for queue in queues {
-            let state = QueueRow::new(queue, &replicas, reported.get(&queue.group));
+            let state = QueueStatus::new(queue, &replicas, reported.get(&queue.group));
             if state.leader.is_none() {
                 leaderless.push(UnhealthyQueue::of(queue));
             }

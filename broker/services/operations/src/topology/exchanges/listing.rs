@@ -261,7 +261,7 @@ pub struct ExchangeDetails {
     pub exchange: ExchangeRow,
     /// Only an `x-delayed-message` exchange has these fields.
     #[serde(flatten)]
-    pub delayed: Option<Value>,
+    pub delayed: Option<hidden::DelayedCounts>,
     /// Always empty. RabbitMQ lists the channels that publish to the exchange.
     pub incoming: [(); 0],
     /// Always empty. RabbitMQ lists the queues that the exchange has routed to.

@@ -1,10 +1,10 @@
 //! Puts a [`PolicyEffect`] into words.
 
-use warren_api::{FindingRow, Severity};
 use warren_machines::metadata::SetPolicy;
 
 use super::object::Objects;
 use super::{Caveat, PolicyEffect};
+use crate::findings::{FindingRow, Severity};
 
 /// The most caveats or ties that one answer describes: what fits on a screen. The others are only
 /// counted.

@@ -8,7 +8,7 @@ use warren_machines::metadata::{
 };
 use warren_model::types::Table;
 
-use crate::queues::explain::grouped;
+use crate::findings::with_separators;
 
 const ALTERNATE_EXCHANGE_KEY: &str = "alternate-exchange";
 
@@ -192,7 +192,7 @@ impl fmt::Display for Objects {
             match count {
                 0 => {}
                 1 => counts.push(format!("1 {noun}")),
-                _ => counts.push(format!("{} {noun}s", grouped(count))),
+                _ => counts.push(format!("{} {noun}s", with_separators(count))),
             }
         }
         let has_more = self.queues + self.exchanges > 1;

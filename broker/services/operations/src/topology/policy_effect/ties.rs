@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use warren_api::FindingRow;
 use warren_machines::metadata::{Catalog, Policy, Queue, SetPolicy};
 
 use super::findings::{FINDINGS_MAX, policy_noun, warning};
 use super::object::{Object, Objects};
+use crate::findings::FindingRow;
 
 /// Two policies between which only their names decide.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -25,6 +25,8 @@ pub mod connections;
 pub mod consumers;
 pub(crate) mod last_seen;
 pub mod sessions;
+#[cfg(test)]
+mod tests;
 mod usage;
 
 pub(crate) fn register(handlers: &mut Handlers, broker: &Broker) {

@@ -3,15 +3,11 @@
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use schemars::SchemaGenerator;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::oneshot;
-use warren_api::call::FromRows;
-use warren_api::{
-    Answer, EncodedAnswer, Failure, Handlers, Query, Reply, ReplyShape, encode_query, json,
-};
+use warren_api::{EncodedAnswer, Failure, Handlers, Query, encode_query, json};
 use warren_directory::directory::Inbound;
 use warren_directory::one_shot::ask_queue;
 use warren_proto::queue::reply;
@@ -79,35 +75,6 @@ pub async fn ask_all<Q: Query>(broker: &Broker, query: &Q) -> Vec<Q::Row> {
         all.extend(peers::decode_rows(rows).await);
     }
     all
-}
-
-/// The reply of a deletion that has no body, but tells the audit trail how many messages are gone.
-pub struct Deleted {
-    /// `None` if no leader has told the number.
-    pub messages_removed: Option<u64>,
-}
-
-impl Reply for Deleted {
-    fn shape(_: &mut SchemaGenerator) -> ReplyShape {
-        ReplyShape::Done
-    }
-
-    fn messages_removed(&self) -> Option<u64> {
-        self.messages_removed
-    }
-
-    fn into_answer(self) -> Answer {
-        Answer::Done
-    }
-}
-
-/// The cluster port does not tell the number.
-impl FromRows for Deleted {
-    fn from_rows(_: &[String]) -> Result<Self, Failure> {
-        Ok(Self {
-            messages_removed: None,
-        })
-    }
 }
 
 /// Asks a queue's state machine. Returns `None` unless this node leads the queue.

@@ -94,7 +94,7 @@ fn check_depth(document: &impl serde::Serialize) -> Result<(), Failure> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Deleted {
     /// `None` if the number is unknown.
-    messages_removed: Option<u64>,
+    pub(crate) messages_removed: Option<u64>,
 }
 
 impl Reply for Deleted {
@@ -118,7 +118,7 @@ impl FromRows for Deleted {
 }
 
 /// The number of messages in these queues; `None` if no replica of one of them answers.
-async fn count_messages(broker: &Broker, groups: &[GroupId]) -> Option<u64> {
+pub(crate) async fn count_messages(broker: &Broker, groups: &[GroupId]) -> Option<u64> {
     // To `replicas_of`, an empty list means all queues.
     if groups.is_empty() {
         return Some(0);

@@ -15,7 +15,8 @@ use super::{settings, store};
 use crate::Broker;
 use crate::messages::browse::MessageRow;
 use crate::messages::scan;
-use crate::protocols::{self, Deleted};
+use crate::protocols;
+use crate::topology::Deleted;
 
 /// A retained payload is truncated to this size.
 const PAYLOAD_BYTES_MAX: u64 = 1 << 20;

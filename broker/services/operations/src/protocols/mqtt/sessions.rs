@@ -18,7 +18,8 @@ use warren_proto::record::SessionId;
 use super::{settings, store};
 use crate::Broker;
 use crate::clients::session_pid;
-use crate::protocols::{self, Deleted};
+use crate::protocols;
+use crate::topology::Deleted;
 
 /// The bits of a subscription's options that hold its QoS.
 const QOS_MASK: u8 = 0b11;

@@ -18,9 +18,9 @@ use warren_stream::options::Stream;
 
 use super::check_format_version;
 use crate::Broker;
-use crate::cluster::replicas::{leader_of, replicas_of};
 use crate::cluster::sickness;
-use crate::protocols::{self, Deleted, check_vhost_exists};
+use crate::protocols::{self, check_vhost_exists};
+use crate::topology::{self, Deleted};
 
 /// The number of partitions, unless the request gives one or their binding keys.
 const PARTITIONS_DEFAULT: usize = 3;
@@ -199,7 +199,7 @@ impl Operation for DeleteSuperStream {
 }
 
 impl DeleteSuperStream {
-    /// The messages in all partitions; `None` unless all their leaders answer.
+    /// The messages in all partitions; `None` if the number is unknown.
     async fn count_messages(&self, broker: &Broker, catalog: &Catalog) -> Option<u64> {
         let partitions = catalog
             .super_stream_partitions(&self.vhost, &self.name)
@@ -209,12 +209,7 @@ impl DeleteSuperStream {
         groups.sort_unstable();
         groups.dedup();
 
-        let replicas = replicas_of(broker, groups.clone()).await;
-        let mut count = 0;
-        for group in &groups {
-            count += leader_of(replicas.get(group)?)?.lengths.messages;
-        }
-        Some(count)
+        topology::count_messages(broker, &groups).await
     }
 }
 

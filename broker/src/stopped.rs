@@ -1,9 +1,13 @@
 //! Answers the operator's tool while the node is stopped (`stop_app`). Nothing else uses the node's
 //! data, so it can be reset here, and the node can join another cluster.
 
+use std::sync::Arc;
+
 use tokio::sync::mpsc;
 use warren_api::call::Call;
-use warren_api::{Caller, Cause, Failure, MemberRow, Operation as _, json, naming};
+use warren_api::{
+    AuditTrail, Cause, Details, Effect, Failure, MemberRow, Operation as _, json, naming,
+};
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::AdminAnswer;
 use warren_config::Config;
@@ -101,38 +105,45 @@ impl StoppedNode {
             AwaitStartup::NAME | AdmitNode::NAME => {
                 Err(Failure::new(Cause::Temporary, "the node is stopped"))
             }
-            Stop::NAME | StartApp::NAME | Reset::NAME | JoinCluster::NAME | ForceBoot::NAME => {
-                let operation = call.name.clone();
-                let result = self.change(call, after_call).await;
-                log_change(&operation, &result, after_call);
+            Stop::NAME => {
+                *after_call = AfterCall::Exit;
+                self.audit(Stop::NAME, Stop {}.effect(), None);
+                Ok(vec![json::write(&process)])
+            }
+            StartApp::NAME => {
+                let failure =
+                    self.restart_in(Stage::Serves, "the node is about to start", after_call);
+                self.audit(
+                    StartApp::NAME,
+                    Effect::Changes(Details::new()),
+                    Some(&failure),
+                );
+                Err(failure)
+            }
+            Reset::NAME => {
+                let reset: Reset = call.read()?;
+                let result = self.reset(reset.force, after_call);
+                self.audit(Reset::NAME, reset.effect(), result.as_ref().err());
                 result
+            }
+            JoinCluster::NAME => {
+                let join: JoinCluster = call.read()?;
+                let result = self.join(&join.address).await.map_err(failure_from_error);
+                self.audit(JoinCluster::NAME, join.effect(), result.as_ref().err());
+                result.map(|()| Vec::new())
+            }
+            ForceBoot::NAME => {
+                self.audit(ForceBoot::NAME, ForceBoot {}.effect(), None);
+                Ok(Vec::new())
             }
             _ => Err(Failure::not_running()),
         }
     }
 
-    /// Carries out a request that changes the node's process or its data.
-    async fn change(&mut self, call: Call, after_call: &mut AfterCall) -> Rows {
-        match call.name.as_str() {
-            Stop::NAME => {
-                *after_call = AfterCall::Exit;
-                Ok(vec![json::write(&ProcessRow::own(&self.config.node.name))])
-            }
-            StartApp::NAME => {
-                self.restart_in(Stage::Serves, "the node is about to start", after_call)
-            }
-            Reset::NAME => {
-                let Reset { force } = call.read()?;
-                self.reset(force, after_call)
-            }
-            JoinCluster::NAME => {
-                let JoinCluster { address } = call.read()?;
-                self.join(&address).await.map_err(failure_from_error)?;
-                Ok(Vec::new())
-            }
-            ForceBoot::NAME => Ok(Vec::new()),
-            _ => Err(call.unknown()),
-        }
+    /// Logs a change as the audit trail of a running node does. A stopped node keeps no records.
+    fn audit(&self, operation: &str, effect: Effect, failure: Option<&Failure>) {
+        let trail = AuditTrail::new(Arc::default(), self.config.node.name.clone());
+        trail.record_while_stopped(operation, effect, failure);
     }
 
     /// Leaves the cluster and deletes the node's data. With `force`, the cluster is not told.
@@ -141,7 +152,7 @@ impl StoppedNode {
             let others = self.other_members().map_err(failure_from_error)?;
             if !others.is_empty() {
                 let text = "the node is about to leave its cluster";
-                return self.restart_in(Stage::Leaves, text, after_call);
+                return Err(self.restart_in(Stage::Leaves, text, after_call));
             }
         }
 
@@ -165,15 +176,15 @@ impl StoppedNode {
         Ok(vec![json::write(&member)])
     }
 
-    /// Makes the process restart in `stage`, and answers with the temporary failure `text`, so that
-    /// the command-line tool retries. If the previous restart failed, answers with the reason for
+    /// Makes the process restart in `stage`, and returns the temporary failure `text`, so that
+    /// the command-line tool retries. If the previous restart failed, returns the reason for
     /// that instead, and does not restart.
-    fn restart_in(&mut self, stage: Stage, text: &str, after_call: &mut AfterCall) -> Rows {
+    fn restart_in(&mut self, stage: Stage, text: &str, after_call: &mut AfterCall) -> Failure {
         if let Some(reason) = self.last_failure_reason.take() {
-            return Err(Failure::refused(reason));
+            return Failure::refused(reason);
         }
         *after_call = AfterCall::Restart(stage);
-        Err(Failure::new(Cause::Temporary, text))
+        Failure::new(Cause::Temporary, text)
     }
 
     /// Joins the cluster of the node at `address`. As in RabbitMQ, this deletes this node's data,
@@ -246,17 +257,6 @@ impl StoppedNode {
         members.retain(|member| member.name != self.config.node.name);
         Ok(members)
     }
-}
-
-/// Logs a change as the audit trail of a running node does. A stopped node has no trail to keep it in.
-fn log_change(operation: &str, result: &Rows, after_call: &AfterCall) {
-    let outcome = match (result, after_call) {
-        // The temporary failure before a restart only makes the tool ask again.
-        (Ok(_), _) | (_, AfterCall::Restart(_)) => "done".to_owned(),
-        (Err(failure), _) => format!("failed: {:?}", failure.kind),
-    };
-    let user = Caller::OPERATOR.name();
-    tracing::info!(user = user.as_str(), outcome, "{operation}");
 }
 
 /// Converts an error, with all its causes, into the answer to an operator's request.

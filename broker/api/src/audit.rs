@@ -81,6 +81,18 @@ impl AuditTrail {
         }
     }
 
+    /// Records an operator's change on a stopped node, which has no [`Handlers`](crate::Handlers).
+    /// `failure` is `None` if the change is done.
+    pub fn record_while_stopped(&self, operation: &str, effect: Effect, failure: Option<&Failure>) {
+        let Some(change) = self.begin(operation, &Caller::OPERATOR, Scope::Cluster, effect) else {
+            return;
+        };
+        match failure {
+            Some(failure) => change.fail(failure),
+            None => change.succeed(None),
+        }
+    }
+
     /// Returns `None` for a request that changes nothing.
     pub(crate) fn begin(
         &self,
@@ -181,7 +193,8 @@ impl PendingChange<'_> {
             Cause::NotFound | Cause::Missing | Cause::NoUser => (Outcome::Failed, "not found"),
             Cause::Invalid | Cause::InvalidRange | Cause::Usage => (Outcome::Failed, "invalid"),
             Cause::Refused => (Outcome::Failed, "against a rule"),
-            Cause::Temporary => (Outcome::Failed, "not ready"),
+            // The caller will ask again, and the change may be under way, as when a node stops.
+            Cause::Temporary => (Outcome::Unknown, "not finished"),
             Cause::Failed | Cause::Config => (Outcome::Failed, "error"),
         };
         self.set_outcome(outcome, Some(reason));

@@ -55,7 +55,6 @@ pub mod route;
 pub mod routes;
 mod server;
 mod sign_in;
-mod statistics;
 pub mod verbs;
 
 pub use server::start;

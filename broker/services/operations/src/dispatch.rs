@@ -8,7 +8,6 @@ use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use serde_json::Value;
 use warren_api::{Cause, Front, Request};
 
-use crate::node::report;
 use crate::{Broker, Failure, Rows};
 
 /// A handler at work. It is boxed, because every caller of an `async fn` compiles that function
@@ -18,9 +17,6 @@ type Handling<'a> = LocalBoxFuture<'a, Rows>;
 fn handle<'a>(broker: &'a Broker, request: &'a Request) -> Result<Handling<'a>, Failure> {
     Ok(match request.verb.as_str() {
         // Clients and other brokers.
-
-        // The node that is called.
-        "report" => report::report(broker).boxed_local(),
         verb => {
             let text = format!("the node does not understand the call: {verb}");
             return Err(Failure::new(Cause::Usage, text));

@@ -40,6 +40,7 @@ pub(crate) fn register(handlers: &mut Handlers, broker: &Broker) {
     memory::register(handlers, broker);
     overview::register(handlers, broker);
     process::register(handlers, broker);
+    report::register(handlers, broker);
     settings::register(handlers, broker);
     status::register(handlers, broker);
 }

@@ -1,53 +1,318 @@
-//! `report`: status, configuration and all listings in one answer, for support requests.
+//! The status, the configuration and all listings in one answer, for support requests.
 //!
-//! Each row is an object with one field: `status`, `cluster_status` or `environment` with the row
-//! of that verb, `listing` with the title and the columns of a listing that begins, or `row` with a
-//! row of that listing.
+//! Reports are passed on to others, so no URI in them has credentials or a query.
 
-use serde_json::{Value, json};
-use warren_api::{Request, listed};
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use warren_api::{
+    Access, Answer, Caller, Columns, Effect, Failure, Handlers, Operation, Reply as _, Row, Scope,
+    json,
+};
 use warren_codec::uri::without_secrets;
 
-use crate::dispatch;
-use crate::{Broker, Rows};
+use super::environment::{NodeEnvironment, ShowEnvironment};
+use super::status::{ClusterStatus, NodeStatus, ShowClusterStatus, ShowStatus};
+use crate::Broker;
+use crate::accounts::permissions::ListPermissions;
+use crate::accounts::users::ListUsers;
+use crate::clients::channels::ListChannels;
+use crate::clients::connections::ListConnections;
+use crate::queues::listing::ListQueues;
+use crate::topology::bindings::listing::ListBindings;
+use crate::topology::exchanges::listing::ListExchanges;
+use crate::topology::parameters::listing::{ListGlobalParameters, ListParameters};
+use crate::topology::policies::listing::ListPolicies;
+use crate::topology::vhosts::listing::ListVhosts;
 
-/// A listing's verb, its title, and its columns unless it has all.
-type Listing = (&'static str, &'static str, &'static str);
-
-const OF_CLUSTER: [Listing; 5] = [
-    ("list_connections", "connections", listed::CONNECTIONS),
-    ("list_channels", "channels", listed::CHANNELS),
-    ("list_users", "users", ""),
-    ("list_vhosts", "vhosts", ""),
-    ("list_global_parameters", "global runtime parameters", ""),
+/// All columns of connections, in the order in which the command line shows them.
+pub const CONNECTION_COLUMNS: &[&str] = &[
+    "pid",
+    "name",
+    "node",
+    "host",
+    "port",
+    "peer_host",
+    "peer_port",
+    "user",
+    "vhost",
+    "state",
+    "flow_reason",
+    "realm",
+    "channels",
+    "protocol",
+    "protocol_title",
+    "container_id",
+    "auth_mechanism",
+    "ssl",
+    "ssl_protocol",
+    "ssl_key_exchange",
+    "ssl_cipher",
+    "ssl_hash",
+    "peer_cert_subject",
+    "peer_cert_issuer",
+    "peer_cert_validity",
+    "timeout",
+    "frame_max",
+    "channel_max",
+    "client_properties",
+    "connected_at",
+    "recv_oct",
+    "recv_cnt",
+    "send_oct",
+    "send_cnt",
+    "send_pend",
+    "memory",
 ];
-
-/// Listings of one virtual host, without the columns that are expensive.
-const OF_VHOST: [Listing; 6] = [
-    ("list_queues", "queues for vhost {}", QUEUE_COLUMNS),
-    (
-        "list_exchanges",
-        "exchanges for vhost {}",
-        "name type durable auto_delete internal arguments policy",
-    ),
-    ("list_bindings", "bindings for vhost {}", ""),
-    (
-        "list_permissions",
-        "permissions for vhost \"{}\"",
-        "user configure write read",
-    ),
-    ("list_policies", "policies for vhost \"{}\"", ""),
-    (
-        "list_parameters",
-        "runtime parameters for vhost \"{}\"",
-        "component name value",
-    ),
+/// All columns of channels, in the order in which the command line shows them.
+pub const CHANNEL_COLUMNS: &[&str] = &[
+    "pid",
+    "connection",
+    "name",
+    "number",
+    "user",
+    "realm",
+    "vhost",
+    "transactional",
+    "confirm",
+    "consumer_count",
+    "messages_unacknowledged",
+    "messages_uncommitted",
+    "acks_uncommitted",
+    "messages_unconfirmed",
+    "prefetch_count",
+    "global_prefetch_count",
 ];
-const QUEUE_COLUMNS: &str = "name type state durable auto_delete arguments policy leader members online messages \
-    messages_ready messages_unacknowledged message_bytes consumers consumer_utilisation";
+/// The columns of queues, without those that are expensive.
+const QUEUE_COLUMNS: &[&str] = &[
+    "name",
+    "type",
+    "state",
+    "durable",
+    "auto_delete",
+    "arguments",
+    "policy",
+    "leader",
+    "members",
+    "online",
+    "messages",
+    "messages_ready",
+    "messages_unacknowledged",
+    "message_bytes",
+    "consumers",
+    "consumer_utilisation",
+];
+const EXCHANGE_COLUMNS: &[&str] = &[
+    "name",
+    "type",
+    "durable",
+    "auto_delete",
+    "internal",
+    "arguments",
+    "policy",
+];
+const PERMISSION_COLUMNS: &[&str] = &["user", "configure", "write", "read"];
+const PARAMETER_COLUMNS: &[&str] = &["component", "name", "value"];
+const ALL_COLUMNS: &[&str] = &[];
 
-/// Removes the credentials and the query from each URI in the value, because reports are passed on
-/// to others.
+pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
+    handlers.add::<Report>(broker);
+}
+
+/// Collects the status, the configuration and all listings, for troubleshooting.
+///
+/// A part that fails is left out, because reports are needed when something does not work.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Report {}
+
+/// A row of a report. In JSON it is an object with one field.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ReportPart {
+    Status(Box<NodeStatus>),
+    ClusterStatus(Box<ClusterStatus>),
+    Environment(Box<NodeEnvironment>),
+    /// A listing begins.
+    Listing {
+        title: String,
+        /// The fields to show of each row. An empty list means all.
+        columns: Vec<String>,
+    },
+    /// A row of the listing that has begun last.
+    Row(Value),
+}
+
+impl Row for ReportPart {
+    fn name(&self) -> &str {
+        ""
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+}
+
+impl Operation for Report {
+    const NAME: &str = "report";
+    const ACCESS: Access = Access::ClusterSecret;
+    type Reply = Vec<ReportPart>;
+    type Service = Broker;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::Reads
+    }
+
+    async fn run(self, broker: &Broker, caller: &Caller) -> Result<Vec<ReportPart>, Failure> {
+        let mut report = Collector {
+            handlers: broker.handlers(),
+            caller,
+            parts: Vec::new(),
+        };
+        report.add_document(ShowStatus {}, ReportPart::Status).await;
+        report
+            .add_document(ShowClusterStatus {}, ReportPart::ClusterStatus)
+            .await;
+        report
+            .add_document(ShowEnvironment {}, ReportPart::Environment)
+            .await;
+        report.add_cluster_listings().await;
+        for vhost in broker.catalog().vhosts() {
+            report.add_vhost_listings(&vhost.name).await;
+        }
+        Ok(report.parts)
+    }
+}
+
+/// A report that is being collected.
+struct Collector<'a> {
+    handlers: &'a Handlers,
+    caller: &'a Caller,
+    parts: Vec<ReportPart>,
+}
+
+impl Collector<'_> {
+    async fn add_cluster_listings(&mut self) {
+        self.begin_listing("connections", owned(CONNECTION_COLUMNS));
+        self.add_rows(ListConnections {}).await;
+
+        self.begin_listing("channels", owned(CHANNEL_COLUMNS));
+        self.add_rows(ListChannels {}).await;
+
+        self.begin_listing("users", owned(ALL_COLUMNS));
+        self.add_rows(ListUsers {}).await;
+
+        self.begin_listing("vhosts", owned(ALL_COLUMNS));
+        self.add_rows(ListVhosts {}).await;
+
+        self.begin_listing("global runtime parameters", owned(ALL_COLUMNS));
+        self.add_rows(ListGlobalParameters {}).await;
+    }
+
+    async fn add_vhost_listings(&mut self, vhost: &str) {
+        let queues = ListQueues {
+            vhost: vhost.to_owned(),
+            columns: owned(QUEUE_COLUMNS),
+            online: false,
+            offline: false,
+            local: false,
+        };
+        self.begin_listing(&format!("queues for vhost {vhost}"), owned(QUEUE_COLUMNS));
+        self.add_rows(queues).await;
+
+        let exchanges = ListExchanges {
+            vhost: vhost.to_owned(),
+            columns: owned(EXCHANGE_COLUMNS),
+        };
+        self.begin_listing(
+            &format!("exchanges for vhost {vhost}"),
+            owned(EXCHANGE_COLUMNS),
+        );
+        self.add_rows(exchanges).await;
+
+        let bindings = ListBindings {
+            vhost: vhost.to_owned(),
+        };
+        self.begin_listing(&format!("bindings for vhost {vhost}"), owned(ALL_COLUMNS));
+        self.add_rows(bindings).await;
+
+        let permissions = ListPermissions {
+            vhost: Some(vhost.to_owned()),
+            user: None,
+        };
+        self.begin_listing(
+            &format!("permissions for vhost \"{vhost}\""),
+            owned(PERMISSION_COLUMNS),
+        );
+        self.add_rows(permissions).await;
+
+        let policies = ListPolicies {
+            vhost: vhost.to_owned(),
+        };
+        self.begin_listing(
+            &format!("policies for vhost \"{vhost}\""),
+            owned(ALL_COLUMNS),
+        );
+        self.add_rows(policies).await;
+
+        let parameters = ListParameters {
+            vhost: Some(vhost.to_owned()),
+        };
+        self.begin_listing(
+            &format!("runtime parameters for vhost \"{vhost}\""),
+            owned(PARAMETER_COLUMNS),
+        );
+        self.add_rows(parameters).await;
+    }
+
+    /// Adds the reply of an operation as the variant `part`.
+    async fn add_document<O>(&mut self, operation: O, part: fn(Box<O::Reply>) -> ReportPart)
+    where
+        O: Operation<Reply: Serialize + DeserializeOwned>,
+    {
+        let Ok(reply) = self.handlers.perform(operation, self.caller.clone()).await else {
+            return;
+        };
+
+        // Any text may hold a URI, so all of them are masked in the reply's JSON.
+        let shown = serde_json::to_value(reply).map(masked);
+        if let Ok(reply) = shown.and_then(serde_json::from_value) {
+            self.parts.push(part(reply));
+        }
+    }
+
+    fn begin_listing(&mut self, subject: &str, columns: Vec<String>) {
+        let title = format!("Listing {subject} ...");
+        self.parts.push(ReportPart::Listing { title, columns });
+    }
+
+    async fn add_rows<O: Operation>(&mut self, listing: O) {
+        let Ok(reply) = self.handlers.perform(listing, self.caller.clone()).await else {
+            return;
+        };
+        let Answer::Rows(rows) = reply.into_answer() else {
+            return;
+        };
+
+        for position in 0..rows.len() {
+            if let Ok(row) = json::read(&rows.json(position, &Columns::ALL)) {
+                self.parts.push(ReportPart::Row(masked(row)));
+            }
+            // The thread is that of the metadata, and there may be many rows.
+            tokio::task::consume_budget().await;
+        }
+    }
+}
+
+fn owned(columns: &[&str]) -> Vec<String> {
+    columns.iter().map(|name| (*name).to_owned()).collect()
+}
+
+/// Removes the credentials and the query from each URI in the value.
 fn masked(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(masked).collect(),
@@ -55,50 +320,21 @@ fn masked(value: Value) -> Value {
             .into_iter()
             .map(|(name, field)| (name, masked(field)))
             .collect(),
-        // A parameter's value is JSON in a string.
-        Value::String(text) if text.contains(['@', '?']) => {
-            Value::String(match serde_json::from_str(&text) {
-                Ok(inner) => masked(inner).to_string(),
-                Err(_) if text.contains("://") => without_secrets(&text),
-                Err(_) => text,
-            })
-        }
+        Value::String(text) => Value::String(masked_text(text)),
         other => other,
     }
 }
 
-pub(crate) async fn report(broker: &Broker) -> Rows {
-    let mut parts = Vec::new();
-    for verb in ["status", "cluster_status", "environment"] {
-        parts.extend(report_part(broker, verb, Request::new(verb)).await);
+fn masked_text(text: String) -> String {
+    if !text.contains(['@', '?']) {
+        return text;
     }
-    let mut listings = Vec::from(OF_CLUSTER.map(|listing| (listing, None)));
-    for vhost in broker.view.catalog().vhosts() {
-        listings.extend(OF_VHOST.map(|listing| (listing, Some(vhost.name.to_string()))));
+    // A parameter's value is JSON in a string.
+    if let Ok(inner) = serde_json::from_str(&text) {
+        return masked(inner).to_string();
     }
-    for ((verb, title, columns), vhost) in listings {
-        let title = format!(
-            "Listing {} ...",
-            title.replace("{}", vhost.as_deref().unwrap_or_default())
-        );
-        let columns: Vec<&str> = columns.split_whitespace().collect();
-        parts.push(json!({"listing": {"title": title, "columns": columns}}).to_string());
-        let request = Request::new(verb)
-            .with("vhost", vhost)
-            .with("columns", columns);
-        parts.extend(report_part(broker, "row", request).await);
+    if text.contains("://") {
+        return without_secrets(&text);
     }
-    Ok(parts)
-}
-
-/// A part that fails is left out, because reports are needed when something does not work.
-async fn report_part(broker: &Broker, field: &str, request: Request) -> Vec<String> {
-    let rows = dispatch::dispatch(broker, &request)
-        .await
-        .unwrap_or_default();
-    let rows = rows
-        .iter()
-        .filter_map(|row| warren_api::json::read(row).ok());
-    rows.map(|row| json!({field: masked(row)}).to_string())
-        .collect()
+    text
 }

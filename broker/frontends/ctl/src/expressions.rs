@@ -11,6 +11,7 @@ use warren_operations::node::deprecated::PermittedFeatures;
 use super::format::{items, term, text, texts, word};
 
 mod changes;
+pub(super) mod password;
 
 /// Whether `code` is that of the script in docker-library/healthcheck, which fails unless the node
 /// runs without alarms.

@@ -344,6 +344,13 @@ fn eval(plan: &mut Plan) -> Result<(), Exit> {
             style: plan.style,
             ..super::named("check_local_alarms").plan
         };
+    } else if let Some(login) = expressions::password::login(&code) {
+        plan.request = warren_api::Request::of(&login);
+        plan.output = Some(|shown| {
+            let explanation = serde_json::from_value(shown.first.clone())
+                .map_err(|error| Exit::error(Cause::Failed, &error.to_string()))?;
+            Ok(expressions::password::value(shown.request.name("user"), &explanation)? + "\n")
+        });
     } else {
         plan.request = expressions::request(&code)
             .ok_or_else(|| Exit::usage(NO_ERLANG))?

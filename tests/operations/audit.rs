@@ -169,7 +169,7 @@ fn removed_messages_are_recorded_once() {
     let request = "DELETE /api/queues/%2F/by-http/contents";
     http(&cluster, SHOP, request, "", 204);
     let by_http = json!({"front": "http", "user": "shop", "messages_removed": 3});
-    assert_one(&cluster, "object=by-http", &by_http);
+    assert_one(&cluster, "object=by-http&operation=purge_queue", &by_http);
 
     ctl(&cluster, 0, &["delete_queue", "by-tool"]);
     let by_tool = json!({"front": "cli", "messages_removed": 3});

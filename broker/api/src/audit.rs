@@ -116,6 +116,9 @@ impl AuditTrail {
             Logging::Limited
         };
 
+        // A change has one name in the trail, whether it needs a user's permissions or not.
+        let operation = operation.strip_suffix("_as_user").unwrap_or(operation);
+
         let record = AuditRecord {
             node: self.node_name.clone(),
             origin: origin_of(caller),

@@ -25,7 +25,7 @@ use warren_config::Config;
 use warren_config::listeners::Listener;
 use warren_directory::stage::Stage;
 use warren_host::data_dir::{CLUSTER_SIZE_FILE, FORMAT_VERSION_FILE};
-use warren_operations::{Broker, Order, actions};
+use warren_operations::{Broker, Order};
 use warren_session::logins::LoginBackends;
 
 use self::data::OpenDataDir;
@@ -86,8 +86,7 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
         data = OpenDataDir::open(&config, &certificates) => data?,
     };
 
-    let (actions_tx, actions_rx) = actions::channel();
-    let node = Node::start(&config, &certificates, data, actions_tx)?;
+    let node = Node::start(&config, &certificates, data)?;
     let mut shutdown = ShutdownSignal {
         signal,
         broker: node.broker.clone(),
@@ -117,8 +116,7 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
             }
             // The next start reads these two numbers before it opens the store.
             keep_cluster_size_and_format_stored(&config.node.data_dir, &node.broker);
-            node.serve(&config, &certificates, actions_rx, &mut shutdown)
-                .await?
+            node.serve(&config, &certificates, &mut shutdown).await?
         }
     };
     node.stop().await?;

@@ -33,7 +33,7 @@ use warren_machines::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use warren_migration::Migrations;
 use warren_model::name::node_id_from_name;
 use warren_operations::definitions::DefaultAccount;
-use warren_operations::{Broker, Parts, actions};
+use warren_operations::{Broker, Parts};
 use warren_proto::node::{ClockQuery, node_message::Kind};
 use warren_replicas::disk_watch::DiskWatch;
 use warren_replicas::node::{CompletionForwarder, NodeInbox, broadcast_ranges};
@@ -213,7 +213,6 @@ impl Node {
         config: &Config,
         certificates: &Certificates,
         data: OpenDataDir,
-        actions_tx: actions::Sender,
     ) -> anyhow::Result<Self> {
         let name = config.node.name.clone();
         let node = node_id_from_name(&name);
@@ -349,7 +348,6 @@ impl Node {
             counts: connection_counts.clone(),
             certificates: certificates.all_credentials(),
             logins: Arc::clone(&certificates.logins),
-            actions_tx,
             io,
         };
         let broker = Broker::new(config, parts);

@@ -19,9 +19,9 @@ use warren_directory::stage::{self, Stage};
 use warren_net::connection::registry::Registry;
 use warren_net::connection::{ListenerConfig, Service, SharedConnectionLimit, tls, websocket};
 use warren_net::listener::{InternalSessions, Listener};
+use warren_operations::Broker;
 use warren_operations::node::listeners::Suspension;
 use warren_operations::user_sessions::UserSessions;
-use warren_operations::{Broker, actions};
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
 use warren_protocol::DedicatedPorts;
@@ -60,7 +60,6 @@ impl Node {
         &self,
         config: &Config,
         certificates: &Certificates,
-        actions_rx: actions::Receiver,
         shutdown: &mut ShutdownSignal,
     ) -> anyhow::Result<Option<Stage>> {
         let service = self.amqp_service(config);
@@ -72,13 +71,14 @@ impl Node {
         let management = Arbiter::new();
         // The HTTP API starts once, after the first listeners, and keeps running while the node is
         // drained.
-        let mut actions_rx = Some(actions_rx);
+        let mut is_management_started = false;
 
         loop {
             listen_for_clients(certificates, &services, broker)?;
             broker.mark_started();
-            if let Some(actions_rx) = actions_rx.take() {
-                self.start_management(config, certificates, &service, actions_rx, &management)?;
+            if !is_management_started {
+                self.start_management(config, certificates, &service, &management)?;
+                is_management_started = true;
                 startup::announce_startup_complete(config);
             }
 
@@ -128,7 +128,6 @@ impl Node {
         config: &Config,
         certificates: &Certificates,
         service: &Service,
-        actions_rx: actions::Receiver,
         management: &Arbiter,
     ) -> anyhow::Result<()> {
         let broker = &self.broker;
@@ -140,7 +139,6 @@ impl Node {
             config,
             &certificates.listeners,
             broker,
-            actions_rx,
             &management.handle(),
         )?;
         warren_operations::bridges::bridges(broker).start(

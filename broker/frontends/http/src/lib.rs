@@ -36,7 +36,6 @@ use self::route::Route;
 use self::sign_in::provider::Provider;
 
 pub mod access;
-mod actions;
 mod body;
 mod cache;
 pub mod console;

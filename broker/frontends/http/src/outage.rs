@@ -6,6 +6,7 @@ use std::rc::Rc;
 use futures_util::future::LocalBoxFuture;
 use warren_api::caller::on_behalf_of;
 use warren_model::name::UserName;
+use warren_operations::outage::with_unreachable_nodes;
 use warren_operations::peers::with_one_timeout;
 
 use super::Api;
@@ -25,24 +26,6 @@ pub async fn run(
         }) if failure.is_retryable() => failure.text,
         other => return other,
     };
-    let missing = unreachable(&api).join(", ");
-    if missing.is_empty() {
-        return Err(Response::unavailable(reason));
-    }
-    let consequence = if api.broker.has_majority() {
-        ""
-    } else {
-        ", so it has no majority"
-    };
-    Err(Response::unavailable(format!(
-        "{reason}; this node cannot reach {missing}{consequence}"
-    )))
-}
-
-fn unreachable(api: &Api) -> Vec<String> {
-    let running = api.broker.running();
-    let mut names: Vec<String> = api.broker.nodes().into_values().collect();
-    names.retain(|name| !running.contains(name));
-    names.sort_unstable();
-    names
+    let reason = with_unreachable_nodes(&api.broker, reason);
+    Err(Response::unavailable(reason))
 }

@@ -41,7 +41,7 @@ use crate::response::{HttpResponse, Response};
 use crate::route::Route;
 use crate::sign_in::oauth;
 use crate::sign_in::provider::Provider;
-use crate::{Api, actions, console, routes};
+use crate::{Api, console, routes};
 
 mod connection;
 mod origins;
@@ -73,7 +73,6 @@ pub fn start(
     config: &Config,
     configured: &[(listeners::Listener, Option<Credentials>)],
     broker: &Broker,
-    actions_rx: warren_operations::actions::Receiver,
     arbiter: &ArbiterHandle,
 ) -> anyhow::Result<()> {
     let routes = routes::table();
@@ -90,7 +89,6 @@ pub fn start(
         actix_rt::spawn(events::watch_events(broker.clone()));
         let provider = provider_client.map(|client| Provider::new(&config, client));
         let api = Rc::new(Api::new(&config, broker, provider, routes));
-        actix_rt::spawn(actions::serve(Rc::clone(&api), actions_rx));
         spawn_acceptors(&api, config, listeners);
     });
     Ok(())

@@ -10,7 +10,7 @@ use std::net::Ipv4Addr;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use warren_api::{
     Access, Answer, Caller, Cause, Effect, Failure, Form, Handlers, Operation, Reply, ReplyShape,
     Scope, json,
@@ -87,9 +87,6 @@ impl Operation for Act {
         if !ACTIONS.contains(&self.action.as_str()) {
             let text = format!("the node does not understand the call: {}", self.action);
             return Err(Failure::new(Cause::Usage, text));
-        }
-        if broker.handlers().by_name(&self.action).is_none() {
-            return act_through_pipe(broker, self).await;
         }
 
         let (result_tx, result_rx) = oneshot::channel();
@@ -203,23 +200,4 @@ fn failure_for_tool(broker: &Broker, failure: Failure) -> Failure {
     } else {
         Failure::invalid(failure.text)
     }
-}
-
-// LEGACY: all below goes when each action is an operation.
-pub type Pending = (warren_api::Request, oneshot::Sender<crate::Rows>);
-pub type Sender = mpsc::Sender<Pending>;
-pub type Receiver = mpsc::Receiver<Pending>;
-
-pub fn channel() -> (Sender, Receiver) {
-    mpsc::channel(64)
-}
-
-async fn act_through_pipe(broker: &Broker, act: Act) -> Result<ActionResult, Failure> {
-    let request = warren_api::Request::decode(&json::write(&("act", act)))?;
-    let (result_tx, result_rx) = oneshot::channel();
-    drop(broker.actions_tx.send((request, result_tx)).await);
-    let rows = result_rx
-        .await
-        .map_err(|_| Failure::new(Cause::Failed, "the request ended without a result"))?;
-    Ok(ActionResult(rows?.pop()))
 }

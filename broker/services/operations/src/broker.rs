@@ -34,7 +34,7 @@ use crate::cluster::{copies, sickness, votes};
 use crate::local::Question;
 use crate::node::{environment, listeners};
 use crate::user_sessions::UserSessions;
-use crate::{Rules, actions, peers};
+use crate::{Rules, peers};
 
 /// The node's components that are needed to answer requests.
 pub struct Parts {
@@ -46,7 +46,6 @@ pub struct Parts {
     /// The node's TLS credentials, which the `list_certificates` request reports.
     pub certificates: Vec<Credentials>,
     pub logins: Arc<LoginBackends>,
-    pub actions_tx: actions::Sender,
     /// The kinds of state machines that the protocols add.
     pub machine_kinds: MachineKinds,
     /// For reading stored replicas that do not run.
@@ -141,7 +140,6 @@ pub struct State {
     /// Whether events that have left the backlog are not confirmed yet.
     pub(crate) is_publishing_events: AtomicBool,
     pub(crate) bridges: warren_bridge::Bridges,
-    pub(crate) actions_tx: actions::Sender,
     /// The first [`Order`] that an operator has given to this process. Later ones are ignored.
     pub(crate) orders: watch::Sender<Option<Order>>,
     pub(crate) verification: watch::Sender<copies::Verification>,
@@ -158,7 +156,6 @@ impl Broker {
             counts,
             certificates,
             logins,
-            actions_tx,
             machine_kinds,
             io,
         } = parts;
@@ -221,7 +218,6 @@ impl Broker {
                 last_channels: last_seen::LastSeen::default(),
                 is_publishing_events: AtomicBool::new(false),
                 bridges: warren_bridge::Bridges::default(),
-                actions_tx,
                 orders: watch::Sender::new(None),
                 verification: watch::Sender::default(),
             }),

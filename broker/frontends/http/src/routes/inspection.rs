@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 
-use warren_api::json;
 use warren_operations::messages::browse::{ListDeadLetters, ListMessages};
 use warren_operations::messages::dead_letter_queues::ListDeadLetterQueues;
 use warren_operations::messages::replay::{self, ReplayMessages, StartedReplay};
@@ -28,5 +27,5 @@ pub(super) fn add(routes: &mut Routes) {
 /// Responds as soon as the replay runs.
 async fn begin_replay(api: Rc<Api>, call: Call, request: ReplayMessages) -> Handled {
     let started = replay::begin_in_background(&api.broker, request, call.caller()).await?;
-    Ok(Response::text(json::write(&started)).with_status(202))
+    Ok(Response::document(&started).with_status(202))
 }

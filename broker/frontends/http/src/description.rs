@@ -339,7 +339,10 @@ fn responses(
         let mut response = match declared.body {
             // Any route may also fail with such a status, and an error object.
             Some(schema_of) if declared.status >= 400 => {
-                let bodies = [schema_of(generator), generator.subschema_for::<ErrorBody<'_>>()];
+                let bodies = [
+                    schema_of(generator),
+                    generator.subschema_for::<ErrorBody<'_>>(),
+                ];
                 json_response(declared.description, json!({"anyOf": bodies}))
             }
             Some(schema_of) => json_response(declared.description, schema_of(generator).into()),

@@ -3,7 +3,6 @@
 #![allow(unused_imports, reason = "legacy")]
 
 use super::routes::LegacyRoute;
-use super::verbs;
 use crate::routes;
 
 #[rustfmt::skip]

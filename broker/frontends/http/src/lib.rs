@@ -12,7 +12,7 @@
 //! The web console uses the same API, see [`console`]. Metrics for Prometheus have ports of their
 //! own, see `metrics`.
 //!
-//! Each endpoint is one line of the table in `routes`, which names a verb of [`verbs`] or a
+//! Each route is one line of the table in `routes`, which names an operation and perhaps a
 //! handler of its own. Message statistics come from `statistics`, which sums the counters of all
 //! nodes.
 
@@ -54,7 +54,6 @@ pub mod route;
 pub mod routes;
 mod server;
 mod sign_in;
-pub mod verbs;
 
 pub use server::start;
 

@@ -5,10 +5,9 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
-pub(super) use warren_api::listing::sorted;
-use warren_api::listing::{NameFilter, Rows};
-pub(super) use warren_api::pacing::Slice;
-pub(super) use warren_api::{Columns, SortKey as Key};
+use warren_api::listing::{NameFilter, Rows, sorted};
+use warren_api::pacing::Slice;
+use warren_api::{Columns, SortKey, json};
 
 use super::body::CHUNK_LEN;
 use super::request::Call;
@@ -16,26 +15,6 @@ use super::response::{Handled, Response};
 
 const PAGE_SIZE: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
-/// The name of the row at each position. Rows are known by their positions, so that all lists share
-/// one compiled copy of this module.
-type Names<'a, 'name> = &'a dyn Fn(usize) -> &'name str;
-
-/// Renders the row at a position. It may skip the fields outside the given columns.
-type Render<'a> = &'a dyn Fn(usize, &Columns) -> Row;
-
-pub(super) enum Row {
-    Value(Value),
-    Json(String),
-}
-
-impl Row {
-    pub(super) fn into_value(self) -> Value {
-        match self {
-            Self::Value(value) => value,
-            Self::Json(text) => warren_api::json::read(&text).unwrap_or_default(),
-        }
-    }
-}
 
 /// The parameters of a list's query.
 #[derive(JsonSchema)]
@@ -77,37 +56,59 @@ pub(crate) struct PageCounts {
     total_count: usize,
 }
 
-/// The requested page.
+/// The page that a query asks for.
 #[derive(Debug)]
 struct Page {
+    /// The first page has the number 1.
     number: usize,
     size: usize,
 }
 
-fn page(call: &Call) -> Result<Option<Page>, Response> {
-    let number = |key| {
-        let text = call.query(key).filter(|text| !text.is_empty());
-        let number = text.map(str::parse::<i64>).transpose();
-        number.map_err(|_| Response::bad_request("Pagination parameters are invalid"))
-    };
-    let (page, page_size) = (number("page")?, number("page_size")?);
-    let Some(page) = page else { return Ok(None) };
-    let within = |number: i64, max: usize| {
-        usize::try_from(number)
-            .ok()
-            .filter(|number| (1..=max).contains(number))
-    };
-    match (
-        within(page, usize::MAX),
-        within(page_size.unwrap_or(PAGE_SIZE as i64), PAGE_SIZE_MAX),
-    ) {
-        (Some(number), Some(size)) => Ok(Some(Page { number, size })),
-        _ => {
-            let size = page_size.map_or_else(|| "undefined".to_owned(), |size| size.to_string());
-            let text =
-                format!("Invalid pagination parameters: page number {page}, page size {size}");
-            Err(Response::error(400, "invalid_pagination_parameters", text))
+impl Page {
+    /// Returns `None` if the query asks for the whole list.
+    fn from_query(call: &Call) -> Result<Option<Self>, Response> {
+        let given_number = integer_parameter(call, "page")?;
+        let given_size = integer_parameter(call, "page_size")?;
+        let Some(given_number) = given_number else {
+            return Ok(None);
+        };
+
+        if let Ok(number @ 1..) = usize::try_from(given_number)
+            && let Ok(size @ 1..=PAGE_SIZE_MAX) = given_size.map_or(Ok(PAGE_SIZE), usize::try_from)
+        {
+            return Ok(Some(Self { number, size }));
         }
+
+        let size = given_size.map_or_else(|| "undefined".to_owned(), |size| size.to_string());
+        let text =
+            format!("Invalid pagination parameters: page number {given_number}, page size {size}");
+        Err(Response::error(400, "invalid_pagination_parameters", text))
+    }
+
+    /// This page's part of all `positions`. Only the first page may be empty.
+    fn select<'a>(&self, positions: &'a [usize]) -> Result<&'a [usize], Response> {
+        let Self { number, size } = *self;
+        match positions.chunks(size).nth(number - 1) {
+            Some(shown) => Ok(shown),
+            None if number == 1 => Ok(&[]),
+            None => {
+                let len = positions.len();
+                let text =
+                    format!("Page out of range, page: {number} page size: {size}, len: {len}");
+                Err(Response::error(400, "page_out_of_range", text))
+            }
+        }
+    }
+}
+
+/// A parameter of the pagination; `None` if it is absent or empty.
+fn integer_parameter(call: &Call, key: &str) -> Result<Option<i64>, Response> {
+    match call.query(key) {
+        None | Some("") => Ok(None),
+        Some(text) => match text.parse() {
+            Ok(number) => Ok(Some(number)),
+            Err(_) => Err(Response::bad_request("Pagination parameters are invalid")),
+        },
     }
 }
 
@@ -122,102 +123,42 @@ pub(super) fn name_filter(call: &Call) -> Option<NameFilter> {
 
 /// Responds with the rows that the query selects, sorted and paginated as it says.
 pub(super) async fn paged(call: &Call, rows: &Rows) -> Handled {
-    answer_sorted(
-        call,
-        rows.len(),
-        &|position| rows.name(position),
-        &|position, path| rows.sort_key(position, path),
-        &|position, columns| Row::Json(rows.json(position, columns)),
-    )
-    .await
-}
-
-/// Responds with all rows, whatever the query says.
-pub(super) async fn all(call: &Call, all: &Rows) -> Response {
-    let positions = Vec::from_iter(0..all.len());
-    let render = |position, columns: &Columns| Row::Json(all.json(position, columns));
-    Response::text(rows(call, Vec::new(), &positions, &Columns::ALL, &render).await)
-}
-
-/// Responds with `items`, in the given order unless the query sorts them. The name filter applies
-/// to `name`.
-pub(super) async fn answer<T>(
-    call: &Call,
-    items: Vec<T>,
-    name: impl Fn(&T) -> &str,
-    row: impl Fn(&T) -> Value,
-) -> Handled {
-    answer_sorted(
-        call,
-        items.len(),
-        &|at| name(&items[at]),
-        &|_, _| None,
-        &|at, _| Row::Value(row(&items[at])),
-    )
-    .await
-}
-
-/// Responds with `total` rows, like [`answer`]. `key` returns common sort keys without building the
-/// row.
-pub(super) async fn answer_sorted(
-    call: &Call,
-    total: usize,
-    name: Names<'_, '_>,
-    key: &dyn Fn(usize, &[String]) -> Option<Key>,
-    row: Render<'_>,
-) -> Handled {
-    let page = page(call)?;
-    let mut items = Vec::from_iter(0..total);
+    let page = Page::from_query(call)?;
+    let mut positions = Vec::from_iter(0..rows.len());
     if page.is_some()
         && let Some(filter) = name_filter(call)
     {
-        items = filter.select(items, name).await?;
+        positions = filter
+            .select(positions, |position| rows.name(position))
+            .await?;
     }
-    let is_reversed = call.is_set("sort_reverse");
-    match call.query("sort").filter(|sort| !sort.is_empty()) {
-        None if is_reversed => items.reverse(),
-        None => {}
-        Some(sort) => {
-            let path: Vec<String> = sort.split('.').map(str::to_owned).collect();
-            let column = Columns::only(path.clone());
-            let mut keyed = Vec::with_capacity(items.len());
-            let mut slice = Slice::begin();
-            for item in items {
-                slice.pause().await;
-                let key = key(item, &path)
-                    .unwrap_or_else(|| Key::of(&row(item, &column).into_value(), &path));
-                keyed.push((key, item));
-            }
-            items = sorted(keyed, is_reversed);
-        }
-    }
+    let positions = sort_by_query(call, rows, positions).await;
+
     let columns = call.columns();
-    let Some(Page { number, size }) = page else {
-        return Ok(Response::text(
-            rows(call, Vec::new(), &items, &columns, row).await,
-        ));
+    let Some(page) = page else {
+        let text = write_rows(call, Vec::new(), rows, &positions, &columns).await;
+        return Ok(Response::text(text));
     };
-    let filtered = items.len();
-    let from = (number - 1).saturating_mul(size);
-    if number > 1 && from >= filtered {
-        let text = format!("Page out of range, page: {number} page size: {size}, len: {filtered}");
-        return Err(Response::error(400, "page_out_of_range", text));
-    }
-    let shown = &items[from.min(filtered)..filtered.min(from.saturating_add(size))];
-    let mut head = warren_api::json::write(&PageCounts {
-        filtered_count: filtered,
+
+    let shown = page.select(&positions)?;
+    let counts = PageCounts {
+        filtered_count: positions.len(),
         item_count: shown.len(),
-        page: number,
-        page_count: filtered.div_ceil(size),
-        page_size: size,
-        total_count: total,
-    });
-    // The items replace the closing brace.
-    head.pop();
-    head.push_str(r#","items":"#);
-    let mut text = rows(call, head.into_bytes(), shown, &columns, row).await;
+        page: page.number,
+        page_count: positions.len().div_ceil(page.size),
+        page_size: page.size,
+        total_count: rows.len(),
+    };
+    let head = open_last_field(json::write(&counts), "items");
+    let mut text = write_rows(call, head, rows, shown, &columns).await;
     text.push(b'}');
     Ok(Response::text(text))
+}
+
+/// Responds with all rows, whatever the query says.
+pub(super) async fn all(call: &Call, rows: &Rows) -> Response {
+    let positions = Vec::from_iter(0..rows.len());
+    Response::text(write_rows(call, Vec::new(), rows, &positions, &Columns::ALL).await)
 }
 
 /// Responds with the columns of `document` that the query selects. Its field `field` must be an
@@ -236,31 +177,61 @@ pub(super) async fn document_with_rows(
         return Response::text(Value::Object(object).to_string());
     }
 
-    let comma = if object.is_empty() { "" } else { "," };
-    let mut head = Value::Object(object).to_string();
-    // Remove the closing brace.
-    head.pop();
-    let head = format!(r#"{head}{comma}"{field}":"#);
-
+    let head = open_last_field(json::write(&object), field);
     let positions = Vec::from_iter(0..nested.len());
-    let render = |position, columns: &Columns| Row::Json(nested.json(position, columns));
-    let mut text = rows(call, head.into_bytes(), &positions, &Columns::ALL, &render).await;
+    let mut text = write_rows(call, head, nested, &positions, &Columns::ALL).await;
     text.push(b'}');
     Response::text(text)
 }
 
-/// Appends the rows to `text` as a JSON array and streams full chunks. Returns the unsent
-/// remainder.
-async fn rows(
+/// Orders the positions of rows as the parameters `sort` and `sort_reverse` say.
+async fn sort_by_query(call: &Call, rows: &Rows, mut positions: Vec<usize>) -> Vec<usize> {
+    let is_reversed = call.is_set("sort_reverse");
+    let field = call.query("sort").unwrap_or_default();
+    if field.is_empty() {
+        if is_reversed {
+            positions.reverse();
+        }
+        return positions;
+    }
+
+    let path: Vec<String> = field.split('.').map(str::to_owned).collect();
+    let column = Columns::only(path.clone());
+    let mut keyed = Vec::with_capacity(positions.len());
+    let mut slice = Slice::begin();
+    for position in positions {
+        slice.pause().await;
+        let key = match rows.sort_key(position, &path) {
+            Some(key) => key,
+            None => SortKey::of(&parse_row(&rows.json(position, &column)), &path),
+        };
+        keyed.push((key, position));
+    }
+    sorted(keyed, is_reversed)
+}
+
+/// Replaces the closing brace of a JSON object with the name of one more field. The caller appends
+/// that field's value, and the brace.
+fn open_last_field(mut object: String, field: &str) -> Vec<u8> {
+    object.pop();
+    if object != "{" {
+        object.push(',');
+    }
+    format!(r#"{object}"{field}":"#).into_bytes()
+}
+
+/// Appends the rows at `positions` to `text` as a JSON array, and streams full chunks. Returns the
+/// unsent remainder.
+async fn write_rows(
     call: &Call,
     mut text: Vec<u8>,
-    items: &[usize],
+    rows: &Rows,
+    positions: &[usize],
     columns: &Columns,
-    row: Render<'_>,
 ) -> Vec<u8> {
     text.push(b'[');
     let mut slice = Slice::begin();
-    for (at, item) in items.iter().enumerate() {
+    for (written, position) in positions.iter().enumerate() {
         slice.pause().await;
         if text.len() >= CHUNK_LEN {
             let next = Vec::with_capacity(CHUNK_LEN + CHUNK_LEN / 8);
@@ -268,17 +239,24 @@ async fn rows(
                 .pass_on(std::mem::replace(&mut text, next))
                 .await;
         }
-        if at > 0 {
+
+        if written > 0 {
             text.push(b',');
         }
-        match row(*item, columns) {
-            Row::Json(row) if columns.is_all() => text.extend_from_slice(row.as_bytes()),
-            row => serde_json::to_writer(&mut text, &columns.select(row.into_value()))
-                .expect("it writes to memory"),
+        let row = rows.json(*position, columns);
+        if columns.is_all() {
+            text.extend_from_slice(row.as_bytes());
+        } else {
+            let selected = columns.select(parse_row(&row));
+            serde_json::to_writer(&mut text, &selected).expect("it writes to memory");
         }
     }
     text.push(b']');
     text
+}
+
+fn parse_row(row: &str) -> Value {
+    json::read(row).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -22,15 +22,28 @@ fn finish<T>(handler: impl Future<Output = T>) -> T {
     runtime.expect("it needs no resources").block_on(handler)
 }
 
+/// A row whose name is in its field `name`.
+#[derive(Serialize, JsonSchema)]
+struct Fruit(Value);
+
+impl warren_api::Row for Fruit {
+    fn name(&self) -> &str {
+        self.0["name"].as_str().expect("a name")
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+}
+
 fn ask(query: &str) -> (u16, String) {
-    let call = call(query);
-    let items = vec![("Apple", 3), ("banana", 10), ("cherry", 0)];
-    let row = |(name, len): &(&str, u64)| match len {
-        0 => json!({"name": name}),
-        len => json!({"name": name, "stats": {"len": len, "rate": 0.5}}),
-    };
-    let answered = answer(&call, items, |(name, _)| name, row);
-    let answer = finish(answered).unwrap_or_else(|error| error);
+    let fruits = vec![
+        Fruit(json!({"name": "Apple", "stats": {"len": 3, "rate": 0.5}})),
+        Fruit(json!({"name": "banana", "stats": {"len": 10, "rate": 0.5}})),
+        Fruit(json!({"name": "cherry"})),
+    ];
+    let rows = Listing::new(fruits).into_rows();
+    let (Ok(answer) | Err(answer)) = finish(paged(&call(query), &rows));
     (
         answer.status,
         String::from_utf8(answer.body.to_vec()).expect("JSON is text"),

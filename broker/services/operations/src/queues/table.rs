@@ -98,11 +98,7 @@ impl Operation for PageQueues {
     async fn run(self, table: &QueueTable, caller: &Caller) -> Result<QueuePage, Failure> {
         let broker = &table.broker;
         let reason = self.reason()?;
-        let catalog = broker.catalog();
-        let mut vhosts = visible_vhosts(&catalog, caller);
-        if !self.vhost.is_empty() {
-            vhosts.retain(|vhost| vhost.as_str() == self.vhost);
-        }
+        let vhosts = self.vhosts(&broker.catalog(), caller);
 
         let snapshot = Snapshot::get(&table.snapshots, broker).await;
         let key = PageKey {
@@ -123,6 +119,17 @@ impl Operation for PageQueues {
 }
 
 impl PageQueues {
+    /// The sorted names of the selected virtual hosts that the caller may see.
+    fn vhosts(&self, catalog: &Catalog, caller: &Caller) -> Vec<VhostName> {
+        if self.vhost.is_empty() {
+            visible_vhosts(catalog, caller)
+        } else if caller.may_see_vhost(&self.vhost, catalog) {
+            vec![self.vhost.as_str().into()]
+        } else {
+            Vec::new()
+        }
+    }
+
     /// The reason for attention that the queues must have, if any.
     fn reason(&self) -> Result<Option<Attention>, Failure> {
         if self.attention.is_empty() {

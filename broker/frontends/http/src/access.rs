@@ -1,10 +1,7 @@
 //! The check of a caller's access that comes before the request's body is read.
 
 use hyper::Method;
-pub use warren_api::Access;
-use warren_api::{Caller, Details, Failure, Scope};
-use warren_machines::auth::{HttpCaller, PermissionCheck};
-use warren_machines::metadata::Catalog;
+use warren_api::{Access, Caller, Details, Failure, Scope};
 
 use super::Api;
 use super::request::Call;
@@ -19,8 +16,6 @@ impl Api {
         let mut scopes = vec![Scope::Cluster];
         if call.has_name("vhost") {
             scopes.push(Scope::Vhost(call.name("vhost")));
-        } else if route.shows_vhosts() {
-            scopes.push(Scope::VisibleVhosts);
         }
         // RabbitMQ's console names its selected virtual host in this header.
         let is_about_policies = matches!(
@@ -50,9 +45,6 @@ impl Api {
     /// Adds a refused change to the audit trail. Its body is not read, so the record has only the
     /// names in its path, and any method but `GET` counts as a change.
     fn record_refusal(&self, route: &Route, call: &Call, failure: &Failure) {
-        let Some(operation) = &route.operation else {
-            return;
-        };
         if route.method == Method::GET {
             return;
         }
@@ -67,40 +59,12 @@ impl Api {
             }
         }
         let trail = self.broker.handlers().audit_trail();
-        trail.record_refusal(operation.name, &call.caller(), scope, details, failure);
+        trail.record_refusal(
+            route.signature.name,
+            &call.caller(),
+            scope,
+            details,
+            failure,
+        );
     }
-
-    // LEGACY: all below goes. Operations use `Caller` and `Authority`.
-    pub async fn check_all(
-        &self,
-        user: &HttpCaller,
-        vhost: &str,
-        all: &[PermissionCheck<&str>],
-    ) -> Result<(), Response> {
-        let caller = Caller::User(user.clone());
-        Ok(self
-            .broker
-            .authority
-            .check_permissions(&caller, vhost, all)
-            .await?)
-    }
-}
-
-pub(super) fn is_monitor(user: &HttpCaller) -> bool {
-    user.has_tag("monitoring") || is_administrator(user)
-}
-
-pub(super) fn is_administrator(user: &HttpCaller) -> bool {
-    user.has_tag("administrator")
-}
-
-pub(super) fn may_list(user: &HttpCaller, vhost: &str, catalog: &Catalog) -> bool {
-    is_monitor(user) || user.may_see_vhost(vhost, catalog)
-}
-
-pub fn user_of(call: &Call) -> Result<&HttpCaller, Response> {
-    let login = call.login.as_ref();
-    login
-        .map(|login| &login.user)
-        .ok_or_else(|| Response::not_authorised("Not management user"))
 }

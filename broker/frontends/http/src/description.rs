@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use hyper::Method;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Deserialize;
@@ -93,9 +92,7 @@ fn describe(routes: &[Arc<Route>], path_prefix: &str) -> Value {
 }
 
 fn describe_route(route: &Route, generator: &mut SchemaGenerator) -> Value {
-    let Some(signature) = &route.operation else {
-        return describe_legacy_route(route);
-    };
+    let signature = &route.signature;
     let form = (signature.form)();
     let shape = (signature.reply)(generator);
 
@@ -115,23 +112,6 @@ fn describe_route(route: &Route, generator: &mut SchemaGenerator) -> Value {
     } else if let Some(description) = signature.handler_body {
         let schema = json!({"type": "object", "description": description});
         operation["requestBody"] = json!({"required": true, "content": json_content(schema)});
-    }
-    operation
-}
-
-/// LEGACY: goes with the macro `routes!`.
-fn describe_legacy_route(route: &Route) -> Value {
-    let parameters = route.placeholders().map(|name| path_parameter(name, None));
-    let mut operation = json!({
-        "operationId": operation_id(route),
-        "summary": route.summary,
-        "description": access_text(route),
-        "security": security(route),
-        "parameters": parameters.collect::<Vec<_>>(),
-        "responses": {"default": error_response("An error.")},
-    });
-    if route.method == Method::PUT || route.method == Method::POST {
-        operation["requestBody"] = json!({"content": json_content(json!({"type": "object"}))});
     }
     operation
 }

@@ -14,7 +14,7 @@ use super::response::{Handled, Response};
 
 /// Runs a handler for this user. If it answers `Response::unavailable` while nodes are
 /// unreachable, the reason names them.
-pub async fn run(
+pub(crate) async fn run(
     api: Rc<Api>,
     user: UserName,
     handler: LocalBoxFuture<'static, Handled>,

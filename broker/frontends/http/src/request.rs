@@ -4,9 +4,10 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use hyper::HeaderMap;
-use serde_json::Value;
-pub(super) use warren_api::Fields;
-use warren_api::{Caller, Columns};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use warren_api::{Caller, Columns, Form};
 use warren_machines::auth::HttpCaller;
 use warren_model::name::percent_decode;
 
@@ -25,7 +26,7 @@ pub(super) type Names = Vec<(&'static str, String)>;
 
 /// An HTTP request as handlers see it: path, query and body.
 #[derive(Clone)]
-pub struct Call {
+pub(crate) struct Call {
     pub(super) peer: IpAddr,
     pub(super) headers: HeaderMap,
     /// The path parameters, keyed by their names in the route.
@@ -38,6 +39,15 @@ pub struct Call {
     pub(super) outlet: ChunkSink,
     /// The options of the call's route.
     pub(super) options: Options,
+}
+
+/// What the body of a deletion or a purge may have, besides the names of the path.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "kebab-case")]
+struct DeletionBody {
+    mode: String,
+    if_empty: bool,
+    if_unused: bool,
 }
 
 impl Call {
@@ -60,7 +70,7 @@ impl Call {
         self.login.as_ref().map(|login| &login.user)
     }
 
-    pub fn caller(&self) -> Caller {
+    pub(crate) fn caller(&self) -> Caller {
         match &self.login {
             Some(login) => Caller::User(login.user.clone()),
             None => Caller::Anonymous(self.peer),
@@ -68,17 +78,17 @@ impl Call {
     }
 
     /// Whether the route has the path parameter `key`.
-    pub fn has_name(&self, key: &str) -> bool {
+    pub(crate) fn has_name(&self, key: &str) -> bool {
         self.names.iter().any(|(name, _)| *name == key)
     }
 
     /// The fields that the query's parameter `columns` selects.
-    pub fn columns(&self) -> Columns {
+    pub(crate) fn columns(&self) -> Columns {
         Columns::parse(self.query("columns").unwrap_or_default())
     }
 
     /// The path parameter `key`, or empty if the route has no such parameter.
-    pub fn name(&self, key: &str) -> &str {
+    pub(crate) fn name(&self, key: &str) -> &str {
         self.optional_name(key).unwrap_or_default()
     }
 
@@ -106,7 +116,7 @@ impl Call {
     }
 
     /// The first value of the parameter `key` in the query.
-    pub fn query(&self, key: &str) -> Option<&str> {
+    pub(crate) fn query(&self, key: &str) -> Option<&str> {
         let found = self.query.iter().find(|(name, _)| name == key);
         found.map(|(_, value)| value.as_str())
     }
@@ -144,22 +154,30 @@ impl Call {
     /// repeat the path there.
     pub(super) fn check_body(&self, mode: &str) -> Result<(), Response> {
         let mut fields = self.fields()?;
+        let form = Form::of::<DeletionBody>();
+        let known = ["vhost", "name", "mode"];
+        fields.retain(|key, _| !["vhost", "name"].contains(&key.as_str()));
+        if let Some(other) = fields.keys().find(|key| form.field(key).is_none()) {
+            let text = format!(
+                "unknown field '{other}'; the fields are: {}",
+                known.join(", ")
+            );
+            return Err(Response::bad_request(text));
+        }
+        let body: DeletionBody = form.read(fields)?;
+
         // A condition changes nothing if the query agrees with it.
-        for key in ["if-empty", "if-unused"] {
-            if fields.flag(key)? && !self.is_set(key) {
-                return Err(Response::bad_request(format!(
-                    "{key} belongs in the query, not in the body"
-                )));
+        for (key, is_set) in [("if-empty", body.if_empty), ("if-unused", body.if_unused)] {
+            if is_set && !self.is_set(key) {
+                let text = format!("{key} belongs in the query, not in the body");
+                return Err(Response::bad_request(text));
             }
-            fields.0.remove(key);
         }
-        fields.only(&["vhost", "name", "mode"])?;
-        match fields.text("mode")? {
-            given if given.is_empty() || given == mode => Ok(()),
-            given => Err(Response::bad_request(format!(
-                "mode must be {mode} for this path, not '{given}'"
-            ))),
+        if !body.mode.is_empty() && body.mode != mode {
+            let text = format!("mode must be {mode} for this path, not '{}'", body.mode);
+            return Err(Response::bad_request(text));
         }
+        Ok(())
     }
 
     pub(super) fn header(&self, name: &str) -> Option<&str> {
@@ -167,11 +185,11 @@ impl Call {
     }
 
     /// The body's fields; none if it is empty or `null`.
-    pub fn fields(&self) -> Result<Fields, Response> {
+    pub(crate) fn fields(&self) -> Result<Map<String, Value>, Response> {
         let not_json = || Response::bad_request("not_json");
         let text = std::str::from_utf8(&self.body).map_err(|_| not_json())?;
         if text.trim().is_empty() {
-            return Ok(Fields::default());
+            return Ok(Map::new());
         }
         let shape = warren_api::json::shape(text);
         if shape.values > VALUES_MAX || shape.containers > CONTAINERS_MAX {
@@ -181,8 +199,8 @@ impl Call {
             return Err(Response::bad_request(text));
         }
         match warren_api::json::read(text).map_err(|_| not_json())? {
-            Value::Object(fields) => Ok(Fields(fields)),
-            Value::Null => Ok(Fields::default()),
+            Value::Object(fields) => Ok(fields),
+            Value::Null => Ok(Map::new()),
             _ => Err(not_json()),
         }
     }
@@ -236,12 +254,9 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_read_leniently() {
+    fn a_body_is_an_object_or_empty() {
         for body in ["", " ", "null", "{}"] {
-            assert!(
-                call(body).fields().expect("no fields").0.is_empty(),
-                "{body}"
-            );
+            assert!(call(body).fields().expect("no fields").is_empty(), "{body}");
         }
         for body in ["[1]", "{\"a\":", "1", "\"a\""] {
             assert_eq!(
@@ -250,24 +265,5 @@ mod tests {
                 "{body}"
             );
         }
-        let fields = call(r#"{"a":"true","b":"12","c":[],"d":"x, y,","e":["x"],"f":null,"g":1.5}"#);
-        let fields = fields.fields().expect("an object");
-        assert!(fields.flag("a").expect("text will do"));
-        assert!(!fields.flag("f").expect("null is nothing"));
-        assert_eq!(fields.integer("b").expect("text will do"), Some(12));
-        assert!(fields.integer("g").is_err());
-        assert!(
-            fields
-                .object("c")
-                .expect("an empty list will do")
-                .is_empty()
-        );
-        assert_eq!(fields.list("d").expect("text will do"), ["x", "y"]);
-        assert_eq!(fields.list("e").expect("a list"), ["x"]);
-        let missing = fields.need(&["a", "x", "y"]).expect_err("two are missing");
-        assert_eq!(
-            Response::from(missing).body,
-            r#"{"error":"bad_request","reason":"[{key_missing,x},{key_missing,y}]"}"#
-        );
     }
 }

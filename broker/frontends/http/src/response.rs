@@ -10,8 +10,6 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 use warren_api::{Cause, Failure};
-use warren_operations::user_sessions;
-use warren_session::session::Refusal;
 
 use super::body::{Body, Rest};
 use super::permits::Permit;
@@ -21,7 +19,7 @@ pub(crate) type HttpResponse = axum::response::Response;
 
 /// A response before it is encoded as HTTP.
 #[derive(Debug)]
-pub struct Response {
+pub(crate) struct Response {
     pub(super) status: u16,
     pub(super) body: Bytes,
     /// Whether the response is streamed or compressed; `None` if `body` is the whole document as
@@ -36,7 +34,7 @@ pub struct Response {
 }
 
 /// A handler's result. The error is a response too, so that `?` returns it to the client.
-pub type Handled = Result<Response, Response>;
+pub(crate) type Handled = Result<Response, Response>;
 
 /// The body of an error response. It always has both fields, because clients decode every error.
 #[derive(Serialize, JsonSchema)]
@@ -49,12 +47,12 @@ pub(crate) struct ErrorBody<'a> {
 
 impl Response {
     /// 200 with a document, written without spaces: scripts compare the text.
-    pub fn document(document: &impl Serialize) -> Self {
+    pub(crate) fn document(document: &impl Serialize) -> Self {
         Self::text(warren_api::json::write(document))
     }
 
     /// 200 with a free-form document.
-    pub fn json(value: &Value) -> Self {
+    pub(crate) fn json(value: &Value) -> Self {
         Self::text(value.to_string())
     }
 
@@ -87,7 +85,7 @@ impl Response {
     }
 
     /// 201 if the resource was created, otherwise 204.
-    pub fn put(is_new: bool) -> Self {
+    pub(crate) fn put(is_new: bool) -> Self {
         if is_new {
             Self::empty(201)
         } else {
@@ -122,12 +120,12 @@ impl Response {
         }
     }
 
-    pub fn bad_request(reason: impl AsRef<str>) -> Self {
+    pub(crate) fn bad_request(reason: impl AsRef<str>) -> Self {
         Self::error(400, "bad_request", reason)
     }
 
     /// 404: the object to read or delete does not exist.
-    pub fn not_found() -> Self {
+    pub(crate) fn not_found() -> Self {
         Self::error(404, "Object Not Found", "Not Found")
     }
 
@@ -152,15 +150,6 @@ impl Response {
         Self {
             failure,
             ..Self::error(503, "unavailable", reason)
-        }
-    }
-
-    /// LEGACY: see `warren_operations::user_sessions`.
-    pub(super) fn of_refusal(refusal: Refusal, in_full: bool) -> Self {
-        if in_full {
-            user_sessions::failure_with_reply_code(refusal).into()
-        } else {
-            user_sessions::failure_of(refusal).into()
         }
     }
 }
@@ -210,11 +199,5 @@ impl From<Failure> for Response {
             _ if failure.is_retryable() => Self::unavailable(failure.text),
             _ => Self::bad_request(failure.text),
         }
-    }
-}
-
-impl From<Refusal> for Response {
-    fn from(refusal: Refusal) -> Self {
-        Self::of_refusal(refusal, false)
     }
 }

@@ -22,18 +22,16 @@ use crate::request::Call;
 use crate::response::{Handled, Response};
 use crate::{Api, list};
 
-pub type Handler = Arc<dyn Fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Handled> + Send + Sync>;
+pub(crate) type Handler =
+    Arc<dyn Fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Handled> + Send + Sync>;
 
 /// A method and a path of the HTTP API.
-pub struct Route {
+pub(crate) struct Route {
     pub method: Method,
     /// The path below `/api`. `{name}` matches any segment, and fills the field of that name.
     pub path: &'static str,
     pub access: Access,
-    /// LEGACY: an operation's summary is its doc comment.
-    pub summary: &'static str,
-    /// LEGACY: `None` for a route of the macro `routes!`.
-    pub operation: Option<Signature>,
+    pub signature: Signature,
     /// Whether the route accepts request bodies over 1 MiB.
     pub takes_large_bodies: bool,
     /// Whether a request needs a permit, because its cost grows with the number of objects or
@@ -51,7 +49,7 @@ pub(crate) fn placeholder_name(segment: &str) -> Option<&str> {
 }
 
 /// What a route takes and what it responds with, for the OpenAPI description.
-pub struct Signature {
+pub(crate) struct Signature {
     pub name: &'static str,
     /// Whether `name` is that of an [`Operation`], and not of an [`Endpoint`].
     pub is_operation: bool,
@@ -68,7 +66,7 @@ pub struct Signature {
 }
 
 /// A response of a route's handler.
-pub struct DeclaredResponse {
+pub(crate) struct DeclaredResponse {
     pub status: u16,
     pub description: &'static str,
     pub body: Option<fn(&mut SchemaGenerator) -> Schema>,
@@ -92,7 +90,7 @@ pub(crate) trait Endpoint: DeserializeOwned + JsonSchema + 'static {
 
 /// Where a route's fields come from, and how its reply is shown.
 #[derive(Clone, Copy, Default)]
-pub struct Options {
+pub(crate) struct Options {
     pub query: Taken,
     pub body: Taken,
     /// Whether the body may have a field that looks like the misspelling of an absent one.
@@ -107,7 +105,7 @@ pub struct Options {
 
 /// The fields that a client may set in the query, or in the body.
 #[derive(Clone, Copy, Default)]
-pub enum Taken {
+pub(crate) enum Taken {
     #[default]
     Nothing,
     /// All that the path does not set.
@@ -118,7 +116,7 @@ pub enum Taken {
 
 /// What happens if the path names a virtual host, a user or a queue that does not exist.
 #[derive(Clone, Copy, Default)]
-pub enum PathCheck {
+pub(crate) enum PathCheck {
     #[default]
     NotFound,
     Responds(fn() -> Response),
@@ -128,7 +126,7 @@ pub enum PathCheck {
 
 /// How a reply that is a list is shown.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub enum RowsShown {
+pub(crate) enum RowsShown {
     /// The query can filter, sort and paginate the rows, and select their columns.
     #[default]
     Paged,
@@ -140,24 +138,24 @@ pub enum RowsShown {
 
 /// A route table that is being built.
 #[derive(Default)]
-pub struct Routes(pub Vec<Route>);
+pub(crate) struct Routes(pub Vec<Route>);
 
 impl Routes {
-    pub fn get<O: Operation>(&mut self, path: &'static str) -> RouteOf<'_, O> {
+    pub(crate) fn get<O: Operation>(&mut self, path: &'static str) -> RouteOf<'_, O> {
         self.add(Method::GET, path, Taken::Nothing)
     }
 
-    pub fn put<O: Operation>(&mut self, path: &'static str) -> RouteOf<'_, O> {
+    pub(crate) fn put<O: Operation>(&mut self, path: &'static str) -> RouteOf<'_, O> {
         self.add(Method::PUT, path, Taken::Remaining)
     }
 
-    pub fn post<O: Operation>(&mut self, path: &'static str) -> RouteOf<'_, O> {
+    pub(crate) fn post<O: Operation>(&mut self, path: &'static str) -> RouteOf<'_, O> {
         self.add(Method::POST, path, Taken::Remaining)
     }
 
     /// The route refuses any parameter that [`RouteOf::query`] does not name: it may be a
     /// misspelled condition.
-    pub fn delete<O: Operation>(&mut self, path: &'static str) -> RouteOf<'_, O> {
+    pub(crate) fn delete<O: Operation>(&mut self, path: &'static str) -> RouteOf<'_, O> {
         self.add(Method::DELETE, path, Taken::Nothing)
     }
 
@@ -218,8 +216,7 @@ impl Route {
             method,
             path,
             access,
-            summary: "",
-            operation: Some(signature),
+            signature,
             takes_large_bodies: false,
             is_heavy: false,
             checks_own_token: false,
@@ -249,7 +246,7 @@ impl Signature {
 }
 
 /// A route of the operation `O`, to say where it differs from the defaults.
-pub struct RouteOf<'a, O> {
+pub(crate) struct RouteOf<'a, O> {
     route: &'a mut Route,
     operation: PhantomData<O>,
 }
@@ -258,7 +255,7 @@ pub struct RouteOf<'a, O> {
 /// types of its request and its reply.
 impl<O> RouteOf<'_, O> {
     /// The handler may respond with this status, and a `T` as the body.
-    pub fn responds<T: JsonSchema>(self, status: u16, description: &'static str) -> Self {
+    pub(crate) fn responds<T: JsonSchema>(self, status: u16, description: &'static str) -> Self {
         self.declare(DeclaredResponse {
             status,
             description,
@@ -268,7 +265,7 @@ impl<O> RouteOf<'_, O> {
     }
 
     /// The handler may respond with this status, and no body.
-    pub fn responds_empty(self, status: u16, description: &'static str) -> Self {
+    pub(crate) fn responds_empty(self, status: u16, description: &'static str) -> Self {
         self.declare(DeclaredResponse {
             status,
             description,
@@ -278,32 +275,32 @@ impl<O> RouteOf<'_, O> {
     }
 
     /// The response that was declared last has the header `Location`.
-    pub fn with_location(mut self) -> Self {
+    pub(crate) fn with_location(mut self) -> Self {
         let last = self.signature().declared_responses.last_mut();
         last.expect("a response is declared first").has_location = true;
         self
     }
 
     /// The handler never responds with this status, although the reply's type says so.
-    pub fn never_responds(mut self, status: u16) -> Self {
+    pub(crate) fn never_responds(mut self, status: u16) -> Self {
         self.signature().omitted_statuses.push(status);
         self
     }
 
     /// The handler itself reads the fields of `Q` from the query.
-    pub fn handler_reads_query<Q: JsonSchema>(mut self) -> Self {
+    pub(crate) fn handler_reads_query<Q: JsonSchema>(mut self) -> Self {
         self.signature().handler_query = Some(Form::of::<Q>);
         self
     }
 
     /// The handler itself reads the body, which is a JSON object of any form.
-    pub fn handler_reads_body(mut self, description: &'static str) -> Self {
+    pub(crate) fn handler_reads_body(mut self, description: &'static str) -> Self {
         self.signature().handler_body = Some(description);
         self
     }
 
     /// See [`Route::checks_own_token`].
-    pub fn checking_own_token(self) -> Self {
+    pub(crate) fn checking_own_token(self) -> Self {
         self.route.checks_own_token = true;
         self
     }
@@ -314,88 +311,85 @@ impl<O> RouteOf<'_, O> {
     }
 
     fn signature(&mut self) -> &mut Signature {
-        self.route
-            .operation
-            .as_mut()
-            .expect("the builder has set it")
+        &mut self.route.signature
     }
 }
 
 impl<O: Operation> RouteOf<'_, O> {
     /// See [`Route::is_heavy`].
-    pub fn heavy(self) -> Self {
+    pub(crate) fn heavy(self) -> Self {
         self.route.is_heavy = true;
         self
     }
 
     /// See [`Route::takes_large_bodies`].
-    pub fn large_body(self) -> Self {
+    pub(crate) fn large_body(self) -> Self {
         self.route.takes_large_bodies = true;
         self
     }
 
     /// Takes these fields from the query.
-    pub fn query(self, names: &'static [&'static str]) -> Self {
+    pub(crate) fn query(self, names: &'static [&'static str]) -> Self {
         self.route.options.query = Taken::Named(names);
         self
     }
 
     /// Takes all fields that the path does not set from the query.
-    pub fn rest_from_query(self) -> Self {
+    pub(crate) fn rest_from_query(self) -> Self {
         self.route.options.query = Taken::Remaining;
         self
     }
 
     /// Takes only these fields from the body.
-    pub fn body(self, names: &'static [&'static str]) -> Self {
+    pub(crate) fn body(self, names: &'static [&'static str]) -> Self {
         self.route.options.body = Taken::Named(names);
         self
     }
 
     /// Ignores all unknown fields of the body, even `autoDelete` in place of `auto_delete`. Clients
     /// send such fields with their declarations, and RabbitMQ ignores them.
-    pub fn lenient_body(self) -> Self {
+    pub(crate) fn lenient_body(self) -> Self {
         self.route.options.allows_misspellings = true;
         self
     }
 
     /// Ignores the body.
-    pub fn no_body(self) -> Self {
+    pub(crate) fn no_body(self) -> Self {
         self.route.options.body = Taken::Nothing;
         self
     }
 
     /// See [`Options::ignored`].
-    pub fn ignoring(self, names: &'static [&'static str]) -> Self {
+    pub(crate) fn ignoring(self, names: &'static [&'static str]) -> Self {
         self.route.options.ignored = names;
         self
     }
 
-    pub fn path_check(self, check: PathCheck) -> Self {
+    pub(crate) fn path_check(self, check: PathCheck) -> Self {
         self.route.options.path_check = check;
         self
     }
 
     /// See [`RowsShown::All`].
-    pub fn all_rows(self) -> Self {
+    pub(crate) fn all_rows(self) -> Self {
         self.route.options.rows = RowsShown::All;
         self
     }
 
     /// See [`RowsShown::First`].
-    pub fn first_row(self) -> Self {
+    pub(crate) fn first_row(self) -> Self {
         self.route.options.rows = RowsShown::First;
         self
     }
 
     /// See [`Options::selects_columns`].
-    pub fn with_columns(self) -> Self {
+    pub(crate) fn with_columns(self) -> Self {
         self.route.options.selects_columns = true;
         self
     }
 
     /// Sets what the path itself says about the request, such as a flag.
-    pub fn adjust(self, adjust: fn(&mut O)) -> Self {
+    pub(crate) fn adjust(self, adjust: fn(&mut O)) -> Self {
         self.handler(move |api, call, mut operation| {
             adjust(&mut operation);
             async move {
@@ -407,7 +401,10 @@ impl<O: Operation> RouteOf<'_, O> {
 
     /// Handles the request with a function, for a response that the reply's type does not tell. The
     /// function calls [`Api::perform`]. Describe such responses with [`Self::responds`].
-    pub fn handler<F>(self, handle: impl Fn(Rc<Api>, Call, O) -> F + Send + Sync + 'static) -> Self
+    pub(crate) fn handler<F>(
+        self,
+        handle: impl Fn(Rc<Api>, Call, O) -> F + Send + Sync + 'static,
+    ) -> Self
     where
         F: Future<Output = Handled> + 'static,
     {
@@ -435,7 +432,7 @@ fn default_handler(name: &'static str) -> Handler {
 
 impl Api {
     /// Performs an operation as the sender of the call.
-    pub async fn perform<O: Operation>(
+    pub(crate) async fn perform<O: Operation>(
         &self,
         call: &Call,
         operation: O,
@@ -483,7 +480,7 @@ impl Api {
     }
 
     /// Fails with 404 if the path names a virtual host, a user or a queue that does not exist.
-    pub fn check_path(&self, call: &Call) -> Result<(), Response> {
+    pub(crate) fn check_path(&self, call: &Call) -> Result<(), Response> {
         let catalog = self.broker.catalog();
         for (key, name) in &call.names {
             let exists = match *key {
@@ -501,7 +498,7 @@ impl Api {
 }
 
 /// A field that a client may set in the query or in the body.
-pub struct Parameter<'a> {
+pub(crate) struct Parameter<'a> {
     /// The name that the client writes.
     pub key: &'a str,
     pub field: &'a warren_api::Field,
@@ -509,7 +506,7 @@ pub struct Parameter<'a> {
 
 impl<'a> Parameter<'a> {
     /// The parameter that has the field's own name.
-    pub fn of(field: &'a warren_api::Field) -> Self {
+    pub(crate) fn of(field: &'a warren_api::Field) -> Self {
         Self {
             key: &field.name,
             field,
@@ -523,7 +520,7 @@ impl Taken {
     /// # Panics
     ///
     /// If a named field does not exist, which the tests of the route table rule out.
-    pub fn parameters<'a>(
+    pub(crate) fn parameters<'a>(
         self,
         form: &'a Form,
         is_in_path: impl Fn(&str) -> bool,
@@ -579,7 +576,7 @@ fn body_fields(form: &Form, call: &Call) -> Result<Map<String, Value>, Response>
         return Ok(fields);
     }
 
-    let mut given = call.fields()?.0;
+    let mut given = call.fields()?;
     let mut absent = Vec::new();
     for Parameter { key, field } in &parameters {
         match given.remove(*key) {
@@ -617,7 +614,7 @@ fn letters(key: &str) -> impl Iterator<Item = u8> {
 }
 
 /// The response for an operation's reply.
-pub async fn respond(call: &Call, answer: Answer) -> Handled {
+pub(crate) async fn respond(call: &Call, answer: Answer) -> Handled {
     match answer {
         Answer::Done => Ok(Response::done()),
         Answer::Created => Ok(Response::put(true)),

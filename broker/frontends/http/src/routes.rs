@@ -2,19 +2,12 @@
 //!
 //! The OpenAPI description and the responses to `OPTIONS` are also generated from this table.
 
-use std::rc::Rc;
 use std::sync::Arc;
 
-use futures_util::future::LocalBoxFuture;
-pub use hyper::Method;
+use hyper::Method;
 use warren_config::HttpRules;
 
-use super::Api;
-use super::access::Access;
-use super::legacy_routes::ROUTES;
-use super::request::Call;
-use super::response::Handled;
-use super::route::{Options, Route, Routes, Taken, placeholder_name};
+use super::route::{Route, Routes, Taken, placeholder_name};
 
 mod accounts;
 mod bridges;
@@ -34,23 +27,6 @@ mod queues;
 mod stream;
 mod topology;
 
-pub(super) type Handler = fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Handled>;
-
-/// LEGACY: goes with the macro `routes!`.
-pub struct LegacyRoute {
-    pub method: Method,
-    /// The route's path pattern, relative to `/api`. `{name}` matches any segment.
-    pub path: &'static str,
-    pub access: Access,
-    pub summary: &'static str,
-    /// Whether the route accepts request bodies over 1 MiB.
-    pub takes_large_bodies: bool,
-    /// Whether a request needs a permit, because its cost grows with the number of objects or
-    /// messages.
-    pub is_heavy: bool,
-    pub handler: Handler,
-}
-
 impl Route {
     /// The names in braces in the route's path.
     pub(super) fn placeholders(&self) -> impl Iterator<Item = &'static str> {
@@ -64,16 +40,6 @@ impl Route {
     /// Whether the route needs credentials only because the operator has said so.
     pub(super) fn is_hidden_by(&self, rules: &HttpRules) -> bool {
         rules.require_auth_for_api_reference && matches!(self.path, "/" | "/warren/openapi.json")
-    }
-
-    /// LEGACY: whether the response may depend on which virtual hosts the user may see.
-    pub(super) fn shows_vhosts(&self) -> bool {
-        let others = "/whoami /cluster-name /feature-flags /connections /channels /health /warren/session /warren/about";
-        self.operation.is_none()
-            && self.access != Access::Monitoring
-            && !others
-                .split(' ')
-                .any(|prefix| self.path.starts_with(prefix))
     }
 
     /// For a route that destroys something: the only parameters that its query may have. Other
@@ -97,27 +63,6 @@ impl Route {
     }
 }
 
-/// Builds the route table from lines `size METHOD path Access handler
-/// "summary";`. The size is `large` for large request bodies, `heavy` for expensive responses, and otherwise `small`.
-/// Arguments in parentheses are passed to the handler after the call.
-#[macro_export]
-macro_rules! routes {
-    ($($size:ident $method:ident $path:literal $access:ident $module:ident::$handler:ident $(($($argument:expr),*))? $summary:literal;)*) => {
-        &[$($crate::routes::LegacyRoute {
-            method: $crate::routes::Method::$method,
-            path: $path,
-            access: $crate::access::Access::$access,
-            summary: $summary,
-            takes_large_bodies: routes!(@$size).0,
-            is_heavy: routes!(@$size).1,
-            handler: |api, call| Box::pin($module::$handler(api, call $($(, $argument)*)?)),
-        }),*]
-    };
-    (@small) => { (false, false) };
-    (@large) => { (true, false) };
-    (@heavy) => { (false, true) };
-}
-
 /// Builds the route table.
 pub(crate) fn table() -> Vec<Arc<Route>> {
     let mut routes = Routes::default();
@@ -139,30 +84,13 @@ pub(crate) fn table() -> Vec<Arc<Route>> {
     #[cfg(feature = "stream")]
     stream::add(&mut routes);
 
-    // LEGACY: goes with the macro `routes!`.
-    for legacy in ROUTES {
-        let is_same = |route: &Route| route.method == legacy.method && route.path == legacy.path;
-        if routes.0.iter().any(is_same) {
-            continue;
-        }
-        routes.0.push(Route {
-            method: legacy.method.clone(),
-            path: legacy.path,
-            access: legacy.access,
-            summary: legacy.summary,
-            operation: None,
-            takes_large_bodies: legacy.takes_large_bodies,
-            is_heavy: legacy.is_heavy,
-            checks_own_token: false,
-            options: Options::default(),
-            handler: std::sync::Arc::new(legacy.handler),
-        });
-    }
     routes.0.into_iter().map(Arc::new).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use warren_api::Access;
+
     use super::*;
 
     #[test]
@@ -192,9 +120,7 @@ mod tests {
     #[test]
     fn each_route_names_only_fields_of_its_operation_and_all_required_ones() {
         for route in table() {
-            let Some(operation) = &route.operation else {
-                continue;
-            };
+            let operation = &route.signature;
             let form = (operation.form)();
             let in_path: Vec<&str> = route.placeholders().collect();
             for name in &in_path {

@@ -95,7 +95,7 @@ pub fn start(
 }
 
 fn assert_handlers_exist(routes: &[Arc<Route>], broker: &Broker) {
-    for signature in routes.iter().filter_map(|route| route.operation.as_ref()) {
+    for signature in routes.iter().map(|route| &route.signature) {
         let name = signature.name;
         assert!(
             !signature.is_operation || broker.handlers().by_name(name).is_some(),

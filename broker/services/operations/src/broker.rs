@@ -6,10 +6,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use actix::{Arbiter, ArbiterHandle};
-use futures_util::future::{BoxFuture, FutureExt as _, LocalBoxFuture};
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use warren_api::caller::author;
-use warren_api::{Authority, Cause, Failure, Handlers, Rows};
+use warren_api::{Authority, Cause, Failure, Handlers};
 use warren_cluster::NodeId;
 use warren_cluster::group::shell::NodeIo;
 use warren_cluster::tls::Credentials;
@@ -31,7 +31,6 @@ use warren_session::session::trace::FirehoseSettings;
 use crate::cache::Caches;
 use crate::clients::last_seen;
 use crate::cluster::{copies, sickness, votes};
-use crate::local::Question;
 use crate::node::{environment, listeners};
 use crate::user_sessions::UserSessions;
 use crate::{Rules, peers};
@@ -303,38 +302,6 @@ impl Broker {
         );
         running.sort_by_key(|node| self.name_of(*node));
         running
-    }
-
-    // LEGACY: the next four go with `Question` and `Rows`. Use `peers` and `submit`.
-    pub(crate) fn ask_all(
-        &self,
-        question: Question,
-    ) -> LocalBoxFuture<'_, Vec<(NodeId, Vec<String>)>> {
-        peers::ask_encoded(self, crate::json(&question), peers::Patience::Usual)
-    }
-
-    pub fn submit_rows(&self, change: Change) -> LocalBoxFuture<'_, Rows> {
-        Box::pin(
-            self.submit(change)
-                .map(|result| result.map(|()| Vec::new())),
-        )
-    }
-
-    pub(crate) async fn read_all<T: serde::de::DeserializeOwned>(
-        &self,
-        question: Question,
-    ) -> Vec<T> {
-        peers::decode_rows(self.rows_of_all(question).await).await
-    }
-
-    pub(crate) fn rows_of_all(&self, question: Question) -> LocalBoxFuture<'_, Vec<String>> {
-        Box::pin(async {
-            self.ask_all(question)
-                .await
-                .into_iter()
-                .flat_map(|(_, rows)| rows)
-                .collect()
-        })
     }
 
     /// A protocol's section of the configuration.

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 use warren_directory::contain::catch_future_panic;
 
-use crate::NodeFacts;
 use crate::cluster::replicas::ReplicasByGroup;
+use crate::node::facts::NodeFacts;
 use crate::statistics::Reported;
 
 /// A query's result is kept for this multiple of the query's duration, up to [`AGE_MAX`], so that a

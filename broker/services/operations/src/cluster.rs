@@ -13,7 +13,6 @@ pub mod forced_recovery;
 pub mod joining;
 pub mod leaders;
 pub mod leaving;
-pub mod listings;
 pub mod lookup;
 pub mod maintenance;
 pub mod members;

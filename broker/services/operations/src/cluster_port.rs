@@ -1,16 +1,9 @@
 //! Performs the requests that arrive on the cluster port: those of the command line, and of nodes
 //! that join or leave. Their senders have proved that they know the cluster's secret.
-//!
-//! ```text
-//! warrenctl -> node   ["list_queues",{"vhost":"/","columns":["name","messages"]}]
-//! node -> warrenctl   {"name":"orders","messages":17}                      one document per row
-//!                     ...
-//! node -> warrenctl   done, or a failure: the code of its cause, and a text
-//! ```
+//! [`warren_api::call`] describes a call and its answer.
 
-use serde_json::{Map, Value};
 use warren_api::call::Call;
-use warren_api::{Answer, AnyOperation, Caller, Cause, Columns, Failure, Operation as _};
+use warren_api::{Answer, Caller, Cause, Columns, Failure, Operation as _};
 use warren_cluster::transport::{AdminAnswer, AdminHandler};
 use warren_directory::contain::catch_future_panic;
 
@@ -22,18 +15,17 @@ impl AdminHandler for Broker {
     fn handle_call(&self, call: String, tool: AdminAnswer) {
         let broker = self.clone();
         // A call can be large, so it is decoded before it reaches the metadata's thread.
-        let request = warren_api::Request::decode(&call);
+        let call = Call::decode(&call);
         self.arbiter.spawn_fn(move || {
-            actix_rt::spawn(serve(broker, request, tool));
+            actix_rt::spawn(serve(broker, call, tool));
         });
     }
 }
 
-async fn serve(broker: Broker, request: Result<warren_api::Request, Failure>, tool: AdminAnswer) {
+async fn serve(broker: Broker, call: Result<Call, Failure>, tool: AdminAnswer) {
     let address = tool.peer();
     let tool = ToolStream::new(tool);
-    let performing = async { answer(&broker, request?, &tool).await };
-    let performing = warren_api::caller::on_behalf_of(Caller::OPERATOR.name(), performing);
+    let performing = async { answer(&broker, call?, &tool).await };
     let performing = warren_api::from_tool_at(Some(address), performing);
     let rows = catch_future_panic(Box::pin(performing))
         .await
@@ -48,49 +40,36 @@ async fn serve(broker: Broker, request: Result<warren_api::Request, Failure>, to
 
 /// Performs a tool's request. A backup and a restore get the stream, because they exchange binary
 /// items with the tool while they run.
-async fn answer(
-    broker: &Broker,
-    request: warren_api::Request,
-    tool: &ToolStream,
-) -> Result<Vec<String>, Failure> {
+async fn answer(broker: &Broker, call: Call, tool: &ToolStream) -> Result<Vec<String>, Failure> {
     let handlers = broker.handlers();
-    match request.verb.as_str() {
+    match call.name.as_str() {
         Backup::NAME => {
-            let mut backup: Backup = Call::decode(&request.encode())?.read()?;
+            let mut backup: Backup = call.read()?;
             backup.tool = tool.clone();
             handlers.perform(backup, Caller::OPERATOR).await?;
             Ok(Vec::new())
         }
         Restore::NAME => {
-            let mut restore: Restore = Call::decode(&request.encode())?.read()?;
+            let mut restore: Restore = call.read()?;
             restore.tool = tool.clone();
             handlers.perform(restore, Caller::OPERATOR).await?;
             Ok(Vec::new())
         }
-        // LEGACY: `dispatch` goes when all verbs are operations.
-        _ => crate::dispatch::dispatch(broker, &request).await,
+        _ => perform(broker, call).await,
     }
 }
 
-/// Performs the operation `name` with the fields that a tool has sent.
-pub(crate) async fn perform(
-    broker: &Broker,
-    name: &str,
-    operation: &dyn AnyOperation,
-    mut fields: Map<String, Value>,
-    caller: Caller,
-) -> Result<Vec<String>, Failure> {
-    // The tool of 0.1.0 sends null for an absent argument, and a virtual host with every command.
-    fields.retain(|_, value| !value.is_null());
-    if operation.form().field("vhost").is_none() {
-        fields.remove("vhost");
-    }
-    let is_operator = caller.is_operator();
+/// Performs the operation that a call names.
+async fn perform(broker: &Broker, call: Call) -> Result<Vec<String>, Failure> {
+    let Some(operation) = broker.handlers().by_name(&call.name) else {
+        return Err(call.unknown());
+    };
+    let name = call.name.clone();
     let performing = operation
-        .begin(fields, caller)
+        .begin(call.into_fields(operation.form()), Caller::OPERATOR)
         .map_err(|failure| Failure::new(Cause::Usage, format!("{name}: {}", failure.text)))?;
 
-    if is_operator && operation.waits_for_metadata() {
+    if operation.waits_for_metadata() {
         broker.catch_up().await;
     }
     Ok(rows_of(performing.await?).await)

@@ -16,10 +16,8 @@ pub mod clients;
 pub mod cluster;
 pub mod cluster_port;
 pub mod definitions;
-pub mod dispatch;
 pub mod events;
 pub mod findings;
-pub mod local;
 pub mod messages;
 pub mod node;
 pub mod outage;
@@ -53,12 +51,3 @@ pub fn register(handlers: &mut Handlers, broker: &Broker) {
     statistics::register(handlers, broker);
     topology::register(handlers, broker);
 }
-
-// LEGACY: all below goes. Import these from where they are defined.
-pub use cluster::members::leader_of;
-pub use cluster_port::send_rows;
-pub use node::facts::NodeFacts;
-pub use statistics::Reported;
-use warren_api::json::write as json;
-pub use warren_api::time::utc;
-use warren_api::{Failure, Rows};

@@ -183,14 +183,8 @@ impl Drop for Round<'_> {
 
 /// This node's answer to a query from [`encode_query`]; `None` if it does not know the query.
 pub async fn answer_here(broker: &Broker, query: &str) -> Option<EncodedAnswer> {
-    if let Some(answering) = broker.handlers().answer_query(query) {
-        return Some(answering.await);
-    }
-    // LEGACY: goes with `local::Question`.
-    let question = serde_json::from_str(query).ok()?;
-    let rows = Box::pin(crate::local::answer_locally(broker, &question)).await;
-    let data = bytes::Bytes::new();
-    Some(EncodedAnswer { rows, data })
+    let answering = broker.handlers().answer_query(query)?;
+    Some(answering.await)
 }
 
 async fn answer_peer(broker: Broker, from: NodeId, forward: AdminForward) {

@@ -12,15 +12,6 @@ use super::lookup::{
 use super::moves::{self, Move, ReplicaChangeRow, Until};
 use crate::Broker;
 
-// LEGACY: these go. Import them from where they are defined.
-pub use super::{checks::critical_queues, leaders::transfer_leadership, replicas::leader_of};
-#[allow(unused_imports, reason = "legacy")]
-pub(crate) use super::{
-    lookup::{hidden_named, pattern},
-    polling::{POLL_INTERVAL, Polling},
-    replicas::counted_by,
-};
-
 /// The error text for an attempt to remove a queue's only replica.
 const LAST_NODE: &str = "the last node cannot be removed";
 

@@ -299,7 +299,15 @@ console() {
   cp -r tests/console "$WORK/console"
   (cd "$WORK/console" && npm ci --no-audit --no-fund)
   cluster_up console
-  WARREN_TEST_SHOTS=$WORK/shots live node "$WORK/console/run.js"
+  WARREN_TEST_SHOTS=$WORK/shots live console_checks
+}
+
+# console_checks: checks the console's types, and runs the browser's cases even if that fails.
+console_checks() {
+  local status=0 description=http://${WARREN_TEST_HTTP%%,*}/api/warren/openapi.json
+  node "$WORK/console/types/check.js" broker/frontends/console "$description" || status=1
+  node "$WORK/console/run.js" || status=1
+  return "$status"
 }
 
 hostile() {

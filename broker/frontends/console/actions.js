@@ -4,10 +4,17 @@ import { send } from "./api.js";
 import { signedIn } from "./sign_in.js";
 import { confirmation, Failure, tell } from "./ui.js";
 
+/** @param {string} word */
 const quoted = (word) =>
   /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
 
-/** The curl command line for an API request. */
+/** @param {object} body */
+const withoutPassword = (body) => ("password" in body ? { ...body, password: "PASSWORD" } : body);
+
+/**
+ * The curl command line for an API request.
+ * @param {ApiCall} call
+ */
 function curlLine([method, where, body]) {
   const address = new URL(`api/${where}`, location.href).href.split("#")[0];
   const words = ["curl", "-u", signedIn.value?.name ?? "USER"];
@@ -17,14 +24,16 @@ function curlLine([method, where, body]) {
       "-d",
       typeof body === "string"
         ? body
-        : JSON.stringify("password" in body ? { ...body, password: "PASSWORD" } : body),
+        : JSON.stringify(withoutPassword(/** @type {object} */ (body))),
     );
   return [...words, address].map(quoted).join(" ");
 }
 
+/** @param {{ text: string, label: string }} props */
 export function Copied({ text, label }) {
   const isCopied = useSignal(false);
-  const code = useRef();
+  /** @type {Ref<HTMLElement>} */
+  const code = useRef(null);
   const copy = async () => {
     // The clipboard API is missing on plain HTTP.
     getSelection().selectAllChildren(code.current);
@@ -40,24 +49,29 @@ export function Copied({ text, label }) {
   </div>`;
 }
 
+/** @param {Command} ctl */
 function ctlLine(ctl) {
-  const commands = Array.isArray(ctl[0]) ? ctl : [ctl];
+  const commands = /** @type {string[][]} */ (Array.isArray(ctl[0]) ? ctl : [ctl]);
   return commands.map((words) => ["warrenctl", ...words].map(quoted).join(" ")).join(" && ");
 }
 
 /**
  * The `warrenctl` arguments for a command that runs with the signed-in user's permissions. Empty options are left out,
  * and `true` stands for a flag.
+ * @param {string} vhost
+ * @param {string} command
+ * @param {string[]} names
+ * @param {Record<string, unknown>} [options]
  */
 export function asUser(vhost, command, names, options = {}) {
-  const words = Object.entries({ user: signedIn.value?.name, ...options }).flatMap(
-    ([name, value]) => {
-      if (!value || JSON.stringify(value) === "{}") return [];
-      if (value === true) return `--${name}`;
-      const text = typeof value === "string" ? value : JSON.stringify(value);
-      return text.startsWith("-") ? `--${name}=${text}` : [`--${name}`, text];
-    },
-  );
+  /** @type {Record<string, unknown>} */
+  const all = { user: signedIn.value?.name, ...options };
+  const words = Object.entries(all).flatMap(([name, value]) => {
+    if (!value || JSON.stringify(value) === "{}") return [];
+    if (value === true) return `--${name}`;
+    const text = typeof value === "string" ? value : JSON.stringify(value);
+    return text.startsWith("-") ? `--${name}=${text}` : [`--${name}`, text];
+  });
   return [
     "-p",
     vhost,
@@ -68,7 +82,11 @@ export function asUser(vhost, command, names, options = {}) {
   ];
 }
 
-/** The command that declares or deletes a binding, given in the API's format. */
+/**
+ * The command that declares or deletes a binding, given in the API's format.
+ * @param {"declare" | "delete"} verb
+ * @param {Partial<Api.BindingRow>} binding
+ */
 export const bindingCommand = (
   verb,
   { vhost, source, destination_type: type, destination, routing_key: key, arguments: table },
@@ -79,7 +97,10 @@ export const bindingCommand = (
     arguments: table,
   });
 
-/** Shows the command lines for an action. `ctl` has the words after `warrenctl`, or a list of such commands. */
+/**
+ * Shows the command lines for an action. `ctl` has the words after `warrenctl`, or a list of such commands.
+ * @param {{ request?: ApiCall, ctl?: Command }} props
+ */
 export function Same({ request, ctl }) {
   return html`<details class="same">
     <summary>Show as a command</summary>
@@ -88,6 +109,7 @@ export function Same({ request, ctl }) {
   </details>`;
 }
 
+/** @type {Signal<Action>} */
 const asked = signal(null);
 
 /**
@@ -95,18 +117,26 @@ const asked = signal(null);
  * isDangerous, typed, request, ctl, done, afterwards }`. `typed` is a name that the user has to type first; `request` is
  * `[method, path, body]`. Where `content` has fields of its own, `request`, `ctl`, `button`, `isDangerous` and `typed`
  * may be functions.
+ * @param {Action} action
  */
 export function ask(action) {
   asked.value = action;
 }
 
 function Question() {
-  const dialog = useRef();
+  /** @type {Ref<HTMLDialogElement>} */
+  const dialog = useRef(null);
   const typed = useSignal("");
+  /** @type {Signal<Error>} */
   const error = useSignal(null);
   const isBusy = useSignal(false);
   const action = asked.value;
-  const now = (given) => (typeof given === "function" ? given() : given);
+  /**
+   * @template T
+   * @param {ValueOrGetter<T>} given
+   * @returns {T}
+   */
+  const now = (given) => (given instanceof Function ? given() : given);
   const title = useId();
   useLayoutEffect(() => {
     typed.value = "";
@@ -115,12 +145,13 @@ function Question() {
     if (action) dialog.current.showModal();
     else dialog.current.close();
   }, [action]);
+  /** @param {Event} event */
   const perform = async (event) => {
     event.preventDefault();
     isBusy.value = true;
     error.value = null;
     try {
-      const answer = await send(...now(action.request));
+      const answer = await send(now(action.request));
       asked.value = null;
       if (action.done) tell(action.done);
       action.afterwards?.(answer);

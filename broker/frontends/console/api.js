@@ -7,6 +7,10 @@ const PATIENCE_MS = 20_000;
 
 /** An error response, with the node's reason. */
 export class Refused extends Error {
+  /**
+   * @param {number} status
+   * @param {string} reason
+   */
   constructor(status, reason) {
     super(reason);
     this.status = status;
@@ -20,15 +24,41 @@ export const changes = signal(0);
 /** The user has stopped the updates. */
 export const isPaused = signal(false);
 
-/** Builds a path with escaped segments, leaving out empty query parameters. */
-export function path(segments, parameters = {}) {
-  const given = Object.entries(parameters).filter(
+/**
+ * Builds a path with escaped segments, leaving out empty query parameters.
+ * @template {string[] | []} const Segments
+ * @template [const Query={}]
+ * @param {Segments} segments
+ * @param {Query & NoInfer<KnownQuery<Query, RouteOf<Segments>>>} [parameters]
+ * @returns {Path<RouteOf<Segments>, Query>}
+ */
+export function path(segments, parameters) {
+  const given = Object.entries(parameters ?? {}).filter(
     ([, value]) => value !== "" && value !== undefined && value !== null,
   );
   const query = new URLSearchParams(given).toString();
-  return segments.map((segment) => encodeURIComponent(segment)).join("/") + (query && `?${query}`);
+  const place = segments.map((segment) => encodeURIComponent(segment)).join("/");
+  return /** @type {Path<RouteOf<Segments>, Query>} */ (place + (query && `?${query}`));
 }
 
+/**
+ * Describes a request, for `send` and for showing it as a command.
+ * @template {Method} M
+ * @template {RouteWith<M>} R
+ * @template [const Body=never]
+ * @param {M} method
+ * @param {Path<R>} where
+ * @param {CheckedBody<Body, M, R>} [body]
+ * @returns {ApiCall<Reply<M, R>>}
+ */
+export const apiCall = (method, where, body) => [method, where, body];
+
+/**
+ * @param {Method} method
+ * @param {string} where
+ * @param {unknown} [body]
+ * @param {AbortSignal} [signal]
+ */
 async function request(method, where, body, signal) {
   // Browsers resolve these segments even when they are escaped, so the request would reach a different object.
   if (/(^|\/)\.\.?(\/|\?|$)/.test(where))
@@ -57,6 +87,7 @@ async function request(method, where, body, signal) {
     );
   }
   const text = await answer.text();
+  /** @type {Partial<Api.ErrorBody>} */
   let failure = {};
   if (!answer.ok) {
     try {
@@ -76,15 +107,45 @@ async function request(method, where, body, signal) {
   );
 }
 
+/**
+ * @template {RouteWith<"GET">} R
+ * @template Query
+ * @param {Path<R, Query>} where
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<Reply<"GET", R, Query>>}
+ */
 export const get = (where, signal) => busyWith(request("GET", where, undefined, signal));
 
-/** Sends a POST request without making the polls refetch. */
+/**
+ * Sends a POST request without making the polls refetch.
+ * @template {RouteWith<"POST">} R
+ * @template const Body
+ * @param {Path<R>} where
+ * @param {CheckedBody<Body, "POST", R>} body
+ * @returns {Promise<Reply<"POST", R>>}
+ */
 export const consult = (where, body) => request("POST", where, body);
+/**
+ * @template {RouteWith<"PUT">} R
+ * @template const Body
+ * @param {Path<R>} where
+ * @param {CheckedBody<Body, "PUT", R>} body
+ * @returns {Promise<Reply<"PUT", R>>}
+ */
 export const replace = (where, body) => request("PUT", where, body);
+/**
+ * @param {Path<RouteWith<"DELETE">>} where
+ * @returns {Promise<unknown>}
+ */
 export const remove = (where) => request("DELETE", where);
 
-/** Sends a change, and makes all polls refetch. */
-export async function send(method, where, body) {
+/**
+ * Sends a change, and makes all polls refetch.
+ * @template Answer
+ * @param {ApiCall<Answer>} call
+ * @returns {Promise<Answer>}
+ */
+export async function send([method, where, body]) {
   const answer = await request(method, where, body);
   changes.value += 1;
   return answer;
@@ -93,8 +154,14 @@ export async function send(method, where, body) {
 /**
  * Polls `api/WHERE` while the page is visible, and returns a signal of `{ data, error, where }`. Old data stays until new data
  * arrives; `where` is the path that it came from. A null path disables polling, and an interval of 0 fetches once.
+ * @template {RouteWith<"GET">} R
+ * @template Query
+ * @param {Path<R, Query> | null} where
+ * @param {number} [everyMs]
+ * @returns {Poll<Reply<"GET", R, Query>>}
  */
 export function usePoll(where, everyMs = 5000) {
+  /** @type {Signal<Polled<any>>} */
   const state = useSignal({ data: undefined, error: undefined });
   const change = changes.value;
   const stops = isPaused.value;
@@ -102,6 +169,7 @@ export function usePoll(where, everyMs = 5000) {
   useLayoutEffect(() => {
     if (where === null) return undefined;
     const controller = new AbortController();
+    /** @type {Timer} */
     let timer;
     let isAsking = false;
     const ask = async () => {
@@ -109,7 +177,11 @@ export function usePoll(where, everyMs = 5000) {
       if (isAsking) return;
       isAsking = true;
       try {
-        state.value = { data: await get(where, controller.signal), error: undefined, where };
+        state.value = {
+          data: await busyWith(request("GET", where, undefined, controller.signal)),
+          error: undefined,
+          where,
+        };
       } catch (error) {
         if (controller.signal.aborted) return;
         state.value = { ...state.value, error };

@@ -1,6 +1,6 @@
 // The frame around all pages: sign-in, navigation and global controls.
 import { html, render, signal, useEffect, useId, useLayoutEffect, useSignal } from "./lib.js";
-import { isConnected, isPaused, usePoll } from "./api.js";
+import { isConnected, isPaused, path, usePoll } from "./api.js";
 import { setTheme, theme } from "./chart.js";
 import { whenIdle } from "./idle.js";
 import { isOpen, Palette } from "./palette.js";
@@ -22,7 +22,20 @@ import { Alarms, Overview } from "./pages/overview.js";
 
 setTheme(theme.value);
 
-/** The menu entry and the page module for each first segment of the URL. */
+/** @typedef {(props: { names: string[] }) => Content} PageComponent */
+
+/**
+ * @typedef {object} Place
+ * @property {string} title
+ * @property {PageComponent} [page]
+ * @property {() => Promise<{ default: PageComponent }>} [load]
+ * @property {ReadonlySignal<boolean>} [isFor]
+ */
+
+/**
+ * The menu entry and the page module for each first segment of the URL.
+ * @type {Record<string, Place>}
+ */
 const PLACES = {
   "": { title: "Overview", page: Overview },
   queues: { title: "Queues", load: () => import("./pages/queues.js") },
@@ -40,7 +53,10 @@ const PLACES = {
 
 const visible = () => Object.entries(PLACES).filter(([, { isFor }]) => isFor?.value ?? true);
 
-/** The command palette's (Ctrl-K) entries besides the menu's: label, page, URL parameters, and who sees the entry. */
+/**
+ * The command palette's (Ctrl-K) entries besides the menu's: label, page, URL parameters, and who sees the entry.
+ * @type {[string, string[], PageParameters?, ReadonlySignal<boolean>?][]}
+ */
 const SHORTCUTS = [
   ["New queue", ["queues"], { new: true }],
   ["New exchange", ["exchanges"], { new: true }],
@@ -68,10 +84,15 @@ const destinations = () => [
 
 /** Prefetching waits this long, so that it does not slow down the first page's requests. */
 const PREFETCH_DELAY_MS = 1200;
+/** @type {Signal<Record<string, PageComponent>>} */
 const pages = signal({});
+/** @type {Promise<unknown>} */
 let styles;
 
-/** Loads a page's module, and the style sheet that all pages but the overview share. */
+/**
+ * Loads a page's module, and the style sheet that all pages but the overview share.
+ * @param {Place["load"]} load
+ */
 function withStyles(load) {
   styles ??= new Promise((resolve, reject) => {
     const link = Object.assign(document.createElement("link"), {
@@ -89,19 +110,26 @@ function withStyles(load) {
   return Promise.all([load(), styles]).then(([module]) => module);
 }
 
+/** @param {string} name */
 async function loadPage(name) {
   if (!PLACES[name].load || pages.peek()[name]) return;
   const { default: loaded } = await withStyles(PLACES[name].load);
   pages.value = { ...pages.value, [name]: loaded };
 }
 
-/** Loads a page's module in advance, unless the node is unreachable: browsers remember a failed import. */
+/**
+ * Loads a page's module in advance, unless the node is unreachable: browsers remember a failed import.
+ * @param {string} name
+ */
 const prefetch = (name) => isConnected.value && loadPage(name).catch(() => {});
 
 /** The pages that a user with the tag monitoring sees also for a virtual host without permissions. */
 const MONITORED = ["", "connections", "channels", "nodes"];
 
-/** Stands in for a page that cannot show the chosen virtual host. Showing all of them instead would invite mistakes. */
+/**
+ * Stands in for a page that cannot show the chosen virtual host. Showing all of them instead would invite mistakes.
+ * @param {{ reason: string }} props
+ */
 const Unavailable = ({
   reason,
 }) => html`<${Page} title="Virtual host not available" above=${chosenVhost.value}>
@@ -112,6 +140,7 @@ function Place() {
   const [first = "", ...rest] = route.value.segments;
   const place = Object.hasOwn(PLACES, first) ? PLACES[first] : undefined;
   const page = place?.page ?? pages.value[first];
+  /** @type {Signal<Error>} */
   const error = useSignal(null);
   useLayoutEffect(() => {
     error.value = null;
@@ -123,7 +152,7 @@ function Place() {
   }, [first]);
   const needsRights =
     chosenVhost.value && isMonitor.value && !isAdministrator.value && !MONITORED.includes(first);
-  const rights = usePoll(needsRights ? "warren/rights" : null, 30_000).value.data;
+  const rights = usePoll(needsRights ? path(["warren", "rights"]) : null, 30_000).value.data;
   if (isUnknown.value)
     return html`<${Unavailable} reason="It does not exist, or your user may not see it." />`;
   if (needsRights && rights?.every(({ vhost }) => vhost !== chosenVhost.value)) {
@@ -155,7 +184,7 @@ function Menu() {
 }
 
 function Top() {
-  const about = usePoll("warren/about", 60_000).value.data;
+  const about = usePoll(path(["warren", "about"]), 60_000).value.data;
   const themes = { "": "System colours", light: "Light", dark: "Dark" };
   return html`<header class="top">
     <a class="brand" href=${to([])}><${Mark} /><span>${about?.cluster_name ?? "Warren"}${about && html` <small title="The version of the node that serves this page">Warren ${about.version}</small>`}</span></a>
@@ -177,9 +206,11 @@ function Top() {
   </header>`;
 }
 
+/** @type {Signal<RequestError>} */
 const signInError = signal(null);
 const isSigningIn = signal(false);
 
+/** @param {Promise<void>} signingIn */
 async function attempt(signingIn) {
   isSigningIn.value = true;
   signInError.value = null;
@@ -191,18 +222,21 @@ attempt(returnFromProvider());
 
 function SignIn() {
   const title = useId();
-  const { data: ways, error: unknown } = usePoll("auth", 0).value;
+  const { data: ways, error: unknown } = usePoll(path(["auth"]), 0).value;
   const isKnown = Boolean(ways ?? unknown);
   const hasPassword = !ways?.oauth_disable_basic_auth;
   const error = signInError.value;
+  /** @param {EventOf<HTMLFormElement>} event */
   const submit = (event) => {
     event.preventDefault();
     const form = new FormData(event.target);
-    attempt(signIn(form.get("username"), form.get("password")));
+    attempt(signIn(String(form.get(path(["username"]))), String(form.get(path(["password"])))));
   };
   useLayoutEffect(() => {
     document.title = "Sign in · Warren";
-    document.querySelector(".sign-in :is(input, button)")?.focus();
+    /** @type {HTMLElement} */
+    const first = document.querySelector(".sign-in :is(input, button)");
+    first?.focus();
   }, [isKnown]);
   if (!isKnown) return null;
   return html`<main class="sign-in">

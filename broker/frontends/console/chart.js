@@ -3,9 +3,15 @@ import { h, html, signal, useEffect, useLayoutEffect, useRef } from "./lib.js";
 import { bytes, rate } from "./format.js";
 import { whenIdle } from "./idle.js";
 
-/** The time under the pointer, in seconds since 1970; null if the pointer is on no chart. */
+/**
+ * The time under the pointer, in seconds since 1970; null if the pointer is on no chart.
+ * @type {Signal<number>}
+ */
 export const pointed = signal(null);
-/** The cluster events to mark on all charts: `{ at, kind, text }`, with `at` in milliseconds. */
+/**
+ * The cluster events to mark on all charts: `{ at, kind, text }`, with `at` in milliseconds.
+ * @type {Signal<Api.EventRow[]>}
+ */
 export const events = signal([]);
 /** The kinds of events that are marked on charts. */
 const MARKED = new Set([
@@ -21,7 +27,10 @@ const MARKED = new Set([
   "policy",
   "consumers_lost",
 ]);
-/** Which kinds of events are bad news. */
+/**
+ * Which kinds of events are bad news.
+ * @param {string} kind
+ */
 export const toneOf = (kind) =>
   ({
     node_down: "bad",
@@ -39,8 +48,12 @@ export const toneOf = (kind) =>
 
 const dark = matchMedia("(prefers-color-scheme: dark)");
 export const theme = signal(localStorage.getItem("warren.theme") ?? "");
+/** @type {Set<Plot>} */
 const charts = new Set();
-/** Resolved colours by name. Resolving one forces a style recalculation. */
+/**
+ * Resolved colours by name. Resolving one forces a style recalculation.
+ * @type {Map<string, string[]>}
+ */
 const colours = new Map();
 function redraw() {
   colours.clear();
@@ -48,6 +61,7 @@ function redraw() {
 }
 dark.addEventListener("change", redraw);
 
+/** @param {string} name */
 export function setTheme(name) {
   theme.value = name;
   if (name) localStorage.setItem("warren.theme", name);
@@ -56,7 +70,11 @@ export function setTheme(name) {
   redraw();
 }
 
-/** Resolves a CSS colour variable to a value that a canvas accepts. */
+/**
+ * Resolves a CSS colour variable to a value that a canvas accepts.
+ * @param {string} name
+ * @param {number} [alpha]
+ */
 function colour(name, alpha = 1) {
   if (!colours.has(name)) {
     const probe = document.getElementById("probe");
@@ -79,6 +97,7 @@ const seconds = new Intl.DateTimeFormat(undefined, {
   hourCycle: "h23",
 });
 
+/** @param {Plot} chart */
 function drawEvents(chart) {
   const { ctx, bbox } = chart;
   const ratio = devicePixelRatio || 1;
@@ -114,6 +133,13 @@ const COUNTS = Array.from({ length: 13 }, (_, power) =>
   [1, 2, 5].map((part) => part * 10 ** power),
 ).flat();
 
+/**
+ * @param {number} width
+ * @param {Series[]} series
+ * @param {(value: number) => string} format
+ * @param {number} height
+ * @returns {import("uplot").Options}
+ */
 function options(width, series, format, height) {
   const axis = {
     font: AXIS_FONT,
@@ -171,14 +197,25 @@ function options(width, series, format, height) {
 /**
  * A chart over time. `series`: `{ label, colour, values, isFilled }`, where `colour` names a CSS variable; `times` are
  * in seconds; `isPart` is set if the chart is under another section's heading.
+ * @param {object} props
+ * @param {string} props.title
+ * @param {number[]} props.times
+ * @param {Series[]} props.series
+ * @param {(value: number) => string} props.format
+ * @param {number} [props.height]
+ * @param {boolean} [props.isPart]
  */
 export function Chart({ title, times, series, format, height = TALL, isPart = false }) {
-  const element = useRef();
-  const chart = useRef();
+  /** @type {Ref<HTMLElement>} */
+  const element = useRef(null);
+  /** @type {Ref<Plot>} */
+  const chart = useRef(null);
   const shape = series.map(({ label }) => label).join("|");
-  const data = useRef();
+  /** @type {Ref<[number[], ...number[][]]>} */
+  const data = useRef(null);
   data.current = [times, ...series.map(({ values }) => values)];
   useLayoutEffect(() => {
+    /** @type {number} */
     let width;
     let isRemoved = false;
     const draw = () => {
@@ -236,7 +273,10 @@ export function Chart({ title, times, series, format, height = TALL, isPart = fa
   </figure>`;
 }
 
-/** A sparkline: a small line chart without axes. */
+/**
+ * A sparkline: a small line chart without axes.
+ * @param {{ values?: number[] }} props
+ */
 export function Spark({ values }) {
   if (!values?.length) return null;
   const max = Math.max(...values, 1);
@@ -249,25 +289,41 @@ export function Spark({ values }) {
   return h("svg", { class: "spark", "aria-hidden": "true" }, h("polyline", { points }));
 }
 
-const samplesOf = (details) => (details?.samples ?? []).toReversed();
+/**
+ * @param {unknown} object
+ * @param {string} name
+ */
+const samplesOf = (object, name) => {
+  const statistics = /** @type {Record<string, Api.StatisticDetails>} */ (object);
+  return (statistics?.[`${name}_details`]?.samples ?? []).toReversed();
+};
 
-/** Chart series from the gauges of an API object. Each of `names` is `[key, label, colour, isFilled]`. */
+/**
+ * Chart series from the gauges of an API object. Each of `names` is `[key, label, colour, isFilled]`.
+ * @template Row
+ * @param {Row} object
+ * @param {[StatisticOf<Row>, string, string, boolean?][]} names
+ */
 export function gauges(object, names) {
-  const times = samplesOf(object?.[`${names[0][0]}_details`]).map(
-    ({ timestamp }) => timestamp / 1000,
-  );
+  const times = samplesOf(object, names[0][0]).map(({ timestamp }) => timestamp / 1000);
   const series = names.map(([key, label, name, isFilled]) => ({
     label,
     colour: name,
     isFilled,
-    values: samplesOf(object?.[`${key}_details`]).map(({ sample }) => sample),
+    values: samplesOf(object, key).map(({ sample }) => sample),
   }));
   return { times, series };
 }
 
-/** Chart series from the counters of an API object, converted to rates per second. Arguments as for `gauges`. */
+/**
+ * Chart series from the counters of an API object, converted to rates per second. Arguments as for `gauges`.
+ * @template Row
+ * @param {Row} object
+ * @param {[StatisticOf<Row>, string, string, boolean?][]} names
+ */
 export function rates(object, names) {
   const counted = gauges(object, names);
+  /** @param {number[]} values */
   const change = (values) =>
     values
       .slice(1)

@@ -6,7 +6,9 @@ import { isPolicymaker } from "./sign_in.js";
 
 export const isOpen = signal(false);
 
+/** @type {Record<string, string>} */
 const PLACES = { queue: "queues", exchange: "exchanges" };
+/** @type {Record<string, string>} */
 const KINDS = {
   queue: "Queue",
   exchange: "Exchange",
@@ -19,6 +21,7 @@ const KINDS = {
   policy: "Policy",
 };
 
+/** @param {Destination} destination */
 function target({ kind, vhost, name, at }) {
   if (at) return at;
   if (kind === "node") return ["nodes"];
@@ -34,17 +37,22 @@ addEventListener("keydown", (event) => {
   }
 });
 
+/** @param {{ pages: Destination[] }} props */
 export function Palette({ pages }) {
-  const dialog = useRef();
+  /** @type {Ref<HTMLDialogElement>} */
+  const dialog = useRef(null);
   const text = useSignal("");
+  /** @type {Signal<Destination[]>} */
   const named = useSignal([]);
   const connections =
-    usePoll(isOpen.value ? "connections?columns=name,user_provided_name" : null, 0).value.data ??
-    [];
+    usePoll(isOpen.value ? path(["connections"], { columns: "name,user_provided_name" }) : null, 0)
+      .value.data ?? [];
   const policies =
-    usePoll(isOpen.value && isPolicymaker.value ? "policies" : null, 0).value.data ?? [];
+    usePoll(isOpen.value && isPolicymaker.value ? path(["policies"]) : null, 0).value.data ?? [];
   const wanted = text.value.trim().toLowerCase();
+  /** @param {Destination} destination */
   const matches = ({ name }) => name.toLowerCase().includes(wanted);
+  /** @type {Destination[]} */
   const others = [
     ...policies.map(({ name, vhost }) => ({
       kind: "policy",
@@ -82,11 +90,13 @@ export function Palette({ pages }) {
     );
     return () => controller.abort();
   }, [text.value, isOpen.value]);
+  /** @param {Destination} item */
   const choose = (item) => {
     if (!item) return;
     isOpen.value = false;
     go(target(item), item.kind === "vhost" ? { vhost: item.name } : item.parameters);
   };
+  /** @param {KeyboardEvent} event */
   const onKeyDown = (event) => {
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
     if (step) {

@@ -1,16 +1,19 @@
 // The user's permissions, for hiding buttons that the node would refuse.
 import { effect, signal } from "./lib.js";
-import { changes, get, isConnected } from "./api.js";
+import { changes, get, isConnected, path } from "./api.js";
 import { pageKey } from "./route.js";
 import { signedIn } from "./sign_in.js";
 
-/** The user's permissions by virtual host: `{ configure, write, read }`, each a pattern for names. */
+/**
+ * The user's permissions by virtual host: `{ configure, write, read }`, each a pattern for names.
+ * @type {Signal<Map<string, Api.RightsRow>>}
+ */
 const rights = signal(new Map());
 const RELOAD_DELAY_MS = 250;
 let loaded = "";
 
 function load() {
-  get("warren/rights").then(
+  get(path(["warren", "rights"])).then(
     (rows) => {
       if (JSON.stringify(rows) === loaded) return;
       loaded = JSON.stringify(rows);
@@ -36,15 +39,26 @@ effect(() => {
   return () => clearTimeout(timer);
 });
 
+/**
+ * @param {Access} access
+ * @param {string} vhost
+ */
 const hasAny = (access, vhost) => !["", "^$"].includes(rights.value.get(vhost)?.[access] ?? "");
 
-/** Whether the user may declare at least some names in the virtual host. */
+/**
+ * Whether the user may declare at least some names in the virtual host.
+ * @param {string} vhost
+ */
 export const canDeclare = (vhost) => hasAny("configure", vhost);
+/** @param {string} vhost */
 export const canWrite = (vhost) => hasAny("write", vhost);
 
 /**
  * Whether the user has `access` (configure, write or read). Only a hint: the node decides, with Perl's regular
  * expressions.
+ * @param {Access} access
+ * @param {string} vhost
+ * @param {string} name
  */
 export function may(access, vhost, name) {
   const text = rights.value.get(vhost)?.[access];

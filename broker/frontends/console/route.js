@@ -4,6 +4,7 @@ import { whenIdle } from "./idle.js";
 
 function read(hash = location.hash) {
   const [place, query = ""] = hash.replace(/^#\/?/, "").split("?");
+  /** @param {string} segment */
   const decode = (segment) => {
     try {
       return decodeURIComponent(segment);
@@ -16,7 +17,10 @@ function read(hash = location.hash) {
 }
 
 export const route = signal(read());
-/** The navigation that is not in the browser's history yet: `{ from, hash, method }`. */
+/**
+ * The navigation that is not in the browser's history yet: `{ from, hash, method }`.
+ * @type {{ from: string, hash: string, method: "pushState" | "replaceState" }}
+ */
 let unwritten = null;
 addEventListener("hashchange", () => {
   unwritten = null;
@@ -26,7 +30,10 @@ addEventListener("hashchange", () => {
 /** Identifies the current page. It does not change with the parameters. */
 export const pageKey = computed(() => route.value.segments.map(encodeURIComponent).join("/"));
 
-/** Time ranges of charts: what they are called, how far back they go, and how far samples are apart, in seconds. */
+/**
+ * Time ranges of charts: what they are called, how far back they go, and how far samples are apart, in seconds.
+ * @type {Record<string, [title: string, age: number, step: number]>}
+ */
 export const RANGES = {
   "5m": ["5 minutes", 300, 5],
   "1h": ["1 hour", 3600, 60],
@@ -41,7 +48,11 @@ export const range = computed(() =>
 /** The virtual host that is chosen in the header; empty for all. */
 export const chosenVhost = computed(() => route.value.parameters.vhost ?? "");
 
-/** The address of a page. It keeps the time range and the chosen virtual host, unless it leads to an object in another one. */
+/**
+ * The address of a page. It keeps the time range and the chosen virtual host, unless it leads to an object in another one.
+ * @param {string[]} segments
+ * @param {PageParameters} [parameters]
+ */
 export function to(segments, parameters = {}) {
   const vhost =
     chosenVhost.value &&
@@ -50,7 +61,8 @@ export function to(segments, parameters = {}) {
   const given = Object.entries(all).filter(
     ([, value]) => value !== "" && value !== undefined && value !== null,
   );
-  const query = given.length > 0 ? new URLSearchParams(given).toString() : "";
+  const query =
+    given.length > 0 ? new URLSearchParams(/** @type {string[][]} */ (given)).toString() : "";
   return `#/${segments.map(encodeURIComponent).join("/")}${query && `?${query}`}`;
 }
 
@@ -60,7 +72,11 @@ function writeHistory() {
   unwritten = null;
 }
 
-/** Navigates, and updates the browser's history after the paint, because that update can take as long as painting. */
+/**
+ * Navigates, and updates the browser's history after the paint, because that update can take as long as painting.
+ * @param {string} hash
+ * @param {"pushState" | "replaceState"} method
+ */
 function navigate(hash, method) {
   if (method === "pushState") writeHistory();
   unwritten = { from: location.hash, method, ...unwritten, hash };
@@ -69,7 +85,7 @@ function navigate(hash, method) {
 }
 
 addEventListener("click", (event) => {
-  const link = event.target.closest?.('a[href^="#/"]:not([target])');
+  const link = /** @type {Element} */ (event.target).closest?.('a[href^="#/"]:not([target])');
   if (
     !link ||
     event.defaultPrevented ||
@@ -83,9 +99,16 @@ addEventListener("click", (event) => {
   navigate(link.getAttribute("href"), "pushState");
 });
 
+/**
+ * @param {string[]} segments
+ * @param {PageParameters} [parameters]
+ */
 export const go = (segments, parameters) => navigate(to(segments, parameters), "pushState");
 
-/** Changes parameters of the present page without a new entry in the browser's history. */
+/**
+ * Changes parameters of the present page without a new entry in the browser's history.
+ * @param {PageParameters} parameters
+ */
 export function adjust(parameters) {
   const { segments, parameters: present } = route.value;
   navigate(to(segments, { ...present, ...parameters }), "replaceState");

@@ -10,8 +10,28 @@ const PATIENCE_MS = 30_000;
 /** Browsers fire a timer at once if its delay is longer. */
 const DELAY_MAX_MS = 2 ** 31 - 1;
 
+/**
+ * @typedef {object} SignIn
+ * @property {string} authorization
+ * @property {string} name
+ * @property {string[]} tags
+ * @property {number} expires
+ * @property {number} until
+ * @property {string} [renewal]
+ */
+
+/**
+ * @typedef {object} TabMessage
+ * @property {boolean} [asks]
+ * @property {SignIn} [signedIn]
+ * @property {SignIn} [renewed]
+ * @property {string} [replaces]
+ * @property {boolean} [ends]
+ */
+
 function stored() {
   try {
+    /** @type {SignIn} */
     const signedIn = JSON.parse(sessionStorage.getItem(KEY));
     return signedIn?.until > Date.now() ? signedIn : null;
   } catch {
@@ -33,6 +53,7 @@ effect(() => {
 });
 
 const tabs = new BroadcastChannel(`warren.sign-in ${location.pathname}`);
+/** @param {MessageEvent<TabMessage>} message */
 tabs.onmessage = ({ data }) => {
   if (data.asks && signedIn.value) tabs.postMessage({ signedIn: signedIn.value });
   if (data.signedIn && !signedIn.value && data.signedIn.until > Date.now())
@@ -43,17 +64,23 @@ tabs.onmessage = ({ data }) => {
 };
 if (!signedIn.value) tabs.postMessage({ asks: true });
 
+/** @param {string} reason */
 function end(reason) {
   if (!signedIn.value) return;
   farewell.value = reason;
   signedIn.value = null;
 }
 
+/** @param {SignIn} current */
 const isRenewable = (current) => current?.expires < current?.until;
 
 effect(() => {
   const current = signedIn.value;
   if (!current) return undefined;
+  /**
+   * @param {number} delayMs
+   * @param {() => void} work
+   */
   const after = (delayMs, work) => setTimeout(work, Math.min(delayMs, DELAY_MAX_MS));
   const timers = [after(current.until - Date.now(), () => expire(current.authorization))];
   const attempt = () => {
@@ -69,13 +96,30 @@ effect(() => {
   return () => timers.forEach(clearTimeout);
 });
 
+/** @param {string} text */
 const base64 = (text) => btoa(String.fromCharCode(...new TextEncoder().encode(text)));
 
-/** The headers of a request. Behind a proxy, the second one tells the node that the request comes from its own page. */
+/**
+ * The headers of a request. Behind a proxy, the second one tells the node that the request comes from its own page.
+ * @param {string} authorization
+ */
 export const headersFor = (authorization) => ({ authorization, "x-warren-console": "1" });
 
-/** One step of signing in or out. Fails with a text for the user, the `status`, and perhaps a `url` for signing out. */
+/**
+ * One step of signing in or out. Fails with a text for the user, the `status`, and perhaps a `url` for signing out.
+ * @template {Method} M
+ * @template {string} Where
+ * @template [Body=never]
+ * @param {M} method
+ * @param {Where & (`/warren/${Where}` extends RouteWith<M> ? unknown : never)} where
+ * @param {object} details
+ * @param {string} [details.authorization]
+ * @param {CheckedBody<Body, M, `/warren/${Where}`>} [details.body]
+ * @param {string} [details.name]
+ * @returns {Promise<Reply<M, `/warren/${Where}`>>}
+ */
 async function step(method, where, { authorization = "", body, name }) {
+  /** @type {RequestInit} */
   const options = {
     method,
     headers: headersFor(authorization),
@@ -87,11 +131,13 @@ async function step(method, where, { authorization = "", body, name }) {
     ...options,
     keepalive: method === "DELETE",
     signal: AbortSignal.timeout(PATIENCE_MS),
-  }).catch(() => null);
+  }).catch(/** @returns {Response} */ () => null);
   if (!answer) throw new Error("The node cannot be reached.");
+  /** @type {Reply<M, `/warren/${Where}`> & Partial<Api.SignInRefusal>} */
   const said = await answer.json().catch(() => ({}));
   if (answer.ok) return said;
   const who = (said.name ?? name) ? `The user ${said.name ?? name}` : "This user";
+  /** @type {Record<string, string>} */
   const texts = {
     Not_Authorized: name
       ? "Wrong user name or password."
@@ -107,6 +153,7 @@ async function step(method, where, { authorization = "", body, name }) {
   );
 }
 
+/** @param {Api.PasswordSession & Partial<Api.OAuthSession>} session */
 function accept({ token, name, tags, renewal, expires_in, renewable_for }) {
   const now = Date.now();
   farewell.value = "";
@@ -120,6 +167,10 @@ function accept({ token, name, tags, renewal, expires_in, renewable_for }) {
   };
 }
 
+/**
+ * @param {string} name
+ * @param {string} password
+ */
 export const signIn = (name, password) =>
   step("POST", "session", { authorization: `Basic ${base64(`${name}:${password}`)}`, name }).then(
     accept,
@@ -140,6 +191,7 @@ export async function returnFromProvider() {
     new URLSearchParams(location.search),
   );
   if (!state) return;
+  /** @type {{ flow: string, hash: string }} */
   const begun = JSON.parse(sessionStorage.getItem(FLOW_KEY));
   sessionStorage.removeItem(FLOW_KEY);
   history.replaceState(null, "", location.pathname + (begun?.hash ?? ""));
@@ -150,16 +202,19 @@ export async function returnFromProvider() {
   accept(await step("POST", "oauth/finish", { body: { flow: begun?.flow, state, code } }));
 }
 
+/** @type {Promise<void>} */
 let renewing = null;
 
 function renew() {
   const { authorization, renewal, expires } = signedIn.peek();
+  /** @param {Api.OAuthSession} said */
   const onRenewed = (said) => {
     if (authorization !== signedIn.value?.authorization) return;
     accept(said);
     tabs.postMessage({ renewed: signedIn.value, replaces: authorization });
   };
   // After a refusal the token lasts until it expires. Meanwhile a tab that was quicker may send the next one.
+  /** @param {RequestError} error */
   const onFailure = ({ status }) => {
     if (status === 401 && authorization === signedIn.value?.authorization)
       signedIn.value = { ...signedIn.value, until: expires };
@@ -181,17 +236,21 @@ export async function signOut() {
   try {
     const { url } = await step("DELETE", "session", { authorization, body: { renewal } });
     if (url) location.assign(url);
-  } catch ({ status }) {
-    if (status !== 401)
+  } catch (error) {
+    if (error.status !== 401)
       farewell.value =
         "This browser has forgotten your session, but the node did not confirm its end.";
   }
 }
 
-/** Ends the sign-in if the authorization that the node refused is the current one, not an earlier sign-in's. */
+/**
+ * Ends the sign-in if the authorization that the node refused is the current one, not an earlier sign-in's.
+ * @param {string} authorization
+ */
 export const expire = (authorization) =>
   authorization === signedIn.value?.authorization && end("Your session has ended. Sign in again.");
 
+/** @param {...string} tags */
 const has = (...tags) => computed(() => tags.some((tag) => signedIn.value?.tags.includes(tag)));
 export const isAdministrator = has("administrator");
 export const isMonitor = has("monitoring", "administrator");

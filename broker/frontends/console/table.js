@@ -19,6 +19,10 @@ function newSlot() {
   return lastSlot;
 }
 
+/**
+ * @param {unknown} one
+ * @param {unknown} other
+ */
 const compare = (one, other) =>
   typeof one === "number" && typeof other === "number"
     ? one - other
@@ -30,6 +34,18 @@ const compare = (one, other) =>
  * With `value` a column can be sorted here; with `onSort(name, isReversed)` the node sorts, and `sort` says by what.
  * Rows keep their order under the pointer or keyboard focus, until the sort order or `query` changes.
  * `topPx` estimates where the table starts on the page. Rows below the screen are added after the first paint.
+ * @template Row
+ * @param {object} props
+ * @param {string} props.caption
+ * @param {Column<NoInfer<Row>>[]} props.columns
+ * @param {Row[]} props.rows
+ * @param {(row: NoInfer<Row>) => unknown} props.keyOf
+ * @param {string} [props.sort]
+ * @param {boolean} [props.isReversed]
+ * @param {(name: string, isReversed: boolean) => void} [props.onSort]
+ * @param {string} [props.query]
+ * @param {number} [props.topPx]
+ * @param {string} [props.empty]
  */
 export function Table({
   caption,
@@ -43,9 +59,12 @@ export function Table({
   topPx = 180,
   empty = "There are none.",
 }) {
+  /** @type {Signal<{ sort?: string, isReversed: boolean }>} */
   const own = useSignal({ sort: undefined, isReversed: false });
+  /** @type {Ref<{ order?: string, query?: string, rows: Row[], slots: Map<unknown, number> }>} */
   const held = useRef({ rows: [], slots: new Map() });
-  const body = useRef();
+  /** @type {Ref<HTMLElement>} */
+  const body = useRef(null);
   const by = onSort ? { sort, isReversed } : own.value;
 
   const onScreen = Math.max(1, Math.ceil((SCREEN_PX - topPx) / ROW_PX));
@@ -82,6 +101,7 @@ export function Table({
   );
   held.current = { order, query, slots, rows: shown };
 
+  /** @param {Column<Row>} column */
   const choose = (column) => {
     const isSame = by.sort === column.name;
     // Numeric columns start in descending order.
@@ -90,10 +110,12 @@ export function Table({
     if (onSort) onSort(column.name, next);
     else own.value = { sort: column.name, isReversed: next };
   };
+  /** @param {Column<Row>} column */
   const classes = (column) =>
     `${column.isNumber ? "number" : ""} ${column.rank ? `rank${column.rank}` : ""}`;
   // Cells are the hot path, so they skip the template interpreter.
   const attributes = columns.map((column) => ({ class: classes(column) }));
+  /** @param {Row & { isGone?: boolean }} row */
   const line = (row) => {
     const cells = columns.map((column, at) => h("td", attributes[at], column.cell(row)));
     return h("tr", { key: slots.get(keyOf(row)), class: row.isGone ? "gone" : undefined }, cells);

@@ -3,7 +3,10 @@ import { h, html, signal, useEffect, useId, useRef, useState } from "./lib.js";
 import { whenIdle } from "./idle.js";
 import { chosenVhost, to } from "./route.js";
 
-/** Whether a paint has happened since `isReady` became true. Pages use it to defer secondary content and requests. */
+/**
+ * Whether a paint has happened since `isReady` became true. Pages use it to defer secondary content and requests.
+ * @param {unknown} isReady
+ */
 export function usePainted(isReady) {
   const [isPainted, setPainted] = useState(false);
   useEffect(() => {
@@ -18,9 +21,13 @@ export function usePainted(isReady) {
   return isPainted;
 }
 
-/** A page with its one main heading. */
+/**
+ * A page with its one main heading.
+ * @param {{ title: string, above?: Content, aside?: Content, children?: Content }} props
+ */
 export function Page({ title, above, aside, children }) {
-  const heading = useRef();
+  /** @type {Ref<HTMLElement>} */
+  const heading = useRef(null);
   // Screen readers start at the new heading. The user may already have moved on to a field or a dialog.
   useEffect(() => {
     if (!document.activeElement?.closest("main, dialog[open], .vhosts"))
@@ -42,6 +49,7 @@ export function Page({ title, above, aside, children }) {
     ${children}`;
 }
 
+/** @param {{ title: Content, aside?: Content, class?: string, children?: Content }} props */
 export function Card({ title, aside, class: name = "", children }) {
   const id = useId();
   return html`<section class=${`card ${name}`} aria-labelledby=${id}>
@@ -50,14 +58,28 @@ export function Card({ title, aside, class: name = "", children }) {
   </section>`;
 }
 
-/** A small status label. `tone` sets its colour: good, warn, bad, or none. */
+/**
+ * A small status label. `tone` sets its colour: good, warn, bad, or none.
+ * @param {{ tone?: string, title?: string, children: Content }} props
+ */
 export const Badge = ({ tone = "", title, children }) =>
   html`<span class=${`badge ${tone}`} title=${title}>${children}</span>`;
 
+/**
+ * @param {object} props
+ * @param {string[]} props.at
+ * @param {PageParameters} [props.with]
+ * @param {string} [props.class]
+ * @param {string} [props.title]
+ * @param {Content} props.children
+ */
 export const Link = ({ at, with: parameters, class: name, title, children }) =>
   html`<a href=${to(at, parameters)} class=${name} title=${title}>${children}</a>`;
 
-/** A link to a queue or exchange, followed by its virtual host unless that is `/` or the chosen one. */
+/**
+ * A link to a queue or exchange, followed by its virtual host unless that is `/` or the chosen one.
+ * @param {{ kind: "queues" | "exchanges", vhost: string, name: string }} props
+ */
 export const Named = ({ kind, vhost, name }) =>
   h(
     "span",
@@ -72,7 +94,10 @@ export const Named = ({ kind, vhost, name }) =>
 
 const MARKS = { problem: ["bad", "Problem"], warning: ["warn", "Warning"], info: ["", "Note"] };
 
-/** The node's findings about a queue or a policy, each with its severity and its advice. */
+/**
+ * The node's findings about a queue or a policy, each with its severity and its advice.
+ * @param {{ findings: Api.FindingRow[] }} props
+ */
 export const FindingList = ({ findings }) =>
   html`<ul class="findings">
     ${findings.map(({ severity, finding, advice }) => {
@@ -84,26 +109,39 @@ export const FindingList = ({ findings }) =>
     })}
   </ul>`;
 
+/** @param {{ error?: Error }} props */
 export const Failure = ({ error }) =>
   error && html`<p class="failure" role="alert">${error.message}</p>`;
 
-/** The placeholder for missing data: blank at first, then a loading notice, or the error. */
+/**
+ * The placeholder for missing data: blank at first, then a loading notice, or the error.
+ * @param {{ state: Poll }} props
+ */
 export const Awaiting = ({ state }) =>
   state.value.error
     ? html`<${Failure} error=${state.value.error} />`
     : html`<p class="awaiting">Loading …</p>`;
 
+/** @param {{ children: Content }} props */
 export const Empty = ({ children }) => html`<p class="empty">${children}</p>`;
 
-/** A list of `[name, value]` pairs. Empty values are left out. */
+/**
+ * A list of `[name, value]` pairs. Empty values and `false` are left out.
+ * @param {{ of: unknown[][] }} props
+ */
 export const Facts = ({ of }) =>
   html`<dl class="facts">
     ${of
-      .filter(([, value]) => value !== undefined && value !== null && value !== "")
+      .filter(
+        ([, value]) => value !== undefined && value !== null && value !== "" && value !== false,
+      )
       .map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}
   </dl>`;
 
-/** A bar that shows how much of a limit is used. */
+/**
+ * A bar that shows how much of a limit is used.
+ * @param {{ label: string, value: number, max: number, text: string }} props
+ */
 export function Meter({ label, value, max, text }) {
   const part = max > 0 ? Math.min(1, value / max) : 0;
   const tone = part > 0.9 ? "bad" : part > 0.7 ? "warn" : "";
@@ -115,10 +153,15 @@ export function Meter({ label, value, max, text }) {
   </div>`;
 }
 
+/** @type {Signal<{ text: string, tone: string, key: number }[]>} */
 const notes = signal([]);
 let noteNumber = 0;
 
-/** Shows a notification for six seconds. */
+/**
+ * Shows a notification for six seconds.
+ * @param {string} text
+ * @param {string} [tone]
+ */
 export function tell(text, tone = "good") {
   noteNumber += 1;
   const note = { text, tone, key: noteNumber };
@@ -133,5 +176,8 @@ export const Notes = () =>
     ${notes.value.map((note) => html`<p key=${note.key} class=${note.tone}>${note.text}</p>`)}
   </div>`;
 
-/** The component of the confirmation dialog, once a page has loaded `actions.js`. */
+/**
+ * The component of the confirmation dialog, once a page has loaded `actions.js`.
+ * @type {Signal<() => Content>}
+ */
 export const confirmation = signal(null);

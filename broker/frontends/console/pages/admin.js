@@ -9,6 +9,7 @@ import { Migration } from "./migration.js";
 import { Policies } from "./policies.js";
 import { User, Users, Vhosts } from "./users.js";
 
+/** @type {Record<string, [title: string, view: () => Content, isFor: ReadonlySignal<boolean>]>} */
 const PARTS = {
   users: ["Users", Users, isAdministrator],
   vhosts: ["Virtual hosts", Vhosts, isAdministrator],
@@ -19,6 +20,7 @@ const PARTS = {
   features: ["Feature flags", Features, isAdministrator],
 };
 
+/** @param {{ names: string[] }} props */
 export default function Admin({ names: [chosen, name] }) {
   const parts = Object.entries(PARTS).filter(([, [, , isFor]]) => isFor.value);
   const part = parts.some(([key]) => key === chosen) ? chosen : parts[0]?.[0];

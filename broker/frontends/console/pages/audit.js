@@ -15,19 +15,23 @@ const TONES = { done: "good", refused: "bad", failed: "warn", unknown: "warn" };
 /** The filters by their parameter in the page's address. `user` is taken by the sign-in form. */
 const FILTERS = { object: "Queue or other object", by: "User", operation: "Operation" };
 
+/** @param {Api.AuditRow} audit */
 function who({ user, front }) {
   if (front !== "cli") return user;
   return user ? `Command line as ${user}` : "Command line";
 }
 
+/** @param {Api.AuditRow} audit */
 const from = ({ front, address, connection_name: name }) =>
   [front, address, name].filter(Boolean).join(" · ");
 
+/** @param {Api.AuditRow} audit */
 const details = (audit) =>
   Object.entries(audit.details)
     .map(([name, value]) => `${name}: ${value}`)
     .join(", ");
 
+/** @type {Column<Api.EventRow>[]} */
 const COLUMNS = [
   { name: "at", title: "When", cell: ({ at }) => date(at) },
   { name: "user", title: "Who", cell: ({ audit }) => who(audit) },
@@ -50,8 +54,12 @@ const COLUMNS = [
   { name: "from", title: "From", rank: 3, cell: ({ audit }) => from(audit) },
 ];
 
-/** The events with the latest first, each with a key. Two equal changes may happen in one millisecond. */
+/**
+ * The events with the latest first, each with a key. Two equal changes may happen in one millisecond.
+ * @param {Api.EventRow[]} events
+ */
 function rowsOf(events) {
+  /** @type {Map<string, number>} */
   const seen = new Map();
   const rows = events.map((event) => {
     const identity = `${event.at} ${event.text}`;

@@ -3,7 +3,10 @@ import { html } from "../lib.js";
 import { count } from "../format.js";
 import { Badge, Card, Facts } from "../ui.js";
 
-/** The reasons by their API names: `[label, tone]`. Those with a tone may surprise. */
+/**
+ * The reasons by their API names: `[label, tone]`. Those with a tone may surprise.
+ * @type {Record<string, string[]>}
+ */
 const REASONS = {
   acknowledged: ["Acknowledged"],
   dead_lettered: ["Handed on to other queues"],
@@ -20,11 +23,13 @@ const REASONS = {
   lost: ["Lost to damage", "bad"],
 };
 
+/** @param {[string, number]} entry */
 function reason([name, number]) {
   const [label, tone = ""] = REASONS[name] ?? [name];
   return html`<${Badge} key=${name} tone=${tone} title=${name}>${label}: ${count(number)}<//> `;
 }
 
+/** @param {{ of: Partial<Pick<Api.QueueDescription, "balance" | "counts_from">> }} props */
 export function Balance({ of: { balance, counts_from: source } }) {
   if (!balance) return null;
   const gone = Object.entries(balance.gone).sort(([, one], [, other]) => other - one);

@@ -1,6 +1,6 @@
 // Shovels and federation: what moves messages between this cluster and other brokers, and why it does not.
 import { html } from "../lib.js";
-import { path, usePoll } from "../api.js";
+import { apiCall, path, usePoll } from "../api.js";
 import { count, duration } from "../format.js";
 import { Table } from "../table.js";
 import { Awaiting, Badge, Card } from "../ui.js";
@@ -8,19 +8,43 @@ import { isShown, vhosts } from "../vhosts.js";
 import { ask } from "../actions.js";
 import { Form, settingsFrom, vhostField } from "./forms.js";
 
+/**
+ * A shovel has a `state`, and a link has a `status`.
+ * @typedef {(Api.ShovelRow & { status?: never }) | (Api.FederationLinkRow & { state?: never })} Bridge
+ */
+
+/** @type {Record<string, string>} */
 const TONES = { running: "good", blocked: "warn", terminated: "bad", error: "bad" };
 const UPSTREAM = "federation-upstream";
 const URI_HINT = "amqp://user:password@host/vhost";
 
-/** A URI without its user, password and query. */
+/**
+ * A URI without its user, password and query.
+ * @param {unknown} uri
+ */
 const withoutSecrets = (uri) =>
   String(uri)
     .replace(/\/\/.*@/, "//")
     .split("?")[0];
 
+/**
+ * @param {string} name
+ * @param {string} vhost
+ */
 const named = (name, vhost) =>
   html`<span class="name">${name}${vhost !== "/" && html` <span class="vhost">${vhost}</span>`}</span>`;
+/**
+ * @param {string} word
+ * @param {string} uri
+ * @param {string} name
+ */
 const end = (word, uri, name) => html`<div>${word} ${name} <code>${uri}</code></div>`;
+/**
+ * @param {FieldOf<Api.ShovelRow, number> & keyof Api.FederationLinkRow} name
+ * @param {string} title
+ * @param {number} [rank]
+ * @returns {Column<Bridge>}
+ */
 const metric = (name, title, rank) => ({
   name,
   title,
@@ -30,6 +54,7 @@ const metric = (name, title, rank) => ({
   cell: (row) => count(row[name]),
 });
 
+/** @type {Column<Bridge>[]} */
 const STATUS = [
   {
     name: "state",
@@ -49,7 +74,12 @@ const STATUS = [
   metric("reconnects", "Reconnects", 3),
 ];
 
-/** A column of buttons. `of` returns a row's confirmations by the label of their button. */
+/**
+ * A column of buttons. `of` returns a row's confirmations by the label of their button.
+ * @template Row
+ * @param {(row: Row) => Record<string, Action>} of
+ * @returns {Column<Row>}
+ */
 const buttons = (of) => ({
   name: "actions",
   title: html`<span class="hidden">Actions</span>`,
@@ -60,25 +90,39 @@ const buttons = (of) => ({
     ),
 });
 
-const restart = (what, segments, ctl) => ({
+/**
+ * @param {string} what
+ * @param {ApiCall} request
+ * @param {Command} ctl
+ * @returns {Action}
+ */
+const restart = (what, request, ctl) => ({
   title: `Restart ${what}?`,
   text: "It connects again. Messages that are on their way may arrive twice.",
   button: "Restart",
-  request: ["DELETE", path([...segments, "restart"])],
+  request,
   ctl,
   done: "It was restarted.",
 });
 
+/**
+ * @param {string} noun
+ * @param {string} component
+ * @param {{ vhost: string, name: string }} parameter
+ * @param {string} text
+ * @returns {Action}
+ */
 const remove = (noun, component, { vhost, name }, text) => ({
   title: `Delete the ${noun} ${name}?`,
   text,
   button: `Delete the ${noun}`,
   isDangerous: true,
-  request: ["DELETE", path(["parameters", component, vhost, name])],
+  request: apiCall("DELETE", path(["parameters", component, vhost, name])),
   ctl: ["-p", vhost, "clear_parameter", component, name],
   done: `${name} was deleted.`,
 });
 
+/** @type {Column<Api.ShovelRow>[]} */
 const SHOVELS = [
   {
     name: "name",
@@ -94,7 +138,7 @@ const SHOVELS = [
   buttons(({ vhost, name }) => ({
     Restart: restart(
       `the shovel ${name}`,
-      ["shovels", "vhost", vhost, name],
+      apiCall("DELETE", path(["shovels", "vhost", vhost, name, "restart"])),
       ["-p", vhost, "restart_shovel", name],
     ),
     Delete: remove(
@@ -106,6 +150,7 @@ const SHOVELS = [
   })),
 ];
 
+/** @type {Column<Api.FederationLinkRow>[]} */
 const LINKS = [
   {
     name: "name",
@@ -120,12 +165,13 @@ const LINKS = [
   buttons(({ vhost, id, node, upstream }) => ({
     Restart: restart(
       `this link to ${upstream}`,
-      ["federation-links", "vhost", vhost, id, node || "any"],
+      apiCall("DELETE", path(["federation-links", "vhost", vhost, id, node || "any", "restart"])),
       ["restart_federation_link", id],
     ),
   })),
 ];
 
+/** @type {Column<Api.ParameterRow>[]} */
 const UPSTREAMS = [
   {
     name: "name",
@@ -137,7 +183,7 @@ const UPSTREAMS = [
     name: "uri",
     title: "URI",
     cell: ({ value }) =>
-      html`<code>${[value?.uri ?? []].flat().map(withoutSecrets).join(" ")}</code>`,
+      html`<code>${[/** @type {{ uri?: unknown }} */ (value)?.uri ?? []].flat().map(withoutSecrets).join(" ")}</code>`,
   },
   buttons((row) => ({
     Delete: remove(
@@ -149,17 +195,32 @@ const UPSTREAMS = [
   })),
 ];
 
-/** Parses a form's further settings. Unlike those of policies, some are booleans. */
+/**
+ * Parses a form's further settings. Unlike those of policies, some are booleans.
+ * @param {string} text
+ */
 const moreFrom = (text) =>
   Object.fromEntries(
     Object.entries(settingsFrom(text)).map(([key, value]) => [
       key,
-      ["true", "false"].includes(value) ? value === "true" : value,
+      value === "true" || value === "false" ? value === "true" : value,
     ]),
   );
 
-/** A form that sets a runtime parameter. `value` turns the entered `fields` into its keys. */
+/**
+ * A form that sets a runtime parameter. `value` turns the entered `fields` into its keys.
+ * @param {object} props
+ * @param {string} props.title
+ * @param {string} props.noun
+ * @param {string} props.component
+ * @param {Field[]} props.fields
+ * @param {Record<string, string>} [props.start]
+ * @param {string} props.hint
+ * @param {(values: Record<string, string>) => object} props.value
+ * @param {Content} [props.children]
+ */
 function Parameter({ title, noun, component, fields, start, hint, value, children }) {
+  /** @param {Record<string, string>} values */
   const whole = (values) => ({ ...value(values), ...moreFrom(values.more) });
   return html`<${Form}
     title=${title}
@@ -172,12 +233,16 @@ function Parameter({ title, noun, component, fields, start, hint, value, childre
       ...fields,
       { name: "more", label: "Further settings, one per line", type: "lines", isWide: true, hint },
     ]}
-    request=${(values) => ["PUT", path(["parameters", component, values.vhost, values.name]), { value: whole(values) }]}
+    request=${(values) => apiCall("PUT", path(["parameters", component, values.vhost, values.name]), { value: whole(values) })}
     ctl=${(values) => ["-p", values.vhost, "set_parameter", component, values.name, JSON.stringify(whole(values))]}
     children=${() => children}
   />`;
 }
 
+/**
+ * @param {string} side
+ * @param {string} word
+ */
 const endFields = (side, word) => [
   { name: `${side}Uri`, label: `${word} URI (empty: this virtual host)`, hint: URI_HINT },
   {
@@ -191,22 +256,31 @@ const endFields = (side, word) => [
   { name: `${side}Name`, label: `${word} name`, isRequired: true },
 ];
 
+/**
+ * @param {string} side
+ * @param {Record<string, string>} values
+ */
 const endKeys = (side, values) => ({
   [`${side}-uri`]: values[`${side}Uri`] || `amqp:///${encodeURIComponent(values.vhost)}`,
   [`${side}-${values[`${side}Kind`]}`]: values[`${side}Name`],
 });
 
 export function Bridges() {
-  const polls = [
-    usePoll("shovels"),
-    usePoll("federation-links"),
-    usePoll(`parameters/${UPSTREAM}`),
-  ];
+  const shovels = usePoll(path(["shovels"]));
+  const links = usePoll(path(["federation-links"]));
+  const upstreams = usePoll(path(["parameters", UPSTREAM]));
+  const polls = [shovels, links, upstreams];
   const awaited = polls.find(({ value }) => !value.data);
   if (awaited || !vhosts.value) return html`<${Awaiting} state=${awaited ?? polls[0]} />`;
-  const [shovels, links, upstreams] = polls.map(({ value }) => value.data.filter(isShown));
-  const list = (title, columns, rows, empty) => html`<${Card} title=${title}>
-    <${Table} caption=${title} columns=${columns} rows=${rows} keyOf=${({ vhost, name, id }) => `${vhost}\n${name ?? id}`} empty=${empty} />
+  /**
+   * @template {{ vhost: string, name?: string, id?: string }} Row
+   * @param {string} title
+   * @param {Column<NoInfer<Row>>[]} columns
+   * @param {Poll<Row[]>} poll
+   * @param {string} empty
+   */
+  const list = (title, columns, poll, empty) => html`<${Card} title=${title}>
+    <${Table} caption=${title} columns=${columns} rows=${poll.value.data.filter(isShown)} keyOf=${({ vhost, name, id }) => `${vhost}\n${name ?? id}`} empty=${empty} />
   <//>`;
   return html`${list("Shovels", SHOVELS, shovels, "There are no shovels.")}
     ${list("Federation links", LINKS, links, "There are no links.")}

@@ -1,6 +1,6 @@
 // Client connections and their channels, or their AMQP 1.0 sessions and links.
 import { html } from "../lib.js";
-import { path, usePoll } from "../api.js";
+import { apiCall, path, usePoll } from "../api.js";
 import { bytes, count, date, duration, many, rate } from "../format.js";
 import { adjust, go, route } from "../route.js";
 import { Table } from "../table.js";
@@ -8,9 +8,13 @@ import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page } from "../ui.
 import { ask } from "../actions.js";
 
 const SCREEN = 50;
+/** @type {Record<string, string>} */
 const STATES = { running: "good", flow: "warn", blocked: "bad", blocking: "warn" };
 
-/** Why a node does not read from a connection. */
+/**
+ * Why a node does not read from a connection.
+ * @type {Record<string, string>}
+ */
 const REASONS = {
   alarm: "a node is short of memory or disk space",
   commit: "its queues are still storing what it has sent",
@@ -24,18 +28,25 @@ const REASONS = {
   output_budget: "the node's memory for output is used up",
 };
 
+/** @param {{ state: string, reason?: string }} props */
 const State = ({ state, reason }) =>
   html`<${Badge} tone=${STATES[state] ?? ""}>${state}<//>${reason && html` <small class="muted">${REASONS[reason] ?? reason}</small>`}`;
 
+/** @param {Api.ConnectionRow} connection */
 const isMqtt = (connection) => connection.protocol.includes("MQTT");
+/** @param {Api.ConnectionRow} connection */
 const ownName = (connection) =>
   connection.user_provided_name || (isMqtt(connection) && connection.client_properties.client_id);
 
-/** The client's own name for the connection, and its addresses. */
+/**
+ * The client's own name for the connection, and its addresses.
+ * @param {{ connection: Api.ConnectionRow }} props
+ */
 const Client = ({ connection }) =>
   html`<${Link} at=${["connections", connection.name]}>${String(ownName(connection) || connection.name)}<//>
     ${ownName(connection) && html`<small class="muted">${connection.name}</small>`}`;
 
+/** @type {Column<Api.ConnectionRow>[]} */
 const CONNECTIONS = [
   {
     name: "name",
@@ -89,6 +100,7 @@ const CONNECTIONS = [
   },
 ];
 
+/** @type {Column<Api.ChannelRow>[]} */
 const CHANNELS = [
   {
     name: "name",
@@ -144,6 +156,13 @@ const CHANNELS = [
   },
 ];
 
+/**
+ * @template {string} Name
+ * @param {Name} name
+ * @param {string} title
+ * @param {number} [rank]
+ * @returns {Column<Record<NoInfer<Name>, number>>}
+ */
 const metric = (name, title, rank) => ({
   name,
   title,
@@ -152,6 +171,14 @@ const metric = (name, title, rank) => ({
   value: (row) => row[name],
   cell: (row) => count(row[name]),
 });
+/**
+ * @template {string} Name
+ * @param {Name} name
+ * @param {string} title
+ * @param {number} [rank]
+ * @param {string} [absent]
+ * @returns {Column<Record<NoInfer<Name>, unknown>>}
+ */
 const label = (name, title, rank, absent) => ({
   name,
   title,
@@ -160,6 +187,7 @@ const label = (name, title, rank, absent) => ({
   cell: (row) => html`<span class="name">${row[name] ?? absent}</span>`,
 });
 
+/** @type {Column<Api.Amqp10SessionRow>[]} */
 const SESSIONS = [
   label("channel_number", "Session"),
   metric("outgoing_unsettled_deliveries", "Unsettled"),
@@ -172,11 +200,13 @@ const LINK = [
   metric("credit", "Credit"),
   metric("delivery_count", "Deliveries", 2),
 ];
+/** @type {Column<Api.IncomingLink & { channel_number: number }>[]} */
 const INCOMING = [
   label("target_address", "Target", 1, "named by each message"),
   ...LINK,
   metric("unconfirmed_messages", "Unconfirmed", 2),
 ];
+/** @type {Column<Api.OutgoingLink & { channel_number: number }>[]} */
 const OUTGOING = [
   label("source_address", "Source"),
   ...LINK,
@@ -189,14 +219,26 @@ const OUTGOING = [
   },
 ];
 
+/** @param {{ name: string }} props */
 function SessionsOf({ name }) {
   const state = usePoll(path(["connections", name, "sessions"]));
   const sessions = state.value.data;
   if (!sessions) return html`<${Awaiting} state=${state} />`;
+  /**
+   * @template {"incoming_links" | "outgoing_links"} Kind
+   * @param {Kind} field
+   * @returns {(Api.Amqp10SessionRow[Kind][number] & { channel_number: number })[]}
+   */
   const links = (field) =>
     sessions.flatMap((session) =>
       session[field].map((link) => ({ ...link, channel_number: session.channel_number })),
     );
+  /**
+   * @template {{ channel_number: number, handle?: number }} Row
+   * @param {string} title
+   * @param {Column<NoInfer<Row>>[]} columns
+   * @param {Row[]} rows
+   */
   const card = (title, columns, rows) =>
     html`<${Card} title=${title}><${Table} caption=${title} columns=${columns} rows=${rows} keyOf=${(row) => `${row.channel_number} ${row.handle}`} /><//>`;
   return [
@@ -206,6 +248,7 @@ function SessionsOf({ name }) {
   ];
 }
 
+/** @param {{ name: string }} props */
 function ChannelsOf({ name }) {
   const state = usePoll(path(["connections", name, "channels"]));
   return html`<${Card} title="Channels">
@@ -217,17 +260,34 @@ function ChannelsOf({ name }) {
   <//>`;
 }
 
-/** A list that the node searches, sorts and cuts into pages. */
-export function Listed({
-  title,
-  of,
-  ofVhost = (vhost) => ["vhosts", vhost, of],
-  columns,
-  one,
-  hint = "Address or port",
-  keyOf = (row) => row.name,
-  defaults,
-}) {
+/**
+ * The row of each list that `Listed` shows.
+ * @typedef {{ connections: Api.ConnectionRow, channels: Api.ChannelRow, consumers: Api.ConsumerRow }} Rows
+ */
+
+/**
+ * @param {keyof Rows} of
+ * @param {string} vhost
+ * @param {{ page: string, page_size: number, name: string, sort: string, sort_reverse: string }} query
+ */
+function listPath(of, vhost, query) {
+  if (!vhost) return path([of], query);
+  return of === "consumers" ? path([of, vhost], query) : path(["vhosts", vhost, of], query);
+}
+
+/**
+ * A list that the node searches, sorts and cuts into pages.
+ * @template {keyof Rows} Of
+ * @param {object} props
+ * @param {string} props.title
+ * @param {Of} props.of
+ * @param {Column<Rows[Of]>[]} props.columns
+ * @param {string} props.one
+ * @param {string} [props.hint]
+ * @param {(row: Rows[Of]) => string} props.keyOf
+ * @param {Record<string, string>} [props.defaults]
+ */
+export function Listed({ title, of, columns, one, hint = "Address or port", keyOf, defaults }) {
   const {
     search = "",
     sort = "",
@@ -236,7 +296,7 @@ export function Listed({
     vhost,
   } = { ...defaults, ...route.value.parameters };
   const state = usePoll(
-    path(vhost ? ofVhost(vhost) : [of], {
+    listPath(of, vhost, {
       page,
       page_size: SCREEN,
       name: search,
@@ -245,6 +305,7 @@ export function Listed({
     }),
   );
   const { data, error } = state.value;
+  /** @param {number} by */
   const turn = (by) => () => adjust({ page: Number(page) + by });
   return html`<${Page} title=${title} aside=${data && html`<span class="muted" role="status">${many(data.filtered_count, one)}</span>`}>
     <form class="filters" role="search" onSubmit=${(event) => event.preventDefault()}>
@@ -255,7 +316,7 @@ export function Listed({
     ${
       !data
         ? !error && html`<${Awaiting} state=${state} />`
-        : html`<${Table} caption=${title} columns=${columns} rows=${data.items} query=${state.value.where} keyOf=${keyOf} sort=${sort} isReversed=${reverse === "true"}
+        : html`<${Table} caption=${title} columns=${columns} rows=${/** @type {Rows[Of][]} */ (data.items)} query=${state.value.where} keyOf=${keyOf} sort=${sort} isReversed=${reverse === "true"}
             onSort=${(name, isReversed) => adjust({ sort: name, reverse: isReversed, page: "" })}
             empty=${search ? `No ${one} matches.` : `There are no ${one}s.`} />
           ${
@@ -270,6 +331,7 @@ export function Listed({
   <//>`;
 }
 
+/** @param {{ name: string }} props */
 function Connection({ name }) {
   const state = usePoll(path(["connections", name]));
   const { data: connection, error } = state.value;
@@ -285,12 +347,13 @@ function Connection({ name }) {
       text: "Its unacknowledged messages are requeued. Most clients reconnect automatically.",
       button: "Close the connection",
       isDangerous: true,
-      request: ["DELETE", path(["connections", name])],
+      request: apiCall("DELETE", path(["connections", name])),
       ctl: ["close_connection", name, "Closed by an operator"],
       done: "The connection was closed.",
       afterwards: () => go(["connections"]),
     });
   const { capabilities, ...properties } = connection.client_properties;
+  /** @param {unknown} value */
   const text = (value) => (typeof value === "object" ? JSON.stringify(value) : String(value));
   return html`<${Page} title=${String(ownName(connection) || name)} above=${above}
     aside=${html`<button type="button" class="danger" onClick=${close}>Close</button>`}>
@@ -326,16 +389,17 @@ function Connection({ name }) {
     </div>
     ${
       isMqtt(connection)
-        ? html`<p><${Link} at=${["mqtt", "sessions"]} with=${{ vhost: connection.vhost, prefix: properties.client_id }}>Its session and subscriptions<//></p>`
+        ? html`<p><${Link} at=${["mqtt", "sessions"]} with=${{ vhost: connection.vhost, prefix: /** @type {string} */ (properties.client_id) }}>Its session and subscriptions<//></p>`
         : html`<${connection.protocol === "AMQP 1-0" ? SessionsOf : ChannelsOf} name=${name} />`
     }
   <//>`;
 }
 
+/** @param {{ names: string[] }} props */
 export default function Connections({ names }) {
   if (names[0] !== undefined) return html`<${Connection} name=${names[0]} />`;
-  return html`<${Listed} title="Connections" of="connections" columns=${CONNECTIONS} one="connection" />`;
+  return html`<${Listed} title="Connections" of="connections" columns=${CONNECTIONS} one="connection" keyOf=${(row) => row.name} />`;
 }
 
 export const Channels = () =>
-  html`<${Listed} title="Channels" of="channels" columns=${CHANNELS} one="channel" />`;
+  html`<${Listed} title="Channels" of="channels" columns=${CHANNELS} one="channel" keyOf=${(row) => row.name} />`;

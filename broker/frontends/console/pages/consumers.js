@@ -1,10 +1,11 @@
 // Consumers of all queues, with those that hold the most unacknowledged messages first.
 import { html, useMemo } from "../lib.js";
-import { usePoll } from "../api.js";
+import { path, usePoll } from "../api.js";
 import { count } from "../format.js";
 import { Badge, Link, Named } from "../ui.js";
 import { Listed } from "./clients.js";
 
+/** @param {Api.ConsumerRow} consumer */
 function State({
   active,
   ack_required: acknowledges,
@@ -18,13 +19,18 @@ function State({
     : html`<${Badge} tone="good">ready<//>`;
 }
 
+/** @param {Api.ConsumerRow} consumer */
 export const consumerKey = (consumer) =>
   `${consumer.channel_details.name || `${consumer.channel_details.connection_name} ${consumer.queue.name}`} ${consumer.consumer_tag}`;
 
-/** The columns of a table of consumers. Connections appear under the names that their clients gave them. */
+/**
+ * The columns of a table of consumers. Connections appear under the names that their clients gave them.
+ * @param {boolean} hasConsumers
+ * @returns {Column<Api.ConsumerRow>[]}
+ */
 export function useConsumerColumns(hasConsumers) {
   const connections = usePoll(
-    hasConsumers ? "connections?columns=name,user_provided_name" : null,
+    hasConsumers ? path(["connections"], { columns: "name,user_provided_name" }) : null,
     30_000,
   ).value.data;
   const names = useMemo(
@@ -67,6 +73,7 @@ export function useConsumerColumns(hasConsumers) {
   ];
 }
 
+/** @type {Column<Api.ConsumerRow>} */
 const QUEUE = {
   name: "queue.name",
   title: "Queue",
@@ -75,6 +82,6 @@ const QUEUE = {
 
 export default function Consumers() {
   const columns = useConsumerColumns(true).toSpliced(1, 0, QUEUE);
-  return html`<${Listed} title="Consumers" of="consumers" ofVhost=${(vhost) => ["consumers", vhost]} one="consumer" columns=${columns} keyOf=${consumerKey}
+  return html`<${Listed} title="Consumers" of="consumers" one="consumer" columns=${columns} keyOf=${consumerKey}
     hint="Consumer tag" defaults=${{ sort: "messages_unacknowledged", reverse: "true" }} />`;
 }

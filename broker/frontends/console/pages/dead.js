@@ -1,6 +1,6 @@
 // Dead letters, grouped by reason and origin.
 import { html, useEffect, useRef, useSignal } from "../lib.js";
-import { path, usePoll } from "../api.js";
+import { apiCall, path, usePoll } from "../api.js";
 import { count, date, metric, many } from "../format.js";
 import { may } from "../rights.js";
 import { to } from "../route.js";
@@ -11,6 +11,7 @@ import { isShown } from "../vhosts.js";
 import { ask } from "../actions.js";
 import { endedReplays, mayReplay, replay, Replays, sameOrigin, scanOrigins } from "./replay.js";
 
+/** @type {Record<string, string>} */
 const REASONS = {
   rejected: "Rejected by a consumer",
   expired: "Expired",
@@ -19,6 +20,10 @@ const REASONS = {
   "": "Not dead-lettered: published here",
 };
 
+/**
+ * @param {Api.DeadLetterGroup[]} groups
+ * @param {Api.DeadLetterGroup[]} more
+ */
 function merged(groups, more) {
   const all = [...groups];
   for (const group of more) {
@@ -38,18 +43,30 @@ function merged(groups, more) {
   return all;
 }
 
-/** Groups a queue's messages by origin. It scans again when the length has changed, but finishes a running scan first. */
+/**
+ * Groups a queue's messages by origin. It scans again when the length has changed, but finishes a running scan first.
+ * @param {string} vhost
+ * @param {string} name
+ * @param {number} messages
+ */
 function useGroups(vhost, name, messages) {
+  /**
+   * @type {Signal<{ groups?: Api.DeadLetterGroup[], scanned: number, isDone: boolean, error?: Error }>}
+   */
   const state = useSignal({ groups: undefined, scanned: 0, isDone: false, error: null });
   const version = `${messages} ${endedReplays.value}`;
-  const latest = useRef();
+  /** @type {Ref<string>} */
+  const latest = useRef(null);
   latest.current = version;
   useEffect(() => {
     const controller = new AbortController();
+    /** @type {Timer} */
     let timer;
+    /** @type {string} */
     let scannedVersion;
     const scan = async () => {
       const [began, current] = [Date.now(), latest.current];
+      /** @type {Api.DeadLetterGroup[]} */
       let groups = [];
       let scanned = 0;
       try {
@@ -77,6 +94,7 @@ function useGroups(vhost, name, messages) {
   return state;
 }
 
+/** @param {{ vhost: string, name: string, group: Api.DeadLetterGroup }} props */
 function Group({ vhost, name, group }) {
   const { origin, count: number, oldest, newest, routing_keys: keys } = group;
   const filter = { reason: origin.reason, died_in: origin.queue, exchange: origin.exchange };
@@ -97,6 +115,7 @@ function Group({ vhost, name, group }) {
   </li>`;
 }
 
+/** @param {{ queue: Api.DeadLetterQueueRow }} props */
 function DeadLetters({ queue: { vhost, name, messages, sources, source_count: sourceCount } }) {
   const state = useGroups(vhost, name, messages);
   const { groups, scanned, isDone, error } = state.value;
@@ -119,6 +138,7 @@ function DeadLetters({ queue: { vhost, name, messages, sources, source_count: so
   <//>`;
 }
 
+/** @param {Api.EndedQueueRow} queue */
 const discard = ({ id, vhost, name }) =>
   ask({
     title: `Discard the dead letters of ${name}?`,
@@ -126,11 +146,12 @@ const discard = ({ id, vhost, name }) =>
     button: "Discard the dead letters",
     isDangerous: true,
     typed: name,
-    request: ["DELETE", path(["warren", "ended-queues", vhost, id])],
+    request: apiCall("DELETE", path(["warren", "ended-queues", vhost, id])),
     ctl: ["-p", vhost, "discard_ended_queue", id],
     done: "The dead letters were discarded.",
   });
 
+/** @type {Column<Api.EndedQueueRow>[]} */
 const ENDED = [
   {
     name: "name",
@@ -154,7 +175,7 @@ const ENDED = [
 ];
 
 function Ended() {
-  const rows = usePoll("warren/ended-queues").value.data?.filter(isShown) ?? [];
+  const rows = usePoll(path(["warren", "ended-queues"])).value.data?.filter(isShown) ?? [];
   return (
     rows.length > 0 &&
     html`<${Card} title="Deleted queues that still hand on dead letters">
@@ -164,7 +185,7 @@ function Ended() {
 }
 
 export default function Dead() {
-  const state = usePoll("warren/dead-letters");
+  const state = usePoll(path(["warren", "dead-letters"]));
   const queues = (state.value.data ?? [])
     .filter(isShown)
     .filter(({ vhost, name }) => may("read", vhost, name))

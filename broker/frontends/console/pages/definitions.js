@@ -1,21 +1,23 @@
 // Export and import of definitions, and the list of the cluster's features.
 import { html, useSignal } from "../lib.js";
-import { get, path, send, usePoll } from "../api.js";
+import { apiCall, get, path, send, usePoll } from "../api.js";
 import { chosenVhost } from "../route.js";
 import { Table } from "../table.js";
 import { Awaiting, Badge, Card, Failure, tell } from "../ui.js";
 import { ask, Same } from "../actions.js";
 
+/** @param {string} name */
 const enable = (name) =>
   ask({
     title: `Enable ${name}?`,
     text: "A feature flag cannot be disabled again.",
     button: "Enable",
-    request: ["PUT", path(["feature-flags", name, "enable"]), {}],
+    request: apiCall("PUT", path(["feature-flags", name, "enable"]), {}),
     ctl: ["enable_feature_flag", name],
     done: `${name} was enabled.`,
   });
 
+/** @type {Column<Api.FeatureFlag>[]} */
 const FLAGS = [
   {
     name: "name",
@@ -41,8 +43,9 @@ const FLAGS = [
 
 function Download() {
   const vhost = chosenVhost.value;
+  /** @type {Signal<Error>} */
   const error = useSignal(null);
-  const where = path(["definitions", ...(vhost ? [vhost] : [])]);
+  const where = path(vhost ? ["definitions", vhost] : ["definitions"]);
   const save = async () => {
     try {
       const definitions = JSON.stringify(await get(where), null, 2);
@@ -59,18 +62,21 @@ function Download() {
   return html`<${Card} title="Export definitions">
     <p class="name">${vhost ? html`<b>Only virtual host ${vhost}:</b> its` : "The whole cluster: users, virtual hosts, permissions,"} policies, queues, exchanges and bindings; no messages.</p>
     <${Failure} error=${error.value} />
-    <${Same} request=${["GET", where]} ctl=${[...(vhost ? ["-p", vhost] : []), "export_definitions", "definitions.json", ...(vhost ? ["--only-vhost"] : [])]} />
+    <${Same} request=${apiCall("GET", where)} ctl=${[...(vhost ? ["-p", vhost] : []), "export_definitions", "definitions.json", ...(vhost ? ["--only-vhost"] : [])]} />
     <div class="actions"><button type="button" class="main" onClick=${save}>Save as a file</button></div>
   <//>`;
 }
 
 function Upload() {
+  /** @type {Signal<File>} */
   const file = useSignal(null);
+  /** @type {Signal<Error>} */
   const error = useSignal(null);
+  /** @param {Event} event */
   const submit = async (event) => {
     event.preventDefault();
     try {
-      await send("POST", "definitions", await file.value.text());
+      await send(apiCall("POST", path(["definitions"]), await file.value.text()));
       tell("The definitions were imported.");
       error.value = null;
     } catch (failure) {
@@ -82,7 +88,7 @@ function Upload() {
     <form onSubmit=${submit} class="form">
       <label class="wide">File<input type="file" accept=".json,application/json" required onChange=${(event) => (file.value = event.target.files[0])} /></label>
       <${Failure} error=${error.value} />
-      <footer><${Same} request=${["POST", "definitions", `@${file.value?.name ?? "definitions.json"}`]} ctl=${["import_definitions", file.value?.name ?? "definitions.json"]} /><button class="main">Import</button></footer>
+      <footer><${Same} request=${apiCall("POST", path(["definitions"]), `@${file.value?.name ?? "definitions.json"}`)} ctl=${["import_definitions", file.value?.name ?? "definitions.json"]} /><button class="main">Import</button></footer>
     </form>
   <//>`;
 }
@@ -95,7 +101,7 @@ export function Definitions() {
 }
 
 export function Features() {
-  const flags = usePoll("feature-flags", 60_000);
+  const flags = usePoll(path(["feature-flags"]), 60_000);
   if (!flags.value.data) return html`<${Awaiting} state=${flags} />`;
   return html`<${Table} caption="Feature flags" columns=${FLAGS} rows=${flags.value.data} keyOf=${({ name }) => name} />`;
 }

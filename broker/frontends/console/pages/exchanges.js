@@ -1,6 +1,6 @@
 // Exchanges and their bindings.
 import { html, useSignal } from "../lib.js";
-import { path, usePoll } from "../api.js";
+import { apiCall, path, usePoll } from "../api.js";
 import { many, rate } from "../format.js";
 import { canDeclare, canWrite, may } from "../rights.js";
 import { adjust, go, route } from "../route.js";
@@ -13,9 +13,12 @@ import { Form, settingsFrom, vhostField } from "./forms.js";
 import { Publisher } from "./messages.js";
 import { ExchangeTail } from "./tail.js";
 
+/** @type {(name: StatisticOf<Api.ExchangeMessages>) => (row: Api.ExchangeRow) => number} */
 const flow = (name) => (row) => row.message_stats?.[`${name}_details`]?.rate ?? 0;
+/** @param {Api.ExchangeRow} row */
 const unroutable = (row) => flow("return_unroutable")(row) + flow("drop_unroutable")(row);
 
+/** @type {Column<Api.ExchangeRow>[]} */
 const EXCHANGES = [
   {
     name: "name",
@@ -63,7 +66,10 @@ const TYPES = [
   "x-recent-history",
 ];
 
-/** Declares an exchange. */
+/**
+ * Declares an exchange.
+ * @param {{ vhosts: string[] }} props
+ */
 function New({ vhosts }) {
   if (vhosts.length === 0) return html`<${Empty}>Your user may not declare exchanges here.<//>`;
   return html`<${Form}
@@ -83,7 +89,7 @@ function New({ vhosts }) {
         hint: "alternate-exchange: unrouted",
       },
     ]}
-    request=${({ name, vhost, type, settings }) => ["PUT", path(["exchanges", vhost, name]), { type, durable: true, arguments: settingsFrom(settings) }]}
+    request=${({ name, vhost, type, settings }) => apiCall("PUT", path(["exchanges", vhost, name]), { type, durable: true, arguments: settingsFrom(settings) })}
     ctl=${({ name, vhost, type, settings }) => asUser(vhost, "declare_exchange", [name], { type, arguments: settingsFrom(settings) })}
   />`;
 }
@@ -132,6 +138,7 @@ function Exchanges() {
   <//>`;
 }
 
+/** @type {Column<Api.BindingRow>[]} */
 const BINDINGS = [
   {
     name: "destination",
@@ -158,7 +165,7 @@ const BINDINGS = [
           text: `Messages with the key '${row.routing_key}' no longer go from ${row.source} to ${row.destination}.`,
           button: "Delete binding",
           isDangerous: true,
-          request: [
+          request: apiCall(
             "DELETE",
             path([
               "bindings",
@@ -169,7 +176,7 @@ const BINDINGS = [
               row.destination,
               row.properties_key,
             ]),
-          ],
+          ),
           ctl: bindingCommand("delete", row),
           done: "The binding was deleted.",
         });
@@ -183,17 +190,22 @@ const BINDINGS = [
   },
 ];
 
+/** @param {{ vhost: string, name: string }} props */
 function Bind({ vhost, name }) {
   const form = useSignal({ queue: "", key: "" });
+  /** @type {(field: "queue" | "key") => (event: FieldEvent) => void} */
   const set = (field) => (event) => (form.value = { ...form.value, [field]: event.target.value });
   const { queue, key } = form.value;
+  /** @param {Event} event */
   const bind = (event) => {
     event.preventDefault();
     ask({
       title: `Bind ${queue} to ${name}?`,
       text: `Messages with the key '${key}' will go to ${queue} as well.`,
       button: "Bind",
-      request: ["POST", path(["bindings", vhost, "e", name, "q", queue]), { routing_key: key }],
+      request: apiCall("POST", path(["bindings", vhost, "e", name, "q", queue]), {
+        routing_key: key,
+      }),
       ctl: bindingCommand("declare", {
         vhost,
         source: name,
@@ -211,8 +223,10 @@ function Bind({ vhost, name }) {
   </form>`;
 }
 
+/** @param {{ vhost: string, name: string }} props */
 function Exchange({ vhost, name }) {
   // The default exchange has an empty name, which a path cannot have at its end.
+  /** @type {["exchanges", vhost: string, name: string]} */
   const place = ["exchanges", vhost, name || "amq.default"];
   const state = usePoll(path(place));
   const bound = usePoll(name ? path([...place, "bindings", "source"]) : null, 15_000);
@@ -231,7 +245,7 @@ function Exchange({ vhost, name }) {
       button: "Delete the exchange",
       isDangerous: true,
       typed: name,
-      request: ["DELETE", path(place)],
+      request: apiCall("DELETE", path(place)),
       ctl: asUser(vhost, "delete_exchange", [name]),
       done: `${name} was deleted.`,
       afterwards: () => go(["exchanges"]),
@@ -252,7 +266,7 @@ function Exchange({ vhost, name }) {
             Object.keys(exchange.arguments).length > 0 &&
               html`<code>${JSON.stringify(exchange.arguments)}</code>`,
           ],
-        ].map(([label, value]) => [label, value === false ? "" : value])} />
+        ]} />
       <//>
       <${Card} title="Bindings" class="wide">
         ${name && may("read", vhost, name) && canWrite(vhost) && html`<${Bind} vhost=${vhost} name=${name} />`}
@@ -273,6 +287,7 @@ function Exchange({ vhost, name }) {
   <//>`;
 }
 
+/** @param {{ names: string[] }} props */
 export default function Pages({ names }) {
   return names.length > 0
     ? html`<${Exchange} vhost=${names[0]} name=${names[1] ?? ""} />`

@@ -2,6 +2,15 @@
 import { h } from "../lib.js";
 import { bytes, count, duration, many } from "../format.js";
 
+/**
+ * A queue's settings by name. The API describes them as a free-form map.
+ * @typedef {Record<string, any>} Features
+ */
+
+/**
+ * @param {string} by
+ * @param {Features} all
+ */
 function messageGroups(by, all) {
   const most = all["message-group-concurrency"];
   const length = all["message-group-max-length"];
@@ -11,9 +20,11 @@ function messageGroups(by, all) {
   return `Message groups by ${by}: ${parts.join(", ")}`;
 }
 
+/** @param {Features} features */
 const lengthLimit = ({ "max-length": length, "max-length-bytes": size, overflow }) =>
   `Length limit: ${[length >= 0 && many(length, "message"), size >= 0 && bytes(size), overflow].filter(Boolean).join(", ")}`;
 
+/** @param {Features} features */
 const deadLetters = ({
   "dead-letter-exchange": exchange,
   "dead-letter-routing-key": key,
@@ -21,7 +32,10 @@ const deadLetters = ({
 }) =>
   `Dead letters go to ${exchange ? `exchange ${exchange}` : "the default exchange"}${key ? ` with routing key ${key}` : ""}, ${strategy}`;
 
-/** Each badge's label, the features that it stands for, and its description from the first one's value and all features. */
+/**
+ * Each badge's label, the features that it stands for, and its description from the first one's value and all features.
+ * @type {[string, string[], (value: Features[string], all: Features) => string][]}
+ */
 const BADGES = [
   ["transient", ["transient"], () => "Transient: lost when its node restarts"],
   ["exclusive", ["exclusive"], () => "Exclusive: belongs to one connection"],
@@ -59,11 +73,15 @@ const BADGES = [
   ["groups", ["message-group-by"], (by, all) => messageGroups(by, all)],
 ];
 
-/** The badges for a queue's `features`. Screen readers read the description instead of the label. */
+/**
+ * The badges for a queue's `features`. Screen readers read the description instead of the label.
+ * @param {Record<string, unknown>} [features]
+ */
 export const badges = (features = {}) =>
   BADGES.filter(([, names]) => names.some((name) => name in features)).map(
     ([label, [name], describe]) => {
-      const text = describe(features[name], features);
+      const all = /** @type {Features} */ (features);
+      const text = describe(all[name], all);
       return h(
         "span",
         { key: label, class: "badge feature", role: "img", title: text, "aria-label": text },

@@ -9,27 +9,44 @@ import { Same } from "../actions.js";
  * A form that sends a change to the node. `fields`: `{ name, label, type, hint, options, start, isWide, isRequired }`.
  * `request` and `ctl` turn the entered values into the API request and the `warrenctl` command, which `Same` shows. The
  * input is kept if the node refuses the change. `result` renders the node's answer, which stays until the next submission.
+ * @template {string} Name
+ * @template Answer
+ * @param {object} props
+ * @param {string} props.title
+ * @param {Field<Name>[]} props.fields
+ * @param {Partial<Record<NoInfer<Name>, string>>} [props.start]
+ * @param {string} props.button
+ * @param {(values: Record<Name, string>) => ApiCall<Answer>} props.request
+ * @param {(values: Record<Name, string>) => Command} [props.ctl]
+ * @param {string} props.done
+ * @param {(answer: Answer) => Content} [props.result]
+ * @param {(values: Record<Name, string>) => Content} [props.children]
  */
 export function Form({ title, fields, start = {}, button, request, ctl, done, result, children }) {
-  const empty = Object.fromEntries(
-    fields.map((field) => [field.name, start[field.name] ?? field.start ?? ""]),
+  const empty = /** @type {Record<Name, string>} */ (
+    Object.fromEntries(fields.map((field) => [field.name, start[field.name] ?? field.start ?? ""]))
   );
   const values = useSignal(empty);
+  /** @type {Signal<Error>} */
   const error = useSignal(null);
+  /** @type {Signal<Answer>} */
   const answer = useSignal(null);
+  /** @type {(name: Name) => (event: FieldEvent) => void} */
   const set = (name) => (event) => (values.value = { ...values.value, [name]: event.target.value });
+  /** @type {ApiCall<Answer> | Error} */
   let line;
   try {
     line = request(values.value);
   } catch (failure) {
     line = failure;
   }
+  /** @param {Event} event */
   const submit = async (event) => {
     event.preventDefault();
     answer.value = null;
     try {
       if (line instanceof Error) throw line;
-      answer.value = await send(...line);
+      answer.value = await send(line);
       error.value = null;
       values.value = empty;
       tell(done);
@@ -37,6 +54,7 @@ export function Form({ title, fields, start = {}, button, request, ctl, done, re
       error.value = failure;
     }
   };
+  /** @param {Field<Name>} field */
   const input = ({ name, type = "text", hint, options, isRequired }) => {
     const shared = {
       value: values.value[name],
@@ -64,7 +82,11 @@ export function Form({ title, fields, start = {}, button, request, ctl, done, re
   <//>`;
 }
 
-/** A form's field for the virtual host. While one is chosen in the header, it offers no other. */
+/**
+ * A form's field for the virtual host. While one is chosen in the header, it offers no other.
+ * @param {string[]} [names]
+ * @returns {Field<"vhost">}
+ */
 export const vhostField = (names = shownVhosts.value) => ({
   name: "vhost",
   label: "Virtual host",
@@ -72,7 +94,11 @@ export const vhostField = (names = shownVhosts.value) => ({
   start: oneVhost(names),
 });
 
-/** Parses text with one setting per line, such as `max-length: 1000`. */
+/**
+ * Parses text with one setting per line, such as `max-length: 1000`.
+ * @param {string} text
+ * @returns {Record<string, string | number>}
+ */
 export function settingsFrom(text) {
   const pairs = text
     .split("\n")

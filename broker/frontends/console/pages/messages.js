@@ -1,6 +1,6 @@
 // Browsing a queue's messages without consuming them, and publishing messages.
 import { html, useEffect, useLayoutEffect, useRef, useSignal } from "../lib.js";
-import { consult, get, path, send, usePoll } from "../api.js";
+import { apiCall, consult, get, path, send, usePoll } from "../api.js";
 import { bytes, count, date, many, time } from "../format.js";
 import { may } from "../rights.js";
 import { route, to } from "../route.js";
@@ -12,10 +12,18 @@ const SCREEN = 50;
 /** How many of a queue's newest messages a search from the end scans. */
 const BACK = 20_000;
 
-/** Keeps numbers as they were written: a 64-bit id would otherwise be rounded. */
+/** @typedef {Api.MessageRow & { isCut?: boolean }} ShownMessage */
+
+/**
+ * Keeps numbers as they were written: a 64-bit id would otherwise be rounded.
+ * @param {string} _
+ * @param {unknown} value
+ * @param {{ source: string }} [context]
+ */
 const keepDigits = (_, value, context) =>
   typeof value === "number" && context ? JSON.rawJSON(context.source) : value;
 
+/** @param {string} text */
 function parsed(text) {
   try {
     const value = JSON.parse(text, keepDigits);
@@ -26,11 +34,13 @@ function parsed(text) {
 }
 
 const encoder = new TextEncoder();
+/** @param {Api.MessageRow} message */
 const decoded = ({ payload, payload_encoding: encoding }) =>
   encoding === "base64"
     ? Uint8Array.from(atob(payload), (letter) => letter.charCodeAt(0))
     : encoder.encode(payload);
 
+/** @param {Uint8Array} data */
 function base64(data) {
   let text = "";
   for (let at = 0; at < data.length; at += 8192)
@@ -38,7 +48,10 @@ function base64(data) {
   return btoa(text);
 }
 
-/** A hex dump: each line has the offset, sixteen bytes, and their printable characters. */
+/**
+ * A hex dump: each line has the offset, sixteen bytes, and their printable characters.
+ * @param {Uint8Array} data
+ */
 function dump(data) {
   const lines = [];
   for (let at = 0; at < Math.min(data.length, 16_384); at += 16) {
@@ -52,6 +65,7 @@ function dump(data) {
   return lines.join("\n");
 }
 
+/** @type {Record<string, (message: Api.MessageRow) => string>} */
 const FORMS = {
   JSON: (message) => JSON.stringify(parsed(message.payload) ?? null, null, 2),
   Text: (message) => new TextDecoder().decode(decoded(message)),
@@ -59,7 +73,10 @@ const FORMS = {
   Base64: (message) => base64(decoded(message)),
 };
 
-/** The default view of a body: hex, JSON or text. */
+/**
+ * The default view of a body: hex, JSON or text.
+ * @param {Api.MessageRow} message
+ */
 const formOf = (message) =>
   message.payload_encoding === "base64"
     ? "Hex"
@@ -67,9 +84,14 @@ const formOf = (message) =>
       ? "JSON"
       : "Text";
 
+/** @param {Api.MessageRow} message */
 const isTruncated = (message) => message.payload_bytes > decoded(message).length;
 
-/** Replaces the encoded payload of an AMQP 1.0 value or sequence by its text or JSON. */
+/**
+ * Replaces the encoded payload of an AMQP 1.0 value or sequence by its text or JSON.
+ * @param {Api.MessageRow} message
+ * @returns {ShownMessage}
+ */
 function readable(message) {
   const value = message.amqp10?.value;
   if (value === undefined) return message;
@@ -81,7 +103,10 @@ function readable(message) {
   };
 }
 
-/** The named values of a message: its properties, and its maps by title. */
+/**
+ * The named values of a message: its properties, and its maps by title.
+ * @param {Api.MessageRow} message
+ */
 function partsOf({ amqp10, properties: { headers = {}, ...properties } }) {
   if (!amqp10) return [properties, { Headers: headers }];
   const {
@@ -103,8 +128,9 @@ function partsOf({ amqp10, properties: { headers = {}, ...properties } }) {
   ];
 }
 
+/** @param {{ message: ShownMessage }} props */
 export function Body({ message }) {
-  const form = useSignal(formOf(message));
+  const form = useSignal(/** @type {string} */ (formOf(message)));
   const isCut = message.isCut ?? isTruncated(message);
   const forms = Object.keys(FORMS).filter((name) => name !== "JSON" || formOf(message) === "JSON");
   const [properties, maps] = partsOf(message);
@@ -128,7 +154,7 @@ export function Body({ message }) {
           name.replaceAll("_", " "),
           String(value),
         ]),
-      ].map(([name, value]) => [name, value === false ? "" : value])}
+      ]}
     />
     ${Object.entries(maps).map(
       ([title, map]) =>
@@ -141,6 +167,13 @@ export function Body({ message }) {
 
 const TONES = { ready: "", unacked: "warn", delayed: "warn" };
 
+/**
+ * @param {object} props
+ * @param {Api.MessageRow} props.message
+ * @param {boolean} [props.isChosen]
+ * @param {() => void} [props.choose]
+ * @param {boolean} [props.isSample]
+ */
 export function Message({ message: row, isChosen, choose, isSample }) {
   const message = readable(row);
   const isOpen = useSignal(false);
@@ -161,19 +194,27 @@ export function Message({ message: row, isChosen, choose, isSample }) {
   </li>`;
 }
 
+/**
+ * @type {{ messages: Api.MessageRow[], scanned: number, next: number, isBusy?: boolean, error: Error }}
+ */
 const START = { messages: [], scanned: 0, next: 0, isBusy: false, error: null };
 
-/** The messages of a queue, read from its log. */
+/**
+ * The messages of a queue, read from its log.
+ * @param {{ vhost: string, name: string }} props
+ */
 export function Browser({ vhost, name }) {
   const { reason = "", died_in = "", exchange = "" } = route.value.parameters;
   const search = useSignal("");
   const side = useSignal("oldest");
   const start = useSignal("");
   const found = useSignal(START);
+  /** @type {Signal<Set<number>>} */
   const chosen = useSignal(new Set());
   const run = useRef(0);
 
   // Scans the queue until a screen is full, the queue's end is reached, or the user stops the scan.
+  /** @param {boolean} isMore */
   const look = async (isMore) => {
     run.current += 1;
     const own = run.current;
@@ -231,10 +272,12 @@ export function Browser({ vhost, name }) {
   }, [vhost, name, reason, died_in, exchange, side.value, endedReplays.value]);
 
   const { messages, scanned, next, isBusy, error } = found.value;
+  /** @param {FieldEvent} event */
   const setStart = (event) => (start.value = event.target.value);
   // Transient queues do not record publish times.
   const hasTimes = !messages.some((message) => message.published_at === 0);
   const shown = side.value === "newest" ? messages.toReversed() : messages;
+  /** @param {Api.MessageRow} message */
   const choose = (message) => () => {
     const now = new Set(chosen.value);
     if (!now.delete(message.number)) now.add(message.number);
@@ -246,7 +289,9 @@ export function Browser({ vhost, name }) {
       queue: name,
       diedIn: messages
         .filter(({ number }) => chosen.value.has(number))
-        .map(({ properties }) => properties.headers?.["x-first-death-queue"]),
+        .map(
+          ({ properties }) => /** @type {string} */ (properties.headers?.["x-first-death-queue"]),
+        ),
       chosen: {
         digests: messages
           .filter(({ number }) => chosen.value.has(number))
@@ -286,7 +331,10 @@ export function Browser({ vhost, name }) {
   <//>`;
 }
 
-/** Parses one `name: value` header per line. Integers and booleans are converted from text. */
+/**
+ * Parses one `name: value` header per line. Integers and booleans are converted from text.
+ * @param {string} text
+ */
 export function headersFrom(text) {
   const lines = text.split("\n").filter((line) => line.trim());
   return Object.fromEntries(
@@ -298,7 +346,10 @@ export function headersFrom(text) {
   );
 }
 
-/** The form that publishes a message, with a preview of the queues that it would be routed to. */
+/**
+ * The form that publishes a message, with a preview of the queues that it would be routed to.
+ * @param {{ vhost: string, exchange?: string, routingKey?: string }} props
+ */
 export function Publisher({ vhost, exchange = "", routingKey = "" }) {
   const exchanges = usePoll(path(["exchanges", vhost], { columns: "name,type,internal" }), 0);
   const form = useSignal({
@@ -311,8 +362,11 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
     section: "",
     subject: "",
   });
+  /** @type {Signal<{ queues?: Api.RoutedQueue[], error?: Error }>} */
   const goes = useSignal({ queues: undefined, error: null });
+  /** @type {Signal<Error>} */
   const error = useSignal(null);
+  /** @type {(name: keyof typeof form.value) => (event: FieldEvent) => void} */
   const set = (name) => (event) => {
     form.value = {
       ...form.value,
@@ -360,23 +414,25 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
           ...(headers.trim() && { headers: headersFrom(headers) }),
         },
       };
-  const request = [
-    "POST",
-    path(["exchanges", vhost, chosen || "amq.default", "publish"]),
-    { routing_key: key, payload: body, payload_encoding: "string", ...described },
-  ];
+  const request = apiCall("POST", path(["exchanges", vhost, chosen || "amq.default", "publish"]), {
+    routing_key: key,
+    payload: body,
+    payload_encoding: "string",
+    ...described,
+  });
   const ctl =
     !section &&
     asUser(vhost, "publish_message", [chosen || "amq.default"], {
       "routing-key": key,
       payload: body,
-      properties: request[2].properties,
+      properties: described.properties,
     });
+  /** @param {Event} event */
   const publish = async (event) => {
     event.preventDefault();
     error.value = null;
     try {
-      const { routed } = await send(...request);
+      const { routed } = await send(request);
       tell(
         routed ? "The message was published." : "The message was dropped: it matched no queue.",
         routed ? "good" : "warn",
@@ -390,7 +446,7 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
     <form class="publish" onSubmit=${publish}>
       <label>Exchange
         <select value=${chosen} onChange=${set("exchange")}>
-          ${(exchanges.value.data ?? [{ name: chosen, type: "" }])
+          ${(exchanges.value.data ?? [{ name: chosen, type: "", internal: false }])
             .filter(({ name, internal }) => !internal && may("write", vhost, name || "amq.default"))
             .map(
               ({ name, type: kind }) =>
@@ -426,6 +482,7 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
   <//>`;
 }
 
+/** @param {{ vhost: string, name: string }} props */
 export function Messages({ vhost, name }) {
   const isPainted = usePainted(true);
   const above = html`<${Link} at=${["queues"]}>Queues<//> in ${vhost}, <${Link} at=${["queues", vhost, name]}>${name}<//>`;

@@ -1,13 +1,20 @@
 // The progress of `warrenctl migrate`: a card for each virtual host that moves in from RabbitMQ.
 import { html } from "../lib.js";
-import { usePoll } from "../api.js";
+import { path, usePoll } from "../api.js";
 import { count, many } from "../format.js";
 import { Table } from "../table.js";
 import { Awaiting, Badge, Card } from "../ui.js";
 import { isShown } from "../vhosts.js";
 
+/** @type {Record<string, string>} */
 const TONES = { done: "good", switching: "warn", unlocking: "warn", aborted: "bad" };
 
+/**
+ * @param {FieldOf<Api.MovedRow, number>} name
+ * @param {string} title
+ * @param {number} [rank]
+ * @returns {Column<Api.MovedRow>}
+ */
 const metric = (name, title, rank) => ({
   name,
   title,
@@ -17,6 +24,7 @@ const metric = (name, title, rank) => ({
   cell: (row) => count(row[name]),
 });
 
+/** @type {Column<Api.MovedRow>[]} */
 const QUEUES = [
   {
     name: "queue",
@@ -30,14 +38,22 @@ const QUEUES = [
   { name: "remark", title: "Remark", rank: 3, cell: ({ remark }) => remark },
 ];
 
-/** A sentence whose commands stand between backticks. */
+/**
+ * A sentence whose commands stand between backticks.
+ * @param {string} text
+ */
 const withCode = (text) =>
   text.split("`").map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
 
+/**
+ * @param {string} title
+ * @param {string[]} lines
+ */
 const list = (title, lines) =>
   lines.length > 0 &&
   html`<h3>${title}</h3><ul>${lines.map((line) => html`<li>${withCode(line)}</li>`)}</ul>`;
 
+/** @param {Api.MigrationRow} props */
 const Move = ({
   vhost,
   state,
@@ -62,7 +78,7 @@ const Move = ({
 <//>`;
 
 export function Migration() {
-  const poll = usePoll("warren/migrations", 2000);
+  const poll = usePoll(path(["warren", "migrations"]), 2000);
   const moves = poll.value.data?.filter(isShown);
   if (!moves) return html`<${Awaiting} state=${poll} />`;
   if (moves.length === 0)

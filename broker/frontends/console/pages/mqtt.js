@@ -1,6 +1,6 @@
 // The MQTT sessions and the retained messages of a virtual host.
 import { html } from "../lib.js";
-import { path, usePoll } from "../api.js";
+import { apiCall, path, usePoll } from "../api.js";
 import { bytes, count, duration, many } from "../format.js";
 import { adjust, route, to } from "../route.js";
 import { Table } from "../table.js";
@@ -13,14 +13,17 @@ const SCREEN = 50;
 /** How many of a session's subscriptions its row shows. */
 const FILTERS_MAX = 5;
 
+/** @param {number} ms */
 const left = (ms) => (ms ? `in ${duration(Math.max(0, ms - Date.now()))}` : "never");
 
+/** @param {Api.MqttSessionRow} session */
 function Subscriptions({ subscriptions, subscription_count: all }) {
   const shown = subscriptions.slice(0, FILTERS_MAX);
   return html`${shown.map(({ filter, qos }) => html`<div class="name"><code>${filter}</code> <small class="muted">QoS ${qos}</small></div>`)}
     ${all > shown.length && html`<small class="muted">and ${count(all - shown.length)} more</small>`}`;
 }
 
+/** @param {Api.MqttSessionRow} session */
 function Messages({
   messages_ready: ready,
   messages_unacknowledged: sent,
@@ -31,7 +34,23 @@ function Messages({
     ${dropped > 0 && html`<div><small class="muted">${count(dropped)} dropped</small></div>`}`;
 }
 
-/** The two lists, by their part of the path. `name` is the field that identifies a row, and `deletion` its confirmation. */
+/**
+ * @template Row
+ * @typedef {object} ListOf
+ * @property {string} title
+ * @property {string} one
+ * @property {FieldOf<Row, string>} name
+ * @property {string} hint
+ * @property {(vhost: string) => Column<Row>[]} columns
+ * @property {(id: string) => Omit<Action, "request"> & { command: string }} deletion
+ */
+
+/** @typedef {Api.MqttSessionRow & Api.RetainedMessageRow} EitherRow */
+
+/**
+ * The two lists, by their part of the path. `name` is the field that identifies a row, and `deletion` its confirmation.
+ * @type {{ sessions: ListOf<Api.MqttSessionRow>, retained: ListOf<Api.RetainedMessageRow> }}
+ */
 const LISTS = {
   sessions: {
     title: "Sessions",
@@ -102,20 +121,23 @@ const LISTS = {
   },
 };
 
+/** @param {{ kind: keyof typeof LISTS, vhost: string }} props */
 function List({ kind, vhost }) {
   const { title, one, name, hint, columns, deletion } = LISTS[kind];
   const { prefix = "", from = "" } = route.value.parameters;
   const state = usePoll(path(["warren", "mqtt", vhost, kind], { prefix, from, count: SCREEN }));
   const { data, error } = state.value;
+  /** @param {string} id */
   const remove = (id) => {
     const action = deletion(id);
     ask({
       ...action,
       isDangerous: true,
-      request: ["DELETE", path(["warren", "mqtt", vhost, kind, id])],
+      request: apiCall("DELETE", path(["warren", "mqtt", vhost, kind, id])),
       ctl: ["-p", vhost, action.command, "--", id],
     });
   };
+  /** @type {Column<EitherRow>} */
   const actions = {
     name: "actions",
     title: html`<span class="hidden">Actions</span>`,
@@ -129,7 +151,7 @@ function List({ kind, vhost }) {
     <${Failure} error=${error} />
     ${
       data
-        ? html`<${Table} caption=${title} columns=${[...columns(vhost), actions]} rows=${data.items} query=${state.value.where} keyOf=${(row) => row[name]}
+        ? html`<${Table} caption=${title} columns=${[...columns(vhost), actions]} rows=${/** @type {EitherRow[]} */ (data.items)} query=${state.value.where} keyOf=${(row) => row[name]}
           empty=${prefix ? `No ${one} matches.` : `There are no ${one}s.`} />`
         : !error && html`<${Awaiting} state=${state} />`
     }
@@ -142,6 +164,7 @@ function List({ kind, vhost }) {
     }`;
 }
 
+/** @param {{ vhost: string, topic: string }} props */
 function Retained({ vhost, topic }) {
   const state = usePoll(path(["warren", "mqtt", vhost, "retained", topic]));
   const { data, error } = state.value;
@@ -156,6 +179,7 @@ function Retained({ vhost, topic }) {
   <//>`;
 }
 
+/** @param {{ names: string[] }} props */
 export default function Mqtt({ names: [part, ofTopic, topic] }) {
   if (topic !== undefined) return html`<${Retained} vhost=${ofTopic} topic=${topic} />`;
   const vhost = oneVhost();

@@ -1,6 +1,6 @@
 // The cluster's nodes: their free resources, and what would happen if one failed.
 import { html, useRef, useSignal } from "../lib.js";
-import { get, path, usePoll } from "../api.js";
+import { apiCall, get, path, usePoll } from "../api.js";
 import { Chart, gauges } from "../chart.js";
 import { bytes, count, date, duration, latency, many } from "../format.js";
 import { chosenVhost, to } from "../route.js";
@@ -23,6 +23,7 @@ import { ask } from "../actions.js";
 import { findings, Problems, spans, useEvents, versions } from "./overview.js";
 import { Restart } from "./restart.js";
 
+/** @param {{ queues: Api.AffectedQueue[], all: number }} props */
 const Names = ({ queues, all }) =>
   html`<details>
     <summary>Which?</summary>
@@ -32,9 +33,13 @@ const Names = ({ queues, all }) =>
     </ul>
   </details>`;
 
-/** Describes what would happen to the queues if a node failed. */
+/**
+ * Describes what would happen to the queues if a node failed.
+ * @param {{ loss: Api.NodeLossForecast }} props
+ */
 export function Loss({ loss }) {
   const successors = Object.entries(loss.successors).map(([node]) => node);
+  /** @type {[number: number, tone: string, text: Content][]} */
   const lines = [
     [
       Number(loss.metadata === "stopping"),
@@ -69,8 +74,11 @@ export function Loss({ loss }) {
   return html`<ul class="loss">${lines.filter(([number]) => number > 0).map(([, tone, text], at) => html`<li key=${at} class=${tone}>${text}</li>`)}</ul>`;
 }
 
+/** @param {{ name: string, what: string }} props */
 function WhatIf({ name, what }) {
+  /** @type {Signal<{ loss?: Api.NodeLossForecast, error?: Error }>} */
   const state = useSignal({ loss: undefined, error: null });
+  /** @param {EventOf<HTMLDetailsElement>} event */
   const look = async (event) => {
     if (!event.target.open) return;
     try {
@@ -86,36 +94,45 @@ function WhatIf({ name, what }) {
   </details>`;
 }
 
+/**
+ * @param {string} name
+ * @returns {Action}
+ */
 export const drain = (name) => ({
   title: `Drain ${name}?`,
   text: "Its leaders move to other nodes, and its clients have to connect elsewhere. It accepts no new ones until you revive it.",
   button: "Drain the node",
-  request: ["PUT", path(["warren", "nodes", name, "drain"])],
+  request: apiCall("PUT", path(["warren", "nodes", name, "drain"])),
   ctl: ["--node", name, "drain"],
   done: `${name} is being drained.`,
 });
 
+/**
+ * @param {string} name
+ * @returns {Action}
+ */
 export const revive = (name) => ({
   title: `Revive ${name}?`,
   text: "It accepts clients, and leads queues again.",
   button: "Revive the node",
-  request: ["DELETE", path(["warren", "nodes", name, "drain"])],
+  request: apiCall("DELETE", path(["warren", "nodes", name, "drain"])),
   ctl: ["--node", name, "revive"],
   done: `${name} is back in service.`,
 });
 
-/** Buttons that add replicas of all queues to a node, or remove all its replicas. */
+/**
+ * Buttons that add replicas of all queues to a node, or remove all its replicas.
+ * @param {{ name: string }} props
+ */
 function Replicas({ name }) {
   const grow = () =>
     ask({
       title: `Put replicas on ${name}?`,
       text: "Every replicated queue that has none there gets one. They copy the messages from the leaders, a few queues at a time.",
       button: "Add the replicas",
-      request: [
-        "POST",
-        path(["queues", "quorum", "replicas", "on", name, "grow"]),
-        { strategy: "all" },
-      ],
+      request: apiCall("POST", path(["queues", "quorum", "replicas", "on", name, "grow"]), {
+        strategy: "all",
+      }),
       ctl: ["grow", name, "all"],
       done: `${name} is getting replicas.`,
     });
@@ -126,7 +143,7 @@ function Replicas({ name }) {
       button: "Remove the replicas",
       isDangerous: true,
       typed: name,
-      request: ["DELETE", path(["queues", "quorum", "replicas", "on", name, "shrink"])],
+      request: apiCall("DELETE", path(["queues", "quorum", "replicas", "on", name, "shrink"])),
       ctl: ["shrink", name],
       done: `${name} has no replicas any more.`,
     });
@@ -135,7 +152,10 @@ function Replicas({ name }) {
   </div>`;
 }
 
-/** The latest warnings and errors in a node's log. `state` has those of the nodes that have answered. */
+/**
+ * The latest warnings and errors in a node's log. `state` has those of the nodes that have answered.
+ * @param {{ name: string, state: Poll<Api.NodeWarnings[]> }} props
+ */
 function Warnings({
   name,
   state: {
@@ -143,6 +163,7 @@ function Warnings({
   },
 }) {
   const found = error ? undefined : data?.find(({ node }) => node === name)?.warnings;
+  /** @param {Api.LoggedWarning} warning */
   const line = ({ at, is_error: isError, text }) => html`<li class=${isError ? "bad" : "warn"}>
     <time datetime=${new Date(at).toISOString()}>${date(at)}</time> ${isError && html`<${Badge} tone="bad">error<//> `}<bdi>${text}</bdi>
   </li>`;
@@ -156,6 +177,13 @@ function Warnings({
   </div>`;
 }
 
+/**
+ * @param {object} props
+ * @param {Api.NodeRow} props.node
+ * @param {Api.QueuePageNodeShare} [props.placed]
+ * @param {string} [props.zone]
+ * @param {Poll<Api.NodeWarnings[]>} props.warnings
+ */
 function Node({ node, placed, zone, warnings }) {
   const logged = isAdministrator.value && html`<${Warnings} name=${node.name} state=${warnings} />`;
   const title = html`${node.name} ${
@@ -216,17 +244,22 @@ function Node({ node, placed, zone, warnings }) {
   <//>`;
 }
 
+/** @param {Partial<Api.ReplicaLag>} props */
 function Role({ role, lag }) {
   if (!role) return html`<span class="muted">–</span>`;
-  const tone = { leader: "good", down: "bad", crashed: "bad" }[role];
+  /** @type {Record<string, string>} */
+  const tones = { leader: "good", down: "bad", crashed: "bad" };
+  const tone = tones[role];
   return html`<${Badge} tone=${tone}>${role}<//> ${role !== "leader" && lag !== null && html`<span class="muted number">lag ${count(lag)}</span>`}`;
 }
 
 /**
  * A table of queues and nodes: where the leaders and replicas are, and how many log entries each replica lags behind.
+ * @param {{ nodes: Api.NodeRow[], search: Signal<string>, state: Poll<Api.QueuePage> }} props
  */
 function Placement({ nodes, search, state }) {
   const { data, where } = state.value;
+  /** @type {Column<Api.QueuePageRow>[]} */
   const columns = [
     {
       name: "",
@@ -236,7 +269,8 @@ function Placement({ nodes, search, state }) {
     ...nodes.map(({ name }) => ({
       name,
       title: name,
-      cell: ({ replicas }) => html`<${Role} ...${replicas[name]} />`,
+      cell: (/** @type {Api.QueuePageRow} */ { replicas }) =>
+        html`<${Role} ...${replicas[name]} />`,
     })),
   ];
   return html`<${Card} title="Leaders and replicas">
@@ -257,11 +291,12 @@ const rebalance = () =>
     title: "Rebalance the leaders?",
     text: "Leaders move until each node has about the same number. Clients see a pause of a few milliseconds.",
     button: "Rebalance the leaders",
-    request: ["POST", "rebalance/queues"],
+    request: apiCall("POST", path(["rebalance", "queues"])),
     ctl: ["rebalance", "all"],
     done: "The leaders are moving.",
   });
 
+/** @param {{ names: string[] }} props */
 export default function Nodes({ names }) {
   const state = usePoll(path(["nodes"], spans("node_stats")));
   const search = useSignal("");
@@ -280,12 +315,14 @@ export default function Nodes({ names }) {
   const unfiltered = usePoll(
     isFiltered ? path(["warren", "queues"], { count: 0, replicas: true }) : null,
   );
-  const redundancy = usePoll("warren/redundancy").value.data;
+  const redundancy = usePoll(path(["warren", "redundancy"])).value.data;
   const warnings = usePoll(
-    isAdministrator.value && names[0] !== "restart" ? "warren/warnings" : null,
+    isAdministrator.value && names[0] !== "restart" ? path(["warren", "warnings"]) : null,
   );
+  /** @param {Api.NodeRow} node */
   const zoneOf = (node) => redundancy?.nodes.find(({ name }) => name === node.name)?.zone;
-  const totals = useRef();
+  /** @type {Ref<Api.QueuePage["nodes"]>} */
+  const totals = useRef(null);
   const source = isFiltered ? unfiltered.value : queues.value;
   if (source.data && !source.where.includes("search=")) totals.current = source.data.nodes;
   const nodes = state.value.data;

@@ -7,7 +7,12 @@ import { chosenVhost, RANGES, range, to } from "../route.js";
 import { isMonitor } from "../sign_in.js";
 import { Awaiting, Badge, Card, Empty, Link, Meter, Named, Page, usePainted } from "../ui.js";
 
-/** Queue problems by their API name: `[tone, label, singular text, plural text]`. */
+/** @typedef {[tone: string, text: Content]} Problem */
+
+/**
+ * Queue problems by their API name: `[tone, label, singular text, plural text]`.
+ * @type {Record<Api.Attention, string[]>}
+ */
 export const ATTENTION = {
   unavailable: ["bad", "No leader", "queue has no leader", "queues have no leader"],
   partitioned: [
@@ -28,24 +33,34 @@ export const ATTENTION = {
   nearly_full: ["warn", "Nearly full", "queue is nearly full", "queues are nearly full"],
 };
 
-/** Query parameters that request the history of these groups of statistics. */
+/**
+ * Query parameters that request the history of these groups of statistics.
+ * @template {string} Group
+ * @param {...Group} groups
+ */
 export function spans(...groups) {
   const [, age, step] = RANGES[range.value];
-  return Object.fromEntries(
-    groups.flatMap((group) => [
-      [`${group}_age`, age],
-      [`${group}_incr`, step],
-    ]),
+  const parameters = groups.flatMap((group) => [
+    [`${group}_age`, age],
+    [`${group}_incr`, step],
+  ]);
+  return /** @type {Record<`${Group}_${"age" | "incr"}`, number>} */ (
+    Object.fromEntries(parameters)
   );
 }
 
+/** @param {{ label: string, value: string, colour?: string, note?: string }} props */
 const Tile = ({ label, value, colour, note }) =>
   html`<div class="tile" style=${{ "--of": colour && `var(--${colour})` }}>
     <dt>${label}</dt>
     <dd>${value}${note && html`<small>${note}</small>`}</dd>
   </div>`;
 
-/** A sum over all queues, with a note if not all of it comes from leaders. */
+/**
+ * A sum over all queues, with a note if not all of it comes from leaders.
+ * @param {Api.QueueTotals} totals
+ * @param {StatisticOf<Api.QueueTotals>} name
+ */
 function total(totals, name) {
   const {
     [name]: sum,
@@ -62,12 +77,21 @@ function total(totals, name) {
     : { value: short(sum) };
 }
 
+/**
+ * @param {Problem} problem
+ * @param {number} place
+ */
 const problem = ([tone, text], place) => html`<li key=${place} class=${tone}><i></i>${text}</li>`;
 
-/** Nodes that are down or block publishers. */
+/**
+ * Nodes that are down or block publishers.
+ * @param {Pick<Api.NodeRow, "name" | "running" | "mem_alarm" | "disk_free_alarm" | "disk_sickness">[]} nodes
+ */
 function alarms(nodes) {
+  /** @type {Problem[]} */
   const found = [];
   for (const node of nodes ?? []) {
+    /** @param {string} what */
     const add = (what) =>
       found.push([
         "bad",
@@ -83,19 +107,29 @@ function alarms(nodes) {
   return found;
 }
 
+/** @type {Api.RedundancyFindingKind[]} */
 const URGENT = ["no_majority", "queues_without_majority"];
 
-/** What the cluster's redundancy lacks, as problems. */
+/**
+ * What the cluster's redundancy lacks, as problems.
+ * @param {Api.RedundancyReport} redundancy
+ * @returns {Problem[]}
+ */
 export const findings = (redundancy) =>
   (redundancy?.findings ?? []).map(({ kind, text }) => [
     URGENT.includes(kind) ? "bad" : "warn",
     html`<a href=${to(["nodes"])}>${text}</a>`,
   ]);
 
-/** A problem if the running nodes have different versions, as in the middle of an upgrade. */
+/**
+ * A problem if the running nodes have different versions, as in the middle of an upgrade.
+ * @param {Api.NodeRow[]} [nodes]
+ * @returns {Problem[]}
+ */
 export function versions(nodes = []) {
   const running = nodes.filter((node) => node.running);
   const all = [...new Set(running.map((node) => node.warren_version))];
+  /** @param {string} version */
   const describe = (version) =>
     `${version} (${running
       .filter((node) => node.warren_version === version)
@@ -111,12 +145,14 @@ export function versions(nodes = []) {
     : [];
 }
 
+/** @param {{ of: Problem[] }} props */
 export const Problems = ({ of }) =>
   of.length > 0 && html`<ul class="health">${of.map(problem)}</ul>`;
 
 /**
  * The alarm banner. It is hidden on the overview, which lists alarms itself, but keeps polling there so that the next
  * page can show it at once.
+ * @param {{ isShown: boolean }} props
  */
 export function Alarms({ isShown }) {
   const found = alarms(
@@ -130,20 +166,24 @@ export function Alarms({ isShown }) {
   );
 }
 
-/** Current problems, each linked to its details. */
+/**
+ * Current problems, each linked to its details.
+ * @param {{ nodes?: Api.NodeRow[], attention?: Api.AttentionCounts }} props
+ */
 function Health({ nodes, attention }) {
   const problems = [
     ...alarms(nodes),
     ...versions(nodes),
-    ...findings(usePoll(isMonitor.value ? "warren/redundancy" : null).value.data),
+    ...findings(usePoll(isMonitor.value ? path(["warren", "redundancy"]) : null).value.data),
   ];
   for (const node of nodes ?? []) {
+    /** @param {string} text */
     const link = (text) => html`<a href=${to(["nodes"])}>${text}</a>`;
     if (node.being_drained)
       problems.push(["warn", link(`Node ${node.name} is drained for maintenance`)]);
   }
   for (const [name, [tone, , one, more]] of Object.entries(ATTENTION)) {
-    const number = attention?.[name];
+    const number = attention?.[/** @type {Api.Attention} */ (name)];
     if (number)
       problems.push([
         tone,
@@ -156,8 +196,10 @@ function Health({ nodes, attention }) {
   return html`<${Problems} of=${problems} />`;
 }
 
+/** @param {{ state: Poll<Api.EventRow[]> }} props */
 function EventLine({ state }) {
   const shown = (state.value.data ?? []).slice(-60).reverse();
+  /** @param {Api.EventRow} event */
   const near = (event) =>
     pointed.value !== null && Math.abs(event.at / 1000 - pointed.value) < RANGES[range.value][2];
   return html`<${Card} title="Events" class="events">
@@ -179,6 +221,7 @@ function EventLine({ state }) {
   <//>`;
 }
 
+/** @param {{ node: Api.NodeRow }} props */
 const NodeCard = ({ node }) =>
   html`<li class="node">
     <h3><${Link} at=${["nodes"]}>${node.name}<//> ${
@@ -199,6 +242,7 @@ const NodeCard = ({ node }) =>
     }
   </li>`;
 
+/** @param {{ state: Poll<Api.QueuePage> }} props */
 function Longest({ state }) {
   const rows = (state.value.data?.items ?? []).filter(({ messages }) => messages > 0);
   return html`<${Card} title="Longest queues" aside=${html`<a href=${to(["queues"])}>All queues</a>`}>
@@ -221,7 +265,9 @@ function Longest({ state }) {
 
 /** Polls the cluster's events, which charts draw as marks. */
 export function useEvents(isWanted = true) {
-  const state = usePoll(isWanted && isMonitor.value ? "warren/events?source=cluster" : null);
+  const state = usePoll(
+    isWanted && isMonitor.value ? path(["warren", "events"], { source: "cluster" }) : null,
+  );
   useEffect(() => {
     if (isWanted) events.value = state.value.data ?? [];
   }, [state.value.data]);
@@ -231,7 +277,7 @@ export function useEvents(isWanted = true) {
 export function Overview() {
   const vhost = chosenVhost.value;
   const overview = usePoll(path(["overview"], { vhost, ...spans("msg_rates", "lengths") }));
-  const nodes = usePoll(isMonitor.value ? "nodes" : null);
+  const nodes = usePoll(isMonitor.value ? path(["nodes"]) : null);
   const longest = usePoll(
     path(["warren", "queues"], { vhost, sort: "messages", reverse: true, count: 8, curves: true }),
   );

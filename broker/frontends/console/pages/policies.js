@@ -1,6 +1,6 @@
 // Policies: settings for all queues and exchanges whose names match a pattern.
 import { html, useEffect, useSignal } from "../lib.js";
-import { get, path, usePoll } from "../api.js";
+import { apiCall, get, path, usePoll } from "../api.js";
 import { many } from "../format.js";
 import { isAdministrator } from "../sign_in.js";
 import { Table } from "../table.js";
@@ -9,6 +9,7 @@ import { isShown, vhosts } from "../vhosts.js";
 import { ask } from "../actions.js";
 import { Form, settingsFrom, vhostField } from "./forms.js";
 
+/** @type {Column<Api.PolicyRow & { isOperators?: boolean }>[]} */
 const POLICIES = [
   {
     name: "name",
@@ -59,7 +60,10 @@ const POLICIES = [
           text: "Queues and exchanges that it applied to lose its settings at once, or get those of the next matching policy.",
           button: "Delete the policy",
           isDangerous: true,
-          request: ["DELETE", path([isOperators ? "operator-policies" : "policies", vhost, name])],
+          request: apiCall(
+            "DELETE",
+            path([isOperators ? "operator-policies" : "policies", vhost, name]),
+          ),
           ctl: ["-p", vhost, isOperators ? "clear_operator_policy" : "clear_policy", name],
           done: `${name} was deleted.`,
         });
@@ -71,8 +75,12 @@ const POLICIES = [
   },
 ];
 
-/** Previews the queues and exchanges that a policy would apply to, before it is saved. */
+/**
+ * Previews the queues and exchanges that a policy would apply to, before it is saved.
+ * @param {{ vhost: string, pattern: string, kind: "queue" | "exchange" }} props
+ */
 function Matches({ vhost, pattern, kind }) {
+  /** @type {Signal<{ filtered_count?: number, items?: { name: string }[], error?: Error }>} */
   const found = useSignal(null);
   useEffect(() => {
     if (!pattern) {
@@ -81,16 +89,21 @@ function Matches({ vhost, pattern, kind }) {
     }
     const controller = new AbortController();
     const timer = setTimeout(async () => {
-      const query = {
+      const query = /** @type {const} */ ({
         page: 1,
         page_size: 6,
         use_regex: true,
         name: pattern,
         columns: "name",
-        disable_stats: true,
-      };
+      });
       try {
-        found.value = await get(path([`${kind}s`, vhost], query), controller.signal);
+        found.value =
+          kind === "queue"
+            ? await get(
+                path(["queues", vhost], { ...query, disable_stats: true }),
+                controller.signal,
+              )
+            : await get(path(["exchanges", vhost], query), controller.signal);
       } catch (error) {
         if (!controller.signal.aborted) found.value = { error };
       }
@@ -110,14 +123,16 @@ function Matches({ vhost, pattern, kind }) {
 }
 
 export function Policies() {
-  const own = usePoll("policies");
-  const operators = usePoll("operator-policies");
+  const own = usePoll(path(["policies"]));
+  const operators = usePoll(path(["operator-policies"]));
   if (!own.value.data || !operators.value.data || !vhosts.value)
     return html`<${Awaiting} state=${own} />`;
+  /** @type {(Api.PolicyRow & { isOperators?: boolean })[]} */
   const rows = [
     ...own.value.data,
     ...operators.value.data.map((policy) => ({ ...policy, isOperators: true })),
   ].filter(isShown);
+  /** @param {{ kind: string }} values */
   const of = ({ kind }) => (kind === "operator" ? "operator-policies" : "policies");
   return html`<${Table} caption="Policies" columns=${POLICIES} rows=${rows} keyOf=${({ vhost, name, isOperators }) => `${vhost}\n${name}\n${isOperators}`} empty="There are no policies." />
     <${Form}
@@ -169,16 +184,13 @@ export function Policies() {
           hint: "max-length: 100000\noverflow: reject-publish\ndead-letter-exchange: dead",
         },
       ]}
-      request=${({ name, vhost, pattern, applies, priority, kind, definition }) => [
-        "PUT",
-        path([of({ kind }), vhost, name], { explain: true }),
-        {
+      request=${({ name, vhost, pattern, applies, priority, kind, definition }) =>
+        apiCall("PUT", path([of({ kind }), vhost, name], { explain: true }), {
           pattern,
           "apply-to": applies,
           priority: Number(priority),
           definition: settingsFrom(definition),
-        },
-      ]}
+        })}
       ctl=${({ name, vhost, pattern, applies, priority, kind, definition }) => [
         "-p",
         vhost,

@@ -1,6 +1,6 @@
 // One queue: diagnosis, charts, consumers, bindings, settings and replicas.
 import { html } from "../lib.js";
-import { path, usePoll } from "../api.js";
+import { apiCall, path, usePoll } from "../api.js";
 import { Chart, gauges, rates } from "../chart.js";
 import { bytes, count, duration, metric, rate, short } from "../format.js";
 import { may } from "../rights.js";
@@ -26,6 +26,10 @@ import { badges } from "./features.js";
 import { spans, useEvents } from "./overview.js";
 import { QueueTail } from "./tail.js";
 
+/** @typedef {["queues", vhost: string, name: string]} QueuePlace */
+/** @typedef {Api.ReplicaStatusRow & { place: QueuePlace, behind: number }} Replica */
+
+/** @param {{ state: Poll<Api.FindingRow[]> }} props */
 function Findings({ state }) {
   const { data } = state.value;
   return html`<${Card} title="Diagnosis">
@@ -33,20 +37,28 @@ function Findings({ state }) {
   <//>`;
 }
 
+/**
+ * @param {Api.BindingRow} binding
+ * @param {string} queue
+ */
 const unbind = (binding, queue) =>
   ask({
     title: "Delete this binding?",
     text: `Messages of exchange '${binding.source}' with the key '${binding.routing_key}' no longer go to ${queue}.`,
     button: "Delete binding",
     isDangerous: true,
-    request: [
+    request: apiCall(
       "DELETE",
       path(["bindings", binding.vhost, "e", binding.source, "q", queue, binding.properties_key]),
-    ],
+    ),
     ctl: bindingCommand("delete", binding),
     done: "The binding was deleted.",
   });
 
+/**
+ * @param {string} queue
+ * @returns {Column<Api.BindingRow>[]}
+ */
 const bindings = (queue) => [
   {
     name: "source",
@@ -75,6 +87,7 @@ const bindings = (queue) => [
   },
 ];
 
+/** @type {Column<Api.QueueSettingRow>[]} */
 const SETTINGS = [
   {
     name: "name",
@@ -96,6 +109,7 @@ const SETTINGS = [
   },
 ];
 
+/** @type {Column<Api.MessageGroupRow>[]} */
 const MESSAGE_GROUPS = [
   {
     name: "key",
@@ -135,6 +149,7 @@ const MESSAGE_GROUPS = [
   },
 ];
 
+/** @param {{ place: QueuePlace, total?: number }} props */
 function MessageGroups({ place, total }) {
   const state = usePoll(path(["warren", ...place, "message-groups"]));
   // A message group may have the same key as the row for unknown keys.
@@ -148,6 +163,7 @@ function MessageGroups({ place, total }) {
   <//>`;
 }
 
+/** @param {{ replica: Replica }} props */
 function ReplicaActions({ replica: { "Node Name": node, place } }) {
   const [, vhost, name] = place;
   const lead = () =>
@@ -155,7 +171,7 @@ function ReplicaActions({ replica: { "Node Name": node, place } }) {
       title: `Move the leader of ${name} to ${node}?`,
       text: "Clients see a pause of a few milliseconds.",
       button: "Move the leader",
-      request: ["PUT", path(["warren", ...place, "leader"]), { node }],
+      request: apiCall("PUT", path(["warren", ...place, "leader"]), { node }),
       ctl: ["-p", vhost, "transfer_leadership", name, node],
       done: `${node} leads ${name} now.`,
     });
@@ -165,22 +181,30 @@ function ReplicaActions({ replica: { "Node Name": node, place } }) {
       text: "The other replicas keep all messages. With fewer of them, the queue survives the loss of fewer nodes.",
       button: "Remove the replica",
       isDangerous: true,
-      request: ["DELETE", path(["queues", "quorum", vhost, name, "replicas", "delete"]), { node }],
+      request: apiCall("DELETE", path(["queues", "quorum", vhost, name, "replicas", "delete"]), {
+        node,
+      }),
       ctl: ["-p", vhost, "delete_member", name, node],
       done: "The replica was removed.",
     });
   return html`<button type="button" class="quiet" onClick=${lead}>Lead</button><button type="button" class="quiet" onClick=${remove}>Remove</button>`;
 }
 
-/** Puts a replica on a node that has none. */
+/**
+ * Puts a replica on a node that has none.
+ * @param {{ place: QueuePlace, nodes: string[] }} props
+ */
 function Add({ place, nodes }) {
   const [, vhost, name] = place;
+  /** @param {string} node */
   const add = (node) => () =>
     ask({
       title: `Put a replica of ${name} on ${node}?`,
       text: "It copies all messages from the leader, and votes once it has caught up.",
       button: "Add the replica",
-      request: ["POST", path(["queues", "quorum", vhost, name, "replicas", "add"]), { node }],
+      request: apiCall("POST", path(["queues", "quorum", vhost, name, "replicas", "add"]), {
+        node,
+      }),
       ctl: ["-p", vhost, "add_member", name, node],
       done: `${node} is getting a replica.`,
     });
@@ -190,6 +214,7 @@ function Add({ place, nodes }) {
   );
 }
 
+/** @type {Column<Replica>[]} */
 const REPLICAS = [
   {
     name: "node",
@@ -222,6 +247,11 @@ const REPLICAS = [
   },
 ];
 
+/**
+ * @param {Api.ReplicaStatusRow[]} replicas
+ * @param {QueuePlace} place
+ * @returns {Replica[]}
+ */
 function behind(replicas, place) {
   const last =
     replicas.find((replica) => replica["Raft State"] === "leader")?.["Last Log Index"] ?? 0;
@@ -231,17 +261,24 @@ function behind(replicas, place) {
     behind:
       replica["Last Log Index"] === "" || replica["Raft State"] === "leader"
         ? null
-        : Math.max(0, last - replica["Last Log Index"]),
+        : Math.max(0, Number(last) - Number(replica["Last Log Index"])),
   }));
 }
 
-/** Everything below the charts. It is requested after the top of the page has been painted. */
+/**
+ * Everything below the charts. It is requested after the top of the page has been painted.
+ * @param {{ vhost: string, name: string, queue: Api.QueueDescription }} props
+ */
 function Sections({ vhost, name, queue }) {
+  /** @type {QueuePlace} */
   const place = ["queues", vhost, name];
   const settings = usePoll(path(["warren", ...place, "settings"]), 15_000);
   const bound = usePoll(path([...place, "bindings"]), 15_000);
   const replicas = usePoll(path(["queues", "quorum", vhost, name, "status"]));
-  const nodes = usePoll(isAdministrator.value ? "nodes?columns=name,running" : null, 15_000);
+  const nodes = usePoll(
+    isAdministrator.value ? path(["nodes"], { columns: "name,running" }) : null,
+    15_000,
+  );
   const consumerColumns = useConsumerColumns(queue.consumers > 0);
   useEvents();
   const placed = new Set(replicas.value.data?.map((replica) => replica["Node Name"]));
@@ -284,7 +321,9 @@ function Sections({ vhost, name, queue }) {
     </div>`;
 }
 
+/** @param {{ vhost: string, name: string }} props */
 export function Queue({ vhost, name }) {
+  /** @type {QueuePlace} */
   const place = ["queues", vhost, name];
   const state = usePoll(path(place, spans("msg_rates", "lengths")));
   const findings = usePoll(path(["warren", ...place, "findings"]));
@@ -304,7 +343,7 @@ export function Queue({ vhost, name }) {
       button: "Delete the messages",
       isDangerous: true,
       typed: name,
-      request: ["DELETE", path([...place, "contents"])],
+      request: apiCall("DELETE", path([...place, "contents"])),
       ctl: ["-p", vhost, "purge_queue", name],
       done: `${name} was purged.`,
     });
@@ -315,7 +354,7 @@ export function Queue({ vhost, name }) {
       button: "Delete the queue",
       isDangerous: true,
       typed: name,
-      request: ["DELETE", path(place)],
+      request: apiCall("DELETE", path(place)),
       ctl: ["-p", vhost, "delete_queue", name],
       done: `${name} was deleted.`,
       afterwards: () => go(["queues"]),
@@ -356,7 +395,7 @@ export function Queue({ vhost, name }) {
               "Oldest message",
               queue.head_message_age_ms >= 0 && `${duration(queue.head_message_age_ms)} old`,
             ],
-          ].map(([label, value]) => [label, value === false ? "" : value])}
+          ]}
         />
       <//>
     </div>

@@ -1,6 +1,6 @@
 // The list of queues. The node searches, sorts and counts them, and sends one screenful.
 import { h, html, useMemo } from "../lib.js";
-import { path, usePoll } from "../api.js";
+import { apiCall, path, usePoll } from "../api.js";
 import { Spark } from "../chart.js";
 import { bytes, count, metric, many, rate } from "../format.js";
 import { canDeclare } from "../rights.js";
@@ -16,14 +16,19 @@ import { Messages } from "./messages.js";
 import { Queue } from "./queue.js";
 
 const SCREEN = 50;
+const REASONS = /** @type {Api.Attention[]} */ (Object.keys(ATTENTION));
 
-/** Shows only a queue's most serious problem as a badge, so that the table row keeps its height. */
+/**
+ * Shows only a queue's most serious problem as a badge, so that the table row keeps its height.
+ * @param {{ names: Api.Attention[] }} props
+ */
 function Attention({ names }) {
   const titles = names.map((name) => ATTENTION[name][1]);
   return html`<${Badge} tone=${ATTENTION[names[0]][0]} title=${titles.join(", ")}>${titles[0]}${names.length > 1 && ` +${names.length - 1}`}<//>`;
 }
 
 // `Named` and `Spark` have no state. Calling them directly saves two component instances per row.
+/** @type {Column<Api.QueuePageRow>[]} */
 const COLUMNS = [
   {
     name: "name",
@@ -106,6 +111,7 @@ const COLUMNS = [
   },
 ];
 
+/** @param {{ name: Api.Attention, number?: number }} props */
 function Chip({ name, number }) {
   const [tone, title] = ATTENTION[name];
   const isChosen = route.value.parameters.attention === name;
@@ -116,8 +122,10 @@ function Chip({ name, number }) {
   </button>`;
 }
 
+/** @param {{ from: number, shown: number, matched: number }} props */
 function Pager({ from, shown, matched }) {
   if (matched <= SCREEN && from === 0) return null;
+  /** @param {number} next */
   const turn = (next) => () => adjust({ from: next || "" });
   return html`<nav class="pager" aria-label="Pages of the list">
     <button type="button" disabled=${from === 0} onClick=${turn(Math.max(0, from - SCREEN))}>Previous</button>
@@ -131,9 +139,13 @@ const LIVES = [
   ["transient", "transient: on one node, lost when it restarts"],
 ];
 
-/** Declares a queue. */
+/**
+ * Declares a queue.
+ * @param {{ vhosts: string[] }} props
+ */
 function New({ vhosts }) {
   if (vhosts.length === 0) return html`<${Empty}>Your user may not declare queues here.<//>`;
+  /** @param {{ type: string, settings: string }} values */
   const argumentsOf = ({ type, settings }) => {
     const given = Object.entries(settingsFrom(settings)).map(([name, value]) => [
       name.startsWith("x-") ? name : `x-${name}`,
@@ -167,7 +179,7 @@ function New({ vhosts }) {
         hint: "max-length: 100000\ndead-letter-exchange: dead",
       },
     ]}
-    request=${(values) => ["PUT", path(["queues", values.vhost, values.name]), { durable: values.lives === "durable", arguments: argumentsOf(values) }]}
+    request=${(values) => apiCall("PUT", path(["queues", values.vhost, values.name]), { durable: values.lives === "durable", arguments: argumentsOf(values) })}
     ctl=${(values) => asUser(values.vhost, "declare_queue", [values.name], { transient: values.lives !== "durable", arguments: argumentsOf(values) })}
   />`;
 }
@@ -194,6 +206,7 @@ function Queues() {
     }),
   );
   const vhosts = shownVhosts.value.filter((name) => canDeclare(name));
+  /** @param {FieldEvent} event */
   const type = (event) => adjust({ search: event.target.value, from: "" });
   const { data, error } = state.value;
   // Memoized, so that a keystroke does not render the old rows again while the new ones are being fetched.
@@ -225,7 +238,7 @@ function Queues() {
     <form class="filters" role="search" onSubmit=${(event) => event.preventDefault()}>
       <input type="search" value=${search} onInput=${type} placeholder="Part of the name" aria-label="Search queues by name" />
       <div class="chips" role="group" aria-label="Queues that need attention">
-        ${Object.keys(ATTENTION).map((name) => html`<${Chip} key=${name} name=${name} number=${data?.attention[name]} />`)}
+        ${REASONS.map((name) => html`<${Chip} key=${name} name=${name} number=${data?.attention[name]} />`)}
       </div>
     </form>
     ${
@@ -238,6 +251,7 @@ function Queues() {
   <//>`;
 }
 
+/** @param {{ names: string[] }} props */
 export default function Pages({ names }) {
   const [vhost, name, part] = names;
   if (name === undefined) return html`<${Queues} />`;

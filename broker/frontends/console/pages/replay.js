@@ -1,17 +1,41 @@
 // Replays: moving messages back to their original queues or elsewhere, with a dry run and progress.
 import { html, signal, useEffect, useSignal } from "../lib.js";
-import { get, path, send, usePoll } from "../api.js";
+import { apiCall, get, path, send, usePoll } from "../api.js";
 import { count, date, many } from "../format.js";
 import { may } from "../rights.js";
 import { Badge, Card, Failure, tell } from "../ui.js";
 import { isShown } from "../vhosts.js";
 import { ask, asUser, Same } from "../actions.js";
 
+/** @typedef {RequestBody<"POST", "/warren/queues/{vhost}/{source_queue}/replay">} ReplayBody */
+
+/**
+ * The messages to replay. See `replay`.
+ * @typedef {object} ReplaySelection
+ * @property {string} vhost
+ * @property {string} queue
+ * @property {Pick<ReplayBody, "origin" | "digests" | "search" | "resumes">} [chosen]
+ * @property {string[]} [diedIn]
+ */
+
+/**
+ * The fields of the dialog.
+ * @typedef {object} ReplayOptions
+ * @property {string} [to]
+ * @property {string} [queue]
+ * @property {string | number} [per_second]
+ * @property {string | number} [limit]
+ */
+
+/** @type {Signal<ReplayOptions>} */
 const options = signal({});
 
 /**
  * Scans a whole queue in several requests, grouping dead letters by origin. Yields each response: `{ groups, scanned,
  * next }`.
+ * @param {string} vhost
+ * @param {string} queue
+ * @param {AbortSignal} signal
  */
 export async function* scanOrigins(vhost, queue, signal) {
   let from = 0;
@@ -25,10 +49,19 @@ export async function* scanOrigins(vhost, queue, signal) {
   }
 }
 
+/**
+ * @param {Partial<Api.FirstDeath>} one
+ * @param {Api.FirstDeath} other
+ */
 export const sameOrigin = (one, other) =>
   one.reason === other.reason && one.queue === other.queue && one.exchange === other.exchange;
 
-/** What would happen to `number` messages sent to the queue `name`: `[tone, text]`. */
+/**
+ * What would happen to `number` messages sent to the queue `name`: `[tone, text]`.
+ * @param {string} vhost
+ * @param {string} name
+ * @param {number} number
+ */
 async function predict(vhost, name, number) {
   const messages = many(number, "message");
   if (!name) return ["warn", `${messages} would stay: no original queue is recorded.`];
@@ -38,7 +71,7 @@ async function predict(vhost, name, number) {
       get(path(["warren", "queues", vhost, name, "settings"])),
     ]);
     const room =
-      (settings.find((setting) => setting.name === "max-length")?.value ?? Infinity) -
+      Number(settings.find((setting) => setting.name === "max-length")?.value ?? Infinity) -
       queue.messages_ready;
     if (number > room)
       return [
@@ -55,9 +88,19 @@ async function predict(vhost, name, number) {
   }
 }
 
-/** Counts the selected messages by target and checks each target. Changes nothing. */
+/**
+ * Counts the selected messages by target and checks each target. Changes nothing.
+ * @param {ReplaySelection} selection
+ * @param {ReplayOptions} options
+ * @param {AbortSignal} signal
+ */
 async function dryRun({ vhost, queue, chosen, diedIn }, { to, queue: target, limit }, signal) {
+  /** @type {Map<string, number>} */
   const counts = new Map();
+  /**
+   * @param {string} origin
+   * @param {number} number
+   */
   const add = (origin, number) => {
     const name = to === "origin" ? origin : target;
     counts.set(name, (counts.get(name) ?? 0) + number);
@@ -94,7 +137,9 @@ async function dryRun({ vhost, queue, chosen, diedIn }, { to, queue: target, lim
   return lines;
 }
 
+/** @param {{ selection: ReplaySelection }} props */
 function DryRun({ selection }) {
+  /** @type {Signal<{ lines?: string[][], error?: Error }>} */
   const state = useSignal({});
   const { to, queue, limit } = options.value;
   const isComplete = to !== "queue" || queue !== "";
@@ -121,10 +166,16 @@ function DryRun({ selection }) {
   </div>`;
 }
 
+/** @param {{ selection: ReplaySelection }} props */
 function Options({ selection }) {
+  /** @type {(name: keyof ReplayOptions) => (event: FieldEvent) => void} */
   const set = (name) => (event) =>
     (options.value = { ...options.value, [name]: event.target.value });
   const { to, queue, per_second: pace, limit } = options.value;
+  /**
+   * @param {ReplayBody["to"]} value
+   * @param {string} text
+   */
   const choice = (value, text) =>
     html`<label class="check"><input type="radio" name="to" value=${value} checked=${to === value} onChange=${set("to")} /> ${text}</label>`;
   return html`<fieldset>
@@ -142,13 +193,18 @@ function Options({ selection }) {
     ${to !== "nowhere" && html`<p class="muted">A message leaves this queue only after its copy is confirmed. If a node dies meanwhile, nothing is lost, but a few messages may be duplicated.</p>`}`;
 }
 
-/** A replay consumes from the queue and publishes through the default exchange. */
+/**
+ * A replay consumes from the queue and publishes through the default exchange.
+ * @param {string} vhost
+ * @param {string} queue
+ */
 export const mayReplay = (vhost, queue) =>
   may("read", vhost, queue) && may("write", vhost, "amq.default");
 
 /**
  * Opens the replay dialog. `chosen` selects the messages: `{ origin }`, `{ digests }`, or nothing for all. With digests,
  * `diedIn` holds the original queue of each message. `start` overrides the initial options.
+ * @param {ReplaySelection & { start?: ReplayOptions }} selection
  */
 export function replay({ vhost, queue, diedIn, chosen = {}, start }) {
   const hasOrigin = diedIn?.some(Boolean) ?? chosen.origin?.queue !== "";
@@ -170,12 +226,12 @@ export function replay({ vhost, queue, diedIn, chosen = {}, start }) {
       const { to, queue: target, per_second: pace, limit } = options.value;
       const body = {
         ...chosen,
-        to,
+        to: /** @type {ReplayBody["to"]} */ (to),
         ...(to === "queue" && { queue: target }),
         ...(pace && { per_second: Number(pace) }),
         ...(limit && { limit: Number(limit) }),
       };
-      return ["POST", path(["warren", "queues", vhost, queue, "replay"]), body];
+      return apiCall("POST", path(["warren", "queues", vhost, queue, "replay"]), body);
     },
     ctl: () => {
       const { to, queue: target, per_second: pace, limit } = options.value;
@@ -199,6 +255,7 @@ export function replay({ vhost, queue, diedIn, chosen = {}, start }) {
   });
 }
 
+/** @param {Api.ReplayRow} row */
 function resume({ id, vhost, queue, moved, request: { origin, limit, ...start } }) {
   replay({
     vhost,
@@ -208,7 +265,10 @@ function resume({ id, vhost, queue, moved, request: { origin, limit, ...start } 
   });
 }
 
-/** Whether a replay can be resumed. Hand-picked messages and search results have to be selected again instead. */
+/**
+ * Whether a replay can be resumed. Hand-picked messages and search results have to be selected again instead.
+ * @param {Api.ReplayRow} row
+ */
 const isResumable = ({
   vhost,
   queue,
@@ -222,18 +282,25 @@ const isResumable = ({
   moved < limit &&
   mayReplay(vhost, queue);
 
-const stopRequest = ({ id }) => ["DELETE", path(["warren", "replays", String(id)])];
-const stop = (row) => send(...stopRequest(row)).catch((error) => tell(error.message, "bad"));
+/** @param {Api.ReplayRow} row */
+const stopRequest = ({ id }) => apiCall("DELETE", path(["warren", "replays", String(id)]));
+/** @param {Api.ReplayRow} row */
+const stop = (row) =>
+  send(stopRequest(row)).catch((/** @type {Error} */ error) => tell(error.message, "bad"));
 
+/** @type {Partial<Record<Api.ReplayState, string>>} */
 const TONES = { done: "good", stopped: "warn", failed: "bad", interrupted: "bad" };
 
 /** Changes whenever a replay ends, so that lists of messages reload. */
 export const endedReplays = signal("");
 
-/** Running and recent replays; those of one queue if it is named. */
+/**
+ * Running and recent replays; those of one queue if it is named.
+ * @param {{ vhost?: string, name?: string }} props
+ */
 export function Replays({ vhost, name }) {
   const isActive = useSignal(false);
-  const all = usePoll("warren/replays", isActive.value ? 1000 : 5000).value.data ?? [];
+  const all = usePoll(path(["warren", "replays"]), isActive.value ? 1000 : 5000).value.data ?? [];
   const rows = all
     .filter((row) => (name ? row.vhost === vhost && row.queue === name : isShown(row)))
     .sort((one, other) => other.started_at - one.started_at);

@@ -11,7 +11,11 @@ const KEY = "warren.restart";
 /** When the rolling restart began. It is stored, because the user may leave the page and come back. */
 const began = () => Number(sessionStorage.getItem(KEY)) || 0;
 
-/** A node's step in the rolling restart, derived from its observed state so that the page cannot get out of sync. */
+/**
+ * A node's step in the rolling restart, derived from its observed state so that the page cannot get out of sync.
+ * @param {Api.NodeRow} node
+ * @param {number} start
+ */
 function stepOf(node, start) {
   const isNew = node.running && Date.now() - node.uptime > start;
   if (!node.running) return "away";
@@ -19,6 +23,7 @@ function stepOf(node, start) {
   return node.being_drained ? "restart" : "drain";
 }
 
+/** @param {{ node: Api.NodeRow, step: ReturnType<typeof stepOf>, nodes: Api.NodeRow[] }} props */
 function Step({ node, step, nodes }) {
   const state = usePoll(
     step === "drain" ? path(["warren", "nodes", node.name, "loss"]) : null,
@@ -48,6 +53,7 @@ function Step({ node, step, nodes }) {
     <div class="actions"><button type="button" class="main" onClick=${() => ask(revive(node.name))}>Revive ${node.name} …</button></div>`;
 }
 
+/** @param {{ nodes?: Api.NodeRow[] }} props */
 export function Restart({ nodes }) {
   const start = useSignal(began());
   useEffect(() => {
@@ -65,6 +71,7 @@ export function Restart({ nodes }) {
       <//>
     <//>`;
   }
+  /** @type {[Api.NodeRow, ReturnType<typeof stepOf>][]} */
   const steps = nodes.map((node) => [node, stepOf(node, start.value)]);
   const current =
     steps.find(([, step]) => step !== "done" && step !== "drain") ??

@@ -10,24 +10,39 @@ const POLL_MS = 1000;
 const PREFIX = "console.tail.";
 /** The broker deletes the temporary queue after this time if the page closes without doing so. */
 const EXPIRES_MS = 90_000;
-/** The default binding key by exchange type. On other types an extra binding could take messages away from real queues. */
+/**
+ * The default binding key by exchange type. On other types an extra binding could take messages away from real queues.
+ * @type {Record<string, string>}
+ */
 const KEYS = { topic: "#", fanout: "", headers: "", direct: "" };
 
+/** @typedef {{ read: (from?: number) => Promise<Api.MessagePage>, close?: () => unknown }} Source */
+
+/**
+ * @param {string} vhost
+ * @param {string} queue
+ * @param {number} [from]
+ */
 const samples = (vhost, queue, from) =>
   get(path(["warren", "queues", vhost, queue, "messages"], { tail: true, from }));
 
 /**
  * A live view of arriving messages. `open()` returns their source, `{ read(from), close() }`. `fields(isOn)` renders
  * the inputs in front of the button.
+ * @param {{ open: () => Source, fields?: (isOn: boolean) => Content, note: string }} props
  */
 function Tail({ open, fields, note }) {
   const isOn = useSignal(false);
+  /** @type {Signal<{ messages: Api.MessageRow[], isListening?: boolean, error?: Error }>} */
   const state = useSignal({ messages: [] });
   useEffect(() => {
     if (!isOn.value) return undefined;
     const source = open();
+    /** @type {Timer} */
     let timer;
+    /** @type {number} */
     let from;
+    /** @type {Promise<void>} */
     let polling;
     let isOver = false;
     state.value = { messages: [] };
@@ -54,6 +69,7 @@ function Tail({ open, fields, note }) {
     };
   }, [isOn.value]);
   const { messages, error, isListening } = state.value;
+  /** @param {Event} event */
   const toggle = (event) => {
     event.preventDefault();
     isOn.value = !isOn.value;
@@ -69,9 +85,11 @@ function Tail({ open, fields, note }) {
   <//>`;
 }
 
+/** @param {{ vhost: string, name: string }} props */
 export const QueueTail = ({ vhost, name }) =>
   html`<${Tail} open=${() => ({ read: (from) => samples(vhost, name, from) })} note="Consumers are not affected." />`;
 
+/** @param {Api.ExchangeRow} exchange */
 async function hasAlternate({ vhost, policy, arguments: given }) {
   if ("alternate-exchange" in given) return true;
   return (
@@ -80,7 +98,12 @@ async function hasAlternate({ vhost, policy, arguments: given }) {
   );
 }
 
-/** Binds a temporary queue to the exchange and tails that queue. */
+/**
+ * Binds a temporary queue to the exchange and tails that queue.
+ * @param {Api.ExchangeRow} exchange
+ * @param {string} key
+ * @returns {Source}
+ */
 function bindTemporaryQueue(exchange, key) {
   const { vhost } = exchange;
   const name = PREFIX + crypto.getRandomValues(new Uint32Array(2)).join("");
@@ -118,12 +141,14 @@ function bindTemporaryQueue(exchange, key) {
   };
 }
 
+/** @param {{ exchange: Api.ExchangeRow }} props */
 export function ExchangeTail({ exchange }) {
   const key = useSignal(KEYS[exchange.type]);
-  const isAllowed = ["configure", "write", "read"].every((access) =>
-    may(access, exchange.vhost, `${PREFIX}0`),
-  );
+  /** @type {Access[]} */
+  const needed = ["configure", "write", "read"];
+  const isAllowed = needed.every((access) => may(access, exchange.vhost, `${PREFIX}0`));
   if (key.value === undefined || !isAllowed) return null;
+  /** @param {boolean} isOn */
   const fields = (isOn) =>
     html`<input value=${key.value} disabled=${isOn} onInput=${(event) => (key.value = event.target.value)} placeholder="Binding key" aria-label="Binding key of the tail" />`;
   return html`<${Tail} open=${() => bindTemporaryQueue(exchange, key.value)} fields=${fields}

@@ -13,11 +13,33 @@ const HEIGHT = 46;
 const GAP_X = 120;
 const GAP_Y = 16;
 
-/** Assigns each box a column to the right of its predecessors, ignoring cycles. */
+/**
+ * An exchange or a queue. An exchange that does not exist has no `of`.
+ * @typedef {object} GraphBox
+ * @property {string} id
+ * @property {"exchange" | "queue"} kind
+ * @property {string} name
+ * @property {Partial<Api.ExchangeRow & Pick<Api.QueuePageRow, "messages" | "rate_out" | "attention">>} [of]
+ */
+
+/** @typedef {{ from: string, to: string, labels: string[], rate: number, isDead?: boolean }} GraphLine */
+/** @typedef {{ x: number, y: number }} Spot */
+
+/**
+ * Assigns each box a column to the right of its predecessors, ignoring cycles.
+ * @param {GraphBox[]} boxes
+ * @param {GraphLine[]} lines
+ */
 function layersOf(boxes, lines) {
+  /** @type {Map<string, number>} */
   const layer = new Map();
+  /** @type {Set<string>} */
   const path = new Set();
   const incoming = Map.groupBy(lines, (line) => line.to);
+  /**
+   * @param {string} id
+   * @returns {number}
+   */
   const visit = (id) => {
     if (layer.has(id)) return layer.get(id);
     path.add(id);
@@ -34,25 +56,35 @@ function layersOf(boxes, lines) {
   return layer;
 }
 
-/** Places boxes in columns, each near those that it is connected with. */
+/**
+ * Places boxes in columns, each near those that it is connected with.
+ * @param {GraphBox[]} boxes
+ * @param {GraphLine[]} lines
+ */
 function arranged(boxes, lines) {
   const layer = layersOf(boxes, lines);
+  /** @type {GraphBox[][]} */
   const columns = [];
   for (const box of boxes) {
     const at = layer.get(box.id);
     columns[at] ??= [];
     columns[at].push(box);
   }
+  /** @type {Map<string, number>} */
   const place = new Map();
+  /** @param {GraphBox[]} column */
   const noteRows = (column) => {
     for (const [row, box] of column.entries()) place.set(box.id, row);
   };
   for (const column of columns) noteRows(column);
-  const neighbours = new Map(boxes.map((box) => [box.id, []]));
+  /** @type {Map<string, string[]>} */
+  const neighbours = new Map();
+  for (const box of boxes) neighbours.set(box.id, []);
   for (const { from, to: end } of lines) {
     neighbours.get(from).push(end);
     neighbours.get(end).push(from);
   }
+  /** @param {GraphBox} box */
   const middle = (box) => {
     const rows = neighbours.get(box.id).map((id) => place.get(id));
     return rows.length > 0
@@ -67,6 +99,7 @@ function arranged(boxes, lines) {
     }
   }
   const tallest = Math.max(...columns.map((column) => column.length));
+  /** @type {Map<string, Spot>} */
   const spot = new Map();
   columns.forEach((column, at) => {
     const top = ((tallest - column.length) * (HEIGHT + GAP_Y)) / 2;
@@ -81,25 +114,41 @@ function arranged(boxes, lines) {
   };
 }
 
+/** @param {Api.ExchangeMessages} stats */
 const unroutable = (stats) =>
   (stats?.drop_unroutable_details?.rate ?? 0) + (stats?.return_unroutable_details?.rate ?? 0);
 
-/** Builds a virtual host's graph: boxes for exchanges and queues, and lines for the routes between them. */
+/**
+ * Builds a virtual host's graph: boxes for exchanges and queues, and lines for the routes between them.
+ * @param {Api.ExchangeRow[]} exchanges
+ * @param {Api.QueuePageBinding[]} bindings
+ * @param {Api.QueuePageRow[]} queues
+ */
 function graph(exchanges, bindings, queues) {
+  /** @type {Map<string, GraphBox>} */
   const boxes = new Map();
+  /** @type {Map<string, GraphLine>} */
   const lines = new Map();
   const known = new Map(exchanges.map((exchange) => [exchange.name, exchange]));
+  /** @param {string} name */
   const exchange = (name) => {
     const id = `e ${name}`;
     if (!boxes.has(id)) boxes.set(id, { id, kind: "exchange", name, of: known.get(name) });
     return id;
   };
   const shown = new Map(queues.map((queue) => [queue.name, queue]));
+  /** @param {string} name */
   const queue = (name) => {
     const id = `q ${name}`;
     if (!boxes.has(id)) boxes.set(id, { id, kind: "queue", name, of: shown.get(name) });
     return id;
   };
+  /**
+   * @param {string} from
+   * @param {string} end
+   * @param {string} label
+   * @param {{ rate: number, isDead?: boolean }} more
+   */
   const line = (from, end, label, more) => {
     const key = `${from}\n${end}\n${more.isDead ?? false}`;
     const same = lines.get(key);
@@ -132,8 +181,13 @@ function graph(exchanges, bindings, queues) {
   return { boxes: [...boxes.values()], lines: [...lines.values()] };
 }
 
+/**
+ * @param {string} text
+ * @param {number} length
+ */
 const cut = (text, length) => (text.length > length ? `${text.slice(0, length - 1)}…` : text);
 
+/** @param {{ box: GraphBox, vhost: string, spot: Spot, isLit: boolean, isDim: boolean }} props */
 function Box({ box, vhost, spot, isLit, isDim }) {
   const { x, y } = spot;
   const isQueue = box.kind === "queue";
@@ -161,8 +215,10 @@ function Box({ box, vhost, spot, isLit, isDim }) {
   </a>`;
 }
 
+/** @param {GraphLine} line */
 const keysOf = (line) => [...new Set(line.labels.filter(Boolean))];
 
+/** @param {{ line: GraphLine, spots: Map<string, Spot>, isDim: boolean }} props */
 function Line({ line, spots, isDim }) {
   const from = spots.get(line.from);
   const end = spots.get(line.to);
@@ -182,7 +238,10 @@ function Line({ line, spots, isDim }) {
   </g>`;
 }
 
-/** A line's routing key. Labels are drawn after all lines, so that no line covers one. */
+/**
+ * A line's routing key. Labels are drawn after all lines, so that no line covers one.
+ * @param {{ line: GraphLine, spots: Map<string, Spot>, isDim: boolean }} props
+ */
 function Label({ line, spots, isDim }) {
   const end = spots.get(line.to);
   const keys = keysOf(line);
@@ -190,10 +249,17 @@ function Label({ line, spots, isDim }) {
   return html`<text class=${`line ${isDim ? "dim" : ""}`} x=${end.x - 18} y=${end.y + HEIGHT / 2 - 7}>${cut(keys[0], 14)}${keys.length > 1 && ` +${keys.length - 1}`}</text>`;
 }
 
-/** A form that asks the node where a message would be routed, and highlights the result in the graph. */
+/**
+ * A form that asks the node where a message would be routed, and highlights the result in the graph.
+ * @param {object} props
+ * @param {string} props.vhost
+ * @param {Api.ExchangeRow[]} props.exchanges
+ * @param {Signal<{ exchange: string, queues: string[] }>} props.lit
+ */
 function Ask({ vhost, exchanges, lit }) {
   const form = useSignal({ exchange: "", key: "", headers: "" });
   const { exchange, key, headers } = form.value;
+  /** @type {Signal<Error>} */
   const error = useSignal(null);
   useEffect(() => {
     if (!exchange) {
@@ -249,6 +315,7 @@ export default function Topology() {
         })
       : null,
   );
+  /** @type {Signal<{ exchange: string, queues: string[] }>} */
   const lit = useSignal(null);
   const [all, bound, some] = [exchanges.value.data, queues.value.data?.bindings, queues.value.data];
   const drawn = useMemo(
@@ -269,7 +336,9 @@ export default function Topology() {
   // Boxes below the screen are added after the first paint.
   const screenPx = useMemo(() => innerHeight, []);
   const isPainted = usePainted(places);
+  /** @param {GraphBox} box */
   const isDue = (box) => isPainted || places.spot.get(box.id).y < screenPx;
+  /** @param {GraphBox} box */
   const isLit = (box) =>
     lit.value &&
     (box.kind === "queue" ? lit.value.queues.includes(box.name) : lit.value.exchange === box.name);

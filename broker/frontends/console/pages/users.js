@@ -1,6 +1,6 @@
 // Users, virtual hosts and permissions.
 import { html } from "../lib.js";
-import { path, usePoll } from "../api.js";
+import { apiCall, path, usePoll } from "../api.js";
 import { count, short } from "../format.js";
 import { chosenVhost, go, to } from "../route.js";
 import { Table } from "../table.js";
@@ -17,17 +17,29 @@ const TAGS = [
   ["administrator", "administrator: may do everything"],
 ];
 
+/**
+ * @param {string} user
+ * @param {...string} tags
+ */
 const setTags = (user, ...tags) => ["set_user_tags", user, ...tags.filter(Boolean)];
 
-/** The highest console role among a user's tags. */
+/**
+ * The highest console role among a user's tags.
+ * @param {Api.UserRow} user
+ */
 const roleOf = ({ tags }) => TAGS.findLast(([tag]) => tags.includes(tag))?.[0] ?? "";
 
-/** The user's tags, with the console role replaced by `role`. Other tags, such as impersonator, stay. */
+/**
+ * The user's tags, with the console role replaced by `role`. Other tags, such as impersonator, stay.
+ * @param {Api.UserRow} user
+ * @param {string} role
+ */
 const withRole = (user, role) =>
   role === roleOf(user)
     ? user.tags
     : [role, ...user.tags.filter((tag) => !TAGS.some(([known]) => known === tag))].filter(Boolean);
 
+/** @type {Column<Api.UserRow & { vhosts: string[] }>[]} */
 const USERS = [
   {
     name: "name",
@@ -57,8 +69,8 @@ const USERS = [
 ];
 
 export function Users() {
-  const users = usePoll("users");
-  const permissions = usePoll("permissions");
+  const users = usePoll(path(["users"]));
+  const permissions = usePoll(path(["permissions"]));
   if (!users.value.data || !permissions.value.data) return html`<${Awaiting} state=${users} />`;
   const rows = users.value.data.map((user) => ({
     ...user,
@@ -79,12 +91,16 @@ export function Users() {
       request=${({ name, password, tags }) => {
         if (rows.some((user) => user.name === name))
           throw new Error(`The user ${name} exists already.`);
-        return ["PUT", path(["users", name]), { password, tags }];
+        return apiCall("PUT", path(["users", name]), { password, tags: tags ? [tags] : [] });
       }}
       ctl=${({ name, tags }) => [["add_user", name], setTags(name, tags)]}
     />`;
 }
 
+/**
+ * @param {string} user
+ * @returns {Column<Api.PermissionRow>[]}
+ */
 const permissions = (user) => [
   {
     name: "vhost",
@@ -108,7 +124,7 @@ const permissions = (user) => [
           title: `Take all permissions in ${vhost} from ${user}?`,
           button: "Clear",
           isDangerous: true,
-          request: ["DELETE", path(["permissions", vhost, user])],
+          request: apiCall("DELETE", path(["permissions", vhost, user])),
           ctl: ["-p", vhost, "clear_permissions", user],
           done: "The permissions were cleared.",
         });
@@ -117,17 +133,19 @@ const permissions = (user) => [
   },
 ];
 
+/** @param {Api.TopicPermissionRow} row */
 const clearTopicPermissions = ({ user, vhost, exchange }) =>
   ask({
     title: `Clear the topic permissions of ${user} on ${exchange}?`,
     text: `The user may then use any routing key on this exchange in ${vhost}.`,
     button: "Clear",
     isDangerous: true,
-    request: ["DELETE", path(["topic-permissions", vhost, user, exchange || "amq.default"])],
+    request: apiCall("DELETE", path(["topic-permissions", vhost, user, exchange || "amq.default"])),
     ctl: ["-p", vhost, "clear_topic_permissions", user, exchange],
     done: "The topic permissions were cleared.",
   });
 
+/** @type {Column<Api.TopicPermissionRow>[]} */
 const TOPIC_PERMISSIONS = [
   {
     name: "vhost",
@@ -151,6 +169,7 @@ const TOPIC_PERMISSIONS = [
   },
 ];
 
+/** @param {{ user: string }} props */
 function TopicPermissions({ user }) {
   const state = usePoll(path(["users", user, "topic-permissions"]));
   return html`<${Card} title="Topic permissions">
@@ -162,6 +181,7 @@ function TopicPermissions({ user }) {
   <//>`;
 }
 
+/** @param {{ user: string }} props */
 const SetTopicPermissions = ({ user }) => html`<${Form}
   title="Set topic permissions"
   button="Set the topic permissions"
@@ -173,10 +193,17 @@ const SetTopicPermissions = ({ user }) => html`<${Form}
     { name: "write", label: "Write (routing key pattern)" },
     { name: "read", label: "Read (routing key pattern)" },
   ]}
-  request=${({ vhost, ...rights }) => ["PUT", path(["topic-permissions", vhost, user]), rights]}
+  request=${({ vhost, ...rights }) => apiCall("PUT", path(["topic-permissions", vhost, user]), rights)}
   ctl=${({ vhost, exchange, write, read }) => ["-p", vhost, "set_topic_permissions", user, exchange, write, read]}
 />`;
 
+/**
+ * @param {"user-limits"} of
+ * @param {string} name
+ * @param {string[][]} kind
+ * @param {string[]} label
+ * @returns {Parameters<typeof Form<"limit" | "value", unknown>>[0]}
+ */
 const limit = (of, name, kind, label) => ({
   title: "Set a limit",
   button: "Set the limit",
@@ -186,10 +213,12 @@ const limit = (of, name, kind, label) => ({
     { name: "value", label: "Maximum (-1: no limit)", type: "number", isRequired: true },
   ],
   start: { limit: kind[0][0] },
-  request: ({ limit: which, value }) => ["PUT", path([of, name, which]), { value: Number(value) }],
+  request: ({ limit: which, value }) =>
+    apiCall("PUT", path([of, name, which]), { value: Number(value) }),
   ctl: ({ limit: which, value }) => [...label, JSON.stringify({ [which]: Number(value) })],
 });
 
+/** @param {{ name: string }} props */
 export function User({ name }) {
   const state = usePoll(path(["users", name]));
   const granted = usePoll(path(["users", name, "permissions"]));
@@ -205,7 +234,7 @@ export function User({ name }) {
       button: "Delete the user",
       isDangerous: true,
       typed: name,
-      request: ["DELETE", path(["users", name])],
+      request: apiCall("DELETE", path(["users", name])),
       ctl: ["delete_user", name],
       done: `${name} was deleted.`,
       afterwards: () => go(["admin", "users"]),
@@ -244,7 +273,7 @@ export function User({ name }) {
           { name: "write", label: "Write (pattern)" },
           { name: "read", label: "Read (pattern)" },
         ]}
-        request=${({ vhost, ...rights }) => ["PUT", path(["permissions", vhost, name]), rights]}
+        request=${({ vhost, ...rights }) => apiCall("PUT", path(["permissions", vhost, name]), rights)}
         ctl=${({ vhost, configure, write, read }) => ["-p", vhost, "set_permissions", name, configure, write, read]}
       />
       <${SetTopicPermissions} user=${name} />
@@ -258,7 +287,7 @@ export function User({ name }) {
           { name: "password", label: "New password", type: "password", hint: "unchanged" },
           { name: "tags", label: "Console role", options: TAGS },
         ]}
-        request=${({ password, tags }) => ["PUT", path(["users", name]), { ...(password ? { password } : samePassword), tags: withRole(user, tags) }]}
+        request=${({ password, tags }) => apiCall("PUT", path(["users", name]), { ...(password ? { password } : samePassword), tags: withRole(user, tags) })}
         ctl=${({ password, tags }) => [...(password ? [["change_password", name]] : []), setTags(name, ...withRole(user, tags))]}
       />
       <${Form} ...${limit(
@@ -276,6 +305,7 @@ export function User({ name }) {
   <//>`;
 }
 
+/** @type {Column<Api.VhostRow & { limits: [string, number][] }>[]} */
 const VHOSTS = [
   {
     name: "name",
@@ -324,7 +354,7 @@ const VHOSTS = [
           button: "Delete the virtual host",
           isDangerous: true,
           typed: name,
-          request: ["DELETE", path(["vhosts", name])],
+          request: apiCall("DELETE", path(["vhosts", name])),
           ctl: ["delete_vhost", name],
           done: `${name} was deleted.`,
           afterwards: () => name === chosenVhost.value && chooseVhost(""),
@@ -335,9 +365,10 @@ const VHOSTS = [
 ];
 
 export function Vhosts() {
-  const state = usePoll("vhosts");
-  const limits = usePoll("vhost-limits");
+  const state = usePoll(path(["vhosts"]));
+  const limits = usePoll(path(["vhost-limits"]));
   if (!state.value.data || !vhosts.value) return html`<${Awaiting} state=${state} />`;
+  /** @param {string} name */
   const of = (name) =>
     Object.entries((limits.value.data ?? []).find(({ vhost }) => vhost === name)?.value ?? {});
   const rows = state.value.data.map((vhost) => ({ ...vhost, limits: of(vhost.name) }));
@@ -361,7 +392,7 @@ export function Vhosts() {
             ],
           },
         ]}
-        request=${({ name, description, type }) => ["PUT", path(["vhosts", name]), { description, ...(type && { default_queue_type: type }) }]}
+        request=${({ name, description, type }) => apiCall("PUT", path(["vhosts", name]), { description, ...(type && { default_queue_type: type }) })}
         ctl=${({ name, description, type }) => ["add_vhost", name, ...(description ? ["--description", description] : []), ...(type ? ["--default-queue-type", type] : [])]}
       />
       <${Form}
@@ -381,7 +412,7 @@ export function Vhosts() {
           },
           { name: "value", label: "Maximum (-1: no limit)", type: "number", isRequired: true },
         ]}
-        request=${({ vhost, limit: which, value }) => ["PUT", path(["vhost-limits", vhost, which]), { value: Number(value) }]}
+        request=${({ vhost, limit: which, value }) => apiCall("PUT", path(["vhost-limits", vhost, which]), { value: Number(value) })}
         ctl=${({ vhost, limit: which, value }) => ["-p", vhost, "set_vhost_limits", JSON.stringify({ ...Object.fromEntries(of(vhost)), [which]: Number(value) })]}
       />
     </div>`;

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use warren_tests::cluster::Cluster;
-use warren_tests::http::{GUEST, ask};
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
+use warren_tests::http::{GUEST, ask, spawn_with_http};
 
 const CONF: &str = "management.cors.allow_origins.1 = https://board
     management.hsts.policy = max-age=9
@@ -166,5 +166,44 @@ fn restrictions_hold_or_stop_the_node() {
     assert!(
         !ask(&api, "OPTIONS /api/overview", "origin: https://other", "").contains("access-control")
     );
+    cluster.finish();
+}
+
+#[test]
+fn a_failed_health_check_names_no_queue_of_another_tenant() {
+    /// The user `shop` with the password `shop-secret`.
+    const SHOP: &str = "authorization: Basic c2hvcDpzaG9wLXNlY3JldA==";
+
+    let mut cluster = Cluster::prepare(&[]);
+    for node in 0..NODES {
+        spawn_with_http(&mut cluster, node);
+    }
+    for node in 0..NODES {
+        cluster.await_ready(node);
+    }
+    for command in [
+        &["add_user", "shop", "shop-secret"][..],
+        &["set_user_tags", "shop", "management"],
+        &["declare_queue", "payroll", "--user", "guest"],
+    ] {
+        cluster.ctl(0, command).expect("the command succeeds");
+    }
+    cluster.kill(2);
+
+    let check = |login| {
+        let request = "GET /api/health/checks/node-is-quorum-critical";
+        ask(&cluster.tls_address(0), request, login, "")
+    };
+    await_some("the check names the queue", PATIENCE, || {
+        let response = check(GUEST);
+        if response.contains("payroll") {
+            Ok(())
+        } else {
+            Err(response)
+        }
+    });
+    let response = check(SHOP);
+    assert!(response.contains(" 503 "), "{response}");
+    assert!(!response.contains("payroll"), "{response}");
     cluster.finish();
 }

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use warren_api::{Access, Caller, Effect, Failure, Handlers, Operation, Scope, pacing};
 use warren_directory::statistics::SampleRanges;
-use warren_machines::metadata::{Kind, Queue};
+use warren_machines::metadata::{Catalog, Kind, Queue};
 use warren_model::pattern::Pattern;
 
 use super::{HealthReport, check_metadata};
@@ -115,7 +115,7 @@ impl Operation for CheckQuorumCritical {
         Effect::Reads
     }
 
-    async fn run(self, broker: &Broker, _: &Caller) -> Result<HealthReport, Failure> {
+    async fn run(self, broker: &Broker, caller: &Caller) -> Result<HealthReport, Failure> {
         if broker.nodes().len() == 1 {
             return Ok(HealthReport {
                 reason: Some("single node cluster".to_owned()),
@@ -124,9 +124,8 @@ impl Operation for CheckQuorumCritical {
         }
 
         let critical = checks::critical_queues(broker).await;
-        let queues = critical.iter().map(|queue| UnhealthyQueue::of(queue));
         let reason = "There are queues that would lose their quorum if the node is shut down";
-        Ok(fail_if_any(queues.collect(), reason))
+        Ok(fail_if_any(broker, caller, &critical, reason))
     }
 }
 
@@ -178,7 +177,7 @@ impl Operation for CheckElectedLeaders {
     type Service = Broker;
 
     fn scope(&self) -> Scope<'_> {
-        // Like the other health checks, that of all virtual hosts is the same for every user.
+        // Like the other health checks, that of all virtual hosts fails for every user alike.
         self.vhost.as_deref().map_or(Scope::Cluster, Scope::Vhost)
     }
 
@@ -186,7 +185,7 @@ impl Operation for CheckElectedLeaders {
         Effect::Reads
     }
 
-    async fn run(self, broker: &Broker, _: &Caller) -> Result<HealthReport, Failure> {
+    async fn run(self, broker: &Broker, caller: &Caller) -> Result<HealthReport, Failure> {
         let catalog = broker.catalog();
         let mut queues: Vec<&Arc<Queue>> = catalog
             .all_queues()
@@ -195,6 +194,8 @@ impl Operation for CheckElectedLeaders {
         if let Some(pattern) = &self.pattern {
             let pattern = Pattern::new(pattern)
                 .map_err(|error| Failure::invalid(format!("not a pattern: {error}")))?;
+            // The result for a pattern would tell the names of other tenants' queues.
+            queues.retain(|queue| may_know(caller, queue, &catalog));
             let is_match = |queue: &&Arc<Queue>| pacing::try_match(&pattern, &queue.name);
             queues = pacing::matching("pattern", queues, is_match).await?;
         }
@@ -205,21 +206,36 @@ impl Operation for CheckElectedLeaders {
         for queue in queues {
             let state = QueueStatus::new(queue, &replicas, reported.get(&queue.group));
             if state.leader.is_none() {
-                leaderless.push(UnhealthyQueue::of(queue));
+                leaderless.push(Arc::clone(queue));
             }
         }
 
         let reason = "There are quorum queues without an elected leader";
-        Ok(fail_if_any(leaderless, reason))
+        Ok(fail_if_any(broker, caller, &leaderless, reason))
     }
 }
 
-fn fail_if_any(queues: Vec<UnhealthyQueue>, reason: &str) -> HealthReport {
-    if queues.is_empty() {
+fn may_know(caller: &Caller, queue: &Queue, catalog: &Catalog) -> bool {
+    caller.is_monitor() || caller.may_see_vhost(&queue.vhost, catalog)
+}
+
+/// A report that fails if there is an `unhealthy` queue. It names only those that the caller may
+/// know of.
+fn fail_if_any(
+    broker: &Broker,
+    caller: &Caller,
+    unhealthy: &[Arc<Queue>],
+    reason: &str,
+) -> HealthReport {
+    if unhealthy.is_empty() {
         return HealthReport::ok();
     }
+    let catalog = broker.catalog();
+    let known = unhealthy
+        .iter()
+        .filter(|queue| may_know(caller, queue, &catalog));
     HealthReport {
-        queues: Some(queues),
+        queues: Some(known.map(|queue| UnhealthyQueue::of(queue)).collect()),
         ..HealthReport::failed(reason)
     }
 }

@@ -140,7 +140,8 @@ impl Operation for ListEvents {
         let (observations, records) =
             tokio::join!(self.observations(broker), self.records(broker, caller));
 
-        let mut events = Vec::from_iter(observations.into_iter().map(Event::Observed));
+        let mut events =
+            Vec::from_iter(observations.into_iter().map(Box::new).map(Event::Observed));
         events.extend(records.into_iter().map(Event::Recorded));
         events.sort_by_key(Event::at_ms);
         if let Some(count) = self.count {
@@ -218,7 +219,7 @@ pub struct Events {
 }
 
 enum Event {
-    Observed(EventRow),
+    Observed(Box<EventRow>),
     Recorded(Arc<AuditRecord>),
 }
 
@@ -254,7 +255,7 @@ impl RowSource for Events {
 
     fn row(&self, index: usize, _: &Columns) -> EventRow {
         match &self.events[index] {
-            Event::Observed(row) => row.clone(),
+            Event::Observed(row) => EventRow::clone(row),
             Event::Recorded(record) => EventRow {
                 at: record.at_ms,
                 kind: AUDIT_KIND.to_owned(),

@@ -260,7 +260,9 @@ impl<'a> Mover<'a> {
                     Err(refusal) => return outcome.and(Err(refusal)),
                 },
             };
-            outcome = outcome.and(self.on_confirm(confirm));
+            // Later confirms are handled after a failure too. The first failure is reported.
+            let handled = self.on_confirm(confirm);
+            outcome = outcome.and(handled);
         }
     }
 
@@ -273,7 +275,8 @@ impl<'a> Mover<'a> {
 
                 let mut outcome = Ok(());
                 for original in originals {
-                    outcome = outcome.and(self.ack_original(original));
+                    let acknowledged = self.ack_original(original);
+                    outcome = outcome.and(acknowledged);
                 }
                 outcome
             }

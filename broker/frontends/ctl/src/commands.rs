@@ -3,6 +3,7 @@
 
 use super::command::Command;
 
+mod actions;
 mod diagnostics;
 mod general;
 mod messages;
@@ -23,12 +24,7 @@ pub(super) fn all() -> Vec<Command> {
         diagnostics::queries,
         super::plugins::commands,
         messages::commands,
-        #[cfg(feature = "mqtt")]
-        mqtt::commands,
-        #[cfg(feature = "stomp")]
-        stomp::commands,
-        #[cfg(feature = "stream")]
-        stream::commands,
+        of_protocols,
         super::migration::commands,
         nodes::membership,
         nodes::one_node,
@@ -38,9 +34,22 @@ pub(super) fn all() -> Vec<Command> {
     groups.iter().flat_map(|group| group()).collect()
 }
 
+/// The commands that the protocols of this build add.
+pub(super) fn of_protocols() -> Vec<Command> {
+    let groups: &[fn() -> Vec<Command>] = &[
+        #[cfg(feature = "mqtt")]
+        mqtt::commands,
+        #[cfg(feature = "stomp")]
+        stomp::commands,
+        #[cfg(feature = "stream")]
+        stream::commands,
+    ];
+    groups.iter().flat_map(|group| group()).collect()
+}
+
 pub(super) fn named(name: &str) -> Command {
     all()
         .into_iter()
-        .find(|command| command.plan.name == name)
+        .find(|command| command.name() == name)
         .expect("the name is that of a command")
 }

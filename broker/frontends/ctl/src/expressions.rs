@@ -3,118 +3,197 @@
 //!
 //! Nothing is evaluated: an expression is one of these, or it is refused.
 
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::Value;
-use warren_api::Request;
+use warren_api::Failure;
+use warren_api::call::Call;
 use warren_model::{RABBITMQ_VERSION, erlang};
-use warren_operations::node::deprecated::PermittedFeatures;
+use warren_operations::accounts::explain_login::ExplainLogin;
+use warren_operations::node::environment::{NodeEnvironment, ShowEnvironment};
+use warren_operations::node::settings::ForceAlarm;
+use warren_operations::node::status::{ClusterStatus, NodeStatus, ShowClusterStatus, ShowStatus};
 
-use super::format::{items, term, text, texts, word};
+use crate::format::{term, word};
+use crate::plan::Plan;
+use crate::task::{Printed, Shown};
+use crate::{Exit, Invocation, checks, terms};
 
 mod changes;
-pub(super) mod password;
+mod password;
 
-/// Whether `code` is that of the script in docker-library/healthcheck, which fails unless the node
-/// runs without alarms.
-pub(super) fn is_health_check(code: &str) -> bool {
-    code.split_whitespace().collect::<String>()
-        == "{true,rabbit_app_booted_and_running}={rabbit:is_booted(node()),rabbit_app_booted_and_running},\
-            {[],no_alarms}={rabbit:alarms(),no_alarms},\
-            []/=rabbit_networking:active_listeners(),rabbitmq_node_is_healthy."
-}
+pub(crate) const NO_ERLANG: &str = "Warren cannot evaluate Erlang code. Use 'status' for the \
+    node's name, version and alarms, 'check_running' or 'await_startup' to see if it is up, \
+    'environment' for its settings, and 'import_definitions' or 'delete_queue' for queues";
 
-/// The value of an expression in Erlang syntax, from a verb's row; `None` if that row does not
-/// provide it.
-type Reader = fn(&str, &Value) -> Option<String>;
+/// The script of docker-library/healthcheck, without its spaces and its full stop.
+const HEALTH_CHECK: &str = "{true,rabbit_app_booted_and_running}=\
+    {rabbit:is_booted(node()),rabbit_app_booted_and_running},\
+    {[],no_alarms}={rabbit:alarms(),no_alarms},\
+    []/=rabbit_networking:active_listeners(),rabbitmq_node_is_healthy";
 
-const READERS: [(&str, Reader); 3] = [
-    ("environment", of_environment),
-    ("status", of_node),
-    ("cluster_status", of_cluster),
+/// How changes to RabbitMQ's statistics settings begin. They succeed without effect, because Warren
+/// always gathers statistics.
+const STATISTICS_CHANGES: [&str; 3] = [
+    "application:set_env(rabbitmq_management,",
+    "application:set_env(rabbitmq_prometheus,",
+    "application:set_env(rabbit,collect_statistics",
 ];
 
-/// The code without its spaces and its full stop.
-fn compact(code: &str) -> Option<String> {
-    Some(
-        code.trim_end()
-            .strip_suffix('.')?
-            .split_whitespace()
-            .collect(),
-    )
+/// The arguments of `eval`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct Eval {
+    code: Vec<String>,
 }
 
-/// Recognises the code, and returns the request that provides its value. `None` if it is not
-/// supported.
-pub(super) fn request(written: &str) -> Option<Request> {
-    let code = compact(written)?;
-    if let Some((verb, _)) = READERS
-        .iter()
-        .find(|(_, read)| read(&code, &Value::Null).is_some())
-    {
-        return Some(Request::new(verb));
+impl Eval {
+    fn expression(&self) -> Result<Expression, Exit> {
+        Expression::recognize(&self.code.concat()).ok_or_else(|| Exit::usage(NO_ERLANG))
     }
-    // Changes to RabbitMQ's statistics settings succeed without effect: Warren always gathers
-    // statistics.
-    let of_statistics = [
-        "rabbitmq_management,",
-        "rabbitmq_prometheus,",
-        "rabbit,collect_statistics",
-    ];
-    if of_statistics
-        .iter()
-        .any(|name| code.starts_with(&format!("application:set_env({name}")))
-    {
-        return Some(Request::new("status"));
+
+    pub(crate) fn prepare(&mut self, plan: &mut Plan) -> Result<(), Exit> {
+        plan.is_health_check = matches!(self.expression()?, Expression::HealthCheck);
+        Ok(())
     }
-    // Tests of clients raise alarms in this way.
-    for (resource, is_disk) in [("disk", true), ("memory", false)] {
-        let alarm = format!("{{resource_limit,{resource},node()}}");
-        let on = code == format!("rabbit_alarm:set_alarm({{{alarm},[]}})");
-        if on || code == format!("rabbit_alarm:clear_alarm({alarm})") {
-            return Some(
-                Request::new("force_alarm")
-                    .with("is_disk", is_disk)
-                    .with("on", on),
-            );
+
+    pub(crate) fn call(&self) -> Result<Call, Exit> {
+        Ok(match self.expression()? {
+            Expression::HealthCheck | Expression::OfNode(_) => Call::of(&ShowStatus {}),
+            Expression::OfCluster(_) => Call::of(&ShowClusterStatus {}),
+            Expression::Setting(_) | Expression::IsPermitted(_) => Call::of(&ShowEnvironment {}),
+            Expression::Login(login) => Call::of(&*login),
+            Expression::Change(call) => call,
+        })
+    }
+
+    pub(crate) fn banner(&self, tool: &Invocation) -> String {
+        if tool.plan.is_health_check {
+            format!(
+                "Asking node {} to report any local resource alarms ...",
+                tool.called
+            )
+        } else {
+            String::new()
         }
     }
-    changes::request(&erlang::parse(written).ok()?)
-}
 
-/// The value of supported code. `row` is the node's answer. The value of a change is `ok`.
-pub(super) fn evaluate(code: &str, row: &Value) -> String {
-    READERS
-        .iter()
-        .find_map(|(_, read)| read(&compact(code)?, row))
-        .unwrap_or_else(|| "ok".to_owned())
-}
-
-fn of_environment(code: &str, row: &Value) -> Option<String> {
-    let code = code.strip_suffix(')')?;
-    if let Some(feature) = code.strip_prefix("rabbit_deprecated_features:is_permitted(") {
-        let permitted = row["rabbit"]["permit_deprecated_features"].clone();
-        let permitted: PermittedFeatures = serde_json::from_value(permitted).unwrap_or_default();
-        return Some(permitted.permits(feature).to_string());
+    pub(crate) fn output(&self, shown: &Shown<'_>) -> Printed {
+        let value = match self.expression()? {
+            Expression::HealthCheck => {
+                let status = shown.read()?;
+                checks::need_started(&status)?;
+                return checks::no_local_alarms(&status).print(shown.style);
+            }
+            Expression::OfNode(code) => of_node(&code, &shown.read()?).unwrap_or_default(),
+            Expression::OfCluster(code) => of_cluster(&code, &shown.read()?).unwrap_or_default(),
+            Expression::Setting(name) => setting(&name, shown)?,
+            Expression::IsPermitted(feature) => {
+                let environment: NodeEnvironment = shown.read()?;
+                let features = environment.rabbit.permit_deprecated_features;
+                features.permits(&feature).to_string()
+            }
+            Expression::Login(login) => password::value(&login.user, &shown.read()?)?,
+            Expression::Change(_) => "ok".to_owned(),
+        };
+        Ok(value + "\n")
     }
-    let name = code.strip_prefix("application:get_env(rabbit,")?;
-    let found = row["rabbit"]
-        .get(name)
-        .map(|value| format!("{{ok,{}}}", super::terms::setting(name, value)));
-    found.or_else(|| Some("undefined".to_owned()))
 }
 
-fn of_node(code: &str, row: &Value) -> Option<String> {
-    let number = |pointer| {
-        row.pointer(pointer)
-            .and_then(Value::as_u64)
-            .unwrap_or(0)
-            .to_string()
-    };
-    let quoted = |value| format!("{:?}", text(value));
-    let applications = texts(&row["active_plugins"])
-        .into_iter()
-        .chain(["rabbit".to_owned()]);
+/// Code that is supported.
+enum Expression {
+    /// It fails unless the node runs without alarms.
+    HealthCheck,
+    /// Code that [`of_node`] knows.
+    OfNode(String),
+    /// Code that [`of_cluster`] knows.
+    OfCluster(String),
+    /// It asks for the setting with this name.
+    Setting(String),
+    /// It asks whether the deprecated feature with this name is permitted.
+    IsPermitted(String),
+    /// It asks whether a password is right.
+    Login(Box<ExplainLogin>),
+    /// It changes something, and has the value `ok`.
+    Change(Call),
+}
+
+impl Expression {
+    fn recognize(written: &str) -> Option<Self> {
+        let code: String = written
+            .trim_end()
+            .strip_suffix('.')?
+            .split_whitespace()
+            .collect();
+        if code == HEALTH_CHECK {
+            return Some(Self::HealthCheck);
+        }
+        if let Some(feature) = last_argument(&code, "rabbit_deprecated_features:is_permitted(") {
+            return Some(Self::IsPermitted(feature.to_owned()));
+        }
+        if let Some(name) = last_argument(&code, "application:get_env(rabbit,") {
+            return Some(Self::Setting(name.to_owned()));
+        }
+        if of_node(&code, &NodeStatus::default()).is_some() {
+            return Some(Self::OfNode(code));
+        }
+        if of_cluster(&code, &ClusterStatus::default()).is_some() {
+            return Some(Self::OfCluster(code));
+        }
+        if STATISTICS_CHANGES
+            .iter()
+            .any(|start| code.starts_with(start))
+        {
+            return Some(Self::Change(Call::of(&ShowStatus {})));
+        }
+        if let Some(alarm) = forced_alarm(&code) {
+            return Some(Self::Change(Call::of(&alarm)));
+        }
+        if let Some(login) = password::login(written) {
+            return Some(Self::Login(Box::new(login)));
+        }
+        changes::request(&erlang::parse(written).ok()?).map(Self::Change)
+    }
+}
+
+/// What stands between `start` and the closing parenthesis of a call.
+fn last_argument<'a>(code: &'a str, start: &str) -> Option<&'a str> {
+    code.strip_prefix(start)?.strip_suffix(')')
+}
+
+/// Tests of clients raise and clear alarms in this way.
+fn forced_alarm(code: &str) -> Option<ForceAlarm> {
+    for (resource, is_disk) in [("disk", true), ("memory", false)] {
+        let alarm = format!("{{resource_limit,{resource},node()}}");
+        if code == format!("rabbit_alarm:set_alarm({{{alarm},[]}})") {
+            return Some(ForceAlarm { is_disk, on: true });
+        }
+        if code == format!("rabbit_alarm:clear_alarm({alarm})") {
+            return Some(ForceAlarm { is_disk, on: false });
+        }
+    }
+    None
+}
+
+/// A node's environment, in which an operator looks up a setting by its name.
+#[derive(Deserialize)]
+struct SettingsByName {
+    #[serde(default)]
+    rabbit: serde_json::Map<String, Value>,
+}
+
+fn setting(name: &str, shown: &Shown<'_>) -> Result<String, Failure> {
+    let row = shown.rows.first().map_or("{}", String::as_str);
+    let settings: SettingsByName = warren_api::call::read_row(row)?;
+    Ok(match settings.rabbit.get(name) {
+        Some(value) => format!("{{ok,{}}}", terms::setting(name, value)),
+        None => "undefined".to_owned(),
+    })
+}
+
+/// The value of code about one node, or `None` for other code. The code has no spaces.
+fn of_node(code: &str, status: &NodeStatus) -> Option<String> {
     Some(match code {
-        "node()" | "erlang:node()" => atom(&row["node"]),
+        "node()" | "erlang:node()" => atom(&status.node),
         // No-ops: these maintain RabbitMQ's caches, statistics and processes, which Warren does not
         // have.
         "ok"
@@ -136,85 +215,102 @@ fn of_node(code: &str, row: &Value) -> Option<String> {
         "application:get_key(rabbit,vsn)" => format!("{{ok,{RABBITMQ_VERSION:?}}}"),
         "rabbit:is_running()"
         | "rabbit:is_running(node())"
-        | "rabbit_nodes:is_running(node(),rabbit)" => (row["is_running"] == true).to_string(),
-        "rabbit_nodes:reached_target_cluster_size()" => (row["missing_nodes"] == 0).to_string(),
-        "rabbit_alarm:get_alarms()" => list(items(&row["alarms"]).map(term)),
-        "rabbit_disk_monitor:get_disk_free()" => number("/disk_free"),
-        "rabbit_disk_monitor:get_disk_free_limit()" => number("/disk_free_limit"),
-        "vm_memory_monitor:get_memory_limit()" => number("/vm_memory_high_watermark_limit"),
-        "vm_memory_monitor:get_process_memory()" | "erlang:memory(total)" => number("/memory_used"),
-        "list_to_integer(os:getpid())" => number("/pid"),
-        "erlang:system_info(process_count)" => number("/processes/used"),
-        "erlang:system_info(process_limit)" => number("/processes/limit"),
-        "length(rabbit_amqqueue:list())" => number("/totals/queue_count"),
+        | "rabbit_nodes:is_running(node(),rabbit)" => status.is_running.to_string(),
+        "rabbit_nodes:reached_target_cluster_size()" => {
+            // A stopped node does not say how many nodes are missing.
+            let is_stopped = !status.is_running && !status.is_booting;
+            (!is_stopped && status.missing_nodes == 0).to_string()
+        }
+        "rabbit_alarm:get_alarms()" => list(status.alarms.iter().map(|alarm| binary(alarm))),
+        "rabbit_disk_monitor:get_disk_free()" => status.disk_free.to_string(),
+        "rabbit_disk_monitor:get_disk_free_limit()" => status.disk_free_limit.to_string(),
+        "vm_memory_monitor:get_memory_limit()" => status.vm_memory_high_watermark_limit.to_string(),
+        "vm_memory_monitor:get_process_memory()" | "erlang:memory(total)" => {
+            status.memory_used.to_string()
+        }
+        "list_to_integer(os:getpid())" => status.pid.to_string(),
+        "erlang:system_info(process_count)" => status.processes.used.to_string(),
+        "erlang:system_info(process_limit)" => status.processes.limit.to_string(),
+        "length(rabbit_amqqueue:list())" => status.totals.queue_count.to_string(),
         "length(rabbit_vhost:list_names())" | "length(rabbit_vhost:list())" => {
-            number("/totals/virtual_host_count")
+            status.totals.virtual_host_count.to_string()
         }
-        "os:getpid()" => quoted(&row["pid"]),
+        "os:getpid()" => format!("\"{}\"", status.pid),
         "rabbit_mnesia:dir()" | "rabbit:data_dir()" | "mnesia:system_info(directory)" => {
-            quoted(&row["data_directory"])
+            format!("{:?}", status.data_directory)
         }
-        "rabbit:log_locations()" => list(items(&row["log_files"]).map(quoted)),
-        "rabbit_plugins:active()" => list(items(&row["active_plugins"]).map(atom)),
+        "rabbit:log_locations()" => list(status.log_files.iter().map(|file| format!("{file:?}"))),
+        "rabbit_plugins:active()" => atoms(&status.active_plugins),
         "application:which_applications()" => {
+            let applications = status
+                .active_plugins
+                .iter()
+                .map(String::as_str)
+                .chain(["rabbit"]);
             list(applications.map(|name| format!("{{{name},{name:?},{RABBITMQ_VERSION:?}}}")))
         }
         "lists:keymember(rabbit,1,application:which_applications())" => {
-            (row["is_running"] == true).to_string()
+            status.is_running.to_string()
         }
-        "erlang:memory()" => format!("[{{total,{}}}]", number("/memory_used")),
+        "erlang:memory()" => format!("[{{total,{}}}]", status.memory_used),
         _ => return None,
     })
 }
 
-fn of_cluster(code: &str, row: &Value) -> Option<String> {
-    let nodes = |key: &str| list(items(&row[key]).map(atom));
+/// The value of code about the cluster, or `None` for other code. The code has no spaces.
+fn of_cluster(code: &str, status: &ClusterStatus) -> Option<String> {
     Some(match code {
-        "rabbit_nodes:cluster_name()" => term(&row["cluster_name"]),
+        "rabbit_nodes:cluster_name()" => binary(&status.cluster_name),
         "rabbit_nodes:all_running()"
         | "rabbit_nodes:list_running()"
         | "rabbit_mnesia:cluster_nodes(running)"
-        | "rabbit_node_monitor:alive_rabbit_nodes()" => nodes("running_nodes"),
+        | "rabbit_node_monitor:alive_rabbit_nodes()" => atoms(&status.running_nodes),
         "rabbit_nodes:all()"
         | "rabbit_nodes:list_members()"
-        | "rabbit_mnesia:cluster_nodes(all)" => nodes("disk_nodes"),
+        | "rabbit_mnesia:cluster_nodes(all)" => atoms(&status.disk_nodes),
         "length(rabbit_nodes:all_running())"
         | "length(rabbit_nodes:list_running())"
-        | "length(rabbit_mnesia:cluster_nodes(running))" => count(row, "running_nodes").to_string(),
+        | "length(rabbit_mnesia:cluster_nodes(running))" => status.running_nodes.len().to_string(),
         "length(rabbit_nodes:all())"
         | "length(rabbit_nodes:list_members())"
-        | "length(rabbit_mnesia:cluster_nodes(all))" => count(row, "disk_nodes").to_string(),
-        "nodes()" | "erlang:nodes()" => list(
-            items(&row["running_nodes"])
-                .filter(|name| **name != row["node"])
-                .map(atom),
-        ),
+        | "length(rabbit_mnesia:cluster_nodes(all))" => status.disk_nodes.len().to_string(),
+        "nodes()" | "erlang:nodes()" => {
+            let others = status
+                .running_nodes
+                .iter()
+                .filter(|name| **name != status.node);
+            list(others.map(|name| atom(name)))
+        }
         "rabbit_node_monitor:partitions()" => "[]".to_owned(),
         "rabbit_mnesia:status()" | "rabbit_db_cluster:cli_cluster_status()" => {
             format!(
                 "[{{nodes,[{{disc,{}}}]}},\n {{running_nodes,{}}}]",
-                nodes("disk_nodes"),
-                nodes("running_nodes")
+                atoms(&status.disk_nodes),
+                atoms(&status.running_nodes)
             )
         }
         "rabbit_mnesia:is_clustered()" | "rabbit_db_cluster:is_clustered()" => {
-            (count(row, "disk_nodes") > 1).to_string()
+            (status.disk_nodes.len() > 1).to_string()
         }
         _ => return None,
     })
-}
-
-fn count(row: &Value, key: &str) -> usize {
-    items(&row[key]).count()
 }
 
 fn list(items: impl Iterator<Item = String>) -> String {
     format!("[{}]", items.collect::<Vec<_>>().join(","))
 }
 
-/// The atom as Erlang writes it.
-fn atom(name: &Value) -> String {
-    word(&text(name)).unwrap_or_else(|| format!("'{}'", text(name).escape_default()))
+/// A list of atoms as Erlang writes it.
+pub(crate) fn atoms(names: &[String]) -> String {
+    list(names.iter().map(|name| atom(name)))
+}
+
+fn atom(name: &str) -> String {
+    word(name).unwrap_or_else(|| format!("'{}'", name.escape_default()))
+}
+
+fn binary(text: &str) -> String {
+    term(&text.into())
 }
 
 #[cfg(test)]
@@ -222,6 +318,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::Next;
 
     #[test]
     fn scripts_get_the_values_that_they_know_from_rabbitmq() {
@@ -297,11 +394,15 @@ mod tests {
                 "undefined",
             ),
         ] {
-            request(code).expect(code);
-            assert_eq!(evaluate(code, row), expected, "{code}");
+            let invocation = crate::tests::parse(&["eval", code], &[]).expect(code);
+            assert_eq!(
+                invocation.judge(Ok(vec![row.to_string()])),
+                Next::Exit(Exit::success(format!("{expected}\n"))),
+                "{code}"
+            );
         }
         for code in ["node()", "rabbit_amqqueue:list().", "os:cmd(\"ls\").", ""] {
-            assert_eq!(request(code), None, "{code}");
+            assert!(Expression::recognize(code).is_none(), "{code}");
         }
     }
 }

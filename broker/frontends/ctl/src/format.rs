@@ -1,9 +1,12 @@
 //! Rows as text: a table with tabs, a table with a frame, JSON, or CSV.
 
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::{Map, Value};
 use warren_api::time::utc;
 
-use super::line::{Common, Formatter};
+use crate::command::owned;
+use crate::line::{Common, Formatter};
+use crate::summary::{Summary, Verdict};
 
 /// The columns with milliseconds since 1970 that tables show as dates. RabbitMQ's own stay numbers,
 /// for scripts.
@@ -24,11 +27,17 @@ pub(super) struct Columns {
 }
 
 impl Columns {
-    /// `names` are separated by spaces.
-    pub(super) fn of(names: &str, framed: bool) -> Self {
+    pub(super) fn plain(names: &[&str]) -> Self {
         Self {
-            names: names.split_whitespace().map(str::to_owned).collect(),
-            framed,
+            names: owned(names),
+            framed: false,
+        }
+    }
+
+    pub(super) fn framed(names: &[&str]) -> Self {
+        Self {
+            names: owned(names),
+            framed: true,
         }
     }
 }
@@ -59,16 +68,12 @@ impl Style {
     }
 
     pub(super) fn rows(self, columns: &Columns, rows: &[Value]) -> String {
-        let all = || {
-            entries(rows.first().unwrap_or(&Value::Null))
-                .map(|(name, _)| name.clone())
-                .collect()
-        };
-        let names = if columns.names.is_empty() {
-            all()
-        } else {
-            columns.names.clone()
-        };
+        let mut names = columns.names.clone();
+        if names.is_empty()
+            && let Some(first) = rows.first()
+        {
+            names = entries(first).map(|(name, _)| name.clone()).collect();
+        }
         let usual = if columns.framed {
             Formatter::PrettyTable
         } else {
@@ -76,33 +81,10 @@ impl Style {
         };
         let formatter = self.formatter.unwrap_or(usual);
         if formatter == Formatter::Json {
-            let objects: Vec<String> = rows
-                .iter()
-                .map(|row| {
-                    let field = |name: &String| {
-                        (name.clone(), row.get(name).cloned().unwrap_or(Value::Null))
-                    };
-                    Value::Object(names.iter().map(field).collect::<Map<_, _>>()).to_string()
-                })
-                .collect();
-            let end = if objects.is_empty() { "" } else { "\n" };
-            return format!("[\n{}{end}]\n", objects.join("\n,"));
+            return json_rows(&names, rows);
         }
         if formatter == Formatter::Erlang {
-            let field = |row: &Value, name: &String| {
-                format!("{{{name},{}}}", term(row.get(name).unwrap_or(&Value::Null)))
-            };
-            let fields = |row: &Value| {
-                names
-                    .iter()
-                    .map(|name| field(row, name))
-                    .collect::<Vec<_>>()
-            };
-            let rows: Vec<String> = rows
-                .iter()
-                .map(|row| format!("[{}]", fields(row).join(",")))
-                .collect();
-            return format!("[{}]\n", rows.join(",\n "));
+            return erlang_rows(&names, rows);
         }
 
         let shown = |name: &String, value: &Value| match value.as_u64() {
@@ -140,15 +122,12 @@ impl Style {
         }
     }
 
-    /// Formats a single object as text with the function `words`, unless JSON or Erlang output is
-    /// requested.
-    pub(super) fn report(self, row: &Value, words: impl Fn(&Value, bool) -> String) -> String {
+    /// Prints a single object as `text`, unless JSON or Erlang output is requested.
+    pub(super) fn report(self, json: &Value, text: String) -> String {
         match self.formatter {
-            Some(Formatter::Json) => format!("{row}\n"),
-            Some(Formatter::Erlang) => format!("{}\n", term(row)),
-            Some(Formatter::Table | Formatter::PrettyTable | Formatter::Csv) | None => {
-                words(row, self.banner)
-            }
+            Some(Formatter::Json) => format!("{json}\n"),
+            Some(Formatter::Erlang) => format!("{}\n", term(json)),
+            Some(Formatter::Table | Formatter::PrettyTable | Formatter::Csv) | None => text,
         }
     }
 
@@ -165,45 +144,55 @@ impl Style {
 
     /// The output of a command without a result; `message` is a hint for interactive use.
     pub(super) fn done(self, node: &str, message: &str) -> String {
-        match self.formatter {
-            Some(Formatter::Json) if message.is_empty() => {
-                format!(
-                    "{}\n",
-                    json!({"status": "ok", "result": "ok", "node": node})
-                )
+        if self.is_json() {
+            let mut summary = Summary {
+                status: Some(Verdict::Ok),
+                ..Summary::ok_on(node)
+            };
+            if !message.is_empty() {
+                summary.message = Some(message.to_owned());
             }
-            Some(Formatter::Json) => {
-                format!(
-                    "{}\n",
-                    json!({"status": "ok", "result": "ok", "node": node, "message": message})
-                )
-            }
-            Some(
-                Formatter::Table | Formatter::PrettyTable | Formatter::Csv | Formatter::Erlang,
-            )
-            | None => {
-                if message.is_empty() || self.quiet {
-                    String::new()
-                } else {
-                    format!("{message}\n")
-                }
-            }
+            format!("{}\n", summary.to_json())
+        } else if message.is_empty() || self.quiet {
+            String::new()
+        } else {
+            format!("{message}\n")
         }
     }
 }
 
-/// Replaces each `{key}` of the template with the [`text`] of that field.
-pub(super) fn fill<'a>(template: &str, field: impl Fn(&str) -> Option<&'a Value>) -> String {
-    let filled = |part: &str| match part.split_once('}') {
-        Some((key, rest)) => field(key).map(text).unwrap_or_default() + rest,
-        None => part.to_owned(),
-    };
-    template.split('{').map(filled).collect()
+fn json_rows(names: &[String], rows: &[Value]) -> String {
+    let mut objects = Vec::new();
+    for row in rows {
+        let fields: Map<String, Value> = names
+            .iter()
+            .map(|name| (name.clone(), row[name].clone()))
+            .collect();
+        objects.push(Value::Object(fields).to_string());
+    }
+    let end = if objects.is_empty() { "" } else { "\n" };
+    format!("[\n{}{end}]\n", objects.join("\n,"))
 }
 
-/// Fills a template from a row. `{a.b}` is the field `b` of the field `a`.
-pub(super) fn line(template: &str, row: &Value) -> String {
-    fill(template, |path| path.split('.').try_fold(row, Value::get))
+fn erlang_rows(names: &[String], rows: &[Value]) -> String {
+    let mut lists = Vec::new();
+    for row in rows {
+        let fields: Vec<String> = names
+            .iter()
+            .map(|name| format!("{{{name},{}}}", term(&row[name])))
+            .collect();
+        lists.push(format!("[{}]", fields.join(",")));
+    }
+    format!("[{}]\n", lists.join(",\n "))
+}
+
+pub(super) fn to_json(value: &impl Serialize) -> Value {
+    serde_json::to_value(value).expect("the keys of all maps are strings")
+}
+
+/// The name that a variant of an enum has in JSON.
+pub(super) fn variant_name(variant: &impl Serialize) -> String {
+    text(&to_json(variant))
 }
 
 /// A value within a sentence: without quotes, and a list with commas.
@@ -211,17 +200,9 @@ pub(super) fn text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
-        Value::Array(_) => texts(value).join(", "),
+        Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(", "),
         other => other.to_string(),
     }
-}
-
-pub(super) fn texts(list: &Value) -> Vec<String> {
-    items(list).map(text).collect()
-}
-
-pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 pub(super) fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
@@ -380,17 +361,13 @@ pub(super) fn plain_lines(text: &str) -> String {
 /// Escapes control characters, so that a name with a newline, a tab or a terminal escape sequence
 /// cannot break a row.
 pub(super) fn plain(text: &str) -> String {
-    if text.contains(char::is_control) {
-        text.chars()
-            .flat_map(|c| {
-                if c.is_control() {
-                    c.escape_default().collect::<Vec<_>>()
-                } else {
-                    vec![c]
-                }
-            })
-            .collect()
-    } else {
-        text.to_owned()
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control() {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
     }
+    escaped
 }

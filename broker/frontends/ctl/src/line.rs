@@ -3,17 +3,19 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{ArgAction, Args, CommandFactory as _, FromArgMatches as _, Parser, ValueEnum};
+use clap::{
+    ArgAction, ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, ValueEnum,
+};
 
 use warren_api::Cause;
 
 use super::command::Command;
-use super::plan::Plan;
 use super::{Exit, commands, help};
 
 /// The definition of the command line.
 pub fn command() -> clap::Command {
-    let line = Common::command().subcommands(commands::all().iter().map(Command::syntax));
+    let commands = commands::all().into_iter();
+    let line = Common::command().subcommands(commands.map(|command| command.definition.line));
     let overview = help::overview(&line);
     line.subcommand_required(true)
         .arg_required_else_help(true)
@@ -24,8 +26,9 @@ pub fn command() -> clap::Command {
 }
 
 /// Parses the command line. `args` starts with the program's name. A command's options may precede
-/// its name, as in `rabbitmq-plugins --offline enable rabbitmq_mqtt`.
-pub(super) fn read(mut args: Vec<OsString>) -> Result<(Common, Plan), Exit> {
+/// its name, as in `rabbitmq-plugins --offline enable rabbitmq_mqtt`. Returns the common
+/// options, the command, and its arguments.
+pub(super) fn read(mut args: Vec<OsString>) -> Result<(Common, Command, ArgMatches), Exit> {
     let line = command();
     if let [_, .., help, topic] = args.as_slice()
         && help == "help"
@@ -45,8 +48,7 @@ pub(super) fn read(mut args: Vec<OsString>) -> Result<(Common, Plan), Exit> {
         .map_err(|error| ended(error, is_own))?;
     let common = Common::from_arg_matches(&matches).map_err(|error| ended(error, is_own))?;
     let (name, given) = matches.subcommand().expect("the parser requires a command");
-    let plan = commands::named(name).read(given, &common);
-    Ok((common, plan))
+    Ok((common, commands::named(name), given.clone()))
 }
 
 /// The end of a command line that names nothing to do. `is_own`: the program has not the name of
@@ -66,40 +68,55 @@ fn ended(mut error: clap::Error, is_own: bool) -> Exit {
 
 /// The index of the command's name in `args`; `None` if it is missing or unknown.
 fn command_at(line: &clap::Command, args: &[OsString]) -> Option<usize> {
-    // Whether the word is a global option that takes the next word as its value. `None` for a
-    // command's own option, which may or may not take a value.
-    let takes_value = |word: &str| {
-        let is_it = |arg: &&clap::Arg| {
-            let long = arg
-                .get_long()
-                .is_some_and(|long| word.strip_prefix("--") == Some(long));
-            long || arg
-                .get_short()
-                .is_some_and(|short| word == format!("-{short}"))
-        };
-        let known = line.get_arguments().find(is_it);
-        known.map(|arg| arg.get_action().takes_values())
-    };
-    let mut before = Some(false);
+    let mut next = NextWord::Command;
     for (at, word) in args.iter().enumerate().skip(1) {
         let word = word.to_str()?;
         if word.starts_with('-') {
-            before = if word.contains('=') {
-                Some(false)
-            } else {
-                takes_value(word)
-            };
+            next = word_after_option(line, word);
             continue;
         }
-        match before {
-            Some(true) => {}
-            _ if line.find_subcommand(word).is_some() => return Some(at),
-            Some(false) => return None,
-            None => {}
+
+        if next != NextWord::Value && line.find_subcommand(word).is_some() {
+            return Some(at);
         }
-        before = Some(false);
+        if next == NextWord::Command {
+            return None;
+        }
+        next = NextWord::Command;
     }
     None
+}
+
+/// What a word before the command's name can be, unless it is an option.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NextWord {
+    Command,
+    /// It follows a common option that takes a value.
+    Value,
+    /// It follows a command's own option, which may or may not take a value.
+    Either,
+}
+
+fn word_after_option(line: &clap::Command, option: &str) -> NextWord {
+    if option.contains('=') {
+        return NextWord::Command;
+    }
+    for arg in line.get_arguments() {
+        let is_long = arg
+            .get_long()
+            .is_some_and(|long| option == format!("--{long}"));
+        let is_short = arg
+            .get_short()
+            .is_some_and(|short| option == format!("-{short}"));
+        if is_long || is_short {
+            return if arg.get_action().takes_values() {
+                NextWord::Value
+            } else {
+                NextWord::Command
+            };
+        }
+    }
+    NextWord::Either
 }
 
 #[derive(Debug, Parser)]

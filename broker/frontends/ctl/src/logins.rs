@@ -3,17 +3,22 @@
 use std::net::IpAddr;
 
 use clap::value_parser;
-use serde_json::Value;
 use warren_api::Cause;
 use warren_machines::auth::looks_like_jwt;
+use warren_operations::accounts::explain_login::{
+    AcceptedUser, ExplainLogin, LoginExplanation, LoginFinding,
+};
+use warren_operations::accounts::logins::ClearAuthBackendCache;
 
-use super::Exit;
-use super::command::{Command, arg, command};
-use super::format::{items, line, texts};
-use super::output::Shown;
+use crate::Exit;
+use crate::arguments::arg;
+use crate::command::{Command, command, table};
+use crate::format::variant_name;
+use crate::plan::Plan;
+use crate::task::{Printed, Shown};
 
 pub(super) fn commands() -> Vec<Command> {
-    let explain = command(
+    let explain = command::<ExplainLogin>(
         "explain_login",
         "Tries a login, and says what each backend answers and what the user may do",
     )
@@ -50,82 +55,88 @@ pub(super) fn commands() -> Vec<Command> {
         .requires("exchange"),
     ])
     .global_by_default()
-    .prepare(|plan| {
-        let first = plan.request.name("user").to_owned();
-        if plan.request.is_set("certificate") {
-            plan.asks_password = false;
-        } else if plan.asks_password
-            && first
-                .split([' ', '"'])
-                .any(|word| looks_like_jwt(word.as_bytes()))
-        {
-            plan.request.set("password", first);
-            plan.request.set("user", "");
-            plan.asks_password = false;
-        }
-        Ok(())
-    })
+    .input(|op| &mut op.password)
+    .prepare(find_credentials)
     .output(report);
-    let clear = command(
+    let clear = command::<ClearAuthBackendCache>(
         "clear_auth_backend_cache",
         "Makes all nodes forget what LDAP and the HTTP service have answered",
     )
-    .global()
-    .banner("Clearing the caches of the login backends ...");
-    vec![explain, clear]
+    .fixed_banner("Clearing the caches of the login backends ...");
+    table![explain, clear]
 }
 
-fn report(shown: &Shown<'_>) -> Result<String, Exit> {
-    let (row, user) = (shown.first, &shown.first["user"]);
+/// A certificate needs no password, and a token in the place of the user is the password.
+fn find_credentials(login: &mut ExplainLogin, plan: &mut Plan) -> Result<(), Exit> {
+    let is_token = login
+        .user
+        .split([' ', '"'])
+        .any(|word| looks_like_jwt(word.as_bytes()));
+    if login.certificate {
+        plan.asks_password = false;
+    } else if plan.asks_password && is_token {
+        login.password = std::mem::take(&mut login.user);
+        plan.asks_password = false;
+    }
+    Ok(())
+}
+
+fn report(_: &ExplainLogin, explanation: LoginExplanation, shown: &Shown<'_>) -> Printed {
     let mut lines = vec!["Backends".to_owned()];
-    lines.extend(items(&row["backends"]).flat_map(finding));
-    if user.is_null() {
-        lines.push("The login is refused.".into());
-    } else {
-        let or_none = |all: Vec<String>| {
-            if all.is_empty() {
-                vec!["none".to_owned()]
-            } else {
-                all
-            }
-        };
-        lines.push(line("The login is accepted as '{name}'.", user));
-        lines.push(format!(
-            "  tags: {}",
-            or_none(texts(&user["tags"])).join(", ")
-        ));
-        lines.extend(
-            user["expires_in_s"]
-                .as_u64()
-                .map(|seconds| format!("  expires in {seconds} s")),
-        );
-        lines.push("Permissions".into());
-        lines.extend(
-            or_none(texts(&user["permissions"]))
-                .iter()
-                .map(|permission| format!("  {permission}")),
-        );
-        lines.push("Checks".into());
-        lines.extend(items(&row["checks"]).flat_map(finding));
+    add_findings(&explanation.backends, &mut lines);
+    match &explanation.user {
+        None => lines.push("The login is refused.".to_owned()),
+        Some(user) => {
+            add_user(user, &mut lines);
+            lines.push("Checks".to_owned());
+            add_findings(
+                explanation.checks.as_deref().unwrap_or_default(),
+                &mut lines,
+            );
+        }
     }
+
     // The token may be a stranger's, and must not control the operator's terminal.
-    let lines = Vec::from_iter(lines.iter().map(|line| line.replace(char::is_control, " ")));
-    let text = shown.style.result(&lines.join("\n"), row);
-    if user.is_null() {
-        Err(Exit::new(Cause::Invalid, text))
-    } else {
+    for line in &mut lines {
+        *line = line.replace(char::is_control, " ");
+    }
+    let text = shown.style.result(&lines.join("\n"), &shown.json()?);
+    if explanation.user.is_some() {
         Ok(text)
+    } else {
+        Err(Exit::new(Cause::Invalid, text))
     }
 }
 
-fn finding(finding: &Value) -> impl Iterator<Item = String> {
-    let head = if finding["reason"].is_null() {
-        "  {subject}: {result}"
+fn add_user(user: &AcceptedUser, lines: &mut Vec<String>) {
+    lines.push(format!("The login is accepted as '{}'.", user.name));
+    if user.tags.is_empty() {
+        lines.push("  tags: none".to_owned());
     } else {
-        "  {subject}: {result}: {reason}"
-    };
-    let steps = texts(&finding["steps"])
-        .into_iter()
-        .map(|step| format!("      {step}"));
-    std::iter::once(line(head, finding)).chain(steps)
+        lines.push(format!("  tags: {}", user.tags.join(", ")));
+    }
+    if let Some(seconds) = user.expires_in_s {
+        lines.push(format!("  expires in {seconds} s"));
+    }
+
+    lines.push("Permissions".to_owned());
+    if user.permissions.is_empty() {
+        lines.push("  none".to_owned());
+    }
+    for permission in &user.permissions {
+        lines.push(format!("  {permission}"));
+    }
+}
+
+fn add_findings(findings: &[LoginFinding], lines: &mut Vec<String>) {
+    for finding in findings {
+        let head = format!("  {}: {}", finding.subject, variant_name(&finding.result));
+        match &finding.reason {
+            Some(reason) => lines.push(format!("{head}: {reason}")),
+            None => lines.push(head),
+        }
+        for step in &finding.steps {
+            lines.push(format!("      {step}"));
+        }
+    }
 }

@@ -3,11 +3,15 @@
 use std::fmt::Write as _;
 
 use clap::{ArgAction, value_parser};
-use serde_json::{Value, json};
-use warren_migration::MigrationRow;
+use serde_json::Value;
+use warren_migration::{Migrate, MigrationRow};
 
-use super::command::{Command, arg, command};
-use super::format::{Columns, Style, plain_lines};
+use crate::Exit;
+use crate::arguments::arg;
+use crate::command::{Command, command, syntax, table};
+use crate::format::{Columns, Style, plain_lines, to_json};
+use crate::plan::Plan;
+use crate::task::{Printed, Shown};
 
 const PAUSE_S_MAX: u64 = 3_600;
 // The help names this default.
@@ -33,48 +37,49 @@ pub(super) fn commands() -> Vec<Command> {
     )
     .action(ArgAction::Append);
     let steps = [
-        command(
+        syntax(
             "plan",
             "Changes nothing, and says what will not come along and how long the pause will be",
         )
         .args(source.clone())
         .args([follow.clone()]),
-        command(
+        syntax(
             "start",
             "Copies the definitions, and from then on relays clients to RabbitMQ. Can be repeated \
              to copy them again",
         )
         .args(source),
-        command(
+        syntax(
             "status",
             "Who still connects directly, and what each queue has",
         ),
-        command(
+        syntax(
             "switch",
             "Locks the virtual host in RabbitMQ, copies its messages and opens it here, or else \
              undoes all of that",
         )
         .args([follow])
-        .arg(
+        .arg(arg(
             "--force",
             "Switches although clients still connect to RabbitMQ directly, and locks them out",
-        )
-        .typed(
-            "--max-pause=SECONDS (30)",
-            "Undoes the switch if it has not copied everything after this time",
-            value_parser!(u64).range(1..=PAUSE_S_MAX),
+        ))
+        .arg(
+            arg(
+                "--max-pause=SECONDS (30)",
+                "Undoes the switch if it has not copied everything after this time",
+            )
+            .value_parser(value_parser!(u64).range(1..=PAUSE_S_MAX)),
         ),
-        command(
+        syntax(
             "abort",
             "Gives up before the switch is committed, and leaves RabbitMQ as it was",
         ),
-        command(
+        syntax(
             "abandon",
             "For a RabbitMQ that is lost: serves the virtual host here with what it has. Needs -p",
         ),
     ];
-    let steps = steps.iter().map(Command::syntax);
-    let migrate = command(
+    let migrate = command::<Migrate>(
         "migrate",
         "Moves all virtual hosts, or with -p one, in from a running RabbitMQ",
     )
@@ -86,33 +91,29 @@ pub(super) fn commands() -> Vec<Command> {
     .global_by_default()
     // The node limits its own waits.
     .timeout_s(2 * PAUSE_S_MAX)
-    .prepare(|plan| {
-        let user = plan
-            .request
-            .name("url")
-            .split_once("://")
-            .and_then(|(_, rest)| rest.rsplit_once('@'));
-        plan.asks_password = user.is_some_and(|(user, _)| !user.contains(':'));
-        Ok(())
-    })
-    .output(|shown| {
-        Ok(shown
-            .style
-            .report(&shown.rows.into(), |_, _| report(shown.rows, shown.style)))
-    });
-    vec![migrate]
+    .input(|op| &mut op.password)
+    .prepare(ask_for_missing_password)
+    .output(report);
+    table![migrate]
 }
 
-fn report(rows: &[Value], style: Style) -> String {
-    let rows = rows
-        .iter()
-        .filter_map(|row| serde_json::from_value(row.clone()).ok());
-    let parts: Vec<String> = rows.map(|row| part(&row, style)).collect();
-    if parts.is_empty() {
+fn ask_for_missing_password(migrate: &mut Migrate, plan: &mut Plan) -> Result<(), Exit> {
+    if let Some((_, after_scheme)) = migrate.url.split_once("://")
+        && let Some((user, _)) = after_scheme.rsplit_once('@')
+    {
+        plan.asks_password = !user.contains(':');
+    }
+    Ok(())
+}
+
+fn report(_: &Migrate, rows: Vec<MigrationRow>, shown: &Shown<'_>) -> Printed {
+    let parts: Vec<String> = rows.iter().map(|row| part(row, shown.style)).collect();
+    let text = if parts.is_empty() {
         "No virtual host is being migrated.\n".to_owned()
     } else {
         parts.join("\n")
-    }
+    };
+    Ok(shown.style.report(&shown.json_rows()?.into(), text))
 }
 
 fn part(row: &MigrationRow, style: Style) -> String {
@@ -146,11 +147,11 @@ fn part(row: &MigrationRow, style: Style) -> String {
             let _ = writeln!(text, "{title}:\n  {}", lines.join("\n  "));
         }
     }
-    let queues: Vec<Value> = row.queues.iter().map(|queue| json!(queue)).collect();
+    let queues: Vec<Value> = row.queues.iter().map(to_json).collect();
     format!(
         "{}{}{}\n",
         plain_lines(&text),
-        style.rows(&Columns::of("", true), &queues),
+        style.rows(&Columns::framed(&[]), &queues),
         row.next
     )
 }

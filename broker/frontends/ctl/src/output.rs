@@ -1,56 +1,207 @@
 //! The output of commands whose request has succeeded.
 
-use serde_json::{Value, json};
-use warren_api::{Cause, Request};
-use warren_machines::auth::{HashAlgorithm, PasswordHash};
+use std::fmt::Write as _;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use warren_api::Cause;
+use warren_api::call::read_row;
+use warren_operations::cluster::redundancy::{RedundancyReport, RedundancyStatus};
+use warren_operations::definitions::{DefinitionsChunk, ImportSummary};
 use warren_operations::findings::{FindingRow, Severity};
+use warren_operations::messages::peek::PeekedMessage;
+use warren_operations::node::deprecated::{DeprecatedFeatureState, DeprecationPhase};
+use warren_operations::node::diagnostics::{OsEnvironment, ResolvedAddress};
+use warren_operations::node::environment::NodeEnvironment;
+use warren_operations::queues::message_groups::MessageGroupRow;
+use warren_operations::queues::status::CountsFrom;
 
-use super::checks::CheckResult;
-use super::format::{Columns, Style, entries, items, line, plain, text, texts};
-use super::plan::Plan;
-use super::report::{self, ByteUnit};
-use super::{Exit, Invocation, expressions};
+use crate::Exit;
+use crate::format::{Columns, plain, plain_lines, to_json};
+use crate::summary::{Summary, Verdict};
+use crate::task::{Printed, Shown};
 
-/// Formats a node's answer. `Err` if the answer makes the command fail.
-pub(super) type Output = fn(&Shown<'_>) -> Printed;
-type Printed = Result<String, Exit>;
-
-/// A node's rows, with the command that has asked for them.
-pub struct Shown<'a> {
-    pub(super) invocation: &'a Invocation,
-    pub(super) plan: &'a Plan,
-    pub(super) request: &'a Request,
-    pub(super) style: Style,
-    pub(super) rows: &'a [Value],
-    /// The first row; null if there is none.
-    pub(super) first: &'a Value,
+/// Prints a sentence, even with `-q`.
+pub(crate) fn result(shown: &Shown<'_>, text: String) -> Printed {
+    let summary = Summary::message(&text).with_result(Verdict::Ok);
+    Ok(shown.style.result(&text, &summary.to_json()))
 }
 
-pub(super) fn done(shown: &Shown<'_>) -> Printed {
-    Ok(shown.invocation.done(&[], shown.plan.message))
-}
-
-pub(super) fn result(shown: &Shown<'_>) -> Printed {
-    let text = shown.invocation.fill(shown.plan.message, shown.first);
+pub(crate) fn rows(shown: &Shown<'_>) -> Printed {
     Ok(shown
         .style
-        .result(&text, &json!({"result": "ok", "message": text})))
+        .rows(&shown.tool.plan.columns, &shown.json_rows()?))
 }
 
-pub(super) fn rows(shown: &Shown<'_>) -> Printed {
-    Ok(shown.style.rows(&shown.plan.columns, shown.rows))
+/// The field that a node adds to the chosen columns of a queue.
+#[derive(Deserialize)]
+struct CountsSource {
+    counts_from: CountsFrom,
 }
 
-/// What a policy does, for standard error, with a line for each finding. `-q` leaves only the
-/// warnings.
-pub(super) fn policy_findings(style: Style, rows: &[Value]) -> String {
-    let mut lines = String::new();
-    for row in rows {
-        let Ok(row) = serde_json::from_value::<FindingRow>(row.clone()) else {
-            continue;
+/// Prints queues. With a banner, it also says if some counts do not come from leaders.
+pub(crate) fn queues(shown: &Shown<'_>) -> Printed {
+    let mut text = rows(shown)?;
+    if !shown.style.banner {
+        return Ok(text);
+    }
+
+    let mut lagging = 0;
+    let mut unknown = 0;
+    for row in shown.rows {
+        match read_row(row).map(|source: CountsSource| source.counts_from) {
+            Ok(CountsFrom::Replica) => lagging += 1,
+            Ok(CountsFrom::Nowhere) => unknown += 1,
+            Ok(CountsFrom::Leader) | Err(_) => {}
+        }
+    }
+    for (note, count) in [
+        ("come from a replica and may lag", lagging),
+        ("are unknown", unknown),
+    ] {
+        if count > 0 {
+            // Writing to a String cannot fail.
+            let _ = writeln!(
+                text,
+                "Queues without a leader, whose counts {note}: {count}"
+            );
+        }
+    }
+    Ok(text)
+}
+
+/// Prints a table of the nodes, and a line for each finding.
+pub(crate) fn redundancy(
+    _: &RedundancyStatus,
+    report: RedundancyReport,
+    shown: &Shown<'_>,
+) -> Printed {
+    let nodes: Vec<Value> = report.nodes.iter().map(to_json).collect();
+    let mut text = shown.style.rows(&Columns::default(), &nodes);
+    for finding in &report.findings {
+        text.push_str(&finding.text);
+        text.push('\n');
+    }
+    Ok(shown.style.report(&shown.json()?, text))
+}
+
+#[derive(Serialize)]
+struct MessageSummary {
+    result: Verdict,
+    message: PeekedMessage,
+}
+
+#[derive(Serialize)]
+struct PropertyRow {
+    keys: String,
+    values: Value,
+}
+
+/// A message's properties, one per row.
+pub(crate) fn message(message: PeekedMessage, shown: &Shown<'_>) -> Printed {
+    if shown.style.is_json() {
+        let summary = MessageSummary {
+            result: Verdict::Ok,
+            message,
         };
+        return Ok(format!("{}\n", to_json(&summary)));
+    }
+
+    let mut rows = Vec::new();
+    for (keys, values) in message.0 {
+        rows.push(to_json(&PropertyRow { keys, values }));
+    }
+    Ok(shown.style.rows(&Columns::framed(&[]), &rows))
+}
+
+#[derive(Serialize)]
+struct DeprecatedFeatureRow {
+    name: &'static str,
+    deprecation_phase: DeprecationPhase,
+    state: DeprecatedFeatureState,
+}
+
+/// The deprecated features, from the node's environment.
+pub(crate) fn deprecated(environment: &NodeEnvironment, shown: &Shown<'_>) -> Printed {
+    let mut rows = Vec::new();
+    for feature in environment.rabbit.permit_deprecated_features.rows() {
+        rows.push(to_json(&DeprecatedFeatureRow {
+            name: feature.name,
+            deprecation_phase: feature.deprecation_phase,
+            state: feature.state,
+        }));
+    }
+    Ok(shown.style.rows(&Columns::framed(&[]), &rows))
+}
+
+/// Prints the limits of one vhost or user, which are the text of a JSON object.
+pub(crate) fn limits(limits: &str, shown: &Shown<'_>) -> Printed {
+    if !shown.style.is_json() {
+        return Ok(format!("{limits}\n"));
+    }
+    let summary = Summary {
+        value: Some(limits.to_owned()),
+        message: Some(limits.to_owned()),
+        ..Summary::ok_on(&shown.tool.called)
+    };
+    Ok(format!("{}\n", summary.to_json()))
+}
+
+pub(crate) fn variables(environment: OsEnvironment, shown: &Shown<'_>) -> Printed {
+    let variables = environment.0;
+    let lines: Vec<String> = variables
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    let summary = Summary {
+        variables: Some(variables),
+        ..Summary::ok_on(&shown.tool.called)
+    };
+    Ok(shown.style.result(&lines.join("\n"), &summary.to_json()))
+}
+
+pub(crate) fn addresses(
+    hostname: &str,
+    family: &str,
+    addresses: Vec<ResolvedAddress>,
+    shown: &Shown<'_>,
+) -> Printed {
+    if addresses.is_empty() {
+        let text = format!("Hostname {hostname} does not resolve");
+        return Err(Exit::error(Cause::Invalid, &text));
+    }
+
+    let addresses: Vec<String> = addresses.into_iter().map(|address| address.0).collect();
+    let text = addresses.join("\n");
+    let summary = Summary {
+        hostname: Some(hostname.to_owned()),
+        address_family: Some(family.to_owned()),
+        addresses: Some(addresses),
+        ..Summary::ok_on(&shown.tool.called)
+    };
+    Ok(shown.style.result(&text, &summary.to_json()))
+}
+
+pub(crate) fn imported(summary: &ImportSummary, shown: &Shown<'_>) -> Printed {
+    let message = format!(
+        "Successfully imported definitions: {} entries made or changed",
+        summary.changed
+    );
+    Ok(shown.tool.done(&summary.notes, &message))
+}
+
+/// The document of an export.
+pub(crate) fn exported(chunks: Vec<DefinitionsChunk>) -> String {
+    chunks.into_iter().map(|chunk| chunk.0).collect()
+}
+
+/// What a policy does, with a line for each finding. `-q` leaves only the warnings.
+pub(crate) fn policy_findings(shown: &Shown<'_>) -> Option<String> {
+    let findings: Vec<FindingRow> = shown.read().ok()?;
+    let mut lines = String::new();
+    for row in findings {
         let label = match row.severity {
-            Severity::Info if style.quiet => continue,
+            Severity::Info if shown.style.quiet => continue,
             Severity::Info => "note",
             Severity::Warning | Severity::Problem => "warning",
         };
@@ -60,245 +211,37 @@ pub(super) fn policy_findings(style: Style, rows: &[Value]) -> String {
         }
         lines.push('\n');
     }
-    lines
+    Some(lines)
 }
 
-/// Prints queues. With a banner, it also says if some counts do not come from leaders.
-pub(super) fn queues(shown: &Shown<'_>) -> Printed {
-    let notes = [
-        ("replica", "whose counts come from a replica and may lag"),
-        ("nowhere", "whose counts are unknown"),
-    ];
-    let notes = notes.iter().filter_map(|(source, note)| {
-        let count = shown
-            .rows
-            .iter()
-            .filter(|row| row["counts_from"] == *source)
-            .count();
-        (count > 0 && shown.style.banner)
-            .then(|| format!("Queues without a leader, {note}: {count}\n"))
-    });
-    Ok(rows(shown)? + &notes.collect::<String>())
+/// The field of exported definitions that is meant for the operator.
+#[derive(Deserialize)]
+struct ExportWarning {
+    warning: String,
 }
 
-/// Prints the `items` of a page. With a banner, it also says where the next page begins.
-pub fn page(shown: &Shown<'_>) -> Printed {
-    let rows: Vec<Value> = items(&shown.first["items"]).cloned().collect();
-    let next = shown.first["next"].as_str().filter(|_| shown.style.banner);
-    let hint = next
-        .map(|next| format!("There are more: --from={next:?}\n"))
-        .unwrap_or_default();
-    Ok(shown.style.rows(&shown.plan.columns, &rows) + &hint)
+pub(crate) fn export_warning(shown: &Shown<'_>) -> Option<String> {
+    let document = exported(shown.read().ok()?);
+    let export: ExportWarning = warren_api::json::read(&document).ok()?;
+    Some(warning(&export.warning))
 }
 
-/// Prints a table of the nodes, and a line for each finding.
-pub(super) fn redundancy(shown: &Shown<'_>) -> Printed {
-    Ok(shown.style.report(shown.first, |row, _| {
-        let nodes = Vec::from_iter(items(&row["nodes"]).cloned());
-        let findings = items(&row["findings"]).map(|finding| line("{text}\n", finding));
-        shown.style.rows(
-            &Columns::of("name zone running replicas leaders", false),
-            &nodes,
-        ) + &findings.collect::<String>()
-    }))
+pub(crate) fn unknown_keys_warning(shown: &Shown<'_>) -> Option<String> {
+    let groups: Vec<MessageGroupRow> = shown.read().ok()?;
+    let unknown = groups.iter().find(|group| group.is_key_unknown)?;
+    Some(warning(&format!(
+        "the keys of {} waiting messages are unknown, because they arrived before the queue's key \
+         was set or changed",
+        unknown.ready
+    )))
 }
 
-pub(super) fn check(shown: &Shown<'_>) -> Printed {
-    checked(
-        shown.style,
-        &shown.plan.check.expect("the command is a check")(shown.first, shown.plan),
-    )
-}
-
-pub(super) fn check_started(shown: &Shown<'_>) -> Printed {
-    need_started(shown.first).and_then(|()| check(shown))
-}
-
-pub(super) fn checked(style: Style, result: &CheckResult) -> Printed {
-    let text = style.result(&result.text, &result.json);
-    if result.is_healthy {
-        Ok(text)
-    } else {
-        Err(Exit::new(Cause::Unavailable, format!("Error:\n{text}")))
-    }
-}
-
-fn need_started(status: &Value) -> Result<(), Exit> {
-    let hint = "If it has been started, it may wait for its cluster: see 'cluster_status'.";
-    let stopped = || {
-        Exit::new(
-            Cause::Usage,
-            format!(
-                "Error: {}\n{hint}\n",
-                warren_api::Failure::not_running().text
-            ),
-        )
-    };
-    if status["is_running"] == true {
-        Ok(())
-    } else {
-        Err(stopped())
-    }
-}
-
-pub(super) fn status(shown: &Shown<'_>) -> Printed {
-    need_started(shown.first)?;
-    let mut row = shown.first.clone();
-    // The node does not read the file of enabled plugins, so the tool fills in its path.
-    if !shown.invocation.names_node {
-        row["enabled_plugin_file"] = shown.invocation.plugins_file.display().to_string().into();
-    }
-    Ok(shown.style.report(&row, |row, banner| {
-        report::status(row, banner, ByteUnit::of(shown.request))
-    }))
-}
-
-/// Succeeds once enough nodes are running.
-pub(super) fn online(shown: &Shown<'_>) -> Printed {
-    let (running, wanted) = (
-        items(&shown.first["running_nodes"]).count(),
-        shown.request.parse::<usize>("count")?,
-    );
-    if running < wanted {
-        return Err(Exit::error(
-            Cause::Temporary,
-            &format!("{running} of {wanted} nodes are online"),
-        ));
-    }
-    done(shown)
-}
-
-/// Fails if a certificate expires soon.
-pub(super) fn expiring(shown: &Shown<'_>) -> Printed {
-    let (within, unit) = (
-        shown.request.parse("within")?,
-        shown.request.name("unit").to_lowercase(),
-    );
-    let certificates = serde_json::from_value(shown.rows.into()).unwrap_or_default();
-    let late = warren_operations::node::certificates::expiring(certificates, within, &unit)?;
-    if late.is_empty() {
-        let text = format!("No certificates are expiring within {within} {unit}.");
-        return Ok(shown.style.result(&text, &json!({"result": "ok"})));
-    }
-    let late: String = late
-        .iter()
-        .map(|row| format!("\n{} ({}): {}", row.file, row.subject, row.validity))
-        .collect();
-    Err(Exit::error(
-        Cause::Unavailable,
-        &format!("Certificates that are expired or expire soon:{late}"),
+pub(crate) fn no_effect_warning(_: &Shown<'_>) -> Option<String> {
+    Some(warning(
+        "this command has no effect: what it is for is absent or automatic in Warren",
     ))
 }
 
-/// A message's properties, one per row.
-pub(super) fn message(shown: &Shown<'_>) -> Printed {
-    if shown.style.is_json() {
-        return Ok(format!(
-            "{}\n",
-            json!({"result": "ok", "message": shown.first})
-        ));
-    }
-    let rows: Vec<Value> = entries(shown.first)
-        .map(|(key, value)| json!({"keys": key, "values": value}))
-        .collect();
-    Ok(shown.style.rows(&Columns::of("", true), &rows))
-}
-
-/// The deprecated features, from the node's environment.
-pub(super) fn deprecated(shown: &Shown<'_>) -> Printed {
-    let environment: warren_operations::node::environment::NodeEnvironment =
-        serde_json::from_value(shown.first.clone()).unwrap_or_default();
-    let mut rows = Vec::new();
-    for feature in environment.rabbit.permit_deprecated_features.rows() {
-        let phase = feature.deprecation_phase;
-        rows.push(
-            json!({"name": feature.name, "deprecation_phase": phase, "state": feature.state}),
-        );
-    }
-    Ok(shown.style.rows(&Columns::of("", true), &rows))
-}
-
-/// The limits of one vhost or user are a bare JSON object, or the text `none`.
-pub(super) fn limits(shown: &Shown<'_>, none: &str) -> Printed {
-    if shown.request.is_set("global") {
-        return rows(shown);
-    }
-    let text = shown.first["limits"].as_str().unwrap_or(none);
-    let json =
-        json!({"result": "ok", "node": shown.invocation.called, "value": text, "message": text});
-    Ok(if shown.style.is_json() {
-        format!("{json}\n")
-    } else {
-        format!("{text}\n")
-    })
-}
-
-pub(super) fn variables(shown: &Shown<'_>) -> Printed {
-    let lines: Vec<String> = entries(shown.first)
-        .map(|(name, value)| format!("{name}={}", text(value)))
-        .collect();
-    let json = json!({"result": "ok", "node": shown.invocation.called, "variables": shown.first});
-    Ok(shown.style.result(&lines.join("\n"), &json))
-}
-
-pub(super) fn addresses(
-    &Shown {
-        invocation,
-        request,
-        style,
-        rows,
-        ..
-    }: &Shown<'_>,
-) -> Printed {
-    let (node, host, family) = (
-        &invocation.called,
-        request.name("hostname"),
-        request.name("address_family"),
-    );
-    if rows.is_empty() {
-        return Err(Exit::error(
-            Cause::Invalid,
-            &format!("Hostname {host} does not resolve"),
-        ));
-    }
-    let json = json!({"result": "ok", "node": node, "hostname": host, "address_family": family, "addresses": rows});
-    Ok(style.result(&texts(&json["addresses"]).join("\n"), &json))
-}
-
-pub(super) fn closed(shown: &Shown<'_>) -> Printed {
-    let text = line("Closed {connections} connections", shown.first);
-    Ok(shown.style.result(&text, &json!({"message": text})))
-}
-
-pub(super) fn imported(shown: &Shown<'_>) -> Printed {
-    let message = line(
-        "Successfully imported definitions: {changed} entries made or changed",
-        shown.first,
-    );
-    Ok(shown
-        .invocation
-        .done(&texts(&shown.first["notes"]), &message))
-}
-
-pub(super) fn expression(shown: &Shown<'_>) -> Printed {
-    Ok(expressions::evaluate(shown.request.name("code"), shown.first) + "\n")
-}
-
-/// The password's hash with a new salt. Scripts expect it in the second line, or in the first with
-/// `-q`.
-pub(super) fn hashed(plan: &Plan) -> Exit {
-    let hash = PasswordHash::new(
-        HashAlgorithm::Sha256,
-        rand::random(),
-        plan.request.name("password").as_bytes(),
-    );
-    let banner = if plan.style.banner {
-        "Will hash the password\n"
-    } else {
-        ""
-    };
-    Exit {
-        status: 0,
-        text: format!("{banner}{}\n", hash.to_base64()),
-    }
+fn warning(text: &str) -> String {
+    format!("warning: {}\n", plain_lines(text))
 }

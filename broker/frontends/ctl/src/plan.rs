@@ -1,114 +1,142 @@
-//! What one command sends, and how its answer is shown.
+//! What the tool does for a command, apart from its request and its texts.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use serde_json::Value;
-use warren_api::Request;
+use warren_api::Cause;
+use warren_operations::backup::restore::RestoreCall;
 
-use super::Exit;
-use super::checks::Check;
-use super::format::{Columns, Style, fill};
-use super::output::Output;
+use crate::format::{Columns, Style};
+use crate::{Exit, PluginCommand};
 
-/// Adapts a plan to its arguments. `Err` ends the command without a call, and may be a success.
-pub(super) type Prepare = fn(&mut Plan) -> Result<(), Exit>;
+/// The default for `--timeout`.
+pub(crate) const TIMEOUT_S: u64 = 60;
+/// The default for `--timeout` of commands that wait for a restart or for the cluster.
+pub(crate) const LONG_TIMEOUT_S: u64 = 300;
 
-#[derive(Debug, Default)]
-pub(super) struct Plan {
-    /// The command's name.
-    pub(super) name: &'static str,
-    pub(super) request: Request,
-    pub(super) prepare: Option<Prepare>,
-    pub(super) banner: &'static str,
-    pub(super) message: &'static str,
-    /// `None`: the command has no result.
-    pub(super) output: Option<Output>,
-    pub(super) check: Option<Check>,
-    pub(super) style: Style,
-    pub(super) columns: Columns,
-    /// The columns that the operator may ask for.
-    pub(super) all_columns: Option<fn() -> Vec<String>>,
+/// The properties of a command. Its entry sets them, and may adapt them to the arguments.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    pub(crate) procedure: Procedure,
+    pub(crate) style: Style,
+    pub(crate) columns: Columns,
     /// Whether to retry while the node is unreachable or not ready.
-    pub(super) waits: bool,
+    pub(crate) waits: bool,
+    /// Whether the command is a health check, which has the same exit status for a node that is
+    /// starting or stopped as for one that is unhealthy.
+    pub(crate) is_health_check: bool,
     /// The default for `--timeout`.
-    pub(super) timeout_s: u64,
+    pub(crate) timeout_s: u64,
     /// The password is missing on the command line and has to be read from standard input.
-    pub(super) asks_password: bool,
-    /// The kinds of listeners that this build has, with their names.
-    pub(super) listeners: Vec<warren_config::listeners::Listener>,
+    pub(crate) asks_password: bool,
+    /// The cause of the failure if standard input has no password either.
+    pub(crate) missing_password_cause: Cause,
     /// The argument `FILE`; `None`: standard input or standard output.
-    pub(super) file: Option<PathBuf>,
+    pub(crate) file: Option<PathBuf>,
+}
+
+/// The steps that carry out a command.
+#[derive(Clone, Debug)]
+pub enum Procedure {
+    /// Sends the request, and prints the answer.
+    Call,
+    /// Sends a request for which the node's process restarts, and repeats it until it succeeds.
+    Restart,
+    /// Joins the cluster of the node `existing`. A running process restarts for that. If the local
+    /// node has no process, the tool joins on its behalf.
+    Join {
+        existing: String,
+    },
+    /// Removes a node from the cluster. If that is stuck, asks the node to leave by itself.
+    Forget {
+        node: String,
+    },
+    /// Ends the node's process.
+    Stop {
+        awaits_exit: bool,
+        /// Whether an unreachable node counts as stopped.
+        is_idempotent: bool,
+    },
+    /// Works on the data of the stopped local node.
+    ForcedRecovery {
+        survivors: Vec<String>,
+        accepts_loss: bool,
+    },
+    /// Asks for the node's listeners and connects to each, at `address` if there is one.
+    CheckPorts {
+        address: Option<String>,
+    },
+    /// Asks for new log lines again and again.
+    FollowLog {
+        duration: Option<Duration>,
+    },
+    /// Resolves the host name of the request on this machine.
+    ResolveHere,
+    /// Reads the request's document from the file first.
+    Import,
+    /// Writes the output to the file.
+    Export,
+    Backup,
+    /// Reads a backup without calling a node.
+    VerifyBackup,
+    Restore(RestoreCall),
+    /// Reads the file of enabled plugins first, and may change it.
+    Plugins(PluginCommand),
+    /// Prints a hash of the configured secret.
+    ShowSecretHash,
+}
+
+impl Default for Plan {
+    fn default() -> Self {
+        Self {
+            procedure: Procedure::Call,
+            style: Style::default(),
+            columns: Columns::default(),
+            waits: false,
+            is_health_check: false,
+            timeout_s: TIMEOUT_S,
+            asks_password: false,
+            missing_password_cause: Cause::Failed,
+            file: None,
+        }
+    }
 }
 
 impl Plan {
-    /// Checks the arguments, and adapts the plan to them.
-    pub(super) fn complete(&mut self) -> Result<(), Exit> {
-        if let Some(all) = self.all_columns {
-            self.choose_columns(all())?;
+    /// Shows the columns that the operator's `words` name. If they name none, the command's default
+    /// columns stay, or `all` are shown if it has none.
+    pub(crate) fn choose_columns(
+        &mut self,
+        words: &[String],
+        all: Vec<String>,
+    ) -> Result<(), Exit> {
+        let mut wanted = Vec::new();
+        let mut unknown = Vec::new();
+        for name in words.join(",").split(',').map(str::trim) {
+            if all.iter().any(|known| known == name) {
+                wanted.push(name.to_owned());
+            } else if !name.is_empty() {
+                unknown.push(name.to_owned());
+            }
         }
-        self.prepare.map_or(Ok(()), |prepare| prepare(self))
-    }
-
-    fn choose_columns(&mut self, all: Vec<String>) -> Result<(), Exit> {
-        let words = self.request.names("columns").join(",");
-        let wanted: Vec<_> = words
-            .split(',')
-            .map(|name| name.trim().to_owned())
-            .filter(|name| !name.is_empty())
-            .collect();
-        let unknown: Vec<&str> = wanted
-            .iter()
-            .filter(|name| !all.contains(name))
-            .map(String::as_str)
-            .collect();
         if !unknown.is_empty() {
-            let text = format!(
+            return Err(Exit::usage(&format!(
                 "Info key(s) {} are not supported; there are {}",
                 unknown.join(","),
                 all.join(" ")
-            );
-            return Err(Exit::usage(&text));
+            )));
         }
-        let choices = [wanted, self.columns.names.clone()];
-        self.columns.names = choices
-            .into_iter()
-            .find(|names| !names.is_empty())
-            .unwrap_or(all);
-        // The node may leave out what is expensive and not shown.
-        self.request.set("columns", self.columns.names.clone());
-        Ok(())
-    }
 
-    /// Fills a template from the request, or else from `row`.
-    pub(super) fn fill(&self, template: &str, row: &Value) -> String {
-        fill(template, |key| {
-            self.request.get(key).or_else(|| row.get(key))
-        })
-    }
-
-    /// Uses another banner if `applies`.
-    pub(super) fn banner_if(&mut self, applies: bool, banner: &'static str) -> Result<(), Exit> {
-        if applies {
-            self.banner = banner;
+        if !wanted.is_empty() {
+            self.columns.names = wanted;
+        } else if self.columns.names.is_empty() {
+            self.columns.names = all;
         }
         Ok(())
     }
 
-    /// If the flag is set, the request selects nothing by `key`, and has another banner.
-    pub(super) fn all_if(
-        &mut self,
-        flag: &str,
-        key: &str,
-        banner: &'static str,
-    ) -> Result<(), Exit> {
-        if self.request.is_set(flag) {
-            self.request.set(key, Value::Null);
-        }
-        self.banner_if(self.request.is_set(flag), banner)
-    }
-
-    /// Ends the command with an empty listing.
-    pub(super) fn list_nothing(&mut self) -> Result<(), Exit> {
-        Err(Exit::success(self.style.rows(&self.columns, &[])))
+    /// The end of a command that has nothing to list.
+    pub(crate) fn empty_listing(&self) -> Exit {
+        Exit::success(self.style.rows(&self.columns, &[]))
     }
 }

@@ -9,74 +9,154 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use warren_api::Cause;
 use warren_config::plugins::{
     BUILT_IN, IMPLICIT, ON_REQUEST, closed_ports, is_active, is_built_in, listed,
 };
 use warren_model::RABBITMQ_VERSION;
 use warren_model::pattern::Pattern;
+use warren_operations::node::status::NodeStatus;
 
-use super::Exit;
-use super::command::{Command, arg, command};
-use super::format::{Style, line};
-use super::output::Shown;
-use super::plan::Plan;
+use crate::arguments::{NoArguments, arg};
+use crate::checks::of_status;
+use crate::command::{Command, Entry, procedural, table};
+use crate::format::{Style, to_json};
+use crate::summary::{Summary, Verdict};
+use crate::task::{Printed, Shown};
+use crate::{Exit, Invocation, Procedure};
 
 /// The timeout is short, so that install scripts do not hang while the node is down.
 const TIMEOUT_S: u64 = 10;
 
+/// A command that uses the file of enabled plugins.
+#[derive(Clone, Debug)]
+pub enum PluginCommand {
+    List,
+    Enable { names: Vec<String>, all: bool },
+    Disable { names: Vec<String>, all: bool },
+    Set { names: Vec<String> },
+    IsEnabled { names: Vec<String>, offline: bool },
+    Directories,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct ListArguments {
+    pattern: String,
+    verbose: bool,
+    minimal: bool,
+    enabled: bool,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Selection {
+    plugin: Vec<String>,
+    #[serde(default)]
+    all: bool,
+    offline: bool,
+}
+
 pub(super) fn commands() -> Vec<Command> {
-    let mode = || {
-        [
-            arg(
-                "--offline",
-                "Runs the command offline, without calling the node",
-            ),
-            arg(
-                "--online",
-                "Accepted for scripts: online mode is the default",
-            )
-            .conflicts_with("offline"),
-        ]
-    };
-    let names = || {
-        [
-            arg("[PLUGIN]...", "").required_unless_present("all"),
-            arg("--all", ""),
-        ]
-    };
-    let commands = [
-        command("list", "Lists the built-in and the enabled plugins")
-            .arg("[PATTERN] (.*)", "Regular expression for the names")
-            .arg("-v/--verbose", "Includes descriptions")
-            .arg("-m/--minimal", "Only the names")
-            .arg("-E/--enabled", "Only explicitly enabled plugins")
-            .arg("-e/--implicitly-enabled", "Only explicitly and implicitly enabled plugins")
-            .banner("Listing plugins with pattern \"{pattern}\" ...")
-            .output(list),
-        command("enable", "Enables plugins. Built-in plugins other than MQTT, STOMP and streams are always active")
-            .args(names())
-            .args(mode()),
-        command("disable", "Disables plugins. Built-in plugins other than MQTT, STOMP and streams stay active")
-            .args(names())
-            .args(mode()),
-        command("set [PLUGIN]...", "Enables these plugins and disables all others").args(mode()),
-        command("is_enabled <PLUGIN>...", "Health check: exits with 69 unless all these plugins are available")
-            .args(mode())
-            .banner("Asking node {called} if plugins {plugin} are enabled...")
-            .prepare(|plan| {
-                let is_one = plan.request.names("plugin").len() == 1;
-                plan.banner_if(is_one, "Asking node {called} if plugin {plugin} is enabled...")
-            })
-            .output(|shown| {
-                are_enabled(shown.plan, &shown.invocation.enabled_plugins, &line(" on node {node}", shown.first))
-            }),
-        command("directories", "Shows the path of the file with the enabled plugins").args(mode()),
+    let names = [
+        arg("[PLUGIN]...", "").required_unless_present("all"),
+        arg("--all", ""),
     ];
-    commands
-        .map(|command| command.verb("status").timeout_s(TIMEOUT_S))
-        .into()
+    let list = of_status::<ListArguments>("list", "Lists the built-in and the enabled plugins")
+        .arg("[PATTERN] (.*)", "Regular expression for the names")
+        .arg("-v/--verbose", "Includes descriptions")
+        .arg("-m/--minimal", "Only the names")
+        .arg("-E/--enabled", "Only explicitly enabled plugins")
+        .arg(
+            "-e/--implicitly-enabled",
+            "Only explicitly and implicitly enabled plugins",
+        )
+        .ignores(&["implicitly_enabled"])
+        .procedure(|_| Procedure::Plugins(PluginCommand::List))
+        .timeout_s(TIMEOUT_S)
+        .banner(|given| format!("Listing plugins with pattern \"{}\" ...", given.pattern))
+        .raw_output(list);
+    let enable = procedural(
+        "enable",
+        "Enables plugins. Built-in plugins other than MQTT, STOMP and streams are always active",
+        |given: &Selection| {
+            Procedure::Plugins(PluginCommand::Enable {
+                names: given.plugin.clone(),
+                all: given.all,
+            })
+        },
+    );
+    let disable = procedural(
+        "disable",
+        "Disables plugins. Built-in plugins other than MQTT, STOMP and streams stay active",
+        |given: &Selection| {
+            Procedure::Plugins(PluginCommand::Disable {
+                names: given.plugin.clone(),
+                all: given.all,
+            })
+        },
+    );
+    let set = procedural(
+        "set [PLUGIN]...",
+        "Enables these plugins and disables all others",
+        |given: &Selection| {
+            Procedure::Plugins(PluginCommand::Set {
+                names: given.plugin.clone(),
+            })
+        },
+    );
+    let is_enabled = of_status::<Selection>(
+        "is_enabled <PLUGIN>...",
+        "Health check: exits with 69 unless all these plugins are available",
+    )
+    .procedure(|given| {
+        Procedure::Plugins(PluginCommand::IsEnabled {
+            names: given.plugin.clone(),
+            offline: given.offline,
+        })
+    })
+    .timeout_s(TIMEOUT_S)
+    .tool_banner(|given, tool| {
+        let plugins = match given.plugin.as_slice() {
+            [name] => format!("plugin {name} is"),
+            names => format!("plugins {} are", names.join(", ")),
+        };
+        format!("Asking node {} if {plugins} enabled...", tool.called)
+    })
+    .output(|given, status, shown| {
+        are_enabled(
+            &given.plugin,
+            shown.tool,
+            &format!(" on node {}", status.node),
+        )
+    });
+    let directories = procedural(
+        "directories",
+        "Shows the path of the file with the enabled plugins",
+        |_: &NoArguments| Procedure::Plugins(PluginCommand::Directories),
+    );
+    table![
+        list,
+        with_mode(enable.args(names.clone())),
+        with_mode(disable.args(names)),
+        with_mode(set),
+        with_mode(is_enabled),
+        with_mode(directories).ignores(&["offline"]),
+    ]
+}
+
+fn with_mode<A: 'static, R>(entry: Entry<A, R>) -> Entry<A, R> {
+    let online = arg(
+        "--online",
+        "Accepted for scripts: online mode is the default",
+    );
+    entry
+        .arg(
+            "--offline",
+            "Runs the command offline, without calling the node",
+        )
+        .args([online.conflicts_with("offline")])
+        .ignores(&["online"])
 }
 
 /// The explicitly enabled plugins.
@@ -123,62 +203,78 @@ impl EnabledPlugins {
     }
 }
 
-/// The result of a command that needs no call to a node; `None` for the others. `file` is the path
-/// of the file with the enabled plugins.
+/// The result of a command that needs no call to a node; `None` for the others.
 pub(super) fn result_without_node(
-    plan: &Plan,
-    node: &str,
-    file: &str,
-    before: &EnabledPlugins,
+    command: &PluginCommand,
+    tool: &Invocation,
 ) -> Option<PluginChange> {
-    let (names, all, mut next) = (
-        plan.request.names("plugin"),
-        plan.request.is_set("all"),
-        before.clone(),
-    );
-    let unchanged = |result: Result<String, Exit>| {
-        Some(PluginChange {
-            exit: result.into(),
-            file: None,
-        })
-    };
-    match plan.name {
-        "enable" => {
+    let before = &tool.enabled_plugins;
+    let mut next = before.clone();
+    let (verb, names) = match command {
+        PluginCommand::Enable { names, all } => {
             next.0.extend(names.iter().cloned());
-            next.0.extend(
-                BUILT_IN
-                    .iter()
-                    .filter(|_| all)
-                    .map(|(name, _)| (*name).to_owned()),
-            );
+            if *all {
+                next.0
+                    .extend(BUILT_IN.iter().map(|(name, _)| (*name).to_owned()));
+            }
+            ("Enabling", names)
         }
-        "disable" => next.0.retain(|name| !all && !names.contains(name)),
-        "set" => next.0 = names.iter().cloned().collect(),
-        "is_enabled" if plan.request.is_set("offline") => {
-            return unchanged(are_enabled(plan, before, ""));
+        PluginCommand::Disable { names, all } => {
+            next.0.retain(|name| !all && !names.contains(name));
+            ("Disabling", names)
         }
-        "directories" => {
-            let text = format!(
-                "Plugin archives directory: (none: plugins are built in)\n\
-                 Plugin expansion directory: (none)\n\
-                 Enabled plugins file: {file}"
-            );
-            let json =
-                json!({"enabled_plugins_file": file, "plugins_dir": "", "plugins_expand_dir": ""});
-            return unchanged(Ok(plan.style.result(&text, &json)));
+        PluginCommand::Set { names } => {
+            next.0 = names.iter().cloned().collect();
+            ("Enabling", names)
         }
-        _ => return None,
-    }
-    let verb = if plan.name == "disable" {
-        "Disabling"
-    } else {
-        "Enabling"
+        PluginCommand::IsEnabled {
+            names,
+            offline: true,
+        } => {
+            let exit = are_enabled(names, tool, "").into();
+            return Some(PluginChange { exit, file: None });
+        }
+        PluginCommand::Directories => {
+            let exit = Exit::success(directories(tool));
+            return Some(PluginChange { exit, file: None });
+        }
+        PluginCommand::IsEnabled { .. } | PluginCommand::List => return None,
     };
-    let exit = Exit::success(changed(verb, &names, plan.style, node, before, &next));
+
+    let text = changed(verb, names, tool.plan.style, &tool.called, before, &next);
     Some(PluginChange {
-        exit,
+        exit: Exit::success(text),
         file: (next != *before).then(|| next.text()),
     })
+}
+
+#[derive(Default, Serialize)]
+struct Directories {
+    enabled_plugins_file: String,
+    plugins_dir: String,
+    plugins_expand_dir: String,
+}
+
+fn directories(tool: &Invocation) -> String {
+    let file = tool.plugins_file.display().to_string();
+    let text = format!(
+        "Plugin archives directory: (none: plugins are built in)\n\
+         Plugin expansion directory: (none)\n\
+         Enabled plugins file: {file}"
+    );
+    let directories = Directories {
+        enabled_plugins_file: file,
+        ..Directories::default()
+    };
+    tool.plan.style.result(&text, &to_json(&directories))
+}
+
+#[derive(Serialize)]
+struct ChangeSummary<'a> {
+    mode: &'a str,
+    enabled: &'a [&'a String],
+    disabled: &'a [&'a String],
+    set: &'a BTreeSet<&'a str>,
 }
 
 /// The output of `enable`, `disable` and `set`.
@@ -194,9 +290,13 @@ fn changed(
     let added: Vec<&String> = next.0.difference(&before.0).collect();
     let removed: Vec<&String> = before.0.difference(&next.0).collect();
     if style.is_json() {
-        let row =
-            json!({"mode": "online", "enabled": added, "disabled": removed, "set": configured});
-        return format!("{row}\n");
+        let summary = ChangeSummary {
+            mode: "online",
+            enabled: &added,
+            disabled: &removed,
+            set: &configured,
+        };
+        return format!("{}\n", to_json(&summary));
     }
     let mut text = String::new();
     if style.banner {
@@ -252,40 +352,38 @@ fn changed(
     text
 }
 
-/// The row is the node's status. There is none if the node does not answer.
-fn list(
-    &Shown {
-        invocation,
-        request,
-        style,
-        first,
-        ..
-    }: &Shown<'_>,
-) -> Result<String, Exit> {
-    let pattern = request.name("pattern");
-    let pattern = Pattern::new(pattern)
-        .map_err(|_| Exit::usage(&format!("{pattern} is not a valid pattern")))?;
-    let (enabled, answers) = (&invocation.enabled_plugins, !first.is_null());
-    let listed = |name| Listed {
-        name,
-        is_explicit: enabled.0.contains(name),
-        runs: answers && is_built_in(name),
+fn list(given: &ListArguments, shown: &Shown<'_>) -> Printed {
+    let Ok(pattern) = Pattern::new(&given.pattern) else {
+        let text = format!("{} is not a valid pattern", given.pattern);
+        return Err(Exit::usage(&text));
     };
-    let mut rows: Vec<Listed<'_>> = enabled.with_built_in().into_iter().map(listed).collect();
-    rows.retain(|row| pattern.matches(row.name) && (row.is_explicit || !request.is_set("enabled")));
-    Ok(if style.is_json() {
-        as_json(&rows, request.is_set("minimal"), answers)
-    } else if request.is_set("minimal") {
-        rows.iter().map(|row| format!("{}\n", row.name)).collect()
-    } else {
-        table(
-            &rows,
-            request.is_set("verbose"),
-            style,
-            first["node"].as_str().unwrap_or(&invocation.called),
-            answers,
-        )
-    })
+    // There is no status if the node does not answer.
+    let status: Option<NodeStatus> = shown.read()?;
+    let answers = status.is_some();
+
+    let enabled = &shown.tool.enabled_plugins;
+    let mut rows = Vec::new();
+    for name in enabled.with_built_in() {
+        let is_explicit = enabled.0.contains(name);
+        if pattern.matches(name) && (is_explicit || !given.enabled) {
+            rows.push(Listed {
+                name,
+                is_explicit,
+                runs: answers && is_built_in(name),
+            });
+        }
+    }
+
+    if shown.style.is_json() {
+        return Ok(as_json(&rows, given.minimal, answers));
+    }
+    if given.minimal {
+        return Ok(rows.iter().map(|row| format!("{}\n", row.name)).collect());
+    }
+    let node = status
+        .as_ref()
+        .map_or(&shown.tool.called, |status| &status.node);
+    Ok(as_table(&rows, given.verbose, shown.style, node, answers))
 }
 
 struct Listed<'a> {
@@ -294,29 +392,56 @@ struct Listed<'a> {
     runs: bool,
 }
 
-fn as_json(rows: &[Listed<'_>], minimal: bool, answers: bool) -> String {
-    let plugin = |row: &Listed<'_>| {
-        if minimal {
-            return json!({"name": row.name});
-        }
-        json!({
-            "name": row.name,
-            "enabled": if row.is_explicit { "enabled" } else { "implicit" },
-            "running": row.runs,
-            "version": RABBITMQ_VERSION,
-            "running_version": if row.runs { RABBITMQ_VERSION } else { "" },
-        })
-    };
-    let plugins: Vec<Value> = rows.iter().map(plugin).collect();
-    let row = json!({
-        "status": if answers { "running" } else { "node_down" },
-        "format": if minimal { "minimal" } else { "normal" },
-        "plugins": plugins,
-    });
-    format!("{row}\n")
+#[derive(Serialize)]
+struct PluginList<'a> {
+    status: &'a str,
+    format: &'a str,
+    plugins: Vec<PluginRow<'a>>,
 }
 
-fn table(rows: &[Listed<'_>], verbose: bool, style: Style, node: &str, answers: bool) -> String {
+#[derive(Serialize)]
+#[serde(untagged)]
+enum PluginRow<'a> {
+    Minimal {
+        name: &'a str,
+    },
+    Normal {
+        name: &'a str,
+        enabled: &'a str,
+        running: bool,
+        version: &'a str,
+        running_version: &'a str,
+    },
+}
+
+fn as_json(rows: &[Listed<'_>], minimal: bool, answers: bool) -> String {
+    let mut plugins = Vec::new();
+    for row in rows {
+        plugins.push(if minimal {
+            PluginRow::Minimal { name: row.name }
+        } else {
+            PluginRow::Normal {
+                name: row.name,
+                enabled: if row.is_explicit {
+                    "enabled"
+                } else {
+                    "implicit"
+                },
+                running: row.runs,
+                version: RABBITMQ_VERSION,
+                running_version: if row.runs { RABBITMQ_VERSION } else { "" },
+            }
+        });
+    }
+    let list = PluginList {
+        status: if answers { "running" } else { "node_down" },
+        format: if minimal { "minimal" } else { "normal" },
+        plugins,
+    };
+    format!("{}\n", to_json(&list))
+}
+
+fn as_table(rows: &[Listed<'_>], verbose: bool, style: Style, node: &str, answers: bool) -> String {
     let mut text = String::new();
     if style.banner {
         let state = if answers {
@@ -330,10 +455,8 @@ fn table(rows: &[Listed<'_>], verbose: bool, style: Style, node: &str, answers: 
     }
     let width = rows.iter().map(|row| row.name.len()).max().unwrap_or(0);
     for row in rows {
-        let (configured, runs) = (
-            if row.is_explicit { 'E' } else { 'e' },
-            if row.runs { '*' } else { ' ' },
-        );
+        let configured = if row.is_explicit { 'E' } else { 'e' };
+        let runs = if row.runs { '*' } else { ' ' };
         let name = row.name;
         if verbose {
             let known = BUILT_IN.iter().find(|(known, _)| *known == name);
@@ -351,8 +474,8 @@ fn table(rows: &[Listed<'_>], verbose: bool, style: Style, node: &str, answers: 
     text
 }
 
-fn are_enabled(plan: &Plan, enabled: &EnabledPlugins, place: &str) -> Result<String, Exit> {
-    let names = plan.request.names("plugin");
+fn are_enabled(names: &[String], tool: &Invocation, place: &str) -> Printed {
+    let enabled = &tool.enabled_plugins;
     let missing: Vec<&str> = names
         .iter()
         .map(String::as_str)
@@ -368,9 +491,8 @@ fn are_enabled(plan: &Plan, enabled: &EnabledPlugins, place: &str) -> Result<Str
     if missing.is_empty() {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let text = told(&names, "");
-        return Ok(plan
-            .style
-            .result(&text, &json!({"result": "ok", "message": text})));
+        let summary = Summary::message(&text).with_result(Verdict::Ok);
+        return Ok(tool.plan.style.result(&text, &summary.to_json()));
     }
     let there: Vec<&str> = enabled.active().collect();
     let text = format!(

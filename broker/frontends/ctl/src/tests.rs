@@ -1,11 +1,12 @@
 use std::{ffi::OsString, io};
 
 use serde_json::{Value, json};
-use warren_api::Cause;
+use warren_api::{Cause, Failure};
 
-use super::{Exit, Failure, Invocation, Next};
+use super::{Exit, Invocation, Next};
 
 mod actions;
+mod definitions;
 mod node;
 mod scripts;
 
@@ -19,7 +20,7 @@ cluster.seeds = ["a=10.0.0.1:7101", "b=10.0.0.2:7101"]
 static SCHEMA: std::sync::LazyLock<warren_config::Schema> =
     std::sync::LazyLock::new(|| warren_config::Schema::new(Vec::new()));
 
-fn parse(line: &[&str], env: &[(&str, &str)]) -> Result<Invocation, Exit> {
+pub(crate) fn parse(line: &[&str], env: &[(&str, &str)]) -> Result<Invocation, Exit> {
     let args = std::iter::once("warrenctl")
         .chain(line.iter().copied())
         .map(OsString::from);
@@ -32,11 +33,26 @@ fn parse(line: &[&str], env: &[(&str, &str)]) -> Result<Invocation, Exit> {
     })
 }
 
+impl Invocation {
+    fn judge_json(&self, outcome: Result<Vec<Value>, Failure>) -> Next {
+        self.judge(outcome.map(|rows| texts(&rows)))
+    }
+
+    /// A field of the request; null if it is absent.
+    fn sent(&self, field: &str) -> &Value {
+        self.call().fields.get(field).unwrap_or(&Value::Null)
+    }
+}
+
+fn texts(rows: &[Value]) -> Vec<String> {
+    rows.iter().map(Value::to_string).collect()
+}
+
 /// Everything that `line` writes to standard output when the node answers with `rows`.
 fn shown(line: &[&str], rows: &Value) -> String {
     let invocation = parse(line, &[]).expect("the line means something");
     let rows = rows.as_array().cloned().unwrap_or_default();
-    match invocation.judge(Ok(rows)) {
+    match invocation.judge_json(Ok(rows)) {
         Next::Exit(Exit { status: 0, text }) => invocation.banner().unwrap_or_default() + &text,
         other => panic!("{line:?} ends with {other:?}"),
     }
@@ -52,13 +68,9 @@ fn check(line: &[&str], rows: &Value, expected: &str) {
 #[track_caller]
 fn asks(line: &[&str], verb: &str, fields: &Value) -> Invocation {
     let invocation = parse(line, &[]).expect("the line means something");
-    assert_eq!(invocation.request().verb, verb, "{line:?}");
+    assert_eq!(invocation.call().name, verb, "{line:?}");
     for (key, value) in super::format::entries(fields) {
-        assert_eq!(
-            invocation.request().get(key).unwrap_or(&Value::Null),
-            value,
-            "{line:?}: {key}"
-        );
+        assert_eq!(invocation.sent(key), value, "{line:?}: {key}");
     }
     invocation
 }
@@ -458,21 +470,76 @@ fn lines_become_requests() {
     }
 }
 
+/// These operations refuse unknown fields, so a new field must not be sent to a node of 0.1.0.
 #[test]
-fn destructive_commands_send_the_fields_that_a_node_takes() {
-    let lines = "delete_queue q -e -u --force, purge_queue q, force_shrink_member_to_current_member q, \
-        resume_queue q --skip-entry 1, delete_member q n, shrink n --errors-only, forget_cluster_node n, reset, \
-        force_reset, delete_vhost v, delete_user u, clear_password u, clear_permissions u, clear_topic_permissions u x, \
-        clear_user_limits u all, clear_policy p, clear_operator_policy p, clear_parameter c n, clear_global_parameter n, \
-        delete_shovel s --force, close_connection p why, \
-        close_all_connections --global --limit 1 --per-connection-delay 1 why, close_all_user_connections u why, \
-        migrate start http://u:p@h --amqp amqp://h, migrate switch --force --follow q, migrate abandon";
-    for line in lines.split(", ") {
-        parse(&words(line), &[])
-            .expect(line)
-            .request()
-            .check()
-            .expect(line);
+fn destructive_commands_send_only_fields_that_old_nodes_take() {
+    let closing: &[&str] = &[
+        "reason",
+        "vhost",
+        "user",
+        "pid",
+        "limit",
+        "global",
+        "per_connection_delay",
+    ];
+    let migration: &[&str] = &[
+        "vhost",
+        "step",
+        "url",
+        "password",
+        "amqp",
+        "max_pause",
+        "follow",
+        "force",
+    ];
+    let cases: &[(&str, &[&str])] = &[
+        (
+            "delete_queue q -e -u --force",
+            &["vhost", "queue", "if_empty", "if_unused", "force"],
+        ),
+        ("purge_queue q", &["vhost", "queue"]),
+        (
+            "force_shrink_member_to_current_member q",
+            &["vhost", "queue"],
+        ),
+        (
+            "resume_queue q --skip-entry 1",
+            &["vhost", "queue", "skip_entry"],
+        ),
+        ("delete_member q n", &["vhost", "queue", "node"]),
+        ("shrink n --errors-only", &["node", "errors_only"]),
+        ("forget_cluster_node n", &["node", "leaves", "offline"]),
+        ("reset", &["force"]),
+        ("force_reset", &["force"]),
+        ("delete_vhost v", &["vhost"]),
+        ("delete_user u", &["user"]),
+        ("clear_password u", &["user"]),
+        ("clear_permissions u", &["vhost", "user"]),
+        (
+            "clear_topic_permissions u x",
+            &["vhost", "user", "exchange"],
+        ),
+        ("clear_user_limits u all", &["user", "limit"]),
+        ("clear_policy p", &["vhost", "policy"]),
+        ("clear_operator_policy p", &["vhost", "policy"]),
+        ("clear_parameter c n", &["vhost", "component", "name"]),
+        ("clear_global_parameter n", &["vhost", "component", "name"]),
+        ("delete_shovel s --force", &["vhost", "shovel", "force"]),
+        ("close_connection p why", closing),
+        (
+            "close_all_connections --global --limit 1 --per-connection-delay 1 why",
+            closing,
+        ),
+        ("close_all_user_connections u why", closing),
+        ("migrate start http://u:p@h --amqp amqp://h", migration),
+        ("migrate switch --force --follow q", migration),
+        ("migrate abandon", migration),
+    ];
+    for (line, known) in cases {
+        let invocation = parse(&words(line), &[]).expect(line);
+        for field in invocation.call().fields.keys() {
+            assert!(known.contains(&field.as_str()), "{line}: {field}");
+        }
     }
 }
 
@@ -481,7 +548,7 @@ fn passwords_come_from_the_line_or_from_input_and_do_not_show() {
     let mut invocation = parse(&["change_password", "u"], &[]).expect("legal");
     assert!(invocation.wants_password());
     invocation.set_password("hush hush\n").expect("a password");
-    assert_eq!(invocation.request().name("password"), "hush hush");
+    assert_eq!(invocation.sent("password"), "hush hush");
     assert!(!format!("{invocation:?}").contains("hush"));
     assert!(
         !parse(&["add_user", "u", "p"], &[])
@@ -494,14 +561,11 @@ fn passwords_come_from_the_line_or_from_input_and_do_not_show() {
 fn definitions_come_from_a_file_and_go_to_one() {
     let mut import = parse(&["import_definitions", "in.json"], &[]).expect("legal");
     assert_eq!(import.file(), Some("in.json".as_ref()));
-    import.set_document("{}".to_owned());
-    assert_eq!(
-        (
-            import.request().optional("vhost"),
-            import.request().name("text")
-        ),
-        (None, "{}")
-    );
+    import
+        .set_document("{}".to_owned())
+        .expect("any text is sent");
+    assert!(import.sent("vhost").is_null());
+    assert_eq!(import.sent("text"), "{}");
     let stdin = parse(&["import_definitions"], &[]).expect("legal");
     assert_eq!(stdin.file(), None);
     let export = parse(&["export_definitions", "out.json"], &[]).expect("legal");
@@ -651,29 +715,29 @@ fn failed_calls() {
     };
 
     assert_eq!(
-        list.judge(refused(67)),
+        list.judge_json(refused(67)),
         Next::Exit(exit(67, "Error:\nUser \"u\" does not exist\n"))
     );
     assert!(matches!(
-        list.judge(refused(75)),
+        list.judge_json(refused(75)),
         Next::Exit(Exit { status: 75, .. })
     ));
     assert!(matches!(
-        awaits.judge(refused(75)),
+        awaits.judge_json(refused(75)),
         Next::Again(Exit { status: 75, .. })
     ));
     assert!(matches!(
-        awaits.judge(refused(70)),
+        awaits.judge_json(refused(70)),
         Next::Exit(Exit { status: 70, .. })
     ));
 
     let away = || Err(Failure::new(Cause::Unreachable, "Connection refused"));
     let text = "Error: unable to perform an operation on node 'warren'. Connection refused\n\
         If that is the wrong node, name another with --node, or its configuration file with --config.\n";
-    assert_eq!(list.judge(away()), Next::Exit(exit(69, text)));
-    assert_eq!(awaits.judge(away()), Next::Again(exit(69, text)));
+    assert_eq!(list.judge_json(away()), Next::Exit(exit(69, text)));
+    assert_eq!(awaits.judge_json(away()), Next::Again(exit(69, text)));
     assert!(matches!(
-        list.judge(Err(Failure::timed_out())),
+        list.judge_json(Err(Failure::timed_out())),
         Next::Exit(Exit { status: 75, .. })
     ));
     assert_eq!(awaits.timeout.as_secs(), 300);
@@ -681,11 +745,11 @@ fn failed_calls() {
     let online = parse(&["await_online_nodes", "2"], &[]).expect("legal");
     let rows = |nodes: Value| Ok(vec![json!({"running_nodes": nodes})]);
     assert!(matches!(
-        online.judge(rows(json!(["a"]))),
+        online.judge_json(rows(json!(["a"]))),
         Next::Again(Exit { status: 75, .. })
     ));
     assert_eq!(
-        online.judge(rows(json!(["a", "b"]))),
+        online.judge_json(rows(json!(["a", "b"]))),
         Next::Exit(exit(0, ""))
     );
 }
@@ -705,7 +769,7 @@ fn errors_name_the_option_that_helps() {
     assert!(
         error(
             "status",
-            Failure::refused("\"warrenctl\" has another cluster secret")
+            Failure::new(Cause::Denied, "\"warrenctl\" has another cluster secret")
         )
         .contains("--config")
     );
@@ -758,7 +822,7 @@ fn a_certificate_that_expires_soon_is_an_error() {
     let rows = json!([{"file": "/c.pem", "subject": "CN=a", "validity": "then - now", "expires_in": 3 * 86_400}]);
     let outcome = |line: &[&str]| {
         let invocation = parse(line, &[]).expect("the line means something");
-        match invocation.judge(Ok(rows.as_array().cloned().unwrap_or_default())) {
+        match invocation.judge_json(Ok(rows.as_array().cloned().unwrap_or_default())) {
             Next::Exit(exit) => exit,
             other => panic!("{other:?}"),
         }
@@ -807,24 +871,14 @@ fn nodes_join_and_leave() {
     joins
         .set_data_dir_id(7, 1)
         .expect("cluster.seeds says where it is");
-    let join = joins.request();
-    assert_eq!(
-        (join.name("name"), join.name("address")),
-        ("a", "10.0.0.1:7101")
-    );
-    assert_eq!(
-        (join.parse("data_dir_id"), join.names("seeds").len()),
-        (Ok(7), 2)
-    );
+    assert_eq!(joins.sent("name"), "a");
+    assert_eq!(joins.sent("address"), "10.0.0.1:7101");
+    assert_eq!(joins.sent("data_dir_id"), 7);
+    assert_eq!(joins.sent("seeds").as_array().map(Vec::len), Some(2));
     let forgets = parse(&["-n", "h:1", "forget_cluster_node", "b"], &[]).expect("legal");
     assert_eq!(forgets.node, "h:1");
-    assert_eq!(
-        (
-            forgets.request().name("node"),
-            forgets.request().is_set("leaves")
-        ),
-        ("b", false)
-    );
+    assert_eq!(forgets.sent("node"), "b");
+    assert_eq!(forgets.sent("leaves"), false);
     assert_eq!(
         forgets.banner().as_deref(),
         Some("Removing node b from the cluster\n")

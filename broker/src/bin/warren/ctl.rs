@@ -9,16 +9,20 @@ use std::{
     time::Duration,
 };
 
+use serde::Serialize;
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use warren_api::{Cause, Failure, Request, json};
+use warren_api::call::{Call, FromRows};
+use warren_api::{Cause, Failure, Operation, json};
 use warren_broker::{boot, cluster_port, joining, recovery};
 use warren_cluster::transport::AdminRows;
 use warren_config::process_env;
-use warren_ctl::{Exit, Invocation, Next, PluginChange};
+use warren_ctl::{Exit, Invocation, Next, PluginChange, Procedure};
+use warren_operations::cluster::joining::{AdmitNode, JoinedRow};
 use warren_operations::node::diagnostics::ResolveHostname;
-use warren_operations::node::process::ProcessRow;
+use warren_operations::node::logs::{LogTailStream, NewLogLines};
+use warren_operations::node::process::{IdentifyProcess, ProcessRow};
 
 mod backup;
 mod order;
@@ -28,8 +32,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for connecting to a listener's port.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The result of a call to a node: the rows of its answer, parsed as JSON.
-type CallResult = Result<Vec<serde_json::Value>, Failure>;
+/// The result of a call to a node: the JSON text of each row of its answer.
+type CallResult = Result<Vec<String>, Failure>;
 
 pub(super) fn main(args: Vec<OsString>) -> ExitCode {
     let Exit { status, text } = run(args).unwrap_or_else(|exit| exit);
@@ -59,9 +63,9 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
             return Ok(save_plugins(&file, change));
         }
     }
-    if invocation.is("import_definitions") {
+    if matches!(invocation.procedure(), Procedure::Import) {
         let definitions = read_definitions(invocation.file())?;
-        invocation.set_document(definitions);
+        invocation.set_document(definitions)?;
     }
 
     // A forced recovery works on the stopped local node's data, and calls no node.
@@ -73,7 +77,10 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
         return Ok(exit);
     }
 
-    let is_backup = invocation.is("backup") || invocation.is("restore");
+    let is_backup = matches!(
+        invocation.procedure(),
+        Procedure::Backup | Procedure::VerifyBackup | Procedure::Restore(_)
+    );
     let mut builder = if is_backup {
         // Another thread must answer the node's keep-alive pings while this one waits for the file.
         tokio::runtime::Builder::new_multi_thread()
@@ -92,8 +99,8 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
     let time_waited = Duration::from_secs(started_at.elapsed().as_secs());
     invocation.timeout = invocation.timeout.saturating_sub(time_waited);
 
-    if invocation.is("log_tail_stream") {
-        let result = runtime.block_on(follow_log(&invocation));
+    if let Procedure::FollowLog { duration } = invocation.procedure() {
+        let result = runtime.block_on(follow_log(&invocation, duration.unwrap_or(Duration::MAX)));
         result.map_err(|failure| invocation.failed(failure))?;
         return Ok(Exit::success(""));
     }
@@ -163,7 +170,7 @@ fn call_node(mut invocation: Invocation, runtime: &Runtime) -> Result<Exit, Exit
     prepare_join(&mut invocation)?;
 
     let exit = runtime.block_on(call_with_retries(&invocation));
-    let has_exported = invocation.is("export_definitions") && exit.status == 0;
+    let has_exported = matches!(invocation.procedure(), Procedure::Export) && exit.status == 0;
     if has_exported && let Some(file) = invocation.file() {
         std::fs::write(file, &exit.text).map_err(|error| {
             exit_for_invalid_input(&format!("{} cannot be written: {error}", file.display()))
@@ -260,8 +267,8 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
         let is_stuck = outcome
             .as_ref()
             .is_err_and(|failure| matches!(failure.kind, Cause::Temporary | Cause::TimedOut));
-        if is_stuck && invocation.is("forget_cluster_node") {
-            let leave_result = Box::pin(order::ask_node_to_leave(invocation)).await;
+        if is_stuck && let Procedure::Forget { node: leaver } = invocation.procedure() {
+            let leave_result = Box::pin(order::ask_node_to_leave(invocation, leaver)).await;
             if leave_result.is_ok() {
                 return Exit::success("");
             }
@@ -290,12 +297,8 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
     }
 }
 
-/// Prints the node's new log lines until `--duration` has passed or standard output is closed.
-async fn follow_log(invocation: &Invocation) -> Result<(), Failure> {
-    let duration = invocation
-        .request()
-        .parse("duration")
-        .map_or(Duration::MAX, Duration::from_secs);
+/// Prints the node's new log lines until `duration` has passed or standard output is closed.
+async fn follow_log(invocation: &Invocation, duration: Duration) -> Result<(), Failure> {
     let started_at = Instant::now();
     let mut node = None;
     let mut banner = invocation.banner();
@@ -309,10 +312,11 @@ async fn follow_log(invocation: &Invocation) -> Result<(), Failure> {
     // The number of the next line to print. Before the first answer, no line counts as skipped.
     let mut position = u64::MAX;
     loop {
-        let mut rows = answer.unwrap_or_else(|_| Err(Failure::timed_out()))?;
-        let row = rows.pop().unwrap_or_default();
-        let (next_position, mut lines): (u64, Vec<String>) = serde_json::from_value(row)
-            .map_err(|error| Failure::new(Cause::Unreachable, error.to_string()))?;
+        let rows = answer.unwrap_or_else(|_| Err(Failure::timed_out()))?;
+        let NewLogLines {
+            position: next_position,
+            mut lines,
+        } = NewLogLines::from_rows(&rows)?;
 
         let new_line_count = next_position.saturating_sub(position);
         let skipped = new_line_count.saturating_sub(lines.len() as u64);
@@ -330,7 +334,7 @@ async fn follow_log(invocation: &Invocation) -> Result<(), Failure> {
 
         position = next_position;
         sleep(RETRY_INTERVAL).await;
-        let request = invocation.request().clone().with("position", position);
+        let request = Call::of(&LogTailStream { position });
         answer = timeout(
             invocation.timeout,
             call_and_collect_rows(invocation, node, &request, &mut None),
@@ -348,23 +352,12 @@ async fn await_process_end(
     deadline: Instant,
     exit: Exit,
 ) -> Exit {
-    let question = Request::new("process");
     loop {
         if !process.is_here() {
-            let answer = timeout_at(
-                deadline,
-                call_and_collect_rows(invocation, node, &question, &mut None),
-            )
-            .await;
-            let Ok(Ok(rows)) = answer else {
-                return exit;
-            };
-            let Some(row) = rows.into_iter().next() else {
-                return exit;
-            };
+            let answer = timeout_at(deadline, ask(invocation, node, &IdentifyProcess {})).await;
             // A new process may already answer at the same address.
-            let responder = serde_json::from_value::<ProcessRow>(row);
-            if responder.is_ok_and(|responder| responder != *process) {
+            let still_answers = matches!(answer, Ok(Ok(responder)) if responder == *process);
+            if !still_answers {
                 return exit;
             }
         }
@@ -385,20 +378,17 @@ async fn call_named_node(
     address: &mut Option<String>,
     banner: &mut Option<String>,
 ) -> CallResult {
-    if invocation.is("resolve_hostname") && invocation.request().is_set("offline") {
-        let lookup = ResolveHostname {
-            hostname: invocation.request().name("hostname").to_owned(),
-            address_family: invocation.request().name("address_family").to_owned(),
-        };
+    if matches!(invocation.procedure(), Procedure::ResolveHere) {
+        let lookup: ResolveHostname = invocation.call().clone().read()?;
         let addresses = lookup.resolve().await.into_iter();
-        return Ok(addresses.map(|address| address.0.into()).collect());
+        return Ok(addresses.map(|address| json::write(&address)).collect());
     }
     let node = match address.take() {
         Some(node) => node,
         None => resolve_node_address(invocation).await?,
     };
     let node = address.insert(node);
-    call_and_collect_rows(invocation, node, invocation.request(), banner).await
+    call_and_collect_rows(invocation, node, invocation.call(), banner).await
 }
 
 /// The address of the node that the command line names.
@@ -406,8 +396,8 @@ async fn resolve_node_address(invocation: &Invocation) -> Result<String, Failure
     let Some(lookup) = invocation.node_lookup() else {
         return Ok(invocation.node.clone());
     };
-    let rows = call_and_collect_rows(invocation, &invocation.node, &lookup, &mut None).await?;
-    invocation.resolved_address(&rows)
+    let member = ask(invocation, &invocation.node, &lookup).await?;
+    Ok(invocation.resolved_address(member))
 }
 
 /// Returns those of the `addresses` that accept no TCP connection within [`CONNECT_TIMEOUT`].
@@ -423,18 +413,17 @@ async fn unreachable_addresses(addresses: &[String]) -> Vec<String> {
 }
 
 /// After a join request, stores the cluster's answer in the joining node's data directory.
-fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> CallResult {
+fn save_join_answer(invocation: &Invocation, rows: Vec<String>) -> CallResult {
     let Some(config) = invocation.joins() else {
         return Ok(rows);
     };
-    let first_row = rows.first().cloned();
-    let Some(answer) = first_row.and_then(|row| serde_json::from_value(row).ok()) else {
+    let Ok(answer) = JoinedRow::from_rows(&rows) else {
         let text = "the node does not support join requests";
         return Err(Failure::new(Cause::Failed, text));
     };
 
-    let requested_id = invocation.request().parse("data_dir_id")?;
-    joining::store_join_answer(&config.node.data_dir, requested_id, answer)
+    let request: AdmitNode = invocation.call().clone().read()?;
+    joining::store_join_answer(&config.node.data_dir, request.data_dir_id, answer)
         .map_err(|error| Failure::new(Cause::Failed, format!("{error:#}")))?;
     Ok(rows)
 }
@@ -444,36 +433,35 @@ fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Ca
 async fn call_and_collect_rows(
     invocation: &Invocation,
     node: &str,
-    request: &Request,
+    request: &Call,
     banner: &mut Option<String>,
 ) -> CallResult {
     let rows = start_call(invocation, node, request).await?;
     print_banner_once(banner);
-    parse_rows(
-        &rows
-            .collect()
-            .await
-            .map_err(cluster_port::failure_from_admin_error)?,
-    )
+    rows.collect()
+        .await
+        .map_err(cluster_port::failure_from_admin_error)
 }
 
-fn parse_rows(rows: &[String]) -> CallResult {
-    rows.iter()
-        .map(|row| json::read(row).map_err(|error| Failure::new(Cause::Failed, error.to_string())))
-        .collect()
+/// Sends an operation other than the command's own, and returns its reply.
+async fn ask<O>(invocation: &Invocation, node: &str, operation: &O) -> Result<O::Reply, Failure>
+where
+    O: Operation<Reply: FromRows> + Serialize,
+{
+    let rows = call_and_collect_rows(invocation, node, &Call::of(operation), &mut None).await?;
+    O::Reply::from_rows(&rows)
 }
 
 /// Sends one request. Returns once the node has accepted it.
 async fn start_call(
     invocation: &Invocation,
     node: &str,
-    request: &Request,
+    request: &Call,
 ) -> Result<AdminRows, Failure> {
     let cluster = &invocation.cluster;
     let tls = cluster_port::read_tls_credentials(cluster).map_err(|error| Failure {
         kind: Cause::Config,
         text: error.to_string(),
     })?;
-    let call = warren_api::call::Call::decode(&request.encode())?;
-    cluster_port::start_admin_call(cluster, node, tls, &call).await
+    cluster_port::start_admin_call(cluster, node, tls, request).await
 }

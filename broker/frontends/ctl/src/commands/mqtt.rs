@@ -1,122 +1,112 @@
 //! The command-line commands for MQTT's connections, sessions and retained messages.
 
-use clap::value_parser;
-use warren_api::listed::{self, names};
+use clap::{Arg, value_parser};
+use serde::Deserialize;
+use serde_json::Value;
+use warren_api::call::read_row;
+use warren_operations::clients::connections::ListedConnection;
+use warren_operations::protocols::mqtt::connections::{
+    ListMqttConnections, ListWebMqttConnections, ListedMqttConnection,
+};
+use warren_operations::protocols::mqtt::retained::{
+    DeleteRetainedMessage, GetRetainedMessage, ListRetainedMessages, RetainedMessageRow,
+};
+use warren_operations::protocols::mqtt::sessions::{
+    DeleteMqttSession, ListMqttSessions, MqttSessionRow,
+};
 
-use crate::command::{Command, command};
-use crate::output;
-
-/// The columns that MQTT connections have in addition to [`listed::CONNECTIONS`].
-const CONNECTION_COLUMNS: &[&str] = &[
-    "client_id",
-    "conn_name",
-    "connection_state",
-    "clean_sess",
-    "session_expiry_interval",
-    "will_msg",
-    "exchange",
-    "prefetch",
-    "messages_unconfirmed",
-    "messages_unacknowledged",
-    "user_property",
-    "ssl_login_name",
-];
-
-/// The columns of `list_mqtt_sessions`.
-const SESSION_COLUMNS: &[&str] = &[
-    "client_id",
-    "connected",
-    "node",
-    "connection",
-    "disconnected_at",
-    "expiry_s",
-    "expires_at",
-    "has_will",
-    "subscription_count",
-    "subscriptions",
-    "messages_ready",
-    "messages_unacknowledged",
-    "message_bytes_ready",
-    "max_length",
-    "max_length_bytes",
-    "messages_dropped",
-];
-
-/// The columns of `list_retained_messages`.
-const RETAINED_MESSAGE_COLUMNS: &[&str] = &["topic", "routing_key", "bytes", "expires_at"];
+use crate::arguments::arg;
+use crate::command::{Command, command, owned, table};
+use crate::task::{Printed, Shown};
 
 /// The commands that MQTT adds to the command-line tool.
 pub(super) fn commands() -> Vec<Command> {
-    let connections = |name, about| {
-        let all = || {
-            let mut columns = to_strings(CONNECTION_COLUMNS);
-            columns.extend(names(listed::CONNECTIONS));
-            columns
-        };
-        command(name, about)
-            .columns("client_id conn_name", all)
-            .global()
-    };
-    vec![
-        connections(
+    table![
+        command::<ListMqttConnections>(
             "list_mqtt_connections",
-            "MQTT connections of all nodes [default columns: client_id conn_name]",
+            "MQTT connections of all nodes [default columns: client_id conn_name]"
         )
-        .banner("Listing MQTT connections ..."),
-        connections(
+        .columns(&["client_id", "conn_name"], connection_columns)
+        .fixed_banner("Listing MQTT connections ..."),
+        command::<ListWebMqttConnections>(
             "list_web_mqtt_connections",
-            "MQTT connections over WebSocket of all nodes",
+            "MQTT connections over WebSocket of all nodes"
         )
-        .banner("Listing Web MQTT connections ..."),
-        with_paging(
-            command(
-                "list_mqtt_sessions",
-                "MQTT sessions [default columns: client_id connected subscriptions]",
-            )
-            .columns("client_id connected subscriptions", || {
-                to_strings(SESSION_COLUMNS)
-            })
-            .arg("--prefix=PREFIX", "Only client ids that begin with this"),
-        ),
-        command(
+        .columns(&["client_id", "conn_name"], connection_columns)
+        .fixed_banner("Listing Web MQTT connections ..."),
+        command::<ListMqttSessions>(
+            "list_mqtt_sessions",
+            "MQTT sessions [default columns: client_id connected subscriptions]"
+        )
+        .columns(&["client_id", "connected", "subscriptions"], || owned(
+            MqttSessionRow::COLUMNS
+        ))
+        .arg("--prefix=PREFIX", "Only client ids that begin with this")
+        .args(paging())
+        .output(|_, page, shown| show_page(page.next, shown)),
+        command::<DeleteMqttSession>(
             "delete_mqtt_session <CLIENT_ID>",
-            "Ends an MQTT session, with its connection and its messages",
+            "Ends an MQTT session, with its connection and its messages"
         )
-        .banner("Ending the session of \"{client_id}\" in vhost \"{vhost}\" ..."),
-        with_paging(
-            command(
-                "list_retained_messages",
-                "MQTT's retained messages [default columns: topic bytes]",
-            )
-            .columns("topic bytes", || to_strings(RETAINED_MESSAGE_COLUMNS))
-            .arg("--prefix=PREFIX", "Only topics that begin with this"),
-        ),
-        command(
+        .banner(|op| format!(
+            "Ending the session of \"{}\" in vhost \"{}\" ...",
+            op.client_id, op.vhost
+        )),
+        command::<ListRetainedMessages>(
+            "list_retained_messages",
+            "MQTT's retained messages [default columns: topic bytes]"
+        )
+        .columns(&["topic", "bytes"], || owned(RetainedMessageRow::COLUMNS))
+        .arg("--prefix=PREFIX", "Only topics that begin with this")
+        .args(paging())
+        .output(|_, page, shown| show_page(page.next, shown)),
+        command::<GetRetainedMessage>(
             "get_retained_message <TOPIC>",
-            "Shows a topic's retained message",
+            "Shows a topic's retained message"
         )
-        .rows("payload payload_encoding payload_bytes properties published_at"),
-        command(
+        .rows(&[
+            "payload",
+            "payload_encoding",
+            "payload_bytes",
+            "properties",
+            "published_at"
+        ]),
+        command::<DeleteRetainedMessage>(
             "delete_retained_message <TOPIC>",
-            "Deletes a topic's retained message",
+            "Deletes a topic's retained message"
         )
-        .banner("Deleting the retained message of \"{topic}\" in vhost \"{vhost}\" ..."),
+        .banner(|op| format!(
+            "Deleting the retained message of \"{}\" in vhost \"{}\" ...",
+            op.topic, op.vhost
+        )),
     ]
 }
 
-/// Gives a command that lists things the options that select a page, and the output format for a
-/// page.
-fn with_paging(command: Command) -> Command {
-    command
-        .arg("--from=FROM", "Begins at this client id or routing key")
-        .typed(
-            "--count=COUNT (1000)",
-            "At most this many, up to 1000",
-            value_parser!(u64),
-        )
-        .output(output::page)
+fn connection_columns() -> Vec<String> {
+    owned(&[ListedMqttConnection::OWN_COLUMNS, ListedConnection::COLUMNS].concat())
 }
 
-fn to_strings(columns: &[&str]) -> Vec<String> {
-    columns.iter().copied().map(String::from).collect()
+/// The options that select a page.
+fn paging() -> [Arg; 2] {
+    let count = arg("--count=COUNT (1000)", "At most this many, up to 1000");
+    [
+        arg("--from=FROM", "Begins at this client id or routing key"),
+        count.value_parser(value_parser!(u64)),
+    ]
+}
+
+/// The rows of a page with all their fields, from which the operator chooses by name.
+#[derive(Deserialize)]
+struct PageRows {
+    items: Vec<Value>,
+}
+
+/// Prints the rows of a page. With a banner, it also says where the `next` page begins.
+fn show_page(next: Option<String>, shown: &Shown<'_>) -> Printed {
+    let page: PageRows = read_row(&shown.rows.concat())?;
+    let table = shown.style.rows(&shown.tool.plan.columns, &page.items);
+    match next {
+        Some(next) if shown.style.banner => Ok(format!("{table}There are more: --from={next:?}\n")),
+        Some(_) | None => Ok(table),
+    }
 }

@@ -1,23 +1,25 @@
 //! The command `list_stomp_connections`.
 
-use warren_api::listed::{self, names};
+use warren_operations::clients::connections::ListedConnection;
+use warren_operations::protocols::stomp::{ListStompConnections, ListedStompConnection};
 
-use crate::command::{Command, command};
-
-/// The columns that STOMP connections have in addition to [`listed::CONNECTIONS`].
-const EXTRA_COLUMNS: &str =
-    "session_id conn_name connection_state version auth_login ssl_login_name";
+use crate::command::{Command, command, owned, table};
 
 /// The commands that STOMP adds to the command line.
 pub(super) fn commands() -> Vec<Command> {
     let about = "STOMP connections of all nodes [default columns: session_id conn_name]";
-    let list = command("list_stomp_connections", about)
-        .columns("session_id conn_name", all_columns)
-        .global()
-        .banner("Listing STOMP connections ...");
-    vec![list]
+    let list = command::<ListStompConnections>("list_stomp_connections", about)
+        .columns(&["session_id", "conn_name"], all_columns)
+        .fixed_banner("Listing STOMP connections ...");
+    table![list]
 }
 
 fn all_columns() -> Vec<String> {
-    [names(EXTRA_COLUMNS), names(listed::CONNECTIONS)].concat()
+    owned(
+        &[
+            ListedStompConnection::OWN_COLUMNS,
+            ListedConnection::COLUMNS,
+        ]
+        .concat(),
+    )
 }

@@ -1,27 +1,73 @@
 //! Erlang expressions that change something: declarations of queues, exchanges and bindings, and
 //! settings.
 
-use serde_json::{Map, Value, json};
-use warren_api::Request;
+use serde::Serialize;
+use serde_json::{Map, Value};
+use warren_api::call::Call;
+use warren_api::json;
 use warren_model::erlang::Term;
+use warren_operations::definitions::ImportDefinitions;
+use warren_operations::node::settings::{SetConsumerTimeout, SetDiskFreeLimit, SetMemoryWatermark};
+
+/// The declarations as a document for `import_definitions`.
+#[derive(Default, Serialize)]
+struct Definitions<'a> {
+    queues: Vec<Queue<'a>>,
+    exchanges: Vec<Exchange<'a>>,
+    bindings: Vec<Binding<'a>>,
+}
+
+#[derive(Serialize)]
+struct Queue<'a> {
+    vhost: &'a str,
+    name: &'a str,
+    durable: bool,
+    auto_delete: bool,
+    arguments: Map<String, Value>,
+}
+
+#[derive(Serialize)]
+struct Exchange<'a> {
+    vhost: &'a str,
+    name: &'a str,
+    #[serde(rename = "type")]
+    kind: &'a str,
+    durable: bool,
+    auto_delete: bool,
+    internal: bool,
+    arguments: Map<String, Value>,
+}
+
+#[derive(Serialize)]
+struct Binding<'a> {
+    vhost: &'a str,
+    source: &'a str,
+    destination: &'a str,
+    destination_type: &'a str,
+    routing_key: &'a str,
+    arguments: Map<String, Value>,
+}
 
 /// The request for these expressions, if they are supported: any number of declarations, or one
 /// setting.
-pub(super) fn request(expressions: &[Term]) -> Option<Request> {
+pub(super) fn request(expressions: &[Term]) -> Option<Call> {
     if let [expression] = expressions
         && let Some(call) = setting(expression)
     {
         return Some(call);
     }
-    let mut definitions = json!({"queues": [], "exchanges": [], "bindings": []});
+
+    let mut definitions = Definitions::default();
     for expression in expressions {
-        let (section, entry) = declaration(expression)?;
-        definitions[section].as_array_mut()?.push(entry);
+        add_declaration(expression, &mut definitions)?;
     }
-    Some(Request::new("import_definitions").with("text", definitions.to_string()))
+    Some(Call::of(&ImportDefinitions {
+        vhost: None,
+        text: json::write(&definitions),
+    }))
 }
 
-fn setting(expression: &Term) -> Option<Request> {
+fn setting(expression: &Term) -> Option<Call> {
     let Term::Call {
         function,
         arguments,
@@ -39,15 +85,7 @@ fn setting(expression: &Term) -> Option<Request> {
         ("rabbit_disk_monitor:set_disk_free_limit", [value]) => ("disk_free_limit", value),
         _ => return None,
     };
-    let whole = |value: &Term| match value {
-        Term::Integer(value) => u64::try_from(*value).ok(),
-        Term::Atom(_)
-        | Term::Float(_)
-        | Term::Text(_)
-        | Term::List(_)
-        | Term::Tuple(_)
-        | Term::Call { .. } => None,
-    };
+
     match (name, value) {
         ("vm_memory_high_watermark", Term::Float(part)) if (0.0..=1.0).contains(part) => {
             #[expect(
@@ -56,30 +94,43 @@ fn setting(expression: &Term) -> Option<Request> {
                 reason = "at most 1,000"
             )]
             let thousandths = (part * 1_000.0).round() as u16;
-            Some(Request::new("set_vm_memory_high_watermark").with("thousandths", thousandths))
+            Some(Call::of(&SetMemoryWatermark {
+                bytes: None,
+                thousandths: Some(thousandths),
+            }))
         }
         ("vm_memory_high_watermark", Term::Tuple(parts)) => match parts.as_slice() {
             [kind, bytes] if kind.as_text() == Some("absolute") => {
-                Some(Request::new("set_vm_memory_high_watermark").with("bytes", whole(bytes)?))
+                Some(Call::of(&SetMemoryWatermark {
+                    bytes: Some(whole(bytes)?),
+                    thousandths: None,
+                }))
             }
             _ => None,
         },
-        ("disk_free_limit", bytes) => {
-            Some(Request::new("set_disk_free_limit").with("bytes", whole(bytes)?))
-        }
+        ("disk_free_limit", bytes) => Some(Call::of(&SetDiskFreeLimit {
+            bytes: Some(whole(bytes)?),
+            thousandths: None,
+        })),
         ("consumer_timeout", Term::Atom(_)) => {
-            Some(Request::new("set_consumer_timeout").with("timeout_ms", 0))
+            Some(Call::of(&SetConsumerTimeout { timeout_ms: 0 }))
         }
-        ("consumer_timeout", timeout) => {
-            Some(Request::new("set_consumer_timeout").with("timeout_ms", whole(timeout)?))
-        }
+        ("consumer_timeout", timeout) => Some(Call::of(&SetConsumerTimeout {
+            timeout_ms: whole(timeout)?,
+        })),
         _ => None,
     }
 }
 
-/// Converts an Erlang call that declares a queue, exchange or binding to an entry of a definitions
-/// document. Returns the name of the document's section, and the entry.
-fn declaration(expression: &Term) -> Option<(&'static str, Value)> {
+fn whole(expression: &Term) -> Option<u64> {
+    let Term::Integer(value) = expression else {
+        return None;
+    };
+    u64::try_from(*value).ok()
+}
+
+/// Adds the queue, exchange or binding that an Erlang call declares. `None` for any other term.
+fn add_declaration<'a>(expression: &'a Term, definitions: &mut Definitions<'a>) -> Option<()> {
     let Term::Call {
         function,
         arguments,
@@ -93,14 +144,13 @@ fn declaration(expression: &Term) -> Option<(&'static str, Value)> {
             if owner.as_text() == Some("none") =>
         {
             let (vhost, name) = resource(queue, "queue")?;
-            let entry = json!({
-                "vhost": vhost,
-                "name": name,
-                "durable": flag(durable)?,
-                "auto_delete": flag(auto_delete)?,
-                "arguments": table(arguments)?,
+            definitions.queues.push(Queue {
+                vhost,
+                name,
+                durable: flag(durable)?,
+                auto_delete: flag(auto_delete)?,
+                arguments: table(arguments)?,
             });
-            Some(("queues", entry))
         }
         (
             "rabbit_exchange:declare",
@@ -115,16 +165,15 @@ fn declaration(expression: &Term) -> Option<(&'static str, Value)> {
             ],
         ) => {
             let (vhost, name) = resource(exchange, "exchange")?;
-            let entry = json!({
-                "vhost": vhost,
-                "name": name,
-                "type": kind.as_text()?,
-                "durable": flag(durable)?,
-                "auto_delete": flag(auto_delete)?,
-                "internal": flag(internal)?,
-                "arguments": table(arguments)?,
+            definitions.exchanges.push(Exchange {
+                vhost,
+                name,
+                kind: kind.as_text()?,
+                durable: flag(durable)?,
+                auto_delete: flag(auto_delete)?,
+                internal: flag(internal)?,
+                arguments: table(arguments)?,
             });
-            Some(("exchanges", entry))
         }
         ("rabbit_binding:add", [Term::Tuple(parts), ..]) => {
             let [record, source, key, destination, arguments] = parts.as_slice() else {
@@ -134,21 +183,24 @@ fn declaration(expression: &Term) -> Option<(&'static str, Value)> {
                 return None;
             }
             let (vhost, source) = resource(source, "exchange")?;
-            let to_queue = resource(destination, "queue").map(|(_, name)| (name, "queue"));
-            let to = || resource(destination, "exchange").map(|(_, name)| (name, "exchange"));
-            let (destination, kind) = to_queue.or_else(to)?;
-            let entry = json!({
-                "vhost": vhost,
-                "source": source,
-                "destination": destination,
-                "destination_type": kind,
-                "routing_key": key.as_text()?,
-                "arguments": table(arguments)?,
+            let kind = if resource(destination, "queue").is_some() {
+                "queue"
+            } else {
+                "exchange"
+            };
+            let (_, destination) = resource(destination, kind)?;
+            definitions.bindings.push(Binding {
+                vhost,
+                source,
+                destination,
+                destination_type: kind,
+                routing_key: key.as_text()?,
+                arguments: table(arguments)?,
             });
-            Some(("bindings", entry))
         }
-        _ => None,
+        _ => return None,
     }
+    Some(())
 }
 
 /// The virtual host and the name in `{resource, <<"vhost">>, kind,
@@ -175,7 +227,7 @@ fn flag(expression: &Term) -> Option<bool> {
 }
 
 /// Converts arguments of the form `[{<<"name">>, type, value}]` to JSON.
-fn table(expression: &Term) -> Option<Value> {
+fn table(expression: &Term) -> Option<Map<String, Value>> {
     let Term::List(items) = expression else {
         return None;
     };
@@ -185,21 +237,23 @@ fn table(expression: &Term) -> Option<Value> {
             return None;
         };
         let value = match value {
-            Term::Integer(value) => json!(value),
-            Term::Float(value) => json!(value),
-            Term::Text(_) => json!(value.as_text()?),
-            Term::Atom(value) => json!(value.parse::<bool>().ok()?),
+            Term::Integer(value) => Value::from(*value),
+            Term::Float(value) => Value::from(*value),
+            Term::Text(_) => Value::from(value.as_text()?),
+            Term::Atom(value) => Value::from(value.parse::<bool>().ok()?),
             Term::List(_) | Term::Tuple(_) | Term::Call { .. } => return None,
         };
         table.insert(name.as_text()?.to_owned(), value);
     }
-    Some(Value::Object(table))
+    Some(table)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use serde_json::json;
     use warren_model::erlang::parse as read;
+
+    use super::*;
 
     #[test]
     fn declarations_become_definitions() {
@@ -209,7 +263,8 @@ mod tests {
             rabbit_binding:add({binding, {resource, <<\"/\">>, exchange, <<\"e\">>}, <<\"a.#\">>, \
             {resource, <<\"/\">>, queue, <<\"q\">>}, []}, <<\"guest\">>).";
         let import = request(&read(code).expect(code)).expect("supported");
-        let definitions: Value = serde_json::from_str(import.name("text")).expect("JSON");
+        let import: ImportDefinitions = import.read().expect("it is an import");
+        let definitions: Value = serde_json::from_str(&import.text).expect("JSON");
         assert_eq!(
             definitions,
             json!({
@@ -225,8 +280,7 @@ mod tests {
 
     #[test]
     fn settings_become_calls() {
-        let timeout =
-            |timeout_ms| Request::new("set_consumer_timeout").with("timeout_ms", timeout_ms);
+        let timeout = |timeout_ms| Call::of(&SetConsumerTimeout { timeout_ms });
         for (code, expected) in [
             (
                 "application:set_env(rabbit, consumer_timeout, 36000000).",
@@ -238,11 +292,17 @@ mod tests {
             ),
             (
                 "vm_memory_monitor:set_vm_memory_high_watermark(0.3).",
-                Request::new("set_vm_memory_high_watermark").with("thousandths", 300),
+                Call::of(&SetMemoryWatermark {
+                    bytes: None,
+                    thousandths: Some(300),
+                }),
             ),
             (
                 "application:set_env(rabbit, vm_memory_high_watermark, {absolute, 7}).",
-                Request::new("set_vm_memory_high_watermark").with("bytes", 7),
+                Call::of(&SetMemoryWatermark {
+                    bytes: Some(7),
+                    thousandths: None,
+                }),
             ),
         ] {
             assert_eq!(request(&read(code).expect(code)), Some(expected), "{code}");

@@ -7,7 +7,7 @@ use warren_operations::accounts::explain_login::{ExplainLogin, LoginExplanation,
 use crate::format::{plain, word};
 
 /// The login to try, if `code` is a call of `rabbit_access_control:check_user_pass_login`.
-pub(crate) fn login(code: &str) -> Option<ExplainLogin> {
+pub(super) fn login(code: &str) -> Option<ExplainLogin> {
     let expressions = erlang::parse(code).ok()?;
     let [expression] = expressions.as_slice() else {
         return None;
@@ -28,7 +28,7 @@ pub(crate) fn login(code: &str) -> Option<ExplainLogin> {
 /// # Errors
 ///
 /// If no backend has accepted the login and one has failed, because the password may be right.
-pub(crate) fn value(user: &str, explanation: &LoginExplanation) -> Result<String, Failure> {
+pub(super) fn value(user: &str, explanation: &LoginExplanation) -> Result<String, Failure> {
     if let Some(accepted) = &explanation.user {
         let name = quoted(&accepted.name, '"');
         let tags: Vec<String> = accepted.tags.iter().map(|tag| atom(tag)).collect();

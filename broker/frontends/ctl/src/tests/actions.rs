@@ -33,14 +33,15 @@ fn options_become_the_body_of_the_http_request() {
         ),
     ] {
         let invocation = parse(&words(line), &[]).expect("the line is valid");
-        let sent = invocation.request();
-        let name = sent.optional("source").or_else(|| sent.optional("queue"));
-        assert_eq!(
-            (sent.verb.as_str(), sent.name("user"), name),
-            ("act", "ann", Some("n")),
-            "{line}"
-        );
-        assert_eq!(sent.name("body"), body.to_string(), "{line}");
+        let named = if line.contains("binding") {
+            "source"
+        } else {
+            "queue"
+        };
+        assert_eq!(invocation.call().name, "act", "{line}");
+        assert_eq!(invocation.sent("user"), "ann", "{line}");
+        assert_eq!(invocation.sent(named), "n", "{line}");
+        assert_eq!(*invocation.sent("body"), body.to_string(), "{line}");
     }
 }
 

@@ -1,9 +1,10 @@
 //! Commands about one node: their requests and their output.
 
 use serde_json::json;
+use warren_api::{Cause, Failure};
 
 use super::{asks, check, parse, shown, words};
-use crate::{Cause, Exit, Failure, Next};
+use crate::{Exit, Next};
 
 #[test]
 fn lines_become_calls() {
@@ -13,7 +14,7 @@ fn lines_become_calls() {
         ("shutdown --no-wait", "stop", json!({})),
         ("stop_app", "stop_app", json!({})),
         ("start_app", "start_app", json!({})),
-        ("reset", "reset", json!({"force": null})),
+        ("reset", "reset", json!({"force": false})),
         ("force_reset", "reset", json!({"force": true})),
         ("force_boot", "force_boot", json!({})),
         ("environment", "environment", json!({})),
@@ -232,13 +233,8 @@ fn a_cluster_is_joined_by_any_name_of_its_node() {
         invocation.set_node("127.0.0.1:7109");
         assert!(invocation.is_order() && invocation.joins().is_none());
         assert_eq!(invocation.node, "127.0.0.1:7109");
-        assert_eq!(
-            (
-                &*invocation.request().verb,
-                invocation.request().name("address")
-            ),
-            ("join_cluster", address)
-        );
+        assert_eq!(invocation.call().name, "join_cluster");
+        assert_eq!(invocation.sent("address"), address);
     }
 }
 
@@ -248,7 +244,7 @@ fn the_tool_waits_until_a_stopping_process_has_exited() {
     let next = |line: &[&str]| {
         let invocation = parse(line, &[]).expect("the line means something");
         (
-            invocation.judge(Ok(vec![process.clone()])),
+            invocation.judge_json(Ok(vec![process.clone()])),
             invocation.banner(),
         )
     };
@@ -276,7 +272,7 @@ fn the_tool_waits_until_a_stopping_process_has_exited() {
 
     let away = |line: &[&str]| {
         let invocation = parse(line, &[]).expect("the line means something");
-        match invocation.judge(Err(Failure::new(Cause::Unreachable, "nobody is there"))) {
+        match invocation.judge_json(Err(Failure::new(Cause::Unreachable, "nobody is there"))) {
             Next::Exit(exit) => exit,
             other => panic!("{line:?}: {other:?}"),
         }

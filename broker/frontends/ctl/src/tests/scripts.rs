@@ -2,10 +2,10 @@
 //! missing passwords, node names.
 
 use serde_json::{Value, json};
-use warren_api::Request;
+use warren_api::{Cause, Failure, MemberRow};
 
-use super::{check, parse, shown};
-use crate::{Cause, Exit, Failure, Next};
+use super::{check, parse, shown, texts};
+use crate::{Exit, Next};
 
 /// Command lines that need no call to a node.
 #[test]
@@ -207,7 +207,7 @@ fn health_checks() {
             let words: Vec<&str> = std::iter::once(quiet).chain(line.split(' ')).collect();
             let invocation = parse(&words, &[]).expect("the line means something");
             assert_eq!(invocation.banner(), None, "{line}");
-            let Next::Exit(exit) = invocation.judge(Ok(vec![row.clone()])) else {
+            let Next::Exit(exit) = invocation.judge_json(Ok(vec![row.clone()])) else {
                 panic!("{line} waits")
             };
             let text = exit
@@ -221,9 +221,8 @@ fn health_checks() {
 
 #[test]
 fn connectivity_is_checked_at_the_listeners_addresses() {
-    let row = [
-        json!({"node": "a", "listeners": [listener("clustering", 7_101), listener("amqp", 5_672)]}),
-    ];
+    let listeners = [listener("clustering", 7_101), listener("amqp", 5_672)];
+    let row = texts(&[json!({"node": "a", "listeners": listeners})]);
     for (line, expected) in [
         (
             &["check_port_connectivity"][..],
@@ -281,7 +280,7 @@ fn results_are_printed_with_quiet_options() {
         (&["list_vhost_limits", "-p", "v"], &none, "\n"),
         (
             &["list_user_limits", "--user", "u"],
-            &limits,
+            &json!([{"user": "u", "limits": "{\"max-queues\":5}"}]),
             "{\"max-queues\":5}\n",
         ),
         (
@@ -322,7 +321,7 @@ fn plugins(line: &[&str], file: Option<&str>) -> (Exit, Option<String>) {
     if let Some(noted) = invocation.set_plugins(file) {
         return (noted.exit, noted.file);
     }
-    match invocation.judge(Ok(vec![json!({"node": "a", "is_running": true})])) {
+    match invocation.judge_json(Ok(vec![json!({"node": "a", "is_running": true})])) {
         Next::Exit(exit) => (exit, None),
         other => panic!("{line:?} ends with {other:?}"),
     }
@@ -440,7 +439,7 @@ fn plugins_are_built_in_or_explicitly_enabled() {
         assert!(exit.text.contains(text), "{line}: {}", exit.text);
     }
     let list = parse(&["list", "-E"], &[]).expect("legal");
-    match list.judge(Err(Failure::new(Cause::Unreachable, "Connection refused"))) {
+    match list.judge_json(Err(Failure::new(Cause::Unreachable, "Connection refused"))) {
         Next::Exit(Exit { status: 0, text }) => {
             assert!(text.contains("failed to contact warren"), "{text}")
         }
@@ -502,25 +501,24 @@ fn an_unknown_node_is_looked_up() {
         assert_eq!(invocation.node, "127.0.0.1:7109");
         let name = name.to_owned();
         assert_eq!(
-            invocation.node_lookup(),
-            Some(Request::new("find_node").with("name", name)),
+            invocation.node_lookup().map(|lookup| lookup.name),
+            Some(name),
             "{line:?}"
         );
         let resolved = |address: &str| {
-            invocation.resolved_address(&[json!({"name": "a", "address": address})])
+            invocation.resolved_address(MemberRow {
+                name: "a".to_owned(),
+                address: address.to_owned(),
+            })
         };
-        assert_eq!(resolved("").as_deref(), Ok("127.0.0.1:7109"));
-        assert_eq!(resolved("10.0.0.2:7101").as_deref(), Ok("10.0.0.2:7101"));
+        assert_eq!(resolved(""), "127.0.0.1:7109");
+        assert_eq!(resolved("10.0.0.2:7101"), "10.0.0.2:7101");
     }
-    assert_eq!(
-        parse(&["ping"], &[file]).expect("legal").node_lookup(),
-        None
-    );
+    let local = parse(&["ping"], &[file]).expect("legal");
+    assert!(local.node_lookup().is_none());
     let seed = parse(&["-n", "rabbit@10.0.0.2", "ping"], &[file]).expect("legal");
-    assert_eq!(
-        (seed.node.as_str(), seed.node_lookup()),
-        ("10.0.0.2:7101", None)
-    );
+    assert_eq!(seed.node, "10.0.0.2:7101");
+    assert!(seed.node_lookup().is_none());
 }
 
 #[test]
@@ -536,7 +534,7 @@ fn what_a_policy_does_goes_to_standard_error_only() {
             let line = [command, option, "p", "^q", "{}"];
             assert_eq!(shown(&line, &json!(rows)), shown(&line, &json!([])));
             let invocation = parse(&line, &[]).expect("the line means something");
-            assert_eq!(invocation.warning(&rows).as_deref(), Some(expected));
+            assert_eq!(invocation.warning(&texts(&rows)).as_deref(), Some(expected));
         }
     }
 }

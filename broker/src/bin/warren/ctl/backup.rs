@@ -13,7 +13,7 @@ use std::path::Path;
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use warren_api::{Cause, Failure};
-use warren_ctl::Invocation;
+use warren_ctl::{Invocation, Procedure};
 use warren_proto::backup::record::Kind;
 
 use self::download::Destination;
@@ -27,8 +27,8 @@ mod restore;
 /// Carries out the command, and returns its output.
 pub(super) async fn run(invocation: &Invocation) -> Result<String, Failure> {
     let path = invocation.file();
-    let is_restore = invocation.is("restore");
-    let only_verifies = invocation.request().is_set("verify");
+    let is_restore = matches!(invocation.procedure(), Procedure::Restore(_));
+    let only_verifies = matches!(invocation.procedure(), Procedure::VerifyBackup);
     let file_name = match path {
         Some(path) => path.display().to_string(),
         None if is_restore || only_verifies => "standard input".to_owned(),
@@ -39,9 +39,8 @@ pub(super) async fn run(invocation: &Invocation) -> Result<String, Failure> {
         file_name,
     };
 
-    // Only the request of a restore has the argument `what`.
-    if let Some(restore_call) = invocation.request().parse("what")? {
-        return Box::pin(job.restore(path, &restore_call)).await;
+    if let Procedure::Restore(restore_call) = invocation.procedure() {
+        return Box::pin(job.restore(path, restore_call)).await;
     }
     if only_verifies {
         let input = open_file_or_stdin(path).map_err(|error| job.read_failure(error))?;

@@ -5,9 +5,11 @@
 //! confirms completion.
 
 use tokio::time::{Instant, sleep, timeout_at};
-use warren_api::{Cause, Failure, Request};
-use warren_ctl::{Exit, Invocation, Next};
-use warren_operations::node::process::ProcessRow;
+use warren_api::call::{Call, FromRows as _};
+use warren_api::{Cause, Failure, MemberRow};
+use warren_ctl::{Exit, Invocation, Next, Procedure};
+use warren_operations::cluster::lookup::FindNode;
+use warren_operations::node::process::{IdentifyProcess, ProcessRow, Reset, StartApp, StopApp};
 
 use super::{CallResult, RETRY_INTERVAL, call_and_collect_rows, print_banner_once};
 
@@ -31,21 +33,21 @@ impl NodeProcess {
 pub(super) async fn find_process(
     invocation: &Invocation,
     address: &str,
-    lookup: Option<Request>,
+    lookup: Option<FindNode>,
 ) -> Result<NodeProcess, Failure> {
     let deadline = Instant::now() + invocation.timeout;
     let address = match lookup {
         Some(lookup) => {
+            let lookup = Call::of(&lookup);
             let rows = call_until_ready(invocation, address, None, &lookup, deadline).await?;
-            invocation.resolved_address(&rows)?
+            invocation.resolved_address(MemberRow::from_rows(&rows)?)
         }
         None => address.to_owned(),
     };
 
-    let question = Request::new("process");
-    let mut rows = call_until_ready(invocation, &address, None, &question, deadline).await?;
-    let process_info: ProcessRow =
-        serde_json::from_value(rows.pop().unwrap_or_default()).unwrap_or_default();
+    let question = Call::of(&IdentifyProcess {});
+    let rows = call_until_ready(invocation, &address, None, &question, deadline).await?;
+    let process_info = ProcessRow::from_rows(&rows).unwrap_or_default();
     Ok(NodeProcess {
         address,
         is_local: process_info.is_here(),
@@ -55,13 +57,15 @@ pub(super) async fn find_process(
 
 /// Tells the stopped node that `forget_cluster_node` names to leave its cluster by itself. A
 /// cluster of two cannot commit a node's removal without that node's vote.
-pub(super) async fn ask_node_to_leave(invocation: &Invocation) -> CallResult {
+pub(super) async fn ask_node_to_leave(invocation: &Invocation, name: &str) -> CallResult {
     let deadline = Instant::now() + invocation.timeout;
     let contact = find_process(invocation, &invocation.own, invocation.node_lookup()).await?;
-    let lookup = Request::new("find_node").with("name", invocation.request().name("node"));
+    let lookup = FindNode {
+        name: name.to_owned(),
+    };
     let leaver = find_process(invocation, &contact.address, Some(lookup)).await?;
 
-    let reset = Request::new("reset");
+    let reset = Call::of(&Reset { force: false });
     call_until_ready(invocation, &leaver.address, Some(&leaver), &reset, deadline).await
 }
 
@@ -78,20 +82,21 @@ pub(super) async fn run_restarting_command(invocation: &Invocation, node: &NodeP
 /// tool stops the node, lets it join, and starts it again.
 async fn send_command(invocation: &Invocation, node: &NodeProcess) -> CallResult {
     let deadline = Instant::now() + invocation.timeout;
-    let send = async |request: &Request| {
+    let send = async |request: &Call| {
         call_until_ready(invocation, &node.address, Some(node), request, deadline).await
     };
 
-    let result = send(invocation.request()).await;
+    let result = send(invocation.call()).await;
     let is_usage_error = matches!(&result, Err(failure) if failure.kind == Cause::Usage);
-    let must_stop_first = is_usage_error && invocation.is("join_cluster");
+    let must_stop_first =
+        is_usage_error && matches!(invocation.procedure(), Procedure::Join { .. });
     if !must_stop_first {
         return result;
     }
 
-    send(&Request::new("stop_app")).await?;
-    let join_result = send(invocation.request()).await;
-    send(&Request::new("start_app")).await?;
+    send(&Call::of(&StopApp {})).await?;
+    let join_result = send(invocation.call()).await;
+    send(&Call::of(&StartApp {})).await?;
     join_result
 }
 
@@ -102,7 +107,7 @@ async fn call_until_ready(
     invocation: &Invocation,
     address: &str,
     known_process: Option<&NodeProcess>,
-    request: &Request,
+    request: &Call,
     deadline: Instant,
 ) -> CallResult {
     loop {

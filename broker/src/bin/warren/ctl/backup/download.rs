@@ -11,13 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
-use warren_api::call::Call;
 use warren_api::{Cause, Failure};
 use warren_broker::process::wait_for_termination_signal;
 use warren_machines::backup::{
     Action, Backup, Error, Outcome, QUEUES_PER_STEP_MAX, RENEW_INTERVAL_MS, Reply, Step,
 };
-use warren_operations::backup::{self, BackupCall};
+use warren_operations::backup::BackupCall;
 use warren_proto::GroupId;
 use warren_proto::backup::{End, Header, Queue, record::Kind};
 
@@ -71,11 +70,7 @@ impl BackupJob<'_> {
         destination: Destination,
     ) -> Result<String, Failure> {
         let is_temporary_file = destination == Destination::TemporaryFile;
-        let opening_call = Call::of(&backup::Backup {
-            vhost: self.invocation.request().parse("vhost")?,
-            ..backup::Backup::default()
-        });
-        let mut nodes = FailoverClient::open(self.invocation, &opening_call).await?;
+        let mut nodes = FailoverClient::open(self.invocation, self.invocation.call()).await?;
         let mut attempts = 0;
         loop {
             let backup = RefCell::new(Backup::new(rand::random(), PART_BYTES, QUEUES_PER_STEP_MAX));

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 use warren_api::call::Call;
-use warren_api::{Cause, Failure, Request};
+use warren_api::{Cause, Failure};
 use warren_cluster::transport::{AdminItem, AdminRows};
 use warren_ctl::Invocation;
 use warren_machines::backup::{RENEW_INTERVAL_MS, STALL_TIMEOUT_MS};
@@ -76,9 +76,8 @@ impl<'a> FailoverClient<'a> {
     /// Connects to the node in use, checks that it belongs to the same cluster as the earlier ones,
     /// and learns the addresses of the other nodes from it.
     async fn connect(&mut self) -> Result<AdminRows, Failure> {
-        // LEGACY: `start_call` takes the call itself once `Request` is gone.
-        let request = Request::decode(&self.opening_call.encode())?;
-        let mut connection = start_call(self.invocation, &self.addresses[0], &request).await?;
+        let mut connection =
+            start_call(self.invocation, &self.addresses[0], self.opening_call).await?;
         let AdminItem::Row(row) = receive_item(&mut connection).await? else {
             return Err(malformed_answer_failure());
         };

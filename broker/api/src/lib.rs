@@ -8,20 +8,15 @@
 //! Fields of requests and replies are only ever added. A reader ignores unknown ones and uses
 //! defaults for missing ones, so the tool and the nodes may have different versions.
 
-use serde::Serialize;
-use serde_json::Value;
-
 mod access;
 pub mod arguments;
 mod audit;
 pub mod call;
 pub mod caller;
-pub mod columns;
 mod failure;
 mod form;
 mod handlers;
 pub mod json;
-pub mod listed;
 pub mod listing;
 pub mod log_limit;
 pub mod naming;
@@ -30,8 +25,6 @@ pub mod pacing;
 pub mod permits;
 mod query;
 mod reply;
-mod request;
-mod signatures;
 #[cfg(test)]
 mod tests;
 pub mod time;
@@ -40,7 +33,6 @@ pub use self::access::{Access, Authority, Scope, backend_failed};
 pub use self::arguments::{Argument, Arguments};
 pub use self::audit::{AuditTrail, Details, from_tool_at, tool_address};
 pub use self::caller::Caller;
-pub use self::columns::Front;
 pub use self::failure::{Cause, Failure};
 pub use self::form::{Field, FieldKind, Form};
 pub use self::handlers::{AnyOperation, Handlers, Performing};
@@ -49,19 +41,3 @@ pub use self::naming::MemberRow;
 pub use self::operation::{Effect, Operation};
 pub use self::query::{EncodedAnswer, Query, encode_query};
 pub use self::reply::{Answer, Document, Removal, Reply, ReplyShape, Written};
-pub use self::request::{Fields, Request};
-
-/// The result of a request. Each row is one JSON document, as text, which takes a fraction of the
-/// parsed form's memory.
-pub type Rows = Result<Vec<String>, Failure>;
-
-/// A row type of a listing. Its field names, in declaration order, are the columns that an operator
-/// can ask for.
-pub trait ColumnNames: Default + Serialize {
-    fn columns() -> Vec<String> {
-        match serde_json::to_value(Self::default()) {
-            Ok(Value::Object(fields)) => fields.into_iter().map(|(name, _)| name).collect(),
-            _ => Vec::new(),
-        }
-    }
-}

@@ -2,30 +2,21 @@ use bytes::Bytes;
 use warren_model::types::ShortStr;
 use warren_model::types::table::{Table, Value as Field};
 
+use super::call::Call;
 use super::*;
 
 #[test]
-fn requests_round_trip_through_json() {
-    let cases = [
-        (Request::new("ping"), r#"["ping",{}]"#),
-        (
-            Request::new("list_queues")
-                .with("vhost", "/")
-                .with("columns", ["name"]),
-            r#"["list_queues",{"vhost":"/","columns":["name"]}]"#,
-        ),
-        (
-            Request::new("delete_queue").with("if_unused", true),
-            r#"["delete_queue",{"if_unused":true}]"#,
-        ),
-    ];
-    for (request, text) in cases {
-        assert_eq!(request.encode(), text);
-        assert_eq!(Request::decode(text), Ok(request));
+fn calls_round_trip_through_json() {
+    for text in [
+        r#"["ping",{}]"#,
+        r#"["list_queues",{"vhost":"/","columns":["name"]}]"#,
+        r#"["delete_queue",{"if_unused":true}]"#,
+    ] {
+        assert_eq!(Call::decode(text).expect(text).encode(), text);
     }
     for text in [r#""eval""#, "17"] {
         assert_eq!(
-            Request::decode(text).map_err(|failure| failure.kind),
+            Call::decode(text).map_err(|failure| failure.kind),
             Err(Cause::Usage)
         );
     }

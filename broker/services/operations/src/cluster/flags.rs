@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use warren_api::{
-    Access, Caller, Cause, ColumnNames, Details, Effect, Failure, Handlers, Operation, Row, Scope,
+    Access, Caller, Cause, Details, Effect, Failure, Handlers, Operation, Row, Scope,
 };
 use warren_cluster::version;
 use warren_machines::metadata::Change;
@@ -51,8 +51,6 @@ pub enum FeatureFlagStability {
     #[default]
     Stable,
 }
-
-impl ColumnNames for FeatureFlag {}
 
 impl Row for FeatureFlag {
     fn name(&self) -> &str {

@@ -94,8 +94,6 @@ impl Row for ReplayRow {
     }
 }
 
-impl warren_api::ColumnNames for ReplayRow {}
-
 impl Operation for ListReplays {
     const NAME: &str = "list_replays";
     const ACCESS: Access = Access::Management;

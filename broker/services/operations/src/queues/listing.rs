@@ -239,8 +239,6 @@ pub struct UnresponsiveQueueRow {
     vhost: String,
 }
 
-impl warren_api::ColumnNames for UnresponsiveQueueRow {}
-
 impl Row for UnresponsiveQueueRow {
     fn name(&self) -> &str {
         &self.name

@@ -89,7 +89,7 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// The source text of each file of these crates, without comments and tests, and its path below
+/// The source text of each file of these crates, without comments, tests and their scripts, and its path below
 /// `src` without the extension.
 fn sources(crates: &str) -> Vec<(String, String)> {
     let mut sources = Vec::new();
@@ -106,7 +106,7 @@ fn sources(crates: &str) -> Vec<(String, String)> {
                 .to_string();
             if !file
                 .split('/')
-                .any(|name| name.ends_with("tests") || name == "tidy")
+                .any(|name| name.ends_with("tests") || name == "tidy" || name == "script")
             {
                 sources.push((file, code(&read(&path))));
             }

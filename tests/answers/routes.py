@@ -95,6 +95,7 @@ def existing_names(scene, method, route):
         "queue": "history" if is_of_stream else "jobs",
         "exchange": "audit" if "{source}" in route else "orders",
         "source": "orders",
+        "source_queue": "jobs",
         "properties": "key",
         "node": scene.nodes[-1],
         "user": "tenant" if route.startswith("/connections/") else "bob",

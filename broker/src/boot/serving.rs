@@ -114,6 +114,7 @@ impl Node {
                 if is_drained {
                     connections.shut_down_all(false, SHUTDOWN_TIMEOUT).await;
                 }
+                warren_operations::events::hand_over_records(broker).await;
                 publisher::flush_events(broker, SHUTDOWN_TIMEOUT).await;
                 maintenance::await_transient_dead_letters(broker, SHUTDOWN_TIMEOUT).await;
                 return Ok(next_stage);

@@ -20,6 +20,7 @@ use warren_directory::events::fields_from_json;
 use warren_directory::events::history::History;
 use warren_model::types::Table;
 
+pub use self::sharing::hand_over_records;
 pub use self::watch::watch_events;
 use crate::Broker;
 

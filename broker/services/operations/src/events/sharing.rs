@@ -77,23 +77,43 @@ impl Query for LatestRecords {
 /// another node has just answered.
 pub(super) async fn fetch_latest(broker: &Broker) {
     let query = encode_query(LatestRecords::NAME, &LatestRecords);
+    let rows = ask_peers(broker, &query).await;
+    for record in peers::decode_rows(rows).await {
+        history(broker).keep(record);
+    }
+}
+
+/// Sends the reachable nodes the latest records, which may not have reached them yet. A node does
+/// this before it stops, so that the trail shows its last changes while it is down.
+pub async fn hand_over_records(broker: &Broker) {
+    let records = LatestRecords.answer(history(broker)).await;
+    if records.is_empty() {
+        return;
+    }
+    let query = encode_query(KeepRecords::NAME, &KeepRecords { records });
+    ask_peers(broker, &query).await;
+}
+
+/// Sends a query to the reachable nodes that keep a trail. Returns the rows of those that answer in
+/// time.
+async fn ask_peers(broker: &Broker, query: &str) -> Vec<String> {
     let mut round = Round::begin(broker);
     let mut awaited = 0;
     for peer in peers_with_trail(broker) {
-        if round.send(peer.node, &query) {
+        if round.send(peer.node, query) {
             awaited += 1;
         }
     }
 
     let deadline = Instant::now() + NODES_TIMEOUT;
+    let mut rows = Vec::new();
     for _ in 0..awaited {
         let Some((_, answer)) = round.next_answer(deadline).await else {
-            return;
+            break;
         };
-        for record in peers::decode_rows(answer.rows).await {
-            history(broker).keep(record);
-        }
+        rows.extend(answer.rows);
     }
+    rows
 }
 
 /// One process of another node.

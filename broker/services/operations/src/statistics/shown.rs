@@ -115,10 +115,13 @@ struct StatisticDetails {
     /// The change per second in the last sample interval.
     rate: f64,
     /// Past values, newest first.
+    #[schemars(skip_serializing_if = "Option::is_none")]
     samples: Option<Vec<StatisticSample>>,
     /// The change per second over all samples.
+    #[schemars(skip_serializing_if = "Option::is_none")]
     avg_rate: Option<f64>,
     /// The average of the samples.
+    #[schemars(skip_serializing_if = "Option::is_none")]
     avg: Option<f64>,
 }
 

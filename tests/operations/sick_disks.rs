@@ -63,8 +63,15 @@ fn a_hung_leader_hands_over_says_so_is_drained_and_leads_again_when_it_is_well()
     own_client.confirmed(1);
 
     let cause = format!("The disk of node {} is sick: a write has taken", name(sick));
-    let explained = ctl(&cluster, healthy, &["explain_queue", "jobs"]);
-    assert!(explained.contains(&cause), "{explained}");
+    // The others may have elected a leader before the node has told them why it was silent.
+    await_some("the diagnosis names the disk", PATIENCE, || {
+        let explained = ctl(&cluster, healthy, &["explain_queue", "jobs"]);
+        if explained.contains(&cause) {
+            Ok(())
+        } else {
+            Err(explained)
+        }
+    });
     for (node, path) in [
         (healthy, "/api/nodes"),
         (sick, "/api/health/checks/ready-to-serve-clients"),

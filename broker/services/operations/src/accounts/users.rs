@@ -171,11 +171,7 @@ impl Operation for AddUser {
     }
 
     async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
-        let hash = if self.pre_hashed_password {
-            read_hash(&self.password)?
-        } else {
-            hash_password(broker, &self.password).await?
-        };
+        let hash = hash_to_store(broker, &self.password, self.pre_hashed_password).await?;
         let user = metadata::AddUser {
             name: self.user.into(),
             password: Some(hash),
@@ -312,11 +308,7 @@ impl Operation for ChangePassword {
     }
 
     async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
-        let hash = if self.pre_hashed_password {
-            read_hash(&self.password)?
-        } else {
-            hash_password(broker, &self.password).await?
-        };
+        let hash = hash_to_store(broker, &self.password, self.pre_hashed_password).await?;
         let change = Change::ChangePassword {
             name: self.user.into(),
             password: Some(hash),
@@ -458,6 +450,19 @@ pub async fn hash_password(broker: &Broker, password: &str) -> Result<PasswordHa
     rules.check(password).map_err(Failure::invalid)?;
     let algorithm = broker.info.password_hashing;
     Ok(PasswordVerifier::hash_password(algorithm, password.as_bytes().to_vec()).await)
+}
+
+/// The hash to store for a password from the command line, which may be a hash already.
+async fn hash_to_store(
+    broker: &Broker,
+    password: &str,
+    is_hashed: bool,
+) -> Result<PasswordHash, Failure> {
+    if is_hashed {
+        read_hash(password)
+    } else {
+        hash_password(broker, password).await
+    }
 }
 
 /// Reads salt and digest from base64. Their length tells the algorithm.

@@ -17,8 +17,8 @@ use super::status::{ClusterStatus, NodeStatus, ShowClusterStatus, ShowStatus};
 use crate::Broker;
 use crate::accounts::permissions::ListPermissions;
 use crate::accounts::users::ListUsers;
-use crate::clients::channels::ListChannels;
-use crate::clients::connections::ListConnections;
+use crate::clients::channels::{ListChannels, ListedChannel};
+use crate::clients::connections::{ListConnections, ListedConnection};
 use crate::queues::listing::ListQueues;
 use crate::topology::bindings::listing::ListBindings;
 use crate::topology::exchanges::listing::ListExchanges;
@@ -26,64 +26,6 @@ use crate::topology::parameters::listing::{ListGlobalParameters, ListParameters}
 use crate::topology::policies::listing::ListPolicies;
 use crate::topology::vhosts::listing::ListVhosts;
 
-/// All columns of connections, in the order in which the command line shows them.
-pub const CONNECTION_COLUMNS: &[&str] = &[
-    "pid",
-    "name",
-    "node",
-    "host",
-    "port",
-    "peer_host",
-    "peer_port",
-    "user",
-    "vhost",
-    "state",
-    "flow_reason",
-    "realm",
-    "channels",
-    "protocol",
-    "protocol_title",
-    "container_id",
-    "auth_mechanism",
-    "ssl",
-    "ssl_protocol",
-    "ssl_key_exchange",
-    "ssl_cipher",
-    "ssl_hash",
-    "peer_cert_subject",
-    "peer_cert_issuer",
-    "peer_cert_validity",
-    "timeout",
-    "frame_max",
-    "channel_max",
-    "client_properties",
-    "connected_at",
-    "recv_oct",
-    "recv_cnt",
-    "send_oct",
-    "send_cnt",
-    "send_pend",
-    "memory",
-];
-/// All columns of channels, in the order in which the command line shows them.
-pub const CHANNEL_COLUMNS: &[&str] = &[
-    "pid",
-    "connection",
-    "name",
-    "number",
-    "user",
-    "realm",
-    "vhost",
-    "transactional",
-    "confirm",
-    "consumer_count",
-    "messages_unacknowledged",
-    "messages_uncommitted",
-    "acks_uncommitted",
-    "messages_unconfirmed",
-    "prefetch_count",
-    "global_prefetch_count",
-];
 /// The columns of queues, without those that are expensive.
 const QUEUE_COLUMNS: &[&str] = &[
     "name",
@@ -197,10 +139,10 @@ struct Collector<'a> {
 
 impl Collector<'_> {
     async fn add_cluster_listings(&mut self) {
-        self.begin_listing("connections", owned(CONNECTION_COLUMNS));
+        self.begin_listing("connections", owned(ListedConnection::COLUMNS));
         self.add_rows(ListConnections {}).await;
 
-        self.begin_listing("channels", owned(CHANNEL_COLUMNS));
+        self.begin_listing("channels", owned(ListedChannel::COLUMNS));
         self.add_rows(ListChannels {}).await;
 
         self.begin_listing("users", owned(ALL_COLUMNS));

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use clap::{ArgAction, value_parser};
 use serde_json::Value;
-use warren_migration::{Migrate, MigrationRow};
+use warren_migration::{Migrate, MigrationRow, MigrationState};
 
 use crate::Exit;
 use crate::arguments::arg;
@@ -123,7 +123,7 @@ fn part(row: &MigrationRow, style: Style) -> String {
         row.vhost, row.source, row.state
     );
     if let Some(pause_ms) = row.pause_ms {
-        let verb = if row.state == "planned" {
+        let verb = if row.state == MigrationState::Planned {
             "will pause for about"
         } else {
             "have paused for"

@@ -189,19 +189,6 @@ impl TransferMode {
 }
 
 impl Stage {
-    /// The stage's name for operators. The three stages of a switch share one name.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Copying => "copying",
-            Self::Relaying => "relaying",
-            Self::Locking | Self::Moving | Self::Opening => "switching",
-            Self::Unlocking { .. } => "unlocking",
-            Self::Aborted => "aborted",
-            Self::Releasing => "releasing",
-            Self::Done => "done",
-        }
-    }
-
     /// Whether the source serves the clients.
     pub fn is_served_by_source(self) -> bool {
         matches!(self, Self::Copying | Self::Relaying | Self::Aborted)

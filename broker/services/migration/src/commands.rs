@@ -11,7 +11,7 @@ use warren_api::{Access, Caller, Cause, Details, Effect, Failure, Operation, Sco
 use warren_machines::metadata::migration::{Migration, Stage, TransferMode};
 use warren_model::name::VhostName;
 
-use crate::report::{self, ABANDONED, MigrationRow};
+use crate::report::{self, ABANDONED, MigrationRow, MigrationState};
 use crate::service::{Migrations, TICK};
 
 mod start;
@@ -265,8 +265,8 @@ fn select(
 
     let text = match candidates.first() {
         Some((vhost, stage)) => {
-            let stage = stage.name();
-            format!("the migration of vhost '{vhost}' is {stage}: {explanation}")
+            let state = MigrationState::of(*stage);
+            format!("the migration of vhost '{vhost}' is {state}: {explanation}")
         }
         None => "no vhost is being migrated".to_owned(),
     };

@@ -53,7 +53,7 @@ mod transfers;
 pub use self::commands::{ListMigrations, Migrate, MigrationStep};
 pub use self::findings::PAUSE_MS_DEFAULT;
 pub use self::relay::Relays;
-pub use self::report::{MigrationRow, MovedRow};
+pub use self::report::{MigrationRow, MigrationState, MovedRow};
 pub use self::service::Migrations;
 pub use self::shell::start;
 

@@ -1,6 +1,7 @@
 //! What an operator is told about a migration.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
 
 use schemars::JsonSchema;
@@ -25,9 +26,7 @@ pub(crate) const ABANDONED: &str = "it was abandoned: the source may not be lock
 #[serde(default)]
 pub struct MigrationRow {
     pub vhost: String,
-    /// `planned`, `copying`, `relaying`, `switching`, `unlocking`, `aborted`, `releasing` or
-    /// `done`.
-    pub state: String,
+    pub state: MigrationState,
     /// The source's URL, without secrets.
     pub source: String,
     /// How long clients have waited at the switch, in milliseconds. In a plan, it is an estimate.
@@ -52,6 +51,42 @@ impl Row for MigrationRow {
 
     fn scope(&self) -> Scope<'_> {
         Scope::Vhost(&self.vhost)
+    }
+}
+
+/// How far a migration has come. It is `planned` only in a plan, which changes nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum MigrationState {
+    #[default]
+    Planned,
+    Copying,
+    Relaying,
+    Switching,
+    Unlocking,
+    Aborted,
+    Releasing,
+    Done,
+}
+
+impl MigrationState {
+    pub(crate) fn of(stage: Stage) -> Self {
+        match stage {
+            Stage::Copying => Self::Copying,
+            Stage::Relaying => Self::Relaying,
+            Stage::Locking | Stage::Moving | Stage::Opening => Self::Switching,
+            Stage::Unlocking { .. } => Self::Unlocking,
+            Stage::Aborted => Self::Aborted,
+            Stage::Releasing => Self::Releasing,
+            Stage::Done => Self::Done,
+        }
+    }
+}
+
+/// Shows the state as JSON names it.
+impl fmt::Display for MigrationState {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(out)
     }
 }
 
@@ -183,7 +218,7 @@ pub(crate) fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionInfo]
     let Migration { stage, switch, .. } = record;
     let mut row = MigrationRow {
         vhost: vhost.to_owned(),
-        state: stage.name().to_owned(),
+        state: MigrationState::of(*stage),
         source: shown_url(&record.source).to_owned(),
         pause_ms: switch.pause_ms,
         next: next_step(record).to_owned(),

@@ -13,7 +13,7 @@ use super::{Migrate, STAGE_TIMEOUT, await_stage};
 use crate::export::Export;
 use crate::findings::Assessment;
 use crate::listing::{Listing, describe_own_client};
-use crate::report::{self, MigrationRow};
+use crate::report::{self, MigrationRow, MigrationState};
 use crate::service::Migrations;
 use crate::source::{Api, shown_url};
 use crate::{checks, mirror, transfers};
@@ -41,7 +41,7 @@ pub(super) async fn plan(
     for plan in plan_all(migrations, request).await? {
         let mut row = plan.row;
         if plan.pause_ms.is_some() {
-            "planned".clone_into(&mut row.state);
+            row.state = MigrationState::Planned;
             row.pause_ms = plan.pause_ms;
             "Nothing was changed. Next: `warrenctl migrate start`.".clone_into(&mut row.next);
         }

@@ -8,7 +8,7 @@ use warren_tests::http::{GUEST, ask, spawn_with_http};
 const CONF: &str = "management.cors.allow_origins.1 = https://board
     management.hsts.policy = max-age=9
     management.csp.policy = default-src 'self'
-    management.http.max_body_size = 12
+    management.http.max_body_size = 10
     management.login_session_timeout = 2
     management.require_auth_for_api_reference = true
     management.restrictions.operator_policy_changes.disabled = true
@@ -129,7 +129,7 @@ fn restrictions_hold_or_stop_the_node() {
             &api,
             "PUT /api/parameters/vhost-limits/%2F/limits",
             TENANT,
-            r#"{"value":{}}"#,
+            "",
             "Not administrator",
         ),
         (
@@ -143,7 +143,7 @@ fn restrictions_hold_or_stop_the_node() {
             &api,
             "PUT /api/global-parameters/imported_definition_hash_value",
             TENANT,
-            r#"{"value":{}}"#,
+            "",
             "Not administrator",
         ),
         (

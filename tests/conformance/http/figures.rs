@@ -161,6 +161,24 @@ fn rates_and_samples_follow_the_traffic() {
 }
 
 #[test]
+fn invalid_sample_parameters_are_refused_where_no_samples_are_shown() {
+    let nodes = get("/nodes");
+    let node = nodes[0]["name"].as_str().expect("a node has a name");
+    let leaders = "/health/checks/quorum-queues-without-elected-leaders";
+    for path in [
+        format!("/nodes/{node}/memory"),
+        format!("/nodes/{node}/memory/relative"),
+        format!("{leaders}/all-vhosts"),
+        format!("{leaders}/all-vhosts/pattern/q"),
+        format!("{leaders}/vhost/%2F"),
+        format!("{leaders}/vhost/%2F/pattern/q"),
+    ] {
+        let response = ask("GET", &format!("{path}?lengths_age=x&lengths_incr=5"), "");
+        assert_eq!(response.status, 400, "{path}");
+    }
+}
+
+#[test]
 fn the_overview_has_totals_of_all_nodes() {
     let case = Case::new();
     let account = Account::new(&case);

@@ -1,6 +1,5 @@
 //! The check of a caller's access that comes before the request's body is read.
 
-use hyper::Method;
 use warren_api::{Access, Caller, Details, Failure, Scope};
 
 use super::Api;
@@ -35,6 +34,13 @@ impl Api {
             }
         }
 
+        if let Some(access_by_names) = route.access_by_names
+            && let Err(failure) = access_by_names(call).check_tags(&caller)
+        {
+            self.record_refusal(route, call, &failure);
+            return Err(failure.into());
+        }
+
         // Keep what a login backend has answered.
         if let (Some(login), Caller::User(user)) = (&mut call.login, caller) {
             login.user = user;
@@ -43,9 +49,9 @@ impl Api {
     }
 
     /// Adds a refused change to the audit trail. Its body is not read, so the record has only the
-    /// names in its path, and any method but `GET` counts as a change.
+    /// names in its path.
     fn record_refusal(&self, route: &Route, call: &Call, failure: &Failure) {
-        if route.method == Method::GET {
+        if !route.is_change {
             return;
         }
 

@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use warren_api::listing::Rows;
 use warren_api::{Access, Answer, Columns, FieldKind, Form, Operation, Reply, ReplyShape, json};
+use warren_operations::statistics::sample_ranges;
 
 use crate::request::Call;
 use crate::response::{Handled, Response};
@@ -31,6 +32,10 @@ pub(crate) struct Route {
     /// The path below `/api`. `{name}` matches any segment, and fills the field of that name.
     pub path: &'static str,
     pub access: Access,
+    /// The tags that a user also needs because of the names in the path.
+    pub access_by_names: Option<fn(&Call) -> Access>,
+    /// Whether the route changes something, so that the audit trail records a refusal.
+    pub is_change: bool,
     pub signature: Signature,
     /// Whether the route accepts request bodies over 1 MiB.
     pub takes_large_bodies: bool,
@@ -101,6 +106,8 @@ pub(crate) struct Options {
     pub rows: RowsShown,
     /// Whether the parameter `columns` selects the fields of a reply that is one document.
     pub selects_columns: bool,
+    /// Whether invalid sample parameters are refused, although the reply has no samples.
+    pub checks_samples: bool,
 }
 
 /// The fields that a client may set in the query, or in the body.
@@ -192,6 +199,7 @@ impl Routes {
     ) -> RouteOf<'_, O> {
         let signature = Signature::new(O::NAME, Form::of::<O>, O::Reply::shape);
         let mut route = Route::new(method, path, O::ACCESS, signature, default_handler(O::NAME));
+        route.is_change = route.method != Method::GET;
         route.options.body = body;
         self.push(route)
     }
@@ -216,6 +224,8 @@ impl Route {
             method,
             path,
             access,
+            access_by_names: None,
+            is_change: false,
             signature,
             takes_large_bodies: false,
             is_heavy: false,
@@ -319,6 +329,25 @@ impl<O: Operation> RouteOf<'_, O> {
     /// See [`Route::is_heavy`].
     pub(crate) fn heavy(self) -> Self {
         self.route.is_heavy = true;
+        self
+    }
+
+    /// The operation changes nothing, although its method is no `GET`.
+    pub(crate) fn only_reads(self) -> Self {
+        self.route.is_change = false;
+        self
+    }
+
+    /// See [`Route::access_by_names`]. The operation must check the same itself, but it does so only
+    /// after the body was read and found valid.
+    pub(crate) fn access_by_names(self, access: fn(&Call) -> Access) -> Self {
+        self.route.access_by_names = Some(access);
+        self
+    }
+
+    /// See [`Options::checks_samples`].
+    pub(crate) fn checking_samples(self) -> Self {
+        self.route.options.checks_samples = true;
         self
     }
 
@@ -456,6 +485,10 @@ impl Api {
             PathCheck::NotFound => self.check_path(call)?,
             PathCheck::Responds(respond) => self.check_path(call).map_err(|_| respond())?,
             PathCheck::Skipped => {}
+        }
+
+        if call.options.checks_samples {
+            sample_ranges(|name| call.query(name))?;
         }
 
         let mut fields = body_fields(form, call)?;

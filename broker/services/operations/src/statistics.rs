@@ -27,7 +27,7 @@ mod shown;
 pub mod sizes;
 
 pub use queue_totals::QueueTotals;
-pub use shown::{SampleParameters, ShownReading};
+pub use shown::{SampleParameters, ShownReading, sample_ranges};
 
 /// The maximum number of queues whose replicas are queried for a queue list. Each replica takes a
 /// separate query.

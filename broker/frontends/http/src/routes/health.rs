@@ -41,11 +41,11 @@ pub(super) fn add(routes: &mut Routes) {
     check::<CheckQuorumCritical>(routes, "/health/checks/node-is-quorum-critical");
     check::<CheckMirrorSyncCritical>(routes, "/health/checks/node-is-mirror-sync-critical");
 
-    check::<CheckElectedLeaders>(routes, "/health/checks/quorum-queues-without-elected-leaders/all-vhosts");
-    check::<CheckElectedLeaders>(routes, "/health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/{pattern}").heavy();
+    check::<CheckElectedLeaders>(routes, "/health/checks/quorum-queues-without-elected-leaders/all-vhosts").checking_samples();
+    check::<CheckElectedLeaders>(routes, "/health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/{pattern}").checking_samples().heavy();
     // A virtual host that does not exist has no queue without a leader.
-    check::<CheckElectedLeaders>(routes, "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}").path_check(PathCheck::Skipped);
-    check::<CheckElectedLeaders>(routes, "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}/pattern/{pattern}").path_check(PathCheck::Skipped).heavy();
+    check::<CheckElectedLeaders>(routes, "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}").checking_samples().path_check(PathCheck::Skipped);
+    check::<CheckElectedLeaders>(routes, "/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}/pattern/{pattern}").checking_samples().path_check(PathCheck::Skipped).heavy();
 }
 
 /// Adds the route of a health check.

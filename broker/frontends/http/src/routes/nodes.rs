@@ -30,8 +30,8 @@ pub(super) fn add(routes: &mut Routes) {
 
     routes.get::<ListNodes>("/nodes").rest_from_query();
     routes.get::<ShowNode>("/nodes/{node}").rest_from_query().with_columns();
-    routes.get::<ShowMemory>("/nodes/{node}/memory");
-    routes.get::<ShowRelativeMemory>("/nodes/{node}/memory/relative");
+    routes.get::<ShowMemory>("/nodes/{node}/memory").checking_samples();
+    routes.get::<ShowRelativeMemory>("/nodes/{node}/memory/relative").checking_samples();
     routes.get::<ShowEnvironment>("/config/effective");
     routes.get::<ListWarnings>("/warren/warnings").all_rows();
     routes.delete::<ResetStatistics>("/reset");

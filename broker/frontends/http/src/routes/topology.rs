@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use warren_api::Access;
 use warren_operations::findings::FindingRow;
 use warren_operations::statistics::SampleParameters;
 use warren_operations::topology::bindings::listing::{
@@ -16,7 +17,7 @@ use warren_operations::topology::parameters::listing::{
     DescribeGlobalParameters, DescribeParameters,
 };
 use warren_operations::topology::parameters::{
-    DeleteGlobalParameter, DeleteParameter, PutGlobalParameter, PutParameter,
+    DeleteGlobalParameter, DeleteParameter, PutGlobalParameter, PutParameter, access_to_change,
 };
 use warren_operations::topology::policies::listing::{DescribeOperatorPolicies, DescribePolicies};
 use warren_operations::topology::policies::{
@@ -74,7 +75,7 @@ fn add_exchanges(routes: &mut Routes) {
     routes.get::<DescribeExchange>("/exchanges/{vhost}/{exchange}").rest_from_query().with_columns();
     routes.put::<DeclareExchange>("/exchanges/{vhost}/{exchange}").lenient_body().path_check(PathCheck::Skipped);
     routes.delete::<DeleteExchange>("/exchanges/{vhost}/{exchange}").query(&["if-unused"]).handler(delete_exchange);
-    routes.post::<RouteMessage>("/warren/exchanges/{vhost}/{exchange}/route").path_check(PathCheck::Skipped).all_rows();
+    routes.post::<RouteMessage>("/warren/exchanges/{vhost}/{exchange}/route").only_reads().path_check(PathCheck::Skipped).all_rows();
 }
 
 /// The operations themselves say what happens if a queue or an exchange does not exist.
@@ -122,13 +123,17 @@ fn add_parameters(routes: &mut Routes) {
     routes.get::<DescribeParameters>("/parameters/{component}");
     routes.get::<DescribeParameters>("/parameters/{component}/{vhost}");
     routes.get::<DescribeParameters>("/parameters/{component}/{vhost}/{name}").first_row();
-    routes.put::<PutParameter>("/parameters/{component}/{vhost}/{name}").path_check(NO_VHOST);
-    routes.delete::<DeleteParameter>("/parameters/{component}/{vhost}/{name}");
+    routes.put::<PutParameter>("/parameters/{component}/{vhost}/{name}").access_by_names(parameter_access).path_check(NO_VHOST);
+    routes.delete::<DeleteParameter>("/parameters/{component}/{vhost}/{name}").access_by_names(parameter_access);
 
     routes.get::<DescribeGlobalParameters>("/global-parameters");
     routes.get::<DescribeGlobalParameters>("/global-parameters/{name}").first_row();
-    routes.put::<PutGlobalParameter>("/global-parameters/{name}");
-    routes.delete::<DeleteGlobalParameter>("/global-parameters/{name}");
+    routes.put::<PutGlobalParameter>("/global-parameters/{name}").access_by_names(parameter_access);
+    routes.delete::<DeleteGlobalParameter>("/global-parameters/{name}").access_by_names(parameter_access);
+}
+
+fn parameter_access(call: &Call) -> Access {
+    access_to_change(call.name("component"), call.name("name"))
 }
 
 /// Responds with 412 if the virtual host is protected from deletion.

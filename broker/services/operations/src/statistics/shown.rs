@@ -41,15 +41,9 @@ impl SampleParameters {
 
     /// # Errors
     ///
-    /// [`Cause::InvalidRange`] if a pair is not two numbers, or asks for too many samples.
+    /// See [`sample_ranges`].
     pub fn ranges(&self) -> Result<SampleRanges, Failure> {
-        SampleRanges::from_parameters(|name| self.by_name(name)).map_err(|invalid| {
-            let given = |suffix| self.by_name(&format!("{}_{suffix}", invalid.prefix));
-            let age = given("age").unwrap_or_default();
-            let incr = given("incr").unwrap_or_default();
-            let text = format!("Invalid range parameters: age {age}, incr {incr}");
-            Failure::new(Cause::InvalidRange, text)
-        })
+        sample_ranges(|name| self.by_name(name))
     }
 
     fn by_name(&self, name: &str) -> Option<&str> {
@@ -66,6 +60,23 @@ impl SampleParameters {
         };
         value.as_deref()
     }
+}
+
+/// Reads the [`SampleParameters`] of a request. `parameter` returns the value of the one with a name.
+///
+/// # Errors
+///
+/// [`Cause::InvalidRange`] if a pair is not two numbers, or asks for too many samples.
+pub fn sample_ranges<'a>(
+    parameter: impl Fn(&str) -> Option<&'a str>,
+) -> Result<SampleRanges, Failure> {
+    SampleRanges::from_parameters(&parameter).map_err(|invalid| {
+        let given = |suffix| parameter(&format!("{}_{suffix}", invalid.prefix));
+        let age = given("age").unwrap_or_default();
+        let incr = given("incr").unwrap_or_default();
+        let text = format!("Invalid range parameters: age {age}, incr {incr}");
+        Failure::new(Cause::InvalidRange, text)
+    })
 }
 
 /// A group of statistics in the HTTP API's form: the fields `X` and `X_details` for each of them.

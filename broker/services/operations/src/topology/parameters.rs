@@ -42,6 +42,19 @@ pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
     handlers.add::<DeleteGlobalParameter>(broker);
 }
 
+/// Who may set or delete a parameter. The component of a global one is empty.
+///
+/// A policymaker may neither lift the limits of a virtual host, nor make the next start import the
+/// definitions again, which would bring back their old users.
+pub fn access_to_change(component: &str, name: &str) -> Access {
+    let is_definitions_hash = component.is_empty() && name == definitions::HASH;
+    if component == LIMITS_COMPONENT || is_definitions_hash {
+        Access::Administrator
+    } else {
+        Access::Policymaker
+    }
+}
+
 /// Identifies a parameter. The virtual host and the component of a global one are empty.
 #[derive(Clone, Copy)]
 struct ParameterKey<'a> {
@@ -99,14 +112,8 @@ impl<'a> ParameterKey<'a> {
         }
     }
 
-    /// A policymaker may neither lift the limits of a virtual host, nor make the next start import
-    /// the definitions again, which would bring back their old users.
     fn check_caller(self, caller: &Caller) -> Result<(), Failure> {
-        let is_definitions_hash = self.component.is_empty() && self.name == definitions::HASH;
-        if self.component == LIMITS_COMPONENT || is_definitions_hash {
-            return Access::Administrator.check_tags(caller);
-        }
-        Ok(())
+        access_to_change(self.component, self.name).check_tags(caller)
     }
 
     /// Whether this is the parameter of limits, and its virtual host has some.

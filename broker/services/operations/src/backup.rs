@@ -49,11 +49,14 @@ pub(crate) fn register(handlers: &mut Handlers, broker: &Broker) {
     });
 }
 
-/// Answers the [`BackupCall`]s of the tool until it disconnects.
+/// Answers the [`BackupCall`]s of the tool until it has finished or disconnects.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Backup {
     /// Only this virtual host.
     pub vhost: Option<String>,
+    /// Whether this is the tool's second call, in which it only renews the backup snapshots.
+    #[serde(default)]
+    pub only_renews: bool,
     #[serde(skip)]
     pub tool: ToolStream,
 }
@@ -65,6 +68,8 @@ pub enum BackupCall {
     List,
     /// The answer is a [`Reply`], and the part that the step has read.
     Ask(StepRequest),
+    /// The tool has the whole backup. The node ends the call without an answer.
+    Finish,
 }
 
 impl Operation for Backup {
@@ -82,7 +87,11 @@ impl Operation for Backup {
     /// A backup changes nothing. It is in the audit trail because it copies all messages, and the
     /// hashes of all passwords.
     fn effect(&self) -> Effect {
-        Effect::Changes(Details::new())
+        if self.only_renews {
+            Effect::Reads
+        } else {
+            Effect::Changes(Details::new())
+        }
     }
 
     async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
@@ -92,12 +101,18 @@ impl Operation for Backup {
         while let Some(item) = tool.receive().await {
             let call = serde_json::from_slice(&item)
                 .map_err(|error| Failure::new(Cause::Usage, error.to_string()))?;
+            let is_renewal = matches!(&call, BackupCall::Ask(ask) if ask.step == Step::Renew);
+            if self.only_renews && !is_renewal {
+                return Err(Failure::new(Cause::Usage, "this call only renews"));
+            }
+
             match call {
                 BackupCall::List => send_header(broker, self.vhost.as_deref(), tool).await?,
                 BackupCall::Ask(request) => ask_leaders(broker, request, tool).await?,
+                BackupCall::Finish => return Ok(()),
             }
         }
-        Ok(())
+        Err(tool::unfinished())
     }
 }
 

@@ -25,7 +25,8 @@ use crate::{Broker, definitions, protocols};
 /// Restores the records of a backup that the tool sends.
 ///
 /// The first is the backup's header, which is answered with a [`PreparedRestore`]. The others are
-/// parts, which are answered with `null` once they are committed.
+/// parts, which are answered with `null` once they are committed. The last is the backup's end
+/// marker, which ends the call.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Restore {
     pub what: RestoreCall,
@@ -103,10 +104,11 @@ impl Operation for Restore {
                     write_part(broker, &part, &self.what).await?;
                     tool.send(&(), &[]).await?;
                 }
+                Some(Kind::End(_)) => return Ok(()),
                 _ => return Err(unreadable()),
             }
         }
-        Ok(())
+        Err(super::tool::unfinished())
     }
 }
 

@@ -3,6 +3,8 @@
 //! The node begins with a row, the [`Greeting`]. Then it answers each binary item of the tool with
 //! one of its own: a line of JSON, which a record of `backup.proto` may follow. It keeps nothing
 //! between items, so the tool can repeat any of them at another node.
+//!
+//! The tool's last item says that it has finished. It gets no answer, but the end of the call.
 
 use std::sync::Arc;
 
@@ -65,6 +67,12 @@ impl ToolStream {
         let sent = self.lock().await?.send_data(item.into()).await;
         sent.map_err(|_| disconnected())
     }
+}
+
+/// The failure of a call whose tool has disconnected without finishing. The tool may have given up,
+/// or gone on at another node.
+pub(super) fn unfinished() -> Failure {
+    Failure::new(Cause::Temporary, "the tool has not finished")
 }
 
 fn disconnected() -> Failure {

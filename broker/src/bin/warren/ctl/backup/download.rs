@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
+use warren_api::call::Call;
 use warren_api::{Cause, Failure};
 use warren_broker::process::wait_for_termination_signal;
 use warren_machines::backup::{
     Action, Backup, Error, Outcome, QUEUES_PER_STEP_MAX, RENEW_INTERVAL_MS, Reply, Step,
 };
-use warren_operations::backup::BackupCall;
+use warren_operations::backup::{self, BackupCall};
 use warren_proto::GroupId;
 use warren_proto::backup::{End, Header, Queue, record::Kind};
 
@@ -70,11 +71,15 @@ impl BackupJob<'_> {
         destination: Destination,
     ) -> Result<String, Failure> {
         let is_temporary_file = destination == Destination::TemporaryFile;
+        let renewal_call = Call::of(&backup::Backup {
+            only_renews: true,
+            ..backup::Backup::default()
+        });
         let mut nodes = FailoverClient::open(self.invocation, self.invocation.call()).await?;
         let mut attempts = 0;
         loop {
             let backup = RefCell::new(Backup::new(rand::random(), PART_BYTES, QUEUES_PER_STEP_MAX));
-            let nodes_for_renewal = nodes.clone_without_connection();
+            let nodes_for_renewal = nodes.second_client(&renewal_call);
             let result = tokio::select! {
                 result = self.attempt_backup(&backup, &mut nodes, out) => result,
                 failure = renew_snapshots(&backup, nodes_for_renewal) => Err(failure.into()),
@@ -85,7 +90,10 @@ impl BackupJob<'_> {
                 }
             };
             let attempt = match result {
-                Ok(summary) => return Ok(summary),
+                Ok(summary) => {
+                    nodes.finish(encode_call(&BackupCall::Finish)).await;
+                    return Ok(summary);
+                }
                 Err(attempt) => attempt,
             };
 
@@ -170,7 +178,7 @@ impl BackupJob<'_> {
                             let text = format!("{} {error}", queues[&group.get()]);
                             let is_snapshot_lost = matches!(error, Error::SnapshotLost(_));
                             return Err(AttemptFailure {
-                                failure: Failure { kind, text },
+                                failure: Failure::new(kind, text),
                                 is_snapshot_lost,
                             });
                         }

@@ -63,9 +63,11 @@ impl<'a> FailoverClient<'a> {
             .map_err(|_| Failure::timed_out())?
     }
 
-    /// Returns a second client for the same cluster, which opens its own connection when needed.
-    pub(super) fn clone_without_connection(&self) -> Self {
+    /// Returns a second client for the same cluster, which opens its own connection when needed,
+    /// and begins it with `opening_call`.
+    pub(super) fn second_client(&self, opening_call: &'a Call) -> Self {
         Self {
+            opening_call,
             cluster_id: self.cluster_id.clone(),
             addresses: self.addresses.clone(),
             connection: None,
@@ -154,6 +156,21 @@ impl<'a> FailoverClient<'a> {
         let answer = self.call(item).await;
         self.attempt_timeout = ANSWER_TIMEOUT;
         answer
+    }
+
+    /// Sends the last item, which tells the audit trail that the work is complete, and waits until
+    /// the node ends the call. The work does not depend on that, so any failure is ignored. A node
+    /// of release 0.1.0 refuses the item.
+    pub(super) async fn finish(&mut self, item: Bytes) {
+        let finishing = async {
+            let mut connection = match self.connection.take() {
+                Some(connection) => connection,
+                None => self.connect().await.ok()?,
+            };
+            connection.send_data(item).await;
+            connection.next_item().await
+        };
+        let _ = timeout(ANSWER_TIMEOUT, finishing).await;
     }
 
     /// Sends the request `item` once, to the node in use. The answer is a line of JSON, followed by

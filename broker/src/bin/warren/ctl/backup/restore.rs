@@ -152,7 +152,10 @@ impl BackupJob<'_> {
                     bar.inc(target.sent_message_count - target.committed_message_count);
                     target.committed_message_count = target.sent_message_count;
                 }
-                Kind::End(_) => return Ok(()),
+                Kind::End(end) => {
+                    nodes.finish(encode_record(Kind::End(end))).await;
+                    return Ok(());
+                }
                 Kind::Header(_) => return Err(self.read_failure(file::Error::NotABackup)),
             }
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use warren_api::call::{Call, FromRows};
-use warren_api::{Cause, Failure, Operation};
+use warren_api::{Cause, Failure, Hint, Operation};
 use warren_cluster::tls::{self, Credentials};
 use warren_cluster::transport::{
     AdminError, AdminRows, NodeIdentity, Secret, SharedMembershipView, admin_call,
@@ -111,5 +111,5 @@ pub fn failure_from_admin_error(error: AdminError) -> Failure {
     } else {
         Cause::from_code(error.status)
     };
-    Failure::new(cause, error.text)
+    Failure::new(cause, error.text).with_hint(Hint::from_code(error.hint))
 }

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use warren_tests::amqp::fallible::{Connection, Event};
-use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
+use warren_tests::cluster::{ALONE, Cluster, PATIENCE, await_some, cluster_of_one, name};
 use warren_tests::operator::{await_members, ctl, refused};
 
 /// Starts each node as a separate single-node cluster.
@@ -281,5 +281,18 @@ fn settings_changed_with_ctl_apply_at_once() {
         "{status}"
     );
     let _ = cluster.runs(0);
+    cluster.finish();
+}
+
+#[test]
+fn the_tool_suggests_another_virtual_host_for_a_missing_queue() {
+    let cluster = cluster_of_one();
+    let error = |arguments: &[&str]| {
+        cluster
+            .ctl(ALONE, arguments)
+            .expect_err("there is no queue")
+    };
+    assert!(error(&["purge_queue", "q"]).contains("use --vhost"));
+    assert!(!error(&["purge_queue", "q", "-p", "/"]).contains("use --vhost"));
     cluster.finish();
 }

@@ -5,6 +5,26 @@
 pub struct Failure {
     pub kind: Cause,
     pub text: String,
+    pub hint: Hint,
+}
+
+/// What may help, for a front to say in its own words. The numbers are codes on the cluster port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hint {
+    Nothing = 0,
+    /// The request's virtual host has no object of that name, but another one may.
+    OtherVhost = 1,
+}
+
+impl Hint {
+    /// The hint of a failure that a node has sent.
+    pub fn from_code(code: u32) -> Self {
+        if code == Self::OtherVhost as u32 {
+            Self::OtherVhost
+        } else {
+            Self::Nothing
+        }
+    }
 }
 
 /// The numbers are codes on the cluster port. Those from 64 on are sysexits, in which the port
@@ -70,7 +90,13 @@ impl Failure {
         Self {
             kind,
             text: text.into(),
+            hint: Hint::Nothing,
         }
+    }
+
+    #[must_use]
+    pub fn with_hint(self, hint: Hint) -> Self {
+        Self { hint, ..self }
     }
 
     pub fn invalid(text: impl Into<String>) -> Self {

@@ -33,7 +33,7 @@ pub use self::access::{Access, Authority, Scope, backend_failed};
 pub use self::arguments::{Argument, Arguments};
 pub use self::audit::{AuditTrail, Details, from_tool_at, tool_address};
 pub use self::caller::Caller;
-pub use self::failure::{Cause, Failure};
+pub use self::failure::{Cause, Failure, Hint};
 pub use self::form::{Field, FieldKind, Form};
 pub use self::handlers::{AnyOperation, Handlers, Performing};
 pub use self::listing::{Columns, Listing, NameFilter, Row, RowSource, SortKey};

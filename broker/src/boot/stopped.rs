@@ -11,8 +11,8 @@ use warren_api::Cause;
 use warren_cluster::NodeId;
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::{
-    self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, SnapshotOffer,
-    SnapshotRefused, SnapshotSink,
+    self, AdminAnswer, AdminError, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState,
+    SnapshotOffer, SnapshotRefused, SnapshotSink,
 };
 use warren_config::Config;
 use warren_directory::stage::Stage;
@@ -143,7 +143,8 @@ impl AdminHandler for AdminCallQueue {
     fn handle_call(&self, call: String, answer: AdminAnswer) {
         if let Err(error) = self.0.try_send((call, answer)) {
             let (_, answer) = error.into_inner();
-            answer.fail(Cause::Temporary as u32, "too many calls wait for an answer");
+            let text = "too many calls wait for an answer";
+            answer.fail(AdminError::new(Cause::Temporary as u32, text));
         }
     }
 }

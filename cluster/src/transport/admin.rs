@@ -73,6 +73,8 @@ pub struct AdminError {
     pub status: u32,
     /// The error message for the operator.
     pub text: String,
+    /// The number of an advice that the tool may add to the message; 0: none.
+    pub hint: u32,
     /// Whether the stream broke before the answer ended. If so, the node has not refused the call,
     /// and may have executed it.
     pub is_stream_broken: bool,
@@ -84,6 +86,7 @@ impl AdminError {
         Self {
             status: status.into(),
             text: text.into(),
+            hint: 0,
             is_stream_broken: false,
         }
     }
@@ -176,10 +179,10 @@ impl AdminAnswer {
         let _ = self.outcome_tx.send(Ok(()));
     }
 
-    /// Ends the call with an error. `status` is an exit status from sysexits.h. Never blocks.
-    pub fn fail(self, status: u32, text: impl Into<String>) {
+    /// Ends the call with an error. Never blocks.
+    pub fn fail(self, error: AdminError) {
         // Fails only if the tool has disconnected.
-        let _ = self.outcome_tx.send(Err(AdminError::new(status, text)));
+        let _ = self.outcome_tx.send(Err(error));
     }
 }
 
@@ -256,9 +259,9 @@ async fn receive_call(
 fn final_response(outcome: Result<(), AdminError>) -> wire::AdminResponse {
     let kind = match outcome {
         Ok(()) => admin_response::Kind::Done(true),
-        Err(AdminError { status, text, .. }) => {
-            admin_response::Kind::Error(wire::AdminError { status, text })
-        }
+        Err(AdminError {
+            status, text, hint, ..
+        }) => admin_response::Kind::Error(wire::AdminError { status, text, hint }),
     };
     wire::AdminResponse { kind: Some(kind) }
 }
@@ -392,7 +395,10 @@ impl AdminRows {
                 Some(admin_response::Kind::Row(row)) => return Ok(Some(AdminItem::Row(row))),
                 Some(admin_response::Kind::Done(_)) => return Ok(None),
                 Some(admin_response::Kind::Error(error)) => {
-                    return Err(AdminError::new(error.status, error.text));
+                    return Err(AdminError {
+                        hint: error.hint,
+                        ..AdminError::new(error.status, error.text)
+                    });
                 }
                 _ => return Err(AdminError::broken_stream("it ended early")),
             }

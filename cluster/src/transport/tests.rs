@@ -143,7 +143,7 @@ impl AdminHandler for TestAdminHandler {
                 answer
                     .blocking_send_row("one".to_owned())
                     .expect("the tool reads");
-                answer.fail(64, "no such verb");
+                answer.fail(AdminError::new(64u8, "no such verb"));
             }
             _ => drop(answer),
         });

@@ -1,7 +1,7 @@
 //! What the tool does with the outcome of a call. An answer consists of rows, each a JSON text.
 
 use warren_api::call::FromRows as _;
-use warren_api::{Cause, Failure};
+use warren_api::{Cause, Failure, Hint};
 use warren_operations::node::process::ProcessRow;
 use warren_operations::node::status::NodeStatus;
 
@@ -67,7 +67,7 @@ impl Invocation {
 
     /// The end of a command whose call has failed.
     pub fn failed(&self, failure: Failure) -> Exit {
-        let Failure { kind, text } = failure;
+        let Failure { kind, text, hint } = failure;
         let node = &self.called;
         let seconds = self.timeout.as_secs();
         let is_idempotent_stop = matches!(
@@ -102,20 +102,16 @@ impl Invocation {
                             name it with --config.";
                 Failure::new(kind, format!("{text}\n{hint}")).into()
             }
-            // Nodes send the same cause for a missing queue as for any invalid input, so only the
-            // text tells them apart.
-            _ if !self.names_vhost && text.ends_with("in vhost '/' does not exist") => {
-                Failure::new(
-                    kind,
-                    format!("{text}\nFor another virtual host, use --vhost."),
-                )
-                .into()
-            }
+            _ if hint == Hint::OtherVhost && !self.names_vhost => Failure::new(
+                kind,
+                format!("{text}\nFor another virtual host, use --vhost."),
+            )
+            .into(),
             // While a node starts or is stopped, health checks fail with their usual status.
             Cause::Temporary | Cause::Usage if self.plan.is_health_check => {
                 Failure::new(Cause::Unavailable, text).into()
             }
-            _ => Failure { kind, text }.into(),
+            _ => Failure::new(kind, text).into(),
         }
     }
 

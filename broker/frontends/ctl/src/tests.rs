@@ -702,10 +702,10 @@ fn faults_have_rabbitmqctls_statuses() {
 #[test]
 fn failed_calls() {
     let refused = |status| {
-        Err(Failure {
-            kind: Cause::from_code(status),
-            text: "User \"u\" does not exist".into(),
-        })
+        Err(Failure::new(
+            Cause::from_code(status),
+            "User \"u\" does not exist",
+        ))
     };
     let list = parse(&["list_queues"], &[]).expect("legal");
     let awaits = parse(&["await_startup"], &[]).expect("legal");
@@ -756,7 +756,7 @@ fn failed_calls() {
 
 #[test]
 fn errors_name_the_option_that_helps() {
-    let absent = || Failure::invalid("queue 'q' in vhost '/' does not exist");
+    let absent = || Failure::invalid("no such queue").with_hint(warren_api::Hint::OtherVhost);
     let error = |line: &str, failure| {
         parse(&words(line), &[])
             .expect("legal")

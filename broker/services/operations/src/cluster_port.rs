@@ -4,7 +4,7 @@
 
 use warren_api::call::Call;
 use warren_api::{Answer, Caller, Cause, Columns, Failure, Operation as _};
-use warren_cluster::transport::{AdminAnswer, AdminHandler};
+use warren_cluster::transport::{AdminAnswer, AdminError, AdminHandler};
 use warren_directory::contain::catch_future_panic;
 
 use crate::Broker;
@@ -95,7 +95,12 @@ async fn rows_of(answer: Answer) -> Vec<String> {
 pub async fn send_rows(rows: Result<Vec<String>, Failure>, tool: AdminAnswer) {
     let rows = match rows {
         Ok(rows) => rows,
-        Err(failure) => return tool.fail(failure.kind as u32, failure.text),
+        Err(failure) => {
+            return tool.fail(AdminError {
+                hint: failure.hint as u32,
+                ..AdminError::new(failure.kind as u32, failure.text)
+            });
+        }
     };
     for row in rows {
         // The caller may have disconnected.

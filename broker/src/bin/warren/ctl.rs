@@ -459,9 +459,7 @@ async fn start_call(
     request: &Call,
 ) -> Result<AdminRows, Failure> {
     let cluster = &invocation.cluster;
-    let tls = cluster_port::read_tls_credentials(cluster).map_err(|error| Failure {
-        kind: Cause::Config,
-        text: error.to_string(),
-    })?;
+    let tls = cluster_port::read_tls_credentials(cluster)
+        .map_err(|error| Failure::new(Cause::Config, error.to_string()))?;
     cluster_port::start_admin_call(cluster, node, tls, request).await
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use warren_api::{
-    Access, Caller, Cause, Effect, Failure, Handlers, MemberRow, Operation, Scope, naming,
+    Access, Caller, Cause, Effect, Failure, Handlers, Hint, MemberRow, Operation, Scope, naming,
 };
 use warren_machines::metadata::Queue;
 use warren_model::pattern::Pattern;
@@ -94,7 +94,7 @@ pub(crate) fn queue(
 ) -> Result<Arc<Queue>, Failure> {
     broker.view.queue(vhost, name).ok_or_else(|| {
         let text = format!("queue '{name}' in vhost '{vhost}' does not exist");
-        Failure::new(cause, text)
+        Failure::new(cause, text).with_hint(Hint::OtherVhost)
     })
 }
 

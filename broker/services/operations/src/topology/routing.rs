@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use warren_api::arguments::table_from_json;
-use warren_api::{Access, Caller, Effect, Failure, Handlers, Operation, Row, Scope};
+use warren_api::{Access, Caller, Effect, Failure, Handlers, Hint, Operation, Row, Scope};
 use warren_machines::metadata::{Queue, QueuePurpose, Unroutable};
 use warren_model::exchange::{RoutingCost, RoutingInput};
 use warren_model::types::Properties;
@@ -81,7 +81,8 @@ impl RouteMessage {
             Unroutable::NoExchange => Failure::invalid(format!(
                 "exchange '{}' in vhost '{}' does not exist",
                 self.exchange, self.vhost
-            )),
+            ))
+            .with_hint(Hint::OtherVhost),
             Unroutable::TooMuchWork | Unroutable::ExchangeFailed => {
                 Failure::invalid(error.to_string())
             }

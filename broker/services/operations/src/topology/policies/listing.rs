@@ -7,8 +7,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use warren_api::{
-    Access, Caller, Columns, Effect, Failure, Handlers, Listing, Operation, Row, RowSource, Scope,
-    json,
+    Access, Caller, Columns, Effect, Failure, Handlers, Hint, Listing, Operation, Row, RowSource,
+    Scope, json,
 };
 use warren_machines::metadata::Policy;
 
@@ -169,7 +169,7 @@ impl Operation for ListPoliciesThatMatch {
             PolicyObjectType::Queue => {
                 let Some(queue) = catalog.queue(vhost, name) else {
                     let text = format!("queue '{name}' in vhost '{vhost}' does not exist");
-                    return Err(Failure::invalid(text));
+                    return Err(Failure::invalid(text).with_hint(Hint::OtherVhost));
                 };
                 policies.retain(|policy| policy.matches_queue(queue.kind, name));
             }

@@ -29,7 +29,7 @@ pub fn tool_address() -> Option<SocketAddr> {
 /// What the audit trail says about a request: the objects that it names, and their new values.
 ///
 /// An operation lists them one by one. It must leave out passwords, hashes, URIs with credentials,
-/// and the contents of messages. The trail escapes the values, and cuts long ones.
+/// and the contents of messages. The trail cuts long values, and shows all of them escaped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Details(Vec<(&'static str, String)>);
 

@@ -47,7 +47,7 @@ export default {
     const warning = (node) =>
       page
         .getByRole("list", { name: new RegExp(`^Warnings of .*${node},`) })
-        .getByText(/onerror=alert\(1\)>x{150}\\+nforged/);
+        .getByText(`${hostile}\\nforged`);
     await warning(2).first().waitFor();
     assert.equal(await warning(1).count(), 0);
     assert.equal(await page.locator("#app img").count(), 0);

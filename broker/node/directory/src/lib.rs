@@ -7,6 +7,7 @@
 
 pub mod alarms;
 pub mod budget;
+pub mod client_text;
 pub mod clock;
 pub mod contain;
 pub mod copies;

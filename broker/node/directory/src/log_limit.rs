@@ -43,26 +43,6 @@ pub fn report_left_out() {
     }
 }
 
-/// A client's text as it may be logged or stored: with invisible characters escaped, and cut to
-/// about `len_max` bytes.
-pub fn printable(text: &str, len_max: usize) -> String {
-    let mut shown = String::new();
-    for character in text.chars() {
-        if shown.len() >= len_max {
-            shown.push_str("...");
-            break;
-        }
-        // These ranges have the separators of lines, and what changes the direction of text.
-        let changes_layout = matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if character.is_control() || changes_layout {
-            shown.extend(character.escape_default());
-        } else {
-            shown.push(character);
-        }
-    }
-    shown
-}
-
 /// A limit for some of a source's lines: those with the same key.
 #[derive(Clone, Copy, Debug)]
 pub struct Quota {
@@ -123,7 +103,7 @@ impl LogLimit {
         }
     }
 
-    /// Counts a line, and returns whether it may be logged. `source` must be [`printable`].
+    /// Counts a line, and returns whether it may be logged. `source` must have a bounded length.
     pub fn admit(&self, source: &str, quotas: &[Quota]) -> bool {
         self.admit_at(Instant::now(), source, quotas)
     }
@@ -230,14 +210,5 @@ mod tests {
         let lines = admitted(&limit, now, "newcomer", &[]);
         assert_eq!(lines, GUARANTEED_LINES as usize);
         assert_eq!(limit.take_left_out(now).len(), REPORTED_SOURCES_MAX + 1);
-    }
-
-    #[test]
-    fn texts_are_escaped_and_cut() {
-        assert_eq!(
-            printable("ü\n\u{1b}[2J\u{202e}", 100),
-            r"ü\n\u{1b}[2J\u{202e}"
-        );
-        assert_eq!(printable("abcdef", 3), "abc...");
     }
 }

@@ -7,7 +7,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::log_limit::{self, Quota, printable};
+use crate::client_text::{Quoted, shortened};
+use crate::log_limit::{self, Quota};
 
 /// The length at which a name or a value is cut, in bytes. AMQP's names fit.
 pub const TEXT_LEN_MAX: usize = 256;
@@ -16,7 +17,7 @@ const DETAILS_MAX: usize = 12;
 /// The lines per minute for one operation of one user who is no administrator.
 const OPERATION_LINES_MAX: u32 = 200;
 
-/// One change, or one attempt at it.
+/// One change, or one attempt at it. Its texts are not escaped: see [`crate::client_text`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AuditRecord {
@@ -49,7 +50,7 @@ pub struct Origin {
     pub user: Option<String>,
     /// The login backend that has accepted the user.
     pub backend: Option<String>,
-    /// `cli`, `http`, or a client's protocol such as `amqp091`.
+    /// `cli`, `http`, `bridge`, or a client's protocol such as `amqp091`.
     pub front: String,
     pub address: Option<String>,
     /// The name that a client has given its connection.
@@ -88,7 +89,7 @@ pub enum Logging {
     Limited,
 }
 
-/// Shows details as `{queue="orders", if_empty="true"}`.
+/// Shows details as `{queue="orders", if_empty="true"}`. The values are [`Quoted`].
 pub struct ShownDetails<'a>(pub &'a [(String, String)]);
 
 impl fmt::Display for ShownDetails<'_> {
@@ -98,15 +99,15 @@ impl fmt::Display for ShownDetails<'_> {
             if position > 0 {
                 out.write_str(", ")?;
             }
-            write!(out, "{name}={value:?}")?;
+            write!(out, "{name}={}", Quoted(value))?;
         }
         out.write_str("}")
     }
 }
 
 impl AuditRecord {
-    /// Escapes and cuts all texts that a client may have chosen.
-    pub(super) fn make_printable(&mut self) {
+    /// Cuts all texts that a client may have chosen.
+    pub(super) fn shorten_texts(&mut self) {
         self.details.truncate(DETAILS_MAX);
         let names = [
             &mut self.origin.user,
@@ -115,14 +116,15 @@ impl AuditRecord {
         ];
         let values = self.details.iter_mut().map(|(_, value)| value);
         for text in names.into_iter().flatten().chain(values) {
-            *text = printable(text, TEXT_LEN_MAX);
+            *text = shortened(text, TEXT_LEN_MAX);
         }
     }
 
     pub(super) fn log(&self, logging: Logging) {
         let origin = &self.origin;
         if logging == Logging::Limited {
-            let source = format!("user {:?}", origin.user.as_deref().unwrap_or_default());
+            let user = origin.user.as_deref().unwrap_or_default();
+            let source = format!("user {}", Quoted(user));
             let quota = Quota::new((&self.operation, &self.vhost), OPERATION_LINES_MAX);
             if !log_limit::CHANGES.admit(&source, &[quota]) {
                 return;

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::audit::{AuditRecord, Logging, Outcome};
+use crate::client_text::{printable, shortened};
 use crate::clock;
-use crate::log_limit::printable;
 
 /// The bound of each of the audit trail's two pools: about 5,000 ordinary records.
 const RECORD_BYTES_MAX: usize = 2 << 20;
@@ -76,7 +76,7 @@ impl History {
         let observation = Observation {
             at_ms: clock::wall_clock_ms(),
             kind,
-            text: printable(text, OBSERVATION_LEN_MAX),
+            text: printable(&shortened(text, OBSERVATION_LEN_MAX)).into_owned(),
         };
         let key = EntryKey {
             at_ms: observation.at_ms,
@@ -103,7 +103,7 @@ impl History {
     pub fn record(&self, mut record: AuditRecord, logging: Logging) {
         record.at_ms = clock::wall_clock_ms();
         record.serial = self.next_serial();
-        record.make_printable();
+        record.shorten_texts();
         record.log(logging);
         self.keep(record);
     }

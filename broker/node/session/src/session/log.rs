@@ -1,10 +1,11 @@
 //! The log's lines about a client. Each names the client's address, user, virtual host and
-//! connection name, is escaped, and passes the node's [`log_limit`].
+//! connection name, has a bounded length, and passes the node's [`log_limit`].
 
 use std::fmt::Display;
 
 use tracing::Level;
-use warren_directory::log_limit::{self, LogLimit, Quota, printable};
+use warren_directory::client_text::{Quoted, shortened};
+use warren_directory::log_limit::{self, LogLimit, Quota};
 
 use super::Session;
 use super::opening::hide_tokens;
@@ -33,7 +34,7 @@ fn logged_name(name: &str) -> Option<String> {
     if name.is_empty() {
         return None;
     }
-    Some(printable(&hide_tokens(name), NAME_LEN_MAX))
+    Some(shortened(&hide_tokens(name), NAME_LEN_MAX))
 }
 
 impl Session {
@@ -102,7 +103,7 @@ impl Session {
             return;
         }
         let client = self.logged_client();
-        let reason = printable(&hide_tokens(&reason.to_string()), REASON_LEN_MAX);
+        let reason = shortened(&hide_tokens(&reason.to_string()), REASON_LEN_MAX);
         let peer = self.endpoints.peer;
         let application = (peer.ip(), &client.connection_name);
         let quotas = [
@@ -132,7 +133,8 @@ impl Session {
             return log_limit::HANDSHAKE_ERRORS.admit(&source, quotas);
         };
         let vhost = client.vhost.as_deref().unwrap_or_default();
-        limit.admit(&format!("user {user:?} in vhost {vhost:?}"), quotas)
+        let source = format!("user {} in vhost {}", Quoted(user), Quoted(vhost));
+        limit.admit(&source, quotas)
     }
 
     fn logged_client(&self) -> LoggedClient {

@@ -11,9 +11,9 @@ use warren_api::{
     Access, Caller, Columns, Effect, Failure, Handlers, Listing, Operation, Query, RowSource, Scope,
 };
 use warren_cluster::NodeId;
+use warren_directory::client_text::{Quoted, printable, shortened};
 use warren_directory::events::audit::{AuditRecord, Outcome, ShownDetails, TEXT_LEN_MAX};
 use warren_directory::events::history::History;
-use warren_directory::log_limit::printable;
 use warren_machines::metadata::Catalog;
 
 use super::{history, sharing};
@@ -92,7 +92,7 @@ pub struct AuditRow {
     pub user: Option<String>,
     /// The login backend that has accepted the user.
     pub backend: Option<String>,
-    /// `cli`, `http`, or a client's protocol such as `amqp091`.
+    /// `cli`, `http`, `bridge`, or a client's protocol such as `amqp091`.
     pub front: String,
     /// The sender's IP address; for a client's connection, with the port.
     pub address: Option<String>,
@@ -175,20 +175,18 @@ impl ListEvents {
         }
         sharing::fetch_latest(broker).await;
 
-        // Records have their names in this form.
-        let as_recorded = |name: &Option<String>| Some(printable(name.as_ref()?, TEXT_LEN_MAX));
-        let user = as_recorded(&self.user);
-        let vhost = as_recorded(&self.in_vhost);
-        let object = as_recorded(&self.object);
+        let user = self.user.as_deref().map(NameFilter::new);
+        let vhost = self.in_vhost.as_deref().map(NameFilter::new);
+        let object = self.object.as_deref().map(NameFilter::new);
 
         let catalog = broker.catalog();
         let mut records = Vec::new();
         for kept in history(broker).records_after(0) {
             let record = kept.record;
-            let names = |object: &String| record.details.iter().any(|(_, value)| value == object);
-            let is_wanted = (user.is_none() || user == record.origin.user)
-                && (vhost.is_none() || vhost == record.vhost)
-                && object.as_ref().is_none_or(names)
+            let values = record.details.iter().map(|(_, value)| value);
+            let is_wanted = passes(user.as_ref(), &record.origin.user)
+                && passes(vhost.as_ref(), &record.vhost)
+                && passes(object.as_ref(), values)
                 && self
                     .operation
                     .as_ref()
@@ -199,6 +197,28 @@ impl ListEvents {
         }
         records
     }
+}
+
+/// A name to look for, in the form in which listings show it. So the caller may give it as it is, or
+/// copy it from a listing.
+struct NameFilter(String);
+
+impl NameFilter {
+    fn new(name: &str) -> Self {
+        Self(escaped(&shortened(name, TEXT_LEN_MAX)))
+    }
+}
+
+/// Whether there is no filter, or one of the names is the filter's.
+fn passes<'a>(filter: Option<&NameFilter>, names: impl IntoIterator<Item = &'a String>) -> bool {
+    let Some(NameFilter(wanted)) = filter else {
+        return true;
+    };
+    names.into_iter().any(|name| printable(name) == *wanted)
+}
+
+fn escaped(text: &str) -> String {
+    printable(text).into_owned()
 }
 
 fn may_see(caller: &Caller, record: &AuditRecord, catalog: &Catalog) -> bool {
@@ -278,14 +298,18 @@ impl AuditRow {
                 Outcome::Unknown => AuditOutcome::Unknown,
             },
             reason: record.reason,
-            user: record.origin.user,
+            user: record.origin.user.as_deref().map(escaped),
             backend: record.origin.backend,
             front: record.origin.front,
             address: record.origin.address,
-            connection_name: record.origin.connection_name,
+            connection_name: record.origin.connection_name.as_deref().map(escaped),
             node: record.node,
-            vhost: record.vhost,
-            details: record.details.into_iter().collect(),
+            vhost: record.vhost.as_deref().map(escaped),
+            details: record
+                .details
+                .into_iter()
+                .map(|(name, value)| (name, escaped(&value)))
+                .collect(),
             messages_removed: record.messages_removed,
         }
     }
@@ -310,14 +334,14 @@ fn describe(record: &AuditRecord) -> String {
     let mut text = record.operation.clone();
     for (name, value) in fields {
         if let Some(value) = value {
-            let _ = write!(text, " {name}={value:?}");
+            let _ = write!(text, " {name}={}", Quoted(value));
         }
     }
     let _ = write!(text, " details={}", ShownDetails(&record.details));
     if let Some(count) = record.messages_removed {
         let _ = write!(text, " messages_removed={count}");
     }
-    text
+    escaped(&text)
 }
 
 /// Asks a node what it has observed. The answer has nothing of the audit trail, because a node of

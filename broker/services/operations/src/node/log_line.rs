@@ -1,8 +1,8 @@
 //! Log lines as they reach a terminal or a file: one event, one line, of bounded length.
 //!
 //! Log lines contain client input, such as user names, mechanisms and queue names. To prevent
-//! forged lines and terminal escape sequences, every control character except the final newline is
-//! escaped.
+//! forged lines and terminal escape sequences, every invisible character except the final newline
+//! is escaped, unless the formatter has done that.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -15,6 +15,7 @@ use tracing_subscriber::fmt::FormatFields as _;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::layer::{Context, Layer};
 use warren_config::LogFormat;
+use warren_directory::client_text::{is_invisible, printable};
 use warren_directory::clock::wall_clock_ms;
 
 /// The length at which a log line is truncated, in bytes before escaping.
@@ -145,11 +146,10 @@ pub(crate) struct Line<W> {
 impl<W: Write> Write for Line<W> {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         if self.format == LogFormat::Json {
-            // JSON contains no control characters. Only the copy for `log_tail` is truncated.
-            keep(&String::from_utf8_lossy(
-                &event[..event.len().min(LINE_MAX)],
-            ));
-            self.output.write_all(event)?;
+            let line = escaped_json(event);
+            // Only the copy for `log_tail` is truncated.
+            keep(&line[..line.floor_char_boundary(LINE_MAX)]);
+            self.output.write_all(line.as_bytes())?;
         } else {
             let line = escaped(event, LINE_MAX);
             keep(&line);
@@ -166,16 +166,25 @@ impl<W: Write> Write for Line<W> {
 fn escaped(event: &[u8], len_max: usize) -> String {
     let event = event.strip_suffix(b"\n").unwrap_or(event);
     let cut = &event[..event.len().min(len_max)];
-    let mut line = String::with_capacity(cut.len() + 1);
-    for char in String::from_utf8_lossy(cut).chars() {
-        if char.is_control() {
-            line.extend(char.escape_default());
-        } else {
-            line.push(char);
-        }
-    }
+    let mut line = printable(&String::from_utf8_lossy(cut)).into_owned();
     if cut.len() < event.len() {
         line.push_str("...");
+    }
+    line.push('\n');
+    line
+}
+
+/// Escapes the invisible characters that JSON allows in a string. The document's value stays the
+/// same.
+fn escaped_json(event: &[u8]) -> String {
+    let event = event.strip_suffix(b"\n").unwrap_or(event);
+    let mut line = String::with_capacity(event.len() + 1);
+    for character in String::from_utf8_lossy(event).chars() {
+        if is_invisible(character) {
+            line.push_str(&format!("\\u{:04x}", u32::from(character)));
+        } else {
+            line.push(character);
+        }
     }
     line.push('\n');
     line

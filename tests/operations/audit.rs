@@ -5,9 +5,11 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 use warren_tests::amqp::method::{QueueDeclare, QueuePurge};
-use warren_tests::amqp::shorthand::{delete, durable, exclusive, fill};
+use warren_tests::amqp::shorthand::{bind, delete, durable, exclusive, fill, until_ready};
+use warren_tests::amqp::wire::Properties;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::http::{GUEST, ask, spawn_with_http};
+use warren_tests::mqtt;
 
 /// The user `shop` with the password `shop-secret`.
 const SHOP: &str = "authorization: Basic c2hvcDpzaG9wLXNlY3JldA==";
@@ -17,8 +19,13 @@ const WATCHER: &str = "authorization: Basic d2F0Y2hlcjp3YXRjaGVyLXNlY3JldA==";
 /// Starts one node with its HTTP API. The user `shop` has the tag `management`, and all permissions
 /// in the virtual host `/`.
 fn start() -> Cluster {
+    start_with_log_format("text")
+}
+
+fn start_with_log_format(format: &str) -> Cluster {
     let mut cluster = Cluster::prepare(&[]);
     cluster.prepare_single();
+    cluster.configure(0, "log", &format!("format = {format:?}"));
     spawn_with_http(&mut cluster, 0);
     cluster.await_ready(0);
     add_user(&cluster, "shop", "management");
@@ -120,6 +127,8 @@ fn each_change_leaves_one_record_and_one_line_without_secrets() {
     let lines = logged(&cluster, "");
     ctl(&cluster, 0, &["list_users"]);
     http(&cluster, SHOP, "GET /api/users", "", 401);
+    let route_test = "POST /api/warren/exchanges/foreign/amq.topic/route";
+    http(&cluster, SHOP, route_test, "{}", 404);
     assert_eq!(logged(&cluster, ""), lines, "reading leaves no line");
 
     let everything = ctl(&cluster, 0, &["list_events"]) + &cluster.log(0);
@@ -174,6 +183,170 @@ fn removed_messages_are_recorded_once() {
     ctl(&cluster, 0, &["delete_queue", "by-tool"]);
     let by_tool = json!({"front": "cli", "messages_removed": 3});
     assert_one(&cluster, "object=by-tool", &by_tool);
+    cluster.finish();
+}
+
+#[test]
+fn a_deletion_counts_unacknowledged_messages() {
+    let cluster = start();
+    let mut client = cluster.login(0).connect();
+    let channel = client.channel();
+    let queues = ["by-client", "by-http", "by-tool"];
+    for queue in queues {
+        client.call(channel, &durable(queue));
+        fill(&mut client, queue, &["a"]);
+        assert!(client.get(channel, queue, false).is_some());
+    }
+
+    // The answers count only the ready messages.
+    assert_eq!(client.call(channel, &delete("by-client")).messages, 0);
+    http(&cluster, SHOP, "DELETE /api/queues/%2F/by-http", "", 204);
+    let printed = ctl(&cluster, 0, &["delete_queue", "by-tool"]);
+    assert!(printed.contains(" 0 "), "{printed}");
+
+    for queue in queues {
+        let expected = json!({"operation": "delete_queue", "messages_removed": 1});
+        assert_one(&cluster, &format!("object={queue}"), &expected);
+    }
+    cluster.finish();
+}
+
+#[test]
+fn a_clean_start_that_deletes_an_imported_queue_is_recorded() {
+    let cluster = start();
+    let queue = "mqtt-subscription-sensorqos1";
+    let mut client = cluster.login(0).connect();
+    let channel = client.channel();
+    client.call(channel, &durable(queue));
+    client.call(channel, &bind(queue, "amq.topic", "t"));
+    fill(&mut client, queue, &["a"]);
+
+    mqtt::connect(&cluster, 0, &mqtt::clean("sensor")).disconnect();
+    let expected = json!({
+        "operation": "delete_queue", "outcome": "done", "user": "guest", "connection_name": "sensor",
+    });
+    assert_one(&cluster, &format!("object={queue}"), &expected);
+    cluster.finish();
+}
+
+#[test]
+fn a_removed_shovel_records_the_deletion_of_its_own_queue() {
+    let cluster = start();
+    let mut client = cluster.login(0).connect();
+    let channel = client.channel();
+    // The destination refuses all messages, so they stay in the shovel's queue.
+    client.call(channel, &durable("full"));
+    let refusal = r#"{"max-length":0,"overflow":"reject-publish"}"#;
+    ctl(&cluster, 0, &["set_policy", "full", "^full$", refusal]);
+    let shovel = json!({
+        "src-uri": "amqp://", "src-exchange": "amq.fanout", "src-exchange-key": "",
+        "dest-uri": "amqp://", "dest-queue": "full",
+    });
+    ctl(
+        &cluster,
+        0,
+        &["set_parameter", "shovel", "copy", &shovel.to_string()],
+    );
+    await_some("the shovel has bound its queue", PATIENCE, || {
+        let bindings = cluster.ctl(0, &["list_bindings"])?;
+        if bindings.contains("amq.fanout") {
+            Ok(())
+        } else {
+            Err(bindings)
+        }
+    });
+
+    client.confirm(channel);
+    client.publish(channel, "amq.fanout", "", &Properties::persistent(), b"a");
+    client.confirmed(channel);
+    ctl(&cluster, 0, &["clear_parameter", "shovel", "copy"]);
+    let expected = json!({"front": "bridge", "user": null, "messages_removed": 1});
+    assert_one(&cluster, "operation=delete_queue", &expected);
+    cluster.finish();
+}
+
+#[test]
+fn a_backup_and_a_restore_are_done_when_the_tool_has_finished() {
+    let cluster = start();
+    let mut client = cluster.login(0).connect();
+    let channel = client.channel();
+    client.call(channel, &durable("invoices"));
+    fill(&mut client, "invoices", &["a"]);
+
+    // The tool calls the node, and then cannot write.
+    assert!(cluster.ctl(0, &["backup", "-p", "/", "/dev/full"]).is_err());
+    assert_one(&cluster, "operation=backup", &json!({"outcome": "unknown"}));
+
+    let file = cluster.path(0).join("backup");
+    let file = file.to_str().expect("it is UTF-8");
+    ctl(&cluster, 0, &["backup", file]);
+    let backups = records(&cluster, GUEST, "operation=backup");
+    assert_eq!(backups.len(), 2, "{backups:#?}");
+    assert_eq!(backups[1]["outcome"], "done");
+
+    client.call(channel, &delete("invoices"));
+    ctl(&cluster, 0, &["restore", file]);
+    until_ready(&mut client, channel, "invoices", 1);
+    assert_one(&cluster, "operation=restore", &json!({"outcome": "done"}));
+    cluster.finish();
+}
+
+/// A name with a newline, a terminal's control character, and a change of the text's direction.
+const HOSTILE: &str = "x\nforged\u{9b}\u{202e}";
+/// [`HOSTILE`], escaped once.
+const ESCAPED: &str = r"x\nforged\u{9b}\u{202e}";
+
+/// Makes a record and a warning that have [`HOSTILE`] as a user's and a connection's name.
+fn use_hostile_names(cluster: &Cluster) {
+    let mut login = cluster.login(0);
+    let connection_name = ("connection_name".into(), HOSTILE.into());
+    login.properties.0.push(connection_name);
+    let mut client = login.connect();
+    let channel = client.channel();
+    client.refused(channel, &purge("missing"));
+
+    ctl(cluster, 0, &["add_user", HOSTILE, "x"]);
+}
+
+#[test]
+fn a_clients_text_is_escaped_once() {
+    let cluster = start();
+    use_hostile_names(&cluster);
+
+    let detail = format!(r#"user="{ESCAPED}""#);
+    let name = format!(r#"connection_name="{ESCAPED}""#);
+    let log = cluster.log(0);
+    assert!(log.contains(&detail) && log.contains(&name), "{log}");
+
+    // A filter takes the name as it is, or as it is shown.
+    for object in [HOSTILE, ESCAPED] {
+        let listed = ctl(&cluster, 0, &["list_events", "--object", object]);
+        assert!(listed.contains(&detail), "{listed}");
+    }
+
+    // The console shows these texts as they are.
+    let added = records(&cluster, GUEST, "operation=add_user");
+    assert_eq!(added[1]["details"]["user"], ESCAPED);
+    let warnings = http(&cluster, GUEST, "GET /api/warren/warnings", "", 200);
+    let name_in_json = json!(name).to_string();
+    assert!(
+        warnings.contains(name_in_json.trim_matches('"')),
+        "{warnings}"
+    );
+    cluster.finish();
+}
+
+#[test]
+fn a_log_in_json_has_a_clients_text_as_it_is() {
+    let cluster = start_with_log_format("json");
+    use_hostile_names(&cluster);
+
+    let log = cluster.log(0);
+    assert!(!log.contains(['\u{9b}', '\u{202e}']), "{log}");
+    let lines: Vec<Value> = log.lines().flat_map(serde_json::from_str).collect();
+    let has = |field: &str, value: &str| lines.iter().any(|line| line["fields"][field] == value);
+    assert!(has("connection_name", HOSTILE), "{log}");
+    assert!(has("details", &format!(r#"{{user="{HOSTILE}"}}"#)), "{log}");
     cluster.finish();
 }
 

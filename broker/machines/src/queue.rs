@@ -478,7 +478,7 @@ impl MachineRules for QueueMachine {
             }
             Command::Get(get) if !is_deleted => self.apply_basic_get(slot, seq, get, out),
             Command::Purge if !is_deleted => {
-                let count = self.purge();
+                let count = Some(self.purge());
                 let reply = ReplyKind::Purged(queue::Purged { count });
                 self.base.push_reply(slot, seq, reply, out);
             }

@@ -102,6 +102,10 @@ pub fn repeat_shared_reply(
         Command::Delete(delete) => {
             base.push_reply(slot, seq, repeated_delete_reply(machine, delete), out);
         }
+        Command::Purge if !base.is_deleted => {
+            let reply = ReplyKind::Purged(queue::Purged { count: None });
+            base.push_reply(slot, seq, reply, out);
+        }
         command => answer_without_change(machine, slot, seq, command, out)?,
     }
     Ok(())
@@ -124,7 +128,7 @@ fn answer_without_change(
         Command::Get(_) | Command::Purge | Command::Stat if base.is_deleted => return Ok(()),
         Command::Stat => ReplyKind::Stats(ready_and_consumer_counts(machine)),
         Command::Get(_) => ReplyKind::GetEmpty(queue::GetEmpty {}),
-        Command::Purge => ReplyKind::Purged(queue::Purged { count: 0 }),
+        Command::Purge => ReplyKind::Purged(queue::Purged { count: Some(0) }),
         Command::Room(_) => ReplyKind::Room(queue::Room { is_full: false }),
         Command::Settle { .. }
         | Command::Modify(_)
@@ -161,7 +165,10 @@ fn repeated_attach_reply(base: &Base, slot: SessionSlot, attach: &queue::Attach)
 fn repeated_delete_reply(machine: &impl MachineRules, delete: &queue::Delete) -> ReplyKind {
     let base = machine.base();
     if base.is_deleted {
-        return ReplyKind::Deleted(queue::Deleted { count: 0 });
+        return ReplyKind::Deleted(queue::Deleted {
+            count: 0,
+            removed: None,
+        });
     }
 
     // The queue still exists, so the deletion was refused. Repeat the refusal even if the queue has
@@ -321,17 +328,22 @@ fn apply_delete_request(
         return;
     }
 
-    base.push_reply(slot, seq, ReplyKind::Deleted(queue::Deleted { count }), out);
     machine.base_mut().deleted_by = request.user.as_str().into();
-    delete_queue(machine, out);
+    let mut deletion_effects = Vec::new();
+    let removed = Some(delete_queue(machine, &mut deletion_effects));
+
+    // The session gets its reply before anybody hears that the queue is gone.
+    let reply = ReplyKind::Deleted(queue::Deleted { count, removed });
+    machine.base().push_reply(slot, seq, reply, out);
+    out.append(&mut deletion_effects);
 }
 
 /// Deletes the queue: removes its consumers and its messages. Dead-lettered messages stay until
 /// they are forwarded. The sessions stay with their sequence numbers, so that their commands are
-/// still answered.
-pub(crate) fn delete_queue(machine: &mut impl MachineRules, out: &mut Vec<Effect>) {
+/// still answered. Returns the number of removed messages.
+pub(crate) fn delete_queue(machine: &mut impl MachineRules, out: &mut Vec<Effect>) -> u64 {
     if machine.base().is_deleted {
-        return;
+        return 0;
     }
     machine.base_mut().is_deleted = true;
 
@@ -350,4 +362,5 @@ pub(crate) fn delete_queue(machine: &mut impl MachineRules, out: &mut Vec<Effect
         base.sessions[*slot].consumer_slots.clear();
     }
     out.push(Effect::QueueDeleted);
+    count
 }

@@ -201,7 +201,7 @@ impl Base {
     fn repeat_refusals(&self, slot: SessionSlot, out: &mut Vec<Effect>) {
         let session = &self.sessions[slot];
         if self.is_deleted && !session.refused_seqs.is_empty() {
-            self.push_notice(slot, ReplyKind::Deleted(queue::Deleted { count: 0 }), out);
+            self.push_notice(slot, ReplyKind::Deleted(queue::Deleted::default()), out);
         }
         for &range in &session.refused_seqs {
             let session = session.id;
@@ -331,7 +331,9 @@ pub fn apply_shared_system_command(
         Command::RemoveDeadLetters(exit, ref ranges) => {
             machine.base_mut().remove_dead_letters(exit, ranges);
         }
-        Command::Delete(_) => commands::delete_queue(machine, out),
+        Command::Delete(_) => {
+            commands::delete_queue(machine, out);
+        }
         Command::EntriesLost(entries) => {
             loss::remove_messages_of_lost_entries(machine, &entries, out)
         }

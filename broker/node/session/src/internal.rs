@@ -133,6 +133,26 @@ impl Client {
         Ok(client)
     }
 
+    /// Opens a session for the shovel or federation link with this name. The audit trail records the
+    /// queues that it deletes, as it does for a client with a socket.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::open`].
+    pub async fn open_for_bridge(
+        shared: &Arc<NodeServices>,
+        login: (Arc<Principal>, IpAddr),
+        vhost: &str,
+        name: &str,
+    ) -> Result<Self, Refusal> {
+        let client = Self::open(shared, login, vhost, None).await?;
+        client.update_state(|state| {
+            state.session.set_bridge_name(name);
+            Ok(())
+        })?;
+        Ok(client)
+    }
+
     /// Opens the session that publishes the node's events. Alarms do not block it: the caller
     /// decides what may be published during one.
     pub async fn open_for_events(shared: &Arc<NodeServices>, vhost: &str) -> Result<Self, Refusal> {

@@ -383,8 +383,12 @@ impl PendingRequest {
                     "200"
                 }
             }
-            (Answer::Purged(count) | Answer::Deleted(count), _) => {
-                out.map(|map| map.put_string_key("message_count").put(count));
+            (Answer::Purged(count), _) => {
+                out.map(|map| map.put_string_key("message_count").put(count.unwrap_or(0)));
+                "200"
+            }
+            (Answer::Deleted(deleted), _) => {
+                out.map(|map| map.put_string_key("message_count").put(deleted.count));
                 "200"
             }
             (_, Operation::ListBindings(bindings)) => {

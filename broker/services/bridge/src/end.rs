@@ -115,7 +115,8 @@ impl<'a> Connector<'a> {
             None if !uri.has_password => Principal::internal_user(uri.user.as_str().into()),
             _ => Box::pin(self.log_in(uri, tenant)).await?,
         };
-        let client = Client::open(shared, (principal.into(), LOOPBACK), &uri.vhost, None).await;
+        let login = (principal.into(), LOOPBACK);
+        let client = Client::open_for_bridge(shared, login, &uri.vhost, self.connection_name).await;
         Ok(Backend::Local {
             client: client.map_err(Error::from_refusal)?,
             local: SessionAdapter::default(),

@@ -156,7 +156,12 @@ pub(super) fn publish_events(protocol: &mut dyn Protocol, events: &Events) {
                 events.publish("consumer.deleted", || consumer_fields(protocol, *consumer));
             }
             Activity::Removal(mut record) => {
-                record.origin.front = protocol.name().label.to_owned();
+                let front = if session.login.is_bridge {
+                    "bridge"
+                } else {
+                    protocol.name().label
+                };
+                front.clone_into(&mut record.origin.front);
                 events.history().record(*record, Logging::Limited);
             }
             Activity::ConnectionOpened => events.record_missed_connection(),

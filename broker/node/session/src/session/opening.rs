@@ -64,6 +64,8 @@ pub(super) struct LoginState {
     pub(super) has_delayed_close_answer: bool,
     /// Whether the client is part of the broker, such as a shovel, and has no socket.
     pub(super) is_internal: bool,
+    /// Whether this internal client is a shovel or a federation link, and so acts on its own.
+    pub(super) is_bridge: bool,
     /// When the client's token expires, in milliseconds since 1970. `None` if the login does not
     /// expire, and once the session is ending or relayed.
     pub(super) token_expires_at_ms: Option<u64>,
@@ -457,6 +459,12 @@ impl Session {
         self.queues.allows_speculation = false;
         self.set_principal(principal);
         self.phase = Phase::Opening;
+    }
+
+    /// Marks an internal client as the shovel or federation link with this name.
+    pub(crate) fn set_bridge_name(&mut self, name: &str) {
+        self.login.is_bridge = true;
+        self.set_fallback_connection_name(name);
     }
 
     /// Sets the heartbeat intervals: the broker expects to hear from the client every

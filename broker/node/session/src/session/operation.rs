@@ -10,6 +10,7 @@ use warren_cluster::GroupId;
 use warren_machines::client::{ChannelId, QueueNotice};
 use warren_machines::metadata::{self, Change, DeclareQueue, Kind, Outcome, Queue, Resource};
 use warren_model::name::QueueName;
+use warren_proto::queue::Deleted;
 use warren_proto::queue::reply::Kind as Reply;
 
 use super::history::HistoryCopy;
@@ -36,8 +37,8 @@ pub(super) enum PendingOperation {
     Commit(PendingCommit),
     /// Waits until the metadata group has added a queue.
     DeclareQueue,
-    /// Waits until the metadata group has removed the queue, which had this many messages.
-    RemoveQueue { messages: u64 },
+    /// Waits until the metadata group has removed the queue, which has given this reply.
+    RemoveQueue(Deleted),
     /// Waits until the metadata group has applied a change whose answer has no data, such as to an
     /// exchange or a binding.
     ChangeMetadata,
@@ -236,8 +237,7 @@ impl Session {
             }
             (QueueRequest::Delete { .. }, Reply::Deleted(deleted)) => {
                 let change = Change::DeleteQueue { group: queue.group };
-                let messages = deleted.count;
-                self.propose_change(channel, change, PendingOperation::RemoveQueue { messages })
+                self.propose_change(channel, change, PendingOperation::RemoveQueue(*deleted))
             }
             (QueueRequest::Delete { .. }, Reply::DeleteRefused(refused)) => {
                 let state = if refused.in_use {
@@ -297,7 +297,7 @@ impl Session {
                 self.declare_validated_queue(channel, *declare, true)
             }
             (QueueNotice::QueueDeleted(..), QueueRequest::Delete { .. }) => {
-                Ok(Progress::Done(Answer::Deleted(0)))
+                Ok(Progress::Done(Answer::Deleted(Deleted::default())))
             }
             (QueueNotice::QueueDeleted(..), _) => Err(self.queue_not_found(&queue.name)),
 
@@ -314,7 +314,7 @@ impl Session {
                 self.propose_change(
                     channel,
                     change,
-                    PendingOperation::RemoveQueue { messages: 0 },
+                    PendingOperation::RemoveQueue(Deleted::default()),
                 )
             }
             (QueueNotice::QueueCrashed(..), _) => {
@@ -355,8 +355,8 @@ impl Session {
             (PendingOperation::DeclareQueue, Outcome::Queue(queue)) => {
                 self.answer_with_queue(&queue, 0, 0)
             }
-            (PendingOperation::RemoveQueue { messages }, _) => {
-                Ok(Progress::Done(Answer::Deleted(messages)))
+            (PendingOperation::RemoveQueue(deleted), _) => {
+                Ok(Progress::Done(Answer::Deleted(deleted)))
             }
             (PendingOperation::ChangeMetadata, _) => DONE,
             (PendingOperation::AwaitPropagation(retry), _) => self.retry_request(channel, *retry),

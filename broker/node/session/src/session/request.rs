@@ -8,7 +8,7 @@ use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Change, Destination, SuperStream};
 use warren_model::name::QueueName;
 use warren_model::types::Table;
-use warren_proto::queue::Delete;
+use warren_proto::queue::{Delete, Deleted};
 
 use super::topology::{ExchangeDeclaration, InspectionPurpose, QueueDeclaration};
 use super::{PendingOperation, Session};
@@ -65,6 +65,9 @@ pub enum Request<'a> {
     /// Deletes the queue with this group id, which a protocol's store, such as the MQTT store, no
     /// longer needs.
     DeleteQueueById(GroupId),
+    /// Deletes the queue with this group id because the client has asked for a clean start. Unlike
+    /// `DeleteQueueById`, it is the client's own act, so the audit trail has it.
+    DeleteQueueAtCleanStart(GroupId),
     /// Deletes a queue's ready messages.
     Purge(&'a str),
     /// Gets one message, if there is one. It arrives as
@@ -100,10 +103,10 @@ pub enum Answer {
         consumer_count: u64,
         leader: Option<NodeId>,
     },
-    /// The queue has dropped this many messages.
-    Purged(u64),
-    /// The queue was deleted with this many messages, or did not exist.
-    Deleted(u64),
+    /// The queue has dropped this many messages; `None` if their number is unknown.
+    Purged(Option<u64>),
+    /// The queue was deleted, or did not exist.
+    Deleted(Deleted),
     /// A get has found no message.
     GetEmpty,
     /// Any other request is done.
@@ -154,6 +157,9 @@ impl Session {
                 Change::DeleteQueue { group },
                 PendingOperation::ChangeMetadata,
             ),
+            Request::DeleteQueueAtCleanStart(group) => {
+                self.delete_queue_at_clean_start(channel, group)
+            }
             Request::Purge(name) => self.purge_queue(channel, name),
             Request::Get { queue, no_ack } => self.get_message(channel, queue, no_ack),
             Request::CancelConsumer(consumer) => self.cancel_consumer(consumer),

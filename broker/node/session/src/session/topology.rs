@@ -25,7 +25,8 @@ use warren_model::exchange::Kind;
 use warren_model::name::{ExchangeName, QueueName, RoutingKey};
 use warren_model::types::table::VALUES_MAX;
 use warren_model::types::{Table, Value};
-use warren_proto::queue::Delete;
+use warren_proto::GroupId;
+use warren_proto::queue::{Delete, Deleted};
 use warren_proto::record::Command;
 
 use super::consume::refuse_if_stream;
@@ -613,7 +614,11 @@ impl Session {
         }
         let catalog = self.catalog();
         let Some(queue) = catalog.queue(&self.vhost, name) else {
-            return Ok(Progress::Done(Answer::Deleted(0)));
+            let nothing = Deleted {
+                count: 0,
+                removed: Some(0),
+            };
+            return Ok(Progress::Done(Answer::Deleted(nothing)));
         };
         queue.check_exclusive_access(self.id)?;
 
@@ -629,6 +634,22 @@ impl Session {
             QueueRequest::Delete { is_conditional },
         )
         .into_pending()
+    }
+
+    /// Deletes the queue of a client's earlier session, if it still exists. The queue is not asked,
+    /// so that the client can connect even if the queue has no leader.
+    pub(super) fn delete_queue_at_clean_start(
+        &mut self,
+        channel: ChannelId,
+        group: GroupId,
+    ) -> StepResult {
+        let catalog = self.catalog();
+        let Some(queue) = catalog.queue_by_group(group) else {
+            return DONE;
+        };
+        self.follow_queue_removal(channel, RemovalKind::DeleteQueueInMetadata, queue);
+        let change = Change::DeleteQueue { group };
+        self.propose_change(channel, change, PendingOperation::ChangeMetadata)
     }
 
     /// Whether all nodes have the metadata changes up to the one with this id, and route by them.

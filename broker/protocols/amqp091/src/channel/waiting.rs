@@ -113,11 +113,11 @@ fn answer_to_method(answer: &Answer) -> Option<Method> {
             message_count: saturating_u32(*ready_count),
             consumer_count: saturating_u32(*consumer_count),
         }),
-        Answer::Purged(messages) => Some(Method::QueuePurgeOk {
-            message_count: saturating_u32(*messages),
+        Answer::Purged(count) => Some(Method::QueuePurgeOk {
+            message_count: saturating_u32(count.unwrap_or(0)),
         }),
-        Answer::Deleted(messages) => Some(Method::QueueDeleteOk {
-            message_count: saturating_u32(*messages),
+        Answer::Deleted(deleted) => Some(Method::QueueDeleteOk {
+            message_count: saturating_u32(deleted.count),
         }),
         Answer::GetEmpty => Some(Method::BasicGetEmpty {}),
         Answer::Done => None,

@@ -377,9 +377,8 @@ impl Connection {
         // A new queue cannot have the name of one that is pending deletion.
         for queue in found {
             if !holds.contains(queue) && catalog.has_queue(GroupId(queue.group)) {
-                return Err(
-                    self.request_and_wait(Request::DeleteQueueById(GroupId(queue.group)), progress)
-                );
+                let deletion = Request::DeleteQueueAtCleanStart(GroupId(queue.group));
+                return Err(self.request_and_wait(deletion, progress));
             }
         }
         Ok(())

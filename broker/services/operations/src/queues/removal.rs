@@ -102,7 +102,7 @@ impl Operation for PurgeQueue {
 
         let reply = ask_queue(broker.directory.clone(), queue.group, &Command::Purge).await;
         match reply.map_err(unanswered)? {
-            QueueReply::Purged(purged) => Ok(MessagesRemoved(Some(purged.count))),
+            QueueReply::Purged(purged) => Ok(MessagesRemoved(purged.count)),
             _ => Err(Failure::unavailable()),
         }
     }
@@ -183,7 +183,8 @@ async fn remove_in_session(
     request: session::Request<'_>,
 ) -> Result<MessagesRemoved, Failure> {
     let count = match user_sessions::ask(broker, caller, vhost, request).await? {
-        session::Answer::Purged(count) | session::Answer::Deleted(count) => Some(count),
+        session::Answer::Purged(count) => count,
+        session::Answer::Deleted(deleted) => deleted.removed,
         _ => None,
     };
     Ok(MessagesRemoved(count))
@@ -212,6 +213,9 @@ pub struct DeleteQueue {
 pub struct DeletedQueue {
     /// The number of ready messages that were deleted with the queue.
     pub messages: DeletedCount,
+    /// Only for the audit trail: the number of all its messages, if that is known.
+    #[serde(skip)]
+    messages_removed: Option<u64>,
 }
 
 /// A number of messages, or the words that stand for it in the tool's sentence.
@@ -230,10 +234,7 @@ impl Default for DeletedCount {
 
 impl Document for DeletedQueue {
     fn messages_removed(&self) -> Option<u64> {
-        match self.messages {
-            DeletedCount::Known(count) => Some(count),
-            DeletedCount::Unknown(_) => None,
-        }
+        self.messages_removed
     }
 }
 
@@ -283,8 +284,11 @@ impl DeleteQueue {
             if_empty: self.if_empty,
             user: author().to_string(),
         });
-        let messages = match ask_queue(broker.directory.clone(), queue.group, &command).await {
-            Ok(QueueReply::Deleted(deleted)) => DeletedCount::Known(deleted.count),
+        let deleted = match ask_queue(broker.directory.clone(), queue.group, &command).await {
+            Ok(QueueReply::Deleted(deleted)) => DeletedQueue {
+                messages: DeletedCount::Known(deleted.count),
+                messages_removed: deleted.removed,
+            },
             Ok(QueueReply::DeleteRefused(refused)) => {
                 let reason = if refused.in_use {
                     "in use"
@@ -296,7 +300,7 @@ impl DeleteQueue {
             }
             // The queue's leader reports the deletion to the metadata too, and that news can
             // overtake its reply.
-            Err(_) if is_deleted(broker, queue) => DeletedCount::default(),
+            Err(_) if is_deleted(broker, queue) => DeletedQueue::default(),
             // The replicas crash one after the other, so they may have looked usable a moment ago.
             Err(NoReply::Crashed) => return self.discard(broker, queue).await,
             _ => return Err(Failure::unavailable()),
@@ -304,7 +308,7 @@ impl DeleteQueue {
 
         let change = Change::DeleteQueue { group: queue.group };
         broker.submit(change).await?;
-        Ok(DeletedQueue { messages })
+        Ok(deleted)
     }
 
     /// Removes the queue from the metadata without asking its replicas.

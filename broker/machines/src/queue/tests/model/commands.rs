@@ -131,7 +131,7 @@ impl Model {
                 None => self.reply(session, seq, ReplyKind::GetEmpty(queue::GetEmpty {})),
             },
             Command::Purge => {
-                let count = self.ready() + self.delayed();
+                let count = Some(self.ready() + self.delayed());
                 self.messages.retain(|_, message| message.holder.is_some());
                 self.reply(session, seq, ReplyKind::Purged(queue::Purged { count }));
             }
@@ -155,7 +155,10 @@ impl Model {
                 self.reply(
                     session,
                     seq,
-                    ReplyKind::Deleted(queue::Deleted { count: ready }),
+                    ReplyKind::Deleted(queue::Deleted {
+                        count: ready,
+                        removed: Some(self.messages.len() as u64),
+                    }),
                 );
                 if !self.ended {
                     self.end();

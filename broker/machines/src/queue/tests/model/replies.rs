@@ -51,9 +51,9 @@ impl Model {
                     None => ReplyKind::GetAgain(queue::GetAgain {}),
                 }
             }
-            Command::Purge => ReplyKind::Purged(queue::Purged { count: 0 }),
+            Command::Purge => ReplyKind::Purged(queue::Purged { count: None }),
             Command::Stat => return self.stat(session, seq),
-            Command::Delete(_) if self.ended => ReplyKind::Deleted(queue::Deleted { count: 0 }),
+            Command::Delete(_) if self.ended => ReplyKind::Deleted(queue::Deleted::default()),
             Command::Delete(delete) => {
                 let (ready, _, consumers) = self.counts();
                 let ready = ready + self.delayed();
@@ -98,7 +98,7 @@ impl Model {
     pub(super) fn report_refused(&mut self, session: SessionId) {
         let refused = self.refused.get(&session).cloned().unwrap_or_default();
         if self.ended && !refused.is_empty() {
-            self.reply(session, 0, ReplyKind::Deleted(queue::Deleted { count: 0 }));
+            self.reply(session, 0, ReplyKind::Deleted(queue::Deleted::default()));
         }
         for range in refused {
             self.effects.push(Effect::Refused { session, range });

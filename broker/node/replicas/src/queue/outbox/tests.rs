@@ -312,7 +312,10 @@ fn the_reply_to_a_deletion_is_sent_before_the_queue_disappears() {
         session: session(4),
         seq: 1,
         reply: queue::Reply {
-            kind: Some(ReplyKind::Deleted(queue::Deleted { count: 5 })),
+            kind: Some(ReplyKind::Deleted(queue::Deleted {
+                count: 5,
+                removed: Some(5),
+            })),
         },
     };
     outbox.add_effect(reply(), 1, |_| None);

@@ -137,6 +137,60 @@ fn each_change_leaves_one_record_and_one_line_without_secrets() {
 }
 
 #[test]
+fn an_import_names_each_user_that_it_lets_in() {
+    let cluster = start();
+    let definitions = json!({
+        "users": [{"name": "backdoor", "password": "backdoor-secret", "tags": "administrator"}],
+        "permissions": [{"user": "backdoor", "vhost": "/", "configure": "c", "write": "w", "read": "r"}],
+    });
+    http(
+        &cluster,
+        GUEST,
+        "POST /api/definitions",
+        &definitions.to_string(),
+        204,
+    );
+
+    let details = json!({"user": "backdoor", "tags": "administrator", "password": "set"});
+    let expected = json!({"user": "guest", "details": details});
+    assert_one(&cluster, "operation=import_user", &expected);
+    assert_one(
+        &cluster,
+        "operation=import_permissions&object=backdoor",
+        &json!({"vhost": "/"}),
+    );
+    assert_eq!(logged(&cluster, "backdoor"), 2);
+    assert_eq!(logged(&cluster, "-secret"), 0);
+    cluster.finish();
+}
+
+#[test]
+fn what_has_not_happened_is_not_recorded_as_done() {
+    let cluster = start();
+    http(&cluster, GUEST, "DELETE /api/policies/%2F/absent", "", 404);
+    assert_one(
+        &cluster,
+        "object=absent",
+        &json!({"outcome": "failed", "reason": "not found"}),
+    );
+
+    ctl(&cluster, 0, &["add_vhost", "foreign"]);
+    ctl(&cluster, 0, &["set_user_tags", "shop", "policymaker"]);
+    let shovel = json!({"value": {
+        "src-uri": "amqp:///foreign", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b",
+    }});
+    http(
+        &cluster,
+        SHOP,
+        "PUT /api/parameters/shovel/%2F/steal",
+        &shovel.to_string(),
+        400,
+    );
+    assert_one(&cluster, "object=steal", &json!({"outcome": "refused"}));
+    cluster.finish();
+}
+
+#[test]
 fn removed_messages_are_recorded_once() {
     let cluster = start();
     let mut login = cluster.login(0);
@@ -394,6 +448,18 @@ fn monitors_see_only_ordinary_changes_in_their_virtual_hosts() {
         assert!(records(&cluster, WATCHER, query).is_empty(), "{query}");
     }
     http(&cluster, SHOP, "GET /api/warren/events", "", 401);
+    let everything = http(&cluster, WATCHER, "GET /api/warren/events", "", 200);
+    assert!(!everything.contains("shop"), "{everything}");
+
+    // The next virtual host of that name belongs to another tenant.
+    ctl(&cluster, 0, &["delete_vhost", "foreign"]);
+    ctl(&cluster, 0, &["add_vhost", "foreign"]);
+    ctl(
+        &cluster,
+        0,
+        &["set_permissions", "-p", "foreign", "watcher", "", "", ""],
+    );
+    assert!(records(&cluster, WATCHER, "in_vhost=foreign").is_empty());
     cluster.finish();
 }
 

@@ -106,6 +106,13 @@ fn errors_of_the_other_protocols_are_logged() {
         &["an MQTT connection has failed", who, "sensor-7"],
     );
 
+    // MQTT 3 cannot tell the client, so the log is the only trace of this message.
+    let no_topics = ["set_topic_permissions", "guest", "amq.topic", "^$", ".*"];
+    cluster.ctl(0, &no_topics).expect("the user exists");
+    let mut client = mqtt::connect(&cluster, 0, &mqtt::clean("sensor-8"));
+    client.post(mqtt::message("forbidden", 0, ""));
+    await_warning(&cluster, &["a publish was refused", who, "sensor-8"]);
+
     let mut client = stomp::Client::connect(&cluster.stomp_address(0), "/");
     client.send("SEND  destination:/exchange/ordres/key | body");
     await_warning(&cluster, &["STOMP", who, "ordres"]);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use warren_directory::events::audit::{AuditRecord, Logging, Origin, Outcome};
 use warren_directory::events::history::History;
 
-use crate::{Caller, Cause, Effect, Failure, Scope};
+use crate::{Caller, Cause, Effect, Failure, Hint, Scope};
 
 tokio::task_local! {
     /// The address from which the current request has come to the cluster port.
@@ -52,6 +52,13 @@ impl Details {
             None => self,
         }
     }
+
+    fn into_owned_pairs(self) -> Vec<(String, String)> {
+        let pairs = self.0.into_iter();
+        pairs
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect()
+    }
 }
 
 /// Where a node's records go.
@@ -89,8 +96,29 @@ impl AuditTrail {
         };
         match failure {
             Some(failure) => change.fail(failure),
-            None => change.succeed(None),
+            None => change.finish(None, None),
         }
+    }
+
+    /// Records one of several changes of access that a request has made, or the node on its own.
+    pub fn record_access_change(
+        &self,
+        operation: &str,
+        origin: &Origin,
+        vhost: Option<&str>,
+        details: Details,
+    ) {
+        let record = AuditRecord {
+            node: self.node_name.clone(),
+            origin: origin.clone(),
+            operation: operation.to_owned(),
+            vhost: vhost.map(str::to_owned),
+            details: details.into_owned_pairs(),
+            changes_access: true,
+            outcome: Outcome::Done,
+            ..AuditRecord::default()
+        };
+        self.history.record(record, Logging::Always);
     }
 
     /// Returns `None` for a request that changes nothing.
@@ -102,7 +130,7 @@ impl AuditTrail {
         effect: Effect,
     ) -> Option<PendingChange<'_>> {
         let changes_access = matches!(effect, Effect::ChangesAccess(_));
-        let Details(details) = match effect {
+        let details = match effect {
             Effect::Reads => return None,
             Effect::Changes(details) | Effect::ChangesAccess(details) => details,
         };
@@ -124,10 +152,7 @@ impl AuditTrail {
             origin: origin_of(caller),
             operation: operation.to_owned(),
             vhost,
-            details: details
-                .into_iter()
-                .map(|(name, value)| (name.to_owned(), value))
-                .collect(),
+            details: details.into_owned_pairs(),
             changes_access,
             outcome: Outcome::Refused,
             reason: Some("abandoned before its rights were known".to_owned()),
@@ -141,7 +166,8 @@ impl AuditTrail {
     }
 }
 
-fn origin_of(caller: &Caller) -> Origin {
+/// Who has sent the current request, and from where.
+pub fn origin_of(caller: &Caller) -> Origin {
     let (front, address) = match caller {
         Caller::Anonymous(address) => ("http", Some(*address)),
         Caller::User(user) => ("http", Some(user.client_address)),
@@ -182,13 +208,18 @@ impl PendingChange<'_> {
         self.set_outcome(Outcome::Unknown, Some("interrupted"));
     }
 
-    pub(crate) fn succeed(mut self, messages_removed: Option<u64>) {
-        self.set_outcome(Outcome::Done, None);
+    /// The handler has replied. It may have removed messages in spite of a `shortfall`.
+    pub(crate) fn finish(mut self, shortfall: Option<Failure>, messages_removed: Option<u64>) {
         self.record.messages_removed = messages_removed;
+        match shortfall {
+            Some(failure) => self.fail(&failure),
+            None => self.set_outcome(Outcome::Done, None),
+        }
     }
 
     pub(crate) fn fail(mut self, failure: &Failure) {
         let (outcome, reason) = match failure.kind {
+            _ if failure.hint == Hint::Permission => (Outcome::Refused, "a permission is missing"),
             Cause::NotAuthorised | Cause::Denied => (Outcome::Refused, "a permission is missing"),
             // A proposal that has got no answer may still be committed.
             Cause::Unavailable | Cause::Unreachable => (Outcome::Unknown, "unavailable"),

@@ -14,16 +14,17 @@ pub enum Hint {
     Nothing = 0,
     /// The request's virtual host has no object of that name, but another one may.
     OtherVhost = 1,
+    /// The caller lacks a permission, although the cause says otherwise, as RabbitMQ's does.
+    Permission = 2,
 }
 
 impl Hint {
     /// The hint of a failure that a node has sent.
     pub fn from_code(code: u32) -> Self {
-        if code == Self::OtherVhost as u32 {
-            Self::OtherVhost
-        } else {
-            Self::Nothing
-        }
+        let mut hints = [Self::OtherVhost, Self::Permission].into_iter();
+        hints
+            .find(|hint| *hint as u32 == code)
+            .unwrap_or(Self::Nothing)
     }
 }
 

@@ -171,7 +171,7 @@ impl<O: Operation> Handler<O> {
 
         if let Some(change) = change {
             match &result {
-                Ok(reply) => change.succeed(reply.messages_removed()),
+                Ok(reply) => change.finish(reply.shortfall(), reply.messages_removed()),
                 Err(failure) => change.fail(failure),
             }
         }

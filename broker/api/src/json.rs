@@ -1,5 +1,7 @@
 //! Parses JSON with client data, which may be nested deeper than `serde_json` allows by default.
 
+use std::io;
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Deserializer;
@@ -24,7 +26,34 @@ pub fn read<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
 
 /// Writes a row, a document or a query, without spaces.
 pub fn write(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("the keys of its maps are texts or numbers")
+    let mut text = Vec::with_capacity(128);
+    append(&mut text, value);
+    String::from_utf8(text).expect("JSON is UTF-8")
+}
+
+/// Appends what [`write()`] returns to `text`.
+pub fn append(text: &mut Vec<u8>, value: &impl Serialize) {
+    serde_json::to_writer(Output(text), value).expect("the keys of its maps are texts or numbers");
+}
+
+/// A writer of our own. For a plain `Vec`, a crate that is optimized for size reuses the serializer
+/// that an unoptimized library has compiled, and a long list takes twice as long.
+struct Output<'a>(&'a mut Vec<u8>);
+
+impl io::Write for Output<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_all(bytes)?;
+        Ok(bytes.len())
+    }
+
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The properties of a JSON text that determine how much stack and memory parsing it takes.

@@ -130,7 +130,15 @@ impl Rows {
 
     /// A row as a JSON document. It has the `wanted` fields, and perhaps others.
     pub fn json(&self, position: usize, wanted: &Columns) -> String {
-        self.source.json(self.visible[position], wanted)
+        let mut text = Vec::new();
+        self.append_json(&mut text, position, wanted);
+        String::from_utf8(text).expect("JSON is UTF-8")
+    }
+
+    /// Appends what [`Rows::json`] returns to `text`.
+    pub fn append_json(&self, text: &mut Vec<u8>, position: usize, wanted: &Columns) {
+        self.source
+            .append_json(text, self.visible[position], wanted);
     }
 
     /// The value of the field at `path`, if it can be told without building the row.
@@ -142,7 +150,7 @@ impl Rows {
 /// The part of [`RowSource`] that a trait object can have.
 trait JsonSource {
     fn name(&self, index: usize) -> &str;
-    fn json(&self, index: usize, wanted: &Columns) -> String;
+    fn append_json(&self, text: &mut Vec<u8>, index: usize, wanted: &Columns);
     fn sort_key(&self, index: usize, path: &[String]) -> Option<SortKey>;
 }
 
@@ -151,12 +159,12 @@ impl<S: RowSource> JsonSource for S {
         RowSource::name(self, index)
     }
 
-    fn json(&self, index: usize, wanted: &Columns) -> String {
+    fn append_json(&self, text: &mut Vec<u8>, index: usize, wanted: &Columns) {
         let row = self.row(index, wanted);
         if wanted.is_all() {
-            json::write(&row)
+            json::append(text, &row);
         } else {
-            json::write(&Selected { row, wanted })
+            json::append(text, &Selected { row, wanted });
         }
     }
 

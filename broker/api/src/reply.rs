@@ -12,8 +12,8 @@
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Serialize;
 
-use crate::Scope;
 use crate::listing::{Listing, Row, RowSource, Rows};
+use crate::{Failure, Scope};
 
 /// The result of an operation. The table of this module lists all kinds.
 pub trait Reply: 'static {
@@ -25,6 +25,11 @@ pub trait Reply: 'static {
 
     /// How many messages the operation has removed, for the audit trail.
     fn messages_removed(&self) -> Option<u64> {
+        None
+    }
+
+    /// Why the operation has done less than it was asked to, for the audit trail.
+    fn shortfall(&self) -> Option<Failure> {
         None
     }
 
@@ -55,6 +60,11 @@ pub enum Answer {
 pub trait Document: Serialize + JsonSchema + 'static {
     /// How many messages the operation has removed, for the audit trail.
     fn messages_removed(&self) -> Option<u64> {
+        None
+    }
+
+    /// Why the operation has done less than it was asked to, for the audit trail.
+    fn shortfall(&self) -> Option<Failure> {
         None
     }
 }
@@ -101,6 +111,10 @@ impl Reply for Removal {
         ReplyShape::Removal
     }
 
+    fn shortfall(&self) -> Option<Failure> {
+        (*self == Self::Absent).then(Failure::not_found)
+    }
+
     fn into_answer(self) -> Answer {
         match self {
             Self::Removed => Answer::Done,
@@ -141,6 +155,10 @@ impl<D: Document> Reply for D {
         Document::messages_removed(self)
     }
 
+    fn shortfall(&self) -> Option<Failure> {
+        Document::shortfall(self)
+    }
+
     fn into_answer(self) -> Answer {
         Answer::Document(crate::json::write(&self))
     }
@@ -153,6 +171,13 @@ impl<D: Document> Reply for Option<D> {
 
     fn messages_removed(&self) -> Option<u64> {
         Document::messages_removed(self.as_ref()?)
+    }
+
+    fn shortfall(&self) -> Option<Failure> {
+        match self {
+            Some(document) => Document::shortfall(document),
+            None => Some(Failure::not_found()),
+        }
     }
 
     fn into_answer(self) -> Answer {

@@ -3,9 +3,10 @@
 //! A row can so be a plain struct, and a request for two columns of 100,000 rows still does not pay
 //! for writing and parsing all the others.
 
-use serde::ser::{Error as _, Serialize, SerializeMap, SerializeStruct, Serializer};
+use serde::ser::{Serialize, SerializeMap, SerializeStruct, Serializer};
 
 use super::Columns;
+use crate::json;
 
 /// A row that serializes only its `wanted` fields.
 pub(super) struct Selected<'a, T> {
@@ -67,7 +68,7 @@ impl<S: SerializeMap> SerializeMap for Filter<'_, S> {
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), S::Error> {
         self.key.clear();
-        serde_json::to_writer(&mut self.key, key).map_err(S::Error::custom)?;
+        json::append(&mut self.key, &key);
         self.is_key_wanted = match self.key.as_slice() {
             [b'"', name @ .., b'"'] if !name.contains(&b'\\') => self.wanted.has_bytes(name),
             // It does no harm to keep a field, so a key that would need decoding is kept.
@@ -181,7 +182,6 @@ impl<'a, S: Serializer> Serializer for Filter<'a, S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::json;
 
     #[derive(serde::Serialize)]
     struct Plain {

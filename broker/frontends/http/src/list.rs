@@ -243,12 +243,11 @@ async fn write_rows(
         if written > 0 {
             text.push(b',');
         }
-        let row = rows.json(*position, columns);
         if columns.is_all() {
-            text.extend_from_slice(row.as_bytes());
+            rows.append_json(&mut text, *position, columns);
         } else {
-            let selected = columns.select(parse_row(&row));
-            serde_json::to_writer(&mut text, &selected).expect("it writes to memory");
+            let row = parse_row(&rows.json(*position, columns));
+            json::append(&mut text, &columns.select(row));
         }
     }
     text.push(b']');

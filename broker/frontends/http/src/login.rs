@@ -9,6 +9,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use warren_api::log_limit::may_log;
+use warren_directory::client_text::hide_tokens;
 use warren_directory::clock;
 use warren_machines::auth::{
     BackendKind, Credentials, DenialReason, HttpCaller, Password, Principal, may_connect_from,
@@ -170,7 +171,11 @@ impl Api {
                 );
                 Err(refused())
             }
-            None => Err(refused()),
+            None => {
+                let reason = "the token is not valid, and no backend takes tokens of its kind";
+                log_refusal(credentials.client_address, &credentials.user, reason);
+                Err(refused())
+            }
         }
     }
 
@@ -218,8 +223,14 @@ pub(super) fn log_refusal(peer: IpAddr, user: &str, reason: &str) {
         return;
     }
     // The log quotes and escapes fields that are strings.
-    let user: String = user.chars().take(LOGGED_NAME_CHARS_MAX).collect();
-    let reason: String = reason.chars().take(LOGGED_REASON_CHARS_MAX).collect();
+    let user: String = hide_tokens(user)
+        .chars()
+        .take(LOGGED_NAME_CHARS_MAX)
+        .collect();
+    let reason: String = hide_tokens(reason)
+        .chars()
+        .take(LOGGED_REASON_CHARS_MAX)
+        .collect();
     tracing::info!(%peer, user, reason, "a login to the HTTP API was refused");
 }
 

@@ -494,15 +494,10 @@ impl Api {
         let mut fields = body_fields(form, call)?;
         fields.extend(query_fields(form, call)?);
         for (key, name) in &call.names {
-            let is_required = form.field(key).is_some_and(|field| field.is_required);
-            let is_exchange = matches!(*key, "exchange" | "source");
-            // An empty name selects all, but for that of the default exchange.
-            if call.options.ignored.contains(key)
-                || (name.is_empty() && !is_required && !is_exchange)
-            {
+            if call.options.ignored.contains(key) {
                 continue;
             }
-            let name = if is_exchange {
+            let name = if matches!(*key, "exchange" | "source") {
                 call.exchange(key)
             } else {
                 name

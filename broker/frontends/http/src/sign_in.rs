@@ -10,7 +10,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use warren_api::Access;
+use warren_directory::client_text::{Quoted, shortened};
 use warren_directory::clock;
+use warren_directory::events::audit::TEXT_LEN_MAX;
+use warren_directory::log_limit;
 use warren_machines::auth::BackendKind;
 use warren_machines::metadata::Change;
 
@@ -181,9 +184,16 @@ fn no_key() -> Response {
 }
 
 fn log_sign_in(peer: IpAddr, user: &str, backend: BackendKind) {
-    tracing::info!(%peer, user, backend = backend.name(), "a user has signed in to the HTTP API");
+    log_within_limit("a user has signed in to the HTTP API", peer, user, backend);
 }
 
 fn log_sign_out(peer: IpAddr, user: &str, backend: BackendKind) {
-    tracing::info!(%peer, user, backend = backend.name(), "a user has signed out of the HTTP API");
+    log_within_limit("a user has signed out of the HTTP API", peer, user, backend);
+}
+
+fn log_within_limit(what: &str, peer: IpAddr, user: &str, backend: BackendKind) {
+    let user = shortened(user, TEXT_LEN_MAX);
+    if log_limit::SIGN_INS.admit(&format!("user {}", Quoted(&user)), &[]) {
+        tracing::info!(%peer, user, backend = backend.name(), "{what}");
+    }
 }

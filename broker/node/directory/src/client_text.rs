@@ -7,6 +7,11 @@
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 
+/// Every JSON Web Token begins with these characters: they are `{"` in base64.
+const JWT_PREFIX: &str = "eyJ";
+/// The shortest header and signature of a JSON Web Token have this many characters.
+const JWT_LEN_MIN: usize = 64;
+
 /// Cuts a text so that it has about `len_max` bytes once it is escaped.
 pub fn shortened(text: &str, len_max: usize) -> String {
     let mut escaped_len = 0;
@@ -21,6 +26,30 @@ pub fn shortened(text: &str, len_max: usize) -> String {
         };
     }
     text.to_owned()
+}
+
+/// Replaces each word that looks like a JSON Web Token, which some clients send as their user name.
+pub fn hide_tokens(mut text: &str) -> String {
+    let is_token_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '=');
+
+    let mut shown = String::new();
+    while let Some(start) = text.find(JWT_PREFIX) {
+        let (before, candidate) = text.split_at(start);
+        let word_len = candidate
+            .find(|c| !is_token_char(c))
+            .unwrap_or(candidate.len());
+        let (word, after) = candidate.split_at(word_len);
+
+        shown.push_str(before);
+        if word.len() < JWT_LEN_MIN {
+            shown.push_str(word);
+        } else {
+            shown.push_str("(a token)");
+        }
+        text = after;
+    }
+    shown.push_str(text);
+    shown
 }
 
 /// Replaces each [invisible](is_invisible) character by its escape sequence, such as `\n`.

@@ -29,13 +29,21 @@ pub static CLIENT_ERRORS: LogLimit = LogLimit::new("errors of clients", 300);
 pub static HANDSHAKE_ERRORS: LogLimit = LogLimit::new("errors before a login", 100);
 /// The orderly starts and ends of connections. A source is a user in a virtual host.
 pub static CONNECTIONS: LogLimit = LogLimit::new("opened and closed connections", 2_000);
+/// The starts and ends of sign-ins to the HTTP API. A source is a user.
+pub static SIGN_INS: LogLimit = LogLimit::new("sign-ins", 100);
 /// The audit trail's lines about users who are no administrators. A source is a user.
 pub static CHANGES: LogLimit = LogLimit::new("the audit trail", 600);
 
 /// Logs how many lines were left out, if a report is due. To be called about once a second.
 pub fn report_left_out() {
     let now = Instant::now();
-    for limit in [&CLIENT_ERRORS, &HANDSHAKE_ERRORS, &CONNECTIONS, &CHANGES] {
+    for limit in [
+        &CLIENT_ERRORS,
+        &HANDSHAKE_ERRORS,
+        &CONNECTIONS,
+        &SIGN_INS,
+        &CHANGES,
+    ] {
         for (source, count) in limit.take_left_out(now) {
             let topic = limit.topic;
             tracing::warn!(count, topic, "lines were left out of the log for {source}");

@@ -36,6 +36,7 @@ pub use self::session::{
     ChannelCounters, RoutingOutcome, SIZE_BUCKET_BOUNDS, SessionCounters, SessionReport,
 };
 use crate::alarms::Alarms;
+use crate::client_text::hide_tokens;
 
 mod clients;
 mod history;
@@ -101,7 +102,7 @@ impl Statistics {
         let source = LoginSource {
             protocol: HTTP_PROTOCOL_LABEL.into(),
             address: address.to_string(),
-            user: user.to_owned(),
+            user: hide_tokens(user),
         };
         let mut logins = Logins::default();
         if succeeded {

@@ -393,10 +393,17 @@ impl Connection {
                     "the client is connected already",
                 ));
             }
-            other => {
+            other if other.bytes().all(|byte| byte.is_ascii_alphabetic()) => {
                 return Err(StompError::non_closing(
                     "Bad command",
                     format!("there is no command '{other:.100}'"),
+                ));
+            }
+            // This may be the rest of a body, which must not reach the log.
+            _ => {
+                return Err(StompError::non_closing(
+                    "Bad command",
+                    "the frame begins with no command: a body with a NUL needs content-length",
                 ));
             }
         };

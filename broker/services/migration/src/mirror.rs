@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use warren_api::{Failure, json};
+use warren_directory::events::audit::Origin;
 use warren_machines::metadata::migration::{Migration, Stage};
 use warren_machines::metadata::{Catalog, Change, DeleteExchange};
 use warren_model::name::VhostName;
@@ -130,7 +131,7 @@ async fn submit_fenced(
     for planned in &mut changes {
         planned.change = record.fence_change(vhost, planned.change.clone());
     }
-    definitions::make(broker, &changes).await
+    definitions::make(broker, &changes, &Origin::within_broker("migration")).await
 }
 
 async fn plan(

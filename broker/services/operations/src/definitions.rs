@@ -17,11 +17,13 @@ use futures_util::future::join_all;
 use warren_api::caller::author;
 use warren_api::{Cause, Failure, Handlers};
 use warren_directory::contain::catch_panic;
+use warren_directory::events::audit::Origin;
 use warren_machines::metadata::reconciler::PAUSE_PARAMETER;
 use warren_machines::metadata::{Catalog, Change, NodeIncarnation, Outcome, Refusal};
 
 use crate::{Broker, Rules};
 
+mod audit;
 mod boot;
 mod document;
 mod entry;
@@ -114,12 +116,13 @@ pub(crate) async fn import(
     text: &str,
     default_account: Option<&DefaultAccount>,
     purpose: Purpose,
+    origin: &Origin,
 ) -> Result<ImportSummary, Failure> {
     let catalog = Catalog::clone(&broker.catalog());
     let text = text.to_owned();
     let (plan, _) = plan_import(broker, catalog, vhost, text, default_account, purpose).await?;
     for changes in plan.phases.values() {
-        make(broker, changes).await?;
+        make(broker, changes, origin).await?;
     }
 
     // What existed already may have been made by a request that still waits for the other nodes.
@@ -198,14 +201,26 @@ fn target_of(
     }
 }
 
-/// Submits independent changes concurrently.
-pub async fn make(broker: &Broker, changes: &[PlannedChange]) -> Result<(), Failure> {
+/// Submits independent changes concurrently. The audit trail names `origin` for those of access.
+pub async fn make(
+    broker: &Broker,
+    changes: &[PlannedChange],
+    origin: &Origin,
+) -> Result<(), Failure> {
     let metadata = broker.metadata.on_behalf_of(&author());
     for batch in changes.chunks(CONCURRENT_CHANGES_MAX) {
         let submissions = batch
             .iter()
             .map(|planned| metadata.submit(planned.change.clone()));
         let outcomes = join_all(submissions).await;
+
+        // One failure must not hide the other changes of its batch from the trail.
+        for (planned, outcome) in batch.iter().zip(&outcomes) {
+            if matches!(outcome, Ok(Outcome::Done)) {
+                let trail = broker.handlers().audit_trail();
+                audit::record_if_access_change(trail, origin, &planned.change);
+            }
+        }
 
         for (planned, outcome) in batch.iter().zip(outcomes) {
             match outcome {

@@ -50,11 +50,22 @@ pub struct Origin {
     pub user: Option<String>,
     /// The login backend that has accepted the user.
     pub backend: Option<String>,
-    /// `cli`, `http`, `bridge`, or a client's protocol such as `amqp091`.
+    /// `cli`, `http`, a client's protocol such as `amqp091`, or the part of the broker that has acted
+    /// on its own: `bridge`, `migration` or `boot`.
     pub front: String,
     pub address: Option<String>,
     /// The name that a client has given its connection.
     pub connection_name: Option<String>,
+}
+
+impl Origin {
+    /// The origin of what this part of the broker does on its own.
+    pub fn within_broker(part: &str) -> Self {
+        Self {
+            front: part.to_owned(),
+            ..Self::default()
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,11 +131,22 @@ impl AuditRecord {
         }
     }
 
+    /// The number of removed messages, rounded down to a power of ten; `None` if there are none.
+    /// Limits count each magnitude apart, so that nobody can hide a purge among smaller ones.
+    pub(super) fn removal_magnitude(&self) -> Option<u64> {
+        let exponent = self.messages_removed?.checked_ilog10()?;
+        Some(10_u64.pow(exponent))
+    }
+
     pub(super) fn log(&self, logging: Logging) {
         let origin = &self.origin;
         if logging == Logging::Limited {
             let user = origin.user.as_deref().unwrap_or_default();
-            let source = format!("user {}", Quoted(user));
+            let mut source = format!("user {}", Quoted(user));
+            if let Some(magnitude) = self.removal_magnitude() {
+                source =
+                    format!("{source}, who has removed {magnitude} or more messages each time");
+            }
             let quota = Quota::new((&self.operation, &self.vhost), OPERATION_LINES_MAX);
             if !log_limit::CHANGES.admit(&source, &[quota]) {
                 return;

@@ -177,8 +177,8 @@ struct Place {
 }
 
 impl Place {
-    /// A record belongs to its virtual host, in a lane for its user and operation. A refused request
-    /// may name any virtual host, so all refusals have one owner.
+    /// A record belongs to its virtual host, in a lane for its user, its operation and the
+    /// magnitude of its removal. A refused request may name any virtual host, so all refusals have one owner.
     fn of(record: &AuditRecord) -> Self {
         let owner = if record.outcome == Outcome::Refused {
             None
@@ -186,9 +186,11 @@ impl Place {
             Some(record.vhost.clone().unwrap_or_default())
         };
         let user = record.origin.user.as_deref().unwrap_or_default();
+        let outcome = record.outcome.name();
+        let magnitude = record.removal_magnitude().unwrap_or(0);
         Self {
             owner,
-            lane: format!("{} {} {user}", record.operation, record.outcome.name()),
+            lane: format!("{} {outcome} {magnitude} {user}", record.operation),
             key: EntryKey {
                 at_ms: record.at_ms,
                 serial: record.serial,
@@ -352,6 +354,21 @@ mod tests {
         assert_eq!(positions.last(), Some(&60_003));
         let bytes: usize = kept.iter().map(|kept| kept.record.memory_bytes()).sum();
         assert!(bytes <= RECORD_BYTES_MAX + 1_000, "{bytes}");
+    }
+
+    #[test]
+    fn a_purge_cannot_be_hidden_among_smaller_ones() {
+        let purge = |count| AuditRecord {
+            messages_removed: Some(count),
+            ..change("purge_queue", "/")
+        };
+        let history = History::default();
+        history.record(purge(50), Logging::Always);
+        for number in 0..30_000 {
+            history.record(purge(number % 10), Logging::Always);
+        }
+        let oldest = &history.records_after(0)[0].record;
+        assert_eq!(oldest.messages_removed, Some(50));
     }
 
     #[test]

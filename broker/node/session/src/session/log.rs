@@ -4,11 +4,10 @@
 use std::fmt::Display;
 
 use tracing::Level;
-use warren_directory::client_text::{Quoted, shortened};
+use warren_directory::client_text::{Quoted, hide_tokens, shortened};
 use warren_directory::log_limit::{self, LogLimit, Quota};
 
 use super::Session;
-use super::opening::hide_tokens;
 
 /// The length at which a name is cut, in bytes.
 const NAME_LEN_MAX: usize = 256;

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use warren_directory::client_text::hide_tokens;
 use warren_machines::auth::{
     ClaimedIdentity, Credentials, Password, PermissionCheck, PermissionSource, PlainCredentials,
     Principal, SaslMechanism, may_connect_from,
@@ -31,10 +32,6 @@ use crate::logins::LoginError;
 
 /// Maximum length of a refused user name in the log. No valid name is longer.
 const LOGGED_NAME_CHARS_MAX: usize = 255;
-/// Every JSON Web Token begins with these characters: they are `{"` in base64.
-const JWT_PREFIX: &str = "eyJ";
-/// The shortest header and signature of a JSON Web Token have this many characters.
-const JWT_LEN_MIN: usize = 64;
 /// The estimated processor time for opening a channel, in the steps that `Session::add_work_steps`
 /// counts.
 const CHANNEL_OPEN_WORK_STEPS: usize = 200;
@@ -162,30 +159,6 @@ fn refuse_over_limit<T>(text: String) -> Result<T, Refusal> {
 /// some clients send as their user name.
 pub(super) fn sanitize_for_log(text: &str) -> String {
     hide_tokens(text).replace(char::is_control, " ")
-}
-
-/// Replaces each word that looks like a JSON Web Token.
-pub(super) fn hide_tokens(mut text: &str) -> String {
-    let is_token_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '=');
-
-    let mut shown = String::new();
-    while let Some(start) = text.find(JWT_PREFIX) {
-        let (before, candidate) = text.split_at(start);
-        let word_len = candidate
-            .find(|c| !is_token_char(c))
-            .unwrap_or(candidate.len());
-        let (word, after) = candidate.split_at(word_len);
-
-        shown.push_str(before);
-        if word.len() < JWT_LEN_MIN {
-            shown.push_str(word);
-        } else {
-            shown.push_str("(a token)");
-        }
-        text = after;
-    }
-    shown.push_str(text);
-    shown
 }
 
 impl Session {

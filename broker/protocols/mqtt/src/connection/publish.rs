@@ -387,6 +387,8 @@ impl Connection {
         let goes_on =
             refusal.reason == Reason::AccessRefused && !self.settings().disconnect_on_unauthorized;
         if goes_on {
+            self.session
+                .log_error("a publish was refused", &refusal.text);
             Ok(ReasonCode::NOT_AUTHORIZED)
         } else {
             Err(refusal.into())

@@ -181,9 +181,13 @@ impl Operation for SetUserLimits {
     }
 
     fn effect(&self) -> Effect {
+        let limits = match &self.definition {
+            Value::String(text) => text.clone(),
+            object => object.to_string(),
+        };
         let details = Details::new()
             .with("user", &self.user)
-            .with("limits", &self.definition);
+            .with("limits", limits);
         Effect::ChangesAccess(details)
     }
 

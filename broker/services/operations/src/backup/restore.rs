@@ -160,8 +160,9 @@ async fn prepare(
     }
 
     let text = definitions.to_string();
-    let imported =
-        definitions::import(broker, None, &text, None, definitions::Purpose::Restore).await?;
+    let origin = warren_api::origin_of(&warren_api::Caller::OPERATOR);
+    let purpose = definitions::Purpose::Restore;
+    let imported = definitions::import(broker, None, &text, None, purpose, &origin).await?;
     let mut notes = imported.notes;
     if let Some(name) = original_name
         && catalog.cluster_name().as_deref() != Some(&name)

@@ -7,6 +7,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use sha2::{Digest as _, Sha256};
 use warren_api::{Failure, json};
+use warren_directory::events::audit::Origin;
 use warren_machines::metadata::{Change, Parameter};
 
 use super::{DefaultAccount, HASH, Purpose, import};
@@ -40,7 +41,9 @@ pub async fn import_file(
                 tracing::info!("the definitions are unchanged, and are not imported again");
                 return Ok(());
             }
-            match import(broker, None, text, Some(default_account), Purpose::Import).await {
+            let origin = Origin::within_broker("boot");
+            let account = Some(default_account);
+            match import(broker, None, text, account, Purpose::Import, &origin).await {
                 Ok(summary) => break summary,
                 Err(failure) => wait_for_retry(path, &failure).await?,
             }

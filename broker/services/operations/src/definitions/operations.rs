@@ -5,6 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use warren_api::{
     Access, Caller, Details, Document, Effect, Failure, Handlers, Operation, Row, Scope, json,
+    origin_of,
 };
 
 use super::document::confine_to_vhost;
@@ -164,8 +165,8 @@ impl Operation for ImportDefinitions {
         Effect::ChangesAccess(Details::new().with("bytes", self.text.len()))
     }
 
-    async fn run(self, broker: &Broker, _: &Caller) -> Result<ImportSummary, Failure> {
-        import_for_operator(broker, self.vhost.as_deref(), &self.text).await
+    async fn run(self, broker: &Broker, caller: &Caller) -> Result<ImportSummary, Failure> {
+        import_for_operator(broker, caller, self.vhost.as_deref(), &self.text).await
     }
 }
 
@@ -195,19 +196,20 @@ impl Operation for UploadDefinitions {
         Effect::ChangesAccess(Details::new().with("bytes", self.text.len()))
     }
 
-    async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
+    async fn run(self, broker: &Broker, caller: &Caller) -> Result<(), Failure> {
         let text = if self.vhost.is_some() {
             confine_to_vhost(&self.text)
         } else {
             self.text
         };
-        import_for_operator(broker, self.vhost.as_deref(), &text).await?;
+        import_for_operator(broker, caller, self.vhost.as_deref(), &text).await?;
         Ok(())
     }
 }
 
 async fn import_for_operator(
     broker: &Broker,
+    caller: &Caller,
     vhost: Option<&str>,
     text: &str,
 ) -> Result<ImportSummary, Failure> {
@@ -217,7 +219,8 @@ async fn import_for_operator(
         return Err(Failure::invalid("the definitions are empty"));
     }
 
-    let summary = import(broker, vhost, text, None, Purpose::Import).await?;
+    let origin = origin_of(caller);
+    let summary = import(broker, vhost, text, None, Purpose::Import, &origin).await?;
     broker.caches.invalidate();
 
     // The HTTP API's response has no body that could carry the notes.

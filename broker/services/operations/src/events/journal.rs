@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
+use warren_directory::events::audit::AuditRecord;
 use warren_directory::events::history::History;
 use warren_directory::reset::AUDIT_DIR;
 
@@ -117,9 +118,10 @@ impl Journal {
 
         let mut damaged_lines = 0;
         for line in BufReader::new(file).split(b'\n') {
-            match serde_json::from_slice(&line?) {
-                Ok(record) => self.history.keep(record),
-                Err(_) => damaged_lines += 1,
+            match serde_json::from_slice::<AuditRecord>(&line?) {
+                // Every field has a default, so any object would do as a record.
+                Ok(record) if !record.operation.is_empty() => self.history.keep(record),
+                _ => damaged_lines += 1,
             }
         }
         if damaged_lines > 0 {

@@ -13,10 +13,11 @@ use warren_api::{
 use warren_cluster::NodeId;
 use warren_directory::client_text::{Quoted, printable, shortened};
 use warren_directory::events::audit::{AuditRecord, Outcome, ShownDetails, TEXT_LEN_MAX};
-use warren_directory::events::history::History;
+use warren_directory::events::history::{History, KeptRecord};
 use warren_machines::metadata::Catalog;
 
 use super::{history, sharing};
+use crate::topology::vhosts::DeleteVhost;
 use crate::{Broker, peers};
 
 /// Equal observations that different nodes make within this time count as one.
@@ -92,7 +93,8 @@ pub struct AuditRow {
     pub user: Option<String>,
     /// The login backend that has accepted the user.
     pub backend: Option<String>,
-    /// `cli`, `http`, `bridge`, or a client's protocol such as `amqp091`.
+    /// `cli`, `http`, a client's protocol such as `amqp091`, or the part of the broker that has acted
+    /// on its own: `bridge`, `migration` or `boot`.
     pub front: String,
     /// The sender's IP address; for a client's connection, with the port.
     pub address: Option<String>,
@@ -137,8 +139,10 @@ impl Operation for ListEvents {
     }
 
     async fn run(self, broker: &Broker, caller: &Caller) -> Result<Listing<Events>, Failure> {
-        let (observations, records) =
-            tokio::join!(self.observations(broker), self.records(broker, caller));
+        let (observations, records) = tokio::join!(
+            self.observations(broker, caller),
+            self.records(broker, caller)
+        );
 
         let mut events =
             Vec::from_iter(observations.into_iter().map(Box::new).map(Event::Observed));
@@ -159,13 +163,19 @@ impl ListEvents {
         self.source != Some(EventSource::Cluster)
     }
 
-    async fn observations(&self, broker: &Broker) -> Vec<EventRow> {
+    async fn observations(&self, broker: &Broker, caller: &Caller) -> Vec<EventRow> {
         let filters = [&self.user, &self.operation, &self.in_vhost, &self.object];
         let wants_only_changes = filters.iter().any(|filter| filter.is_some());
         if wants_only_changes || self.source == Some(EventSource::Audit) {
             return Vec::new();
         }
-        merge(peers::ask_each(broker, &Observations).await)
+
+        let mut rows = merge(peers::ask_each(broker, &Observations).await);
+        if !caller.is_administrator() {
+            // These name other tenants' users and policies.
+            rows.retain(|row| row.kind != "user" && row.kind != "policy");
+        }
+        rows
     }
 
     /// The records that pass the filters, and that the caller may see.
@@ -181,7 +191,9 @@ impl ListEvents {
 
         let catalog = broker.catalog();
         let mut records = Vec::new();
-        for kept in history(broker).records_after(0) {
+        let all = history(broker).records_after(0);
+        let deletions = VhostDeletions::among(&all);
+        for kept in all {
             let record = kept.record;
             let values = record.details.iter().map(|(_, value)| value);
             let is_wanted = passes(user.as_ref(), &record.origin.user)
@@ -191,7 +203,7 @@ impl ListEvents {
                     .operation
                     .as_ref()
                     .is_none_or(|operation| *operation == record.operation);
-            if is_wanted && may_see(caller, &record, &catalog) {
+            if is_wanted && may_see(caller, &record, &catalog, &deletions) {
                 records.push(record);
             }
         }
@@ -221,15 +233,47 @@ fn escaped(text: &str) -> String {
     printable(text).into_owned()
 }
 
-fn may_see(caller: &Caller, record: &AuditRecord, catalog: &Catalog) -> bool {
+/// When a virtual host of each name was last deleted, in milliseconds since 1970. A later one of
+/// that name may belong to another tenant.
+struct VhostDeletions(BTreeMap<String, u64>);
+
+impl VhostDeletions {
+    fn among(records: &[KeptRecord]) -> Self {
+        let mut deletions = BTreeMap::new();
+        for KeptRecord { record, .. } in records {
+            let may_have_happened = matches!(record.outcome, Outcome::Done | Outcome::Unknown);
+            if record.operation == DeleteVhost::NAME
+                && may_have_happened
+                && let Some(vhost) = &record.vhost
+            {
+                let at_ms = deletions.entry(vhost.clone()).or_default();
+                *at_ms = record.at_ms.max(*at_ms);
+            }
+        }
+        Self(deletions)
+    }
+
+    fn was_deleted_since(&self, vhost: &str, since_ms: u64) -> bool {
+        self.0.get(vhost).is_some_and(|at_ms| *at_ms >= since_ms)
+    }
+}
+
+fn may_see(
+    caller: &Caller,
+    record: &AuditRecord,
+    catalog: &Catalog,
+    deletions: &VhostDeletions,
+) -> bool {
     if caller.is_administrator() {
         return true;
     }
     if record.changes_access || record.outcome == Outcome::Refused {
         return false;
     }
-    let vhost = record.vhost.as_deref();
-    vhost.is_some_and(|vhost| caller.may_see_vhost(vhost, catalog))
+    let Some(vhost) = &record.vhost else {
+        return false;
+    };
+    caller.may_see_vhost(vhost, catalog) && !deletions.was_deleted_since(vhost, record.at_ms)
 }
 
 /// The events of a listing, all of which the caller may see.

@@ -99,6 +99,10 @@ impl Document for StartedReplay {
             _ => None,
         }
     }
+
+    fn shortfall(&self) -> Option<Failure> {
+        self.check_complete().err()
+    }
 }
 
 impl StartedReplay {

@@ -108,8 +108,19 @@ impl Operation for ListReplays {
         Effect::Reads
     }
 
-    async fn run(self, broker: &Broker, _: &Caller) -> Result<Vec<ReplayRow>, Failure> {
-        Ok(all_replays(broker).await)
+    async fn run(self, broker: &Broker, caller: &Caller) -> Result<Vec<ReplayRow>, Failure> {
+        let mut rows = all_replays(broker).await;
+        for row in &mut rows {
+            // The words that a replay searches for are parts of messages.
+            if row.request.contains_key("search")
+                && check_read_permission(broker, caller, &row.vhost, &row.queue)
+                    .await
+                    .is_err()
+            {
+                row.request.clear();
+            }
+        }
+        Ok(rows)
     }
 }
 

@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use warren_api::{
-    Access, Caller, Details, Effect, Failure, Handlers, Operation, Removal, Scope, Written,
+    Access, Caller, Details, Effect, Failure, Handlers, Hint, Operation, Removal, Scope, Written,
 };
 use warren_bridge::definition::{SHOVEL_COMPONENT, validation_errors};
 use warren_bridge::owner::parameter_refusals;
@@ -212,16 +212,21 @@ async fn check_bridge(
         return Err(validation_failed(&reason));
     };
 
+    let mut hint = Hint::Nothing;
     if !caller.is_administrator() {
         let owner = caller.required_user()?;
         parameter.user = Some(BridgeOwner::from_principal(&owner.principal));
-        errors.extend(parameter_refusals(&broker.logins(), &broker.view, parameter, owner).await);
+        let refusals = parameter_refusals(&broker.logins(), &broker.view, parameter, owner).await;
+        if !refusals.is_empty() {
+            hint = Hint::Permission;
+        }
+        errors.extend(refusals);
     }
 
     if errors.is_empty() {
         Ok(())
     } else {
-        Err(validation_failed(&errors.join("\n")))
+        Err(validation_failed(&errors.join("\n")).with_hint(hint))
     }
 }
 

@@ -9,5 +9,7 @@ fn main() -> std::io::Result<()> {
         .codec_path("crate::grpc::Codec")
         .bytes(".")
         .btree_map(".")
+        // A queue's snapshot has this answer.
+        .type_attribute("Acted", "#[derive(serde::Serialize, serde::Deserialize)]")
         .compile_protos(&files, &["schema".to_owned()])
 }

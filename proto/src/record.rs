@@ -205,6 +205,7 @@ const KIND_PARTS_LOST: u8 = 31;
 const KIND_ROOM: u8 = 33;
 const KIND_APPEND: u8 = 34;
 const KIND_CLOCK_LAG: u8 = 35;
+const KIND_ACT: u8 = 36;
 
 /// How a consumer's session settles messages that were delivered to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -342,6 +343,10 @@ impl MessageOrigin {
     /// the message again if the target refuses it.
     pub const AT_LEAST_ONCE_FLAG: u64 = 1 << 61;
 
+    /// Both of these bits mark a message that its queue moves for an operator. The source numbers
+    /// such messages along with its dead letters.
+    pub const MOVED_FLAGS: u64 = Self::FORWARDED_FLAG | Self::AT_LEAST_ONCE_FLAG;
+
     /// The origin of a message that a shovel or a federation link forwards. `seq` is its number in
     /// the source queue, which `group` identifies.
     pub fn for_forwarded_message(group: u64, seq: u64) -> Self {
@@ -356,6 +361,12 @@ impl MessageOrigin {
     #[inline]
     pub fn is_dead_letter(&self) -> bool {
         self.source_group & Self::FORWARDED_FLAG == 0
+    }
+
+    /// Whether the source queue has moved the message for an operator.
+    #[inline]
+    pub fn is_move(&self) -> bool {
+        self.source_group & Self::MOVED_FLAGS == Self::MOVED_FLAGS
     }
 }
 
@@ -411,7 +422,6 @@ pub struct PublishPayload<'a, Body> {
     pub origin: Option<MessageOrigin>,
     /// Whether the message is being moved here from another queue, which keeps its copy until this
     /// queue confirms the message. If this queue refuses the message, it does not dead-letter it.
-    /// For a moved message, `origin` only shows that it was dead-lettered at some earlier time.
     pub is_moved: bool,
     /// Whether the message may have been published before, so that even its first delivery counts
     /// as a redelivery.
@@ -560,6 +570,15 @@ impl<'a> StoredMessage<'a> {
             .filter(|origin| origin.is_dead_letter() && !self.is_moved)
     }
 
+    /// The origin by which a queue recognizes the message if it arrives again. A message that a
+    /// client within the broker moves, as a replay of release 0.1.0 does, has none: its `origin` is
+    /// left over from an earlier queue.
+    #[inline]
+    pub fn current_origin(&self) -> Option<MessageOrigin> {
+        self.origin
+            .filter(|origin| !self.is_moved || origin.is_move())
+    }
+
     /// Reads only [`PublishPayload::is_possible_duplicate`] from a publish payload.
     #[inline]
     pub fn peek_is_possible_duplicate(payload: &[u8]) -> bool {
@@ -656,6 +675,8 @@ pub enum Command<'a> {
     /// A consumer's session settles messages with AMQP 1.0's outcome `from_modified_flags`, which
     /// can change their annotations or delay them.
     Modify(queue::Modify),
+    /// An operator discards, moves or reschedules messages by their numbers.
+    Act(queue::Act),
     /// Starts a consumer.
     Attach(queue::Attach),
     /// Ends a consumer.
@@ -1024,6 +1045,7 @@ impl<'a> Command<'a> {
                 Self::Settle { outcome, ranges }
             }
             KIND_MODIFY => Self::Modify(decode_protobuf(payload, "modify")?),
+            KIND_ACT => Self::Act(decode_protobuf(payload, "act")?),
             KIND_ATTACH => Self::Attach(decode_protobuf(payload, "attach")?),
             KIND_CANCEL => Self::Cancel(decode_protobuf(payload, "cancel")?),
             KIND_GET => Self::Get(decode_protobuf(payload, "get")?),

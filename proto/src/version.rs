@@ -41,6 +41,9 @@ pub const ORPHANED_REPLICA_ADOPTION: u16 = 2;
 pub const POISON_SUSPECTS: u16 = 2;
 /// A node that supports this version keeps the records of the audit trail that others send it.
 pub const AUDIT_TRAIL: u16 = 2;
+/// From this version on, an operator can select, move, discard and reschedule messages, and a queue
+/// knows since when each of its unacknowledged messages is held.
+pub const OPERATOR_COMMANDS: u16 = 2;
 /// The newest version that this build supports. A new cluster begins with it.
 pub const LATEST: u16 = MESSAGE_GROUPS;
 /// For tests of rolling upgrades: a node that supports this version stands in for the next build.

@@ -65,8 +65,8 @@ pub use self::commands::repeat_shared_reply;
 pub use self::consumer_annotations::ConsumerAnnotations;
 use self::consumers::{ActiveConsumerMode, Consumers};
 pub use self::consumers::{UNWRITTEN_BYTES_MAX, UNWRITTEN_DELIVERIES_MAX};
-pub(crate) use self::dead_letters::DeadLetters;
-pub use self::dead_letters::{DeadLetter, DeadLetterReason, DeadLetterRoute};
+pub use self::dead_letters::{DeadLetter, DeadLetterReason, DeadLetterRoute, FormerPlace, Move};
+pub(crate) use self::dead_letters::{DeadLetters, GroupMembership};
 use self::deduplication::DeduplicationCaches;
 pub use self::entries::apply_shared_system_command;
 use self::live_entries::LiveEntries;
@@ -493,14 +493,11 @@ impl Base {
         out.push(Effect::notice(self.sessions[slot].id, kind));
     }
 
-    /// Whether the message comes from another queue, and was received from there before. Always
-    /// false for a message that an operator moves.
+    /// Whether the message comes from another queue, and was received from there before.
     #[inline]
     pub fn was_already_received(&self, message: &StoredMessage<'_>) -> bool {
-        match message.origin {
-            Some(origin) if !message.is_moved => self.received_origins.contains(&origin),
-            _ => false,
-        }
+        let origin = message.current_origin();
+        origin.is_some_and(|origin| self.received_origins.contains(&origin))
     }
 
     /// Records a message of the log entry at `index` as received, unless it is a repeat (see
@@ -510,9 +507,8 @@ impl Base {
         if self.was_already_received(message) {
             return false;
         }
-        if !message.is_moved {
-            self.received_origins.record(message.origin, index);
-        }
+        self.received_origins
+            .record(message.current_origin(), index);
         true
     }
 

@@ -35,6 +35,7 @@ mod commands;
 mod delayed;
 mod expiry;
 mod handover;
+mod interventions;
 mod loss;
 mod message_groups;
 mod messages;
@@ -56,6 +57,8 @@ use warren_proto::record::{Command, SessionId};
 use self::attribute_index::AttributeIndex;
 use self::delayed::DelayedMessages;
 use self::handover::Handover;
+use self::interventions::Interventions;
+pub use self::interventions::{MESSAGES_PER_COMMAND_MAX, Removal};
 pub use self::message_groups::{ListedMessageGroup, MessageGroupList, PassedOverGroup};
 pub use self::preview::{EarlyDelivery, PreviewMachine};
 pub use self::rate_limit::LimitingRate;
@@ -101,8 +104,9 @@ struct UnackedMessage {
     acquired_count: u32,
     /// How many earlier deliveries of the message failed.
     failed_count: u32,
-    /// When it was delivered, in milliseconds since 1970; 0 if the consumer has no acknowledgement
-    /// timeout.
+    /// When it was delivered, in milliseconds since 1970. Before
+    /// [`version::OPERATOR_COMMANDS`](warren_proto::version::OPERATOR_COMMANDS), it is 0 unless the
+    /// consumer has an acknowledgement timeout.
     delivered_at_ms: u64,
 }
 
@@ -192,6 +196,7 @@ pub struct QueueMachine {
     delayed: DelayedMessages,
     receivers: ReceiverStates,
     probations: Probations,
+    interventions: Interventions,
     attribute_index: AttributeIndex,
     /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if
     /// the queue does not expire.
@@ -305,6 +310,7 @@ impl MachineRules for QueueMachine {
             delayed: DelayedMessages::default(),
             receivers: ReceiverStates::default(),
             probations: Probations::default(),
+            interventions: Interventions::default(),
             attribute_index,
             last_used_at_ms: 0,
             early_delivery_lease: queue::Lease::default(),
@@ -469,6 +475,7 @@ impl MachineRules for QueueMachine {
         match command {
             Command::Settle { outcome, ranges } => self.settle_ranges(slot, outcome, &ranges),
             Command::Modify(modify) => self.apply_modified_outcome(slot, &modify),
+            Command::Act(act) => self.apply_intervention(slot, seq, &act, out)?,
             Command::EarlyReceipts(receipts) => self.accept_receipts(slot, &receipts.receipts),
             Command::Fenced(fenced) => self.accept_handover_answer(slot, fenced.term),
             Command::Room(size) => self.answer_whether_full(slot, seq, size, out),
@@ -509,6 +516,7 @@ impl MachineRules for QueueMachine {
                 let key = str::from_utf8(request).map_err(|_| MalformedCommand)?;
                 self.answer_group_purge(slot, seq, key, out);
             }
+            Command::Act(_) => self.repeat_intervention_answer(slot, seq, out),
             Command::Room(size) => self.answer_whether_full(slot, seq, *size, out),
             Command::Get(get) if !is_deleted && get.peek_position > 0 => {
                 self.answer_peek(slot, seq, get.peek_position, out);
@@ -527,6 +535,10 @@ impl MachineRules for QueueMachine {
         match command {
             Command::Lease(lease) => self.set_lease(lease),
             Command::EndHandover => self.end_handover(out),
+            Command::RemoveDeadLetters(reason, letters) => {
+                self.end_moves(reason, &letters, out);
+                self.base.remove_dead_letters(reason, &letters);
+            }
             command => {
                 if self.base.is_salvage_ended_by(&command) {
                     self.end_handover(out);
@@ -565,6 +577,9 @@ impl MachineRules for QueueMachine {
         let new = &config.settings;
         self.adapt_rate_counts(new);
         self.attribute_index.set_grouping(new.grouping.as_deref());
+        if new.grouping.is_none() {
+            self.base.dead_letters.forget_message_groups();
+        }
         let had_size_limit = self.base.config.settings.bytes_max.is_some();
         if new.bytes_max.is_some() != had_size_limit {
             self.recount_bytes_for_limit(new.bytes_max.is_some());
@@ -648,6 +663,7 @@ impl MachineRules for QueueMachine {
 
     fn on_session_ended(&mut self, slot: SessionSlot, session: SessionId) {
         self.probations.on_session_ended(session);
+        self.interventions.on_session_ended(session);
         let receiver = std::mem::take(&mut self.receivers[slot]);
         assert_eq!(
             receiver.unacked_count, 0,

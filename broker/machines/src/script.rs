@@ -28,6 +28,7 @@
 //! A again FROM [TO]                  session A sends its commands from number FROM on (up to TO) again
 //! tick                               an entry that only lets time pass
 //! delivered RANGE[,RANGE]...         these dead letters were delivered to all their target queues
+//! refused RANGE[,RANGE]...           a target queue has refused these dead letters
 //! balance                            shows how many messages were taken in, and why they are gone
 //! configure VERSION [OPTION]...      new settings, with the options of `new`
 //! wait MS                            lets time pass before the next entry; each entry also takes a second
@@ -254,6 +255,9 @@ impl<M: Scripted> Script<M> {
             )),
             ["delivered", ids] => self.apply(&warren_proto::record::encode_system_batch(
                 &Command::RemoveDeadLetters(RemovalReason::DeadLettered, ranges(ids)),
+            )),
+            ["refused", ids] => self.apply(&warren_proto::record::encode_system_batch(
+                &Command::RemoveDeadLetters(RemovalReason::Refused, ranges(ids)),
             )),
             ["balance"] => {
                 let balance = self.machine.message_balance();

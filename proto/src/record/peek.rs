@@ -62,13 +62,18 @@ pub fn may_be_throttled(batch: &[u8]) -> bool {
     !command_kinds(batch).any(|kind| matches!(kind, KIND_SETTLE | KIND_MODIFY))
 }
 
-/// Whether the first message of a batch was dead-lettered by another queue.
+/// Whether the first message of a batch was dead-lettered or moved by another queue.
 fn starts_with_dead_letter(batch: &[u8]) -> bool {
     let Some((offset, len)) = publish_offsets_and_lens(batch).next() else {
         return false;
     };
     let payload = &batch[offset as usize..][..len as usize];
-    StoredMessage::decode(payload).is_ok_and(|message| message.dead_letter_origin().is_some())
+    let Ok(message) = StoredMessage::decode(payload) else {
+        return false;
+    };
+    message
+        .current_origin()
+        .is_some_and(|origin| origin.is_dead_letter() || origin.is_move())
 }
 
 /// Whether a batch is outside a transaction, and only settles deliveries, reports what the session

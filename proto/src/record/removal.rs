@@ -36,11 +36,15 @@ pub enum RemovalReason {
     Cycle,
     /// No intact copy of the message was left.
     Lost,
+    /// An operator has moved the message, and its target queue has it.
+    Moved,
+    /// An operator has discarded the message.
+    Discarded,
 }
 
 impl RemovalReason {
     /// All reasons, each at the position of its stored number.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 15] = [
         Self::Acknowledged,
         Self::Rejected,
         Self::Expired,
@@ -54,6 +58,8 @@ impl RemovalReason {
         Self::NoRoute,
         Self::Cycle,
         Self::Lost,
+        Self::Moved,
+        Self::Discarded,
     ];
 
     /// The name that operators see.
@@ -72,6 +78,8 @@ impl RemovalReason {
             Self::NoRoute => "no_route",
             Self::Cycle => "cycle",
             Self::Lost => "lost",
+            Self::Moved => "moved",
+            Self::Discarded => "discarded",
         }
     }
 }

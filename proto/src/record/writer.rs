@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
 use super::{
-    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_APPEND, KIND_ATTACH, KIND_CALL,
+    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ACT, KIND_APPEND, KIND_ATTACH, KIND_CALL,
     KIND_CANCEL, KIND_CHANGE_BACKUP, KIND_CLOCK_LAG, KIND_CONFIGURE, KIND_DELETE,
     KIND_EARLY_RECEIPTS, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED, KIND_GET, KIND_GRANT,
     KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE,
@@ -137,6 +137,7 @@ impl BatchWriter {
                 self.bytes.put_u32_le(*size);
             }
             Command::Modify(modify) => self.put_protobuf_command(KIND_MODIFY, modify),
+            Command::Act(act) => self.put_protobuf_command(KIND_ACT, act),
             Command::Attach(attach) => self.put_protobuf_command(KIND_ATTACH, attach),
             Command::Cancel(cancel) => self.put_protobuf_command(KIND_CANCEL, cancel),
             Command::Get(get) => self.put_protobuf_command(KIND_GET, get),

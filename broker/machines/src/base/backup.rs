@@ -123,16 +123,25 @@ pub struct SavedMessage {
 
 impl SavedMessage {
     fn from_dead_letter(letter: DeadLetter, route: &DeadLetterRoute) -> Self {
-        let route = serde_json::to_vec(route).expect("a route has only names and a flag");
+        let mut restore_state = Restore {
+            failed: letter.failed_count,
+            ..Restore::default()
+        };
+        if let Some(operators_move) = letter.operators_move {
+            // A message whose move has not ended is restored into the queue that it came from.
+            let place = operators_move.former_place;
+            restore_state.expires_ms = place.expires_at_ms;
+            restore_state.delayed_until_ms = place.ready_at_ms;
+            restore_state.acquired = place.acquired_count;
+        } else {
+            let route = serde_json::to_vec(route).expect("a route has only names and a flag");
+            restore_state.reason = letter.reason as u32;
+            restore_state.time_ms = letter.dead_lettered_at_ms;
+            restore_state.route = route.into();
+        }
         Self {
             log_ref: letter.log_ref,
-            restore_state: Restore {
-                reason: letter.reason as u32,
-                time_ms: letter.dead_lettered_at_ms,
-                failed: letter.failed_count,
-                route: route.into(),
-                ..Restore::default()
-            },
+            restore_state,
             consumer_annotations: letter.consumer_annotations,
         }
     }
@@ -288,6 +297,7 @@ impl Base {
             dead_lettered_at_ms: state.time_ms,
             failed_count: state.failed,
             consumer_annotations: None,
+            operators_move: None,
         };
         let route = serde_json::from_slice(&state.route)
             .unwrap_or_else(|_| self.config.dead_letter_route());
@@ -319,12 +329,16 @@ pub(crate) fn apply_pending_backup_changes(machine: &mut impl MessageMachine, in
 /// Opens a backup's snapshot with the messages that the queue has after the log entry at `index`.
 fn open_backup(machine: &mut impl MachineRules, backup: u64, index: u64) {
     let base = machine.base();
-    let snapshot_base = Base {
+    let mut snapshot_base = Base {
         dead_letters: base.dead_letters.clone(),
         live_entries: base.live_entries.clone(),
         now_ms: base.now_ms,
         ..Base::new(base.declared_config.clone())
     };
+    // An older format has no room for moves.
+    if base.dead_letters.moves().next().is_some() {
+        snapshot_base.raise_format_version(version::OPERATOR_COMMANDS);
+    }
     let snapshot = BackupSnapshot {
         opened_at_index: index,
         is_closed: false,

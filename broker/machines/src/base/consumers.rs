@@ -759,24 +759,6 @@ impl Consumers {
         }
     }
 
-    /// Finds a *mover* (an operator's hidden consumer for moving messages) that has credit, and
-    /// rotates its round-robin list so that it comes first. Returns that list's position in
-    /// `rotations`; `None` if no mover has credit.
-    pub(crate) fn rotate_mover_to_front(&mut self) -> Option<usize> {
-        // Movers are invisible, so there is none if all consumers are visible.
-        if self.by_slot.len() <= self.visible_count {
-            return None;
-        }
-        for (position, rotation) in self.rotations.iter_mut().enumerate() {
-            let mut slots = rotation.consumer_slots.iter();
-            if let Some(at) = slots.position(|slot| self.by_slot[*slot].attach.is_mover) {
-                rotation.consumer_slots.rotate_left(at);
-                return Some(position);
-            }
-        }
-        None
-    }
-
     /// Records a delivery of `len` bytes to the first consumer of the round-robin list at the
     /// position `rotation`. That consumer moves to the end of the list, or leaves it if its credit
     /// is used up. Returns the consumer with its slot.

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use warren_model::name::{ExchangeName, QueueName, RoutingKey};
+use warren_proto::MessageNumber;
 use warren_proto::record::{NumberRange, RemovalReason};
 
 use super::snapshot::{COUNTER_VALUE_MAX, Error, ensure_valid};
@@ -65,6 +66,45 @@ pub struct DeadLetter {
     pub failed_count: u32,
     /// The annotations that this queue's consumers have added to the message.
     pub consumer_annotations: Option<ConsumerAnnotations>,
+    /// Set if the message has not died, but only takes a dead letter's path because an operator
+    /// moves it. Its `reason` and its route mean nothing then. Snapshots store this separately.
+    #[serde(skip)]
+    pub operators_move: Option<Box<Move>>,
+}
+
+/// An operator's move of a message to another queue.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Move {
+    /// The name of the queue that is to get the message.
+    pub target: QueueName,
+    /// Where the message returns to if the target does not take it.
+    pub former_place: FormerPlace,
+}
+
+/// What a queue knew of a message before its move began. Times are in milliseconds since 1970, and
+/// 0 stands for none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct FormerPlace {
+    pub(crate) number: MessageNumber,
+    /// How often the message was delivered.
+    pub(crate) acquired_count: u32,
+    /// When the message's retry is due.
+    pub(crate) ready_at_ms: u64,
+    pub(crate) expires_at_ms: u64,
+    /// The message's size for `x-max-length-bytes`.
+    pub(crate) counted_bytes: u32,
+    pub(crate) deduplication_key: u128,
+    pub(crate) membership: Option<GroupMembership>,
+}
+
+/// The message group of a message, and what decides the message's place in it.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct GroupMembership {
+    pub(crate) key: Box<str>,
+    pub(crate) key_generation: u32,
+    pub(crate) priority: u8,
+    /// When the message arrived, in seconds since 1970.
+    pub(crate) arrived_at_s: u32,
 }
 
 /// Where a dead letter is sent. The route is taken from the queue's settings at the time when the
@@ -147,6 +187,7 @@ impl Base {
             dead_lettered_at_ms: self.now_ms,
             failed_count: 0,
             consumer_annotations: None,
+            operators_move: None,
         };
         self.dead_letters.push(letter, route);
         number
@@ -157,7 +198,7 @@ impl Base {
     pub(crate) fn remove_dead_letters(&mut self, exit: RemovalReason, ranges: &[NumberRange]) {
         for range in ranges {
             let last = range.first.saturating_add(u64::from(range.len) - 1);
-            for letter in self.dead_letters.take_range(range.first, last) {
+            for (_, letter) in self.dead_letters.take_range(range.first, last, |_| true) {
                 self.remover()
                     .remove(MessagesToRemove::One(letter.log_ref), exit);
             }
@@ -223,19 +264,69 @@ impl DeadLetters {
         Some((letter, route))
     }
 
-    /// Removes and returns the dead letters in `first..=last`.
-    fn take_range(&mut self, first: u64, last: u64) -> Vec<DeadLetter> {
+    /// Removes and returns the dead letters in `first..=last` that are wanted, with their numbers.
+    fn take_range(
+        &mut self,
+        first: u64,
+        last: u64,
+        is_wanted: impl Fn(&DeadLetter) -> bool,
+    ) -> Vec<(u64, DeadLetter)> {
         let letters: Vec<_> = self
             .by_number
-            .extract_if(first..=last, |_, _| true)
-            .map(|(_, letter)| letter)
+            .extract_if(first..=last, |_, letter| is_wanted(letter))
             .collect();
-        for letter in &letters {
+        let mut previous_number = None;
+        for (number, letter) in &letters {
             self.payload_bytes -= u64::from(letter.log_ref.len);
             self.annotation_bytes -= letter.annotation_bytes();
+            // One call covers a run of consecutive numbers.
+            if previous_number != Some(number - 1) {
+                self.remove_unused_routes(*number);
+            }
+            previous_number = Some(*number);
         }
-        self.remove_unused_routes(first);
         letters
+    }
+
+    /// Removes and returns the operators' moves among the dead letters with these numbers.
+    pub(crate) fn take_moves(&mut self, ranges: &[NumberRange]) -> Vec<(u64, DeadLetter)> {
+        let mut moves = Vec::new();
+        for range in ranges {
+            let last = range.first.saturating_add(u64::from(range.len) - 1);
+            let is_move = |letter: &DeadLetter| letter.operators_move.is_some();
+            moves.extend(self.take_range(range.first, last, is_move));
+        }
+        moves
+    }
+
+    /// The operators' moves, each with the number of its dead letter.
+    pub(crate) fn moves(&self) -> impl Iterator<Item = (u64, &Move)> {
+        let letters = self.iter_from(0);
+        letters.filter_map(|(number, letter)| Some((number, letter.operators_move.as_deref()?)))
+    }
+
+    /// Marks a dead letter from a snapshot as an operator's move.
+    ///
+    /// # Errors
+    ///
+    /// If there is no dead letter with this number.
+    pub(crate) fn restore_move(&mut self, number: u64, operators_move: Move) -> Result<(), Error> {
+        let letter = self
+            .by_number
+            .get_mut(&number)
+            .ok_or(Error::Invalid("moves"))?;
+        letter.operators_move = Some(Box::new(operators_move));
+        Ok(())
+    }
+
+    /// Makes the messages that are being moved forget their message groups, because the queue no
+    /// longer has any.
+    pub(crate) fn forget_message_groups(&mut self) {
+        for letter in self.by_number.values_mut() {
+            if let Some(operators_move) = &mut letter.operators_move {
+                operators_move.former_place.membership = None;
+            }
+        }
     }
 
     /// Removes the routes that no dead letter uses any more, after dead letters from the number

@@ -81,7 +81,7 @@ impl ReceivedOrigins {
     /// Whether the dead letter with this origin may have been received before although it is not
     /// recorded, because the records around its number were evicted.
     pub(crate) fn may_have_evicted(&self, origin: &MessageOrigin) -> bool {
-        if !origin.is_dead_letter() {
+        if !origin.is_dead_letter() && !origin.is_move() {
             return false;
         }
         let source = self.by_source_queue.get(&origin.source_group);

@@ -6,7 +6,7 @@
 //! in are still there or were counted as removed. So a message that disappeared in any other way
 //! stops the replica before its log entry is deleted.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use warren_proto::record::RemovalReason;
 
 use super::dead_letters::DeadLetters;
@@ -14,8 +14,42 @@ use super::live_entries::LiveEntries;
 use super::{Base, Config, ConsumerAnnotations, DeadLetter, DeadLetterReason, LogRef, Totals};
 
 /// How many messages have left a queue for each reason. Indexed by [`RemovalReason`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RemovalCounts([u64; RemovalReason::ALL.len()]);
+
+/// The number of reasons that release 0.1.0 knows. It reads exactly so many counts.
+const FIRST_RELEASE_REASONS: usize = RemovalReason::Lost as usize + 1;
+
+/// JSON has the later reasons' counts unless they are 0, as they are while the cluster has a node of
+/// release 0.1.0. A snapshot has them [elsewhere](RemovalCounts::of_later_reasons).
+impl Serialize for RemovalCounts {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (first, later) = self
+            .0
+            .split_first_chunk::<FIRST_RELEASE_REASONS>()
+            .expect("no reason is ever removed");
+        if serializer.is_human_readable() && later.iter().any(|count| *count > 0) {
+            self.0.serialize(serializer)
+        } else {
+            first.serialize(serializer)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for RemovalCounts {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let read = if deserializer.is_human_readable() {
+            Vec::deserialize(deserializer)?
+        } else {
+            <[u64; FIRST_RELEASE_REASONS]>::deserialize(deserializer)?.to_vec()
+        };
+        let mut counts = Self::default();
+        for (count, value) in counts.0.iter_mut().zip(read) {
+            *count = value;
+        }
+        Ok(counts)
+    }
+}
 
 /// Accounts for every message that a queue has ever taken in: it is still there, or has left.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,6 +148,7 @@ impl MessageRemover<'_> {
             dead_lettered_at_ms: self.now_ms,
             failed_count,
             consumer_annotations,
+            operators_move: None,
         };
         self.dead_letters
             .push(letter, self.config.dead_letter_route());
@@ -130,6 +165,16 @@ impl std::ops::Index<RemovalReason> for RemovalCounts {
 }
 
 impl RemovalCounts {
+    /// The counts of the reasons that release 0.1.0 does not know: moved and discarded.
+    pub(super) fn of_later_reasons(self) -> [u64; 2] {
+        [self[RemovalReason::Moved], self[RemovalReason::Discarded]]
+    }
+
+    /// Sets what [`RemovalCounts::of_later_reasons`] returns.
+    pub(super) fn set_later_reasons(&mut self, counts: [u64; 2]) {
+        self.0[FIRST_RELEASE_REASONS..].copy_from_slice(&counts);
+    }
+
     /// Each reason with its count.
     pub fn iter(self) -> impl Iterator<Item = (RemovalReason, u64)> {
         RemovalReason::ALL.into_iter().zip(self.0)

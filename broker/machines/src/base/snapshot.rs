@@ -294,6 +294,10 @@ impl Base {
         if self.format_version >= version::CLOCK_LAG {
             out.put(self.clock_lag);
         }
+        if self.format_version >= version::OPERATOR_COMMANDS {
+            out.put(self.totals.removed.of_later_reasons());
+            out.put_list(self.dead_letters.moves());
+        }
     }
 
     /// Reads and checks what [`Base::write_header`] has written.
@@ -317,6 +321,12 @@ impl Base {
         }
         if self.format_version >= version::CLOCK_LAG {
             self.clock_lag = input.take()?;
+        }
+        if self.format_version >= version::OPERATOR_COMMANDS {
+            self.totals.removed.set_later_reasons(input.take()?);
+            while let Some((number, operators_move)) = input.take_list_item()? {
+                self.dead_letters.restore_move(number, operators_move)?;
+            }
         }
 
         let losses = self.losses;

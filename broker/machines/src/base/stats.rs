@@ -107,6 +107,8 @@ pub struct LocalTotals {
     /// Messages counted as acknowledged that were delivered in no-ack mode, so no client
     /// acknowledged them.
     pub acked_no_ack: u64,
+    /// Messages that operators have discarded, or begun to move.
+    pub taken_by_operators: u64,
 }
 
 /// A consumer, as `list_consumers` shows it.

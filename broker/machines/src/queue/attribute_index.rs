@@ -9,6 +9,7 @@ use warren_model::message::deduplication::UniqueKey;
 use warren_proto::MessageNumber;
 
 use super::background_drop::drop_in_background_if_large;
+use super::interventions::Removal;
 use super::message_groups::MessageGroups;
 use super::suspects::CrashRecord;
 use crate::base::block_map::BlockMap;
@@ -45,6 +46,9 @@ pub(super) struct AttributeIndex {
     /// The records of the messages that were unsettled in a consumer's crash. The queue adds them
     /// directly, and this index removes each with its message.
     pub(super) crash_records: BlockMap<MessageNumber, CrashRecord>,
+    /// What an operator has ordered for unacked messages, to be done when they come back. The queue
+    /// adds these directly, and this index removes each with its message.
+    pub(super) pending_actions: BTreeMap<MessageNumber, Removal>,
     /// The message groups, if the queue has them. The queue adds messages to them directly, and
     /// this index passes each later change of a message's state on to them.
     pub(super) message_groups: Option<Box<MessageGroups>>,
@@ -147,7 +151,7 @@ impl AttributeIndex {
     /// Removes a message that stops being ready from the expiry index and from the total ready
     /// size.
     #[inline]
-    fn mark_not_ready(&mut self, number: MessageNumber) {
+    pub(super) fn mark_not_ready(&mut self, number: MessageNumber) {
         if self.by_number.is_empty() {
             return;
         }
@@ -184,6 +188,9 @@ impl AttributeIndex {
         }
         if !self.crash_records.is_empty() {
             self.crash_records.remove(number);
+        }
+        if !self.pending_actions.is_empty() {
+            self.pending_actions.remove(&number);
         }
         if self.annotations_by_number.is_empty() {
             return None;
@@ -235,6 +242,8 @@ impl AttributeIndex {
             return;
         }
         let mut before = take(self);
+        // Only unacked messages have these, and they are all kept.
+        self.pending_actions = take(&mut before.pending_actions);
         let kept: Vec<MessageNumber> = kept.collect();
         if let Some(groups) = &mut before.message_groups {
             self.message_groups = Some(Box::new(groups.copy_as_unsettled(&kept)));
@@ -269,6 +278,18 @@ impl AttributeIndex {
                 ..known
             },
         );
+    }
+
+    /// Changes when a ready message expires.
+    pub(super) fn set_expiry_of_ready(&mut self, number: MessageNumber, expires_at_ms: u64) {
+        let known = self.by_number.remove(number).unwrap_or_default();
+        self.ready_by_expiry.remove(&(known.expires_at_ms, number));
+        self.ready_by_expiry.insert((expires_at_ms, number));
+        let changed = Attributes {
+            expires_at_ms,
+            ..known
+        };
+        self.add(number, changed);
     }
 
     /// Whether the message with this number has expired at `now_ms`.

@@ -41,7 +41,9 @@ use super::ready::QueuedMessage;
 use crate::base::block_map::BlockMap;
 use crate::base::slab::{MessageGroupSlot, Slab, Slot};
 use crate::base::snapshot::{Error, Reader, Writer, ensure_valid};
-use crate::base::{BTREE_ENTRY_OVERHEAD_BYTES, MessageGroupSettings, MessagesToRemove};
+use crate::base::{
+    BTREE_ENTRY_OVERHEAD_BYTES, GroupMembership, MessageGroupSettings, MessagesToRemove,
+};
 use crate::queue_settings::Fairness;
 
 /// The name of the message groups in errors about a snapshot.
@@ -267,15 +269,45 @@ impl MessageGroups {
         now_ms: u64,
         state: GroupedMessageState,
     ) {
-        let group_slot = match self.find_group(&key, self.key_generation) {
+        let membership = GroupMembership {
+            key,
+            key_generation: self.key_generation,
+            priority,
+            arrived_at_s: u32::try_from(now_ms / 1_000).unwrap_or(u32::MAX),
+        };
+        self.add_message(number, membership, payload_len, state);
+    }
+
+    /// What [`MessageGroups::add_message`] needs to put a message back; `None` if the message is in
+    /// no message group.
+    pub(super) fn membership(&self, number: MessageNumber) -> Option<GroupMembership> {
+        let member = self.grouped_messages.get(number)?;
+        let group = &self.groups[member.group_slot];
+        Some(GroupMembership {
+            key: group.key.clone(),
+            key_generation: group.key_generation,
+            priority: member.priority,
+            arrived_at_s: member.arrived_at_s,
+        })
+    }
+
+    /// Adds a message at the place that its number and its priority give it in its message group.
+    pub(super) fn add_message(
+        &mut self,
+        number: MessageNumber,
+        membership: GroupMembership,
+        payload_len: u32,
+        state: GroupedMessageState,
+    ) {
+        let group_slot = match self.find_group(&membership.key, membership.key_generation) {
             Some(slot) => slot,
-            None => self.insert_group(key, self.key_generation),
+            None => self.insert_group(membership.key, membership.key_generation),
         };
         let member = GroupedMessage {
             group_slot,
-            arrived_at_s: u32::try_from(now_ms / 1_000).unwrap_or(u32::MAX),
+            arrived_at_s: membership.arrived_at_s,
             payload_len,
-            priority,
+            priority: membership.priority,
             state,
         };
         let old_rank = self.rank_if_eligible(group_slot);

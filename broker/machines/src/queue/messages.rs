@@ -4,12 +4,13 @@
 //! An *orphan* is an unacked message whose publish was lost with a leader: see `handover.rs`.
 
 use warren_model::amqp10::message::merge_annotations;
-use warren_proto::MessageNumber;
 use warren_proto::queue::Modify;
 use warren_proto::record::{NumberRange, Outcome, RemovalReason};
+use warren_proto::{MessageNumber, version};
 
 use super::attribute_index::AttributeIndex;
 use super::delayed::{DelayedMessage, DelayedMessages};
+use super::interventions::TakenMessage;
 use super::ready::{QueuedMessage, ReadyMessages};
 use super::{QueueMachine, UnackedMessage};
 use crate::base::consumer_annotations::merge_within_limits;
@@ -95,6 +96,23 @@ impl SettlementDestinations<'_> {
         if settlement.is_failed_delivery() {
             failed_count = failed_count.saturating_add(1);
         }
+        let message = QueuedMessage {
+            log_ref: unacked.log_ref,
+            acquired_count: unacked.acquired_count.saturating_add(1),
+            failed_count,
+        };
+        if settlement.outcome != Outcome::Ack
+            && let Some(removal) = self.attribute_index.pending_actions.remove(&number)
+        {
+            let taken = TakenMessage {
+                number,
+                message,
+                ready_at_ms: 0,
+            };
+            taken.remove(removal, self.base, self.attribute_index);
+            return;
+        }
+
         let dead_letter_reason = match settlement.outcome {
             Outcome::Ack => {
                 if no_ack {
@@ -118,11 +136,6 @@ impl SettlementDestinations<'_> {
                 modified,
             );
         } else {
-            let message = QueuedMessage {
-                log_ref: unacked.log_ref,
-                acquired_count: unacked.acquired_count.saturating_add(1),
-                failed_count,
-            };
             self.requeue(number, message, settlement);
         }
     }
@@ -366,28 +379,16 @@ impl QueueMachine {
     #[inline]
     fn deliver_to_consumers(&mut self, out: &mut Vec<Effect>) {
         while self.base.consumers.any_has_credit() {
-            if let Some((number, message)) = self.take_next_deliverable() {
-                let rotation = self.base.consumers.next_rotation_position();
-                let rotation = rotation.expect("a consumer has credit");
-                // A prefetched message holds up its whole message group, so it should not wait at a
-                // consumer that is busy.
-                if self.message_groups().is_some() {
-                    self.base.consumers.move_least_loaded_to_front(rotation);
-                }
-                self.deliver_in_rotation(rotation, number, message, out);
-                continue;
-            }
-            if self.ready.is_empty() {
-                return;
-            }
-
-            // Message groups or a rate limit hold all ready messages back. A mover, the consumer
-            // with which an operator moves messages, gets them anyway; otherwise the operator could
-            // not pick out a single message.
-            let Some(rotation) = self.base.consumers.rotate_mover_to_front() else {
+            let Some((number, message)) = self.take_next_deliverable() else {
                 return;
             };
-            let (number, message) = self.ready.pop().expect("a message is ready");
+            let rotation = self.base.consumers.next_rotation_position();
+            let rotation = rotation.expect("a consumer has credit");
+            // A prefetched message holds up its whole message group, so it should not wait at a
+            // consumer that is busy.
+            if self.message_groups().is_some() {
+                self.base.consumers.move_least_loaded_to_front(rotation);
+            }
             self.deliver_in_rotation(rotation, number, message, out);
         }
     }
@@ -412,9 +413,7 @@ impl QueueMachine {
             slot,
             consumer.last_delivery_id,
         );
-        if !consumer.attach.is_mover {
-            self.count_delivery_for_rates(number);
-        }
+        self.count_delivery_for_rates(number);
         out.push(self.delivery_effect(number, &unacked));
         self.record_consumer_delivery(number, unacked);
     }
@@ -448,7 +447,7 @@ impl QueueMachine {
         if unacked.failed_count > 0 {
             self.put_on_probation_if_suspect(number, &unacked);
         }
-        self.add_unacked(number, unacked);
+        self.hold(number, unacked);
     }
 
     /// Records that a basic.get has taken a message from the ready ones. With `no_ack` the message
@@ -474,8 +473,17 @@ impl QueueMachine {
             self.base.local_totals.delivered_by_get_no_ack += 1;
             self.base.local_totals.acked_no_ack += 1;
         } else {
-            self.add_unacked(number, unacked);
+            self.hold(number, unacked);
         }
+    }
+
+    /// Makes a message unacked that is delivered now.
+    #[inline]
+    fn hold(&mut self, number: MessageNumber, mut unacked: UnackedMessage) {
+        if self.base.stamp().version >= version::OPERATOR_COMMANDS {
+            unacked.delivered_at_ms = self.base.now_ms.max(1);
+        }
+        self.add_unacked(number, unacked);
     }
 
     /// Adds a message to the unacked ones, and counts it for its session.

@@ -611,6 +611,7 @@ impl QueueMachine {
             + self.base.totals.over_length_limit
             + self.base.totals.removed[RemovalReason::Purged]
             + self.base.totals.removed[RemovalReason::Lost]
+            + self.base.local_totals.taken_by_operators
     }
 
     /// Whether the queue's kind and settings allow it to deliver a message before its publish is

@@ -53,17 +53,6 @@ impl BridgeFlags {
     }
 }
 
-/// The origin by which the queue recognizes a message from another queue if it arrives again. A
-/// message that an operator moves has none.
-#[inline]
-fn deduplication_origin(message: &StoredMessage<'_>) -> Option<MessageOrigin> {
-    if message.is_moved {
-        None
-    } else {
-        message.origin
-    }
-}
-
 /// Whether a message with this origin is a dead letter from a protocol's store, which sends it
 /// again until it is accepted.
 fn is_retried_from_protocol_store(origin: Option<MessageOrigin>) -> bool {
@@ -79,7 +68,11 @@ impl QueueMachine {
         if self.base.was_already_received(message) {
             return CommandVerdict::Accepted;
         }
-        let origin = deduplication_origin(message);
+        let origin = message.current_origin();
+        let is_operators_move = origin.is_some_and(|origin| origin.is_move());
+        if is_operators_move {
+            self.base.raise_format_version(version::OPERATOR_COMMANDS);
+        }
         let flags = BridgeFlags::from_message(message);
         let is_salvage = self.base.salvage_start_index.is_some();
         let is_dead_letter = message.dead_letter_origin().is_some();
@@ -120,7 +113,9 @@ impl QueueMachine {
         // `may_refuse` is inverted for a migrated message, which the old broker has confirmed,
         // perhaps beyond the limit. A queue that refuses when it is full accepts it. A queue that
         // drops its head refuses it, because it must not push another message out.
-        let may_refuse = self.base.config.settings.refuses_when_full() != flags.is_migrated;
+        // Nor may a moved message, which stays in its own queue if it is refused.
+        let may_refuse =
+            is_operators_move || self.base.config.settings.refuses_when_full() != flags.is_migrated;
         // A message that another queue passes on is confirmed already, so the limit of its key
         // spares it. A refusal would drop it, or hold up the other keys' messages behind it.
         let is_over_group_limit = !flags.is_migrated
@@ -208,7 +203,7 @@ impl QueueMachine {
         group_key: Option<Box<str>>,
     ) {
         let log_ref = arrival.log_ref;
-        let origin = deduplication_origin(&arrival.stored);
+        let origin = arrival.stored.current_origin();
         let origins = &mut self.base.received_origins;
         let may_be_repeat = origin.is_some_and(|origin| origins.may_have_evicted(&origin));
         origins.record(origin, log_ref.index);

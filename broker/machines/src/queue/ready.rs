@@ -404,6 +404,21 @@ impl ReadyMessages {
         self.payload_bytes += u64::from(message.log_ref.len);
     }
 
+    /// Returns a message that was taken or removed before to its original position, even if that is
+    /// among the messages that were never delivered.
+    pub(super) fn put_back(&mut self, number: MessageNumber, message: QueuedMessage) {
+        let level = self
+            .level_of_mut(number)
+            .expect("a message came from a level");
+        let Some(position) = level.dense_position(number) else {
+            self.requeue(number, message);
+            return;
+        };
+        level.dense.replace_tombstone(position, message.log_ref);
+        self.len += 1;
+        self.payload_bytes += u64::from(message.log_ref.len);
+    }
+
     /// Removes all messages. The numbering continues.
     pub(super) fn clear(&mut self) {
         self.len = 0;

@@ -43,6 +43,9 @@ impl QueueMachine {
         if self.base.stamp().version >= version::POISON_SUSPECTS {
             self.write_suspects(out);
         }
+        if self.base.stamp().version >= version::OPERATOR_COMMANDS {
+            self.write_interventions(out);
+        }
     }
 
     /// Reads and checks what [`QueueMachine::write_snapshot`] has written.
@@ -66,6 +69,9 @@ impl QueueMachine {
         }
         if self.base.stamp().version >= version::POISON_SUSPECTS {
             self.read_suspects(input)?;
+        }
+        if self.base.stamp().version >= version::OPERATOR_COMMANDS {
+            self.read_interventions(input)?;
         }
 
         // An orphan's publish was lost with a leader, so it is in no log entry.
@@ -236,10 +242,8 @@ impl QueueMachine {
                     "deliveries",
                 )?;
             } else {
-                // A basic.get has no acknowledgement timeout.
                 ensure_valid(
-                    unacked.consumer_slot == UnackedMessage::BASIC_GET_SLOT
-                        && unacked.delivered_at_ms == 0,
+                    unacked.consumer_slot == UnackedMessage::BASIC_GET_SLOT,
                     SNAPSHOT_PART,
                 )?;
             }

@@ -24,7 +24,7 @@ use super::*;
 use crate::base::consumers::Consumer;
 use crate::base::*;
 use crate::base::{ConsumerSlot, SessionSlot};
-use crate::script::{Script, Scripted, keyed_properties, meta};
+use crate::script::{Script, Scripted, keyed_properties, meta, option, ranges};
 use crate::stream::StreamIndex;
 
 const EXPIRED_MAX: usize = InternalLimits::DEFAULT.expiries_per_entry_max;
@@ -71,6 +71,7 @@ fn the_machine_answers_as_the_scripts_say() {
         "rate_limit",
         "suspects",
         "marks",
+        "interventions",
     ];
     for name in files {
         let mut script = Script::<QueueMachine>::new();
@@ -79,8 +80,34 @@ fn the_machine_answers_as_the_scripts_say() {
     }
 }
 
-/// `purge-group [KEY]`
+/// `act RANGES discard|move|retry=MS|expire=MS|cancel [term=N]`
+fn act_command(words: &[&str]) -> queue::Act {
+    use queue::act::Action;
+
+    let action = match (words[2], option(words, "retry"), option(words, "expire")) {
+        (_, Some(at_ms), _) => Action::RetryAtMs(at_ms),
+        (_, _, Some(at_ms)) => Action::ExpireAtMs(at_ms),
+        ("discard", ..) => Action::Discard(true),
+        ("move", ..) => Action::MoveTo("target".to_owned()),
+        _ => Action::CancelPending(true),
+    };
+    queue::Act {
+        term: option(words, "term").unwrap_or(meta(1).term),
+        messages: ranges(words[1])
+            .into_iter()
+            .flat_map(NumberRange::numbers)
+            .collect(),
+        action: Some(action),
+        sent_ms: 0,
+    }
+}
+
+/// `purge-group [KEY]`, or an [`act_command`].
 fn push_own(batch: &mut BatchWriter, words: &[&str]) {
+    if words[0] == "act" {
+        batch.push(&Command::Act(act_command(words)));
+        return;
+    }
     assert_eq!(words[0], "purge-group", "no such command");
     batch.push(&Command::Call {
         offset: 0,
@@ -89,7 +116,24 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
     });
 }
 
+fn describe_acted(acted: &queue::Acted) -> String {
+    let counts = [
+        ("done", acted.done),
+        ("pending", acted.pending),
+        ("gone", acted.gone),
+        ("unsuited", acted.unsuited),
+        ("refused", acted.refused),
+        ("without target", acted.without_target),
+        ("stale", acted.is_stale.into()),
+    ];
+    let shown = counts.iter().filter(|(_, count)| *count > 0);
+    Vec::from_iter(shown.map(|(name, count)| format!("{name} {count}"))).join(", ")
+}
+
 fn describe_own(kind: &ReplyKind) -> Option<String> {
+    if let ReplyKind::Acted(acted) = kind {
+        return Some(describe_acted(acted));
+    }
     let ReplyKind::Answer(has_more) = kind else {
         return None;
     };
@@ -394,9 +438,12 @@ fn check_limits(machine: &QueueMachine, numbers: &BTreeSet<MessageNumber>) {
     for (_, unacked) in machine
         .unacked
         .iter()
-        .filter(|(_, unacked)| unacked.delivered_at_ms > 0)
+        .filter(|(_, unacked)| unacked.consumer_slot != UnackedMessage::BASIC_GET_SLOT)
     {
         let consumer = machine.base.consumers.get(unacked.consumer_slot);
+        if consumer.attach.timeout_ms == 0 {
+            continue;
+        }
         let timeout_ms = consumer.attach.timeout_ms
             + if consumer.is_amqp10_link() {
                 timeouts::RELEASE_GRACE_PERIOD_MS

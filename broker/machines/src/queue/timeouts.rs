@@ -73,7 +73,7 @@ impl QueueMachine {
 
     /// When a delivery times out, in milliseconds since 1970; `None` if it has no timeout.
     fn ack_deadline_ms(&self, unacked: &UnackedMessage) -> Option<u64> {
-        if unacked.delivered_at_ms == 0 {
+        if unacked.consumer_slot == UnackedMessage::BASIC_GET_SLOT {
             return None;
         }
         let timeout_ms = self
@@ -82,6 +82,9 @@ impl QueueMachine {
             .get(unacked.consumer_slot)
             .attach
             .timeout_ms;
+        if timeout_ms == 0 || unacked.delivered_at_ms == 0 {
+            return None;
+        }
         Some(unacked.delivered_at_ms.saturating_add(timeout_ms))
     }
 

@@ -245,6 +245,17 @@ impl DenseQueue {
         Some(log_ref)
     }
 
+    /// Undoes [`DenseQueue::remove`].
+    pub(super) fn replace_tombstone(&mut self, position: usize, log_ref: LogRef) {
+        let (chunk, slot) = self
+            .chunk_and_slot(position)
+            .expect("the message had this position");
+        let stored = &mut self.chunks[chunk].unpacked_log_refs_mut()[slot];
+        assert!(*stored == TOMBSTONE, "a position has one message");
+        *stored = log_ref;
+        self.len += 1;
+    }
+
     /// Finds a position: returns the index of its chunk and its slot in that chunk. `None` if the
     /// position is beyond the end.
     #[inline]

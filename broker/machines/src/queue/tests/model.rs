@@ -370,6 +370,7 @@ impl Model {
                         dead_lettered_at_ms,
                         failed_count,
                         consumer_annotations: None,
+                        operators_move: None,
                     },
                     self.config.dead_letter_route(),
                 ),

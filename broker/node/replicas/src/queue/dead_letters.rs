@@ -21,6 +21,8 @@
 //! The messages that a protocol's store, such as the MQTT store, forwards take this path too,
 //! through the exchange that they were published to.
 //!
+//! So do the messages that an operator moves, straight to the queue that the operator has named.
+//!
 //! The target queues see an ordinary session. It ends when this replica stops leading. The next
 //! leader sends all dead letters again that are still in the state machine; the targets detect
 //! duplicates by their [`MessageOrigin`].
@@ -285,7 +287,7 @@ impl DeadLetterPublisher {
         if finished.is_empty() {
             return None;
         }
-        Some(self.removal_commands(finished, now_ms))
+        Some(self.removal_commands(finished, source.machine(), now_ms))
     }
 
     /// Opens the session through which dead letters are published to their target queues. `None` if
@@ -314,7 +316,12 @@ impl DeadLetterPublisher {
 
     /// Builds a batch that removes the `finished` dead letters from the queue, with one command for
     /// each reason. Logs a warning for each reason that means that messages were dropped.
-    fn removal_commands(&mut self, mut finished: Vec<(RemovalReason, u64)>, now_ms: u64) -> Bytes {
+    fn removal_commands(
+        &mut self,
+        mut finished: Vec<(RemovalReason, u64)>,
+        machine: &dyn MessageMachine,
+        now_ms: u64,
+    ) -> Bytes {
         finished.sort_unstable();
         let mut batch = BatchWriter::new(SessionId::SYSTEM, 0);
         for letters in finished.chunk_by(|(one_exit, _), (other_exit, _)| one_exit == other_exit) {
@@ -324,7 +331,15 @@ impl DeadLetterPublisher {
                 NumberRange::append_number(&mut ranges, id);
             }
             batch.push(&Command::RemoveDeadLetters(exit, ranges));
-            self.warnings.warn_if_dropped(&self.queue, exit, now_ms);
+
+            // A move that fails drops nothing.
+            let is_move = |id| {
+                let letter = machine.base().dead_letter(id);
+                letter.is_some_and(|(letter, _)| letter.operators_move.is_some())
+            };
+            if letters.iter().any(|&(_, id)| !is_move(id)) {
+                self.warnings.warn_if_dropped(&self.queue, exit, now_ms);
+            }
         }
         batch.finish()
     }
@@ -657,6 +672,7 @@ impl PublisherSession {
     fn send_copies(&mut self, routed: RoutedDeadLetter, pass: &PassContext<'_>) {
         let mut publish = routed.message.as_publish();
         publish.origin = Some(routed.origin);
+        publish.is_moved = routed.origin.is_move();
         while let Some(copy) = self
             .outboxes
             .next_sendable_copy_of(routed.origin.message_number)

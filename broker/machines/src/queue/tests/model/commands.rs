@@ -204,6 +204,7 @@ impl Model {
             | Command::EndHandover
             | Command::Call { .. }
             | Command::Room(_)
+            | Command::Act(_)
             | Command::Configure(_) => {
                 panic!("not a command of these tests' sessions")
             }

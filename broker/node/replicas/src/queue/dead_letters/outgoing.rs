@@ -38,6 +38,8 @@ pub(super) struct OutgoingMessage<'a> {
     /// The number of the message's own routing keys, even if `x-dead-letter-routing-key` replaces
     /// them.
     original_key_count: usize,
+    /// For a moved dead letter, the exchange that it had before it died.
+    former_exchange: Option<String>,
     /// The headers that the message had in the queue.
     headers: Table,
     /// The message's TTL in the target queue.
@@ -119,6 +121,7 @@ impl<'a> OutgoingMessage<'a> {
                 Some(key) => vec![key.to_string()],
                 None => keys.all,
             },
+            former_exchange: None,
             headers,
             ttl_ms: None,
         })
@@ -139,11 +142,65 @@ impl<'a> OutgoingMessage<'a> {
             original_key_count: routing_keys.len(),
             fallback_routing_keys: None,
             routing_keys,
+            former_exchange: None,
             headers,
             ttl_ms: properties
                 .expiration
                 .and_then(|text| parse_expiration_ms(&text).ok()),
         })
+    }
+
+    /// Builds the message that an operator moves to the queue `target`. `was_scheduled` says whether
+    /// it comes from a delayed exchange. Returns `None` if the payload is not a valid message.
+    ///
+    /// It keeps its `x-death` entries. Those are marked as replayed, so that the message may pass
+    /// through the same queues again. It gets back the routing keys that it had in `target` if it
+    /// has died there, and else those of its first publish. It gets its expiration back only in a
+    /// queue in which it has died with it: another queue might drop it for good.
+    pub(super) fn from_moved(
+        letter: &DeadLetter,
+        payload: &'a Bytes,
+        target: &str,
+        was_scheduled: bool,
+    ) -> Option<Self> {
+        let mut outgoing = Self::from_forwarded(payload, was_scheduled)?;
+        let mut deaths = earlier_deaths(&outgoing.message, &outgoing.headers);
+        for death in &mut deaths {
+            death.is_replayed = true;
+        }
+
+        let annotations = &mut outgoing.message.annotations;
+        if let Some(death) = death_to_undo(&deaths, target) {
+            if !death.routing_keys.is_empty() {
+                // A death does not record the keys from BCC.
+                let mut additional = outgoing.routing_keys.split_off(1);
+                let recorded = BTreeSet::from_iter(&death.routing_keys);
+                additional.retain(|key| !recorded.contains(key));
+                outgoing.routing_keys = [death.routing_keys.clone(), additional].concat();
+            }
+            if death.queue == target
+                && let Some(expiration) = &death.expiration
+                && let Ok(ttl_ms) = parse_expiration_ms(expiration)
+            {
+                outgoing.ttl_ms = Some(ttl_ms);
+                annotations.is_expiration_removed = false;
+            }
+            outgoing.former_exchange = Some(death.exchange.clone());
+        }
+
+        annotations.deaths = deaths;
+        annotations.failed = 0;
+        annotations.note = None;
+        if let Some(modified) = &letter.consumer_annotations {
+            modified.merge_into(annotations);
+        }
+        Some(outgoing)
+    }
+
+    /// The exchange that a moved message is shown with.
+    pub(super) fn exchange_before_deaths(&self) -> String {
+        let former = self.former_exchange.clone();
+        former.unwrap_or_else(|| lossy_string(self.message.stored.exchange))
     }
 
     /// The headers to route by, which include the new annotations.
@@ -269,6 +326,12 @@ impl ReplayedDeadLetter {
     pub fn as_publish(&self) -> Publish<'_> {
         self.0.as_publish()
     }
+}
+
+/// The death whose exchange and routing keys a message gets back when it is moved to `target`.
+fn death_to_undo<'a>(deaths: &'a [Death], target: &str) -> Option<&'a Death> {
+    let in_target = deaths.iter().find(|death| death.queue == target);
+    in_target.or_else(|| deaths.iter().find(|death| death.is_first))
 }
 
 /// The `x-death` entries that a message has collected so far. It has none if a client or an

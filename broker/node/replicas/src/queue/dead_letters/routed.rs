@@ -74,6 +74,17 @@ impl RoutedDeadLetter {
         node: NodeId,
     ) -> Option<Self> {
         let (letter, stored_route) = machine.base().dead_letter(origin.message_number)?;
+        if let Some(operators_move) = &letter.operators_move {
+            origin.source_group |= MessageOrigin::MOVED_FLAGS;
+            return Self::for_move(
+                queue,
+                letter,
+                &operators_move.target,
+                origin,
+                payload,
+                catalog,
+            );
+        }
         if stored_route.is_at_least_once {
             origin.source_group |= MessageOrigin::AT_LEAST_ONCE_FLAG;
         }
@@ -110,6 +121,36 @@ impl RoutedDeadLetter {
         Some(Self {
             routing_steps,
             ..chosen
+        })
+    }
+
+    /// Addresses a message that an operator moves to the queue `target`. Like a dead letter that is
+    /// sent at most once, it is not sent again if that queue is missing or refuses it. The machine
+    /// then takes it back.
+    fn for_move(
+        queue: &Queue,
+        letter: &DeadLetter,
+        target: &str,
+        origin: MessageOrigin,
+        payload: &Bytes,
+        catalog: &Catalog,
+    ) -> Option<Self> {
+        let outgoing =
+            OutgoingMessage::from_moved(letter, payload, target, queue.is_delay_queue())?;
+        let targets = match catalog.queue(&queue.vhost, target) {
+            Some(target) if target.is_listed() => Ok(vec![target.group]),
+            _ => Err(NoTargetOutcome::Removed(RemovalReason::NoRoute)),
+        };
+        Some(Self {
+            origin,
+            message: outgoing.to_publish(outgoing.exchange_before_deaths().as_bytes(), payload),
+            targets,
+            has_skipped_cyclic_target: false,
+            is_at_least_once: false,
+            ttl_ms: outgoing.ttl_ms,
+            delay_ms: None,
+            broadcast_number: None,
+            routing_steps: outgoing.cost_in_routing_steps(),
         })
     }
 

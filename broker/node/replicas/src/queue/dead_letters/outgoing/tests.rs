@@ -99,6 +99,7 @@ fn dead_letter(reason: DeadLetterReason, dead_lettered_at_ms: u64) -> DeadLetter
     DeadLetter {
         failed_count: 0,
         consumer_annotations: None,
+        operators_move: None,
         log_ref,
         reason,
         dead_lettered_at_ms,

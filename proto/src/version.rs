@@ -18,6 +18,8 @@ pub const EVENT_EXCHANGE: u16 = 2;
 /// The format version that adds what the stream protocol needs: bundles of messages, names and
 /// consumer groups in streams, advertised addresses, and several changes of the metadata in one.
 pub const STREAM_PROTOCOL: u16 = 2;
+/// From this version on, an operator can pause a queue's deliveries.
+pub const QUEUE_PAUSE: u16 = 2;
 /// From this version on, a queue that de-duplicates by key accepts a replayed message even if it
 /// has another one with the same key.
 pub const REPLAY_SKIPS_DEDUPLICATION: u16 = 2;

@@ -47,6 +47,7 @@ BODIES = {
         "payload": "eA==",
         "payload_encoding": "base64",
     },
+    "/(pause|resume)$": {},
     "^/queues/": {"durable": True, "arguments": {"x-queue-type": "quorum"}},
     "^/exchanges/": {"type": "topic", "durable": True},
     "^/bindings/": BINDING,

@@ -25,6 +25,7 @@ mod http_rules;
 mod migration;
 mod oauth2;
 mod operators;
+mod pauses;
 mod policies;
 mod recovery;
 mod redundancy;

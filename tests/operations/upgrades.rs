@@ -137,6 +137,10 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
             has_groups || new.is_err_and(|text| text.contains("enable_feature_flag")),
             "a new one is refused"
         );
+        if !has_groups {
+            let refusal = cluster.ctl(node, &["pause_queue", "ordered"]);
+            assert!(refusal.is_err_and(|text| text.contains("enable_feature_flag")));
+        }
         assert_eq!(
             add_two_and_hold(&cluster, node, "ordered"),
             if has_groups { 1 } else { 4 + 2 * node }

@@ -120,11 +120,24 @@ pub struct Config {
     pub auto_delete: bool,
     /// What the queue's arguments and policies set.
     pub settings: Arguments,
+    /// Whether an operator has paused the queue's deliveries. Never set for a stream.
+    pub is_paused: bool,
     /// The internal limits, which only tests change.
     pub internal_limits: InternalLimits,
 }
 
 impl Config {
+    /// How long the queue outlives its last use (`x-expires`). `None` while it is paused, because
+    /// its workers may have left for that very reason.
+    #[inline]
+    pub(crate) fn idle_time_max_ms(&self) -> Option<u64> {
+        if self.is_paused {
+            None
+        } else {
+            self.settings.expires_ms
+        }
+    }
+
     /// The priority of a message without the priority property.
     pub(crate) fn default_priority(&self) -> u8 {
         match self.kind {

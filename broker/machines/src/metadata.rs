@@ -66,8 +66,8 @@ pub use self::lease::ReadLease;
 pub use self::limits::{Limits, USER_LIMIT_NAMES, VHOST_LIMIT_NAMES};
 pub use self::nodes::SURVIVORS_MAX;
 pub use self::objects::{
-    Binding, Destination, Exchange, Node, NodeIncarnation, Placement, PlacementConstraints, Queue,
-    QueuePurpose, RemovedNode, RevokedTokens, TrackedConnection, User, Vhost,
+    Binding, Destination, Exchange, Node, NodeIncarnation, Pause, Placement, PlacementConstraints,
+    Queue, QueuePurpose, RemovedNode, RevokedTokens, TrackedConnection, User, Vhost,
     predeclared_exchange_kind,
 };
 pub use self::parameter::{Landmark, Landmarks, Parameter, ShovelCheckpoint, StreamStart};

@@ -20,9 +20,10 @@
 //! - A message is in exactly one state: ready, delayed (a retry that waits), unacked, dead letter,
 //!   or removed.
 //! - While a consumer has credit, no message is ready, other than those that their message groups
-//!   block or a rate limit holds back. No ready message has expired, and the ready messages do not
-//!   exceed the queue's limits. There are two exceptions, during which no message is delivered: a
-//!   handover, and very many messages that have expired at once, which are removed in steps.
+//!   block, or a rate limit or a pause holds back. No ready message has expired, and the ready
+//!   messages do not exceed the queue's limits. There are two exceptions, during which no message is
+//!   delivered: a handover, and very many messages that have expired at once, which are removed in
+//!   steps.
 //! - Within a priority, messages that were never delivered have higher numbers than those that
 //!   were, unless the latter come from a backup, or their publishes were lost with a leader. With
 //!   message groups, that holds within each of them, for the messages of one priority.
@@ -225,16 +226,22 @@ impl QueueMachine {
     /// Restarts the idle time of `x-expires`, because a client has used the queue.
     #[inline]
     fn restart_idle_time(&mut self) {
-        if self.base.config.settings.expires_ms.is_some() {
+        if self.base.config.idle_time_max_ms().is_some() {
             self.last_used_at_ms = self.base.now_ms.max(1);
         }
+    }
+
+    /// Whether a pause or a rate limit forbids every delivery now, whatever the message.
+    #[inline]
+    fn forbids_all_deliveries(&self) -> bool {
+        self.base.config.is_paused || self.is_at_rate_limit()
     }
 
     /// Whether messages are ready, but none can be delivered because each waits for others of its
     /// message group to be settled, or for the rate of its key.
     #[inline]
     fn is_blocked_by_groups(&self) -> bool {
-        !self.ready.is_empty() && !self.has_deliverable_message() && !self.is_at_rate_limit()
+        !self.ready.is_empty() && !self.has_deliverable_message() && !self.forbids_all_deliveries()
     }
 
     /// Whether the leader must hold commands back, and first remove expired messages in log entries
@@ -584,8 +591,8 @@ impl MachineRules for QueueMachine {
         if new.bytes_max.is_some() != had_size_limit {
             self.recount_bytes_for_limit(new.bytes_max.is_some());
         }
-        if new.expires_ms != self.base.config.settings.expires_ms {
-            self.last_used_at_ms = match new.expires_ms {
+        if config.idle_time_max_ms() != self.base.config.idle_time_max_ms() {
+            self.last_used_at_ms = match config.idle_time_max_ms() {
                 Some(_) => self.base.now_ms.max(1),
                 None => 0,
             };
@@ -727,7 +734,7 @@ impl MachineRules for QueueMachine {
             is_blocked_by_groups: self.is_blocked_by_groups(),
             // With `x-expires`, even a count changes the queue: it restarts the idle time.
             may_answer_without_log: self.handover.is_none()
-                && self.base.config.settings.expires_ms.is_none(),
+                && self.base.config.idle_time_max_ms().is_none(),
         }
     }
 

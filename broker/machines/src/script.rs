@@ -9,7 +9,7 @@
 //!                                      groups=CONCURRENCY [by-key] (by `group`, or else by `key`),
 //!                                      fair-workers, group-len=N,
 //!                                      cache-ttl=MS [cache-size=N], rate=RATE, group-rate=RATE, rate-keys-max=N,
-//!                                      marks (retries are told from repeats),
+//!                                      marks (retries are told from repeats), paused (only with `configure`),
 //!                                      policy=DEFINITION (for all parts of a store)
 //! A COMMAND[; COMMAND]...            session A sends a batch, which becomes a log entry. Commands:
 //!                                      publish N [ttl=MS] [priority=N] [body=BYTES] [origin=GROUP:ID:FLOOR] [key=N]
@@ -155,6 +155,7 @@ fn config(words: &[&str]) -> Config {
     Config {
         kind: if words.contains(&"quorum") { Kind::Quorum } else { Kind::Classic },
         auto_delete: words.contains(&"auto-delete"),
+        is_paused: words.contains(&"paused"),
         internal_limits: InternalLimits {
             pending_dead_letters_max: option(words, "dead-letters-max").unwrap_or(u32::MAX),
             expiries_per_entry_max: option(words, "expired-max").unwrap_or(InternalLimits::DEFAULT.expiries_per_entry_max),

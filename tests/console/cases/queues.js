@@ -298,6 +298,29 @@ export default {
     assert.deepEqual(left, []);
   },
 
+  async "pause and resume"(stage) {
+    const vhost = await stage.vhost();
+    const channel = await stage.channel(vhost);
+    await channel.assertQueue("mail", { durable: true, maxLength: 5 });
+    channel.sendToQueue("mail", Buffer.from("x"));
+    await channel.waitForConfirms();
+    const page = await stage.open({ at: `#/queues/${encodeURIComponent(vhost)}/mail` });
+    const dialog = page.getByRole("dialog");
+    await page.getByRole("button", { name: "Pause", exact: true }).click();
+    await dialog.getByText("length limit still applies").waitFor();
+    await dialog.getByRole("button", { name: "Pause the queue" }).click();
+    await page.getByText("mail is paused.").waitFor();
+    assert.equal(await channel.get("mail"), false);
+
+    const list = await stage.open({ at: `#/queues?vhost=${encodeURIComponent(vhost)}` });
+    await list.getByTitle(/^Paused by .* since /).waitFor();
+
+    await page.getByRole("button", { name: "Resume", exact: true }).click();
+    await dialog.getByRole("button", { name: "Resume the queue" }).click();
+    await page.getByText("mail delivers again.").waitFor();
+    assert.ok(await channel.get("mail", { noAck: true }));
+  },
+
   async nodes(stage) {
     const page = await stage.open({ at: "#/nodes" });
     await until(

@@ -21,6 +21,7 @@ export const ATTENTION = {
     "queue is cut off from a node",
     "queues are cut off from a node",
   ],
+  paused: ["warn", "Paused", "queue is paused", "queues are paused"],
   degraded: ["warn", "Replica down", "queue has a replica down", "queues have a replica down"],
   no_consumers: [
     "warn",

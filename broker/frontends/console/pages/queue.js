@@ -24,6 +24,7 @@ import { Balance } from "./balance.js";
 import { consumerKey, useConsumerColumns } from "./consumers.js";
 import { badges } from "./features.js";
 import { spans, useEvents } from "./overview.js";
+import { PauseButton, pauseText } from "./pause.js";
 import { QueueTail } from "./tail.js";
 
 /** @typedef {["queues", vhost: string, name: string]} QueuePlace */
@@ -375,6 +376,7 @@ export function Queue({ vhost, name }) {
     html`<${Link} at=${[...place, "messages"]} class="button main">Messages<//>
       <button type="button" onClick=${purge}>Purge</button>`
   }
+    ${may("configure", vhost, name) && html`<${PauseButton} queue=${queue} />`}
     ${may("configure", vhost, name) && html`<button type="button" class="danger" onClick=${remove}>Delete</button>`}`;
   return html`<${Page} title=${name} above=${above} aside=${aside}>
     <${Failure} error=${error} />
@@ -383,6 +385,7 @@ export function Queue({ vhost, name }) {
       <${Card} title="Details" aside=${features.length > 0 && features}>
         <${Facts}
           of=${[
+            ["State", queue.paused_since && html`<${Badge} tone="warn">${pauseText(queue)}<//>`],
             ["Ready", metric(queue, "messages_ready")],
             ["Unacknowledged", metric(queue, "messages_unacknowledged")],
             ["Delayed", queue.messages_delayed > 0 && count(queue.messages_delayed)],

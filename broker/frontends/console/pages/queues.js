@@ -13,6 +13,7 @@ import { ATTENTION } from "./overview.js";
 import { badges } from "./features.js";
 import { Form, settingsFrom, vhostField } from "./forms.js";
 import { Messages } from "./messages.js";
+import { pauseText } from "./pause.js";
 import { Queue } from "./queue.js";
 
 const SCREEN = 50;
@@ -20,11 +21,13 @@ const REASONS = /** @type {Api.Attention[]} */ (Object.keys(ATTENTION));
 
 /**
  * Shows only a queue's most serious problem as a badge, so that the table row keeps its height.
- * @param {{ names: Api.Attention[] }} props
+ * @param {{ queue: Api.QueuePageRow }} props
  */
-function Attention({ names }) {
+function Attention({ queue }) {
+  const names = queue.attention;
   const titles = names.map((name) => ATTENTION[name][1]);
-  return html`<${Badge} tone=${ATTENTION[names[0]][0]} title=${titles.join(", ")}>${titles[0]}${names.length > 1 && ` +${names.length - 1}`}<//>`;
+  const details = names.map((name, at) => (name === "paused" ? pauseText(queue) : titles[at]));
+  return html`<${Badge} tone=${ATTENTION[names[0]][0]} title=${details.join(", ")}>${titles[0]}${names.length > 1 && ` +${names.length - 1}`}<//>`;
 }
 
 // `Named` and `Spark` have no state. Calling them directly saves two component instances per row.
@@ -42,10 +45,10 @@ const COLUMNS = [
     widthEm: 10.5,
     isDescendingFirst: true,
     rank: 2,
-    cell: ({ attention, messages, rate_in: incoming }) =>
-      attention.length > 0
-        ? html`<${Attention} names=${attention} />`
-        : html`<span class="muted">${messages > 0 || incoming > 0 ? "running" : "idle"}</span>`,
+    cell: (queue) =>
+      queue.attention.length > 0
+        ? html`<${Attention} queue=${queue} />`
+        : html`<span class="muted">${queue.messages > 0 || queue.rate_in > 0 ? "running" : "idle"}</span>`,
   },
   {
     name: "messages_ready",

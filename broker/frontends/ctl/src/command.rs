@@ -67,6 +67,9 @@ pub(crate) struct Definition {
     pub(crate) vhost: VhostUse,
     /// The columns that the operator may ask for.
     pub(crate) all_columns: Option<fn() -> Vec<String>>,
+    /// Whether the command removes data or settings, or ends something that runs. Such a command is
+    /// never suggested for a typo.
+    pub(crate) is_destructive: bool,
     /// Whether the argument `FILE` goes to [`Plan::file`].
     has_file: bool,
 }
@@ -166,6 +169,7 @@ impl<A: JsonSchema + 'static, R: Reply> Entry<A, R> {
                 ignored: Vec::new(),
                 vhost: VhostUse::Always,
                 all_columns: None,
+                is_destructive: false,
                 has_file: false,
             },
             prepare: Box::new(|_, _| Ok(())),
@@ -224,6 +228,12 @@ impl<A: 'static, R> Entry<A, R> {
 
     pub(crate) fn aliases(self, names: &[&'static str]) -> Self {
         self.line(|line| line.aliases(names))
+    }
+
+    /// See [`Definition::is_destructive`].
+    pub(crate) fn destructive(mut self) -> Self {
+        self.definition.is_destructive = true;
+        self
     }
 
     pub(crate) fn hidden(self) -> Self {

@@ -55,15 +55,29 @@ pub(super) fn read(mut args: Vec<OsString>) -> Result<(Common, Command, ArgMatch
 /// one of RabbitMQ's tools, whose version scripts compare.
 fn ended(mut error: clap::Error, is_own: bool) -> Exit {
     // The parser suggests all that is vaguely similar, and the most similar last.
-    if let Some(ContextValue::Strings(similar)) = error.get(ContextKind::SuggestedSubcommand) {
-        let best = ContextValue::Strings(Vec::from_iter(similar.last().cloned()));
-        error.insert(ContextKind::SuggestedSubcommand, best);
+    if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand)
+        && let Some(best) = similar.pop()
+        && !is_destructive(&best)
+    {
+        error.insert(
+            ContextKind::SuggestedSubcommand,
+            ContextValue::Strings(vec![best]),
+        );
     }
     match error.kind() {
         ErrorKind::DisplayVersion if !is_own => Exit::version(),
         ErrorKind::DisplayVersion | ErrorKind::DisplayHelp => Exit::success(error.to_string()),
         _ => Exit::new(Cause::Usage, error.to_string()),
     }
+}
+
+/// Whether this is the name or an alias of a destructive command.
+fn is_destructive(name: &str) -> bool {
+    commands::all().iter().any(|command| {
+        let mut aliases = command.definition.line.get_all_aliases();
+        let is_named = command.name() == name || aliases.any(|alias| alias == name);
+        is_named && command.definition.is_destructive
+    })
 }
 
 /// The index of the command's name in `args`; `None` if it is missing or unknown.

@@ -62,6 +62,7 @@ pub(super) fn commands() -> Vec<Command> {
         "clear_auth_backend_cache",
         "Makes all nodes forget what LDAP and the HTTP service have answered",
     )
+    .destructive()
     .fixed_banner("Clearing the caches of the login backends ...");
     table![explain, clear]
 }

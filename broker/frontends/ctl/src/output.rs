@@ -196,7 +196,7 @@ pub(crate) fn exported(chunks: Vec<DefinitionsChunk>) -> String {
 }
 
 /// What a policy does, with a line for each finding. `-q` leaves only the warnings.
-pub(crate) fn policy_findings(shown: &Shown<'_>) -> Option<String> {
+pub(crate) fn findings(shown: &Shown<'_>) -> Option<String> {
     let findings: Vec<FindingRow> = shown.read().ok()?;
     let mut lines = String::new();
     for row in findings {

@@ -95,7 +95,8 @@ pub(super) fn commands() -> Vec<Command> {
                 all: given.all,
             })
         },
-    );
+    )
+    .destructive();
     let set = procedural(
         "set [PLUGIN]...",
         "Enables these plugins and disables all others",

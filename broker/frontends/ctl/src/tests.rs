@@ -803,6 +803,28 @@ fn the_help_begins_with_everyday_commands_and_a_typo_gets_one_suggestion() {
 }
 
 #[test]
+fn a_typo_never_suggests_a_destructive_command() {
+    let text = |line: &str| parse(&words(line), &[]).expect_err("no call is made").text;
+    assert!(text("puase_queue").contains("'pause_queue'"));
+    for typo in ["purg_queue", "delete_queu", "force_rest", "stop_ap"] {
+        assert!(!text(typo).contains("similar"), "{}", text(typo));
+    }
+
+    // A reminder for whoever adds a command. The hidden ones with such names do nothing.
+    let verbs = [
+        "clear", "close", "delete", "discard", "force", "forget", "move", "purge", "replay",
+        "reset", "stop", "truncate",
+    ];
+    for command in crate::commands::all() {
+        let name = command.name();
+        let verb = name.split('_').next().expect("a first word");
+        if verbs.contains(&verb) && !command.definition.line.is_hide_set() {
+            assert!(command.definition.is_destructive, "{name}");
+        }
+    }
+}
+
+#[test]
 fn tables_show_times_as_dates() {
     let rows = json!([{"at": 86_400_000, "text": "t"}]);
     check(

@@ -1,5 +1,5 @@
 //! Applies changes to a queue's settings at run time. Only the settings that policies can set ever
-//! change.
+//! change, and whether the queue is paused.
 //!
 //! The queue starts with the settings from its declaration, which every replica knows. Later
 //! settings come through the log, each with a version. The machine ignores versions that are not
@@ -8,8 +8,8 @@
 //! them.
 //!
 //! New length limits apply at once. A new message TTL or retry delay applies only to messages that
-//! are published or requeued afterwards. If `x-expires` changes, the queue's idle time starts
-//! again.
+//! are published or requeued afterwards. If `x-expires` changes, or the queue is resumed, its idle
+//! time starts again.
 
 use warren_proto::queue::Configure;
 use warren_proto::version;
@@ -24,6 +24,7 @@ impl Config {
         Configure {
             version,
             settings: settings.into(),
+            is_paused: self.is_paused,
         }
     }
 
@@ -39,7 +40,11 @@ impl Config {
             deduplicates: self.settings.deduplicates,
             ..new
         };
-        Some(Self { settings, ..*self })
+        Some(Self {
+            settings,
+            is_paused: configure.is_paused,
+            ..*self
+        })
     }
 }
 
@@ -62,6 +67,9 @@ pub(crate) fn apply_configure(machine: &mut impl MachineRules, configure: &Confi
     }
     if config.settings.has_rate_limit() {
         base.raise_format_version(version::RATE_LIMITS);
+    }
+    if config.is_paused {
+        base.raise_format_version(version::QUEUE_PAUSE);
     }
     base.config = config;
     base.config_version = configure.version;

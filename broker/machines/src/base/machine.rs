@@ -142,8 +142,11 @@ pub trait MessageMachine: MachineRules {
     }
 
     /// How many more messages the consumers could take at once, after subtracting the messages that
-    /// already wait for them.
+    /// already wait for them. The consumers of a paused queue can take none.
     fn spare_consumer_capacity(&self) -> u64 {
+        if self.base().config.is_paused {
+            return 0;
+        }
         let state = self.delivery_state();
         let held_up = if state.is_blocked_by_groups {
             BLOCKED_MESSAGES_IGNORED_MAX

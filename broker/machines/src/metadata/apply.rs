@@ -25,7 +25,7 @@ use super::edit::{COMMAND_IDS_PER_VHOST, CatalogEditor};
 use super::effect::{Effect, Outcome};
 use super::incarnations::{self, NodeAnnouncement};
 use super::moves::{self, MoveTarget};
-use super::objects::{NodeIncarnation, Placement, TrackedConnection};
+use super::objects::{NodeIncarnation, Pause, Placement, TrackedConnection};
 use super::refusal::Refusal;
 use super::requests::{FirstOutcome, Occurrence, RequestId};
 use super::resource::Resource;
@@ -366,6 +366,7 @@ fn perform_change(edit: &mut CatalogEditor<'_>, change: Change) -> Result<Outcom
         } => declare_protocol_store(edit, vhost, name, placement)?,
         Change::DeleteQueue { group } => edit.delete_queue(group),
         Change::DiscardQueue { group } => edit.discard_queue(group),
+        Change::SetQueuePause { group, pause } => set_queue_pause(edit, group, pause)?,
         Change::SkipEntry { group, entry } => add_skipped_entry(edit, group, entry),
 
         // Sessions.
@@ -633,6 +634,27 @@ fn declare_protocol_store(
     if !contents.protocol_stores.contains_key(&name) {
         edit.add_protocol_store(vhost, name, placement, edit.command_id);
     }
+    Ok(())
+}
+
+/// Pauses or resumes a queue. A second pause changes nothing, so the first one's author and time
+/// stay.
+fn set_queue_pause(
+    edit: &mut CatalogEditor<'_>,
+    group: GroupId,
+    pause: Option<Box<Pause>>,
+) -> Result<(), Refusal> {
+    let Some(queue) = edit.catalog.queue_by_group(group).cloned() else {
+        return Ok(());
+    };
+    if !queue.is_listed() || queue.pause.is_some() == pause.is_some() {
+        return Ok(());
+    }
+    if queue.kind == Kind::Stream {
+        return Err(Refusal::StreamNotPausable(queue.resource()));
+    }
+
+    edit.set_pause(&queue, pause);
     Ok(())
 }
 

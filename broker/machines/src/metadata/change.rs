@@ -25,7 +25,8 @@ use super::filters::ChangeFilters;
 use super::limits::Limits;
 use super::migration::Migration;
 use super::objects::{
-    Binding, Destination, NodeIncarnation, Placement, PlacementConstraints, TrackedConnection,
+    Binding, Destination, NodeIncarnation, Pause, Placement, PlacementConstraints,
+    TrackedConnection,
 };
 use super::parameter::Parameter;
 use super::permission::{SetPermissions, SetTopicPermission};
@@ -124,6 +125,14 @@ pub enum Change {
     DeleteQueue {
         /// The queue's group.
         group: GroupId,
+    },
+    /// Pauses or resumes a queue's deliveries. Does nothing if the queue is in that state already,
+    /// or does not exist. Refused for a stream.
+    SetQueuePause {
+        /// The queue's group.
+        group: GroupId,
+        /// Who pauses the queue, and when; `None` resumes it.
+        pause: Option<Box<Pause>>,
     },
     /// Sets a replicated queue's target replicas and its preferred leader (0: any). The queue's
     /// leader then reconfigures its group.
@@ -459,6 +468,7 @@ impl Change {
                 version::EVENT_EXCHANGE
             }
             Self::AdoptQueue { .. } => version::ORPHANED_REPLICA_ADOPTION,
+            Self::SetQueuePause { .. } => version::QUEUE_PAUSE,
             Self::Advertise { .. } => version::STREAM_PROTOCOL,
             Self::SetParameter(parameter) if parameter.has_landmarks() => version::STREAM_LANDMARKS,
             Self::BridgeLease {

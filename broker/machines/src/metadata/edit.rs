@@ -30,7 +30,7 @@ use super::filters::ChangeFilters;
 use super::memory;
 use super::objects::{
     Binding, Destination, Exchange, INBOX_OWNER_SESSION_NUMBER, NodeIncarnation,
-    PREDECLARED_EXCHANGES, Placement, Queue, QueuePurpose, TRACE_EXCHANGE, User, Vhost,
+    PREDECLARED_EXCHANGES, Pause, Placement, Queue, QueuePurpose, TRACE_EXCHANGE, User, Vhost,
 };
 use super::permission::{Permission, SetTopicPermission, TopicPermission};
 use super::policy::{ClassicQueuePolicies, EffectivePolicies, Policy, PolicyKey};
@@ -508,6 +508,7 @@ impl CatalogEditor<'_> {
             policies,
             may_have_dead_letters: settings.dead_letter_exchange.is_some(),
             settings,
+            pause: None,
             settings_epoch,
             placement: declare.placement,
             purpose: QueuePurpose::Ordinary,
@@ -519,6 +520,16 @@ impl CatalogEditor<'_> {
     pub(super) fn set_skipped_entries(&mut self, old: &Queue, skipped_entries: Vec<u64>) {
         let queue = self.replace_queue(Queue {
             skipped_entries,
+            ..old.clone()
+        });
+        self.effects.push(Effect::QueueReconfigured(queue));
+    }
+
+    /// Pauses the queue's deliveries, or resumes them if `pause` is `None`.
+    pub(super) fn set_pause(&mut self, old: &Queue, pause: Option<Box<Pause>>) {
+        let queue = self.replace_queue(Queue {
+            pause,
+            settings_epoch: self.command_id,
             ..old.clone()
         });
         self.effects.push(Effect::QueueReconfigured(queue));
@@ -563,6 +574,7 @@ impl CatalogEditor<'_> {
 
         let ended = self.replace_queue(Queue {
             purpose: QueuePurpose::Ended,
+            pause: None,
             policies: EffectivePolicies::default(),
             settings: Arguments::from_table(queue.kind, &queue.arguments.decode()),
             ..Queue::clone(&queue)

@@ -179,6 +179,15 @@ pub enum QueuePurpose {
     Ended,
 }
 
+/// An operator's order that a queue delivers nothing until it is resumed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pause {
+    /// The user who has paused the queue.
+    pub by: UserName,
+    /// When the queue was paused, in milliseconds since 1970.
+    pub since_ms: u64,
+}
+
 /// A queue as declared. Its messages and consumers are kept by the queue's state machine.
 #[derive(Clone, Debug)]
 pub struct Queue {
@@ -208,7 +217,11 @@ pub struct Queue {
     /// The effective settings, merged from `arguments` and `policies`. The queue's own state
     /// machine may not have applied them yet.
     pub settings: Arguments,
-    /// The id of the command that last changed `settings`; 0: they follow from `arguments` alone.
+    /// Set while the queue's deliveries are paused. The queue's own state machine learns of that
+    /// together with `settings`.
+    pub pause: Option<Box<Pause>>,
+    /// The id of the command that last changed `settings` or `pause`; 0: they follow from
+    /// `arguments` alone.
     pub settings_epoch: u64,
     /// Whether `settings` have ever had a dead-letter exchange.
     pub may_have_dead_letters: bool,
@@ -313,6 +326,7 @@ impl Queue {
             exclusive_owner: None,
             arguments: EncodedTable::default(),
             policies: EffectivePolicies::default(),
+            pause: None,
             settings_epoch: 0,
             may_have_dead_letters: settings.dead_letter_exchange.is_some(),
             settings,

@@ -37,6 +37,9 @@ pub enum Refusal {
     /// The queue does not exist.
     #[error("no {0}")]
     NoQueue(Resource),
+    /// Only a classic or a quorum queue can be paused.
+    #[error("{0} is a stream, which cannot be paused: each of its consumers reads by itself")]
+    StreamNotPausable(Resource),
     /// The user does not exist.
     #[error("user '{0}' does not exist")]
     NoUser(UserName),
@@ -355,6 +358,7 @@ impl Refusal {
             Self::VhostExists(_)
             | Self::VhostProtected
             | Self::CannotAdoptQueue(_)
+            | Self::StreamNotPausable(_)
             | Self::Migrating(_)
             | Self::MigrationChanged(_)
             | Self::UserExists(_)

@@ -24,7 +24,8 @@ use super::codec;
 use super::edit::CatalogEditor;
 use super::filters::ChangeFilters;
 use super::objects::{
-    Exchange, Node, Placement, Queue, RemovedNode, RevokedTokens, TrackedConnection, User, Vhost,
+    Exchange, Node, Pause, Placement, Queue, RemovedNode, RevokedTokens, TrackedConnection, User,
+    Vhost,
 };
 use super::parameter::Parameter;
 use super::permission::{Access, Permission, SetPermissions, SetTopicPermission};
@@ -95,6 +96,8 @@ struct QueueRow {
     /// The row of an ended queue precedes that of any queue that has its name now.
     is_ended: bool,
     skipped_entries: Vec<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pause: Option<Box<Pause>>,
 }
 
 /// A protocol's store.
@@ -307,7 +310,11 @@ impl<'a> SharedQueueProperties<'a> {
     /// The properties by which `queue` is compared with others for the short form of a row; `None`
     /// for an unusual queue, which always gets a full row.
     fn of(queue: &'a Queue) -> Option<Self> {
-        if queue.is_ended() || queue.is_transient() || !queue.skipped_entries.is_empty() {
+        let is_unusual = queue.is_ended()
+            || queue.is_transient()
+            || queue.pause.is_some()
+            || !queue.skipped_entries.is_empty();
+        if is_unusual {
             return None;
         }
         Some(Self {
@@ -361,6 +368,7 @@ fn queue_row(queue: &Queue) -> QueueRow {
         may_have_dead_letters: queue.may_have_dead_letters,
         is_ended: queue.is_ended(),
         skipped_entries: queue.skipped_entries.clone(),
+        pause: queue.pause.clone(),
     }
 }
 
@@ -559,8 +567,8 @@ fn restore_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
 }
 
 /// Recreates the row's queue under its old group id, and then restores the state that its
-/// declaration does not give: its skipped entries, whether it may have dead letters, and whether it
-/// was deleted.
+/// declaration does not give: its skipped entries, its pause, whether it may have dead letters, and
+/// whether it was deleted.
 fn restore_queue(edit: &mut CatalogEditor<'_>, row: QueueRow) -> Result<(), Error> {
     edit.command_id = row.group.get();
     let queue = edit
@@ -569,6 +577,7 @@ fn restore_queue(edit: &mut CatalogEditor<'_>, row: QueueRow) -> Result<(), Erro
     edit.replace_queue(Queue {
         may_have_dead_letters: row.may_have_dead_letters,
         skipped_entries: row.skipped_entries,
+        pause: row.pause,
         ..Queue::clone(&queue)
     });
     if row.is_ended {

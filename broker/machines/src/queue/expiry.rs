@@ -51,7 +51,7 @@ impl QueueMachine {
     /// Deletes a queue with `x-expires` that has no consumers and was not used for that long.
     #[inline]
     fn delete_if_idle(&mut self, out: &mut Vec<Effect>) {
-        let Some(expires_ms) = self.base.config.settings.expires_ms else {
+        let Some(expires_ms) = self.base.config.idle_time_max_ms() else {
             return;
         };
         // The idle time starts with the first entry.
@@ -69,7 +69,7 @@ impl QueueMachine {
     /// expire, or has consumers.
     #[inline]
     pub(super) fn next_idle_check_at_ms(&self) -> Option<u64> {
-        let expires_ms = self.base.config.settings.expires_ms?;
+        let expires_ms = self.base.config.idle_time_max_ms()?;
         if self.last_used_at_ms == 0 {
             return Some(0);
         }

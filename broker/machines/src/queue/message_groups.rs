@@ -893,11 +893,11 @@ impl QueueMachine {
         self.attribute_index.message_groups.as_deref()
     }
 
-    /// Whether a message can be delivered now: it is ready, and neither its message group nor a
-    /// rate limit holds it back.
+    /// Whether a message can be delivered now: it is ready, and neither its message group, a rate
+    /// limit nor a pause holds it back.
     #[inline]
     pub(super) fn has_deliverable_message(&self) -> bool {
-        if self.is_at_rate_limit() {
+        if self.forbids_all_deliveries() {
             return false;
         }
         let Some(groups) = self.message_groups() else {
@@ -913,7 +913,7 @@ impl QueueMachine {
     /// Takes the message to deliver next from the ready ones. Returns it with its number.
     #[inline]
     pub(super) fn take_next_deliverable(&mut self) -> Option<(MessageNumber, QueuedMessage)> {
-        if self.is_at_rate_limit() {
+        if self.forbids_all_deliveries() {
             return None;
         }
         if let Some(ungrouped) = self.take_next_ungrouped() {
@@ -957,7 +957,7 @@ impl QueueMachine {
     pub(super) fn would_deliver_at_once(&self, key: Option<&str>) -> bool {
         if !self.base.consumers.any_has_credit()
             || self.handover.is_some()
-            || self.is_at_rate_limit()
+            || self.forbids_all_deliveries()
         {
             return false;
         }

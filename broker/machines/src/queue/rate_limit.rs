@@ -167,9 +167,10 @@ impl QueueMachine {
         Some(due_ms.max(self.base.now_ms.saturating_add(WAKE_INTERVAL_MIN_MS)))
     }
 
-    /// Whether messages are ready, and none of them may be delivered now.
+    /// Whether messages are ready, and none of them may be delivered now, although the queue is not
+    /// paused.
     fn is_holding_all_back(&self) -> bool {
-        !self.ready.is_empty() && !self.has_deliverable_message()
+        !self.base.config.is_paused && !self.ready.is_empty() && !self.has_deliverable_message()
     }
 
     /// Whether a forward jump of the queue's time would let a delivery exceed `x-delivery-rate`.

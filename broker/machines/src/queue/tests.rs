@@ -69,6 +69,7 @@ fn the_machine_answers_as_the_scripts_say() {
         "message_groups",
         "recent_keys",
         "rate_limit",
+        "pause",
         "suspects",
         "marks",
         "interventions",
@@ -877,6 +878,7 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
     for delayed_retry in [None, Some(delay)] {
         let mut machine = QueueMachine::new(Config {
             internal_limits: Default::default(),
+            is_paused: false,
             kind: Kind::Quorum,
             settings: Arguments {
                 delayed_retry,

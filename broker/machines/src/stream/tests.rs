@@ -493,6 +493,7 @@ fn config() -> impl Strategy<Value = Config> {
         weighted(0.9, 0..600u64),
     )
         .prop_map(|(bytes_max, age_max_ms, segment_bytes)| Config {
+            is_paused: false,
             kind: Kind::Stream,
             settings: Arguments {
                 bytes_max,

@@ -74,9 +74,12 @@ pub fn declared_config(queue: &Queue) -> machine::Config {
     machine_config(queue, settings)
 }
 
-/// The queue's settings that are now in force, with policies applied.
+/// The queue's settings that are now in force, with policies and a pause applied.
 pub(crate) fn current_config(queue: &Queue) -> machine::Config {
-    machine_config(queue, queue.settings.clone())
+    machine::Config {
+        is_paused: queue.pause.is_some(),
+        ..machine_config(queue, queue.settings.clone())
+    }
 }
 
 /// The capacity of a queue's mailbox, in messages.
@@ -104,6 +107,7 @@ fn machine_config(queue: &Queue, settings: Arguments) -> machine::Config {
         kind: queue.kind,
         auto_delete: queue.auto_delete,
         settings,
+        is_paused: false,
         internal_limits: machine::InternalLimits::DEFAULT,
     }
 }

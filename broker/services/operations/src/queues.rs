@@ -1,4 +1,4 @@
-//! Queues: their listings, their diagnosis, and declaring, purging and deleting them.
+//! Queues: their listings, their diagnosis, and declaring, pausing, purging and deleting them.
 
 use std::sync::Arc;
 
@@ -19,6 +19,7 @@ pub mod hidden;
 pub mod listing;
 pub mod message_groups;
 pub mod overview;
+pub mod pause;
 pub mod removal;
 pub mod row;
 pub mod settings;
@@ -33,6 +34,7 @@ pub(crate) fn register(handlers: &mut Handlers, broker: &Broker) {
     listing::register(handlers, broker);
     message_groups::register(handlers, broker);
     overview::register(handlers, broker);
+    pause::register(handlers, broker);
     removal::register(handlers, broker);
     settings::register(handlers, broker);
     table::register(handlers, broker);
@@ -55,17 +57,25 @@ pub(crate) fn visible_vhosts(catalog: &Catalog, caller: &Caller) -> Vec<VhostNam
 /// Checks that the caller may see the contents of the queue's messages. A user needs the permission
 /// to read the queue, which must not be exclusive to a connection.
 async fn check_readable(broker: &Broker, caller: &Caller, queue: &Queue) -> Result<(), Failure> {
+    check_permitted(broker, caller, queue, metadata::Access::Read).await
+}
+
+/// Checks that the caller is an operator, or a user who has this `access` to the queue. No user has
+/// any to a queue that is exclusive to a connection.
+async fn check_permitted(
+    broker: &Broker,
+    caller: &Caller,
+    queue: &Queue,
+    access: metadata::Access,
+) -> Result<(), Failure> {
     if caller.is_operator() {
         return Ok(());
     }
 
-    let reading = [PermissionCheck::Queue(
-        metadata::Access::Read,
-        queue.name.as_str(),
-    )];
+    let permission = [PermissionCheck::Queue(access, queue.name.as_str())];
     broker
         .authority
-        .check_permissions(caller, &queue.vhost, &reading)
+        .check_permissions(caller, &queue.vhost, &permission)
         .await?;
     queue
         .check_exclusive_access(SessionId::SYSTEM)

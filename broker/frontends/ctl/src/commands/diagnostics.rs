@@ -505,7 +505,8 @@ pub(super) fn troubleshooting() -> Vec<Command> {
         command::<ResetOwnLoginAttempts>(
             "reset_node_auth_attempt_metrics",
             "Resets the numbers of login attempts on the node"
-        ),
+        )
+        .destructive(),
         command::<ListPoliciesThatMatch>(
             "list_policies_that_match <NAME>",
             "Lists the policies that match a queue or exchange; only the first one \
@@ -563,7 +564,8 @@ pub(super) fn troubleshooting() -> Vec<Command> {
         unsupported(
             "force_standalone_khepri_boot",
             "there is no Khepri; use 'recover_lost_majority'"
-        ),
+        )
+        .destructive(),
         unsupported(
             "list_network_interfaces",
             "use 'listeners', or 'ip address' on the node's machine"

@@ -27,6 +27,7 @@ use warren_operations::node::status::{ClusterStatus, ShowClusterStatus};
 use warren_operations::queues::columns::QueueColumn;
 use warren_operations::queues::hidden::{DiscardEndedQueue, ListEndedQueues};
 use warren_operations::queues::listing::ListQueues;
+use warren_operations::queues::pause::{PauseQueue, ResumeQueue};
 use warren_operations::queues::removal::{DeleteQueue, DeletedCount, DeletedQueue, PurgeQueue};
 use warren_operations::topology::bindings::listing::{ListBindings, ListedBinding};
 use warren_operations::topology::exchanges::listing::{ListExchanges, ListedExchange};
@@ -304,6 +305,7 @@ pub(super) fn commands() -> Vec<Command> {
         .result(|_, _| "Success".to_owned())
         .input(|op| &mut op.password),
         command::<DeleteUser>("delete_user <USER>", "Removes a user")
+            .destructive()
             .banner(|op| format!("Deleting user \"{}\" ...", op.user)),
         command::<SetUserTags>("set_user_tags <USER> [TAGS]...", "Replaces a user's tags").banner(
             |op| format!(
@@ -335,6 +337,7 @@ pub(super) fn commands() -> Vec<Command> {
             "clear_permissions <USER>",
             "Clears a user's permissions in the virtual host"
         )
+        .destructive()
         .banner(|op| format!(
             "Clearing permissions for user \"{}\" in vhost \"{}\" ...",
             op.user, op.vhost
@@ -350,6 +353,7 @@ pub(super) fn commands() -> Vec<Command> {
             "delete_vhost <VHOST>",
             "Removes a virtual host and everything in it"
         )
+        .destructive()
         .banner(|op| format!("Deleting vhost \"{}\" ...", op.vhost)),
         command::<Peek>(
             "peek <QUEUE>",
@@ -365,7 +369,26 @@ pub(super) fn commands() -> Vec<Command> {
             op.queue, op.position, tool.called
         ))
         .output(|_, message, shown| output::message(message, shown)),
+        command::<PauseQueue>(
+            "pause_queue <QUEUE>",
+            "Stops a queue's deliveries until resume_queue; publishes go on"
+        )
+        .banner(|op| format!("Pausing queue {} in vhost {}...", op.queue, op.vhost))
+        .warning(output::findings),
+        command::<ResumeQueue>(
+            "resume_queue <QUEUE>",
+            "Lets a paused queue deliver again, or starts the replicas of a crashed one"
+        )
+        .typed(
+            "--skip-entry=ENTRY",
+            "Leave out this entry of the queue's log, with everything in it. list_queues \
+             shows it as part of crash_reason",
+            value_parser!(u64)
+        )
+        .banner(|op| format!("Resuming queue {} in vhost {}...", op.queue, op.vhost))
+        .warning(output::findings),
         command::<PurgeQueue>("purge_queue <QUEUE>", "Removes a queue's ready messages")
+            .destructive()
             .arg(
                 "--message-group=KEY",
                 "Removes only those of this message group; '' means the messages without a \
@@ -383,11 +406,13 @@ pub(super) fn commands() -> Vec<Command> {
             "discard_ended_queue <ID>",
             "Removes an ended queue, whose dead letters are then lost"
         )
+        .destructive()
         .banner(|op| format!(
             "Discarding ended queue {} in vhost '{}' ...",
             op.id, op.vhost
         )),
         command::<DeleteQueue>("delete_queue <QUEUE>", "Removes a queue")
+            .destructive()
             .arg(
                 "-e/--if-empty",
                 "Deletes the queue only if it has no ready messages"

@@ -141,7 +141,8 @@ pub(super) fn commands() -> Vec<Command> {
             "delete_exchange EXCHANGE:<NAME>",
             "Removes an exchange and its bindings",
             actions::delete_exchange
-        ),
+        )
+        .destructive(),
         binding(
             "declare_binding SOURCE:<NAME> <DESTINATION>",
             "Binds a queue or an exchange to the exchange NAME",
@@ -151,7 +152,8 @@ pub(super) fn commands() -> Vec<Command> {
             "delete_binding SOURCE:<NAME> <DESTINATION>",
             "Removes a binding of the exchange NAME",
             actions::delete_binding
-        ),
+        )
+        .destructive(),
         action(
             "publish_message EXCHANGE:<NAME>",
             "Publishes a message to the exchange NAME, and waits for its confirm",
@@ -170,6 +172,7 @@ pub(super) fn commands() -> Vec<Command> {
              of the replay",
             actions::replay
         )
+        .destructive()
         .arg(
             "--to-origin",
             "Moves the messages back to the queues that first dead-lettered them"
@@ -217,11 +220,9 @@ pub(super) fn commands() -> Vec<Command> {
             ],
             field_names::<ReplayRow>
         ),
-        command::<StopReplay>("stop_replay", "Stops a replay").typed(
-            "<ID>",
-            "",
-            value_parser!(u32)
-        ),
+        command::<StopReplay>("stop_replay", "Stops a replay")
+            .destructive()
+            .typed("<ID>", "", value_parser!(u32)),
         computed(
             "backup",
             "Writes the definitions and messages of the cluster, or with -p of one \
@@ -254,6 +255,7 @@ pub(super) fn commands() -> Vec<Command> {
              virtual host",
             restore
         )
+        .destructive()
         .typed(
             "<FILE>",
             "The file to read, or - for standard input",

@@ -48,6 +48,7 @@ pub(super) fn commands() -> Vec<Command> {
             "delete_mqtt_session <CLIENT_ID>",
             "Ends an MQTT session, with its connection and its messages"
         )
+        .destructive()
         .banner(|op| format!(
             "Ending the session of \"{}\" in vhost \"{}\" ...",
             op.client_id, op.vhost
@@ -75,6 +76,7 @@ pub(super) fn commands() -> Vec<Command> {
             "delete_retained_message <TOPIC>",
             "Deletes a topic's retained message"
         )
+        .destructive()
         .banner(|op| format!(
             "Deleting the retained message of \"{}\" in vhost \"{}\" ...",
             op.topic, op.vhost

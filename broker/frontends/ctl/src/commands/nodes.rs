@@ -9,7 +9,6 @@ use warren_config::rabbitmq_size;
 use warren_operations::accounts::users::ClearPassword;
 use warren_operations::cluster::adoption::AdoptQueue;
 use warren_operations::cluster::checks::CheckQuorum;
-use warren_operations::cluster::crashed::ResumeQueue;
 use warren_operations::cluster::forced_recovery::ForceShrink;
 use warren_operations::cluster::leaders::{Rebalance, TransferLeadership};
 use warren_operations::cluster::leaving::ForgetClusterNode;
@@ -79,6 +78,7 @@ pub(super) fn membership() -> Vec<Command> {
             "delete_member <QUEUE> NODE:<MEMBER>",
             "Removes a queue's replica from a node"
         )
+        .destructive()
         .aliases(&["delete_replica"])
         .banner(|op| format!(
             "Removing a replica of queue {} on node {}...",
@@ -121,6 +121,7 @@ pub(super) fn membership() -> Vec<Command> {
             "shrink NODE:<MEMBER>",
             "Removes all queue replicas from a node"
         )
+        .destructive()
         .arg(
             "--errors-only",
             "Shows only the queues for which removing the replica failed"
@@ -140,6 +141,7 @@ pub(super) fn membership() -> Vec<Command> {
             "Enters maintenance mode until revive or a restart: transfers queue leaders \
              and stops serving clients"
         )
+        .destructive()
         .fixed_banner(
             "Will put the node into maintenance mode. The node will no longer serve any \
              client traffic!"
@@ -155,6 +157,7 @@ pub(super) fn membership() -> Vec<Command> {
                 existing: given.existing.clone()
             }
         )
+        .destructive()
         .arg(
             "<EXISTING>",
             "A node of the cluster: HOST:PORT, NAME=HOST:PORT, or a name in cluster.seeds"
@@ -175,6 +178,7 @@ pub(super) fn membership() -> Vec<Command> {
             "forget_cluster_node <NODE>",
             "Removes a stopped node from the cluster, for good"
         )
+        .destructive()
         .arg("--offline", "Accepted for scripts")
         .timeout_s(LONG_TIMEOUT_S)
         .banner(|op| format!("Removing node {} from the cluster", op.node))
@@ -191,6 +195,7 @@ pub(super) fn membership() -> Vec<Command> {
                 accepts_loss: given.accept_loss
             }
         )
+        .destructive()
         .args([survivors()])
         .arg(
             "--accept-loss",
@@ -202,21 +207,11 @@ pub(super) fn membership() -> Vec<Command> {
             "Recovers a queue that has lost its quorum by shrinking it to the replica on \
              this node"
         )
+        .destructive()
         .banner(|op| format!(
             "Shrinking queue {} in vhost {} to a single replica on this node...",
             op.queue, op.vhost
         )),
-        command::<ResumeQueue>(
-            "resume_queue <QUEUE>",
-            "Starts the replicas of a crashed queue again"
-        )
-        .typed(
-            "--skip-entry=ENTRY",
-            "Leave out this entry of the queue's log, with everything in it. list_queues \
-             shows it as part of crash_reason",
-            value_parser!(u64)
-        )
-        .banner(|op| format!("Resuming queue {} in vhost {}...", op.queue, op.vhost)),
         command::<AdoptQueue>(
             "adopt_queue <QUEUE>",
             "Declares a queue for stored messages whose queue's declaration was lost"
@@ -341,6 +336,7 @@ pub(super) fn one_node() -> Vec<Command> {
             "Stops the node's process and waits for it to exit",
             |_: &StopArguments| Ok(Stop {})
         )
+        .destructive()
         .arg(
             "[PIDFILE]",
             "Accepted for scripts: the node reports its own process id"
@@ -358,6 +354,7 @@ pub(super) fn one_node() -> Vec<Command> {
             "Stops the node's process and waits for it to exit",
             |_: &ShutdownArguments| Ok(Stop {})
         )
+        .destructive()
         .arg("--wait", "Accepted for scripts: this is the default")
         .args([arg("--no-wait", "Does not wait for the process to exit").conflicts_with("wait")])
         .tool_banner(|_, tool| format!("Shutting down node {} ...", tool.called))
@@ -375,6 +372,7 @@ pub(super) fn one_node() -> Vec<Command> {
             "Stops the node but keeps its process running, for reset, join_cluster or \
              start_app"
         )
+        .destructive()
         .timeout_s(LONG_TIMEOUT_S)
         .tool_banner(|_, tool| format!("Stopping rabbit application on node {} ...", tool.called))
         .procedure(|_| Procedure::Restart),
@@ -389,6 +387,7 @@ pub(super) fn one_node() -> Vec<Command> {
             "reset",
             "Removes a stopped node from its cluster and deletes its data"
         )
+        .destructive()
         .timeout_s(LONG_TIMEOUT_S)
         .tool_banner(|_, tool| format!("Resetting node {} ...", tool.called))
         .procedure(|_| Procedure::Restart),
@@ -396,6 +395,7 @@ pub(super) fn one_node() -> Vec<Command> {
             "force_reset",
             "Like reset, even if the cluster cannot be reached"
         )
+        .destructive()
         .timeout_s(LONG_TIMEOUT_S)
         .tool_banner(|_, tool| format!("Forcefully resetting node {} ...", tool.called))
         .adjust(|op| op.force = true)
@@ -405,6 +405,7 @@ pub(super) fn one_node() -> Vec<Command> {
             "Accepted for scripts: a node waits for a majority of its cluster, not for \
              the node that ended last"
         )
+        .destructive()
         .procedure(|_| Procedure::Restart)
         .hint(
             "The node starts as soon as a majority of its cluster runs. If that is lost \
@@ -435,6 +436,7 @@ pub(super) fn one_node() -> Vec<Command> {
             "clear_password <USER>",
             "Clears a user's password, which disables password login for that user"
         )
+        .destructive()
         .banner(|op| format!("Clearing password for user \"{}\" ...", op.user)),
         computed(
             "set_vm_memory_high_watermark",
@@ -473,6 +475,7 @@ pub(super) fn one_node() -> Vec<Command> {
             "suspend_listeners",
             "Stops accepting client connections; existing ones stay open"
         )
+        .destructive()
         .tool_banner(|_, tool| format!(
             "Will suspend client connection listeners on node {}. The node will no \
              longer accept client connections!",

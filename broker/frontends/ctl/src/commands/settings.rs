@@ -67,13 +67,13 @@ pub(super) fn commands() -> Vec<Command> {
         )
         .args(policy())
         .banner(|op| policy_banner("policy", &op.arguments))
-        .warning(output::policy_findings),
-        command::<ClearPolicy>("clear_policy POLICY:<NAME>", "Removes a policy").banner(
-            |op| format!(
+        .warning(output::findings),
+        command::<ClearPolicy>("clear_policy POLICY:<NAME>", "Removes a policy")
+            .destructive()
+            .banner(|op| format!(
                 "Clearing policy \"{}\" on vhost \"{}\" ...",
                 op.policy, op.vhost
-            )
-        ),
+            )),
         command::<ListPolicies>("list_policies", "Policies of the virtual host")
             .banner(|op| format!("Listing policies for vhost \"{}\" ...", op.vhost))
             .rows(&[]),
@@ -84,11 +84,12 @@ pub(super) fn commands() -> Vec<Command> {
         )
         .args(policy())
         .banner(|op| policy_banner("operator policy override", &op.arguments))
-        .warning(output::policy_findings),
+        .warning(output::findings),
         command::<ClearOperatorPolicy>(
             "clear_operator_policy POLICY:<NAME>",
             "Removes an operator policy"
         )
+        .destructive()
         .banner(|op| format!(
             "Clearing operator policy \"{}\" on vhost \"{}\" ...",
             op.policy, op.vhost
@@ -122,6 +123,7 @@ pub(super) fn commands() -> Vec<Command> {
                 definition: "{}".to_owned()
             })
         )
+        .destructive()
         .banner(|given| format!("Clearing vhost \"{}\" limits ...", given.vhost)),
         computed(
             "list_vhost_limits",
@@ -148,6 +150,7 @@ pub(super) fn commands() -> Vec<Command> {
             "clear_user_limits <USER> <LIMIT>",
             "Removes a limit of a user, or all"
         )
+        .destructive()
         .banner(|op| format!(
             "Clearing \"{}\" limits for user \"{}\" ...",
             op.limit, op.user
@@ -174,6 +177,7 @@ pub(super) fn commands() -> Vec<Command> {
             "clear_topic_permissions <USER> [EXCHANGE]",
             "Clears a user's topic permissions, for one exchange or for all"
         )
+        .destructive()
         .banner(clear_topic_banner),
         command::<ListTopicPermissions>(
             "list_topic_permissions",
@@ -231,6 +235,7 @@ pub(super) fn commands() -> Vec<Command> {
             "disable_vhost_deletion_protection <VHOST>",
             "Removes a virtual host's deletion protection"
         )
+        .destructive()
         .aliases(&["disable_vhost_protection_from_deletion"])
         .banner(|op| format!(
             "Removing deletion protection from virtual host \"{}\" by updating its \
@@ -252,6 +257,7 @@ pub(super) fn commands() -> Vec<Command> {
             "clear_parameter <COMPONENT> <NAME>",
             "Clears a runtime parameter"
         )
+        .destructive()
         .banner(|op| format!(
             "Clearing runtime parameter \"{}\" for component \"{}\" on vhost \"{}\" ...",
             op.name, op.component, op.vhost
@@ -276,6 +282,7 @@ pub(super) fn commands() -> Vec<Command> {
             "clear_global_parameter <NAME>",
             "Clears a global runtime parameter"
         )
+        .destructive()
         .global()
         .banner(|op| format!("Clearing global runtime parameter \"{}\" ...", op.name)),
         command::<ListGlobalParameters>("list_global_parameters", "Global runtime parameters")
@@ -285,6 +292,7 @@ pub(super) fn commands() -> Vec<Command> {
             "close_connection <PID> <REASON>",
             "Closes a connection, by its pid or name in list_connections"
         )
+        .destructive()
         .global()
         .banner(|op| format!(
             "Closing connection {}, reason: {}...",
@@ -295,6 +303,7 @@ pub(super) fn commands() -> Vec<Command> {
             "close_all_connections <REASON>",
             "Closes the connections of the virtual host, or all"
         )
+        .destructive()
         .arg("--global", "Closes the connections of all virtual hosts")
         .typed(
             "--limit=LIMIT",
@@ -315,6 +324,7 @@ pub(super) fn commands() -> Vec<Command> {
             "close_all_user_connections <USER> <REASON>",
             "Closes the connections of a user"
         )
+        .destructive()
         .global()
         .banner(|op| format!(
             "Closing all connections of user \"{}\" (reason: {}) ...",
@@ -344,6 +354,7 @@ pub(super) fn commands() -> Vec<Command> {
             "import_definitions",
             "Imports definitions from a file or from standard input"
         )
+        .destructive()
         .args([
             arg("[FILE]", "The file to read, or - for standard input"),
             file_format()
@@ -374,6 +385,7 @@ pub(super) fn commands() -> Vec<Command> {
             )
         ),
         command::<DeleteShovel>("delete_shovel SHOVEL:<NAME>", "Deletes a shovel")
+            .destructive()
             .arg("--force", "Deletes it even if it is marked as internal")
             .banner(|op| format!("Deleting shovel {} in vhost {}", op.shovel, op.vhost)),
         command::<FederationStatus>(

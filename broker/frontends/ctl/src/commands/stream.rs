@@ -86,6 +86,7 @@ pub(super) fn commands() -> Vec<Command> {
         .banner(|op| format!("Listing tracking information for stream {} ...", op.stream))
         .ignores(&["all"]),
         command::<ResetOffset>("reset_offset", "Sets a stored offset to 0")
+            .destructive()
             .arg("--stream=STREAM", "The stream")
             .arg("--reference=REFERENCE", "The offset's name")
             .fixed_banner("Resetting stored offset ..."),
@@ -94,6 +95,7 @@ pub(super) fn commands() -> Vec<Command> {
             "Drops a stream's oldest messages for good, and shows the offsets that are \
              left"
         )
+        .destructive()
         .typed(
             "--before=BEFORE",
             "The offset of the first message that must stay",
@@ -146,6 +148,7 @@ pub(super) fn commands() -> Vec<Command> {
             "delete_super_stream <NAME>",
             "Deletes a super stream with its partitions and their messages"
         )
+        .destructive()
         .fixed_banner("Deleting a super stream ..."),
     ]
 }

@@ -19,6 +19,7 @@ use warren_directory::statistics::{
     StatisticsTotals, Traffic,
 };
 use warren_machines::base::MessageBalance;
+use warren_machines::metadata::Pause;
 use warren_operations::Broker;
 use warren_operations::cluster::redundancy::{Findings, Kind};
 use warren_operations::cluster::sickness;
@@ -154,6 +155,18 @@ pub(super) const EACH_QUEUE: Table<QueueReport> = table!(|of| {
         queue_consumer_capacity "Part of the time in which consumers can take messages at once" = of.utilisation;
         queue_consumer_utilisation "The same as queue_consumer_capacity" = of.utilisation;
         queue_head_message_timestamp "Timestamp property of the oldest message" = of.head_timestamp;
+});
+
+/// Only paused queues have these series, which are also labelled `paused_by`.
+pub(super) const PAUSED_QUEUES: Table<Pause> = table!(|_| {
+    [queue_metrics]
+        warren_queue_paused "Queues whose deliveries an operator has paused" = 1_u64;
+});
+
+/// Like [`PAUSED_QUEUES`], but cannot be summed.
+pub(super) const EACH_PAUSED_QUEUE: Table<Pause> = table!(|of| {
+    [queue_metrics]
+        warren_queue_paused_since_seconds "When the queue was paused, since 1970" = of.since_ms / 1_000;
 });
 
 /// Where a queue's messages are now.

@@ -6,11 +6,13 @@ use std::sync::Arc;
 use warren_cluster::GroupId;
 use warren_directory::statistics::QueueReport;
 use warren_machines::base::MessageBalance;
-use warren_machines::metadata::{Queue, QueuePurpose};
+use warren_machines::metadata::{Pause, Queue, QueuePurpose};
 use warren_operations::cluster::replicas::own_metadata_replica;
 use warren_proto::record::RemovalReason;
 
-use super::families::{BALANCES, EACH_QUEUE, QUEUE_WAITS, QUEUES, RAFT, TAKEN_IN};
+use super::families::{
+    BALANCES, EACH_PAUSED_QUEUE, EACH_QUEUE, PAUSED_QUEUES, QUEUE_WAITS, QUEUES, RAFT, TAKEN_IN,
+};
 use super::text::labels;
 use super::{Labelled, Scrape};
 
@@ -40,6 +42,7 @@ impl Scrape<'_> {
         if wanted.per_object && wanted.has_any_family(&FAMILIES_WITH_INFO) {
             self.write_queue_info(&reports).await;
         }
+        self.write_pauses(&reports).await;
 
         let mut queues = Vec::with_capacity(reports.len());
         for (queue, report) in reports {
@@ -123,6 +126,30 @@ impl Scrape<'_> {
                     self.text.pass_on().await;
                 }
             }
+        }
+    }
+
+    /// Writes the series of those reported queues that are paused.
+    async fn write_pauses(&mut self, reports: &[(Arc<Queue>, QueueReport)]) {
+        let mut pauses: Vec<Labelled<Pause>> = Vec::new();
+        for (reported, _) in reports {
+            // An idle queue's report may be older than its pause.
+            if let Some(queue) = self.catalog.queue_by_group(reported.group)
+                && let Some(pause) = &queue.pause
+            {
+                let labels = labels(&[
+                    ("vhost", &queue.vhost),
+                    ("queue", &queue.name),
+                    ("paused_by", &pause.by),
+                ]);
+                pauses.push((labels, Pause::clone(pause)));
+            }
+        }
+
+        self.write_each_or_combined(PAUSED_QUEUES, &pauses, u64::saturating_add)
+            .await;
+        if self.wanted.per_object {
+            self.write_each(EACH_PAUSED_QUEUE, &pauses).await;
         }
     }
 

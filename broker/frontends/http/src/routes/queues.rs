@@ -2,13 +2,14 @@
 
 use std::rc::Rc;
 
-use warren_api::Listing;
+use warren_api::{Listing, Operation};
 use warren_operations::queues::declaration::DeclareQueue;
 use warren_operations::queues::details::DescribeQueue;
 use warren_operations::queues::explain::ExplainQueue;
 use warren_operations::queues::hidden::{DiscardEndedQueue, ListEndedQueues};
 use warren_operations::queues::message_groups::ListMessageGroups;
 use warren_operations::queues::overview::DescribeQueues;
+use warren_operations::queues::pause::{PauseQueue, ResumeQueue};
 use warren_operations::queues::removal::{DeleteQueueAsUser, PurgeQueueAsUser};
 use warren_operations::queues::settings::ListQueueSettings;
 use warren_operations::queues::table::PageQueues;
@@ -42,6 +43,8 @@ pub(super) fn add(routes: &mut Routes) {
     routes.put::<DeclareQueue>("/queues/{vhost}/{queue}").path_check(PathCheck::Skipped).lenient_body();
     routes.delete::<DeleteQueueAsUser>("/queues/{vhost}/{queue}").query(&["if-empty", "if-unused"]).handler(delete);
     routes.delete::<PurgeQueueAsUser>("/queues/{vhost}/{queue}/contents").handler(purge);
+    routes.put::<PauseQueue>("/queues/{vhost}/{queue}/pause").no_body().never_responds(200).responds_empty(204, "The queue is paused").handler(without_findings);
+    routes.put::<ResumeQueue>("/queues/{vhost}/{queue}/resume").no_body().never_responds(200).responds_empty(204, "The queue is not paused").handler(without_findings);
 
     routes.get::<PageQueues>("/warren/queues").heavy().rest_from_query();
     routes.get::<ExplainQueue>("/warren/queues/{vhost}/{queue}/findings").heavy().all_rows();
@@ -68,5 +71,11 @@ async fn delete(api: Rc<Api>, call: Call, deletion: DeleteQueueAsUser) -> Handle
 async fn purge(api: Rc<Api>, call: Call, purge: PurgeQueueAsUser) -> Handled {
     call.check_body("purge")?;
     api.perform(&call, purge).await?;
+    Ok(Response::done())
+}
+
+/// Responds without a body, as LavinMQ does on these routes.
+async fn without_findings<O: Operation>(api: Rc<Api>, call: Call, request: O) -> Handled {
+    api.perform(&call, request).await?;
     Ok(Response::done())
 }

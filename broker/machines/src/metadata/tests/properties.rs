@@ -176,6 +176,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         // `resolve` fills in the queue's latest placement epoch.
         2 => (0..8u64).prop_map(|group| Change::QueueMoved { group: GroupId(group), placement_epoch: 0 }),
         1 => (1..4u64, any::<bool>()).prop_map(|(node, draining)| Change::DrainNode { node: NodeId(node), draining }),
+        2 => (0..8u64, proptest::option::of(0..3u64)).prop_map(|(group, since_ms)| Change::SetQueuePause { group: GroupId(group), pause: since_ms.map(|since_ms| Box::new(Pause { by: "u".into(), since_ms })) }),
         1 => (0..8u64, 1..4u64).prop_map(|(group, entry)| Change::SkipEntry { group: GroupId(group), entry }),
         3 => (vhost(), name(EXCHANGES), any::<bool>()).prop_map(|(vhost, name, if_unused)| {
             Change::DeleteExchange(DeleteExchange { vhost, name: name.into(), if_unused })
@@ -271,6 +272,10 @@ fn resolve(change: &Change, catalog: &Catalog) -> Change {
                 placement_epoch: placement_epoch.unwrap_or_default(),
             }
         }
+        Change::SetQueuePause { group, pause } => Change::SetQueuePause {
+            group: pick(group.get()),
+            pause,
+        },
         Change::SkipEntry { group, entry } => Change::SkipEntry {
             group: pick(group.get()),
             entry,
@@ -479,8 +484,8 @@ fn check_policies(catalog: &Catalog, queue: &Queue) {
             catalog.format_version()
         )
     );
-    let is_declared =
-        queue.settings == Arguments::from_table(queue.kind, &queue.arguments.decode());
+    let is_declared = queue.pause.is_none()
+        && queue.settings == Arguments::from_table(queue.kind, &queue.arguments.decode());
     assert!(
         is_declared || queue.settings_epoch > 0,
         "settings that nobody was told of"

@@ -186,7 +186,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0..9u64).prop_map(|less| Step::RepliesReceived { less }),
         2 => (0..3_000u64).prop_map(|wait_ms| Step::Tick { wait_ms }),
         2 => (0..3u64, 1..5u32).prop_map(|(skip, len)| Step::DeadLettersDelivered { skip, len }),
-        2 => (0..3u64, config()).prop_map(|(later, config)| Step::Configure { later, config: Box::new(config) }),
+        2 => (0..3u64, config(), proptest::bool::weighted(0.2)).prop_map(|(later, config, is_paused)| Step::Configure { later, config: Box::new(Config { is_paused, ..config }) }),
     ]
 }
 
@@ -266,6 +266,7 @@ fn config_without_rates() -> impl Strategy<Value = Config> {
         ) = second;
         Config {
             internal_limits: Default::default(),
+            is_paused: false,
             kind,
             auto_delete,
             settings: Arguments {
@@ -300,6 +301,7 @@ pub(super) fn plain() -> impl Strategy<Value = Config> {
     (proptest::option::of(0..3u32), proptest::bool::weighted(0.2)).prop_map(
         |(delivery_limit, auto_delete)| Config {
             internal_limits: Default::default(),
+            is_paused: false,
             kind: Kind::Quorum,
             auto_delete,
             settings: Arguments {

@@ -223,8 +223,7 @@ impl Model {
     fn next_idle_check(&self) -> Option<u64> {
         let after = self
             .config
-            .settings
-            .expires_ms
+            .idle_time_max_ms()
             .filter(|_| self.attached().count() == 0)?;
         let check_ms = self.time_ms + (after / 4).max(5_000);
         Some(
@@ -292,11 +291,11 @@ impl Model {
             self.cancel_timed_out(session, number);
         }
         self.deliver_ready();
-        if self.config.settings.expires_ms.is_some() && self.last_used_ms.is_none() {
+        if self.config.idle_time_max_ms().is_some() && self.last_used_ms.is_none() {
             self.last_used_ms = Some(time_ms);
         }
         if let (Some(last_used_ms), Some(expires_ms)) =
-            (self.last_used_ms, self.config.settings.expires_ms)
+            (self.last_used_ms, self.config.idle_time_max_ms())
             && !self.ended
             && self.attached().count() == 0
             && last_used_ms + expires_ms <= time_ms
@@ -399,7 +398,7 @@ impl Model {
                     };
                 }
             }
-            if self.config.settings.expires_ms != config.settings.expires_ms {
+            if self.config.idle_time_max_ms() != config.idle_time_max_ms() {
                 self.record_use();
             }
             self.resize_buckets(config);
@@ -523,7 +522,7 @@ impl Model {
         };
         let group = self.group_of(&stored);
         let credit_available = group.as_ref().is_none_or(|group| self.has_room(group))
-            && self.is_below_queue_rate()
+            && self.allows_deliveries()
             && self
                 .consumers
                 .iter()

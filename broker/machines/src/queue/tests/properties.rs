@@ -314,6 +314,7 @@ impl World {
                     internal_limits: Default::default(),
                     kind: self.config.kind,
                     auto_delete: self.config.auto_delete,
+                    is_paused: config.is_paused,
                     settings: Arguments {
                         single_active_consumer: self.config.settings.single_active_consumer,
                         priority_max: self.config.settings.priority_max,

@@ -67,6 +67,8 @@ pub struct Replica {
     /// The index of the last log entry that the message counts include; `None` if the counts say
     /// nothing about the queue's contents.
     pub counted_at: Option<u64>,
+    /// The epoch of the queue's settings that this replica has applied.
+    pub settings_epoch: u64,
     pub lengths: Lengths,
     /// The queue's gauges that its state machine knows: all except those of memory.
     pub gauges: QueueGauges,

@@ -171,6 +171,7 @@ fn queue(group: GroupId, vhost: &str) -> Arc<Queue> {
         arguments: EncodedTable::default(),
         policies: EffectivePolicies::default(),
         settings: Arguments::default(),
+        pause: None,
         settings_epoch: 0,
         placement: Placement::Transient {
             home: NodeIncarnation {

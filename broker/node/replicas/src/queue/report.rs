@@ -78,6 +78,7 @@ pub(super) fn describe_machine(machine: &dyn MessageMachine, utilisation: f64) -
     Replica {
         lengths: queue_lengths(&stats),
         gauges: queue_gauges(&stats),
+        settings_epoch: machine.base().config_version,
         balance: machine.message_balance(),
         offsets: stats.first_and_next_offset,
         published: stats.totals.published,

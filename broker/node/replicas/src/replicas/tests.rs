@@ -26,6 +26,7 @@ fn queue(placement: Placement) -> Arc<Queue> {
         arguments: EncodedTable::default(),
         policies: EffectivePolicies::default(),
         settings: Arguments::default(),
+        pause: None,
         settings_epoch: 0,
         may_have_dead_letters: false,
         placement,

@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use warren_api::{Access, Caller, Details, Effect, Failure, Handlers, Operation, Query, Scope};
+use warren_api::{Failure, Handlers, Query};
 use warren_directory::directory::Inbound;
 use warren_machines::metadata::{Change, Queue};
 use warren_proto::GroupId;
 
-use super::lookup::replicated_queue;
 use super::polling::Polling;
 use super::replicas::{leader_of, replica_on, replicas_of_group};
 use crate::{Broker, peers};
@@ -18,49 +16,25 @@ use crate::{Broker, peers};
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
-    handlers.add::<ResumeQueue>(broker);
     handlers.add_query::<RestartReplica>(broker);
 }
 
-/// Starts the crashed replicas of a queue again, and waits until the queue has a leader.
-#[derive(Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct ResumeQueue {
-    pub vhost: String,
-    pub queue: String,
-    /// The index of a log entry that the replicas are to leave out, with everything in it.
-    pub skip_entry: Option<u64>,
-}
-
-impl Operation for ResumeQueue {
-    const NAME: &str = "resume_queue";
-    const ACCESS: Access = Access::ClusterSecret;
-    type Reply = ();
-    type Service = Broker;
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Vhost(&self.vhost)
+/// Starts the crashed replicas of a replicated queue again, and waits until the queue has a leader.
+/// `skip_entry` is the index of a log entry that they are to leave out, with everything in it.
+pub(crate) async fn restart_replicas(
+    broker: &Broker,
+    queue: &Queue,
+    skip_entry: Option<u64>,
+) -> Result<(), Failure> {
+    let group = queue.group;
+    if let Some(entry) = skip_entry {
+        check_not_applied(broker, queue, entry).await?;
+        // The crashed replicas restart when they see the skipped entry in the metadata.
+        broker.submit(Change::SkipEntry { group, entry }).await?;
+    } else {
+        peers::ask_all(broker, &RestartReplica { group }).await;
     }
-
-    fn effect(&self) -> Effect {
-        let details = Details::new()
-            .with("queue", &self.queue)
-            .with_optional("skip_entry", self.skip_entry);
-        Effect::Changes(details)
-    }
-
-    async fn run(self, broker: &Broker, _: &Caller) -> Result<(), Failure> {
-        let queue = replicated_queue(broker, &self.vhost, &self.queue)?;
-        let group = queue.group;
-        if let Some(entry) = self.skip_entry {
-            check_not_applied(broker, &queue, entry).await?;
-            // The crashed replicas restart when they see the skipped entry in the metadata.
-            broker.submit(Change::SkipEntry { group, entry }).await?;
-        } else {
-            peers::ask_all(broker, &RestartReplica { group }).await;
-        }
-        await_leader(broker, &queue).await
-    }
+    await_leader(broker, queue).await
 }
 
 /// Tells a node to restart its crashed replica of a group. The answer has no rows.

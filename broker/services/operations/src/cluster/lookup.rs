@@ -112,7 +112,7 @@ pub(crate) fn hidden_named(broker: &Broker, vhost: &str, name: &str) -> Option<A
 }
 
 /// The queue with this name, which may be [hidden](hidden_named).
-pub(super) fn any_queue(broker: &Broker, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
+pub(crate) fn any_queue(broker: &Broker, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
     hidden_named(broker, vhost, name)
         .or_else(|| broker.view.queue(vhost, name))
         .ok_or_else(|| {
@@ -123,7 +123,7 @@ pub(super) fn any_queue(broker: &Broker, vhost: &str, name: &str) -> Result<Arc<
 }
 
 /// The queue with this name, which may be [hidden](hidden_named), and must have replicas.
-pub(super) fn replicated_queue(
+pub(crate) fn replicated_queue(
     broker: &Broker,
     vhost: &str,
     name: &str,

@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Map, Value};
 use warren_api::Arguments;
+use warren_api::time::utc;
 use warren_cluster::NodeId;
 use warren_directory::directory::{Consumer, Replica, ReplicaDetails};
 
@@ -51,6 +52,8 @@ pub enum QueueColumn {
     ConsumerUtilisation,
     Memory,
     State,
+    PausedBy,
+    PausedSince,
     CrashReason,
     Leader,
     Members,
@@ -101,6 +104,8 @@ const NAMED_COLUMNS: &[(&str, QueueColumn)] = &[
     ("consumer_capacity", QueueColumn::ConsumerUtilisation),
     ("memory", QueueColumn::Memory),
     ("state", QueueColumn::State),
+    ("paused_by", QueueColumn::PausedBy),
+    ("paused_since", QueueColumn::PausedSince),
     ("crash_reason", QueueColumn::CrashReason),
     ("leader", QueueColumn::Leader),
     ("members", QueueColumn::Members),
@@ -141,6 +146,8 @@ impl QueueColumn {
                 | Self::OperatorPolicy
                 | Self::EffectivePolicyDefinition
                 | Self::OwnerPid
+                | Self::PausedBy
+                | Self::PausedSince
                 | Self::Members
                 | Self::DeliveryLimit
         )
@@ -265,6 +272,8 @@ impl<'a> CellReader<'a> {
             Column::Memory => Cell::Count(self.counting_replica()?.details?.memory),
 
             Column::State => Cell::State(status.state(&self.online(), &self.nodes.partitioned)),
+            Column::PausedBy => Cell::text(queue.pause.as_ref()?.by.as_str()),
+            Column::PausedSince => Cell::text(utc(queue.pause.as_ref()?.since_ms)),
             Column::CrashReason => {
                 let mut replicas = status.replicas.iter();
                 let crash = replicas.find_map(|replica| replica.crash.as_ref())?;

@@ -47,6 +47,8 @@ pub struct QueueRow<'a> {
     /// The leader's node; without a leader, the first of the members.
     node: Cow<'a, str>,
     state: QueueState,
+    #[serde(flatten)]
+    pause: Option<ShownPause>,
     /// The nodes that have a replica.
     members: Vec<Cow<'a, str>>,
     /// The members that are running.
@@ -105,6 +107,25 @@ pub(super) struct QueueStatistics<'a> {
     #[serde(skip_serializing_if = "OptionalName::is_omitted")]
     #[schemars(with = "Option<String>")]
     single_active_consumer_tag: OptionalName<'a>,
+}
+
+/// The fields that only the row of a paused queue has.
+#[derive(Clone, Serialize, JsonSchema)]
+pub(super) struct ShownPause {
+    /// The user who has paused the queue.
+    paused_by: String,
+    /// When the queue was paused, in UTC.
+    paused_since: String,
+}
+
+impl ShownPause {
+    pub(super) fn of(queue: &Queue) -> Option<Self> {
+        let pause = queue.pause.as_ref()?;
+        Some(Self {
+            paused_by: pause.by.to_string(),
+            paused_since: utc(pause.since_ms),
+        })
+    }
 }
 
 /// The type of a queue.
@@ -229,6 +250,7 @@ impl RowBuilder {
             delivery_limit: DeliveryLimit::of(queue),
             node: node.unwrap_or_default(),
             state: status.state(&self.nodes.running, &self.nodes.partitioned),
+            pause: ShownPause::of(queue),
             members: Vec::new(),
             online: Vec::new(),
             leader,

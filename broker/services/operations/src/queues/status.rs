@@ -33,6 +33,8 @@ pub struct QueueStatus<'a> {
 #[serde(rename_all = "snake_case")]
 pub enum QueueState {
     Running,
+    /// An operator has paused the queue's deliveries.
+    Paused,
     /// The leader cannot serve the clients of some node.
     Partitioned,
     /// Too few replicas can vote to elect a leader.
@@ -162,6 +164,7 @@ impl<'a> QueueStatus<'a> {
 
         match self.leader {
             Some(leader) if partitioned.contains(&leader) => QueueState::Partitioned,
+            Some(_) if self.queue.pause.is_some() => QueueState::Paused,
             Some(_) => QueueState::Running,
             None => QueueState::Down,
         }

@@ -163,7 +163,7 @@ impl Model {
 
     /// The message to deliver next.
     pub(super) fn next_ready(&self) -> Option<u64> {
-        if !self.is_below_queue_rate() {
+        if !self.allows_deliveries() {
             return None;
         }
         self.first_ready()

@@ -41,8 +41,12 @@ impl Model {
             .wait_ms(self.config.settings.delivery_rate)
     }
 
-    pub(super) fn is_below_queue_rate(&self) -> bool {
+    fn is_below_queue_rate(&self) -> bool {
         self.queue_wait_ms() == 0
+    }
+
+    pub(super) fn allows_deliveries(&self) -> bool {
+        !self.config.is_paused && self.is_below_queue_rate()
     }
 
     /// Counts the delivery of a message.
@@ -94,6 +98,9 @@ impl Model {
     /// When a rate may next allow the delivery of a message that it holds back from a consumer.
     pub(in crate::queue::tests) fn next_rate_due(&self) -> Option<u64> {
         if self.ready() == 0 || self.attached().count() == 0 || self.next_ready().is_some() {
+            return None;
+        }
+        if self.config.is_paused {
             return None;
         }
         if !self.is_below_queue_rate() {

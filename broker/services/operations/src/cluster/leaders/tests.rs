@@ -18,6 +18,7 @@ fn led(group: GroupId, leader: NodeId, replicas: &[NodeId], log_len: u64) -> Lea
         settings: Arguments::from_table(Kind::Quorum, &arguments),
         arguments: (&arguments).into(),
         policies: warren_machines::metadata::EffectivePolicies::default(),
+        pause: None,
         settings_epoch: 0,
         may_have_dead_letters: false,
         purpose: warren_machines::metadata::QueuePurpose::Ordinary,

@@ -12,6 +12,8 @@ pub(super) enum Attention {
     Unavailable,
     /// The leader cannot serve the clients of some running node.
     Partitioned,
+    /// An operator has paused the queue's deliveries.
+    Paused,
     /// Messages are ready, and the queue has no consumer.
     NoConsumers,
     /// Messages are ready, and the consumers have got none in the last sample interval.
@@ -25,10 +27,11 @@ pub(super) enum Attention {
 }
 
 impl Attention {
-    /// The order in which the reasons are shown: first those about replicas.
-    const SHOWN: [Self; 7] = [
+    /// The order in which the reasons are shown: first those about the queue as a whole.
+    const SHOWN: [Self; 8] = [
         Self::Unavailable,
         Self::Partitioned,
+        Self::Paused,
         Self::Degraded,
         Self::NoConsumers,
         Self::Stuck,
@@ -74,6 +77,7 @@ impl AttentionSet {
 pub(super) struct AttentionCounts {
     unavailable: usize,
     partitioned: usize,
+    paused: usize,
     degraded: usize,
     no_consumers: usize,
     stuck: usize,
@@ -98,6 +102,7 @@ impl AttentionCounts {
         match reason {
             Attention::Unavailable => &mut self.unavailable,
             Attention::Partitioned => &mut self.partitioned,
+            Attention::Paused => &mut self.paused,
             Attention::Degraded => &mut self.degraded,
             Attention::NoConsumers => &mut self.no_consumers,
             Attention::Stuck => &mut self.stuck,

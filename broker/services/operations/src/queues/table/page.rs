@@ -11,7 +11,7 @@ use warren_machines::metadata::Binding;
 
 use super::attention::{Attention, AttentionCounts};
 use super::snapshot::QueueSummary;
-use crate::queues::row::{QueueType, features};
+use crate::queues::row::{QueueType, ShownPause, features};
 use crate::queues::status::Nodes;
 
 /// One screen of the queues.
@@ -57,6 +57,8 @@ pub(super) struct QueuePageRow {
     /// The change in the number of ready messages over the last minute.
     growth: i64,
     attention: Vec<Attention>,
+    #[serde(flatten)]
+    pause: Option<ShownPause>,
     durable: bool,
     exclusive: bool,
     /// The queue's flags, and its settings that are not the defaults. A lifted default is null.
@@ -91,6 +93,7 @@ impl QueuePageRow {
             rate_out: summary.rate_out,
             growth: summary.growth,
             attention: summary.attention.to_vec(),
+            pause: ShownPause::of(queue),
             durable: queue.durable,
             exclusive: queue.exclusive_owner.is_some(),
             features: features(queue),

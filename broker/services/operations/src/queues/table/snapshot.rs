@@ -197,6 +197,7 @@ impl QueueSummary {
         let mut attention = AttentionSet::default();
         attention.set(Attention::Unavailable, leader.is_none());
         attention.set(Attention::Partitioned, is_partitioned);
+        attention.set(Attention::Paused, queue.pause.is_some());
         attention.set(Attention::Degraded, queue.replicas().iter().any(is_down));
 
         let mut summary = Self {
@@ -243,9 +244,12 @@ impl QueueSummary {
             || is_near_limit(metrics.gauges.message_bytes_ready, settings.bytes_max);
 
         let attention = &mut self.attention;
-        attention.set(Attention::NoConsumers, ready > 0 && !has_consumers);
-        attention.set(Attention::Stuck, is_stuck);
-        attention.set(Attention::Growing, self.growth >= GROWTH_MIN);
+        // A paused queue is meant to keep its messages.
+        if self.queue.pause.is_none() {
+            attention.set(Attention::NoConsumers, ready > 0 && !has_consumers);
+            attention.set(Attention::Stuck, is_stuck);
+            attention.set(Attention::Growing, self.growth >= GROWTH_MIN);
+        }
         attention.set(Attention::NearlyFull, is_nearly_full);
     }
 

@@ -20,6 +20,7 @@ QUERIES = [
     SAMPLES,
     "lengths_age=x&lengths_incr=5",
     "q=o&search=hello&count=2",
+    "where=age%3E%3D0&group_by=routing_key",
     "user=x&vhost=bank&queue=x&name=x",
 ]
 PATTERNS = {"configure": "^a", "write": "^b", "read": "^c"}
@@ -95,6 +96,7 @@ def existing_names(scene, method, route):
         "vhost": "shop",
         "queue": "history" if is_of_stream else "jobs",
         "exchange": "audit" if "{source}" in route else "orders",
+        "delayed_exchange": "later",
         "source": "orders",
         "source_queue": "jobs",
         "properties": "key",

@@ -105,7 +105,11 @@ def definitions_of(vhost):
             queue("grouped", {"x-queue-type": "quorum", "x-message-group-by": "header:customer"}),
             queue("history", {"x-queue-type": "stream"}),
         ],
-        "exchanges": [exchange("orders", "topic"), exchange("audit", "fanout")],
+        "exchanges": [
+            exchange("orders", "topic"),
+            exchange("audit", "fanout"),
+            exchange("later", "x-delayed-message") | {"arguments": {"x-delayed-type": "fanout"}},
+        ],
         "bindings": [binding("queue", "jobs"), binding("exchange", "audit")],
         "policies": [
             {

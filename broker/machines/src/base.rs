@@ -59,7 +59,10 @@ use warren_proto::{MessageNumber, NodeId, queue, version};
 
 use self::backup::BackupSnapshot;
 pub use self::bounds::InternalLimits;
-pub use self::browse::{BrowseFrom, BrowsedMessage, BrowsedPage, ListedMessage, MessageState};
+pub use self::browse::{
+    BrowseFrom, BrowseRange, BrowsedMessage, BrowsedPage, BrowsedQueue, Holder, ListedMessage,
+    MessageState, Removal,
+};
 pub use self::clock_lag::ClockLag;
 pub use self::commands::repeat_shared_reply;
 pub use self::consumer_annotations::ConsumerAnnotations;

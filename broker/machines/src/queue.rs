@@ -59,13 +59,14 @@ use self::attribute_index::AttributeIndex;
 use self::delayed::DelayedMessages;
 use self::handover::Handover;
 use self::interventions::Interventions;
-pub use self::interventions::{MESSAGES_PER_COMMAND_MAX, Removal};
+pub use self::interventions::MESSAGES_PER_COMMAND_MAX;
 pub use self::message_groups::{ListedMessageGroup, MessageGroupList, PassedOverGroup};
 pub use self::preview::{EarlyDelivery, PreviewMachine};
 pub use self::rate_limit::LimitingRate;
 use self::rate_limit::RateCount;
 use self::ready::{QueuedMessage, ReadyMessages};
 use self::suspects::Probations;
+pub use crate::base::Removal;
 use crate::base::backup::BackupReader;
 use crate::base::block_map::BlockMap;
 use crate::base::commands::apply_shared_command;
@@ -738,8 +739,13 @@ impl MachineRules for QueueMachine {
         }
     }
 
-    fn list_messages_from(&self, from: MessageNumber, count: usize) -> Vec<ListedMessage> {
-        self.list_messages(from, count)
+    fn list_messages_from(
+        &self,
+        from: MessageNumber,
+        last_index: u64,
+        count: usize,
+    ) -> Vec<ListedMessage> {
+        self.list_messages(from, last_index, count)
     }
 
     fn message_number_range(&self) -> Range<MessageNumber> {

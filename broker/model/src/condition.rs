@@ -1,5 +1,5 @@
-//! Conditions on a message, and their evaluation. JMS selectors and the filters of AMQP 1.0 are
-//! both parsed into these conditions.
+//! Conditions on a message, and their evaluation. JMS selectors, the filters of AMQP 1.0 and
+//! operators' filters are all parsed into these conditions.
 //!
 //! Conditions have three truth values, as in SQL. A comparison with a missing field is unknown:
 //! neither true nor false. A message only matches if the whole condition is true.
@@ -10,8 +10,12 @@ use std::cmp::Ordering;
 use self::like::LikePattern;
 
 pub(crate) mod like;
+pub(crate) mod sql;
 
-/// The language of a condition. The two languages differ in a few rules, as they do in RabbitMQ.
+/// A longer text is not read as a number. The longest 128-bit integer has 40 characters.
+const NUMBER_TEXT_LEN_MAX: usize = 64;
+
+/// The language of a condition. JMS and AMQP 1.0 differ in a few rules, as they do in RabbitMQ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
     /// JMS selectors. Values of all types are ordered, numbers may be infinite, and LIKE is false
@@ -21,6 +25,10 @@ pub(crate) enum Dialect {
     /// AMQP 1.0 filters. Only two numbers or two texts are ordered. An infinite number is unknown,
     /// and so is LIKE for a value that is not a text. A wildcard matches any UTF-8 character.
     Sql,
+    /// Operators' filters. They follow AMQP 1.0's rules, but a text that spells a number or a
+    /// boolean can stand for it. An operator seldom knows whether an application writes `4711` or
+    /// `"4711"`, and some protocols' headers can only be texts.
+    Operator,
 }
 
 /// A condition or an operand. `F` names a field of the message.
@@ -155,13 +163,15 @@ pub(crate) trait Evaluation<'a, F: 'a> {
                 self.compare(&low, &value).is_some_and(Ordering::is_le)
                     && self.compare(&value, &high).is_some_and(Ordering::is_le)
             }
-            Expression::Like(operand, pattern) => match self.evaluate(operand)? {
-                Scalar::Text(text) => {
-                    pattern.matches(&text, || self.charge_cost(EvaluationCost::Like).is_some())
-                }
-                _ if Self::DIALECT == Dialect::Jms => false,
-                _ => return None,
-            },
+            Expression::Like(operand, pattern) => {
+                let text = match (self.evaluate(operand)?, Self::DIALECT) {
+                    (Scalar::Text(text), _) => text,
+                    (_, Dialect::Jms) => return Some(Scalar::Bool(false)),
+                    (_, Dialect::Sql) => return None,
+                    (other, Dialect::Operator) => other.into_text(),
+                };
+                pattern.matches(&text, || self.charge_cost(EvaluationCost::Like).is_some())
+            }
             Expression::StartsWith(operand, prefix) => {
                 let text = self.evaluate_text(operand, prefix.len())?;
                 text.starts_with(prefix.as_bytes())
@@ -202,10 +212,17 @@ pub(crate) trait Evaluation<'a, F: 'a> {
         operator: Operator,
         operands: &'a [Expression<F>; 2],
     ) -> Option<Scalar<'a>> {
-        let (left, right) = self.evaluate_both(operands)?;
+        let (mut left, mut right) = self.evaluate_both(operands)?;
+        if Self::DIALECT == Dialect::Operator {
+            for operand in [&mut left, &mut right] {
+                if let Scalar::Text(text) = operand {
+                    *operand = Scalar::spelled_by(text)?;
+                }
+            }
+        }
         let result = operator.apply(&left, &right)?;
         let is_finite = result.as_float().is_some_and(f64::is_finite);
-        if Self::DIALECT == Dialect::Sql && !is_finite {
+        if Self::DIALECT != Dialect::Jms && !is_finite {
             return None;
         }
         Some(result)
@@ -247,6 +264,15 @@ pub(crate) trait Evaluation<'a, F: 'a> {
                 Some(one.cmp(other))
             }
             _ if Self::DIALECT == Dialect::Jms => one.partial_cmp(other),
+            (Scalar::Text(text), _) if Self::DIALECT == Dialect::Operator => {
+                self.compare(&Scalar::spelled_by(text)?, other)
+            }
+            (_, Scalar::Text(text)) if Self::DIALECT == Dialect::Operator => {
+                self.compare(one, &Scalar::spelled_by(text)?)
+            }
+            (Scalar::Bool(one), Scalar::Bool(other)) if Self::DIALECT == Dialect::Operator => {
+                Some(one.cmp(other))
+            }
             _ => one.as_float()?.partial_cmp(&other.as_float()?),
         }
     }
@@ -282,7 +308,42 @@ impl Operator {
     }
 }
 
-impl Scalar<'_> {
+impl<'a> Scalar<'a> {
+    /// The number or the boolean that `text` spells, as JSON writes them. So `007` is no number.
+    pub(crate) fn spelled_by(text: &[u8]) -> Option<Self> {
+        if text.len() > NUMBER_TEXT_LEN_MAX {
+            return None;
+        }
+        let text = str::from_utf8(text).ok()?;
+        if let Ok(truth) = text.parse() {
+            return Some(Self::Bool(truth));
+        }
+
+        let is_number = match text.strip_prefix('-').unwrap_or(text).as_bytes() {
+            [b'0', second, ..] => !second.is_ascii_digit(),
+            [first, ..] => first.is_ascii_digit(),
+            [] => false,
+        };
+        if !is_number {
+            return None;
+        }
+        match text.parse() {
+            Ok(integer) => Some(Self::Integer(integer)),
+            Err(_) => Self::from_finite_float(text.parse().ok()?),
+        }
+    }
+
+    /// The value as a text. A number or a boolean is written out.
+    pub(crate) fn into_text(self) -> Cow<'a, [u8]> {
+        let written = match self {
+            Self::Text(text) => return text,
+            Self::Integer(number) => number.to_string(),
+            Self::Float(number) => number.to_string(),
+            Self::Bool(truth) => truth.to_string(),
+        };
+        written.into_bytes().into()
+    }
+
     /// Wraps a floating-point number. Returns `None` if it is infinite or NaN.
     pub(crate) fn from_finite_float(number: f64) -> Option<Self> {
         number.is_finite().then_some(Self::Float(number))

@@ -18,6 +18,7 @@ pub mod output;
 pub mod pattern;
 pub mod queue_type;
 pub mod refusal;
+pub mod selection;
 pub mod types;
 
 /// The version of RabbitMQ that Warren is compatible with. Clients and scripts compare it to decide

@@ -165,7 +165,7 @@ export function Body({ message }) {
   </div>`;
 }
 
-const TONES = { ready: "", unacked: "warn", delayed: "warn" };
+const TONES = { ready: "", unacked: "warn", delayed: "warn", scheduled: "" };
 
 /**
  * @param {object} props
@@ -274,7 +274,7 @@ export function Browser({ vhost, name }) {
   const { messages, scanned, next, isBusy, error } = found.value;
   /** @param {FieldEvent} event */
   const setStart = (event) => (start.value = event.target.value);
-  // Transient queues do not record publish times.
+  // On a node of 0.1.0, transient queues do not report publish times.
   const hasTimes = !messages.some((message) => message.published_at === 0);
   const shown = side.value === "newest" ? messages.toReversed() : messages;
   /** @param {Api.MessageRow} message */

@@ -382,6 +382,16 @@ impl<A: 'static, R> Entry<A, R> {
             .ignores(&["columns"])
             .rows(usual)
     }
+
+    /// Like [`Self::columns`], for a command with an optional argument, which a column's name could
+    /// be taken for.
+    pub(crate) fn columns_option(mut self, usual: &[&str], all: fn() -> Vec<String>) -> Self {
+        self.definition.all_columns = Some(all);
+        let help = "The columns to show, separated by commas";
+        self.arg("COLUMNS:--columns=COLUMNS", help)
+            .ignores(&["columns"])
+            .rows(usual)
+    }
 }
 
 impl<A: DeserializeOwned + 'static, R> From<Entry<A, R>> for Command {

@@ -24,6 +24,7 @@ pub(super) fn all() -> Vec<Command> {
         diagnostics::queries,
         super::plugins::commands,
         messages::commands,
+        super::scan::commands,
         of_protocols,
         super::migration::commands,
         nodes::membership,

@@ -10,9 +10,11 @@ use crate::summary::{Summary, Verdict};
 
 /// The columns with milliseconds since 1970 that tables show as dates. RabbitMQ's own stay numbers,
 /// for scripts.
-const TIMES: [&str; 5] = [
+const TIMES: [&str; 7] = [
     "at",
+    "delivered_at",
     "disconnected_at",
+    "due_at",
     "expires_at",
     "published_at",
     "started_at",

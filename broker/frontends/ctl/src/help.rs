@@ -26,6 +26,8 @@ const TOPICS: [(&str, &[&str]); 14] = [
             "explain_queue",
             "list_queue_settings",
             "list_message_groups",
+            "list_messages",
+            "count_messages",
             "peek",
             "declare_queue",
             "pause_queue",

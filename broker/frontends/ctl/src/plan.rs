@@ -7,7 +7,7 @@ use warren_api::Cause;
 use warren_operations::backup::restore::RestoreCall;
 
 use crate::format::{Columns, Style};
-use crate::{Exit, PluginCommand};
+use crate::{Exit, PluginCommand, Scan};
 
 /// The default for `--timeout`.
 pub(crate) const TIMEOUT_S: u64 = 60;
@@ -70,6 +70,8 @@ pub enum Procedure {
     FollowLog {
         duration: Option<Duration>,
     },
+    /// Asks for one page of messages or counts after the other.
+    Scan(Box<Scan>),
     /// Resolves the host name of the request on this machine.
     ResolveHere,
     /// Reads the request's document from the file first.

@@ -4,10 +4,21 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-
+use serde::{Deserialize, Serialize};
+use warren_model::name::QueueName;
 use warren_proto::MessageNumber;
+use warren_proto::record::SessionId;
 
-use super::{ConsumerAnnotations, LogRef};
+use super::{ClockLag, ConsumerAnnotations, LogRef};
+
+/// The messages that an operator browses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BrowseRange {
+    /// Where browsing starts.
+    pub from: BrowseFrom,
+    /// The messages that have arrived after the log entry with this index are left out.
+    pub last_index: u64,
+}
 
 /// Where browsing starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,11 +35,32 @@ pub enum BrowseFrom {
 pub enum MessageState {
     /// Waits for a consumer.
     Ready,
-    /// Waits for an acknowledgement from the consumer with this tag; the tag is empty for a
-    /// `basic.get`.
-    Unacked(String),
+    /// Waits for an acknowledgement.
+    Unacked(Holder),
     /// Was requeued, and is delayed until this time, in milliseconds since 1970.
     Delayed(u64),
+}
+
+/// Who holds an unacked message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holder {
+    /// The session that has got the message.
+    pub session: SessionId,
+    /// The tag of its consumer; empty for a `basic.get`.
+    pub consumer_tag: String,
+    /// When it has got the message, in milliseconds since 1970; 0 if the queue does not know.
+    pub delivered_at_ms: u64,
+    /// What happens to the message if the session gives it back.
+    pub pending_action: Option<Removal>,
+}
+
+/// How an operator takes a message out of its queue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Removal {
+    /// The message is deleted.
+    Discard,
+    /// The message goes to the queue of this name.
+    MoveTo(QueueName),
 }
 
 /// A message and its state.
@@ -40,6 +72,9 @@ pub struct BrowsedMessage {
     pub state: MessageState,
     /// How often the message was delivered before.
     pub delivery_count: u32,
+    /// When it expires, in milliseconds since 1970; 0: never. In the hidden queue of a delayed
+    /// exchange, that is when it is due.
+    pub expires_at_ms: u64,
     /// When it was published, in milliseconds since 1970; 0 if the queue does not know.
     pub published_at_ms: u64,
     /// The publish payload.
@@ -55,6 +90,21 @@ pub struct BrowsedPage {
     pub messages: Vec<BrowsedMessage>,
     /// The message number at which the next page begins; `None` if this is the last page.
     pub next_page_start: Option<MessageNumber>,
+    /// The state of the queue when the page was read.
+    pub queue: BrowsedQueue,
+}
+
+/// The state of a queue whose messages are browsed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BrowsedQueue {
+    /// The index of the last log entry that the machine has applied.
+    pub applied_index: u64,
+    /// The term of that entry.
+    pub term: u64,
+    /// The number of ready, unacked and delayed messages.
+    pub message_count: u64,
+    /// How far the times of the messages are behind the cluster time.
+    pub clock_lag: ClockLag,
 }
 
 /// What a machine knows of a message that an operator browses. The body is in the log.
@@ -68,6 +118,9 @@ pub struct ListedMessage {
     pub state: MessageState,
     /// How often the message was delivered before.
     pub delivery_count: u32,
+    /// When it expires, in milliseconds since 1970; 0: never. In the hidden queue of a delayed
+    /// exchange, that is when it is due.
+    pub expires_at_ms: u64,
     /// The annotations that consumers have added to the message.
     pub consumer_annotations: Option<ConsumerAnnotations>,
 }

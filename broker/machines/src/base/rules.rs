@@ -243,8 +243,14 @@ pub trait MachineRules: Any + Debug + Send + Sync {
 
     // For operators.
 
-    /// Lists at most `count` messages from the number `from` on, ascending.
-    fn list_messages_from(&self, from: MessageNumber, count: usize) -> Vec<ListedMessage> {
+    /// Lists at most `count` messages from the number `from` on, ascending. Leaves out those that
+    /// have arrived after the log entry at `last_index`.
+    fn list_messages_from(
+        &self,
+        from: MessageNumber,
+        last_index: u64,
+        count: usize,
+    ) -> Vec<ListedMessage> {
         Vec::new()
     }
 

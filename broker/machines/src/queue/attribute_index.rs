@@ -9,11 +9,10 @@ use warren_model::message::deduplication::UniqueKey;
 use warren_proto::MessageNumber;
 
 use super::background_drop::drop_in_background_if_large;
-use super::interventions::Removal;
 use super::message_groups::MessageGroups;
 use super::suspects::CrashRecord;
 use crate::base::block_map::BlockMap;
-use crate::base::{BTREE_ENTRY_OVERHEAD_BYTES, ConsumerAnnotations, MessageGroupSettings};
+use crate::base::{BTREE_ENTRY_OVERHEAD_BYTES, ConsumerAnnotations, MessageGroupSettings, Removal};
 
 /// The attributes of one message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

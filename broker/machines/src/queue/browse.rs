@@ -2,21 +2,48 @@
 
 use warren_proto::MessageNumber;
 
+use super::ready::first_number_after_level;
 use super::{QueueMachine, UnackedMessage};
-use crate::base::{CachedMessageCounts, ConsumerSlot, ListedMessage, LogRef, MessageState};
+use crate::base::{CachedMessageCounts, ConsumerSlot, Holder, ListedMessage, LogRef, MessageState};
 
 impl QueueMachine {
     /// Lists at most `count` messages from the number `from` on, ascending, whatever their state.
-    pub(super) fn list_messages(&self, from: MessageNumber, count: usize) -> Vec<ListedMessage> {
+    /// Leaves out those that have arrived after the log entry at `last_index`.
+    pub(super) fn list_messages(
+        &self,
+        from: MessageNumber,
+        last_index: u64,
+        count: usize,
+    ) -> Vec<ListedMessage> {
+        let mut messages = Vec::new();
+        let mut next = Some(from);
+        while let Some(from) = next.take() {
+            for message in self.list_next_messages(from, count - messages.len()) {
+                if message.log_ref.index > last_index {
+                    // Within a priority level, the numbers ascend with the log index. So the rest
+                    // of this level is newer too, however long it is.
+                    next = first_number_after_level(message.number);
+                    break;
+                }
+                messages.push(message);
+            }
+        }
+        messages
+    }
+
+    /// Lists at most `count` messages from the number `from` on, ascending, whatever their state.
+    fn list_next_messages(&self, from: MessageNumber, count: usize) -> Vec<ListedMessage> {
         let listed = |number, log_ref, state, delivery_count| ListedMessage {
             number,
             log_ref,
             state,
             delivery_count,
+            expires_at_ms: self.attribute_index.get(number).expires_at_ms,
             consumer_annotations: self.attribute_index.consumer_annotations(number).cloned(),
         };
 
-        // The messages of each state are sorted, so the first `count` of each are enough.
+        // The messages of each state are sorted, so the first `count` of each are enough. Once the
+        // ready ones fill the list, no message behind them is needed.
         let mut messages = Vec::new();
         for (number, message) in self.ready.messages_from(from).take(count) {
             let state = MessageState::Ready;
@@ -27,9 +54,16 @@ impl QueueMachine {
                 message.acquired_count,
             ));
         }
-        let unacked = self.unacked_in_log().filter(|(number, _)| *number >= from);
-        for (number, message) in unacked.take(count) {
-            let state = MessageState::Unacked(self.consumer_tag(message.consumer_slot));
+        let end = match messages.last() {
+            Some(last) if messages.len() == count => last.number,
+            _ => MessageNumber::MAX,
+        };
+
+        let unacked = self.unacked.iter_from(from);
+        let unacked = unacked.take_while(|(number, _)| *number < end);
+        let in_log = unacked.filter(|(_, message)| !message.is_orphan());
+        for (number, message) in in_log.take(count) {
+            let state = MessageState::Unacked(self.holder_of(number, message));
             messages.push(listed(
                 number,
                 message.log_ref,
@@ -37,7 +71,9 @@ impl QueueMachine {
                 message.acquired_count,
             ));
         }
-        let delayed = self.delayed.iter().filter(|(number, _)| *number >= from);
+
+        let delayed = self.delayed.iter_from(from);
+        let delayed = delayed.take_while(|(number, _)| *number < end);
         for (number, delayed) in delayed.take(count) {
             let state = MessageState::Delayed(delayed.ready_at_ms);
             let message = delayed.message;
@@ -52,6 +88,15 @@ impl QueueMachine {
         messages.sort_by_key(|message| message.number);
         messages.truncate(count);
         messages
+    }
+
+    fn holder_of(&self, number: MessageNumber, message: &UnackedMessage) -> Holder {
+        Holder {
+            session: self.base.session_id(message.session_slot),
+            consumer_tag: self.consumer_tag(message.consumer_slot),
+            delivered_at_ms: message.delivered_at_ms,
+            pending_action: self.attribute_index.pending_actions.get(&number).cloned(),
+        }
     }
 
     /// The tag of the consumer in this slot; empty for [`UnackedMessage::BASIC_GET_SLOT`].

@@ -89,8 +89,16 @@ impl DelayedMessages {
 
     /// All messages, ascending by number.
     pub(super) fn iter(&self) -> impl Iterator<Item = (MessageNumber, &DelayedMessage)> {
+        self.iter_from(MessageNumber::MIN)
+    }
+
+    /// The messages with this number or a higher one, ascending.
+    pub(super) fn iter_from(
+        &self,
+        first: MessageNumber,
+    ) -> impl Iterator<Item = (MessageNumber, &DelayedMessage)> {
         self.by_number
-            .iter()
+            .range(first..)
             .map(|(number, delayed)| (*number, delayed))
     }
 

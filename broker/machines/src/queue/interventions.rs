@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use warren_model::name::QueueName;
 use warren_proto::queue::{self, act::Action, reply::Kind as ReplyKind};
 use warren_proto::record::{NumberRange, RemovalReason, SessionId};
 use warren_proto::{MessageNumber, version};
@@ -30,20 +29,11 @@ use super::ready::QueuedMessage;
 use crate::base::snapshot::{Error, Reader, Writer, ensure_valid};
 use crate::base::{
     Base, DeadLetter, DeadLetterReason, DeadLetterRoute, Effect, FormerPlace, MalformedCommand,
-    MessagesToRemove, Move, SessionSlot,
+    MessagesToRemove, Move, Removal, SessionSlot,
 };
 
 /// The most messages that one command may name. This bounds the time that it holds the queue up.
 pub const MESSAGES_PER_COMMAND_MAX: usize = 1_000;
-
-/// How an operator takes a message out of its queue.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Removal {
-    /// The message is deleted.
-    Discard,
-    /// The message goes to the queue of this name.
-    MoveTo(QueueName),
-}
 
 /// The latest intervention of each session that has not ended.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -33,6 +33,13 @@ mod runs;
 /// The position of the byte that identifies the level in a message number.
 const PRIORITY_SHIFT: u32 = 56;
 
+/// The lowest number above all numbers of the level that `number` belongs to; `None` if there is
+/// none.
+pub(super) fn first_number_after_level(number: MessageNumber) -> Option<MessageNumber> {
+    let last_of_level = number.get() | ((1 << PRIORITY_SHIFT) - 1);
+    last_of_level.checked_add(1).map(MessageNumber)
+}
+
 /// A message in the queue: where it is in the log, and how often it was delivered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct QueuedMessage {

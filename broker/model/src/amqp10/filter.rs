@@ -8,9 +8,7 @@ use std::cell::{Cell, OnceCell};
 
 use super::Value;
 use super::sections::{Property, Sections};
-use crate::condition::{self, Dialect, Evaluation, EvaluationCost, Scalar, like};
-
-mod sql;
+use crate::condition::{self, Dialect, Evaluation, EvaluationCost, Scalar, like, sql};
 
 /// A parsed filter takes at most about this much memory for each byte of its encoding.
 pub const PARSED_BYTES_PER_ENCODED_BYTE: usize = size_of::<Expression>();
@@ -121,7 +119,7 @@ fn parse_filter(described: Value<'_>) -> Option<Vec<Expression>> {
     if let Value::String(text) = value
         && is_sql(described)
     {
-        return Some(vec![sql::parse(text)?]);
+        return Some(vec![sql::parse(text).ok()?]);
     }
 
     let Value::Map(items) = value else {
@@ -147,6 +145,35 @@ fn parse_filter(described: Value<'_>) -> Option<Vec<Expression>> {
         .map_entries()
         .map(|(key, expected)| to_condition(key, expected))
         .collect()
+}
+
+impl sql::Vocabulary for Field {
+    const DIALECT: Dialect = Dialect::Sql;
+    const NOW: Self = Self::Now;
+
+    fn take_name(input: &mut &str) -> Result<Self, String> {
+        take_field_name(input).ok_or_else(|| "this is no field".to_owned())
+    }
+}
+
+/// Takes a field's name off the front of an SQL filter. A name without a section, such as the `p`
+/// in `p.subject`, is that of an application property.
+fn take_field_name(input: &mut &str) -> Option<Field> {
+    if input.starts_with('[') {
+        return sql::take_bracketed_name(input).map(Field::ApplicationProperty);
+    }
+    let word = sql::take_identifier(input)?;
+    if !sql::take_prefix(input, ".") {
+        return Some(Field::ApplicationProperty(word.to_owned()));
+    }
+
+    let name = sql::take_identifier(input)?;
+    match word {
+        "a" | "application_properties" => Some(Field::ApplicationProperty(name.to_owned())),
+        "p" | "properties" => property_named(name).map(Field::Property),
+        "h" | "header" if name == "priority" => Some(Field::Priority),
+        _ => None,
+    }
 }
 
 /// Looks a field of the properties section up by its name, written with underscores.
@@ -287,7 +314,7 @@ impl<'a> FilterEvaluation<'a> {
 
 /// Converts a value to one that conditions can compare. Returns `None` for null, decimals,
 /// infinities, NaN and compound values.
-fn to_scalar(value: Value<'_>) -> Option<Scalar<'_>> {
+pub(crate) fn to_scalar(value: Value<'_>) -> Option<Scalar<'_>> {
     Some(match value {
         Value::Bool(truth) => Scalar::Bool(truth),
         Value::F32(number) => Scalar::from_finite_float(number.into())?,

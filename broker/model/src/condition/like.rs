@@ -110,6 +110,18 @@ impl LikePattern {
                 return false;
             };
             retry.text_offset = next_offset;
+
+            // Operators search whole bodies, so the bytes at which the rest of the pattern cannot
+            // begin take no steps. The other dialects' limits are counted in steps.
+            if self.dialect == Dialect::Operator
+                && let Some(Token::Literal(wanted)) = self.tokens.get(retry.token_index)
+            {
+                let Some(distance) = text[next_offset..].iter().position(|byte| byte == wanted)
+                else {
+                    return false;
+                };
+                retry.text_offset += distance;
+            }
             position = *retry;
         }
     }
@@ -120,7 +132,7 @@ impl LikePattern {
         match (self.dialect, *text.get(offset)?) {
             (Dialect::Jms, b'\n') => None,
             (Dialect::Jms, _) => Some(offset + 1),
-            (Dialect::Sql, _) => {
+            (Dialect::Sql | Dialect::Operator, _) => {
                 // In UTF-8, up to three bytes of the form 0b10xxxxxx continue a character.
                 let following = text[offset + 1..].iter().take(3);
                 let continuation_len = following.take_while(|byte| **byte >> 6 == 0b10).count();

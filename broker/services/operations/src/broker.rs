@@ -409,7 +409,7 @@ impl Broker {
 }
 
 /// What an operator is told about a change that the metadata have refused.
-fn failure_of(refusal: Refusal) -> Failure {
+pub(crate) fn failure_of(refusal: Refusal) -> Failure {
     match refusal {
         Refusal::NoUser(user) => {
             Failure::new(Cause::NoUser, format!("User \"{user}\" does not exist"))

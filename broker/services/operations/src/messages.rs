@@ -10,8 +10,11 @@ use crate::Broker;
 
 pub mod browse;
 pub mod contents;
+pub mod count;
 pub mod dead_letter_queues;
 pub mod get;
+mod holders;
+pub mod paging;
 pub mod peek;
 pub mod properties;
 pub mod publish;
@@ -19,11 +22,15 @@ pub mod replay;
 pub mod replays;
 pub mod scan;
 pub mod sections;
+pub mod selection;
 
 pub(crate) fn register(handlers: &mut Handlers, broker: &Broker) {
     browse::register(handlers, broker);
+    count::register(handlers, broker);
     dead_letter_queues::register(handlers, broker);
     get::register(handlers, broker);
+    holders::register(handlers, broker);
+    paging::register(handlers, broker);
     peek::register(handlers, broker);
     publish::register(handlers, broker);
     scan::register(handlers, broker);

@@ -139,6 +139,37 @@ async fn gather(broker: &Broker, query: String, patience: Patience) -> Vec<(Node
     gathered
 }
 
+/// Asks every reachable node a query from [`encode_query`] for which only one of them has a row,
+/// such as the node of a queue's leader. Returns the first row that arrives, so that a node that
+/// hangs delays nothing unless it is that one.
+pub async fn ask_for_one_row(broker: &Broker, query: &str, patience: Duration) -> Option<String> {
+    let mut round = Round::begin(broker);
+    let mut awaited = BTreeSet::new();
+    for node in broker.running_ids() {
+        if node != broker.own_id() && round.send(node, query) {
+            awaited.insert(node);
+        }
+    }
+
+    let deadline = Instant::now() + patience;
+    let from_peers = async {
+        while !awaited.is_empty() {
+            let (node, mut answer) = round.next_answer(deadline).await?;
+            awaited.remove(&node);
+            if let Some(row) = answer.rows.pop() {
+                return Some(row);
+            }
+        }
+        None
+    };
+    let from_here = async { answer_here(broker, query).await?.rows.pop() };
+    tokio::select! {
+        Some(row) = from_here => Some(row),
+        Some(row) = from_peers => Some(row),
+        else => None,
+    }
+}
+
 /// One query to other nodes, in progress.
 pub struct Round<'a> {
     broker: &'a Broker,

@@ -26,6 +26,7 @@ use warren_operations::node::process::{IdentifyProcess, ProcessRow};
 
 mod backup;
 mod order;
+mod scan;
 
 /// The pause between retries of a command that waits for something.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -101,6 +102,11 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
 
     if let Procedure::FollowLog { duration } = invocation.procedure() {
         let result = runtime.block_on(follow_log(&invocation, duration.unwrap_or(Duration::MAX)));
+        result.map_err(|failure| invocation.failed(failure))?;
+        return Ok(Exit::success(""));
+    }
+    if let Procedure::Scan(scan) = invocation.procedure() {
+        let result = runtime.block_on(scan::run(&invocation, (**scan).clone()));
         result.map_err(|failure| invocation.failed(failure))?;
         return Ok(Exit::success(""));
     }

@@ -1,8 +1,9 @@
-//! Browsing the messages of a queue, and finding and replaying dead letters.
+//! Listing and counting messages, and finding and replaying dead letters.
 
 use std::rc::Rc;
 
 use warren_operations::messages::browse::{ListDeadLetters, ListMessages};
+use warren_operations::messages::count::CountMessages;
 use warren_operations::messages::dead_letter_queues::ListDeadLetterQueues;
 use warren_operations::messages::replay::{self, ReplayMessages, StartedReplay};
 use warren_operations::messages::replays::{ListReplays, StopVisibleReplay};
@@ -15,6 +16,12 @@ use crate::route::Routes;
 #[rustfmt::skip]
 pub(super) fn add(routes: &mut Routes) {
     routes.get::<ListMessages>("/warren/queues/{vhost}/{queue}/messages").heavy().rest_from_query();
+    routes.get::<ListMessages>("/warren/exchanges/{vhost}/{delayed_exchange}/messages").heavy().rest_from_query();
+    routes.get::<ListMessages>("/warren/vhosts/{vhost}/messages").heavy().rest_from_query();
+    routes.get::<CountMessages>("/warren/queues/{vhost}/{queue}/message-counts").heavy().rest_from_query();
+    routes.get::<CountMessages>("/warren/exchanges/{vhost}/{delayed_exchange}/message-counts").heavy().rest_from_query();
+    routes.get::<CountMessages>("/warren/vhosts/{vhost}/message-counts").heavy().rest_from_query();
+
     routes.get::<ListDeadLetters>("/warren/queues/{vhost}/{queue}/dead-letters").heavy().rest_from_query();
     routes.get::<ListDeadLetterQueues>("/warren/dead-letters").heavy();
 

@@ -15,7 +15,7 @@ use warren_cluster::NodeId;
 use warren_cluster::group::Event;
 use warren_cluster::log::writer::PersistedListener;
 use warren_machines::backup;
-use warren_machines::base::{BrowseFrom, BrowsedPage};
+use warren_machines::base::{BrowseRange, BrowsedPage};
 use warren_machines::metadata::Queue;
 use warren_proto::group::Digest;
 use warren_proto::queue;
@@ -111,8 +111,8 @@ pub enum Inbound {
     },
     /// Show messages to an operator. Only the leader answers.
     Browse {
-        /// The position in the queue at which browsing begins.
-        from: BrowseFrom,
+        /// The messages to show.
+        range: BrowseRange,
         /// Receives the next page of messages.
         answer: oneshot::Sender<BrowsedPage>,
     },

@@ -55,6 +55,11 @@ impl RunningActors {
         state.peer_changes.count
     }
 
+    /// Whether the actor of `group` runs on this node.
+    pub fn contains(&self, group: GroupId) -> bool {
+        self.0.lock().mailboxes.contains_key(&group)
+    }
+
     /// A copy of the record of the other nodes' changes so far.
     pub fn peer_changes(&self) -> PeerChanges {
         self.0.lock().peer_changes.clone()

@@ -373,6 +373,14 @@ impl Statistics {
         });
     }
 
+    /// Whether this node reports for the queue, and the queue had no messages when it became
+    /// dormant.
+    pub fn is_dormant_and_empty(&self, group: GroupId) -> bool {
+        self.queues.lock().queues.get(&group).is_some_and(|state| {
+            state.is_counted_here && state.is_dormant && state.last_report.lengths.messages == 0
+        })
+    }
+
     /// Counts the creation of a queue that clients can see. Called by the node of its first leader.
     pub fn queue_created(&self, queue: &Queue) {
         if queue.is_listed() {

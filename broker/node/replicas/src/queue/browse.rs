@@ -2,7 +2,9 @@
 //! the queue can do its normal work in between.
 
 use bytes::Bytes;
-use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPage, MessageState};
+use warren_machines::base::{
+    BrowseRange, BrowsedMessage, BrowsedPage, BrowsedQueue, MessageMachine, MessageState,
+};
 use warren_model::message::bundle;
 use warren_proto::MessageNumber;
 use warren_proto::record::MessageTimestamps;
@@ -21,14 +23,27 @@ struct CachedEntry {
     payload: Bytes,
 }
 
-/// Reads one part of a queue's messages, starting at `from`. Once the part has a message, it ends
+/// The state of a queue whose machine has applied the log up to `applied_index`.
+pub(super) fn describe_queue(machine: &dyn MessageMachine, applied_index: u64) -> BrowsedQueue {
+    let stats = machine.message_stats();
+    BrowsedQueue {
+        applied_index,
+        term: machine.base().term,
+        message_count: stats.ready_count + stats.unacked_count + stats.delayed_count,
+        clock_lag: machine.base().clock_lag,
+    }
+}
+
+/// Reads the first part of a queue's messages in `range`. Once the part has a message, it ends
 /// before an entry that has to be fetched from the disk.
-pub(super) fn read_queue_part(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPage {
-    let first_number = from.first_number(log.machine().message_number_range());
+pub(super) fn read_queue_part(log: &mut dyn StreamLog, range: BrowseRange) -> BrowsedPage {
+    let first_number = range
+        .from
+        .first_number(log.machine().message_number_range());
     // One extra message shows whether there is a next part.
-    let listed = log
-        .machine()
-        .list_messages_from(first_number, PART_MESSAGES_MAX + 1);
+    let listed =
+        log.machine()
+            .list_messages_from(first_number, range.last_index, PART_MESSAGES_MAX + 1);
 
     let mut part = BrowsedPage::default();
     let mut bytes = 0;
@@ -65,6 +80,7 @@ pub(super) fn read_queue_part(log: &mut dyn StreamLog, from: BrowseFrom) -> Brow
             number,
             state: message.state,
             delivery_count: message.delivery_count,
+            expires_at_ms: message.expires_at_ms,
             published_at_ms: entry.time_ms,
             payload,
             truncated_bytes: 0,
@@ -73,19 +89,20 @@ pub(super) fn read_queue_part(log: &mut dyn StreamLog, from: BrowseFrom) -> Brow
     part
 }
 
-/// Reads one part of a stream's messages, starting at `from`. Once the part has a message, it ends
+/// Reads the first part of a stream's messages in `range`. Once the part has a message, it ends
 /// before an entry that has to be fetched from the disk.
-pub(super) fn read_stream_part(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPage {
+pub(super) fn read_stream_part(log: &mut dyn StreamLog, range: BrowseRange) -> BrowsedPage {
     let mut part = BrowsedPage::default();
     let mut bytes = 0;
-    let first_wanted = from
+    let first_wanted = range
+        .from
         .first_number(log.machine().message_number_range())
         .get();
     let Some((mut index, mut offset)) = log.stream().search_start_for_offset(first_wanted) else {
         return part;
     };
 
-    loop {
+    while index <= range.last_index {
         let (entry_time_ms, entry) = match log.entry(index) {
             Some(entry) => entry,
             None => {
@@ -124,6 +141,7 @@ pub(super) fn read_stream_part(log: &mut dyn StreamLog, from: BrowseFrom) -> Bro
                     number,
                     state: MessageState::Ready,
                     delivery_count: 0,
+                    expires_at_ms: 0,
                     published_at_ms: times.timestamp_ms_at_offset(span.start_byte),
                     payload,
                     truncated_bytes: 0,
@@ -140,6 +158,7 @@ pub(super) fn read_stream_part(log: &mut dyn StreamLog, from: BrowseFrom) -> Bro
         }
         index = next_index;
     }
+    part
 }
 
 /// Whether a part whose messages have `bytes` bytes has reached one of its limits.

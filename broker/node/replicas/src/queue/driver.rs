@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use warren_cluster::group::Error;
-use warren_machines::base::{BrowseFrom, BrowsedPage, MessageMachine};
+use warren_machines::base::{BrowseRange, BrowsedPage, MessageMachine};
 use warren_proto::queue::Resync;
 
 use super::browse;
@@ -81,15 +81,15 @@ pub trait Driver: Send {
     }
 
     /// The index of the log entry that [`Driver::browse`] reads first.
-    fn first_browsed_index(&self, machine: &dyn MessageMachine, from: BrowseFrom) -> Option<u64> {
-        let listed =
-            machine.list_messages_from(from.first_number(machine.message_number_range()), 1);
+    fn first_browsed_index(&self, machine: &dyn MessageMachine, range: BrowseRange) -> Option<u64> {
+        let first_number = range.from.first_number(machine.message_number_range());
+        let listed = machine.list_messages_from(first_number, range.last_index, 1);
         listed.first().map(|message| message.log_ref.index)
     }
 
-    /// Reads one part of the queue's messages for an operator, starting at `from`.
-    fn browse(&self, log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPage {
-        browse::read_queue_part(log, from)
+    /// Reads one part of the queue's messages for an operator.
+    fn browse(&self, log: &mut dyn StreamLog, range: BrowseRange) -> BrowsedPage {
+        browse::read_queue_part(log, range)
     }
 
     /// Frees memory that the driver only needs while the queue is active.

@@ -31,7 +31,7 @@ use bytes::Bytes;
 use warren_cluster::NodeId;
 use warren_cluster::group::Error;
 use warren_directory::budget::{HeldMemory, NodeMemory};
-use warren_machines::base::{BrowseFrom, BrowsedPage, Effect, LogRef, MessageMachine};
+use warren_machines::base::{BrowseRange, BrowsedPage, Effect, LogRef, MessageMachine};
 use warren_machines::stream::{PublishSpan, StreamIndex, StreamMachine};
 use warren_model::message::bundle::Unpacker;
 use warren_model::message::format::is_bundle;
@@ -405,15 +405,15 @@ impl Driver for StreamReaders {
         Ok(())
     }
 
-    fn first_browsed_index(&self, machine: &dyn MessageMachine, from: BrowseFrom) -> Option<u64> {
+    fn first_browsed_index(&self, machine: &dyn MessageMachine, range: BrowseRange) -> Option<u64> {
         let stream = &machine.expect_kind::<StreamMachine>().stream_index;
-        let (index, _) = stream
-            .search_start_for_offset(from.first_number(machine.message_number_range()).get())?;
+        let first_number = range.from.first_number(machine.message_number_range());
+        let (index, _) = stream.search_start_for_offset(first_number.get())?;
         Some(index)
     }
 
-    fn browse(&self, log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPage {
-        browse::read_stream_part(log, from)
+    fn browse(&self, log: &mut dyn StreamLog, range: BrowseRange) -> BrowsedPage {
+        browse::read_stream_part(log, range)
     }
 
     fn release_memory(&mut self) {

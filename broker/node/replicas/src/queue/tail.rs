@@ -84,6 +84,7 @@ impl LiveTail {
         BrowsedPage {
             messages: new_samples.cloned().collect(),
             next_page_start: Some(MessageNumber(sampler.next_sample_number)),
+            ..BrowsedPage::default()
         }
     }
 }
@@ -113,6 +114,7 @@ impl Sampler {
             number: MessageNumber(self.next_sample_number),
             state: MessageState::Ready,
             delivery_count: 0,
+            expires_at_ms: 0,
             published_at_ms: now_ms,
             payload: Bytes::from([head, &body].concat()),
             truncated_bytes,

@@ -201,12 +201,14 @@ impl TransientQueue {
                 self.apply_deferred_batches(now_ms);
             }
             Inbound::SettingsChanged(queue) => self.apply_settings(queue, now_ms),
-            Inbound::Browse { from, answer } => {
+            Inbound::Browse { range, answer } => {
                 let mut reader = EntryReader {
                     machine: &*self.machine,
                     entries: &self.entries,
                 };
-                let _ = answer.send(browse::read_queue_part(&mut reader, from));
+                let mut part = browse::read_queue_part(&mut reader, range);
+                part.queue = browse::describe_queue(&*self.machine, self.last_applied_index);
+                let _ = answer.send(part);
                 self.entries.end_turn();
                 return;
             }
@@ -672,8 +674,8 @@ impl StreamLog for EntryReader<'_> {
         self.machine
     }
 
-    /// Returns an entry's time and payload. The time is always reported as 0.
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
-        Some((0, self.entries.read_entry_blocking(index)?))
+        let time_ms = self.entries.applied_at_ms(index)?;
+        Some((time_ms, self.entries.read_entry_blocking(index)?))
     }
 }

@@ -376,15 +376,22 @@ impl MachineRules for StoreMachine {
         self.log_refs().any(|log_ref| lost.contains(log_ref))
     }
 
-    fn list_messages_from(&self, from: MessageNumber, count: usize) -> Vec<ListedMessage> {
+    fn list_messages_from(
+        &self,
+        from: MessageNumber,
+        last_index: u64,
+        count: usize,
+    ) -> Vec<ListedMessage> {
         self.messages
             .iter_from(from)
+            .take_while(|(_, kept)| kept.log_ref.index <= last_index)
             .take(count)
             .map(|(number, kept)| ListedMessage {
                 number,
                 log_ref: kept.log_ref,
                 state: MessageState::Ready,
                 delivery_count: 0,
+                expires_at_ms: 0,
                 consumer_annotations: None,
             })
             .collect()

@@ -2,18 +2,19 @@
 //! delivered. The node of the queue's leader does the work: see [`scan`](super::scan).
 
 use schemars::JsonSchema;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use warren_api::{Access, Caller, Cause, Document, Effect, Failure, Handlers, Operation, Scope};
-use warren_proto::record::SessionId;
+use warren_api::{Access, Caller, Document, Effect, Failure, Handlers, Operation, Scope};
 
-use super::contents::{FirstDeath, PayloadEncoding, check_search};
+use super::contents::{FirstDeath, PayloadEncoding};
+use super::holders;
+use super::paging::{MessageSource, Pager, ScanProgress};
 use super::properties::MessageProperties;
-use super::scan::{self, Projection, Scan};
+use super::scan::{Projection, Scan};
 use super::sections::Amqp10Sections;
-use super::{check_read_permission, known_queue};
-use crate::{Broker, user_sessions};
+use crate::Broker;
 
+/// The most messages in one page.
+pub(super) const ROWS_MAX: u64 = 500;
 const COUNT_DEFAULT: u64 = 50;
 const BODY_MAX_DEFAULT: u64 = 64 << 10;
 
@@ -22,17 +23,16 @@ pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
     handlers.add::<ListDeadLetters>(broker);
 }
 
-/// The messages of a queue that are to be scanned.
-#[derive(Deserialize, JsonSchema)]
+/// The messages that are to be scanned.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 pub struct MessageSelection {
-    pub vhost: String,
-    pub queue: String,
+    #[serde(flatten)]
+    pub source: MessageSource,
     /// The number of the first message to scan; in a stream, its offset.
     pub from: Option<u64>,
     /// Starts this many messages before the end, unless `from` is set.
     pub last: Option<u64>,
-    /// Skips messages published before this time, in milliseconds since 1970. Transient queues
-    /// record no times and ignore it.
+    /// Skips messages published before this time, in milliseconds since 1970.
     #[serde(default)]
     pub since: u64,
     /// Reads samples of the arriving messages instead of the stored messages. `from` is then a
@@ -56,26 +56,8 @@ pub struct MessageSelection {
 }
 
 impl MessageSelection {
-    /// Has the queue's leader scan the messages, if the caller may read them.
-    async fn scan<Page: DeserializeOwned>(
-        self,
-        broker: &Broker,
-        caller: &Caller,
-        projection: Projection,
-    ) -> Result<Page, Failure> {
-        let queue = known_queue(broker, &self.vhost, &self.queue)?;
-        check_read_permission(broker, caller, &self.vhost, &self.queue).await?;
-        queue
-            .check_exclusive_access(SessionId::SYSTEM)
-            .map_err(|refusal| user_sessions::failure_of(refusal.into()))?;
-        check_search(&self.search)?;
-
-        let page = scan::ask_leader(broker, queue.group, self.into_scan(), projection).await;
-        let text = "the queue's leader did not answer in time";
-        page.ok_or_else(|| Failure::new(Cause::Temporary, text))
-    }
-
-    fn into_scan(self) -> Scan {
+    /// Begins a page of the scan, if the caller may read the messages.
+    async fn open<'a>(self, broker: &'a Broker, caller: &'a Caller) -> Result<Pager<'a>, Failure> {
         let origin = if self.reason.is_empty() {
             None
         } else {
@@ -85,21 +67,23 @@ impl MessageSelection {
                 exchange: self.exchange,
             })
         };
-        Scan {
+        let scan = Scan {
             from: self.from,
             last: self.last,
             since: self.since,
             tail: self.tail,
             search: self.search,
             origin,
-        }
+            ..Scan::default()
+        };
+        Pager::open(broker, caller, self.source, scan).await
     }
 }
 
-/// Lists messages of a queue, which stay as they are.
+/// Lists the messages of a queue, a delayed exchange or a virtual host, which stay as they are.
 ///
-/// A scan stops after a second, and returns the position to continue from.
-#[derive(Deserialize, JsonSchema)]
+/// A page ends after about a second, even if it is empty, and has the cursor for the next one.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 pub struct ListMessages {
     #[serde(flatten)]
     pub selection: MessageSelection,
@@ -109,15 +93,13 @@ pub struct ListMessages {
     pub body_max: Option<u64>,
 }
 
-/// One page of a queue's messages.
+/// One page of messages.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct MessagePage {
     pub messages: Vec<MessageRow>,
-    /// The number of messages scanned.
-    pub scanned: u64,
-    /// The position to continue from; null at the end of the queue.
-    pub next: Option<u64>,
+    #[serde(flatten)]
+    pub progress: ScanProgress,
 }
 
 impl Document for MessagePage {}
@@ -126,6 +108,12 @@ impl Document for MessagePage {}
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct MessageRow {
+    /// The queue that has the message, unless it is scheduled.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub queue: Option<String>,
+    /// The delayed exchange that keeps the message, if it is scheduled.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delayed_exchange: Option<String>,
     /// The message's number in the queue; in a stream its offset.
     pub number: u64,
     /// A hash of exchange, routing key, published properties and body.
@@ -133,10 +121,32 @@ pub struct MessageRow {
     pub state: MessageRowState,
     /// The tag of the consumer that holds the message, if it is unacked.
     pub consumer: String,
+    /// The name of the connection that holds an unacked message. It is absent if the broker itself
+    /// holds the message, or the connection's node does not answer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connection: Option<String>,
+    /// When an unacked message was delivered, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delivered_at: Option<u64>,
+    /// `move` or `discard`, if that happens to an unacked message when its consumer gives it back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pending_action: Option<String>,
+    /// The queue to which a pending move takes the message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pending_target: Option<String>,
+    /// When the wait of a delayed or scheduled message ends, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub due_at: Option<u64>,
     /// How often the message was delivered before.
     pub deliveries: u64,
     /// When the message was published, in milliseconds since 1970; 0 if the queue does not know.
     pub published_at: u64,
+    /// Why the message was last dead-lettered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_death_reason: Option<String>,
+    /// The queue that last dead-lettered the message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_death_queue: Option<String>,
     pub exchange: String,
     pub routing_key: String,
     pub properties: MessageProperties,
@@ -151,7 +161,8 @@ pub struct MessageRow {
     pub payload_encoding: PayloadEncoding,
 }
 
-/// Whether a message waits for a consumer, for its acknowledgement, or for its due time.
+/// What a message waits for: a consumer (`ready`), its acknowledgement (`unacked`), its retry
+/// (`delayed`), or its due time in a delayed exchange (`scheduled`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MessageRowState {
@@ -159,6 +170,19 @@ pub enum MessageRowState {
     Ready,
     Unacked,
     Delayed,
+    Scheduled,
+}
+
+impl MessageRowState {
+    /// The state's name in JSON and in filters.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Unacked => "unacked",
+            Self::Delayed => "delayed",
+            Self::Scheduled => "scheduled",
+        }
+    }
 }
 
 impl Operation for ListMessages {
@@ -168,7 +192,7 @@ impl Operation for ListMessages {
     type Service = Broker;
 
     fn scope(&self) -> Scope<'_> {
-        Scope::Vhost(&self.selection.vhost)
+        Scope::Vhost(&self.selection.source.vhost)
     }
 
     fn effect(&self) -> Effect {
@@ -176,17 +200,35 @@ impl Operation for ListMessages {
     }
 
     async fn run(self, broker: &Broker, caller: &Caller) -> Result<MessagePage, Failure> {
-        let projection = Projection::Messages {
-            count: self.count.unwrap_or(COUNT_DEFAULT),
-            body_max: self.body_max.unwrap_or(BODY_MAX_DEFAULT),
-        };
-        self.selection.scan(broker, caller, projection).await
+        let count = self.count.unwrap_or(COUNT_DEFAULT).min(ROWS_MAX);
+        let body_max = self.body_max.unwrap_or(BODY_MAX_DEFAULT);
+        let mut pager = self.selection.open(broker, caller).await?;
+
+        let mut messages = Vec::new();
+        loop {
+            let projection = Projection::Messages {
+                count: count.saturating_sub(messages.len() as u64),
+                body_max,
+            };
+            let Some(mut step) = pager.next_step(&projection).await? else {
+                break;
+            };
+            holders::name_connections(broker, &mut step).await;
+            messages.append(&mut step.messages);
+            if messages.len() as u64 >= count {
+                break;
+            }
+        }
+        Ok(MessagePage {
+            messages,
+            progress: pager.finish(),
+        })
     }
 }
 
 /// Counts the dead letters in a queue by their reason and origin.
 ///
-/// A scan stops after a second, and returns the position to continue from.
+/// A page ends after about a second, and has the cursor for the next one.
 #[derive(Deserialize, JsonSchema)]
 pub struct ListDeadLetters {
     #[serde(flatten)]
@@ -198,10 +240,8 @@ pub struct ListDeadLetters {
 #[serde(default)]
 pub struct DeadLetterPage {
     pub groups: Vec<DeadLetterGroup>,
-    /// The number of messages scanned.
-    pub scanned: u64,
-    /// The position to continue from; null at the end of the queue.
-    pub next: Option<u64>,
+    #[serde(flatten)]
+    pub progress: ScanProgress,
 }
 
 impl Document for DeadLetterPage {}
@@ -227,7 +267,7 @@ impl Operation for ListDeadLetters {
     type Service = Broker;
 
     fn scope(&self) -> Scope<'_> {
-        Scope::Vhost(&self.selection.vhost)
+        Scope::Vhost(&self.selection.source.vhost)
     }
 
     fn effect(&self) -> Effect {
@@ -235,7 +275,14 @@ impl Operation for ListDeadLetters {
     }
 
     async fn run(self, broker: &Broker, caller: &Caller) -> Result<DeadLetterPage, Failure> {
-        let projection = Projection::Origins;
-        self.selection.scan(broker, caller, projection).await
+        let mut pager = self.selection.open(broker, caller).await?;
+        let mut groups = Vec::new();
+        while let Some(step) = pager.next_step(&Projection::Origins).await? {
+            groups.extend(step.groups);
+        }
+        Ok(DeadLetterPage {
+            groups,
+            progress: pager.finish(),
+        })
     }
 }

@@ -204,6 +204,11 @@ impl Filter {
         }
     }
 
+    /// Whether every message matches, so that none has to be decoded.
+    pub(super) fn is_empty(&self) -> bool {
+        self.words.is_empty() && self.origin.is_none()
+    }
+
     pub(super) fn matches(&self, contents: &Contents) -> bool {
         if let Some(origin) = &self.origin
             && *origin != contents.origin()

@@ -1,43 +1,44 @@
 //! Scans a queue's messages on the node of its leader.
 //!
-//! The leader reads them from its log in small parts, and its node filters and counts them. Only the
-//! results go over the network. Filtering runs on a blocking thread, because another node's query
-//! arrives on the metadata's thread.
+//! A scan consists of *steps*, each of which is one query and takes about a second at most. In a
+//! step the leader reads the messages from its log in small *parts*, and its node filters and counts
+//! them. Only the results go over the network. Filtering runs on a blocking thread, because another
+//! node's query arrives on the metadata's thread.
+//!
+//! No node keeps anything between two steps, so a scan outlasts a change of the leader.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::sync::{Mutex, oneshot};
-use tokio::time::timeout;
-use warren_api::{EncodedAnswer, Handlers, encode_query, json};
+use tokio::time::{Instant, sleep_until, timeout};
+use warren_api::{Cause, EncodedAnswer, Failure, Handlers, encode_query, json};
 use warren_directory::contain::catch_panic;
 use warren_directory::directory::Inbound;
-use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPage, MessageState};
-use warren_model::types::Table;
+use warren_machines::base::{BrowseFrom, BrowseRange, BrowsedPage};
+use warren_machines::metadata::Queue;
+use warren_proto::record::SessionId;
 use warren_proto::{GroupId, MessageNumber};
 
-use super::browse::{DeadLetterGroup, DeadLetterPage, MessagePage, MessageRow, MessageRowState};
-use super::contents::{Contents, Filter, FirstDeath, PayloadEncoding};
-use super::properties::MessageProperties;
-use super::sections::Amqp10Sections;
+use self::scanner::Scanner;
+use super::browse::{DeadLetterGroup, MessagePage, MessageRow};
+use super::contents::FirstDeath;
+use super::count::CountRow;
+use super::selection::Hit;
 use crate::Broker;
-use crate::peers::{self, Patience};
+use crate::peers::{self, NODES_TIMEOUT};
 
-/// After this time a scan returns its results so far. The requesting node does not wait much
-/// longer.
-const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The memory limit for the message bodies, properties and dead-letter origins in a scan's result,
-/// in bytes.
-const SHOWN_BYTES_MAX: usize = 4 << 20;
-/// The maximum number of messages in a scan's result.
-const COUNT_MAX: u64 = 500;
-/// The maximum number of routing keys listed for a group of dead letters.
-const KEYS_MAX: usize = 3;
+mod rows;
+mod scanner;
+
+/// After this time a step returns its results so far. It waits no longer for one part.
+pub(super) const STEP_DURATION_MAX: Duration = Duration::from_secs(1);
+/// The memory limit for the message bodies, properties and names in a step's result, in bytes.
+pub(super) const SHOWN_BYTES_MAX: usize = 4 << 20;
+/// A scan pauses for this many times as long as it works. So it takes at most a third of a core,
+/// and slows down when the queue or the disk is busy.
+const PAUSE_PER_WORK: u32 = 2;
 
 pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
     let broker = broker.clone();
@@ -47,7 +48,7 @@ pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
     });
 }
 
-/// Asks a node to scan a queue's messages. The answer has one row if the node leads the queue.
+/// Asks a node for one step of a scan. The answer is one [`Step`] if the node leads the queue.
 #[derive(Serialize, Deserialize)]
 struct Browse {
     group: GroupId,
@@ -66,34 +67,98 @@ pub(super) struct Scan {
     pub(super) tail: bool,
     pub(super) search: String,
     pub(super) origin: Option<FirstDeath>,
+    /// An SQL condition. A node of 0.1.0 would ignore it.
+    pub(super) filter: Option<String>,
+    /// The index of the last log entry whose messages are scanned; `None` in a scan's first step.
+    pub(super) last_index: Option<u64>,
 }
 
-/// The kind of result that a scan returns.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+/// The kind of result that a step returns. A node of 0.1.0 knows only the first two.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Projection {
-    /// A [`MessagePage`] of up to `count` messages, with bodies truncated to `body_max` bytes.
+    /// Up to `count` [`Step::messages`], with bodies truncated to `body_max` bytes.
     Messages { count: u64, body_max: u64 },
-    /// A [`DeadLetterPage`].
+    /// [`Step::groups`].
     Origins,
+    /// Up to `count` [`Step::hits`].
+    Hits { count: usize, wants_digests: bool },
+    /// [`Step::counts`]: one for each value of the field `group_by`, or else one in all.
+    Counts { group_by: Option<String> },
 }
 
-/// Has the queue's leader scan its messages. `Page` is the type that `projection` names. Returns
-/// `None` if no leader answers in time.
-pub(super) async fn ask_leader<Page: DeserializeOwned>(
+/// The result of one step. Its [`Projection`] says which of the lists is used.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Step {
+    pub(super) messages: Vec<MessageRow>,
+    /// The sessions that hold the unacked ones among `messages`, by their positions in that list.
+    pub(super) holders: Vec<(usize, SessionId)>,
+    pub(super) groups: Vec<DeadLetterGroup>,
+    pub(super) hits: Vec<Hit>,
+    pub(super) counts: Vec<CountRow>,
+    /// About how many bytes these lists take, decoded or as JSON.
+    pub(super) bytes: usize,
+    pub(super) scanned: u64,
+    /// The first message that is not scanned yet; `None` at the end of the scan.
+    pub(super) next: Option<u64>,
+    /// [`Scan::last_index`] for the following steps; `None` from a node of 0.1.0.
+    pub(super) last_index: Option<u64>,
+    /// The term of the machine from which all parts were read.
+    pub(super) term: u64,
+    /// The number of the queue's messages when the step began; `None` from a node of 0.1.0.
+    pub(super) queue_len: Option<u64>,
+    /// Why the filter cannot be used. The rest of the result is then incomplete.
+    refusal: Option<String>,
+}
+
+/// Has the queue's leader do one step of a scan. Fails with [`Cause::Temporary`] if no leader
+/// answers, and with [`Cause::NotFound`] if the queue has been deleted.
+pub(super) async fn ask_leader(
     broker: &Broker,
-    group: GroupId,
+    queue: &Queue,
     scan: Scan,
     projection: Projection,
-) -> Option<Page> {
+) -> Result<Step, Failure> {
     let query = Browse {
-        group,
+        group: queue.group,
         scan,
         projection,
     };
-    let answers = peers::ask_encoded(broker, query.encode(), Patience::Usual).await;
-    let mut rows = answers.into_iter().flat_map(|(_, rows)| rows);
-    rows.find_map(|row| json::read(&row).ok())
+    let patience = STEP_DURATION_MAX + NODES_TIMEOUT;
+    let row = peers::ask_for_one_row(broker, &query.encode(), patience).await;
+    let Some(mut step) = row.and_then(|row| json::read::<Step>(&row).ok()) else {
+        return Err(unanswered(broker, queue));
+    };
+    if let Some(refusal) = step.refusal {
+        return Err(Failure::invalid(refusal));
+    }
+
+    let name = queue.name.to_string();
+    let (queue_name, delayed_exchange) = if queue.is_delay_queue() {
+        (None, Some(name))
+    } else {
+        (Some(name), None)
+    };
+    for row in &mut step.messages {
+        row.queue.clone_from(&queue_name);
+        row.delayed_exchange.clone_from(&delayed_exchange);
+    }
+    for row in &mut step.counts {
+        row.queue.clone_from(&queue_name);
+        row.delayed_exchange.clone_from(&delayed_exchange);
+    }
+    Ok(step)
+}
+
+fn unanswered(broker: &Broker, queue: &Queue) -> Failure {
+    let current = broker.view.queue_by_group(queue.group);
+    if current.is_none_or(|current| current.is_ended()) {
+        let text = format!("'{}' has been deleted", queue.name);
+        return Failure::new(Cause::NotFound, text);
+    }
+    let text = "the queue's leader did not answer in time";
+    Failure::new(Cause::Temporary, text)
 }
 
 /// A page with the queue's first message from `number` on, and at most `body_max` bytes of its
@@ -131,65 +196,131 @@ impl Browse {
         }
     }
 
-    /// Scans the queue's local replica, and returns the page as JSON. Returns `None` unless this
-    /// node leads the queue.
+    /// Scans the queue's local replica, and returns the [`Step`] as JSON. Returns `None` unless
+    /// this node leads the queue.
     async fn scan_replica(&self, broker: &Broker, worker: &Worker) -> Option<String> {
-        let began = Instant::now();
-        let mut scanner = Scanner::new(&self.scan, self.projection);
-        let mut from = match (self.scan.from, self.scan.last) {
-            (Some(number), _) => BrowseFrom::Number(MessageNumber(number)),
-            (None, Some(count)) => BrowseFrom::BeforeEnd(count),
-            (None, None) => BrowseFrom::Number(MessageNumber::MIN),
+        let mut pace = Pace::begin(Instant::now());
+        let mut range = self.scan.first_range();
+        let mut part = self.read_part(broker, range).await?;
+        let at_start = part.queue;
+        range.last_index = self.scan.last_index.unwrap_or(at_start.applied_index);
+
+        let queue = broker.view.queue_by_group(self.group)?;
+        let mut scanner = match Scanner::new(queue, &self.scan, &self.projection) {
+            Ok(scanner) => scanner,
+            Err(error) => {
+                return Some(json::write(&Step {
+                    refusal: Some(error.to_string()),
+                    ..Step::default()
+                }));
+            }
         };
 
         loop {
-            let Some(part) = self.read_part(broker, from).await else {
-                if scanner.scanned == 0 {
-                    return None;
-                }
-                // The leader has moved during the scan, so the results so far are returned.
-                break;
-            };
             scanner = worker.run(move || scanner.scan_part(&part)).await?;
+            let resume_at = pace.finish_work(Instant::now());
+            if resume_at > Instant::now() {
+                sleep_until(resume_at).await;
+            }
 
-            let Some(next) = scanner.next else {
+            let Some(next) = scanner.resumes_at() else {
                 break;
             };
-            if self.scan.tail || scanner.found.is_full() || began.elapsed() >= SCAN_TIMEOUT {
+            if self.scan.tail || !pace.begin_work(Instant::now()) {
                 break;
             }
-            from = BrowseFrom::Number(next);
+            range.from = BrowseFrom::Number(next);
+            match self.read_part(broker, range).await {
+                Some(next_part) if next_part.queue.term == at_start.term => part = next_part,
+                // The leader has changed during the step, so the results so far are returned.
+                _ => break,
+            }
         }
-        worker.run(move || scanner.into_json()).await
+
+        let step = Step {
+            last_index: Some(range.last_index),
+            term: at_start.term,
+            queue_len: Some(at_start.message_count),
+            ..scanner.into_step()
+        };
+        worker.run(move || json::write(&step)).await
     }
 
-    async fn read_part(&self, broker: &Broker, from: BrowseFrom) -> Option<BrowsedPage> {
+    async fn read_part(&self, broker: &Broker, range: BrowseRange) -> Option<BrowsedPage> {
         let mailbox = broker.directory.group_mailbox(self.group)?;
         let (answer, answer_rx) = oneshot::channel();
         let request = if self.scan.tail {
             let from = self.scan.from.unwrap_or(u64::MAX);
             Inbound::Tail { from, answer }
         } else {
-            Inbound::Browse { from, answer }
+            Inbound::Browse { range, answer }
         };
         // The mailbox bound can be ignored: a scan waits for each part before it asks for the next.
         mailbox.force_send(request);
-        timeout(SCAN_TIMEOUT, answer_rx).await.ok()?.ok()
+        timeout(STEP_DURATION_MAX, answer_rx).await.ok()?.ok()
     }
 }
 
-/// Runs the steps of a node's scans on a blocking thread, one at a time, so that they take at most
+impl Scan {
+    /// The messages from which a step's first part is read.
+    fn first_range(&self) -> BrowseRange {
+        let from = match (self.from, self.last) {
+            (Some(number), _) => BrowseFrom::Number(MessageNumber(number)),
+            (None, Some(count)) => BrowseFrom::BeforeEnd(count),
+            (None, None) => BrowseFrom::Number(MessageNumber::MIN),
+        };
+        BrowseRange {
+            from,
+            last_index: self.last_index.unwrap_or(u64::MAX),
+        }
+    }
+}
+
+/// Decides when a step works and when it pauses. It keeps totals, because a part often takes less
+/// than a timer's resolution: a pause that has lasted too long shortens the next ones.
+struct Pace {
+    began_at: Instant,
+    work_began_at: Instant,
+    /// How long the parts have taken so far, including the waits for the queue and the disk.
+    worked: Duration,
+}
+
+impl Pace {
+    /// Begins a step, and the work on its first part.
+    fn begin(now: Instant) -> Self {
+        Self {
+            began_at: now,
+            work_began_at: now,
+            worked: Duration::ZERO,
+        }
+    }
+
+    /// Ends the work on a part. Returns when the pause after it ends, which may be in the past.
+    fn finish_work(&mut self, now: Instant) -> Instant {
+        self.worked += now - self.work_began_at;
+        let with_pauses = self.worked * (1 + PAUSE_PER_WORK);
+        self.began_at + with_pauses.min(STEP_DURATION_MAX)
+    }
+
+    /// Begins the work on another part. Returns whether the step has time left for it.
+    fn begin_work(&mut self, now: Instant) -> bool {
+        self.work_began_at = now;
+        now - self.began_at < STEP_DURATION_MAX
+    }
+}
+
+/// Runs the filtering of a node's scans on a blocking thread, one at a time, so that they take at most
 /// one core.
 #[derive(Clone, Default)]
 struct Worker(Arc<Mutex<()>>);
 
 impl Worker {
-    /// Returns `None` if `step` panics.
-    async fn run<T: Send + 'static>(&self, step: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    /// Returns `None` if `work` panics.
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let turn = Arc::clone(&self.0).lock_owned().await;
         let running = tokio::task::spawn_blocking(move || {
             let _turn = turn;
-            catch_panic(step)
+            catch_panic(work)
         });
         match running.await.ok()? {
             Ok(result) => Some(result),
@@ -201,248 +332,38 @@ impl Worker {
     }
 }
 
-/// A scan in progress.
-struct Scanner {
-    filter: Filter,
-    since_ms: u64,
-    found: Found,
-    scanned: u64,
-    /// The first message that is not scanned yet; `None` at the end of the queue.
-    next: Option<MessageNumber>,
-}
-
-impl Scanner {
-    fn new(scan: &Scan, projection: Projection) -> Self {
-        Self {
-            filter: Filter::new(&scan.search, scan.origin.clone()),
-            since_ms: scan.since,
-            found: Found::new(projection),
-            scanned: 0,
-            next: None,
-        }
-    }
-
-    /// Adds the matching messages of `part`, until the result is full.
-    fn scan_part(mut self, part: &BrowsedPage) -> Self {
-        self.next = part.next_page_start;
-        for message in &part.messages {
-            if self.found.is_full() {
-                self.next = Some(message.number);
-                break;
-            }
-            self.scanned += 1;
-
-            let has_time = message.published_at_ms != 0;
-            if has_time && message.published_at_ms < self.since_ms {
-                continue;
-            }
-            if let Some(contents) = Contents::read(&message.payload)
-                && self.filter.matches(&contents)
-            {
-                self.found.add(message, &contents);
-            }
-        }
-        self
-    }
-
-    fn into_json(self) -> String {
-        let scanned = self.scanned;
-        let next = self.next.map(MessageNumber::get);
-        match self.found {
-            Found::Messages(found) => json::write(&MessagePage {
-                messages: found.rows,
-                scanned,
-                next,
-            }),
-            Found::Origins(found) => json::write(&DeadLetterPage {
-                groups: found.groups,
-                scanned,
-                next,
-            }),
-        }
-    }
-}
-
-/// The result of a scan so far.
-enum Found {
-    Messages(FoundMessages),
-    Origins(FoundOrigins),
-}
-
-impl Found {
-    fn new(projection: Projection) -> Self {
-        match projection {
-            Projection::Messages { count, body_max } => Self::Messages(FoundMessages {
-                rows: Vec::new(),
-                count_max: count.min(COUNT_MAX) as usize,
-                body_max: body_max.min(SHOWN_BYTES_MAX as u64) as usize,
-                bytes: 0,
-            }),
-            Projection::Origins => Self::Origins(FoundOrigins::default()),
-        }
-    }
-
-    fn add(&mut self, message: &BrowsedMessage, contents: &Contents) {
-        match self {
-            Self::Messages(found) => found.add(message, contents),
-            Self::Origins(found) => found.add(contents),
-        }
-    }
-
-    fn is_full(&self) -> bool {
-        match self {
-            Self::Messages(found) => {
-                found.rows.len() >= found.count_max || found.bytes >= SHOWN_BYTES_MAX
-            }
-            Self::Origins(found) => found.bytes >= SHOWN_BYTES_MAX,
-        }
-    }
-}
-
-struct FoundMessages {
-    rows: Vec<MessageRow>,
-    count_max: usize,
-    body_max: usize,
-    /// About how many bytes the rows take, decoded or as JSON.
-    bytes: usize,
-}
-
-impl FoundMessages {
-    fn add(&mut self, message: &BrowsedMessage, contents: &Contents) {
-        let row = message_row(message, contents, self.body_max);
-
-        // JSON escapes most control characters with six bytes.
-        let is_escaped = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
-        self.bytes += row.payload.len() + 5 * row.payload.bytes().filter(is_escaped).count();
-
-        // A header value of one byte takes far more memory as JSON.
-        let headers = contents.properties.headers.as_ref();
-        let header_values = headers.map_or(0, Table::count_values);
-        self.bytes += contents.properties.to_bytes().len() + header_values * size_of::<Value>();
-
-        self.bytes += row.amqp10.as_ref().map_or(0, Amqp10Sections::memory_bytes);
-        self.rows.push(row);
-    }
-}
-
-fn message_row(message: &BrowsedMessage, contents: &Contents, body_max: usize) -> MessageRow {
-    let body = &contents.body;
-    let body_len = body.len() + message.truncated_bytes;
-    let shown = &body[..body.len().min(body_max)];
-    let (payload, payload_encoding) = match str::from_utf8(shown) {
-        Ok(text) => (text.to_owned(), PayloadEncoding::String),
-        // A body that was truncated in the middle of a UTF-8 character still counts as text.
-        Err(error) if error.error_len().is_none() && shown.len() < body_len => {
-            let text = String::from_utf8_lossy(&shown[..error.valid_up_to()]);
-            (text.into_owned(), PayloadEncoding::String)
-        }
-        Err(_) => (BASE64.encode(shown), PayloadEncoding::Base64),
-    };
-    let (state, consumer) = match &message.state {
-        MessageState::Ready => (MessageRowState::Ready, ""),
-        MessageState::Unacked(tag) => (MessageRowState::Unacked, tag.as_str()),
-        MessageState::Delayed(_) => (MessageRowState::Delayed, ""),
-    };
-
-    MessageRow {
-        number: message.number.get(),
-        digest: contents.digest(),
-        state,
-        consumer: consumer.to_owned(),
-        deliveries: message.delivery_count.into(),
-        published_at: message.published_at_ms,
-        exchange: contents.exchange.clone(),
-        routing_key: contents.routing_key.clone(),
-        properties: MessageProperties::from(&contents.properties),
-        amqp10: Amqp10Sections::decode(&contents.stored, body_max),
-        payload_bytes: body_len as u64,
-        payload,
-        payload_encoding,
-    }
-}
-
-#[derive(Default)]
-struct FoundOrigins {
-    groups: Vec<DeadLetterGroup>,
-    /// The total length of the names in the groups' origins.
-    bytes: usize,
-}
-
-impl FoundOrigins {
-    fn add(&mut self, contents: &Contents) {
-        let origin = contents.origin();
-        let died_at = contents.died_at(&origin.queue).unwrap_or(0);
-
-        let known = self.groups.iter().position(|group| group.origin == origin);
-        let group = match known {
-            Some(index) => &mut self.groups[index],
-            None => {
-                self.bytes += origin.reason.len() + origin.queue.len() + origin.exchange.len();
-                self.groups.push_mut(DeadLetterGroup {
-                    origin,
-                    oldest: died_at,
-                    ..DeadLetterGroup::default()
-                })
-            }
-        };
-
-        group.count += 1;
-        group.oldest = group.oldest.min(died_at);
-        group.newest = group.newest.max(died_at);
-        let key = &contents.routing_key;
-        if group.routing_keys.len() < KEYS_MAX && !group.routing_keys.contains(key) {
-            group.routing_keys.push(key.clone());
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
 
-    fn ready_message() -> BrowsedMessage {
-        BrowsedMessage {
-            number: MessageNumber(0),
-            state: MessageState::Ready,
-            delivery_count: 0,
-            published_at_ms: 0,
-            payload: Bytes::new(),
-            truncated_bytes: 0,
-        }
+    #[test]
+    fn a_step_works_for_a_third_of_its_time() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut pace = Pace::begin(start);
+        assert_eq!(pace.finish_work(at(10)), at(30));
+
+        // This pause has lasted 50 ms too long, so the next part needs none.
+        assert!(pace.begin_work(at(80)));
+        assert_eq!(pace.finish_work(at(90)), at(60));
+
+        assert!(pace.begin_work(at(90)));
+        assert_eq!(pace.finish_work(at(900)), at(1_000));
+        assert!(!pace.begin_work(at(1_000)));
     }
 
     #[test]
-    fn large_headers_fill_an_answer() {
-        let without_bodies = Projection::Messages {
-            count: COUNT_MAX,
-            body_max: 0,
-        };
-        for projection in [without_bodies, Projection::Origins] {
-            let mut found = Found::new(projection);
-            for number in 0..50 {
-                let queue = format!("{number}{}", "x".repeat(100_000));
-                let contents = Contents::with_headers(&[("x-first-death-queue", &queue)]);
-                found.add(&ready_message(), &contents);
-                assert!(number > 30 || !found.is_full(), "{projection:?}");
-            }
-            assert!(found.is_full(), "{projection:?}");
-        }
-    }
+    fn the_first_release_s_queries_and_answers_are_understood() {
+        let query = r#"{"group": 7, "scan": {"from": 3, "search": "a"}, "projection": "origins"}"#;
+        let query: Browse = json::read(query).expect("a query");
+        assert_eq!(query.scan.first_range().last_index, u64::MAX);
 
-    #[test]
-    fn control_characters_count_with_their_escaped_length() {
-        let contents = Contents {
-            body: vec![0; SHOWN_BYTES_MAX / 5].into(),
-            ..Contents::with_headers(&[])
-        };
-        let mut found = Found::new(Projection::Messages {
-            count: COUNT_MAX,
-            body_max: u64::MAX,
-        });
-        found.add(&ready_message(), &contents);
-        assert!(found.is_full());
+        let answer =
+            r#"{"messages": [{"number": 3, "state": "unacked"}], "scanned": 1, "next": 4}"#;
+        let step: Step = json::read(answer).expect("an answer");
+        assert_eq!(step.messages[0].number, 3);
+        assert_eq!(step.next, Some(4));
+        assert_eq!(step.last_index, None);
     }
 
     #[tokio::test]

@@ -11,6 +11,7 @@ use warren_directory::directory::Inbound;
 
 use super::backup::BackupStepProgress;
 use super::{LogReader, QueueReplica};
+use crate::queue::browse;
 
 /// The most operators' requests that may wait. Beyond that the oldest gets no answer, as if it had
 /// timed out.
@@ -50,8 +51,8 @@ impl QueueReplica {
                 .machine()
                 .approximate_oldest_message()
                 .map(|head| head.index),
-            Inbound::Browse { from, .. } if self.role == Role::Leader => {
-                self.driver.first_browsed_index(self.machine(), *from)
+            Inbound::Browse { range, .. } if self.role == Role::Leader => {
+                self.driver.first_browsed_index(self.machine(), *range)
             }
             _ => None,
         };
@@ -101,10 +102,12 @@ impl QueueReplica {
                 let description = self.describe(in_detail, now_ms)?;
                 let _ = answer.send(description);
             }
-            Inbound::Browse { from, answer } if is_leader => {
+            Inbound::Browse { range, answer } if is_leader => {
                 let mut log = LogReader::new(&mut self.shell);
-                let part = self.driver.browse(&mut log, from);
+                let mut part = self.driver.browse(&mut log, range);
                 log.finish()?;
+                let applied_index = self.shell.status().applied_index;
+                part.queue = browse::describe_queue(self.machine(), applied_index);
                 let _ = answer.send(part);
             }
             Inbound::Query { question, answer } if is_leader => {

@@ -679,7 +679,8 @@ impl Cluster {
             return Err(format!("{} sees {status:?}", name(node)));
         }
         for row in self.rows(node, &["list_queues", "name", "state", "online", "members"])? {
-            if row["state"] != "running" || row["online"] != row["members"] {
+            let is_served = row["state"] == "running" || row["state"] == "paused";
+            if !is_served || row["online"] != row["members"] {
                 return Err(format!("{} sees {row}", name(node)));
             }
         }

@@ -2,7 +2,7 @@
 import { html } from "../lib.js";
 import { apiCall, path, usePoll } from "../api.js";
 import { Chart, gauges, rates } from "../chart.js";
-import { bytes, count, duration, metric, rate, short } from "../format.js";
+import { bytes, count, date, duration, metric, rate, short } from "../format.js";
 import { may } from "../rights.js";
 import { go } from "../route.js";
 import { isAdministrator } from "../sign_in.js";
@@ -24,7 +24,7 @@ import { Balance } from "./balance.js";
 import { consumerKey, useConsumerColumns } from "./consumers.js";
 import { badges } from "./features.js";
 import { spans, useEvents } from "./overview.js";
-import { PauseButton, pauseText } from "./pause.js";
+import { PauseButton } from "./pause.js";
 import { QueueTail } from "./tail.js";
 
 /** @typedef {["queues", vhost: string, name: string]} QueuePlace */
@@ -385,7 +385,9 @@ export function Queue({ vhost, name }) {
       <${Card} title="Details" aside=${features.length > 0 && features}>
         <${Facts}
           of=${[
-            ["State", queue.paused_since && html`<${Badge} tone="warn">${pauseText(queue)}<//>`],
+            ["State", queue.paused_since && html`<${Badge} tone="warn">paused<//>`],
+            ["Paused by", queue.paused_since && queue.paused_by],
+            ["Paused since", queue.paused_since && date(Date.parse(queue.paused_since))],
             ["Ready", metric(queue, "messages_ready")],
             ["Unacknowledged", metric(queue, "messages_unacknowledged")],
             ["Delayed", queue.messages_delayed > 0 && count(queue.messages_delayed)],

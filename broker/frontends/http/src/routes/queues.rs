@@ -43,8 +43,8 @@ pub(super) fn add(routes: &mut Routes) {
     routes.put::<DeclareQueue>("/queues/{vhost}/{queue}").path_check(PathCheck::Skipped).lenient_body();
     routes.delete::<DeleteQueueAsUser>("/queues/{vhost}/{queue}").query(&["if-empty", "if-unused"]).handler(delete);
     routes.delete::<PurgeQueueAsUser>("/queues/{vhost}/{queue}/contents").handler(purge);
-    routes.put::<PauseQueue>("/queues/{vhost}/{queue}/pause").no_body().never_responds(200).responds_empty(204, "The queue is paused").handler(without_findings);
-    routes.put::<ResumeQueue>("/queues/{vhost}/{queue}/resume").no_body().never_responds(200).responds_empty(204, "The queue is not paused").handler(without_findings);
+    routes.put::<PauseQueue>("/queues/{vhost}/{queue}/pause").no_body().all_rows().never_responds(200).responds_empty(204, "The queue is paused").handler(without_findings);
+    routes.put::<ResumeQueue>("/queues/{vhost}/{queue}/resume").no_body().all_rows().never_responds(200).responds_empty(204, "The queue is not paused").handler(without_findings);
 
     routes.get::<PageQueues>("/warren/queues").heavy().rest_from_query();
     routes.get::<ExplainQueue>("/warren/queues/{vhost}/{queue}/findings").heavy().all_rows();

@@ -15,6 +15,7 @@ use warren_proto::record::{Events, SessionId};
 use warren_replicas::queue::replica::QueueReplica;
 
 use super::client::{STREAM, letters_name, queue_name};
+use super::interventions::Promises;
 use super::ledger::Ledger;
 use super::node::NodeProcess;
 use super::options::Options;
@@ -152,6 +153,8 @@ pub(crate) struct Checker {
     pub(crate) successors: u64,
     pub(crate) routing: RoutingChecker,
     pub(crate) ledger: Ledger,
+    /// Only in runs in which an operator pauses a queue and acts on its messages.
+    pub(crate) interventions: Option<Promises>,
     pub(crate) violation: Option<Violation>,
     /// Whether to print what clients receive.
     verbose: bool,
@@ -217,6 +220,29 @@ impl Checker {
             message.note_deletion(id, names);
         }
         self.messages.insert(id, message);
+        if let Some(promises) = &mut self.interventions {
+            promises.on_published(id);
+        }
+    }
+
+    /// Checks a delivery from the queue with this index against an operator's orders. Returns whether
+    /// the message was moved there.
+    pub(crate) fn check_interventions(&mut self, client: u64, queue: usize, body: &[u8]) -> bool {
+        let is_doubted = self.is_doubted(client);
+        let (Some(promises), Some(id)) = (&mut self.interventions, name(body)) else {
+            return false;
+        };
+        if let Err(text) = promises.check_delivery(id, queue, is_doubted) {
+            self.fail(format!("client {client}: {text}"));
+        }
+        id.queue != queue
+    }
+
+    /// Whether an operator has selected the message. If its move fails, it returns to its place
+    /// after later messages were delivered.
+    pub(crate) fn was_selected(&self, id: MessageId) -> bool {
+        let promises = self.interventions.as_ref();
+        promises.is_some_and(|promises| promises.was_selected(id))
     }
 
     /// Records a permanent quorum loss. Earlier messages may be lost, or reappear after being

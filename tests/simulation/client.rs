@@ -376,6 +376,9 @@ impl Client {
                 ..
             } => {
                 self.getting = false;
+                if let Purpose::Get(queue) = self.purpose {
+                    checker.check_interventions(self.id, queue, &body);
+                }
                 if let Some((id, _)) = checker.delivered(self.id, &body, redelivered, false) {
                     self.held.insert(delivery_tag, id);
                 }
@@ -444,12 +447,16 @@ impl Client {
             }
             return;
         }
-        let letter = matches!(self.purpose, Purpose::Letters(_));
+        // A message that an operator has moved arrives as a dead letter does.
+        let letter = match self.purpose {
+            Purpose::Consume(queue) => checker.check_interventions(self.id, queue, body),
+            purpose => matches!(purpose, Purpose::Letters(_)),
+        };
         let Some((id, connection)) = checker.delivered(self.id, body, redelivered, letter) else {
             return;
         };
         // Dead letters have no ordering guarantee.
-        if !redelivered && !letter {
+        if !redelivered && !letter && !checker.was_selected(id) {
             let last = self
                 .last
                 .insert((id.queue, id.publisher, connection), id.number);

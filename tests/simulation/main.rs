@@ -33,6 +33,7 @@ mod events;
 mod faults;
 mod features;
 mod ids;
+mod interventions;
 mod ledger;
 mod logins;
 mod marks;
@@ -390,6 +391,26 @@ fn random_seeds_with_crashing_workers_violate_no_invariant() {
     println!("with crashing workers: {done} runs, {poisons} poison messages");
     assert!(violations.is_empty(), "{violations:?}");
     assert!(poisons > 0, "no poison has reached its limit");
+}
+
+/// Runs a tenth as many seeds, or for a tenth of the time.
+#[test]
+fn random_seeds_with_an_operator_on_call_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(
+        world::interventions::SEEDS.start + first,
+        count.div_ceil(10),
+        limit / 10,
+    );
+    println!(
+        "with an operator on call: {done} runs, {} pauses, {} moved messages",
+        sum.pauses, sum.moves
+    );
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(
+        done < 10 || (sum.pauses > 0 && sum.moves > 0),
+        "nothing happened"
+    );
 }
 
 /// Runs a tenth as many seeds, or for a tenth of the time.

@@ -269,6 +269,10 @@ pub(crate) enum Mutation {
     ExceedsKeyRate,
     /// A session does not tell its queues that its client has crashed.
     HidesCrash,
+    /// A queue's running replicas get its new settings without its pause.
+    IgnoresPause,
+    /// A queue counts a message as moved before its target has taken it.
+    DropsMoves,
     /// STOMP's COMMIT has its receipt before its messages are confirmed.
     AnswersCommitAtOnce,
     /// STOMP's ABORT performs its transaction.
@@ -283,7 +287,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 122] = [
+pub(crate) const ALL: [Mutation; 124] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -400,6 +404,8 @@ pub(crate) const ALL: [Mutation; 122] = [
     Mutation::ExceedsRate,
     Mutation::ExceedsKeyRate,
     Mutation::HidesCrash,
+    Mutation::IgnoresPause,
+    Mutation::DropsMoves,
     Mutation::AnswersCommitAtOnce,
     Mutation::CommitsAbort,
     Mutation::ForgetsProducer,
@@ -532,6 +538,8 @@ impl Mutation {
             Self::ExceedsRate => 37,
             Self::ExceedsKeyRate => 475,
             Self::HidesCrash => crate::world::crashing_workers::SEEDS.start,
+            Self::IgnoresPause => crate::world::interventions::SEEDS.start,
+            Self::DropsMoves => crate::world::interventions::SEEDS.start + 7,
             Self::FailsSingleIds => crate::client::stream::FIRST_SEED + 22,
             Self::ForgetsProducer | Self::SkipsStepDown | Self::SkipsLocally => {
                 crate::client::stream::FIRST_SEED
@@ -681,7 +689,7 @@ impl Mutation {
     /// Whether [`Mutation::forged_command`] follows this message to a queue's replica.
     pub(crate) fn forges_after(self, message: &Inbound) -> bool {
         match self {
-            Self::DropsDeadLetters | Self::EndsWithDeadLetters => {
+            Self::DropsDeadLetters | Self::EndsWithDeadLetters | Self::DropsMoves => {
                 matches!(message, Inbound::DeadLetterEvent(..))
             }
             Self::ForgetsLag => matches!(message, Inbound::Batch { .. }),
@@ -697,7 +705,7 @@ impl Mutation {
                 follows_correction: false,
             })));
         }
-        let drops = self == Self::DropsDeadLetters
+        let drops = matches!(self, Self::DropsDeadLetters | Self::DropsMoves)
             || (self == Self::EndsWithDeadLetters && machine.stats().is_deleted);
         let all = || {
             encode_system_batch(&Command::RemoveDeadLetters(

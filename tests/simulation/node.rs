@@ -700,6 +700,11 @@ impl NodeProcess {
                     // A message without an effect, because the replica's handle has counted one.
                     message = Inbound::ResumeAfterCrash;
                 }
+                if self.mutation == Some(Mutation::IgnoresPause)
+                    && let Inbound::SettingsChanged(queue) = &mut message
+                {
+                    Arc::make_mut(queue).pause = None;
+                }
                 let ends = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
                 if let Some(replica) = self.queues.get_mut(&group) {
                     let mutation = self.mutation.filter(|bug| bug.forges_after(&message));

@@ -77,6 +77,9 @@ pub(crate) struct Summary {
     pub(crate) wake_ups: u64,
     /// The pumps that were started.
     pub(crate) bridge_starts: u64,
+    /// An operator's pauses that were checked, and the messages that an operator has moved.
+    pub(crate) pauses: u64,
+    pub(crate) moves: u64,
     pub(crate) routing: Coverage,
     pub(crate) devices: devices::Coverage,
     pub(crate) features: ledger::Coverage,
@@ -122,6 +125,8 @@ impl Summary {
         self.recoveries += other.recoveries;
         self.foreign_stores += other.foreign_stores;
         self.bridge_starts += other.bridge_starts;
+        self.pauses += other.pauses;
+        self.moves += other.moves;
         self.shrunk += other.shrunk;
         self.expelled += other.expelled;
         self.routing.include(&other.routing);

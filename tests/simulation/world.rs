@@ -40,6 +40,7 @@ mod dormancy;
 mod features;
 mod foreign;
 pub(crate) mod gaps;
+pub(crate) mod interventions;
 mod joining;
 pub(crate) mod lost_declaration;
 mod poison;

@@ -24,7 +24,7 @@ const STEP_US: u64 = 20_000_000;
 /// How long a write to a sick disk takes.
 const SICK_US: u64 = 3_000_000;
 /// The version and the time that precede an entry's payload.
-const ENTRY_HEADER_LEN: usize = 10;
+pub(super) const ENTRY_HEADER_LEN: usize = 10;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Scenario {
@@ -56,6 +56,8 @@ pub(crate) enum Scenario {
     Features,
     /// Poison messages crash their workers. They must take no other message along.
     CrashingWorkers,
+    /// An operator pauses a queue, and discards and moves its messages, among random faults.
+    Interventions,
     /// One node grows to six in three zones, a zone fails, and a node is replaced. Nobody moves a
     /// replica by hand.
     Growth,
@@ -92,6 +94,7 @@ impl Scenario {
             _ if seed >= crate::logins::FIRST_SEED => None,
             _ if super::space::SEEDS.contains(&seed) => Some(Self::Space),
             _ if super::crashing_workers::SEEDS.contains(&seed) => Some(Self::CrashingWorkers),
+            _ if super::interventions::SEEDS.contains(&seed) => Some(Self::Interventions),
             _ if super::gaps::SEEDS.contains(&seed) => Some(Self::Gaps),
             _ if super::lost_declaration::SEEDS.contains(&seed) => Some(Self::LostDeclaration),
             _ if super::bridges::streams::SEEDS.contains(&seed) => Some(Self::StreamShovel),
@@ -161,6 +164,9 @@ impl Scenario {
         }
         if matches!(self, Self::CrashingWorkers) {
             return super::crashing_workers::run(seed, mutation, verbose);
+        }
+        if matches!(self, Self::Interventions) {
+            return super::interventions::run(seed, mutation, verbose);
         }
         if matches!(self, Self::Gaps) {
             return super::gaps::run(seed, mutation, verbose);

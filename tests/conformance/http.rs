@@ -18,6 +18,7 @@ use crate::case::{Account, Case, ack, consume, ctl, differs, durable};
 mod figures;
 mod metrics;
 mod mqtt;
+mod selections;
 mod tenants;
 
 const CASES: &str = include_str!("http/cases.txt");

@@ -32,6 +32,7 @@ mod redundancy;
 mod refusals;
 mod renewals;
 mod repair;
+mod selections;
 mod sick_disks;
 mod slow_disks;
 mod starts;

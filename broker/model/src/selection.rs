@@ -117,3 +117,6 @@ impl<'a> Evaluation<'a, Field> for FilterEvaluation<'a, '_> {
         (self.cost.get() <= COST_MAX).then_some(())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -31,7 +31,7 @@ const IMPURE: [&str; 6] = [
 
 /// The pure modules outside [`CORES`], which must not contain [`IMPURE`]: the crate, the modules,
 /// and those of their submodules that are exempt because they are shells or edges.
-const PURE: [(&str, &str, &str); 10] = [
+const PURE: [(&str, &str, &str); 11] = [
     ("protocols/amqp091", "channel connection", ""),
     (
         "protocols/amqp10",
@@ -50,6 +50,7 @@ const PURE: [(&str, &str, &str); 10] = [
     ),
     ("protocols/stream", "arguments codec connection", ""),
     ("services/bridge", "leases port forwarder", ""),
+    ("services/operations", "queues/diagnosis", ""),
     ("services/migration", "driver frames", ""),
     (
         "node/replicas",

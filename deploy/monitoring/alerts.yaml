@@ -77,6 +77,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is short of memory or disk space, and all publishers wait"
+      - alert: WarrenMessagesWaitLong
+        expr: warren_longest_wait_seconds > 900
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "In a queue that {{ $labels.instance }} leads, a message has waited {{ $value | humanizeDuration }} for a worker"
       - alert: WarrenClockOff
         expr: warren_clock_skewed > 0
         for: 1m

@@ -15,6 +15,7 @@ use warren_tests::cluster::await_some;
 
 use crate::case::{Account, Case, ack, consume, ctl, differs, durable};
 
+mod diagnosis;
 mod figures;
 mod metrics;
 mod mqtt;

@@ -52,6 +52,7 @@ SERIES = {
     "WarrenMessagesLost": [("warren_lost_entries_total", "0x60", "1x60")],
     "WarrenDiskSick": [("warren_disk_sick", "0x60", "1x60")],
     "WarrenDiskHangs": [("warren_log_write_age_seconds", "0x60", "11x60")],
+    "WarrenMessagesWaitLong": [("warren_longest_wait_seconds", "0x42 0+60x17", "0+60x60")],
     "WarrenClockOff": [("warren_clock_skewed", "0x60", "1x60")],
 }
 

@@ -178,7 +178,6 @@ function options(width, series, format, height) {
         fill: isFilled ? () => colour(name, 0.13) : undefined,
         width: 1.75,
         points: { show: false },
-        spanGaps: true,
       })),
     ],
     hooks: {
@@ -196,7 +195,7 @@ function options(width, series, format, height) {
 
 /**
  * A chart over time. `series`: `{ label, colour, values, isFilled }`, where `colour` names a CSS variable; `times` are
- * in seconds; `isPart` is set if the chart is under another section's heading.
+ * in seconds; `isPart` is set if the chart is under another section's heading. A value that is null leaves a gap.
  * @param {object} props
  * @param {string} props.title
  * @param {number[]} props.times
@@ -251,19 +250,19 @@ export function Chart({ title, times, series, format, height = TALL, isPart = fa
   }, [times, events.value]);
   const found = pointed.value === null ? -1 : times.findLastIndex((at) => at <= pointed.value);
   const place = found < 0 ? times.length - 1 : found;
-  const now = series
-    .map(({ label, values }) => `${label} ${format(values[place] ?? 0)}`)
-    .join(", ");
+  /** @param {number[]} values */
+  const shown = (values) => (values[place] === null ? "–" : format(values[place] ?? 0));
+  const now = series.map(({ label, values }) => `${label} ${shown(values)}`).join(", ");
   return html`<figure class="chart">
     <figcaption>
       ${isPart ? html`<h3>${title}</h3>` : html`<h2>${title}</h2>`}
       ${
         series.length === 1
-          ? html`<b class="number">${format(series[0].values[place] ?? 0)}</b>`
+          ? html`<b class="number">${shown(series[0].values)}</b>`
           : html`<ul>
         ${series.map(
           ({ label, colour: name, values }) => html`<li key=${label}>
-            <i style=${{ background: `var(--${name})` }}></i>${label} <b>${format(values[place] ?? 0)}</b>
+            <i style=${{ background: `var(--${name})` }}></i>${label} <b>${shown(values)}</b>
           </li>`,
         )}
       </ul>`
@@ -274,7 +273,7 @@ export function Chart({ title, times, series, format, height = TALL, isPart = fa
 }
 
 /**
- * A sparkline: a small line chart without axes.
+ * A sparkline: a small line chart without axes. It begins after the values that are null.
  * @param {{ values?: number[] }} props
  */
 export function Spark({ values }) {
@@ -284,18 +283,25 @@ export function Spark({ values }) {
   let points = "";
   values.forEach((value, place) => {
     const isFlat = value === values[place - 1] && value === values[place + 1];
-    if (!isFlat) points += `${(place * step).toFixed(1)},${(17 - (value / max) * 15).toFixed(1)} `;
+    if (isFlat || value === null) return;
+    points += `${(place * step).toFixed(1)},${(17 - (value / max) * 15).toFixed(1)} `;
   });
   return h("svg", { class: "spark", "aria-hidden": "true" }, h("polyline", { points }));
 }
 
 /**
+ * A statistic's samples, the oldest first. Those from before its history has begun are null.
  * @param {unknown} object
  * @param {string} name
  */
 const samplesOf = (object, name) => {
   const statistics = /** @type {Record<string, Api.StatisticDetails>} */ (object);
-  return (statistics?.[`${name}_details`]?.samples ?? []).toReversed();
+  const details = statistics?.[`${name}_details`];
+  const knownSince = details?.known_since ?? 0;
+  return (details?.samples ?? []).toReversed().map(({ timestamp, sample }) => ({
+    timestamp,
+    sample: timestamp < knownSince ? null : sample,
+  }));
 };
 
 /**
@@ -325,12 +331,11 @@ export function rates(object, names) {
   const counted = gauges(object, names);
   /** @param {number[]} values */
   const change = (values) =>
-    values
-      .slice(1)
-      .map(
-        (value, place) =>
-          Math.max(0, value - values[place]) / (counted.times[place + 1] - counted.times[place]),
-      );
+    values.slice(1).map((value, place) => {
+      const before = values[place];
+      if (before === null) return null;
+      return Math.max(0, value - before) / (counted.times[place + 1] - counted.times[place]);
+    });
   return {
     times: counted.times.slice(1),
     series: counted.series.map((series) => ({ ...series, values: change(series.values) })),

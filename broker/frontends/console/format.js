@@ -96,6 +96,17 @@ export function duration(ms) {
 }
 
 /**
+ * Formats the age of a queue's oldest message of some kind, of which it has `number`.
+ * @param {number} seconds
+ * @param {number} number
+ */
+export function age(seconds, number) {
+  if (!Number.isFinite(seconds)) return "unknown";
+  if (number === 0) return "–";
+  return seconds === 0 ? "<1 s" : duration(1000 * seconds);
+}
+
+/**
  * Formats a short time in milliseconds, such as "0.4 ms". 0 means that nothing was measured.
  * @param {number} ms
  */

@@ -29,7 +29,7 @@ const compare = (one, other) =>
     : String(one ?? "").localeCompare(String(other ?? ""));
 
 /**
- * `columns`: `{ name, title, cell(row), value(row), isNumber, rank, widthEm }`. Those of rank 2 and 3 are left out where there
+ * `columns`: `{ name, title, cell(row), value(row), isNumber, rank, widthEm }`. Those of rank 2 to 4 are left out where there
  * is no room. If all but the first have `widthEm`, the layout is fixed: it is faster, and columns do not move when metrics change.
  * With `value` a column can be sorted here; with `onSort(name, isReversed)` the node sorts, and `sort` says by what.
  * Rows keep their order under the pointer or keyboard focus, until the sort order or `query` changes.

@@ -40,6 +40,7 @@ mod live_entries;
 pub mod loss;
 mod machine;
 mod parked;
+mod progress;
 mod received_origins;
 pub(crate) mod removal;
 mod rules;
@@ -76,6 +77,8 @@ use self::live_entries::LiveEntries;
 pub use self::loss::{Losses, LostData};
 pub use self::machine::{AnyMachine, MessageMachine};
 pub use self::parked::ParkedMachine;
+use self::progress::WorkHistory;
+pub use self::progress::{LoopingMessage, QueueProgress, SilentWorker};
 pub(crate) use self::received_origins::ReceivedOrigins;
 pub use self::removal::{MessageBalance, MessagesToRemove, RemovalCounts};
 pub use self::rules::{
@@ -380,6 +383,8 @@ pub struct Base {
     pub totals_at_replica_start: Totals,
     /// Event counts since this replica started, which are not replicated.
     pub local_totals: LocalTotals,
+    /// What this replica has seen of its clients' work, which is not replicated either.
+    pub(crate) work_history: WorkHistory,
     /// The snapshots of the backups in progress, by their ids.
     pub(crate) backup_snapshots: BTreeMap<u64, BackupSnapshot>,
     /// The commands to open, close or release backup snapshots. They take effect at the end of the
@@ -413,6 +418,7 @@ impl Base {
             totals: Totals::default(),
             totals_at_replica_start: Totals::default(),
             local_totals: LocalTotals::default(),
+            work_history: WorkHistory::default(),
             backup_snapshots: BTreeMap::new(),
             pending_backup_changes: Vec::new(),
         }

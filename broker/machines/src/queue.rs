@@ -41,6 +41,7 @@ mod loss;
 mod message_groups;
 mod messages;
 mod preview;
+mod progress;
 mod publish;
 mod rate_limit;
 mod ready;
@@ -75,9 +76,9 @@ use crate::base::snapshot::{Error, Reader, SlotPositions, Writer};
 use crate::base::{
     AllowedCommands, AnyMachine, ArrivingMessage, BTREE_ENTRY_OVERHEAD_BYTES, Base, CommandVerdict,
     Config, ConsumerSlot, DeliveryState, Effect, ListedMessage, LogEntry, LogRef, LostData,
-    MachineRules, MalformedCommand, NextEntryLimits, ReclaimedMessages, RepeatCause,
-    ResyncCoverage, ScanDepth, ScannedStats, SessionSlot, Stats, apply_shared_system_command,
-    repeat_shared_reply,
+    MachineRules, MalformedCommand, NextEntryLimits, QueueProgress, ReclaimedMessages, RepeatCause,
+    ResyncCoverage, ScanDepth, ScannedStats, SessionSlot, SilentWorker, Stats,
+    apply_shared_system_command, repeat_shared_reply,
 };
 
 /// The most bytes that a leader adds to a log entry at once, in a queue without message groups.
@@ -763,6 +764,19 @@ impl MachineRules for QueueMachine {
                 cached_counts: Some(self.count_cached_messages(first_cached_index)),
             },
         }
+    }
+
+    fn progress(&self) -> QueueProgress {
+        self.read_progress()
+    }
+
+    fn silent_workers(&self, count: usize) -> Vec<SilentWorker> {
+        self.find_silent_workers(count)
+    }
+
+    fn oldest_ready_index(&self) -> Option<u64> {
+        let heads = self.ready.first_of_each_priority();
+        heads.map(|log_ref| log_ref.index).min()
     }
 
     fn memory_bytes_without_base(&self) -> usize {

@@ -23,13 +23,20 @@ export const ATTENTION = {
   ],
   paused: ["warn", "Paused", "queue is paused", "queues are paused"],
   degraded: ["warn", "Replica down", "queue has a replica down", "queues have a replica down"],
+  looping: ["bad", "Message loops", "queue has a looping message", "queues have a looping message"],
+  dead_letters_stuck: [
+    "bad",
+    "Dead letters stuck",
+    "queue cannot hand on its dead letters",
+    "queues cannot hand on their dead letters",
+  ],
   no_consumers: [
     "warn",
     "No consumers",
     "queue has messages and no consumer",
     "queues have messages and no consumer",
   ],
-  stuck: ["warn", "Not moving", "queue has stalled consumers", "queues have stalled consumers"],
+  stuck: ["warn", "Worker stalled", "queue has a stalled worker", "queues have a stalled worker"],
   growing: ["warn", "Growing", "queue is growing", "queues are growing"],
   nearly_full: ["warn", "Nearly full", "queue is nearly full", "queues are nearly full"],
 };

@@ -2,7 +2,7 @@
 import { html } from "../lib.js";
 import { apiCall, path, usePoll } from "../api.js";
 import { Chart, gauges, rates } from "../chart.js";
-import { bytes, count, date, duration, metric, rate, short } from "../format.js";
+import { age, bytes, count, date, duration, metric, rate, short } from "../format.js";
 import { may } from "../rights.js";
 import { go } from "../route.js";
 import { isAdministrator } from "../sign_in.js";
@@ -362,9 +362,12 @@ export function Queue({ vhost, name }) {
     });
   const features = badges(queue.features);
   const stats = queue.message_stats ?? {};
+  const redeliveries = queue.message_stats?.redeliver_details?.rate ?? 0;
+  const { messages_ready: ready, messages_unacknowledged: held } = queue;
   const flow = rates(stats, [
     ["publish", "In", "in", true],
-    ["deliver_get", "Out", "out"],
+    ["deliver_get", "Delivered", "out"],
+    ["redeliver", "Redelivered", "bad"],
     ["ack", "Acknowledged", "acked"],
   ]);
   const lengths = gauges(queue, [
@@ -397,9 +400,11 @@ export function Queue({ vhost, name }) {
             ["Durability", queue.exclusive ? "exclusive" : queue.durable ? "durable" : "transient"],
             ["Leader", queue.leader],
             [
-              "Oldest message",
-              queue.head_message_age_ms >= 0 && `${duration(queue.head_message_age_ms)} old`,
+              "Oldest ready message",
+              queue.type !== "stream" && ready > 0 && age(queue.oldest_ready_age_s, ready),
             ],
+            ["Longest held", held > 0 && age(queue.oldest_held_age_s, held)],
+            ["Redeliveries", redeliveries > 0 && rate(redeliveries)],
           ]}
         />
       <//>

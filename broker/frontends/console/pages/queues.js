@@ -2,7 +2,7 @@
 import { h, html, useMemo } from "../lib.js";
 import { apiCall, path, usePoll } from "../api.js";
 import { Spark } from "../chart.js";
-import { bytes, count, metric, many, rate } from "../format.js";
+import { age, bytes, count, metric, many, rate } from "../format.js";
 import { canDeclare } from "../rights.js";
 import { adjust, route } from "../route.js";
 import { Table } from "../table.js";
@@ -38,7 +38,7 @@ const COLUMNS = [
     title: "Name",
     cell: ({ vhost, name, features }) => [Named({ kind: "queues", vhost, name }), badges(features)],
   },
-  { name: "type", title: "Type", widthEm: 6, rank: 3, cell: ({ type }) => type },
+  { name: "type", title: "Type", widthEm: 6, rank: 4, cell: ({ type }) => type },
   {
     name: "attention",
     title: "State",
@@ -64,6 +64,23 @@ const COLUMNS = [
     isNumber: true,
     rank: 2,
     cell: (queue) => metric(queue, "messages_unacknowledged"),
+  },
+  {
+    name: "oldest_ready_age_s",
+    title: "Waiting",
+    widthEm: 7,
+    isNumber: true,
+    rank: 3,
+    cell: (queue) => queue.type !== "stream" && age(queue.oldest_ready_age_s, queue.messages_ready),
+  },
+  {
+    name: "oldest_held_age_s",
+    title: "Held",
+    widthEm: 7,
+    isNumber: true,
+    rank: 3,
+    cell: (queue) =>
+      queue.type !== "stream" && age(queue.oldest_held_age_s, queue.messages_unacknowledged),
   },
   {
     name: "curve",
@@ -102,7 +119,7 @@ const COLUMNS = [
     title: "Size",
     widthEm: 6,
     isNumber: true,
-    rank: 3,
+    rank: 4,
     cell: (queue) => metric(queue, "message_bytes", bytes),
   },
   {

@@ -72,6 +72,11 @@ impl ClockLag {
         queue_ms.saturating_add(self.lag_ms.unwrap_or(0))
     }
 
+    /// The cluster time from which to count the age of something with this timestamp.
+    pub fn age_start_in_cluster_time_ms(self, stamp_ms: u64) -> u64 {
+        self.to_cluster_time_ms(self.age_counts_from_ms(stamp_ms))
+    }
+
     /// The time from which to count the age of a message with this timestamp. If the timestamp may
     /// have lagged, that is the end of the lag, so that the jump in time does not age the message.
     pub(crate) fn age_counts_from_ms(self, stamp_ms: u64) -> u64 {

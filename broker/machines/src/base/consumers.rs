@@ -27,6 +27,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use warren_proto::queue::{Attach, Grant};
 
+use super::progress::SilenceStart;
 use super::slab::Slab;
 use super::{ConsumerSlot, SessionSlot};
 
@@ -54,6 +55,9 @@ pub(crate) struct Consumer {
     pub(crate) written_to_socket_count: u64,
     /// The number of deliveries that are not settled.
     pub(crate) unsettled_count: u64,
+    /// Since when the consumer has held messages without settling any. Only for operators, and not
+    /// in snapshots.
+    pub(crate) silence_start: SilenceStart,
     /// Whether the consumer was cancelled, and so gets no more messages.
     pub(crate) is_cancelled: bool,
     /// Whether the consumer gets no messages because the queue has a single active consumer: it is
@@ -82,6 +86,7 @@ impl Consumer {
             last_delivery_id: 0,
             written_to_socket_count: 0,
             unsettled_count: 0,
+            silence_start: SilenceStart::default(),
             is_cancelled: false,
             is_standby: false,
             is_in_rotation: false,
@@ -265,6 +270,11 @@ impl Consumers {
     /// and the hidden ones with which operators move messages.
     pub(crate) fn visible_count(&self) -> usize {
         self.visible_count
+    }
+
+    /// All consumers, also the cancelled ones, in no particular order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Consumer> {
+        self.by_slot.iter().map(|(_, consumer)| consumer)
     }
 
     /// Whether a new consumer may be attached, given whether it asks for exclusive access.

@@ -35,6 +35,7 @@ impl ParkedMachine {
         let counters = (
             machine.base().totals_at_replica_start,
             machine.base().local_totals,
+            machine.base().work_history,
         );
         let mut bytes = postcard::to_allocvec(&counters).expect("it writes to memory");
         for chunk in machine.snapshot() {
@@ -50,7 +51,7 @@ impl ParkedMachine {
             Self::Packed(bytes) => bytes,
             Self::Unpacked(machine) => return machine,
         };
-        let ((initial_totals, local_totals), snapshot) =
+        let ((initial_totals, local_totals, work_history), snapshot) =
             postcard::take_from_bytes(&bytes).expect("this process has packed it");
         let mut machine = new_machine()
             .restore_as_same_kind(&[Bytes::copy_from_slice(snapshot)])
@@ -59,6 +60,7 @@ impl ParkedMachine {
         let base = machine.base_mut();
         base.totals_at_replica_start = initial_totals;
         base.local_totals = local_totals;
+        base.work_history = work_history;
         Arc::new(machine)
     }
 }

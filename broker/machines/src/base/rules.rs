@@ -21,8 +21,9 @@ use super::backup::BackupReader;
 use super::loss::LostData;
 use super::snapshot::{self, Reader, SlotPositions, Writer};
 use super::{
-    AnyMachine, Base, Config, ConsumerRow, ConsumerSlot, Effect, ListedMessage, LogRef, ScanDepth,
-    ScannedStats, SessionSlot, Stats, apply_shared_system_command, commands, merge_ranges,
+    AnyMachine, Base, Config, ConsumerRow, ConsumerSlot, Effect, ListedMessage, LogRef,
+    QueueProgress, ScanDepth, ScannedStats, SessionSlot, SilentWorker, Stats,
+    apply_shared_system_command, commands, merge_ranges,
 };
 
 /// The behaviour that differs between the kinds of queue state machine.
@@ -267,6 +268,21 @@ pub trait MachineRules: Any + Debug + Send + Sync {
     /// Computes the statistics that need a look at individual messages.
     fn scan_messages(&self, scan: ScanDepth) -> ScannedStats {
         ScannedStats::default()
+    }
+
+    /// How the machine's messages get on, in the machine's time. Does not iterate over all messages.
+    fn progress(&self) -> QueueProgress {
+        QueueProgress::default()
+    }
+
+    /// At most `count` workers that may hang, the longest silence first, in the machine's time.
+    fn silent_workers(&self, count: usize) -> Vec<SilentWorker> {
+        Vec::new()
+    }
+
+    /// The index of the log entry with the oldest ready message.
+    fn oldest_ready_index(&self) -> Option<u64> {
+        None
     }
 
     /// Approximate memory use in bytes, without the base. Cheap: does not iterate over the

@@ -15,8 +15,8 @@ use super::ready::{QueuedMessage, ReadyMessages};
 use super::{QueueMachine, UnackedMessage};
 use crate::base::consumer_annotations::merge_within_limits;
 use crate::base::{
-    Base, ConsumerAnnotations, ConsumerSlot, DeadLetterReason, Effect, LogRef, MessagesToRemove,
-    SessionSlot,
+    Base, ConsumerAnnotations, ConsumerSlot, DeadLetterReason, Effect, LogRef, LoopingMessage,
+    MessagesToRemove, SessionSlot,
 };
 
 /// The most memory for the annotations that consumers add to the messages of one queue, in bytes.
@@ -59,6 +59,15 @@ impl Settlement {
         matches!(
             self.outcome,
             Outcome::Discard | Outcome::Reject | Outcome::Abandon
+        )
+    }
+
+    /// Whether the client settles the messages for good.
+    #[inline]
+    fn finishes_messages(self) -> bool {
+        matches!(
+            self.outcome,
+            Outcome::Ack | Outcome::Discard | Outcome::Decline
         )
     }
 }
@@ -137,7 +146,36 @@ impl SettlementDestinations<'_> {
             );
         } else {
             self.requeue(number, message, settlement);
+            self.watch_for_loop(number, &unacked, settlement);
         }
+    }
+
+    /// Records that a message was requeued, unless that is no sign of a loop.
+    fn watch_for_loop(
+        &mut self,
+        number: MessageNumber,
+        unacked: &UnackedMessage,
+        settlement: Settlement,
+    ) {
+        let base = &mut *self.base;
+        let delayed_until_ms = self.delayed.ready_at_ms(number);
+
+        // A worker that ends after some jobs returns the messages that it has only prefetched.
+        let was_only_prefetched = (settlement.is_collective || settlement.is_orderly_close)
+            && base.work_history.last_finished_at_ms >= Some(unacked.delivered_at_ms);
+        let is_planned_retry = delayed_until_ms.is_some()
+            && settlement.is_failed_delivery()
+            && base.config.settings.delivery_limit.is_some();
+        if was_only_prefetched || is_planned_retry {
+            return;
+        }
+
+        let returned = LoopingMessage {
+            number,
+            delivery_count: unacked.acquired_count.saturating_add(1),
+            ready_at_ms: delayed_until_ms.unwrap_or(base.now_ms),
+        };
+        base.work_history.record_return(returned, base.now_ms);
     }
 
     /// Gives a message on its last attempt another one, if it has an excuse (see `suspects.rs`).
@@ -335,6 +373,8 @@ impl QueueMachine {
                 self.unacked_bytes -= u64::from(unacked.log_ref.len);
                 self.receivers[unacked.session_slot].unacked_count -= 1;
 
+                record_end_of_silence(destinations.base, &unacked, settlement);
+
                 let no_ack;
                 if unacked.consumer_slot == UnackedMessage::BASIC_GET_SLOT {
                     no_ack = self.unacked_no_ack_gets.remove(&number);
@@ -472,6 +512,7 @@ impl QueueMachine {
             );
             self.base.local_totals.delivered_by_get_no_ack += 1;
             self.base.local_totals.acked_no_ack += 1;
+            self.base.work_history.record_finished(0, self.base.now_ms);
         } else {
             self.hold(number, unacked);
         }
@@ -486,10 +527,18 @@ impl QueueMachine {
         self.add_unacked(number, unacked);
     }
 
-    /// Adds a message to the unacked ones, and counts it for its session.
+    /// Adds a message to the unacked ones, and counts it for its session. Its consumer must have
+    /// counted it already.
     pub(super) fn add_unacked(&mut self, number: MessageNumber, unacked: UnackedMessage) {
         self.unacked_bytes += u64::from(unacked.log_ref.len);
         self.receivers[unacked.session_slot].unacked_count += 1;
+        if unacked.consumer_slot != UnackedMessage::BASIC_GET_SLOT {
+            let consumer = self.base.consumers.get_mut(unacked.consumer_slot);
+            if consumer.unsettled_count == 1 {
+                consumer.silence_start = self.base.work_history.start_silence(self.base.now_ms);
+            }
+        }
+
         let len_before = self.unacked.len();
         self.unacked.insert(number, unacked);
         assert!(
@@ -529,5 +578,25 @@ impl QueueMachine {
             .log_refs()
             .chain(unacked)
             .chain(self.delayed.log_refs())
+    }
+}
+
+/// Records for operators that a worker settles a message: see `base/progress.rs`.
+#[inline]
+fn record_end_of_silence(base: &mut Base, unacked: &UnackedMessage, settlement: Settlement) {
+    let now_ms = base.now_ms;
+    let silent_since_ms = if unacked.consumer_slot != UnackedMessage::BASIC_GET_SLOT {
+        let consumer = base.consumers.get_mut(unacked.consumer_slot);
+        let next_silence = base.work_history.start_silence(now_ms);
+        std::mem::replace(&mut consumer.silence_start, next_silence).at_ms
+    } else if unacked.delivered_at_ms > 0 {
+        unacked.delivered_at_ms
+    } else {
+        now_ms
+    };
+
+    if settlement.finishes_messages() {
+        let job_ms = now_ms.saturating_sub(silent_since_ms);
+        base.work_history.record_finished(job_ms, now_ms);
     }
 }

@@ -246,6 +246,11 @@ impl ReadyMessages {
         u64::from(priority ^ self.default_priority) << PRIORITY_SHIFT
     }
 
+    /// A number below those of all messages of this priority, and above those of the level before.
+    pub(super) fn lowest_number_of(&self, priority: u8) -> MessageNumber {
+        MessageNumber(self.number_prefix(priority))
+    }
+
     /// The priority of the message with this number.
     pub(super) fn priority_of(&self, number: MessageNumber) -> u8 {
         (number.get() >> PRIORITY_SHIFT) as u8 ^ self.default_priority

@@ -5,6 +5,7 @@ mod generate;
 mod message_groups;
 mod model;
 mod modified;
+mod progress;
 mod properties;
 mod rate_limit;
 mod suspects;

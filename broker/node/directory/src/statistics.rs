@@ -30,7 +30,7 @@ pub use self::history::{InvalidSampleRange, Reading, SampleRange, SampleRanges, 
 pub use self::items::{Item, ItemizedCounts};
 pub use self::metrics::*;
 use self::queues::QueueStatistics;
-pub use self::queues::{MessageTurnover, QueueChanges, QueueReport, QueueReporter};
+pub use self::queues::{MessageAges, MessageTurnover, QueueChanges, QueueReport, QueueReporter};
 pub use self::rows::{ExchangeMetrics, OpenChannel, QueueMetrics, RowKind, StatisticsTotals};
 pub use self::session::{
     ChannelCounters, RoutingOutcome, SIZE_BUCKET_BOUNDS, SessionCounters, SessionReport,
@@ -57,6 +57,8 @@ pub struct Statistics {
     host_usage: Mutex<TimeSeries<Host>>,
     /// The tick of the last sample: the number of sample intervals since 1970. See [`SampleTime`].
     last_sample_tick: AtomicU64,
+    /// The tick of the first sample since the node started; 0 before it.
+    first_sample_tick: AtomicU64,
     /// The length of a sample interval.
     sample_interval_ms: AtomicU64,
 }
@@ -66,6 +68,7 @@ impl Statistics {
     fn last_sample_time(&self) -> SampleTime {
         SampleTime {
             tick: self.last_sample_tick.load(Ordering::Relaxed),
+            first_tick: self.first_sample_tick.load(Ordering::Relaxed),
             interval_ms: self.sample_interval_ms.load(Ordering::Relaxed).max(1),
         }
     }
@@ -131,7 +134,9 @@ impl Statistics {
 
         self.sample_interval_ms
             .store(clock.interval_ms, Ordering::Relaxed);
-        self.last_sample_tick.store(tick, Ordering::Relaxed);
+        if self.last_sample_tick.swap(tick, Ordering::Relaxed) == 0 {
+            self.first_sample_tick.store(tick, Ordering::Relaxed);
+        }
     }
 }
 
@@ -159,7 +164,7 @@ async fn sample_forever(
         // Align to the wall clock, so that all nodes sample at the same time.
         tokio::time::sleep(Duration::from_millis(interval_ms - now_ms % interval_ms)).await;
         let clock = SampleTime::at(crate::clock::wall_clock_ms(), interval_ms);
-        if clock == statistics.last_sample_time() {
+        if clock.tick == statistics.last_sample_time().tick {
             continue;
         }
 

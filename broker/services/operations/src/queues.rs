@@ -14,6 +14,7 @@ use crate::{Broker, user_sessions};
 pub mod columns;
 pub mod declaration;
 pub mod details;
+mod diagnosis;
 pub mod explain;
 pub mod hidden;
 pub mod listing;

@@ -15,8 +15,8 @@ use std::time::UNIX_EPOCH;
 use warren_bridge::State;
 use warren_cluster::group::Status;
 use warren_directory::statistics::{
-    ClientGauges, DeadLettered, ExchangeMessages, Logins, Messages, ProtocolTotals, QueueReport,
-    StatisticsTotals, Traffic,
+    ClientGauges, DeadLettered, ExchangeMessages, Logins, MessageAges, Messages, ProtocolTotals,
+    QueueReport, StatisticsTotals, Traffic,
 };
 use warren_machines::base::MessageBalance;
 use warren_machines::metadata::Pause;
@@ -167,6 +167,27 @@ pub(super) const PAUSED_QUEUES: Table<Pause> = table!(|_| {
 pub(super) const EACH_PAUSED_QUEUE: Table<Pause> = table!(|of| {
     [queue_metrics]
         warren_queue_paused_since_seconds "When the queue was paused, since 1970" = of.since_ms / 1_000;
+});
+
+/// How long a queue's oldest messages have waited. A queue has no series for an age that is unknown.
+pub(super) const QUEUE_AGES: Table<MessageAges> = table!(|of| {
+    [queue_coarse_metrics]
+        warren_queue_oldest_ready_age_seconds
+            "Time since the oldest ready message has arrived; without labels, the most of any queue"
+            = of.ready_s();
+        warren_queue_oldest_held_age_seconds
+            "Time for which the oldest unacknowledged delivery has been held; without labels, the \
+             most of any queue"
+            = of.held_s();
+});
+
+/// The longest of the ages in [`QUEUE_AGES`] that an operator has to care about, without labels.
+pub(super) const LONGEST_WAIT: Table<u64> = table!(|seconds| {
+    []
+        warren_longest_wait_seconds
+            "Age of the oldest ready message in the node's queues that clients read, and that are \
+             not paused"
+            = *seconds;
 });
 
 /// Where a queue's messages are now.

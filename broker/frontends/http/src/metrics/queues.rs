@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use warren_cluster::GroupId;
+use warren_directory::clock;
 use warren_directory::statistics::QueueReport;
 use warren_machines::base::MessageBalance;
-use warren_machines::metadata::{Pause, Queue, QueuePurpose};
+use warren_machines::metadata::{Kind, Pause, Queue, QueuePurpose};
 use warren_operations::cluster::replicas::own_metadata_replica;
 use warren_proto::record::RemovalReason;
 
 use super::families::{
-    BALANCES, EACH_PAUSED_QUEUE, EACH_QUEUE, PAUSED_QUEUES, QUEUE_WAITS, QUEUES, RAFT, TAKEN_IN,
+    BALANCES, EACH_PAUSED_QUEUE, EACH_QUEUE, LONGEST_WAIT, PAUSED_QUEUES, QUEUE_AGES, QUEUE_WAITS,
+    QUEUES, RAFT, TAKEN_IN,
 };
 use super::text::labels;
 use super::{Labelled, Scrape};
@@ -43,6 +45,8 @@ impl Scrape<'_> {
             self.write_queue_info(&reports).await;
         }
         self.write_pauses(&reports).await;
+
+        self.write_ages(&reports).await;
 
         let mut queues = Vec::with_capacity(reports.len());
         for (queue, report) in reports {
@@ -89,6 +93,41 @@ impl Scrape<'_> {
             }
             _ => labels(&[vhost, ("queue", name)]),
         }
+    }
+
+    /// Writes how long the oldest messages have waited. Those of a stream wait for nobody.
+    async fn write_ages(&mut self, reports: &[(Arc<Queue>, QueueReport)]) {
+        let now_ms = clock::now_ms();
+        let mut ages = Vec::with_capacity(reports.len());
+        let mut longest_wait_s = 0;
+        for (queue, report) in reports {
+            if queue.kind == Kind::Stream {
+                continue;
+            }
+            let of_queue = report.ages(now_ms);
+            let wait_s = of_queue.ready_s().unwrap_or(0);
+            if wait_s > longest_wait_s && self.should_get_messages_done(queue, report) {
+                longest_wait_s = wait_s;
+            }
+            ages.push((self.queue_labels(queue), of_queue));
+        }
+
+        self.write_each_or_combined(QUEUE_AGES, &ages, u64::max)
+            .await;
+        self.write_each(LONGEST_WAIT, &[(String::new(), longest_wait_s)])
+            .await;
+    }
+
+    /// Whether clients read a queue or have done so, and it is not paused. In the other queues, such
+    /// as those for delays and dead letters, messages are meant to wait.
+    fn should_get_messages_done(&self, queue: &Queue, report: &QueueReport) -> bool {
+        // An idle queue's report may be older than its pause.
+        let current = self.catalog.queue_by_group(queue.group);
+        let is_paused = current.is_some_and(|current| current.pause.is_some());
+
+        let gone = &report.balance.gone;
+        let was_read = gone[RemovalReason::Acknowledged] > gone[RemovalReason::DeadLettered];
+        !is_paused && (report.gauges.consumers > 0 || was_read)
     }
 
     /// Writes the balances, including those of delayed exchanges and ended queues.

@@ -45,6 +45,15 @@ impl Directory {
         self
     }
 
+    /// Converts a time on this node's clock to the cluster time. It stays as it is while there is no
+    /// cluster time.
+    pub fn to_cluster_time_ms(&self, node_time_ms: u64) -> u64 {
+        match self.clocks.cluster_offset.get() {
+            ClockOffset::Agreed(offset_ms) => node_time_ms.saturating_add_signed(offset_ms),
+            ClockOffset::Disputed { .. } => node_time_ms,
+        }
+    }
+
     /// Whether the node's clock is far from the majority's, so that it should lead no queue.
     pub fn is_clock_skewed(&self, node: NodeId) -> bool {
         self.clocks.agreement.read().skewed_nodes().contains(&node)

@@ -10,10 +10,12 @@ use warren_cluster::group::shell::GroupShell;
 use warren_cluster::group::{Role, Status};
 use warren_cluster::machine::Machine;
 use warren_cluster::{GroupId, NodeId};
-use warren_machines::base::{CachedMessageCounts, Losses, MessageBalance};
+use warren_machines::base::{
+    CachedMessageCounts, Losses, MessageBalance, QueueProgress, SilentWorker,
+};
 use warren_proto::record::SessionId;
 
-use crate::statistics::{Lengths, QueueGauges};
+use crate::statistics::{Lengths, QueueGauges, is_default};
 
 /// The role of a replica that has not been read from the store yet.
 const OPENING_ROLE: &str = "opening";
@@ -75,6 +77,13 @@ pub struct Replica {
     /// How many messages the queue has accepted, and how many of them were removed for each reason.
     /// The rest are still in the queue.
     pub balance: MessageBalance,
+    /// How the queue's messages get on, in the cluster time. A dormant replica does not tell when the
+    /// oldest ready message has arrived, but its statistics do.
+    #[serde(skip_serializing_if = "is_default")]
+    pub progress: QueueProgress,
+    /// The few workers that have been silent for longest, and may hang.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub silent_workers: Vec<SilentWorker>,
     /// For a stream: the offsets of its oldest message and of its next one.
     pub offsets: Option<(u64, u64)>,
     /// Messages enqueued since the queue was created.
@@ -115,6 +124,14 @@ impl Replica {
             is_pair: core.is_intact_in_two_voter_group(),
             recovery_epoch: core.recovery_epoch(),
             ..self.with_raft_status(status)
+        }
+    }
+
+    /// Converts the times of the queue's progress and of its silent workers to another clock.
+    pub fn convert_times(&mut self, convert: impl Fn(u64) -> u64) {
+        self.progress.convert_times(&convert);
+        for worker in &mut self.silent_workers {
+            worker.since_ms = convert(worker.since_ms);
         }
     }
 

@@ -95,6 +95,8 @@ pub(super) enum Retention {
 pub struct SampleTime {
     /// The number of whole sample intervals since 1970.
     pub tick: u64,
+    /// The earliest tick for which values are known, such as that of the node's first sample.
+    pub first_tick: u64,
     /// The length of a sample interval.
     pub interval_ms: u64,
 }
@@ -105,6 +107,7 @@ impl SampleTime {
         let interval_ms = interval_ms.max(1);
         Self {
             tick: now_ms / interval_ms,
+            first_tick: 0,
             interval_ms,
         }
     }
@@ -225,6 +228,9 @@ impl<T: MetricGroup> TimeSeries<T> {
     /// The current values and rates, with samples if `span` is given.
     pub(super) fn read(&self, clock: SampleTime, span: Option<SampleRange>) -> Reading<T> {
         let ticks = span.map_or_else(Vec::new, |span| span.sample_ticks(clock));
+        let reaches_too_far = ticks
+            .last()
+            .is_some_and(|oldest| *oldest < clock.first_tick);
         let samples = ticks.into_iter().map(|tick| Sample {
             timestamp: tick * clock.interval_ms,
             values: self.values_at(tick, clock.tick),
@@ -233,6 +239,7 @@ impl<T: MetricGroup> TimeSeries<T> {
             now: self.current,
             rates: self.rates(clock),
             samples: samples.collect(),
+            known_since_ms: reaches_too_far.then_some(clock.first_tick * clock.interval_ms),
         }
     }
 
@@ -393,6 +400,10 @@ pub struct Reading<T> {
     /// Past values, newest first. Empty unless samples were requested.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub samples: Vec<Sample<T>>,
+    /// Set if there are samples from before this time, in milliseconds since 1970, for which a node
+    /// has no history. They repeat the earliest values that it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub known_since_ms: Option<u64>,
 }
 
 /// The value of one statistic's field in the HTTP API's JSON. Only `Samples` allocates, because a
@@ -417,6 +428,7 @@ impl<T: MetricGroup> Reading<T> {
     /// Adds another node's reading for the same object.
     pub fn add(&mut self, other: &Self) {
         self.now.add(&other.now);
+        self.known_since_ms = self.known_since_ms.max(other.known_since_ms);
         self.rates.resize(T::NAMES.len(), 0.0);
         for (sum, rate) in self.rates.iter_mut().zip(&other.rates) {
             *sum += rate;
@@ -442,6 +454,12 @@ impl<T: MetricGroup> Reading<T> {
             sample.values.add(&counterpart.values);
             true
         });
+    }
+
+    /// Whether the values of this sample were measured.
+    pub fn is_known(&self, sample: &Sample<T>) -> bool {
+        self.known_since_ms
+            .is_none_or(|since_ms| sample.timestamp >= since_ms)
     }
 
     /// Whether nothing has ever been counted.
@@ -508,12 +526,17 @@ impl<T: MetricGroup> Reading<T> {
             .samples
             .iter()
             .map(|sample| json!({ "sample": value(sample), "timestamp": sample.timestamp }));
-        JsonField::Samples(json!({
+        let mut details = json!({
             "rate": rate,
             "samples": samples.collect::<Vec<_>>(),
             "avg_rate": average_rate,
             "avg": average,
-        }))
+        });
+        // RabbitMQ's clients expect a number in each sample, so the unknown ones stay.
+        if let Some(since_ms) = self.known_since_ms {
+            details["known_since"] = since_ms.into();
+        }
+        JsonField::Samples(details)
     }
 }
 
@@ -530,10 +553,7 @@ mod tests {
     }
 
     fn clock(tick: u64) -> SampleTime {
-        SampleTime {
-            tick,
-            interval_ms: 5_000,
-        }
+        SampleTime::at(tick * 5_000, 5_000)
     }
 
     /// Increments a value at each of `ticks`, then reads it at `now`.
@@ -629,6 +649,22 @@ mod tests {
         one.add(&grown(110..=119, 119, span));
         assert_eq!(one.samples[0].timestamp, 119 * 5_000);
         assert_eq!(one.samples[0].values.messages, 40);
+    }
+
+    #[test]
+    fn a_sum_is_unknown_until_all_its_nodes_have_a_history() {
+        let span = SampleRange::new(60, 5);
+        let mut sum = grown(100..=120, 120, span);
+        assert_eq!(sum.known_since_ms, None);
+
+        let restarted = SampleTime {
+            first_tick: 118,
+            ..clock(120)
+        };
+        sum.add(&TimeSeries::default().read(restarted, span));
+        let known = sum.samples.iter().filter(|sample| sum.is_known(sample));
+        assert_eq!((known.count(), sum.samples.len()), (3, 13));
+        assert_eq!(sum.to_json()["messages_details"]["known_since"], 590_000);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// Used to omit default values from serialized rows: most values of most queues are zero.
-pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 

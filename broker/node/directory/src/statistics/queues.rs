@@ -10,7 +10,7 @@ use std::sync::Arc;
 use rustc_hash::{FxHashMap, FxHashSet};
 use warren_cluster::GroupId;
 use warren_cluster::group::Status;
-use warren_machines::base::MessageBalance;
+use warren_machines::base::{MessageBalance, QueueProgress};
 use warren_machines::metadata::arguments::DeadLetterStrategy;
 use warren_machines::metadata::{Catalog, Queue};
 use warren_model::name::VhostName;
@@ -35,6 +35,8 @@ pub struct QueueReport {
     /// How many messages the queue has accepted, and how many of them were removed for each reason.
     /// The rest are still in the queue.
     pub balance: MessageBalance,
+    /// How the queue's messages get on, in the cluster time.
+    pub progress: QueueProgress,
     /// The number of messages that were dead-lettered since this replica started, by reason.
     pub dead_lettered: DeadLettered,
     /// The queue's dead-letter strategy; `None` without a dead-letter exchange.
@@ -77,6 +79,46 @@ impl QueueReport {
     /// Whether the report comes from the queue's leader.
     pub fn is_from_leader(&self) -> bool {
         self.gauges.stand_ins == 0
+    }
+
+    /// The ages of the queue's oldest messages at the cluster time `now_ms`.
+    pub fn ages(&self, now_ms: u64) -> MessageAges {
+        MessageAges::new(&self.lengths, &self.progress, now_ms)
+    }
+}
+
+/// How long a queue's oldest messages have waited, in milliseconds. An age is 0 if the queue has no
+/// such message, and `None` if it is unknown, as for a stream or with a leader of release 0.1.0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MessageAges {
+    /// The time since the oldest ready message has arrived.
+    pub ready_ms: Option<u64>,
+    /// The longest time for which a client has held a message.
+    pub held_ms: Option<u64>,
+}
+
+impl MessageAges {
+    pub(super) fn new(lengths: &Lengths, progress: &QueueProgress, now_ms: u64) -> Self {
+        let age_ms = |count: u64, since_ms: Option<u64>| {
+            if count == 0 {
+                return Some(0);
+            }
+            Some(now_ms.saturating_sub(since_ms?))
+        };
+        Self {
+            ready_ms: age_ms(lengths.messages_ready, progress.oldest_ready_at_ms),
+            held_ms: age_ms(lengths.messages_unacknowledged, progress.oldest_held_at_ms),
+        }
+    }
+
+    /// [`MessageAges::ready_ms`] in whole seconds.
+    pub fn ready_s(self) -> Option<u64> {
+        self.ready_ms.map(|age_ms| age_ms / 1_000)
+    }
+
+    /// [`MessageAges::held_ms`] in whole seconds.
+    pub fn held_s(self) -> Option<u64> {
+        self.held_ms.map(|age_ms| age_ms / 1_000)
     }
 }
 
@@ -135,6 +177,8 @@ pub(super) struct ReportedQueue {
     pub(super) queue: Arc<Queue>,
     /// When this node became the queue's leader.
     pub(super) first_report_at_ms: u64,
+    /// The sample tick before which the queue's history was discarded to save memory; 0 if none was.
+    pub(super) history_discarded_before_tick: u64,
     pub(super) messages: TimeSeries<Messages>,
     pub(super) lengths: TimeSeries<Lengths>,
     /// The queue's latest report.
@@ -174,12 +218,20 @@ impl ReportedQueue {
         Self {
             queue: queue.clone(),
             first_report_at_ms: crate::clock::wall_clock_ms(),
+            history_discarded_before_tick: 0,
             messages: TimeSeries::with_baseline(baseline.messages),
             lengths: TimeSeries::with_baseline(baseline.lengths),
             last_report: baseline,
             is_counted_here: false,
             is_dormant: false,
         }
+    }
+
+    /// The tick of the last sample in which a counter or a length had changed; 0 if there was none.
+    pub(super) fn changed_tick(&self) -> u64 {
+        self.messages
+            .changed_tick()
+            .max(self.lengths.changed_tick())
     }
 
     fn watched_state(&self) -> WatchedState {
@@ -310,6 +362,9 @@ impl QueueStatistics {
             };
             queue.messages.sample_with_retention(tick, retention);
             queue.lengths.sample_with_retention(tick, retention);
+            if retention == Retention::RatesOnly {
+                queue.history_discarded_before_tick = queue.changed_tick();
+            }
             // A dormant queue without a history needs no further sample until it changes.
             retention == Retention::History
         });

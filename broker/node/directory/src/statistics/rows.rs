@@ -14,15 +14,15 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use warren_cluster::GroupId;
-use warren_machines::base::MessageBalance;
+use warren_machines::base::{MessageBalance, QueueProgress};
 use warren_machines::metadata::Queue;
 use warren_model::name::{ExchangeName, VhostName};
 
 use super::metrics::*;
 use super::queues::ReportedQueue;
 use super::{
-    Item, ItemizedCounts, LoginSource, MessageTurnover, QueueReport, Reading, SampleRanges,
-    SampleTime, Statistics,
+    Item, ItemizedCounts, LoginSource, MessageAges, MessageTurnover, QueueReport, Reading,
+    SampleRanges, SampleTime, Statistics,
 };
 
 /// How many queues are read per lock acquisition.
@@ -112,6 +112,9 @@ pub struct QueueMetrics {
     pub gauges: QueueGauges,
     #[serde(skip_serializing_if = "is_default")]
     pub balance: MessageBalance,
+    /// How the queue's messages get on, in the cluster time.
+    #[serde(skip_serializing_if = "is_default")]
+    pub progress: QueueProgress,
     /// Consumer utilisation, 0 to 1.
     #[serde(skip_serializing_if = "is_default")]
     pub utilisation: f64,
@@ -129,15 +132,29 @@ pub struct QueueMetrics {
 }
 
 impl QueueMetrics {
+    /// The ages of the queue's oldest messages at the cluster time `now_ms`.
+    pub fn ages(&self, now_ms: u64) -> MessageAges {
+        MessageAges::new(&self.lengths.now, &self.progress, now_ms)
+    }
+
+    /// How many messages per second leave the queue, for whatever reason: those that arrive, less
+    /// the queue's growth. A message that is delivered and comes back has not left.
+    pub fn leaving_rate(&self) -> f64 {
+        (self.messages.rate("publish") - self.lengths.rate("messages")).max(0.0)
+    }
+
     /// Reads the statistics of one queue, with the samples that `spans` ask for.
     fn read(state: &ReportedQueue, clock: SampleTime, spans: SampleRanges) -> Self {
-        let changed_tick = state
-            .messages
-            .changed_tick()
-            .max(state.lengths.changed_tick());
+        // What happened before this node's first report is known only to earlier leaders.
+        let first_report_tick = state.first_report_at_ms / clock.interval_ms;
+        let clock = SampleTime {
+            first_tick: first_report_tick.max(state.history_discarded_before_tick),
+            ..clock
+        };
+
         let last_active_ms = state
             .first_report_at_ms
-            .max(changed_tick * clock.interval_ms);
+            .max(state.changed_tick() * clock.interval_ms);
         let is_idle = last_active_ms < clock.tick * clock.interval_ms;
 
         let report = &state.last_report;
@@ -152,6 +169,7 @@ impl QueueMetrics {
             lengths: state.lengths.read(clock, spans.lengths),
             gauges: report.gauges,
             balance: report.balance,
+            progress: report.progress,
             utilisation: report.utilisation,
             idle_since_ms: if is_idle { last_active_ms } else { 0 },
             head_timestamp: report.head_timestamp,

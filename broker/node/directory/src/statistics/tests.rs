@@ -141,6 +141,7 @@ fn rates_come_with_the_next_sample_and_fade_with_the_one_after() {
     let sample = |tick| {
         let clock = SampleTime {
             tick,
+            first_tick: 0,
             interval_ms: 5_000,
         };
         statistics.take_sample(clock, Host::default(), &catalog);
@@ -240,6 +241,7 @@ fn a_queue_is_counted_only_by_its_leader() {
     statistics.take_sample(
         SampleTime {
             tick: 9,
+            first_tick: 0,
             interval_ms: 5_000,
         },
         Host::default(),
@@ -275,6 +277,7 @@ fn a_channel_is_idle_after_a_sample_interval_without_changes() {
     let idle_since_ms = |now_ms: u64| {
         let clock = SampleTime {
             tick: now_ms / 5_000,
+            first_tick: 0,
             interval_ms: 5_000,
         };
         statistics.take_sample(clock, Host::default(), &catalog);

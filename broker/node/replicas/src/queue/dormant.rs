@@ -144,6 +144,8 @@ pub struct DormantRecord {
 /// The head message of a dormant queue, as operators see it.
 #[derive(Clone, Copy)]
 struct HeadMessage {
+    /// The index of the message's log entry.
+    index: u64,
     /// When the message was stored.
     stored_at_ms: u64,
     /// The message's `timestamp` property.
@@ -467,10 +469,30 @@ impl DormantRecord {
         let (stored_at_ms, entry) = io.read_dormant_entry(queue.group, &self.group, head.index)?;
         let message = entry.get(head.range());
         Some(HeadMessage {
+            index: head.index,
             stored_at_ms,
             timestamp: message
                 .and_then(|message| read_timestamp_property(&entry.slice_ref(message))),
         })
+    }
+
+    /// The time of the log entry with the oldest ready message. It is read from the disk only if a
+    /// client holds the queue's `head`.
+    fn read_oldest_ready_time_ms(
+        &self,
+        machine: &AnyMachine,
+        head: Option<HeadMessage>,
+        queue: &Queue,
+        environment: &Environment,
+    ) -> Option<u64> {
+        let head = head?;
+        let index = machine.oldest_ready_index()?;
+        if index == head.index {
+            return Some(head.stored_at_ms);
+        }
+        let io = &environment.io;
+        let (stored_at_ms, _) = io.read_dormant_entry(queue.group, &self.group, index)?;
+        Some(stored_at_ms)
     }
 
     /// The queue's statistics, as this node reports them in the role `listing`; `None` if it
@@ -494,6 +516,8 @@ impl DormantRecord {
             ..QueueReport::default()
         };
         replica.disk_io.reads = reads;
+        replica.progress.oldest_ready_at_ms =
+            self.read_oldest_ready_time_ms(&machine, head, queue, environment);
 
         let mut report = build_queue_report(&**machine, replica);
         if listing == StatisticsRole::StandIn {
@@ -549,7 +573,8 @@ impl DormantRecord {
             reads,
             details,
             counted_at: Some(status.applied_index),
-            ..describe_machine(&**machine, steady_utilisation(&machine)).with_raft_status(status)
+            ..describe_machine(&**machine, steady_utilisation(&machine), None)
+                .with_raft_status(status)
         }
     }
 }

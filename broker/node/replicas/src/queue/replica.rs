@@ -50,7 +50,7 @@ use super::demand::DemandWatchers;
 use super::outbox::Outbox;
 use super::pending::PendingBatches;
 use super::placement::{PlacementPlan, TransferReason};
-use super::report::HeadTimestampCache;
+use super::report::HeadCaches;
 use super::schedule::earliest;
 use super::tail::LiveTail;
 use super::unreachable::UnreachableNodes;
@@ -133,8 +133,8 @@ pub struct QueueReplica {
     /// Whether this replica has applied all entries that it has from other leaders. Those leaders
     /// may have confirmed any of them to a publisher.
     is_caught_up: bool,
-    /// The cached timestamp of the head message; `None` if statistics reports leave it out.
-    head_timestamp: Option<HeadTimestampCache>,
+    /// The cached times of the head messages; `None` if statistics reports leave them out.
+    head_caches: Option<HeadCaches>,
     live_tail: LiveTail,
     /// The backups that this leader serves, by their ids.
     backups: BTreeMap<u64, BackupProgress>,
@@ -250,7 +250,7 @@ impl QueueReplica {
             self.local_read_ticks_left = ACTIVE_AFTER_READ_TICKS;
         }
         self.drive(now_ms)?;
-        self.read_fetched_head_timestamp();
+        self.read_fetched_heads();
         self.shell.submit_next_read();
         if !self.needs_ticks() {
             self.release_memory();

@@ -8,9 +8,12 @@ use warren_directory::directory::{Consumer, Replica};
 use warren_directory::statistics::{
     DeadLettered, Disk, Lengths, Messages, QueueGauges, QueueReport,
 };
-use warren_machines::base::{LogRef, MessageMachine, Stats};
+use warren_machines::base::{LogRef, MessageMachine, QueueProgress, Stats};
 use warren_model::message::read_timestamp_property;
 use warren_proto::record::RemovalReason;
+
+/// How many silent workers a description names.
+const SILENT_WORKERS_MAX: usize = 3;
 
 /// Caches the `timestamp` property of a queue's head message between reports.
 #[derive(Debug, Default)]
@@ -23,11 +26,6 @@ pub(super) struct HeadTimestampCache {
 }
 
 impl HeadTimestampCache {
-    /// Whether the cache has read a head message, whether or not that had a timestamp.
-    pub(super) fn has_head(&self) -> bool {
-        self.cached_head.is_some()
-    }
-
     /// Returns the timestamp of `head`, or the previous one while `head` is being fetched. Calls
     /// `read` for its payload only if the head has changed or the last read failed.
     pub(super) fn refresh<P: Into<Poll<Option<Bytes>>>>(
@@ -59,8 +57,61 @@ impl HeadTimestampCache {
     }
 }
 
-/// The part of a replica's description that comes from its state machine.
-pub(super) fn describe_machine(machine: &dyn MessageMachine, utilisation: f64) -> Replica {
+/// Caches the time of the log entry with a queue's oldest ready message between reports.
+#[derive(Debug, Default)]
+pub(super) struct OldestReadyCache {
+    /// The index of the entry that `time_ms` was read from.
+    cached_index: Option<u64>,
+    time_ms: Option<u64>,
+    /// The entry that is being fetched. Until it is there, the previous time is reported.
+    pub(super) index_being_fetched: Option<u64>,
+}
+
+impl OldestReadyCache {
+    /// Returns the time of the entry at `index`, or the previous one while that entry is being
+    /// fetched. Calls `read` only if the index has changed or the last read failed.
+    pub(super) fn refresh(
+        &mut self,
+        index: Option<u64>,
+        read: impl FnOnce(u64) -> Poll<Option<u64>>,
+    ) -> Option<u64> {
+        self.index_being_fetched = None;
+        if index == self.cached_index {
+            return self.time_ms;
+        }
+
+        match index.map_or(Poll::Ready(None), read) {
+            Poll::Pending => self.index_being_fetched = index,
+            Poll::Ready(time_ms) => {
+                self.cached_index = time_ms.and(index);
+                self.time_ms = time_ms;
+            }
+        }
+        self.time_ms
+    }
+}
+
+/// What a replica has read from its log for its statistics.
+#[derive(Debug, Default)]
+pub(super) struct HeadCaches {
+    pub(super) timestamp: HeadTimestampCache,
+    pub(super) oldest_ready: OldestReadyCache,
+}
+
+impl HeadCaches {
+    /// Whether anything has been read. A queue with a ready message has a head message too.
+    pub(super) fn has_head(&self) -> bool {
+        self.timestamp.cached_head.is_some()
+    }
+}
+
+/// The part of a replica's description that comes from its state machine. `oldest_ready_at_ms` is
+/// the time of the log entry with the oldest ready message, if the caller knows it.
+pub(super) fn describe_machine(
+    machine: &dyn MessageMachine,
+    utilisation: f64,
+    oldest_ready_at_ms: Option<u64>,
+) -> Replica {
     let stats = machine.stats();
     let consumers = machine.base().consumer_rows().map(|row| Consumer {
         session: row.session,
@@ -75,11 +126,16 @@ pub(super) fn describe_machine(machine: &dyn MessageMachine, utilisation: f64) -
         unsettled: row.unsettled_count,
         arguments: row.attach.arguments.to_vec(),
     });
-    Replica {
+    let mut replica = Replica {
         lengths: queue_lengths(&stats),
         gauges: queue_gauges(&stats),
         settings_epoch: machine.base().config_version,
         balance: machine.message_balance(),
+        progress: QueueProgress {
+            oldest_ready_at_ms,
+            ..machine.progress()
+        },
+        silent_workers: machine.silent_workers(SILENT_WORKERS_MAX),
         offsets: stats.first_and_next_offset,
         published: stats.totals.published,
         migrated: stats.totals.migrated,
@@ -90,7 +146,10 @@ pub(super) fn describe_machine(machine: &dyn MessageMachine, utilisation: f64) -
         },
         consumers: consumers.collect(),
         ..Replica::default()
-    }
+    };
+    let clock_lag = machine.base().clock_lag;
+    replica.convert_times(|time_ms| clock_lag.age_start_in_cluster_time_ms(time_ms));
+    replica
 }
 
 /// The number of messages in a queue: all of them, the ready ones and the unacknowledged ones.
@@ -154,8 +213,9 @@ fn message_counters(
 /// Builds a queue's statistics report from its state machine and from `replica`, a partial report
 /// with the values that only the replica knows.
 ///
-/// In `replica`, `messages.deliver` must be the deliveries to consumers of a stream, and
-/// `gauges.memory` the replica's memory without the state machine.
+/// In `replica`, `messages.deliver` must be the deliveries to consumers of a stream,
+/// `gauges.memory` the replica's memory without the state machine, and
+/// `progress.oldest_ready_at_ms` the time of the log entry with the oldest ready message.
 pub fn build_queue_report(machine: &dyn MessageMachine, replica: QueueReport) -> QueueReport {
     let stats = machine.stats();
     let initial = &machine.base().totals_at_replica_start;
@@ -166,6 +226,13 @@ pub fn build_queue_report(machine: &dyn MessageMachine, replica: QueueReport) ->
     let publish = messages.publish;
     let lengths = queue_lengths(&stats);
     let gauges = queue_gauges(&stats);
+    let mut progress = QueueProgress {
+        oldest_ready_at_ms: replica.progress.oldest_ready_at_ms,
+        ..machine.progress()
+    };
+    let clock_lag = machine.base().clock_lag;
+    progress.convert_times(|time_ms| clock_lag.age_start_in_cluster_time_ms(time_ms));
+
     // The messages of a transient queue count as in memory, and those of a replica as on disk.
     let is_transient = replica.raft_status.is_none();
     let in_memory = |value: u64| if is_transient { value } else { 0 };
@@ -187,6 +254,7 @@ pub fn build_queue_report(machine: &dyn MessageMachine, replica: QueueReport) ->
                 - initial.removed[RemovalReason::DeadLettered],
         },
         balance: machine.message_balance(),
+        progress,
         dead_letter_strategy: settings
             .dead_letter_exchange
             .as_ref()
@@ -223,5 +291,20 @@ mod tests {
             });
         }
         assert_eq!(reads, [1, 2, 2]);
+    }
+
+    #[test]
+    fn the_previous_time_is_reported_while_an_entry_is_fetched() {
+        let mut cache = OldestReadyCache::default();
+        for (index, read, expected) in [
+            (Some(1), Poll::Pending, None),
+            (Some(1), Poll::Ready(Some(10)), Some(10)),
+            (Some(1), Poll::Ready(None), Some(10)),
+            (Some(2), Poll::Pending, Some(10)),
+            (Some(2), Poll::Ready(Some(20)), Some(20)),
+            (None, Poll::Pending, None),
+        ] {
+            assert_eq!(cache.refresh(index, |_| read), expected);
+        }
     }
 }

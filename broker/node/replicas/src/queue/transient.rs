@@ -566,7 +566,14 @@ impl TransientQueue {
                 };
                 replica.messages.deliver = self.outbox.stream_delivery_count;
                 replica.gauges.memory = (size_of::<Self>() + self.entries.memory_bytes()) as u64;
-                build_queue_report(&*self.machine, replica)
+                replica.progress.oldest_ready_at_ms =
+                    oldest_ready_at_ms(&*self.machine, &self.entries);
+
+                let mut report = build_queue_report(&*self.machine, replica);
+                report
+                    .progress
+                    .convert_times(|time_ms| self.directory.to_cluster_time_ms(time_ms));
+                report
             });
     }
 
@@ -626,14 +633,23 @@ impl TransientQueue {
 
     /// Describes the queue for operators, as a single replica that leads.
     fn describe(&self, in_detail: bool, now_ms: u64) -> Replica {
-        Replica {
+        let utilisation = self.utilisation.average_at(now_ms);
+        let oldest_ready_at_ms = oldest_ready_at_ms(&*self.machine, &self.entries);
+        let mut replica = Replica {
             group: self.group(),
             node: self.directory.node(),
             role: "leader".to_owned(),
             details: in_detail.then(|| self.details(now_ms)),
-            ..describe_machine(&*self.machine, self.utilisation.average_at(now_ms))
-        }
+            ..describe_machine(&*self.machine, utilisation, oldest_ready_at_ms)
+        };
+        replica.convert_times(|time_ms| self.directory.to_cluster_time_ms(time_ms));
+        replica
     }
+}
+
+/// When the oldest ready message has arrived, on this node's clock.
+fn oldest_ready_at_ms(machine: &dyn MessageMachine, entries: &Entries) -> Option<u64> {
+    entries.applied_at_ms(machine.oldest_ready_index()?)
 }
 
 /// Whether a batch has to be deferred: because it publishes to an inbox that is busy, or because it

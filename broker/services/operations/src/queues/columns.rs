@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use warren_api::Arguments;
 use warren_api::time::utc;
 use warren_cluster::NodeId;
+use warren_directory::clock;
 use warren_directory::directory::{Consumer, Replica, ReplicaDetails};
 
 use super::row::{DeliveryLimit, operator_policy_name, persistent_part, policy_name};
@@ -46,6 +47,9 @@ pub enum QueueColumn {
     MessageBytesPersistent,
     MessageBytesRam,
     HeadMessageTimestamp,
+    OldestReadyAge,
+    OldestHeldAge,
+    RedeliveryRate,
     DiskReads,
     DiskWrites,
     Consumers,
@@ -97,6 +101,9 @@ const NAMED_COLUMNS: &[(&str, QueueColumn)] = &[
     ("message_bytes_persistent", QueueColumn::MessageBytesPersistent),
     ("message_bytes_ram", QueueColumn::MessageBytesRam),
     ("head_message_timestamp", QueueColumn::HeadMessageTimestamp),
+    ("oldest_ready_age_s", QueueColumn::OldestReadyAge),
+    ("oldest_held_age_s", QueueColumn::OldestHeldAge),
+    ("rate_redelivered", QueueColumn::RedeliveryRate),
     ("disk_reads", QueueColumn::DiskReads),
     ("disk_writes", QueueColumn::DiskWrites),
     ("consumers", QueueColumn::Consumers),
@@ -153,6 +160,11 @@ impl QueueColumn {
         )
     }
 
+    /// Whether the leaders' statistics are needed for this column.
+    pub(super) fn needs_statistics(self) -> bool {
+        matches!(self, Self::OldestReadyAge | Self::RedeliveryRate)
+    }
+
     /// Whether the replicas have to scan their messages for this column.
     pub(super) fn needs_scan(self) -> bool {
         matches!(
@@ -175,6 +187,7 @@ pub enum QueueCell<'a> {
     Flag(bool),
     Count(u64),
     Share(f64),
+    Rate(f64),
     Text(Cow<'a, str>),
     Texts(Vec<Cow<'a, str>>),
     Arguments(#[schemars(with = "Vec<(String, String, Value)>")] Arguments),
@@ -254,6 +267,9 @@ impl<'a> CellReader<'a> {
             Column::MessageBytesPersistent => {
                 Cell::Count(persistent_part(queue, gauges?.message_bytes()))
             }
+            Column::OldestReadyAge => Cell::Count(status.ages(clock::now_ms()).ready_s()?),
+            Column::OldestHeldAge => Cell::Count(status.ages(clock::now_ms()).held_s()?),
+            Column::RedeliveryRate => Cell::Rate(metrics?.messages.rate("redeliver")),
             Column::MessageGroups => Cell::Count(gauges?.message_groups),
             Column::CountsFrom => Cell::CountsFrom(status.counts_from()),
             Column::Balance => Cell::Balance(status.balance()?),

@@ -1,26 +1,21 @@
 //! Explains why a queue's messages are or are not being delivered.
 //!
-//! `diagnostics` collects the facts. The other submodules turn them into findings, without any IO.
+//! `collect` gathers the facts for the queue's [`diagnosis`]. The other submodules add findings about
+//! its message groups and its balance.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use warren_api::{Access, Caller, Effect, Failure, Handlers, Operation, Scope};
 use warren_machines::metadata::Queue;
 
-use self::diagnostics::QueueDiagnostics;
-use super::{check_readable, existing_queue, message_groups};
+use super::{check_readable, diagnosis, existing_queue, message_groups};
 use crate::Broker;
 use crate::findings::FindingRow;
 use crate::topology::policy_effect::ties;
 
 mod balance;
-mod diagnostics;
-mod health;
+mod collect;
 mod keys;
-mod pace;
-#[cfg(test)]
-mod tests;
-mod wording;
 
 /// How many of the largest message groups are examined.
 const MESSAGE_GROUPS_EXAMINED: usize = 20;
@@ -110,11 +105,11 @@ async fn explain(
     subject: Subject,
     shows_keys: bool,
 ) -> Vec<FindingRow> {
-    let mut diagnostics = QueueDiagnostics::collect(broker, queue).await;
+    let mut facts = collect::facts(broker, queue).await;
     let mut findings = Vec::new();
 
     let may_hold_back = queue.settings.grouping.is_some() || queue.settings.has_rate_limit();
-    if diagnostics.ready > 0 && may_hold_back {
+    if facts.ready > 0 && may_hold_back {
         let count = if shows_keys {
             MESSAGE_GROUPS_EXAMINED
         } else {
@@ -122,21 +117,22 @@ async fn explain(
         };
         if let Ok(list) = message_groups::ask_leader(broker, queue, count).await {
             findings.extend(keys::findings(&list, &queue.settings, shows_keys));
-            diagnostics.limiting_rate = list.limiting_rate;
+            facts.limiting_rate = list.limiting_rate;
             if list.is_held_up {
-                diagnostics.held_up = Some(list.largest);
+                facts.held_up = Some(list.largest);
             }
         }
     }
 
     // A hidden queue has no consumers, so only an outage is worth a finding.
-    if queue.is_hidden() {
-        findings.extend(health::outage(&diagnostics).unwrap_or_default());
+    let diagnosed = if queue.is_hidden() {
+        diagnosis::outage(&facts)
     } else {
-        findings.extend(delivery_findings(&diagnostics));
-    }
+        diagnosis::diagnose(&facts)
+    };
+    findings.extend(diagnosed.into_iter().map(|finding| finding.row));
 
-    if let Some(balance) = &diagnostics.balance {
+    if let Some(balance) = &facts.balance {
         findings.extend(balance::unexpected_removals(balance));
         findings.push(subject.summary(&balance::equation(balance)));
     }
@@ -161,25 +157,4 @@ impl Subject {
             }
         }
     }
-}
-
-/// The findings about what keeps a queue from taking and delivering messages.
-fn delivery_findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
-    if let Some(outage) = health::outage(diagnostics) {
-        return outage;
-    }
-
-    let mut findings = health::findings(diagnostics);
-    if diagnostics.is_stream {
-        let readers = diagnostics.consumers.len();
-        findings.push(FindingRow::info(format!(
-            "A stream keeps its messages when they are read; it has {readers} readers"
-        )));
-        return findings;
-    }
-
-    findings.extend(health::length_limit(diagnostics));
-    findings.extend(health::missing_replicas(diagnostics));
-    findings.extend(pace::findings(diagnostics));
-    findings
 }

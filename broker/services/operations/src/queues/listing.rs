@@ -14,6 +14,7 @@ use warren_api::{
     RowSource, Scope,
 };
 use warren_cluster::NodeId;
+use warren_directory::statistics::SampleRanges;
 use warren_machines::metadata::Queue;
 
 use super::columns::{CellReader, QueueCell, QueueColumn};
@@ -22,6 +23,7 @@ use crate::cluster::partitions::{self, Partitions};
 use crate::cluster::polling::POLL_INTERVAL;
 use crate::cluster::replicas::{self, ReplicasByGroup, replicas_of};
 use crate::peers::NODES_TIMEOUT;
+use crate::statistics::{self, Reported};
 use crate::{Broker, clients, node};
 
 /// The column that a queue without a leader has in any case, so that the tool can warn of it.
@@ -96,6 +98,8 @@ pub struct ListedQueues {
     broker: Broker,
     queues: Vec<Arc<Queue>>,
     replicas: ReplicasByGroup,
+    /// Empty unless a column needs the leaders' statistics.
+    reported: Reported,
     nodes: Nodes,
     columns: Vec<RequestedColumn>,
     /// Whether the rows of queues without a leader get the column [`COUNTS_FROM`] in addition.
@@ -118,10 +122,11 @@ impl RowSource for ListedQueues {
     }
 
     fn row(&self, index: usize, _: &Columns) -> QueueCells<'_> {
+        let queue = &self.queues[index];
         let reader = CellReader {
             broker: &self.broker,
             nodes: &self.nodes,
-            status: QueueStatus::new(&self.queues[index], &self.replicas, None),
+            status: QueueStatus::new(queue, &self.replicas, self.reported.get(&queue.group)),
         };
 
         let mut cells = Vec::with_capacity(self.columns.len() + 1);
@@ -190,6 +195,13 @@ impl Operation for ListQueues {
             (ReplicasByGroup::new(), Partitions::default())
         };
 
+        let mut reported = Reported::default();
+        if known.iter().any(|column| column.needs_statistics()) {
+            reported = statistics::queue_metrics(broker, Vec::new(), SampleRanges::default()).await;
+            // If no replica has answered, the report is that of a former leader.
+            reported.retain(|group, _| replicas.contains_key(group));
+        }
+
         let mut nodes = Nodes::new(broker, &partitions);
         for (node, removed) in catalog.removed_nodes() {
             nodes.names.insert(node, removed.name.clone());
@@ -206,6 +218,7 @@ impl Operation for ListQueues {
             broker: broker.clone(),
             queues,
             replicas,
+            reported,
             nodes,
             columns,
             adds_counts_from: needs_replicas && !known.contains(&QueueColumn::CountsFrom),

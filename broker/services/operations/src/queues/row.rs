@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use warren_api::Columns;
 use warren_api::arguments::to_json;
 use warren_api::time::utc;
+use warren_directory::clock;
 use warren_directory::statistics::{Lengths, Messages, QueueMetrics, Reading};
 use warren_machines::metadata::{Arguments, Kind, Queue};
 use warren_model::types::Table;
@@ -98,6 +99,14 @@ pub(super) struct QueueStatistics<'a> {
     /// The property `timestamp` of the oldest message, in seconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) head_message_timestamp: Option<u64>,
+    /// Seconds since the oldest ready message has arrived; 0 without one. Absent if that is unknown,
+    /// and for a stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    oldest_ready_age_s: Option<u64>,
+    /// Seconds for which the oldest unacknowledged delivery has been held; 0 without one. Absent if
+    /// that is unknown, and for a stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    oldest_held_age_s: Option<u64>,
     /// When the queue was last used, in UTC. Absent while it is in use.
     #[serde(skip_serializing_if = "Option::is_none")]
     idle_since: Option<String>,
@@ -303,6 +312,7 @@ impl RowBuilder {
     ) -> QueueStatistics<'a> {
         let queue = status.queue;
         let gauges = &metrics.gauges;
+        let ages = status.ages(clock::now_ms());
 
         let consumers = status.consumers();
         let exclusive = consumers.iter().find(|consumer| consumer.exclusive);
@@ -341,6 +351,8 @@ impl RowBuilder {
             consumer_utilisation: metrics.utilisation,
             consumer_capacity: metrics.utilisation,
             head_message_timestamp: metrics.head_timestamp,
+            oldest_ready_age_s: ages.ready_s(),
+            oldest_held_age_s: ages.held_s(),
             idle_since,
             exclusive_consumer_tag: self.optional_name(exclusive.map(|found| &*found.tag)),
             single_active_consumer_tag: self.optional_name(single_active.map(|found| &*found.tag)),

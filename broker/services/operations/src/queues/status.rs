@@ -2,15 +2,15 @@
 //! leader has reported. All listings of queues are built from this.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use warren_cluster::NodeId;
 use warren_directory::directory::{Consumer, Replica};
-use warren_directory::statistics::{QueueGauges, QueueMetrics};
+use warren_directory::statistics::{MessageAges, QueueGauges, QueueMetrics};
 use warren_machines::base::MessageBalance;
-use warren_machines::metadata::Queue;
+use warren_machines::metadata::{Kind, Queue};
 
 use crate::Broker;
 use crate::cluster::partitions::{self, Partitions};
@@ -76,8 +76,8 @@ pub struct QueueBalance {
 pub(crate) struct Nodes {
     pub(crate) names: BTreeMap<NodeId, String>,
     pub(crate) running: Vec<NodeId>,
-    /// The nodes whose leaders cannot serve the clients of some running node.
-    pub(crate) partitioned: Vec<NodeId>,
+    /// The nodes whose leaders cannot serve the clients of some running node, each with those nodes.
+    pub(crate) partitioned: BTreeMap<NodeId, BTreeSet<NodeId>>,
 }
 
 impl<'a> QueueStatus<'a> {
@@ -137,6 +137,15 @@ impl<'a> QueueStatus<'a> {
         Some(self.metrics.as_ref()?.lengths.now.messages)
     }
 
+    /// The ages of the oldest messages at the cluster time `now_ms`. A stream has none, because its
+    /// messages do not wait for anybody.
+    pub(crate) fn ages(&self, now_ms: u64) -> MessageAges {
+        match &self.metrics {
+            Some(metrics) if self.queue.kind != Kind::Stream => metrics.ages(now_ms),
+            _ => MessageAges::default(),
+        }
+    }
+
     /// The balance of the queue's messages, if a replica can tell it.
     pub(crate) fn balance(&self) -> Option<QueueBalance> {
         Some(QueueBalance::from(&self.metrics.as_ref()?.balance))
@@ -149,7 +158,11 @@ impl<'a> QueueStatus<'a> {
 
     /// The queue's state, if the replicas on the `running` nodes count as online. `partitioned` is
     /// [`Nodes::partitioned`].
-    pub(crate) fn state(&self, running: &[NodeId], partitioned: &[NodeId]) -> QueueState {
+    pub(crate) fn state(
+        &self,
+        running: &[NodeId],
+        partitioned: &BTreeMap<NodeId, BTreeSet<NodeId>>,
+    ) -> QueueState {
         let placed = self.queue.nodes();
         if self.leader.is_none() && 2 * crashed_count(self.replicas) > placed.len() {
             return QueueState::Crashed;
@@ -163,7 +176,7 @@ impl<'a> QueueStatus<'a> {
         }
 
         match self.leader {
-            Some(leader) if partitioned.contains(&leader) => QueueState::Partitioned,
+            Some(leader) if partitioned.contains_key(&leader) => QueueState::Partitioned,
             Some(_) if self.queue.pause.is_some() => QueueState::Paused,
             Some(_) => QueueState::Running,
             None => QueueState::Down,
@@ -182,6 +195,11 @@ fn live_metrics(replica: &Replica, history: Option<&QueueMetrics>) -> QueueMetri
     };
     metrics.lengths.now = replica.lengths;
     metrics.balance = replica.balance;
+    let reported_ready_at_ms = metrics.progress.oldest_ready_at_ms;
+    metrics.progress = replica.progress;
+    if replica.is_dormant {
+        metrics.progress.oldest_ready_at_ms = reported_ready_at_ms;
+    }
     metrics.utilisation = replica.utilisation;
     metrics
 }
@@ -217,8 +235,8 @@ impl Nodes {
         let names = broker.nodes();
         let partitioned = names
             .keys()
-            .copied()
-            .filter(|node| !partitions.cut_off_from(*node).is_empty())
+            .map(|node| (*node, partitions.cut_off_from(*node)))
+            .filter(|(_, cut_off)| !cut_off.is_empty())
             .collect();
         Self {
             names,

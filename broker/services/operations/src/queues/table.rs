@@ -23,7 +23,7 @@ use crate::Broker;
 use crate::cache::CachedQuery;
 use crate::cluster::replicas::{leader_of, replicas_of};
 
-mod attention;
+pub(super) mod attention;
 pub mod page;
 mod snapshot;
 
@@ -270,6 +270,9 @@ fn sort_key(summary: &QueueSummary, column: &str, nodes: &Nodes) -> Option<SortK
         "consumers" => SortKey::Number(counts.consumers as f64),
         "rate_in" => SortKey::Number(summary.rate_in),
         "rate_out" => SortKey::Number(summary.rate_out),
+        "rate_redelivered" => SortKey::Number(summary.rate_redelivered),
+        "oldest_ready_age_s" => SortKey::Number(counts.ages.ready_ms.unwrap_or(0) as f64),
+        "oldest_held_age_s" => SortKey::Number(counts.ages.held_ms.unwrap_or(0) as f64),
         "growth" => SortKey::Number(summary.growth as f64),
         "attention" => SortKey::Number(summary.attention.urgency() as f64),
         _ => return None,

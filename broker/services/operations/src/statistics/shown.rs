@@ -134,6 +134,10 @@ struct StatisticDetails {
     /// The average of the samples.
     #[schemars(skip_serializing_if = "Option::is_none")]
     avg: Option<f64>,
+    /// Only if samples reach back to before the history has begun, as after a restart or a change of
+    /// the leader: when it has begun, in milliseconds since 1970. Earlier samples are not measured.
+    #[schemars(skip_serializing_if = "Option::is_none")]
+    known_since: Option<u64>,
 }
 
 #[derive(JsonSchema)]

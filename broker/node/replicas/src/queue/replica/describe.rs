@@ -24,6 +24,7 @@ impl QueueReplica {
         } else {
             None
         };
+        let oldest_ready_at_ms = self.oldest_ready_at_ms();
         let status = self.shell.status();
         let machine = self.shell.core().machine();
         let role = match (status.role, status.leader) {
@@ -40,8 +41,12 @@ impl QueueReplica {
             reads: self.shell.core().cache_stats().disk_read_count,
             details,
             counted_at: self.has_reportable_counts().then_some(status.applied_index),
-            ..describe_machine(&**machine, self.utilisation.average_at(now_ms))
-                .with_group_state(&self.shell)
+            ..describe_machine(
+                &**machine,
+                self.utilisation.average_at(now_ms),
+                oldest_ready_at_ms,
+            )
+            .with_group_state(&self.shell)
         })
     }
 
@@ -58,17 +63,36 @@ impl QueueReplica {
         has_just_begun && core.can_reach_majority() && core.needs_ticks()
     }
 
-    /// Reads the `read_timestamp_property` property of the head message, if the last statistics
-    /// report had to fetch that message from the disk. This cannot wait for the next report,
-    /// because the message's entry may have left the cache again by then.
-    pub(super) fn read_fetched_head_timestamp(&mut self) {
-        if let Some(cache) = &mut self.head_timestamp
-            && let Some(head) = cache.head_being_fetched
-        {
-            cache.refresh(Some(head), |at| {
-                LogReader::new(&mut self.shell).poll_message(at)
-            });
+    /// Reads the head messages' times, if the last statistics report had to fetch their entries from
+    /// the disk. This cannot wait for the next report, because an entry may have left the cache
+    /// again by then.
+    pub(super) fn read_fetched_heads(&mut self) {
+        let Some(caches) = &mut self.head_caches else {
+            return;
+        };
+        let mut log = LogReader::new(&mut self.shell);
+        if let Some(head) = caches.timestamp.head_being_fetched {
+            caches
+                .timestamp
+                .refresh(Some(head), |at| log.poll_message(at));
         }
+        if let Some(index) = caches.oldest_ready.index_being_fetched {
+            caches
+                .oldest_ready
+                .refresh(Some(index), |index| log.poll_entry_time_ms(index));
+        }
+    }
+
+    /// The time of the log entry with the oldest ready message, if this replica leads and has read
+    /// it, or has the entry in memory.
+    fn oldest_ready_at_ms(&mut self) -> Option<u64> {
+        if self.role != Role::Leader {
+            return None;
+        }
+        let index = self.machine().oldest_ready_index();
+        let mut log = LogReader::new(&mut self.shell);
+        let cache = &mut self.head_caches.as_mut()?.oldest_ready;
+        cache.refresh(index, |index| log.poll_entry_time_ms(index))
     }
 
     /// Reports the leader's statistics to the node, if the last report was long enough ago.
@@ -77,12 +101,21 @@ impl QueueReplica {
         self.statistics_reporter
             .report_if_due(&self.queue, now_ms, || {
                 let mut head_timestamp = None;
-                if let Some(cache) = &mut self.head_timestamp {
-                    let head = self.shell.core().machine().approximate_oldest_message();
-                    head_timestamp = cache.refresh(head, |at| {
+                let mut oldest_ready_at_ms = None;
+                if let Some(caches) = &mut self.head_caches {
+                    let machine = self.shell.core().machine();
+                    let head = machine.approximate_oldest_message();
+                    let ready_index = machine.oldest_ready_index();
+
+                    // A read error is ignored: statistics must not stop the queue.
+                    let mut log = LogReader::new(&mut self.shell);
+                    head_timestamp = caches.timestamp.refresh(head, |at| {
                         has_read_log = true;
-                        // A read error is ignored: statistics must not stop the queue.
-                        LogReader::new(&mut self.shell).poll_message(at)
+                        log.poll_message(at)
+                    });
+                    oldest_ready_at_ms = caches.oldest_ready.refresh(ready_index, |index| {
+                        has_read_log = true;
+                        log.poll_entry_time_ms(index)
                     });
                 }
 
@@ -95,6 +128,7 @@ impl QueueReplica {
                     raft_status: Some(self.shell.status()),
                     ..QueueReport::default()
                 };
+                replica.progress.oldest_ready_at_ms = oldest_ready_at_ms;
                 replica.messages.deliver = self.outbox.stream_delivery_count;
                 replica.gauges.memory = replica_memory_bytes(self.preview_machine.as_deref())
                     + core.cache_stats().bytes;

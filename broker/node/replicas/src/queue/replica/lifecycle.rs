@@ -17,7 +17,7 @@ use super::super::environment::Environment;
 use super::super::kinds::belongs_to_protocol;
 use super::super::outbox::Outbox;
 use super::super::placement::TransferReason;
-use super::super::report::HeadTimestampCache;
+use super::super::report::HeadCaches;
 use super::super::utilisation::Utilisation;
 use super::super::{Driver, MachineKind};
 use super::reclaim::{self, ReclaimTimer};
@@ -27,7 +27,7 @@ use super::{QueueReplica, has_session_on};
 pub(in crate::queue) struct DormantExtras {
     /// The driver, if it has state such as the positions of a stream's readers.
     driver: Option<Box<dyn Driver>>,
-    head_timestamp: Option<HeadTimestampCache>,
+    head_caches: Option<HeadCaches>,
     /// The number of messages that were delivered to consumers of a stream.
     stream_delivery_count: u64,
 }
@@ -193,7 +193,7 @@ impl QueueReplica {
             {
                 replica.driver = driver;
             }
-            replica.head_timestamp = leftovers.head_timestamp;
+            replica.head_caches = leftovers.head_caches;
             replica.outbox.stream_delivery_count = leftovers.stream_delivery_count;
         }
         Ok((replica, start_mode))
@@ -248,9 +248,7 @@ impl QueueReplica {
             statistics_reporter: QueueReporter::new(directory.statistics().clone()),
             leaderless_since_ms: None,
             is_caught_up: false,
-            head_timestamp: environment
-                .reads_head_messages
-                .then(HeadTimestampCache::default),
+            head_caches: environment.reads_head_messages.then(HeadCaches::default),
             live_tail: Default::default(),
             backups: BTreeMap::new(),
             demand_watchers: Default::default(),
@@ -434,7 +432,7 @@ impl QueueReplica {
 
         let leftovers = DormantExtras {
             driver: self.driver.has_state_for_dormancy().then_some(self.driver),
-            head_timestamp: self.head_timestamp,
+            head_caches: self.head_caches,
             stream_delivery_count: self.outbox.stream_delivery_count,
         };
         let leftovers = leftovers.has_content().then(|| Box::new(leftovers));
@@ -448,10 +446,10 @@ impl QueueReplica {
 impl DormantExtras {
     /// Whether the dormant replica has a driver, a delivery count or a cached timestamp to keep.
     fn has_content(&self) -> bool {
-        let head_timestamp = self.head_timestamp.as_ref();
+        let head_caches = self.head_caches.as_ref();
         self.driver.is_some()
             || self.stream_delivery_count > 0
-            || head_timestamp.is_some_and(HeadTimestampCache::has_head)
+            || head_caches.is_some_and(HeadCaches::has_head)
     }
 }
 

@@ -36,6 +36,16 @@ impl<'a> LogReader<'a> {
         }
     }
 
+    /// Reads the time of the entry at `index` if that is in memory. Otherwise starts to fetch the
+    /// entry from the disk, and returns `Pending`.
+    pub(super) fn poll_entry_time_ms(&mut self, index: u64) -> Poll<Option<u64>> {
+        if self.core.prefetch_entry(index) {
+            Poll::Ready(self.entry_with_holes(index).map(|entry| entry.time_ms))
+        } else {
+            Poll::Pending
+        }
+    }
+
     /// Reads the entry at `index`: its time, its payload, and the byte ranges that the payload has
     /// lost. `None` if the entry is lost or cannot be read, or while the log is being repaired.
     pub(in crate::queue) fn entry_with_holes(&mut self, index: u64) -> Option<EntryPayload> {

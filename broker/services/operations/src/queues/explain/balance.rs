@@ -4,8 +4,8 @@ use warren_machines::base::MessageBalance;
 use warren_model::message::marks::MARKS_HEADER;
 use warren_proto::record::RemovalReason;
 
-use super::wording::messages_are;
 use crate::findings::{FindingRow, with_separators};
+use crate::queues::diagnosis::wording::messages_are;
 
 /// A reason to drop messages that their users may not expect.
 struct Surprise {

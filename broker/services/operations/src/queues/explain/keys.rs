@@ -3,8 +3,8 @@
 use warren_machines::metadata::Arguments;
 use warren_machines::queue::MessageGroupList;
 
-use super::wording::messages_are;
 use crate::findings::{FindingRow, with_separators};
+use crate::queues::diagnosis::wording::messages_are;
 
 /// The findings name keys only if `shows_keys` is set.
 pub(super) fn findings(

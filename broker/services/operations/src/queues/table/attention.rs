@@ -1,4 +1,4 @@
-//! The reasons why a queue needs an operator's attention.
+//! The marks with which the table shows the findings of a queue's diagnosis.
 
 use schemars::JsonSchema;
 use serde::de::value::{Error, StrDeserializer};
@@ -7,18 +7,22 @@ use serde::{Deserialize, Serialize};
 /// A reason why a queue needs an operator's attention. The most urgent one comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Attention {
+pub(in crate::queues) enum Attention {
     /// The queue has no leader.
     Unavailable,
     /// The leader cannot serve the clients of some running node.
     Partitioned,
     /// An operator has paused the queue's deliveries.
     Paused,
-    /// Messages are ready, and the queue has no consumer.
+    /// Clients return a message again and again.
+    Looping,
+    /// No target takes the queue's dead letters.
+    DeadLettersStuck,
+    /// Messages wait for a worker, and none consumes or polls.
     NoConsumers,
-    /// Messages are ready, and the consumers have got none in the last sample interval.
+    /// A worker seems to hang, or no consumer asks for the messages that wait.
     Stuck,
-    /// The number of ready messages has risen in the last minute.
+    /// The number of ready messages has kept rising for two minutes.
     Growing,
     /// The queue has reached more than 80 % of a length limit.
     NearlyFull,
@@ -28,11 +32,13 @@ pub(super) enum Attention {
 
 impl Attention {
     /// The order in which the reasons are shown: first those about the queue as a whole.
-    const SHOWN: [Self; 8] = [
+    const SHOWN: [Self; 10] = [
         Self::Unavailable,
         Self::Partitioned,
         Self::Paused,
         Self::Degraded,
+        Self::Looping,
+        Self::DeadLettersStuck,
         Self::NoConsumers,
         Self::Stuck,
         Self::Growing,
@@ -49,8 +55,8 @@ impl Attention {
 pub(super) struct AttentionSet([bool; Attention::SHOWN.len()]);
 
 impl AttentionSet {
-    pub(super) fn set(&mut self, reason: Attention, holds: bool) {
-        self.0[reason as usize] = holds;
+    pub(super) fn insert(&mut self, reason: Attention) {
+        self.0[reason as usize] = true;
     }
 
     pub(super) fn contains(self, reason: Attention) -> bool {
@@ -79,6 +85,8 @@ pub(super) struct AttentionCounts {
     partitioned: usize,
     paused: usize,
     degraded: usize,
+    looping: usize,
+    dead_letters_stuck: usize,
     no_consumers: usize,
     stuck: usize,
     growing: usize,
@@ -104,6 +112,8 @@ impl AttentionCounts {
             Attention::Partitioned => &mut self.partitioned,
             Attention::Paused => &mut self.paused,
             Attention::Degraded => &mut self.degraded,
+            Attention::Looping => &mut self.looping,
+            Attention::DeadLettersStuck => &mut self.dead_letters_stuck,
             Attention::NoConsumers => &mut self.no_consumers,
             Attention::Stuck => &mut self.stuck,
             Attention::Growing => &mut self.growing,

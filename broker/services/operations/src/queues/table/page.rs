@@ -52,8 +52,14 @@ pub(super) struct QueuePageRow {
     consumers: Option<u64>,
     /// Messages published per second.
     rate_in: f64,
-    /// Messages delivered per second.
+    /// Messages that leave the queue per second, for any reason. For a stream: deliveries.
     rate_out: f64,
+    /// Deliveries per second of messages that had been delivered before.
+    rate_redelivered: f64,
+    /// Seconds since the oldest ready message has arrived; 0 without one.
+    oldest_ready_age_s: Option<u64>,
+    /// Seconds for which the oldest unacknowledged delivery has been held; 0 without one.
+    oldest_held_age_s: Option<u64>,
     /// The change in the number of ready messages over the last minute.
     growth: i64,
     attention: Vec<Attention>,
@@ -65,9 +71,10 @@ pub(super) struct QueuePageRow {
     features: Map<String, Value>,
     dead_letter_exchange: Option<String>,
     dead_letter_routing_key: Option<String>,
-    /// The queue's lengths over the last five minutes, oldest first. Only with `curves`.
+    /// The queue's lengths over the last five minutes, oldest first, and null where they are
+    /// unknown. Only with `curves`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) curve: Option<Vec<u64>>,
+    pub(super) curve: Option<Vec<Option<u64>>>,
     /// Only with `replicas`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) replicas: Option<ByNode<ReplicaLag>>,
@@ -91,6 +98,9 @@ impl QueuePageRow {
             consumers: counts.map(|counts| counts.consumers),
             rate_in: summary.rate_in,
             rate_out: summary.rate_out,
+            rate_redelivered: summary.rate_redelivered,
+            oldest_ready_age_s: counts.and_then(|counts| counts.ages.ready_s()),
+            oldest_held_age_s: counts.and_then(|counts| counts.ages.held_s()),
             growth: summary.growth,
             attention: summary.attention.to_vec(),
             pause: ShownPause::of(queue),

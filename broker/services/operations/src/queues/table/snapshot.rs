@@ -10,15 +10,16 @@ use futures_util::future::join;
 use tokio::time::{Duration, Instant};
 use warren_api::pacing::Slice;
 use warren_directory::clock;
-use warren_directory::statistics::{Lengths, QueueMetrics, SampleRange, SampleRanges};
+use warren_directory::statistics::{Lengths, MessageAges, QueueMetrics, SampleRange, SampleRanges};
 use warren_machines::metadata::{Kind, Queue};
 use warren_model::name::VhostName;
 use warren_proto::{GroupId, NodeId};
 
 use super::PageQueues;
-use super::attention::{Attention, AttentionSet};
+use super::attention::AttentionSet;
 use super::page::QueuePage;
 use crate::cache::CachedQuery;
+use crate::queues::diagnosis::{DeadLetterTargets, Facts, GROWTH_RANGE, diagnose};
 use crate::queues::status::{Nodes, QueueStatus};
 use crate::{Broker, statistics};
 
@@ -36,13 +37,6 @@ const AGE_MAX: Duration = Duration::from_secs(30);
 /// How many pages are cached for each snapshot.
 const CACHED_PAGES_MAX: usize = 16;
 
-/// The window over which a queue's growth is measured.
-const GROWTH_RANGE: SampleRange = SampleRange {
-    age_s: 60,
-    incr_s: 60,
-};
-/// A queue counts as growing if it gains at least this many ready messages in that window.
-const GROWTH_MIN: i64 = 20;
 /// The time range of a queue's sparkline.
 const CURVE_RANGE: SampleRange = SampleRange {
     age_s: 300,
@@ -60,7 +54,7 @@ pub(super) struct Snapshot {
     collected_at: Instant,
     /// The recent lengths of the queues that have been shown. The lock is held while more are
     /// fetched, so that equal requests fetch them once.
-    curves: tokio::sync::Mutex<BTreeMap<GroupId, Vec<u64>>>,
+    curves: tokio::sync::Mutex<BTreeMap<GroupId, Vec<Option<u64>>>>,
     /// Consoles with the same view share a page, so that they do not each filter and sort.
     pages: parking_lot::Mutex<Vec<(PageKey, QueuePage)>>,
 }
@@ -81,7 +75,8 @@ pub(super) struct QueueSummary {
     pub(super) counts: Option<QueueCounts>,
     pub(super) rate_in: f64,
     pub(super) rate_out: f64,
-    /// The change in the number of ready messages over [`GROWTH_RANGE`].
+    pub(super) rate_redelivered: f64,
+    /// The change in the number of ready messages since the full minute before the last.
     pub(super) growth: i64,
     pub(super) attention: AttentionSet,
 }
@@ -91,6 +86,7 @@ pub(super) struct QueueCounts {
     pub(super) lengths: Lengths,
     pub(super) bytes: u64,
     pub(super) consumers: u64,
+    pub(super) ages: MessageAges,
 }
 
 impl Snapshot {
@@ -130,13 +126,20 @@ impl Snapshot {
         )
         .await;
 
+        let now_ms = clock::now_ms();
         let catalog = broker.catalog();
         let mut queues = Vec::new();
         let mut slice = Slice::begin();
         for vhost in catalog.vhosts() {
+            let dead_letter_targets = DeadLetterTargets::new(&catalog, &vhost.name);
             for queue in catalog.queues(&vhost.name) {
                 slice.pause().await;
-                queues.push(QueueSummary::new(queue, reported.get(&queue.group), &nodes));
+                let status = QueueStatus::from_report(queue, reported.get(&queue.group));
+                let mut facts = Facts::new(queue, &status, now_ms);
+                facts.is_dead_letter_target =
+                    facts.ready > 0 && dead_letter_targets.contains(queue);
+                add_node_facts(&mut facts, &status, &nodes);
+                queues.push(QueueSummary::new(queue, &status, &facts));
             }
         }
         Self {
@@ -163,8 +166,12 @@ impl Snapshot {
         }
     }
 
-    /// The recent lengths of each of these queues, oldest first.
-    pub(super) async fn curves(&self, broker: &Broker, groups: &[GroupId]) -> Vec<Vec<u64>> {
+    /// The recent lengths of each of these queues, oldest first. An unknown one is `None`.
+    pub(super) async fn curves(
+        &self,
+        broker: &Broker,
+        groups: &[GroupId],
+    ) -> Vec<Vec<Option<u64>>> {
         let mut curves = self.curves.lock().await;
         let mut missing = groups.to_vec();
         missing.retain(|group| !curves.contains_key(group));
@@ -176,12 +183,14 @@ impl Snapshot {
             };
             let reported = statistics::queue_metrics(broker, missing.clone(), ranges).await;
             for group in missing {
-                let samples = match reported.get(&group) {
-                    Some((_, metrics)) => metrics.lengths.samples.as_slice(),
-                    None => &[],
-                };
-                let lengths = samples.iter().rev().map(|sample| sample.values.messages);
-                curves.insert(group, lengths.collect());
+                let mut curve = Vec::new();
+                if let Some((_, metrics)) = reported.get(&group) {
+                    let lengths = &metrics.lengths;
+                    for sample in lengths.samples.iter().rev() {
+                        curve.push(lengths.is_known(sample).then_some(sample.values.messages));
+                    }
+                }
+                curves.insert(group, curve);
             }
         }
         groups.iter().map(|group| curves[group].clone()).collect()
@@ -189,68 +198,50 @@ impl Snapshot {
 }
 
 impl QueueSummary {
-    fn new(queue: &Arc<Queue>, reported: Option<&(NodeId, QueueMetrics)>, nodes: &Nodes) -> Self {
-        let leader = QueueStatus::from_report(queue, reported).leader;
-        let is_down = |node| nodes.names.contains_key(node) && !nodes.running.contains(node);
-        let is_partitioned = leader.is_some_and(|leader| nodes.partitioned.contains(&leader));
-
+    fn new(queue: &Arc<Queue>, status: &QueueStatus<'_>, facts: &Facts<'_>) -> Self {
         let mut attention = AttentionSet::default();
-        attention.set(Attention::Unavailable, leader.is_none());
-        attention.set(Attention::Partitioned, is_partitioned);
-        attention.set(Attention::Paused, queue.pause.is_some());
-        attention.set(Attention::Degraded, queue.replicas().iter().any(is_down));
+        for finding in diagnose(facts) {
+            if let Some(mark) = finding.mark {
+                attention.insert(mark);
+            }
+        }
 
         let mut summary = Self {
             queue: queue.clone(),
-            leader,
+            leader: status.leader,
             counts: None,
             rate_in: 0.0,
             rate_out: 0.0,
+            rate_redelivered: 0.0,
             growth: 0,
             attention,
         };
-        if let Some((_, metrics)) = reported {
-            summary.add_counts(metrics);
-            // A stream keeps its messages, and without a leader the consumers are not to blame.
-            if queue.kind != Kind::Stream && leader.is_some() {
-                summary.check_backlog(metrics);
-            }
+        if let Some(metrics) = &status.metrics {
+            summary.add_counts(metrics, status.ages(facts.now_ms));
         }
         summary
     }
 
-    fn add_counts(&mut self, metrics: &QueueMetrics) {
+    fn add_counts(&mut self, metrics: &QueueMetrics, ages: MessageAges) {
         let lengths = metrics.lengths.now;
         self.counts = Some(QueueCounts {
             lengths,
             bytes: metrics.gauges.message_bytes(),
             consumers: metrics.gauges.consumers,
+            ages,
         });
+
         self.rate_in = metrics.messages.rate("publish");
-        self.rate_out = metrics.messages.rate("deliver_get");
-        if let Some(oldest) = metrics.lengths.samples.last() {
-            let before = oldest.values.messages_ready;
+        self.rate_out = if self.queue.kind == Kind::Stream {
+            metrics.messages.rate("deliver_get")
+        } else {
+            metrics.leaving_rate()
+        };
+        self.rate_redelivered = metrics.messages.rate("redeliver");
+        if let Some(earlier) = metrics.lengths.samples.get(1) {
+            let before = earlier.values.messages_ready;
             self.growth = lengths.messages_ready.cast_signed() - before.cast_signed();
         }
-    }
-
-    /// Sets the reasons for attention that are about ready messages.
-    fn check_backlog(&mut self, metrics: &QueueMetrics) {
-        let ready = metrics.lengths.now.messages_ready;
-        let has_consumers = metrics.gauges.consumers > 0;
-        let is_stuck = ready > 0 && has_consumers && self.rate_out == 0.0;
-        let settings = &self.queue.settings;
-        let is_nearly_full = is_near_limit(ready, settings.len_max)
-            || is_near_limit(metrics.gauges.message_bytes_ready, settings.bytes_max);
-
-        let attention = &mut self.attention;
-        // A paused queue is meant to keep its messages.
-        if self.queue.pause.is_none() {
-            attention.set(Attention::NoConsumers, ready > 0 && !has_consumers);
-            attention.set(Attention::Stuck, is_stuck);
-            attention.set(Attention::Growing, self.growth >= GROWTH_MIN);
-        }
-        attention.set(Attention::NearlyFull, is_nearly_full);
     }
 
     /// The name of the leader's node; empty without a leader.
@@ -262,7 +253,21 @@ impl QueueSummary {
     }
 }
 
-/// Whether `present` is more than 80 % of the limit.
-fn is_near_limit(present: u64, limit: Option<u64>) -> bool {
-    limit.is_some_and(|limit| limit > 0 && present > limit - limit.div_ceil(5))
+/// Adds the nodes that are down with a replica of the queue, and those that its leader cannot serve.
+fn add_node_facts(facts: &mut Facts<'_>, status: &QueueStatus<'_>, nodes: &Nodes) {
+    for node in status.queue.replicas() {
+        if !nodes.running.contains(node)
+            && let Some(name) = nodes.names.get(node)
+        {
+            facts.missing_nodes.push(name.clone());
+        }
+    }
+    if let Some(cut_off) = status
+        .leader
+        .and_then(|leader| nodes.partitioned.get(&leader))
+    {
+        for node in cut_off {
+            facts.cut_off_nodes.push(nodes.name(*node).into_owned());
+        }
+    }
 }

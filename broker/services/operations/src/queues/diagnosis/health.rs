@@ -3,19 +3,25 @@
 use warren_machines::base::Losses;
 use warren_machines::metadata::arguments::Overflow;
 
-use super::diagnostics::QueueDiagnostics;
-use super::wording::{messages_are, messages_wait};
+use super::Finding;
+use super::facts::Facts;
+use super::wording::{messages_are, messages_wait, oldest_for};
 use crate::findings::{FindingRow, with_separators};
+use crate::queues::table::attention::Attention;
 
-/// The findings for a queue that can do nothing at all; `None` if it has a leader and a majority.
-pub(super) fn outage(diagnostics: &QueueDiagnostics) -> Option<Vec<FindingRow>> {
+/// A dead letter is stuck if it has been on its way for longer than this. The election of its
+/// target's leader takes less.
+const DEAD_LETTER_PATIENCE_MS: u64 = 10_000;
+
+/// The findings for a queue that can do nothing at all; none if it has a leader and a majority.
+pub(in crate::queues) fn outage(facts: &Facts<'_>) -> Vec<Finding> {
     // An idle leader does not notice that it has lost its majority, so that is checked first.
-    let cause = if let Some(loss) = &diagnostics.quorum_loss {
+    let cause = if let Some(loss) = &facts.quorum_loss {
         let finding = format!("The queue has lost its majority: {}", loss.finding);
         FindingRow::problem(finding).with_advice(&loss.advice)
-    } else if diagnostics.has_leader {
-        return None;
-    } else if let Some(crash) = &diagnostics.crash {
+    } else if facts.has_leader {
+        return Vec::new();
+    } else if let Some(crash) = &facts.crash {
         let finding = format!("The queue has no leader, and a replica has crashed: {crash}");
         FindingRow::problem(finding).with_advice(
             "Try again with resume_queue, leave the entry out with its option --skip-entry, or \
@@ -26,7 +32,7 @@ pub(super) fn outage(diagnostics: &QueueDiagnostics) -> Option<Vec<FindingRow>> 
             .with_advice("A majority of its replicas can vote, and elects one within seconds")
     };
 
-    let contents = match &diagnostics.best_replica {
+    let contents = match &facts.best_replica {
         Some(replica) => format!(
             "{} in the replica on {}, which may lag",
             messages_are(replica.messages),
@@ -34,41 +40,68 @@ pub(super) fn outage(diagnostics: &QueueDiagnostics) -> Option<Vec<FindingRow>> 
         ),
         None => "The number of messages is unknown: no replica can tell it".to_owned(),
     };
-    Some(vec![cause, FindingRow::info(contents)])
+    vec![
+        Finding::marked(Attention::Unavailable, cause),
+        FindingRow::info(contents).into(),
+    ]
 }
 
 /// The findings that apply to queues and to streams.
-pub(super) fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
-    let mut findings = losses(&diagnostics.losses);
-    findings.extend(sick_disks(diagnostics));
+pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    findings.extend(losses(&facts.losses).into_iter().map(Finding::from));
+    findings.extend(sick_disks(facts).into_iter().map(Finding::from));
 
-    if !diagnostics.cut_off_nodes.is_empty() {
-        let nodes = diagnostics.cut_off_nodes.join(" and ");
+    if !facts.cut_off_nodes.is_empty() {
+        let nodes = facts.cut_off_nodes.join(" and ");
         let finding = format!("Clients of {nodes} cannot reach the queue's leader");
         let advice = "Let all nodes connect to each other's cluster port. The queue then serves \
                       these clients again by itself";
-        findings.push(FindingRow::problem(finding).with_advice(advice));
+        let row = FindingRow::problem(finding).with_advice(advice);
+        findings.push(Finding::marked(Attention::Partitioned, row));
     }
 
-    if !diagnostics.alarms.is_empty() {
-        let alarms = diagnostics.alarms.join(" and ");
+    if !facts.alarms.is_empty() {
+        let alarms = facts.alarms.join(" and ");
         let finding = format!("Publishers are blocked, because {alarms}");
         let advice =
             "Consume or delete messages, or give the node more room. Consumers go on meanwhile";
-        findings.push(FindingRow::problem(finding).with_advice(advice));
+        findings.push(FindingRow::problem(finding).with_advice(advice).into());
     }
 
-    if diagnostics.dead_letters > 0 {
-        let exchange = diagnostics.settings.dead_letter_exchange.as_deref();
-        let finding = format!(
-            "{} for the dead-letter exchange '{}'",
-            messages_wait(diagnostics.dead_letters),
-            exchange.unwrap_or_default()
-        );
-        let advice = "Look whether that exchange exists and leads to a queue that has room";
-        findings.push(FindingRow::warning(finding).with_advice(advice));
-    }
+    findings.extend(missing_replicas(facts));
+    findings.extend(stuck_dead_letters(facts));
     findings
+}
+
+/// The finding for dead letters, or messages that an operator moves, that no target takes.
+fn stuck_dead_letters(facts: &Facts<'_>) -> Option<Finding> {
+    if facts.dead_letters == 0 {
+        return None;
+    }
+    let died_at_ms = facts.progress.oldest_dead_letter_at_ms;
+    let is_stuck = match died_at_ms {
+        Some(died_at_ms) => facts.elapsed_ms(died_at_ms) > DEAD_LETTER_PATIENCE_MS,
+        None => facts.rate_out == 0.0,
+    };
+
+    let target = match facts.settings.dead_letter_exchange.as_deref() {
+        Some(exchange) => format!("the dead-letter exchange '{exchange}'"),
+        None => "the queue to which they are sent".to_owned(),
+    };
+    let finding = format!(
+        "{} for {target}{}",
+        messages_wait(facts.dead_letters),
+        oldest_for(facts, died_at_ms)
+    );
+    if !is_stuck {
+        return Some(FindingRow::info(finding).into());
+    }
+    let row = FindingRow::problem(finding).with_advice(
+        "Look whether their route exists and leads to a queue that has room: explain_queue says \
+         why a queue refuses messages",
+    );
+    Some(Finding::marked(Attention::DeadLettersStuck, row))
 }
 
 /// The findings about messages that were lost with damaged data.
@@ -101,9 +134,9 @@ fn losses(losses: &Losses) -> Vec<FindingRow> {
     findings
 }
 
-fn sick_disks(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
+fn sick_disks(facts: &Facts<'_>) -> Vec<FindingRow> {
     let mut findings = Vec::new();
-    if let Some(sickness) = &diagnostics.sick_leader {
+    if let Some(sickness) = &facts.sick_leader {
         let finding =
             format!("{sickness}. That node leads the queue, so confirms wait for its disk");
         let advice = "Check that node's volume. The node hands the queue over when it is used, if \
@@ -111,7 +144,7 @@ fn sick_disks(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
         findings.push(FindingRow::problem(finding).with_advice(advice));
     }
 
-    for sickness in &diagnostics.sick_followers {
+    for sickness in &facts.sick_followers {
         let finding = format!("{sickness}. Its replica does not lead, and may fall behind");
         let advice =
             "Check that node's volume. The queue waits for it only if another replica fails";
@@ -120,18 +153,16 @@ fn sick_disks(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
     findings
 }
 
-/// The finding for a queue that has reached a length limit.
-pub(super) fn length_limit(diagnostics: &QueueDiagnostics) -> Option<FindingRow> {
-    let settings = &diagnostics.settings;
-    let limit = reached_limit("max-length", settings.len_max, diagnostics.ready).or_else(|| {
-        reached_limit(
-            "max-length-bytes",
-            settings.bytes_max,
-            diagnostics.ready_bytes,
-        )
-    })?;
+/// The finding for a queue that has reached a length limit, or more than 80 % of one.
+pub(super) fn length_limit(facts: &Facts<'_>) -> Option<Finding> {
+    let settings = &facts.settings;
+    let Some(limit) = find_limit(facts, |present, limit| present >= limit) else {
+        let limit = find_limit(facts, |present, limit| present > limit - limit.div_ceil(5))?;
+        let row = FindingRow::warning(format!("The queue is nearly full ({limit})"));
+        return Some(Finding::marked(Attention::NearlyFull, row));
+    };
 
-    Some(match settings.overflow {
+    let row = match settings.overflow {
         Overflow::DropHead => {
             let mut finding =
                 format!("The queue is full ({limit}): each new message pushes out the oldest one");
@@ -144,26 +175,38 @@ pub(super) fn length_limit(diagnostics: &QueueDiagnostics) -> Option<FindingRow>
             let finding = format!("The queue is full ({limit}) and refuses new messages");
             FindingRow::problem(finding).with_advice("Consume some, or raise the limit")
         }
-    })
+    };
+    Some(Finding::marked(Attention::NearlyFull, row))
 }
 
-/// The name and the value of a limit, if `present` has reached it.
-fn reached_limit(name: &str, limit: Option<u64>, present: u64) -> Option<String> {
-    match limit {
-        Some(limit) if limit > 0 && present >= limit => {
-            Some(format!("{name} {}", with_separators(limit)))
+/// The name and the value of the first length limit for which `is_reached(present, limit)` holds.
+fn find_limit(facts: &Facts<'_>, is_reached: fn(u64, u64) -> bool) -> Option<String> {
+    let limits = [
+        ("max-length", facts.settings.len_max, facts.ready),
+        (
+            "max-length-bytes",
+            facts.settings.bytes_max,
+            facts.ready_bytes,
+        ),
+    ];
+    for (name, limit, present) in limits {
+        if let Some(limit @ 1..) = limit
+            && is_reached(present, limit)
+        {
+            return Some(format!("{name} {}", with_separators(limit)));
         }
-        _ => None,
     }
+    None
 }
 
 /// The finding for a queue that works with only some of its replicas.
-pub(super) fn missing_replicas(diagnostics: &QueueDiagnostics) -> Option<FindingRow> {
-    if diagnostics.missing_nodes.is_empty() {
+fn missing_replicas(facts: &Facts<'_>) -> Option<Finding> {
+    if facts.missing_nodes.is_empty() {
         return None;
     }
-    let nodes = diagnostics.missing_nodes.join(", ");
-    Some(FindingRow::warning(format!(
+    let nodes = facts.missing_nodes.join(", ");
+    let row = FindingRow::warning(format!(
         "{nodes} has a replica and does not answer; the other replicas continue without it"
-    )))
+    ));
+    Some(Finding::marked(Attention::Degraded, row))
 }

@@ -41,6 +41,10 @@ BODIES = {
     "/grow$": {"strategy": "all", "vhost_pattern": ".*", "queue_pattern": "^jobs$"},
     "/leader$": {"node": "NODE"},
     "/replay$": {"to": "queue", "queue": "dead", "limit": 1},
+    "/messages/move$": {"where": "number = 0", "to_queue": "dead"},
+    "/messages/discard$": {"all": True, "dry_run": True},
+    "/messages/reschedule$": {"all": True, "in_seconds": 3600},
+    "/messages/cancel-pending$": {},
     "/route$": {"routing_key": "key", "properties": {"headers": {"a": 1}}},
     "/publish$": {
         "routing_key": "key",

@@ -17,6 +17,7 @@ use crate::case::{Account, Case, ack, consume, ctl, differs, durable};
 
 mod diagnosis;
 mod figures;
+mod interventions;
 mod metrics;
 mod mqtt;
 mod selections;

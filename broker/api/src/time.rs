@@ -11,6 +11,12 @@ pub fn utc(time_ms: u64) -> String {
     format!("{:.3}", timestamp.display_with_offset(Offset::UTC))
 }
 
+/// Reads a time with its offset from UTC, such as `2027-01-31T09:00:00Z`, as milliseconds since 1970.
+pub fn parse_ms(text: &str) -> Option<u64> {
+    let time: jiff::Timestamp = text.parse().ok()?;
+    u64::try_from(time.as_millisecond()).ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -16,7 +16,7 @@ use crate::case::{
 
 /// A connection with the channel 1 to a virtual host of its own, and that host's name. `None` for
 /// RabbitMQ.
-fn begin(case: &Case) -> Option<(Client, String)> {
+pub(super) fn begin(case: &Case) -> Option<(Client, String)> {
     if lacks_tenant_rules() {
         return None;
     }

@@ -292,14 +292,10 @@ export default {
     await other.getByText("interrupted").waitFor();
     await other.getByRole("button", { name: "Resume" }).click();
     await other.getByLabel("Messages per second").fill("");
-    await until(
-      async () => (await channel.checkQueue("orders.dead")).consumerCount === 0,
-      "the queue to drop the dead node's consumer",
-    );
     await other.getByRole("button", { name: "Start" }).click();
     await other.getByText("done", { exact: true }).waitFor();
     const ids = await drained(channel, "orders");
     assert.equal(new Set(ids).size, count);
-    assert.ok(ids.length <= count + 300, `${ids.length - count} duplicates`);
+    assert.equal(ids.length, count);
   },
 };

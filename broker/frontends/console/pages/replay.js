@@ -76,7 +76,7 @@ async function predict(vhost, name, number) {
     if (number > room)
       return [
         "warn",
-        `${messages} would go to ${name}, which has room for only ${count(Math.max(0, room))} and may overflow.`,
+        `${messages} would go to ${name}, which has room for only ${count(Math.max(0, room))} and refuses the rest.`,
       ];
     return [
       "good",
@@ -132,7 +132,7 @@ async function dryRun({ vhost, queue, chosen, diedIn }, { to, queue: target, lim
   if (held > 0)
     lines.push([
       "warn",
-      `Consumers, or an interrupted replay, still hold ${many(held, "message")}. A replay started now skips these.`,
+      `Consumers hold ${many(held, "message")}. Selected ones among these are taken when they come back, unless they are acknowledged first.`,
     ]);
   return lines;
 }
@@ -180,7 +180,7 @@ function Options({ selection }) {
     html`<label class="check"><input type="radio" name="to" value=${value} checked=${to === value} onChange=${set("to")} /> ${text}</label>`;
   return html`<fieldset>
       <legend>Destination</legend>
-      ${choice("origin", "Back to the original queue")}
+      ${choice("origin", "Back to the queue in which each has last failed")}
       ${choice("queue", "To another queue")}
       ${to === "queue" && html`<label>Queue name<input value=${queue} onInput=${set("queue")} required autocomplete="off" /></label>`}
       ${choice("nowhere", "Delete them")}
@@ -190,16 +190,15 @@ function Options({ selection }) {
       <label>Messages per second<input type="number" min="1" value=${pace} onInput=${set("per_second")} placeholder="unlimited" /></label>
     </div>
     <${DryRun} selection=${selection} />
-    ${to !== "nowhere" && html`<p class="muted">A message leaves this queue only after its copy is confirmed. If a node dies meanwhile, nothing is lost, but a few messages may be duplicated.</p>`}`;
+    ${to !== "nowhere" && html`<p class="muted">A message leaves this queue only when its target has it. If a node dies meanwhile, no message is lost or duplicated.</p>`}`;
 }
 
 /**
- * A replay consumes from the queue and publishes through the default exchange.
+ * The permission to write to the target is only known with the target.
  * @param {string} vhost
  * @param {string} queue
  */
-export const mayReplay = (vhost, queue) =>
-  may("read", vhost, queue) && may("write", vhost, "amq.default");
+export const mayReplay = (vhost, queue) => may("read", vhost, queue);
 
 /**
  * Opens the replay dialog. `chosen` selects the messages: `{ origin }`, `{ digests }`, or nothing for all. With digests,
@@ -274,11 +273,12 @@ const isResumable = ({
   queue,
   state,
   moved,
-  request: { digests, search, limit = Infinity },
+  request: { digests, search, is_hidden: isHidden, limit = Infinity },
 }) =>
   !["running", "done"].includes(state) &&
   !digests &&
   !search &&
+  !isHidden &&
   moved < limit &&
   mayReplay(vhost, queue);
 

@@ -27,6 +27,8 @@ use crate::{Exit, Invocation, output};
 const COLUMNS: &str = "COLUMNS";
 const FILE: &str = "FILE";
 const PASSWORD: &str = "PASSWORD";
+/// The field that gets the common option `--dry-run`, if the type has one.
+pub(crate) const DRY_RUN: &str = "dry_run";
 
 /// Makes a list of [`Command`]s from entries of different types.
 macro_rules! table {
@@ -428,6 +430,7 @@ impl Command {
         let form = (self.definition.form)();
         let fields = self.definition.fields(&form, given, common);
         let mut plan = self.definition.into_plan(given, common)?;
+        plan.sends_dry_run = form.field(DRY_RUN).is_some();
         let task = (self.start)(&form, fields, &mut plan)?;
         Ok((plan, task))
     }
@@ -444,6 +447,10 @@ impl Definition {
         let mut fields = Map::new();
         if form.field("vhost").is_some() {
             fields.insert("vhost".to_owned(), vhost.into());
+        }
+
+        if form.field(DRY_RUN).is_some() {
+            fields.insert(DRY_RUN.to_owned(), common.dry_run.into());
         }
 
         read_fields(&self.line, given, &mut fields);

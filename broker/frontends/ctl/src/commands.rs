@@ -6,6 +6,7 @@ use super::command::Command;
 mod actions;
 mod diagnostics;
 mod general;
+mod interventions;
 mod messages;
 #[cfg(feature = "mqtt")]
 mod mqtt;
@@ -25,6 +26,7 @@ pub(super) fn all() -> Vec<Command> {
         super::plugins::commands,
         messages::commands,
         super::scan::commands,
+        interventions::commands,
         of_protocols,
         super::migration::commands,
         nodes::membership,

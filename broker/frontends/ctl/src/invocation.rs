@@ -128,7 +128,7 @@ impl Invocation {
             enabled_plugins: EnabledPlugins::read(None),
             cluster: config.cluster,
         };
-        if common.dry_run {
+        if common.dry_run && !invocation.plan.sends_dry_run {
             return Err(Exit::success(invocation.banner().unwrap_or_default()));
         }
         Ok(invocation)

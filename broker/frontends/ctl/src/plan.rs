@@ -25,6 +25,8 @@ pub(crate) struct Plan {
     /// Whether the command is a health check, which has the same exit status for a node that is
     /// starting or stopped as for one that is unhealthy.
     pub(crate) is_health_check: bool,
+    /// Whether the node answers `--dry-run`. Otherwise that option only prints the banner.
+    pub(crate) sends_dry_run: bool,
     /// The default for `--timeout`.
     pub(crate) timeout_s: u64,
     /// The password is missing on the command line and has to be read from standard input.
@@ -96,6 +98,7 @@ impl Default for Plan {
             columns: Columns::default(),
             waits: false,
             is_health_check: false,
+            sends_dry_run: false,
             timeout_s: TIMEOUT_S,
             asks_password: false,
             missing_password_cause: Cause::Failed,

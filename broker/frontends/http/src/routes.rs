@@ -45,7 +45,9 @@ impl Route {
     /// For a route that destroys something: the only parameters that its query may have. Other
     /// routes ignore unknown ones.
     pub(super) fn conditions(&self) -> Option<&'static [&'static str]> {
-        if self.method != Method::DELETE && !self.path.ends_with("/replay") {
+        let acts_on_messages = self.method == Method::POST
+            && (self.path.ends_with("/replay") || self.path.contains("/messages/"));
+        if self.method != Method::DELETE && !acts_on_messages {
             return None;
         }
         match self.options.query {

@@ -36,7 +36,17 @@ pub async fn ask_queue(
     group: GroupId,
     command: &Command<'_>,
 ) -> Result<Reply, NoReply> {
-    let (reply, _) = ask_queue_with_delivery(directory, group, command).await?;
+    ask_queue_within(directory, group, command, REPLY_TIMEOUT).await
+}
+
+/// Like [`ask_queue`], for a command whose reply may take as long as `time_limit`.
+pub async fn ask_queue_within(
+    directory: Arc<Directory>,
+    group: GroupId,
+    command: &Command<'_>,
+    time_limit: Duration,
+) -> Result<Reply, NoReply> {
+    let (reply, _) = send_command(directory, group, command, time_limit).await?;
     Ok(reply)
 }
 
@@ -47,10 +57,19 @@ pub async fn ask_queue_with_delivery(
     group: GroupId,
     command: &Command<'_>,
 ) -> Result<(Reply, Option<Delivery>), NoReply> {
+    send_command(directory, group, command, REPLY_TIMEOUT).await
+}
+
+async fn send_command(
+    directory: Arc<Directory>,
+    group: GroupId,
+    command: &Command<'_>,
+    time_limit: Duration,
+) -> Result<(Reply, Option<Delivery>), NoReply> {
     let mut batch = BatchWriter::new(SessionId::SYSTEM, 1);
     batch.push(command);
     let has_reply = |events: &Events| events.replies.iter().any(|(_, reply)| reply.kind.is_some());
-    let events = run_session(directory, group, vec![batch], has_reply, REPLY_TIMEOUT).await?;
+    let events = run_session(directory, group, vec![batch], has_reply, time_limit).await?;
 
     let reply = events
         .replies

@@ -38,7 +38,6 @@ mod unreachable;
 mod utilisation;
 
 pub use affinity::LeaderAffinity;
-pub use dead_letters::ReplayedDeadLetter;
 pub use driver::Driver;
 pub use kinds::{MachineKind, MachineKinds, UnknownMachine};
 pub use schedule::{Deadline, NextWake, WakeSchedule};

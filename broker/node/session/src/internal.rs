@@ -1,4 +1,4 @@
-//! A client within the broker: a session without a socket. The HTTP API, replays, shovels and
+//! A client within the broker: a session without a socket. The HTTP API, shovels and
 //! federation links use it, so their permissions, limits, error texts and statistics are the same
 //! as for any client.
 //!
@@ -29,7 +29,7 @@ use warren_model::message::content::DeliveryContent;
 use warren_model::message::marks::Marks;
 use warren_model::types::ShortStr;
 use warren_proto::queue::BridgeNote;
-use warren_proto::record::{Delivery, MessageOrigin, Outcome as Settlement, Publish};
+use warren_proto::record::{Delivery, MessageOrigin, Outcome as Settlement};
 
 pub use self::state::{Response, State};
 use self::task::SessionHandle;
@@ -90,9 +90,10 @@ pub struct OutgoingMessage {
 pub struct ForwardingOptions {
     /// The only queue that gets the message, whatever its exchange and routing keys are.
     pub target_queue: Option<ShortStr>,
-    /// Becomes the message's [`Publish::origin`].
+    /// Becomes the message's [`origin`](warren_proto::record::PublishPayload::origin).
     pub origin: Option<MessageOrigin>,
-    /// Becomes the message's [`Publish::is_possible_duplicate`].
+    /// Becomes the message's
+    /// [`is_possible_duplicate`](warren_proto::record::PublishPayload::is_possible_duplicate).
     pub is_repeat: bool,
     /// What the shovel or federation link adds to the message's annotations.
     pub bridge_note: Option<Box<BridgeNote>>,
@@ -218,19 +219,6 @@ impl Client {
         Ok(!is_unrouted)
     }
 
-    /// Waits until memory limits and alarms allow it, and writes a message from another queue
-    /// straight into `queue`. The message is only safe once [`Client::next_confirm`] has confirmed
-    /// it.
-    pub async fn write_to_queue(
-        &mut self,
-        queue: &str,
-        message: Publish<'_>,
-    ) -> Result<(), Refusal> {
-        self.wait_for_room(message.payload_len()).await?;
-        self.update_state(|state| state.write_to_queue(queue, message))?;
-        self.wait_until_sent().await
-    }
-
     /// Waits until the last published message was sent to its queues or refused. The message may be
     /// waiting for a permission check by the user's backend, or for the node's read lease on the
     /// metadata.
@@ -280,23 +268,6 @@ impl Client {
     /// Waits for the next confirm.
     pub async fn next_confirm(&mut self) -> Result<Confirm, Refusal> {
         self.wait_for(State::take_confirm).await
-    }
-
-    /// Starts the session's only consumer, to move messages out of `queue`. The caller has to
-    /// settle them. The consumer has no prefetch limit, but the queue sends more only as the caller
-    /// takes the deliveries.
-    pub async fn consume(&mut self, queue: &str, tag: &str) -> Result<(), Refusal> {
-        self.update_state(|state| state.consume(queue, tag, Default::default(), true, None))?;
-        self.wait_for_reply().await?;
-        Ok(())
-    }
-
-    /// Waits for the consumer's next delivery; `None` if none arrives in time.
-    pub async fn next_delivery(
-        &mut self,
-        within: Duration,
-    ) -> Result<Option<ReceivedMessage>, Refusal> {
-        self.wait_with_timeout(within, State::take_delivery).await
     }
 
     /// Settles deliveries without waiting for their queue.
@@ -351,31 +322,23 @@ impl Client {
     }
 
     /// Waits until `poll` returns `Some`. Fails after [`REPLY_TIMEOUT`], or if the session fails.
-    async fn wait_for<T>(&self, poll: impl FnMut(&mut State) -> Option<T>) -> Result<T, Refusal> {
-        let found = self.wait_with_timeout(REPLY_TIMEOUT, poll).await?;
-        found.ok_or_else(|| unavailable("the cluster does not answer in time"))
-    }
-
-    /// Calls `poll` now and each time the session's background task has run, until `poll` returns
-    /// `Some` or the session fails. Returns `None` on timeout.
-    async fn wait_with_timeout<T>(
+    async fn wait_for<T>(
         &self,
-        within: Duration,
         mut poll: impl FnMut(&mut State) -> Option<T>,
-    ) -> Result<Option<T>, Refusal> {
+    ) -> Result<T, Refusal> {
         // A caller that never has to wait must still let the background task and other requests
         // run.
         tokio::task::coop::consume_budget().await;
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + REPLY_TIMEOUT;
         loop {
             if let Some(found) = self.handle.with_state(&mut poll)? {
                 self.handle.wake_task.notify_one();
-                return Ok(Some(found));
+                return Ok(found);
             }
             self.check_failure()?;
             let next_turn = timeout_at(deadline, self.wait_for_next_turn()).await;
             if next_turn.is_err() {
-                return Ok(None);
+                return Err(unavailable("the cluster does not answer in time"));
             }
         }
     }

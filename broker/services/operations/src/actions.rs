@@ -136,7 +136,10 @@ impl Act {
 
         let ended = broker.handlers().perform(request, caller).await;
         let replay = ended.map_err(|failure| failure_for_tool(broker, failure))?;
-        replay.check_complete()?;
+        if let Some(shortfall) = Reply::shortfall(&replay) {
+            let text = format!("replay {} is {}", replay.id, shortfall.text);
+            return Err(Failure::new(Cause::Failed, text));
+        }
         Ok(ActionResult(Some(json::write(&replay))))
     }
 

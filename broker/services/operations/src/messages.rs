@@ -1,10 +1,8 @@
-//! The messages in queues: publishing and getting them, looking at them, and replaying dead letters.
-
-use std::sync::Arc;
+//! The messages in queues: publishing and getting them, looking at them, and moving or discarding them.
 
 use warren_api::{Caller, Failure, Handlers};
 use warren_machines::auth::PermissionCheck;
-use warren_machines::metadata::{Access, Queue};
+use warren_machines::metadata::Access;
 
 use crate::Broker;
 
@@ -14,6 +12,7 @@ pub mod count;
 pub mod dead_letter_queues;
 pub mod get;
 mod holders;
+pub mod interventions;
 pub mod paging;
 pub mod peek;
 pub mod properties;
@@ -36,14 +35,9 @@ pub(crate) fn register(handlers: &mut Handlers, broker: &Broker) {
     scan::register(handlers, broker);
 
     let replays = replays::Replays::new(broker);
+    interventions::register(handlers, &replays);
     replay::register(handlers, &replays);
     replays::register(handlers, &replays);
-}
-
-/// The queue that a request names.
-fn known_queue(broker: &Broker, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
-    let queue = broker.view.queue(vhost, name);
-    queue.ok_or_else(Failure::not_found)
 }
 
 /// Checks that the caller has the permission to consume from the queue.

@@ -6,13 +6,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use warren_api::{Operation, json};
 use warren_operations::actions::Act;
+use warren_operations::messages::interventions::Report;
 use warren_operations::messages::publish::PublishMessage;
 use warren_operations::messages::replay::ReplayMessages;
 use warren_operations::queues::declaration::DeclareQueue;
 use warren_operations::topology::bindings::{DeclareBinding, DeleteBinding};
 use warren_operations::topology::exchanges::{DeclareExchange, DeleteExchange};
 
-use crate::Exit;
+use super::interventions;
+use crate::task::{Printed, Shown};
+use crate::{Exit, output};
 
 type Object = Map<String, Value>;
 
@@ -202,6 +205,8 @@ struct ReplaySelection {
     limit: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     per_second: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    dry_run: bool,
 }
 
 #[derive(Serialize)]
@@ -234,4 +239,20 @@ pub(super) fn replay(given: &ReplayArguments) -> Result<Act, Exit> {
         queue: Some(given.queue.clone()),
         ..given.actor.act::<ReplayMessages>(&body)
     })
+}
+
+/// Prints the replay's id, on which scripts rely, or the result of a dry run.
+pub(super) fn print_replay(given: &ReplayArguments, shown: &Shown<'_>) -> Printed {
+    if !given.selection.dry_run {
+        return output::rows(shown);
+    }
+    let verb = if given.discard { "discarded" } else { "moved" };
+    interventions::print(&shown.read()?, verb, true, shown)
+}
+
+/// The counts of a replay, for standard error. A node of release 0.1.0 sends none.
+pub(super) fn replay_counts(shown: &Shown<'_>) -> Option<String> {
+    let report: Report = shown.read().ok()?;
+    let has_acted = report.done + report.pending > 0;
+    has_acted.then(|| interventions::describe(&report, "taken") + "\n")
 }

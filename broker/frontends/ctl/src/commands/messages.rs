@@ -19,12 +19,10 @@ use warren_operations::queues::settings::ListQueueSettings;
 use warren_operations::topology::routing::RouteMessage;
 
 use super::actions::{self, BindingArguments};
+use super::interventions;
 use crate::arguments::arg;
 use crate::command::{Command, Entry, command, computed, field_names, owned, procedural, table};
 use crate::{Exit, Procedure, output};
-
-/// A day, because a replay with `--per-second` can take hours.
-const REPLAY_TIMEOUT_S: u64 = 24 * 3_600;
 
 #[derive(Deserialize, JsonSchema)]
 struct BackupArguments {
@@ -168,14 +166,14 @@ pub(super) fn commands() -> Vec<Command> {
         .rows(&["routed"]),
         action(
             "replay_messages QUEUE:<NAME>",
-            "Moves messages out of a queue, waits until that is done, and prints the id \
-             of the replay",
+            "The older form of move_messages and discard_messages. It prints the id of \
+             the replay",
             actions::replay
         )
         .destructive()
         .arg(
             "--to-origin",
-            "Moves the messages back to the queues that first dead-lettered them"
+            "Moves the messages back to the queues in which they have last failed"
         )
         .arg("--to-queue=QUEUE", "Moves the messages to this queue")
         .arg("--discard", "Deletes the messages instead of moving them")
@@ -191,7 +189,7 @@ pub(super) fn commands() -> Vec<Command> {
         )
         .arg(
             "--search=SEARCH",
-            "Only messages that contain all these words"
+            "Only messages that contain all these words, as whole words"
         )
         .arg(
             "--digests=DIGESTS",
@@ -207,12 +205,14 @@ pub(super) fn commands() -> Vec<Command> {
             "At most this many messages per second",
             value_parser!(u64)
         )
-        .timeout_s(REPLAY_TIMEOUT_S)
+        .timeout_s(interventions::TIMEOUT_S)
         .ignores(&["to_origin"])
-        .rows(&["id"]),
+        .rows(&["id"])
+        .raw_output(actions::print_replay)
+        .warning(actions::replay_counts),
         command::<ListReplays>(
             "list_replays",
-            "Running and recent replays of all virtual hosts, with their progress"
+            "Running and recent moves and discards of all virtual hosts, with their progress"
         )
         .columns(
             &[
@@ -220,7 +220,7 @@ pub(super) fn commands() -> Vec<Command> {
             ],
             field_names::<ReplayRow>
         ),
-        command::<StopReplay>("stop_replay", "Stops a replay")
+        command::<StopReplay>("stop_replay", "Stops a move or a discard")
             .destructive()
             .typed("<ID>", "", value_parser!(u32)),
         computed(

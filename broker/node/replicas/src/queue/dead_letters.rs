@@ -45,7 +45,6 @@ use warren_proto::record::{
 use warren_session::session::{CrashImpact, LeaderCache, OutputBacklog, QueueClients};
 
 use self::outboxes::{DeadLetterCopy, TargetAnswer, TargetOutboxes};
-pub use self::outgoing::ReplayedDeadLetter;
 use self::routed::{NoTargetOutcome, RoutedDeadLetter};
 use self::warnings::DeadLetterWarnings;
 use super::schedule::earliest;

@@ -19,11 +19,10 @@ use warren_model::message::InvalidProperties;
 use warren_model::message::format::MessageHead;
 use warren_model::types::{Table, peek_properties};
 use warren_proto::queue::LeaseHolder;
-use warren_proto::record::{Delivery, Outcome as Settlement, Publish};
+use warren_proto::record::{Delivery, Outcome as Settlement};
 
 use super::{ForwardingOptions, OutgoingMessage, QueueFilter, ReceivedMessage, unavailable};
 use crate::session::consume::ConsumeOptions;
-use crate::session::deferred::OwnedPublish;
 use crate::session::describe::ProtocolDetails;
 use crate::session::limits::{ADMISSION_POLL_INTERVAL_MS, LARGE_MESSAGE_BYTES};
 use crate::session::publish::{Message, RouteTargets};
@@ -86,9 +85,6 @@ enum UnsentMessage {
     /// A publish that waits for a permission check by the user's backend, or for the node's read
     /// lease on the metadata.
     Publish(Box<OutgoingMessage>),
-    /// A direct write to the queue with this name. It waits for a permission check by the user's
-    /// backend.
-    QueueWrite(String, OwnedPublish),
     /// The message was refused after it had waited, and the caller has not taken the refusal yet.
     Refused(Refusal),
 }
@@ -368,9 +364,6 @@ impl State {
     fn retry_unsent(&mut self) {
         let result = match self.unsent_message.take() {
             Some(UnsentMessage::Publish(outgoing)) => self.route_and_send(&outgoing),
-            Some(UnsentMessage::QueueWrite(queue, message)) => {
-                self.write_to_queue(&queue, message.as_publish())
-            }
             Some(UnsentMessage::Refused(refusal)) => Err(refusal),
             None => Ok(()),
         };
@@ -402,25 +395,6 @@ impl State {
         }
     }
 
-    /// Writes the message whose size was given to [`State::announce_message_size`] straight into a
-    /// queue.
-    pub(super) fn write_to_queue(
-        &mut self,
-        queue: &str,
-        message: Publish<'_>,
-    ) -> Result<(), Refusal> {
-        self.awaits_admission = false;
-        self.unflushed_bytes += message.payload_len();
-        let result = self.session.write_to_queue(self.channel()?, queue, message);
-        if none_if_pending(result)?.is_none() {
-            self.unsent_message = Some(UnsentMessage::QueueWrite(
-                queue.to_owned(),
-                OwnedPublish::from_publish(&message),
-            ));
-        }
-        Ok(())
-    }
-
     /// Takes the oldest report that a queue has refused a forwarded message: the message's sequence
     /// number, and the cause. Such a message is still acked once all its queues have answered, so
     /// these reports must be taken before confirms.
@@ -434,19 +408,17 @@ impl State {
     }
 
     /// Starts the consumer, and returns its queue. `options` are its prefetch limit and its
-    /// arguments; `is_mover` and `lease_holder` are as in [`ConsumeOptions`].
+    /// arguments; `lease_holder` is as in [`ConsumeOptions`].
     pub fn consume(
         &mut self,
         queue: &str,
         tag: &str,
         options: (u16, Table),
-        is_mover: bool,
         lease_holder: Option<LeaseHolder>,
     ) -> Result<Arc<Queue>, Refusal> {
         let (prefetch, arguments) = options;
         let consume = ConsumeOptions {
             prefetch,
-            is_mover,
             arguments,
             lease_holder,
             ..ConsumeOptions::default()

@@ -239,45 +239,6 @@ impl Session {
         Ok(is_routed)
     }
 
-    /// Writes a message from another queue straight into `queue`, as it is: no exchange routes it,
-    /// and none of its properties is interpreted. Needs the permission that publishing to the queue
-    /// by its name needs. The caller must keep the original until the confirm has arrived.
-    pub(crate) fn write_to_queue(
-        &mut self,
-        channel: ChannelId,
-        queue: &str,
-        message: Publish<'_>,
-    ) -> Result<(), Refusal> {
-        self.authorize(PermissionCheck::Exchange(Access::Write, ""))?;
-        let group = self.catalog().require_queue(&self.vhost, queue)?.group;
-
-        let ledger = self.ledgers.expect_mut(channel);
-        let tag = ledger
-            .confirms
-            .as_mut()
-            .map(|confirms| confirms.add_publish(1));
-        let size = message.body.iter().map(Bytes::len).sum();
-        let outcome = RoutingOutcome::Routed(1);
-        ledger.statistics.count_publish(
-            &mut self.statistics,
-            "",
-            &[group].into(),
-            size,
-            outcome,
-            tag,
-        );
-
-        let moved = Publish {
-            is_moved: true,
-            ..message
-        };
-        let confirm = tag.map(|tag| (channel, tag));
-        self.queues
-            .client(group)
-            .publish(&moved, confirm, self.now_ms);
-        Ok(())
-    }
-
     /// Refuses a body of `size` bytes if that is more than the configuration allows.
     #[inline]
     pub(crate) fn check_body_size(&self, size: u64) -> Result<(), Refusal> {

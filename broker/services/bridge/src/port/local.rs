@@ -78,13 +78,8 @@ impl SessionAdapter {
                 prefetch,
                 lease_holder,
             }) => {
-                self.consumed_queue = Some(state.consume(
-                    &queue,
-                    &tag,
-                    (prefetch, arguments),
-                    false,
-                    lease_holder,
-                )?);
+                self.consumed_queue =
+                    Some(state.consume(&queue, &tag, (prefetch, arguments), lease_holder)?);
                 Ok(())
             }
             Command::Cancel(_) => state.cancel_consumer(),

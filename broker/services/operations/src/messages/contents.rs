@@ -192,6 +192,7 @@ impl Contents {
 pub(super) struct Filter {
     /// The terms that must all occur in a message, in lower case.
     words: Vec<String>,
+    wants_whole_words: bool,
     origin: Option<FirstDeath>,
 }
 
@@ -200,7 +201,16 @@ impl Filter {
     pub(super) fn new(search: &str, origin: Option<FirstDeath>) -> Self {
         Self {
             words: search.split_whitespace().map(str::to_lowercase).collect(),
+            wants_whole_words: false,
             origin,
+        }
+    }
+
+    /// Says whether a term must not be part of a longer word, so that `4711` does not find `14711`.
+    pub(super) fn with_whole_words(self, wants_whole_words: bool) -> Self {
+        Self {
+            wants_whole_words,
+            ..self
         }
     }
 
@@ -219,8 +229,22 @@ impl Filter {
             return true;
         }
         let text = contents.searchable_text();
-        self.words.iter().all(|word| text.contains(word))
+        if self.wants_whole_words {
+            self.words.iter().all(|word| has_whole_word(&text, word))
+        } else {
+            self.words.iter().all(|word| text.contains(word))
+        }
     }
+}
+
+/// Whether `word` occurs in `text` without a letter or digit that continues it on either side.
+fn has_whole_word(text: &str, word: &str) -> bool {
+    let are_joined = |left: &str, right: &str| {
+        left.ends_with(char::is_alphanumeric) && right.starts_with(char::is_alphanumeric)
+    };
+    text.match_indices(word).any(|(start, _)| {
+        !are_joined(&text[..start], word) && !are_joined(word, &text[start + word.len()..])
+    })
 }
 
 /// Refuses a search with too many terms.

@@ -1,4 +1,5 @@
-//! The progress of replays, and requests to stop them.
+//! The progress of moves, discards and other [interventions](super::interventions), and requests to
+//! stop them. As in release 0.1.0, the list calls them all *replays*.
 //!
 //! A replay runs on the node that received the request. That node sends its progress to all others,
 //! which keep a copy in memory. If only copies of a running replay are left, its node has died, and
@@ -13,17 +14,29 @@ use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use tokio::time::timeout;
+use warren_api::permits::{Permit, Permits};
 use warren_api::{
-    Access, Caller, Details, Effect, Failure, Handlers, Operation, Query, Removal, Row, Scope,
+    Access, Caller, Cause, Details, Effect, Failure, Handlers, Operation, Query, Removal, Row,
+    Scope, json,
 };
+use warren_machines::auth::UserKey;
 
 use super::check_read_permission;
-use super::replay::ReplayRequest;
 use crate::{Broker, peers};
 
 /// How many replays a node remembers, besides those that it is running.
 const HISTORY_MAX: usize = 50;
 const BROADCAST_INTERVAL: Duration = Duration::from_millis(500);
+/// The most replays that a node runs at once for users. One user gets half of them.
+const RUNNING_MAX: usize = 32;
+/// How long a request waits for a running replay to end. A replay must not start after its user has
+/// given up.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limits for a [`ReplayRequest`], of which every node keeps a copy: its length as JSON, and the
+/// number of its values.
+const REQUEST_BYTES_MAX: usize = 4 << 10;
+const REQUEST_VALUES_MAX: usize = 32;
 
 pub(super) fn register(handlers: &mut Handlers, replays: &Replays) {
     handlers.add::<ListReplays>(&replays.broker);
@@ -57,8 +70,9 @@ pub struct ReplayRow {
     pub looked_at: u64,
     /// How many of them it has moved or discarded.
     pub moved: u64,
-    /// Selected messages that stay in the queue because their target does not exist, or might drop
-    /// them.
+    /// Selected messages that consumers held. They are taken when they come back.
+    pub pending: u64,
+    /// Selected messages that stay in the queue, because their target is missing, full or forbidden.
     pub left: u64,
     /// Why the replay failed, or why messages stay in the queue.
     pub reason: String,
@@ -68,6 +82,71 @@ pub struct ReplayRow {
     // A node of release 0.1.0 keeps the request as the client has written it, with any types.
     #[schemars(with = "ReplayRequest")]
     pub request: Map<String, Value>,
+}
+
+/// The request that has started a replay, with the fields that it had.
+#[derive(Default, Serialize, JsonSchema)]
+pub struct ReplayRequest {
+    /// `origin`, `queue` or `nowhere`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) to: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) queue: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<ReplayOrigin>")]
+    pub(super) origin: Option<Map<String, Value>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) search: Option<String>,
+    /// True if the request has selected messages by their digests. The list is not kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) digests: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) limit: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) per_second: Option<i64>,
+    /// The id of the earlier replay that this one continues.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) resumes: Option<u32>,
+    /// True if the request is not shown, so that it cannot be resumed from this row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) is_hidden: Option<bool>,
+}
+
+/// The origin of the dead letters to replay. An absent field stands for an empty one.
+// Unlike `FirstDeath`, which nodes exchange, this refuses a misspelled field.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct ReplayOrigin {
+    /// `rejected`, `expired`, `maxlen` or `delivery_limit`.
+    pub(super) reason: String,
+    /// The queue that first dead-lettered the messages.
+    pub(super) queue: String,
+    /// The exchange that the messages were published to.
+    pub(super) exchange: String,
+}
+
+impl ReplayRequest {
+    /// Stands for a request whose filter is not shown, because it quotes parts of messages.
+    pub(super) fn not_resumable(is_discarding: bool) -> Map<String, Value> {
+        let request = Self {
+            to: is_discarding.then(|| "nowhere".to_owned()),
+            is_hidden: Some(true),
+            ..Self::default()
+        };
+        request.into_fields().expect("it is short")
+    }
+
+    /// The request as a replay's row keeps it. Fails if it is too large for that.
+    pub(super) fn into_fields(self) -> Result<Map<String, Value>, Failure> {
+        let text = json::write(&self);
+        if text.len() > REQUEST_BYTES_MAX || json::shape(&text).values > REQUEST_VALUES_MAX {
+            return Err(Failure::invalid(format!(
+                "apart from digests, a replay may have {REQUEST_BYTES_MAX} bytes and \
+                 {REQUEST_VALUES_MAX} values"
+            )));
+        }
+        Ok(json::read(&text).expect("a struct is written as an object"))
+    }
 }
 
 /// The state of a replay.
@@ -117,7 +196,8 @@ impl Operation for ListReplays {
                     .await
                     .is_err()
             {
-                row.request.clear();
+                let is_discarding = row.request.get("to").is_some_and(|to| to == "nowhere");
+                row.request = ReplayRequest::not_resumable(is_discarding);
             }
         }
         Ok(rows)
@@ -259,9 +339,11 @@ impl Query for ReplayProgress {
 
 /// The replays that this node knows of. Clones share them.
 #[derive(Clone)]
-pub(super) struct Replays {
+pub struct Replays {
     pub(super) broker: Broker,
     pub(super) table: Arc<ReplayTable>,
+    /// Each running replay of a user holds one permit.
+    permits: Arc<Permits<UserKey>>,
 }
 
 impl Replays {
@@ -269,6 +351,22 @@ impl Replays {
         Self {
             broker: broker.clone(),
             table: Arc::default(),
+            permits: Arc::new(Permits::new(RUNNING_MAX, RUNNING_MAX / 2)),
+        }
+    }
+
+    /// Waits until the caller may run another replay. The command line need not wait.
+    pub(super) async fn acquire_permit(&self, caller: &Caller) -> Result<Option<Permit>, Failure> {
+        let Some(user) = caller.user() else {
+            return Ok(None);
+        };
+        let acquiring = self.permits.acquire(user.principal.user_key(), 1);
+        match timeout(START_TIMEOUT, acquiring).await {
+            Ok(permit) => Ok(Some(permit)),
+            Err(_) => Err(Failure::new(
+                Cause::Unavailable,
+                "too many replays are running",
+            )),
         }
     }
 

@@ -66,6 +66,7 @@ pub(super) struct Scan {
     pub(super) since: u64,
     pub(super) tail: bool,
     pub(super) search: String,
+    pub(super) wants_whole_words: bool,
     pub(super) origin: Option<FirstDeath>,
     /// An SQL condition. A node of 0.1.0 would ignore it.
     pub(super) filter: Option<String>,

@@ -25,6 +25,8 @@ pub(super) struct Criteria {
     pub filter: Option<String>,
     /// Words that must all occur in the message, in any case.
     pub search: String,
+    /// Whether a word of `search` must not be part of a longer one.
+    pub wants_whole_words: bool,
     /// Where and why the message was first dead-lettered.
     pub origin: Option<FirstDeath>,
     /// Whether each [`Hit`] gets its digest.
@@ -77,6 +79,7 @@ impl Criteria {
             from: Some(cursor.number),
             last_index: cursor.last_index,
             search: self.search.clone(),
+            wants_whole_words: self.wants_whole_words,
             origin: self.origin.clone(),
             filter: self.filter.clone(),
             ..Scan::default()

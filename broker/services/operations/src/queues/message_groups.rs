@@ -198,7 +198,7 @@ pub(super) async fn purge(
         return Err(Failure::refused(format!(
             "the message group is purged, but the keys of {unknown} other waiting messages are \
              unknown, because they arrived before the queue's key was set or changed. They \
-             stay: replay_messages can pick them out"
+             stay: discard_messages can pick them out"
         )));
     }
     Ok(MessagesRemoved(count))

@@ -1,5 +1,5 @@
 //! Builds the message that is sent for a dead letter: its new routing keys, and its *deaths*, which
-//! are the entries of its `x-death` header. Also undoes that when an operator replays the message.
+//! are the entries of its `x-death` header. Also undoes that when an operator moves the message.
 //! The publisher's properties and body stay as they are.
 //!
 //! As in RabbitMQ 4, a message has one death for each queue and reason, the latest first. If it is
@@ -13,7 +13,7 @@ use prost::Message as _;
 use warren_machines::base::{DeadLetter, DeadLetterReason, DeadLetterRoute};
 use warren_model::exchange::delay_header_ms;
 use warren_model::message::{Message, annotations, parse_expiration_ms, read_bridge_note};
-use warren_model::types::{ShortStr, Table, Value};
+use warren_model::types::{Table, Value};
 use warren_proto::queue::Death;
 use warren_proto::record::{Publish, StoredMessage, decode_short_strings, put_short_string};
 use warren_session::session::deferred::OwnedPublish;
@@ -265,66 +265,6 @@ impl<'a> OutgoingMessage<'a> {
         deaths.take_while(|death| {
             death.reason != DeadLetterReason::Rejected.name() && !death.is_replayed
         })
-    }
-}
-
-/// A dead-lettered message that an operator replays. It is as it was first published, except that
-/// it keeps its `x-death` entries. Those are marked as replayed, so that the message may pass
-/// through the same queues again.
-pub struct ReplayedDeadLetter(OwnedPublish);
-
-impl ReplayedDeadLetter {
-    /// Prepares the message in a publish payload for its replay to the queue `target`. The message
-    /// gets its expiration back only if it was first dead-lettered in `target`: another queue might
-    /// drop it for good. Returns `None` if the payload is not a message.
-    pub fn new(payload: &Bytes, target: &str) -> Option<Self> {
-        let mut message = Message::read(payload).ok()?;
-        let mut stored = message.stored;
-        let headers = message.properties()?.headers.unwrap_or_default();
-        let mut deaths = earlier_deaths(&message, &headers);
-        for death in &mut deaths {
-            death.is_replayed = true;
-        }
-        message.annotations.failed = 0;
-
-        // The first death has recorded the exchange and the routing keys of the original publish.
-        let mut bcc = stored.bcc.to_vec();
-        let exchange;
-        let routing_key;
-        if let Some(first_death) = deaths.iter().find(|death| death.is_first) {
-            let mut keys = first_death.routing_keys.iter().map(String::as_str);
-            exchange = ShortStr::truncated(&first_death.exchange);
-            routing_key = ShortStr::truncated(keys.next().unwrap_or_default());
-            stored.exchange = exchange.as_bytes();
-            stored.routing_key = routing_key.as_bytes();
-
-            let stored_keys: BTreeSet<&[u8]> = decode_short_strings(stored.bcc).collect();
-            for key in keys.filter(|key| !stored_keys.contains(key.as_bytes())) {
-                put_short_string(&mut bcc, key.as_bytes());
-            }
-            if first_death.queue == target
-                && let Some(expiration) = &first_death.expiration
-                && let Ok(ttl_ms) = parse_expiration_ms(expiration)
-            {
-                stored.ttl_ms = Some(ttl_ms);
-                message.annotations.is_expiration_removed = false;
-            }
-        }
-
-        if !deaths.is_empty() {
-            message.annotations.deaths = deaths;
-        }
-        Some(Self(OwnedPublish::from_publish(&Publish {
-            is_moved: true,
-            bcc: &bcc,
-            annotations: &message.annotations.encode_to_vec(),
-            ..stored.with_body(&[payload.slice_ref(stored.body)])
-        })))
-    }
-
-    /// The message to publish to the target queue.
-    pub fn as_publish(&self) -> Publish<'_> {
-        self.0.as_publish()
     }
 }
 

@@ -39,7 +39,8 @@ impl Scanner {
         Ok(Self {
             queue,
             filter: scan.filter.as_deref().map(str::parse).transpose()?,
-            search: contents::Filter::new(&scan.search, scan.origin.clone()),
+            search: contents::Filter::new(&scan.search, scan.origin.clone())
+                .with_whole_words(scan.wants_whole_words),
             since_ms: scan.since,
             found: Found::new(projection)?,
         })

@@ -4,6 +4,8 @@ use warren_proto::record::{
     BatchWriter, Command, MessageOrigin, Publish, SessionId, decode_batches, put_short_string,
 };
 
+use warren_model::types::ShortStr;
+
 use super::*;
 
 const DEATHS: &str = "x-death";
@@ -104,6 +106,13 @@ fn dead_letter(reason: DeadLetterReason, dead_lettered_at_ms: u64) -> DeadLetter
         reason,
         dead_lettered_at_ms,
     }
+}
+
+/// The message as the queue `target` stores it after an operator's move.
+fn moved(payload: &Bytes, target: &str) -> Bytes {
+    let letter = dead_letter(DeadLetterReason::Rejected, 1);
+    let outgoing = OutgoingMessage::from_moved(&letter, payload, target, false).expect("a message");
+    sent(&outgoing, &outgoing.exchange_before_deaths(), payload)
 }
 
 fn keys(names: &[&str]) -> Value {
@@ -327,12 +336,8 @@ fn deaths_and_replays_leave_the_published_message_unchanged() {
     assert_eq!(deaths, [("a", 2, 1_000, 3_000), ("b", 1, 2_000, 2_000)]);
 
     let original = StoredMessage::decode(&published).expect("a message");
-    for (target, expiration, ttl_ms) in [("a", Some("500"), Some(500)), ("b", None, None)] {
-        let revived = encode(
-            &ReplayedDeadLetter::new(&thrice, target)
-                .expect("a message")
-                .as_publish(),
-        );
+    for (target, expiration, ttl_ms) in [("a", Some("500"), Some(500)), ("other", None, None)] {
+        let revived = moved(&thrice, target);
         let stored = StoredMessage::decode(&revived).expect("a message");
         assert_eq!(
             (stored.properties, stored.body),
@@ -359,11 +364,7 @@ fn only_deaths_since_the_last_replay_form_a_cycle() {
     let (dead, cycles) = die(&delayed, "work");
     assert_eq!(cycles, [true, true]);
 
-    let replayed = encode(
-        &ReplayedDeadLetter::new(&dead, "delay")
-            .expect("a message")
-            .as_publish(),
-    );
+    let replayed = moved(&dead, "delay");
     let (delayed, cycles) = die(&replayed, "delay");
     assert_eq!(cycles, [true, false]);
     let (_, cycles) = die(&delayed, "work");
@@ -469,8 +470,11 @@ fn a_delayed_amqp10_message_keeps_its_sections_its_ttl_and_its_keys() {
     let due = OutgoingMessage::from_forwarded(&payload, true).expect("a message");
     assert_eq!(due.ttl_ms, Some(9));
     assert_eq!(due.routing_keys, ["k", "c"]);
-    let replayed = ReplayedDeadLetter::new(&sent(&due, "x", &payload), "q").expect("a message");
-    let copy = replayed.as_publish();
+    let arrived = sent(&due, "x", &payload);
+    let letter = dead_letter(DeadLetterReason::Rejected, 1);
+    let moved = OutgoingMessage::from_moved(&letter, &arrived, "q", false).expect("a message");
+    let moved = moved.to_publish(b"x", &arrived);
+    let copy = moved.as_publish();
     assert_eq!(
         (copy.format, copy.properties, copy.body),
         (format, &properties[..], &[body][..])

@@ -321,10 +321,9 @@ fn check_invariants(node: &Node) {
                     .iter()
                     .all(|node| queue.replicas().contains(node))
             );
-            assert_eq!(
-                queue.move_epoch().is_some(),
-                queue.target_replicas().len() < queue.replicas().len()
-            );
+            // A move that only adds replicas has none that leaves.
+            let has_leaving_replica = queue.target_replicas().len() < queue.replicas().len();
+            assert!(queue.move_epoch().is_some() || !has_leaving_replica);
             if let Some(home) = queue.transient_host() {
                 assert!(catalog.transient_queues.contains(&(home, queue.group)));
             }

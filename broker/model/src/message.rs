@@ -63,8 +63,8 @@ impl<'a> Message<'a> {
     ///
     /// Drops what a shovel, a federation link or an exchange has attached only for the queue that
     /// stores the message: its origin, bridge note and de-duplication key. These must not follow
-    /// the message to the next queue. The origin of a dead letter is kept, and so is the tag of
-    /// the exchange's mark.
+    /// the message to the next queue. The origin of a dead letter or a move is kept, and so is
+    /// the tag of the exchange's mark.
     ///
     /// # Errors
     ///
@@ -72,7 +72,9 @@ impl<'a> Message<'a> {
     #[inline]
     pub fn read(payload: &'a [u8]) -> record::Result<Self> {
         let mut stored = StoredMessage::decode(payload)?;
-        stored.origin = stored.origin.filter(MessageOrigin::is_dead_letter);
+        stored.origin = stored
+            .origin
+            .filter(|origin| origin.is_dead_letter() || origin.is_move());
         stored.is_possible_duplicate = false;
 
         let mut annotations = match stored.annotations {

@@ -301,7 +301,7 @@ fn a_move_needs_the_permissions_for_its_source_and_for_each_target() {
             200,
         ),
     ] {
-        let path = format!("/warren/queues/{vhost}/{path}");
+        let path = format!("/api/warren/queues/{vhost}/{path}");
         let response = send("POST", &path, &login, &body.to_string());
         assert_eq!(response.status, status, "{body}: {response:?}");
     }

@@ -104,6 +104,16 @@ impl ReceivedOrigins {
         }
     }
 
+    /// Whether this queue has refused the message that an operator moves with this origin.
+    pub(crate) fn has_refused_move(&self, origin: MessageOrigin) -> bool {
+        self.contains(&as_refused(origin))
+    }
+
+    /// Records that this queue has refused a moved message in the log entry at `index`.
+    pub(crate) fn record_refused_move(&mut self, origin: MessageOrigin, index: u64) {
+        self.record(Some(as_refused(origin)), index);
+    }
+
     /// Evicts the half of the source queues that have sent nothing for longest.
     fn evict_older_half_of_sources(&mut self) {
         let mut by_age: Vec<_> = self
@@ -122,6 +132,15 @@ impl ReceivedOrigins {
         let mut sources = self.by_source_queue.values();
         sources.len() <= SOURCE_QUEUES_MAX
             && sources.all(|source| source.received_id_ranges.len() <= RANGES_PER_SOURCE_MAX)
+    }
+}
+
+/// Refused moves are recorded as if they came from a source of their own. No real source has its
+/// flags, because a protocol's store moves nothing.
+fn as_refused(origin: MessageOrigin) -> MessageOrigin {
+    MessageOrigin {
+        source_group: origin.source_group | MessageOrigin::FROM_HIDDEN_QUEUE_FLAG,
+        ..origin
     }
 }
 

@@ -68,11 +68,40 @@ impl QueueMachine {
         if self.base.was_already_received(message) {
             return CommandVerdict::Accepted;
         }
+        match message.current_origin() {
+            Some(origin) if origin.is_move() => self.publish_moved_message(arrival, origin),
+            _ => self.publish_new_message(arrival),
+        }
+    }
+
+    /// Accepts or refuses a message that an operator moves here. A refusal is final, because the
+    /// source takes the message back. Otherwise a late copy from the source's previous leader could
+    /// leave the message in both queues.
+    #[cold]
+    fn publish_moved_message(
+        &mut self,
+        arrival: &ArrivingMessage<'_>,
+        origin: MessageOrigin,
+    ) -> CommandVerdict {
+        self.base.raise_format_version(version::OPERATOR_COMMANDS);
+        if self.base.received_origins.has_refused_move(origin) {
+            return self.count_and_refuse();
+        }
+        let verdict = self.publish_new_message(arrival);
+        if verdict == CommandVerdict::Refused {
+            self.base
+                .received_origins
+                .record_refused_move(origin, arrival.log_ref.index);
+        }
+        verdict
+    }
+
+    /// Like [`QueueMachine::publish_message`], for a message that this queue has not seen before.
+    #[inline]
+    fn publish_new_message(&mut self, arrival: &ArrivingMessage<'_>) -> CommandVerdict {
+        let message = &arrival.stored;
         let origin = message.current_origin();
         let is_operators_move = origin.is_some_and(|origin| origin.is_move());
-        if is_operators_move {
-            self.base.raise_format_version(version::OPERATOR_COMMANDS);
-        }
         let flags = BridgeFlags::from_message(message);
         let is_salvage = self.base.salvage_start_index.is_some();
         let is_dead_letter = message.dead_letter_origin().is_some();

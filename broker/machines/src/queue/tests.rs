@@ -94,7 +94,7 @@ fn act_command(words: &[&str]) -> queue::Act {
         _ => Action::CancelPending(true),
     };
     queue::Act {
-        term: option(words, "term").unwrap_or(meta(1).term),
+        term: option(words, "term").unwrap_or_else(|| meta(1).term),
         messages: ranges(words[1])
             .into_iter()
             .flat_map(NumberRange::numbers)

@@ -231,3 +231,41 @@ fn a_node_that_stops_without_a_majority_hands_them_on_to_its_own_queues() {
     assert_eq!(counts(&mut client, channel, TARGET).0, 1);
     cluster.finish();
 }
+
+#[test]
+fn moved_messages_outlive_their_queue_while_their_target_is_down() {
+    const COUNT: u32 = 5;
+    let mut cluster = Cluster::start();
+    let mut client = cluster.login(2).connect();
+    let channel = client.channel();
+    let one_replica = Table::from([("x-quorum-initial-group-size", Value::I32(1))]);
+    client.call(channel, &with(TARGET, "quorum", one_replica));
+    client.call(channel, &quorum(SOURCE));
+    fill(&mut client, SOURCE, &["x"; COUNT as usize]);
+    cluster.kill(2);
+
+    let mut client = cluster.login(0).connect();
+    let channel = client.channel();
+    until_ready(&mut client, channel, SOURCE, COUNT);
+    await_some("the messages are on their way", PATIENCE, || {
+        let moving = ["move_messages", SOURCE, "--all", "--to-queue", TARGET];
+        let outcome = cluster.ctl_within(0, 2, &moving);
+        match counts(&mut client, channel, SOURCE) {
+            (0, _) => Ok(()),
+            _ => Err(format!("{outcome:?}")),
+        }
+    });
+    let refusal = cluster
+        .ctl(0, &["delete_queue", SOURCE, "--if-empty"])
+        .expect_err("the messages may yet return");
+    assert!(refusal.contains("not empty"), "{refusal}");
+    client.call(channel, &delete(SOURCE));
+    cluster.kill_all(&[0, 1]);
+    cluster.start_all();
+
+    let mut client = cluster.login(1).connect();
+    let channel = client.channel();
+    until_ready(&mut client, channel, TARGET, COUNT);
+    client.close();
+    cluster.finish();
+}

@@ -173,8 +173,7 @@ fn repeated_delete_reply(machine: &impl MachineRules, delete: &queue::Delete) ->
 
     // The queue still exists, so the deletion was refused. Repeat the refusal even if the queue has
     // become empty or unused since; the reason is then taken from `if_empty` and `if_unused`.
-    let has_messages = machine.message_stats().ready_and_delayed_count() > 0;
-    let not_empty = delete.if_empty && (has_messages || !delete.if_unused);
+    let not_empty = delete.if_empty && (has_messages(machine) || !delete.if_unused);
     let in_use = delete.if_unused && (base.consumers.visible_count() > 0 || !not_empty);
     ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty })
 }
@@ -310,6 +309,13 @@ pub(crate) fn ready_and_consumer_counts(machine: &(impl MachineRules + ?Sized)) 
     }
 }
 
+/// Whether `if_empty` forbids a deletion. A message that is being moved counts, because it returns
+/// if its target refuses it.
+fn has_messages(machine: &impl MachineRules) -> bool {
+    machine.message_stats().ready_and_delayed_count() > 0
+        || machine.base().dead_letters.moves().next().is_some()
+}
+
 /// Deletes the queue at a session's request, unless `if_unused` or `if_empty` forbids that.
 fn apply_delete_request(
     machine: &mut impl MachineRules,
@@ -321,7 +327,7 @@ fn apply_delete_request(
     let base = machine.base();
     let count = machine.message_stats().ready_and_delayed_count();
     let in_use = request.if_unused && base.consumers.visible_count() > 0;
-    let not_empty = request.if_empty && count > 0;
+    let not_empty = request.if_empty && has_messages(machine);
     if in_use || not_empty {
         let reply = ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty });
         base.push_reply(slot, seq, reply, out);

@@ -367,6 +367,7 @@ fn perform_change(edit: &mut CatalogEditor<'_>, change: Change) -> Result<Outcom
         Change::DeleteQueue { group } => edit.delete_queue(group),
         Change::DiscardQueue { group } => edit.discard_queue(group),
         Change::SetQueuePause { group, pause } => set_queue_pause(edit, group, pause)?,
+        Change::ExpectMoves { group } => edit.expect_moves(group),
         Change::SkipEntry { group, entry } => add_skipped_entry(edit, group, entry),
 
         // Sessions.

@@ -134,6 +134,13 @@ pub enum Change {
         /// Who pauses the queue, and when; `None` resumes it.
         pause: Option<Box<Pause>>,
     },
+    /// Records that an operator is about to move messages out of the queue. They travel as dead
+    /// letters, so a deletion of the queue must let it forward them first. Does nothing if the queue
+    /// does not exist.
+    ExpectMoves {
+        /// The queue's group.
+        group: GroupId,
+    },
     /// Sets a replicated queue's target replicas and its preferred leader (0: any). The queue's
     /// leader then reconfigures its group.
     PlaceQueue {
@@ -469,6 +476,7 @@ impl Change {
             }
             Self::AdoptQueue { .. } => version::ORPHANED_REPLICA_ADOPTION,
             Self::SetQueuePause { .. } => version::QUEUE_PAUSE,
+            Self::ExpectMoves { .. } => version::OPERATOR_COMMANDS,
             Self::Advertise { .. } => version::STREAM_PROTOCOL,
             Self::SetParameter(parameter) if parameter.has_landmarks() => version::STREAM_LANDMARKS,
             Self::BridgeLease {

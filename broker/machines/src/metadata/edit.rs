@@ -535,6 +535,19 @@ impl CatalogEditor<'_> {
         self.effects.push(Effect::QueueReconfigured(queue));
     }
 
+    /// Lets the queue outlive its deletion until it has forwarded the messages that are moved.
+    pub(super) fn expect_moves(&mut self, group: GroupId) {
+        let Some(old) = self.catalog.queues_by_group.get(&group).cloned() else {
+            return;
+        };
+        if !old.is_ended() {
+            self.replace_queue(Queue {
+                may_have_dead_letters: true,
+                ..Queue::clone(&old)
+            });
+        }
+    }
+
     /// Replaces a queue's placement.
     pub(super) fn set_placement(&mut self, group: GroupId, placement: Placement) {
         let Some(old) = self.catalog.queues_by_group.get(&group).cloned() else {

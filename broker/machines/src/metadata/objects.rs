@@ -223,7 +223,8 @@ pub struct Queue {
     /// The id of the command that last changed `settings` or `pause`; 0: they follow from
     /// `arguments` alone.
     pub settings_epoch: u64,
-    /// Whether `settings` have ever had a dead-letter exchange.
+    /// Whether `settings` have ever had a dead-letter exchange, or an operator has ever moved
+    /// messages out of the queue.
     pub may_have_dead_letters: bool,
     /// The nodes on which the queue lives.
     pub placement: Placement,

@@ -177,6 +177,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         2 => (0..8u64).prop_map(|group| Change::QueueMoved { group: GroupId(group), placement_epoch: 0 }),
         1 => (1..4u64, any::<bool>()).prop_map(|(node, draining)| Change::DrainNode { node: NodeId(node), draining }),
         2 => (0..8u64, proptest::option::of(0..3u64)).prop_map(|(group, since_ms)| Change::SetQueuePause { group: GroupId(group), pause: since_ms.map(|since_ms| Box::new(Pause { by: "u".into(), since_ms })) }),
+        1 => (0..8u64).prop_map(|group| Change::ExpectMoves { group: GroupId(group) }),
         1 => (0..8u64, 1..4u64).prop_map(|(group, entry)| Change::SkipEntry { group: GroupId(group), entry }),
         3 => (vhost(), name(EXCHANGES), any::<bool>()).prop_map(|(vhost, name, if_unused)| {
             Change::DeleteExchange(DeleteExchange { vhost, name: name.into(), if_unused })
@@ -275,6 +276,9 @@ fn resolve(change: &Change, catalog: &Catalog) -> Change {
         Change::SetQueuePause { group, pause } => Change::SetQueuePause {
             group: pick(group.get()),
             pause,
+        },
+        Change::ExpectMoves { group } => Change::ExpectMoves {
+            group: pick(group.get()),
         },
         Change::SkipEntry { group, entry } => Change::SkipEntry {
             group: pick(group.get()),

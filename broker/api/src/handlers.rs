@@ -127,6 +127,9 @@ pub trait AnyOperation: Any + Send + Sync {
     /// See [`Operation::WAITS_FOR_METADATA`].
     fn waits_for_metadata(&self) -> bool;
 
+    /// See [`Operation::STOPS_WITH_TOOL`].
+    fn stops_with_tool(&self) -> bool;
+
     /// Reads the request, and returns the future that performs it.
     ///
     /// # Errors
@@ -190,6 +193,10 @@ impl<O: Operation> AnyOperation for Handler<O> {
 
     fn waits_for_metadata(&self) -> bool {
         O::WAITS_FOR_METADATA
+    }
+
+    fn stops_with_tool(&self) -> bool {
+        O::STOPS_WITH_TOOL
     }
 
     fn begin(

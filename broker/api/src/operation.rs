@@ -28,6 +28,10 @@ pub trait Operation: DeserializeOwned + JsonSchema + 'static {
     /// because they must answer on a node that lags.
     const WAITS_FOR_METADATA: bool = true;
 
+    /// Whether the cluster port drops the operation when the tool disconnects, as it does when an
+    /// operator interrupts it. Other operations run to their end.
+    const STOPS_WITH_TOOL: bool = false;
+
     type Reply: Reply;
 
     /// The state that the handler works with.

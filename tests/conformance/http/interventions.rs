@@ -2,8 +2,8 @@
 
 use serde_json::json;
 use warren_tests::amqp::Client;
-use warren_tests::amqp::method::{BasicReject, ExchangeDeclare};
-use warren_tests::amqp::shorthand::{ack, delete};
+use warren_tests::amqp::method::{BasicReject, ChannelClose, ExchangeDeclare, QueueDeclare};
+use warren_tests::amqp::shorthand::{ack, consume, delete};
 use warren_tests::amqp::wire::{Properties, Table, Value};
 
 use super::tenants::begin;
@@ -123,8 +123,30 @@ fn destruction_is_deliberate() {
     assert_eq!(misplaced.status, 400, "{misplaced:?}");
     assert_eq!(counts(&mut client, 1, "jobs"), (2, 0));
 
+    let both = format!("discard_messages -p {vhost} jobs --where 'age < 0' --where 'age >= 0'");
+    assert_says(&ctl(&both), "0 discarded");
+
     assert_eq!(ask("POST", &path, r#"{"all":true}"#).json()["done"], 2);
     assert_eq!(counts(&mut client, 1, "jobs"), (0, 0));
+}
+
+#[test]
+fn a_command_ends_with_its_tool() {
+    let case = Case::new();
+    let Some((mut client, vhost)) = begin(&case) else {
+        return;
+    };
+    client.call(1, &durable("jobs"));
+    fill_numbered(&mut client, "jobs", 1_000);
+
+    ctl_refused(&format!(
+        "discard_messages -p {vhost} jobs --all --per-second 1 --timeout 5"
+    ));
+    until("/warren/replays", "the discard has stopped", |rows| {
+        let rows = rows.as_array().expect("a list");
+        rows.iter()
+            .any(|row| row["vhost"] == *vhost && row["state"] == "stopped")
+    });
 }
 
 #[test]
@@ -200,6 +222,33 @@ fn a_held_message_is_taken_when_it_comes_back() {
     until_ready(&mut client, 1, "parked", 1);
     assert_eq!(drain(&mut client, 1, "parked"), numbered([1]));
     assert_eq!(drain(&mut client, 1, "jobs"), numbered([2]));
+}
+
+#[test]
+fn a_moved_message_outlives_the_deletion_of_its_queue() {
+    let case = Case::new();
+    let Some((mut client, vhost)) = begin(&case) else {
+        return;
+    };
+    let jobs = QueueDeclare {
+        auto_delete: true,
+        ..durable("jobs")
+    };
+    client.call(1, &jobs);
+    client.call(1, &durable("parked"));
+    fill_numbered(&mut client, "jobs", 3);
+    let worker = client.channel();
+    client.call(worker, &consume("jobs", "worker"));
+    for _ in 0..3 {
+        client.delivery(worker);
+    }
+
+    let moving = format!("move_messages -p {vhost} jobs --all --to-queue parked");
+    assert_says(&ctl(&moving), "3 pending");
+    // One command of the queue takes the messages back, begins their move, and deletes the queue.
+    client.call(worker, &ChannelClose::default());
+    until_ready(&mut client, 1, "parked", 3);
+    assert_eq!(drain(&mut client, 1, "parked"), numbered(0..3));
 }
 
 #[test]

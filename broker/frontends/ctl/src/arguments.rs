@@ -14,6 +14,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+/// A repeated option replaces its earlier value, except for this one: all filters must match.
+/// Dropping one would select more messages than the operator means.
+const FILTER_OPTION: &str = "where";
+
 /// The arguments of a command that has none, or ignores all.
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct NoArguments {}
@@ -36,7 +40,9 @@ pub(crate) fn arg(syntax: &'static str, help: &'static str) -> Arg {
 
 fn option(field: Option<&'static str>, short: &str, long: &'static str) -> Arg {
     let (long, value_name) = split(long, "=");
-    let action = if value_name.is_some() {
+    let action = if long == FILTER_OPTION {
+        ArgAction::Append
+    } else if value_name.is_some() {
         ArgAction::Set
     } else {
         ArgAction::SetTrue
@@ -94,6 +100,10 @@ fn value_of(arg: &Arg, given: &ArgMatches) -> Value {
         return Value::Null;
     };
     let mut words = words.map(|word| word.to_string_lossy());
+    if arg.get_long() == Some(FILTER_OPTION) {
+        let both = |one, other| format!("({one}) AND ({other})").into();
+        return words.reduce(both).into();
+    }
     if matches!(arg.get_action(), ArgAction::Append) {
         return words.collect();
     }

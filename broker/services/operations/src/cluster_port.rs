@@ -55,12 +55,12 @@ async fn answer(broker: &Broker, call: Call, tool: &ToolStream) -> Result<Vec<St
             handlers.perform(restore, Caller::OPERATOR).await?;
             Ok(Vec::new())
         }
-        _ => perform(broker, call).await,
+        _ => perform(broker, call, tool).await,
     }
 }
 
 /// Performs the operation that a call names.
-async fn perform(broker: &Broker, call: Call) -> Result<Vec<String>, Failure> {
+async fn perform(broker: &Broker, call: Call, tool: &ToolStream) -> Result<Vec<String>, Failure> {
     let Some(operation) = broker.handlers().by_name(&call.name) else {
         return Err(call.unknown());
     };
@@ -72,7 +72,11 @@ async fn perform(broker: &Broker, call: Call) -> Result<Vec<String>, Failure> {
     if operation.waits_for_metadata() {
         broker.catch_up().await;
     }
-    Ok(rows_of(performing.await?).await)
+    let answer = tokio::select! {
+        answer = performing => answer?,
+        failure = tool.disconnection(), if operation.stops_with_tool() => return Err(failure),
+    };
+    Ok(rows_of(answer).await)
 }
 
 async fn rows_of(answer: Answer) -> Vec<String> {

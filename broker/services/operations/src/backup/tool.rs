@@ -61,6 +61,12 @@ impl ToolStream {
         self.lock().await.ok()?.receive_data().await
     }
 
+    /// Waits until a tool that sends no items has disconnected, and returns that as a failure.
+    pub(crate) async fn disconnection(&self) -> Failure {
+        while self.receive().await.is_some() {}
+        disconnected()
+    }
+
     /// Answers the tool's last item. `record` may be empty.
     pub(super) async fn send(&self, answer: &impl Serialize, record: &[u8]) -> Result<(), Failure> {
         let item = [json::write(answer).as_bytes(), b"\n", record].concat();

@@ -165,6 +165,7 @@ pub struct MoveMessages {
 impl Operation for MoveMessages {
     const NAME: &str = "move_messages";
     const ACCESS: Access = Access::Management;
+    const STOPS_WITH_TOOL: bool = true;
     type Reply = Report;
     type Service = Replays;
 
@@ -205,6 +206,7 @@ pub struct DiscardMessages {
 impl Operation for DiscardMessages {
     const NAME: &str = "discard_messages";
     const ACCESS: Access = Access::Management;
+    const STOPS_WITH_TOOL: bool = true;
     type Reply = Report;
     type Service = Replays;
 
@@ -261,6 +263,7 @@ impl RescheduleMessages {
 impl Operation for RescheduleMessages {
     const NAME: &str = "reschedule_messages";
     const ACCESS: Access = Access::Management;
+    const STOPS_WITH_TOOL: bool = true;
     type Reply = Report;
     type Service = Replays;
 
@@ -298,6 +301,7 @@ pub struct CancelPendingActions {
 impl Operation for CancelPendingActions {
     const NAME: &str = "cancel_pending_actions";
     const ACCESS: Access = Access::Management;
+    const STOPS_WITH_TOOL: bool = true;
     type Reply = Report;
     type Service = Replays;
 

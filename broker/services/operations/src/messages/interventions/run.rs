@@ -18,7 +18,7 @@ use warren_api::{Caller, Cause, Failure};
 use warren_directory::clock;
 use warren_directory::one_shot::{NoReply, ask_queue_within};
 use warren_machines::auth::PermissionCheck;
-use warren_machines::metadata::{Access, Kind, Queue};
+use warren_machines::metadata::{Access, Change, Kind, Queue};
 use warren_machines::queue::MESSAGES_PER_COMMAND_MAX;
 use warren_proto::queue::{Act, Acted, act, reply};
 use warren_proto::record::{Command, SessionId};
@@ -235,6 +235,10 @@ pub(in crate::messages) async fn run(
     let broker = &replays.broker;
     let source = plan.check(broker, caller).await?;
     let _permit = replays.acquire_permit(caller).await?;
+    if matches!(plan.action, Action::Move(_)) && !plan.is_dry_run && !source.may_have_dead_letters {
+        let group = source.group;
+        broker.submit(Change::ExpectMoves { group }).await?;
+    }
     let started_tx = plan.started_tx.take();
     if started_tx.as_ref().is_some_and(oneshot::Sender::is_closed) {
         // The client has stopped waiting for the start.
@@ -403,13 +407,13 @@ impl<'a> Intervention<'a> {
             self.check_may_go_on().await?;
             let criteria = &self.plan.criteria;
             match selection::find(self.broker(), &self.source, criteria, cursor, len).await {
-                Ok(found) => {
-                    if self.act_on_hits(&found).await? == Numbers::Valid {
+                Ok(found) => match self.act_on_hits(&found).await {
+                    Ok(Numbers::Stale) => cursor = found.from,
+                    outcome => {
                         self.report.scanned += found.scanned;
-                        return Ok(found.next);
+                        return outcome.map(|_| found.next);
                     }
-                    cursor = found.from;
-                }
+                },
                 Err(failure) if failure.kind == Cause::Temporary => {}
                 Err(failure) => return Err(Interruption::Failed(failure.text)),
             }

@@ -509,7 +509,7 @@ fn an_alarm_is_a_problem_of_every_queue() {
 
 #[test]
 fn a_command_can_be_pasted_into_a_shell_whatever_the_names_are() {
-    let facts = Facts {
+    let mut facts = Facts {
         vhost: "my shop",
         name: "a'; rm $x",
         ..idle()
@@ -517,6 +517,12 @@ fn a_command_can_be_pasted_into_a_shell_whatever_the_names_are() {
     assert_eq!(
         command(&facts, "resume_queue", ""),
         r"`warrenctl -p 'my shop' resume_queue 'a'\''; rm $x'`"
+    );
+
+    facts.name = "--exchange=later";
+    assert_eq!(
+        command(&facts, "discard_messages", "--all"),
+        "`warrenctl -p 'my shop' discard_messages --all -- '--exchange=later'`"
     );
 }
 

@@ -46,7 +46,14 @@ pub(super) fn command(facts: &Facts<'_>, name: &str, options: &str) -> String {
     if facts.vhost != "/" {
         line.push_str(&format!(" -p {}", shell_word(facts.vhost)));
     }
-    line.push_str(&format!(" {name} {} {options}", shell_word(facts.name)));
+    let queue = shell_word(facts.name);
+    if facts.name.starts_with('-') {
+        // The tool would read this name as an option.
+        line.push_str(format!(" {name} {options}").trim_end());
+        line.push_str(&format!(" -- {queue}"));
+    } else {
+        line.push_str(&format!(" {name} {queue} {options}"));
+    }
     format!("`{}`", line.trim_end())
 }
 

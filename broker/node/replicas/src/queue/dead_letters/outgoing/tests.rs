@@ -28,6 +28,7 @@ fn encode(publish: &Publish<'_>) -> Bytes {
 fn sent(letter: &OutgoingMessage<'_>, exchange: &str, payload: &Bytes) -> Bytes {
     encode(&Publish {
         origin: Some(MessageOrigin::default()),
+        ttl_ms: letter.ttl_ms,
         ..letter.to_publish(exchange.as_bytes(), payload).as_publish()
     })
 }

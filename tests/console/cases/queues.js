@@ -171,9 +171,7 @@ export default {
       .locator("tbody tr:first-child", { hasText: "slow-worker" })
       .getByRole("link", { name: "orders" })
       .click();
-    await page
-      .getByText(/The only consumer, consumer 'does-nothing' of .* 3 messages wait/)
-      .waitFor();
+    await page.getByText(/consumer 'does-nothing' of .* holds 2/).waitFor();
     await page.locator("tr", { hasText: "does-nothing" }).getByText("prefetch full").waitFor();
     await page
       .locator("tr", { hasText: "max-length" })

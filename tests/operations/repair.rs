@@ -1,5 +1,6 @@
 //! Single messages are damaged, on any number of nodes. Only one without any intact copy is lost.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
@@ -65,24 +66,33 @@ fn rot_within(cluster: &Cluster, node: usize, number: u64, range: Range<usize>) 
         .flatten()
     {
         let bytes = fs::read(file.path()).expect("the store can be read");
-        if let Some(at) = (0..bytes.len())
-            .find(|at| bytes[*at] == b'<' && bytes[*at..].starts_with(label.as_bytes()))
-        {
-            let file = fs::OpenOptions::new()
-                .write(true)
-                .open(file.path())
-                .expect("the store can be written");
-            let len = bytes[at + label.len()..]
-                .iter()
-                .take_while(|byte| **byte == b'.')
-                .count();
-            let zeros = vec![0; range.end.min(label.len() + len) - range.start];
-            damaged += file
-                .write_at(&zeros, (at + range.start) as u64)
-                .expect("the store can be written");
-        }
+        let Some((at, len)) = find_body(&bytes, &label) else {
+            continue;
+        };
+        let file = fs::OpenOptions::new()
+            .write(true)
+            .open(file.path())
+            .expect("the store can be written");
+        let zeros = vec![0; range.end.min(len).saturating_sub(range.start)];
+        damaged += file
+            .write_at(&zeros, (at + range.start) as u64)
+            .expect("the store can be written");
     }
     assert!(damaged > 0, "message {number} is in no file");
+}
+
+/// The position and the length of the body with this label. The parity of similar bodies can spell
+/// the label too, but fewer dots follow it there.
+fn find_body(bytes: &[u8], label: &str) -> Option<(usize, usize)> {
+    let with_length = |at: usize| {
+        let rest = &bytes[at + label.len()..];
+        let dots = rest.iter().take_while(|byte| **byte == b'.').count();
+        (at, label.len() + dots)
+    };
+    (0..bytes.len())
+        .filter(|at| bytes[*at] == b'<' && bytes[*at..].starts_with(label.as_bytes()))
+        .map(with_length)
+        .min_by_key(|(_, len)| Reverse(*len))
 }
 
 /// Consumes until the last message has come, and returns those before it that have not.

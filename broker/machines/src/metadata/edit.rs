@@ -540,7 +540,8 @@ impl CatalogEditor<'_> {
         let Some(old) = self.catalog.queues_by_group.get(&group).cloned() else {
             return;
         };
-        if !old.is_ended() {
+        // A hidden queue is not deleted by itself, and a snapshot would not keep its flag.
+        if !old.is_hidden() {
             self.replace_queue(Queue {
                 may_have_dead_letters: true,
                 ..Queue::clone(&old)

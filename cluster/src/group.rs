@@ -28,6 +28,7 @@
 //! hangs, or is far slower than those of most nodes.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -51,6 +52,7 @@ use self::ready::{MessagesAwaitingWrite, WriteInFlight};
 use self::receive::MessageSource;
 use self::repair::EntryContent;
 pub use self::repair::SharedBodyRepairTracker;
+pub use self::slices::{MessageRead, SLICES_PER_READ_MAX, payload_slice};
 use self::storage::RaftLogStorage;
 pub use self::storage::SharedCacheBudget;
 use self::terms::LogEnd;
@@ -58,7 +60,7 @@ pub use self::types::{
     CacheStats, Effect, Error, Event, Options, ProposeError, Role, Status, check_version_supported,
     panic_if_injected,
 };
-use crate::log::{self, ReplicaState, Write};
+use crate::log::{self, ReplicaState, SliceId, Write};
 use crate::machine::{Machine, Meta};
 use crate::{GroupId, NodeId};
 
@@ -83,6 +85,7 @@ mod repair;
 pub mod salvage;
 pub mod shell;
 mod sickness;
+mod slices;
 mod snapshot_retries;
 mod snapshot_source;
 mod spare;
@@ -374,6 +377,29 @@ impl<M: Machine> GroupCore<M> {
             return true;
         }
         self.raw_node.mut_store().prefetch_entry(index)
+    }
+
+    /// Reads the message that [`payload_slice`] has named, if that needs no wait for the disk.
+    /// Otherwise requests it from the reader threads, and the caller asks again after each
+    /// [`Event::EntriesFetched`].
+    pub fn poll_message(&mut self, message: SliceId) -> Poll<MessageRead> {
+        // During a repair, which replaces entries, the caller reads no payloads anyway.
+        if self.is_repairing() {
+            return Poll::Ready(MessageRead::FromEntry);
+        }
+        self.raw_node.mut_store().poll_message(message)
+    }
+
+    /// Names the messages that the caller needs after `awaited`, which is pending. If they lie
+    /// scattered, the first [`SLICES_PER_READ_MAX`] are read together with that one.
+    pub fn read_messages_ahead(
+        &mut self,
+        awaited: SliceId,
+        upcoming: impl Iterator<Item = SliceId>,
+    ) {
+        self.raw_node
+            .mut_store()
+            .read_messages_ahead(awaited, upcoming);
     }
 
     /// Returns the next read of log entries, if one is due. The caller must submit it to the reader

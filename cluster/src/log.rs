@@ -82,6 +82,48 @@ impl EntryId {
     }
 }
 
+/// Names a *slice*: a range of an entry's data that is read without the rest, such as one message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SliceId {
+    /// The entry's position in the log.
+    pub index: u64,
+    /// How many of the data's first bytes are read too, because they say how to interpret the rest.
+    pub header_len: usize,
+    /// Where the slice begins in the entry's data, in bytes.
+    pub start: usize,
+    /// The slice's length, in bytes.
+    pub len: usize,
+}
+
+impl SliceId {
+    /// The slice's bytes in the entry's data.
+    pub fn range(&self) -> Range<usize> {
+        self.start..self.start + self.len
+    }
+}
+
+/// What a store has read for a [`SliceId`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EntrySlice {
+    /// The first [`SliceId::header_len`] bytes of the entry's data.
+    pub header: Bytes,
+    /// The slice's own bytes.
+    pub bytes: Bytes,
+    /// The length of the entry's whole data, in bytes.
+    pub entry_len: usize,
+}
+
+impl LogEntry {
+    /// Cuts a slice out of the entry. `None` if the entry is too short for it.
+    pub fn slice(&self, id: SliceId) -> Option<EntrySlice> {
+        Some(EntrySlice {
+            header: self.data.slice_ref(self.data.get(..id.header_len)?),
+            bytes: self.data.slice_ref(self.data.get(id.range())?),
+            entry_len: self.data.len(),
+        })
+    }
+}
+
 /// Builds the protobuf message that names, for a peer, a byte range in the data of the entry at
 /// `index`.
 pub(crate) fn body_position(index: u64, range: Range<usize>) -> BodyPosition {
@@ -336,6 +378,26 @@ pub trait LogStore: Send + Sync + 'static {
         index: u64,
     ) -> Poll<Result<Option<LogEntry>, Error>> {
         Poll::Ready(self.entry(group, generation, index))
+    }
+
+    /// Reads a slice of an entry. The rest of the entry may be damaged.
+    ///
+    /// Returns `None` if the slice cannot be read by itself, for whatever reason. [`LogStore::entry`]
+    /// then returns the entry, or says what is wrong with it.
+    fn entry_slice(&self, group: GroupId, generation: u32, id: SliceId) -> Option<EntrySlice> {
+        self.entry(group, generation, id.index).ok()??.slice(id)
+    }
+
+    /// Reads a slice of an entry if that needs no wait for the disk. Otherwise returns `Pending`, and
+    /// the caller must read it with [`LogStore::entry_slice`] on a thread that may block.
+    fn entry_slice_from_memory(
+        &self,
+        group: GroupId,
+        generation: u32,
+        id: SliceId,
+    ) -> Poll<Option<EntrySlice>> {
+        self.entry_from_memory(group, generation, id.index)
+            .map(|entry| entry.ok()??.slice(id))
     }
 
     /// Reads the entry at `index` without its shared bodies; `None` if it is not stored.

@@ -15,8 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::Poll;
 
-use crate::GroupId;
-use crate::log::reader::ReadRequest;
+use crate::log::reader::EntriesRead;
 use crate::log::{Error, LogEntry};
 
 /// How many entries a first read takes: the requested one and the next. If the next one is used,
@@ -25,7 +24,7 @@ const FIRST_READ_ENTRY_COUNT: usize = 2;
 
 /// One read is limited to the size of the cache divided by this number. A sequential reader needs
 /// room for two reads: the one that it uses, and the next.
-const READ_SIZE_CACHE_DIVISOR: usize = 8;
+pub(super) const READ_SIZE_CACHE_DIVISOR: usize = 8;
 
 /// A read for an append may take this many bytes however small the cache is. With one small entry
 /// for each read, followers would catch up more slowly than the log grows.
@@ -47,7 +46,7 @@ pub(super) struct ReadAhead {
     queued_reads: BTreeMap<u64, QueuedRead>,
     /// The sequence number of the read that was queued last.
     last_sequence: u64,
-    running_read: Option<ReadRequest>,
+    running_read: Option<EntriesRead>,
     /// The results of finished reads, oldest first.
     cached_results: VecDeque<ReadResult>,
     /// The size of `cached_results`.
@@ -188,23 +187,19 @@ impl ReadAhead {
     /// The entries from `first_cached_index` on are in memory anyway, and are not read.
     pub(super) fn start_next_read(
         &mut self,
-        group: GroupId,
-        log_generation: u32,
         first_cached_index: u64,
-        cache_bytes_max: impl FnOnce() -> usize,
-    ) -> Option<ReadRequest> {
+        cache_bytes_max: usize,
+    ) -> Option<EntriesRead> {
         if self.running_read.is_some() {
             return None;
         }
         let (first_index, queued_read) = self.pop_needed_read(first_cached_index)?;
 
-        let mut bytes_max = cache_bytes_max() / READ_SIZE_CACHE_DIVISOR;
+        let mut bytes_max = cache_bytes_max / READ_SIZE_CACHE_DIVISOR;
         if queued_read.entries_max == APPEND_READ_ENTRIES_MAX {
             bytes_max = bytes_max.max(APPEND_READ_BYTES_MIN);
         }
-        self.running_read = Some(ReadRequest {
-            group,
-            log_generation,
+        self.running_read = Some(EntriesRead {
             indexes: first_index..first_cached_index,
             entries_max: queued_read.entries_max,
             bytes_max,
@@ -309,7 +304,9 @@ impl ReadAhead {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::GroupId;
     use crate::log::memory::{MemoryStore, RecordId};
+    use crate::log::reader::{ReadKind, ReadRequest};
     use crate::log::{LogStore as _, Write};
 
     const END: u64 = 1_001;
@@ -340,11 +337,20 @@ mod tests {
         store
     }
 
+    fn perform(read: EntriesRead, store: &MemoryStore) {
+        let request = ReadRequest {
+            group: GroupId(1),
+            log_generation: 0,
+            kind: ReadKind::Entries(read),
+        };
+        request.perform(store, || true);
+    }
+
     /// Performs all wanted reads, and returns the number of their entries.
     fn settle(ahead: &mut ReadAhead, store: &MemoryStore, cache: usize) -> usize {
         let mut entries = 0;
-        while let Some(read) = ahead.start_next_read(GroupId(1), 0, END, || cache) {
-            read.perform(store, || true);
+        while let Some(read) = ahead.start_next_read(END, cache) {
+            perform(read, store);
             entries += ahead.finish_running_read(cache);
             assert!(ahead.cached_bytes() <= cache || ahead.cached_results.len() == 1);
         }
@@ -416,13 +422,11 @@ mod tests {
     fn the_read_of_an_earlier_replica_is_not_taken_for_the_running_one() {
         let start = |ahead: &mut ReadAhead| {
             ahead.request_entry(1);
-            ahead
-                .start_next_read(GroupId(1), 0, END, || CACHE)
-                .expect("it is wanted")
+            ahead.start_next_read(END, CACHE).expect("it is wanted")
         };
         let mut ahead = ReadAhead::default();
         start(&mut ahead);
-        start(&mut ReadAhead::default()).perform(&store(1..END), || true);
+        perform(start(&mut ReadAhead::default()), &store(1..END));
         assert_eq!(ahead.finish_running_read(CACHE), 0);
         assert!(ahead.is_requested(1) && ahead.get(1).is_pending());
     }

@@ -425,10 +425,10 @@ impl<M: Machine> GroupShell<M> {
         });
     }
 
-    /// Submits the next read of log entries to the reader threads, if one is due. This or
-    /// [`GroupShell::poll`] must follow [`GroupCore::prefetch_entry`].
-    pub fn submit_next_read(&mut self) {
-        if let Some(read) = self.core.take_next_read() {
+    /// Submits the reads that are due to the reader threads. This or [`GroupShell::poll`] must follow
+    /// [`GroupCore::prefetch_entry`] and [`GroupCore::poll_message`].
+    pub fn submit_next_reads(&mut self) {
+        while let Some(read) = self.core.take_next_read() {
             self.io.reader.submit_read(read);
         }
     }
@@ -462,7 +462,7 @@ impl<M: Machine> GroupShell<M> {
             .iter()
             .any(|effect| matches!(effect, Effect::MembersChanged));
         self.perform_effects(out);
-        self.submit_next_read();
+        self.submit_next_reads();
         if have_members_changed {
             // The core may not know yet that a new member is unreachable.
             self.detect_unreachable_members();

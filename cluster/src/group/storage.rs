@@ -20,12 +20,13 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use warren_proto::transport::LogSummary;
 
 use super::codec::{self, EntryId};
-use super::read_ahead::ReadAhead;
+use super::read_ahead::{READ_SIZE_CACHE_DIVISOR, ReadAhead};
+use super::slices::{MessageRead, SliceReads};
 use super::snapshot_retries::SnapshotRetries;
 use super::types::{CacheStats, Error, Options};
 use super::{entry, terms};
-use crate::log::reader::ReadRequest;
-use crate::log::{self, LogEntry, LogStore, ReplicaState};
+use crate::log::reader::{ReadKind, ReadRequest};
+use crate::log::{self, LogEntry, LogStore, ReplicaState, SliceId};
 use crate::{GroupId, NodeId};
 
 /// The capacity of the cache for single entries read from the store.
@@ -118,12 +119,13 @@ pub(super) struct RaftLogStorage {
     persisted_index: u64,
     /// The last few entries that were read from the store one by one, newest at the end.
     single_read_cache: VecDeque<LogEntry>,
-    /// The total number of entries that were read singly or by the reader threads.
+    /// The total number of entries and slices that were read singly or by the reader threads.
     pub(super) disk_read_count: u64,
     /// The ranges of entries that raft-rs has just read from the store. Their payloads will be
     /// needed next.
     range_read_cache: RefCell<VecDeque<Vec<LogEntry>>>,
     read_ahead: RefCell<ReadAhead>,
+    slice_reads: SliceReads,
     /// Whether an append to a follower waits for entries that the reader threads have yet to read.
     pub(super) is_append_awaiting_read: Cell<bool>,
     /// The payloads of entries that were passed to raft-rs and are not appended to the log yet.
@@ -216,6 +218,7 @@ impl RaftLogStorage {
             disk_read_count: 0,
             range_read_cache: RefCell::default(),
             read_ahead: RefCell::default(),
+            slice_reads: SliceReads::default(),
             is_append_awaiting_read: Cell::new(false),
             held_payloads: BTreeMap::new(),
             needs_snapshot_with_new_member: Cell::new(false),
@@ -361,8 +364,9 @@ impl RaftLogStorage {
             self.cache.pop_back();
         }
         if first_index <= self.last_index {
-            // This also discards the running read, which may return replaced entries.
+            // This also discards the running reads, which may return replaced entries.
             *self.read_ahead.get_mut() = ReadAhead::default();
+            self.slice_reads = SliceReads::default();
         }
         self.single_read_cache
             .retain(|entry| entry.index < first_index);
@@ -389,6 +393,7 @@ impl RaftLogStorage {
                 self.shrink_cache(applied, 0);
                 self.single_read_cache.clear();
                 self.read_ahead.get_mut().release_memory();
+                self.slice_reads.release_memory();
                 self.cache.shrink_to_fit();
             }
         }
@@ -428,9 +433,14 @@ impl RaftLogStorage {
         }
     }
 
+    /// The size of the log's cached end, and of what the reader threads have read.
+    fn total_cached_bytes(&self) -> usize {
+        self.cache_bytes + self.read_ahead.borrow().cached_bytes() + self.slice_reads.cached_bytes()
+    }
+
     /// Updates this replica's part in the total size of all replicas' entry caches.
     fn update_cache_budget(&mut self) {
-        let bytes = self.cache_bytes + self.read_ahead.get_mut().cached_bytes();
+        let bytes = self.total_cached_bytes();
         // The addition wraps around, so it subtracts if the cache has shrunk.
         let growth = bytes.wrapping_sub(self.bytes_charged_to_budget);
         self.cache_budget
@@ -447,6 +457,7 @@ impl RaftLogStorage {
         self.single_read_cache.clear();
         self.range_read_cache.get_mut().clear();
         *self.read_ahead.get_mut() = ReadAhead::default();
+        self.slice_reads = SliceReads::default();
         self.last_index = state.snapshot_index;
         self.persisted_index = state.snapshot_index;
         self.state = state;
@@ -511,10 +522,7 @@ impl RaftLogStorage {
     /// Requests the entry at `index` from the reader threads, unless it is in memory. Returns true
     /// if [`RaftLogStorage::entry`] can now return without waiting for the disk.
     pub(super) fn prefetch_entry(&mut self, index: u64) -> bool {
-        let is_in_memory = index >= self.first_cached_index()
-            || self.cached_single_read(index).is_some()
-            || self.read_ahead.get_mut().has_result_for(index);
-        if is_in_memory {
+        if self.is_in_memory(index) {
             return true;
         }
 
@@ -525,6 +533,63 @@ impl RaftLogStorage {
             self.cache_single_read(entry);
         }
         true
+    }
+
+    /// Whether one of the caches has the entry at `index`, or the error of reading it.
+    fn is_in_memory(&self, index: u64) -> bool {
+        index >= self.first_cached_index()
+            || self.cached_single_read(index).is_some()
+            || self.read_ahead.borrow().has_result_for(index)
+    }
+
+    /// Reads a message without waiting for the disk: by itself or with its entry, whichever is
+    /// cheaper. What is not in memory is requested from the reader threads, and is `Pending`.
+    pub(super) fn poll_message(&mut self, id: SliceId) -> Poll<MessageRead> {
+        if self.is_in_memory(id.index) {
+            return Poll::Ready(MessageRead::FromEntry);
+        }
+        if let Some(message) = std::task::ready!(self.poll_slice(id)) {
+            return Poll::Ready(MessageRead::Slice(message));
+        }
+        if self.prefetch_entry(id.index) {
+            Poll::Ready(MessageRead::FromEntry)
+        } else {
+            Poll::Pending
+        }
+    }
+
+    /// Reads a message by itself, or requests that from the reader threads. Returns `None` if the
+    /// message has to be taken from its whole entry.
+    fn poll_slice(&mut self, id: SliceId) -> Poll<Option<Bytes>> {
+        let latest = self.slice_reads.latest(id);
+        if latest.is_ready() || self.slice_reads.is_awaited(id) {
+            return latest;
+        }
+        let is_entry_requested = self.read_ahead.get_mut().is_requested(id.index);
+        if is_entry_requested || self.slice_reads.prefers_whole_entry(id.index) {
+            return Poll::Ready(None);
+        }
+
+        let from_memory = self
+            .store
+            .entry_slice_from_memory(self.group, self.state.generation, id);
+        let Poll::Ready(slice) = from_memory else {
+            self.slice_reads.request(id);
+            return Poll::Pending;
+        };
+        self.disk_read_count += 1;
+        Poll::Ready(slice.and_then(|slice| self.slice_reads.accept(id, slice)))
+    }
+
+    /// Lets the read of the message `awaited` take the `upcoming` ones along, if it reads slices.
+    pub(super) fn read_messages_ahead(
+        &mut self,
+        awaited: SliceId,
+        upcoming: impl Iterator<Item = SliceId>,
+    ) {
+        let first_cached_index = self.first_cached_index();
+        let uncached = upcoming.filter(|id| id.index < first_cached_index);
+        self.slice_reads.read_ahead(awaited, uncached);
     }
 
     /// Returns an entry that was read ahead or that the store has in memory. Any other is requested
@@ -580,39 +645,52 @@ impl RaftLogStorage {
             .shared_body_bytes(self.group, self.state.generation)
     }
 
-    /// Returns the next queued read of log entries for the reader threads, and marks it as running.
-    /// Returns `None` if a read is running already, or none is needed.
+    /// Returns the next queued read for the reader threads, and marks it as running. One read of
+    /// entries and one of slices can run at a time.
     pub(super) fn take_next_read(&mut self) -> Option<ReadRequest> {
-        self.read_ahead.borrow_mut().start_next_read(
-            self.group,
-            self.state.generation,
-            self.first_cached_index(),
-            || self.leader_cache_bytes_max(),
-        )
+        if !self.is_reading() {
+            return None;
+        }
+        let cache_bytes_max = self.leader_cache_bytes_max();
+        let first_cached_index = self.first_cached_index();
+
+        let read_ahead = self.read_ahead.get_mut();
+        let kind =
+            if let Some(read) = read_ahead.start_next_read(first_cached_index, cache_bytes_max) {
+                ReadKind::Entries(read)
+            } else {
+                let bytes_max = cache_bytes_max / READ_SIZE_CACHE_DIVISOR;
+                ReadKind::Slices(self.slice_reads.start_next_read(bytes_max)?)
+            };
+        Some(ReadRequest {
+            group: self.group,
+            log_generation: self.state.generation,
+            kind,
+        })
     }
 
-    /// Whether a read of log entries is queued for the reader threads, or running.
+    /// Whether a read is queued for the reader threads, or running.
     pub(super) fn is_reading(&self) -> bool {
-        self.read_ahead.borrow().is_reading()
+        self.read_ahead.borrow().is_reading() || self.slice_reads.is_reading()
     }
 
-    /// Caches the result of the running read, if the reader threads have performed it.
+    /// Caches the results of the running reads that the reader threads have performed.
     pub(super) fn finish_read(&mut self) {
         let cache_bytes_max = self.leader_cache_bytes_max();
         let entry_count = self
             .read_ahead
             .get_mut()
             .finish_running_read(cache_bytes_max);
-        self.disk_read_count += entry_count as u64;
+        let slice_count = self.slice_reads.finish_running_read();
+        self.disk_read_count += (entry_count + slice_count) as u64;
         self.update_cache_budget();
     }
 
     /// Describes the part of the log that is in memory.
     pub(super) fn cache_stats(&self) -> CacheStats {
-        let bytes = self.cache_bytes + self.read_ahead.borrow().cached_bytes();
         CacheStats {
             first_index: self.first_cached_index(),
-            bytes: bytes as u64,
+            bytes: self.total_cached_bytes() as u64,
             disk_read_count: self.disk_read_count,
         }
     }

@@ -138,7 +138,7 @@ pub enum Event {
     Message(Bytes),
     /// The writer has stored everything up to the write with this number.
     Persisted(u64),
-    /// The reader threads have finished the read that [`super::GroupCore::take_next_read`]
+    /// The reader threads have finished a read that [`super::GroupCore::take_next_read`]
     /// returned.
     EntriesFetched,
     /// 100 ms have passed. A replica needs ticks only while it
@@ -371,7 +371,7 @@ pub struct CacheStats {
     pub first_index: u64,
     /// The size of the entries in memory, in bytes.
     pub bytes: u64,
-    /// Entries read from disk since the replica was opened.
+    /// Entries, and messages by themselves, read from disk since the replica was opened.
     pub disk_read_count: u64,
 }
 

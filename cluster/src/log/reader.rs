@@ -2,7 +2,7 @@
 //! actor's thread waits for the disk.
 //!
 //! Reads are served in the order of their arrival. The queue has no bound of its own: a replica has
-//! one read at a time.
+//! one read of entries at a time, and one of slices.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak, mpsc};
@@ -10,58 +10,111 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::{Error, LogEntry, LogStore};
+use super::{EntrySlice, Error, LogEntry, LogStore, SliceId};
 use crate::GroupId;
 use crate::metrics::METRICS;
 
-/// A read fetches no further entry once it has run for this long, which is about the duration of a
+/// A read fetches no further entry or slice once it has run for this long, which is about the duration of a
 /// sync. So on a slow disk, read-ahead delays neither the requested entry nor other groups for
 /// long.
 const READ_TIME_MAX: Duration = Duration::from_millis(10);
 /// Read-ahead stops at a gap of this many removed entries. Looking them up costs about as much as
 /// starting another read.
-const READ_AHEAD_GAP_ENTRIES_MAX: u64 = 64;
+pub(crate) const READ_AHEAD_GAP_ENTRIES_MAX: u64 = 64;
 
-/// A request to read one entry, and to read ahead some of those after it.
+/// A request to read from one group's log.
 #[derive(Clone, Debug)]
 pub struct ReadRequest {
     /// The group whose log is read.
     pub group: GroupId,
     pub(crate) log_generation: u32,
+    pub(crate) kind: ReadKind,
+}
+
+/// What a [`ReadRequest`] reads. Each kind has a cell for its result. Only the replica that has made
+/// the request shares that cell, so a later replica of the group cannot get an outdated result.
+#[derive(Clone, Debug)]
+pub(crate) enum ReadKind {
+    Entries(EntriesRead),
+    Slices(SlicesRead),
+}
+
+/// A read of one entry, which reads ahead some of those after it.
+#[derive(Clone, Debug)]
+pub(crate) struct EntriesRead {
     /// The first index is the one that is needed. The others may be read ahead.
     pub(crate) indexes: Range<u64>,
     pub(crate) entries_max: usize,
     /// The read ends with the entry that brings the total size to this many bytes.
     pub(crate) bytes_max: usize,
-    /// Receives the result: the entries, ascending, or the error of reading the first index. Only
-    /// the replica that has made the request shares this cell, so a later replica of the group
-    /// cannot get an outdated result.
+    /// Receives the entries, ascending, or the error of reading the first index.
     pub(crate) result: Arc<OnceLock<Result<Vec<LogEntry>, Error>>>,
 }
 
+/// A read of one slice, which reads ahead further ones.
+#[derive(Clone, Debug)]
+pub(crate) struct SlicesRead {
+    pub(crate) slices: Vec<SliceId>,
+    /// Receives what [`LogStore::entry_slice`] has returned for the first of `slices`, and for as
+    /// many after it as there was time for.
+    pub(crate) result: Arc<OnceLock<Vec<Option<EntrySlice>>>>,
+}
+
+impl SlicesRead {
+    pub(crate) fn new(slices: Vec<SliceId>) -> Self {
+        let result = Arc::default();
+        Self { slices, result }
+    }
+}
+
 impl ReadRequest {
-    /// Reads the first entry, and further ones while `has_time` says so, and stores the result in
-    /// the request. The caller must then send the group `Event::EntriesFetched`.
+    /// Reads the first entry or slice, and further ones while `has_time` says so, and stores the
+    /// result in the request. The caller must then send the group `Event::EntriesFetched`.
     pub fn perform(&self, store: &dyn LogStore, has_time: impl FnMut() -> bool) {
-        self.result
-            .get_or_init(|| self.read_entries(store, has_time));
+        match &self.kind {
+            ReadKind::Entries(read) => {
+                read.result
+                    .get_or_init(|| self.read_entries(read, store, has_time));
+            }
+            ReadKind::Slices(read) => {
+                read.result
+                    .get_or_init(|| self.read_slices(&read.slices, store, has_time));
+            }
+        }
+    }
+
+    fn read_slices(
+        &self,
+        ids: &[SliceId],
+        store: &dyn LogStore,
+        mut has_time: impl FnMut() -> bool,
+    ) -> Vec<Option<EntrySlice>> {
+        let mut slices = Vec::new();
+        for &id in ids {
+            if !slices.is_empty() && !has_time() {
+                break;
+            }
+            slices.push(store.entry_slice(self.group, self.log_generation, id));
+        }
+        slices
     }
 
     fn read_entries(
         &self,
+        read: &EntriesRead,
         store: &dyn LogStore,
         mut has_time: impl FnMut() -> bool,
     ) -> Result<Vec<LogEntry>, Error> {
         let mut entries = Vec::new();
         let mut bytes = 0;
-        let mut last_found = self.indexes.start;
-        if let Some(first) = store.entry(self.group, self.log_generation, self.indexes.start)? {
+        let mut last_found = read.indexes.start;
+        if let Some(first) = store.entry(self.group, self.log_generation, read.indexes.start)? {
             bytes = first.data.len();
             entries.push(first);
         }
 
-        for index in self.indexes.clone().skip(1) {
-            let is_full = entries.len() >= self.entries_max || bytes >= self.bytes_max;
+        for index in read.indexes.clone().skip(1) {
+            let is_full = entries.len() >= read.entries_max || bytes >= read.bytes_max;
             let is_gap_too_wide = index - last_found > READ_AHEAD_GAP_ENTRIES_MAX;
             if is_full || is_gap_too_wide || !has_time() {
                 break;

@@ -166,15 +166,8 @@ impl BlobFiles {
 
     /// Reads a value, without verifying it. What lies beyond the file's end reads as zeros.
     pub(super) fn read(&self, location: BlobLocation) -> io::Result<Vec<u8>> {
-        let file = match self.recent_file(location.file) {
-            Some(file) => file,
-            None => Arc::new(File::open(self.path(location.file))?),
-        };
-        let mut value = vec![0; location.len as usize];
-        match file.read_exact_at(&mut value, location.offset.into()) {
-            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
-            _ => Ok(value),
-        }
+        let file = self.open_for_reading(location.file, DiskWait::Allowed)?;
+        file.read(location.offset.into(), location.len as usize)
     }
 
     /// Reads a value, without verifying it and without waiting for the disk.
@@ -183,15 +176,17 @@ impl BlobFiles {
     /// [`io::ErrorKind::WouldBlock`] unless the file is open and has the whole value in the page
     /// cache.
     pub(super) fn read_from_page_cache(&self, location: BlobLocation) -> io::Result<Vec<u8>> {
-        let Some(file) = self.recent_file(location.file) else {
-            return Err(io::ErrorKind::WouldBlock.into());
+        let file = self.open_for_reading(location.file, DiskWait::Forbidden)?;
+        file.read(location.offset.into(), location.len as usize)
+    }
+
+    fn open_for_reading(&self, number: u32, disk_wait: DiskWait) -> io::Result<BlobReader> {
+        let file = match (self.recent_file(number), disk_wait) {
+            (Some(file), _) => file,
+            (None, DiskWait::Allowed) => Arc::new(File::open(self.path(number))?),
+            (None, DiskWait::Forbidden) => return Err(io::ErrorKind::WouldBlock.into()),
         };
-        let mut value = vec![0; location.len as usize];
-        let read_len = read_from_page_cache(&file, &mut value, location.offset.into())?;
-        if read_len != value.len() {
-            return Err(io::ErrorKind::WouldBlock.into());
-        }
-        Ok(value)
+        Ok(BlobReader { file, disk_wait })
     }
 
     /// Reads a value page by page. A page that the device cannot read is filled with zeros.
@@ -228,6 +223,107 @@ impl BlobFiles {
     /// read, no deletion has begun during the read.
     pub(super) fn deletion_count(&self) -> u64 {
         self.deletion_count.load(Ordering::SeqCst)
+    }
+}
+
+/// Whether a read may wait for the disk. If not, it fails with [`io::ErrorKind::WouldBlock`]
+/// instead.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DiskWait {
+    Allowed,
+    Forbidden,
+}
+
+/// A blob file that is open for reading.
+struct BlobReader {
+    file: Arc<File>,
+    disk_wait: DiskWait,
+}
+
+impl BlobReader {
+    /// Reads `len` bytes at `offset`. If the read may wait, what lies beyond the file's end reads as
+    /// zeros.
+    fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; len];
+        if self.disk_wait == DiskWait::Forbidden {
+            let read_len = read_from_page_cache(&self.file, &mut bytes, offset)?;
+            if read_len != len {
+                return Err(io::ErrorKind::WouldBlock.into());
+            }
+            return Ok(bytes);
+        }
+        match self.file.read_exact_at(&mut bytes, offset) {
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
+            _ => Ok(bytes),
+        }
+    }
+}
+
+/// The payload of one record in a blob file, from which single ranges can be read and verified.
+pub(super) struct BlobPayload<'a> {
+    reader: BlobReader,
+    key: &'a [u8],
+    /// Where the payload begins in the file.
+    file_offset: u64,
+    len: usize,
+    /// The checksums of the payload's blocks, from the front guard.
+    block_crcs: Bytes,
+}
+
+impl<'a> BlobPayload<'a> {
+    /// Reads the block checksums of the record with this key. `None` if that fails.
+    ///
+    /// Neither they nor the guard's length are verified: if either is wrong, so is the checksum of
+    /// a block that is read with them.
+    pub(super) fn open(
+        files: &BlobFiles,
+        key: &'a [u8],
+        location: BlobLocation,
+        disk_wait: DiskWait,
+    ) -> Option<Self> {
+        const GUARD_LEN_FIELD_LEN: usize = size_of::<u32>();
+        const GUARD_START: usize = CRC_LEN + GUARD_LEN_FIELD_LEN;
+        const BLOCK_CRCS_START: usize = GUARD_START + CRC_LEN;
+
+        // The payload is shorter than the value, so this includes the checksums of all its blocks.
+        let value_len = location.len as usize;
+        let front_len = BLOCK_CRCS_START + value_len.div_ceil(CHECKSUM_BLOCK_LEN) * CRC_LEN;
+        let reader = files.open_for_reading(location.file, disk_wait).ok()?;
+        let front = Bytes::from(reader.read(location.offset.into(), front_len).ok()?);
+
+        let guard_len = (&front[CRC_LEN..]).get_u32_le() as usize;
+        let guarded_len = parity::data_len(value_len.checked_sub(CRC_LEN)?)?;
+        let len = guarded_len.checked_sub(2 * (GUARD_LEN_FIELD_LEN + guard_len))?;
+        Some(Self {
+            reader,
+            key,
+            file_offset: u64::from(location.offset) + (GUARD_START + guard_len) as u64,
+            len,
+            block_crcs: front.slice(BLOCK_CRCS_START..),
+        })
+    }
+
+    /// The length of the payload, in bytes.
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Reads `range` of the payload. `None` if a block that it touches is damaged or cannot be read.
+    pub(super) fn read(&self, range: Range<usize>) -> Option<Bytes> {
+        if range.end > self.len {
+            return None;
+        }
+        let first_block = range.start / CHECKSUM_BLOCK_LEN;
+        let start = first_block * CHECKSUM_BLOCK_LEN;
+        let end = range.end.next_multiple_of(CHECKSUM_BLOCK_LEN).min(self.len);
+        let file_offset = self.file_offset + start as u64;
+        let blocks = self.reader.read(file_offset, end - start).ok()?;
+
+        let actual_crcs = block_crcs(self.key, start, &[&blocks]);
+        if !self.block_crcs[first_block * CRC_LEN..].starts_with(&actual_crcs) {
+            return None;
+        }
+        Some(Bytes::from(blocks).slice(range.start - start..range.end - start))
     }
 }
 
@@ -277,7 +373,7 @@ impl<W: Write> BlobAppender<W> {
         spare: &[u8],
         holes: &[Range<usize>],
     ) -> io::Result<BlobLocation> {
-        let mut block_crcs = block_crcs(key, pieces);
+        let mut block_crcs = block_crcs(key, 0, pieces);
         let damaged_blocks: BTreeSet<usize> = holes
             .iter()
             .flat_map(|hole| hole.start / CHECKSUM_BLOCK_LEN..hole.end.div_ceil(CHECKSUM_BLOCK_LEN))
@@ -425,7 +521,7 @@ fn inspect_with_guard(key: &[u8], value: &Bytes, side: GuardSide) -> Option<Insp
         return None;
     }
 
-    let actual_crcs = block_crcs(key, &[payload]);
+    let actual_crcs = block_crcs(key, 0, &[payload]);
     let (stored_crcs, spare) = guard.split_at_checked(actual_crcs.len())?;
     let mut damage_map = Vec::new();
     for (actual, stored) in actual_crcs.chunks(CRC_LEN).zip(stored_crcs.chunks(CRC_LEN)) {
@@ -449,18 +545,19 @@ fn inspect_with_guard(key: &[u8], value: &Bytes, side: GuardSide) -> Option<Insp
     })
 }
 
-/// The concatenated checksums of the blocks of the payload that consists of `pieces`.
+/// The concatenated checksums of the blocks that consist of `pieces`, and begin at `start` in their
+/// payload.
 ///
 /// Each checksum also depends on the key and on the block's offset, so it fails for a block that
 /// lies in the wrong place.
-fn block_crcs(key: &[u8], pieces: &[&[u8]]) -> Vec<u8> {
+fn block_crcs(key: &[u8], start: usize, pieces: &[&[u8]]) -> Vec<u8> {
     let seed = crc32fast::hash(key);
-    let payload_len = keys::total_len(pieces);
-    let crcs_len = payload_len.div_ceil(CHECKSUM_BLOCK_LEN) * CRC_LEN;
+    let end = start + keys::total_len(pieces);
+    let crcs_len = (end - start).div_ceil(CHECKSUM_BLOCK_LEN) * CRC_LEN;
 
     let mut crcs = Vec::with_capacity(crcs_len);
-    let mut offset = 0;
-    let mut hasher = crc32fast::Hasher::new_with_initial(seed);
+    let mut offset = start;
+    let mut hasher = crc32fast::Hasher::new_with_initial(seed ^ offset as u32);
     for mut piece in pieces.iter().copied() {
         while !piece.is_empty() {
             let left_in_block = CHECKSUM_BLOCK_LEN - offset % CHECKSUM_BLOCK_LEN;
@@ -469,7 +566,7 @@ fn block_crcs(key: &[u8], pieces: &[&[u8]]) -> Vec<u8> {
             offset += part.len();
             piece = after_part;
 
-            let is_block_complete = offset % CHECKSUM_BLOCK_LEN == 0 || offset == payload_len;
+            let is_block_complete = offset.is_multiple_of(CHECKSUM_BLOCK_LEN) || offset == end;
             if is_block_complete {
                 crcs.extend(hasher.finalize().to_le_bytes());
                 hasher = crc32fast::Hasher::new_with_initial(seed ^ offset as u32);

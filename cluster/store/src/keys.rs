@@ -327,6 +327,13 @@ pub(crate) fn decode_entry_payload(index: u64, payload: &Bytes) -> Option<Stripp
     Some(StrippedEntry { entry, references })
 }
 
+/// The length of the header, with its references, of the entry whose payload begins with `front`.
+pub(crate) fn entry_header_len(front: &[u8]) -> Option<usize> {
+    let count_field = front.get(..ENTRY_HEADER_LEN)?.last_chunk()?;
+    let reference_count = u32::from_le_bytes(*count_field) as usize;
+    Some(ENTRY_HEADER_LEN + reference_count * REFERENCE_LEN)
+}
+
 /// The bytes that protect a payload: a value is `crc`, the payload, and `parity`.
 pub(crate) struct ChecksumAndParity {
     pub(crate) crc: [u8; CRC_LEN],

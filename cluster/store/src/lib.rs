@@ -14,7 +14,7 @@
 //! |---|---|
 //! | a format | `keys` and `parity` for RocksDB's values, `files` for the blob files |
 //! | a write | `batch` fills a commit, `disk` carries it out, `journal` makes it durable |
-//! | a read | `read`, and `remains` for a corrupt entry |
+//! | a read | `read`; `slices` for a message by itself, and `remains` for a corrupt entry |
 //! | a start | `open` and `recovery`; `damaged` for a store that a start refuses |
 //! | how space comes back | `upkeep`, which finds the garbage in the `blob_index` |
 //!
@@ -37,7 +37,9 @@ use warren_cluster::GroupId;
 use warren_cluster::group::DiskSpace;
 use warren_cluster::log::bodies::{BodyKey, BodyReferenceTracker, FindBodies, StrippedEntry};
 use warren_cluster::log::remains::DamagedEntry;
-use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, StoreIdentity, Write};
+use warren_cluster::log::{
+    EntrySlice, Error, LogEntry, LogStore, ReplicaState, SliceId, StoreIdentity, Write,
+};
 
 use self::batch::{RebuildSource, WrittenTombstones};
 use self::blob_index::BlobKey;
@@ -69,6 +71,7 @@ mod read;
 mod recovery;
 mod remains;
 mod scan;
+mod slices;
 mod upkeep;
 mod view;
 mod write_stamp;
@@ -282,6 +285,24 @@ impl LogStore for RocksStore {
             Ok(Some(entry)) => Poll::Ready(Ok(Some(entry))),
             // Only a full read can tell that an entry is missing or damaged.
             Ok(None) | Err(_) => Poll::Pending,
+        }
+    }
+
+    fn entry_slice(&self, group: GroupId, generation: u32, id: SliceId) -> Option<EntrySlice> {
+        let key = keys::entry_key(group, generation, id.index);
+        self.read_slice(&key, id, ReadMode::Latest)
+    }
+
+    fn entry_slice_from_memory(
+        &self,
+        group: GroupId,
+        generation: u32,
+        id: SliceId,
+    ) -> Poll<Option<EntrySlice>> {
+        let key = keys::entry_key(group, generation, id.index);
+        match self.read_slice(&key, id, ReadMode::FromMemory) {
+            Some(slice) => Poll::Ready(Some(slice)),
+            None => Poll::Pending,
         }
     }
 

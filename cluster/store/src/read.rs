@@ -18,7 +18,7 @@ use warren_cluster::log::remains::DamagedEntry;
 use warren_cluster::log::{Error, LogEntry, ReplicaState};
 use warren_cluster::metrics::METRICS;
 
-use super::blob_files::{self, BlobLocation};
+use super::blob_files::{self, BlobLocation, DiskWait};
 use super::blob_index::BlobKey;
 use super::open::{damage_error, indicates_damage};
 use super::{RocksStore, keys};
@@ -70,6 +70,14 @@ impl ReadMode<'_> {
 
     fn may_wait_for_disk(self) -> bool {
         !matches!(self, Self::FromMemory)
+    }
+
+    pub(super) fn disk_wait(self) -> DiskWait {
+        if self.may_wait_for_disk() {
+            DiskWait::Allowed
+        } else {
+            DiskWait::Forbidden
+        }
     }
 }
 

@@ -16,13 +16,14 @@ type Check = fn(&dyn LogStore);
 
 /// Runs every check, each on an empty store.
 pub(crate) fn run(make: Make<'_>) {
-    let checks: [(&str, Check); 11] = [
+    let checks: [(&str, Check); 12] = [
         ("empty", empty),
         ("round_trip", round_trip),
         ("conflicting_tail", conflicting_tail),
         ("removal", removal),
         ("removal_of_wide_ranges", removal_of_wide_ranges),
         ("reads_are_bounded", reads_are_bounded),
+        ("slices", slices),
         ("groups_are_apart", groups_are_apart),
         ("snapshots", snapshots),
         ("generations", generations),
@@ -34,6 +35,57 @@ pub(crate) fn run(make: Make<'_>) {
         check(&*make());
     }
     against_model(make);
+}
+
+/// Names a slice of the entry at `index`, which is read with the entry's first byte.
+pub(crate) fn slice_id(index: u64, range: Range<usize>) -> SliceId {
+    SliceId {
+        index,
+        header_len: 1,
+        start: range.start,
+        len: range.len(),
+    }
+}
+
+fn slices(store: &dyn LogStore) {
+    let group = GroupId(1);
+    let entries = vec![
+        entry(1, 1, 300),
+        entry(2, 1, 5_000),
+        entry(3, 1, 100_000),
+        holder(4, 1, &[7, 8, 9]),
+    ];
+    let append = Write::Append {
+        group,
+        log_generation: 1,
+        entries: entries.clone(),
+        previous_last_index: 0,
+    };
+    store.write(&[append], true).expect("a healthy store");
+
+    let second_body = BODY_LEN + 3..2 * BODY_LEN + 3;
+    let ids = [
+        slice_id(1, 10..300),
+        slice_id(2, 1_000..1_100),
+        slice_id(3, 0..100_000),
+        slice_id(3, 1_011..2_035),
+        slice_id(3, 50_000..50_000),
+        slice_id(3, 99_999..100_000),
+        slice_id(4, second_body.clone()),
+        slice_id(4, second_body.end..second_body.end + 2),
+    ];
+    for id in ids {
+        let expected = entries[id.index as usize - 1].slice(id);
+        assert!(expected.is_some(), "{id:?}");
+        assert_eq!(store.entry_slice(group, 1, id), expected, "{id:?}");
+    }
+    for beyond in [
+        slice_id(1, 10..301),
+        slice_id(3, 0..100_001),
+        slice_id(5, 0..1),
+    ] {
+        assert_eq!(store.entry_slice(group, 1, beyond), None, "{beyond:?}");
+    }
 }
 
 /// A deterministic test entry.

@@ -18,6 +18,7 @@ mod device;
 mod faults;
 mod pages;
 mod sharing;
+mod slices;
 
 /// A temporary directory that is deleted on drop.
 pub(super) struct Directory(pub(super) PathBuf);

@@ -28,10 +28,12 @@
 //! duplicates by their [`MessageOrigin`].
 
 use std::sync::Arc;
+use std::task::Poll;
 
 use bytes::Bytes;
 use rangemap::RangeSet;
 use warren_cluster::GroupId;
+use warren_cluster::group::SLICES_PER_READ_MAX;
 use warren_directory::directory::{Directory, Inbound, SessionEvent};
 use warren_directory::mailbox::{Mailbox, MailboxRef, Refused};
 use warren_machines::base::{LogRef, MessageMachine};
@@ -89,14 +91,13 @@ pub(super) trait MessageSource {
         0
     }
 
-    /// Reads a message's publish payload. `None` if it is lost or cannot be read.
-    fn read(&mut self, at: LogRef) -> Option<Bytes>;
+    /// Reads a message's publish payload; `None` if it is lost or cannot be read. `Pending` while it
+    /// is fetched from the disk: the queue resumes its work when the message has arrived.
+    fn poll_message(&mut self, at: LogRef) -> Poll<Option<Bytes>>;
 
-    /// Whether the message can be read without waiting for a disk. If not, starts to fetch it, and
-    /// the queue resumes its work when the message has arrived.
-    fn fetch(&mut self, _at: LogRef) -> bool {
-        true
-    }
+    /// Names a pending message and then those that are needed after it, so that they can be fetched
+    /// together.
+    fn read_ahead(&mut self, _messages: &[LogRef]) {}
 }
 
 /// Publishes a queue's dead letters to its dead-letter exchange. Runs on the leader.
@@ -623,17 +624,24 @@ impl PublisherSession {
         let Some((letter, _)) = pass.source.machine().base().dead_letter(message_number) else {
             return Ok(None);
         };
-        let log_ref = letter.log_ref;
-        let is_in_memory = pass.source.fetch(log_ref);
-        if !is_in_memory {
-            return Err(WaitReason::DiskOrMetadata);
-        }
-        // If the log cannot be read, the replica repairs it, or tells the machine that the entry is
-        // lost.
-        let payload = pass
-            .source
-            .read(log_ref)
-            .ok_or(WaitReason::DiskOrMetadata)?;
+        let payload = match pass.source.poll_message(letter.log_ref) {
+            Poll::Ready(Some(payload)) => payload,
+            // The replica repairs its log, or tells the machine that the entry is lost.
+            Poll::Ready(None) => return Err(WaitReason::DiskOrMetadata),
+            Poll::Pending => {
+                let letters = pass
+                    .source
+                    .machine()
+                    .base()
+                    .dead_letters_from(message_number);
+                let upcoming: Vec<LogRef> = letters
+                    .take(SLICES_PER_READ_MAX)
+                    .map(|(_, letter)| letter.log_ref)
+                    .collect();
+                pass.source.read_ahead(&upcoming);
+                return Err(WaitReason::DiskOrMetadata);
+            }
+        };
 
         let machine = pass.source.machine();
         let oldest = machine.base().dead_letters_from(0).next();

@@ -347,6 +347,25 @@ impl Outbox {
         }
     }
 
+    /// For each node that waits for the disk: the messages of its next `count_max` deferred effects,
+    /// as far as they have not been read.
+    pub(super) fn unread_messages(&self, count_max: usize) -> Vec<Vec<LogRef>> {
+        let mut lists = Vec::new();
+        for (&node, waiting) in &self.deferred_effects {
+            if self.is_node_blocked(node) {
+                continue;
+            }
+            let next_effects = waiting.iter().take(count_max);
+            let unread = next_effects.filter(|deferred| deferred.payload.is_none());
+            lists.push(
+                unread
+                    .filter_map(|deferred| deferred.effect.log_ref())
+                    .collect(),
+            );
+        }
+        lists
+    }
+
     /// Moves effects from `waiting` into the buffers, until `node` is full or a message is being
     /// fetched.
     fn send_deferred_to<P: Into<PayloadPoll>>(

@@ -19,7 +19,9 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::group::shell::{GroupShell, NodeIo, ShellOutput};
-use warren_cluster::group::{ACTIVE_AFTER_READ_TICKS, Error, Event, GroupCore, Role};
+use warren_cluster::group::{
+    ACTIVE_AFTER_READ_TICKS, Error, Event, GroupCore, Role, SLICES_PER_READ_MAX,
+};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::budget::NodeMemory;
 use warren_directory::directory::{Directory, Inbound, LeaderEpoch, leader_announcement};
@@ -44,7 +46,7 @@ use self::reclaim::ReclaimTimer;
 pub use self::reclaim::UNCOMPACTED_IDLE_LOG_BYTES_MAX;
 use super::affinity::{LeaderAffinity, SingleNodeStreak};
 use super::credit::CreditTracker;
-use super::dead_letters::DeadLetterPublisher;
+use super::dead_letters::{DeadLetterPublisher, MessageSource as _};
 use super::deletion::DeletionProgress;
 use super::demand::DemandWatchers;
 use super::outbox::Outbox;
@@ -251,7 +253,7 @@ impl QueueReplica {
         }
         self.drive(now_ms)?;
         self.read_fetched_heads();
-        self.shell.submit_next_read();
+        self.shell.submit_next_reads();
         if !self.needs_ticks() {
             self.release_memory();
         }
@@ -588,7 +590,7 @@ impl QueueReplica {
         } else {
             self.report_statistics_if_leaderless(now_ms);
         }
-        self.shell.submit_next_read();
+        self.shell.submit_next_reads();
         Ok(())
     }
 
@@ -702,6 +704,9 @@ impl QueueReplica {
         }
         let mut log = LogReader::new(&mut self.shell);
         self.outbox.send_deferred(|at| log.poll_message(at));
+        for messages in self.outbox.unread_messages(SLICES_PER_READ_MAX) {
+            log.read_ahead(&messages);
+        }
         log.finish()
     }
 

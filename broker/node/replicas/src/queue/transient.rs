@@ -676,12 +676,8 @@ impl MessageSource for EntryReader<'_> {
         self.machine
     }
 
-    fn read(&mut self, at: LogRef) -> Option<Bytes> {
-        self.entries.read_payload_blocking(at)
-    }
-
-    fn fetch(&mut self, at: LogRef) -> bool {
-        self.entries.poll_payload(at).is_ready()
+    fn poll_message(&mut self, at: LogRef) -> Poll<Option<Bytes>> {
+        self.entries.poll_payload(at)
     }
 }
 

@@ -69,11 +69,8 @@ impl MessageSource for Source {
         &self.machine
     }
 
-    fn read(&mut self, at: LogRef) -> Option<Bytes> {
-        Some(
-            self.entry
-                .slice(at.offset as usize..(at.offset + at.len) as usize),
-        )
+    fn poll_message(&mut self, at: LogRef) -> Poll<Option<Bytes>> {
+        Poll::Ready(Some(self.entry.slice(at.range())))
     }
 }
 

@@ -213,7 +213,9 @@ impl QueueReplica {
         let details = self.machine().scanned_stats(cache.first_index);
 
         let mut log = LogReader::new(&mut self.shell);
-        let head_message = details.oldest_message.and_then(|at| log.read(at));
+        let head_message = details
+            .oldest_message
+            .and_then(|at| log.read_from_entry(at));
         let head_entry = details.oldest_message.and_then(|at| log.entry(at.index));
         log.finish()?;
 

@@ -4,7 +4,8 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::group::shell::GroupShell;
-use warren_cluster::group::{EntryPayload, Error, GroupCore};
+use warren_cluster::group::{EntryPayload, Error, GroupCore, MessageRead, payload_slice};
+use warren_cluster::log::SliceId;
 use warren_machines::base::{AnyMachine, LogRef, MessageMachine};
 use warren_proto::record;
 
@@ -26,14 +27,17 @@ impl<'a> LogReader<'a> {
         }
     }
 
-    /// Reads a message if its entry is in memory. Otherwise starts to fetch the entry from the
-    /// disk, and returns `Pending`.
-    pub(super) fn poll_message(&mut self, at: LogRef) -> Poll<Option<Bytes>> {
-        if self.core.prefetch_entry(at.index) {
-            Poll::Ready(self.read(at))
-        } else {
-            Poll::Pending
+    /// Reads a message from its entry, and waits for the disk if that is not in memory. `None` if the
+    /// message is lost or cannot be read.
+    pub(super) fn read_from_entry(&mut self, at: LogRef) -> Option<Bytes> {
+        let EntryPayload {
+            data, lost_ranges, ..
+        } = self.entry_with_holes(at.index)?;
+        let message = data.get(at.range())?;
+        if record::overlaps_damaged_range(&lost_ranges, at.range()) {
+            return None;
         }
+        Some(data.slice_ref(message))
     }
 
     /// Reads the time of the entry at `index` if that is in memory. Otherwise starts to fetch the
@@ -79,20 +83,26 @@ impl MessageSource for LogReader<'_> {
         self.core.recovery_epoch()
     }
 
-    fn fetch(&mut self, at: LogRef) -> bool {
-        self.core.prefetch_entry(at.index)
+    fn poll_message(&mut self, at: LogRef) -> Poll<Option<Bytes>> {
+        if self.core.machine().is_entry_marked_lost(at.index) {
+            return Poll::Ready(None);
+        }
+        self.core.poll_message(slice_id(at)).map(|read| match read {
+            MessageRead::Slice(message) => Some(message),
+            MessageRead::FromEntry => self.read_from_entry(at),
+        })
     }
 
-    fn read(&mut self, at: LogRef) -> Option<Bytes> {
-        let EntryPayload {
-            data, lost_ranges, ..
-        } = self.entry_with_holes(at.index)?;
-        let message = data.get(at.range())?;
-        if record::overlaps_damaged_range(&lost_ranges, at.range()) {
-            return None;
+    fn read_ahead(&mut self, messages: &[LogRef]) {
+        let mut slices = messages.iter().copied().map(slice_id);
+        if let Some(awaited) = slices.next() {
+            self.core.read_messages_ahead(awaited, slices);
         }
-        Some(data.slice_ref(message))
     }
+}
+
+fn slice_id(at: LogRef) -> SliceId {
+    payload_slice(at.index, at.offset, at.len)
 }
 
 impl StreamLog for LogReader<'_> {

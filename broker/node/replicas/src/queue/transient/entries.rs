@@ -164,6 +164,7 @@ impl Entries {
     /// # Panics
     ///
     /// Panics if the payload's file cannot be read.
+    #[cfg(test)]
     pub(super) fn read_payload_blocking(&self, at: LogRef) -> Option<Bytes> {
         let may_wait = true;
         match self.read(at, may_wait) {

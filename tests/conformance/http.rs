@@ -20,6 +20,7 @@ mod figures;
 mod interventions;
 mod metrics;
 mod mqtt;
+mod on_call;
 mod selections;
 mod tenants;
 

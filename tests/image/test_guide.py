@@ -1,6 +1,6 @@
 """Runs the `sh` blocks of each page of the guide, in their order, on a new cluster of three containers.
 
-`console` blocks are not run from the page: they build, install or need a terminal.
+`console` blocks are not run from the page: they build, install, or need a terminal or messages.
 """
 
 import re

@@ -1,4 +1,5 @@
-//! Adds one record to the audit trail for each operation that changes something.
+//! Adds one record to the audit trail for each operation that changes something. An operation
+//! that runs for long adds another one when it begins.
 //!
 //! A record never has the text of a failure, because that may quote the request and its secrets.
 
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use warren_directory::events::audit::{AuditRecord, Logging, Origin, Outcome};
 use warren_directory::events::history::History;
 
-use crate::{Caller, Cause, Effect, Failure, Hint, Scope};
+use crate::{Caller, Cause, Effect, Failure, Hint, Operation, Scope};
 
 tokio::task_local! {
     /// The address from which the current request has come to the cluster port.
@@ -61,6 +62,22 @@ impl Details {
     }
 }
 
+/// What the audit trail says when a long operation begins. The record of its end is never written
+/// if its node dies meanwhile.
+pub struct Beginning {
+    operation: &'static str,
+    effect: Effect,
+}
+
+impl Beginning {
+    pub fn of<O: Operation>(operation: &O) -> Self {
+        Self {
+            operation: O::NAME,
+            effect: operation.effect(),
+        }
+    }
+}
+
 /// Where a node's records go.
 #[derive(Clone)]
 pub struct AuditTrail {
@@ -85,6 +102,14 @@ impl AuditTrail {
     ) {
         if let Some(change) = self.begin(operation, caller, scope, Effect::Changes(details)) {
             change.refuse(failure);
+        }
+    }
+
+    /// Records that a long operation has passed its checks, and begins to change things.
+    pub fn record_beginning(&self, beginning: Beginning, caller: &Caller, scope: Scope<'_>) {
+        let Beginning { operation, effect } = beginning;
+        if let Some(mut change) = self.begin(operation, caller, scope, effect) {
+            change.set_outcome(Outcome::Begun, None);
         }
     }
 

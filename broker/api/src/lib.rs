@@ -31,7 +31,7 @@ pub mod time;
 
 pub use self::access::{Access, Authority, Scope, backend_failed};
 pub use self::arguments::{Argument, Arguments};
-pub use self::audit::{AuditTrail, Details, from_tool_at, origin_of, tool_address};
+pub use self::audit::{AuditTrail, Beginning, Details, from_tool_at, origin_of, tool_address};
 pub use self::caller::Caller;
 pub use self::failure::{Cause, Failure, Hint};
 pub use self::form::{Field, FieldKind, Form};

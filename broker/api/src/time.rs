@@ -11,15 +11,26 @@ pub fn utc(time_ms: u64) -> String {
     format!("{:.3}", timestamp.display_with_offset(Offset::UTC))
 }
 
-/// Reads a time with its offset from UTC, such as `2027-01-31T09:00:00Z`, as milliseconds since 1970.
+/// Reads a time as milliseconds since 1970. It has an offset, as in `2027-01-31T09:00:00+01:00`, or is
+/// in UTC, as `2027-01-31 08:00` is.
 pub fn parse_ms(text: &str) -> Option<u64> {
-    let time: jiff::Timestamp = text.parse().ok()?;
+    let time = match text.parse::<Timestamp>() {
+        Ok(time) => time,
+        Err(_) => Offset::UTC.to_timestamp(text.parse().ok()?).ok()?,
+    };
     u64::try_from(time.as_millisecond()).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_without_an_offset_is_read_as_utc() {
+        assert_eq!(parse_ms("1970-01-01T01:01:00+01:00"), Some(60_000));
+        assert_eq!(parse_ms("1970-01-01 00:01"), Some(60_000));
+        assert_eq!(parse_ms("tomorrow"), None);
+    }
 
     #[test]
     fn times_are_in_utc() {

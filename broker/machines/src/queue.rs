@@ -607,6 +607,7 @@ impl MachineRules for QueueMachine {
         self.handover = None;
         self.expire_all_due_messages();
         self.drop_head_while_over_limit();
+        self.begin_pending_moves();
 
         let count = self.ready.len() + self.delayed.len() + self.unacked.len();
         self.delayed.clear();

@@ -309,8 +309,17 @@ impl Operator {
 }
 
 impl<'a> Scalar<'a> {
-    /// The number or the boolean that `text` spells, as JSON writes them. So `007` is no number.
+    /// The number or the boolean that `text` spells. `007` and `1e3` spell none: such a text is far
+    /// more often an id than a number.
     pub(crate) fn spelled_by(text: &[u8]) -> Option<Self> {
+        match Self::from_json_literal(text)? {
+            Self::Float(_) if text.iter().any(u8::is_ascii_alphabetic) => None,
+            scalar => Some(scalar),
+        }
+    }
+
+    /// Reads a number or a boolean as JSON writes them.
+    pub(crate) fn from_json_literal(text: &[u8]) -> Option<Self> {
         if text.len() > NUMBER_TEXT_LEN_MAX {
             return None;
         }

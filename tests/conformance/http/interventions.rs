@@ -31,7 +31,7 @@ fn numbered(numbers: impl IntoIterator<Item = u32>) -> Vec<String> {
 }
 
 /// Takes the next message, and returns its delivery tag.
-fn hold(client: &mut Client, queue: &str) -> u64 {
+pub(super) fn hold(client: &mut Client, queue: &str) -> u64 {
     client
         .get(1, queue, false)
         .expect("a message is ready")
@@ -39,7 +39,7 @@ fn hold(client: &mut Client, queue: &str) -> u64 {
         .tag
 }
 
-fn reject(client: &mut Client, delivery_tag: u64, requeue: bool) {
+pub(super) fn reject(client: &mut Client, delivery_tag: u64, requeue: bool) {
     let rejection = BasicReject {
         delivery_tag,
         requeue,
@@ -47,7 +47,7 @@ fn reject(client: &mut Client, delivery_tag: u64, requeue: bool) {
     client.send(1, &rejection);
 }
 
-fn dead_letters_to(queue: &str) -> Table {
+pub(super) fn dead_letters_to(queue: &str) -> Table {
     Table::from([
         ("x-dead-letter-exchange", ""),
         ("x-dead-letter-routing-key", queue),
@@ -55,7 +55,7 @@ fn dead_letters_to(queue: &str) -> Table {
 }
 
 #[track_caller]
-fn assert_says(output: &str, expected: &str) {
+pub(super) fn assert_says(output: &str, expected: &str) {
     assert!(output.contains(expected), "{output}");
 }
 
@@ -142,6 +142,10 @@ fn a_command_ends_with_its_tool() {
     ctl_refused(&format!(
         "discard_messages -p {vhost} jobs --all --per-second 1 --timeout 5"
     ));
+    let trail = ctl(&format!(
+        "list_events --in-vhost {vhost} --operation discard_messages"
+    ));
+    assert_says(&trail, "begun");
     until("/warren/replays", "the discard has stopped", |rows| {
         let rows = rows.as_array().expect("a list");
         rows.iter()
@@ -222,6 +226,39 @@ fn a_held_message_is_taken_when_it_comes_back() {
     until_ready(&mut client, 1, "parked", 1);
     assert_eq!(drain(&mut client, 1, "parked"), numbered([1]));
     assert_eq!(drain(&mut client, 1, "jobs"), numbered([2]));
+}
+
+#[test]
+fn a_pending_move_waits_for_room_in_its_target() {
+    let case = Case::new();
+    let Some((mut client, vhost)) = begin(&case) else {
+        return;
+    };
+    client.call(1, &with("jobs", "quorum", Table::default()));
+    let one_message = Table::from([("x-max-length", Value::I32(1))]);
+    client.call(1, &with("parked", "classic", one_message));
+    fill(&mut client, "parked", &["in the way"]);
+    fill(&mut client, "jobs", &["job"]);
+    let tag = hold(&mut client, "jobs");
+
+    let moving = format!("move_messages -p {vhost} jobs --all --to-queue parked");
+    assert_says(&ctl(&moving), "1 pending");
+    reject(&mut client, tag, false);
+    let listing = format!("/warren/queues/{vhost}/jobs/messages");
+    until(&listing, "the message waits", |page| {
+        let row = &page["messages"][0];
+        row["state"] == "delayed" && row["pending_target"] == "parked"
+    });
+    let findings = format!("/warren/queues/{vhost}/jobs/findings");
+    until(&findings, "the diagnosis complains", |findings| {
+        findings.to_string().contains("full or missing")
+    });
+    assert!(client.get(1, "jobs", true).is_none());
+
+    // A deletion begins the move at once, which saves this test the wait for the next attempt.
+    assert_eq!(drain(&mut client, 1, "parked"), ["in the way"]);
+    client.call(1, &delete("jobs"));
+    until_ready(&mut client, 1, "parked", 1);
 }
 
 #[test]

@@ -139,6 +139,15 @@ fn begin_work(world: &mut World, random: &mut Random) -> Result<GroupId, Violati
     Ok(source.expect("it is declared first").group)
 }
 
+fn numbers_with_pending_actions(leader: &QueueReplica) -> Vec<u64> {
+    let machine = leader.machine();
+    let listed = machine.list_messages_from(MessageNumber::MIN, u64::MAX, 10_000);
+    let pending = listed
+        .iter()
+        .filter(|message| message.state.pending_action().is_some());
+    pending.map(|message| message.number.get()).collect()
+}
+
 /// Does one thing after the other, each through a node of its choice, while the world goes on.
 struct Operator {
     world: World,
@@ -183,6 +192,15 @@ impl Operator {
             }
         }
 
+        // A pending move to the missing queue would wait forever.
+        while !self.has_only_plain_messages() {
+            self.cancel_pending_actions()?;
+            self.world.pass(RESEND_MS)?;
+            if self.world.now_ms() > until_ms {
+                return Err(Violation("the pending actions cannot be cancelled".into()));
+            }
+        }
+
         for id in self.promises().selected_for_discard() {
             self.world.checker.settled(id);
         }
@@ -193,6 +211,31 @@ impl Operator {
         self.promises().check_balance(&balance).map_err(Violation)?;
         self.world.summary.moves = balance.gone[RemovalReason::Moved];
         Ok(self.world.summary)
+    }
+
+    /// Whether the source has a leader, and no message that is being moved or has a pending action.
+    fn has_only_plain_messages(&self) -> bool {
+        self.leader().is_some_and(|(_, leader)| {
+            numbers_with_pending_actions(leader).is_empty()
+                && !leader.machine().base().has_dead_letters()
+        })
+    }
+
+    /// Does what `cancel_pending_actions` does.
+    fn cancel_pending_actions(&mut self) -> Result<(), Violation> {
+        let Some((_, leader)) = self.leader() else {
+            return Ok(());
+        };
+        let command = Command::Act(Act {
+            term: leader.machine().base().term,
+            messages: numbers_with_pending_actions(leader),
+            action: Some(Action::CancelPending(true)),
+            sent_ms: 0,
+        });
+        if let Some(contact) = self.any_contact() {
+            self.ask_source(contact, &command)?;
+        }
+        Ok(())
     }
 
     /// Does what `pause_queue` does.

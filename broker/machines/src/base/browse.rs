@@ -37,8 +37,25 @@ pub enum MessageState {
     Ready,
     /// Waits for an acknowledgement.
     Unacked(Holder),
-    /// Was requeued, and is delayed until this time, in milliseconds since 1970.
-    Delayed(u64),
+    /// Was requeued, and waits for a retry.
+    Delayed {
+        /// When the wait ends, in milliseconds since 1970.
+        ready_at_ms: u64,
+        /// The move that is then tried again, because its target has not taken the message.
+        pending_action: Option<Removal>,
+    },
+}
+
+impl MessageState {
+    /// What an operator has ordered for the message, and the queue has not been able to do yet.
+    pub fn pending_action(&self) -> Option<&Removal> {
+        match self {
+            Self::Ready => None,
+            Self::Unacked(Holder { pending_action, .. }) | Self::Delayed { pending_action, .. } => {
+                pending_action.as_ref()
+            }
+        }
+    }
 }
 
 /// Who holds an unacked message.

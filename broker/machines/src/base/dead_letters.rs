@@ -79,6 +79,9 @@ pub struct Move {
     pub target: QueueName,
     /// Where the message returns to if the target does not take it.
     pub former_place: FormerPlace,
+    /// Whether the move was ordered while a consumer held the message. No command waits for its
+    /// outcome then, so it is tried again if the target does not take the message.
+    pub was_pending: bool,
 }
 
 /// What a queue knew of a message before its move began. Times are in milliseconds since 1970, and

@@ -61,6 +61,12 @@ pub struct QueueProgress {
     /// Whether the queue has consumers, and none of them has credit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_credit: bool,
+    /// Whether the oldest dead letter is a message that an operator moves.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_moving: bool,
+    /// Whether a pending move waits to be tried again, because its target is full or missing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_failing_move: bool,
 }
 
 impl QueueProgress {

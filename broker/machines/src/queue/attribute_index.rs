@@ -45,8 +45,9 @@ pub(super) struct AttributeIndex {
     /// The records of the messages that were unsettled in a consumer's crash. The queue adds them
     /// directly, and this index removes each with its message.
     pub(super) crash_records: BlockMap<MessageNumber, CrashRecord>,
-    /// What an operator has ordered for unacked messages, to be done when they come back. The queue
-    /// adds these directly, and this index removes each with its message.
+    /// What an operator has ordered for unacked messages, to be done when they come back, and for
+    /// delayed ones whose move is to be tried again. The queue adds these directly, and this index
+    /// removes each with its message.
     pub(super) pending_actions: BTreeMap<MessageNumber, Removal>,
     /// The message groups, if the queue has them. The queue adds messages to them directly, and
     /// this index passes each later change of a message's state on to them.
@@ -236,19 +237,21 @@ impl AttributeIndex {
         if self.by_number.is_empty()
             && self.annotations_by_number.is_empty()
             && self.crash_records.is_empty()
+            && self.pending_actions.is_empty()
             && self.message_groups.is_none()
         {
             return;
         }
         let mut before = take(self);
-        // Only unacked messages have these, and they are all kept.
-        self.pending_actions = take(&mut before.pending_actions);
         let kept: Vec<MessageNumber> = kept.collect();
         if let Some(groups) = &mut before.message_groups {
             self.message_groups = Some(Box::new(groups.copy_as_unsettled(&kept)));
         }
         for number in kept {
             self.add(number, before.get(number));
+            if let Some(removal) = before.pending_actions.remove(&number) {
+                self.pending_actions.insert(number, removal);
+            }
             if let Some(record) = before.crash_records.get(number) {
                 self.crash_records.insert(number, *record);
             }

@@ -75,7 +75,10 @@ impl QueueMachine {
         let delayed = self.delayed.iter_from(from);
         let delayed = delayed.take_while(|(number, _)| *number < end);
         for (number, delayed) in delayed.take(count) {
-            let state = MessageState::Delayed(delayed.ready_at_ms);
+            let state = MessageState::Delayed {
+                ready_at_ms: delayed.ready_at_ms,
+                pending_action: self.attribute_index.pending_actions.get(&number).cloned(),
+            };
             let message = delayed.message;
             messages.push(listed(
                 number,

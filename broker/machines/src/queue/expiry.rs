@@ -4,6 +4,7 @@
 use warren_proto::MessageNumber;
 use warren_proto::record::{Command, encode_system_batch};
 
+use super::interventions::TakenMessage;
 use super::message_groups::LengthUnit;
 use super::ready::QueuedMessage;
 use super::{IDLE_CHECK_INTERVAL_MIN_MS, QueueMachine};
@@ -36,13 +37,18 @@ impl QueueMachine {
     }
 
     /// Makes delayed messages ready again, at their original positions, once their delay has
-    /// passed. Returns their number.
+    /// passed, or tries their pending moves again. Returns their number.
     #[inline]
     fn requeue_due_delayed_messages(&mut self) -> usize {
         let mut count = 0;
         while let Some((number, message)) = self.delayed.pop_due(self.base.now_ms) {
-            self.ready.requeue(number, message);
-            self.attribute_index.mark_ready(number);
+            if let Some(removal) = self.attribute_index.pending_actions.remove(&number) {
+                let taken = TakenMessage::for_pending_action(number, message);
+                taken.remove(removal, &mut self.base, &mut self.attribute_index);
+            } else {
+                self.ready.requeue(number, message);
+                self.attribute_index.mark_ready(number);
+            }
             count += 1;
         }
         count

@@ -9,6 +9,9 @@
 //!                 └─ acknowledged: removed     └─ the target is full or missing ─▶ its former place
 //! ```
 //!
+//! Nobody waits for a pending move, so nobody could be told that it has failed. Its message therefore
+//! returns as a delayed one, which no consumer gets, and the move is tried again when the delay ends.
+//!
 //! A move takes the path of a dead letter, so the message stays in this queue's log until the target
 //! has committed it, and the target drops a repeat. The command is answered when all its moves have
 //! ended. The answer is replicated state, so a new leader repeats it with the same counts.
@@ -34,6 +37,10 @@ use crate::base::{
 
 /// The most messages that one command may name. This bounds the time that it holds the queue up.
 pub const MESSAGES_PER_COMMAND_MAX: usize = 1_000;
+
+/// How long a pending move waits after its target has not taken the message. Each attempt writes the
+/// message to the target's log.
+const MOVE_RETRY_DELAY_MS: u64 = 10_000;
 
 /// The latest intervention of each session that has not ended.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -66,10 +73,11 @@ enum Verdict {
 
 /// A message that is neither ready, delayed nor unacked any more, but still has its attributes.
 pub(super) struct TakenMessage {
-    pub(super) number: MessageNumber,
-    pub(super) message: QueuedMessage,
+    number: MessageNumber,
+    message: QueuedMessage,
     /// When its retry was due, in milliseconds since 1970; 0 if it waited for none.
-    pub(super) ready_at_ms: u64,
+    ready_at_ms: u64,
+    was_pending: bool,
 }
 
 impl Intervention {
@@ -112,6 +120,15 @@ impl Interventions {
 }
 
 impl TakenMessage {
+    pub(super) fn for_pending_action(number: MessageNumber, message: QueuedMessage) -> Self {
+        Self {
+            number,
+            message,
+            ready_at_ms: 0,
+            was_pending: true,
+        }
+    }
+
     /// Discards the message, or makes it a dead letter for the target of its move.
     pub(super) fn remove(self, removal: Removal, base: &mut Base, index: &mut AttributeIndex) {
         base.local_totals.taken_by_operators += 1;
@@ -145,6 +162,7 @@ impl TakenMessage {
             operators_move: Some(Box::new(Move {
                 target,
                 former_place,
+                was_pending: self.was_pending,
             })),
         };
         base.dead_letters.push(letter, DeadLetterRoute::default());
@@ -227,13 +245,54 @@ impl QueueMachine {
             Action::ExpireAtMs(at_ms) => {
                 self.reschedule_expiry(number, self.base.to_queue_deadline_ms(*at_ms, sent_ms))
             }
-            Action::CancelPending(_) => {
-                match self.attribute_index.pending_actions.remove(&number) {
-                    Some(_) => Verdict::Done,
-                    None => Verdict::Unsuited,
-                }
-            }
+            Action::CancelPending(_) => self.cancel_pending_action(number),
         }
+    }
+
+    /// Lets a message stay. If it has only waited for the target of its move, it is ready again.
+    fn cancel_pending_action(&mut self, number: MessageNumber) -> Verdict {
+        if self
+            .attribute_index
+            .pending_actions
+            .remove(&number)
+            .is_none()
+        {
+            return Verdict::Unsuited;
+        }
+        if let Some(message) = self.delayed.remove(number) {
+            self.delay_or_make_ready(number, message, 0);
+        }
+        Verdict::Done
+    }
+
+    /// Begins all pending moves, also of messages that consumers still hold, because the queue is
+    /// being deleted.
+    pub(super) fn begin_pending_moves(&mut self) {
+        for (number, removal) in std::mem::take(&mut self.attribute_index.pending_actions) {
+            if removal == Removal::Discard {
+                continue;
+            }
+            let message = if let Some(unacked) = self.unacked.remove(number) {
+                QueuedMessage {
+                    log_ref: unacked.log_ref,
+                    acquired_count: unacked.acquired_count.saturating_add(1),
+                    failed_count: unacked.failed_count,
+                }
+            } else {
+                let delayed = self.delayed.remove(number);
+                delayed.expect("a message with a pending action is unacked or delayed")
+            };
+            let taken = TakenMessage::for_pending_action(number, message);
+            taken.remove(removal, &mut self.base, &mut self.attribute_index);
+        }
+    }
+
+    /// Whether a pending move waits to be tried again. Looks only at the first pending actions, as
+    /// many as one command can order.
+    pub(super) fn has_failing_move(&self) -> bool {
+        let pending = self.attribute_index.pending_actions.keys();
+        let mut first_pending = pending.take(MESSAGES_PER_COMMAND_MAX);
+        first_pending.any(|number| self.delayed.contains(*number))
     }
 
     /// Removes a waiting message at once, and a held one when it comes back.
@@ -257,6 +316,7 @@ impl QueueMachine {
             number,
             message,
             ready_at_ms,
+            was_pending: false,
         };
         taken.remove(removal, &mut self.base, &mut self.attribute_index);
         verdict
@@ -264,6 +324,10 @@ impl QueueMachine {
 
     /// Changes when a message that waits for its retry becomes ready.
     fn reschedule_retry(&mut self, number: MessageNumber, at_ms: u64) -> Verdict {
+        // A message that waits for the target of its move must not become ready.
+        if self.attribute_index.pending_actions.contains_key(&number) {
+            return Verdict::Unsuited;
+        }
         let Some(message) = self.delayed.remove(number) else {
             return Verdict::Unsuited;
         };
@@ -370,7 +434,13 @@ impl QueueMachine {
             acquired_count: place.acquired_count,
             failed_count: letter.failed_count,
         };
-        let state = self.delay_or_make_ready(number, message, place.ready_at_ms);
+        let mut ready_at_ms = place.ready_at_ms;
+        if operators_move.was_pending {
+            ready_at_ms = self.base.now_ms + MOVE_RETRY_DELAY_MS;
+            let removal = Removal::MoveTo(operators_move.target);
+            self.attribute_index.pending_actions.insert(number, removal);
+        }
+        let state = self.delay_or_make_ready(number, message, ready_at_ms);
         if let Some(groups) = &mut self.attribute_index.message_groups
             && let Some(membership) = place.membership
         {
@@ -400,7 +470,9 @@ impl QueueMachine {
             ensure_valid(self.base.session_slots.contains_key(session), SNAPSHOT_PART)?;
         }
         for number in self.attribute_index.pending_actions.keys() {
-            ensure_valid(self.unacked.get(*number).is_some(), SNAPSHOT_PART)?;
+            let may_have_action =
+                self.unacked.get(*number).is_some() || self.delayed.contains(*number);
+            ensure_valid(may_have_action, SNAPSHOT_PART)?;
         }
         Ok(())
     }

@@ -113,11 +113,7 @@ impl SettlementDestinations<'_> {
         if settlement.outcome != Outcome::Ack
             && let Some(removal) = self.attribute_index.pending_actions.remove(&number)
         {
-            let taken = TakenMessage {
-                number,
-                message,
-                ready_at_ms: 0,
-            };
+            let taken = TakenMessage::for_pending_action(number, message);
             taken.remove(removal, self.base, self.attribute_index);
             return;
         }

@@ -45,6 +45,9 @@ impl QueueMachine {
             has_expiring_messages: self.attribute_index.next_expiry().is_some(),
             is_holding_back: !self.ready.is_empty() && !self.has_deliverable_message(),
             lacks_credit: base.consumers.visible_count() > 0 && !base.consumers.any_has_credit(),
+            is_moving: oldest_dead_letter
+                .is_some_and(|(_, letter)| letter.operators_move.is_some()),
+            has_failing_move: self.has_failing_move(),
         }
     }
 

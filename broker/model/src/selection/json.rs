@@ -26,7 +26,7 @@ pub(super) fn find<'a>(json: &'a [u8], path: &[Step]) -> Option<Scalar<'a>> {
     match value.first()? {
         b'"' => unquote(value).map(Scalar::Text),
         b'{' | b'[' => Some(Scalar::Text(value.into())),
-        _ => Scalar::spelled_by(value),
+        _ => Scalar::from_json_literal(value),
     }
 }
 

@@ -17,7 +17,7 @@ const NOW_MS: u64 = 1_800_000_000_000;
 
 const ORDER: &str = r#" {
     "note": "a \"quoted\" } and a \\", "skipped": [{"customer": "other"}, "]"],
-    "customer": "cust-17", "order": 4711, "text_order": "4711", "zip": "01234", "total": 12.50,
+    "customer": "cust-17", "order": 4711, "text_order": "4711", "zip": "01234", "hex": "1e3", "total": 12.50,
     "big": 9007199254740993, "paid": true, "error": null, "order-id": -3, "a b": 1, "date": "x",
     "st\u00e4dte": ["K\u00f6ln"], "items": [{"sku": "a"}, {"sku": "b", "tags": []}], "empty": {}
 }"#;

@@ -71,6 +71,8 @@ impl Origin {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
+    /// A long operation has begun. A later record tells how it has ended, unless its node has died.
+    Begun,
     Done,
     /// The sender lacks the rights.
     Refused,
@@ -83,6 +85,7 @@ pub enum Outcome {
 impl Outcome {
     pub fn name(self) -> &'static str {
         match self {
+            Self::Begun => "begun",
             Self::Done => "done",
             Self::Refused => "refused",
             Self::Failed => "failed",

@@ -112,6 +112,8 @@ pub struct AuditRow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum AuditOutcome {
+    /// A long operation has begun. A later record tells how it has ended, unless its node has died.
+    Begun,
     Done,
     /// The sender lacked the rights.
     Refused,
@@ -339,6 +341,7 @@ impl AuditRow {
                 Outcome::Done => AuditOutcome::Done,
                 Outcome::Refused => AuditOutcome::Refused,
                 Outcome::Failed => AuditOutcome::Failed,
+                Outcome::Begun => AuditOutcome::Begun,
                 Outcome::Unknown => AuditOutcome::Unknown,
             },
             reason: record.reason,

@@ -129,6 +129,7 @@ pub struct MessageRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delivered_at: Option<u64>,
     /// `move` or `discard`, if that happens to an unacked message when its consumer gives it back.
+    /// `move` for a delayed message that waits for the target of such a move.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pending_action: Option<String>,
     /// The queue to which a pending move takes the message.

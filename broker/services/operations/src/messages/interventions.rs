@@ -6,7 +6,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use warren_api::{
-    Access, Caller, Cause, Details, Document, Effect, Failure, Handlers, Operation, Scope,
+    Access, Beginning, Caller, Cause, Details, Document, Effect, Failure, Handlers, Operation,
+    Scope,
 };
 use warren_directory::clock;
 
@@ -118,7 +119,7 @@ impl ChosenMessages {
         Effect::Changes(details)
     }
 
-    fn into_plan(self, action: Action) -> Result<Plan, Failure> {
+    fn into_plan(self, action: Action, beginning: Beginning) -> Result<Plan, Failure> {
         match (&self.filter, self.all) {
             (Some(_), true) => {
                 return Err(Failure::invalid("give either 'where' or 'all', not both"));
@@ -140,6 +141,7 @@ impl ChosenMessages {
             limit: self.limit,
             per_second: self.per_second,
             is_dry_run: self.dry_run,
+            beginning: Some(beginning),
             ..Plan::new(action)
         })
     }
@@ -181,17 +183,14 @@ impl Operation for MoveMessages {
     }
 
     async fn run(self, replays: &Replays, caller: &Caller) -> Result<Report, Failure> {
+        let beginning = Beginning::of(&self);
         let target = match (self.to_queue, self.to_origin) {
             (Some(name), false) => Target::Queue(name),
             (None, true) => Target::Origin,
             _ => return Err(Failure::invalid("give either 'to_queue' or 'to_origin'")),
         };
-        run(
-            replays,
-            caller,
-            self.chosen.into_plan(Action::Move(target))?,
-        )
-        .await
+        let plan = self.chosen.into_plan(Action::Move(target), beginning)?;
+        run(replays, caller, plan).await
     }
 }
 
@@ -219,7 +218,9 @@ impl Operation for DiscardMessages {
     }
 
     async fn run(self, replays: &Replays, caller: &Caller) -> Result<Report, Failure> {
-        run(replays, caller, self.chosen.into_plan(Action::Discard)?).await
+        let beginning = Beginning::of(&self);
+        let plan = self.chosen.into_plan(Action::Discard, beginning)?;
+        run(replays, caller, plan).await
     }
 }
 
@@ -235,16 +236,17 @@ pub struct RescheduleMessages {
     pub now: bool,
     /// In place of `now`: they are due in so many seconds.
     pub in_seconds: Option<u64>,
-    /// In place of `now`: they are due at this time, such as `2027-01-31T09:00:00Z`.
+    /// In place of `now`: they are due at this time, such as `2027-01-31T09:00:00+01:00`, or
+    /// `2027-01-31 08:00` in UTC.
     pub at: Option<String>,
 }
 
 impl RescheduleMessages {
-    /// When the messages are due, in milliseconds since 1970; 0 for now.
-    fn due_at_ms(&self) -> Result<u64, Failure> {
+    /// When the messages are due, in milliseconds since 1970; `None` if at once.
+    fn due_at_ms(&self) -> Result<Option<u64>, Failure> {
         let now_ms = clock::now_ms();
         let due_at_ms = match (self.now, self.in_seconds, &self.at) {
-            (true, None, None) => 0,
+            (true, None, None) => return Ok(None),
             (false, Some(seconds), None) => now_ms.saturating_add(seconds.saturating_mul(1_000)),
             (false, None, Some(text)) => warren_api::time::parse_ms(text).ok_or_else(|| {
                 Failure::invalid(format!(
@@ -256,7 +258,7 @@ impl RescheduleMessages {
         if due_at_ms > now_ms + DELAY_MAX_MS {
             return Err(Failure::invalid("the time is more than ten years away"));
         }
-        Ok(due_at_ms)
+        Ok(Some(due_at_ms))
     }
 }
 
@@ -282,12 +284,13 @@ impl Operation for RescheduleMessages {
         let action = Action::Reschedule {
             due_at_ms: self.due_at_ms()?,
         };
-        run(replays, caller, self.chosen.into_plan(action)?).await
+        let beginning = Beginning::of(&self);
+        run(replays, caller, self.chosen.into_plan(action, beginning)?).await
     }
 }
 
-/// Lets messages that consumers hold stay in their queue, although they were to be moved or
-/// discarded when they come back. It needs the permission to read the queue.
+/// Lets messages stay in their queue, although they were to be moved or discarded when they come
+/// back from their consumers, or wait for the target of such a move. It needs the permission to read the queue.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CancelPendingActions {
@@ -314,6 +317,7 @@ impl Operation for CancelPendingActions {
     }
 
     async fn run(self, replays: &Replays, caller: &Caller) -> Result<Report, Failure> {
+        let beginning = Beginning::of(&self);
         let chosen = ChosenMessages {
             vhost: self.vhost,
             queue: Some(self.queue),
@@ -321,6 +325,7 @@ impl Operation for CancelPendingActions {
             filter: self.filter,
             ..ChosenMessages::default()
         };
-        run(replays, caller, chosen.into_plan(Action::CancelPending)?).await
+        let plan = chosen.into_plan(Action::CancelPending, beginning)?;
+        run(replays, caller, plan).await
     }
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 use tokio::time::{Duration, Instant, sleep, sleep_until};
-use warren_api::{Caller, Cause, Failure};
+use warren_api::{Beginning, Caller, Cause, Failure, Scope};
 use warren_directory::clock;
 use warren_directory::one_shot::{NoReply, ask_queue_within};
 use warren_machines::auth::PermissionCheck;
@@ -25,7 +25,7 @@ use warren_proto::record::{Command, SessionId};
 
 use super::Report;
 use crate::cluster::replicas::{leader_of, replicas_of_group};
-use crate::messages::browse::MessageRowState;
+use crate::messages::browse::{MessageRow, MessageRowState};
 use crate::messages::replays::{ReplayRequest, ReplayRow, ReplayState, Replays};
 use crate::messages::selection::{self, Criteria, Cursor, Hit, Hits};
 use crate::{Broker, user_sessions};
@@ -45,9 +45,9 @@ const SAMPLE_BODY_MAX: usize = 256;
 pub(in crate::messages) enum Action {
     Move(Target),
     Discard,
-    /// The time is in milliseconds since 1970; 0 stands for now.
+    /// Makes them due at this time, in milliseconds since 1970, or else at once.
     Reschedule {
-        due_at_ms: u64,
+        due_at_ms: Option<u64>,
     },
     CancelPending,
 }
@@ -73,6 +73,8 @@ pub(in crate::messages) struct Plan {
     pub(in crate::messages) is_dry_run: bool,
     /// The request as the list of replays shows it, if the console can resume it.
     pub(in crate::messages) shown_request: Option<Map<String, Value>>,
+    /// What the audit trail gets when the intervention begins.
+    pub(in crate::messages) beginning: Option<Beginning>,
     /// Gets the intervention's id as soon as it runs.
     pub(in crate::messages) started_tx: Option<oneshot::Sender<u32>>,
 }
@@ -87,6 +89,8 @@ struct Intervention<'a> {
     left_by_digest: Option<HashMap<String, u64>>,
     /// The messages of the current step that are counted, so that a repeat of the step skips them.
     counted: BTreeSet<u64>,
+    /// The numbers of the first [`SAMPLE_LEN`] selected messages.
+    sample_numbers: Vec<u64>,
     report: Report,
     /// The row in the list of replays; `None` in a dry run.
     row: Option<ReplayRow>,
@@ -114,7 +118,9 @@ impl Action {
             Self::Reschedule { .. } => {
                 matches!(state, MessageRowState::Delayed | MessageRowState::Scheduled)
             }
-            Self::CancelPending => state == MessageRowState::Unacked,
+            Self::CancelPending => {
+                matches!(state, MessageRowState::Unacked | MessageRowState::Delayed)
+            }
         }
     }
 
@@ -154,6 +160,7 @@ impl Plan {
             per_second: None,
             is_dry_run: false,
             shown_request: None,
+            beginning: None,
             started_tx: None,
         }
     }
@@ -245,6 +252,11 @@ pub(in crate::messages) async fn run(
         return Err(Failure::timed_out());
     }
 
+    if let Some(beginning) = plan.beginning.take() {
+        let trail = broker.handlers().audit_trail();
+        trail.record_beginning(beginning, caller, Scope::Vhost(&plan.vhost));
+    }
+
     let mut intervention = Intervention::new(replays, caller, plan, source);
     if !intervention.plan.is_dry_run {
         intervention.add_to_list().await;
@@ -280,6 +292,7 @@ impl<'a> Intervention<'a> {
             source,
             left_by_digest,
             counted: BTreeSet::new(),
+            sample_numbers: Vec::new(),
             report,
             row: None,
         }
@@ -339,23 +352,27 @@ impl<'a> Intervention<'a> {
         self.update_list();
         self.broker().caches.invalidate();
 
-        // A sample cannot follow digests, and need not: whoever has these has seen the messages.
-        if self.plan.is_dry_run && self.report.selected > 0 && self.left_by_digest.is_none() {
-            let count = SAMPLE_LEN.min(self.report.selected as usize);
-            let criteria = &self.plan.criteria;
-            let sampling = selection::sample(
-                self.broker(),
-                &self.source,
-                criteria,
-                count,
-                SAMPLE_BODY_MAX,
-            );
-            self.report.sample = sampling.await?;
-            self.report
-                .sample
-                .retain(|row| self.plan.action.suits(row.state));
+        if self.plan.is_dry_run && !self.sample_numbers.is_empty() {
+            self.report.sample = self.read_sample().await?;
         }
         Ok(self.report.clone())
+    }
+
+    async fn read_sample(&self) -> Result<Vec<MessageRow>, Failure> {
+        let numbers: Vec<String> = self.sample_numbers.iter().map(u64::to_string).collect();
+        let criteria = Criteria {
+            filter: Some(format!("number IN ({})", numbers.join(", "))),
+            ..Criteria::default()
+        };
+        let count = numbers.len();
+        selection::sample(
+            self.broker(),
+            &self.source,
+            &criteria,
+            count,
+            SAMPLE_BODY_MAX,
+        )
+        .await
     }
 
     /// How many more messages may be selected.
@@ -534,9 +551,9 @@ impl<'a> Intervention<'a> {
             Action::Move(_) => act::Action::MoveTo(target.to_owned()),
             Action::Discard => act::Action::Discard(true),
             Action::Reschedule { due_at_ms } if self.source.is_delay_queue() => {
-                act::Action::ExpireAtMs(due_at_ms)
+                act::Action::ExpireAtMs(due_at_ms.unwrap_or(0))
             }
-            Action::Reschedule { due_at_ms } => act::Action::RetryAtMs(due_at_ms),
+            Action::Reschedule { due_at_ms } => act::Action::RetryAtMs(due_at_ms.unwrap_or(0)),
             Action::CancelPending => act::Action::CancelPending(true),
         };
         let command = Command::Act(Act {
@@ -569,6 +586,9 @@ impl<'a> Intervention<'a> {
         self.report.selected += hits.len() as u64;
         for hit in hits {
             self.counted.insert(hit.number);
+            if self.sample_numbers.len() < SAMPLE_LEN {
+                self.sample_numbers.push(hit.number);
+            }
             if let Some(left_by_digest) = &mut self.left_by_digest {
                 take_digest(left_by_digest, hit);
             }
@@ -582,7 +602,7 @@ impl<'a> Intervention<'a> {
         report.pending += u64::from(answer.pending);
         report.left += u64::from(answer.refused + answer.without_target);
         if self.plan.action == Action::CancelPending {
-            // The scan does not tell which of the held messages have a pending action.
+            // The scan does not tell which of its messages have a pending action.
             report.selected = report.done;
         } else {
             report.gone += u64::from(answer.gone + answer.unsuited);

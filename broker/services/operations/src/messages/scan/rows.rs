@@ -37,6 +37,7 @@ impl<'a> ScannedMessage<'a> {
             number: browsed.number.get(),
             delivery_count: browsed.delivery_count,
             published_at_ms: known_time(browsed.published_at_ms),
+            pending_action: browsed.state.pending_action().map(action_name),
             ..QueueFacts::default()
         };
 
@@ -49,10 +50,9 @@ impl<'a> ScannedMessage<'a> {
             MessageState::Unacked(holder) => {
                 facts.consumer = Some(&holder.consumer_tag);
                 facts.delivered_at_ms = known_time(holder.delivered_at_ms);
-                facts.pending_action = holder.pending_action.as_ref().map(action_name);
                 MessageRowState::Unacked
             }
-            MessageState::Delayed(ready_at_ms) => {
+            MessageState::Delayed { ready_at_ms, .. } => {
                 facts.due_at_ms = known_time(*ready_at_ms);
                 MessageRowState::Delayed
             }
@@ -74,9 +74,7 @@ impl<'a> ScannedMessage<'a> {
         let (payload, payload_encoding) = encode_body(&body[..body.len().min(body_max)], body_len);
 
         let mut pending_target = None;
-        if let MessageState::Unacked(holder) = &self.browsed.state
-            && let Some(Removal::MoveTo(target)) = &holder.pending_action
-        {
+        if let Some(Removal::MoveTo(target)) = self.browsed.state.pending_action() {
             pending_target = Some(target.to_string());
         }
 

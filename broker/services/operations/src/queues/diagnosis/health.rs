@@ -5,7 +5,7 @@ use warren_machines::metadata::arguments::Overflow;
 
 use super::Finding;
 use super::facts::Facts;
-use super::wording::{messages_are, messages_wait, oldest_for};
+use super::wording::{command, messages_are, messages_wait, oldest_for};
 use crate::findings::{FindingRow, with_separators};
 use crate::queues::table::attention::Attention;
 
@@ -71,7 +71,29 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
 
     findings.extend(missing_replicas(facts));
     findings.extend(stuck_dead_letters(facts));
+    findings.extend(failing_move(facts));
     findings
+}
+
+/// The finding for messages that have come back from their workers, and cannot be moved as an
+/// operator has ordered.
+fn failing_move(facts: &Facts<'_>) -> Option<Finding> {
+    if !facts.progress.has_failing_move {
+        return None;
+    }
+    let finding = "An operator has moved messages to a queue that is full or missing. They wait \
+                   here, and no consumer gets them";
+    let advice = format!(
+        "{} names that queue: make room there, or declare it. {} makes them ready again",
+        command(
+            facts,
+            "list_messages",
+            "--where 'pending_action IS NOT NULL'"
+        ),
+        command(facts, "cancel_pending_actions", ""),
+    );
+    let row = FindingRow::problem(finding).with_advice(advice);
+    Some(Finding::marked(Attention::DeadLettersStuck, row))
 }
 
 /// The finding for dead letters, or messages that an operator moves, that no target takes.
@@ -86,6 +108,7 @@ fn stuck_dead_letters(facts: &Facts<'_>) -> Option<Finding> {
     };
 
     let target = match facts.settings.dead_letter_exchange.as_deref() {
+        _ if facts.progress.is_moving => "the queue to which an operator moves them".to_owned(),
         Some(exchange) => format!("the dead-letter exchange '{exchange}'"),
         None => "the queue to which they are sent".to_owned(),
     };
@@ -97,10 +120,13 @@ fn stuck_dead_letters(facts: &Facts<'_>) -> Option<Finding> {
     if !is_stuck {
         return Some(FindingRow::info(finding).into());
     }
-    let row = FindingRow::problem(finding).with_advice(
+    let advice = if facts.progress.is_moving {
+        "list_replays names that queue, and explain_queue says why it does not answer"
+    } else {
         "Look whether their route exists and leads to a queue that has room: explain_queue says \
-         why a queue refuses messages",
-    );
+         why a queue refuses messages"
+    };
+    let row = FindingRow::problem(finding).with_advice(advice);
     Some(Finding::marked(Attention::DeadLettersStuck, row))
 }
 

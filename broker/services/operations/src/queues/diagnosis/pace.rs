@@ -44,13 +44,13 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     if facts.unacked > 0 {
         findings.push(held_messages(facts).into());
     }
-    if facts.delayed > 0 {
+    if facts.delayed > 0 && !facts.progress.has_failing_move {
         let waiting = messages_wait(facts.delayed);
         let finding = format!("{waiting} to be delivered again after a delay");
         let advice = "The setting delayed-retry-min says for how long";
         findings.push(FindingRow::info(finding).with_advice(advice).into());
     }
-    if facts.ready + facts.unacked + facts.delayed == 0 {
+    if facts.ready + facts.unacked + facts.delayed + facts.dead_letters == 0 {
         findings.push(FindingRow::info("The queue is empty: nothing waits").into());
     }
     findings.extend(standbys(facts).map(Finding::from));

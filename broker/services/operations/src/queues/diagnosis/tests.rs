@@ -322,6 +322,29 @@ fn sick_queues_get_one_complaint_that_names_the_cause() {
             "`warrenctl discard_messages jobs --where 'number = 17'`",
         ),
         (
+            "the target of a move has no majority",
+            changed(idle(), |facts| {
+                facts.dead_letters = 3;
+                facts.progress.oldest_dead_letter_at_ms = ago(60);
+                facts.progress.is_moving = true;
+            }),
+            Severity::Problem,
+            Attention::DeadLettersStuck,
+            "3 messages wait for the queue to which an operator moves them",
+            "list_replays names that queue",
+        ),
+        (
+            "the target of a pending move is full",
+            changed(busy(), |facts| {
+                facts.delayed = 1;
+                facts.progress.has_failing_move = true;
+            }),
+            Severity::Problem,
+            Attention::DeadLettersStuck,
+            "to a queue that is full or missing",
+            "`warrenctl cancel_pending_actions jobs`",
+        ),
+        (
             "a message loops among healthy ones",
             changed(busy(), |facts| add_loop(facts, 1)),
             Severity::Problem,

@@ -179,6 +179,8 @@ export class Stage {
   /** Checks the page for accessibility violations with axe. */
   async accessible(page, what) {
     await this.loaded(page);
+    // Otherwise the result would depend on which link happens to be half under the sticky header.
+    await page.evaluate(() => scrollTo(0, 0));
     // The page's Content Security Policy blocks foreign scripts, so axe is injected through the debugger.
     if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(AXE);
     const { violations } = await page.evaluate(() =>

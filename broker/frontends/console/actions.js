@@ -56,17 +56,14 @@ function ctlLine(ctl) {
 }
 
 /**
- * The `warrenctl` arguments for a command that runs with the signed-in user's permissions. Empty options are left out,
- * and `true` stands for a flag.
+ * The `warrenctl` arguments for a command. Empty options are left out, and `true` stands for a flag.
  * @param {string} vhost
  * @param {string} command
  * @param {string[]} names
  * @param {Record<string, unknown>} [options]
  */
-export function asUser(vhost, command, names, options = {}) {
-  /** @type {Record<string, unknown>} */
-  const all = { user: signedIn.value?.name, ...options };
-  const words = Object.entries(all).flatMap(([name, value]) => {
+export function ctlArguments(vhost, command, names, options = {}) {
+  const words = Object.entries(options).flatMap(([name, value]) => {
     if (!value || JSON.stringify(value) === "{}") return [];
     if (value === true) return `--${name}`;
     const text = typeof value === "string" ? value : JSON.stringify(value);
@@ -81,6 +78,13 @@ export function asUser(vhost, command, names, options = {}) {
       : [...names, ...words]),
   ];
 }
+
+/**
+ * The `warrenctl` arguments for a command that runs with the signed-in user's permissions.
+ * @type {typeof ctlArguments}
+ */
+export const asUser = (vhost, command, names, options) =>
+  ctlArguments(vhost, command, names, { user: signedIn.value?.name, ...options });
 
 /**
  * The command that declares or deletes a binding, given in the API's format.
@@ -114,9 +118,9 @@ const asked = signal(null);
 
 /**
  * Opens a confirmation dialog, and sends the request if the user confirms. `action` is `{ title, text, content, button,
- * isDangerous, typed, request, ctl, done, afterwards }`. `typed` is a name that the user has to type first; `request` is
- * `[method, path, body]`. Where `content` has fields of its own, `request`, `ctl`, `button`, `isDangerous` and `typed`
- * may be functions.
+ * isDangerous, isWide, typed, isReady, request, ctl, sendInBackground, done, afterwards }`. `typed` is a name that the user
+ * has to type first, and the button is disabled while `isReady()` is false. `request` is `[method, path, body]`; one that takes
+ * long is handed to `sendInBackground`. Where `content` has fields of its own, `request`, `ctl` and `typed` may be functions.
  * @param {Action} action
  */
 export function ask(action) {
@@ -148,6 +152,11 @@ function Question() {
   /** @param {Event} event */
   const perform = async (event) => {
     event.preventDefault();
+    if (action.sendInBackground) {
+      action.sendInBackground(now(action.request));
+      asked.value = null;
+      return;
+    }
     isBusy.value = true;
     error.value = null;
     try {
@@ -161,11 +170,12 @@ function Question() {
     }
   };
   const expected = now(action?.typed);
-  const isReady = !expected || typed.value === expected;
+  const isTyped = !expected || typed.value === expected;
+  const isReady = isTyped && (action?.isReady?.() ?? true);
   const onClose = () => {
     if (!dialog.current.open) asked.value = null;
   };
-  return html`<dialog ref=${dialog} aria-labelledby=${title} onClose=${onClose}>
+  return html`<dialog ref=${dialog} class=${action?.isWide ? "wide" : ""} aria-labelledby=${title} onClose=${onClose}>
     ${
       action &&
       html`<form onSubmit=${perform}>
@@ -182,7 +192,7 @@ function Question() {
       <${Same} request=${now(action.request)} ctl=${now(action.ctl)} />
       <footer>
         <button type="button" class="quiet" onClick=${() => (asked.value = null)}>Cancel</button>
-        <button class=${now(action.isDangerous) ? "danger" : "main"} disabled=${!isReady || isBusy.value}>${now(action.button)}</button>
+        <button class=${action.isDangerous ? "danger" : "main"} disabled=${!isReady || isBusy.value}>${action.button}</button>
       </footer>
     </form>`
     }

@@ -10,10 +10,12 @@ export class Refused extends Error {
   /**
    * @param {number} status
    * @param {string} reason
+   * @param {unknown} [body]
    */
-  constructor(status, reason) {
+  constructor(status, reason, body) {
     super(reason);
     this.status = status;
+    this.body = body;
   }
 }
 
@@ -57,16 +59,20 @@ export const apiCall = (method, where, body) => [method, where, body];
  * @param {Method} method
  * @param {string} where
  * @param {unknown} [body]
- * @param {AbortSignal} [signal]
+ * @param {object} [options]
+ * @param {AbortSignal} [options.signal]
+ * @param {boolean} [options.mayTakeLong] The request has no time limit.
+ * @param {(text: string) => any} [options.parse] Reads the body of a successful response.
  */
-async function request(method, where, body, signal) {
+async function request(method, where, body, { signal, mayTakeLong, parse = JSON.parse } = {}) {
   // Browsers resolve these segments even when they are escaped, so the request would reach a different object.
   if (/(^|\/)\.\.?(\/|\?|$)/.test(where))
     throw new Error("A browser cannot address the names '.' and '..'. Use warrenctl.");
   const renewal = overdueRenewal();
   if (renewal) await renewal;
   const headers = headersFor(signedIn.value?.authorization ?? "");
-  const limits = [AbortSignal.timeout(PATIENCE_MS), ...(signal ? [signal] : [])];
+  const limits = signal ? [signal] : [];
+  if (!mayTakeLong) limits.push(AbortSignal.timeout(PATIENCE_MS));
   let answer;
   try {
     answer = await fetch(`api/${where}`, {
@@ -99,11 +105,12 @@ async function request(method, where, body, signal) {
     }
   }
   isConnected.value = true;
-  if (answer.ok) return text ? JSON.parse(text) : null;
+  if (answer.ok) return text ? parse(text) : null;
   if (answer.status === 401 && failure.error === "not_authorized") expire(headers.authorization);
   throw new Refused(
     answer.status,
     failure.reason ?? `The node answered with status ${answer.status}.`,
+    failure,
   );
 }
 
@@ -114,7 +121,32 @@ async function request(method, where, body, signal) {
  * @param {AbortSignal} [signal]
  * @returns {Promise<Reply<"GET", R, Query>>}
  */
-export const get = (where, signal) => busyWith(request("GET", where, undefined, signal));
+export const get = (where, signal) => busyWith(request("GET", where, undefined, { signal }));
+
+/**
+ * Parses JSON so that `JSON.stringify` writes each number as it was written. Otherwise a 64-bit id would be rounded, and
+ * 1.0 would become an integer. Only such numbers are kept as raw JSON, with which one cannot calculate.
+ * @param {string} text
+ */
+export const parseExactly = (text) => JSON.parse(text, keepDigits);
+
+/**
+ * @param {string} _
+ * @param {unknown} value
+ * @param {{ source: string }} [context]
+ */
+function keepDigits(_, value, context) {
+  const wouldChange = typeof value === "number" && context && String(value) !== context.source;
+  return wouldChange ? JSON.rawJSON(context.source) : value;
+}
+
+/**
+ * Like `get`, for a response of which parts are sent back. See `parseExactly`.
+ * @template {RouteWith<"GET">} R
+ * @param {Path<R>} where
+ * @returns {Promise<Reply<"GET", R>>}
+ */
+export const getExactly = (where) => request("GET", where, undefined, { parse: parseExactly });
 
 /**
  * Sends a POST request without making the polls refetch.
@@ -152,6 +184,23 @@ export async function send([method, where, body]) {
 }
 
 /**
+ * Sends a move, a discard or a similar request, which the node answers only when it has ended. It also returns the report
+ * of one that has done less than it was asked to.
+ * @param {ApiCall} call
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<Api.Report>}
+ */
+export async function intervene([method, where, body], signal) {
+  try {
+    return await request(method, where, body, { signal, mayTakeLong: true });
+  } catch (error) {
+    const report = /** @type {Api.Report} */ (error.body);
+    if (report?.is_complete === false) return report;
+    throw error;
+  }
+}
+
+/**
  * Polls `api/WHERE` while the page is visible, and returns a signal of `{ data, error, where }`. Old data stays until new data
  * arrives; `where` is the path that it came from. A null path disables polling, and an interval of 0 fetches once.
  * @template {RouteWith<"GET">} R
@@ -178,7 +227,7 @@ export function usePoll(where, everyMs = 5000) {
       isAsking = true;
       try {
         state.value = {
-          data: await busyWith(request("GET", where, undefined, controller.signal)),
+          data: await busyWith(request("GET", where, undefined, { signal: controller.signal })),
           error: undefined,
           where,
         };

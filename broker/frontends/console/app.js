@@ -40,6 +40,8 @@ const PLACES = {
   "": { title: "Overview", page: Overview },
   queues: { title: "Queues", load: () => import("./pages/queues.js") },
   "dead-letters": { title: "Dead letters", load: () => import("./pages/dead.js") },
+  scheduled: { title: "Scheduled", load: () => import("./pages/scheduled.js") },
+  find: { title: "Find messages", load: () => import("./pages/find.js") },
   exchanges: { title: "Exchanges", load: () => import("./pages/exchanges.js") },
   topology: { title: "Topology", load: () => import("./pages/topology.js") },
   connections: { title: "Connections", load: () => import("./pages/clients.js") },
@@ -60,7 +62,7 @@ const visible = () => Object.entries(PLACES).filter(([, { isFor }]) => isFor?.va
 const SHORTCUTS = [
   ["New queue", ["queues"], { new: true }],
   ["New exchange", ["exchanges"], { new: true }],
-  ["Replay dead letters", ["dead-letters"]],
+  ["Retry dead letters", ["dead-letters"]],
   ["Rolling restart", ["nodes", "restart"], {}, isAdministrator],
   ["Drain a node or rebalance leaders", ["nodes"], {}, isAdministrator],
   ["Add users and set permissions", ["admin", "users"], {}, isAdministrator],

@@ -92,7 +92,25 @@ export const Named = ({ kind, vhost, name }) =>
     vhost !== "/" && vhost !== chosenVhost.value && [" ", h("span", { class: "vhost" }, vhost)],
   );
 
+/**
+ * A node's name in a narrow column. It shows the part in which nodes differ: a prefix that ends in a number, or else the
+ * host without its domain. What is still too long is cut off at its start.
+ * @param {{ name: string }} props
+ */
+export function NodeName({ name }) {
+  const [prefix, host] = name.split("@");
+  const part = !host || /\d$/.test(prefix) ? prefix : host.replace(/\.[a-z].*$/i, "");
+  return h("span", { class: "node-name", title: name }, h("bdi", null, part));
+}
+
 const MARKS = { problem: ["bad", "Problem"], warning: ["warn", "Warning"], info: ["", "Note"] };
+
+/**
+ * Shows the commands in a text, which stand between backticks, as code.
+ * @param {string} text
+ */
+const withCode = (text) =>
+  text.split("`").map((part, at) => (at % 2 === 1 ? h("code", null, part) : part));
 
 /**
  * The node's findings about a queue or a policy, each with its severity and its advice.
@@ -104,7 +122,7 @@ export const FindingList = ({ findings }) =>
       const [tone, word] = MARKS[severity];
       return html`<li key=${finding} class=${tone}>
         <${Badge} tone=${tone}>${word}<//>
-        <p>${finding}.${advice && html`<small>${advice}.</small>`}</p>
+        <p>${finding}.${advice && html`<small>${withCode(advice)}.</small>`}</p>
       </li>`;
     })}
   </ul>`;

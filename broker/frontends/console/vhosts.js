@@ -28,7 +28,7 @@ export const oneVhost = (names = shownVhosts.value) => (names.includes("/") ? "/
  * How many segments of an address stay when another virtual host is chosen: an object's page gives way to its list.
  * @type {Record<string, number>}
  */
-const LIST_DEPTHS = { queues: 1, exchanges: 1, connections: 1, mqtt: 2 };
+const LIST_DEPTHS = { queues: 1, scheduled: 1, exchanges: 1, connections: 1, mqtt: 2 };
 
 /** @param {string} vhost */
 export function chooseVhost(vhost) {

@@ -22,7 +22,7 @@ async function runDialog(scope, button) {
 }
 
 export default {
-  async "from declaring a queue to replaying its dead letter"(stage) {
+  async "from declaring a queue to retrying its dead letter"(stage) {
     const vhost = await stage.vhost();
     const of = encodeURIComponent(vhost);
     const channel = await stage.channel(vhost, { name: "to-be-closed" });
@@ -55,9 +55,9 @@ export default {
     await stage.everywhere(`exchanges/${of}`, (rows) => rows.every(({ name }) => name !== "-shop"));
 
     await stage.visit(page, "#/dead-letters");
-    await runDialog(page.locator(".groups"), "Replay");
+    await runDialog(page.locator(".groups"), "Retry");
     assert.equal(
-      String((await until(() => channel.get("orders"), "the replayed message")).content),
+      String((await until(() => channel.get("orders"), "the retried message")).content),
       body,
     );
 

@@ -241,17 +241,16 @@ export default {
       "the dead letters",
     );
     const page = await stage.open({ at: "#/dead-letters" });
-    await page.getByRole("button", { name: "Replay …" }).click();
-    await page.getByLabel("Delete them").check();
+    await page.getByRole("button", { name: "Discard …" }).click();
     await page.getByLabel("Messages per second").fill("4");
     await page.getByText("500 messages would be deleted permanently.").waitFor();
     await page.getByLabel("to confirm").fill("dead");
-    await page.getByRole("button", { name: "Delete the messages" }).click();
-    await page.getByRole("button", { name: "Stop" }).click();
+    await page.getByRole("button", { name: "Discard the messages" }).click();
+    await page.getByRole("button", { name: "Stop", exact: true }).click();
     const isStopped = (row) => row.vhost === vhost && row.state === "stopped";
     const { moved } = await until(
       async () => (await stage.api("GET", "warren/replays")).find(isStopped),
-      "the replay to stop",
+      "the discard to stop",
     );
     assert.ok(moved > 0 && moved < 500, `${moved} deleted`);
     await until(

@@ -66,6 +66,7 @@ export default {
       `#/queues/${of}/${long}`,
       `#/queues/${of}/${long}/messages`,
       "#/dead-letters",
+      `#/find?vhost=${of}&where=age%3E%3D0&counts=true&group_by=routing_key`,
       "#/exchanges",
       `#/exchanges/${of}/${long}`,
       `#/topology?vhost=${of}`,

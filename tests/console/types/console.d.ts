@@ -66,13 +66,29 @@ interface Action {
   title: string;
   text?: string;
   content?: Content;
-  button: ValueOrGetter<string>;
-  isDangerous?: ValueOrGetter<boolean>;
+  button: string;
+  isDangerous?: boolean;
+  isWide?: boolean;
   typed?: ValueOrGetter<string>;
+  isReady?: () => boolean;
   request: ValueOrGetter<ApiCall>;
   ctl?: ValueOrGetter<Command>;
+  sendInBackground?: (request: ApiCall) => void;
   done?: string;
   afterwards?: (answer: unknown) => void;
+}
+
+/** Where messages are: in a queue, or in a delayed exchange. Without `kind` and `name`, it is a whole virtual host. */
+interface MessageSource {
+  vhost: string;
+  kind?: "queues" | "exchanges";
+  name?: string;
+}
+
+/** The messages of `source` that match the filter `where`. An empty filter selects all. */
+interface MessageSelection {
+  source: MessageSource;
+  where: string;
 }
 
 /** A field of a `Form`. Each of `options` is a value and its text. */
@@ -100,6 +116,7 @@ interface Destination {
 
 interface JSON {
   rawJSON(text: string): unknown;
+  isRawJSON(value: unknown): boolean;
   parse(text: string, reviver: (key: string, value: unknown, context: never) => unknown): unknown;
 }
 

@@ -14,6 +14,8 @@ const REASONS = {
   expired: ["Expired"],
   maxlen: ["Over the length limit"],
   purged: ["Purged"],
+  moved: ["Moved by an operator"],
+  discarded: ["Discarded by an operator"],
   deleted: ["Deleted with the queue"],
   duplicate: ["Duplicates"],
   delivery_limit: ["Over the delivery limit", "warn"],

@@ -4,7 +4,7 @@ import { apiCall, path, usePoll } from "../api.js";
 import { bytes, count, date, duration, many, rate } from "../format.js";
 import { adjust, go, route } from "../route.js";
 import { Table } from "../table.js";
-import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page } from "../ui.js";
+import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, NodeName, Page } from "../ui.js";
 import { ask } from "../actions.js";
 
 const SCREEN = 50;
@@ -90,7 +90,7 @@ const CONNECTIONS = [
     cell: ({ client_properties: { product, version } }) =>
       [product, version].filter((text) => typeof text === "string").join(" "),
   },
-  { name: "node", title: "Node", rank: 3, cell: ({ node }) => node },
+  { name: "node", title: "Node", rank: 3, cell: ({ node }) => html`<${NodeName} name=${node} />` },
   {
     name: "connected_at",
     title: "Since",
@@ -331,6 +331,22 @@ export function Listed({ title, of, columns, one, hint = "Address or port", keyO
   <//>`;
 }
 
+/**
+ * @param {string} name
+ * @param {() => void} afterwards
+ */
+export const closeConnection = (name, afterwards) =>
+  ask({
+    title: "Close this connection?",
+    text: "Its unacknowledged messages are requeued. Most clients reconnect automatically.",
+    button: "Close the connection",
+    isDangerous: true,
+    request: apiCall("DELETE", path(["connections", name])),
+    ctl: ["close_connection", name, "Closed by an operator"],
+    done: "The connection was closed.",
+    afterwards,
+  });
+
 /** @param {{ name: string }} props */
 function Connection({ name }) {
   const state = usePoll(path(["connections", name]));
@@ -341,17 +357,7 @@ function Connection({ name }) {
       ${error?.status === 404 ? html`<${Empty}>This connection has ended.<//>` : html`<${Awaiting} state=${state} />`}
     <//>`;
   }
-  const close = () =>
-    ask({
-      title: "Close this connection?",
-      text: "Its unacknowledged messages are requeued. Most clients reconnect automatically.",
-      button: "Close the connection",
-      isDangerous: true,
-      request: apiCall("DELETE", path(["connections", name])),
-      ctl: ["close_connection", name, "Closed by an operator"],
-      done: "The connection was closed.",
-      afterwards: () => go(["connections"]),
-    });
+  const close = () => closeConnection(name, () => go(["connections"]));
   const { capabilities, ...properties } = connection.client_properties;
   /** @param {unknown} value */
   const text = (value) => (typeof value === "object" ? JSON.stringify(value) : String(value));

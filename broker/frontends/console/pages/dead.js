@@ -1,140 +1,43 @@
-// Dead letters, grouped by reason and origin.
-import { html, useEffect, useRef, useSignal } from "../lib.js";
+// Dead letters, grouped by the queue in which they have last failed or by any other field.
+import { html, useSignal } from "../lib.js";
 import { apiCall, path, usePoll } from "../api.js";
-import { count, date, metric, many } from "../format.js";
-import { may } from "../rights.js";
-import { to } from "../route.js";
+import { metric, many } from "../format.js";
+import { canWrite, may } from "../rights.js";
 import { isAdministrator } from "../sign_in.js";
 import { Table } from "../table.js";
-import { Awaiting, Card, Empty, Failure, Named, Page } from "../ui.js";
+import { Awaiting, Card, Empty, Link, Named, Page } from "../ui.js";
 import { isShown } from "../vhosts.js";
 import { ask } from "../actions.js";
-import { endedReplays, mayReplay, replay, Replays, sameOrigin, scanOrigins } from "./replay.js";
+import { Counts } from "./counts.js";
+import { askToDiscard, askToMove } from "./interventions.js";
+import { Progress } from "./progress.js";
 
-/** @type {Record<string, string>} */
-const REASONS = {
-  rejected: "Rejected by a consumer",
-  expired: "Expired",
-  maxlen: "Pushed out of a full queue",
-  delivery_limit: "Delivery limit exceeded",
-  "": "Not dead-lettered: published here",
-};
-
-/**
- * @param {Api.DeadLetterGroup[]} groups
- * @param {Api.DeadLetterGroup[]} more
- */
-function merged(groups, more) {
-  const all = [...groups];
-  for (const group of more) {
-    const at = all.findIndex(({ origin }) => sameOrigin(origin, group.origin));
-    if (at < 0) all.push(group);
-    else {
-      const known = all[at];
-      all[at] = {
-        ...known,
-        count: known.count + group.count,
-        oldest: Math.min(known.oldest, group.oldest),
-        newest: Math.max(known.newest, group.newest),
-        routing_keys: [...new Set([...known.routing_keys, ...group.routing_keys])].slice(0, 3),
-      };
-    }
-  }
-  return all;
-}
-
-/**
- * Groups a queue's messages by origin. It scans again when the length has changed, but finishes a running scan first.
- * @param {string} vhost
- * @param {string} name
- * @param {number} messages
- */
-function useGroups(vhost, name, messages) {
-  /**
-   * @type {Signal<{ groups?: Api.DeadLetterGroup[], scanned: number, isDone: boolean, error?: Error }>}
-   */
-  const state = useSignal({ groups: undefined, scanned: 0, isDone: false, error: null });
-  const version = `${messages} ${endedReplays.value}`;
-  /** @type {Ref<string>} */
-  const latest = useRef(null);
-  latest.current = version;
-  useEffect(() => {
-    const controller = new AbortController();
-    /** @type {Timer} */
-    let timer;
-    /** @type {string} */
-    let scannedVersion;
-    const scan = async () => {
-      const [began, current] = [Date.now(), latest.current];
-      /** @type {Api.DeadLetterGroup[]} */
-      let groups = [];
-      let scanned = 0;
-      try {
-        for await (const part of current === scannedVersion
-          ? []
-          : scanOrigins(vhost, name, controller.signal)) {
-          groups = merged(groups, part.groups);
-          scanned += part.scanned;
-          const isDone = part.next === null;
-          if (isDone || !state.value.isDone) state.value = { groups, scanned, isDone, error: null };
-        }
-        scannedVersion = current;
-      } catch (error) {
-        state.value = { ...state.value, error };
-      }
-      // The longer a scan takes, the less often it runs.
-      if (!controller.signal.aborted) timer = setTimeout(scan, 1000 + 4 * (Date.now() - began));
-    };
-    scan();
-    return () => {
-      controller.abort();
-      clearTimeout(timer);
-    };
-  }, [vhost, name]);
-  return state;
-}
-
-/** @param {{ vhost: string, name: string, group: Api.DeadLetterGroup }} props */
-function Group({ vhost, name, group }) {
-  const { origin, count: number, oldest, newest, routing_keys: keys } = group;
-  const filter = { reason: origin.reason, died_in: origin.queue, exchange: origin.exchange };
-  const move = () => replay({ vhost, queue: name, chosen: { origin } });
-  return html`<li>
-    <b class="number">${count(number)}</b>
-    <div>
-      <p><b>${REASONS[origin.reason] ?? origin.reason}</b>${origin.queue && html` in <${Named} kind="queues" vhost=${vhost} name=${origin.queue} />`}</p>
-      <p class="muted">
-        ${origin.exchange ? `Published to ${origin.exchange}` : "Published straight to the queue"}${keys.length > 0 && ` with ${keys.join(", ")}`}
-        ${oldest > 0 && html`<br />${oldest === newest ? date(oldest * 1000) : `${date(oldest * 1000)} to ${date(newest * 1000)}`}`}
-      </p>
-    </div>
-    <div class="actions">
-      ${origin.reason && html`<a class="button" href=${to(["queues", vhost, name, "messages"], filter)}>Browse</a>`}
-      ${mayReplay(vhost, name) && html`<button type="button" onClick=${move}>Replay …</button>`}
-    </div>
-  </li>`;
-}
+/** @param {MessageSelection} selection */
+const groupActions = (selection) =>
+  html`${canWrite(selection.source.vhost) && html`<button type="button" onClick=${() => askToMove(selection, "origin")}>Retry …</button>`}
+    <button type="button" class="danger" onClick=${() => askToDiscard(selection)}>Discard …</button>`;
 
 /** @param {{ queue: Api.DeadLetterQueueRow }} props */
 function DeadLetters({ queue: { vhost, name, messages, sources, source_count: sourceCount } }) {
-  const state = useGroups(vhost, name, messages);
-  const { groups, scanned, isDone, error } = state.value;
+  const field = useSignal("last_death_queue");
+  /** @type {MessageSelection} */
+  const all = { source: { vhost, kind: "queues", name }, where: "" };
   const title = html`<${Named} kind="queues" vhost=${vhost} name=${name} />`;
   const from = sourceCount > sources.length ? many(sourceCount, "queue") : sources.join(", ");
   const aside = html`<div class="actions">
     <span class="muted name">from ${from}</span>
-    ${groups?.length > 1 && mayReplay(vhost, name) && html`<button type="button" onClick=${() => replay({ vhost, queue: name })}>Replay all …</button>`}
+    ${
+      messages !== 0 &&
+      html`<${Link} class="button" at=${["queues", vhost, name, "messages"]}>Filter<//>
+        ${canWrite(vhost) && html`<button type="button" onClick=${() => askToMove(all, "origin")}>Retry all …</button>`}`
+    }
   </div>`;
   return html`<${Card} title=${title} aside=${aside}>
-    <${Failure} error=${error} />
     ${
-      groups?.length > 0 &&
-      html`<ul class="groups">
-      ${groups.toSorted((one, other) => other.count - one.count).map((group) => html`<${Group} key=${JSON.stringify(group.origin)} vhost=${vhost} name=${name} group=${group} />`)}
-    </ul>`
+      messages === 0
+        ? html`<${Empty}>Empty.<//>`
+        : html`<${Counts} selection=${all} field=${field.value} onField=${(chosen) => (field.value = chosen)} queueLength=${messages} actions=${groupActions} />`
     }
-    ${groups && !isDone && html`<p class="muted" role="status">Scanned ${many(scanned, "message")} so far …</p>`}
-    ${isDone && groups.length === 0 && html`<${Empty}>Empty.<//>`}
   <//>`;
 }
 
@@ -191,7 +94,7 @@ export default function Dead() {
     .filter(({ vhost, name }) => may("read", vhost, name))
     .sort((one, other) => other.messages - one.messages);
   return html`<${Page} title="Dead letters">
-    <${Replays} />
+    <${Progress} />
     <${Ended} />
     ${
       !state.value.data

@@ -10,7 +10,7 @@ import { shownVhosts } from "../vhosts.js";
 import { ask, asUser, bindingCommand } from "../actions.js";
 import { Balance } from "./balance.js";
 import { Form, settingsFrom, vhostField } from "./forms.js";
-import { Publisher } from "./messages.js";
+import { Publisher } from "./publish.js";
 import { ExchangeTail } from "./tail.js";
 
 /** @type {(name: StatisticOf<Api.ExchangeMessages>) => (row: Api.ExchangeRow) => number} */
@@ -251,7 +251,10 @@ function Exchange({ vhost, name }) {
       afterwards: () => go(["exchanges"]),
     });
   const isOwn = name && !name.startsWith("amq.") && may("configure", vhost, name);
-  return html`<${Page} title=${title} above=${above} aside=${isOwn && html`<button type="button" class="danger" onClick=${remove}>Delete</button>`}>
+  const showsScheduled = exchange.type === "x-delayed-message" && may("read", vhost, name);
+  const aside = html`${showsScheduled && html`<${Link} at=${["scheduled", vhost, name]} class="button main">Scheduled messages<//>`}
+    ${isOwn && html`<button type="button" class="danger" onClick=${remove}>Delete</button>`}`;
+  return html`<${Page} title=${title} above=${above} aside=${aside}>
     <div class="columns">
       <${Card} title="Details">
         <${Facts} of=${[

@@ -7,7 +7,7 @@ import { Table } from "../table.js";
 import { Awaiting, Badge, Card, Empty, Failure, Link, Page } from "../ui.js";
 import { oneVhost, vhosts } from "../vhosts.js";
 import { ask } from "../actions.js";
-import { Body } from "./messages.js";
+import { Body } from "./message.js";
 
 const SCREEN = 50;
 /** How many of a session's subscriptions its row shows. */

@@ -5,7 +5,7 @@ import { Chart, gauges, rates } from "../chart.js";
 import { age, bytes, count, date, duration, metric, rate, short } from "../format.js";
 import { may } from "../rights.js";
 import { go } from "../route.js";
-import { isAdministrator } from "../sign_in.js";
+import { isAdministrator, isMonitor } from "../sign_in.js";
 import { Table } from "../table.js";
 import {
   Awaiting,
@@ -16,6 +16,7 @@ import {
   Failure,
   FindingList,
   Link,
+  NodeName,
   Page,
   usePainted,
 } from "../ui.js";
@@ -23,6 +24,7 @@ import { ask, bindingCommand } from "../actions.js";
 import { Balance } from "./balance.js";
 import { consumerKey, useConsumerColumns } from "./consumers.js";
 import { badges } from "./features.js";
+import { EXAMPLES } from "./filter.js";
 import { spans, useEvents } from "./overview.js";
 import { PauseButton } from "./pause.js";
 import { QueueTail } from "./tail.js";
@@ -30,11 +32,29 @@ import { QueueTail } from "./tail.js";
 /** @typedef {["queues", vhost: string, name: string]} QueuePlace */
 /** @typedef {Api.ReplicaStatusRow & { place: QueuePlace, behind: number }} Replica */
 
-/** @param {{ state: Poll<Api.FindingRow[]> }} props */
-function Findings({ state }) {
+/**
+ * Links to the messages that a diagnosis is most often about: those that keep coming back, and those that workers hold.
+ * @param {{ queue: Api.QueueDescription }} props
+ */
+function Suspects({ queue }) {
+  const { vhost, name } = queue;
+  if (queue.type === "stream" || queue.exclusive || !may("read", vhost, name)) return null;
+  const at = ["queues", vhost, name, "messages"];
+  const isRedelivering = queue.message_stats?.redeliver_details?.rate > 0;
+  const isHolding = queue.messages_unacknowledged > 0;
+  if (!isRedelivering && !isHolding) return null;
+  return html`<div class="actions">
+    ${isRedelivering && html`<${Link} class="button" at=${at} with=${{ where: EXAMPLES["Delivered again and again"] }}>Show looping messages<//>`}
+    ${isHolding && html`<${Link} class="button" at=${at} with=${{ where: EXAMPLES["Held by a worker"] }}>Show held messages<//>`}
+  </div>`;
+}
+
+/** @param {{ state: Poll<Api.FindingRow[]>, queue?: Api.QueueDescription }} props */
+function Findings({ state, queue }) {
   const { data } = state.value;
   return html`<${Card} title="Diagnosis">
     ${data ? html`<${FindingList} findings=${data} />` : html`<${Awaiting} state=${state} />`}
+    ${queue && html`<${Suspects} queue=${queue} />`}
   <//>`;
 }
 
@@ -221,7 +241,7 @@ const REPLICAS = [
     name: "node",
     title: "Node",
     value: (replica) => replica["Node Name"],
-    cell: (replica) => replica["Node Name"],
+    cell: (replica) => html`<${NodeName} name=${replica["Node Name"]} />`,
   },
   {
     name: "role",
@@ -379,12 +399,13 @@ export function Queue({ vhost, name }) {
     html`<${Link} at=${[...place, "messages"]} class="button main">Messages<//>
       <button type="button" onClick=${purge}>Purge</button>`
   }
+    ${isMonitor.value && html`<${Link} at=${["audit"]} with=${{ vhost, object: name }} class="button">Who changed it<//>`}
     ${may("configure", vhost, name) && html`<${PauseButton} queue=${queue} />`}
     ${may("configure", vhost, name) && html`<button type="button" class="danger" onClick=${remove}>Delete</button>`}`;
   return html`<${Page} title=${name} above=${above} aside=${aside}>
     <${Failure} error=${error} />
     <div class="charts">
-      <${Findings} state=${findings} />
+      <${Findings} state=${findings} queue=${queue} />
       <${Card} title="Details" aside=${features.length > 0 && features}>
         <${Facts}
           of=${[

@@ -3,7 +3,7 @@ import { html, useEffect, useSignal } from "../lib.js";
 import { consult, get, path, remove, replace } from "../api.js";
 import { may } from "../rights.js";
 import { Card, Failure } from "../ui.js";
-import { Message } from "./messages.js";
+import { Message } from "./message.js";
 
 const SHOWN_MAX = 200;
 const POLL_MS = 1000;

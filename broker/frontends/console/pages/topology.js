@@ -5,7 +5,8 @@ import { count, many, rate, short } from "../format.js";
 import { adjust, route, to } from "../route.js";
 import { Awaiting, Empty, Failure, Page, usePainted } from "../ui.js";
 import { oneVhost } from "../vhosts.js";
-import { headersFrom } from "./messages.js";
+import { pauseText } from "./pause.js";
+import { headersFrom } from "./publish.js";
 
 const QUEUES_MAX = 60;
 const WIDTH = 210;
@@ -19,7 +20,7 @@ const GAP_Y = 16;
  * @property {string} id
  * @property {"exchange" | "queue"} kind
  * @property {string} name
- * @property {Partial<Api.ExchangeRow & Pick<Api.QueuePageRow, "messages" | "rate_out" | "attention">>} [of]
+ * @property {Partial<Api.ExchangeRow & Pick<Api.QueuePageRow, "messages" | "rate_out" | "attention" | "paused_by" | "paused_since">>} [of]
  */
 
 /** @typedef {{ from: string, to: string, labels: string[], rate: number, isDead?: boolean }} GraphLine */
@@ -182,10 +183,15 @@ function graph(exchanges, bindings, queues) {
 }
 
 /**
+ * Shortens a name in its middle, because related names differ at their ends, as `orders.retry` and `orders.dead` do.
  * @param {string} text
  * @param {number} length
  */
-const cut = (text, length) => (text.length > length ? `${text.slice(0, length - 1)}…` : text);
+function cut(text, length) {
+  if (text.length <= length) return text;
+  const half = Math.floor((length - 1) / 2);
+  return `${text.slice(0, half)}…${text.slice(-half)}`;
+}
 
 /** @param {{ box: GraphBox, vhost: string, spot: Spot, isLit: boolean, isDim: boolean }} props */
 function Box({ box, vhost, spot, isLit, isDim }) {
@@ -195,8 +201,9 @@ function Box({ box, vhost, spot, isLit, isDim }) {
   const lost = unroutable(stats);
   // The publish rate excludes dead letters, so 0 does not mean that the exchange is idle.
   const published = stats.publish_in_details?.rate ?? 0;
+  const isPaused = Boolean(box.of?.paused_since);
   const note = isQueue
-    ? `${short(box.of?.messages)} waiting · ${rate(box.of?.rate_out ?? 0)} out`
+    ? `${short(box.of?.messages)} waiting · ${isPaused ? "paused" : `${rate(box.of?.rate_out ?? 0)} out`}`
     : box.of
       ? `${box.of.type}${published > 0 ? ` · ${rate(published)} in` : ""}`
       : "does not exist";
@@ -207,7 +214,7 @@ function Box({ box, vhost, spot, isLit, isDim }) {
         ? "warn"
         : "";
   return html`<a href=${to([isQueue ? "queues" : "exchanges", vhost, box.name])} class=${`box ${box.kind} ${tone} ${isLit ? "lit" : ""} ${isDim ? "dim" : ""}`}>
-    <title>${box.name}</title>
+    <title>${isPaused ? `${box.name}: ${pauseText(box.of)}` : box.name}</title>
     <rect x=${x} y=${y} width=${WIDTH} height=${HEIGHT} rx=${isQueue ? 8 : 23} />
     <text x=${x + 16} y=${y + 20} class="title">${cut(box.name || "(default)", 22)}</text>
     <text x=${x + 16} y=${y + 36}>${note}</text>

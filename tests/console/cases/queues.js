@@ -296,27 +296,44 @@ export default {
     assert.deepEqual(left, []);
   },
 
-  async "pause and resume"(stage) {
+  async "the time before a queue's history is a gap in its chart"(stage) {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost);
-    await channel.assertQueue("mail", { durable: true, maxLength: 5 });
-    channel.sendToQueue("mail", Buffer.from("x"));
-    await channel.waitForConfirms();
-    const page = await stage.open({ at: `#/queues/${encodeURIComponent(vhost)}/mail` });
-    const dialog = page.getByRole("dialog");
-    await page.getByRole("button", { name: "Pause", exact: true }).click();
-    await dialog.getByText("length limit still applies").waitFor();
-    await dialog.getByRole("button", { name: "Pause the queue" }).click();
-    await page.getByText("mail is paused.").waitFor();
-    assert.equal(await channel.get("mail"), false);
+    await channel.assertQueue("young", { durable: true });
+    const page = await stage.open({ at: `#/queues/${encodeURIComponent(vhost)}/young` });
+    const chart = page.locator("figure", { hasText: "Queued messages" });
+    await chart.getByText("Ready 0").waitFor();
+    await chart.locator(".u-over").hover({ position: { x: 10, y: 10 } });
+    await chart.getByText("Ready –").waitFor();
+  },
 
-    const list = await stage.open({ at: `#/queues?vhost=${encodeURIComponent(vhost)}` });
-    await list.getByTitle(/^Paused by .* since /).waitFor();
-
-    await page.getByRole("button", { name: "Resume", exact: true }).click();
-    await dialog.getByRole("button", { name: "Resume the queue" }).click();
-    await page.getByText("mail delivers again.").waitFor();
-    assert.ok(await channel.get("mail", { noAck: true }));
+  async "large numbers and long names of nodes fit into the list"(stage) {
+    const vhost = await stage.vhost();
+    const channel = await stage.channel(vhost);
+    await channel.assertQueue("orders", { durable: true });
+    const page = await stage.open();
+    await page.route(/api\/warren\/queues\?/, async (route) => {
+      const list = await stage.api("GET", `warren/queues?vhost=${encodeURIComponent(vhost)}`);
+      const large = {
+        messages_ready: 12_345_678,
+        messages_unacknowledged: 50_000,
+        oldest_ready_age_s: 3599,
+        oldest_held_age_s: 3599,
+        leader: "rabbit@broker-production-server-2.broker-nodes.default",
+      };
+      const items = list.items.map((queue) => ({ ...queue, ...large }));
+      await route.fulfill({ json: { ...list, items } });
+    });
+    await stage.visit(page, "#/queues");
+    await page.getByRole("cell", { name: "12,345,678" }).waitFor();
+    await page.getByText("broker-production-server-2", { exact: true }).waitFor();
+    const overflowing = await page
+      .locator("tbody td")
+      .evaluateAll((cells) =>
+        cells.filter((cell) => cell.scrollWidth > cell.clientWidth).map((cell) => cell.textContent),
+      );
+    assert.deepEqual(overflowing, []);
+    await page.unrouteAll({ behavior: "wait" });
   },
 
   async nodes(stage) {

@@ -36,8 +36,12 @@ const COLUMNS = [
   { name: "at", title: "When", cell: ({ at }) => date(at) },
   { name: "user", title: "Who", cell: ({ audit }) => who(audit) },
   { name: "operation", title: "Operation", cell: ({ audit }) => audit.operation },
-  { name: "vhost", title: "Virtual host", rank: 2, cell: ({ audit }) => audit.vhost },
-  { name: "details", title: "Details", cell: ({ audit }) => details(audit) },
+  { name: "vhost", title: "Virtual host", rank: 3, cell: ({ audit }) => audit.vhost },
+  {
+    name: "details",
+    title: "Details",
+    cell: ({ audit }) => html`<div class="details">${details(audit)}</div>`,
+  },
   {
     name: "outcome",
     title: "Outcome",

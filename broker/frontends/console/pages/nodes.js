@@ -16,6 +16,7 @@ import {
   Link,
   Meter,
   Named,
+  NodeName,
   Page,
   usePainted,
 } from "../ui.js";
@@ -268,7 +269,7 @@ function Placement({ nodes, search, state }) {
     },
     ...nodes.map(({ name }) => ({
       name,
-      title: name,
+      title: html`<${NodeName} name=${name} />`,
       cell: (/** @type {Api.QueuePageRow} */ { replicas }) =>
         html`<${Role} ...${replicas[name]} />`,
     })),

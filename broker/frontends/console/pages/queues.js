@@ -6,7 +6,7 @@ import { age, bytes, count, metric, many, rate } from "../format.js";
 import { canDeclare } from "../rights.js";
 import { adjust, route } from "../route.js";
 import { Table } from "../table.js";
-import { Awaiting, Badge, Empty, Failure, Named, Page } from "../ui.js";
+import { Awaiting, Badge, Empty, Failure, Named, NodeName, Page } from "../ui.js";
 import { shownVhosts } from "../vhosts.js";
 import { asUser } from "../actions.js";
 import { ATTENTION } from "./overview.js";
@@ -26,17 +26,20 @@ const REASONS = /** @type {Api.Attention[]} */ (Object.keys(ATTENTION));
 function Attention({ queue }) {
   const names = queue.attention;
   const titles = names.map((name) => ATTENTION[name][1]);
-  const details = names.map((name, at) => (name === "paused" ? pauseText(queue) : titles[at]));
-  return html`<${Badge} tone=${ATTENTION[names[0]][0]} title=${details.join(", ")}>${titles[0]}${names.length > 1 && ` +${names.length - 1}`}<//>`;
+  return html`<${Badge} tone=${ATTENTION[names[0]][0]} title=${titles.join(", ")}>${titles[0]}${names.length > 1 && ` +${names.length - 1}`}<//>`;
 }
 
-// `Named` and `Spark` have no state. Calling them directly saves two component instances per row.
+// `Named`, `Spark` and `NodeName` have no state. Calling them directly saves three component instances per row.
 /** @type {Column<Api.QueuePageRow>[]} */
 const COLUMNS = [
   {
     name: "name",
     title: "Name",
-    cell: ({ vhost, name, features }) => [Named({ kind: "queues", vhost, name }), badges(features)],
+    cell: (queue) => [
+      Named({ kind: "queues", vhost: queue.vhost, name: queue.name }),
+      badges(queue.features),
+      queue.paused_since && h("small", { class: "muted name" }, pauseText(queue)),
+    ],
   },
   { name: "type", title: "Type", widthEm: 6, rank: 4, cell: ({ type }) => type },
   {
@@ -53,7 +56,7 @@ const COLUMNS = [
   {
     name: "messages_ready",
     title: "Ready",
-    widthEm: 7,
+    widthEm: 7.8,
     isNumber: true,
     cell: (queue) => metric(queue, "messages_ready"),
   },
@@ -68,7 +71,7 @@ const COLUMNS = [
   {
     name: "oldest_ready_age_s",
     title: "Waiting",
-    widthEm: 7,
+    widthEm: 7.5,
     isNumber: true,
     rank: 3,
     cell: (queue) => queue.type !== "stream" && age(queue.oldest_ready_age_s, queue.messages_ready),
@@ -76,7 +79,7 @@ const COLUMNS = [
   {
     name: "oldest_held_age_s",
     title: "Held",
-    widthEm: 7,
+    widthEm: 7.5,
     isNumber: true,
     rank: 3,
     cell: (queue) =>
@@ -87,7 +90,7 @@ const COLUMNS = [
     title: "5 minutes",
     widthEm: 7.2,
     isSortable: false,
-    rank: 3,
+    rank: 4,
     cell: ({ curve }) => curve?.some(Boolean) && Spark({ values: curve }),
   },
   {
@@ -125,9 +128,9 @@ const COLUMNS = [
   {
     name: "leader",
     title: "Leader",
-    widthEm: 6.5,
+    widthEm: 8,
     rank: 3,
-    cell: ({ leader }) => h("span", { title: leader }, leader || "–"),
+    cell: ({ leader }) => (leader ? NodeName({ name: leader }) : "–"),
   },
 ];
 

@@ -20,6 +20,7 @@ const FILES = [
   "commands",
   "mqtt",
   "audit",
+  "on_call",
   "names",
   "many",
 ];

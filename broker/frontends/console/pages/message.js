@@ -198,8 +198,10 @@ function notesOn(message) {
     notes.push(`Held by ${holder}${since}`);
   }
   if (message.pending_action === "discard") notes.push("Is discarded when it comes back");
-  if (message.pending_action === "move")
-    notes.push(`Moves to ${message.pending_target} when it comes back`);
+  if (message.pending_action === "move") {
+    const when = message.state === "unacked" ? "it comes back" : "that queue takes it";
+    notes.push(`Moves to ${message.pending_target} when ${when}`);
+  }
   if (message.due_at) notes.push(`Due ${date(message.due_at)}`);
   if (message.deliveries > 0) notes.push(`Delivered ${many(message.deliveries, "time")}`);
   if (message.last_death_queue) notes.push(lastDeathOf(message));

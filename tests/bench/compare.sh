@@ -19,6 +19,9 @@
 #            G  16 workers with prefetch 10 on 10,000 keys, in any order and in order for each key
 #            K  a million waiting messages without keys, with 1,000 keys, and with a million: memory and rate
 #            L  120 messages/s over 6 queues, each confirmed and acknowledged: the processor time for one
+#            M  300 and 3,000 messages/s over 50 quorum queues: the processor time for one
+#            P  1 worker with prefetch 1 beside a publisher that floods its queue
+#            R  the bytes between the nodes, for 100 readers of a stream and for the consumers of a fanout to 100 queues
 #            S  as a and b, over STOMP with receipts
 #            T  the stream protocol: publishing with 10,000 unconfirmed, following, and replaying 10 million messages
 # Default: 3 rounds of 10 s each after 3 s of warmup, all workloads, 3 nodes, 200,000 waiting messages; all connections
@@ -36,7 +39,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source-path=SCRIPTDIR source=workloads.sh
 . "$TOP/tests/bench/workloads.sh"
 
-out='' rounds=3 seconds=10 warmup=3 only='' workloads=abcdefghijklmnopqrstuvwxyzDGKLST spread=0 nodes=3 waiting=200000
+out='' rounds=3 seconds=10 warmup=3 only='' workloads=abcdefghijklmnopqrstuvwxyzDGKLMPRST spread=0 nodes=3 waiting=200000
 sync_ms=0 read_ms=0
 while [ $# -gt 0 ]; do
   case $1 in
@@ -58,13 +61,13 @@ while [ $# -gt 0 ]; do
   shift 2
 done
 # shellcheck disable=SC2015 # each of them must hold
-[ -n "$out" ] && [[ $rounds$waiting =~ ^[1-9][0-9]*$ ]] && [[ $workloads =~ ^[a-zDGKLST]+$ ]] && [[ $nodes =~ ^[1-9]$ ]] &&
+[ -n "$out" ] && [[ $rounds$waiting =~ ^[1-9][0-9]*$ ]] && [[ $workloads =~ ^[a-zDGKLMPRST]+$ ]] && [[ $nodes =~ ^[1-9]$ ]] &&
   [[ $sync_ms =~ ^[0-9]+(\.[0-9]+)?$ ]] && [[ $read_ms =~ ^[0-9]+(\.[0-9]+)?$ ]] &&
   [[ $only =~ ^(warren|rabbitmq|)$ ]] || { usage >&2; exit 64; }
 
 prepare "$only"
 [[ $workloads != *S* ]] || with_stomp
-[[ $workloads != *T* ]] || with_stream
+[[ $workloads != *[RT]* ]] || with_stream
 { facts; echo "rounds=$rounds"; echo "seconds=$seconds"; echo "warmup=$warmup"; echo "waiting=$waiting"; } >"$out/runs/facts"
 for round in $(seq "$rounds"); do
   order=("${brokers[@]}")

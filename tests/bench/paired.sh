@@ -19,7 +19,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source-path=SCRIPTDIR source=workloads.sh
 . "$TOP/tests/bench/workloads.sh"
 
-if [ $# -lt 4 ] || ! [[ $2 =~ ^[0-9]+$ && ${5:-a} =~ ^[a-zDGL]+$ ]] || [ "$2" -lt 2 ]; then
+if [ $# -lt 4 ] || ! [[ $2 =~ ^[0-9]+$ && ${5:-a} =~ ^[a-zDGLMP]+$ ]] || [ "$2" -lt 2 ]; then
   usage >&2
   exit 64
 fi

@@ -43,6 +43,12 @@ def written_kb(run):
 PUBLISHED = ("published", "/s", at("published", "per_s"), True)
 CONSUMED = ("consumed", "/s", at("consumed", "per_s"), True)
 MEMORY = ("memory of the largest node", "MiB", largest_mib, False)
+CROSSED = (
+    "sent between the nodes",
+    "times the messages' size",
+    lambda run: run["crossed"] / run["published"],
+    False,
+)
 BROKER_CPU = ("broker CPU per message, all nodes", "us", at("watched_cpu_us_per_message"), False)
 
 
@@ -203,6 +209,11 @@ WORKLOADS = [
         "120 messages/s over 6 queues",
         [BROKER_CPU, latency("confirm", "p50"), latency("deliver", "p99")],
     ),
+    ("M", "steady300", "300 messages/s over 50 queues", [BROKER_CPU, latency("deliver", "p99")]),
+    ("M", "steady3000", "3,000 messages/s over 50 queues", [BROKER_CPU, latency("deliver", "p99")]),
+    ("P", "flooded", "1 worker with prefetch 1 beside a flood of 256 B", [CONSUMED, PUBLISHED]),
+    ("R", "readersnet", "100 readers on all nodes follow a stream, 1 kB", [CROSSED]),
+    ("R", "fanoutnet", "fanout exchange to 100 queues with consumers on all nodes, 20 kB", [CROSSED]),
     (
         "z",
         "z",

@@ -14,6 +14,9 @@ REPLAYED=10000000
 # The number of messages and of queues in the large fanout.
 DOCUMENTS=5 DEVICES=500
 
+# How much is published to many consumers, to count what crosses between the nodes.
+CROSSING_BYTES=5000000
+
 # The consumers' default prefetch limit, and how many deliveries they acknowledge at once.
 ACKS=(--prefetch 500 --ack-every 100)
 
@@ -97,6 +100,32 @@ outpaced() {
 light() {
   local ACKS=(--prefetch 10 --ack-every 1) seconds=$((seconds < 5 ? 5 : seconds)) spread=1
   timed light --size 200 --confirm 1 --rate 120 --queues 6 "$@"
+}
+
+# A steady load over many queues, in which nearly every message is a commit of its own.
+steady() {
+  local ACKS=(--prefetch 500 --ack-every 1) seconds=$((seconds < 3 ? 3 : seconds)) rate
+  for rate in 300 3000; do
+    timed "steady$rate" --rate "$rate" --queues 50 --publishers 10 --consumers 10 --persistent "$@"
+  done
+}
+
+# One worker beside a publisher that floods its queue.
+flooded() {
+  local ACKS=(--prefetch 1 --ack-every 1)
+  timed flooded --size 256 --confirm 1000 "$@"
+}
+
+# crossing NAME SIZE OPTION...: messages of SIZE bytes for consumers on all nodes. Records the bytes between the nodes.
+crossing() {
+  local name=$1 size=$2 spread=1 before after result=$out/runs/$round-$broker-$1 pids
+  shift 2
+  mapfile -t pids < <(pids_of "$broker")
+  before=$(python3 -B "$TOP/tests/bench/between_nodes.py" "${pids[@]}")
+  run "$name" --size "$size" --messages "$((CROSSING_BYTES / size))" --queue-prefix "bench-$round-$name" --delete "$@"
+  after=$(python3 -B "$TOP/tests/bench/between_nodes.py" "${pids[@]}")
+  [ ! -e "$result.json" ] ||
+    echo "{\"published\": $CROSSING_BYTES, \"crossed\": $((after - before))}" >"${result}net.json"
 }
 
 calls() {
@@ -185,6 +214,12 @@ measure() {
   ! wants u || timed u --size 1024 --confirm 100 --queues 100 --publishers 100 --consumers 100 "${durable[@]}"
   ! wants y || calls "${durable[@]}"
   ! wants L || light "${durable[@]}"
+  if wants M && [ "$broker" != classic ]; then steady --queue-type quorum; fi
+  ! wants P || flooded "${durable[@]}"
+  if wants R && [ "$broker" != classic ]; then
+    speaks=stream crossing readers 1000 --queue-type stream --consumers 100 --rate 2000
+    crossing fanout 20000 --fanout --queues 100 --consumers 100 --rate 50 "${durable[@]}"
+  fi
   ! wants S || speaks=stomp timed stomp16 --size 16 --confirm 1000 "${durable[@]}"
   ! wants S || speaks=stomp timed stomp1k --size 1024 --confirm 1000 "${durable[@]}"
   if wants T && [ "$broker" != classic ]; then streams; fi

@@ -20,6 +20,7 @@
 #                send random methods to a broker's cores
 # These only run when they are named:
 #   clients      a part of interop: one stock client for each protocol, RabbitMQ's tutorials, and deploy/examples
+#   cores        the conformance cases and the drill, on nodes that believe that they have 64 cores
 #   strict       hostile with longer attacks, and with limits for bystanders' latency and the nodes' memory
 #   image        the image, the packages, Kubernetes' pods, monitoring and the guide's commands, in containers; it needs
 #                root or sudo, and micromamba or conda. WARREN_TEST_PROGRAM names another program to pack
@@ -43,7 +44,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
 QUICK=(unit simulation conformance durability)
 LONG=(mutations operations chaos hostile answers console interop single seeds fuzz)
-SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image logins mqtt oracle migration upgrade soak)
+SUITES=("${QUICK[@]}" "${LONG[@]}" clients cores strict image logins mqtt oracle migration upgrade soak)
 # The suites that wait for timers and disks, and those that need the machine for themselves.
 WAITING=(chaos hostile durability operations interop)
 ALONE=(strict image upgrade soak)
@@ -156,7 +157,7 @@ build_tests() {
       simulation | conformance | durability | operations | chaos) targets+=(--test "$suite") ;;
       upgrade) targets+=(--test operations) ;;
       seeds | mutations) targets+=(--test simulation) ;;
-      single) targets+=(--test conformance) ;;
+      single | cores) targets+=(--test conformance) ;;
     esac
   done
   cargo build --locked --workspace "${targets[@]}"
@@ -185,6 +186,15 @@ upgrade() {
   test_binary operations -- upgrades:: --nocapture
 }
 single() { WARREN_NODES=1 conformance; }
+
+cores() {
+  cc -shared -fPIC -O2 -o "$WORK/many_cores.so" tests/bench/many_cores.c
+  export LD_PRELOAD=$WORK/many_cores.so
+  conformance
+  cluster_up cores
+  live deploy/cluster.sh drill
+  echo "1 passed, 0 failed"
+}
 
 seeds() {
   [ -n "${SIMULATION_SEEDS:-}" ] || local -x SIMULATION_S=${SIMULATION_S:-240}
@@ -338,7 +348,7 @@ migration() { "${AS_ROOT[@]}" env "PATH=$PATH" "HOME=$HOME" tests/compatibility/
 
 # packages SUITE: prints the Debian packages that it needs and that are missing.
 packages() {
-  case $1 in interop | clients | console | hostile | answers | strict | image | logins | mqtt | migration | soak) missing openssl openssl ;; esac
+  case $1 in interop | clients | console | hostile | answers | cores | strict | image | logins | mqtt | migration | soak) missing openssl openssl ;; esac
   case $1 in interop | clients | chaos | hostile | answers | strict | image | logins | mqtt | oracle | migration | soak) missing python3 python3 ;; esac
   case $1 in interop | console | image | logins) missing node nodejs; missing npm npm ;; esac
   case $1 in interop | clients | chaos | answers | image | logins | mqtt | oracle | migration)

@@ -13,7 +13,7 @@ jobs:
         # Each part of the nightly run has a machine of its own.
         command: >-
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '[".ci/run"]' ||
-          '[".ci/nightly change", ".ci/nightly interop single seeds fuzz", ".ci/nightly oracle migration", ".ci/nightly logins mqtt dormant",
+          '[".ci/nightly change", ".ci/nightly interop single cores seeds fuzz", ".ci/nightly oracle migration", ".ci/nightly logins mqtt dormant",
           ".ci/nightly strict", ".ci/nightly upgrade site", ".ci/nightly soak", ".ci/nightly image", ".ci/nightly fresh", ".ci/nightly rates"]') }}
     runs-on: ubuntu-latest
     timeout-minutes: 240

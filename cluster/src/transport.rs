@@ -379,6 +379,9 @@ pub struct Options {
     /// Finds the parts of a payload that probably recur in other envelopes, and so need to cross a
     /// peer link only once. Called for each long envelope, on the thread that sends it.
     pub find_shared_parts: FindSharedParts,
+    /// How many threads of the node send envelopes. The number of threads that write them follows
+    /// from this. At least 1.
+    pub worker_count: usize,
     /// The initial reconnect delay. It doubles up to `reconnect_delay_max_ms`.
     pub reconnect_delay_min_ms: u64,
     /// The maximum reconnect delay.
@@ -408,6 +411,7 @@ impl Default for Options {
             send_queue_bytes_max: 64 << 20,
             send_queue_len_max: 65_536,
             find_shared_parts: |_| Vec::new(),
+            worker_count: 1,
             reconnect_delay_min_ms: 20,
             reconnect_delay_max_ms: 500,
             handshake_timeout_ms: 5_000,

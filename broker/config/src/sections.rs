@@ -414,7 +414,7 @@ sections! {
 
     pub struct Runtime {
         /// Threads that run actors, and as many again for each of MQTT, STOMP and the stream
-        /// protocol; 0: one per processor
+        /// protocol; 0: one per processor, and at most 16
         workers: usize => number("N", 0..=256),
     }
 

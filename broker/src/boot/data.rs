@@ -1,5 +1,6 @@
 //! Opens the data directory of a starting node, or the store of a stopped one.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use warren_cluster::group::{DiskSpace, staging};
 use warren_cluster::log::{self, LogStore, StoreIdentity};
 use warren_cluster::offline::OfflineStore;
 use warren_config::Config;
+use warren_config::listeners::Serves;
 use warren_directory::alarms::DiskReserve;
 use warren_directory::{fatal, files, stage};
 use warren_host::data_dir::{
@@ -21,6 +23,7 @@ use warren_replicas::queue::bodies::find_bodies;
 use warren_replicas::replicas::metadata::ForcedRecovery;
 use warren_store::RocksStore;
 
+use super::node::worker_count;
 use super::vanished::{self, FormerCluster};
 use super::{Certificates, rebuild, stopped};
 use crate::joining::{self, JoinRecord};
@@ -99,6 +102,7 @@ impl OpenDataDir {
     /// waits for the answer.
     pub(super) async fn open(config: &Config, certificates: &Certificates) -> anyhow::Result<Self> {
         let data_dir = &config.node.data_dir;
+        files::reserve_for_threads(actor_thread_count(config));
         prepare_directory(data_dir)?;
 
         let reserve = DiskReserve::for_data_dir(data_dir);
@@ -160,6 +164,20 @@ impl OpenDataDir {
             forced_recovery,
         })
     }
+}
+
+/// The number of threads that run queues or connections: the workers, and as many again for each
+/// protocol that is served on ports of its own.
+fn actor_thread_count(config: &Config) -> usize {
+    let mut protocols = BTreeSet::new();
+    for listener in config.listeners() {
+        if let Serves::Protocol(name) = listener.serves
+            && !listener.addresses.is_empty()
+        {
+            protocols.insert(name);
+        }
+    }
+    worker_count(config) * (1 + protocols.len())
 }
 
 /// Installs the panic hook, creates the data directory if necessary, makes it private, raises the

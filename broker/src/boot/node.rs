@@ -559,14 +559,21 @@ fn transport_options(config: &Config, certificates: &Certificates) -> transport:
         tls: certificates.cluster_tls.clone(),
         send_queue_bytes_max: peer_link_queue_bytes(config),
         find_shared_parts: broadcast_ranges,
+        worker_count: worker_count(config),
         ..transport::Options::default()
     }
 }
 
-/// The number of worker threads. The configured value 0 means one for each processor.
-fn worker_count(config: &Config) -> usize {
+/// The number of worker threads. The configured value 0 means one for each processor, as far as a
+/// node can use them.
+pub(super) fn worker_count(config: &Config) -> usize {
+    /// A node's log writer is saturated by about eight workers. Twice as many leave room for TLS and
+    /// for costly routing. More would only take memory, as in a pod that sees all cores of its host.
+    const DEFAULT_WORKERS_MAX: usize = 16;
+
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
     match config.runtime.workers {
-        0 => std::thread::available_parallelism().map_or(1, usize::from),
+        0 => processors.min(DEFAULT_WORKERS_MAX),
         workers => workers,
     }
 }

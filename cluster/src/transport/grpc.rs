@@ -59,9 +59,9 @@ const ASSUMED_SNAPSHOT_SENDERS_MIN: usize = 8;
 /// The size of the blocking thread pool, which runs snapshot sources, snapshot sinks and DNS
 /// lookups.
 const BLOCKING_THREADS_MAX: usize = 32;
-/// The number of cores per thread for outgoing streams. On a small machine, more threads would
+/// The number of worker threads per thread for outgoing streams. On a small machine, more threads would
 /// only wake each other.
-const CORES_PER_SEND_THREAD: usize = 8;
+const WORKERS_PER_SEND_THREAD: usize = 8;
 /// How long each step of a shutdown waits: for the operator's requests in progress, and for threads
 /// that are storing snapshots.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -174,7 +174,7 @@ impl GrpcTransport {
         let address = listener.local_addr().map_err(listen_error)?;
 
         let runtime = build_main_runtime().map_err(Error::Thread)?;
-        let send_runtime = build_send_runtime().map_err(Error::Thread)?;
+        let send_runtime = build_send_runtime(options.worker_count).map_err(Error::Thread)?;
         let shared = Arc::new(TransportState::new(
             identity,
             peers,
@@ -607,11 +607,10 @@ fn build_main_runtime() -> std::io::Result<Runtime> {
 }
 
 /// Builds the runtime whose threads write the outgoing streams.
-fn build_send_runtime() -> std::io::Result<Runtime> {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+fn build_send_runtime(worker_count: usize) -> std::io::Result<Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .worker_threads(cores.div_ceil(CORES_PER_SEND_THREAD))
+        .worker_threads(worker_count.div_ceil(WORKERS_PER_SEND_THREAD))
         .thread_name("warren-send")
         .build()
 }

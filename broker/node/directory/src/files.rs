@@ -7,16 +7,22 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 
 /// File descriptors that clients cannot use: 512 for the store, 64 for unauthenticated connections
 /// to the cluster port, and the rest for the peer links to other nodes and the node's own files.
-const RESERVED: u64 = 672;
+const RESERVED_FOR_NODE: u64 = 664;
+/// Each thread that runs actors has an event loop with this many file descriptors.
+const RESERVED_PER_THREAD: u64 = 4;
 /// Clients get at least this many file descriptors, even if the process's limit is too low for
 /// that.
 const CLIENT_DESCRIPTORS_MIN: u64 = 128;
+
+/// The number of threads that run queues or connections.
+static ACTOR_THREAD_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// How many sockets of each kind may be open, so that together they never use the reserved file
 /// descriptors.
@@ -41,13 +47,13 @@ pub struct SocketLimits {
 impl SocketLimits {
     /// Derives the socket limits from this process's file descriptor limit.
     pub fn of_process() -> Self {
-        Self::for_descriptor_limit(open_files_limit())
+        Self::for_descriptor_limit(open_files_limit(), reserved())
     }
 
-    /// Divides what a `limit` of file descriptors leaves for clients among the kinds of sockets.
+    /// Divides what a `limit` of file descriptors leaves beyond the `reserved` ones among the kinds of sockets.
     /// Each minor kind gets a fraction, up to a cap, and client connections get the remainder.
-    fn for_descriptor_limit(limit: u64) -> Self {
-        let files = limit.saturating_sub(RESERVED).max(CLIENT_DESCRIPTORS_MIN);
+    fn for_descriptor_limit(limit: u64, reserved: u64) -> Self {
+        let files = limit.saturating_sub(reserved).max(CLIENT_DESCRIPTORS_MIN);
         let files = usize::try_from(files).unwrap_or(usize::MAX);
         let refused = (files / 32).min(64);
         let lingering = (files / 16).min(16_384);
@@ -67,6 +73,17 @@ impl SocketLimits {
     }
 }
 
+/// Keeps file descriptors for this many threads that run queues or connections. Must be called
+/// before any [`SocketLimits`] are derived.
+pub fn reserve_for_threads(thread_count: usize) {
+    ACTOR_THREAD_COUNT.store(thread_count as u64, Ordering::Relaxed);
+}
+
+/// The number of file descriptors that clients cannot use.
+fn reserved() -> u64 {
+    RESERVED_FOR_NODE + RESERVED_PER_THREAD * ACTOR_THREAD_COUNT.load(Ordering::Relaxed)
+}
+
 /// Raises this process's limit for open files as far as the system lets it. Returns the new limit.
 pub fn raise_open_files_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
@@ -78,10 +95,11 @@ pub fn raise_open_files_limit() -> u64 {
         tracing::warn!(%error, "the limit for open files cannot be raised");
     }
     let limit = open_files_limit();
-    if limit < RESERVED + CLIENT_DESCRIPTORS_MIN {
+    let reserved = reserved();
+    if limit < reserved + CLIENT_DESCRIPTORS_MIN {
         tracing::warn!(
             limit,
-            "the limit for open files is too low: the node needs {RESERVED}, and one for each \
+            "the limit for open files is too low: the node needs {reserved}, and one for each \
              client"
         );
     }
@@ -117,7 +135,7 @@ mod tests {
         );
         for (limit, clients) in [(256, 82), (1_024, 221), (65_536, 53_806)] {
             assert_eq!(
-                SocketLimits::for_descriptor_limit(limit).clients,
+                SocketLimits::for_descriptor_limit(limit, 672).clients,
                 clients,
                 "{limit}"
             );

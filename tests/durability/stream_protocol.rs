@@ -156,54 +156,45 @@ fn a_named_producer_ends_instead_of_getting_errors_for_single_ids() {
     cluster.finish();
 }
 
+/// How many messages the followers on this node have delivered.
+fn local_deliveries(cluster: &Cluster, node: usize) -> u64 {
+    let address = metrics_address(cluster, node);
+    let metrics = ask(&address, "GET /metrics", "host: node", "");
+    let mut lines = metrics.lines();
+    let count = lines.find_map(|line| line.strip_prefix("warren_stream_local_deliveries_total "));
+    count.expect("a metric").parse().expect("a number")
+}
+
 #[test]
-fn a_follower_reads_the_backlog_for_its_own_node() {
-    const BACKLOG: u64 = 100_000;
+fn a_follower_serves_the_readers_on_its_own_node() {
     let cluster = start();
     cluster.lead(0, STREAM, 0);
     let mut publisher = producer(&cluster, 0);
-    publisher.publish(0..BACKLOG);
-    cluster
-        .ctl(1, &["set_log_level", "debug"])
-        .expect("the node runs");
-    // A follower that is behind, or silent for a second, leaves the reader to the leader.
-    let mut subscriber = await_some("the follower reads to its end", PATIENCE, || {
+    let mut end = 100_000;
+    publisher.publish(0..end);
+
+    // A follower that this machine holds up for seconds leaves its reader to the leader.
+    let mut delivered = 0;
+    await_some("the follower delivers all messages", PATIENCE, || {
+        let before = local_deliveries(&cluster, 1);
         let mut subscriber = reader(&cluster, 1, FIRST);
-        assert_eq!(subscriber.read(0..BACKLOG), BACKLOG);
-        let is_at_end = |line: &str| {
-            line.contains("a local reader goes on") && line.contains(&BACKLOG.to_string())
-        };
-        cluster
-            .log(1)
-            .lines()
-            .any(is_at_end)
-            .then_some(subscriber)
-            .ok_or_else(|| cluster.tail(1))
-    });
-    publisher.publish(BACKLOG..BACKLOG + 1);
-    assert_eq!(subscriber.read(BACKLOG..BACKLOG + 1), BACKLOG + 1);
-    await_some(
-        "the leader counts what the follower has delivered",
-        PATIENCE,
-        || {
+        assert_eq!(subscriber.read(0..end), end);
+        publisher.publish(end..end + 1);
+        assert_eq!(subscriber.read(end..end + 1), end + 1);
+        end += 1;
+        delivered += end;
+
+        await_some("the leader counts the deliveries", PATIENCE, || {
             let queue = get(&cluster, 0, &format!("queues/%2F/{STREAM}"));
-            (queue["message_stats"]["deliver"].as_u64() > Some(BACKLOG))
+            (queue["message_stats"]["deliver"].as_u64() >= Some(delivered))
                 .then_some(())
                 .ok_or_else(|| queue.to_string())
-        },
-    );
-    let metrics = ask(
-        &metrics_address(&cluster, 1),
-        "GET /metrics",
-        "host: node",
-        "",
-    );
-    let local = metrics.lines().find_map(|line| {
-        line.strip_prefix("warren_stream_local_deliveries_total ")?
-            .parse()
-            .ok()
+        });
+        let local = local_deliveries(&cluster, 1) - before;
+        (local == end)
+            .then_some(())
+            .ok_or_else(|| format!("{local} of {end}"))
     });
-    assert!(local >= Some(BACKLOG), "{metrics}");
     cluster.finish();
 }
 

@@ -427,6 +427,8 @@ pub struct QueueClient {
     /// How many stream messages this node's replica has delivered since the last resync request.
     /// The next request reports them as [`queue::Resync::delivered_locally`].
     unreported_local_deliveries: u64,
+    /// Whether the leader has changed since the stream consumers last chose their replicas.
+    has_leader_changed: bool,
 
     /// The receipts for the uncommitted deliveries that were accepted since the last command. They
     /// are sent ahead of the next command.

@@ -112,7 +112,10 @@ impl QueueClient {
                     messages.push(MessageNumber(overdue.message));
                 }
                 Some(Reply::ReaderPassed(passed)) => self.on_filtered_messages_skipped(passed),
-                Some(Reply::LocalReadEnded(ended)) => self.on_local_read_ended(ended.consumer),
+                Some(Reply::LocalReadEnded(ended)) => {
+                    self.on_local_read_ended(ended.consumer, now_ms);
+                }
+                Some(Reply::StreamEnd(end)) => self.on_stream_end(end.offset),
                 Some(Reply::DeliveriesLost(lost)) => self.on_deliveries_lost(lost, now_ms),
                 Some(Reply::ConsumerTimedOut(timed_out)) => {
                     self.on_consumer_timed_out(events, timed_out.consumer, out);

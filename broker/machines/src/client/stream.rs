@@ -5,9 +5,10 @@
 //! message and when a message is written to the socket. The session sends position and credit to
 //! the leader outside its numbered batches, and repeats them until the leader has answered.
 //!
-//! If the session's node has a follower of the stream, a reader begins there, so that its backlog
-//! need not cross the network. The reader switches to the leader, permanently, when that follower
-//! ends the read or sends nothing for too long. The leader gets and answers all requests anyway.
+//! If the session's node has a follower of the stream, a reader reads there, so that a message
+//! crosses the network once, however many readers the node has. The reader switches to the leader if
+//! that follower ends the read, or sends nothing for too long although the leader has more. It tries
+//! the follower again later. The leader gets and answers all requests anyway.
 
 use std::collections::VecDeque;
 
@@ -28,6 +29,12 @@ const CONNECTION_WINDOW_MESSAGES: u64 = 4 * READER_WINDOW_MESSAGES_MAX;
 const READER_WINDOW_MESSAGES_MAX: u64 = 2_000;
 /// The lower bound of a single reader's share of [`CONNECTION_WINDOW_MESSAGES`].
 const READER_WINDOW_MESSAGES_MIN: u64 = 16;
+
+/// How long a reader stays at the leader before it looks for a follower on its node again. The time
+/// doubles whenever a follower fails it, because each failure holds the reader up for two seconds.
+const FOLLOWER_RETRY_DELAY_MS: u64 = 30_000;
+/// The most times that [`FOLLOWER_RETRY_DELAY_MS`] doubles, which makes it about half an hour.
+const FOLLOWER_RETRY_DOUBLINGS_MAX: u32 = 6;
 
 /// A stream consumer's flow-control window: how much the leader may send it beyond what was written
 /// to the client's socket. It is the consumer's share of the connection's window.
@@ -59,7 +66,7 @@ impl ReaderWindow {
 /// The replica of a stream that delivers to a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DeliveringReplica {
-    /// The reader is new: [`QueueClient::choose_replicas_for_new_readers`] has not chosen yet.
+    /// The reader is new: [`QueueClient::choose_replicas_for_readers`] has not chosen yet.
     NotChosenYet,
     /// The follower on this node.
     LocalFollower {
@@ -67,7 +74,10 @@ enum DeliveringReplica {
         /// timed.
         silent_since_ms: Option<u64>,
     },
-    Leader,
+    Leader {
+        /// When to choose again; `u64::MAX` if the reader has to stay.
+        until_ms: u64,
+    },
 }
 
 /// The position and the credit of one consumer of a stream. Counts and sizes are totals since the
@@ -77,6 +87,10 @@ pub(super) struct StreamReader {
     delivering_replica: DeliveringReplica,
     /// The reader's position: the next message that it accepts has at least this stream offset.
     next_offset: u64,
+    /// The offset after the stream's last message, as the leader has last told it.
+    stream_end_offset: u64,
+    /// How often a follower has failed the reader.
+    follower_failures: u32,
     /// The most deliveries that may be unsettled at once.
     prefetch: u64,
     /// Whether each delivery is a chunk of messages.
@@ -116,6 +130,8 @@ impl StreamReader {
         Self {
             delivering_replica: DeliveringReplica::NotChosenYet,
             next_offset,
+            stream_end_offset: 0,
+            follower_failures: 0,
             prefetch,
             receives_chunks: consumer.receives_chunks,
             link_credit: is_link.then(queue::Grant::default),
@@ -138,7 +154,7 @@ impl StreamReader {
         self.last_granted_delivery = self.last_granted_delivery.min(grant.upto);
         // Only the leader knows whether credit is drained, and how many messages are left.
         if grant.echo > 0 {
-            self.delivering_replica = DeliveringReplica::Leader;
+            self.delivering_replica = DeliveringReplica::Leader { until_ms: u64::MAX };
         }
     }
 
@@ -188,9 +204,12 @@ impl StreamReader {
     /// Advances the position to `offset`, because no earlier message is left for this reader.
     #[inline]
     fn advance_to(&mut self, offset: u64) {
+        let reaches_end = (self.next_offset + 1..=offset).contains(&self.stream_end_offset);
         self.next_offset = self.next_offset.max(offset);
         if let DeliveringReplica::LocalFollower { silent_since_ms } = &mut self.delivering_replica {
             *silent_since_ms = None;
+            // The next request brings the leader's count of deliveries up to date.
+            self.has_unsent_change |= reaches_end;
         }
     }
 
@@ -204,20 +223,35 @@ impl StreamReader {
     }
 
     /// Whether the reader expects a delivery from this node's replica, which it does while that
-    /// replica has credit. If the replica had no more messages, it would notify the session.
+    /// replica has credit, and the stream is known to have more messages.
     fn awaits_local_replica(&self) -> bool {
         self.reads_from_local_follower()
+            && self.next_offset < self.stream_end_offset
             && self.last_granted_delivery > self.accepted_count
             && self.granted_bytes > self.accepted_bytes
     }
 
-    /// Lets the leader deliver to the reader from now on.
-    fn switch_to_leader(&mut self) {
-        // The leader was not sent the position of a local reader.
-        if self.reads_from_local_follower() {
-            self.has_unsent_change = true;
+    /// If this node's replica delivers to the reader, lets the leader do that for a while.
+    fn switch_to_leader(&mut self, now_ms: u64) {
+        if !self.reads_from_local_follower() {
+            return;
         }
-        self.delivering_replica = DeliveringReplica::Leader;
+        let doublings = self.follower_failures.min(FOLLOWER_RETRY_DOUBLINGS_MAX);
+        let until_ms = now_ms + (FOLLOWER_RETRY_DELAY_MS << doublings);
+        self.delivering_replica = DeliveringReplica::Leader { until_ms };
+        self.follower_failures += 1;
+        // The leader was not sent the position of a local reader.
+        self.has_unsent_change = true;
+    }
+
+    /// Whether the replica that delivers to the reader is to be chosen now.
+    fn is_choice_due(&self, has_leader_changed: bool, now_ms: u64) -> bool {
+        match self.delivering_replica {
+            DeliveringReplica::NotChosenYet => true,
+            DeliveringReplica::LocalFollower { .. } => has_leader_changed,
+            DeliveringReplica::Leader { until_ms: u64::MAX } => false,
+            DeliveringReplica::Leader { until_ms } => has_leader_changed || now_ms >= until_ms,
+        }
     }
 
     /// Records that the oldest unwritten delivery was written to the socket.
@@ -349,25 +383,44 @@ impl QueueClient {
             .filter_map(|consumer| consumer.stream_reader.as_mut())
     }
 
-    /// Chooses the replica from which each new stream consumer begins to read: this node's follower
-    /// if there is one, or else the leader. `has_follower` says whether this node has a replica
-    /// that does not lead.
+    /// Must be called when the queue's leader has changed, so that stream consumers choose their
+    /// replicas anew.
+    pub fn on_leader_changed(&mut self, now_ms: u64) {
+        self.has_leader_changed = true;
+        self.schedule_resend_and_resync(now_ms);
+    }
+
+    /// Chooses the replica from which a stream consumer reads, for each that is new or is due to
+    /// choose again: this node's follower if there is one, or else the leader. `has_follower` says
+    /// whether this node has a replica that does not lead.
     #[inline]
-    pub fn choose_replicas_for_new_readers(&mut self, mut has_follower: impl FnMut() -> bool) {
+    pub fn choose_replicas_for_readers(&mut self, now_ms: u64, has_follower: impl Fn() -> bool) {
         if !self.is_stream {
             return;
         }
+        let has_leader_changed = std::mem::take(&mut self.has_leader_changed);
+        let mut has_moved_reader = false;
         for reader in self.all_readers_mut() {
-            if reader.delivering_replica != DeliveringReplica::NotChosenYet {
+            if !reader.is_choice_due(has_leader_changed, now_ms) {
                 continue;
             }
+            let is_new = reader.delivering_replica == DeliveringReplica::NotChosenYet;
+            let was_local = reader.reads_from_local_follower();
             reader.delivering_replica = if has_follower() {
                 DeliveringReplica::LocalFollower {
                     silent_since_ms: None,
                 }
             } else {
-                DeliveringReplica::Leader
+                let until_ms = now_ms + FOLLOWER_RETRY_DELAY_MS;
+                DeliveringReplica::Leader { until_ms }
             };
+            if !is_new && was_local != reader.reads_from_local_follower() {
+                has_moved_reader = true;
+            }
+        }
+        // Either replica may still have an earlier position of a reader that has moved.
+        if has_moved_reader {
+            self.needs_resync = true;
         }
     }
 
@@ -394,9 +447,18 @@ impl QueueClient {
 
     /// Handles the notice from this node's replica that it no longer delivers to `consumer`: the
     /// leader takes over.
-    pub(super) fn on_local_read_ended(&mut self, consumer: u32) {
+    pub(super) fn on_local_read_ended(&mut self, consumer: u32, now_ms: u64) {
         if let Some(reader) = self.reader_mut(consumer) {
-            reader.switch_to_leader();
+            reader.switch_to_leader(now_ms);
+        }
+    }
+
+    /// Handles the leader's notice that the stream has the messages before `offset`.
+    pub(super) fn on_stream_end(&mut self, offset: u64) {
+        let has_unreported_deliveries = self.unreported_local_deliveries > 0;
+        for reader in self.all_readers_mut() {
+            reader.stream_end_offset = offset;
+            reader.has_unsent_change |= has_unreported_deliveries;
         }
     }
 
@@ -426,7 +488,7 @@ impl QueueClient {
 
             let since_ms = *silent_since_ms.get_or_insert(now_ms);
             if now_ms >= since_ms + RESPONSE_TIMEOUT_MS {
-                reader.switch_to_leader();
+                reader.switch_to_leader(now_ms);
             }
         }
     }

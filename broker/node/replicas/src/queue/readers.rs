@@ -1,6 +1,6 @@
 //! Delivers a stream's messages to its consumers. Runs on the leader, which knows each consumer's
-//! position and credit. A follower does the same for [its own node's readers](local), until they
-//! have caught up with it.
+//! position and credit. A follower does the same for [its own node's readers](local), so that a
+//! message crosses to that node only once. The leader [supports](remote) it in that.
 //!
 //! This state is not replicated and needs no log entries. Each session knows the position of its
 //! consumers and tells it to a new leader. Every delivery carries the offset at which the previous
@@ -43,12 +43,15 @@ use warren_proto::record::{Command, MessageTimestamps, SessionId, encode_system_
 use self::chunks::Chunk;
 use self::filter::Filter;
 use self::local::{LocalRequests, ReadMode};
+use self::remote::RemoteReaders;
 use super::replica::QueueReplica;
+use super::schedule::earliest;
 use super::{Driver, browse};
 
 mod chunks;
 mod filter;
 mod local;
+mod remote;
 
 /// How many bytes may be read per millisecond for all consumers together.
 const READ_BYTES_PER_MS: usize = 512 << 10;
@@ -297,6 +300,8 @@ pub(super) struct StreamReaders {
     ready_sets: [ReadySet; 2],
     /// `None` until a session of this node has asked to read here.
     local_requests: Option<LocalRequests>,
+    /// On the leader: the consumers that followers serve.
+    remote_readers: RemoteReaders,
     /// Whether the next call of [`StreamReaders::serve_readers`] also serves the slow readers, such
     /// as those with filter expressions.
     may_serve_slow_readers: bool,
@@ -330,6 +335,15 @@ impl Driver for StreamReaders {
             self.memory_budget = Some(replica.preview_budget().clone());
         }
 
+        let stream = &replica
+            .machine()
+            .expect_kind::<StreamMachine>()
+            .stream_index;
+        let followers = self.remote_readers.take_nodes_to_tell(stream.next_offset());
+        for &node in &followers {
+            replica.announce_commit(node);
+        }
+
         let term = replica.term();
         let (mut log, outbox) = replica.log_and_outbox();
         let stalled_nodes = outbox.stalled_nodes();
@@ -339,19 +353,23 @@ impl Driver for StreamReaders {
         });
         outbox.stream_delivery_count += std::mem::take(&mut self.unreported_delivery_count);
         log.finish()?;
-        Ok(false)
+        Ok(!followers.is_empty())
     }
 
     fn next_wake_at_ms(&self, _: &dyn MessageMachine, now_ms: u64) -> Option<u64> {
-        self.ready_sets[PLAIN_READY_SET]
-            .has_waiting_reader
-            .then_some(now_ms)
+        let has_waiting_reader = self.ready_sets[PLAIN_READY_SET].has_waiting_reader;
+        let local_requests = self.local_requests.as_ref();
+        earliest([
+            has_waiting_reader.then_some(now_ms),
+            local_requests.and_then(LocalRequests::next_expiry_ms),
+            self.remote_readers.notice_at_ms(),
+        ])
     }
 
     fn has_state_for_dormancy(&self) -> bool {
-        self.readers
-            .values()
-            .any(|reader| reader.mode != ReadMode::RedirectedToLeader)
+        let mut readers = self.readers.values();
+        readers.any(|reader| reader.mode != ReadMode::RedirectedToLeader)
+            || !self.remote_readers.is_empty()
     }
 
     fn needs_slow_work_slice(&self) -> bool {
@@ -367,7 +385,16 @@ impl Driver for StreamReaders {
     fn on_resync(&mut self, request: &Resync, machine: &dyn MessageMachine) {
         let session = request.session();
         for consumer in &request.consumers {
-            self.apply_request(session, request.number, consumer, ReadMode::Leader, machine);
+            let id = ReaderId {
+                session,
+                consumer: consumer.consumer,
+            };
+            if consumer.offset.is_none() {
+                self.leave_to_follower(id, request.number, consumer.credit_only, machine);
+            } else if !self.remote_readers.has_later_request(id, request.number) {
+                self.remote_readers.remove(id);
+                self.apply_request(session, request.number, consumer, ReadMode::Leader, machine);
+            }
         }
         self.remove_detached_readers(machine);
     }
@@ -426,6 +453,29 @@ impl Driver for StreamReaders {
 }
 
 impl StreamReaders {
+    /// Stops reading for a consumer, because the request with this number says that it reads on its
+    /// own node. Ignores a request that a later one has overtaken.
+    fn leave_to_follower(
+        &mut self,
+        id: ReaderId,
+        request_number: u64,
+        is_credit_only: bool,
+        machine: &dyn MessageMachine,
+    ) {
+        if let Some(reader) = self.readers.get(&id)
+            && reader.mode == ReadMode::Leader
+        {
+            if reader.last_request_number > request_number {
+                return;
+            }
+            self.readers.remove(&id);
+        }
+        if id.is_attached(machine) {
+            self.remote_readers
+                .insert(id, request_number, is_credit_only);
+        }
+    }
+
     /// Applies one consumer's part of the session's request with this number: starts a reader at
     /// the requested offset, or gives an existing one more credit. Returns false if the request has
     /// no offset, or if the stream does not know the consumer.
@@ -498,6 +548,8 @@ impl StreamReaders {
         mut deliver: impl FnMut(Effect, Bytes),
     ) {
         self.admit_local_readers(log, now_ms, &mut deliver);
+        self.remote_readers
+            .send_due_notices(log.machine(), now_ms, &is_stalled, &mut deliver);
 
         let stream_end = log.stream().next_offset();
         if stream_end != self.stream_end_offset {
@@ -602,8 +654,10 @@ impl StreamReaders {
             let reply = unsolicited_reply(id.session, ReplyKind::Granted(granted));
             deliver(reply, Bytes::new());
         }
-        if reader.position >= self.stream_end_offset {
-            reader.end_local_read(deliver);
+        // The session must see that a local reader has come to the end, also if the last messages
+        // were not for it.
+        if reader.mode == ReadMode::Local && reader.position >= self.stream_end_offset {
+            reader.report_position(deliver);
         }
 
         if !id.is_attached(machine) {
@@ -1033,7 +1087,14 @@ impl Reader {
     /// Tells the session the reader's position, if its filter has skipped many messages.
     fn report_position_if_due(&mut self, deliver: &mut impl FnMut(Effect, Bytes)) {
         let skipped = self.position.saturating_sub(self.reported_position);
-        if self.filter.is_none() || skipped < REPORT_POSITION_AFTER_SKIPS {
+        if self.filter.is_some() && skipped >= REPORT_POSITION_AFTER_SKIPS {
+            self.report_position(deliver);
+        }
+    }
+
+    /// Tells the session the reader's position, unless it knows that already.
+    fn report_position(&mut self, deliver: &mut impl FnMut(Effect, Bytes)) {
+        if self.position <= self.reported_position {
             return;
         }
         self.reported_position = self.position;

@@ -541,6 +541,12 @@ impl QueueReplica {
         self.term
     }
 
+    /// Tells the follower on `node` the commit index now, rather than with the next append. The
+    /// group must be polled afterwards.
+    pub(super) fn announce_commit(&mut self, node: NodeId) {
+        self.shell.core_mut().announce_commit(node);
+    }
+
     /// Borrows the log and the outbox at once, for a driver that delivers what it reads.
     pub(super) fn log_and_outbox(&mut self) -> (LogReader<'_>, &mut Outbox) {
         (LogReader::new(&mut self.shell), &mut self.outbox)
@@ -982,7 +988,7 @@ impl QueueReplica {
             return Ok(());
         }
         if request.awaits_commit {
-            self.shell.core_mut().announce_commit(NodeId(request.node));
+            self.announce_commit(NodeId(request.node));
         }
         self.outbox.stream_delivery_count += request.delivered_locally;
         self.outbox.on_resync(&request);

@@ -163,7 +163,7 @@ impl Session {
             // Commands to the old leader, or its events, may have been lost.
             SessionEvent::LeaderChanged { group, .. } => {
                 if let Some(client) = self.queues.existing_client(group) {
-                    client.schedule_resend_and_resync(self.now_ms);
+                    client.on_leader_changed(self.now_ms);
                 }
             }
             SessionEvent::QueueDeleted { group } => self.on_queue_deleted(group),

@@ -16,6 +16,7 @@ use warren_machines::metadata::View;
 use warren_proto::Backoff;
 use warren_proto::queue::Resync;
 use warren_proto::record::SessionId;
+use warren_proto::version;
 
 use super::BatchSender;
 
@@ -173,7 +174,10 @@ impl BatchSender for LeaderCache {
 
     fn has_local_follower(&self, group: GroupId) -> bool {
         let this_node = self.session.node;
-        if self.leader_node(group) == Some(this_node) {
+        // A leader of release 0.1.0 does not tell a session when its follower has fallen behind.
+        let may_have_old_leader =
+            self.metadata_view.catalog().format_version() < version::STREAM_PROTOCOL;
+        if may_have_old_leader || self.leader_node(group) == Some(this_node) {
             return false;
         }
         let queue = self.metadata_view.queue_by_group(group);

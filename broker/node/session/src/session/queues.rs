@@ -756,7 +756,7 @@ impl QueueClients {
         }
 
         let client = &mut entry.client;
-        client.choose_replicas_for_new_readers(|| sender.has_local_follower(group));
+        client.choose_replicas_for_readers(now_ms, || sender.has_local_follower(group));
         if let Some(request) = client.take_due_resync(share, now_ms) {
             sender.resync(group, request);
         } else if backlog.blocks_stream_credit() && client.stream_reader_count() > 0 {

@@ -2,9 +2,9 @@
 //! node, which need not lead.
 //!
 //! A replica has applied only committed entries, so it delivers what the leader would, as far as it
-//! has come. A follower learns of commits late, so a reader that has caught up with it moves to the
-//! leader. A reader whose next entry cannot be read here moves too. The session also goes to the
-//! leader by itself if nothing comes, so this state may be lost at any time.
+//! has come. A reader whose next entry cannot be read here moves to the leader. The session also goes
+//! there by itself if nothing comes although [the stream goes on](super::remote), so this state may be
+//! lost at any time.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +15,9 @@ use warren_proto::queue::{LocalReadEnded, Resync, ResyncConsumer};
 
 use super::{Reader, ReaderId, StreamLog, StreamReaders, unsolicited_reply};
 
-/// A consumer with fewer messages than this left to read is served by the leader from the start,
-/// not by the replica on its own node.
-const LOCAL_READ_BACKLOG_MIN: u64 = 8;
 /// How long a request to read locally waits for this replica to apply the command that starts its
-/// consumer. After that time the session has given up.
-pub(super) const LOCAL_REQUEST_TIMEOUT_MS: u64 = 2_000;
+/// consumer. After that time the session is sent to the leader.
+pub(super) const LOCAL_REQUEST_TIMEOUT_MS: u64 = 1_000;
 
 /// In which role a replica serves a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,12 +68,18 @@ impl LocalRequests {
             self.requests.insert(id, request);
         }
     }
+
+    /// When the first of the waiting requests expires.
+    pub(super) fn next_expiry_ms(&self) -> Option<u64> {
+        let requests = self.requests.values();
+        requests.map(|request| request.expires_at_ms).min()
+    }
 }
 
 impl StreamReaders {
     /// Starts or updates the local readers whose requests are waiting, if this replica knows their
-    /// consumers. A new reader with too small a backlog on this replica is redirected to the
-    /// leader. The other requests go on waiting until they expire.
+    /// consumers. The other requests go on waiting. When one expires, its reader is sent to the
+    /// leader.
     pub(super) fn admit_local_readers(
         &mut self,
         log: &impl StreamLog,
@@ -87,19 +90,7 @@ impl StreamReaders {
             return;
         };
         let machine = log.machine();
-        // The last offset that leaves a large enough backlog. `None` if the stream is too short.
-        let last_start = log
-            .stream()
-            .next_offset()
-            .checked_sub(LOCAL_READ_BACKLOG_MIN);
-
         waiting.requests.retain(|id, request| {
-            let is_new = !self.readers.contains_key(id);
-            // `None` is less than any offset, so a stream that is too short admits no reader.
-            if is_new && request.consumer.offset > last_start {
-                deliver(local_read_ended_reply(*id), Bytes::new());
-                return false;
-            }
             let consumer = &request.consumer;
             let is_applied = self.apply_request(
                 id.session,
@@ -108,7 +99,14 @@ impl StreamReaders {
                 ReadMode::Local,
                 machine,
             );
-            !is_applied && now_ms < request.expires_at_ms
+            if is_applied {
+                return false;
+            }
+            let has_expired = now_ms >= request.expires_at_ms;
+            if has_expired {
+                deliver(local_read_ended_reply(*id), Bytes::new());
+            }
+            !has_expired
         });
         self.local_requests = Some(waiting);
         self.remove_detached_readers(machine);

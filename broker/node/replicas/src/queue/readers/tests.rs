@@ -220,7 +220,7 @@ impl World {
         self.client.seal_pending_commands(self.now_ms);
         self.client.tick(self.now_ms, 1 << 40, &mut Vec::new());
         self.client
-            .choose_replicas_for_new_readers(|| self.follower.is_some());
+            .choose_replicas_for_readers(self.now_ms, || self.follower.is_some());
         let request = self
             .client
             .take_due_resync(ReaderWindow::for_reader_count(1), self.now_ms);
@@ -277,6 +277,8 @@ impl World {
                 effect.add_to_events(&mut events, Bytes::new());
             }
         }
+        let end_offset = self.log.stream().next_offset();
+        self.readers.remote_readers.take_nodes_to_tell(end_offset);
         let stalls = |_| is_stalled;
         self.readers
             .serve_readers(&mut self.log, self.now_ms, stalls, |effect, payload| {

@@ -71,7 +71,7 @@ pub(in crate::messages) struct Plan {
     pub(in crate::messages) limit: Option<u64>,
     pub(in crate::messages) per_second: Option<u64>,
     pub(in crate::messages) is_dry_run: bool,
-    /// The request as the list of replays shows it, if the console can resume it.
+    /// The request as the list of replays shows it, if a client can resume it from there.
     pub(in crate::messages) shown_request: Option<Map<String, Value>>,
     /// What the audit trail gets when the intervention begins.
     pub(in crate::messages) beginning: Option<Beginning>,

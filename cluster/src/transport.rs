@@ -26,6 +26,7 @@ mod membership;
 mod peer_link;
 mod reassembly;
 mod send_queue;
+mod sightings;
 mod snapshot;
 mod tls;
 
@@ -155,6 +156,9 @@ pub struct Envelope {
 /// envelopes too, such as the body of a message for several queues. It returns them in ascending
 /// order. A peer link sends such a range only once. A wrong answer only costs time: payloads always
 /// arrive as they were sent.
+///
+/// For a session's envelope it returns all delivered messages. Of those, the peer link takes the ones
+/// that it has carried lately.
 pub type FindSharedParts = fn(&Envelope) -> Vec<Range<usize>>;
 
 /// Receives incoming envelopes and events about peers.

@@ -21,7 +21,7 @@
 #            L  120 messages/s over 6 queues, each confirmed and acknowledged: the processor time for one
 #            M  300 and 3,000 messages/s over 50 quorum queues: the processor time for one
 #            P  1 worker with prefetch 1 beside a publisher that floods its queue
-#            R  the bytes between the nodes, for 100 readers of a stream and for the consumers of a fanout to 100 queues
+#            R  the bytes between the nodes, for 100 consumers: of a stream, of a fanout's queues, and with MQTT
 #            S  as a and b, over STOMP with receipts
 #            T  the stream protocol: publishing with 10,000 unconfirmed, following, and replaying 10 million messages
 # Default: 3 rounds of 10 s each after 3 s of warmup, all workloads, 3 nodes, 200,000 waiting messages; all connections
@@ -66,6 +66,7 @@ done
   [[ $only =~ ^(warren|rabbitmq|)$ ]] || { usage >&2; exit 64; }
 
 prepare "$only"
+[[ $workloads != *R* ]] || export MQTT_BASE=$RABBITMQ_MQTT_BASE MQTT_PREFETCH=100
 [[ $workloads != *S* ]] || with_stomp
 [[ $workloads != *[RT]* ]] || with_stream
 { facts; echo "rounds=$rounds"; echo "seconds=$seconds"; echo "warmup=$warmup"; echo "waiting=$waiting"; } >"$out/runs/facts"

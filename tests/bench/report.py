@@ -211,8 +211,10 @@ WORKLOADS = [
     ),
     ("M", "steady300", "300 messages/s over 50 queues", [BROKER_CPU, latency("deliver", "p99")]),
     ("M", "steady3000", "3,000 messages/s over 50 queues", [BROKER_CPU, latency("deliver", "p99")]),
-    ("P", "flooded", "1 worker with prefetch 1 beside a flood of 256 B", [CONSUMED, PUBLISHED]),
+    ("P", "flooded", "1 worker with prefetch 1 beside a flood of 1 KiB", [CONSUMED, PUBLISHED]),
     ("R", "readersnet", "100 readers on all nodes follow a stream, 1 kB", [CROSSED]),
+    ("R", "devicesnet", "100 clean MQTT sessions on all nodes, 1 kB", [CROSSED]),
+    ("R", "sessionsnet", "100 persistent MQTT sessions on all nodes, 1 kB", [CROSSED]),
     ("R", "fanoutnet", "fanout exchange to 100 queues with consumers on all nodes, 20 kB", [CROSSED]),
     (
         "z",

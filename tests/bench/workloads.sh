@@ -113,7 +113,7 @@ steady() {
 # One worker beside a publisher that floods its queue.
 flooded() {
   local ACKS=(--prefetch 1 --ack-every 1)
-  timed flooded --size 256 --confirm 1000 "$@"
+  timed flooded --size 1024 --confirm 1000 "$@"
 }
 
 # crossing NAME SIZE OPTION...: messages of SIZE bytes for consumers on all nodes. Records the bytes between the nodes.
@@ -219,6 +219,8 @@ measure() {
   if wants R && [ "$broker" != classic ]; then
     speaks=stream crossing readers 1000 --queue-type stream --consumers 100 --rate 2000
     crossing fanout 20000 --fanout --queues 100 --consumers 100 --rate 50 "${durable[@]}"
+    scheme=mqtt crossing devices 1000 --consumers 100 --rate 1000
+    scheme=mqtt crossing sessions 1000 --consumers 100 --rate 1000 --persistent
   fi
   ! wants S || speaks=stomp timed stomp16 --size 16 --confirm 1000 "${durable[@]}"
   ! wants S || speaks=stomp timed stomp1k --size 1024 --confirm 1000 "${durable[@]}"

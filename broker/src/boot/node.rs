@@ -36,7 +36,7 @@ use warren_operations::definitions::DefaultAccount;
 use warren_operations::{Broker, Parts};
 use warren_proto::node::{ClockQuery, node_message::Kind};
 use warren_replicas::disk_watch::DiskWatch;
-use warren_replicas::node::{CompletionForwarder, NodeInbox, broadcast_ranges};
+use warren_replicas::node::{CompletionForwarder, NodeInbox, find_shared_parts};
 use warren_replicas::queue::LeaderAffinity;
 use warren_replicas::queue::environment::DormancyPolicy;
 use warren_replicas::queue::transient::TransientMessagePool;
@@ -558,7 +558,7 @@ fn transport_options(config: &Config, certificates: &Certificates) -> transport:
         unreachable_after_ms: config.cluster.silence_ms,
         tls: certificates.cluster_tls.clone(),
         send_queue_bytes_max: peer_link_queue_bytes(config),
-        find_shared_parts: broadcast_ranges,
+        find_shared_parts,
         worker_count: worker_count(config),
         ..transport::Options::default()
     }

@@ -26,6 +26,7 @@ use tokio::sync::Notify;
 use warren_proto::transport as wire;
 
 use super::dictionary::{self, SHARED_FRAGMENT_BYTES_MIN};
+use super::sightings::Sightings;
 use super::{Envelope, FindSharedParts, MailboxKind, PAYLOAD_LEN_MAX, SendError};
 use crate::metrics::METRICS;
 use crate::{GroupId, inline};
@@ -37,6 +38,9 @@ pub(super) const BULK_BATCH_BYTES_MAX: usize = 256 << 10;
 /// Up to this many queued bytes, the thread that sends an envelope writes them to the socket
 /// itself. Copying more takes longer than waking the stream's own thread.
 const INLINE_SEND_BYTES_MAX: usize = 32 << 10;
+/// The shortest message that is deduplicated when it is delivered repeatedly. Its reference and the
+/// fragment after it take about 50 bytes.
+const REPEATED_DELIVERY_BYTES_MIN: usize = 256;
 /// The maximum number of envelopes in one batch.
 const BATCH_ENVELOPES_MAX: usize = 4_096;
 /// The queue's size limit while the peer link is down: enough for the one-off messages at startup.
@@ -106,6 +110,7 @@ pub(super) struct SendQueue {
     /// The limits while the peer link is open.
     limits: Limits,
     shared_parts_finder: FindSharedParts,
+    sightings: Sightings,
     state: Mutex<State>,
 }
 
@@ -211,6 +216,7 @@ impl SendQueue {
         Self {
             limits: Limits { bytes_max, len_max },
             shared_parts_finder,
+            sightings: Sightings::default(),
             state: Mutex::default(),
         }
     }
@@ -251,13 +257,23 @@ impl SendQueue {
     /// Returns the ranges of the envelope's payload that probably recur in other envelopes, and
     /// have a size that is worth deduplicating.
     fn find_shared_parts(&self, envelope: &Envelope) -> Vec<Range<usize>> {
-        if charged_bytes(envelope) <= SHARED_FRAGMENT_BYTES_MIN {
+        let is_delivery = envelope.port == MailboxKind::SESSION;
+        let len_min = if is_delivery {
+            REPEATED_DELIVERY_BYTES_MIN
+        } else {
+            SHARED_FRAGMENT_BYTES_MIN
+        };
+        if envelope.payload.len() < len_min {
             return Vec::new();
         }
+
         let mut parts = (self.shared_parts_finder)(envelope);
         // A part that is longer than the dictionary would evict its own beginning.
+        parts.retain(|part| (len_min..=dictionary::DICTIONARY_BYTES_MAX).contains(&part.len()));
         parts.retain(|part| {
-            (SHARED_FRAGMENT_BYTES_MIN..=dictionary::DICTIONARY_BYTES_MAX).contains(&part.len())
+            // A broadcast is recorded too, so that its first delivery already finds it.
+            let was_seen = self.sightings.record(&envelope.payload[part.clone()]);
+            was_seen || !is_delivery
         });
         parts
     }
@@ -417,8 +433,8 @@ impl State {
         self.total_bytes = 0;
     }
 
-    /// Queues the envelope. It takes the express lane, which is sent first, if it is short, may
-    /// overtake everything in the bulk lane, and finds room there. Otherwise it takes the bulk
+    /// Queues the envelope. It takes the express lane, which is sent first, if it is short, has no
+    /// shared parts, may overtake everything in the bulk lane, and finds room there. Otherwise it takes the bulk
     /// lane.
     fn push(&mut self, envelope: Envelope, shared_parts: Vec<Range<usize>>) {
         let flow = OrderedFlow::of(envelope.port, envelope.to);
@@ -426,7 +442,7 @@ impl State {
         self.total_bytes += bytes;
 
         let is_short = envelope.payload.len() <= EXPRESS_PAYLOAD_BYTES_MAX;
-        if is_short && self.may_overtake_bulk(flow) {
+        if is_short && shared_parts.is_empty() && self.may_overtake_bulk(flow) {
             let express_bytes = if envelope.port == MailboxKind::RAFT {
                 &mut self.express_raft_bytes
             } else {

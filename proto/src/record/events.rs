@@ -1,5 +1,7 @@
 //! The events that a queue sends to a session: confirms, replies and deliveries.
 
+use std::ops::Range;
+
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
@@ -13,6 +15,11 @@ use crate::{GroupId, MessageNumber, queue};
 // The flags of a delivery.
 const FLAG_REDELIVERED: u8 = 1;
 const FLAG_EARLY: u8 = 2;
+
+/// The length of the encoded fields of `Events` that precede its lists.
+const EVENTS_FIXED_LEN: usize = 4 * size_of::<u64>() + size_of::<u32>();
+/// The length of the encoded fields of a delivery that precede the length of its payload.
+const DELIVERY_FIXED_LEN: usize = 3 * size_of::<u64>() + 3 * size_of::<u32>() + size_of::<u8>();
 
 /// The buffer capacity that is reserved for the fields of a delivery that precede its payload.
 const DELIVERY_HEADER_CAPACITY: usize = 48;
@@ -145,6 +152,34 @@ impl Events {
             return Err(Error::Invalid("end of events"));
         }
         Ok(events)
+    }
+
+    /// The ranges of `bytes` that are payloads of deliveries, if encoded events begin at `start`.
+    /// Decodes nothing else.
+    ///
+    /// # Errors
+    /// If `bytes` is truncated.
+    pub fn payload_ranges(bytes: &[u8], start: usize) -> Result<Vec<Range<usize>>> {
+        let input = &mut &bytes[..];
+        take_bytes(input, start + EVENTS_FIXED_LEN, "events")?;
+        for _ in 0..take_u32(input, "refused count")? {
+            take_number_range(input)?;
+        }
+        for _ in 0..take_u32(input, "reply count")? {
+            take_u64(input, "reply number")?;
+            let len = take_u32(input, "reply length")? as usize;
+            take_bytes(input, len, "reply")?;
+        }
+
+        let mut ranges = Vec::new();
+        for _ in 0..take_u32(input, "delivery count")? {
+            take_bytes(input, DELIVERY_FIXED_LEN, "delivery")?;
+            let len = take_u32(input, "delivery length")? as usize;
+            let offset = bytes.len() - input.len();
+            take_bytes(input, len, "delivery payload")?;
+            ranges.push(offset..offset + len);
+        }
+        Ok(ranges)
     }
 }
 

@@ -170,6 +170,9 @@ proptest! {
         };
         let mut bytes = BytesMut::new();
         events.encode(&mut bytes);
+        let ranges = Events::payload_ranges(&bytes, 0).expect("they are whole");
+        let payloads = events.deliveries.iter().map(|delivery| &delivery.payload[..]);
+        prop_assert!(ranges.into_iter().map(|range| &bytes[range]).eq(payloads));
         prop_assert_eq!(Events::decode(&bytes.freeze()), Ok(events));
     }
 
@@ -184,6 +187,7 @@ proptest! {
         }
         let _ = (peek_batch_summary(&bytes), reads_ready_messages(&bytes));
         let _ = StoredMessage::decode(&bytes);
+        let _ = Events::payload_ranges(&bytes, 8);
         let _ = Events::decode(&Bytes::from(bytes));
     }
 }

@@ -251,11 +251,10 @@ impl NodeInbox {
     }
 }
 
-/// The byte ranges of the broadcasts in an envelope that carries a batch or a Raft append for a
-/// queue. A broadcast is a large message that goes to several queues. If several envelopes have a
-/// copy of such a [part](warren_cluster::transport::FindSharedParts), the peer link can send its
-/// bytes just once.
-pub fn broadcast_ranges(envelope: &Envelope) -> Vec<Range<usize>> {
+/// The [parts](warren_cluster::transport::FindSharedParts) of an envelope that a peer link may be able
+/// to send just once: the delivered messages in a session's events, and the broadcasts in a batch or
+/// in a Raft append for a queue. A broadcast is a large message that goes to several queues.
+pub fn find_shared_parts(envelope: &Envelope) -> Vec<Range<usize>> {
     let payload = &envelope.payload;
     match envelope.port {
         MailboxKind::QUEUE => broadcast_ranges_in_batch(payload, 0..payload.len()).collect(),
@@ -263,6 +262,10 @@ pub fn broadcast_ranges(envelope: &Envelope) -> Vec<Range<usize>> {
             proposal_byte_ranges(payload)
                 .flat_map(|batch| broadcast_ranges_in_batch(payload, batch))
                 .collect()
+        }
+        // The events follow the session's incarnation.
+        MailboxKind::SESSION => {
+            record::Events::payload_ranges(payload, size_of::<u64>()).unwrap_or_default()
         }
         _ => Vec::new(),
     }

@@ -381,3 +381,31 @@ proptest! {
         prop_assert_eq!(carried, len + 2 * margins.iter().sum::<usize>());
     }
 }
+
+#[test]
+fn a_message_that_many_sessions_get_is_sent_twice() {
+    const MESSAGE_LEN: usize = 1_000;
+    let queue = SendQueue::new(64 << 20, 65_536, |envelope| {
+        std::iter::once(0..envelope.payload.len()).collect()
+    });
+    let token = queue.open();
+    let mut dictionary = Dictionary::default();
+    let mut carried_bytes = |fillers: &[u8]| {
+        for (session, &filler) in (0..).zip(fillers) {
+            let delivery = Envelope {
+                port: MailboxKind::SESSION,
+                to: session,
+                payload: vec![filler; MESSAGE_LEN].into(),
+            };
+            queue.push(delivery).expect("room");
+        }
+        let mut batch = take(&queue, &token).expect("a batch").envelopes;
+        assert_eq!(batch.len(), fillers.len());
+        dictionary.compress(&mut batch);
+        let shared_count = batch.iter().filter(|piece| piece.is_shared).count();
+        let bytes: usize = batch.iter().map(|piece| piece.payload.len()).sum();
+        (bytes, shared_count)
+    };
+    assert_eq!(carried_bytes(&[1, 2, 3]), (3 * MESSAGE_LEN, 0));
+    assert_eq!(carried_bytes(&[7; 100]), (2 * MESSAGE_LEN, 99));
+}

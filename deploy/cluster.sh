@@ -19,7 +19,7 @@
 #   cluster.sh join        start one more node, which joins the cluster
 #   cluster.sh replace N   kill and forget node N, delete its data, and let a new node of that name join
 #   cluster.sh logs N [-f] the end of node N's log (-f: and what follows)
-#   cluster.sh ctl ARGS... warrenctl, on a node that runs
+#   cluster.sh ctl ARGS... warrenctl, on a node that runs. With DIR/bin on the PATH, `warrenctl ARGS...` does the same
 # WARREN_CLUSTER_DIR (.cluster): data, logs, the cluster's secret. Delete it to begin anew.
 # WARREN_BIN: a directory with the program `warren` to run, instead of building it.
 # WARREN_NODES (3): how many nodes a new cluster has, 1 to 9.
@@ -32,7 +32,7 @@
 # WARREN_STOMP_BASE: the first port for STOMP (61613, say). With TLS it is 10 higher, over WebSocket 20, with both 30.
 # Unset: no STOMP.
 # WARREN_STREAM_BASE: the first port for the stream protocol (5552, say). With TLS it is 10 higher. Unset: not served.
-# WARREN_TLS_BASE: the first port for clients with TLS (5671, say); a new cluster then has certificates in DIR/tls, asks
+# WARREN_TLS_BASE: the first port for clients with TLS (5661, say); a new cluster then has certificates in DIR/tls, asks
 # clients for theirs, and its nodes talk with TLS as well. Unset: no TLS.
 # WARREN_HTTPS_BASE (WARREN_METRICS_BASE + 10): the same for the HTTP API with TLS, which is there if WARREN_TLS_BASE is set.
 # WARREN_MQTTS_BASE (8883, or WARREN_MQTT_BASE + 10), WARREN_WSS_BASE (WARREN_HTTPS_BASE + 10): likewise for MQTT.
@@ -241,21 +241,50 @@ check_port() {
   fi
 }
 
-check_ports() {
-  check_port "$(amqp_port "$1")" WARREN_AMQP_BASE
-  check_port "$(http_port "$1")" WARREN_HTTP_BASE
-  check_port "$(metrics_port "$1")" WARREN_METRICS_BASE
-  check_port "$(cluster_port "$1")" WARREN_CLUSTER_BASE
-  check_port "$(mqtt_port "$1")" WARREN_MQTT_BASE
-  check_port "$(ws_port "$1")" WARREN_WS_BASE
+# Prints a line for each of a node's listeners: the first of its consecutive ports, and the variable that sets it.
+port_bases() {
   local offset
-  for offset in ${STOMP_BASE:+0 20 ${TLS_BASE:+10 30}}; do check_port "$(stomp_port "$1" "$offset")" WARREN_STOMP_BASE; done
-  for offset in ${STREAM_BASE:+0 ${TLS_BASE:+10}}; do check_port "$(stream_port "$1" "$offset")" WARREN_STREAM_BASE; done
+  echo "$AMQP_BASE WARREN_AMQP_BASE"
+  echo "$HTTP_BASE WARREN_HTTP_BASE"
+  echo "$METRICS_BASE WARREN_METRICS_BASE"
+  echo "$CLUSTER_BASE WARREN_CLUSTER_BASE"
+  echo "$MQTT_BASE WARREN_MQTT_BASE"
+  echo "$WS_BASE WARREN_WS_BASE"
+  for offset in ${STOMP_BASE:+0 20 ${TLS_BASE:+10 30}}; do echo "$((STOMP_BASE + offset)) WARREN_STOMP_BASE"; done
+  for offset in ${STREAM_BASE:+0 ${TLS_BASE:+10}}; do echo "$((STREAM_BASE + offset)) WARREN_STREAM_BASE"; done
   [ -n "$TLS_BASE" ] || return 0
-  check_port "$(tls_port "$1")" WARREN_TLS_BASE
-  check_port "$(https_port "$1")" WARREN_HTTPS_BASE
-  check_port "$(mqtts_port "$1")" WARREN_MQTTS_BASE
-  check_port "$(wss_port "$1")" WARREN_WSS_BASE
+  echo "$TLS_BASE WARREN_TLS_BASE"
+  echo "$HTTPS_BASE WARREN_HTTPS_BASE"
+  echo "$MQTTS_BASE WARREN_MQTTS_BASE"
+  echo "$WSS_BASE WARREN_WSS_BASE"
+}
+
+# Ends the script if two listeners would get the same port. It must run before the cluster remembers its ports.
+check_overlap() {
+  local base name previous_base=0 previous_name='' count=${#NODES[@]}
+  while read -r base name; do
+    if [ -n "$previous_name" ] && [ "$base" -lt $((previous_base + count)) ]; then
+      die "$previous_name and $name both give the port $base to a node. Each node takes the next port," \
+        "so with $count nodes, set them at least $count apart."
+    fi
+    previous_base=$base previous_name=$name
+  done < <(port_bases | sort -n)
+}
+
+check_ports() {
+  local base name
+  while read -r base name; do check_port $((base + $1 - 1)) "$name"; done < <(port_bases)
+}
+
+# Writes DIR/bin, which has warrenctl for this cluster, and warren-perf.
+write_commands() {
+  local bin
+  bin=$(realpath -m "$BIN")
+  mkdir -p "$DIR/bin"
+  printf '#!/usr/bin/env bash\nWARREN_NODES= WARREN_CLUSTER_DIR=%q WARREN_BIN=%q exec %q ctl "$@"\n' \
+    "$DIR" "$bin" "$TOP/deploy/cluster.sh" >"$DIR/bin/warrenctl"
+  chmod +x "$DIR/bin/warrenctl"
+  ln -sf "$bin/warren" "$DIR/bin/warren-perf"
 }
 
 # Builds the library that lets a node's syncs wait while its file `hung` exists. Fails if there is no C compiler.
@@ -381,10 +410,12 @@ start() {
 }
 
 up() {
+  check_overlap
   if [ -z "${WARREN_BIN:-}" ]; then
     build_program
   fi
   write_files
+  write_commands
   local n
   for n in "${NODES[@]}"; do pid_of "$n" >/dev/null || check_ports "$n"; done
   for n in "${NODES[@]}"; do launch "$n"; done
@@ -414,6 +445,8 @@ $([ -z "$TLS_BASE" ] || for n in "${NODES[@]}"; do echo "  https://localhost:$(h
 Metrics for Prometheus, of each node:
 $(for n in "${NODES[@]}"; do echo "  http://127.0.0.1:$(metrics_port "$n")/metrics"; done)
 Look into it:       deploy/cluster.sh ctl list_queues name messages_ready messages_unacknowledged
+Get warrenctl:      export PATH=$(printf %q "$DIR/bin"):\$PATH
+Names of the nodes: ${NODES[*]/#/warren} (the guide's examples have rabbit@a, rabbit@b and rabbit@c)
 Try to break it:    deploy/cluster.sh drill
 Kill a node:        deploy/cluster.sh kill 1      and start it again: deploy/cluster.sh start 1
 Stop it:            deploy/cluster.sh down        Logs: deploy/cluster.sh logs 1
@@ -424,6 +457,7 @@ TEXT
 join() {
   local n=$1
   any_node >/dev/null
+  check_overlap
   check_ports "$n"
   JOINING=$n write_files
   launch "$n"

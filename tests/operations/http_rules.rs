@@ -82,6 +82,14 @@ fn restrictions_hold_or_stop_the_node() {
             "",
             "1.1 403",
         ),
+        // A site that has made its own name resolve to this machine.
+        (
+            &api,
+            "PUT /api/vhosts/v",
+            &format!("{GUEST}\r\norigin: http://other\r\nsec-fetch-site: same-origin"),
+            "",
+            "only log in via localhost",
+        ),
         (
             &api,
             "GET /",

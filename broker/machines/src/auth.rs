@@ -436,5 +436,35 @@ pub fn may_connect_from<N: AsRef<str>>(user: &str, peer: IpAddr, loopback_users:
     !is_loopback_user || peer.to_canonical().is_loopback()
 }
 
+/// Whether a web page with this `Origin` header is *foreign*: it is neither from this machine nor
+/// `listed` by its name. The origin `null`, which any page can get in a sandboxed frame, is foreign.
+pub fn is_foreign_origin(origin: &str, listed: &[String]) -> bool {
+    let Some((_scheme, authority)) = origin.split_once("://") else {
+        return true;
+    };
+    if listed.iter().any(|name| name.eq_ignore_ascii_case(origin)) {
+        return false;
+    }
+
+    let host = match authority.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() => host,
+        _ => authority,
+    };
+    let address = host.trim_start_matches('[').trim_end_matches(']');
+    let is_loopback = address.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    !is_loopback && !host.eq_ignore_ascii_case("localhost")
+}
+
+/// The address by which a login from a foreign web page is judged. A browser on this machine connects
+/// through the loopback interface, but for a page that may come from anywhere. That page's address is
+/// unknown, so it gets the unspecified one.
+pub fn address_of_foreign_page(peer: IpAddr) -> IpAddr {
+    if peer.to_canonical().is_loopback() {
+        std::net::Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        peer
+    }
+}
+
 #[cfg(test)]
 mod tests;

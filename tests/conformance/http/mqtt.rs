@@ -241,3 +241,42 @@ fn mqtt_over_websocket_is_listed_as_such() {
     });
     assert!(!ctl("-s list_mqtt_connections client_id").contains(&format!("{id}\n")));
 }
+
+/// Connects over WebSocket without a login, as a page of this origin would. Returns CONNACK's code.
+fn connect_as_page(origin: &str) -> u8 {
+    let mut socket = TcpStream::connect(&addresses("WS")[0]).expect("it listens");
+    socket
+        .set_read_timeout(Some(PATIENCE))
+        .expect("a time is given");
+    let request = format!(
+        "GET /ws HTTP/1.1\r\nupgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-key: a\r\n\
+         sec-websocket-version: 13\r\nsec-websocket-protocol: mqtt\r\norigin: {origin}\r\n\r\n"
+    );
+    // A binary frame whose mask is zeros, with a CONNECT that has a clean session and no client id.
+    let connect = b"\x82\x8e\0\0\0\0\x10\x0c\0\x04MQTT\x04\x02\0\0\0\0";
+    socket
+        .write_all(&[request.as_bytes(), connect].concat())
+        .expect("it reads");
+
+    let mut answer = Vec::new();
+    loop {
+        let mut byte = [0];
+        socket.read_exact(&mut byte).expect("it answers");
+        if answer.ends_with(b"\r\n\r\n\x82\x04\x20\x02\0") {
+            return byte[0];
+        }
+        answer.extend(byte);
+    }
+}
+
+#[test]
+fn a_foreign_page_is_not_let_in_as_guest() {
+    const ACCEPTED: u8 = 0;
+    const NOT_AUTHORIZED: u8 = 5;
+    if tenant(&Case::new()).is_none() {
+        return;
+    }
+    assert_eq!(connect_as_page("http://localhost:3000"), ACCEPTED);
+    assert_eq!(connect_as_page("https://shop.example"), NOT_AUTHORIZED);
+    assert_eq!(connect_as_page("null"), NOT_AUTHORIZED);
+}

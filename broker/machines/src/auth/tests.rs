@@ -199,3 +199,33 @@ fn credentials_of(mechanism: &str, response: &Bytes) -> Result<PlainCredentials,
     };
     Ok(credentials)
 }
+
+#[test]
+fn an_origin_is_foreign_unless_it_is_this_machine_or_listed() {
+    let listed = ["https://Board.example".to_owned(), "*".to_owned()];
+    for own in [
+        "http://localhost",
+        "https://LOCALHOST:8080",
+        "http://127.0.0.1:15672",
+        "http://127.9.9.9",
+        "http://[::1]",
+        "http://[::1]:3000",
+        "https://board.example",
+    ] {
+        assert!(!is_foreign_origin(own, &listed), "{own}");
+    }
+    for foreign in [
+        "null",
+        "",
+        "*",
+        "localhost",
+        "file://",
+        "http://localhost.example",
+        "http://127.0.0.1.example",
+        "http://localhost:80@example",
+        "http://0.0.0.0",
+        "http://board.example",
+    ] {
+        assert!(is_foreign_origin(foreign, &listed), "{foreign}");
+    }
+}

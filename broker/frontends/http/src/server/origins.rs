@@ -4,6 +4,7 @@
 //! tower-http's layer for CORS does not fit. It answers each `OPTIONS` itself, also for unknown
 //! paths and origins, and knows neither the methods of a path nor `*` beside named origins.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
@@ -12,6 +13,7 @@ use axum::response::IntoResponse as _;
 use hyper::header::{self, HeaderValue};
 use hyper::{HeaderMap, Method};
 use warren_config::HttpRules;
+use warren_machines::auth::{address_of_foreign_page, is_foreign_origin};
 
 use crate::response::{HttpResponse, Response};
 
@@ -79,6 +81,17 @@ pub(super) async fn add_cors_headers(
         headers.insert(header::ACCESS_CONTROL_MAX_AGE, rules.cors_max_age_s.into());
     }
     response
+}
+
+/// The address for which a request from `peer` is served. A foreign page does not count as loopback,
+/// even if `Host` has its own name: its site can make that name resolve to this machine.
+pub(super) fn client_address(rules: &HttpRules, peer: IpAddr, headers: &HeaderMap) -> IpAddr {
+    match text_of(headers, "origin") {
+        Some(origin) if is_foreign_origin(origin, &rules.cors_allow_origins) => {
+            address_of_foreign_page(peer)
+        }
+        _ => peer,
+    }
 }
 
 /// The middleware that protects against CSRF. Browsers attach stored credentials to requests from

@@ -17,6 +17,7 @@ use warren_directory::clock;
 use warren_machines::auth::HttpCaller;
 
 use super::connection::Connection;
+use super::origins;
 use super::paths::ApiPath;
 use super::upload::{self, Upload};
 use crate::body::{self, accepts_gzip};
@@ -40,7 +41,8 @@ async fn answer(api: &Rc<Api>, route: &Route, request: Request) -> Handled {
     let path = head.extensions.remove::<ApiPath>();
     let path = path.expect("the router stands behind `paths::normalize`");
 
-    let mut call = Call::new(connection.peer, head.headers);
+    let peer = origins::client_address(&api.rules, connection.peer, &head.headers);
+    let mut call = Call::new(peer, head.headers);
     call.options = route.options;
     call.names = path.names(route);
     name_default_vhost(api, &mut call);

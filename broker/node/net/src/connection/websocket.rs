@@ -83,6 +83,8 @@ struct WebSocket {
     partial_request: Vec<u8>,
     /// The result of the handshake, until it is reported to the session.
     unreported_upgrade: Option<Box<WebSocketUpgrade>>,
+    /// Whether a browser has connected for a page that is not from this machine, and not listed.
+    is_foreign_page: bool,
     reader: FrameReader,
     /// The layer's own bytes that wait for the socket: the HTTP response, a control frame, or a
     /// data frame's header.
@@ -158,6 +160,9 @@ impl Layer for WebSocket {
     }
 
     fn update_session(&mut self, session: &mut Session) {
+        if self.is_foreign_page {
+            session.on_foreign_page();
+        }
         if let Some(upgrade) = self.unreported_upgrade.take() {
             session.on_websocket_upgraded(*upgrade);
         }
@@ -207,6 +212,7 @@ impl WebSocket {
         };
 
         self.handshake_settings = None;
+        self.is_foreign_page = accepted.is_foreign_page;
         self.partial_request = Vec::new();
         self.unsent_own_bytes = accepted.response.as_str().into();
         if self.is_message_oriented {

@@ -7,12 +7,13 @@
 //! the time for which it may route by its own copy of the metadata.
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 
 use bytes::BytesMut;
 use warren_directory::alarms::ActiveAlarms;
 use warren_directory::direct_reply::ByteCountGuard;
 use warren_directory::statistics::Traffic;
-use warren_machines::auth::PlainCredentials;
+use warren_machines::auth::{PlainCredentials, address_of_foreign_page};
 use warren_model::output::{Output, Sink as _};
 use warren_proto::record::Outcome;
 use warren_proto::{GroupId, MessageNumber};
@@ -79,6 +80,8 @@ pub(super) struct SocketState {
 
     /// Set if the client has a WebSocket.
     websocket: Option<Box<WebSocketUpgrade>>,
+    /// Whether a browser has connected for a web page that is not from this machine, and not listed.
+    is_foreign_page: bool,
     /// When the WebSocket was last sent a ping.
     last_ping_at_ms: u64,
 }
@@ -369,6 +372,21 @@ impl Session {
     /// Records that the client's HTTP connection has become a WebSocket.
     pub fn on_websocket_upgraded(&mut self, upgrade: WebSocketUpgrade) {
         self.io.websocket = Some(Box::new(upgrade));
+    }
+
+    /// Records that the client is a browser that has connected for a foreign web page.
+    pub fn on_foreign_page(&mut self) {
+        self.io.is_foreign_page = true;
+    }
+
+    /// The address by which the rule for loopback users judges the client.
+    pub fn login_address(&self) -> IpAddr {
+        let peer = self.endpoints.peer.ip();
+        if self.io.is_foreign_page {
+            address_of_foreign_page(peer)
+        } else {
+            peer
+        }
     }
 
     /// The WebSocket layer that carries the protocol's frames as messages; `None` if the output is

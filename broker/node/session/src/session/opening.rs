@@ -353,7 +353,7 @@ impl Session {
             self.refuse_login(mechanism, &LoginFailure::TokenExpired { user });
             return;
         }
-        if !may_connect_from(user, self.endpoints.peer.ip(), &self.limits.loopback_users) {
+        if !may_connect_from(user, self.login_address(), &self.limits.loopback_users) {
             self.refuse_login(mechanism, &LoginFailure::LoopbackOnly { user });
             return;
         }

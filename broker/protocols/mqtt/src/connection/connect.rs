@@ -258,7 +258,7 @@ impl Connection {
             }
         };
         self.client.violates_loopback_rule =
-            !may_connect_from(name, endpoints.peer.ip(), &limits.loopback_users);
+            !may_connect_from(name, self.session.login_address(), &limits.loopback_users);
 
         let mapped_vhost = |parameter, key: &str| {
             let mapping = catalog.global_parameter(parameter)?;

@@ -4,7 +4,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use httparse::{Header, Status};
-use warren_machines::auth::PlainCredentials;
+use warren_machines::auth::{PlainCredentials, is_foreign_origin};
 
 use super::Settings;
 
@@ -21,6 +21,8 @@ pub(super) struct AcceptedUpgrade {
     pub(super) response: String,
     /// The login from the request's `Authorization` header.
     pub(super) credentials: Option<PlainCredentials>,
+    /// Whether a browser has sent the request for a [foreign](is_foreign_origin) page.
+    pub(super) is_foreign_page: bool,
 }
 
 /// Why an HTTP request is not upgraded.
@@ -133,10 +135,13 @@ impl Settings {
              Sec-WebSocket-Accept: {accept}\r\n{subprotocol_header}\r\n"
         );
         let credentials = headers.values("authorization").find_map(parse_basic_login);
+        let mut origins = headers.values("origin");
+        let is_foreign_page = origins.any(|origin| is_foreign_origin(origin, &self.allowed_origins));
         Ok(Some(AcceptedUpgrade {
             request_len,
             response,
             credentials,
+            is_foreign_page,
         }))
     }
 

@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::time::timeout;
 use warren_api::permits::{Permit, Permits};
+use warren_machines::auth::PermissionCheck;
+use warren_machines::metadata;
 use warren_api::{
     Access, Caller, Cause, Details, Effect, Failure, Handlers, Operation, Query, Removal, Row,
     Scope, json,
@@ -61,6 +63,9 @@ pub struct ReplayRow {
     pub vhost: String,
     /// The queue that the messages are taken from.
     pub queue: String,
+    /// Whether `queue` names a delayed exchange.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_delayed_exchange: bool,
     /// A description of the destination.
     pub target: String,
     pub state: ReplayState,
@@ -246,7 +251,8 @@ impl Operation for StopReplay {
 
 /// Stops a replay.
 ///
-/// The user must be an administrator, or have the permission to read the replay's source queue.
+/// The user must be an administrator, or have the permission to read the replay's source queue or
+/// delayed exchange.
 #[derive(Deserialize, JsonSchema)]
 pub struct StopVisibleReplay {
     /// The replay's id.
@@ -279,7 +285,14 @@ impl Operation for StopVisibleReplay {
             return Ok(Removal::Absent);
         }
         if !caller.is_administrator() {
-            check_read_permission(broker, caller, &row.vhost, &row.queue).await?;
+            let name = row.queue.as_str();
+            let reading = if row.is_delayed_exchange {
+                [PermissionCheck::Exchange(metadata::Access::Read, name)]
+            } else {
+                [PermissionCheck::Queue(metadata::Access::Read, name)]
+            };
+            let authority = &broker.authority;
+            authority.check_permissions(caller, &row.vhost, &reading).await?;
         }
 
         peers::ask_all(broker, &StopLocalReplay { id }).await;

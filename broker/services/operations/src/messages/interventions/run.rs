@@ -312,6 +312,7 @@ impl<'a> Intervention<'a> {
             node: self.broker().own_name().to_owned(),
             vhost: self.plan.vhost.clone(),
             queue: self.source.name.to_string(),
+            is_delayed_exchange: self.source.is_delay_queue(),
             target: self.plan.action.destination().to_owned(),
             total: balance.map_or(0, |balance| balance.waiting + balance.unsettled),
             started_at: clock::wall_clock_ms(),

@@ -42,7 +42,10 @@ function addCounts(groups, page) {
  */
 function filterFor(where, field, value) {
   if (!field) return where;
-  return narrowed(where, value === null ? `${field} IS NULL` : `${field} = ${quoted(value)}`);
+  if (value === null) return narrowed(where, `${field} IS NULL`);
+  // `=` compares numbers by their values, so '1.0' would also select the group of 1. LIKE compares the texts.
+  const isOtherSpelling = /^-?[\d.]+$/.test(value) && String(Number(value)) !== value;
+  return narrowed(where, `${field} ${isOtherSpelling ? "LIKE" : "="} ${quoted(value)}`);
 }
 
 /** @param {{ field: string, value: string }} props */

@@ -45,6 +45,7 @@ impl QueueMachine {
             if let Some(removal) = self.attribute_index.pending_actions.remove(&number) {
                 let taken = TakenMessage::for_pending_action(number, message);
                 taken.remove(removal, &mut self.base, &mut self.attribute_index);
+                self.restart_idle_time();
             } else {
                 self.ready.requeue(number, message);
                 self.attribute_index.mark_ready(number);
@@ -66,7 +67,12 @@ impl QueueMachine {
         }
         let idle_until_ms = self.last_used_at_ms.saturating_add(expires_ms);
         if self.base.consumers.visible_count() == 0 && idle_until_ms <= self.base.now_ms {
-            delete_queue(self, out);
+            // A move that waits for its target counts as use.
+            if self.has_failing_move() {
+                self.restart_idle_time();
+            } else {
+                delete_queue(self, out);
+            }
         }
     }
 

@@ -137,7 +137,10 @@ pub(super) fn describe(report: &Report, verb: &str) -> String {
         ));
     }
     if report.gone > 0 {
-        lines.push(format!("{} had gone on meanwhile", report.gone));
+        lines.push(format!(
+            "{} were passed over: they have left the queue, or their state does not allow this",
+            report.gone
+        ));
     }
     if report.left > 0 {
         lines.push(format!("{} stay at their places", report.left));

@@ -332,12 +332,12 @@ impl DeadLetterPublisher {
             }
             batch.push(&Command::RemoveDeadLetters(exit, ranges));
 
-            // A move that fails drops nothing.
+            // A move that fails drops nothing, unless its queue was deleted meanwhile.
             let is_move = |id| {
                 let letter = machine.base().dead_letter(id);
                 letter.is_some_and(|(letter, _)| letter.operators_move.is_some())
             };
-            if letters.iter().any(|&(_, id)| !is_move(id)) {
+            if machine.base().is_deleted || letters.iter().any(|&(_, id)| !is_move(id)) {
                 self.warnings.warn_if_dropped(&self.queue, exit, now_ms);
             }
         }

@@ -180,8 +180,10 @@ impl BatchSender for LeaderCache {
         if may_have_old_leader || self.leader_node(group) == Some(this_node) {
             return false;
         }
+        // A follower on a sick disk falls behind.
         let queue = self.metadata_view.queue_by_group(group);
         queue.is_some_and(|queue| queue.replicas().contains(&this_node))
+            && !self.directory.is_disk_sick(this_node)
     }
 
     fn lacks_quorum(&self, group: GroupId) -> bool {

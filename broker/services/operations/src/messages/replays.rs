@@ -16,13 +16,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::time::timeout;
 use warren_api::permits::{Permit, Permits};
-use warren_machines::auth::PermissionCheck;
-use warren_machines::metadata;
 use warren_api::{
     Access, Caller, Cause, Details, Effect, Failure, Handlers, Operation, Query, Removal, Row,
     Scope, json,
 };
+use warren_machines::auth::PermissionCheck;
 use warren_machines::auth::UserKey;
+use warren_machines::metadata;
 
 use super::check_read_permission;
 use crate::{Broker, peers};
@@ -292,7 +292,9 @@ impl Operation for StopVisibleReplay {
                 [PermissionCheck::Queue(metadata::Access::Read, name)]
             };
             let authority = &broker.authority;
-            authority.check_permissions(caller, &row.vhost, &reading).await?;
+            authority
+                .check_permissions(caller, &row.vhost, &reading)
+                .await?;
         }
 
         peers::ask_all(broker, &StopLocalReplay { id }).await;

@@ -136,7 +136,8 @@ impl Settings {
         );
         let credentials = headers.values("authorization").find_map(parse_basic_login);
         let mut origins = headers.values("origin");
-        let is_foreign_page = origins.any(|origin| is_foreign_origin(origin, &self.allowed_origins));
+        let is_foreign_page =
+            origins.any(|origin| is_foreign_origin(origin, &self.allowed_origins));
         Ok(Some(AcceptedUpgrade {
             request_len,
             response,

@@ -46,6 +46,8 @@ pub const AUDIT_TRAIL: u16 = 2;
 /// From this version on, an operator can select, move, discard and reschedule messages, and a queue
 /// knows since when each of its unacknowledged messages is held.
 pub const OPERATOR_COMMANDS: u16 = 2;
+/// From this version on, a virtual host may have a policy for each of thousands of queues.
+pub const MANY_POLICIES: u16 = 2;
 /// The newest version that this build supports. A new cluster begins with it.
 pub const LATEST: u16 = MESSAGE_GROUPS;
 /// For tests of rolling upgrades: a node that supports this version stands in for the next build.

@@ -12,6 +12,10 @@ use std::sync::{Arc, OnceLock};
 
 use pcre2::bytes::Regex;
 
+mod prefix;
+
+pub use self::prefix::RequiredPrefix;
+
 const _: () = assert!(
     option_env!("PCRE2_SYS_STATIC").is_some(),
     "cargo has not read .cargo/config.toml, so nodes could match patterns differently and would \

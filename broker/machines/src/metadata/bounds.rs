@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use warren_model::types::short_str::LEN_MAX;
+use warren_proto::version;
 
 use super::catalog::{Catalog, VhostContents};
 use super::change::Change;
@@ -20,14 +21,24 @@ use super::refusal::Refusal;
 const TEXT_BYTES_MAX: usize = 4 << 10;
 /// The limit for a parameter's value as JSON, and for the pattern of a permission, in bytes.
 const VALUE_BYTES_MAX: usize = 64 << 10;
-/// The limit on the number of policies in a vhost, and on the number of parameters in the cluster.
-const POLICY_OR_PARAMETER_COUNT_MAX: usize = 1_000;
+/// The limit on the number of parameters in the cluster.
+const PARAMETER_COUNT_MAX: usize = 1_000;
+/// The limit on the number of policies in a vhost. Ruling out so many for a name takes most of
+/// [`MATCH_STEPS_PER_NAME_MIN`].
+const POLICY_COUNT_MAX: usize = 12_000;
+/// The limit on the number of policies in a vhost before [`version::MANY_POLICIES`].
+const FORMER_POLICY_COUNT_MAX: usize = 1_000;
+/// The limit for the patterns and definitions of a vhost's policies together, in bytes. A protocol's
+/// store gets them all in one command.
+const POLICY_TEXT_BYTES_MAX: usize = FORMER_POLICY_COUNT_MAX * 2 * TEXT_BYTES_MAX;
+/// Ruling out this many policies for a name by their prefixes counts as one matcher step.
+const RULED_OUT_POLICIES_PER_STEP: usize = 2;
 /// The budget, in regular expression matcher steps, for matching all policies of a vhost against
 /// all its queue and exchange names, which happens whenever a policy is set. The names share the
 /// budget equally. Using all of it takes about half a second.
 const MATCH_STEPS_PER_VHOST: usize = 1 << 24;
 /// The matcher steps that one name is always allowed, however many names the vhost has. They are
-/// enough for a thousand patterns like `^orders`, or for 64 like `\.dead$` and a name of 120 bytes.
+/// enough for all policies with patterns like `^orders`, or for 64 like `\.dead$` and a name of 120 bytes.
 const MATCH_STEPS_PER_NAME_MIN: usize = 8 << 10;
 /// The most matcher steps that one name may take, however few names the vhost has.
 const MATCH_STEPS_PER_NAME_MAX: usize = 64 << 10;
@@ -113,14 +124,15 @@ impl Catalog {
         if !self.parameters.contains_key(&parameter.key()) {
             count += 1;
         }
-        check_count_limit("parameters in a cluster", count)
+        check_count_limit("parameters in a cluster", count, PARAMETER_COUNT_MAX)
     }
 }
 
 impl VhostContents {
     /// Refuses a policy if the vhost would then have too many policies, or if matching them against
-    /// one of its queue or exchange names would take too many steps.
-    pub(super) fn check_policy_limits(&self, policy: &Policy) -> Result<(), Refusal> {
+    /// one of its queue or exchange names would take too many steps. `version` is the cluster's
+    /// format version.
+    pub(super) fn check_policy_limits(&self, policy: &Policy, version: u16) -> Result<(), Refusal> {
         let key = policy.key();
         let mut policies: Vec<&Policy> = self
             .policies
@@ -129,21 +141,38 @@ impl VhostContents {
             .map(|(_, other)| other.as_ref())
             .collect();
         policies.push(policy);
-        check_count_limit("policies in a vhost", policies.len())?;
 
-        for name in self.queues.keys() {
-            self.check_policy_match_cost(policies.iter().copied(), name)?;
+        let count_max = if version >= version::MANY_POLICIES {
+            POLICY_COUNT_MAX
+        } else {
+            FORMER_POLICY_COUNT_MAX
+        };
+        check_count_limit("policies in a vhost", policies.len(), count_max)?;
+        if policies.len() > FORMER_POLICY_COUNT_MAX {
+            let text_len = policies.iter().map(|policy| policy.text_len).sum();
+            let what = "bytes of policies in a vhost";
+            check_count_limit(what, text_len, POLICY_TEXT_BYTES_MAX)?;
         }
-        for name in self.exchanges.keys() {
-            self.check_policy_match_cost(policies.iter().copied(), name)?;
+
+        let queue_names = self.queues.keys().map(|name| &**name);
+        let exchange_names = self.exchanges.keys().map(|name| &**name);
+        for name in queue_names.chain(exchange_names) {
+            // What the policy adds for a name that it rules out is bounded by the number of policies.
+            if !is_ruled_out(policy, name, version) {
+                self.check_policy_match_cost(policies.iter().copied(), name, version)?;
+            }
         }
         Ok(())
     }
 
     /// Refuses the name of a new queue or exchange if matching the policies against it would take
     /// too long.
-    pub(super) fn check_new_name_match_cost(&self, name: &str) -> Result<(), Refusal> {
-        self.check_policy_match_cost(self.policies.values().map(Arc::as_ref), name)
+    pub(super) fn check_new_name_match_cost(
+        &self,
+        name: &str,
+        version: u16,
+    ) -> Result<(), Refusal> {
+        self.check_policy_match_cost(self.policies.values().map(Arc::as_ref), name, version)
     }
 
     /// Refuses `name` if matching `policies` against it takes more than its share of the vhost's
@@ -152,19 +181,25 @@ impl VhostContents {
         &self,
         policies: impl Iterator<Item = &'a Policy>,
         name: &str,
+        version: u16,
     ) -> Result<(), Refusal> {
         let name_count = self.queues.len() + self.exchanges.len();
         let max = (MATCH_STEPS_PER_VHOST / name_count.max(1))
             .clamp(MATCH_STEPS_PER_NAME_MIN, MATCH_STEPS_PER_NAME_MAX);
 
-        let mut total_steps = 0;
+        let mut matching_steps = 0;
+        let mut ruled_out_count = 0;
         let mut costliest = (0, "");
         for policy in policies {
-            let steps = policy.matching_steps(name, max).unwrap_or(max + 1);
-            total_steps += steps;
-            costliest = costliest.max((steps, policy.submitted.name.as_str()));
+            if is_ruled_out(policy, name, version) {
+                ruled_out_count += 1;
+            } else {
+                let steps = policy.matching_steps(name, max).unwrap_or(max + 1);
+                matching_steps += steps;
+                costliest = costliest.max((steps, policy.submitted.name.as_str()));
+            }
 
-            if total_steps > max {
+            if matching_steps + ruled_out_count / RULED_OUT_POLICIES_PER_STEP > max {
                 let (_, costliest_policy) = costliest;
                 return Err(Refusal::PolicyMatchingTooCostly {
                     name: name.to_owned(),
@@ -177,14 +212,16 @@ impl VhostContents {
     }
 }
 
-/// Refuses a `count` above [`POLICY_OR_PARAMETER_COUNT_MAX`]. `what` says in the refusal what is
-/// counted.
-fn check_count_limit(what: &'static str, count: usize) -> Result<(), Refusal> {
-    if count > POLICY_OR_PARAMETER_COUNT_MAX {
-        return Err(Refusal::TooManyObjects {
-            what,
-            max: POLICY_OR_PARAMETER_COUNT_MAX,
-        });
+/// Whether the policy's pattern counts as not being matched against `name`, because the name lacks
+/// its prefix. Older releases match and count all patterns.
+fn is_ruled_out(policy: &Policy, name: &str, version: u16) -> bool {
+    version >= version::MANY_POLICIES && policy.required_prefix.rules_out(name)
+}
+
+/// Refuses a `count` above `max`. `what` says in the refusal what is counted.
+fn check_count_limit(what: &'static str, count: usize, max: usize) -> Result<(), Refusal> {
+    if count > max {
+        return Err(Refusal::TooManyObjects { what, max });
     }
     Ok(())
 }

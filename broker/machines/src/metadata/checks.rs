@@ -198,7 +198,7 @@ impl Catalog {
         let contents = self.require_vhost_contents(&declare.vhost)?;
         check_name_len(&declare.name)?;
         let Some(existing) = contents.queues.get(&*declare.name) else {
-            contents.check_new_name_match_cost(&declare.name)?;
+            contents.check_new_name_match_cost(&declare.name, self.format_version())?;
             return Ok(None);
         };
         check_queue_equivalent(existing, declare, self.format_version())?;
@@ -291,7 +291,7 @@ impl Catalog {
         arguments::validate_exchange_arguments(&declare.name, &declare.vhost, &declare.arguments)?;
         exchange::validate_arguments(kind, &declare.arguments)
             .map_err(|error| Refusal::InvalidExchange(error.0))?;
-        contents.check_new_name_match_cost(&declare.name)?;
+        contents.check_new_name_match_cost(&declare.name, self.format_version())?;
         Ok(None)
     }
 

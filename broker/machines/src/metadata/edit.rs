@@ -137,33 +137,45 @@ impl CatalogEditor<'_> {
     /// Adds or replaces a policy, and reapplies the vhost's policies.
     pub(super) fn put_policy(&mut self, vhost: &str, policy: Policy) {
         if let Some(contents) = self.catalog.vhosts.get_mut(vhost) {
-            contents.policies.insert(policy.key(), Arc::new(policy));
-            self.apply_policies(vhost);
+            let policy = Arc::new(policy);
+            let replaced = contents.policies.insert(policy.key(), policy.clone());
+            let mut changed = vec![policy];
+            changed.extend(replaced);
+            self.apply_policies(vhost, &changed);
         }
     }
 
     /// Removes a policy, and reapplies the vhost's remaining policies.
     pub(super) fn remove_policy(&mut self, vhost: &str, key: &PolicyKey) {
-        if let Some(contents) = self.catalog.vhosts.get_mut(vhost) {
-            contents.policies.remove(key);
-            self.apply_policies(vhost);
+        if let Some(contents) = self.catalog.vhosts.get_mut(vhost)
+            && let Some(removed) = contents.policies.remove(key)
+        {
+            self.apply_policies(vhost, &[removed]);
         }
     }
 
-    /// Reapplies the policies of an existing vhost to all its exchanges, stores and queues.
-    fn apply_policies(&mut self, vhost: &str) {
-        self.apply_policies_to_exchanges(vhost);
+    /// Reapplies the policies of an existing vhost to its stores, and to those of its exchanges and
+    /// queues that the `changed` policies may match. Those were added or removed.
+    fn apply_policies(&mut self, vhost: &str, changed: &[Arc<Policy>]) {
+        let is_affected = |name: &str| {
+            let mut prefixes = changed.iter().map(|policy| &policy.required_prefix);
+            prefixes.any(|prefix| !prefix.rules_out(name))
+        };
+        self.apply_policies_to_exchanges(vhost, is_affected);
         self.apply_policies_to_stores(vhost);
-        self.apply_policies_to_queues(vhost);
+        self.apply_policies_to_queues(vhost, is_affected);
         // Cached routes still refer to the old queues and exchanges.
         self.invalidate_routes();
     }
 
-    fn apply_policies_to_exchanges(&mut self, vhost: &str) {
+    fn apply_policies_to_exchanges(&mut self, vhost: &str, is_affected: impl Fn(&str) -> bool) {
         let contents = &mut self.catalog.vhosts[vhost];
 
         let mut updated = Vec::new();
         for exchange in contents.exchanges.values() {
+            if !is_affected(&exchange.name) {
+                continue;
+            }
             let policies = contents.policies_of_exchange(&exchange.name);
             if !policies.ptr_eq(&exchange.policies) {
                 updated.push(exchange.with_policies(policies));
@@ -180,6 +192,9 @@ impl CatalogEditor<'_> {
     /// Gives each protocol store of the vhost the current policies, as JSON. The store matches them
     /// itself, against the names of the queues that it emulates, such as those of MQTT sessions.
     fn apply_policies_to_stores(&mut self, vhost: &str) {
+        if self.catalog.protocol_stores(vhost).next().is_none() {
+            return;
+        }
         let policies = ClassicQueuePolicies::encode(self.catalog.vhosts[vhost].policies.values());
         let outdated: Vec<_> = self
             .catalog
@@ -197,10 +212,13 @@ impl CatalogEditor<'_> {
         }
     }
 
-    fn apply_policies_to_queues(&mut self, vhost: &str) {
+    fn apply_policies_to_queues(&mut self, vhost: &str, is_affected: impl Fn(&str) -> bool) {
         let contents = &self.catalog.vhosts[vhost];
         let mut outdated = Vec::new();
-        for queue in contents.queues.values().filter(|queue| !queue.is_inbox()) {
+        for (name, queue) in &contents.queues {
+            if !is_affected(name) || queue.is_inbox() {
+                continue;
+            }
             let policies = contents.policies_of_queue(queue.kind, &queue.name);
             if !policies.ptr_eq(&queue.policies) {
                 outdated.push((queue.clone(), policies));

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use warren_model::name::{ExchangeName, VhostName};
-use warren_model::pattern::Pattern;
+use warren_model::pattern::{Pattern, RequiredPrefix};
 use warren_model::types::Table;
 use warren_proto::version;
 
@@ -155,6 +155,10 @@ pub struct Policy {
     pub submitted: SetPolicy,
     /// The compiled pattern; `None` if the pattern is invalid. Then the policy matches nothing.
     compiled_pattern: Option<Pattern>,
+    /// How the names begin that the pattern can match.
+    pub(super) required_prefix: RequiredPrefix,
+    /// The length of the pattern and of the definition as JSON, in bytes.
+    pub(super) text_len: usize,
 }
 
 impl Policy {
@@ -162,9 +166,14 @@ impl Policy {
     /// build always applies; [`SetPolicy::validate`] reports it.
     pub(super) fn new(submitted: SetPolicy) -> Self {
         let compiled_pattern = Pattern::new(&submitted.pattern).ok();
+        let required_prefix = RequiredPrefix::of_expression(&submitted.pattern);
+        let definition = serde_json::to_string(&submitted.definition).expect("it is JSON");
+        let text_len = submitted.pattern.len() + definition.len();
         Self {
             submitted,
             compiled_pattern,
+            required_prefix,
+            text_len,
         }
     }
 
@@ -197,14 +206,17 @@ impl Policy {
     pub fn matches_queue(&self, kind: Kind, name: &str) -> bool {
         let is_supported =
             |key: &String| policy_rule(key).is_none_or(|rule| rule.kinds.contains(&kind));
-        self.submitted.apply_to.includes_queue(kind)
+        !self.required_prefix.rules_out(name)
+            && self.submitted.apply_to.includes_queue(kind)
             && self.submitted.definition.keys().all(is_supported)
             && self.matches(name)
     }
 
     /// Whether the policy can apply to an exchange of this name.
     pub fn matches_exchange(&self, name: &str) -> bool {
-        self.submitted.apply_to.includes_exchanges() && self.matches(name)
+        !self.required_prefix.rules_out(name)
+            && self.submitted.apply_to.includes_exchanges()
+            && self.matches(name)
     }
 }
 

@@ -176,7 +176,7 @@ pub(super) fn set_policy(edit: &mut CatalogEditor<'_>, set: SetPolicy) -> Result
     let policy = Policy::new(set);
     edit.catalog
         .require_vhost_contents(&vhost)?
-        .check_policy_limits(&policy)?;
+        .check_policy_limits(&policy, edit.catalog.format_version())?;
     edit.put_policy(&vhost, policy);
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! The cluster's format version.
 
 use super::*;
+use crate::metadata::{ApplyTo, SetPolicy};
 
 fn configured(effects: &[Effect]) -> Vec<&Effect> {
     let is_configured = |effect: &&Effect| matches!(effect, Effect::QueueReconfigured(_));
@@ -207,4 +208,48 @@ fn a_queue_that_de_duplicates_gets_the_scope_of_its_marks_at_the_switch() {
     assert!(scope(&node, "unique").is_some());
     assert_eq!(scope(&node.restored(), "unique"), scope(&node, "unique"));
     assert_eq!(scope(&node, "plain"), None);
+}
+
+#[test]
+fn after_the_switch_each_of_thousands_of_queues_may_have_a_policy() {
+    let policy = |number: usize| {
+        Change::SetPolicy(SetPolicy {
+            vhost: "/".into(),
+            name: format!("policy {number}"),
+            operator: false,
+            pattern: format!("^orders.{number}$"),
+            apply_to: ApplyTo::Queues,
+            priority: 0,
+            definition: [("max-length".to_owned(), number.into())]
+                .into_iter()
+                .collect(),
+        })
+    };
+    let len_max = |node: &Node, name| {
+        let queue = node.catalog().queue("/", name).expect("declared");
+        queue.settings.len_max
+    };
+
+    let mut node = of_the_first_release();
+    for number in 1..=1_000 {
+        node.apply(&policy(number));
+    }
+    let refusal = node.refused(&policy(1_001));
+    assert!(matches!(
+        refusal,
+        Refusal::TooManyObjects { max: 1_000, .. }
+    ));
+
+    node.apply(&Change::RaiseVersion {
+        version: version::MANY_POLICIES,
+    });
+    node.apply(&Change::DeclareQueue(declare("orders.2500")));
+    for number in 1_001..=3_000 {
+        node.apply(&policy(number));
+    }
+    node.apply(&Change::DeclareQueue(declare("orders.3000")));
+    for node in [&node, &node.restored()] {
+        assert_eq!(len_max(node, "orders.2500"), Some(2_500));
+        assert_eq!(len_max(node, "orders.3000"), Some(3_000));
+    }
 }

@@ -1,12 +1,13 @@
 //! connection.close: the client gets close-ok as the broker's last frame, and then closes the
 //! socket.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::{Client, Frame, Input};
+use warren_tests::cluster::pause;
 
-use crate::case::{Case, bind, durable, exclusive, passive, until_ready};
+use crate::case::{Account, Case, bind, ctl, durable, exclusive, passive, until_ready};
 
 fn close() -> ConnectionClose {
     ConnectionClose {
@@ -143,4 +144,21 @@ fn the_close_does_not_overtake_publishes_that_follow_a_no_wait_method() {
     let mut other = Client::connect(0);
     let channel = other.channel();
     until_ready(&mut other, channel, &queue, 1);
+}
+
+/// The broker waits 10 s for the answer of a client that sends nothing.
+#[test]
+fn after_a_forced_close_the_writes_of_a_client_that_does_not_read_soon_fail() {
+    let case = Case::new();
+    let account = Account::new(&case);
+    let mut client = account.login(0).connect();
+    let channel = client.channel();
+    let frame = Frame::method(channel, &BasicAck::default()).bytes();
+
+    ctl(&format!("close_all_connections -p {} test", account.name));
+    let closed_at = Instant::now();
+    while client.socket.try_send(&frame).is_ok() {
+        assert!(closed_at.elapsed() < Duration::from_secs(8));
+        pause();
+    }
 }

@@ -269,6 +269,27 @@ fn the_firehose_copies_what_is_published_and_delivered() {
         assert_eq!(headers.get("redelivered"), Some(&Value::I32(0)));
     }
 
+    // The client answers its own request with a direct reply.
+    let replies = BasicConsume {
+        no_ack: true,
+        ..consume("amq.rabbitmq.reply-to", "replies")
+    };
+    client.call(channel, &replies);
+    let request = Properties {
+        reply_to: Some("amq.rabbitmq.reply-to".into()),
+        ..Properties::default()
+    };
+    client.publish(channel, "", "q", &request, b"request");
+    let reply_to = client.delivery(channel).content.properties().reply_to;
+    let reply_to = reply_to.expect("the request asks for a reply");
+    client.publish(channel, "", &reply_to, &Properties::default(), b"reply");
+    client.delivery(channel);
+    client.confirmed(channel);
+    let reply_key = format!("deliver.{reply_to}");
+    for expected in ["publish.", "deliver.q", "publish.", &reply_key] {
+        assert_eq!(copy(&mut watcher, watching).0, expected);
+    }
+
     ctl(&format!("trace_off -p {vhost}"));
     client.publish(channel, "", "q", &Properties::default(), b"after");
     client.confirmed(channel);

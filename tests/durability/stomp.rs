@@ -274,3 +274,28 @@ fn a_receipt_needs_a_majority_and_its_message_survives_the_end_of_all_nodes() {
     (0..COUNT).for_each(|number| assert_eq!(subscriber.expect("MESSAGE").body, number.to_string()));
     cluster.finish();
 }
+
+/// A client that waits for the receipt may drop the frames that come before it.
+#[test]
+fn the_receipt_for_a_subscribe_comes_before_the_messages_that_wait() {
+    let cluster = start("");
+    let connect = |node| Client::connect(&cluster.stomp_address(node), "/");
+    let mut sender = connect(0);
+    for node in 0..3 {
+        for destination in [format!("/topic/news{node}"), format!("/queue/jobs{node}")] {
+            let subscribe = format!(
+                "SUBSCRIBE  destination:{destination}  id:1  durable:true  auto-delete:false"
+            );
+            let mut before = connect(node);
+            before.call(&subscribe);
+            before.call("UNSUBSCRIBE  id:1");
+            sender.call(&format!("SEND  destination:{destination}"));
+
+            let mut after = connect(node);
+            after.call(&subscribe);
+            assert!(after.early.is_empty(), "{destination}: {:?}", after.early);
+            after.expect("MESSAGE");
+        }
+    }
+    cluster.finish();
+}

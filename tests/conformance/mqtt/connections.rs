@@ -107,6 +107,18 @@ fn a_refused_login_gets_the_code_of_its_version() {
 }
 
 #[test]
+fn an_empty_user_name_is_anonymous() {
+    for password in [None, Some(Bytes::new())] {
+        let connect = Connect {
+            user: Some(String::new()),
+            password,
+            ..in_version(V311, clean(""))
+        };
+        Client::connect(&address(0), &connect).disconnect();
+    }
+}
+
+#[test]
 fn the_user_name_is_split_at_its_last_colon() {
     let stage = Stage::new();
     stage.ctl("add_vhost NAME:b");

@@ -182,3 +182,24 @@ fn a_message_that_matches_none_of_many_filters_is_unroutable() {
     let rest = std::iter::from_fn(|| Some(service.get(1, "rest", true)?.0.text()));
     assert_eq!(Vec::from_iter(rest), keys[1..3]);
 }
+
+#[test]
+fn the_firehose_copies_deliveries_to_devices() {
+    let stage = Stage::new();
+    let mut watcher = stage.account.login(0).connect();
+    let channel = watcher.channel();
+    watcher.call(channel, &durable("copies"));
+    watcher.call(channel, &bind("copies", "amq.rabbitmq.trace", "deliver.#"));
+    ctl(&format!("trace_on -p {}", stage.account.name));
+
+    for (connect, id) in [(clean("a"), "a"), (persistent("b"), "b")] {
+        let mut device = stage.subscriber(0, connect, id, 1);
+        stage.publisher().publish(message(id, 1, "open the door"));
+        device.take();
+
+        let (copy, _) = watcher.until("the copy", |watcher| watcher.get(channel, "copies", true));
+        let key = format!("deliver.mqtt-subscription-{id}qos1");
+        assert_eq!(copy.routing_key, key);
+        assert_eq!(copy.content.body, b"open the door");
+    }
+}

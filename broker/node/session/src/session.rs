@@ -270,6 +270,9 @@ pub struct Session {
     /// routing steps of [`RoutingCost`](warren_model::exchange::RoutingCost), one step for each
     /// queue that a message went to, and one for each delivery or consumer that a request visited.
     turn_work_steps: u32,
+    /// When the broker began to close the connection without a fault of the client, as for a
+    /// shutdown.
+    forced_close_at_ms: Option<u64>,
     /// Whether RabbitMQ's firehose tracer is on for the virtual host, see [`trace`]. Read once per
     /// turn.
     is_traced: bool,
@@ -361,6 +364,7 @@ impl Session {
             replies_in_transit: RepliesInTransit::default(),
             has_exclusive_queues: false,
             turn_work_steps: 0,
+            forced_close_at_ms: None,
             is_traced: false,
             activity_log: Vec::new(),
             pending_removals: Vec::new(),

@@ -470,6 +470,23 @@ impl Connection {
         }
     }
 
+    /// Ends the first task if it is a SUBSCRIBE that has done all its steps. Its RECEIPT must not
+    /// wait for [`Self::perform_tasks`], because the next events may be its first messages.
+    fn finish_subscribe_if_started(&mut self) {
+        let is_started = |task: &mut FrameTask| match &task.action {
+            Action::Subscribe(subscribe) => subscribe.has_no_step_left(),
+            _ => false,
+        };
+        if self.wait_reason.is_none()
+            && let Some(task) = self.tasks.pop_front_if(is_started)
+        {
+            self.task_memory_bytes -= task.memory_bytes;
+            if let Some(receipt) = &task.receipt {
+                self.send_receipt(receipt);
+            }
+        }
+    }
+
     /// Executes the task's next step. If the RECEIPT is due only after the task has ended, as for a
     /// SEND, the step takes the receipt out of the task so that the caller does not send it.
     fn perform_task(&mut self, task: &mut FrameTask) -> Result<TaskProgress, StompError> {
@@ -531,6 +548,7 @@ impl Connection {
                     _ => None,
                 };
                 self.resume_if_waiting_for(WaitReason::SessionAnswer);
+                self.finish_subscribe_if_started();
             }
             (Event::RequestAnswered(_, Err(refusal)), _) => return Err(refusal.into()),
             (Event::RetryChecks, _) => self.resume_if_waiting_for(WaitReason::PermissionDecision),

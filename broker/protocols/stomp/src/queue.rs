@@ -37,7 +37,7 @@ const INTEGER_ARGUMENT_HEADERS: [&str; 7] = [
 pub(crate) struct QueueSpec {
     pub(crate) durable: bool,
     exclusive: bool,
-    auto_delete: bool,
+    pub(crate) auto_delete: bool,
     arguments: Table,
     /// Whether a header asks for any of these settings. Otherwise an existing queue is used
     /// whatever its settings are.

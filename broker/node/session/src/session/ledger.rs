@@ -233,6 +233,9 @@ impl Session {
                     ledger.next_delivery_tag(),
                     &content,
                 );
+                if self.is_traced {
+                    self.trace_direct_reply(channel, &accepted.reply.payload);
+                }
                 self.track_unwritten_reply(accepted.unread_guard);
                 return Some(written);
             }
@@ -265,7 +268,7 @@ impl Session {
             });
         }
         if self.is_traced {
-            self.trace_delivery(channel, group, &delivery.payload, delivery.redelivered);
+            self.trace_queue_delivery(channel, group, &delivery.payload, delivery.redelivered);
         }
         Some(written)
     }

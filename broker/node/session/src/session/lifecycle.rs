@@ -14,7 +14,7 @@ use warren_proto::record::SessionEnd;
 use super::activity::Activity;
 use super::events::Event;
 use super::permission_cache::PermissionCache;
-use super::{Effect, Refusal, Session};
+use super::{Effect, Reason, Refusal, Session};
 
 /// What a client is told when its node stops or drains.
 pub(super) const SHUTDOWN_TEXT: &str = "broker forced connection closure with reason 'shutdown'";
@@ -30,6 +30,9 @@ const SEND_RETRY_DELAY_MS: u64 = 10;
 const REFUSAL_CLOSE_DELAY_MS: u64 = 3_000;
 /// Maximum wait for the client to answer a close, and to read the last output.
 const CLOSE_TIMEOUT_MS: u64 = 10_000;
+/// How long after a forced close a client may go on sending before it counts as not reading: a round
+/// trip between continents.
+const FORCED_CLOSE_GRACE_MS: u64 = 250;
 /// How often the shell checks whether a client that is blocked, or waits for its login, has hung
 /// up.
 const HANG_UP_POLL_INTERVAL_MS: u64 = 1_000;
@@ -209,9 +212,26 @@ impl Session {
                 self.begin_close(CloseMode::AfterOutput);
             }
             Phase::Relayed => self.relay_close_reason = Some(refusal.text),
-            _ => self
-                .pending_events
-                .push_back(Event::CloseWithError(refusal)),
+            _ => {
+                if matches!(refusal.reason, Reason::Forced | Reason::Shutdown) {
+                    self.forced_close_at_ms.get_or_insert(self.now_ms);
+                }
+                self.pending_events
+                    .push_back(Event::CloseWithError(refusal));
+            }
+        }
+    }
+
+    /// Notes that the protocol has ignored a frame, because the connection is in [`Phase::Closing`].
+    ///
+    /// Some publishers never read, and reconnect only when a write fails. So the socket is closed if
+    /// frames keep coming after a forced close: all that such a client sends meanwhile is lost.
+    pub fn on_frame_ignored_while_closing(&mut self) {
+        let is_grace_over = self
+            .forced_close_at_ms
+            .is_some_and(|began_ms| self.now_ms >= began_ms + FORCED_CLOSE_GRACE_MS);
+        if is_grace_over && self.io.output.is_empty() {
+            self.begin_close(CloseMode::HangUp);
         }
     }
 

@@ -114,10 +114,42 @@ impl Session {
     /// Copies a message that a client receives from the queue with group id `group` to the
     /// firehose.
     #[cold]
-    pub(crate) fn trace_delivery(
+    pub(crate) fn trace_queue_delivery(
         &mut self,
         channel: ChannelId,
         group: GroupId,
+        payload: &Bytes,
+        redelivered: bool,
+    ) {
+        let catalog = self.catalog();
+        if let Some(queue) = catalog.queue_by_group(group) {
+            self.trace_delivery(channel, &queue.name, payload, redelivered);
+        }
+    }
+
+    /// Copies a direct reply that a client receives to the firehose. The reply's routing key, which
+    /// addresses the client, stands for the queue.
+    #[cold]
+    pub(crate) fn trace_direct_reply(&mut self, channel: ChannelId, payload: &Bytes) {
+        if let Ok(message) = Message::read(payload) {
+            let reply_to = String::from_utf8_lossy(message.stored.routing_key);
+            self.trace_delivery(channel, &reply_to, payload, false);
+        }
+    }
+
+    /// Whether the firehose is on for the client's virtual host.
+    #[inline]
+    pub fn is_traced(&self) -> bool {
+        self.is_traced
+    }
+
+    /// Copies a message that a client receives to the firehose, as a delivery from the queue with
+    /// this name. A protocol calls this for the messages that it delivers without a consumer.
+    #[cold]
+    pub fn trace_delivery(
+        &mut self,
+        channel: ChannelId,
+        queue_name: &str,
         payload: &Bytes,
         redelivered: bool,
     ) {
@@ -134,10 +166,6 @@ impl Session {
         if exchange == TRACE_EXCHANGE {
             return;
         }
-        let catalog = self.catalog();
-        let Some(queue) = catalog.queue_by_group(group) else {
-            return;
-        };
 
         // The message's own routing key, then those of its headers CC and BCC.
         let properties = message.properties().unwrap_or_default();
@@ -158,7 +186,7 @@ impl Session {
             body: &[message.body(payload)],
             extra_header: ("redelivered", Value::I32(i32::from(redelivered))),
         };
-        self.publish_trace(&format!("deliver.{}", queue.name), channel, traced);
+        self.publish_trace(&format!("deliver.{queue_name}"), channel, traced);
     }
 
     /// Publishes the copy of a message to the firehose's exchange, with this routing key. Its

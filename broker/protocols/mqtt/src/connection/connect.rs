@@ -224,6 +224,14 @@ impl Connection {
         let catalog = self.session.catalog();
         let limits = self.session.limits();
         let endpoints = self.session.endpoints();
+        // Some clients send empty texts if they have no credentials.
+        let has_no_credentials =
+            user == Some("") && password.as_ref().is_none_or(|password| password.is_empty());
+        let (user, password) = if has_no_credentials {
+            (None, None)
+        } else {
+            (user, password)
+        };
         // A user name may have the form `VHOST:USER`.
         let (named_vhost, user) = match user.and_then(|user| user.rsplit_once(':')) {
             Some((vhost, user)) => (Some(vhost.to_owned()), Some(user)),

@@ -25,7 +25,7 @@ use super::subscribe::ConsumedQueue;
 use super::{Connection, SETTLE_REPLY_TAG, State, protocol_error, taken_over_error};
 use crate::codec::{MqttError, PACKET_LEN_MAX, Packet, Properties, Publish, Qos, ReasonCode};
 use crate::metrics::METRICS;
-use crate::names::{STORE_PACKET_ID_MAX, is_hidden_from_wildcard};
+use crate::names::{STORE_PACKET_ID_MAX, is_hidden_from_wildcard, session_queue_name};
 use crate::wire::{
     DeliveryDetails, Settle, Status, Subscription, answer::Kind as Answer,
     request::Kind as QueueRequest,
@@ -586,6 +586,12 @@ impl Connection {
                 self.deliveries.unreported_counts.sent_for_ack += 1;
             } else {
                 self.deliveries.unreported_counts.sent_with_qos_0 += 1;
+            }
+            if self.session.is_traced() {
+                // In RabbitMQ, each client has such a queue.
+                let queue_name = session_queue_name(&self.client.id, qos);
+                self.session
+                    .trace_delivery(self.channel, &queue_name, message.payload(), dup);
             }
         }
 

@@ -89,8 +89,9 @@ enum AckMode {
     Individual,
 }
 
-/// A validated SUBSCRIBE. It is executed in up to three steps: declare the queue (`spec`), start
-/// the consumer (`consume`), and bind the queue (`binding`). Each step sets its field to `None`.
+/// A validated SUBSCRIBE. It is executed in up to three steps: declare the queue (`queue_spec`),
+/// start the consumer (`consume`), and bind the queue (`pending_bind`). Each step sets its field to
+/// `None`.
 pub(super) struct SubscribeRequest {
     consumer_tag: String,
     ack_mode: AckMode,
@@ -99,6 +100,17 @@ pub(super) struct SubscribeRequest {
     queue_spec: Option<QueueSpec>,
     consume: Option<ConsumeOptions>,
     binding: Option<Binding>,
+    pending_bind: Option<BindOrder>,
+}
+
+/// When a SUBSCRIBE binds its queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BindOrder {
+    /// The queue may have messages already, and the RECEIPT has to precede them. So starting the
+    /// consumer is the last step.
+    BeforeConsume,
+    /// The queue ends with its consumer. So it is not left behind if the exchange is missing.
+    AfterConsume,
 }
 
 /// A validated UNSUBSCRIBE.
@@ -225,7 +237,12 @@ impl SubscribeRequest {
             queue_spec: Some(QueueSpec::TEMP_REPLY_QUEUE),
             consume: Some(consume),
             binding: None,
+            pending_bind: None,
         })
+    }
+
+    pub(super) fn has_no_step_left(&self) -> bool {
+        self.queue_spec.is_none() && self.consume.is_none() && self.pending_bind.is_none()
     }
 }
 
@@ -307,6 +324,11 @@ impl Connection {
             }
         };
         let is_bound = matches!(kind, Kind::Topic | Kind::Exchange);
+        let bind_order = if spec.auto_delete {
+            BindOrder::AfterConsume
+        } else {
+            BindOrder::BeforeConsume
+        };
 
         if prefetch.is_some() {
             self.subscriptions.last_prefetch_count = prefetch;
@@ -328,6 +350,7 @@ impl Connection {
             queue_spec: must_declare.then_some(spec),
             consume: Some(consume),
             binding: is_bound.then_some(Binding { exchange, key }),
+            pending_bind: is_bound.then_some(bind_order),
         }))
     }
 
@@ -363,8 +386,7 @@ impl Connection {
     }
 
     /// Executes the next step of a SUBSCRIBE: declares the queue, starts the consumer, or binds the
-    /// queue. The consumer starts before the binding, so that an auto-delete queue is not left
-    /// behind if the exchange is missing.
+    /// queue.
     pub(super) fn continue_subscribe(
         &mut self,
         subscribe: &mut SubscribeRequest,
@@ -387,9 +409,13 @@ impl Connection {
         if let Some(spec) = subscribe.queue_spec.take() {
             self.session
                 .start_request(self.channel, spec.declare_request(&subscribe.queue, true));
-        } else if let Some(consume) = subscribe.consume.take() {
+        } else if subscribe.pending_bind != Some(BindOrder::BeforeConsume)
+            && let Some(consume) = subscribe.consume.take()
+        {
             self.start_consumer(subscribe, consume)?;
-        } else if let Some(binding) = subscribe.binding.take() {
+        } else if subscribe.pending_bind.take().is_some()
+            && let Some(binding) = &subscribe.binding
+        {
             let arguments = Table::new();
             let bind = Request::SetBinding {
                 source: &binding.exchange,

@@ -202,7 +202,8 @@ fn data_dir_text() -> String {
         .unwrap_or_default()
 }
 
+/// Ends the process at once, without stopping the node.
 #[expect(clippy::exit, reason = "the one place that ends a running node")]
-fn exit(status: u8) -> ! {
+pub fn exit(status: u8) -> ! {
     std::process::exit(status.into())
 }

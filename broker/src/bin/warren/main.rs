@@ -9,6 +9,7 @@ use std::{env, ffi::OsString, path::Path, process::ExitCode};
 use tikv_jemallocator::Jemalloc;
 
 mod ctl;
+mod dev;
 #[cfg(feature = "perf")]
 mod perf;
 mod server;
@@ -50,10 +51,11 @@ fn main() -> ExitCode {
 
     let tool = match args.get(1).and_then(|word| word.to_str()) {
         Some("ctl") => Some("warrenctl"),
+        Some("dev") => Some("warren dev"),
         Some("perf") if cfg!(feature = "perf") => Some("warren-perf"),
         _ => None,
     };
-    // Replace `warren ctl` or `warren perf` with the tool's own name, which help and error messages
+    // Replace a command such as `warren ctl` with the tool's own name, which help and error messages
     // then show.
     if let Some(tool) = tool {
         args.splice(..2, [tool.into()]);
@@ -64,6 +66,10 @@ fn main() -> ExitCode {
         Some(name) if CTL_PROGRAM_NAMES.contains(&name) => ctl::main(args),
         #[cfg(feature = "perf")]
         Some("warren-perf") => perf::main(args),
-        _ => server::main(),
+        Some("warren dev") => dev::main(args),
+        _ => {
+            dev::end_with_parent();
+            server::main()
+        }
     }
 }

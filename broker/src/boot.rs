@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use actix_rt::System;
 use anyhow::Context as _;
-use warren_cluster::tls::Credentials;
+use warren_cluster::tls::{self, Credentials};
 use warren_config::Config;
 use warren_config::listeners::Listener;
 use warren_directory::stage::Stage;
@@ -36,6 +36,7 @@ use warren_operations::cluster::votes;
 
 mod corrections;
 mod data;
+mod lone;
 mod node;
 mod rebuild;
 mod serving;
@@ -71,6 +72,10 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
     // Read the certificates first: the operator has to fix invalid files before the node can do
     // anything else.
     let certificates = Certificates::read(&config)?;
+    // These are not fatal: the files are reloaded, and the node's other ports may work.
+    for fault in certificates.find_faults(&config).await {
+        tracing::error!(%fault, "a certificate cannot work");
+    }
     actix::spawn(renewal::watch_credentials(certificates.all_credentials())?);
     let systemd_timer = actix::spawn(async {
         tokio::time::sleep(SYSTEMD_READY_TIMEOUT).await;
@@ -114,6 +119,7 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
                 node.stop().await?;
                 return Err(error.into());
             }
+            lone::advise_if_alone_and_listed(&config, &node.broker);
             // The next start reads these two numbers before it opens the store.
             keep_cluster_size_and_format_stored(&config.node.data_dir, &node.broker);
             node.serve(&config, &certificates, &mut shutdown).await?
@@ -200,6 +206,31 @@ impl Certificates {
         })
     }
 
+    /// Finds the certificates that the node can load, but that the other end of a connection would
+    /// refuse.
+    async fn find_faults(&self, config: &Config) -> Vec<tls::Error> {
+        let mut faults = Vec::new();
+        for credentials in self.listeners.iter().flat_map(|(_, tls)| tls) {
+            if let Err(fault) = credentials.check_validity_period() {
+                faults.push(fault);
+            }
+        }
+
+        let address = config.cluster.advertised_address(&config.node.name);
+        // Without an advertised address, only `warrenctl` connects, through the loopback interface.
+        let host = match address.host() {
+            "0.0.0.0" => "127.0.0.1",
+            "::" => "::1",
+            host => host,
+        };
+        if let Some(credentials) = &self.cluster_tls
+            && let Err(fault) = credentials.check_mutual_handshake(host).await
+        {
+            faults.push(fault);
+        }
+        faults
+    }
+
     /// The TLS credentials of the cluster port and of all listeners.
     fn all_credentials(&self) -> Vec<Credentials> {
         let of_listeners = self.listeners.iter().flat_map(|(_, tls)| tls);
@@ -231,12 +262,19 @@ impl ShutdownSignal {
     }
 }
 
-/// Checks that the files which the configuration names can be read, without starting the node.
+/// Checks that the files which the configuration names can be read, and that its certificates can
+/// work, without starting the node.
 pub fn check_configured_files(config: &Config) -> anyhow::Result<()> {
     if let Some(path) = &config.definitions.path {
         std::fs::File::open(path)
             .with_context(|| format!("the definitions in {}", path.display()))?;
     }
-    Certificates::read(config)?;
-    Ok(())
+
+    System::new().block_on(async {
+        let certificates = Certificates::read(config)?;
+        let faults = certificates.find_faults(config).await;
+        let lines: Vec<String> = faults.iter().map(ToString::to_string).collect();
+        anyhow::ensure!(lines.is_empty(), "{}", lines.join("\n"));
+        Ok(())
+    })
 }

@@ -19,7 +19,11 @@ use crate::process::test_only_env_var;
 /// The cluster's shared secret. Both ends of a connection to a cluster port prove that they know
 /// it.
 pub fn cluster_secret(cluster: &Cluster) -> Secret {
-    Secret::new(cluster.shared_secret().to_owned())
+    let secret = Secret::new(cluster.shared_secret().to_owned());
+    if cluster.second_secret.is_empty() {
+        return secret;
+    }
+    secret.also_accepting(cluster.second_secret.reveal().to_owned())
 }
 
 /// The format versions that this build supports. For tests of rolling upgrades, it can claim the

@@ -36,6 +36,14 @@ impl OfflineStore {
         Self { store, versions }
     }
 
+    /// The groups of which the store has a replica or a tombstone.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn groups(&self) -> Result<Vec<GroupId>, log::Error> {
+        self.store.groups()
+    }
+
     /// The stored state of the group's replica. `None` if the store has no replica of the group, or
     /// only a tombstone.
     ///

@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use arc_swap::ArcSwap;
+use openssl::asn1::Asn1Time;
 use openssl::error::ErrorStack;
 use openssl::ssl::{self, Ssl, SslContext, SslRef};
 use openssl::x509::verify::X509CheckFlags;
@@ -27,6 +28,9 @@ mod verify;
 const LOGGED_REFUSALS_MAX: usize = 100;
 /// The value of [`Settings::server_name`] that turns off server name indication (SNI).
 const SNI_DISABLED: &str = "disable";
+
+/// The buffer between the two ends of [`Credentials::check_mutual_handshake`]: one TLS record.
+const SELF_TEST_BUFFER_BYTES: usize = 16 << 10;
 
 /// A hash of the contents of all files that the settings name.
 type FilesFingerprint = [u8; 32];
@@ -137,6 +141,10 @@ impl Credentials {
     /// # Errors
     /// Fails if OpenSSL cannot allocate the session.
     pub fn new_session(&self) -> io::Result<Ssl> {
+        Ok(self.session()?)
+    }
+
+    fn session(&self) -> Result<Ssl, ErrorStack> {
         let mut session = Ssl::new(&self.inner.context.load())?;
         session.set_ex_data(*verify::REFUSAL_REASON_SLOT, OnceLock::new());
         Ok(session)
@@ -226,6 +234,51 @@ impl Credentials {
             }
         }
         Ok(session)
+    }
+
+    /// Checks that the certificate is valid at this time.
+    ///
+    /// # Errors
+    /// [`Error::InvalidContent`] if it has expired, or is not valid yet.
+    pub fn check_validity_period(&self) -> Result<(), Error> {
+        let context = self.inner.context.load();
+        let Some(certificate) = context.certificate() else {
+            return Ok(());
+        };
+
+        let now = Asn1Time::days_from_now(0)?;
+        if certificate.not_after() < now {
+            let reason = format!("has expired on {}", certificate.not_after());
+            return Err(Error::invalid_content(self.cert_file(), reason));
+        }
+        if certificate.not_before() > now {
+            let reason = format!("is not valid before {}", certificate.not_before());
+            return Err(Error::invalid_content(self.cert_file(), reason));
+        }
+        Ok(())
+    }
+
+    /// Checks that another node with the same authorities would accept the certificate: as a
+    /// server's at `host`, and as a client's. For that, it performs a handshake with itself.
+    ///
+    /// # Errors
+    /// [`Error::InvalidContent`] with the reason if the handshake fails.
+    pub async fn check_mutual_handshake(&self, host: &str) -> Result<(), Error> {
+        let (client_end, server_end) = tokio::io::duplex(SELF_TEST_BUFFER_BYTES);
+        let mut server = Stream::new(self.session()?, server_end)?;
+        let accept = async {
+            let outcome = Pin::new(&mut server).accept().await;
+            clear_openssl_errors();
+            outcome.map_err(|error| to_io_error(server.ssl(), error))
+        };
+
+        match tokio::try_join!(self.connect(host, client_end), accept) {
+            Ok(_) => Ok(()),
+            Err(error) => {
+                let reason = format!("would be refused for the node at {host}: {error}");
+                Err(Error::invalid_content(self.cert_file(), reason))
+            }
+        }
     }
 
     /// Returns the certificate in use, in DER; empty if there is none.

@@ -89,17 +89,36 @@ pub struct NodeIdentity {
 /// An attacker who has recorded a handshake can brute-force the secret offline, so it must be long
 /// and random (32 random bytes), not a password.
 #[derive(Clone)]
-pub struct Secret(Bytes);
+pub struct Secret {
+    own: Bytes,
+    /// Another secret with which callers may authenticate, while the cluster changes its secret.
+    also_accepted: Option<Bytes>,
+}
 
 impl Secret {
     /// Uses `bytes` as the cluster secret, unchanged.
     pub fn new(bytes: impl Into<Bytes>) -> Self {
-        Self(bytes.into())
+        Self {
+            own: bytes.into(),
+            also_accepted: None,
+        }
+    }
+
+    /// Lets callers also authenticate with `bytes`. This end never calls with it.
+    pub fn also_accepting(mut self, bytes: impl Into<Bytes>) -> Self {
+        self.also_accepted = Some(bytes.into());
+        self
+    }
+
+    /// Each secret with which a caller may authenticate.
+    pub(crate) fn accepted(&self) -> impl Iterator<Item = Self> {
+        let all = std::iter::once(&self.own).chain(&self.also_accepted);
+        all.cloned().map(Self::new)
     }
 
     /// Returns the secret's bytes, which must not be logged or sent.
     pub(crate) fn expose(&self) -> &[u8] {
-        &self.0
+        &self.own
     }
 }
 

@@ -83,6 +83,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "In a queue that {{ $labels.instance }} leads, a message has waited {{ $value | humanizeDuration }} for a worker"
+      - alert: WarrenCertificateExpires
+        expr: warren_certificate_expiry_seconds < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate {{ $labels.file }} of {{ $labels.instance }} expires within two weeks, or has expired"
       - alert: WarrenClockOff
         expr: warren_clock_skewed > 0
         for: 1m

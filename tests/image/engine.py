@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import time
 import urllib.error
@@ -14,6 +15,7 @@ import pika
 
 TOP = Path(__file__).resolve().parents[2]
 CACHE, WORK, PROGRAM = (Path(os.environ[name]) for name in ("CACHE", "WORK", "PROGRAM"))
+GUIDE = TOP / "deploy" / "guide"
 PATIENCE = 90
 STARTED = "Server startup complete"
 # Compose as Debian has it, and the current version.
@@ -54,6 +56,34 @@ def until(what, condition):
     while not condition():
         assert time.monotonic() < deadline, "waited in vain until " + what
         time.sleep(0.1)
+
+
+def blocks(page, language, heading=None):
+    """The code blocks of a page of the guide, or of its section with this heading."""
+    text = (GUIDE / f"{page}.md").read_text()
+    if heading:
+        _, below = text.split(f"## {heading}\n")
+        text = below.split("\n##")[0]
+    return re.findall(rf"^```{language}\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+
+
+def start_host(name, hostname, *options):
+    """Starts a bare Debian that runs systemd. `options` are for `docker run`."""
+    if not docker("images", "-q", "debian-systemd"):
+        docker("import", CACHE / "debian" / "systemd.tar", "debian-systemd")
+    # systemd needs its control groups writable. The container is not privileged, so it cannot change the host.
+    boot = """for group in $(findmnt -rno TARGET -t cgroup,cgroup2); do mount -o remount,bind,rw $group; done
+        exec /lib/systemd/systemd"""
+    for_systemd = [
+        "--env=container=docker",
+        "--tmpfs=/run",
+        "--cap-add=SYS_ADMIN",
+        "--security-opt=apparmor=unconfined",
+        "--cgroupns=private",
+    ]
+    names = ["--name", name, "--hostname", hostname]
+    docker("run", "-d", *names, *for_systemd, *options, "debian-systemd", "sh", "-c", boot)
+    until("systemd runs", lambda: succeeds(name, "systemctl is-active multi-user.target"))
 
 
 def await_start(container):

@@ -1,24 +1,22 @@
 """Runs the `sh` blocks of each page of the guide, in their order, on a new cluster of three containers.
 
 `console` blocks are not run from the page: they build, install, or need a terminal or messages.
+`bash` blocks are for hosts, and test_hosts.py runs them.
 The Python programs of the page "A work queue" run too, while a node is killed.
 """
 
 import json
+import os
 import re
+import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from engine import PATIENCE, TOP, docker, inside, run, start_three_nodes, until
-
-GUIDE = TOP / "deploy" / "guide"
-
-
-def blocks(page, language):
-    text = (GUIDE / f"{page}.md").read_text()
-    return re.findall(rf"^```{language}\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+import yaml
+from engine import GUIDE, PATIENCE, PROGRAM, WORK, blocks, docker, inside, run, publish_and_consume, start_three_nodes, until
 
 
 def run_script(script, container):
@@ -85,3 +83,26 @@ def test_the_work_queue_loses_no_order_when_its_node_is_killed():
         for process in worker, publisher:
             process.kill()
             process.wait()
+
+
+def test_the_fixture_for_pytest():
+    fixture, test = blocks("testing", "python")
+    Path("conftest.py").write_text(fixture)
+    Path("test_jobs.py").write_text(test)
+    variables = {**os.environ, "PATH": f"{PROGRAM.parent}:{os.environ['PATH']}"}
+    assert "1 passed" in run(sys.executable, "-B", "-m", "pytest", "test_jobs.py", env=variables)
+
+
+def test_the_step_for_github_actions():
+    (workflow,) = blocks("testing", "yaml")
+    (step,) = yaml.safe_load(workflow)
+    (tarball,) = (WORK / "packages").glob("warren-*-linux-*.tar.gz")
+    shutil.copy(tarball, ".")
+    variables = {**os.environ, "RUNNER_TEMP": str(Path.cwd()), "GITHUB_ENV": "variables"}
+
+    process_id = int(run("bash", "-ec", step["run"] + "echo $!", env=variables))
+    try:
+        printed = dict(line.split("=") for line in Path("variables").read_text().splitlines())
+        publish_and_consume(printed["AMQP_URL"])
+    finally:
+        os.kill(process_id, signal.SIGTERM)

@@ -53,6 +53,9 @@ SERIES = {
     "WarrenDiskSick": [("warren_disk_sick", "0x60", "1x60")],
     "WarrenDiskHangs": [("warren_log_write_age_seconds", "0x60", "11x60")],
     "WarrenMessagesWaitLong": [("warren_longest_wait_seconds", "0x42 0+60x17", "0+60x60")],
+    "WarrenCertificateExpires": [
+        ("warren_certificate_expiry_seconds", "9000000-60x60", "1210000-60x60")
+    ],
     "WarrenClockOff": [("warren_clock_skewed", "0x60", "1x60")],
 }
 
@@ -117,6 +120,8 @@ def test_nodes_have_the_metrics_that_are_asked_for():
             r"\b(?:warren|rabbitmq)_\w+", " ".join(QUERIES + [rule["expr"] for rule in RULES])
         )
     )
+    # These nodes have no certificates.
+    asked.remove("warren_certificate_expiry_seconds")
     assert asked - set(re.findall(r"^\w+", metrics(), re.MULTILINE)) == set()
     docker("kill", names[1])
     until("a peer is missed", lambda: "peers_count 1\n" in metrics())

@@ -6,16 +6,15 @@ import sys
 import pika
 import pytest
 from engine import (
-    CACHE,
     GUEST,
     TOP,
     WORK,
     consume,
-    docker,
     inside,
     publish,
     publish_and_consume,
     run,
+    start_host,
     succeeds,
     until,
 )
@@ -33,37 +32,8 @@ TUTORIALS = (
 
 @pytest.fixture(autouse=True)
 def machine():
-    docker("import", CACHE / "debian" / "systemd.tar", "debian-systemd")
-    # systemd needs its control groups writable. The container is not privileged, so it cannot change the host.
-    boot = """for group in $(findmnt -rno TARGET -t cgroup,cgroup2); do mount -o remount,bind,rw $group; done
-        exec /lib/systemd/systemd"""
-    docker(
-        "run",
-        "-d",
-        "--name",
-        "machine",
-        "--hostname",
-        "mq.example.com",
-        "--env",
-        "container=docker",
-        "--tmpfs",
-        "/run",
-        "--cap-add",
-        "SYS_ADMIN",
-        "--security-opt",
-        "apparmor=unconfined",
-        "--cgroupns",
-        "private",
-        "-v",
-        "%s:/packages:ro" % (WORK / "packages"),
-        "-p",
-        "5672:5672",
-        "debian-systemd",
-        "sh",
-        "-c",
-        boot,
-    )
-    until("systemd runs", lambda: succeeds("machine", "systemctl is-active multi-user.target"))
+    packages = f"{WORK / 'packages'}:/packages:ro"
+    start_host("machine", "mq.example.com", "-v", packages, "-p", "5672:5672")
 
 
 def add_user():

@@ -8,8 +8,10 @@ use warren_tests::amqp::fallible::{Connection, End};
 use warren_tests::amqp::wire::Table;
 use warren_tests::amqp::{self, Client, Input, Login, PROTOCOL_HEADER, Socket};
 use warren_tests::amqp10;
-use warren_tests::certificates::{Authority, tls_options};
+use warren_tests::certificates::{Authority, LEAF, P256, tls_options};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
+use warren_tests::http;
+use warren_tests::program::own;
 
 /// Connects to a node's TLS port.
 fn dial(cluster: &Cluster, node: usize, tls: Ssl) -> Socket {
@@ -235,5 +237,78 @@ fn all_listeners_share_the_connection_limit_and_a_subject_alternative_name_logs_
         Err(end) => Err(end.to_string()),
     });
     client.close();
+    cluster.finish();
+}
+
+#[test]
+fn check_config_finds_a_certificate_that_cannot_work() {
+    let cluster = Cluster::prepare(&[]);
+    let authority = Authority::new(cluster.path(0).join("tls"));
+    authority.write("other.cnf", "subjectAltName=DNS:elsewhere");
+    authority.write(
+        "server.cnf",
+        "subjectAltName=IP:127.0.0.1\nextendedKeyUsage=serverAuth",
+    );
+    authority.issue("good", "node");
+    authority.make("expired", "node", P256, "ca", &format!("{LEAF} -days -1"));
+    authority.make("elsewhere", "node", P256, "ca", "-extfile other.cnf");
+    authority.make("only-server", "node", P256, "ca", "-extfile server.cnf");
+    authority.make("self-signed", "node", P256, "self-signed", LEAF);
+
+    let check = |prefix: &str, label: &str| {
+        let mut command = own(&cluster.program);
+        command.arg("--check-config").arg("-c").arg(cluster.file(0));
+        for (option, file) in [
+            ("cert", format!("{label}.pem")),
+            ("key", format!("{label}.key")),
+            ("ca", "ca.pem".to_owned()),
+        ] {
+            command.arg(format!("--{prefix}-{option}-file"));
+            command.arg(authority.file(&file));
+        }
+        if prefix == "tls" {
+            command.args(["--tls-listen", &cluster.tls_address(0)]);
+        }
+        command.output().expect("the program runs")
+    };
+    for prefix in ["cluster-tls", "tls"] {
+        let output = check(prefix, "good");
+        assert!(output.status.success(), "{output:?}");
+    }
+    for (prefix, label, reason) in [
+        ("tls", "expired", "has expired"),
+        ("cluster-tls", "expired", "has expired"),
+        ("cluster-tls", "elsewhere", "mismatch"),
+        ("cluster-tls", "only-server", "purpose"),
+        ("cluster-tls", "self-signed", "self-signed"),
+    ] {
+        let output = check(prefix, label);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(78), "{label}: {said}");
+        assert!(said.contains(&format!("{label}.pem")), "{said}");
+        assert!(said.contains(reason), "{said}");
+    }
+    cluster.finish();
+}
+
+#[test]
+fn the_tool_reaches_a_node_by_its_name_and_the_metrics_have_the_expiry() {
+    const DAY_S: u64 = 86_400;
+    let mut cluster = Cluster::prepare(&[]);
+    cluster.prepare_single();
+    let authority = Authority::new(cluster.path(0).join("tls"));
+    authority.write("name.cnf", "subjectAltName=DNS:localhost");
+    authority.make("node", "node", P256, "ca", "-extfile name.cnf -days 10");
+    let text = fs::read_to_string(cluster.file(0)).expect("the file was written");
+    let text = text.replace("=127.0.0.1:", "=localhost:");
+    fs::write(cluster.file(0), text).expect("the file can be written");
+    cluster.configure(0, "cluster", &tls_options(&authority, "tls_", "node"));
+
+    http::spawn_with_http(&mut cluster, 0);
+    cluster.await_ready(0);
+    let file = authority.file("node.pem");
+    let series = format!("warren_certificate_expiry_seconds{{file={file:?}}}");
+    let seconds = http::metric(&cluster, &[0], &series);
+    assert!((9 * DAY_S..=10 * DAY_S).contains(&seconds), "{seconds}");
     cluster.finish();
 }

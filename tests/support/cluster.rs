@@ -44,7 +44,8 @@ const PAUSE: Duration = Duration::from_millis(25);
 /// theirs from 32,768 up.
 const PORTS: Range<u16> = 16_000..26_000;
 const PORTS_EACH: u16 = 20;
-const SECRET: &str = "the secret of a cluster under test";
+/// The secret in the nodes' configuration files.
+pub const SECRET: &str = "the secret of a cluster under test";
 
 /// Every cluster holds this lock: for writing if it must run alone, otherwise for reading.
 static RUNNING: RwLock<()> = RwLock::new(());

@@ -16,6 +16,7 @@ use std::{
 };
 
 mod error;
+mod help;
 pub mod options;
 pub mod plugins;
 mod print;
@@ -58,15 +59,8 @@ impl Config {
             env,
             Reader::Node,
             read,
-            |config, secret_place| {
-                if let Some(path) = &config.cluster.secret_file {
-                    check_secret(path).map_err(|reason| ("cluster.secret_file".into(), reason))?;
-                } else if let Place::File { path, .. } = secret_place
-                    && !config.cluster.secret.is_empty()
-                {
-                    check_secret(Path::new(path))
-                        .map_err(|reason| ("cluster.secret".into(), reason))?;
-                }
+            |config, place_of| {
+                config.check_secrets_are_private(place_of)?;
                 config.check()
             },
         )
@@ -117,14 +111,14 @@ impl Config {
     }
 
     /// Merges defaults, file, environment variables and flags into one configuration. `check`
-    /// validates it, and is also told where `cluster.secret` was set.
+    /// validates it, and can look up where an option was set.
     fn gather(
         schema: &'static Schema,
         flags: sources::Flags,
         env: impl IntoIterator<Item = (String, String)>,
         reader: Reader,
         read: impl Fn(&Path) -> io::Result<String>,
-        check: impl Fn(&Self, &Place) -> Result<(), Conflict>,
+        check: impl Fn(&Self, &dyn Fn(&str) -> Place) -> Result<(), Conflict>,
     ) -> Result<Self, Error> {
         let mut env: BTreeMap<String, String> = env.into_iter().collect();
         let file = flags.config.or_else(|| {
@@ -209,26 +203,66 @@ impl Config {
                 reason,
             },
         };
-        config
-            .read_secret(&read)
-            .map_err(|reason| blame(("cluster.secret_file".into(), reason)))?;
-        check(
-            &config,
-            given("cluster.secret").map_or(&Place::Default, |setting| &setting.place),
-        )
-        .map_err(blame)?;
+        let place_of =
+            |key: &str| given(key).map_or(Place::Default, |setting| setting.place.clone());
+        let has_cookie = matches!(place_of("cluster.secret"), Place::Derived(_));
+        config.read_secrets(&read, has_cookie).map_err(blame)?;
+        check(&config, &place_of).map_err(blame)?;
         Ok(config)
     }
 
-    fn read_secret(&mut self, read: impl Fn(&Path) -> io::Result<String>) -> Result<(), String> {
-        let Some(path) = &self.cluster.secret_file else {
-            return Ok(());
-        };
-        if !self.cluster.secret.is_empty() {
-            return Err("cluster.secret is given too; give one of them".into());
+    /// Reads the secrets that are given as files. With `has_cookie`, the second secret is a cookie.
+    fn read_secrets(
+        &mut self,
+        read: impl Fn(&Path) -> io::Result<String>,
+        has_cookie: bool,
+    ) -> Result<(), Conflict> {
+        let cluster = &mut self.cluster;
+        for (key, secret, file) in [
+            ("cluster.secret", &mut cluster.secret, &cluster.secret_file),
+            (
+                "cluster.second_secret",
+                &mut cluster.second_secret,
+                &cluster.second_secret_file,
+            ),
+        ] {
+            let Some(path) = file else {
+                continue;
+            };
+            let file_key = format!("{key}_file");
+            let reason = format!("{key} is given too; give one of them");
+            require(secret.is_empty(), &file_key, reason)?;
+            let text =
+                read(path).map_err(|error| (file_key, format!("cannot be read: {error}")))?;
+            *secret = Secret::new(text.trim_end_matches(['\r', '\n']));
         }
-        let text = read(path).map_err(|error| format!("cannot be read: {error}"))?;
-        self.cluster.secret = Secret::new(text.trim_end_matches(['\r', '\n']));
+
+        if has_cookie && !cluster.second_secret.is_empty() {
+            let cookie = cluster.second_secret.reveal().trim();
+            cluster.second_secret = Secret::new(&rabbitmq::secret_of_cookie(cookie));
+        }
+        Ok(())
+    }
+
+    /// Checks that only their owners have access to the files that hold the cluster's secrets.
+    fn check_secrets_are_private(&self, place_of: &dyn Fn(&str) -> Place) -> Result<(), Conflict> {
+        let cluster = &self.cluster;
+        for (key, secret, file) in [
+            ("cluster.secret", &cluster.secret, &cluster.secret_file),
+            (
+                "cluster.second_secret",
+                &cluster.second_secret,
+                &cluster.second_secret_file,
+            ),
+        ] {
+            if let Some(path) = file {
+                check_secret(path).map_err(|reason| (format!("{key}_file"), reason))?;
+            } else if let Place::File { path, .. } = place_of(key)
+                && !secret.is_empty()
+            {
+                check_secret(Path::new(&path)).map_err(|reason| (key.to_owned(), reason))?;
+            }
+        }
         Ok(())
     }
 
@@ -296,6 +330,12 @@ impl Config {
             secret.reveal().len() >= SECRET_LEN_MIN || (is_alone && secret.is_empty()),
             key,
             reason,
+        )?;
+        let second_secret = &self.cluster.second_secret;
+        require(
+            second_secret.is_empty() || second_secret.reveal().len() >= SECRET_LEN_MIN,
+            "cluster.second_secret",
+            format!("must have {SECRET_LEN_MIN} bytes or more"),
         )?;
         auth::ldap::check(self)?;
         if self.auth.uses(warren_machines::auth::BackendKind::OAuth2) {

@@ -34,6 +34,7 @@ mod shell;
 mod tls;
 
 pub use self::classes::{Class, class_of};
+pub(crate) use self::node::secret_of_cookie;
 use crate::schema::Schema;
 pub use crate::sections::settings::{Entry, Translation};
 use entries::Variables;

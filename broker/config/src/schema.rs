@@ -45,6 +45,13 @@ impl Schema {
         &self.options
     }
 
+    /// The names of the sections, in the order of their options.
+    pub(crate) fn section_names(&self) -> Vec<&'static str> {
+        let mut names: Vec<_> = self.options.iter().map(|option| option.section).collect();
+        names.dedup();
+        names
+    }
+
     pub(crate) fn flags(&self) -> &[String] {
         &self.flags
     }

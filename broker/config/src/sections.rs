@@ -135,11 +135,16 @@ sections! {
         /// A new node joins the cluster of the other seeds
         /// Otherwise a node with an empty data directory bootstraps a new cluster.
         join: bool => switch(),
-        /// The shared secret that authenticates nodes and warrenctl At least [`SECRET_LEN_MIN`]
-        /// bytes, except in a cluster of one that only listens on loopback.
+        /// The shared secret that authenticates nodes and warrenctl
+        /// At least [`SECRET_LEN_MIN`] bytes, except in a cluster of one that only listens on loopback.
         secret: Secret => text("TEXT").secret(),
         /// The file that holds the secret
         secret_file: Option<PathBuf> => optional("FILE"),
+        /// Another secret or cookie that the node accepts, while the cluster changes its secret
+        /// If the node's secret is derived from a cookie, loading replaces this one with its secret too.
+        second_secret: Secret => text("TEXT").secret(),
+        /// The file that holds the second secret
+        second_secret_file: Option<PathBuf> => optional("FILE"),
         /// A node not heard from for this long is down
         silence_ms: u64 = 1_000 => number("MS", 200..=60_000),
         /// Replicas of a durable queue for which nobody has chosen a number

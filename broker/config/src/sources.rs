@@ -7,6 +7,7 @@ use clap::{Arg, ArgAction, Command, error::ErrorKind};
 use toml::de::{DeTable, DeValue};
 
 use crate::error::{Error, Place};
+use crate::help;
 use crate::options::Opt;
 use crate::schema::Schema;
 use crate::sections::Config;
@@ -56,12 +57,7 @@ pub(super) fn file(schema: &'static Schema, path: &str, text: &str) -> Result<Ve
         reason: error.message().to_owned(),
     })?;
 
-    let mut sections: Vec<&str> = schema
-        .options()
-        .iter()
-        .map(|option| option.section)
-        .collect();
-    sections.dedup();
+    let sections = schema.section_names();
     let unknown = |at, key, known| Error::Unknown {
         place: place(at),
         key,
@@ -236,7 +232,7 @@ pub(super) fn flags(
     let mut matches = command(schema)
         .try_get_matches_from(args)
         .map_err(|error| match error.kind() {
-            ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Error::Help(error.to_string()),
+            ErrorKind::DisplayVersion => Error::Help(error.to_string()),
             _ => Error::Usage(
                 error
                     .to_string()
@@ -245,6 +241,10 @@ pub(super) fn flags(
                     .to_owned(),
             ),
         })?;
+    if let Some(topic) = matches.get_one::<String>("help") {
+        return Err(Error::Help(help::text(schema, topic)?));
+    }
+
     let mut settings = Vec::new();
     for (option, flag) in schema.options().iter().zip(schema.flags()) {
         if let Some(text) = matches.remove_one::<String>(flag) {
@@ -277,7 +277,17 @@ pub fn command(schema: &'static Schema) -> Command {
              the file.\n\
              To look into a running cluster, use warrenctl, or 'warren ctl'.",
         )
+        .disable_help_flag(true)
         .no_binary_name(true);
+    command = command.arg(
+        Arg::new("help")
+            .long("help")
+            .short('h')
+            .value_name("SECTION")
+            .num_args(0..=1)
+            .default_missing_value("")
+            .help("Prints an overview, or the options of a section, or of 'all'"),
+    );
     command = command.arg(
         Arg::new("config")
             .long("config")
@@ -299,14 +309,21 @@ pub fn command(schema: &'static Schema) -> Command {
             .long("check-config")
             .action(ArgAction::SetTrue)
             .conflicts_with("print-config")
-            .help("Says what becomes of each of RabbitMQ's keys, and ends with 78 if the node would refuse to start"),
+            .help("Says what becomes of each of RabbitMQ's keys, and ends with 78 if the node would refuse to start or a certificate cannot work"),
     );
-    for (option, flag) in schema.options().iter().zip(schema.flags()) {
-        let arg = Arg::new(flag.as_str())
+    command.args(option_args(schema))
+}
+
+/// The flags of all options, each with its section as its heading.
+pub(super) fn option_args(schema: &'static Schema) -> impl Iterator<Item = Arg> {
+    let options = schema.options().iter().zip(schema.flags());
+    options.map(|(option, flag)| {
+        Arg::new(flag.as_str())
             .long(flag.as_str())
             .value_name(option.shape.as_str())
-            .help(option.help);
-        command = command.arg(arg.action(ArgAction::Set).allow_negative_numbers(true));
-    }
-    command
+            .help(option.help)
+            .help_heading(option.section)
+            .action(ArgAction::Set)
+            .allow_negative_numbers(true)
+    })
 }

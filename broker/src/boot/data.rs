@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use warren_cluster::NodeId;
 use warren_cluster::group::{DiskSpace, staging};
 use warren_cluster::log::{self, LogStore, StoreIdentity};
 use warren_cluster::offline::OfflineStore;
@@ -19,13 +20,14 @@ use warren_host::data_dir::{
     store_number,
 };
 use warren_host::resources::free_disk_bytes;
+use warren_machines::metadata::GROUP_ID;
 use warren_replicas::queue::bodies::find_bodies;
 use warren_replicas::replicas::metadata::ForcedRecovery;
 use warren_store::RocksStore;
 
 use super::node::worker_count;
 use super::vanished::{self, FormerCluster};
-use super::{Certificates, rebuild, stopped};
+use super::{Certificates, lone, rebuild, stopped};
 use crate::joining::{self, JoinRecord};
 use crate::{cluster_port, recovery};
 
@@ -58,6 +60,8 @@ pub(super) struct OpenDataDir {
     /// The cluster's reply to this node's join request; `None` if the node is one of those that
     /// bootstrapped the cluster.
     pub(super) join_record: Option<JoinRecord>,
+    /// The voters and learners of the metadata's group, as far as the store knows them.
+    pub(super) stored_members: Vec<NodeId>,
     /// Whether the node's cluster had other nodes before this start. Without data, the node must
     /// then catch up from them, and must not bootstrap another cluster.
     pub(super) was_cluster_member: bool,
@@ -125,6 +129,7 @@ impl OpenDataDir {
                 .context("the new store cannot be made")?;
         }
 
+        lone::reset_if_unused_and_listed(config)?;
         let join = joining::join_if_new(config, tls);
         let join_record = stopped::answer_calls_during(config, tls, join).await?;
 
@@ -153,6 +158,7 @@ impl OpenDataDir {
             joining::write_join_record(data_dir, &record)?;
         }
 
+        let stored_members = stored_members(store.as_ref());
         let forced_recovery = recovery::read_forced_recovery(data_dir, incarnation)?;
         Ok(Self {
             store,
@@ -160,10 +166,21 @@ impl OpenDataDir {
             incarnation,
             data_dir_id,
             join_record,
+            stored_members,
             was_cluster_member,
             forced_recovery,
         })
     }
+}
+
+/// The voters and learners in the stored state of the metadata's replica; none if there is no such
+/// state. An error is left to the replica, which reads the state again.
+fn stored_members(store: &dyn LogStore) -> Vec<NodeId> {
+    let Ok(Some(state)) = store.replica_state(GROUP_ID) else {
+        return Vec::new();
+    };
+    let numbers = state.voters.iter().chain(&state.learners);
+    numbers.copied().map(NodeId).collect()
 }
 
 /// The number of threads that run queues or connections: the workers, and as many again for each

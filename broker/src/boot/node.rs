@@ -44,13 +44,13 @@ use warren_replicas::replicas::actor::{Environment, ReplicasActor};
 use warren_replicas::replicas::metadata::{CutOffReason, NodeAnnouncement, PeerEvent};
 use warren_session::session::counts::ConnectionCounts;
 
-use super::Certificates;
 use super::corrections::ClockFile;
 use super::data::OpenDataDir;
 use super::rebuild::StoreMaintenance;
+use super::{Certificates, lone};
 use crate::joining;
 use crate::process::test_only_env_var;
-use warren_operations::events::{audit_trail, publisher};
+use warren_operations::events::{audit_trail, has_operator_changed_anything, publisher};
 
 /// How long a leaving node tries to reach its cluster.
 const LEAVE_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -89,8 +89,10 @@ pub(super) struct Node {
     pub(super) connection_counts: Arc<ConnectionCounts>,
     pub(super) broker: Broker,
     pub(super) migrations: Arc<Migrations>,
-    /// The nodes that bootstrapped the cluster together; none if this one joined it later.
-    pub(super) bootstrap_nodes: Vec<NodeId>,
+    /// The configured nodes that belong to the cluster, even if the metadata do not list them yet.
+    pub(super) configured_members: Vec<NodeId>,
+    /// Whether this process bootstraps a cluster of one.
+    bootstraps_alone: bool,
     /// Whether an operator has drained the node, so that it must not serve clients.
     pub(super) draining_rx: watch::Receiver<bool>,
     /// Why the node is cut off from its cluster and must disconnect its clients; `None` if it is
@@ -179,6 +181,29 @@ impl InitialPeers {
     }
 }
 
+/// This node, and those of its seeds that belong to its cluster. A list may name other nodes too:
+/// those that are yet to join, and those that were added after this node had run alone.
+fn configured_members(config: &Config, data: &OpenDataDir) -> Vec<NodeId> {
+    let mut members = vec![node_id_from_name(&config.node.name)];
+    for seed in &config.cluster.seeds {
+        let node = node_id_from_name(&seed.name);
+        let is_member = if !data.stored_members.is_empty() {
+            data.stored_members.contains(&node)
+        } else if let Some(joined) = &data.join_record {
+            let mut rows = joined.answer.members.iter();
+            rows.any(|member| member.name == seed.name)
+        } else {
+            // The node has no data yet, and bootstraps a cluster with all its seeds.
+            true
+        };
+        if is_member && !members.contains(&node) {
+            members.push(node);
+        }
+    }
+    members.sort_unstable();
+    members
+}
+
 /// The threads on which a node's actors run.
 struct ActorThreads {
     /// All threads: first the workers, then the thread for the work on dormant replicas.
@@ -223,13 +248,17 @@ impl Node {
 
         // Bind the cluster port. It is opened at the end, when all receivers of its messages run.
         let initial_peers = InitialPeers::new(config, &data);
+        let configured_members = configured_members(config, &data);
+        let bootstraps_alone =
+            initial_peers.bootstrap_nodes == [node] && data.data_dir_id == data.incarnation;
         let identity = transport_identity(config, &data);
         let versions = identity.versions.clone();
         let membership = identity.membership.clone();
         let options = transport_options(config, certificates);
-        // How long a lone node waits for peers before it bootstraps a cluster. With a cookie that
-        // this process has just made, no cluster can know the node.
-        let bootstrap_alone_after = if config.rabbitmq.found.has_new_cookie {
+        // How long a lone node waits for peers before it bootstraps a cluster. No cluster can know
+        // a node that has no secret, or a cookie that this process has just made.
+        let is_unknown = config.cluster.secret.is_empty() || config.rabbitmq.found.has_new_cookie;
+        let bootstrap_alone_after = if is_unknown {
             Duration::ZERO
         } else {
             Duration::from_millis(options.reconnects_within_ms()) + LONE_BOOTSTRAP_EXTRA_DELAY
@@ -285,7 +314,7 @@ impl Node {
             view: view.clone(),
             directory: directory.clone(),
             io: io.clone(),
-            initial_voters: initial_peers.bootstrap_nodes.clone(),
+            initial_voters: initial_peers.bootstrap_nodes,
             known_peers: initial_peers.peers,
             seeds: seeds
                 .iter()
@@ -340,6 +369,7 @@ impl Node {
         // Start what serves operators and maintains the store.
         let connection_counts = Arc::new(ConnectionCounts::default());
         let parts = Parts {
+            configured_members: configured_members.clone(),
             machine_kinds: crate::protocols::machine_kinds(),
             directory: directory.clone(),
             metadata: metadata.clone(),
@@ -404,7 +434,8 @@ impl Node {
             connection_counts,
             broker,
             migrations,
-            bootstrap_nodes: initial_peers.bootstrap_nodes,
+            configured_members,
+            bootstraps_alone,
             draining_rx,
             cut_off_rx,
             clock_file,
@@ -453,9 +484,16 @@ impl Node {
             return Ok(JoinOutcome::NodeStopped);
         }
 
+        let data_dir = &config.node.data_dir;
+        if self.bootstraps_alone {
+            lone::remember_definitions(data_dir, &self.broker.catalog())?;
+        }
+
         if let Some(path) = &config.definitions.path {
             self.await_target_cluster_size(config.cluster.target_size)
                 .await;
+            let was_unused = self.broker.nodes().len() == 1
+                && lone::has_only_configured_definitions(data_dir, &self.broker.catalog());
             let default_account = DefaultAccount {
                 user: config.users.default_user.clone(),
                 vhost: config.users.default_vhost.clone(),
@@ -467,6 +505,9 @@ impl Node {
                 config.definitions.skip_if_unchanged,
             )
             .await?;
+            if was_unused && !has_operator_changed_anything(&self.broker) {
+                lone::remember_definitions(data_dir, &self.broker.catalog())?;
+            }
         } else {
             self.report_rejected_default_password(config);
         }

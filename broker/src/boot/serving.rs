@@ -219,7 +219,7 @@ impl Node {
             topology_bytes_max: client_max,
             default_replica_count: config.cluster.group_size,
             leader_locator: config.cluster.queue_leader_locator,
-            configured_nodes: self.bootstrap_nodes.clone(),
+            configured_nodes: self.configured_members.clone(),
             default_vhost: config.users.default_vhost.clone(),
             loopback_users: config.users.loopback_users.clone(),
             sasl_mechanisms: config.amqp.auth_mechanisms.clone(),

@@ -10,7 +10,8 @@ use anyhow::Context as _;
 use warren_cluster::log;
 use warren_host::data_dir::{
     CLUSTER_SIZE_FILE, DIRECTORY_ID_FILE, FORCED_RECOVERY_FILE, FORMAT_VERSION_FILE,
-    JOIN_REPLY_FILE, LOG_DAMAGE_FILE, LOG_DIR, REBUILD_ORDER_FILE, load_number, remove_durably,
+    INITIAL_DEFINITIONS_FILE, JOIN_REPLY_FILE, LOG_DAMAGE_FILE, LOG_DIR, REBUILD_ORDER_FILE,
+    load_number, remove_durably,
 };
 
 use super::rebuild::NEW_STORE_DIR;
@@ -66,6 +67,7 @@ pub(super) fn handle_vanished_store(dir: &Path) -> anyhow::Result<FormerCluster>
             DIRECTORY_ID_FILE,
             CLUSTER_SIZE_FILE,
             FORMAT_VERSION_FILE,
+            INITIAL_DEFINITIONS_FILE,
         ] {
             remove_durably(&dir.join(name))?;
         }

@@ -28,6 +28,9 @@ pub const CLUSTER_SIZE_FILE: &str = "cluster-size";
 /// The file with the cluster's format version. A build that does not support it touches nothing in
 /// the directory.
 pub const FORMAT_VERSION_FILE: &str = "format";
+/// The file with a fingerprint of the definitions that a lone node got from its configuration. It
+/// shows whether anybody has changed them.
+pub const INITIAL_DEFINITIONS_FILE: &str = "initial-definitions";
 /// The file that reserves space, to be freed when the disk is full.
 pub const DISK_RESERVE_FILE: &str = "reserve";
 /// The file that records the latest jump of the cluster time, on which the nodes' clocks agree.

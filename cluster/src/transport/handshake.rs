@@ -422,11 +422,14 @@ impl Callee {
             our_hello,
             their_hello,
         } = self;
-        let expected = proof_mac(&secret, Role::Caller, purpose, &their_hello, &our_hello);
-        // `verify_slice` compares in constant time.
-        if expected.verify_slice(proof).is_err() {
+        let callers_secret = secret.accepted().find(|candidate| {
+            let expected = proof_mac(candidate, Role::Caller, purpose, &their_hello, &our_hello);
+            // `verify_slice` compares in constant time.
+            expected.verify_slice(proof).is_ok()
+        });
+        let Some(secret) = callers_secret else {
             return Err(Refusal::WrongSecret(their_hello.hello.name));
-        }
+        };
 
         Ok(HandshakeDecision {
             proof: compute_proof(&secret, Role::Callee, purpose, &their_hello, &our_hello),

@@ -330,11 +330,16 @@ fn secret(
              access to the cluster"
         ));
     }
+    out.set_text("cluster.secret", secret_of_cookie(&cookie), &place);
+    Ok(true)
+}
+
+/// The cluster's secret for an Erlang cookie.
+pub(crate) fn secret_of_cookie(cookie: &str) -> String {
     let digest = Sha256::new()
         .chain_update("the secret for the cookie ")
         .chain_update(cookie);
-    out.set_text("cluster.secret", format!("{:x}", digest.finalize()), &place);
-    Ok(true)
+    format!("{:x}", digest.finalize())
 }
 
 /// Reads the cookie. A starting node creates it if it is missing, as Erlang does.

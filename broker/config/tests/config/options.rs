@@ -665,18 +665,27 @@ fn unrelated_variables_are_ignored() {
 }
 
 #[test]
-fn help_names_every_flag_and_is_no_fault() {
-    let Err(error @ Error::Help(_)) = load("", &[], &["--help"]) else {
-        panic!("--help ends the start")
+fn help_is_one_screen_and_each_flag_is_in_the_help_of_its_section() {
+    let help = |arguments: &[&str]| match load("", &[], arguments) {
+        Err(error @ Error::Help(_)) => error.to_string(),
+        other => panic!("{arguments:?} gives no help: {other:?}"),
     };
-    assert_eq!(error.exit_code(), 0);
-    for option in SCHEMA.options().iter() {
-        assert!(
-            error
-                .to_string()
-                .contains(&format!("--{}", option.key().replace(['.', '_'], "-")))
-        );
+    let overview = help(&["--help"]);
+    assert!(overview.lines().count() <= 24, "{overview}");
+    assert!(overview.lines().all(|line| line.len() <= 80), "{overview}");
+
+    let all = help(&["-h", "all"]);
+    for option in SCHEMA.options() {
+        let flag = format!("--{} ", option.flag());
+        assert!(overview.contains(option.section), "{}", option.section);
+        assert!(help(&["--help", option.section]).contains(&flag), "{flag}");
+        assert!(all.contains(&flag), "{flag}");
     }
+    assert!(!help(&["--help", "node"]).contains("--cluster-listen"));
+
+    let unknown = load("", &[], &["--help", "nodes"]).expect_err("there is no such section");
+    assert!(unknown.to_string().contains("no section nodes"));
+    assert_eq!(unknown.exit_code(), 78);
     assert!(matches!(load("", &[], &["--version"]), Err(Error::Help(_))));
 }
 

@@ -18,7 +18,7 @@ pub(crate) struct Target {
 impl Target {
     /// Finds the node `named`, or else the local one.
     pub(crate) fn find(named: Option<String>, config: &Config) -> Self {
-        let mut address = local(&config.cluster.listen);
+        let mut address = local_address(config);
         let Some(name) = named else {
             return Self {
                 address,
@@ -162,8 +162,16 @@ fn address(wanted: &str, config: &Config) -> Result<String, Exit> {
         .map_err(unknown)
 }
 
-/// Where a node that listens on `listen` is reached from its own machine.
-fn local(listen: &Address) -> String {
+/// Where the configured node is reached from its own machine.
+fn local_address(config: &Config) -> String {
+    // With TLS, the node's certificate must name the host that is dialled. It names the host that
+    // the other nodes dial.
+    let advertised = config.cluster.advertised_address(&config.node.name);
+    if config.cluster.tls.cert_file.is_some() && !advertised.is_unspecified() {
+        return advertised.to_string();
+    }
+
+    let listen = &config.cluster.listen;
     match listen.host() {
         "0.0.0.0" => format!("127.0.0.1:{}", listen.port()),
         "::" => format!("[::1]:{}", listen.port()),

@@ -896,7 +896,7 @@ fn nodes_join_and_leave() {
     assert_eq!(joins.sent("name"), "a");
     assert_eq!(joins.sent("address"), "10.0.0.1:7101");
     assert_eq!(joins.sent("data_dir_id"), 7);
-    assert_eq!(joins.sent("seeds").as_array().map(Vec::len), Some(2));
+    assert_eq!(joins.sent("seeds").as_array().map(Vec::len), Some(0));
     let forgets = parse(&["-n", "h:1", "forget_cluster_node", "b"], &[]).expect("legal");
     assert_eq!(forgets.node, "h:1");
     assert_eq!(forgets.sent("node"), "b");

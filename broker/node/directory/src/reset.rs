@@ -17,9 +17,9 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 use warren_host::data_dir::{
     CLOCK_JUMP_FILE, CLUSTER_SIZE_FILE, DIRECTORY_ID_FILE, FORCED_RECOVERY_FILE,
-    FORMAT_VERSION_FILE, JOIN_REPLY_FILE, LOG_DAMAGE_FILE, LOG_DIR, LOG_OUTDATED_FILE,
-    LOG_REPLACEMENT_TIMES_FILE, REBUILD_ORDER_FILE, REPLACED_LOGS_DIR, remove_durably,
-    store_number,
+    FORMAT_VERSION_FILE, INITIAL_DEFINITIONS_FILE, JOIN_REPLY_FILE, LOG_DAMAGE_FILE, LOG_DIR,
+    LOG_OUTDATED_FILE, LOG_REPLACEMENT_TIMES_FILE, REBUILD_ORDER_FILE, REPLACED_LOGS_DIR,
+    remove_durably, store_number,
 };
 
 use crate::stage::Stage;
@@ -68,6 +68,7 @@ pub fn finish_pending_reset(data_dir: &Path) -> anyhow::Result<()> {
         LOG_DIR,
         CLUSTER_SIZE_FILE,
         FORMAT_VERSION_FILE,
+        INITIAL_DEFINITIONS_FILE,
         JOIN_REPLY_FILE,
         FORCED_RECOVERY_FILE,
         DIRECTORY_ID_FILE,

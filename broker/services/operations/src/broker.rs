@@ -37,6 +37,8 @@ use crate::{Rules, peers};
 
 /// The node's components that are needed to answer requests.
 pub struct Parts {
+    /// The configured nodes that belong to the cluster, even if the metadata do not list them yet.
+    pub configured_members: Vec<NodeId>,
     pub directory: Arc<Directory>,
     pub metadata: MetadataClient,
     pub transport: Arc<dyn Transport>,
@@ -60,6 +62,8 @@ pub(crate) struct NodeInfo {
     pub(crate) data_dir: String,
     /// All configured nodes by id, this one included.
     pub(crate) names: BTreeMap<NodeId, String>,
+    /// See [`Parts::configured_members`].
+    configured_members: Vec<NodeId>,
     pub(crate) reconciler: warren_machines::metadata::reconciler::ReconcilerOptions,
     /// The type of queues that are declared without one.
     pub(crate) default_queue_type: warren_machines::metadata::Kind,
@@ -148,6 +152,7 @@ impl Broker {
     /// The requests of the cluster port and the queries of peers will run on the current arbiter.
     pub fn new(config: &Config, parts: Parts) -> Self {
         let Parts {
+            configured_members,
             directory,
             metadata,
             transport,
@@ -176,6 +181,7 @@ impl Broker {
             target_size: config.cluster.target_size,
             data_dir: config.node.data_dir.display().to_string(),
             names,
+            configured_members,
             reconciler: config.cluster.reconciler(),
             default_queue_type: config.amqp.default_queue_type,
             vhosts_max: config.cluster.vhosts_max,
@@ -278,11 +284,13 @@ impl Broker {
             .unwrap_or_else(|| node.to_string())
     }
 
-    /// The cluster's members, plus the configured seeds that have not been removed from it.
+    /// The cluster's members, including founders that have not announced themselves yet.
     pub fn nodes(&self) -> BTreeMap<NodeId, String> {
         let catalog = self.view.catalog();
         let mut names = self.info.names.clone();
-        names.retain(|node, _| !catalog.is_node_removed(*node));
+        names.retain(|node, _| {
+            self.info.configured_members.contains(node) && !catalog.is_node_removed(*node)
+        });
         names.extend(
             catalog
                 .nodes()

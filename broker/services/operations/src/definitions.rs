@@ -34,6 +34,7 @@ mod operations;
 pub(crate) mod tests;
 
 pub use boot::import_file;
+pub use export::fingerprint;
 use import::Target;
 pub use import::{DefaultAccount, Plan, Purpose};
 pub use operations::{

@@ -50,6 +50,17 @@ pub fn audit_trail(broker: &Broker) -> AuditTrail {
     AuditTrail::new(Arc::clone(history(broker)), broker.own_name().to_owned())
 }
 
+/// Whether `warrenctl` has asked this process for a change. Before the node serves clients, nobody
+/// else can.
+pub fn has_operator_changed_anything(broker: &Broker) -> bool {
+    let uptime_ms = broker.info.started.elapsed().as_millis() as u64;
+    let started_ms = warren_directory::clock::wall_clock_ms().saturating_sub(uptime_ms);
+    let records = history(broker).records_after(0);
+    records
+        .iter()
+        .any(|kept| kept.record.origin.front == "cli" && kept.record.at_ms >= started_ms)
+}
+
 fn history(broker: &Broker) -> &Arc<History> {
     broker.directory.events().history()
 }

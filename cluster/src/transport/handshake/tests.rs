@@ -518,3 +518,21 @@ fn another_cluster_id_or_recovery_epoch_is_refused() {
         assert_eq!(check_same_cluster_and_epoch(&n2, &caller), side);
     }
 }
+
+#[test]
+fn a_second_secret_is_accepted_from_callers_and_is_not_used_to_call() {
+    let changing = |name, node, own: &'static str, other: &'static str| NodeIdentity {
+        secret: Secret::new(own).also_accepting(other),
+        ..identity(name, NodeId(node), own)
+    };
+    let before = changing("n1", 1, "old", "new");
+    let after = changing("n2", 2, "new", "old");
+    assert!(both(&before, &after).is_ok());
+    assert!(both(&after, &before).is_ok());
+
+    let only_old = identity("n1", NodeId(1), "old");
+    assert!(both(&only_old, &after).is_ok());
+    let refusal = Refusal::WrongSecret("n2".to_owned());
+    assert_eq!(both(&after, &only_old).err(), Some(refusal));
+    assert!(both(&identity("n1", NodeId(1), "third"), &after).is_err());
+}

@@ -1,13 +1,16 @@
 //! The metrics of the node as a whole: its identity, its memory, its peers and its message counters.
 
+use std::collections::BTreeMap;
+
 use warren_directory::statistics::{ProtocolTotals, SIZE_BUCKET_BOUNDS};
 use warren_model::RABBITMQ_VERSION;
 use warren_operations::node::about::{ERLANG_VERSION, cluster_name};
+use warren_operations::node::certificates::own_certificates;
 
 use super::Scrape;
 use super::families::{DEAD_LETTERED, DELIVERED, PROTOCOLS};
 use super::queues::QUEUE_TYPES;
-use super::text::labels;
+use super::text::{Number, labels};
 
 /// The `le` labels for the buckets of [`SIZE_BUCKET_BOUNDS`], and `+Inf`. Dashboards compare them
 /// as text.
@@ -68,6 +71,7 @@ impl Scrape<'_> {
         self.text
             .append(&warren_directory::metrics::prometheus_text());
         self.write_peers();
+        self.write_certificates();
 
         let protocols = self.statistics.protocol_totals();
         self.write_message_sizes(&protocols);
@@ -75,6 +79,20 @@ impl Scrape<'_> {
         self.write_mqtt_stores().await;
         self.write_message_counters(&protocols).await;
         self.write_dead_letters().await;
+    }
+
+    fn write_certificates(&mut self) {
+        let mut seconds_by_file = BTreeMap::new();
+        for certificate in own_certificates(&self.node.broker) {
+            seconds_by_file.insert(certificate.file, certificate.expires_in);
+        }
+
+        let help = "Time until a certificate that the node presents expires; negative afterwards";
+        self.text.metric("warren_certificate_expiry_seconds", help);
+        for (file, seconds) in seconds_by_file {
+            let value = Number::Float(seconds as f64);
+            self.text.series_of("", &labels(&[("file", &file)]), value);
+        }
     }
 
     fn write_peers(&mut self) {

@@ -143,10 +143,10 @@ impl AdmitNode {
             return Err(NoAddress(address));
         }
 
-        // The cluster checks that it knows the seeds. RabbitMQ's list may also name nodes that have
-        // left or are yet to come.
+        // With `cluster.join`, the seeds name nodes of the cluster, which checks that. Any other
+        // list, and RabbitMQ's always, may also name nodes that have left or are yet to come.
         let mut seeds = Vec::new();
-        if config.rabbitmq.config_dir.is_none() {
+        if config.cluster.join && config.rabbitmq.config_dir.is_none() {
             seeds.extend(config.cluster.seeds.iter().map(|seed| seed.name.clone()));
         }
         Ok(Self {

@@ -7,6 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Map, Value};
+use sha2::{Digest as _, Sha256};
 use warren_api::Document;
 use warren_api::arguments::to_json;
 use warren_machines::auth::{BridgeOwner, HashAlgorithm};
@@ -71,7 +72,7 @@ pub struct VhostDefinitions {
 
 impl Document for VhostDefinitions {}
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Default, Serialize, JsonSchema)]
 struct DefinitionsHeader {
     /// The older name of `rabbitmq_version`.
     rabbit_version: &'static str,
@@ -204,6 +205,15 @@ pub(crate) fn cluster(catalog: &Catalog, cluster_name: &str) -> ClusterDefinitio
 pub(crate) fn for_backup(catalog: &Catalog, cluster_name: &str) -> Value {
     let definitions = export_cluster(catalog, cluster_name, Format::Backup);
     serde_json::to_value(definitions).expect("the keys of its maps are texts")
+}
+
+/// A hash of all definitions, as text. It does not depend on the release that computes it, unless
+/// the definitions get new fields.
+pub fn fingerprint(catalog: &Catalog) -> String {
+    let mut definitions = export_cluster(catalog, "", Format::Backup);
+    definitions.header = DefinitionsHeader::default();
+    let hash = Sha256::digest(warren_api::json::write(&definitions));
+    format!("{hash:x}")
 }
 
 /// The definitions of one virtual host; `None` if it does not exist.

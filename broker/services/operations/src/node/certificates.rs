@@ -60,7 +60,8 @@ impl Operation for ListCertificates {
     }
 }
 
-pub(super) fn own_certificates(broker: &Broker) -> Vec<CertificateRow> {
+/// The certificates that the node presents. Listeners that share a certificate each have a row.
+pub fn own_certificates(broker: &Broker) -> Vec<CertificateRow> {
     let now_s = clock::wall_clock_ms().cast_signed() / 1_000;
     let mut rows = Vec::new();
     for credentials in &broker.certificates {

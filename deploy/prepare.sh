@@ -4,6 +4,13 @@
 say() { printf '%s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }
 
+# This check comes first, because macOS has bash 3.2 and BSD's tools, which the rest is not written for.
+# shellcheck disable=SC2016 # the reader's shell expands it
+[ "$(uname -s)" = Linux ] || die 'Warren builds and runs on Linux only. With Docker, this starts three nodes in containers:
+  echo "RABBITMQ_ERLANG_COOKIE=$(openssl rand -hex 32)" > deploy/.env   # only the first time
+  docker compose -f deploy/compose.yaml up
+For this script, use a virtual machine with Linux.'
+
 # Prints the comment at the head of the script.
 usage() { sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; }
 
@@ -66,7 +73,7 @@ end_job() {
   unset "JOBS[$1]"
 }
 
-# missing COMMAND PACKAGE: prints PACKAGE if COMMAND is not installed, for this user or for root.
+# missing COMMAND PACKAGE: prints PACKAGE, which is Debian's name, if COMMAND is not installed, for this user or for root.
 missing() { PATH=$PATH:/usr/sbin:/sbin command -v "$1" >/dev/null 2>&1 || printf '%s ' "$2"; }
 
 # need_root WHAT: sets AS_ROOT to the words that run a command as root. sudo asks for a password now, if it needs one.
@@ -78,10 +85,48 @@ need_root() {
   AS_ROOT=(sudo)
 }
 
+# package_name MANAGER PACKAGE: what dnf or pacman calls one of Debian's packages. It knows those that the build and the
+# default test suites need, and fails for others.
+package_name() {
+  case $1:$2 in
+    *:clang | *:make | *:openssl | *:gawk | *:findutils | *:util-linux | dnf:protobuf-compiler) echo "$2" ;;
+    dnf:g++) echo gcc-c++ ;;
+    dnf:pkg-config) echo pkgconf-pkg-config ;;
+    dnf:libssl-dev) echo openssl-devel ;;
+    dnf:libclang-dev) echo clang-devel ;;
+    pacman:g++) echo gcc ;;
+    pacman:pkg-config) echo pkgconf ;;
+    pacman:libssl-dev) echo openssl ;;
+    pacman:libclang-dev) echo clang ;;
+    pacman:protobuf-compiler) echo protobuf ;;
+    *) return 1 ;;
+  esac
+}
+
+# ask_to_install PACKAGE...: on a system without apt, ends the script with the command that installs the packages.
+ask_to_install() {
+  local manager='' command package name names=() others=()
+  if command -v dnf >/dev/null; then
+    manager=dnf command='dnf install'
+  elif command -v pacman >/dev/null; then
+    manager=pacman command='pacman -S --needed'
+  fi
+  for package; do
+    if [ -n "$manager" ] && name=$(package_name "$manager" "$package"); then
+      is_in "$name" "${names[@]}" || names+=("$name")
+    else
+      others+=("$package")
+    fi
+  done
+  [ ${#names[@]} -eq 0 ] || say "Please run, as root: $command ${names[*]}"
+  [ ${#others[@]} -eq 0 ] || say "Please install what Debian's packages call: ${others[*]}"
+  exit 1
+}
+
 # install PACKAGE...: installs the packages from Debian's archive, as root or through sudo.
 install() {
   [ $# -gt 0 ] || return 0
-  command -v apt-get >/dev/null || die "Please install what Debian's packages call: $*"
+  command -v apt-get >/dev/null || ask_to_install "$@"
   need_root "run: apt-get install $*"
   say "Installing $* ..."
   # On a machine that has just booted, an automatic upgrade may hold the lock.
@@ -94,28 +139,63 @@ install() {
   die "Could not install: $*"
 }
 
-# Installs the packages that `cargo build` needs, and sets the target directory that all scripts share.
+# Prints the directory of the libclang that belongs to `clang`. bindgen loads that library during the build.
+libclang_directory() {
+  local resources directory
+  # That is PREFIX/lib/clang/VERSION, also if `clang` is a link to ccache.
+  resources=$(clang -print-resource-dir 2>/dev/null) || return 1
+  for directory in "${resources%/lib*/clang/*}"/lib{64,}; do
+    if compgen -G "$directory/libclang.so*" >/dev/null || compgen -G "$directory/libclang-[0-9]*.so*" >/dev/null; then
+      echo "$directory"
+      return
+    fi
+  done
+  return 1
+}
+
+# What conda-forge calls the build's tools. A user can install them without root.
+CONDA_PACKAGES=(cxx-compiler clangxx libclang13 libprotobuf make pkg-config openssl=3)
+
+# Tests for the tools that the build needs, and installs those that are missing or says how to.
+prepare_tools() {
+  local essential optional='' libclang=${LIBCLANG_PATH:-} jemalloc=/usr/lib/x86_64-linux-gnu/libjemalloc_pic.a
+  essential=$(missing clang clang; missing protoc protobuf-compiler; missing make make; missing g++ g++
+              missing pkg-config pkg-config; missing awk gawk; missing find findutils; missing setsid util-linux)
+  pkg-config --exists openssl 2>/dev/null || [ -n "${OPENSSL_DIR:-}" ] || essential+='libssl-dev '
+  [ -n "$libclang" ] || libclang=$(libclang_directory) || essential+='libclang-dev '
+  # bindgen searches /usr by itself.
+  [[ -z $libclang || $libclang == /usr/* ]] || export LIBCLANG_PATH=$libclang
+
+  # ccache and Debian's jemalloc shorten builds, and only TLS needs the program openssl.
+  if command -v apt-get >/dev/null; then
+    optional=$(missing ccache ccache; missing openssl openssl)
+    [ "$(uname -m)" != x86_64 ] || [ -e $jemalloc ] || optional+=libjemalloc-dev
+  fi
+  # Optional packages are no reason to ask for root.
+  # shellcheck disable=SC2086 # lists of words
+  if [ -n "$essential" ] || [ "$(id -u)" -eq 0 ]; then
+    (install $essential $optional) || [ -z "$essential" ] ||
+      die "Without root, conda-forge has the build's tools:" \
+        "micromamba create -n warren -c conda-forge ${CONDA_PACKAGES[*]} && micromamba activate warren"
+  fi
+
+  # Only the system's compiler can link the system's jemalloc. The file is for plain `cargo` commands too.
+  if [ ! -e "$TOP/.cargo/local.toml" ] && [ -w "$TOP/.cargo" ] &&
+     [ "$(cc -print-file-name=libjemalloc_pic.a 2>/dev/null)" -ef $jemalloc ]; then
+    echo "env.X86_64_UNKNOWN_LINUX_GNU_JEMALLOC_OVERRIDE = \"$jemalloc\"" >"$TOP/.cargo/local.toml"
+  fi
+}
+
+# Makes sure that `cargo build` has what it needs, and sets the target directory that all scripts share.
 prepare_build() {
-  local packages needed found
+  local needed found
   command -v cargo >/dev/null || PATH=$PATH:$HOME/.cargo/bin
   needed=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' "$TOP/Cargo.toml")
   found=$(cargo --version 2>&1) || die "Warren needs Rust $needed or later (https://rustup.rs): ${found#*: line *: }"
   found=$(sed -n 's/^cargo \([0-9.]*\).*/\1/p' <<<"$found")
   printf '%s\n' "$needed" "$found" | sort -VC ||
     die "Warren needs Rust $needed or later (https://rustup.rs), and $(command -v cargo) is $found"
-
-  packages=$(missing clang clang; missing protoc protobuf-compiler; missing make make; missing g++ g++
-             missing pkg-config pkg-config; missing ccache ccache; missing openssl openssl)
-  pkg-config --exists openssl 2>/dev/null || [ -n "${OPENSSL_DIR:-}" ] || packages+='libssl-dev '
-  # bindgen needs libclang and its headers at build time.
-  compgen -G '/usr/lib/llvm-*/lib/libclang*.so*' >/dev/null || [ -n "${LIBCLANG_PATH:-}" ] || packages+='libclang-dev '
-  # Debian's jemalloc saves the build of the bundled one. The file is for plain `cargo` commands too.
-  local jemalloc=/usr/lib/x86_64-linux-gnu/libjemalloc_pic.a
-  [ "$(uname -m)" != x86_64 ] || [ -e $jemalloc ] || ! command -v apt-get >/dev/null || packages+=libjemalloc-dev
-  # shellcheck disable=SC2086 # a list of words
-  install $packages
-  [ ! -e $jemalloc ] || [ -e "$TOP/.cargo/local.toml" ] || [ ! -w "$TOP/.cargo" ] ||
-    echo "env.X86_64_UNKNOWN_LINUX_GNU_JEMALLOC_OVERRIDE = \"$jemalloc\"" >"$TOP/.cargo/local.toml"
+  prepare_tools
 
   if [ -z "${CARGO_TARGET_DIR:-}" ]; then
     export CARGO_TARGET_DIR=$HOME/.cache/warren-target

@@ -1,5 +1,5 @@
-//! `deploy/cluster.sh up` on a machine that has never built Warren, with stand-ins for cargo, apt
-//! and sudo.
+//! `deploy/cluster.sh up` on a machine that has never built Warren, with stand-ins for cargo, the
+//! package managers and sudo.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 use warren_tests::cluster::{PATIENCE, await_some, send};
-use warren_tests::program::warren;
+use warren_tests::program::{TOP, own, warren};
 use warren_tests::script::{Scripted, script};
 
 /// What every build of the stand-in begins with. Like cargo's, it makes no directory at first. It
@@ -22,9 +22,11 @@ const SUCCEEDS: &str =
     r#"mkdir -p "$CARGO_TARGET_DIR/debug" && ln -s "$PROGRAM" "$CARGO_TARGET_DIR/debug/warren""#;
 /// The programs that the scripts install if they are missing.
 const TOOLS: [&str; 6] = ["clang", "protoc", "make", "g++", "pkg-config", "ccache"];
+/// The other programs of the system that a [`Machine`] lacks.
+const HIDDEN: [&str; 4] = ["sudo", "dnf", "pacman", "cc"];
 
 /// A home directory, and a `PATH` with the stand-ins and the system's programs but for [`TOOLS`]
-/// and sudo.
+/// and [`HIDDEN`].
 struct Machine {
     // The cluster must stop before its `PATH` is deleted.
     cluster: Scripted,
@@ -53,7 +55,7 @@ impl Machine {
             .flatten()
         {
             let name = program.file_name();
-            if name != "sudo" && !TOOLS.iter().any(|tool| name == *tool) {
+            if !TOOLS.iter().chain(&HIDDEN).any(|tool| name == *tool) {
                 // This fails where a stand-in has the name.
                 let _ = symlink(program.path(), machine.path("bin").join(name));
             }
@@ -84,12 +86,30 @@ impl Machine {
         fs::set_permissions(file, fs::Permissions::from_mode(0o755)).expect("the file was written");
     }
 
+    fn remove(&self, name: &str) {
+        fs::remove_file(self.path("bin").join(name)).expect("the machine has the program");
+    }
+
+    /// Adds stand-ins for the tools that the build cannot do without. libclang is where Fedora has
+    /// it, but below the home directory.
+    fn put_essential_tools(&self) {
+        for tool in ["protoc", "make", "g++", "pkg-config"] {
+            self.put(tool, "");
+        }
+        self.put("clang", r#"echo "$HOME/llvm/lib/clang/20""#);
+        fs::create_dir_all(self.path("llvm/lib64")).expect("the directory is ours");
+        fs::write(self.path("llvm/lib64/libclang.so.20.1"), "").expect("the directory is ours");
+    }
+
     fn command(&self, program: &Path) -> Command {
         let mut command = self.cluster.command(program);
         command.env_remove("WARREN_BIN").env("PROGRAM", warren());
         command
             .env("HOME", self.home.path())
             .env("PATH", self.path("bin"));
+        command
+            .env_remove("LIBCLANG_PATH")
+            .env_remove("OPENSSL_DIR");
         command.env("CARGO_TARGET_DIR", self.path("target"));
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         command
@@ -154,6 +174,91 @@ fn a_user_installs_through_sudo_or_is_told_why_not() {
     );
     expect(&mut up, 0, &["is ready"]);
     assert!(machine.read("as-root").contains("apt-get install"));
+}
+
+#[test]
+fn a_user_who_has_the_essential_tools_needs_no_root() {
+    let machine = Machine::new(&format!(
+        r#"echo "$LIBCLANG_PATH" >"$HOME/libclang"; {SUCCEEDS}"#
+    ));
+    machine.put_essential_tools();
+    machine.put("sudo", r#"echo "$*" >>"$HOME/as-root"; exit 1"#);
+    expect(machine.up().env("USER_ID", "1000"), 0, &["is ready"]);
+    assert_eq!(machine.read("as-root"), "");
+    assert_eq!(machine.read("installed"), "");
+    let libclang = machine.read("libclang");
+    assert_eq!(Path::new(libclang.trim()), machine.path("llvm/lib64"));
+}
+
+#[test]
+fn root_gets_the_optional_packages_and_goes_on_without_them() {
+    let machine = Machine::new(SUCCEEDS);
+    machine.put_essential_tools();
+    machine.put("apt-get", "exit 100");
+    expect(&mut machine.up(), 0, &["Installing ccache", "is ready"]);
+}
+
+#[test]
+fn without_apt_the_script_names_the_packages_until_they_are_there() {
+    let machine = Machine::new(SUCCEEDS);
+    machine.remove("apt-get");
+    expect(
+        &mut machine.up(),
+        1,
+        &["Debian's packages call: clang", "micromamba create"],
+    );
+    machine.put("pacman", "exit 1");
+    expect(
+        &mut machine.up(),
+        1,
+        &["pacman -S --needed clang protobuf make gcc pkgconf openssl\n"],
+    );
+    machine.remove("pacman");
+    machine.put("dnf", "exit 1");
+    let dnf = "dnf install clang protobuf-compiler make gcc-c++ pkgconf-pkg-config openssl-devel \
+               clang-devel\n";
+    expect(&mut machine.up(), 1, &[dnf]);
+    machine.put_essential_tools();
+    expect(&mut machine.up(), 0, &["is ready"]);
+}
+
+#[test]
+fn a_mac_is_sent_to_compose_before_anything_else_runs() {
+    let machine = Machine::new(SUCCEEDS);
+    machine.put("uname", "echo Darwin");
+    for gnu_tool in ["realpath", "mktemp", "sed"] {
+        machine.put(gnu_tool, "exit 9");
+    }
+    let advice = ["Linux only", "docker compose -f deploy/compose.yaml up"];
+    expect(&mut machine.up(), 1, &advice);
+    let tests = Path::new(TOP).join("tests/run.sh");
+    expect(&mut machine.command(&tests), 1, &advice);
+}
+
+#[test]
+fn the_line_that_the_script_prints_gives_a_shell_warrenctl() {
+    let cluster = Scripted::prepare(1);
+    let said = cluster.run(&["up"]);
+    let line = said
+        .lines()
+        .find_map(|line| line.strip_prefix("Get warrenctl:"))
+        .expect("the script prints the line");
+    let mut shell = own(Path::new("bash"));
+    shell.arg("-c").stdout(Stdio::piped());
+    shell.arg(format!("{line}; warrenctl --node warren1 cluster_status"));
+    expect(&mut shell, 0, &["warren1"]);
+}
+
+#[test]
+fn overlapping_ports_are_refused_and_not_remembered() {
+    let machine = Machine::new(SUCCEEDS);
+    let mut up = machine.up();
+    up.env("WARREN_NODES", "3");
+    up.env("WARREN_AMQP_BASE", "5672");
+    up.env("WARREN_TLS_BASE", "5670");
+    let refusal = "WARREN_TLS_BASE and WARREN_AMQP_BASE both give the port 5672";
+    expect(&mut up, 1, &[refusal]);
+    assert!(!machine.cluster.directory.exists());
 }
 
 #[test]
